@@ -151,7 +151,7 @@ OPTIMISED := $(foreach crate,orrery orrery-base orrery-server,--config profile.d
 
 simulate: setup ## three members (WITNESS=1: one of them a witness; JOIN=1: one loses its disk) in one process, with faults, from many seeds (SEEDS=2000) or one (SEED=7)
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),2000)' \
-	  cargo test $(OPTIMISED) --test simulation -- --nocapture $(if $(WITNESS),a_witness_among,$(if $(JOIN),joins_again,three_members))
+	  cargo test $(OPTIMISED) --test simulation -- --nocapture $(if $(WITNESS),with_witness,$(if $(JOIN),with_rejoin,three_members))
 
 simulate-witness:
 	@$(MAKE) --no-print-directory simulate WITNESS=1

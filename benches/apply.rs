@@ -19,12 +19,12 @@ use criterion::{
 };
 use server::{
     state_machine::StateMachine,
-    storage::{Place, Storage},
+    storage::{Location, Storage},
 };
 use tempfile::TempDir;
 
 use crate::{
-    commands::{Machine, name, put, put_request, scattered},
+    commands::{Store, key_name, put, put_request, scatter},
     cpu_time::CpuTime,
 };
 
@@ -35,14 +35,14 @@ const BATCHES: [u64; 3] = [1, 64, 1024];
 const KEYS: u64 = 100_000;
 
 /// Returns a store with [`KEYS`] keys, spread over SST files and the memtable.
-fn filled(place: &TempDir) -> Machine {
-    let storage = Storage::open(Place::Directory(place.path())).unwrap();
-    let mut machine = Machine::new(StateMachine::open(storage.clone()).unwrap());
-    machine.fill_layers(&storage, KEYS);
-    machine
+fn preload(dir: &TempDir) -> Store {
+    let storage = Storage::open(Location::Directory(dir.path())).unwrap();
+    let mut store = Store::new(StateMachine::open(storage.clone()).unwrap());
+    store.fill_layers(&storage, KEYS);
+    store
 }
 
-fn place() -> TempDir {
+fn temp_dir() -> TempDir {
     TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
@@ -50,23 +50,23 @@ fn place() -> TempDir {
 fn measure(
     group: &mut BenchmarkGroup<'_, CpuTime>,
     kind: &str,
-    machine: &mut Machine,
+    store: &mut Store,
     operation: impl Fn(u64) -> Operation,
 ) {
-    let mut number = 0;
+    let mut next = 0;
     for size in BATCHES {
         group.throughput(Throughput::Elements(size));
         group.bench_function(BenchmarkId::new(kind, size), |bencher| {
             // Shared by two closures: one generates entries, the other applies them.
-            let machine = std::cell::RefCell::new(&mut *machine);
+            let store = std::cell::RefCell::new(&mut *store);
             let entries = || {
-                let numbers = number..number + size;
-                number += size;
-                machine.borrow_mut().entries(numbers.map(&operation))
+                let range = next..next + size;
+                next += size;
+                store.borrow_mut().entries(range.map(&operation))
             };
             bencher.iter_batched(
                 entries,
-                |entries| machine.borrow_mut().apply(entries),
+                |entries| store.borrow_mut().apply(entries),
                 BatchSize::PerIteration,
             );
         });
@@ -78,11 +78,11 @@ fn compare_and_swap(key: u64, version: i64) -> Operation {
     let compare = Compare {
         result: CompareResult::Greater.into(),
         target: CompareTarget::Version.into(),
-        key: name(key),
+        key: key_name(key),
         target_union: Some(TargetUnion::Version(version)),
         ..Compare::default()
     };
-    let range = RangeRequest { key: name(key), ..RangeRequest::default() };
+    let range = RangeRequest { key: key_name(key), ..RangeRequest::default() };
     Operation::Txn(TxnRequest {
         compare: vec![compare],
         success: vec![RequestOp { request: Some(Request::RequestPut(put_request(key))) }],
@@ -92,15 +92,13 @@ fn compare_and_swap(key: u64, version: i64) -> Operation {
 
 fn apply(criterion: &mut Criterion<CpuTime>) {
     let mut group = criterion.benchmark_group("apply");
-    let place = place();
-    let mut machine = filled(&place);
-    let existing = |number| scattered(number) % KEYS;
-    measure(&mut group, "put_existing", &mut machine, |number| put(existing(number)));
-    measure(&mut group, "put_fresh", &mut machine, |number| put(KEYS + number));
-    measure(&mut group, "txn_swap", &mut machine, |number| compare_and_swap(existing(number), 0));
-    measure(&mut group, "txn_lost", &mut machine, |number| {
-        compare_and_swap(existing(number), i64::MAX)
-    });
+    let dir = temp_dir();
+    let mut store = preload(&dir);
+    let existing = |i| scatter(i) % KEYS;
+    measure(&mut group, "put_existing", &mut store, |i| put(existing(i)));
+    measure(&mut group, "put_fresh", &mut store, |i| put(KEYS + i));
+    measure(&mut group, "txn_swap", &mut store, |i| compare_and_swap(existing(i), 0));
+    measure(&mut group, "txn_lost", &mut store, |i| compare_and_swap(existing(i), i64::MAX));
     group.finish();
 }
 

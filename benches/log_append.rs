@@ -3,7 +3,7 @@
 use std::{sync::mpsc, thread};
 
 use base::{
-    log::{Entry, EntryKind, Log, Options, OsFiles},
+    log::{Entry, EntryKind, Log, Options, OsFs},
     types::LogId,
 };
 use bytes::Bytes;
@@ -19,7 +19,7 @@ const SEGMENT_BYTES: u64 = 64 << 20;
 const CACHE_BYTES: usize = 32 << 20;
 
 /// Entries retained after a purge, so that segments are recycled as in the server.
-const KEPT_ENTRIES: u64 = 100_000;
+const RETAINED_ENTRIES: u64 = 100_000;
 
 fn id(index: u64) -> LogId {
     LogId { term: 1, node: 1, index }
@@ -32,15 +32,15 @@ fn append(log: &Log, entries: Vec<Entry>) {
 }
 
 fn log_append(criterion: &mut Criterion) {
-    let place = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let options = Options {
-        dir: place.path().to_owned(),
+        dir: dir.path().to_owned(),
         group: 0,
         segment_bytes: SEGMENT_BYTES,
         cache_bytes: CACHE_BYTES,
     };
-    let (log, writer) = Log::open(std::sync::Arc::new(OsFiles), options).unwrap();
-    let writing = thread::spawn(|| futures::executor::block_on(writer.run()));
+    let (log, writer) = Log::open(std::sync::Arc::new(OsFs), options).unwrap();
+    let handle = thread::spawn(|| futures::executor::block_on(writer.run()));
 
     let payload = Bytes::from(vec![0xA5; ENTRY_BYTES]);
     let mut next = 1;
@@ -51,8 +51,8 @@ fn log_append(criterion: &mut Criterion) {
             let entries = || -> Vec<Entry> {
                 let indexes = next..next + size;
                 next += size;
-                if next % KEPT_ENTRIES < size && next > KEPT_ENTRIES * 2 {
-                    log.purge(id(next - KEPT_ENTRIES));
+                if next % RETAINED_ENTRIES < size && next > RETAINED_ENTRIES * 2 {
+                    log.purge(id(next - RETAINED_ENTRIES));
                 }
                 let entry = |index| Entry {
                     id: id(index),
@@ -66,7 +66,7 @@ fn log_append(criterion: &mut Criterion) {
     }
     group.finish();
     drop(log);
-    writing.join().unwrap();
+    handle.join().unwrap();
 }
 
 criterion_group!(benches, log_append);

@@ -27,32 +27,33 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ],
         [PROTO],
     )?;
-    let generated = PathBuf::from(env::var("OUT_DIR")?);
+    let out_dir = PathBuf::from(env::var("OUT_DIR")?);
     let formats = services.file.iter().flat_map(|file| &file.enum_type);
-    let formats = formats.filter(|it| it.name() == "Format").flat_map(|format| &format.value);
+    let formats = formats.filter(|ty| ty.name() == "Format").flat_map(|format| &format.value);
     let newest = formats.map(|format| format.number()).max().ok_or("enum Format not found")?;
-    fs::write(generated.join("newest_format"), newest.to_string())?;
+    fs::write(out_dir.join("newest_format"), newest.to_string())?;
 
     let command = services.file.iter().flat_map(|file| &file.message_type);
     let command = command.filter(|message| message.name() == "Command");
     let operations =
-        command.flat_map(|message| &message.field).filter(|it| it.oneof_index.is_some());
-    let commands: String =
-        operations.map(|field| format!("{} {:?} ", variant(field.name()), field.name())).collect();
+        command.flat_map(|message| &message.field).filter(|field| field.oneof_index.is_some());
+    let commands: String = operations
+        .map(|field| format!("{} {:?} ", variant_name(field.name()), field.name()))
+        .collect();
     let each_command = format!(
         "/// Invokes a macro with each command's [`command::command::Operation`] variant and \
          name.\n#[macro_export]\nmacro_rules! each_command {{\n    ($with:ident) => {{ $with! {{ \
          {commands} }} }};\n}}\n"
     );
-    fs::write(generated.join("each_command.rs"), each_command)?;
+    fs::write(out_dir.join("each_command.rs"), each_command)?;
 
     // Operators write these messages as JSON.
-    let as_json = "#[derive(serde::Serialize, serde::Deserialize)] \
+    let serde_attrs = "#[derive(serde::Serialize, serde::Deserialize)] \
                    #[serde(default, deny_unknown_fields, rename_all = \"camelCase\")]";
     ["Budgets", "Database", "Container", "Limit"]
         .iter()
-        .fold(tonic_prost_build::configure(), |all, it| {
-            all.type_attribute(format!(".orrery.{it}"), as_json)
+        .fold(tonic_prost_build::configure(), |builder, name| {
+            builder.type_attribute(format!(".orrery.{name}"), serde_attrs)
         })
         .bytes(".")
         .codec_path("crate::proto::Codec")
@@ -80,12 +81,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut compiler = protox::Compiler::new([PROTO])?;
     compiler.include_imports(true);
     compiler.open_files(["etcd/rpc.proto", "etcd/lock.proto", "etcd/election.proto"])?;
-    fs::write(generated.join("client_api.bin"), compiler.encode_file_descriptor_set())?;
+    fs::write(out_dir.join("client_api.bin"), compiler.encode_file_descriptor_set())?;
     Ok(())
 }
 
 /// Returns prost's variant name for a field: `DeleteRange` for `delete_range`.
-fn variant(name: &str) -> String {
+fn variant_name(name: &str) -> String {
     let words = name.split('_').filter_map(|word| word.split_at_checked(1));
     words.map(|(first, rest)| first.to_uppercase() + rest).collect()
 }

@@ -21,7 +21,7 @@ fn main() -> ExitCode {
 }
 
 fn run(mut arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    if tool::program() == ETCDUTL {
+    if tool::binary_name() == ETCDUTL {
         base::permissions::restrict_umask();
         return server::cli::etcdutl(arguments);
     }
@@ -32,8 +32,8 @@ fn run(mut arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
         }
         arguments.push("--help".into());
     }
-    let word = arguments.first().and_then(|first| first.to_str());
-    match word.and_then(tools::named) {
+    let command = arguments.first().and_then(|first| first.to_str());
+    match command.and_then(tools::find) {
         Some(tool) => tool(arguments),
         None => server::cli::run(arguments, &tools::COMMANDS.map(|(name, _)| name)),
     }

@@ -84,7 +84,7 @@ etcd-suite: ## etcd's own tests/common with our binary where etcd was (TESTS=...
 	peers=$(PEERS) && tests/etcd-suite/run.sh $(TESTED_BIN) $$peers '$(or $(TESTS),.)'
 
 conformance: ## the scripts of tests/conformance on all targets, a real etcd (ETCD=...) among them
-	$(CONFORMANCE) as_the_scripts_say
+	$(CONFORMANCE) _conforms
 
 conformance-fuzz: ## random programs on a server and an etcd in step (SECONDS=1800 SEED=...)
 	ORRERY_FUZZ_SECONDS=$(or $(SECONDS),1800) ORRERY_FUZZ_SEED=$(or $(SEED),$$(date +%s)) \

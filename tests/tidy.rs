@@ -10,7 +10,7 @@ use std::{
 #[path = "tidy/layers.rs"]
 mod layers;
 
-use layers::{ALL, FLOORS, LAYERS, LOWER};
+use layers::{ALL, LAYERS, LOWER, NODE_LAYERS};
 
 /// Modules that must produce identical state on every member.
 const DETERMINISTIC: &[&str] = &[
@@ -31,7 +31,7 @@ const NONDETERMINISTIC: &[&str] =
     &["Instant::now", "SystemTime", "rand::", "tokio::", "env::", "HashMap", "HashSet"];
 
 /// Restricted patterns: the pattern, the paths allowed to use it, and the error message.
-const PLACES: &[(&str, &[&str], &str)] = &[
+const RESTRICTED: &[(&str, &[&str], &str)] = &[
     ("rocksdb::", &["src/server/storage"], "only `storage` may use RocksDB"),
     // The log filter refers to openraft's log targets, not its types.
     ("openraft::", &["src/server/raft", "src/base/telemetry.rs"], "only `raft` may use openraft"),
@@ -42,18 +42,14 @@ const PLACES: &[(&str, &[&str], &str)] = &[
     ),
     ("super::super", &[], "use a `crate::` path"),
     ("#[allow(", &[], "use `#[expect(..., reason = \"...\")]` instead"),
-    (
-        ".unwrap()",
-        &[],
-        "outside tests, return the error or use `expect` with a reason",
-    ),
+    (".unwrap()", &[], "outside tests, return the error or use `expect` with a reason"),
     ("FIXME", &[], "fix it, or open an issue"),
     ("dbg!", &[], "remove before committing"),
     ("todo!", &[], "remove before committing"),
 ];
 
 /// Constructors of a gRPC status.
-const STATUS: &[&str] = &[
+const STATUS_CONSTRUCTORS: &[&str] = &[
     "new",
     "cancelled",
     "unknown",
@@ -85,44 +81,44 @@ const FUNCTION_LINES_MAX: usize = 70;
 const LINE_COLUMNS_MAX: usize = 100;
 
 #[test]
-fn the_house_is_tidy() {
-    let mut faults = Vec::new();
-    for folder in ["src", "tests", "benches", "fuzz/src"] {
-        visit(Path::new(folder), &mut |path, text| faults.extend(check(path, text)));
+fn source_tree_is_tidy() {
+    let mut errors = Vec::new();
+    for dir in ["src", "tests", "benches", "fuzz/src"] {
+        visit(Path::new(dir), &mut |path, text| errors.extend(check(path, text)));
     }
-    assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
+    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
 
 /// Returns the violations in one file, formatted as `path:line: message`.
 fn check(path: &Path, text: &str) -> Vec<String> {
-    let mut faults = Faults { path: path.to_owned(), text, found: Vec::new() };
+    let mut errors = Violations { path: path.to_owned(), text, messages: Vec::new() };
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
     if BANNED_NAMES.contains(&name.as_ref()) {
-        faults.add(0, format!("`{name}` is too generic; name the file after its subject"));
+        errors.add(0, format!("`{name}` is too generic; name the file after its subject"));
     }
     if !text.starts_with("//!") {
-        faults.add(0, "missing module doc comment (`//! ...`)".into());
+        errors.add(0, "missing module doc comment (`//! ...`)".into());
     }
     if text.lines().count() > FILE_LINES_MAX {
-        faults.add(0, format!("over {FILE_LINES_MAX} lines; split the file"));
+        errors.add(0, format!("over {FILE_LINES_MAX} lines; split the file"));
     }
-    check_lines(text, &mut faults);
-    check_functions(text, &mut faults);
+    check_lines(text, &mut errors);
+    check_functions(text, &mut errors);
     // Tests come last in a file and are exempt from the remaining rules.
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
     if path.starts_with("src") && !is_tests(path) {
-        check_layers(code, &mut faults);
-        check_floors(code, &mut faults);
-        check_words(code, &mut faults);
+        check_layers(code, &mut errors);
+        check_node_layers(code, &mut errors);
+        check_patterns(code, &mut errors);
     }
-    faults.found
+    errors.messages
 }
 
 /// Returns whether the file, or one of its ancestors, is declared as a test-only module.
 fn is_tests(path: &Path) -> bool {
-    let Some((name, folder)) = path.file_stem().zip(path.parent()) else { return false };
+    let Some((name, dir)) = path.file_stem().zip(path.parent()) else { return false };
     let name = name.to_string_lossy();
-    let parent = folder.with_extension("rs");
+    let parent = dir.with_extension("rs");
     let Ok(text) = std::fs::read_to_string(&parent) else { return name == "tests" };
     let declarations = ["mod", "pub(crate) mod", "pub(super) mod"];
     let is_declared_for_tests =
@@ -130,16 +126,16 @@ fn is_tests(path: &Path) -> bool {
     declarations.iter().any(is_declared_for_tests) || is_tests(&parent)
 }
 
-struct Faults<'a> {
+struct Violations<'a> {
     path: PathBuf,
     text: &'a str,
-    found: Vec<String>,
+    messages: Vec<String>,
 }
 
-impl Faults<'_> {
-    fn add(&mut self, at: usize, what: String) {
-        let line = self.text[..at].matches('\n').count() + 1;
-        self.found.push(format!("{}:{line}: {what}", self.path.display()));
+impl Violations<'_> {
+    fn add(&mut self, pos: usize, message: String) {
+        let line = self.text[..pos].matches('\n').count() + 1;
+        self.messages.push(format!("{}:{line}: {message}", self.path.display()));
     }
 
     /// Returns the top-level module that the file belongs to.
@@ -149,62 +145,62 @@ impl Faults<'_> {
     }
 }
 
-fn check_lines(text: &str, faults: &mut Faults<'_>) {
-    let mut at = 0;
+fn check_lines(text: &str, errors: &mut Violations<'_>) {
+    let mut pos = 0;
     for line in text.lines() {
         // String literals are exempt, so that expected messages can stay on one line.
-        let is_text = line.contains('"');
-        if line.chars().count() > LINE_COLUMNS_MAX && !is_text {
-            faults.add(at, format!("over {LINE_COLUMNS_MAX} columns"));
+        let has_string = line.contains('"');
+        if line.chars().count() > LINE_COLUMNS_MAX && !has_string {
+            errors.add(pos, format!("over {LINE_COLUMNS_MAX} columns"));
         }
-        at += line.len() + 1;
+        pos += line.len() + 1;
     }
 }
 
 /// Measures each function from `fn` to the closing brace that rustfmt puts at the same indentation.
-fn check_functions(text: &str, faults: &mut Faults<'_>) {
+fn check_functions(text: &str, errors: &mut Violations<'_>) {
     let lines: Vec<&str> = text.lines().collect();
-    let mut at = 0;
-    for (number, line) in lines.iter().enumerate() {
+    let mut pos = 0;
+    for (i, line) in lines.iter().enumerate() {
         let indent = &line[..line.len() - line.trim_start().len()];
         if starts_function(line.trim_start()) {
             let end = format!("{indent}}}");
-            let length = lines[number..].iter().position(|line| *line == end);
+            let length = lines[i..].iter().position(|line| *line == end);
             // A declaration without a body has no closing brace of its own.
-            let is_declared = lines[number..]
+            let is_declaration = lines[i..]
                 .iter()
                 .take_while(|line| !line.ends_with('{'))
                 .any(|line| line.ends_with(';'));
-            if !is_declared && length.is_some_and(|length| length + 1 > FUNCTION_LINES_MAX) {
-                faults.add(at, format!("a function over {FUNCTION_LINES_MAX} lines"));
+            if !is_declaration && length.is_some_and(|length| length + 1 > FUNCTION_LINES_MAX) {
+                errors.add(pos, format!("a function over {FUNCTION_LINES_MAX} lines"));
             }
         }
-        at += line.len() + 1;
+        pos += line.len() + 1;
     }
 }
 
 fn starts_function(line: &str) -> bool {
     let mut rest = line;
     loop {
-        let words = ["pub(crate) ", "pub(super) ", "pub ", "const ", "async ", "unsafe "];
-        match words.iter().find_map(|word| rest.strip_prefix(word)) {
+        let qualifiers = ["pub(crate) ", "pub(super) ", "pub ", "const ", "async ", "unsafe "];
+        match qualifiers.iter().find_map(|word| rest.strip_prefix(word)) {
             Some(after) => rest = after,
             None => return rest.starts_with("fn "),
         }
     }
 }
 
-fn check_layers(code: &str, faults: &mut Faults<'_>) {
-    let module = faults.module();
-    if !["src/base", "src/server"].iter().any(|layered| faults.path.starts_with(layered)) {
+fn check_layers(code: &str, errors: &mut Violations<'_>) {
+    let module = errors.module();
+    if !["src/base", "src/server"].iter().any(|layered| errors.path.starts_with(layered)) {
         return;
     }
-    let layer = |wanted: &str| LAYERS.iter().position(|(name, _)| *name == wanted);
+    let layer = |target: &str| LAYERS.iter().position(|(name, _)| *name == target);
     let Some(own) = layer(&module) else {
-        let what = format!("`{module}` has no layer: add it to LAYERS and ARCHITECTURE.md");
-        return faults.add(0, what);
+        let message = format!("`{module}` has no layer: add it to LAYERS and ARCHITECTURE.md");
+        return errors.add(0, message);
     };
-    for (at, target) in imports(code) {
+    for (pos, target) in imports(code) {
         // Only modules have layers; types defined in lib.rs do not.
         let Some(other) = layer(target) else { continue };
         let allowed = match LAYERS[own].1 {
@@ -213,25 +209,28 @@ fn check_layers(code: &str, faults: &mut Faults<'_>) {
             may_import => may_import.contains(&target),
         };
         if other != own && !allowed {
-            faults.add(at, format!("`{module}` may not import `{target}`"));
+            errors.add(pos, format!("`{module}` may not import `{target}`"));
         }
     }
 }
 
-fn check_floors(code: &str, faults: &mut Faults<'_>) {
-    let Ok(inside) = faults.path.strip_prefix("src/server/node") else { return };
-    let first = inside.components().next().map(|part| part.as_os_str().to_string_lossy());
-    let floor = |wanted: &str| FLOORS.iter().position(|name| *name == wanted);
-    let Some(own) = floor(first.unwrap_or_default().trim_end_matches(".rs")) else { return };
+fn check_node_layers(code: &str, errors: &mut Violations<'_>) {
+    let Ok(relative) = errors.path.strip_prefix("src/server/node") else { return };
+    let first = relative.components().next().map(|part| part.as_os_str().to_string_lossy());
+    let layer = |target: &str| NODE_LAYERS.iter().position(|name| *name == target);
+    let Some(own) = layer(first.unwrap_or_default().trim_end_matches(".rs")) else { return };
     let node = fs::read_to_string("src/server/node.rs").unwrap();
-    let mut named = named_after(code, "node::");
-    if inside.components().count() == 1 {
-        named.extend(named_after(code, "super::"));
+    let mut names = segments_after(code, "node::");
+    if relative.components().count() == 1 {
+        names.extend(segments_after(code, "super::"));
     }
-    for (at, name) in named {
+    for (pos, name) in names {
         let target = exporter(&node, name).unwrap_or(name);
-        if floor(target).is_some_and(|other| other > own) {
-            faults.add(at, format!("`{}` is below `{target}`, and may not import it", FLOORS[own]));
+        if layer(target).is_some_and(|other| other > own) {
+            errors.add(
+                pos,
+                format!("`{}` is below `{target}`, and may not import it", NODE_LAYERS[own]),
+            );
         }
     }
 }
@@ -239,87 +238,87 @@ fn check_floors(code: &str, faults: &mut Faults<'_>) {
 /// Returns the module that a re-exported type comes from, which determines its layer.
 fn exporter<'a>(code: &'a str, name: &str) -> Option<&'a str> {
     let mut exports = code.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next());
-    let has_it = |path: &&str| path.split([':', '{', ',', '}']).any(|part| part.trim() == name);
-    exports.find(has_it).map(head).filter(|_| name.starts_with(char::is_uppercase))
+    let has_name = |path: &&str| path.split([':', '{', ',', '}']).any(|part| part.trim() == name);
+    exports.find(has_name).map(head).filter(|_| name.starts_with(char::is_uppercase))
 }
 
-fn check_words(code: &str, faults: &mut Faults<'_>) {
-    let path = faults.path.clone();
-    let module = faults.module();
+fn check_patterns(code: &str, errors: &mut Violations<'_>) {
+    let path = errors.path.clone();
+    let module = errors.module();
     let is_tool = path.starts_with("src/tools");
-    if DETERMINISTIC.contains(&module.as_str()) && !is_tool && !is_at(&path, NOT_REPLICATED) {
+    if DETERMINISTIC.contains(&module.as_str()) && !is_tool && !is_under(&path, NOT_REPLICATED) {
         for word in NONDETERMINISTIC {
-            for at in occurrences(code, word) {
-                faults.add(at, format!("`{word}` in a module that must be deterministic"));
+            for pos in occurrences(code, word) {
+                errors.add(pos, format!("`{word}` in a module that must be deterministic"));
             }
         }
     }
-    for (word, places, what) in PLACES {
-        if !is_at(&path, places) {
-            for at in occurrences(code, word) {
-                faults.add(at, format!("`{word}`: {what}"));
+    for (word, roots, message) in RESTRICTED {
+        if !is_under(&path, roots) {
+            for pos in occurrences(code, word) {
+                errors.add(pos, format!("`{word}`: {message}"));
             }
         }
     }
-    for at in occurrences(code, "tokio::").into_iter().filter(|_| path.starts_with("src/server")) {
-        let names = code[at..].split([';', '(', '!']).next().unwrap_or_default();
+    for pos in occurrences(code, "tokio::").into_iter().filter(|_| path.starts_with("src/server")) {
+        let names = code[pos..].split([';', '(', '!']).next().unwrap_or_default();
         if names.contains("sync::") && !occurrences(names, "watch").is_empty() {
-            faults
-                .add(at, "nested reads of tokio's watch deadlock; use `base::sync::watch`".into());
+            errors
+                .add(pos, "nested reads of tokio's watch deadlock; use `base::sync::watch`".into());
         }
     }
-    if !is_at(&path, &[STATUS_FILE, OTHER_STATUS]) {
-        for constructor in STATUS {
-            for at in occurrences(code, &format!("Status::{constructor}(")) {
-                faults.add(at, format!("only {STATUS_FILE} may create a status"));
+    if !is_under(&path, &[STATUS_FILE, OTHER_STATUS]) {
+        for constructor in STATUS_CONSTRUCTORS {
+            for pos in occurrences(code, &format!("Status::{constructor}(")) {
+                errors.add(pos, format!("only {STATUS_FILE} may create a status"));
             }
         }
     }
 }
 
 /// Returns whether `path` is one of `roots`, is inside one, or is its module file.
-fn is_at(path: &Path, places: &[&str]) -> bool {
-    places.iter().any(|place| path.starts_with(place) || path == Path::new(&format!("{place}.rs")))
+fn is_under(path: &Path, roots: &[&str]) -> bool {
+    roots.iter().any(|place| path.starts_with(place) || path == Path::new(&format!("{place}.rs")))
 }
 
 /// Returns the offsets of `word`, skipping comments and suffixes of longer identifiers.
 fn occurrences(code: &str, word: &str) -> Vec<usize> {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
-    let stands = |at: &usize| {
-        let line = code[..*at].rsplit('\n').next().unwrap_or_default();
-        let is_end = word.starts_with(is_word) && code[..*at].ends_with(is_word);
-        !is_end && !line.trim_start().starts_with("//")
+    let is_match = |pos: &usize| {
+        let line = code[..*pos].rsplit('\n').next().unwrap_or_default();
+        let is_suffix = word.starts_with(is_word) && code[..*pos].ends_with(is_word);
+        !is_suffix && !line.trim_start().starts_with("//")
     };
-    code.match_indices(word).map(|(at, _)| at).filter(stands).collect()
+    code.match_indices(word).map(|(pos, _)| pos).filter(is_match).collect()
 }
 
 /// Returns the references to workspace modules, with their offsets.
 fn imports(code: &str) -> Vec<(usize, &str)> {
-    ["crate::", "base::"].iter().flat_map(|root| named_after(code, root)).collect()
+    ["crate::", "base::"].iter().flat_map(|root| segments_after(code, root)).collect()
 }
 
 /// Returns the path segments that follow `root`, including in groups (`crate::{a, b::C}`).
-fn named_after<'a>(code: &'a str, root: &str) -> Vec<(usize, &'a str)> {
-    let mut found = Vec::new();
-    for at in occurrences(code, root) {
-        let rest = &code[at + root.len()..];
+fn segments_after<'a>(code: &'a str, root: &str) -> Vec<(usize, &'a str)> {
+    let mut names = Vec::new();
+    for pos in occurrences(code, root) {
+        let rest = &code[pos + root.len()..];
         match rest.strip_prefix('{') {
-            Some(group) => found.extend(heads(group).into_iter().map(|name| (at, name))),
-            None => found.push((at, head(rest))),
+            Some(group) => names.extend(heads(group).into_iter().map(|name| (pos, name))),
+            None => names.push((pos, head(rest))),
         }
     }
-    found
+    names
 }
 
 /// Returns the first segment of each path in a `use` group.
 fn heads(group: &str) -> Vec<&str> {
     let (mut names, mut depth, mut start) = (Vec::new(), 0, 0);
-    for (at, c) in group.char_indices() {
+    for (pos, c) in group.char_indices() {
         match c {
             '{' => depth += 1,
             ',' | '}' if depth == 0 => {
-                names.push(head(group[start..at].trim()));
-                start = at + 1;
+                names.push(head(group[start..pos].trim()));
+                start = pos + 1;
                 if c == '}' {
                     break;
                 }
@@ -336,8 +335,8 @@ fn head(text: &str) -> &str {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
 }
 
-fn visit(folder: &Path, check: &mut dyn FnMut(&Path, &str)) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
+fn visit(dir: &Path, check: &mut dyn FnMut(&Path, &str)) {
+    let Ok(entries) = fs::read_dir(dir) else { return };
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     for path in paths {

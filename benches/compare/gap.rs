@@ -24,7 +24,7 @@ use testkit::{members::Cluster, statistics::quantile};
 const MEMBERS: usize = 3;
 
 /// Interval between writes, and so the resolution of the measurement.
-const PACE: Duration = Duration::from_millis(2);
+const WRITE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Timeout per write. Also bounds the number of writes in flight.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,12 +36,12 @@ const BEFORE: Duration = Duration::from_millis(700);
 const AFTER: Duration = Duration::from_secs(3);
 
 /// Acknowledgements required in the last 500 ms for writes to count as recovered.
-const FLOWING: usize = 100;
+const RECOVERED_WRITES: usize = 100;
 
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
 
 #[derive(Args, Clone, Copy)]
-pub(crate) struct Plan {
+pub(crate) struct GapArgs {
     /// Number of leader kills, and of graceful stops, per server
     #[arg(long, default_value_t = 30)]
     times: usize,
@@ -62,15 +62,15 @@ pub(crate) struct Sample {
 }
 
 /// Measures one server after the other, because even an idle cluster would disturb the other.
-pub(crate) async fn measure(servers: &Servers, plan: Plan) -> anyhow::Result<Vec<Sample>> {
+pub(crate) async fn measure(servers: &Servers, args: GapArgs) -> anyhow::Result<Vec<Sample>> {
     let mut samples = Vec::new();
     for server in [Server::Orrery, Server::Etcd] {
         for fault in [Fault::Kill, Fault::Stop] {
-            println!("{} x {fault:?} of the {server:?} leader", plan.times);
+            println!("{} x {fault:?} of the {server:?} leader", args.times);
             let mut cluster = servers.setup(server, MEMBERS).start().await;
-            let writes = Writes::start(&cluster)?;
-            for _ in 0..plan.times {
-                let gap_millis = one_gap(&mut cluster, fault, &writes).await?;
+            let writes = WriteLoad::start(&cluster)?;
+            for _ in 0..args.times {
+                let gap_millis = measure_gap(&mut cluster, fault, &writes).await?;
                 samples.push(Sample { server, fault, gap_millis });
             }
         }
@@ -78,18 +78,22 @@ pub(crate) async fn measure(servers: &Servers, plan: Plan) -> anyhow::Result<Vec
     Ok(samples)
 }
 
-async fn one_gap(cluster: &mut Cluster, fault: Fault, writes: &Writes) -> anyhow::Result<f64> {
+async fn measure_gap(
+    cluster: &mut Cluster,
+    fault: Fault,
+    writes: &WriteLoad,
+) -> anyhow::Result<f64> {
     let leader = cluster.leader().await;
-    writes.forget();
+    writes.reset();
     sleep(BEFORE).await;
-    let begin = Instant::now();
+    let start = Instant::now();
     match fault {
         Fault::Kill => cluster.kill(&[leader]),
         Fault::Stop => cluster.stop(leader).await,
     }
-    while begin.elapsed() < AFTER || !writes.flow() {
-        anyhow::ensure!(begin.elapsed() < RECOVERY_DEADLINE, "writes did not recover");
-        sleep(PACE).await;
+    while start.elapsed() < AFTER || !writes.is_recovered() {
+        anyhow::ensure!(start.elapsed() < RECOVERY_DEADLINE, "writes did not recover");
+        sleep(WRITE_INTERVAL).await;
     }
     let gap = writes.longest_gap();
     cluster.restart(&[leader]).await.map_err(anyhow::Error::msg)?;
@@ -98,13 +102,13 @@ async fn one_gap(cluster: &mut Cluster, fault: Fault, writes: &Writes) -> anyhow
 }
 
 /// Fixed-rate write load that records acknowledgement times. Stops on drop.
-struct Writes {
+struct WriteLoad {
     acknowledged: Arc<Mutex<Vec<Instant>>>,
     _task: JoinSet<()>,
 }
 
-impl Writes {
-    fn start(cluster: &Cluster) -> anyhow::Result<Writes> {
+impl WriteLoad {
+    fn start(cluster: &Cluster) -> anyhow::Result<WriteLoad> {
         let channels: Result<Vec<Channel>, tonic::transport::Error> = cluster
             .endpoints()
             .into_iter()
@@ -112,21 +116,21 @@ impl Writes {
             .collect();
         let acknowledged = Arc::default();
         let mut task = JoinSet::new();
-        task.spawn(write_steadily(channels?, Arc::clone(&acknowledged)));
-        Ok(Writes { acknowledged, _task: task })
+        task.spawn(write_loop(channels?, Arc::clone(&acknowledged)));
+        Ok(WriteLoad { acknowledged, _task: task })
     }
 
     fn times(&self) -> std::sync::MutexGuard<'_, Vec<Instant>> {
         self.acknowledged.lock().expect("lock poisoned")
     }
 
-    fn forget(&self) {
+    fn reset(&self) {
         self.times().clear();
     }
 
-    fn flow(&self) -> bool {
+    fn is_recovered(&self) -> bool {
         let recent = |at: &&Instant| at.elapsed() < Duration::from_millis(500);
-        self.times().iter().rev().take_while(recent).count() >= FLOWING
+        self.times().iter().rev().take_while(recent).count() >= RECOVERED_WRITES
     }
 
     fn longest_gap(&self) -> Duration {
@@ -135,17 +139,17 @@ impl Writes {
     }
 }
 
-async fn write_steadily(channels: Vec<Channel>, acknowledged: Arc<Mutex<Vec<Instant>>>) {
-    let mut ticks = interval(PACE);
+async fn write_loop(channels: Vec<Channel>, acknowledged: Arc<Mutex<Vec<Instant>>>) {
+    let mut ticks = interval(WRITE_INTERVAL);
     // Do not burst after missed ticks.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut writes = JoinSet::new();
-    for (at, channel) in channels.iter().cycle().enumerate() {
+    for (i, channel) in channels.iter().cycle().enumerate() {
         ticks.tick().await;
         let mut client = KvClient::new(channel.clone());
         let acknowledged = Arc::clone(&acknowledged);
         writes.spawn(async move {
-            let key = format!("{:08}", at % 1000).into();
+            let key = format!("{:08}", i % 1000).into();
             let request = PutRequest { key, value: "value".into(), ..PutRequest::default() };
             if let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, client.put(request)).await {
                 let mut times = acknowledged.lock().expect("lock poisoned");
@@ -160,11 +164,11 @@ pub(crate) fn print(samples: &[Sample]) {
     println!("{:<8} {:<6} {:>5} {:>10} {:>10}", "server", "fault", "times", "p50 ms", "max ms");
     for server in [Server::Orrery, Server::Etcd] {
         for fault in [Fault::Kill, Fault::Stop] {
-            let of_these = samples.iter().filter(|it| it.server == server && it.fault == fault);
-            let mut gaps: Vec<f64> = of_these.map(|sample| sample.gap_millis).collect();
-            let (middle, most) = (quantile(&mut gaps, 0.5), quantile(&mut gaps, 1.0));
+            let matching = samples.iter().filter(|s| s.server == server && s.fault == fault);
+            let mut gaps: Vec<f64> = matching.map(|sample| sample.gap_millis).collect();
+            let (p50, max) = (quantile(&mut gaps, 0.5), quantile(&mut gaps, 1.0));
             let (server, fault) = (format!("{server:?}"), format!("{fault:?}"));
-            println!("{server:<8} {fault:<6} {:>5} {middle:>10.1} {most:>10.1}", gaps.len());
+            println!("{server:<8} {fault:<6} {:>5} {p50:>10.1} {max:>10.1}", gaps.len());
         }
     }
 }

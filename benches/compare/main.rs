@@ -16,9 +16,9 @@ use serde::Serialize;
 use testkit::{machine, members::Setup};
 
 #[derive(Parser)]
-struct Arguments {
+struct Args {
     #[command(subcommand)]
-    measure: Measure,
+    measure: Command,
     /// Path to the etcd binary to compare with
     #[arg(long, env = "ETCD_BIN", global = true)]
     etcd: Option<PathBuf>,
@@ -31,11 +31,11 @@ struct Arguments {
 }
 
 #[derive(Clone, Copy, Subcommand)]
-enum Measure {
+enum Command {
     /// Measure the write gap when the leader is killed or stopped
-    Gap(gap::Plan),
+    Gap(gap::GapArgs),
     /// Measure the write gap and failed requests during a rolling restart
-    Rolling(rolling::Plan),
+    Rolling(rolling::RollingArgs),
 }
 
 /// The servers under comparison, in run order.
@@ -62,20 +62,19 @@ impl Servers {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let arguments = Arguments::parse();
-    let etcd =
-        arguments.etcd.ok_or_else(|| anyhow::anyhow!("--etcd or ETCD_BIN is required"))?;
+    let args = Args::parse();
+    let etcd = args.etcd.ok_or_else(|| anyhow::anyhow!("--etcd or ETCD_BIN is required"))?;
     let servers = Servers { etcd };
-    let _turn = machine::exclusive();
-    match arguments.measure {
-        Measure::Gap(plan) => {
-            let samples = gap::measure(&servers, plan).await?;
+    let _lock = machine::exclusive();
+    match args.measure {
+        Command::Gap(opts) => {
+            let samples = gap::measure(&servers, opts).await?;
             gap::print(&samples);
-            write(arguments.out, "gap.json", &samples)
+            write(args.out, "gap.json", &samples)
         }
-        Measure::Rolling(plan) => {
-            let samples = rolling::measure(&servers, plan).await?;
-            write(arguments.out, "rolling.json", &samples)?;
+        Command::Rolling(opts) => {
+            let samples = rolling::measure(&servers, opts).await?;
+            write(args.out, "rolling.json", &samples)?;
             rolling::print(&samples)
         }
     }

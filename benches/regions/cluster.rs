@@ -42,17 +42,17 @@ struct Endpoint {
 }
 
 /// A running command. On drop it gets SIGTERM and is awaited, so that it can undo its faults.
-pub(crate) struct Running {
-    what: String,
-    said: PathBuf,
+pub(crate) struct Process {
+    cmdline: String,
+    log_path: PathBuf,
     child: Child,
 }
 
 impl Cluster {
     /// Starts a cluster on ephemeral ports, so that several can run at once.
-    pub(crate) async fn up(arguments: &[&str]) -> anyhow::Result<Cluster> {
+    pub(crate) async fn up(args: &[&str]) -> anyhow::Result<Cluster> {
         let cluster = Cluster { dir: tempfile::Builder::new().prefix("regions-").tempdir()? };
-        cluster.run(&[&["up", "--port", "0"], arguments].concat()).await?;
+        cluster.run(&[&["up", "--port", "0"], args].concat()).await?;
         Ok(cluster)
     }
 
@@ -61,37 +61,37 @@ impl Cluster {
     }
 
     /// Runs a command to completion.
-    pub(crate) async fn run(&self, arguments: &[&str]) -> anyhow::Result<()> {
-        self.start(arguments)?.finish().await
+    pub(crate) async fn run(&self, args: &[&str]) -> anyhow::Result<()> {
+        self.start(args)?.finish().await
     }
 
     /// Spawns a command. Its output goes to a file to keep the progress output readable.
-    pub(crate) fn start(&self, arguments: &[&str]) -> anyhow::Result<Running> {
-        let what = format!("orrery {}", arguments.join(" "));
-        println!("  {what}");
-        let said = self.path("said");
-        let log = File::options().create(true).append(true).open(&said)?;
+    pub(crate) fn start(&self, args: &[&str]) -> anyhow::Result<Process> {
+        let cmdline = format!("orrery {}", args.join(" "));
+        println!("  {cmdline}");
+        let log_path = self.path("said");
+        let log = File::options().create(true).append(true).open(&log_path)?;
         let mut command = Command::new(server_under_test());
-        command.current_dir(self.dir.path()).args(arguments).stdin(Stdio::null());
+        command.current_dir(self.dir.path()).args(args).stdin(Stdio::null());
         let child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
-        Ok(Running { what, said, child })
+        Ok(Process { cmdline, log_path, child })
     }
 
     /// Runs `orrery sla` against all regions while `fault` runs, and returns its report.
     pub(crate) async fn probe_during(
         &self,
-        arguments: &[&str],
-        broken: impl Future<Output = anyhow::Result<()>>,
+        args: &[&str],
+        fault: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<Report> {
-        let sla = [&["sla", "--for", "24h", "--report", "report"], arguments].concat();
+        let sla = [&["sla", "--for", "24h", "--report", "report"], args].concat();
         let mut sla = self.start(&sla)?;
         // Record a baseline before and after the fault.
-        let aside = Duration::from_secs(2);
-        tokio::time::sleep(aside).await;
-        broken.await?;
-        tokio::time::sleep(aside).await;
-        sla.tell(Signal::SIGTERM);
-        sla.end().await?;
+        let margin = Duration::from_secs(2);
+        tokio::time::sleep(margin).await;
+        fault.await?;
+        tokio::time::sleep(margin).await;
+        sla.signal(Signal::SIGTERM);
+        sla.wait().await?;
         self.report()
     }
 
@@ -117,11 +117,11 @@ impl Cluster {
     }
 
     /// Copies the report files of the last run to `dir`.
-    pub(crate) fn keep_report(&self, folder: &Path, name: &str) -> anyhow::Result<()> {
-        fs::create_dir_all(folder)?;
+    pub(crate) fn save_report(&self, dir: &Path, name: &str) -> anyhow::Result<()> {
+        fs::create_dir_all(dir)?;
         for extension in ["html", "json", "jsonl", "svg"] {
-            let kept = folder.join(name).with_added_extension(extension);
-            fs::copy(self.path("report").with_added_extension(extension), kept)?;
+            let dest = dir.join(name).with_added_extension(extension);
+            fs::copy(self.path("report").with_added_extension(extension), dest)?;
         }
         Ok(())
     }
@@ -136,24 +136,24 @@ impl Drop for Cluster {
     }
 }
 
-impl Running {
+impl Process {
     pub(crate) async fn finish(mut self) -> anyhow::Result<()> {
         let status = self.child.wait().await?;
-        let said = fs::read_to_string(&self.said)?;
-        let last = said.lines().next_back().unwrap_or_default();
-        ensure!(status.success(), "{}: {status}: {last}", self.what);
+        let output = fs::read_to_string(&self.log_path)?;
+        let last = output.lines().next_back().unwrap_or_default();
+        ensure!(status.success(), "{}: {status}: {last}", self.cmdline);
         Ok(())
     }
 
     /// Waits for exit, accepting any exit code. `orrery sla` uses it for findings, which are also
     /// in its report.
-    pub(crate) async fn end(mut self) -> anyhow::Result<()> {
+    pub(crate) async fn wait(mut self) -> anyhow::Result<()> {
         let status = self.child.wait().await?;
-        ensure!(status.code().is_some(), "{}: {status}", self.what);
+        ensure!(status.code().is_some(), "{}: {status}", self.cmdline);
         Ok(())
     }
 
-    fn tell(&mut self, signal: Signal) {
+    fn signal(&mut self, signal: Signal) {
         // The child has not been reaped, so its PID cannot have been reused.
         if let Some(pid) = self.child.id() {
             let _ = kill(Pid::from_raw(pid as i32), signal);
@@ -161,9 +161,9 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for Process {
     fn drop(&mut self) {
-        self.tell(Signal::SIGTERM);
+        self.signal(Signal::SIGTERM);
         while matches!(self.child.try_wait(), Ok(None)) {
             std::thread::sleep(Duration::from_millis(20));
         }

@@ -2,24 +2,24 @@
 
 use std::path::Path;
 
-use crate::{Extent, drill};
+use crate::{Config, drill};
 
-const PICTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/region-lost.svg");
+const CHART_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/region-lost.svg");
 
 /// Equal time before, during and after the outage.
 const SCHEDULE: drill::Schedule =
-    drill::Schedule { name: "picture", all: "90s", before_seconds: 30, lost: "30s" };
+    drill::Schedule { name: "picture", total: "90s", before_seconds: 30, outage: "30s" };
 
-pub(crate) async fn make(extent: &Extent) -> anyhow::Result<()> {
-    let (ours, etcd) = drill::clusters(extent).await?;
-    drill::lose_both(&ours, etcd.as_ref(), SCHEDULE).await?;
+pub(crate) async fn generate(config: &Config) -> anyhow::Result<()> {
+    let (orrery, etcd) = drill::clusters(config).await?;
+    drill::run_both(&orrery, etcd.as_ref(), SCHEDULE).await?;
     if let Some(etcd) = &etcd {
-        std::fs::copy(etcd.path("report.jsonl"), ours.path("etcd.jsonl"))?;
+        std::fs::copy(etcd.path("report.jsonl"), orrery.path("etcd.jsonl"))?;
     }
-    let beside = if etcd.is_some() { &["--beside", "etcd.jsonl"][..] } else { &[] };
-    let again = ["sla", "--from", "report.jsonl", "--report", "report"];
-    ours.start(&[&again[..], beside].concat())?.end().await?;
-    std::fs::copy(ours.path("report.svg"), PICTURE)?;
-    println!("  {}", Path::new(PICTURE).display());
+    let baseline = if etcd.is_some() { &["--beside", "etcd.jsonl"][..] } else { &[] };
+    let render = ["sla", "--from", "report.jsonl", "--report", "report"];
+    orrery.start(&[&render[..], baseline].concat())?.wait().await?;
+    std::fs::copy(orrery.path("report.svg"), CHART_PATH)?;
+    println!("  {}", Path::new(CHART_PATH).display());
     Ok(())
 }

@@ -4,34 +4,34 @@ use anyhow::{Context, ensure};
 use orrery_plot::markup::grouped;
 
 use crate::{
-    Extent,
+    Config,
     cluster::Cluster,
-    report::Act,
-    results::{Line, Measured},
+    report::Op,
+    results::{Line, Measurement},
 };
 
 const KINDS: &str = "kill,pause,lose-zone,lose-region,isolate,isolate-member,slow,cut,switch";
 
 /// Minimum number of faults of each kind.
-const TIMES_LEAST: usize = 5;
+const MIN_PER_KIND: usize = 5;
 
-const MINUTES_LEAST: f64 = 30.0;
+const MIN_MINUTES: f64 = 30.0;
 
-pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
+pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
     let cluster = Cluster::up(&[]).await?;
-    let drill = ["chaos", "drill", "--kinds", KINDS, "--faults", extent.of("100", "9")];
-    let long = ["--for", extent.of("8s", "3s"), "--settle", extent.of("9s", "2s")];
-    let drill = [&drill[..], &long].concat();
+    let drill = ["chaos", "drill", "--kinds", KINDS, "--faults", config.pick("100", "9")];
+    let timing = ["--for", config.pick("8s", "3s"), "--settle", config.pick("9s", "2s")];
+    let drill = [&drill[..], &timing].concat();
     let report = cluster.probe_during(&["--rate", "10"], cluster.run(&drill)).await?;
-    let writes = report.row(None, Act::Write).context("nothing was written")?.tally.done;
+    let writes = report.row(None, Op::Write).context("nothing was written")?.tally.done;
     let kinds: Vec<usize> =
-        report.gaps.iter().filter(|it| it.act == Act::Write).map(|it| it.faults).collect();
-    let (faults, least): (usize, usize) =
+        report.gaps.iter().filter(|g| g.act == Op::Write).map(|g| g.faults).collect();
+    let (faults, min): (usize, usize) =
         (kinds.iter().sum(), kinds.iter().copied().min().unwrap_or_default());
     let minutes = report.run.seconds / 60.0;
-    if !extent.is_quick {
-        ensure!(least >= TIMES_LEAST, "a fault kind occurred only {least} times");
-        ensure!(minutes >= MINUTES_LEAST, "the run lasted only {minutes:.1} minutes");
+    if !config.is_quick {
+        ensure!(min >= MIN_PER_KIND, "a fault kind occurred only {min} times");
+        ensure!(minutes >= MIN_MINUTES, "the run lasted only {minutes:.1} minutes");
     }
     let reads: u64 = report.consistency.iter().map(|level| level.reads).sum();
     let violations: u64 = report.consistency.iter().map(|level| level.violations).sum();
@@ -41,7 +41,7 @@ pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
     };
     let lost = Line {
         objective: format!(
-            "acknowledged writes lost over {faults} faults, {least} or more of each of {} kinds",
+            "acknowledged writes lost over {faults} faults, {min} or more of each of {} kinds",
             kinds.len()
         ),
         target: "0".to_owned(),
@@ -49,12 +49,12 @@ pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
         is_met: report.run.lost == 0 && report.run.unread == 0,
         etcd: None,
     };
-    let broken = Line {
+    let violated = Line {
         objective: format!("reads that broke their level's promise in these {minutes:.0} minutes"),
         target: "0".to_owned(),
         measured: format!("{violations} of {}", grouped(reads)),
         is_met: violations == 0,
         etcd: None,
     };
-    Ok(Measured::new(vec![lost, broken]))
+    Ok(Measurement::new(vec![lost, violated]))
 }

@@ -10,17 +10,17 @@ use anyhow::Context;
 use orrery_plot::markup::grouped;
 
 use crate::{
-    Extent,
+    Config,
     cluster::Cluster,
-    report::{Act, Gaps, Tally},
-    results::{Line, Measured, seconds},
+    report::{Counts, Gaps, Op},
+    results::{Line, Measurement, seconds},
 };
 
 /// Writes per second per region. With 3 regions, the resolution is 7 ms.
 const RATE: &str = "50";
 
 /// etcd is only a baseline, so it gets a third as many faults to save time.
-const ETCD_SHARE: usize = 3;
+const ETCD_DIVISOR: usize = 3;
 
 /// Flags for three regions on one continent.
 pub(crate) const REGIONAL: [&str; 4] = [
@@ -36,10 +36,10 @@ struct Case {
     /// Fault name for `orrery chaos drill`.
     kind: &'static str,
     /// Fault label in the `orrery sla` report.
-    what: &'static str,
+    label: &'static str,
     /// Flags of `orrery up`.
     network: &'static [&'static str],
-    lasting: Duration,
+    duration: Duration,
     settle: Duration,
     times: usize,
     /// Gap objectives, in seconds.
@@ -47,44 +47,44 @@ struct Case {
     max_below: f64,
 }
 
-pub(crate) async fn switch(extent: &Extent) -> anyhow::Result<Measured> {
+pub(crate) async fn switch(config: &Config) -> anyhow::Result<Measurement> {
     let case = Case {
         objective: "planned switch of the write region: longest write gap, p50 and maximum",
         kind: "switch",
-        what: "planned switch",
+        label: "planned switch",
         network: &[],
-        lasting: Duration::from_secs(2),
+        duration: Duration::from_secs(2),
         settle: Duration::from_secs(2),
         times: 30,
         p50_below: None,
         max_below: 1.0,
     };
-    Ok(Measured::new(case.measure(extent).await?))
+    Ok(Measurement::new(case.measure(config).await?))
 }
 
-pub(crate) async fn kill(extent: &Extent) -> anyhow::Result<Measured> {
+pub(crate) async fn kill(config: &Config) -> anyhow::Result<Measurement> {
     let case = Case {
         objective: "the leader's process killed, regional delays: write gap, p50 and maximum",
         kind: "kill",
-        what: "member killed",
+        label: "member killed",
         network: &REGIONAL,
-        lasting: Duration::from_secs(3),
+        duration: Duration::from_secs(3),
         // Leadership returns to the write region after 3 s.
         settle: Duration::from_secs(5),
         times: 100,
         p50_below: Some(0.3),
         max_below: 1.5,
     };
-    Ok(Measured::new(case.measure(extent).await?))
+    Ok(Measurement::new(case.measure(config).await?))
 }
 
-pub(crate) async fn isolate(extent: &Extent) -> anyhow::Result<Measured> {
+pub(crate) async fn isolate(config: &Config) -> anyhow::Result<Measurement> {
     let regional = Case {
         objective: "the leader's region isolated, regional delays: write gap, p50 and maximum",
         kind: "isolate",
-        what: "region isolated",
+        label: "region isolated",
         network: &REGIONAL,
-        lasting: Duration::from_secs(5),
+        duration: Duration::from_secs(5),
         settle: Duration::from_secs(5),
         times: 30,
         p50_below: None,
@@ -93,70 +93,70 @@ pub(crate) async fn isolate(extent: &Extent) -> anyhow::Result<Measured> {
     let global = Case {
         objective: "the same at global delays",
         network: &[],
-        lasting: Duration::from_secs(12),
+        duration: Duration::from_secs(12),
         max_below: 2.5,
         ..regional
     };
-    let (regional, global) = (regional.measure(extent).await?, global.measure(extent).await?);
-    Ok(Measured::new([regional, global].concat()))
+    let (regional, global) = (regional.measure(config).await?, global.measure(config).await?);
+    Ok(Measurement::new([regional, global].concat()))
 }
 
 /// Client-side results, excluding clients in a lost region.
-struct Seen {
+struct CaseResult {
     gaps: Gaps,
-    writes: Tally,
+    writes: Counts,
 }
 
 impl Case {
-    async fn measure(&self, extent: &Extent) -> anyhow::Result<Vec<Line>> {
-        let times = extent.of(self.times, 3);
-        let ours = self.see(times, &[]).await?;
-        let etcd = match extent.etcd_flags() {
-            Some(flags) => Some(self.see(times.div_ceil(ETCD_SHARE), &flags).await?),
+    async fn measure(&self, config: &Config) -> anyhow::Result<Vec<Line>> {
+        let times = config.pick(self.times, 3);
+        let orrery = self.run(times, &[]).await?;
+        let etcd = match config.etcd_flags() {
+            Some(flags) => Some(self.run(times.div_ceil(ETCD_DIVISOR), &flags).await?),
             None => None,
         };
-        let gaps = |Seen { gaps, .. }: &Seen| {
+        let gaps = |CaseResult { gaps, .. }: &CaseResult| {
             format!("{} / {} of {}", seconds(gaps.p50), seconds(gaps.max), gaps.faults)
         };
         let target = match self.p50_below {
             Some(p50) => format!("< {} / {}", seconds(p50), seconds(self.max_below)),
             None => format!("< {}", seconds(self.max_below)),
         };
-        let is_met = ours.gaps.max < self.max_below
-            && self.p50_below.is_none_or(|below| ours.gaps.p50 < below);
-        let waiting = Line {
+        let is_met = orrery.gaps.max < self.max_below
+            && self.p50_below.is_none_or(|below| orrery.gaps.p50 < below);
+        let gap_line = Line {
             objective: self.objective.to_owned(),
             target,
-            measured: gaps(&ours),
+            measured: gaps(&orrery),
             is_met,
             etcd: etcd.as_ref().map(gaps),
         };
-        let failed = |Seen { writes, .. }: &Seen| {
+        let failed = |CaseResult { writes, .. }: &CaseResult| {
             format!("{} of {}", writes.failed, grouped(writes.done + writes.failed))
         };
-        let failing = Line {
+        let failure_line = Line {
             objective: "the same: writes that failed".to_owned(),
             target: "0".to_owned(),
-            measured: failed(&ours),
-            is_met: ours.writes.failed == 0,
+            measured: failed(&orrery),
+            is_met: orrery.writes.failed == 0,
             etcd: etcd.as_ref().map(failed),
         };
-        Ok(vec![waiting, failing])
+        Ok(vec![gap_line, failure_line])
     }
 
-    async fn see(&self, times: usize, server: &[String]) -> anyhow::Result<Seen> {
+    async fn run(&self, times: usize, server: &[String]) -> anyhow::Result<CaseResult> {
         let server = server.iter().map(String::as_str);
         let flags: Vec<&str> = self.network.iter().copied().chain(server).collect();
         let cluster = Cluster::up(&flags).await?;
         let times = times.to_string();
-        let (lasting, settle) = (milliseconds(self.lasting), milliseconds(self.settle));
+        let (duration, settle) = (milliseconds(self.duration), milliseconds(self.settle));
         let drill = ["chaos", "drill", "--kinds", self.kind, "--leader", "--faults", &times];
-        let drill = [&drill[..], &["--for", &lasting, "--settle", &settle]].concat();
+        let drill = [&drill[..], &["--for", &duration, "--settle", &settle]].concat();
         let writes = ["--rate", RATE, "--levels", "none"];
         let report = cluster.probe_during(&writes, cluster.run(&drill)).await?;
-        let gaps = report.write_gaps(self.what).context("no fault was injected")?;
-        let writes = report.row(None, Act::Write).context("nothing was written")?.tally;
-        Ok(Seen { gaps, writes })
+        let gaps = report.write_gaps(self.label).context("no fault was injected")?;
+        let writes = report.row(None, Op::Write).context("nothing was written")?.tally;
+        Ok(CaseResult { gaps, writes })
     }
 }
 

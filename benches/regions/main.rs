@@ -22,13 +22,13 @@ use clap::{Parser, ValueEnum};
 use testkit::machine;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::results::{Measured, Results};
+use crate::results::{Measurement, Results};
 
 #[derive(Parser)]
-struct Arguments {
+struct Args {
     /// Scenarios to run [default: those without a saved result]
     #[arg(value_enum, value_delimiter = ',')]
-    rows: Vec<Row>,
+    rows: Vec<Scenario>,
     /// Run shortened scenarios without saving results
     #[arg(long)]
     quick: bool,
@@ -48,7 +48,7 @@ struct Arguments {
 
 /// Benchmark scenarios, in table order (shortest first).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Row {
+enum Scenario {
     /// Time from cluster creation to the first write
     Start,
     /// Planned switches of the write region
@@ -68,15 +68,15 @@ enum Row {
 }
 
 /// Options shared by all scenarios.
-struct Extent {
+struct Config {
     is_quick: bool,
     etcd: Option<PathBuf>,
 }
 
-impl Extent {
+impl Config {
     /// Returns `quick` in quick mode, otherwise `full`.
-    fn of<T>(&self, whole: T, quick: T) -> T {
-        if self.is_quick { quick } else { whole }
+    fn pick<T>(&self, full: T, quick: T) -> T {
+        if self.is_quick { quick } else { full }
     }
 
     /// Returns the `orrery up` flags that run etcd members, if etcd is configured.
@@ -86,7 +86,7 @@ impl Extent {
     }
 }
 
-impl Row {
+impl Scenario {
     fn name(self) -> String {
         self.to_possible_value().expect("no variant is skipped").get_name().to_owned()
     }
@@ -94,38 +94,38 @@ impl Row {
     /// Returns the approximate run time, including etcd.
     fn minutes(self) -> u32 {
         match self {
-            Row::Start => 1,
-            Row::Switch | Row::Members => 4,
-            Row::Kill => 22,
-            Row::Isolate => 22,
-            Row::Reads => 5,
-            Row::Faults => 38,
-            Row::Drill => 62,
+            Scenario::Start => 1,
+            Scenario::Switch | Scenario::Members => 4,
+            Scenario::Kill => 22,
+            Scenario::Isolate => 22,
+            Scenario::Reads => 5,
+            Scenario::Faults => 38,
+            Scenario::Drill => 62,
         }
     }
 
     /// Returns whether the scenario appears in the README.
     fn is_headline(self) -> bool {
-        matches!(self, Row::Start | Row::Switch | Row::Kill)
+        matches!(self, Scenario::Start | Scenario::Switch | Scenario::Kill)
     }
 
-    async fn measure(self, extent: &Extent) -> anyhow::Result<Measured> {
+    async fn measure(self, config: &Config) -> anyhow::Result<Measurement> {
         match self {
-            Row::Start => start::measure(extent).await,
-            Row::Switch => gaps::switch(extent).await,
-            Row::Kill => gaps::kill(extent).await,
-            Row::Isolate => gaps::isolate(extent).await,
-            Row::Reads => reads::measure(extent).await,
-            Row::Members => members::measure(extent).await,
-            Row::Faults => faults::measure(extent).await,
-            Row::Drill => drill::measure(extent).await,
+            Scenario::Start => start::measure(config).await,
+            Scenario::Switch => gaps::switch(config).await,
+            Scenario::Kill => gaps::kill(config).await,
+            Scenario::Isolate => gaps::isolate(config).await,
+            Scenario::Reads => reads::measure(config).await,
+            Scenario::Members => members::measure(config).await,
+            Scenario::Faults => faults::measure(config).await,
+            Scenario::Drill => drill::measure(config).await,
         }
     }
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    match run(Arguments::parse()).await {
+    match run(Args::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error:#}");
@@ -134,55 +134,56 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run(arguments: Arguments) -> anyhow::Result<()> {
+async fn run(args: Args) -> anyhow::Result<()> {
     let results = Results::open()?;
-    if arguments.tables {
+    if args.tables {
         return results.write_tables();
     }
-    let etcd = arguments.etcd.map(std::path::absolute).transpose()?;
-    let extent = Extent { is_quick: arguments.quick, etcd };
-    let _turn = machine::exclusive();
+    let etcd = args.etcd.map(std::path::absolute).transpose()?;
+    let config = Config { is_quick: args.quick, etcd };
+    let _lock = machine::exclusive();
     let mut stop = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let work = async {
-        match arguments.picture {
-            true => diagram::make(&extent).await,
-            false => measure(&arguments.rows, &extent, &results).await,
+        match args.picture {
+            true => diagram::generate(&config).await,
+            false => measure(&args.rows, &config, &results).await,
         }
     };
     // Dropping the work tears down its clusters.
     tokio::select! {
-        done = work => done,
+        result = work => result,
         _ = stop.0.recv() => anyhow::bail!("interrupted; results so far are kept"),
         _ = stop.1.recv() => anyhow::bail!("terminated; results so far are kept"),
     }
 }
 
-async fn measure(rows: &[Row], extent: &Extent, results: &Results) -> anyhow::Result<()> {
-    let is_wanted = |row: &Row| match rows {
-        [] => extent.is_quick || !results.has(*row),
-        rows => rows.contains(row),
+async fn measure(scenarios: &[Scenario], config: &Config, results: &Results) -> anyhow::Result<()> {
+    let filter = |scenario: &Scenario| match scenarios {
+        [] => config.is_quick || !results.has(*scenario),
+        scenarios => scenarios.contains(scenario),
     };
-    let wanted: Vec<Row> = Row::value_variants().iter().copied().filter(is_wanted).collect();
+    let selected: Vec<Scenario> =
+        Scenario::value_variants().iter().copied().filter(filter).collect();
     let mut failed = Vec::new();
-    for row in wanted {
-        match extent.is_quick {
-            true => println!("{}", row.name()),
-            false => println!("{}, about {} minutes", row.name(), row.minutes()),
+    for scenario in selected {
+        match config.is_quick {
+            true => println!("{}", scenario.name()),
+            false => println!("{}, about {} minutes", scenario.name(), scenario.minutes()),
         }
         let (machine, commit) = (machine::description(), testkit::tool::commit());
-        match row.measure(extent).await {
-            Ok(measured) => {
-                let measured = measured.on(machine, commit);
-                measured.print();
-                if !extent.is_quick {
-                    results.keep(row, &measured)?;
+        match scenario.measure(config).await {
+            Ok(result) => {
+                let result = result.with_origin(machine, commit);
+                result.print();
+                if !config.is_quick {
+                    results.save(scenario, &result)?;
                     results.write_tables()?;
                 }
             }
             // Continue with the remaining scenarios.
             Err(error) => {
                 println!("  not measured: {error:#}");
-                failed.push(row.name());
+                failed.push(scenario.name());
             }
         }
     }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use orrery_plot::markup::grouped;
 
 use crate::{
-    Extent,
+    Config,
     cluster::Cluster,
-    results::{Line, Measured, seconds},
+    results::{Line, Measurement, seconds},
 };
 use testkit::steady_load::Load;
 
@@ -15,32 +15,33 @@ const THREE: &str = "eastus,westeurope,japaneast";
 const FIVE: &str = "eastus,westeurope,japaneast,centralus,uksouth";
 
 /// Interval between requests in each region.
-const PACE: Duration = Duration::from_millis(20);
+const INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
+pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
     let cluster = Cluster::up(&["--regions", THREE]).await?;
     // Clients know only the initial members, as with a static endpoint list.
     let regions = cluster.connections()?;
-    let loads: Vec<Load> = regions.into_iter().map(|members| Load::start(members, PACE)).collect();
-    let between = Duration::from_secs(extent.of(10, 2));
+    let loads: Vec<Load> =
+        regions.into_iter().map(|members| Load::start(members, INTERVAL)).collect();
+    let pause = Duration::from_secs(config.pick(10, 2));
     for regions in [FIVE, THREE] {
-        tokio::time::sleep(between).await;
+        tokio::time::sleep(pause).await;
         cluster.run(&["up", "--regions", regions]).await?;
     }
-    tokio::time::sleep(between).await;
-    let (mut requests, mut repeated, mut failed) = (0, 0, Vec::new());
+    tokio::time::sleep(pause).await;
+    let (mut requests, mut retried, mut failed) = (0, 0, Vec::new());
     let mut longest = Duration::ZERO;
     for load in loads {
-        let mut told = load.finish().await;
-        requests += told.requests;
-        repeated += told.repeated;
-        longest = longest.max(told.longest_gap());
-        failed.append(&mut told.failed);
+        let mut stats = load.finish().await;
+        requests += stats.requests;
+        retried += stats.retries;
+        longest = longest.max(stats.longest_gap());
+        failed.append(&mut stats.failed);
     }
-    for why in &failed {
-        println!("  failed: {why}");
+    for reason in &failed {
+        println!("  failed: {reason}");
     }
-    Ok(Measured::new(vec![Line {
+    Ok(Measurement::new(vec![Line {
         objective: "three members, five, three again: requests that failed at clients that retry"
             .to_owned(),
         target: "0".to_owned(),
@@ -48,7 +49,7 @@ pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
             "{} of {}; {} were repeated; a region's longest write gap was {}",
             failed.len(),
             grouped(requests),
-            grouped(repeated),
+            grouped(retried),
             seconds(longest.as_secs_f64())
         ),
         is_met: failed.is_empty(),

@@ -7,84 +7,84 @@ use base::types::Level;
 use orrery_plot::markup::grouped;
 
 use crate::{
-    Extent,
+    Config,
     cluster::Cluster,
-    report::{Act, Report},
-    results::{Line, Measured, milliseconds},
+    report::{Op, Report},
+    results::{Line, Measurement, milliseconds},
 };
 
 /// Allowed latency of a linearizable read on top of its round trips.
 const ALLOWANCE_MS: f64 = 2.0;
 
 /// Latency objective for region-local reads.
-const AT_HOME_MS: f64 = 10.0;
+const LOCAL_MS: f64 = 10.0;
 
 /// Time for a new cluster to measure its peer latencies.
-const SETTLED: Duration = Duration::from_secs(15);
+const SETTLE_TIME: Duration = Duration::from_secs(15);
 
-const AT_HOME: [Level; 3] = [Level::Bounded, Level::Session, Level::Prefix];
+const LOCAL_LEVELS: [Level; 3] = [Level::Bounded, Level::Session, Level::Prefix];
 
-pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
+pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
     let cluster = Cluster::up(&[]).await?;
     // Election timing is tuned in the first seconds, which can briefly move the leader.
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     cluster.run(&["chaos", "switch", "eastus"]).await?;
-    let healthy = ["sla", "--rate", "20", "--report", "report", "--for", extent.of("2m", "10s")];
-    cluster.start(&healthy)?.end().await?;
+    let healthy = ["sla", "--rate", "20", "--report", "report", "--for", config.pick("2m", "10s")];
+    cluster.start(&healthy)?.wait().await?;
     let healthy = cluster.report()?;
     let mut lines = strong(&healthy)?;
-    lines.push(at_home(&healthy)?);
-    lines.push(cut_off(&cluster, extent, &healthy).await?);
-    Ok(Measured::new(lines))
+    lines.push(local(&healthy)?);
+    lines.push(isolated(&cluster, config, &healthy).await?);
+    Ok(Measurement::new(lines))
 }
 
 /// Evaluates linearizable reads. The region policy places the leader in the first region.
 fn strong(report: &Report) -> anyhow::Result<Vec<Line>> {
     let mut lines = Vec::new();
-    for (place, region) in report.run.regions.iter().enumerate() {
-        let others = |place: usize| {
-            let times = report.run.round_trips_ms[place].iter().enumerate();
-            times.filter(move |(other, _)| *other != place).map(|(_, time)| *time)
+    for (i, region) in report.run.regions.iter().enumerate() {
+        let others = |i: usize| {
+            let times = report.run.round_trips_ms[i].iter().enumerate();
+            times.filter(move |(other, _)| *other != i).map(|(_, time)| *time)
         };
-        let (objective, round_trip) = match place {
+        let (objective, round_trip) = match i {
             0 => {
                 let nearest = others(0).fold(f64::INFINITY, f64::min);
                 ("the leader's region: round trip to the nearest quorum", nearest)
             }
-            _ => ("another region: round trip to the leader", report.run.round_trips_ms[place][0]),
+            _ => ("another region: round trip to the leader", report.run.round_trips_ms[i][0]),
         };
-        let row = report.row(Some(&region.name), Act::Read(Level::Strong));
+        let row = report.row(Some(&region.name), Op::Read(Level::Strong));
         let (p50, p99) = row.and_then(|row| row.p50.zip(row.p99)).context("no strong reads")?;
-        let most = round_trip + ALLOWANCE_MS;
+        let max = round_trip + ALLOWANCE_MS;
         lines.push(Line {
             objective: format!("strong read in {}, {objective} + 2 ms: p50 and p99", region.name),
-            target: format!("p50 ≤ {most:.0} ms"),
+            target: format!("p50 ≤ {max:.0} ms"),
             measured: format!("{} / {}", milliseconds(p50), milliseconds(p99)),
-            is_met: p50 as f64 / 1e6 <= most,
+            is_met: p50 as f64 / 1e6 <= max,
             etcd: None,
         });
     }
     Ok(lines)
 }
 
-fn at_home(report: &Report) -> anyhow::Result<Line> {
+fn local(report: &Report) -> anyhow::Result<Line> {
     let rows = report.rows.iter().filter(|row| row.region.is_some());
-    let rows = rows.filter(|row| AT_HOME.map(Act::Read).contains(&row.act));
+    let rows = rows.filter(|row| LOCAL_LEVELS.map(Op::Read).contains(&row.act));
     let slowest = rows.map(|row| row.p99).collect::<Option<Vec<u64>>>().unwrap_or_default();
     let slowest = slowest.into_iter().max().context("no local reads")?;
     Ok(Line {
         objective: "bounded, session and prefix reads in any region: the worst p99".to_owned(),
-        target: format!("< {AT_HOME_MS:.0} ms"),
+        target: format!("< {LOCAL_MS:.0} ms"),
         measured: milliseconds(slowest),
-        is_met: (slowest as f64) < AT_HOME_MS * 1e6,
+        is_met: (slowest as f64) < LOCAL_MS * 1e6,
         etcd: None,
     })
 }
 
 /// Partitions each region in turn while its clients keep reading.
-async fn cut_off(cluster: &Cluster, extent: &Extent, healthy: &Report) -> anyhow::Result<Line> {
-    let seconds = extent.of("15s", "5s");
-    let cuts = async {
+async fn isolated(cluster: &Cluster, config: &Config, healthy: &Report) -> anyhow::Result<Line> {
+    let seconds = config.pick("15s", "5s");
+    let partitions = async {
         for region in &healthy.run.regions {
             cluster.run(&["chaos", "isolate", &region.name, "--for", seconds]).await?;
         }
@@ -92,9 +92,9 @@ async fn cut_off(cluster: &Cluster, extent: &Extent, healthy: &Report) -> anyhow
     };
     // The staleness bound exceeds the partition, so every read must succeed.
     let reads = ["--rate", "20", "--levels", "bounded,session,prefix", "--max-staleness", "60s"];
-    let report = cluster.probe_during(&reads, cuts).await?;
+    let report = cluster.probe_during(&reads, partitions).await?;
     let rows = report.rows.iter().filter(|row| row.region.is_some());
-    let rows: Vec<_> = rows.filter(|row| matches!(row.act, Act::Read(_))).collect();
+    let rows: Vec<_> = rows.filter(|row| matches!(row.act, Op::Read(_))).collect();
     let (done, failed): (u64, u64) = (
         rows.iter().map(|row| row.tally.done).sum(),
         rows.iter().map(|row| row.tally.failed).sum(),

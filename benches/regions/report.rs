@@ -9,7 +9,7 @@ pub(crate) struct Report {
     pub(crate) run: Run,
     pub(crate) rows: Vec<Row>,
     pub(crate) gaps: Vec<Gaps>,
-    pub(crate) consistency: Vec<Attained>,
+    pub(crate) consistency: Vec<LevelStats>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -29,7 +29,7 @@ pub(crate) struct Region {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Act {
+pub(crate) enum Op {
     Write,
     Read(Level),
 }
@@ -39,8 +39,8 @@ pub(crate) enum Act {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {
     pub(crate) region: Option<String>,
-    pub(crate) act: Act,
-    pub(crate) tally: Tally,
+    pub(crate) act: Op,
+    pub(crate) tally: Counts,
     pub(crate) availability_hours: f64,
     /// In nanoseconds.
     pub(crate) p50: Option<u64>,
@@ -48,7 +48,7 @@ pub(crate) struct Row {
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
-pub(crate) struct Tally {
+pub(crate) struct Counts {
     pub(crate) done: u64,
     pub(crate) failed: u64,
 }
@@ -57,25 +57,25 @@ pub(crate) struct Tally {
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Gaps {
     pub(crate) what: String,
-    pub(crate) act: Act,
+    pub(crate) act: Op,
     pub(crate) faults: usize,
     pub(crate) p50: f64,
     pub(crate) max: f64,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct Attained {
+pub(crate) struct LevelStats {
     pub(crate) reads: u64,
     pub(crate) violations: u64,
 }
 
 impl Report {
     /// Returns the write gaps for the fault kind `label`.
-    pub(crate) fn write_gaps(&self, what: &str) -> Option<Gaps> {
-        self.gaps.iter().find(|gaps| gaps.what == what && gaps.act == Act::Write).cloned()
+    pub(crate) fn write_gaps(&self, label: &str) -> Option<Gaps> {
+        self.gaps.iter().find(|gaps| gaps.what == label && gaps.act == Op::Write).cloned()
     }
 
-    pub(crate) fn row(&self, region: Option<&str>, act: Act) -> Option<&Row> {
-        self.rows.iter().find(|row| row.region.as_deref() == region && row.act == act)
+    pub(crate) fn row(&self, region: Option<&str>, op: Op) -> Option<&Row> {
+        self.rows.iter().find(|row| row.region.as_deref() == region && row.act == op)
     }
 }

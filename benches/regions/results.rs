@@ -9,9 +9,9 @@ use anyhow::Context;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::Row;
+use crate::Scenario;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/regions");
+const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/regions");
 const README: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
 
 /// Markers around the generated table in the README.
@@ -19,8 +19,8 @@ const README_BEGIN: &str = "<!-- made by `make region-tables` -->\n";
 const README_END: &str = "<!-- end -->\n";
 
 /// Text before and after the table on the results page.
-const ABOVE: &str = include_str!("above.md");
-const BELOW: &str = include_str!("below.md");
+const HEADER: &str = include_str!("above.md");
+const FOOTER: &str = include_str!("below.md");
 
 /// One objective and its measured value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub(crate) struct Line {
 
 /// Results of one scenario, and where they were measured.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Measured {
+pub(crate) struct Measurement {
     /// Machine description, captured before the run.
     #[serde(default)]
     machine: String,
@@ -47,13 +47,13 @@ pub(crate) struct Measured {
     pub(crate) lines: Vec<Line>,
 }
 
-impl Measured {
-    pub(crate) fn new(lines: Vec<Line>) -> Measured {
-        Measured { machine: String::new(), commit: String::new(), lines }
+impl Measurement {
+    pub(crate) fn new(lines: Vec<Line>) -> Measurement {
+        Measurement { machine: String::new(), commit: String::new(), lines }
     }
 
-    pub(crate) fn on(self, machine: String, commit: String) -> Measured {
-        Measured { machine, commit, ..self }
+    pub(crate) fn with_origin(self, machine: String, commit: String) -> Measurement {
+        Measurement { machine, commit, ..self }
     }
 
     pub(crate) fn print(&self) {
@@ -69,45 +69,44 @@ impl Measured {
 
 /// Directory of saved results.
 pub(crate) struct Results {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Results {
     pub(crate) fn open() -> anyhow::Result<Results> {
-        let folder = Path::new(FOLDER).join("results");
-        fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-        Ok(Results { folder })
+        let dir = Path::new(DIR).join("results");
+        fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+        Ok(Results { dir })
     }
 
-    fn file(&self, row: Row) -> PathBuf {
-        self.folder.join(row.name()).with_extension("json")
+    fn file(&self, scenario: Scenario) -> PathBuf {
+        self.dir.join(scenario.name()).with_extension("json")
     }
 
-    pub(crate) fn has(&self, row: Row) -> bool {
-        self.file(row).exists()
+    pub(crate) fn has(&self, scenario: Scenario) -> bool {
+        self.file(scenario).exists()
     }
 
-    pub(crate) fn keep(&self, row: Row, measured: &Measured) -> anyhow::Result<()> {
-        let text = serde_json::to_string_pretty(measured)? + "\n";
-        fs::write(self.file(row), text).context("results")
+    pub(crate) fn save(&self, scenario: Scenario, result: &Measurement) -> anyhow::Result<()> {
+        let text = serde_json::to_string_pretty(result)? + "\n";
+        fs::write(self.file(scenario), text).context("results")
     }
 
-    fn read(&self) -> anyhow::Result<Vec<(Row, Measured)>> {
-        let rows = Row::value_variants().iter().copied().filter(|row| self.has(*row));
-        let read = |row: Row| {
-            let file = self.file(row);
+    fn read(&self) -> anyhow::Result<Vec<(Scenario, Measurement)>> {
+        let scenarios = Scenario::value_variants().iter().copied().filter(|s| self.has(*s));
+        let read = |scenario: Scenario| {
+            let file = self.file(scenario);
             let text = fs::read_to_string(&file)?;
-            let measured =
-                serde_json::from_str(&text).with_context(|| file.display().to_string())?;
-            Ok((row, measured))
+            let result = serde_json::from_str(&text).with_context(|| file.display().to_string())?;
+            Ok((scenario, result))
         };
-        rows.map(read).collect()
+        scenarios.map(read).collect()
     }
 
     /// Regenerates the results page and the README's table.
     pub(crate) fn write_tables(&self) -> anyhow::Result<()> {
         let results = self.read()?;
-        fs::write(Path::new(FOLDER).join("RESULTS.md"), page(&results))?;
+        fs::write(Path::new(DIR).join("RESULTS.md"), page(&results))?;
         let readme = fs::read_to_string(README)?;
         let parts = readme.split_once(README_BEGIN).and_then(|(before, rest)| {
             let (_, after) = rest.split_once(README_END)?;
@@ -120,13 +119,13 @@ impl Results {
     }
 }
 
-fn page(results: &[(Row, Measured)]) -> String {
+fn page(results: &[(Scenario, Measurement)]) -> String {
     let (machines, table) = (machines(results), table(results));
-    format!("{ABOVE}\n{machines}\n\n{table}\n{BELOW}")
+    format!("{HEADER}\n{machines}\n\n{table}\n{FOOTER}")
 }
 
-fn machines(results: &[(Row, Measured)]) -> String {
-    let mut machines: Vec<&str> = results.iter().map(|(_, it)| it.machine.as_str()).collect();
+fn machines(results: &[(Scenario, Measurement)]) -> String {
+    let mut machines: Vec<&str> = results.iter().map(|(_, r)| r.machine.as_str()).collect();
     machines.sort_unstable();
     machines.dedup();
     match machines.as_slice() {
@@ -136,10 +135,10 @@ fn machines(results: &[(Row, Measured)]) -> String {
 }
 
 /// Renders the README's table, which omits the targets.
-fn headlines(results: &[(Row, Measured)]) -> String {
+fn headlines(results: &[(Scenario, Measurement)]) -> String {
     let mut text = String::from("| | Orrery | etcd |\n| --- | --- | --- |\n");
-    let shown = results.iter().filter(|(row, _)| row.is_headline());
-    for Line { objective, measured, etcd, .. } in shown.flat_map(|(_, it)| &it.lines) {
+    let selected = results.iter().filter(|(s, _)| s.is_headline());
+    for Line { objective, measured, etcd, .. } in selected.flat_map(|(_, r)| &r.lines) {
         let etcd = etcd.as_deref().unwrap_or_default();
         text.push_str(&format!("| {objective} | {measured} | {etcd} |\n"));
     }
@@ -147,11 +146,11 @@ fn headlines(results: &[(Row, Measured)]) -> String {
     text
 }
 
-fn table(results: &[(Row, Measured)]) -> String {
+fn table(results: &[(Scenario, Measurement)]) -> String {
     let mut text = String::from(
         "| | target | measured | | etcd | commit |\n| --- | --- | --- | --- | --- | --- |\n",
     );
-    let lines = results.iter().flat_map(|(_, it)| it.lines.iter().map(|line| (line, &it.commit)));
+    let lines = results.iter().flat_map(|(_, r)| r.lines.iter().map(|line| (line, &r.commit)));
     for (line, commit) in lines {
         let Line { objective, target, measured, is_met, etcd } = line;
         let verdict = if *is_met { "met" } else { "**missed**" };
@@ -175,7 +174,7 @@ pub(crate) fn milliseconds(nanos: u64) -> String {
 }
 
 /// Formats a percentage, rounding down so that it never rounds up to 100.
-pub(crate) fn per_cent(value: f64) -> String {
+pub(crate) fn percent(value: f64) -> String {
     let floor = (value * 1000.0).floor() / 1000.0;
     if floor >= 100.0 { "100 %".to_owned() } else { format!("{floor:.3} %") }
 }

@@ -3,26 +3,26 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    Extent,
+    Config,
     cluster::Cluster,
-    results::{Line, Measured, seconds},
+    results::{Line, Measurement, seconds},
 };
 
-const BELOW: Duration = Duration::from_secs(10);
+const TARGET: Duration = Duration::from_secs(10);
 
-pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
-    let times = extent.of(5, 1);
+pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
+    let times = config.pick(5, 1);
     let mut longest = Duration::ZERO;
     for _ in 0..times {
-        let begin = Instant::now();
+        let start = Instant::now();
         let _cluster = Cluster::up(&[]).await?;
-        longest = longest.max(begin.elapsed());
+        longest = longest.max(start.elapsed());
     }
-    Ok(Measured::new(vec![Line {
+    Ok(Measurement::new(vec![Line {
         objective: "`orrery up` until a write through every region works".to_owned(),
-        target: format!("< {}", seconds(BELOW.as_secs_f64())),
+        target: format!("< {}", seconds(TARGET.as_secs_f64())),
         measured: format!("{}, the longest of {times}", seconds(longest.as_secs_f64())),
-        is_met: longest < BELOW,
+        is_met: longest < TARGET,
         etcd: None,
     }]))
 }

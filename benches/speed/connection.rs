@@ -45,7 +45,7 @@ pub(crate) struct Call {
     response: ResponseFuture,
     /// `None` until the response headers arrive.
     body: Option<RecvStream>,
-    received: BytesMut,
+    buf: BytesMut,
 }
 
 impl Connection {
@@ -57,33 +57,33 @@ impl Connection {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let (scheme, sender) = match certificates {
-            None => (Scheme::HTTP, speak(socket).await?),
+            None => (Scheme::HTTP, handshake(socket).await?),
             Some(directory) => {
                 let socket = tls(directory)?.connect(address.ip().into(), socket).await?;
-                (Scheme::HTTPS, speak(socket).await?)
+                (Scheme::HTTPS, handshake(socket).await?)
             }
         };
         Ok(Connection { sender, scheme, authority: address.to_string().parse()? })
     }
 
     /// Starts a call to a method such as `/etcdserverpb.KV/Put`.
-    pub(crate) async fn begin(&self, method: &'static str) -> anyhow::Result<Call> {
+    pub(crate) async fn start(&self, method: &'static str) -> anyhow::Result<Call> {
         let uri = Uri::builder().scheme(self.scheme.clone()).authority(self.authority.clone());
         let request = Request::post(uri.path_and_query(PathAndQuery::from_static(method)).build()?)
             .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
             .header(TE, HeaderValue::from_static("trailers"));
         let mut sender = self.sender.clone().ready().await?;
         let (response, requests) = sender.send_request(request.body(())?, false)?;
-        Ok(Call { requests, response, body: None, received: BytesMut::new() })
+        Ok(Call { requests, response, body: None, buf: BytesMut::new() })
     }
 
     /// Starts a call, sends one request and half-closes the stream.
-    pub(crate) async fn ask(
+    pub(crate) async fn call(
         &self,
         method: &'static str,
         request: &impl Message,
     ) -> anyhow::Result<Call> {
-        let mut call = self.begin(method).await?;
+        let mut call = self.start(method).await?;
         call.requests.send_data(framed(request)?, true)?;
         Ok(call)
     }
@@ -94,10 +94,10 @@ impl Connection {
         method: &'static str,
         request: &impl Message,
     ) -> anyhow::Result<T> {
-        let mut call = self.ask(method, request).await?;
-        let answer = call.answer().await?;
+        let mut call = self.call(method, request).await?;
+        let resp = call.recv().await?;
         ensure!(call.next::<()>().await?.is_none(), "{method} responded twice");
-        Ok(answer)
+        Ok(resp)
     }
 }
 
@@ -108,7 +108,7 @@ impl Call {
     }
 
     /// Returns the next response. End of stream is an error.
-    pub(crate) async fn answer<T: Message + Default>(&mut self) -> anyhow::Result<T> {
+    pub(crate) async fn recv<T: Message + Default>(&mut self) -> anyhow::Result<T> {
         self.next().await?.context("call ended without a response")
     }
 
@@ -125,21 +125,21 @@ impl Call {
             }
         };
         loop {
-            if let Some(message) = take_message(&mut self.received) {
+            if let Some(message) = take_message(&mut self.buf) {
                 return Ok(Some(T::decode(message)?));
             }
             let Some(data) = body.data().await.transpose()? else {
                 check_status(&body.trailers().await?.unwrap_or_default())?;
-                ensure!(self.received.is_empty(), "call ended mid-message");
+                ensure!(self.buf.is_empty(), "call ended mid-message");
                 return Ok(None);
             };
             body.flow_control().release_capacity(data.len())?;
-            self.received.extend_from_slice(&data);
+            self.buf.extend_from_slice(&data);
         }
     }
 }
 
-async fn speak(
+async fn handshake(
     socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> Result<SendRequest<Bytes>, h2::Error> {
     let (sender, connection) = Builder::new()
@@ -155,11 +155,11 @@ async fn speak(
 fn tls(directory: &Path) -> anyhow::Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(directory.join("ca.crt"))?)?;
-    let shown = CertificateDer::from_pem_file(directory.join("etcdclient.crt"))?;
+    let cert = CertificateDer::from_pem_file(directory.join("etcdclient.crt"))?;
     let key = PrivateKeyDer::from_pem_file(directory.join("etcdclient.key"))?;
     let config = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into());
     let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
-    let mut config = config.with_client_auth_cert(vec![shown], key)?;
+    let mut config = config.with_client_auth_cert(vec![cert], key)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config).into())
 }
@@ -174,10 +174,10 @@ fn framed(message: &impl Message) -> anyhow::Result<Bytes> {
 }
 
 /// Splits off the first message if it is complete; otherwise reserves space for it.
-fn take_message(received: &mut BytesMut) -> Option<Bytes> {
-    let end = PREFIX_BYTES + received.get(1..PREFIX_BYTES)?.get_u32() as usize;
-    received.reserve(end.saturating_sub(received.len()));
-    (received.len() >= end).then(|| received.split_to(end).freeze().slice(PREFIX_BYTES..))
+fn take_message(buf: &mut BytesMut) -> Option<Bytes> {
+    let end = PREFIX_BYTES + buf.get(1..PREFIX_BYTES)?.get_u32() as usize;
+    buf.reserve(end.saturating_sub(buf.len()));
+    (buf.len() >= end).then(|| buf.split_to(end).freeze().slice(PREFIX_BYTES..))
 }
 
 fn check_status(headers: &HeaderMap) -> anyhow::Result<()> {
@@ -196,23 +196,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_found_however_they_are_cut() {
+    fn decodes_messages_at_any_chunk_size() {
         let sent = ["first", "", "third"].map(str::to_owned);
         let wire = sent.each_ref().map(|text| framed(text).unwrap()).concat();
         for size in 1..=wire.len() {
-            let (mut received, mut found) = (BytesMut::new(), Vec::new());
-            for part in wire.chunks(size) {
-                received.extend_from_slice(part);
-                while let Some(message) = take_message(&mut received) {
-                    found.push(String::decode(message).unwrap());
+            let (mut buf, mut decoded) = (BytesMut::new(), Vec::new());
+            for chunk in wire.chunks(size) {
+                buf.extend_from_slice(chunk);
+                while let Some(message) = take_message(&mut buf) {
+                    decoded.push(String::decode(message).unwrap());
                 }
             }
-            assert_eq!(found, sent, "chunk size {size}");
+            assert_eq!(decoded, sent, "chunk size {size}");
         }
     }
 
     #[test]
-    fn only_the_status_ok_is_a_success() {
+    fn only_status_ok_succeeds() {
         let mut headers = HeaderMap::new();
         assert!(check_status(&headers).is_err());
         headers.insert("grpc-status", HeaderValue::from(0));

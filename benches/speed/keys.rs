@@ -60,19 +60,19 @@ impl Keys {
     }
 
     /// Returns the i-th key, wrapping around at `count`.
-    fn key(self, number: usize) -> Bytes {
-        format!("{}{:010}", self.prefix, number % self.count * SCATTER % self.count).into()
+    fn key(self, i: usize) -> Bytes {
+        format!("{}{:010}", self.prefix, i % self.count * SCATTER % self.count).into()
     }
 
-    pub(crate) fn put_request(self, number: usize) -> PutRequest {
-        let from = number * SCATTER % (NOISE.len() - self.value_bytes);
-        let value = Bytes::from_static(&NOISE[from..from + self.value_bytes]);
-        PutRequest { key: self.key(number), value, ..PutRequest::default() }
+    pub(crate) fn put_request(self, i: usize) -> PutRequest {
+        let offset = i * SCATTER % (NOISE.len() - self.value_bytes);
+        let value = Bytes::from_static(&NOISE[offset..offset + self.value_bytes]);
+        PutRequest { key: self.key(i), value, ..PutRequest::default() }
     }
 
     /// Builds a linearizable read of one key.
-    pub(crate) fn one(self, number: usize) -> RangeRequest {
-        RangeRequest { key: self.key(number), ..RangeRequest::default() }
+    pub(crate) fn one(self, i: usize) -> RangeRequest {
+        RangeRequest { key: self.key(i), ..RangeRequest::default() }
     }
 
     /// Builds a linearizable read of all keys.
@@ -81,31 +81,31 @@ impl Keys {
         RangeRequest { key: self.prefix.into(), range_end, ..RangeRequest::default() }
     }
 
-    pub(crate) async fn put(self, run: &Run, number: usize) -> anyhow::Result<()> {
-        run.connection(number).unary(PUT, &self.put_request(number)).await
+    pub(crate) async fn put(self, run: &Run, i: usize) -> anyhow::Result<()> {
+        run.connection(i).unary(PUT, &self.put_request(i)).await
     }
 
     /// Reads a key and verifies that it exists.
-    pub(crate) async fn get(self, from: &Connection, request: RangeRequest) -> anyhow::Result<()> {
-        let RangeResponse { kvs, .. } = from.unary(RANGE, &request).await?;
+    pub(crate) async fn get(self, conn: &Connection, request: RangeRequest) -> anyhow::Result<()> {
+        let RangeResponse { kvs, .. } = conn.unary(RANGE, &request).await?;
         ensure!(kvs.len() == 1 && kvs[0].value.len() == self.value_bytes, "a key is missing");
         Ok(())
     }
 
-    fn filled_at_once(self) -> usize {
+    fn batch_size(self) -> usize {
         (FILL_BYTES / self.value_bytes).clamp(1, FILL_KEYS)
     }
 
     /// Writes every key and waits for all members to apply them. Returns the revision of each
     /// batch.
     pub(crate) async fn fill(self, run: &Run) -> anyhow::Result<Vec<i64>> {
-        let at_once = self.filled_at_once();
-        let revisions = load::each(self.count.div_ceil(at_once), 8, async |part| {
-            let numbers = part * at_once..self.count.min((part + 1) * at_once);
-            let puts = numbers.map(|number| Request::RequestPut(self.put_request(number)));
+        let batch_size = self.batch_size();
+        let revisions = load::each(self.count.div_ceil(batch_size), 8, async |batch| {
+            let range = batch * batch_size..self.count.min((batch + 1) * batch_size);
+            let puts = range.map(|i| Request::RequestPut(self.put_request(i)));
             let txn = TxnRequest { success: puts.map(operation).collect(), ..Default::default() };
-            let answer: TxnResponse = run.connection(part).unary(TXN, &txn).await?;
-            Ok(answer.header.context("no header")?.revision)
+            let resp: TxnResponse = run.connection(batch).unary(TXN, &txn).await?;
+            Ok(resp.header.context("no header")?.revision)
         });
         let revisions = revisions.await?;
         for member in run.cluster.indices() {
@@ -117,12 +117,12 @@ impl Keys {
     /// Reads all keys at one revision, page by page if the request has a limit.
     pub(crate) async fn list(
         self,
-        from: &Connection,
+        conn: &Connection,
         mut request: RangeRequest,
     ) -> anyhow::Result<()> {
         let mut left = self.count;
         loop {
-            let page: RangeResponse = from.unary(RANGE, &request).await?;
+            let page: RangeResponse = conn.unary(RANGE, &request).await?;
             ensure!(page.count == left as i64, "counted {} keys, expected {left}", page.count);
             left -= page.kvs.len();
             let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
@@ -136,8 +136,8 @@ impl Keys {
     }
 
     /// Reads all keys with `RangeStream`.
-    pub(crate) async fn stream(self, from: &Connection) -> anyhow::Result<()> {
-        let mut call = from.ask("/etcdserverpb.KV/RangeStream", &self.all()).await?;
+    pub(crate) async fn stream(self, conn: &Connection) -> anyhow::Result<()> {
+        let mut call = conn.call("/etcdserverpb.KV/RangeStream", &self.all()).await?;
         let mut listed = 0;
         while let Some(RangeStreamResponse { range_response }) = call.next().await? {
             listed += range_response.map_or(0, |part| part.kvs.len());
@@ -151,12 +151,16 @@ impl Keys {
         let RangeRequest { key, range_end, .. } = self.all();
         let request = DeleteRangeRequest { key, range_end, prev_kv: false };
         // The delete is still applied if the request times out.
-        in_time(run.connection(0).unary::<()>("/etcdserverpb.KV/DeleteRange", &request).await)?;
+        ignore_timeout(
+            run.connection(0).unary::<()>("/etcdserverpb.KV/DeleteRange", &request).await,
+        )?;
         let count = RangeRequest { count_only: true, ..self.all() };
         for member in run.cluster.indices() {
             let RangeResponse { count: left, .. } = loop {
-                if let Some(counted) = in_time(run.connection(member).unary(RANGE, &count).await)? {
-                    break counted;
+                if let Some(resp) =
+                    ignore_timeout(run.connection(member).unary(RANGE, &count).await)?
+                {
+                    break resp;
                 }
             };
             ensure!(left == 0, "{left} of {} keys were not deleted", self.count);
@@ -179,34 +183,34 @@ impl Objects {
     }
 
     pub(crate) async fn create(keys: Keys, run: &Run) -> anyhow::Result<Objects> {
-        let parts = keys.fill(run).await?;
-        let revision = |number| Cell::new(parts[number / keys.filled_at_once()]);
+        let batches = keys.fill(run).await?;
+        let revision = |i| Cell::new(batches[i / keys.batch_size()]);
         Ok(Objects { keys, revisions: (0..keys.count).map(revision).collect() })
     }
 
     /// Creates or updates an object. A conflict fails, but refreshes the revision for the next
     /// attempt.
-    pub(crate) async fn write(&self, run: &Run, number: usize) -> anyhow::Result<()> {
-        self.change(run, number, Request::RequestPut(self.keys.put_request(number))).await
+    pub(crate) async fn write(&self, run: &Run, i: usize) -> anyhow::Result<()> {
+        self.change(run, i, Request::RequestPut(self.keys.put_request(i))).await
     }
 
-    pub(crate) async fn delete(&self, run: &Run, number: usize) -> anyhow::Result<()> {
-        let delete = DeleteRangeRequest { key: self.keys.key(number), ..Default::default() };
-        self.change(run, number, Request::RequestDeleteRange(delete)).await?;
-        self.revisions[number % self.keys.count].set(0);
+    pub(crate) async fn delete(&self, run: &Run, i: usize) -> anyhow::Result<()> {
+        let delete = DeleteRangeRequest { key: self.keys.key(i), ..Default::default() };
+        self.change(run, i, Request::RequestDeleteRange(delete)).await?;
+        self.revisions[i % self.keys.count].set(0);
         Ok(())
     }
 
-    async fn change(&self, run: &Run, number: usize, change: Request) -> anyhow::Result<()> {
-        let (known, read) = (&self.revisions[number % self.keys.count], self.keys.one(number));
-        let unchanged = (CompareTarget::Mod, TargetUnion::ModRevision(known.get()));
-        let txn = guarded(read, unchanged, change);
-        let mut answer: TxnResponse = run.connection(number).unary(TXN, &txn).await?;
-        known.set(match answer.responses.pop().and_then(|only| only.response) {
+    async fn change(&self, run: &Run, i: usize, change: Request) -> anyhow::Result<()> {
+        let (rev, read) = (&self.revisions[i % self.keys.count], self.keys.one(i));
+        let unchanged = (CompareTarget::Mod, TargetUnion::ModRevision(rev.get()));
+        let txn = guarded_txn(read, unchanged, change);
+        let mut resp: TxnResponse = run.connection(i).unary(TXN, &txn).await?;
+        rev.set(match resp.responses.pop().and_then(|op| op.response) {
             Some(Response::ResponseRange(read)) => read.kvs.first().map_or(0, |kv| kv.mod_revision),
-            Some(_) | None => answer.header.context("no header")?.revision,
+            Some(_) | None => resp.header.context("no header")?.revision,
         });
-        ensure!(answer.succeeded, "conflicting update");
+        ensure!(resp.succeeded, "conflicting update");
         Ok(())
     }
 }
@@ -215,18 +219,18 @@ impl Objects {
 /// Returns once the contacted member has physically compacted.
 pub(crate) async fn compact(run: &Run) -> anyhow::Result<()> {
     let key = Bytes::from_static(b"compact_rev_key");
-    let note = PutRequest { key: key.clone(), value: "0".into(), ..Default::default() };
+    let marker = PutRequest { key: key.clone(), value: "0".into(), ..Default::default() };
     let read = RangeRequest { key, ..Default::default() };
     let is_first = (CompareTarget::Version, TargetUnion::Version(0));
-    let txn = guarded(read, is_first, Request::RequestPut(note));
-    let noted: TxnResponse = run.connection(0).unary(TXN, &txn).await?;
-    let revision = noted.header.context("no header")?.revision;
+    let txn = guarded_txn(read, is_first, Request::RequestPut(marker));
+    let resp: TxnResponse = run.connection(0).unary(TXN, &txn).await?;
+    let revision = resp.header.context("no header")?.revision;
     run.connection(0).unary(COMPACT, &CompactionRequest { revision, physical: true }).await
 }
 
 /// Compacts periodically up to the previous interval's revision, like kube-apiserver. Returns only
 /// on error.
-pub(crate) async fn keep_compacting(run: &Run, interval: Duration) -> anyhow::Result<Infallible> {
+pub(crate) async fn compaction_loop(run: &Run, interval: Duration) -> anyhow::Result<Infallible> {
     loop {
         let read: RangeResponse = run.connection(0).unary(RANGE, &Keys::small(1).one(0)).await?;
         let revision = read.header.context("no header")?.revision;
@@ -237,15 +241,15 @@ pub(crate) async fn keep_compacting(run: &Run, interval: Duration) -> anyhow::Re
 }
 
 /// Maps a server-side timeout to `None`.
-fn in_time<T>(answer: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
-    match answer {
+fn ignore_timeout<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
         Err(error) if error.to_string().contains("request timed out") => Ok(None),
-        answer => answer.map(Some),
+        result => result.map(Some),
     }
 }
 
 /// Builds a txn that applies `change` if the comparison holds, and reads the key otherwise.
-fn guarded(
+fn guarded_txn(
     read: RangeRequest,
     (target, expected): (CompareTarget, TargetUnion),
     change: Request,
@@ -269,9 +273,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_distinct_scattered_and_as_long_as_the_titles_say() {
+    fn keys_are_distinct_scattered_and_fixed_length() {
         for (keys, bytes) in [(Keys::small(1000), 16), (Keys::pods(1024, 1), 64)] {
-            let all: Vec<Bytes> = (0..keys.count).map(|number| keys.key(number)).collect();
+            let all: Vec<Bytes> = (0..keys.count).map(|i| keys.key(i)).collect();
             let range = keys.all().key..keys.all().range_end;
             assert!(all.iter().all(|key| key.len() == bytes && range.contains(key)));
             assert!(!all.is_sorted());

@@ -14,31 +14,31 @@ use tokio_stream::wrappers::ReceiverStream;
 use testkit::statistics::quantile;
 
 /// In-flight limit of the open loop. etcd rejects requests once 5,000 are unapplied.
-const UNDER_WAY_MAX: usize = 4096;
+const MAX_IN_FLIGHT: usize = 4096;
 
 /// Results of a load run.
 #[derive(Default)]
-pub(crate) struct Outcome {
+pub(crate) struct LoadStats {
     /// Latency of each request in seconds, including failed requests.
     pub(crate) latencies: Vec<f64>,
     pub(crate) failed: usize,
     /// Time until the last response.
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
 }
 
-impl Outcome {
+impl LoadStats {
     /// Returns the number of successful requests.
-    pub(crate) fn done(&self) -> f64 {
+    pub(crate) fn succeeded(&self) -> f64 {
         (self.latencies.len() - self.failed) as f64
     }
 
     pub(crate) fn per_second(&self) -> f64 {
-        self.done() / self.took.as_secs_f64()
+        self.succeeded() / self.elapsed.as_secs_f64()
     }
 
     /// Returns the latency at quantile `q`, in seconds.
-    pub(crate) fn latency(&mut self, share: f64) -> f64 {
-        quantile(&mut self.latencies, share)
+    pub(crate) fn latency(&mut self, q: f64) -> f64 {
+        quantile(&mut self.latencies, q)
     }
 }
 
@@ -48,29 +48,29 @@ pub(crate) async fn closed(
     clients: usize,
     time: Duration,
     request: impl AsyncFn(usize) -> anyhow::Result<()>,
-) -> anyhow::Result<Outcome> {
-    let begun = Instant::now();
+) -> anyhow::Result<LoadStats> {
+    let start = Instant::now();
     let client = async |first: usize| {
         let (mut latencies, mut sent) = (Vec::new(), Instant::now());
-        while latencies.is_empty() || sent < begun + time {
+        while latencies.is_empty() || sent < start + time {
             request(first + latencies.len() * clients).await?;
-            let answered = Instant::now();
-            latencies.push((answered - sent).as_secs_f64());
-            sent = answered;
+            let now = Instant::now();
+            latencies.push((now - sent).as_secs_f64());
+            sent = now;
         }
         anyhow::Ok(latencies)
     };
     let latencies = try_join_all((0..clients).map(client)).await?;
-    Ok(Outcome { took: begun.elapsed(), latencies: latencies.concat(), failed: 0 })
+    Ok(LoadStats { elapsed: start.elapsed(), latencies: latencies.concat(), failed: 0 })
 }
 
 /// Issues `count` requests with bounded concurrency and returns their results in order.
 pub(crate) async fn each<T>(
     count: usize,
-    at_once: usize,
+    concurrency: usize,
     request: impl AsyncFn(usize) -> anyhow::Result<T>,
 ) -> anyhow::Result<Vec<T>> {
-    stream::iter(0..count).map(|number| request(number)).buffered(at_once).try_collect().await
+    stream::iter(0..count).map(|i| request(i)).buffered(concurrency).try_collect().await
 }
 
 /// Runs an open loop at a fixed rate until `during` completes. Latency is measured from the
@@ -79,45 +79,45 @@ pub(crate) async fn paced<T>(
     per_second: usize,
     during: impl Future<Output = T>,
     request: impl AsyncFn(usize) -> anyhow::Result<()>,
-) -> (Outcome, T) {
-    let (ended, end) = tokio::sync::oneshot::channel::<()>();
+) -> (LoadStats, T) {
+    let (tx, rx) = tokio::sync::oneshot::channel::<()>();
     let during = async {
-        let _ended = ended;
+        let _guard = tx;
         during.await
     };
-    tokio::join!(when_due(clock(per_second).take_until(end), UNDER_WAY_MAX, request), during)
+    tokio::join!(dispatch(ticks(per_second).take_until(rx), MAX_IN_FLIGHT, request), during)
 }
 
-async fn when_due(
+async fn dispatch(
     times: impl Stream<Item = Instant>,
-    under_way_max: usize,
+    max_in_flight: usize,
     request: impl AsyncFn(usize) -> anyhow::Result<()>,
-) -> Outcome {
-    let (begun, mut outcome) = (Instant::now(), Outcome::default());
+) -> LoadStats {
+    let (start, mut stats) = (Instant::now(), LoadStats::default());
     let mut reasons = BTreeMap::<String, (usize, Duration)>::new();
-    let send = async |(number, due): (usize, Instant)| (request(number).await, due.elapsed());
-    let mut answers = pin!(times.enumerate().map(send).buffer_unordered(under_way_max));
-    while let Some((answer, latency)) = answers.next().await {
-        if let Err(error) = answer {
-            outcome.failed += 1;
-            reasons.entry(error.to_string()).or_insert((0, begun.elapsed())).0 += 1;
+    let send = async |(i, due): (usize, Instant)| (request(i).await, due.elapsed());
+    let mut results = pin!(times.enumerate().map(send).buffer_unordered(max_in_flight));
+    while let Some((result, latency)) = results.next().await {
+        if let Err(error) = result {
+            stats.failed += 1;
+            reasons.entry(error.to_string()).or_insert((0, start.elapsed())).0 += 1;
         }
-        outcome.latencies.push(latency.as_secs_f64());
+        stats.latencies.push(latency.as_secs_f64());
     }
     for (reason, (count, first)) in reasons {
         println!("{count} requests failed, the first after {first:.1?}: {reason}");
     }
-    Outcome { took: begun.elapsed(), ..outcome }
+    LoadStats { elapsed: start.elapsed(), ..stats }
 }
 
 /// Yields each scheduled send time when it is reached. Uses a thread because Tokio timers fire up
 /// to 1 ms late. Times are whole milliseconds to limit wakeups.
-fn clock(per_second: usize) -> impl Stream<Item = Instant> {
-    let (sender, times) = mpsc::channel(UNDER_WAY_MAX);
+fn ticks(per_second: usize) -> impl Stream<Item = Instant> {
+    let (sender, times) = mpsc::channel(MAX_IN_FLIGHT);
     thread::spawn(move || {
-        let begun = Instant::now();
-        (0..).try_for_each(|number: u64| {
-            let due = begun + Duration::from_millis(number * 1000 / per_second as u64);
+        let start = Instant::now();
+        (0..).try_for_each(|i: u64| {
+            let due = start + Duration::from_millis(i * 1000 / per_second as u64);
             thread::sleep(due.saturating_duration_since(Instant::now()));
             sender.blocking_send(due)
         })
@@ -134,34 +134,34 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_that_is_sent_late_counts_from_when_it_was_due() {
+    async fn latency_counts_from_scheduled_time() {
         let due = Instant::now() - Duration::from_secs(2);
-        let mut outcome = when_due(stream::iter([due; 3]), 1, async |number| {
-            ensure!(number != 1);
+        let mut stats = dispatch(stream::iter([due; 3]), 1, async |i| {
+            ensure!(i != 1);
             Ok(())
         })
         .await;
-        assert!(outcome.latency(0.0) >= 2.0);
-        assert_eq!((outcome.done(), outcome.failed), (2.0, 1));
+        assert!(stats.latency(0.0) >= 2.0);
+        assert_eq!((stats.succeeded(), stats.failed), (2.0, 1));
     }
 
     #[tokio::test]
-    async fn requests_are_due_at_the_rate_however_late_they_are_taken() {
-        let times: Vec<Instant> = clock(2000).take(5).collect().await;
+    async fn schedule_is_independent_of_consumer() {
+        let times: Vec<Instant> = ticks(2000).take(5).collect().await;
         let offsets: Vec<u128> = times.iter().map(|due| (*due - times[0]).as_micros()).collect();
         assert_eq!(offsets, [0, 0, 1000, 1000, 2000]);
     }
 
     #[tokio::test]
-    async fn a_closed_loop_gives_each_client_numbers_of_its_own_and_ends_at_an_error() {
+    async fn closed_loop_partitions_requests_and_stops_on_error() {
         let seen = RefCell::new(Vec::new());
-        let outcome = closed(3, Duration::from_hours(1), async |number| {
-            ensure!(number < 9);
-            seen.borrow_mut().push(number);
+        let load = closed(3, Duration::from_hours(1), async |i| {
+            ensure!(i < 9);
+            seen.borrow_mut().push(i);
             tokio::task::yield_now().await;
             Ok(())
         });
-        assert!(outcome.await.is_err());
+        assert!(load.await.is_err());
         assert_eq!(seen.into_inner(), Vec::from_iter(0..9));
     }
 }

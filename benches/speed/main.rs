@@ -19,12 +19,12 @@ use clap::Parser;
 use tokio::time::timeout;
 
 use crate::{
-    results::Measured,
-    rows::{Length, ROWS, Row},
-    usage::Ticks,
+    results::Measurement,
+    rows::{Length, SCENARIOS, Scenario},
+    usage::CpuTicks,
 };
-use measurement::Line;
-use testbed::{Cores, Size, Stage};
+use measurement::Series;
+use testbed::{Cores, Env, Size};
 use testkit::machine;
 
 /// The libc allocator takes 20% of the generator's CPU time, which members lose on shared cores.
@@ -32,14 +32,14 @@ use testkit::machine;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Timeout for one run of one scenario on one server.
-const TURN_MAX: Duration = Duration::from_hours(2);
+const RUN_TIMEOUT: Duration = Duration::from_hours(2);
 
 /// Fraction of CPU steal time above which a result is flagged.
-const STOLEN_MAX: f64 = 0.1;
+const MAX_STEAL: f64 = 0.1;
 
 /// Benchmark Orrery against a baseline server.
 #[derive(Parser)]
-struct Arguments {
+struct Args {
     /// Scenarios to run [default: all up to --length]
     #[arg(value_delimiter = ',', value_parser = rows::names())]
     rows: Vec<String>,
@@ -77,54 +77,54 @@ struct Arguments {
 // Single-threaded: the generator has one core, and this coalesces writes on each connection.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<ExitCode> {
-    let arguments = Arguments::parse();
-    if arguments.tables {
+    let args = Args::parse();
+    if args.tables {
         return results::write_page().map(|()| ExitCode::SUCCESS);
     }
-    let _turn = machine::exclusive();
-    let (machine, cores) = (machine::description(), Cores::of_this_process()?);
-    let is_wanted = |row: &&Row| match arguments.rows.as_slice() {
-        [] => row.length <= arguments.length,
-        names => names.iter().any(|name| name == row.name),
+    let _lock = machine::exclusive();
+    let (machine, cores) = (machine::description(), Cores::detect()?);
+    let is_selected = |case: &&Scenario| match args.rows.as_slice() {
+        [] => case.length <= args.length,
+        names => names.iter().any(|name| name == case.name),
     };
     let mut is_missed = false;
-    println!("{machine}; baseline {}", arguments.other.display());
-    for row in ROWS.iter().filter(is_wanted) {
-        println!("\n{}: {}", row.name, row.title);
-        let before = Ticks::now()?;
-        let lines = measure(row, &arguments, cores).await?;
+    println!("{machine}; baseline {}", args.other.display());
+    for case in SCENARIOS.iter().filter(is_selected) {
+        println!("\n{}: {}", case.name, case.title);
+        let before = CpuTicks::now()?;
+        let lines = measure(case, &args, cores).await?;
         print!("{}", results::table(&lines));
-        let (stolen, mut machine) = (Ticks::now()?.stolen_since(before), machine.clone());
-        if stolen > STOLEN_MAX {
-            let percent = stolen * 100.0;
+        let (steal, mut machine) = (CpuTicks::now()?.steal_since(before), machine.clone());
+        if steal > MAX_STEAL {
+            let percent = steal * 100.0;
             machine = format!("{machine}, **{percent:.0} % CPU steal**");
             println!("Noisy host: {machine}");
         }
         is_missed |= lines.iter().any(|line| line.is_met() == Some(false));
-        if let Some(commit) = arguments.keep.clone() {
-            results::keep(row, &Measured { machine, commit, lines })?;
+        if let Some(commit) = args.keep.clone() {
+            results::save(case, &Measurement { machine, commit, lines })?;
         }
     }
-    Ok(if is_missed && arguments.targets { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if is_missed && args.targets { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Runs the servers in ABBA order, to cancel out drift in machine speed.
-async fn measure(row: &Row, arguments: &Arguments, cores: Cores) -> anyhow::Result<Vec<Line>> {
+async fn measure(case: &Scenario, args: &Args, cores: Cores) -> anyhow::Result<Vec<Series>> {
     let (mut ours, mut other) = (Vec::new(), Vec::new());
-    for round in 0..arguments.rounds {
-        let mut turns = vec![(&arguments.ours, &mut ours)];
-        let is_compared = row.is_compared && !arguments.alone;
-        turns.extend(is_compared.then_some((&arguments.other, &mut other)));
+    for round in 0..args.rounds {
+        let mut order = vec![(&args.ours, &mut ours)];
+        let is_compared = case.has_baseline && !args.alone;
+        order.extend(is_compared.then_some((&args.other, &mut other)));
         if round % 2 == 1 {
-            turns.reverse();
+            order.reverse();
         }
-        for (server, rounds) in turns {
-            let (size, benchmark) = (arguments.size, arguments.benchmark.clone());
-            let stage = Stage { server: server.clone(), benchmark, size, cores };
-            let figures = timeout(TURN_MAX, (row.measure)(&stage)).await;
-            let figures = figures.context("timed out").flatten();
-            rounds.push(figures.with_context(|| format!("{}, {}", row.name, server.display()))?);
+        for (server, rounds) in order {
+            let (size, benchmark) = (args.size, args.benchmark.clone());
+            let env = Env { server: server.clone(), benchmark, size, cores };
+            let metrics = timeout(RUN_TIMEOUT, (case.measure)(&env)).await;
+            let metrics = metrics.context("timed out").flatten();
+            rounds.push(metrics.with_context(|| format!("{}, {}", case.name, server.display()))?);
         }
     }
-    Ok(Line::all(&ours, &other))
+    Ok(Series::collect(&ours, &other))
 }

@@ -15,7 +15,7 @@ pub(crate) enum Unit {
 }
 
 impl Unit {
-    pub(crate) fn plotted(self) -> orrery_plot::Unit {
+    pub(crate) fn plot_unit(self) -> orrery_plot::Unit {
         match self {
             Unit::Count => orrery_plot::Unit::Count,
             Unit::Seconds => orrery_plot::Unit::Latency,
@@ -36,31 +36,31 @@ pub(crate) enum Target {
 
 /// One value measured in one run.
 #[derive(Clone, Debug)]
-pub(crate) struct Figure {
-    what: String,
+pub(crate) struct Metric {
+    name: String,
     unit: Unit,
     pub(crate) value: f64,
     pub(crate) target: Option<Target>,
 }
 
-impl Figure {
-    pub(crate) fn new(what: &str, unit: Unit, value: f64) -> Figure {
-        Figure { what: what.to_owned(), unit, value, target: None }
+impl Metric {
+    pub(crate) fn new(name: &str, unit: Unit, value: f64) -> Metric {
+        Metric { name: name.to_owned(), unit, value, target: None }
     }
 
-    pub(crate) fn aim(self, target: Target) -> Figure {
-        Figure { target: Some(target), ..self }
+    pub(crate) fn target(self, target: Target) -> Metric {
+        Metric { target: Some(target), ..self }
     }
 
     /// Prefixes the name with the part of the scenario that it belongs to.
-    pub(crate) fn of(self, part: impl fmt::Display) -> Figure {
-        Figure { what: format!("{part}: {}", self.what), ..self }
+    pub(crate) fn label(self, part: impl fmt::Display) -> Metric {
+        Metric { name: format!("{part}: {}", self.name), ..self }
     }
 }
 
 /// A metric's values over all rounds.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Line {
+pub(crate) struct Series {
     pub(crate) what: String,
     pub(crate) unit: Unit,
     pub(crate) target: Option<Target>,
@@ -69,16 +69,16 @@ pub(crate) struct Line {
     pub(crate) other: Vec<f64>,
 }
 
-impl Line {
+impl Series {
     /// Groups metrics by position. Every run of a scenario must yield the same metrics in the same
     /// order.
-    pub(crate) fn all(ours: &[Vec<Figure>], other: &[Vec<Figure>]) -> Vec<Line> {
-        let line = |(at, figure): (usize, &Figure)| {
-            let values = |rounds: &[Vec<Figure>]| rounds.iter().map(|it| it[at].value).collect();
-            let Figure { what, unit, target, .. } = figure.clone();
-            Line { what, unit, target, ours: values(ours), other: values(other) }
+    pub(crate) fn collect(ours: &[Vec<Metric>], other: &[Vec<Metric>]) -> Vec<Series> {
+        let series = |(i, metric): (usize, &Metric)| {
+            let values = |rounds: &[Vec<Metric>]| rounds.iter().map(|r| r[i].value).collect();
+            let Metric { name: what, unit, target, .. } = metric.clone();
+            Series { what, unit, target, ours: values(ours), other: values(other) }
         };
-        ours.first().into_iter().flatten().enumerate().map(line).collect()
+        ours.first().into_iter().flatten().enumerate().map(series).collect()
     }
 
     /// Returns the per-round ratios to the baseline, or none if any baseline value is not positive.
@@ -89,18 +89,18 @@ impl Line {
 
     /// Returns whether the median meets the target, or `None` without a target.
     pub(crate) fn is_met(&self) -> Option<bool> {
-        let (ours, ratio) = (middle(&self.ours), middle(&self.ratios()));
+        let (ours, ratio) = (try_median(&self.ours), try_median(&self.ratios()));
         Some(match self.target? {
-            Target::AtLeast(least) => ours.is_some_and(|ours| ours >= least),
-            Target::AtMost(most) => ours.is_some_and(|ours| ours <= most),
-            Target::RatioAtLeast(least) => ratio.is_some_and(|ratio| ratio >= least),
-            Target::RatioAtMost(most) => ratio.is_some_and(|ratio| ratio <= most),
+            Target::AtLeast(min) => ours.is_some_and(|ours| ours >= min),
+            Target::AtMost(max) => ours.is_some_and(|ours| ours <= max),
+            Target::RatioAtLeast(min) => ratio.is_some_and(|ratio| ratio >= min),
+            Target::RatioAtMost(max) => ratio.is_some_and(|ratio| ratio <= max),
         })
     }
 }
 
 /// Returns the median, or `None` if `values` is empty.
-pub(crate) fn middle(values: &[f64]) -> Option<f64> {
+pub(crate) fn try_median(values: &[f64]) -> Option<f64> {
     (!values.is_empty()).then(|| median(values.iter().copied()))
 }
 
@@ -109,12 +109,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_judged_by_the_median_round() {
+    fn target_uses_median_round() {
         #[track_caller]
         fn check(target: Target, ours: &[f64], other: &[f64], is_met: bool) {
-            let round = |value: &f64| vec![Figure::new("", Unit::Count, *value).aim(target)];
+            let round = |value: &f64| vec![Metric::new("", Unit::Count, *value).target(target)];
             let rounds = |values: &[f64]| values.iter().map(round).collect::<Vec<_>>();
-            assert_eq!(Line::all(&rounds(ours), &rounds(other))[0].is_met(), Some(is_met));
+            assert_eq!(Series::collect(&rounds(ours), &rounds(other))[0].is_met(), Some(is_met));
         }
         check(Target::AtLeast(2.0), &[1.0, 2.0, 3.0], &[], true);
         check(Target::AtLeast(2.0), &[1.0, 90.0, 1.0], &[], false);

@@ -7,27 +7,27 @@ use orrery_plot::{Axis, Bars, Entry, Group, PALETTE, Scale, Swatch};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    measurement::{Line, Target, Unit, middle},
-    rows::{ROWS, Row},
+    measurement::{Series, Target, Unit, try_median},
+    rows::{SCENARIOS, Scenario},
 };
 use testkit::statistics::quantile;
 
 /// Relative to the repository root.
-const FOLDER: &str = "benches/speed/results";
+const RESULTS_DIR: &str = "benches/speed/results";
 const PAGE: &str = "benches/RESULTS.md";
 
 const METHOD: &str = include_str!("method.md");
 
 /// Results of one scenario, and where they were measured.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Measured {
+pub(crate) struct Measurement {
     pub(crate) machine: String,
     pub(crate) commit: String,
-    pub(crate) lines: Vec<Line>,
+    pub(crate) lines: Vec<Series>,
 }
 
 /// Renders a Markdown table with aligned columns.
-pub(crate) fn table(lines: &[Line]) -> String {
+pub(crate) fn table(lines: &[Series]) -> String {
     let head = ["", "Orrery", "other", "ratio", "rounds", "target", ""].map(str::to_owned);
     let rule = head.each_ref().map(|_| "---".to_owned());
     let rows: Vec<_> = [head, rule].into_iter().chain(lines.iter().map(cells)).collect();
@@ -42,69 +42,71 @@ pub(crate) fn table(lines: &[Line]) -> String {
     text
 }
 
-fn cells(line: &Line) -> [String; 7] {
-    let show = |value| line.unit.plotted().show(value);
+fn cells(line: &Series) -> [String; 7] {
+    let show = |value| line.unit.plot_unit().format(value);
     let mut ratios = line.ratios();
-    let (least, most) = (quantile(&mut ratios, 0.0), quantile(&mut ratios, 1.0));
+    let (min, max) = (quantile(&mut ratios, 0.0), quantile(&mut ratios, 1.0));
     let target = line.target.map(|target| match target {
-        Target::AtLeast(least) => format!("≥ {}", show(least)),
-        Target::AtMost(most) => format!("≤ {}", show(most)),
-        Target::RatioAtLeast(least) => format!("ratio ≥ {least}"),
-        Target::RatioAtMost(most) => format!("ratio ≤ {most}"),
+        Target::AtLeast(min) => format!("≥ {}", show(min)),
+        Target::AtMost(max) => format!("≤ {}", show(max)),
+        Target::RatioAtLeast(min) => format!("ratio ≥ {min}"),
+        Target::RatioAtMost(max) => format!("ratio ≤ {max}"),
     });
     [
         Some(line.what.clone()),
-        middle(&line.ours).map(show),
-        middle(&line.other).map(show),
-        middle(&ratios).map(|ratio| format!("{ratio:.2}")),
-        (ratios.len() > 1).then(|| format!("{least:.2} to {most:.2}")),
+        try_median(&line.ours).map(show),
+        try_median(&line.other).map(show),
+        try_median(&ratios).map(|ratio| format!("{ratio:.2}")),
+        (ratios.len() > 1).then(|| format!("{min:.2} to {max:.2}")),
         target,
         line.is_met().map(|is_met| if is_met { "met" } else { "MISSED" }.to_owned()),
     ]
     .map(Option::unwrap_or_default)
 }
 
-fn file(row: &Row) -> PathBuf {
-    PathBuf::from(FOLDER).join(row.name).with_extension("json")
+fn file(case: &Scenario) -> PathBuf {
+    PathBuf::from(RESULTS_DIR).join(case.name).with_extension("json")
 }
 
 /// Saves a scenario's results and regenerates the page and its chart.
-pub(crate) fn keep(row: &Row, measured: &Measured) -> anyhow::Result<()> {
-    fs::create_dir_all(FOLDER)?;
-    fs::write(file(row), serde_json::to_string(measured)? + "\n")?;
+pub(crate) fn save(case: &Scenario, result: &Measurement) -> anyhow::Result<()> {
+    fs::create_dir_all(RESULTS_DIR)?;
+    fs::write(file(case), serde_json::to_string(result)? + "\n")?;
     write_page()
 }
 
 /// Generates the page and its chart from the saved results.
 pub(crate) fn write_page() -> anyhow::Result<()> {
     let (mut page, mut groups) = (METHOD.to_owned(), Vec::new());
-    let (known, unknown): (Vec<&Row>, _) = ROWS.iter().partition(|row| file(row).exists());
-    for row in known {
-        let Measured { machine, commit, lines } = serde_json::from_slice(&fs::read(file(row))?)
-            .with_context(|| file(row).display().to_string())?;
-        let (Row { name, title, .. }, table) = (row, table(&lines).replacen("other", "etcd ", 1));
+    let (saved, missing): (Vec<&Scenario>, _) =
+        SCENARIOS.iter().partition(|case| file(case).exists());
+    for case in saved {
+        let Measurement { machine, commit, lines } = serde_json::from_slice(&fs::read(file(case))?)
+            .with_context(|| file(case).display().to_string())?;
+        let (Scenario { name, title, .. }, table) =
+            (case, table(&lines).replacen("other", "etcd ", 1));
         let rounds = match lines.first().map_or(0, |line| line.ours.len()) {
             1 => "One round".to_owned(),
             rounds => format!("{rounds} rounds"),
         };
         write!(page, "\n## {name}\n\n{title}. {rounds} at {commit}, on {machine}.\n\n{table}")?;
-        groups.extend(lines.iter().filter_map(|line| group(row, line)));
+        groups.extend(lines.iter().filter_map(|line| group(case, line)));
     }
-    if !unknown.is_empty() {
+    if !missing.is_empty() {
         page.push_str("\n## Not measured\n\n");
     }
-    for Row { name, title, .. } in unknown {
+    for Scenario { name, title, .. } in missing {
         writeln!(page, "- `{name}`: {title}.")?;
     }
-    fs::write(PathBuf::from(FOLDER).join("processor-time.svg"), plot(groups).picture())?;
+    fs::write(PathBuf::from(RESULTS_DIR).join("processor-time.svg"), plot(groups).to_svg())?;
     Ok(fs::write(PAGE, page)?)
 }
 
 /// Returns the bar group for a series, if it measures CPU time per request.
-fn group(row: &Row, line: &Line) -> Option<Group> {
+fn group(case: &Scenario, line: &Series) -> Option<Group> {
     let part = line.what.strip_suffix("processor time")?.trim_end_matches(": ");
-    let name = format!("{} {part}", row.name).trim_end().to_owned();
-    Some(Group { name, values: vec![middle(&line.ours), middle(&line.other)] })
+    let name = format!("{} {part}", case.name).trim_end().to_owned();
+    Some(Group { name, values: vec![try_median(&line.ours), try_median(&line.other)] })
 }
 
 fn plot(groups: Vec<Group>) -> Bars {
@@ -112,7 +114,7 @@ fn plot(groups: Vec<Group>) -> Bars {
     let entry = |name: &str, colour| Entry { name: name.to_owned(), colour, swatch: Swatch::Area };
     Bars {
         title: title.to_owned(),
-        axis: Axis::fitted(title, Scale::Logarithmic, Unit::Seconds.plotted()),
+        axis: Axis::fitted(title, Scale::Logarithmic, Unit::Seconds.plot_unit()),
         series: vec![entry("Orrery", PALETTE[0]), entry("etcd", PALETTE[1])],
         reference: Some(1),
         groups,

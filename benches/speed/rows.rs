@@ -15,11 +15,11 @@ use clap::{
 };
 use futures::future::LocalBoxFuture;
 
-use crate::{measurement::Figure, testbed::Stage};
+use crate::{measurement::Metric, testbed::Env};
 use testkit::members::Setup;
 
 /// Metrics from one run on one server.
-type Figures = anyhow::Result<Vec<Figure>>;
+type Metrics = anyhow::Result<Vec<Metric>>;
 
 /// Approximate duration of a scenario, over all rounds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -29,219 +29,219 @@ pub(crate) enum Length {
     Hours,
 }
 
-pub(crate) struct Row {
+pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     pub(crate) title: &'static str,
     pub(crate) length: Length,
     /// Whether the baseline server also runs.
-    pub(crate) is_compared: bool,
-    pub(crate) measure: fn(&Stage) -> LocalBoxFuture<'_, Figures>,
+    pub(crate) has_baseline: bool,
+    pub(crate) measure: fn(&Env) -> LocalBoxFuture<'_, Metrics>,
 }
 
 /// Returns the command-line parser for scenario names.
 pub(crate) fn names() -> PossibleValuesParser {
-    PossibleValuesParser::new(ROWS.iter().map(|row| PossibleValue::new(row.name).help(row.title)))
+    PossibleValuesParser::new(SCENARIOS.iter().map(|s| PossibleValue::new(s.name).help(s.title)))
 }
 
-pub(crate) const ROWS: &[Row] = &[
-    Row {
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
         name: "put",
         title: "1,000 clients on 100 connections put 16 + 256 B to 100,000 keys",
         length: Length::Seconds,
-        is_compared: true,
-        measure: |stage| Box::pin(requests::put(stage, Setup::new(3))),
+        has_baseline: true,
+        measure: |env| Box::pin(requests::put(env, Setup::new(3))),
     },
-    Row {
+    Scenario {
         name: "put-tls",
         title: "As `put`, with mutual TLS",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(requests::put(stage, Setup::secure(3))),
+        has_baseline: true,
+        measure: |env| Box::pin(requests::put(env, Setup::secure(3))),
     },
-    Row {
+    Scenario {
         name: "put-compacted",
         title: "As `put` for 40 s, compacting every 10 s and fully at the end",
         length: Length::Hours,
-        is_compared: true,
-        measure: |stage| Box::pin(requests::put_compacted(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(requests::put_compacted(env)),
     },
-    Row {
+    Scenario {
         name: "put-alone",
         title: "One client puts, round-robin across members",
         length: Length::Seconds,
-        is_compared: true,
-        measure: |stage| Box::pin(requests::put_alone(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(requests::put_single_client(env)),
     },
-    Row {
+    Scenario {
         name: "txn",
         title: "256 clients on 64 connections update 1 KiB as kube-apiserver does",
         length: Length::Seconds,
-        is_compared: true,
-        measure: |stage| Box::pin(requests::txn(stage, Setup::new(3))),
+        has_baseline: true,
+        measure: |env| Box::pin(requests::txn(env, Setup::new(3))),
     },
-    Row {
+    Scenario {
         name: "txn-tls",
         title: "As `txn`, with mutual TLS",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(requests::txn(stage, Setup::secure(3))),
+        has_baseline: true,
+        measure: |env| Box::pin(requests::txn(env, Setup::secure(3))),
     },
-    Row {
+    Scenario {
         name: "txn-paced",
         title: "As `txn`, open loop at 1,000 requests/s",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(requests::txn_paced(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(requests::txn_paced(env)),
     },
-    Row {
+    Scenario {
         name: "get",
         title: "1,000 clients on 100 connections get one of 10,000 keys",
         length: Length::Seconds,
-        is_compared: true,
-        measure: |stage| Box::pin(requests::get(stage, Setup::new(3))),
+        has_baseline: true,
+        measure: |env| Box::pin(requests::get(env, Setup::new(3))),
     },
-    Row {
+    Scenario {
         name: "get-tls",
         title: "As `get`, with mutual TLS",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(requests::get(stage, Setup::secure(3))),
+        has_baseline: true,
+        measure: |env| Box::pin(requests::get(env, Setup::secure(3))),
     },
-    Row {
+    Scenario {
         name: "benchmark",
         title: "Puts and gets from etcd's `benchmark`, with 1,000 clients on 100 connections",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(benchmark::measure(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(benchmark::measure(env)),
     },
-    Row {
+    Scenario {
         name: "list",
         title: "One client lists 10,000 keys of 1 KiB",
         length: Length::Seconds,
-        is_compared: true,
-        measure: |stage| Box::pin(lists::short(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(lists::short(env)),
     },
-    Row {
+    Scenario {
         name: "list-long",
         title: "One client lists 200,000 keys of 256 B in pages of 500",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(lists::long(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(lists::long(env)),
     },
-    Row {
+    Scenario {
         name: "watch",
         title: "100 streams with 100 watchers each watch one key",
         length: Length::Seconds,
-        is_compared: true,
-        measure: |stage| Box::pin(streams::watch(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(streams::watch(env)),
     },
-    Row {
+    Scenario {
         name: "keep-alive",
         title: "200 clients renew a lease each",
         length: Length::Seconds,
-        is_compared: true,
-        measure: |stage| Box::pin(streams::keep_alive(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(streams::keep_alive(env)),
     },
-    Row {
+    Scenario {
         name: "expiry",
         title: "20,000 leases with one key each expire within 1 s",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(streams::expiry(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(streams::expiry(env)),
     },
-    Row {
+    Scenario {
         name: "disk",
         title: "Bytes written per put, for 200,000 puts at full load, including shutdown",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(disk::full_load(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(disk::full_load(env)),
     },
-    Row {
+    Scenario {
         name: "disk-idle",
         title: "Bytes written per put at 2 puts/s for 2 minutes, including shutdown",
         length: Length::Hours,
-        is_compared: true,
-        measure: |stage| Box::pin(disk::trickle(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(disk::low_load(env)),
     },
-    Row {
+    Scenario {
         name: "keys-1m",
         title: "1 million keys of 64 + 256 B",
         length: Length::Hours,
-        is_compared: true,
-        measure: |stage| Box::pin(sizes::million(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(sizes::million(env)),
     },
-    Row {
+    Scenario {
         name: "keys-10m",
         title: "10 million keys of 64 + 256 B, with request cost relative to 10,000 keys",
         length: Length::Hours,
-        is_compared: true,
-        measure: |stage| Box::pin(sizes::ten_million(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(sizes::ten_million(env)),
     },
-    Row {
+    Scenario {
         name: "keys-50m",
         title: "50 million keys of 64 + 256 B on one member; without etcd",
         length: Length::Hours,
-        is_compared: false,
-        measure: |stage| Box::pin(sizes::fifty_million(stage)),
+        has_baseline: false,
+        measure: |env| Box::pin(sizes::fifty_million(env)),
     },
-    Row {
+    Scenario {
         name: "members",
         title: "Request cost with 5 members relative to 3",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(sizes::members(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(sizes::members(env)),
     },
-    Row {
+    Scenario {
         name: "values",
         title: "64 clients put and get values of 64 B to 256 KiB",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(sizes::values(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(sizes::values(env)),
     },
-    Row {
+    Scenario {
         name: "beside-compaction",
         title: "500 puts/s while 1 million versions are compacted",
         length: Length::Hours,
-        is_compared: true,
-        measure: |stage| Box::pin(neighbours::compaction(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(neighbours::compaction(env)),
     },
-    Row {
+    Scenario {
         name: "beside-refill",
         title: "500 puts/s while 300,000 keys are deleted, compacted and rewritten",
         length: Length::Hours,
-        is_compared: true,
-        measure: |stage| Box::pin(neighbours::refill(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(neighbours::refill(env)),
     },
-    Row {
+    Scenario {
         name: "beside-lists",
         title: "500 puts/s while 20 clients stream 10,000 keys of 10 KiB",
         length: Length::Minutes,
-        is_compared: true,
-        measure: |stage| Box::pin(neighbours::lists(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(neighbours::lists(env)),
     },
-    Row {
+    Scenario {
         name: "heartbeat",
         title: "130,000 nodes renew their Lease every 10 s for 10 minutes, on all cores. GKE \
              reports 13,000 writes/s on Spanner",
         length: Length::Hours,
-        is_compared: true,
-        measure: |stage| Box::pin(kubernetes::heartbeat(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(kubernetes::heartbeat(env)),
     },
-    Row {
+    Scenario {
         name: "cliff",
         title: "10,000 nodes; pods of 50 KB fill 1 GiB, then half are deleted, on all cores; \
              Orrery runs with `--auto-disarm-nospace`. NVIDIA reports that 100,000 nodes and \
              203,000 such pods filled EKS, which then rejected even deletes",
         length: Length::Hours,
-        is_compared: true,
-        measure: |stage| Box::pin(kubernetes::cliff(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(kubernetes::cliff(env)),
     },
-    Row {
+    Scenario {
         name: "api-server",
         title: "150,000 pods of 10 KB are streamed under 1,000 writes/s, on all cores. EKS \
              publishes an objective of 30 s for a list and 1 s for a write",
         length: Length::Hours,
-        is_compared: true,
-        measure: |stage| Box::pin(kubernetes::api_server(stage)),
+        has_baseline: true,
+        measure: |env| Box::pin(kubernetes::api_server(env)),
     },
 ];

@@ -11,9 +11,9 @@ use nix::{
 
 use crate::{
     connection::Connection,
-    load::{self, Outcome},
-    measurement::{Figure, Unit},
-    usage::{self, Disk},
+    load::{self, LoadStats},
+    measurement::{Metric, Unit},
+    usage::{self, DiskStats},
 };
 use testkit::{
     machine,
@@ -21,7 +21,7 @@ use testkit::{
 };
 
 /// Measurement and warm-up time of a closed loop.
-const MEASURED: Duration = Duration::from_secs(3);
+const MEASURE_TIME: Duration = Duration::from_secs(3);
 const WARM_UP: Duration = Duration::from_millis(500);
 
 /// Larger than any scenario's data.
@@ -50,7 +50,7 @@ pub(crate) struct Cores {
 
 impl Cores {
     /// Assigns the first core to the members and the last to the generator. Requires 2 cores.
-    pub(crate) fn of_this_process() -> anyhow::Result<Cores> {
+    pub(crate) fn detect() -> anyhow::Result<Cores> {
         let all = sched_getaffinity(THIS_THREAD)?;
         let mut cores = (0..CpuSet::count()).filter(|core| all.is_set(*core) == Ok(true));
         let (first, last) = cores.next().zip(cores.next_back()).context("two cores are needed")?;
@@ -64,15 +64,15 @@ impl Cores {
     /// them.
     pub(crate) async fn for_members<T>(self, start: impl Future<Output = T>) -> anyhow::Result<T> {
         sched_setaffinity(THIS_THREAD, &self.members)?;
-        let started = start.await;
+        let result = start.await;
         sched_setaffinity(THIS_THREAD, &self.generator)?;
-        Ok(started)
+        Ok(result)
     }
 }
 
 /// Configuration for one run of a scenario on one server.
 #[derive(Clone)]
-pub(crate) struct Stage {
+pub(crate) struct Env {
     pub(crate) server: PathBuf,
     /// Path to etcd's `benchmark` tool.
     pub(crate) benchmark: PathBuf,
@@ -80,7 +80,7 @@ pub(crate) struct Stage {
     pub(crate) cores: Cores,
 }
 
-impl Stage {
+impl Env {
     /// Scales a count to the configured size.
     pub(crate) fn count(&self, full: usize) -> usize {
         if self.size == Size::Trial { full.div_ceil(50).min(2000) } else { full }
@@ -96,9 +96,9 @@ impl Stage {
     }
 
     /// Returns a copy in which members and generator share all cores.
-    pub(crate) fn shared(&self) -> Stage {
+    pub(crate) fn unpinned(&self) -> Env {
         let all = self.cores.all;
-        Stage { cores: Cores { all, members: all, generator: all }, ..self.clone() }
+        Env { cores: Cores { all, members: all, generator: all }, ..self.clone() }
     }
 
     /// Starts a new cluster and opens connections round-robin across its members.
@@ -115,12 +115,12 @@ impl Stage {
             setup.flags.push("--listen-client-http-urls=https://127.0.0.1:0".into());
         }
         let cluster = self.cores.for_members(setup.start()).await?;
-        let connect = async |number| {
-            let address = cluster.client_address(number % members);
+        let connect = async |i| {
+            let address = cluster.client_address(i % members);
             Connection::open(address, certificates.as_deref()).await
         };
         let connections = load::each(connections, 1, connect).await?;
-        Ok(Run { connections, cluster, stage: self.clone() })
+        Ok(Run { connections, cluster, env: self.clone() })
     }
 }
 
@@ -128,36 +128,36 @@ impl Stage {
 pub(crate) struct Run {
     connections: Vec<Connection>,
     pub(crate) cluster: Cluster,
-    stage: Stage,
+    env: Env,
 }
 
 /// Metrics of one load run.
 pub(crate) struct Cost {
-    pub(crate) throughput: Figure,
-    pub(crate) p50: Figure,
-    pub(crate) p99: Figure,
+    pub(crate) throughput: Metric,
+    pub(crate) p50: Metric,
+    pub(crate) p99: Metric,
     /// CPU time per request, summed over members.
-    pub(crate) processor: Figure,
+    pub(crate) cpu: Metric,
     /// Bytes written per request, summed over members.
-    pub(crate) written: Figure,
-    pub(crate) memory: Figure,
+    pub(crate) written: Metric,
+    pub(crate) memory: Metric,
     /// Generator CPU utilization. Near 1, the generator was the bottleneck.
-    pub(crate) generator: Figure,
-    pub(crate) failed: Figure,
+    pub(crate) generator: Metric,
+    pub(crate) failed: Metric,
 }
 
 impl Cost {
     /// Returns all metrics except `failed`, which is always 0 for a closed loop.
-    pub(crate) fn figures(self) -> Vec<Figure> {
-        let Cost { throughput, p50, p99, processor, written, memory, generator, failed: _ } = self;
-        vec![throughput, p50, p99, processor, written, memory, generator]
+    pub(crate) fn metrics(self) -> Vec<Metric> {
+        let Cost { throughput, p50, p99, cpu, written, memory, generator, failed: _ } = self;
+        vec![throughput, p50, p99, cpu, written, memory, generator]
     }
 }
 
 impl Run {
     /// Returns the connection for the i-th request.
-    pub(crate) fn connection(&self, number: usize) -> &Connection {
-        &self.connections[number % self.connections.len()]
+    pub(crate) fn connection(&self, i: usize) -> &Connection {
+        &self.connections[i % self.connections.len()]
     }
 
     /// Closes the connections.
@@ -166,12 +166,12 @@ impl Run {
     }
 
     pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
-        self.cluster.indices().into_iter().map(|at| self.cluster.pid(at))
+        self.cluster.indices().into_iter().map(|i| self.cluster.pid(i))
     }
 
     /// Returns the total CPU time of all members.
-    pub(crate) fn processor_seconds(&self) -> anyhow::Result<f64> {
-        self.pids().map(usage::processor_seconds).sum()
+    pub(crate) fn cpu_seconds(&self) -> anyhow::Result<f64> {
+        self.pids().map(usage::cpu_seconds).sum()
     }
 
     /// Returns the total RSS of all members.
@@ -179,52 +179,52 @@ impl Run {
         self.pids().map(machine::resident_bytes).sum::<u64>() as f64
     }
 
-    pub(crate) fn disk(&self) -> anyhow::Result<Disk> {
-        Disk::of(self.cluster.data_dir(0))
+    pub(crate) fn disk(&self) -> anyhow::Result<DiskStats> {
+        DiskStats::read(self.cluster.data_dir(0))
     }
 
     /// Measures a [`load::closed`] loop after a warm-up.
-    pub(crate) async fn at_full_load(
+    pub(crate) async fn saturate(
         &self,
         clients: usize,
         request: impl AsyncFn(usize) -> anyhow::Result<()>,
     ) -> anyhow::Result<Cost> {
-        self.at_full_load_for(MEASURED, clients, request).await
+        self.saturate_for(MEASURE_TIME, clients, request).await
     }
 
     /// Like `saturate`, with a custom duration.
-    pub(crate) async fn at_full_load_for(
+    pub(crate) async fn saturate_for(
         &self,
         time: Duration,
         clients: usize,
         request: impl AsyncFn(usize) -> anyhow::Result<()>,
     ) -> anyhow::Result<Cost> {
-        let clients = self.stage.count(clients);
-        load::closed(clients, self.stage.time(WARM_UP), &request).await?;
-        self.cost(load::closed(clients, self.stage.time(time), &request)).await
+        let clients = self.env.count(clients);
+        load::closed(clients, self.env.time(WARM_UP), &request).await?;
+        self.cost(load::closed(clients, self.env.time(time), &request)).await
     }
 
     /// Measures `load`. Fails if no request succeeds.
     pub(crate) async fn cost(
         &self,
-        load: impl Future<Output = anyhow::Result<Outcome>>,
+        load: impl Future<Output = anyhow::Result<LoadStats>>,
     ) -> anyhow::Result<Cost> {
-        let own = || usage::processor_seconds(process::id());
-        let (members, generator, disk) = (self.processor_seconds()?, own()?, self.disk()?);
-        let mut outcome = load.await?;
-        let (members, generator) = (self.processor_seconds()? - members, own()? - generator);
-        let (written, done) = ((self.disk()? - disk).written_bytes, outcome.done());
-        ensure!(done > 0.0, "all {} requests failed", outcome.failed);
-        let busy = generator / outcome.took.as_secs_f64();
+        let own = || usage::cpu_seconds(process::id());
+        let (members, generator, disk) = (self.cpu_seconds()?, own()?, self.disk()?);
+        let mut stats = load.await?;
+        let (members, generator) = (self.cpu_seconds()? - members, own()? - generator);
+        let (written, done) = ((self.disk()? - disk).written_bytes, stats.succeeded());
+        ensure!(done > 0.0, "all {} requests failed", stats.failed);
+        let busy = generator / stats.elapsed.as_secs_f64();
         Ok(Cost {
-            throughput: Figure::new("per second", Unit::Count, outcome.per_second()),
-            p50: Figure::new("p50", Unit::Seconds, outcome.latency(0.5)),
-            p99: Figure::new("p99", Unit::Seconds, outcome.latency(0.99)),
-            processor: Figure::new("processor time", Unit::Seconds, members / done),
-            written: Figure::new("written", Unit::Bytes, (written / done).round()),
-            memory: Figure::new("memory", Unit::Bytes, self.resident_bytes()),
-            generator: Figure::new("generator busy", Unit::Count, busy),
-            failed: Figure::new("failed", Unit::Count, outcome.failed as f64),
+            throughput: Metric::new("per second", Unit::Count, stats.per_second()),
+            p50: Metric::new("p50", Unit::Seconds, stats.latency(0.5)),
+            p99: Metric::new("p99", Unit::Seconds, stats.latency(0.99)),
+            cpu: Metric::new("processor time", Unit::Seconds, members / done),
+            written: Metric::new("written", Unit::Bytes, (written / done).round()),
+            memory: Metric::new("memory", Unit::Bytes, self.resident_bytes()),
+            generator: Metric::new("generator busy", Unit::Count, busy),
+            failed: Metric::new("failed", Unit::Count, stats.failed as f64),
         })
     }
 }

@@ -9,21 +9,21 @@ use base::{
 };
 use bytes::Bytes;
 use server::{
-    state_machine::{Applied, Entry, Payload, StateMachine},
+    state_machine::{ApplyResult, Entry, Payload, StateMachine},
     storage::Storage,
 };
 
 pub(crate) const VALUE_BYTES: usize = 256;
 
 /// A state machine and its next log index.
-pub(crate) struct Machine {
+pub(crate) struct Store {
     pub(crate) state: StateMachine,
     next_index: u64,
 }
 
-impl Machine {
-    pub(crate) fn new(state: StateMachine) -> Machine {
-        Machine { state, next_index: 1 }
+impl Store {
+    pub(crate) fn new(state: StateMachine) -> Store {
+        Store { state, next_index: 1 }
     }
 
     /// Wraps each operation in the next log entry.
@@ -37,7 +37,7 @@ impl Machine {
         entries.collect()
     }
 
-    pub(crate) fn apply(&mut self, entries: Vec<Entry>) -> Vec<Applied> {
+    pub(crate) fn apply(&mut self, entries: Vec<Entry>) -> Vec<ApplyResult> {
         self.state.apply(entries).unwrap()
     }
 
@@ -55,7 +55,7 @@ impl Machine {
     pub(crate) fn fill_layers(&mut self, storage: &Storage, keys: u64) {
         self.fill(0..keys);
         storage.flush().unwrap();
-        let every_fifteenth = |part| (0..keys).filter(move |key| scattered(*key) % 15 == part);
+        let every_fifteenth = |part| (0..keys).filter(move |key| scatter(*key) % 15 == part);
         self.fill(every_fifteenth(0));
         storage.flush().unwrap();
         self.fill(every_fifteenth(1));
@@ -69,11 +69,11 @@ pub(crate) fn put(key: u64) -> Operation {
 }
 
 pub(crate) fn put_request(key: u64) -> PutRequest {
-    PutRequest { key: name(key), value: value(key), ..PutRequest::default() }
+    PutRequest { key: key_name(key), value: value(key), ..PutRequest::default() }
 }
 
 /// Returns a Kubernetes-style key with a long common prefix.
-pub(crate) fn name(key: u64) -> Bytes {
+pub(crate) fn key_name(key: u64) -> Bytes {
     format!("/registry/pods/default/pod-{key:012}").into()
 }
 
@@ -81,15 +81,15 @@ pub(crate) fn name(key: u64) -> Bytes {
 fn value(key: u64) -> Bytes {
     let mut seed = key;
     let words = (0..VALUE_BYTES / 8).flat_map(|_| {
-        seed = scattered(seed + 1);
+        seed = scatter(seed + 1);
         seed.to_le_bytes()
     });
     words.collect::<Vec<u8>>().into()
 }
 
 /// Deterministic pseudo-random permutation (splitmix64).
-pub(crate) fn scattered(number: u64) -> u64 {
-    let mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+pub(crate) fn scatter(n: u64) -> u64 {
+    let mixed = n.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     mixed ^ (mixed >> 31)

@@ -35,8 +35,8 @@ impl Measurement for CpuTime {
         now().saturating_sub(start)
     }
 
-    fn add(&self, one: &Duration, other: &Duration) -> Duration {
-        *one + *other
+    fn add(&self, a: &Duration, b: &Duration) -> Duration {
+        *a + *b
     }
 
     fn zero(&self) -> Duration {

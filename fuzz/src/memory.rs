@@ -18,9 +18,9 @@ pub(crate) fn bounded<T>(bytes_max: usize, decode: impl FnOnce() -> T) -> T {
 
 /// Lifts the limit on panic, so that the panic handler can allocate.
 pub fn lift_on_panic() {
-    let report = panic::take_hook();
+    let prev_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         ALLOCATOR.set_limit(usize::MAX).expect("limit exceeds current usage");
-        report(info);
+        prev_hook(info);
     }));
 }

@@ -19,13 +19,13 @@ use crate::{
     },
     targets::{
         frame::side,
-        log_damage::{damage, write},
+        log_damage::{corruption, write},
         log_files::options,
         request::ONE_MESSAGE,
     },
 };
 use base::{
-    log::{Entry, EntryKind, FaultyFiles, Files, Log},
+    log::{Entry, EntryKind, FaultyFs, FileSystem, Log},
     proto::{
         etcdserverpb::{
             Compare, DeleteRangeRequest, LeaseGrantRequest, MemberAddRequest, PutRequest,
@@ -38,14 +38,14 @@ use base::{
 };
 
 /// Environment variable naming the directory that a target writes its seeds to at startup.
-const FOLDER: &str = "ORRERY_FUZZ_SEEDS";
+const SEEDS_DIR_ENV: &str = "ORRERY_FUZZ_SEEDS";
 
 /// Writes the seeds if `ORRERY_FUZZ_SEEDS` is set.
-pub fn provide(inputs: fn() -> Vec<Vec<u8>>) {
-    let Some(folder) = env::var_os(FOLDER).map(PathBuf::from) else { return };
-    fs::create_dir_all(&folder).expect("failed to create seed directory");
-    for (number, input) in inputs().iter().enumerate() {
-        let file = folder.join(format!("seed-{number:03}"));
+pub fn write_corpus(inputs: fn() -> Vec<Vec<u8>>) {
+    let Some(dir) = env::var_os(SEEDS_DIR_ENV).map(PathBuf::from) else { return };
+    fs::create_dir_all(&dir).expect("failed to create seed directory");
+    for (i, input) in inputs().iter().enumerate() {
+        let file = dir.join(format!("seed-{i:03}"));
         fs::write(file, input).expect("failed to write seed");
     }
 }
@@ -154,9 +154,9 @@ pub fn frame() -> Vec<Vec<u8>> {
     ];
     let trace = peer::Trace { position: 1, context: vec![7; 24].into() };
     let propose = peer::Propose { commands: vec!["one".into(), "two".into()], traces: vec![trace] };
-    let ask = peer::Request { request: Some(peer::request::Request::Propose(propose)) };
-    let answer = peer::ProposeReply { refused: vec![1], unknown: vec![2, 3], overloaded: true };
-    let answer = peer::Reply { reply: Some(peer::reply::Reply::Propose(answer)) };
+    let req = peer::Request { request: Some(peer::request::Request::Propose(propose)) };
+    let resp = peer::ProposeReply { refused: vec![1], unknown: vec![2, 3], overloaded: true };
+    let resp = peer::Reply { reply: Some(peer::reply::Reply::Propose(resp)) };
     let (prev, commit) = (Some(id), None);
     let traces = vec![(1, TraceContext::decode(&[7; 24]).expect("IDs are non-zero"))];
     let append = AppendRequest { vote, prev, entries, commit, traces };
@@ -176,14 +176,14 @@ pub fn frame() -> Vec<Vec<u8>> {
             to: MemberId(3),
             last: None,
         })),
-        Message::Request(Request::Call(ask.encode_to_vec().into())),
+        Message::Request(Request::Call(req.encode_to_vec().into())),
         Message::Reply(Reply::Append(AppendReply::Accepted(Some(id)))),
         Message::Reply(Reply::Append(AppendReply::Conflict(id))),
         Message::Reply(Reply::Append(AppendReply::HigherVote(vote))),
         Message::Reply(Reply::Vote(VoteReply { vote, granted: true, last: None })),
         Message::Reply(Reply::Transfer(TransferReply::Accepted)),
         Message::Reply(Reply::Transfer(TransferReply::Refused("because".into()))),
-        Message::Reply(Reply::Call(answer.encode_to_vec().into())),
+        Message::Reply(Reply::Call(resp.encode_to_vec().into())),
         Message::Reply(Reply::Snapshot(SnapshotReply { vote })),
         Message::Reply(Reply::Failed(Failed("é".into()))),
         Message::Snapshot(SnapshotPart::Start(SnapshotStart {
@@ -194,32 +194,32 @@ pub fn frame() -> Vec<Vec<u8>> {
         Message::Snapshot(SnapshotPart::Chunk("chunk".into())),
         Message::Snapshot(SnapshotPart::End(SnapshotEnd { bytes: 5, crc: 6 })),
     ];
-    let (mut inputs, mut together) = (Vec::new(), BytesMut::new());
+    let (mut inputs, mut all) = (Vec::new(), BytesMut::new());
     for message in &messages {
-        let start = together.len();
-        frame::encode(&mut together, 0, message.kind(), 77, |out| message.encode(out));
-        inputs.push([&[side::ESTABLISHED, 0, 255], &together[start..]].concat());
+        let start = all.len();
+        frame::encode(&mut all, 0, message.kind(), 77, |out| message.encode(out));
+        inputs.push([&[side::ESTABLISHED, 0, 255], &all[start..]].concat());
     }
     let (cluster, member, target) = (ClusterId(1), MemberId(2), MemberId(3));
     let (format, incarnation, lane) = (1, 4, Lane::Replication);
     let hello = Hello { format, cluster, member, incarnation, target, lane, group: 0 };
-    inputs.push([&[side::DIALLED, 0, 16], &hello.encode()[..], &together].concat());
+    inputs.push([&[side::INBOUND, 0, 16], &hello.encode()[..], &all].concat());
     for verdict in [Ok(()), Err(Refusal::UnknownMember), Err(Refusal::Other("why".into()))] {
-        let answer = Answer { format: 2, incarnation: 4, verdict }.encode();
-        inputs.push([&[side::DIALLING, 1, 7], &answer[..], &together].concat());
+        let resp = Answer { format: 2, incarnation: 4, verdict }.encode();
+        inputs.push([&[side::OUTBOUND, 1, 7], &resp[..], &all].concat());
     }
-    inputs.push([&[side::DIALLED, 0, 4], &b"GET /members HTTP/1.1\r\n\r\n"[..]].concat());
+    inputs.push([&[side::INBOUND, 0, 4], &b"GET /members HTTP/1.1\r\n\r\n"[..]].concat());
     inputs
 }
 
 /// Returns logs of one and two segments, covering every record kind.
 pub fn log_files() -> Vec<Vec<u8>> {
-    [(3, 40), (6, 700), (12, 0)].iter().map(|(count, bytes)| written(*count, *bytes)).collect()
+    [(3, 40), (6, 700), (12, 0)].iter().map(|(count, bytes)| encode_log(*count, *bytes)).collect()
 }
 
 /// Returns the first two segments of a log of `count` entries of `payload_bytes` each.
-fn written(count: u64, payload_bytes: usize) -> Vec<u8> {
-    let files = FaultyFiles::new(7);
+fn encode_log(count: u64, payload_bytes: usize) -> Vec<u8> {
+    let files = FaultyFs::new(7);
     let (log, writer) = Log::open(std::sync::Arc::new(files.clone()), options()).expect("empty");
     let mut pool = LocalPool::new();
     pool.spawner().spawn_local(writer.run()).expect("failed to spawn");
@@ -270,9 +270,9 @@ pub fn log_damage() -> Vec<Vec<u8>> {
     script.extend([write::COMMIT, 1, write::REOPEN, write::APPEND, 7, 0, 7, write::PURGE, 4]);
     script.extend([write::APPEND, 3, 9, 0, write::END]);
     let mut inputs = vec![script.clone()];
-    for kind in damage::FLIP..=damage::LOSE_POWER {
-        for (which, at) in [(0, [0, 2]), (1, [10, 3]), (2, [100, 4])] {
-            let step = [kind, which, at[0], at[1], 1, 200, 2, 0, 1];
+    for kind in corruption::FLIP..=corruption::LOSE_POWER {
+        for (file, at) in [(0, [0, 2]), (1, [10, 3]), (2, [100, 4])] {
+            let step = [kind, file, at[0], at[1], 1, 200, 2, 0, 1];
             inputs.push([&script[..], &step].concat());
             inputs.push([&script[..], &step, &step].concat());
         }

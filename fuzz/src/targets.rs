@@ -19,14 +19,14 @@ use crate::{memory, seeds};
 /// Initializes a target before its first input.
 pub fn start(seeds: fn() -> Vec<Vec<u8>>) {
     memory::lift_on_panic();
-    seeds::provide(seeds);
+    seeds::write_corpus(seeds);
 }
 
 /// Cursor over a fuzz input. Yields zeros once the input is exhausted.
 pub(crate) struct Script<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Script<'a> {
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

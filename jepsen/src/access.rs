@@ -25,7 +25,7 @@ use base::{
             auth_client::AuthClient,
         },
     },
-    tls::{Authority, Usage},
+    tls::{CertificateAuthority, Usage},
 };
 use tonic::{
     Status,
@@ -42,9 +42,9 @@ use crate::{history::MemberIndex, world::network};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Upper bound on the number of members.
-const HOSTS: MemberIndex = 10;
+const MAX_MEMBERS: MemberIndex = 10;
 
-const YEARS: u32 = 1;
+const CERT_YEARS: u32 = 1;
 
 /// User named in the operator's certificate. Must exist before authentication can be enabled.
 const ROOT: &str = "root";
@@ -55,10 +55,10 @@ const CLIENT: &str = "client";
 /// Low, because clients log in often and these are test passwords.
 const BCRYPT_COST: u32 = 4;
 
-static SECURE: OnceLock<Secure> = OnceLock::new();
+static TLS: OnceLock<TlsConfigs> = OnceLock::new();
 
 /// Client-side TLS identities.
-struct Secure {
+struct TlsConfigs {
     operator: ClientTlsConfig,
     /// This certificate does not name a user.
     client: ClientTlsConfig,
@@ -69,21 +69,21 @@ struct Secure {
 ///
 /// # Errors
 /// Fails if the certificates cannot be written.
-pub fn secure(directory: &Path) -> Result<Vec<String>> {
+pub fn enable_tls(directory: &Path) -> Result<Vec<String>> {
     let dir = directory.join("certs");
     fs::create_dir_all(&dir)?;
-    let authority = Authority::open_or_make(&dir, YEARS)?;
-    let hosts: Vec<String> = (0..HOSTS).map(|at| network::address(at).to_string()).collect();
-    authority.issue(&dir, "member", &hosts, Usage::Both)?;
-    let shown_as = |name: &str| -> Result<ClientTlsConfig> {
-        let pair = authority.issue(&dir, name, &[], Usage::Client)?;
+    let ca = CertificateAuthority::open_or_create(&dir, CERT_YEARS)?;
+    let hosts: Vec<String> = (0..MAX_MEMBERS).map(|i| network::address(i).to_string()).collect();
+    ca.issue(&dir, "member", &hosts, Usage::Both)?;
+    let config_for = |name: &str| -> Result<ClientTlsConfig> {
+        let pair = ca.issue(&dir, name, &[], Usage::Client)?;
         let identity = Identity::from_pem(fs::read(pair.cert)?, fs::read(pair.key)?);
-        let trusted = Certificate::from_pem(authority.certificate());
+        let trusted = Certificate::from_pem(ca.certificate());
         Ok(ClientTlsConfig::new().ca_certificate(trusted).identity(identity))
     };
-    let secure = Secure { operator: shown_as(ROOT)?, client: shown_as("nobody")? };
+    let tls = TlsConfigs { operator: config_for(ROOT)?, client: config_for("nobody")? };
     // A second run in this process would keep using the first run's certificates.
-    SECURE.set(secure).ok().context("TLS is already configured")?;
+    TLS.set(tls).ok().context("TLS is already configured")?;
     let file = |name: &str| dir.join(name).display().to_string();
     let flags = ["", "peer-"].into_iter().flat_map(|prefix| {
         [
@@ -100,8 +100,8 @@ pub fn secure(directory: &Path) -> Result<Vec<String>> {
 ///
 /// # Errors
 /// Fails if the member rejects a request.
-pub async fn enable_authentication(through: MemberIndex) -> Result<()> {
-    let mut auth = AuthClient::new(operator(through));
+pub async fn enable_authentication(via: MemberIndex) -> Result<()> {
+    let mut auth = AuthClient::new(operator(via));
     for name in [ROOT, CLIENT].map(str::to_owned) {
         let (user, role) = (name.clone(), name.clone());
         let password = name.clone();
@@ -130,19 +130,19 @@ pub(crate) fn peer_url(member: MemberIndex) -> String {
 }
 
 fn scheme() -> &'static str {
-    if SECURE.get().is_some() { "https" } else { "http" }
+    if TLS.get().is_some() { "https" } else { "http" }
 }
 
 /// Returns a workload client's connection. Connects lazily and reconnects automatically.
 pub(crate) fn client(member: MemberIndex) -> Connection {
-    let secure = SECURE.get();
-    let token = secure.map(|_| Token::default());
-    Connection { channel: channel(member, secure.map(|secure| &secure.client)), token }
+    let tls = TLS.get();
+    let token = tls.map(|_| Token::default());
+    Connection { channel: channel(member, tls.map(|tls| &tls.client)), token }
 }
 
 /// Like [`client`], with the operator's identity.
 pub(crate) fn operator(member: MemberIndex) -> Channel {
-    channel(member, SECURE.get().map(|secure| &secure.operator))
+    channel(member, TLS.get().map(|tls| &tls.operator))
 }
 
 fn channel(member: MemberIndex, tls: Option<&ClientTlsConfig>) -> Channel {
@@ -166,33 +166,33 @@ pub(crate) struct Connection {
 struct Token(Arc<Mutex<Option<HeaderValue>>>);
 
 impl Token {
-    fn held(&self) -> std::sync::MutexGuard<'_, Option<HeaderValue>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Option<HeaderValue>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the cached token, logging in if there is none.
     async fn get(&self, channel: &Channel) -> Result<HeaderValue, Status> {
-        if let Some(token) = self.held().clone() {
+        if let Some(token) = self.lock().clone() {
             return Ok(token);
         }
         let (name, password) = (CLIENT.to_owned(), CLIENT.to_owned());
         let mut auth = AuthClient::new(channel.clone());
-        let answer = auth.authenticate(AuthenticateRequest { name, password }).await;
+        let resp = auth.authenticate(AuthenticateRequest { name, password }).await;
         // Any login failure is definite: the actual request was never sent.
-        let answer = answer
+        let resp = resp
             .map_err(|status| Status::unauthenticated(format!("login failed: {status}")))?
             .into_inner();
-        let token = HeaderValue::try_from(answer.token);
+        let token = HeaderValue::try_from(resp.token);
         let token = token.map_err(|error| Status::unauthenticated(error.to_string()))?;
-        *self.held() = Some(token.clone());
+        *self.lock() = Some(token.clone());
         Ok(token)
     }
 }
 
 /// Returns whether the token was rejected, as happens after a member restart. Matches on the
 /// message because the lock and election services use a different status code.
-fn has_ended(answer: &HeaderMap) -> bool {
-    let text = answer.get("grpc-message").map(|text| String::from_utf8_lossy(text.as_bytes()));
+fn is_invalid_token(headers: &HeaderMap) -> bool {
+    let text = headers.get("grpc-message").map(|text| String::from_utf8_lossy(text.as_bytes()));
     text.is_some_and(|text| text.replace("%20", " ").contains("invalid auth token"))
 }
 
@@ -217,8 +217,8 @@ impl Service<Request<Body>> for Connection {
                 Err(status) => return Ok(status.into_http()),
             };
             let response = channel.call(request).await?;
-            if has_ended(response.headers()) {
-                *token.held() = None;
+            if is_invalid_token(response.headers()) {
+                *token.lock() = None;
             }
             Ok(response)
         })
@@ -230,22 +230,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_that_a_member_does_not_know_is_seen_in_its_answer() {
-        let ended = Status::unauthenticated("etcdserver: invalid auth token");
-        let of_a_lock = Status::unknown("etcdserver: invalid auth token");
+    fn detects_invalid_token() {
+        let kv = Status::unauthenticated("etcdserver: invalid auth token");
+        let lock = Status::unknown("etcdserver: invalid auth token");
         let other = Status::unauthenticated("etcdserver: permission denied");
-        let seen =
-            [ended, of_a_lock, other].map(|status| has_ended(status.into_http::<Body>().headers()));
-        assert_eq!(seen, [true, true, false]);
+        let got =
+            [kv, lock, other].map(|status| is_invalid_token(status.into_http::<Body>().headers()));
+        assert_eq!(got, [true, true, false]);
     }
 
     #[test]
-    fn certificates_are_made_and_the_flags_name_them() {
+    fn flags_point_to_generated_certificates() {
         let directory = tempfile::TempDir::new().unwrap();
-        let flags = secure(directory.path()).unwrap();
+        let flags = enable_tls(directory.path()).unwrap();
         let files = flags.iter().filter_map(|flag| flag.split_once("-file=")).map(|pair| pair.1);
-        let there: Vec<bool> = files.map(|file| Path::new(file).exists()).collect();
-        assert_eq!(there, [true; 6]);
+        let exists: Vec<bool> = files.map(|file| Path::new(file).exists()).collect();
+        assert_eq!(exists, [true; 6]);
         assert!(client_url(0).starts_with("https://"));
     }
 }

@@ -25,7 +25,7 @@ pub(crate) use findings::Findings;
 
 /// Result of one checker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checked {
+pub struct CheckResult {
     /// Checker name, e.g. "replay" or "linearizable".
     pub name: String,
     pub verdict: Verdict,
@@ -56,25 +56,25 @@ impl Verdict {
 }
 
 /// Runs the common checkers and those of `workload`.
-pub fn all(history: &History, workload: Workload) -> Vec<Checked> {
-    let mut checked = vec![replay::check(history), watch::check(history)];
+pub fn all(history: &History, workload: Workload) -> Vec<CheckResult> {
+    let mut results = vec![replay::check(history), watch::check(history)];
     match workload {
-        Workload::Register => checked.push(register::check(history)),
-        Workload::Set => checked.push(set::check(history)),
-        Workload::Counter => checked.push(counter::check(history)),
-        Workload::Append => checked.push(transactions::check_append(history)),
-        Workload::Wr => checked.push(transactions::check_wr(history)),
-        Workload::Bank => checked.push(bank::check(history)),
-        Workload::Lease => checked.push(lease::check(history)),
-        Workload::LockFenced => checked.push(lock::check(history)),
+        Workload::Register => results.push(register::check(history)),
+        Workload::Set => results.push(set::check(history)),
+        Workload::Counter => results.push(counter::check(history)),
+        Workload::Append => results.push(transactions::check_append(history)),
+        Workload::Wr => results.push(transactions::check_wr(history)),
+        Workload::Bank => results.push(bank::check(history)),
+        Workload::Lease => results.push(lease::check(history)),
+        Workload::LockFenced => results.push(lock::check(history)),
         // This workload is expected to fail its check.
-        Workload::LockUnfenced => checked.push(lock::check_unfenced(history)),
-        Workload::Session => checked.push(session::check(history)),
-        Workload::Serializable => checked.push(session::check_serializable(history)),
-        Workload::Election => checked.push(election::check(history)),
+        Workload::LockUnfenced => results.push(lock::check_unfenced(history)),
+        Workload::Session => results.push(session::check(history)),
+        Workload::Serializable => results.push(session::check_serializable(history)),
+        Workload::Election => results.push(election::check(history)),
         // Covered by the replay and watch checkers.
         Workload::Mix | Workload::Watch => {}
     }
-    checked.extend(invariants::check(history));
-    checked
+    results.extend(invariants::check(history));
+    results
 }

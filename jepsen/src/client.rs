@@ -5,7 +5,7 @@ use std::{error::Error, time::Duration};
 use base::proto::{
     etcdserverpb::{
         RangeRequest, TxnRequest, kv_client::KvClient, lease_client::LeaseClient,
-        request_op::Request as Op,
+        request_op::Request as TxnOp,
     },
     v3electionpb::election_client::ElectionClient,
     v3lockpb::lock_client::LockClient,
@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use crate::{
     access::{self, Connection},
-    history::{Answer, Call, Failure, Kind, MemberIndex, Nanos, Outcome, Process, Request, Step},
+    history::{Call, Failure, Kind, MemberIndex, Nanos, Op, Outcome, Process, Request, RpcReply},
     recorder::Recorder,
 };
 
@@ -23,31 +23,31 @@ use crate::{
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Definite errors from the lock and election services when the session or leadership is gone.
-const LOST: [&str; 3] = ["mutex: session is expired", "election: not leader", NO_LEADER];
+const SESSION_ERRORS: [&str; 3] = ["mutex: session is expired", "election: not leader", NO_LEADER];
 
 /// Error returned by `Leader` when there is no leader.
 pub(crate) const NO_LEADER: &str = "election: no leader";
 
 /// Error of a failed call.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Failed {
+pub enum CallError {
     /// The request definitely had no effect.
-    Surely(Failure),
+    Definite(Failure),
     /// The request may have had an effect.
-    Perhaps(Failure),
+    Indefinite(Failure),
 }
 
-impl Failed {
+impl CallError {
     pub fn failure(&self) -> &Failure {
         match self {
-            Failed::Surely(failure) | Failed::Perhaps(failure) => failure,
+            CallError::Definite(failure) | CallError::Indefinite(failure) => failure,
         }
     }
 
     pub fn kind(&self) -> Kind {
         match self {
-            Failed::Surely(_) => Kind::Fail,
-            Failed::Perhaps(_) => Kind::Info,
+            CallError::Definite(_) => Kind::Fail,
+            CallError::Indefinite(_) => Kind::Info,
         }
     }
 }
@@ -95,21 +95,21 @@ impl Client {
     ///
     /// # Errors
     /// Fails with a definite or indeterminate error if the request does not succeed.
-    pub async fn call<A>(&mut self, request: impl Into<Request>) -> Result<A, Failed>
+    pub async fn call<A>(&mut self, request: impl Into<Request>) -> Result<A, CallError>
     where
-        A: TryFrom<Answer>,
+        A: TryFrom<RpcReply>,
     {
         let request = request.into();
         let began = self.now();
-        let answered = tokio::time::timeout(self.timeout, self.send(request.clone())).await;
-        let answered = answered.unwrap_or_else(|_| {
+        let result = tokio::time::timeout(self.timeout, self.send(request.clone())).await;
+        let result = result.unwrap_or_else(|_| {
             Err(Status::deadline_exceeded(format!("timed out after {:?}", self.timeout)))
         });
-        let outcome = match answered {
-            Ok(answer) => Outcome::Ok(answer),
+        let outcome = match result {
+            Ok(resp) => Outcome::Ok(resp),
             Err(status) => {
                 let failure = failure(&status);
-                match only_reads(&request) || had_no_effect(&status) {
+                match is_read_only(&request) || is_definite(&status) {
                     true => Outcome::Fail(failure),
                     false => Outcome::Info(failure),
                 }
@@ -125,14 +125,14 @@ impl Client {
         };
         self.recorder.history().calls.push(call);
         match outcome {
-            Outcome::Ok(answer) => answer.try_into().map_err(|_| {
+            Outcome::Ok(resp) => resp.try_into().map_err(|_| {
                 let code = "Internal".to_owned();
-                Failed::Perhaps(Failure { code, message: "wrong response type".to_owned() })
+                CallError::Indefinite(Failure { code, message: "wrong response type".to_owned() })
             }),
-            Outcome::Fail(failure) => Err(Failed::Surely(failure)),
+            Outcome::Fail(failure) => Err(CallError::Definite(failure)),
             Outcome::Info(failure) => {
                 self.process = self.recorder.new_process();
-                Err(Failed::Perhaps(failure))
+                Err(CallError::Indefinite(failure))
             }
         }
     }
@@ -142,44 +142,44 @@ impl Client {
         self.process
     }
 
-    pub fn note(&self, step: Step) {
-        self.recorder.history().steps.push(step);
+    pub fn record(&self, op: Op) {
+        self.recorder.history().ops.push(op);
     }
 
-    async fn send(&self, request: Request) -> Result<Answer, Status> {
+    async fn send(&self, request: Request) -> Result<RpcReply, Status> {
         let connection = || self.connection.clone();
         let kv = || KvClient::new(connection()).max_decoding_message_size(usize::MAX);
         let lease = || LeaseClient::new(connection());
         let lock = || LockClient::new(connection());
         let election = || ElectionClient::new(connection());
         Ok(match request {
-            Request::Range(it) => kv().range(it).await?.into_inner().into(),
-            Request::Put(it) => kv().put(it).await?.into_inner().into(),
-            Request::DeleteRange(it) => kv().delete_range(it).await?.into_inner().into(),
-            Request::Txn(it) => kv().txn(it).await?.into_inner().into(),
+            Request::Range(req) => kv().range(req).await?.into_inner().into(),
+            Request::Put(req) => kv().put(req).await?.into_inner().into(),
+            Request::DeleteRange(req) => kv().delete_range(req).await?.into_inner().into(),
+            Request::Txn(req) => kv().txn(req).await?.into_inner().into(),
             // With authentication enabled, only root may compact.
-            Request::Compact(it) => {
+            Request::Compact(req) => {
                 let mut kv = KvClient::new(access::operator(self.member));
-                kv.compact(it).await?.into_inner().into()
+                kv.compact(req).await?.into_inner().into()
             }
-            Request::LeaseGrant(it) => lease().lease_grant(it).await?.into_inner().into(),
-            Request::LeaseRevoke(it) => lease().lease_revoke(it).await?.into_inner().into(),
-            Request::LeaseKeepAlive(it) => {
+            Request::LeaseGrant(req) => lease().lease_grant(req).await?.into_inner().into(),
+            Request::LeaseRevoke(req) => lease().lease_revoke(req).await?.into_inner().into(),
+            Request::LeaseKeepAlive(req) => {
                 // Keep the request stream open until the response arrives.
-                let requests = futures::StreamExt::chain(stream::iter([it]), stream::pending());
-                let mut answers = lease().lease_keep_alive(requests).await?.into_inner();
-                let answer = answers.message().await?;
-                answer.ok_or_else(|| Status::unavailable("the stream ended"))?.into()
+                let requests = futures::StreamExt::chain(stream::iter([req]), stream::pending());
+                let mut responses = lease().lease_keep_alive(requests).await?.into_inner();
+                let resp = responses.message().await?;
+                resp.ok_or_else(|| Status::unavailable("the stream ended"))?.into()
             }
-            Request::LeaseTimeToLive(it) => {
-                lease().lease_time_to_live(it).await?.into_inner().into()
+            Request::LeaseTimeToLive(req) => {
+                lease().lease_time_to_live(req).await?.into_inner().into()
             }
-            Request::Lock(it) => lock().lock(it).await?.into_inner().into(),
-            Request::Unlock(it) => lock().unlock(it).await?.into_inner().into(),
-            Request::Campaign(it) => election().campaign(it).await?.into_inner().into(),
-            Request::Proclaim(it) => election().proclaim(it).await?.into_inner().into(),
-            Request::Leader(it) => election().leader(it).await?.into_inner().into(),
-            Request::Resign(it) => election().resign(it).await?.into_inner().into(),
+            Request::Lock(req) => lock().lock(req).await?.into_inner().into(),
+            Request::Unlock(req) => lock().unlock(req).await?.into_inner().into(),
+            Request::Campaign(req) => election().campaign(req).await?.into_inner().into(),
+            Request::Proclaim(req) => election().proclaim(req).await?.into_inner().into(),
+            Request::Leader(req) => election().leader(req).await?.into_inner().into(),
+            Request::Resign(req) => election().resign(req).await?.into_inner().into(),
         })
     }
 }
@@ -194,14 +194,14 @@ fn failure(status: &Status) -> Failure {
     Failure { code: format!("{:?}", status.code()), message }
 }
 
-fn only_reads(request: &Request) -> bool {
+fn is_read_only(request: &Request) -> bool {
     match request {
         Request::Range(RangeRequest { .. }) | Request::LeaseTimeToLive(_) | Request::Leader(_) => {
             true
         }
         Request::Txn(TxnRequest { success, failure, .. }) => {
             let mut operations = success.iter().chain(failure);
-            operations.all(|operation| matches!(operation.request, Some(Op::RequestRange(_))))
+            operations.all(|op| matches!(op.request, Some(TxnOp::RequestRange(_))))
         }
         Request::Put(_)
         | Request::DeleteRange(_)
@@ -218,7 +218,7 @@ fn only_reads(request: &Request) -> bool {
 }
 
 /// Returns whether the request was definitely rejected or never sent.
-fn had_no_effect(status: &Status) -> bool {
+fn is_definite(status: &Status) -> bool {
     match status.code() {
         // etcd may have applied a request that it fails with "space exceeded".
         Code::ResourceExhausted => !status.message().contains("space exceeded"),
@@ -230,7 +230,7 @@ fn had_no_effect(status: &Status) -> bool {
         | Code::OutOfRange
         | Code::Unimplemented
         | Code::Unauthenticated => true,
-        Code::Unknown if LOST.contains(&status.message()) => true,
+        Code::Unknown if SESSION_ERRORS.contains(&status.message()) => true,
         Code::Unavailable | Code::Unknown | Code::Internal => never_connected(status),
         Code::Ok | Code::Cancelled | Code::DeadlineExceeded | Code::Aborted | Code::DataLoss => {
             false
@@ -249,24 +249,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_only_reads_can_be_said_to_have_failed() {
-        let range = RequestOp { request: Some(Op::RequestRange(RangeRequest::default())) };
-        let put = RequestOp { request: Some(Op::RequestPut(PutRequest::default())) };
+    fn classifies_read_only_requests() {
+        let range = RequestOp { request: Some(TxnOp::RequestRange(RangeRequest::default())) };
+        let put = RequestOp { request: Some(TxnOp::RequestPut(PutRequest::default())) };
         let txn = |operations: &[&RequestOp]| {
             let success = operations.iter().copied().cloned().collect();
             Request::Txn(TxnRequest { success, ..Default::default() })
         };
-        assert!(only_reads(&txn(&[&range, &range])));
-        assert!(!only_reads(&txn(&[&range, &put])));
-        assert!(!only_reads(&PutRequest::default().into()));
+        assert!(is_read_only(&txn(&[&range, &range])));
+        assert!(!is_read_only(&txn(&[&range, &put])));
+        assert!(!is_read_only(&PutRequest::default().into()));
     }
 
     #[test]
-    fn silence_is_never_taken_for_a_refusal() {
-        assert!(!had_no_effect(&Status::deadline_exceeded("")));
-        assert!(!had_no_effect(&Status::unavailable("etcdserver: request timed out")));
-        assert!(had_no_effect(&Status::failed_precondition("etcdserver: too many operations")));
-        assert!(!had_no_effect(&Status::unknown("transport error")));
-        assert!(had_no_effect(&Status::unknown("election: not leader")));
+    fn timeouts_are_indeterminate() {
+        assert!(!is_definite(&Status::deadline_exceeded("")));
+        assert!(!is_definite(&Status::unavailable("etcdserver: request timed out")));
+        assert!(is_definite(&Status::failed_precondition("etcdserver: too many operations")));
+        assert!(!is_definite(&Status::unknown("transport error")));
+        assert!(is_definite(&Status::unknown("election: not leader")));
     }
 }

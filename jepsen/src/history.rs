@@ -15,7 +15,7 @@ use base::proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRespons
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use calls::{Answer, Request};
+pub use calls::{Request, RpcReply};
 
 /// Returns the header's revision, or 0 if there is no header.
 pub fn revision(header: Option<&ResponseHeader>) -> i64 {
@@ -35,12 +35,12 @@ pub type Process = u64;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
     pub run: Run,
-    pub steps: Vec<Step>,
+    pub ops: Vec<Op>,
     pub calls: Vec<Call>,
     pub watches: Vec<Watch>,
     pub faults: Vec<Fault>,
     pub samples: Vec<Sample>,
-    pub ending: Ending,
+    pub ending: FinalState,
 }
 
 /// Parameters of a run.
@@ -72,7 +72,7 @@ pub enum Kind {
 
 /// One operation of a workload.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Step {
+pub struct Op {
     pub process: Process,
     pub member: MemberIndex,
     /// Function name, e.g. "read", "cas" or "txn".
@@ -106,7 +106,7 @@ pub struct Call {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
-    Ok(Answer),
+    Ok(RpcReply),
     /// Definitely did not take effect.
     Fail(Failure),
     /// Indeterminate: may or may not have taken effect.
@@ -186,7 +186,7 @@ pub struct MemberState {
 
 /// State of the cluster after the final heal.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Ending {
+pub struct FinalState {
     /// Time for all members to converge after healing, or `None` on timeout.
     pub healed_in: Option<Nanos>,
     /// Each member's HashKV and compact revision at `hash_revision`.
@@ -206,20 +206,20 @@ pub struct Ending {
 impl History {
     /// Returns the sorted `(completion, invocation)` times of calls that prove a working quorum.
     /// Serializable reads are served locally and excluded.
-    pub fn signs_of_life(&self) -> Vec<(Nanos, Nanos)> {
-        let alone = |request: &Request| match request {
+    pub fn quorum_acks(&self) -> Vec<(Nanos, Nanos)> {
+        let is_local = |request: &Request| match request {
             Request::Range(range) => range.serializable,
             _ => false,
         };
         let calls = self.calls.iter().filter(|call| matches!(call.outcome, Outcome::Ok(_)));
-        let calls = calls.filter(|call| !alone(&call.request));
-        let mut signs: Vec<_> = calls.map(|call| (call.ended, call.began)).collect();
+        let calls = calls.filter(|call| !is_local(&call.request));
+        let mut acks: Vec<_> = calls.map(|call| (call.ended, call.began)).collect();
         if self.calls.is_empty() {
             // Hand-written test histories have no calls.
-            let steps = self.steps.iter().filter(|step| step.kind == Kind::Ok);
-            signs.extend(steps.map(|step| (step.ended, step.began)));
+            let ops = self.ops.iter().filter(|op| op.kind == Kind::Ok);
+            acks.extend(ops.map(|op| (op.ended, op.began)));
         }
-        signs.sort_unstable();
-        signs
+        acks.sort_unstable();
+        acks
     }
 }

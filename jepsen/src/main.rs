@@ -11,15 +11,15 @@ use std::{
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use orrery_jepsen::{
-    check::{Checked, Verdict},
+    check::{CheckResult, Verdict},
     history::History,
     matrix::summary::Cell,
     nemesis::Nemesis,
     report::{self, Links},
     run::{self, Plan},
     server::{Kind, Server},
-    smoke::Extent,
-    suite::{self, Places},
+    smoke::Scope,
+    suite::{self, Paths},
     workload::Workload,
     world::{isolate, probe},
 };
@@ -29,7 +29,7 @@ use orrery_jepsen::{
 /// Exit status: 0 valid, 1 violation, 2 unknown, 3 harness failure.
 #[derive(Parser)]
 #[command(name = "jepsen")]
-struct Arguments {
+struct Args {
     #[command(subcommand)]
     command: Command,
 }
@@ -39,7 +39,7 @@ enum Command {
     /// Report which faults this host supports, and why others are unavailable.
     Probe,
     /// Run one workload under one nemesis.
-    Run(RunArguments),
+    Run(RunArgs),
     /// Re-check a saved history.
     Check { history: PathBuf },
     /// Run the smoke suite, including injected bugs that must be detected.
@@ -81,7 +81,7 @@ enum Command {
 }
 
 #[derive(clap::Args, Clone)]
-struct RunArguments {
+struct RunArgs {
     #[arg(long, value_enum, default_value = "register")]
     workload: Workload,
     #[arg(long, value_enum, default_value = "kill")]
@@ -119,16 +119,16 @@ struct RunArguments {
 const HARNESS_FAILED: u8 = 3;
 
 fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
-        Ok(arguments) => arguments,
-        Err(instead) => {
+    let args = match Args::try_parse() {
+        Ok(args) => args,
+        Err(err) => {
             // Nothing can be reported if the output is closed.
-            let _ = instead.print();
+            let _ = err.print();
             // clap exits with 2 on usage errors, which would read as an unknown verdict.
-            return if instead.use_stderr() { HARNESS_FAILED.into() } else { ExitCode::SUCCESS };
+            return if err.use_stderr() { HARNESS_FAILED.into() } else { ExitCode::SUCCESS };
         }
     };
-    match carry_out(arguments) {
+    match execute(args) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("jepsen: {error:#}");
@@ -137,109 +137,109 @@ fn main() -> ExitCode {
     }
 }
 
-fn carry_out(arguments: Arguments) -> Result<ExitCode> {
-    let places = |runs: &Path| Places {
+fn execute(args: Args) -> Result<ExitCode> {
+    let paths = |runs: &Path| Paths {
         runs: runs.to_owned(),
         results: PathBuf::new(),
         summary: PathBuf::new(),
     };
-    match &arguments.command {
+    match &args.command {
         Command::Check { history } => {
-            return Ok(tell(&run::check(&History::read(history)?)?));
+            return Ok(print_results(&run::check(&History::read(history)?)?));
         }
         Command::Smoke { seed, sample, runs } => {
             let seed = seed.unwrap_or_else(rand::random);
-            let extent = if *sample { Extent::Sample } else { Extent::Whole };
-            return suite::smoke(&places(runs), extent, seed, &say);
+            let scope = if *sample { Scope::Sample } else { Scope::Full };
+            return suite::smoke(&paths(runs), scope, seed, &print);
         }
         Command::Matrix { cells, jobs, nemeses, runs, results, summary } => {
             let (results, summary) = (results.clone(), summary.clone());
-            let places = Places { results, summary, ..places(runs) };
-            return suite::matrix(&places, nemeses, *cells, *jobs, &say);
+            let paths = Paths { results, summary, ..paths(runs) };
+            return suite::matrix(&paths, nemeses, *cells, *jobs, &print);
         }
-        Command::Soak { hours, runs } => return suite::soak(&places(runs), *hours, &say),
+        Command::Soak { hours, runs } => return suite::soak(&paths(runs), *hours, &print),
         Command::Probe | Command::Run(_) => {}
     }
     if !isolate::is_inside() {
-        let _machine = isolate::machine()?;
+        let _lock = isolate::lock_machine()?;
         return isolate::run_inside();
     }
-    let workplace = isolate::Workplace::make()?;
-    match arguments.command {
+    let work_dir = isolate::WorkDir::create()?;
+    match args.command {
         Command::Probe => {
             let mut code = ExitCode::SUCCESS;
-            for ability in probe::probe(workplace.path(), shim().as_deref())? {
-                let missing = ability.missing.map_or("yes".to_owned(), |why| {
+            for cap in probe::probe(work_dir.path(), shim().as_deref())? {
+                let missing = cap.missing.map_or("yes".to_owned(), |reason| {
                     code = ExitCode::from(2);
-                    format!("NO: {why}")
+                    format!("NO: {reason}")
                 });
-                say(&format!("{}: {missing}", ability.name));
+                print(&format!("{}: {missing}", cap.name));
             }
             Ok(code)
         }
-        Command::Run(arguments) => run_one(&arguments, workplace.path()),
+        Command::Run(args) => run_one(&args, work_dir.path()),
         _ => bail!("command does not run in a namespace"),
     }
 }
 
-fn run_one(arguments: &RunArguments, workplace: &Path) -> Result<ExitCode> {
-    let binary = match arguments.server {
-        Kind::Orrery => arguments.binary.clone().map_or_else(suite::beside, Ok)?,
-        Kind::Etcd => arguments.etcd.clone().context("--etcd is required")?,
+fn run_one(args: &RunArgs, work_dir: &Path) -> Result<ExitCode> {
+    let binary = match args.server {
+        Kind::Orrery => args.binary.clone().map_or_else(suite::default_binary, Ok)?,
+        Kind::Etcd => args.etcd.clone().context("--etcd is required")?,
     };
-    let seed = arguments.seed.unwrap_or_else(rand::random);
-    let (members, nemesis) = (arguments.members, arguments.nemesis);
-    if !(1..=9).contains(&members) || !nemesis.is_for(members) {
+    let seed = args.seed.unwrap_or_else(rand::random);
+    let (members, nemesis) = (args.members, args.nemesis);
+    if !(1..=9).contains(&members) || !nemesis.supports(members) {
         bail!("--members={members}: {} requires 3 to 9 members", nemesis.name());
     }
-    let mut server = Server::new(arguments.server, binary)?;
-    if let Some(failpoints) = &arguments.failpoints {
+    let mut server = Server::new(args.server, binary)?;
+    if let Some(failpoints) = &args.failpoints {
         server.environment.push(("FAILPOINTS".to_owned(), failpoints.clone()));
     }
     let plan = Plan {
         server,
-        workload: arguments.workload,
-        nemesis: arguments.nemesis,
+        workload: args.workload,
+        nemesis: args.nemesis,
         seed,
-        members: arguments.members,
-        duration: Duration::from_secs(arguments.seconds),
-        without_syncing: arguments.without_syncing,
+        members: args.members,
+        duration: Duration::from_secs(args.seconds),
+        no_fsync: args.without_syncing,
         clock_shim: shim(),
-        secure: arguments.secure,
+        secure: args.secure,
         began_at: testkit::tool::run("date", &["--iso-8601=seconds"])?.trim().to_owned(),
     };
-    say(&format!("{} under {}, seed {seed}", plan.workload.name(), plan.nemesis.name()));
+    print(&format!("{} under {}, seed {seed}", plan.workload.name(), plan.nemesis.name()));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let ran = runtime.block_on(run::run(&plan, workplace));
-    fs::create_dir_all(&arguments.out)?;
-    keep_logs(workplace, &arguments.out)?;
-    let history = ran?;
-    history.write(&arguments.out.join("history.jsonl"))?;
-    let checked = run::check(&history)?;
-    let log = |at: usize| (format!("m{at}.log"), format!("m{at}.log"));
+    let result = runtime.block_on(run::run(&plan, work_dir));
+    fs::create_dir_all(&args.out)?;
+    copy_logs(work_dir, &args.out)?;
+    let history = result?;
+    history.write(&args.out.join("history.jsonl"))?;
+    let results = run::check(&history)?;
+    let log = |i: usize| (format!("m{i}.log"), format!("m{i}.log"));
     let links = Links {
         history: Some("history.jsonl".to_owned()),
-        others: (0..arguments.members).map(log).collect(),
+        others: (0..args.members).map(log).collect(),
     };
-    fs::write(arguments.out.join("report.html"), report::html(&history, &checked, &links))?;
-    let cell = Cell::from(&history, &checked, &testkit::tool::commit());
-    fs::write(arguments.out.join("cell.json"), serde_json::to_string_pretty(&cell)?)?;
+    fs::write(args.out.join("report.html"), report::html(&history, &results, &links))?;
+    let cell = Cell::from(&history, &results, &testkit::tool::commit());
+    fs::write(args.out.join("cell.json"), serde_json::to_string_pretty(&cell)?)?;
     for fault in &history.faults {
         let recovered = fault.recovered.map(|at| Duration::from_nanos(at - fault.ended));
         let outage = Duration::from_nanos(fault.outage);
         let evidence = fault.evidence.as_deref().unwrap_or("NO EFFECT SEEN");
-        say(&format!(
+        print(&format!(
             "  {}: {}; {evidence}; outage {outage:?}, recovered {recovered:?}",
             fault.name, fault.detail
         ));
     }
-    say(&format!("{} ops, {} calls", history.steps.len(), history.calls.len()));
-    say(&format!("{:?}", history.ending));
-    Ok(tell(&checked))
+    print(&format!("{} ops, {} calls", history.ops.len(), history.calls.len()));
+    print(&format!("{:?}", history.ending));
+    Ok(print_results(&results))
 }
 
 /// Copies the member logs.
-fn keep_logs(from: &Path, to: &Path) -> Result<()> {
+fn copy_logs(from: &Path, to: &Path) -> Result<()> {
     for entry in fs::read_dir(from)?.flatten() {
         if entry.path().extension().is_some_and(|extension| extension == "log") {
             fs::copy(entry.path(), to.join(entry.file_name()))?;
@@ -249,19 +249,19 @@ fn keep_logs(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Prints each verdict and returns the overall exit status.
-fn tell(checked: &[Checked]) -> ExitCode {
-    let mut all = Verdict::Valid;
-    for one in checked {
-        let verdict = match &one.verdict {
+fn print_results(results: &[CheckResult]) -> ExitCode {
+    let mut overall = Verdict::Valid;
+    for result in results {
+        let verdict = match &result.verdict {
             Verdict::Valid => "valid".to_owned(),
             Verdict::Unknown(reason) => format!("UNKNOWN: {reason}"),
             Verdict::Violated(proof) => format!("VIOLATED\n{proof}"),
         };
-        say(&format!("{}: {} checked; {verdict}", one.name, one.checked));
-        one.notes.iter().for_each(|note| say(&format!("  {note}")));
-        all = all.and(one.verdict.clone());
+        print(&format!("{}: {} checked; {verdict}", result.name, result.checked));
+        result.notes.iter().for_each(|note| print(&format!("  {note}")));
+        overall = overall.and(result.verdict.clone());
     }
-    match all {
+    match overall {
         Verdict::Valid => ExitCode::SUCCESS,
         Verdict::Violated(_) => ExitCode::from(1),
         Verdict::Unknown(_) => ExitCode::from(2),
@@ -275,6 +275,6 @@ fn shim() -> Option<PathBuf> {
 }
 
 #[expect(clippy::print_stdout, reason = "command-line output")]
-fn say(text: &str) {
+fn print(text: &str) {
     println!("{text}");
 }

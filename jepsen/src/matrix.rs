@@ -30,41 +30,41 @@ const LARGE_EVERY: usize = 3;
 const REFERENCES: usize = 12;
 
 /// Minimum number of cells per workload and per nemesis.
-const TIMES: usize = 3;
+const REPEATS: usize = 3;
 
 /// Returns all cells: each nemesis `REPEATS` times with a different workload, which also covers
 /// every workload. Cells with an etcd reference come first, each directly before its reference so
 /// that the two run close in time. Any prefix of the rest is diverse too.
 pub fn cells() -> Vec<Plan> {
-    let own = own_cells();
+    let orrery = orrery_cells();
     // Skip the clock nemesis: the preloaded shim has no effect on etcd's binary.
-    let compared = own.iter().filter(|cell| cell.nemesis != Nemesis::Clock);
+    let compared = orrery.iter().filter(|cell| cell.nemesis != Nemesis::Clock);
     let compared: Vec<&Plan> = compared.step_by(LARGE_EVERY).take(REFERENCES).collect();
     let pairs = compared
         .iter()
         .flat_map(|cell| [(*cell).clone(), Plan { server: Kind::Etcd, ..(*cell).clone() }]);
-    let alone = own.iter().filter(|cell| !compared.contains(cell)).cloned();
-    pairs.chain(alone).collect()
+    let unpaired = orrery.iter().filter(|cell| !compared.contains(cell)).cloned();
+    pairs.chain(unpaired).collect()
 }
 
-fn own_cells() -> Vec<Plan> {
+fn orrery_cells() -> Vec<Plan> {
     let nemeses: Vec<Nemesis> =
-        Nemesis::every().iter().copied().filter(|nemesis| *nemesis != Nemesis::None).collect();
+        Nemesis::all().iter().copied().filter(|nemesis| *nemesis != Nemesis::None).collect();
     let workloads: Vec<Workload> =
         Workload::ALL.into_iter().filter(|workload| !workload.must_fail()).collect();
     let mut cells = Vec::new();
-    for time in 0..TIMES {
-        for (number, nemesis) in nemeses.iter().enumerate() {
+    for round in 0..REPEATS {
+        for (i, nemesis) in nemeses.iter().enumerate() {
             let workload =
-                workloads[(number + time * (workloads.len() / TIMES + 1)) % workloads.len()];
-            let place = cells.len();
+                workloads[(i + round * (workloads.len() / REPEATS + 1)) % workloads.len()];
+            let index = cells.len();
             cells.push(Plan {
                 server: Kind::Orrery,
                 workload,
                 nemesis: *nemesis,
-                members: if place % LARGE_EVERY == LARGE_EVERY - 1 { 5 } else { 3 },
+                members: if index % LARGE_EVERY == LARGE_EVERY - 1 { 5 } else { 3 },
                 seconds: SECONDS,
-                seed: place as u64 + 1,
+                seed: index as u64 + 1,
             });
         }
     }
@@ -73,23 +73,23 @@ fn own_cells() -> Vec<Plan> {
 
 impl Plan {
     /// Returns the `jepsen run` arguments for this cell.
-    pub fn arguments(&self, out: &Path) -> Vec<String> {
+    pub fn args(&self, out: &Path) -> Vec<String> {
         let server = self.server.name();
         let numbers = [
             ("--members", self.members as u64),
             ("--seconds", self.seconds),
             ("--seed", self.seed),
         ];
-        let mut arguments: Vec<String> =
+        let mut args: Vec<String> =
             ["run", "--server", server, "--workload", self.workload.name(), "--nemesis"]
                 .map(str::to_owned)
                 .into();
-        arguments.push(self.nemesis.name());
+        args.push(self.nemesis.name());
         for (flag, number) in numbers {
-            arguments.extend([flag.to_owned(), number.to_string()]);
+            args.extend([flag.to_owned(), number.to_string()]);
         }
-        arguments.extend(["--out".to_owned(), out.display().to_string()]);
-        arguments
+        args.extend(["--out".to_owned(), out.display().to_string()]);
+        args
     }
 
     /// Returns the name of the cell's directory and result.
@@ -113,7 +113,7 @@ impl Plan {
 ///
 /// # Errors
 /// Fails if the results cannot be read.
-pub fn left(results: &Path) -> Result<Vec<Plan>> {
+pub fn pending(results: &Path) -> Result<Vec<Plan>> {
     let done = Cell::read_all(results).context("results")?;
     Ok(cells().into_iter().filter(|plan| !plan.is_done(&done)).collect())
 }
@@ -136,19 +136,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_matrix_has_everything_often_enough() {
+    fn matrix_covers_all_workloads_and_nemeses() {
         let cells = cells();
-        let own: Vec<&Plan> = cells.iter().filter(|cell| cell.server == Kind::Orrery).collect();
+        let orrery: Vec<&Plan> = cells.iter().filter(|cell| cell.server == Kind::Orrery).collect();
         let (mut workloads, mut nemeses) = (BTreeMap::new(), BTreeMap::new());
-        for cell in &own {
+        for cell in &orrery {
             *workloads.entry(cell.workload).or_insert(0) += 1;
             *nemeses.entry(cell.nemesis).or_insert(0) += 1;
         }
-        let wanted = Workload::ALL.iter().filter(|workload| !workload.must_fail()).count();
-        assert_eq!((workloads.len(), nemeses.len()), (wanted, Nemesis::every().len() - 1));
-        assert!(workloads.values().chain(nemeses.values()).all(|times| *times >= TIMES));
-        assert!(own.len() >= 60);
-        assert!(own.iter().filter(|cell| cell.members == 5).count() * 3 >= own.len());
-        assert!(cells.len() - own.len() >= 10);
+        let want = Workload::ALL.iter().filter(|workload| !workload.must_fail()).count();
+        assert_eq!((workloads.len(), nemeses.len()), (want, Nemesis::all().len() - 1));
+        assert!(workloads.values().chain(nemeses.values()).all(|count| *count >= REPEATS));
+        assert!(orrery.len() >= 60);
+        assert!(orrery.iter().filter(|cell| cell.members == 5).count() * 3 >= orrery.len());
+        assert!(cells.len() - orrery.len() >= 10);
     }
 }

@@ -23,21 +23,21 @@ use crate::{
     cluster::Cluster,
     history::{Fault, MemberIndex},
     recorder::Recorder,
-    workload::Shared,
-    world::{Weather, cpu_load::Busy, packets::Packets},
+    workload::WorkloadState,
+    world::{NetFaults, cpu_load::CpuLoad, packets::Shaper},
 };
 
 /// Time allowed for a restarted member to become ready.
 pub const START_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Fault duration. Spans values below and above the election timeout.
-const LASTS_MS: std::ops::Range<u64> = 500..5_000;
+const DURATION_MS: std::ops::Range<u64> = 500..5_000;
 
 /// Duration of the lag fault: long enough for the other members to purge the missed entries.
 const LAG_MS: std::ops::Range<u64> = 8_000..12_000;
 
 /// Interval between faults, in which the cluster should recover.
-const CALM_MS: std::ops::Range<u64> = 2_000..4_000;
+const INTERVAL_MS: std::ops::Range<u64> = 2_000..4_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Nemesis {
@@ -87,7 +87,7 @@ impl Nemesis {
     }
 
     /// Returns whether this nemesis supports a cluster of the given size.
-    pub fn is_for(self, members: usize) -> bool {
+    pub fn supports(self, members: usize) -> bool {
         members >= 3
             || matches!(
                 self,
@@ -105,35 +105,40 @@ impl Nemesis {
             )
     }
 
-    pub fn every() -> &'static [Nemesis] {
+    pub fn all() -> &'static [Nemesis] {
         clap::ValueEnum::value_variants()
     }
 }
 
 /// A fault that has been injected and not yet healed.
 #[derive(Default)]
-struct Broken {
+struct ActiveFault {
     members: Vec<MemberIndex>,
     detail: String,
-    quorum_lives: bool,
+    has_quorum: bool,
     /// Evidence that the fault took effect, if injection already provides it.
     evidence: Option<String>,
 }
 
 /// Injects and heals faults.
-pub struct Breaker {
+pub struct Injector {
     pub cluster: Cluster,
     pub recorder: Recorder,
-    pub shared: Arc<Shared>,
-    random: StdRng,
-    packets: Option<Packets>,
-    busy: Option<Busy>,
+    pub shared: Arc<WorkloadState>,
+    rng: StdRng,
+    packets: Option<Shaper>,
+    cpu_load: Option<CpuLoad>,
 }
 
-impl Breaker {
-    pub fn new(cluster: Cluster, recorder: Recorder, shared: Arc<Shared>, seed: u64) -> Breaker {
-        let random = StdRng::seed_from_u64(seed);
-        Breaker { cluster, recorder, shared, random, packets: None, busy: None }
+impl Injector {
+    pub fn new(
+        cluster: Cluster,
+        recorder: Recorder,
+        shared: Arc<WorkloadState>,
+        seed: u64,
+    ) -> Injector {
+        let rng = StdRng::seed_from_u64(seed);
+        Injector { cluster, recorder, shared, rng, packets: None, cpu_load: None }
     }
 
     /// Injects and heals faults until `stop` is cancelled. Leaves no fault active.
@@ -146,63 +151,67 @@ impl Breaker {
             return Ok(());
         }
         loop {
-            let calm = Duration::from_millis(self.random.random_range(CALM_MS));
-            if stop.run_until_cancelled(sleep(calm)).await.is_none() {
+            let interval = Duration::from_millis(self.rng.random_range(INTERVAL_MS));
+            if stop.run_until_cancelled(sleep(interval)).await.is_none() {
                 return Ok(());
             }
-            let one = match nemesis {
-                Nemesis::All => self.any(),
-                one => one,
+            let kind = match nemesis {
+                Nemesis::All => self.pick_nemesis(),
+                kind => kind,
             };
-            let lasts = match (nemesis, one) {
+            let duration = match (nemesis, kind) {
                 (Nemesis::Rough, _) => Duration::MAX,
-                (_, Nemesis::Lag) => Duration::from_millis(self.random.random_range(LAG_MS)),
-                _ => Duration::from_millis(self.random.random_range(LASTS_MS)),
+                (_, Nemesis::Lag) => Duration::from_millis(self.rng.random_range(LAG_MS)),
+                _ => Duration::from_millis(self.rng.random_range(DURATION_MS)),
             };
-            self.once(one, lasts, stop).await.with_context(|| one.name())?;
+            self.run_once(kind, duration, stop).await.with_context(|| kind.name())?;
         }
     }
 
-    fn any(&mut self) -> Nemesis {
-        let all: Vec<Nemesis> = Nemesis::every()
+    fn pick_nemesis(&mut self) -> Nemesis {
+        let all: Vec<Nemesis> = Nemesis::all()
             .iter()
             .copied()
-            .filter(|one| !matches!(one, Nemesis::None | Nemesis::All))
+            .filter(|kind| !matches!(kind, Nemesis::None | Nemesis::All))
             .collect();
-        all.choose(&mut self.random).copied().unwrap_or(Nemesis::Kill)
+        all.choose(&mut self.rng).copied().unwrap_or(Nemesis::Kill)
     }
 
-    async fn once(
+    async fn run_once(
         &mut self,
         nemesis: Nemesis,
-        lasts: Duration,
+        duration: Duration,
         stop: &CancellationToken,
     ) -> Result<()> {
-        let led = admin::leader(&self.cluster.all()).await;
+        let leader = admin::leader(&self.cluster.all()).await;
         let began = self.recorder.now();
-        let broken = self.break_it(nemesis, led).await?;
-        stop.run_until_cancelled(sleep(lasts)).await;
-        let seen = self.mend_it(nemesis, &broken).await?;
+        let fault = self.inject(nemesis, leader).await?;
+        stop.run_until_cancelled(sleep(duration)).await;
+        let evidence = self.heal_fault(nemesis, &fault).await?;
         let ended = self.recorder.now();
-        let hit_leader = led.is_some_and(|led| broken.members.contains(&led));
+        let hit_leader = leader.is_some_and(|leader| fault.members.contains(&leader));
         self.recorder.history().faults.push(Fault {
             name: nemesis.name(),
-            members: broken.members,
-            detail: broken.detail,
+            members: fault.members,
+            detail: fault.detail,
             began,
             ended,
             recovered: None,
             outage: 0,
-            evidence: broken.evidence.or(seen),
-            quorum_lives: broken.quorum_lives,
+            evidence: fault.evidence.or(evidence),
+            quorum_lives: fault.has_quorum,
             hit_leader,
         });
         Ok(())
     }
 
-    async fn break_it(&mut self, nemesis: Nemesis, led: Option<MemberIndex>) -> Result<Broken> {
+    async fn inject(
+        &mut self,
+        nemesis: Nemesis,
+        leader: Option<MemberIndex>,
+    ) -> Result<ActiveFault> {
         match nemesis {
-            Nemesis::None | Nemesis::All => Ok(Broken::default()),
+            Nemesis::None | Nemesis::All => Ok(ActiveFault::default()),
             Nemesis::Kill
             | Nemesis::KillAll
             | Nemesis::Stop
@@ -210,13 +219,13 @@ impl Breaker {
             | Nemesis::Clock
             | Nemesis::Rolling
             | Nemesis::Transfer
-            | Nemesis::Maintenance => self.break_process(nemesis, led).await,
+            | Nemesis::Maintenance => self.inject_process(nemesis, leader).await,
             Nemesis::Power
             | Nemesis::PowerAll
             | Nemesis::DiskFull
             | Nemesis::DiskSlow
             | Nemesis::DiskDead
-            | Nemesis::Corrupt => self.break_disk(nemesis, led),
+            | Nemesis::Corrupt => self.inject_disk(nemesis, leader),
             Nemesis::PartitionLeader
             | Nemesis::PartitionFollower
             | Nemesis::PartitionHalves
@@ -225,24 +234,28 @@ impl Breaker {
             | Nemesis::PartitionOneWay
             | Nemesis::PartitionClients
             | Nemesis::Lag
-            | Nemesis::Reset => self.cut(nemesis, led),
-            Nemesis::PartitionFlapping => self.flap(led).await,
-            Nemesis::TransferDeaf => self.hand_over_deaf(led).await,
+            | Nemesis::Reset => self.partition(nemesis, leader),
+            Nemesis::PartitionFlapping => self.flap(leader).await,
+            Nemesis::TransferDeaf => self.transfer_deaf(leader).await,
             Nemesis::Loss
             | Nemesis::Delay
             | Nemesis::Duplicate
             | Nemesis::Reorder
             | Nemesis::Rough
-            | Nemesis::Bandwidth => self.break_packets(nemesis, led),
+            | Nemesis::Bandwidth => self.inject_packets(nemesis, leader),
             Nemesis::Membership => {
-                let at = self.one(led);
-                self.replace(at).await
+                let i = self.pick_target(leader);
+                self.replace(i).await
             }
         }
     }
 
     /// Heals a fault. Returns evidence that it took effect.
-    async fn mend_it(&mut self, nemesis: Nemesis, broken: &Broken) -> Result<Option<String>> {
+    async fn heal_fault(
+        &mut self,
+        nemesis: Nemesis,
+        fault: &ActiveFault,
+    ) -> Result<Option<String>> {
         match nemesis {
             Nemesis::None
             | Nemesis::All
@@ -250,21 +263,21 @@ impl Breaker {
             | Nemesis::Rolling
             | Nemesis::Transfer
             | Nemesis::Maintenance => Ok(None),
-            Nemesis::Kill | Nemesis::KillAll | Nemesis::Stop => self.restart(&broken.members).await,
+            Nemesis::Kill | Nemesis::KillAll | Nemesis::Stop => self.restart(&fault.members).await,
             Nemesis::Pause => {
-                broken.members.iter().for_each(|at| self.cluster.resume(*at));
+                fault.members.iter().for_each(|i| self.cluster.resume(*i));
                 Ok(None)
             }
             Nemesis::Clock => {
-                for at in &broken.members {
-                    self.cluster.shift_clock(*at, 0)?;
+                for i in &fault.members {
+                    self.cluster.shift_clock(*i, 0)?;
                 }
                 Ok(None)
             }
-            Nemesis::Power | Nemesis::PowerAll => self.restart(&broken.members).await,
-            Nemesis::Corrupt => self.start_corrupted(broken.members[0]).await,
+            Nemesis::Power | Nemesis::PowerAll => self.restart(&fault.members).await,
+            Nemesis::Corrupt => self.start_corrupted(fault.members[0]).await,
             Nemesis::DiskFull | Nemesis::DiskSlow | Nemesis::DiskDead => {
-                self.mend_disk(nemesis, broken).await
+                self.heal_disk(nemesis, fault).await
             }
             Nemesis::PartitionLeader
             | Nemesis::PartitionFollower
@@ -277,12 +290,12 @@ impl Breaker {
             | Nemesis::TransferDeaf
             | Nemesis::Lag
             | Nemesis::Reset
-            | Nemesis::Loss => self.clear_the_air(),
+            | Nemesis::Loss => self.heal_network(),
             Nemesis::Delay
             | Nemesis::Duplicate
             | Nemesis::Reorder
             | Nemesis::Rough
-            | Nemesis::Bandwidth => self.mend_packets(broken),
+            | Nemesis::Bandwidth => self.heal_packets(fault),
         }
     }
 
@@ -291,12 +304,12 @@ impl Breaker {
     /// # Errors
     /// Fails if a member does not become ready.
     pub async fn heal(&mut self) -> Result<()> {
-        self.cluster.world.network.set(&Weather::default())?;
-        (self.packets, self.busy) = (None, None);
-        for at in self.cluster.all() {
-            self.cluster.world.network.limit(at, None)?;
-            if self.cluster.is_paused(at) {
-                self.cluster.resume(at);
+        self.cluster.world.network.set(&NetFaults::default())?;
+        (self.packets, self.cpu_load) = (None, None);
+        for i in self.cluster.all() {
+            self.cluster.world.network.limit(i, None)?;
+            if self.cluster.is_paused(i) {
+                self.cluster.resume(i);
             }
         }
         let down: Vec<MemberIndex> = (0..self.cluster.size()).collect();
@@ -306,20 +319,20 @@ impl Breaker {
     /// Restarts those of `members` that are down and waits until they are ready.
     async fn restart(&mut self, members: &[MemberIndex]) -> Result<Option<String>> {
         let mut started = Vec::new();
-        for at in members {
-            if !self.cluster.is_running(*at) {
-                self.cluster.start(*at)?;
-                started.push(*at);
+        for i in members {
+            if !self.cluster.is_running(*i) {
+                self.cluster.start(*i)?;
+                started.push(*i);
             }
         }
-        for at in started {
-            let served = self.cluster.ready(at, START_DEADLINE).await;
+        for i in started {
+            let ready = self.cluster.wait_ready(i, START_DEADLINE).await;
             // An exit is a server bug, not a harness error. The checkers report it.
-            match (served, self.cluster.ended(at)) {
+            match (ready, self.cluster.exit_status(i)) {
                 (Ok(()), _) => {}
                 (Err(error), None) => return Err(error),
                 (Err(_), Some(code)) => {
-                    self.recorder.history().ending.ended_alone.push((at, code));
+                    self.recorder.history().ending.ended_alone.push((i, code));
                 }
             }
         }
@@ -327,27 +340,27 @@ impl Breaker {
     }
 
     /// Picks a target: the leader half of the time, since it matters most, otherwise any member.
-    fn one(&mut self, led: Option<MemberIndex>) -> MemberIndex {
-        match led {
-            Some(led) if self.random.random_bool(0.5) => led,
-            _ => self.random.random_range(0..self.cluster.size()),
+    fn pick_target(&mut self, leader: Option<MemberIndex>) -> MemberIndex {
+        match leader {
+            Some(leader) if self.rng.random_bool(0.5) => leader,
+            _ => self.rng.random_range(0..self.cluster.size()),
         }
     }
 
     /// Picks a random minority of members.
-    fn minority(&mut self, led: Option<MemberIndex>) -> Vec<MemberIndex> {
-        let first = self.one(led);
-        let most = (self.cluster.size() - 1) / 2;
-        let mut others: Vec<_> = self.cluster.all().into_iter().filter(|at| *at != first).collect();
-        others.shuffle(&mut self.random);
-        let more = self.random.random_range(0..most.max(1));
+    fn minority(&mut self, leader: Option<MemberIndex>) -> Vec<MemberIndex> {
+        let first = self.pick_target(leader);
+        let max = (self.cluster.size() - 1) / 2;
+        let mut others: Vec<_> = self.cluster.all().into_iter().filter(|i| *i != first).collect();
+        others.shuffle(&mut self.rng);
+        let more = self.rng.random_range(0..max.max(1));
         let mut members = vec![first];
-        members.extend(others.into_iter().take(more.min(most.saturating_sub(1))));
+        members.extend(others.into_iter().take(more.min(max.saturating_sub(1))));
         members
     }
 }
 
 /// Runs `future` with a timeout.
-async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(limit, work).await.with_context(|| format!("timed out after {limit:?}"))?
+async fn within<T>(limit: Duration, future: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(limit, future).await.with_context(|| format!("timed out after {limit:?}"))?
 }

@@ -19,30 +19,30 @@ use crate::{
     access, admin,
     history::{MemberIndex, MemberState, Sample, Watch},
     recorder::Recorder,
-    workload::Shared,
+    workload::WorkloadState,
 };
 
 /// Idle timeout of a stream. Members send progress notifications every second.
-const SILENCE_MAX: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Capacity of a stream's request queue. It fills up only if the stream is dead.
 const REQUESTS_MAX: usize = 8;
 
-const SAMPLE_EVERY: Duration = Duration::from_millis(250);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A watcher that resumes across streams to receive every matching event.
 pub struct Observer {
     pub name: String,
     pub recorder: Recorder,
-    pub shared: Arc<Shared>,
+    pub shared: Arc<WorkloadState>,
     /// Current member, and the number of members to rotate through.
     pub member: MemberIndex,
     pub members: usize,
     pub request: WatchCreateRequest,
     /// Whether this is a reference watcher, whose progress allows compaction.
-    pub is_record: bool,
+    pub is_reference: bool,
 }
 
 impl Observer {
@@ -53,19 +53,19 @@ impl Observer {
             if done(&last.borrow(), self.request.start_revision) {
                 return;
             }
-            let watched = self.watch_once(&mut last).await;
-            self.recorder.history().watches.push(watched);
+            let log = self.watch_once(&mut last).await;
+            self.recorder.history().watches.push(log);
             self.member = (self.member + 1) % self.members;
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Runs one stream until it closes or reaches the final revision.
     async fn watch_once(&mut self, last: &mut watch::Receiver<Option<i64>>) -> Watch {
-        let mut watched = begun(&self.recorder, &self.name, self.member, &self.request);
+        let mut log = new_watch(&self.recorder, &self.name, self.member, &self.request);
         match Stream::open(self.member, &self.request).await {
             Ok(mut stream) => {
-                while watched.error.is_empty() {
+                while log.error.is_empty() {
                     if last.borrow().is_some_and(|last| self.request.start_revision > last) {
                         break;
                     }
@@ -74,19 +74,19 @@ impl Observer {
                         Ok(()) = last.changed() => continue,
                     };
                     if let Ok(response) = &next {
-                        self.see(response);
+                        self.advance(response);
                     }
-                    note(&mut watched, &self.recorder, next);
+                    record(&mut log, &self.recorder, next);
                 }
             }
-            Err(error) => watched.error = error,
+            Err(error) => log.error = error,
         }
-        watched.ended = self.recorder.now();
-        watched
+        log.ended = self.recorder.now();
+        log
     }
 
     /// Advances the resume revision past `response`.
-    fn see(&mut self, response: &WatchResponse) {
+    fn advance(&mut self, response: &WatchResponse) {
         let next = &mut self.request.start_revision;
         if let Some(newest) = response.events.last().and_then(|event| event.kv.as_ref()) {
             // More of the revision may follow in another fragment.
@@ -98,7 +98,7 @@ impl Observer {
         if response.canceled {
             *next = (*next).max(response.compact_revision);
         }
-        if self.is_record {
+        if self.is_reference {
             self.shared.record(*next - 1);
         }
     }
@@ -110,28 +110,28 @@ pub async fn session(
     name: String,
     member: MemberIndex,
     request: WatchCreateRequest,
-    lasts: Duration,
+    duration: Duration,
 ) {
-    let mut watched = begun(recorder, &name, member, &request);
+    let mut log = new_watch(recorder, &name, member, &request);
     match Stream::open(member, &request).await {
         Ok(mut stream) => {
-            let deadline = Instant::now() + lasts;
-            let mut ask = tokio::time::interval(lasts / 3);
-            while watched.error.is_empty() {
+            let deadline = Instant::now() + duration;
+            let mut ticker = tokio::time::interval(duration / 3);
+            while log.error.is_empty() {
                 tokio::select! {
                     () = tokio::time::sleep_until(deadline) => break,
-                    _ = ask.tick() => stream.ask_for_progress().await,
-                    next = stream.next() => note(&mut watched, recorder, next),
+                    _ = ticker.tick() => stream.request_progress().await,
+                    next = stream.next() => record(&mut log, recorder, next),
                 }
             }
         }
-        Err(error) => watched.error = error,
+        Err(error) => log.error = error,
     }
-    watched.ended = recorder.now();
-    recorder.history().watches.push(watched);
+    log.ended = recorder.now();
+    recorder.history().watches.push(log);
 }
 
-fn begun(
+fn new_watch(
     recorder: &Recorder,
     name: &str,
     member: MemberIndex,
@@ -148,15 +148,15 @@ fn begun(
     }
 }
 
-fn note(watched: &mut Watch, recorder: &Recorder, next: Result<WatchResponse, String>) {
+fn record(log: &mut Watch, recorder: &Recorder, next: Result<WatchResponse, String>) {
     match next {
         Ok(response) => {
             if response.canceled {
-                watched.error = "canceled".to_owned();
+                log.error = "canceled".to_owned();
             }
-            watched.received.push((recorder.now(), response));
+            log.received.push((recorder.now(), response));
         }
-        Err(error) => watched.error = error,
+        Err(error) => log.error = error,
     }
 }
 
@@ -168,40 +168,40 @@ struct Stream {
 
 impl Stream {
     async fn open(member: MemberIndex, request: &WatchCreateRequest) -> Result<Stream, String> {
-        let (requests, sent) = mpsc::channel(REQUESTS_MAX);
+        let (requests, rx) = mpsc::channel(REQUESTS_MAX);
         let create = RequestUnion::CreateRequest(request.clone());
         let create = WatchRequest { request_union: Some(create) };
         requests.try_send(create).map_err(|error| error.to_string())?;
         let mut client = WatchClient::new(access::client(member));
         client = client.max_decoding_message_size(usize::MAX);
-        let opened = timeout(SILENCE_MAX, client.watch(ReceiverStream::new(sent))).await;
-        let responses = match opened {
-            Ok(Ok(answer)) => answer.into_inner(),
+        let result = timeout(IDLE_TIMEOUT, client.watch(ReceiverStream::new(rx))).await;
+        let responses = match result {
+            Ok(Ok(resp)) => resp.into_inner(),
             Ok(Err(status)) => return Err(status.to_string()),
             Err(_) => return Err("timed out".to_owned()),
         };
         Ok(Stream { requests, responses })
     }
 
-    async fn ask_for_progress(&mut self) {
+    async fn request_progress(&mut self) {
         let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
         // A closed stream is reported by `next`.
         let _ = self.requests.try_send(WatchRequest { request_union: Some(progress) });
     }
 
     async fn next(&mut self) -> Result<WatchResponse, String> {
-        match timeout(SILENCE_MAX, self.responses.message()).await {
+        match timeout(IDLE_TIMEOUT, self.responses.message()).await {
             Ok(Ok(Some(response))) => Ok(response),
             Ok(Ok(None)) => Err("the stream ended".to_owned()),
             Ok(Err(status)) => Err(status.to_string()),
-            Err(_) => Err(format!("no response for {SILENCE_MAX:?}")),
+            Err(_) => Err(format!("no response for {IDLE_TIMEOUT:?}")),
         }
     }
 }
 
 /// Polls the status of every member until `stop` is cancelled.
 pub async fn sample(recorder: Recorder, members: usize, stop: CancellationToken) {
-    let look = |member: MemberIndex| {
+    let poll = |member: MemberIndex| {
         let recorder = recorder.clone();
         async move {
             loop {
@@ -219,10 +219,10 @@ pub async fn sample(recorder: Recorder, members: usize, stop: CancellationToken)
                 });
                 let at = recorder.now();
                 recorder.history().samples.push(Sample { at, member, state });
-                sleep(SAMPLE_EVERY).await;
+                sleep(SAMPLE_INTERVAL).await;
             }
         }
     };
-    let looking = futures::future::join_all((0..members).map(look));
-    let _: Option<Vec<()>> = stop.run_until_cancelled(looking).await;
+    let pollers = futures::future::join_all((0..members).map(poll));
+    let _: Option<Vec<()>> = stop.run_until_cancelled(pollers).await;
 }

@@ -13,23 +13,23 @@ use crate::history::{History, Nanos, Process};
 /// Handle for recording into the run's history. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Recorder {
-    began: Instant,
+    start: Instant,
     history: Arc<Mutex<History>>,
-    processes: Arc<AtomicU64>,
+    next_process: Arc<AtomicU64>,
 }
 
 impl Recorder {
     pub fn new() -> Recorder {
-        Recorder { began: Instant::now(), history: Arc::default(), processes: Arc::default() }
+        Recorder { start: Instant::now(), history: Arc::default(), next_process: Arc::default() }
     }
 
     pub fn now(&self) -> Nanos {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(Nanos::MAX)
+        u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(Nanos::MAX)
     }
 
     /// Allocates a new process ID.
     pub fn new_process(&self) -> Process {
-        self.processes.fetch_add(1, Ordering::Relaxed)
+        self.next_process.fetch_add(1, Ordering::Relaxed)
     }
 
     pub fn history(&self) -> MutexGuard<'_, History> {

@@ -11,7 +11,7 @@ mod verdicts;
 
 use orrery_plot::page;
 
-use crate::{check::Checked, history::History, stats};
+use crate::{check::CheckResult, history::History, stats};
 
 /// Links to a run's other artifacts, relative to the report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,13 +23,13 @@ pub struct Links {
 }
 
 /// Renders the report.
-pub fn html(history: &History, checked: &[Checked], links: &Links) -> String {
+pub fn html(history: &History, results: &[CheckResult], links: &Links) -> String {
     let backdrop = faults::backdrop(history);
     let run = &history.run;
-    let overall = stats::overall(checked);
+    let overall = stats::overall(results);
     let mut body = String::new();
-    header::write(&mut body, history, checked, links);
-    verdicts::write(&mut body, checked);
+    header::write(&mut body, history, results, links);
+    verdicts::write(&mut body, results);
     latency::write(&mut body, history, &backdrop);
     throughput::write(&mut body, history, &backdrop);
     members::write(&mut body, history, &backdrop);
@@ -38,7 +38,7 @@ pub fn html(history: &History, checked: &[Checked], links: &Links) -> String {
     timeline::write(&mut body, history);
     let title = format!(
         "{}: {} under {}, seed {}",
-        verdicts::word(&overall),
+        verdicts::label(&overall),
         run.workload,
         run.nemesis,
         run.seed

@@ -19,15 +19,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     access, admin,
-    check::{self, Checked, replay},
-    client::{Client, Failed},
+    check::{self, CheckResult, replay},
+    client::{CallError, Client},
     cluster::Cluster,
     history::{History, Kind, MemberIndex, Run},
-    nemesis::{Breaker, Nemesis, START_DEADLINE},
+    nemesis::{Injector, Nemesis, START_DEADLINE},
     observer::{self, Observer},
     recorder::Recorder,
     server::Server,
-    workload::{Shared, Worker, Workload},
+    workload::{Worker, Workload, WorkloadState},
     world::World,
 };
 
@@ -38,10 +38,10 @@ const CLIENTS: usize = 10;
 const HEAL_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Time for which clients keep running after the final heal.
-const AFTERMATH: Duration = Duration::from_secs(2);
+const COOLDOWN: Duration = Duration::from_secs(2);
 
 /// Number of full-keyspace watchers. Each starts on a different member.
-const RECORDS: usize = 2;
+const REFERENCE_WATCHERS: usize = 2;
 
 /// Log fragments that fail a run. The last one indicates inconsistent rows; a corrupt file would
 /// fail its checksum earlier.
@@ -50,11 +50,11 @@ const PANICS: [&str; 5] =
 
 /// Logged when a member refuses to start, which is correct if its files are corrupt. Other
 /// unexpected exits are detected separately.
-const REFUSED: &str = "\"msg\":\"failed to start\"";
+const START_FAILED: &str = "\"msg\":\"failed to start\"";
 
 /// Returns whether a log line fails the run.
-fn is_bad(line: &str) -> bool {
-    PANICS.iter().any(|word| line.contains(word)) && !line.contains(REFUSED)
+fn is_fatal(line: &str) -> bool {
+    PANICS.iter().any(|pattern| line.contains(pattern)) && !line.contains(START_FAILED)
 }
 
 /// Parameters of a run.
@@ -67,7 +67,7 @@ pub struct Plan {
     pub members: usize,
     pub duration: Duration,
     /// Injected bug: makes fsync a no-op.
-    pub without_syncing: bool,
+    pub no_fsync: bool,
     pub clock_shim: Option<PathBuf>,
     /// Enables mutual TLS and authentication.
     pub secure: bool,
@@ -79,28 +79,28 @@ pub struct Plan {
 ///
 /// # Errors
 /// Fails on harness errors, which imply nothing about the server.
-pub async fn run(plan: &Plan, directory: &Path) -> Result<History> {
-    let world = World::make(directory, plan.members)?;
+pub async fn run(plan: &Plan, dir: &Path) -> Result<History> {
+    let world = World::create(dir, plan.members)?;
     let mut server = plan.server.clone();
     if plan.secure {
-        server.flags.extend(access::secure(directory)?);
+        server.flags.extend(access::enable_tls(dir)?);
         server.version.push_str(", with TLS and auth");
     }
     let version = server.version.clone();
     let mut cluster = Cluster::new(world, server, plan.members, plan.clock_shim.clone());
-    cluster.without_syncing = plan.without_syncing;
-    for at in cluster.all() {
-        cluster.start(at)?;
+    cluster.no_fsync = plan.no_fsync;
+    for i in cluster.all() {
+        cluster.start(i)?;
     }
-    for at in cluster.all() {
-        cluster.ready(at, START_DEADLINE).await.context("failed to start cluster")?;
+    for i in cluster.all() {
+        cluster.wait_ready(i, START_DEADLINE).await.context("failed to start cluster")?;
     }
-    let leader = admin::some_leader(&cluster.all(), START_DEADLINE).await?;
+    let leader = admin::wait_for_leader(&cluster.all(), START_DEADLINE).await?;
     if plan.secure {
         access::enable_authentication(leader).await.context("failed to enable auth")?;
     }
 
-    let (recorder, shared) = (Recorder::new(), Arc::new(Shared::default()));
+    let (recorder, shared) = (Recorder::new(), Arc::new(WorkloadState::default()));
     recorder.history().run = Run {
         server: format!("{:?}: {}", plan.server.kind, version).to_lowercase(),
         workload: plan.workload.name().to_owned(),
@@ -110,26 +110,26 @@ pub async fn run(plan: &Plan, directory: &Path) -> Result<History> {
         duration: u64::try_from(plan.duration.as_nanos()).unwrap_or(u64::MAX),
         began_at: plan.began_at.clone(),
     };
-    let everybody = Everybody::start(plan, &recorder, &shared).await?;
-    let mut breaker = Breaker::new(cluster, recorder.clone(), shared.clone(), plan.seed ^ 1);
-    let over = CancellationToken::new();
-    let clock = over.clone();
+    let tasks = Tasks::start(plan, &recorder, &shared).await?;
+    let mut injector = Injector::new(cluster, recorder.clone(), shared.clone(), plan.seed ^ 1);
+    let stop = CancellationToken::new();
+    let timer = stop.clone();
     let duration = plan.duration;
     tokio::spawn(async move {
         sleep(duration).await;
-        clock.cancel();
+        timer.cancel();
     });
-    breaker.run(plan.nemesis, &over).await?;
-    breaker.heal().await.context("healing")?;
-    let mut cluster = breaker.cluster;
-    let agreed = agree(&recorder, &mut cluster).await;
+    injector.run(plan.nemesis, &stop).await?;
+    injector.heal().await.context("healing")?;
+    let mut cluster = injector.cluster;
+    let converged = converge(&recorder, &mut cluster).await;
     // Keep clients running to measure recovery time.
-    sleep(AFTERMATH).await;
-    everybody.finish(plan, &recorder, &shared, agreed.ok()).await;
-    examine(&recorder, &mut cluster);
+    sleep(COOLDOWN).await;
+    tasks.finish(plan, &recorder, &shared, converged.ok()).await;
+    inspect_members(&recorder, &mut cluster);
     drop(cluster);
     let mut history = std::mem::take(&mut *recorder.history());
-    note_recoveries(&mut history);
+    compute_recoveries(&mut history);
     Ok(history)
 }
 
@@ -137,31 +137,31 @@ pub async fn run(plan: &Plan, directory: &Path) -> Result<History> {
 ///
 /// # Errors
 /// Fails if the workload is unknown.
-pub fn check(history: &History) -> Result<Vec<Checked>> {
+pub fn check(history: &History) -> Result<Vec<CheckResult>> {
     let name = &history.run.workload;
     let workload = Workload::ALL.into_iter().find(|workload| workload.name() == name);
     Ok(check::all(history, workload.with_context(|| format!("unknown workload {name:?}"))?))
 }
 
 /// The client and observer tasks of a run.
-struct Everybody {
+struct Tasks {
     clients: JoinSet<()>,
-    records: JoinSet<()>,
+    watchers: JoinSet<()>,
     clients_stop: CancellationToken,
     samples_stop: CancellationToken,
     last: watch::Sender<Option<i64>>,
 }
 
-impl Everybody {
-    async fn start(plan: &Plan, recorder: &Recorder, shared: &Arc<Shared>) -> Result<Everybody> {
-        let (last, last_told) = watch::channel(None);
-        let mut records = JoinSet::new();
-        for number in 0..RECORDS {
+impl Tasks {
+    async fn start(plan: &Plan, recorder: &Recorder, shared: &Arc<WorkloadState>) -> Result<Tasks> {
+        let (last, last_rx) = watch::channel(None);
+        let mut watchers = JoinSet::new();
+        for index in 0..REFERENCE_WATCHERS {
             let observer = Observer {
-                name: format!("{}-{number}", replay::RECORD),
+                name: format!("{}-{index}", replay::REFERENCE_WATCHER),
                 recorder: recorder.clone(),
                 shared: shared.clone(),
-                member: number % plan.members,
+                member: index % plan.members,
                 members: plan.members,
                 request: WatchCreateRequest {
                     key: "\0".into(),
@@ -171,20 +171,20 @@ impl Everybody {
                     prev_kv: true,
                     ..Default::default()
                 },
-                is_record: number == 0,
+                is_reference: index == 0,
             };
-            records.spawn(observer.run(last_told.clone()));
+            watchers.spawn(observer.run(last_rx.clone()));
         }
         let mut first = worker(plan, recorder, shared, 0);
-        begin(plan.workload, &mut first).await?;
+        setup(plan.workload, &mut first).await?;
         let (clients_stop, samples_stop) = (CancellationToken::new(), CancellationToken::new());
         tokio::spawn(observer::sample(recorder.clone(), plan.members, samples_stop.clone()));
         let mut clients = JoinSet::new();
-        for number in 0..CLIENTS {
-            let worker = worker(plan, recorder, shared, number);
-            clients.spawn(work(plan.workload, worker, clients_stop.clone()));
+        for index in 0..CLIENTS {
+            let worker = worker(plan, recorder, shared, index);
+            clients.spawn(run_client(plan.workload, worker, clients_stop.clone()));
         }
-        Ok(Everybody { clients, records, clients_stop, samples_stop, last })
+        Ok(Tasks { clients, watchers, clients_stop, samples_stop, last })
     }
 
     /// Stops the clients after their current operation, performs the final reads, and waits for the
@@ -193,23 +193,23 @@ impl Everybody {
         mut self,
         plan: &Plan,
         recorder: &Recorder,
-        shared: &Arc<Shared>,
-        agreed: Option<i64>,
+        shared: &Arc<WorkloadState>,
+        converged: Option<i64>,
     ) {
         self.clients_stop.cancel();
         while self.clients.join_next().await.is_some() {}
         let mut last = worker(plan, recorder, shared, CLIENTS);
-        if agreed.is_none() {
+        if converged.is_none() {
             // The cluster never recovered. The checkers report that; there is nothing left to read.
             self.samples_stop.cancel();
             return;
         }
         // The checkers detect a missing final read.
-        let _ = plan.workload.end(&mut last).await;
+        let _ = plan.workload.final_read(&mut last).await;
         let members: Vec<MemberIndex> = (0..plan.members).collect();
-        let revision = admin::revision(members[0]).await.ok().or(agreed);
+        let revision = admin::revision(members[0]).await.ok().or(converged);
         self.last.send_replace(revision);
-        let all = async { while self.records.join_next().await.is_some() {} };
+        let all = async { while self.watchers.join_next().await.is_some() {} };
         let _ = timeout(HEAL_DEADLINE, all).await;
         self.samples_stop.cancel();
         if let Some(revision) = revision {
@@ -218,32 +218,32 @@ impl Everybody {
     }
 }
 
-fn worker(plan: &Plan, recorder: &Recorder, shared: &Arc<Shared>, number: usize) -> Worker {
-    let seed = plan.seed.wrapping_mul(1_000).wrapping_add(number as u64);
+fn worker(plan: &Plan, recorder: &Recorder, shared: &Arc<WorkloadState>, index: usize) -> Worker {
+    let seed = plan.seed.wrapping_mul(1_000).wrapping_add(index as u64);
     Worker {
-        number,
+        index,
         members: plan.members,
-        client: Client::new(recorder.clone(), number % plan.members),
-        random: StdRng::seed_from_u64(seed),
+        client: Client::new(recorder.clone(), index % plan.members),
+        rng: StdRng::seed_from_u64(seed),
         shared: shared.clone(),
     }
 }
 
-async fn begin(workload: Workload, worker: &mut Worker) -> Result<()> {
-    let begin = Instant::now();
+async fn setup(workload: Workload, worker: &mut Worker) -> Result<()> {
+    let start = Instant::now();
     loop {
-        match workload.begin(worker).await {
+        match workload.setup(worker).await {
             Ok(()) => return Ok(()),
             // Safe to retry: setup always writes the same values.
-            Err(Failed::Surely(_)) if begin.elapsed() < START_DEADLINE => {
+            Err(CallError::Definite(_)) if start.elapsed() < START_DEADLINE => {
                 sleep(Duration::from_millis(100)).await;
             }
-            Err(failed) => bail!("workload setup failed: {:?}", failed.failure()),
+            Err(err) => bail!("workload setup failed: {:?}", err.failure()),
         }
     }
 }
 
-async fn work(workload: Workload, mut worker: Worker, stop: CancellationToken) {
+async fn run_client(workload: Workload, mut worker: Worker, stop: CancellationToken) {
     while !stop.is_cancelled() {
         workload.step(&mut worker).await;
         stop.run_until_cancelled(sleep(workload.pause())).await;
@@ -251,18 +251,18 @@ async fn work(workload: Workload, mut worker: Worker, stop: CancellationToken) {
 }
 
 /// Waits until every member serves a linearizable read. Returns the highest revision.
-async fn agree(recorder: &Recorder, cluster: &mut Cluster) -> Result<i64> {
+async fn converge(recorder: &Recorder, cluster: &mut Cluster) -> Result<i64> {
     let began = recorder.now();
-    let begin = Instant::now();
+    let start = Instant::now();
     let mut newest = 0;
-    for at in cluster.all() {
+    for i in cluster.all() {
         loop {
-            match admin::revision(at).await {
+            match admin::revision(i).await {
                 Ok(revision) => {
                     newest = newest.max(revision);
                     break;
                 }
-                Err(error) if begin.elapsed() > HEAL_DEADLINE => return Err(error),
+                Err(error) if start.elapsed() > HEAL_DEADLINE => return Err(error),
                 Err(_) => sleep(Duration::from_millis(100)).await,
             }
         }
@@ -273,17 +273,17 @@ async fn agree(recorder: &Recorder, cluster: &mut Cluster) -> Result<i64> {
 }
 
 async fn hash(recorder: &Recorder, members: &[MemberIndex], revision: i64) {
-    let begin = Instant::now();
-    for at in members {
+    let start = Instant::now();
+    for i in members {
         loop {
-            match admin::hash(*at, revision).await {
+            match admin::hash(*i, revision).await {
                 Ok(hash) => {
                     let hash = (hash.hash, hash.compact_revision);
-                    recorder.history().ending.hashes.insert(*at, hash);
+                    recorder.history().ending.hashes.insert(*i, hash);
                     break;
                 }
                 // The member may still be catching up.
-                Err(_) if begin.elapsed() < HEAL_DEADLINE => {
+                Err(_) if start.elapsed() < HEAL_DEADLINE => {
                     sleep(Duration::from_millis(100)).await;
                 }
                 Err(_) => break,
@@ -294,41 +294,41 @@ async fn hash(recorder: &Recorder, members: &[MemberIndex], revision: i64) {
 }
 
 /// Records fatal log lines, unexpected exits and the observed leaders.
-fn examine(recorder: &Recorder, cluster: &mut Cluster) {
-    for at in cluster.all() {
-        let log = std::fs::read(cluster.log(at)).unwrap_or_default();
+fn inspect_members(recorder: &Recorder, cluster: &mut Cluster) {
+    for i in cluster.all() {
+        let log = std::fs::read(cluster.log(i)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log).into_owned();
-        let bad = log.lines().filter(|line| is_bad(line));
-        let bad: Vec<_> = bad.map(|line| (at, line.to_owned())).collect();
+        let fatal = log.lines().filter(|line| is_fatal(line));
+        let fatal: Vec<_> = fatal.map(|line| (i, line.to_owned())).collect();
         let mut history = recorder.history();
-        history.ending.panics.extend(bad);
-        if let Some(code) = cluster.ended(at) {
-            let known = history.ending.ended_alone.iter().any(|(member, _)| *member == at);
-            if !known {
-                history.ending.ended_alone.push((at, code));
+        history.ending.panics.extend(fatal);
+        if let Some(code) = cluster.exit_status(i) {
+            let recorded = history.ending.ended_alone.iter().any(|(member, _)| *member == i);
+            if !recorded {
+                history.ending.ended_alone.push((i, code));
             }
         }
-        let leading: Vec<_> = history
+        let leaders: Vec<_> = history
             .samples
             .iter()
             .filter_map(|sample| Some((sample.state.as_ref()?, sample.member)))
             .filter(|(state, _)| state.leads)
             .map(|(state, member)| (state.term, member))
             .collect();
-        history.ending.leaders.extend(leading);
+        history.ending.leaders.extend(leaders);
     }
 }
 
 /// Computes recovery and outage times. The cluster has recovered once a request sent after the
 /// fault's end succeeds.
-fn note_recoveries(history: &mut History) {
-    let answered = history.signs_of_life();
-    let History { faults, steps, .. } = history;
+fn compute_recoveries(history: &mut History) {
+    let acks = history.quorum_acks();
+    let History { faults, ops, .. } = history;
     for fault in faults {
-        let after = answered.iter().filter(|(_, began)| *began >= fault.ended);
+        let after = acks.iter().filter(|(_, began)| *began >= fault.ended);
         fault.recovered = after.map(|(ended, _)| *ended).min();
         let mut last = fault.began;
-        for (ended, _) in answered.iter().filter(|(ended, _)| *ended >= fault.began) {
+        for (ended, _) in acks.iter().filter(|(ended, _)| *ended >= fault.began) {
             fault.outage = fault.outage.max(ended - last);
             last = *ended;
             if last > fault.ended {
@@ -336,8 +336,8 @@ fn note_recoveries(history: &mut History) {
             }
         }
         if fault.evidence.is_none() {
-            let failed = steps.iter().filter(|step| {
-                step.kind != Kind::Ok && step.ended > fault.began && step.began < fault.ended
+            let failed = ops.iter().filter(|op| {
+                op.kind != Kind::Ok && op.ended > fault.began && op.began < fault.ended
             });
             let failed = failed.count();
             fault.evidence = (failed > 0).then(|| format!("{failed} operations failed"));
@@ -350,13 +350,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_is_bad_and_a_refusal_to_start_is_not() {
-        assert!(is_bad(r#"{"level":"fatal","msg":"no data to send"}"#));
-        assert!(is_bad(r#"{"level":"warn","error":"revisions: a row does not decode: key"}"#));
-        assert!(is_bad("thread 'main' panicked at src/main.rs:1:1:"));
-        assert!(!is_bad(
+    fn panic_is_fatal_but_start_failure_is_not() {
+        assert!(is_fatal(r#"{"level":"fatal","msg":"no data to send"}"#));
+        assert!(is_fatal(r#"{"level":"warn","error":"revisions: a row does not decode: key"}"#));
+        assert!(is_fatal("thread 'main' panicked at src/main.rs:1:1:"));
+        assert!(!is_fatal(
             r#"{"level":"fatal","msg":"failed to start","error":"CURRENT corrupted"}"#
         ));
-        assert!(!is_bad(r#"{"level":"info","msg":"ready to serve client requests"}"#));
+        assert!(!is_fatal(r#"{"level":"info","msg":"ready to serve client requests"}"#));
     }
 }

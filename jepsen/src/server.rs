@@ -45,8 +45,8 @@ impl Server {
         let output = Command::new(&binary).arg("--version").output();
         let output = output.with_context(|| format!("{} --version", binary.display()))?;
         ensure!(output.status.success(), "{} --version failed", binary.display());
-        let printed = String::from_utf8_lossy(&output.stdout);
-        let version = printed.lines().collect::<Vec<_>>().join(", ");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let version = stdout.lines().collect::<Vec<_>>().join(", ");
         // No operator is present to disarm the NOSPACE alarm after a disk-full fault.
         let flags = match kind {
             Kind::Orrery => vec!["--auto-disarm-nospace=true".to_owned()],
@@ -56,15 +56,15 @@ impl Server {
     }
 
     /// Returns a member's command-line arguments.
-    pub(crate) fn arguments(&self, member: &Identity<'_>) -> Vec<String> {
-        let (clients, peers) = (member.clients.clone(), member.peers.clone());
+    pub(crate) fn args(&self, member: &MemberConfig<'_>) -> Vec<String> {
+        let (client_url, peer_url) = (member.client_url.clone(), member.peer_url.clone());
         let flags = [
             ("name", member.name.clone()),
             ("data-dir", member.data_dir.display().to_string()),
-            ("listen-client-urls", clients.clone()),
-            ("advertise-client-urls", clients),
-            ("listen-peer-urls", peers.clone()),
-            ("initial-advertise-peer-urls", peers),
+            ("listen-client-urls", client_url.clone()),
+            ("advertise-client-urls", client_url),
+            ("listen-peer-urls", peer_url.clone()),
+            ("initial-advertise-peer-urls", peer_url),
             ("initial-cluster", member.initial_cluster.to_owned()),
             ("initial-cluster-state", member.state.to_owned()),
             ("snapshot-count", SNAPSHOT_COUNT.to_string()),
@@ -77,11 +77,11 @@ impl Server {
 }
 
 /// Per-member startup configuration.
-pub(crate) struct Identity<'a> {
+pub(crate) struct MemberConfig<'a> {
     pub(crate) name: String,
     /// Client and peer URLs.
-    pub(crate) clients: String,
-    pub(crate) peers: String,
+    pub(crate) client_url: String,
+    pub(crate) peer_url: String,
     pub(crate) data_dir: &'a Path,
     pub(crate) initial_cluster: &'a str,
     /// "new" or "existing".

@@ -30,26 +30,26 @@ pub const RUNS: [Smoke; 11] = [
 
 /// Portion of the suite to run.
 #[derive(Clone, Copy, Debug)]
-pub enum Extent {
+pub enum Scope {
     /// The broadest runs and one control. Takes about a minute.
     Sample,
-    Whole,
+    Full,
 }
 
-impl Extent {
+impl Scope {
     #[must_use]
     pub fn runs(self) -> &'static [Smoke] {
         match self {
-            Extent::Sample => &RUNS[RUNS.len() - 2..],
-            Extent::Whole => &RUNS,
+            Scope::Sample => &RUNS[RUNS.len() - 2..],
+            Scope::Full => &RUNS,
         }
     }
 
     #[must_use]
     pub fn controls(self) -> &'static [Control] {
         match self {
-            Extent::Sample => &CONTROLS[..1],
-            Extent::Whole => &CONTROLS,
+            Scope::Sample => &CONTROLS[..1],
+            Scope::Full => &CONTROLS,
         }
     }
 }
@@ -57,15 +57,15 @@ impl Extent {
 /// A positive control: an injected bug and the run that must detect it.
 #[derive(Clone, Copy, Debug)]
 pub struct Control {
-    pub what: &'static str,
-    pub how: Broken,
+    pub name: &'static str,
+    pub bug: Bug,
     pub smoke: Smoke,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub enum Broken {
+pub enum Bug {
     /// A preloaded library makes fsync a no-op.
-    WithoutSyncing,
+    NoFsync,
     /// A server failpoint and its action.
     Failpoint(&'static str),
     /// The server is correct, but clients rely on a guarantee that no server can give.
@@ -74,58 +74,58 @@ pub enum Broken {
 
 pub const CONTROLS: [Control; 11] = [
     Control {
-        what: "fsync is a no-op",
-        how: Broken::WithoutSyncing,
+        name: "fsync is a no-op",
+        bug: Bug::NoFsync,
         smoke: smoke(Workload::Set, Nemesis::PowerAll, 10),
     },
     Control {
-        what: "reads skip the leadership check",
-        how: Broken::Failpoint("read-unconfirmed=return"),
+        name: "reads skip the leadership check",
+        bug: Bug::Failpoint("read-unconfirmed=return"),
         smoke: smoke(Workload::Register, Nemesis::TransferDeaf, 15),
     },
     Control {
-        what: "the leader is suspected too early",
-        how: Broken::Failpoint("leader-suspected-early=return"),
+        name: "the leader is suspected too early",
+        bug: Bug::Failpoint("leader-suspected-early=return"),
         smoke: smoke(Workload::Register, Nemesis::Rough, 10),
     },
     Control {
-        what: "votes are not persisted",
-        how: Broken::Failpoint("vote-not-saved=return"),
+        name: "votes are not persisted",
+        bug: Bug::Failpoint("vote-not-saved=return"),
         smoke: smoke(Workload::Register, Nemesis::KillAll, 12),
     },
     Control {
-        what: "a watch event is dropped",
-        how: Broken::Failpoint("event-dropped=2%return"),
+        name: "a watch event is dropped",
+        bug: Bug::Failpoint("event-dropped=2%return"),
         smoke: smoke(Workload::Watch, Nemesis::None, 8),
     },
     Control {
-        what: "leases are missing from snapshots",
-        how: Broken::Failpoint("leases-not-exported=return"),
+        name: "leases are missing from snapshots",
+        bug: Bug::Failpoint("leases-not-exported=return"),
         smoke: smoke(Workload::Mix, Nemesis::Lag, 18),
     },
     Control {
-        what: "a revision is used twice",
-        how: Broken::Failpoint("revision-reused=return"),
+        name: "a revision is used twice",
+        bug: Bug::Failpoint("revision-reused=return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {
-        what: "deleted keys are still counted",
-        how: Broken::Failpoint("deletions-not-counted=return"),
+        name: "deleted keys are still counted",
+        bug: Bug::Failpoint("deletions-not-counted=return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {
-        what: "the latest-version cache is stale",
-        how: Broken::Failpoint("newest-not-replaced=return"),
+        name: "the latest-version cache is stale",
+        bug: Bug::Failpoint("newest-not-replaced=return"),
         smoke: smoke(Workload::Register, Nemesis::None, 8),
     },
     Control {
-        what: "a compaction leaves replaced versions in the index",
-        how: Broken::Failpoint("replaced-versions-stay=return"),
+        name: "a compaction leaves replaced versions in the index",
+        bug: Bug::Failpoint("replaced-versions-stay=return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {
-        what: "clients use a lock without fencing",
-        how: Broken::Clients,
+        name: "clients use a lock without fencing",
+        bug: Bug::Clients,
         smoke: smoke(Workload::LockUnfenced, Nemesis::Pause, 12),
     },
 ];

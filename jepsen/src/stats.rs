@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    check::{Checked, Verdict},
-    history::{Call, Fault, History, Kind, MemberIndex, Nanos, Outcome, Step},
+    check::{CheckResult, Verdict},
+    history::{Call, Fault, History, Kind, MemberIndex, Nanos, Op, Outcome},
 };
 
 /// Returns the worst verdict, or unknown if nothing was checked.
-pub fn overall(checked: &[Checked]) -> Verdict {
-    if checked.is_empty() {
+pub fn overall(results: &[CheckResult]) -> Verdict {
+    if results.is_empty() {
         return Verdict::Unknown("nothing was checked".to_owned());
     }
-    checked.iter().map(|one| one.verdict.clone()).fold(Verdict::Valid, Verdict::and)
+    results.iter().map(|r| r.verdict.clone()).fold(Verdict::Valid, Verdict::and)
 }
 
 /// An op or call, reduced to the fields that plots need.
@@ -29,25 +29,25 @@ pub(crate) struct Operation<'a> {
 }
 
 impl Operation<'_> {
-    pub(crate) fn took(&self) -> Nanos {
+    pub(crate) fn latency(&self) -> Nanos {
         self.ended.saturating_sub(self.began)
     }
 }
 
 /// Returns the workload's ops, or its raw calls if it records no ops.
 pub(crate) fn operations<'a>(history: &'a History) -> Vec<Operation<'a>> {
-    if history.steps.is_empty() {
-        return history.calls.iter().map(of_call).collect();
+    if history.ops.is_empty() {
+        return history.calls.iter().map(from_call).collect();
     }
-    let of_step = |step: &'a Step| {
-        let Step { member, f, began, ended, kind, error, .. } = step;
+    let from_op = |op: &'a Op| {
+        let Op { member, f, began, ended, kind, error, .. } = op;
         let (began, ended, kind, member) = (*began, *ended, *kind, *member);
         Operation { f, kind, began, ended, member, error }
     };
-    history.steps.iter().map(of_step).collect()
+    history.ops.iter().map(from_op).collect()
 }
 
-fn of_call(call: &Call) -> Operation<'_> {
+fn from_call(call: &Call) -> Operation<'_> {
     let (kind, error) = match &call.outcome {
         Outcome::Ok(_) => (Kind::Ok, ""),
         Outcome::Fail(failure) => (Kind::Fail, failure.message.as_str()),
@@ -66,7 +66,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    pub(crate) fn of<'a>(operations: impl IntoIterator<Item = &'a Operation<'a>>) -> Counts {
+    pub(crate) fn new<'a>(operations: impl IntoIterator<Item = &'a Operation<'a>>) -> Counts {
         let mut counts = Counts::default();
         for operation in operations {
             match operation.kind {
@@ -78,7 +78,7 @@ impl Counts {
         counts
     }
 
-    pub fn all(self) -> u64 {
+    pub fn total(self) -> u64 {
         self.ok + self.fail + self.info
     }
 }
@@ -94,7 +94,7 @@ pub(crate) struct Quantiles {
 
 impl Quantiles {
     /// Returns `None` if `times` is empty.
-    pub(crate) fn of(times: impl IntoIterator<Item = Nanos>) -> Option<Quantiles> {
+    pub(crate) fn new(times: impl IntoIterator<Item = Nanos>) -> Option<Quantiles> {
         let mut times: Vec<_> = times.into_iter().collect();
         times.sort_unstable();
         let max = *times.last()?;
@@ -133,16 +133,16 @@ pub(crate) fn seconds(nanos: Nanos) -> f64 {
 
 /// Returns the latest timestamp in the history, or the run's duration if greater.
 pub(crate) fn end(history: &History) -> Nanos {
-    let steps = history.steps.iter().map(|step| step.ended);
+    let ops = history.ops.iter().map(|op| op.ended);
     let calls = history.calls.iter().map(|call| call.ended);
     let faults = history.faults.iter().flat_map(|fault| [Some(fault.ended), fault.recovered]);
     let samples = history.samples.iter().map(|sample| sample.at);
-    let all = steps.chain(calls).chain(faults.flatten()).chain(samples);
+    let all = ops.chain(calls).chain(faults.flatten()).chain(samples);
     all.chain([history.run.duration]).max().unwrap_or_default()
 }
 
 /// Returns the workload's duration in seconds. Never 0.
-pub(crate) fn working_seconds(history: &History) -> f64 {
+pub(crate) fn workload_seconds(history: &History) -> f64 {
     let duration = match history.run.duration {
         0 => end(history),
         duration => duration,
@@ -155,23 +155,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_values_that_occurred() {
-        assert_eq!(Quantiles::of([]), None);
+    fn quantiles_use_nearest_rank() {
+        assert_eq!(Quantiles::new([]), None);
         let one = Quantiles { p50: 7, p95: 7, p99: 7, max: 7 };
-        assert_eq!(Quantiles::of([7]), Some(one));
+        assert_eq!(Quantiles::new([7]), Some(one));
         let hundred = Quantiles { p50: 50, p95: 95, p99: 99, max: 100 };
-        assert_eq!(Quantiles::of((1..=100).rev()), Some(hundred));
+        assert_eq!(Quantiles::new((1..=100).rev()), Some(hundred));
     }
 
     #[test]
-    fn the_gravest_verdict_is_that_of_the_run_and_no_check_is_no_pass() {
-        let checked = |verdict| Checked { name: String::new(), verdict, checked: 1, notes: vec![] };
-        let open = Verdict::Unknown("late".to_owned());
-        let broken = Verdict::Violated("lost 3".to_owned());
+    fn overall_verdict_is_worst_or_unknown() {
+        let result =
+            |verdict| CheckResult { name: String::new(), verdict, checked: 1, notes: vec![] };
+        let unknown = Verdict::Unknown("late".to_owned());
+        let violated = Verdict::Violated("lost 3".to_owned());
         assert!(matches!(overall(&[]), Verdict::Unknown(_)));
-        assert_eq!(overall(&[checked(Verdict::Valid)]), Verdict::Valid);
-        assert_eq!(overall(&[checked(Verdict::Valid), checked(open.clone())]), open);
-        let all = [checked(Verdict::Valid), checked(broken.clone()), checked(open)];
-        assert_eq!(overall(&all), broken);
+        assert_eq!(overall(&[result(Verdict::Valid)]), Verdict::Valid);
+        assert_eq!(overall(&[result(Verdict::Valid), result(unknown.clone())]), unknown);
+        let all = [result(Verdict::Valid), result(violated.clone()), result(unknown)];
+        assert_eq!(overall(&all), violated);
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     matrix::{self, Plan, summary::Cell},
     nemesis::Nemesis,
     server::Kind,
-    smoke::{Broken, CONTROL_SEEDS, Control, Extent},
+    smoke::{Bug, CONTROL_SEEDS, Control, Scope},
     workload::Workload,
     world::isolate,
 };
@@ -29,7 +29,7 @@ const VIOLATED: Option<i32> = Some(1);
 
 /// Output locations.
 #[derive(Clone, Debug)]
-pub struct Places {
+pub struct Paths {
     /// Histories, reports and logs of runs.
     pub runs: PathBuf,
     /// One file per finished cell.
@@ -41,35 +41,35 @@ pub struct Places {
 ///
 /// # Errors
 /// Fails on harness errors.
-pub fn smoke(places: &Places, extent: Extent, seed: u64, say: &dyn Fn(&str)) -> Result<ExitCode> {
-    let (runs, controls) = (extent.runs(), extent.controls());
-    let _machine = isolate::machine()?;
-    fs::create_dir_all(&places.runs)?;
-    let (begin, mut worst) = (Instant::now(), 0);
-    for (number, one) in runs.iter().enumerate() {
+pub fn smoke(paths: &Paths, scope: Scope, seed: u64, print: &dyn Fn(&str)) -> Result<ExitCode> {
+    let (runs, controls) = (scope.runs(), scope.controls());
+    let _lock = isolate::lock_machine()?;
+    fs::create_dir_all(&paths.runs)?;
+    let (start, mut worst) = (Instant::now(), 0);
+    for (i, test) in runs.iter().enumerate() {
         // The last run uses a fresh seed, which is printed.
-        let seed = if number + 1 == runs.len() { seed } else { number as u64 + 1 };
+        let seed = if i + 1 == runs.len() { seed } else { i as u64 + 1 };
         let plan = Plan {
             server: Kind::Orrery,
-            workload: one.workload,
-            nemesis: one.nemesis,
+            workload: test.workload,
+            nemesis: test.nemesis,
             members: 3,
-            seconds: one.seconds,
+            seconds: test.seconds,
             seed,
         };
-        let secure = one.secure.then(|| "--secure".to_owned());
-        let (code, out) = run(&plan, &places.runs, secure.as_slice())?;
-        tell(&plan, code, &out, say);
+        let secure = test.secure.then(|| "--secure".to_owned());
+        let (code, out) = run(&plan, &paths.runs, secure.as_slice())?;
+        print_verdict(&plan, code, &out, print);
         worst = worst.max(code.unwrap_or(3));
     }
     let mut missed = 0;
     for control in controls {
-        missed += u32::from(!is_found(control, places, say)?);
+        missed += u32::from(!is_detected(control, paths, print)?);
     }
-    let took = begin.elapsed().as_secs();
+    let secs = start.elapsed().as_secs();
     let found = controls.len() as u32 - missed;
-    say(&format!(
-        "smoke: {} runs, worst exit status {worst}; {found} of {} injected bugs found; {took} s",
+    print(&format!(
+        "smoke: {} runs, worst exit status {worst}; {found} of {} injected bugs found; {secs} s",
         runs.len(),
         controls.len()
     ));
@@ -81,18 +81,18 @@ pub fn smoke(places: &Places, extent: Extent, seed: u64, say: &dyn Fn(&str)) -> 
 ///
 /// # Errors
 /// Fails if the current executable's path is unknown.
-pub fn beside() -> Result<PathBuf> {
+pub fn default_binary() -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("orrery"))
 }
 
-fn is_found(control: &Control, places: &Places, say: &dyn Fn(&str)) -> Result<bool> {
+fn is_detected(control: &Control, paths: &Paths, print: &dyn Fn(&str)) -> Result<bool> {
     let mut extra = Vec::new();
-    match control.how {
-        Broken::Clients => {}
-        Broken::WithoutSyncing => extra.push("--without-syncing".to_owned()),
-        Broken::Failpoint(failpoint) => {
+    match control.bug {
+        Bug::Clients => {}
+        Bug::NoFsync => extra.push("--without-syncing".to_owned()),
+        Bug::Failpoint(failpoint) => {
             // ORRERY_BIN may point to a build without failpoints.
-            extra.push(format!("--binary={}", beside()?.display()));
+            extra.push(format!("--binary={}", default_binary()?.display()));
             extra.push(format!("--failpoints={failpoint}"));
         }
     }
@@ -105,16 +105,16 @@ fn is_found(control: &Control, places: &Places, say: &dyn Fn(&str)) -> Result<bo
             seconds: control.smoke.seconds,
             seed,
         };
-        let (code, out) = run(&plan, &places.runs.join("broken"), &extra)?;
+        let (code, out) = run(&plan, &paths.runs.join("broken"), &extra)?;
         // For a client-side bug, the violation must be a lost element.
-        let is_meant = !matches!(control.how, Broken::Clients) || found(&out).contains("lost");
-        if code == VIOLATED && is_meant {
-            say(&format!("FOUND with seed {seed}: {}: {}", control.what, found(&out)));
+        let expected = !matches!(control.bug, Bug::Clients) || failure(&out).contains("lost");
+        if code == VIOLATED && expected {
+            print(&format!("FOUND with seed {seed}: {}: {}", control.name, failure(&out)));
             return Ok(true);
         }
-        say(&format!("not found with seed {seed}: {} (exit status {code:?})", control.what));
+        print(&format!("not found with seed {seed}: {} (exit status {code:?})", control.name));
     }
-    say(&format!("NOT FOUND: {}", control.what));
+    print(&format!("NOT FOUND: {}", control.name));
     Ok(false)
 }
 
@@ -123,34 +123,34 @@ fn is_found(control: &Control, places: &Places, say: &dyn Fn(&str)) -> Result<bo
 /// # Errors
 /// Fails on harness errors.
 pub fn matrix(
-    places: &Places,
+    paths: &Paths,
     nemeses: &[String],
     limit: Option<usize>,
     jobs: NonZero<usize>,
-    say: &(dyn Fn(&str) + Sync),
+    print: &(dyn Fn(&str) + Sync),
 ) -> Result<ExitCode> {
-    fs::create_dir_all(&places.results)?;
-    let mut left = matrix::left(&places.results)?;
-    let is_wanted = |name: &str| nemeses.iter().any(|begin| name.starts_with(begin));
-    left.retain(|plan| nemeses.is_empty() || is_wanted(&plan.nemesis.name()));
-    say(&format!("{} of {} cells left", left.len(), matrix::cells().len()));
-    left.truncate(limit.unwrap_or(usize::MAX));
-    let _machine = isolate::machine()?;
-    let left = Mutex::new(left.into_iter());
-    let lock = || left.lock().unwrap_or_else(PoisonError::into_inner);
+    fs::create_dir_all(&paths.results)?;
+    let mut pending = matrix::pending(&paths.results)?;
+    let matches = |name: &str| nemeses.iter().any(|prefix| name.starts_with(prefix));
+    pending.retain(|plan| nemeses.is_empty() || matches(&plan.nemesis.name()));
+    print(&format!("{} of {} cells left", pending.len(), matrix::cells().len()));
+    pending.truncate(limit.unwrap_or(usize::MAX));
+    let _lock = isolate::lock_machine()?;
+    let pending = Mutex::new(pending.into_iter());
+    let lock = || pending.lock().unwrap_or_else(PoisonError::into_inner);
     let work = || -> Result<i32> {
         let mut worst = 0;
         for plan in std::iter::from_fn(|| lock().next()) {
-            let (code, out) = run(&plan, &places.runs, &[])?;
-            let _one_writes = lock();
-            tell(&plan, code, &out, say);
+            let (code, out) = run(&plan, &paths.runs, &[])?;
+            let _guard = lock();
+            print_verdict(&plan, code, &out, print);
             worst = worst.max(code.unwrap_or(3));
             if code == Some(3) || code.is_none() {
                 continue;
             }
             let cell = fs::read_to_string(out.join("cell.json")).context("cell.json")?;
-            serde_json::from_str::<Cell>(&cell)?.write(&places.results)?;
-            matrix::summarize(&places.results, &places.summary)?;
+            serde_json::from_str::<Cell>(&cell)?.write(&paths.results)?;
+            matrix::summarize(&paths.results, &paths.summary)?;
         }
         Ok(worst)
     };
@@ -166,14 +166,14 @@ pub fn matrix(
 ///
 /// # Errors
 /// Fails on harness errors.
-pub fn soak(places: &Places, hours: f64, say: &dyn Fn(&str)) -> Result<ExitCode> {
-    fs::create_dir_all(&places.runs)?;
-    let counter = places.runs.join("soak-segment");
-    let (begin, mut worst) = (Instant::now(), 0);
-    while begin.elapsed() < Duration::from_secs_f64(hours * 3600.0) {
-        let _machine = isolate::machine()?;
-        let kept = fs::read_to_string(&counter).unwrap_or_default();
-        let segment: u64 = kept.trim().parse().unwrap_or(0);
+pub fn soak(paths: &Paths, hours: f64, print: &dyn Fn(&str)) -> Result<ExitCode> {
+    fs::create_dir_all(&paths.runs)?;
+    let counter = paths.runs.join("soak-segment");
+    let (start, mut worst) = (Instant::now(), 0);
+    while start.elapsed() < Duration::from_secs_f64(hours * 3600.0) {
+        let _lock = isolate::lock_machine()?;
+        let saved = fs::read_to_string(&counter).unwrap_or_default();
+        let segment: u64 = saved.trim().parse().unwrap_or(0);
         let plan = Plan {
             server: Kind::Orrery,
             workload: Workload::Mix,
@@ -182,8 +182,8 @@ pub fn soak(places: &Places, hours: f64, say: &dyn Fn(&str)) -> Result<ExitCode>
             seconds: SEGMENT_SECONDS,
             seed: segment + 1,
         };
-        let (code, out) = run(&plan, &places.runs.join("soak"), &[])?;
-        tell(&plan, code, &out, say);
+        let (code, out) = run(&plan, &paths.runs.join("soak"), &[])?;
+        print_verdict(&plan, code, &out, print);
         worst = worst.max(code.unwrap_or(3));
         fs::write(&counter, (segment + 1).to_string())?;
         if code == Some(0) {
@@ -198,40 +198,40 @@ fn run(plan: &Plan, runs: &Path, extra: &[String]) -> Result<(Option<i32>, PathB
     let out = runs.join(plan.name());
     let _ = fs::remove_dir_all(&out);
     fs::create_dir_all(&out)?;
-    let printed = File::create(out.join("printed.txt"))?;
+    let output = File::create(out.join("printed.txt"))?;
     let status = Command::new(std::env::current_exe()?)
-        .args(plan.arguments(&out))
+        .args(plan.args(&out))
         .args(extra)
         // This process already holds the machine lock.
-        .env(isolate::LOCKED, "1")
-        .stdout(printed.try_clone()?)
-        .stderr(printed)
+        .env(isolate::LOCKED_ENV, "1")
+        .stdout(output.try_clone()?)
+        .stderr(output)
         .status()?;
     Ok((status.code(), out))
 }
 
-fn tell(plan: &Plan, code: Option<i32>, out: &Path, say: &dyn Fn(&str)) {
+fn print_verdict(plan: &Plan, code: Option<i32>, out: &Path, print: &dyn Fn(&str)) {
     let verdict = match code {
         Some(0) => "valid".to_owned(),
-        VIOLATED => format!("VIOLATED: {}", found(out)),
-        Some(2) => format!("UNKNOWN: {}", found(out)),
-        other => format!("the harness failed ({other:?}): {}", last(out)),
+        VIOLATED => format!("VIOLATED: {}", failure(out)),
+        Some(2) => format!("UNKNOWN: {}", failure(out)),
+        other => format!("the harness failed ({other:?}): {}", last_line(out)),
     };
-    say(&format!("{}: {verdict}", plan.name()));
+    print(&format!("{}: {verdict}", plan.name()));
 }
 
 /// Returns the start of the output for the first violation or, if there is none, the first unknown
 /// verdict.
-fn found(out: &Path) -> String {
-    let printed = fs::read_to_string(out.join("printed.txt")).unwrap_or_default();
-    let lines: Vec<&str> = printed.lines().collect();
-    let telling = |word: &str| lines.iter().position(|line| line.contains(word));
-    let Some(at) = telling("VIOLATED").or_else(|| telling("UNKNOWN")) else { return String::new() };
-    let told: Vec<&str> = lines.iter().skip(at).take(2).copied().collect();
-    told.join(" ").chars().take(250).collect()
+fn failure(out: &Path) -> String {
+    let output = fs::read_to_string(out.join("printed.txt")).unwrap_or_default();
+    let lines: Vec<&str> = output.lines().collect();
+    let find = |needle: &str| lines.iter().position(|line| line.contains(needle));
+    let Some(i) = find("VIOLATED").or_else(|| find("UNKNOWN")) else { return String::new() };
+    let excerpt: Vec<&str> = lines.iter().skip(i).take(2).copied().collect();
+    excerpt.join(" ").chars().take(250).collect()
 }
 
-fn last(out: &Path) -> String {
-    let printed = fs::read_to_string(out.join("printed.txt")).unwrap_or_default();
-    printed.lines().next_back().unwrap_or_default().chars().take(300).collect()
+fn last_line(out: &Path) -> String {
+    let output = fs::read_to_string(out.join("printed.txt")).unwrap_or_default();
+    output.lines().next_back().unwrap_or_default().chars().take(300).collect()
 }

@@ -27,8 +27,8 @@ use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Client, Failed},
-    history::{Kind, Nanos, Process, Step},
+    client::{CallError, Client},
+    history::{Kind, Nanos, Op, Process},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -65,7 +65,7 @@ pub enum Workload {
 
 /// State shared by all clients of a run.
 #[derive(Debug, Default)]
-pub struct Shared {
+pub struct WorkloadState {
     /// Next unique value.
     next: AtomicU64,
     /// Highest revision in any response.
@@ -75,12 +75,12 @@ pub struct Shared {
     leases: Mutex<Vec<i64>>,
 }
 
-impl Shared {
+impl WorkloadState {
     pub fn unique(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub fn saw(&self, revision: i64) {
+    pub fn observe(&self, revision: i64) {
         self.newest.fetch_max(revision, Ordering::Relaxed);
     }
 
@@ -105,12 +105,12 @@ impl Shared {
 #[derive(Debug)]
 pub struct Worker {
     /// Zero-based client index.
-    pub number: usize,
+    pub index: usize,
     /// Cluster size.
     pub members: usize,
     pub client: Client,
-    pub random: StdRng,
-    pub shared: Arc<Shared>,
+    pub rng: StdRng,
+    pub shared: Arc<WorkloadState>,
 }
 
 impl Workload {
@@ -159,10 +159,10 @@ impl Workload {
     ///
     /// # Errors
     /// Fails if a write fails.
-    pub async fn begin(self, worker: &mut Worker) -> Result<(), Failed> {
+    pub async fn setup(self, worker: &mut Worker) -> Result<(), CallError> {
         match self {
-            Workload::Bank => bank::begin(worker).await,
-            Workload::Counter => counter::begin(worker).await,
+            Workload::Bank => bank::setup(worker).await,
+            Workload::Counter => counter::setup(worker).await,
             Workload::Register
             | Workload::Set
             | Workload::Append
@@ -202,13 +202,13 @@ impl Workload {
     ///
     /// # Errors
     /// Fails if a read fails.
-    pub async fn end(self, worker: &mut Worker) -> Result<(), Failed> {
+    pub async fn final_read(self, worker: &mut Worker) -> Result<(), CallError> {
         match self {
-            Workload::Set => set::end(worker).await,
-            Workload::Counter => counter::end(worker).await,
-            Workload::Bank => bank::end(worker).await,
-            Workload::LockFenced => lock::end(worker, lock::Kind::Fenced).await,
-            Workload::LockUnfenced => lock::end(worker, lock::Kind::Unfenced).await,
+            Workload::Set => set::final_read(worker).await,
+            Workload::Counter => counter::final_read(worker).await,
+            Workload::Bank => bank::final_read(worker).await,
+            Workload::LockFenced => lock::final_read(worker, lock::Kind::Fenced).await,
+            Workload::LockUnfenced => lock::final_read(worker, lock::Kind::Unfenced).await,
             Workload::Register
             | Workload::Append
             | Workload::Wr
@@ -228,7 +228,7 @@ impl Workload {
 }
 
 /// An operation that has been invoked and not yet completed.
-struct Begun {
+struct Invocation {
     process: Process,
     began: Nanos,
     f: &'static str,
@@ -237,24 +237,24 @@ struct Begun {
 }
 
 impl Worker {
-    fn begin(&self, f: &'static str, key: Option<&str>, value: Value) -> Begun {
+    fn invoke(&self, f: &'static str, key: Option<&str>, value: Value) -> Invocation {
         let (process, began) = (self.client.process(), self.client.now());
-        Begun { process, began, f, key: key.map(str::to_owned), value }
+        Invocation { process, began, f, key: key.map(str::to_owned), value }
     }
 
     /// Records an operation's completion. A success carries its result and revision.
-    fn end(&self, begun: Begun, ended: Result<(Value, i64), Failed>) {
-        let Begun { process, began, f, key, value } = begun;
-        let (kind, result, revision, error) = match ended {
+    fn complete(&self, op: Invocation, outcome: Result<(Value, i64), CallError>) {
+        let Invocation { process, began, f, key, value } = op;
+        let (kind, result, revision, error) = match outcome {
             Ok((result, revision)) => (Kind::Ok, result, revision, String::new()),
-            Err(failed) => {
-                let failure = failed.failure();
+            Err(err) => {
+                let failure = err.failure();
                 let error = format!("{}: {}", failure.code, failure.message);
-                (failed.kind(), json!(null), 0, error)
+                (err.kind(), json!(null), 0, error)
             }
         };
-        self.shared.saw(revision);
-        self.client.note(Step {
+        self.shared.observe(revision);
+        self.client.record(Op {
             process,
             member: self.client.member(),
             f: f.to_owned(),
@@ -277,11 +277,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_names_a_workload_as_whoever_runs_it_does() {
+    fn names_match_cli_values() {
         assert_eq!(Workload::ALL, Workload::value_variants());
         for workload in Workload::ALL {
-            let named = Workload::from_str(workload.name(), false);
-            assert_eq!(named, Ok(workload));
+            let parsed = Workload::from_str(workload.name(), false);
+            assert_eq!(parsed, Ok(workload));
         }
     }
 }

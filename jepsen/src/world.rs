@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-pub use network::{Network, Side, Weather};
+pub use network::{NetFaults, Network, Side};
 pub use testkit::disk::Disk;
 
 /// Networks and disks for the members, without their processes.
@@ -27,10 +27,10 @@ impl World {
     ///
     /// # Errors
     /// Fails with the underlying tool's error if this machine lacks support.
-    pub fn make(directory: &Path, hosts: usize) -> Result<World> {
-        let network = Network::make(hosts)?;
+    pub fn create(directory: &Path, hosts: usize) -> Result<World> {
+        let network = Network::create(hosts)?;
         let disks: Result<Vec<Disk>> =
-            (0..hosts).map(|host| Disk::make(directory, &format!("disk{host}"), 1)).collect();
+            (0..hosts).map(|host| Disk::create(directory, &format!("disk{host}"), 1)).collect();
         Ok(World { directory: directory.to_owned(), network, disks: disks? })
     }
 }

@@ -2,12 +2,12 @@
 
 use std::process::{Command, Output};
 
-fn jepsen(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_jepsen")).args(arguments).output().unwrap()
+fn jepsen(args: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_jepsen")).args(args).output().unwrap()
 }
 
 #[test]
-fn a_history_that_is_none_is_a_failure_of_the_harness() {
+fn invalid_history_is_harness_failure() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("history.jsonl");
     std::fs::write(&path, "{}\n").unwrap();
@@ -18,7 +18,7 @@ fn a_history_that_is_none_is_a_failure_of_the_harness() {
 }
 
 #[test]
-fn names_that_do_not_exist_are_refused_with_those_that_do() {
+fn unknown_workload_lists_valid_names() {
     let output = jepsen(&["run", "--workload", "no-such"]);
     let text = String::from_utf8(output.stderr).unwrap();
     // Not clap's 2, which would mean an unknown verdict.
@@ -27,7 +27,7 @@ fn names_that_do_not_exist_are_refused_with_those_that_do() {
 }
 
 #[test]
-fn who_asks_how_it_is_used_has_made_no_mistake() {
+fn help_exits_successfully() {
     let output = jepsen(&["--help"]);
     assert_eq!(output.status.code(), Some(0));
     assert!(String::from_utf8(output.stdout).unwrap().contains("Exit status"));

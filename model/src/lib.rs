@@ -21,7 +21,7 @@ use base::{
 };
 use bytes::Bytes;
 use imbl::OrdMap;
-use server::state_machine::{Compacted, Rejection, Reply};
+use server::state_machine::{Compaction, Rejection, Reply};
 
 /// A persistent map. Clones share structure, so each revision costs only its changes.
 pub type Map = OrdMap<Bytes, KeyValue>;
@@ -30,14 +30,14 @@ pub type Map = OrdMap<Bytes, KeyValue>;
 pub struct KeySpace {
     /// The store at revision 1, 2, ...
     maps: Vec<Map>,
-    pub floor: Option<i64>,
+    pub compact_rev: Option<i64>,
     /// Each lease's TTL and its checkpointed remaining TTL.
     pub leases: BTreeMap<i64, (i64, Option<i64>)>,
 }
 
 impl Default for KeySpace {
     fn default() -> KeySpace {
-        KeySpace { maps: vec![Map::new()], floor: None, leases: BTreeMap::new() }
+        KeySpace { maps: vec![Map::new()], compact_rev: None, leases: BTreeMap::new() }
     }
 }
 
@@ -68,7 +68,7 @@ impl KeySpace {
                 if self.leases.contains_key(&request.id) {
                     return Err(Rejection::LeaseExists(LeaseId::from_wire(request.id).unwrap()));
                 }
-                let header = Work::new(self).header();
+                let header = Txn::new(self).header();
                 self.leases.insert(request.id, (request.ttl, None));
                 let (id, ttl, error) = (request.id, request.ttl, String::new());
                 return Ok(Reply::LeaseGrant(LeaseGrantResponse { header, id, ttl, error }));
@@ -77,7 +77,7 @@ impl KeySpace {
                 if !self.leases.contains_key(&request.id) {
                     return Err(Rejection::LeaseNotFound(LeaseId::from_wire(request.id).unwrap()));
                 }
-                self.delete_keys_of(request.id);
+                self.delete_lease_keys(request.id);
                 self.leases.remove(&request.id);
                 return Ok(Reply::Done);
             }
@@ -92,39 +92,39 @@ impl KeySpace {
             }
             _ => {}
         }
-        let (reply, after) = self.answer(operation)?;
+        let (reply, after) = self.evaluate(operation)?;
         self.maps.extend(after);
         Ok(reply)
     }
 
     /// Evaluates a put, delete or transaction without applying it. Returns the reply, and the new
     /// map if anything changed.
-    pub fn answer(&self, operation: &Operation) -> Result<(Reply, Option<Map>), Rejection> {
-        let mut work = Work::new(self);
+    pub fn evaluate(&self, operation: &Operation) -> Result<(Reply, Option<Map>), Rejection> {
+        let mut txn = Txn::new(self);
         let reply = match operation {
             Operation::Put(request) => {
-                work.check_put(request)?;
-                Reply::Put(work.put(request))
+                txn.check_put(request)?;
+                Reply::Put(txn.put(request))
             }
-            Operation::DeleteRange(request) => Reply::DeleteRange(work.delete_range(request)),
+            Operation::DeleteRange(request) => Reply::DeleteRange(txn.delete_range(request)),
             Operation::Txn(request) => {
-                let path = work.path(request);
-                work.check_txn(request, &mut path.iter())?;
-                if work.changes_a_key_twice(request, &path) {
+                let path = txn.path(request);
+                txn.check_txn(request, &mut path.iter())?;
+                if txn.has_duplicate_key(request, &path) {
                     return Err(Rejection::Malformed("a key is changed twice"));
                 }
-                let mut response = work.txn(request, &mut path.iter());
-                response.header = work.header();
+                let mut response = txn.txn(request, &mut path.iter());
+                response.header = txn.header();
                 Reply::Txn(response)
             }
             other => panic!("not a KV command: {other:?}"),
         };
-        let after = (work.changes > 0).then_some(work.map);
+        let after = (txn.changes > 0).then_some(txn.map);
         Ok((reply, after))
     }
 
     /// Deletes the keys of a lease in a new revision, if it has any.
-    pub fn delete_keys_of(&mut self, lease: i64) {
+    pub fn delete_lease_keys(&mut self, lease: i64) {
         let keys = self.lease_keys(lease);
         if keys.is_empty() {
             return;
@@ -142,33 +142,33 @@ impl KeySpace {
     }
 
     fn compact(&mut self, revision: i64) -> Result<Reply, Rejection> {
-        let number = |raw: i64| Revision::from_wire(raw).unwrap_or(Revision::BEFORE_ALL);
-        if revision <= self.floor.unwrap_or(-1) {
-            return Err(Rejection::Compacted(number(self.floor.unwrap_or(1))));
+        let rev = |raw: i64| Revision::from_wire(raw).unwrap_or(Revision::ZERO);
+        if revision <= self.compact_rev.unwrap_or(-1) {
+            return Err(Rejection::Compacted(rev(self.compact_rev.unwrap_or(1))));
         }
         if revision > self.revision() {
-            return Err(Rejection::FutureRevision(number(self.revision())));
+            return Err(Rejection::FutureRevision(rev(self.revision())));
         }
-        let (from, to) = (self.floor.map(number), number(revision));
-        self.floor = Some(revision);
-        Ok(Reply::Compact(Compacted { from, to }))
+        let (from, to) = (self.compact_rev.map(rev), rev(revision));
+        self.compact_rev = Some(revision);
+        Ok(Reply::Compact(Compaction { from, to }))
     }
 
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Rejection> {
-        Work::new(self).range(request)
+        Txn::new(self).range(request)
     }
 }
 
 /// A transaction in progress.
-struct Work<'a> {
+struct Txn<'a> {
     before: &'a KeySpace,
     map: Map,
     changes: usize,
 }
 
-impl Work<'_> {
-    fn new(before: &KeySpace) -> Work<'_> {
-        Work { before, map: before.at(before.revision()).clone(), changes: 0 }
+impl Txn<'_> {
+    fn new(before: &KeySpace) -> Txn<'_> {
+        Txn { before, map: before.at(before.revision()).clone(), changes: 0 }
     }
 
     fn revision(&self) -> i64 {
@@ -216,20 +216,20 @@ impl Work<'_> {
 
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-        let doomed: Vec<KeyValue> =
+        let matched: Vec<KeyValue> =
             self.map.values().filter(|kv| range.contains(&kv.key)).cloned().collect();
-        for kv in &doomed {
+        for kv in &matched {
             self.map.remove(&kv.key);
         }
-        self.changes += doomed.len();
-        let deleted = doomed.len() as i64;
-        let prev_kvs = if request.prev_kv { doomed } else { Vec::new() };
+        self.changes += matched.len();
+        let deleted = matched.len() as i64;
+        let prev_kvs = if request.prev_kv { matched } else { Vec::new() };
         DeleteRangeResponse { header: self.header(), deleted, prev_kvs }
     }
 
     /// Returns the branch taken by the transaction and each nested one, in pre-order.
     fn path(&self, request: &TxnRequest) -> Vec<bool> {
-        let succeeded = request.compare.iter().all(|compare| holds(&self.map, compare));
+        let succeeded = request.compare.iter().all(|compare| eval_compare(&self.map, compare));
         let mut path = vec![succeeded];
         for operation in if succeeded { &request.success } else { &request.failure } {
             if let Some(Request::RequestTxn(txn)) = &operation.request {
@@ -248,11 +248,12 @@ impl Work<'_> {
             match operation {
                 // In a transaction, a negative revision counts as old: -1 precedes any compaction.
                 Request::RequestRange(range)
-                    if range.revision < 0 && range.revision < self.before.floor.unwrap_or(-1) =>
+                    if range.revision < 0
+                        && range.revision < self.before.compact_rev.unwrap_or(-1) =>
                 {
-                    let floor = self.before.floor.unwrap_or(1);
-                    let floor = Revision::from_wire(floor).unwrap_or(Revision::BEFORE_ALL);
-                    return Err(Rejection::Compacted(floor));
+                    let compacted = self.before.compact_rev.unwrap_or(1);
+                    let compacted = Revision::from_wire(compacted).unwrap_or(Revision::ZERO);
+                    return Err(Rejection::Compacted(compacted));
                 }
                 Request::RequestRange(range) => self.range(&range).map(|_| ())?,
                 Request::RequestPut(put) => self.check_put(&put)?,
@@ -264,7 +265,7 @@ impl Work<'_> {
     }
 
     /// Returns true if a key is put twice, or both put and deleted.
-    fn changes_a_key_twice(&self, request: &TxnRequest, path: &[bool]) -> bool {
+    fn has_duplicate_key(&self, request: &TxnRequest, path: &[bool]) -> bool {
         let (mut puts, mut changes) = (Vec::new(), Vec::new());
         collect_changes(request, &mut path.iter(), &mut puts, &mut changes);
         puts.iter().any(|key| changes.iter().filter(|range| range.contains(key)).count() > 1)
@@ -290,18 +291,18 @@ impl Work<'_> {
     }
 
     fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Rejection> {
-        let number = |raw: i64| Revision::from_wire(raw).unwrap();
+        let rev = |raw: i64| Revision::from_wire(raw).unwrap();
         if request.revision > self.revision() {
-            return Err(Rejection::FutureRevision(number(self.revision())));
+            return Err(Rejection::FutureRevision(rev(self.revision())));
         }
         if request.revision > 0
-            && let Some(floor) = self.before.floor
-            && request.revision < floor
+            && let Some(compacted) = self.before.compact_rev
+            && request.revision < compacted
         {
-            return Err(Rejection::Compacted(number(floor)));
+            return Err(Rejection::Compacted(rev(compacted)));
         }
         let map = match request.revision {
-            at if at > 0 && at <= self.before.revision() => self.before.at(at),
+            r if r > 0 && r <= self.before.revision() => self.before.at(r),
             _ => &self.map,
         };
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
@@ -372,17 +373,17 @@ fn collect_changes(
     }
 }
 
-fn holds(map: &Map, compare: &Compare) -> bool {
+fn eval_compare(map: &Map, compare: &Compare) -> bool {
     let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
-    let mut found: Vec<KeyValue> =
+    let mut kvs: Vec<KeyValue> =
         map.values().filter(|kv| range.contains(&kv.key)).cloned().collect();
-    if found.is_empty() {
+    if kvs.is_empty() {
         if compare.target() == CompareTarget::Value {
             return false;
         }
-        found.push(KeyValue::default());
+        kvs.push(KeyValue::default());
     }
-    found.iter().all(|kv| {
+    kvs.iter().all(|kv| {
         let order = match &compare.target_union {
             Some(TargetUnion::Version(number)) => kv.version.cmp(number),
             Some(TargetUnion::CreateRevision(number)) => kv.create_revision.cmp(number),

@@ -12,7 +12,7 @@ use super::{
 /// distinguishable.
 pub const LANES: usize = 12;
 /// Minimum band width in pixels, so that short faults stay visible.
-const LEAST_WIDTH: f64 = 2.5;
+const MIN_WIDTH: f64 = 2.5;
 
 /// The background shared by all plots of a run.
 #[derive(Clone, Debug, Default)]
@@ -44,7 +44,7 @@ pub struct Rule {
 
 impl Backdrop {
     /// Returns a copy without the legend, for a plot below one that already shows it.
-    pub fn unexplained(&self) -> Backdrop {
+    pub fn without_legend(&self) -> Backdrop {
         Backdrop { legend: Vec::new(), ..self.clone() }
     }
 
@@ -63,7 +63,7 @@ impl Backdrop {
     /// Draws only band edges and rules, for plots whose colours must not be tinted.
     pub(crate) fn draw_lines(&self, svg: &mut String, x: &Mapping, (top, bottom): (f64, f64)) {
         for band in self.bands.iter().filter(|band| band.from.is_finite() && band.to.is_finite()) {
-            let (left, width) = place(band, x);
+            let (left, width) = extent(band, x);
             draw_edges(svg, band, (left, left + width), (top, bottom));
         }
         self.draw_rules(svg, x, (top, bottom));
@@ -85,7 +85,7 @@ impl Backdrop {
 
 /// Draws a faint full-height band with a line at each edge.
 fn draw_tint(svg: &mut String, band: &Band, x: &Mapping, (top, bottom): (f64, f64)) {
-    let (left, width) = place(band, x);
+    let (left, width) = extent(band, x);
     let _ = write!(
         svg,
         "<rect class=\"tint\" x=\"{}\" y=\"{}\" width=\"{}\" height=\"{}\" style=\"fill:{}\"/>",
@@ -109,7 +109,7 @@ fn draw_edges(svg: &mut String, band: &Band, (from, to): (f64, f64), (top, botto
 }
 
 fn draw_lane(svg: &mut String, band: &Band, x: &Mapping, (top, bottom): (f64, f64)) {
-    let (left, width) = place(band, x);
+    let (left, width) = extent(band, x);
     let height = (bottom - top) / LANES as f64;
     let lane = top + height * (band.lane % LANES) as f64;
     let _ = write!(
@@ -125,7 +125,7 @@ fn draw_lane(svg: &mut String, band: &Band, x: &Mapping, (top, bottom): (f64, f6
     );
 }
 
-fn place(band: &Band, x: &Mapping) -> (f64, f64) {
+fn extent(band: &Band, x: &Mapping) -> (f64, f64) {
     let (left, right) = (x.at(band.from), x.at(band.to));
-    (left, (right - left).max(LEAST_WIDTH))
+    (left, (right - left).max(MIN_WIDTH))
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::{
     Axis, Entry,
-    frame::{self, RIGHT, TOP, UNDER},
+    frame::{self, BOTTOM_MARGIN, RIGHT, TOP},
     markup::{escape, pixels, shorten},
     scale::Mapping,
 };
@@ -13,11 +13,11 @@ use super::{
 const BAR: f64 = 16.0;
 const GAP: f64 = 12.0;
 /// Left margin for group names.
-const NAMES: f64 = 310.0;
+const NAME_WIDTH: f64 = 310.0;
 /// Right margin for the value and ratio labels.
-const VALUES: f64 = 130.0;
+const VALUE_WIDTH: f64 = 130.0;
 /// Characters that fit into [`NAME_WIDTH`].
-const NAME_CHARACTERS: usize = 46;
+const NAME_CHARS: usize = 46;
 
 /// A horizontal bar chart. Each group has one bar per series.
 #[derive(Clone, Debug)]
@@ -41,23 +41,24 @@ pub struct Group {
 impl Bars {
     /// Renders an HTML figure with a legend.
     pub fn figure(&self) -> String {
-        frame::end(self.unfinished(), &Vec::from_iter(&self.series), &[])
+        frame::end(self.render_body(), &Vec::from_iter(&self.series), &[])
     }
 
     /// Renders a standalone SVG file without a legend.
-    pub fn picture(&self) -> String {
-        frame::end_alone(&self.unfinished())
+    pub fn to_svg(&self) -> String {
+        frame::end_standalone(&self.render_body())
     }
 
-    fn unfinished(&self) -> String {
+    fn render_body(&self) -> String {
         let group_height = self.series.len().max(1) as f64 * BAR + GAP;
         let (top, bottom) = (TOP, TOP + self.groups.len().max(1) as f64 * group_height + GAP);
         let values = self.groups.iter().flat_map(|group| &group.values);
-        let x = Mapping::new(&self.axis, values.flatten().copied(), (NAMES, RIGHT - VALUES));
-        let mut svg = frame::begin(&self.title, bottom + UNDER);
-        frame::horizontal(&mut svg, &self.axis, &x, (top, bottom));
-        for (place, group) in self.groups.iter().enumerate() {
-            self.draw(&mut svg, group, &x, top + GAP + place as f64 * group_height);
+        let x =
+            Mapping::new(&self.axis, values.flatten().copied(), (NAME_WIDTH, RIGHT - VALUE_WIDTH));
+        let mut svg = frame::begin(&self.title, bottom + BOTTOM_MARGIN);
+        frame::x_axis(&mut svg, &self.axis, &x, (top, bottom));
+        for (index, group) in self.groups.iter().enumerate() {
+            self.draw(&mut svg, group, &x, top + GAP + index as f64 * group_height);
         }
         svg
     }
@@ -68,31 +69,30 @@ impl Bars {
             svg,
             "<text class=\"value\" x=\"{}\" y=\"{}\" text-anchor=\"end\">{}<title>{}</title>\
              </text>",
-            pixels(NAMES - 8.0),
+            pixels(NAME_WIDTH - 8.0),
             pixels(middle + 4.0),
-            escape(&shorten(&group.name, NAME_CHARACTERS)),
+            escape(&shorten(&group.name, NAME_CHARS)),
             escape(&group.name)
         );
-        for (place, entry) in self.series.iter().enumerate() {
-            let value = group.values.get(place).copied().flatten().filter(|it| it.is_finite());
+        for (index, entry) in self.series.iter().enumerate() {
+            let value = group.values.get(index).copied().flatten().filter(|v| v.is_finite());
             let Some(value) = value else { continue };
-            let bar_top = top + place as f64 * BAR;
-            let width = (x.at(value) - NAMES).max(1.0);
-            let shown = self.axis.unit.show(value);
-            let label = self
-                .ratio(group, place)
-                .map_or(shown.clone(), |ratio| format!("{shown} ({ratio})"));
+            let bar_top = top + index as f64 * BAR;
+            let width = (x.at(value) - NAME_WIDTH).max(1.0);
+            let text = self.axis.unit.format(value);
+            let label =
+                self.ratio(group, index).map_or(text.clone(), |ratio| format!("{text} ({ratio})"));
             let _ = write!(
                 svg,
                 "<rect x=\"{}\" y=\"{}\" width=\"{}\" height=\"{}\" style=\"fill:{}\"><title>{}: \
                  {label}</title></rect><text class=\"value\" x=\"{}\" y=\"{}\">{label}</text>",
-                pixels(NAMES),
+                pixels(NAME_WIDTH),
                 pixels(bar_top),
                 pixels(width),
                 pixels(BAR - 2.0),
                 escape(entry.colour),
                 escape(&entry.name),
-                pixels(NAMES + width + 6.0),
+                pixels(NAME_WIDTH + width + 6.0),
                 pixels(bar_top + BAR - 4.0),
                 label = escape(&label),
             );
@@ -100,10 +100,10 @@ impl Bars {
     }
 
     /// Formats a bar's ratio to the reference, such as "0.80×".
-    fn ratio(&self, group: &Group, place: usize) -> Option<String> {
-        let reference = self.reference.filter(|reference| *reference != place)?;
-        let of = group.values.get(reference).copied().flatten().filter(|it| *it > 0.0)?;
-        let ratio = group.values.get(place).copied().flatten()? / of;
+    fn ratio(&self, group: &Group, index: usize) -> Option<String> {
+        let reference = self.reference.filter(|reference| *reference != index)?;
+        let baseline = group.values.get(reference).copied().flatten().filter(|v| *v > 0.0)?;
+        let ratio = group.values.get(index).copied().flatten()? / baseline;
         match ratio.is_finite() {
             true if ratio >= 100.0 => Some(format!("{ratio:.0}×")),
             true => Some(format!("{ratio:.2}×")),

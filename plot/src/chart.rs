@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::{
     Axis, Backdrop, Colour, Entry, Swatch, downsample,
-    frame::{self, LEFT, RIGHT, TOP, UNDER},
+    frame::{self, BOTTOM_MARGIN, LEFT, RIGHT, TOP},
     markup::{escape, grouped, pixels},
     scale::Mapping,
 };
@@ -63,15 +63,15 @@ impl Chart {
         let all = || self.series.iter().flat_map(|series| &series.points);
         let x = Mapping::new(&self.x, all().map(|point| point.x), (LEFT, RIGHT));
         let y = Mapping::new(&self.y, all().map(|point| point.y), (bottom, top));
-        let mut svg = frame::begin(&self.title, bottom + UNDER);
-        frame::vertical(&mut svg, &self.y, &y, (top, bottom));
-        frame::horizontal(&mut svg, &self.x, &x, (top, bottom));
+        let mut svg = frame::begin(&self.title, bottom + BOTTOM_MARGIN);
+        frame::y_axis(&mut svg, &self.y, &y, (top, bottom));
+        frame::x_axis(&mut svg, &self.x, &x, (top, bottom));
         self.backdrop.draw(&mut svg, &x, (top, bottom));
-        let (mut drawn, mut given) = (0, 0);
+        let (mut drawn, mut total) = (0, 0);
         for series in &self.series {
             let counts = series.draw(&mut svg, &x, &y);
             drawn += counts.0;
-            given += counts.1;
+            total += counts.1;
         }
         if all().next().is_none() {
             let (x, y) = (pixels((LEFT + RIGHT) / 2.0), pixels((top + bottom) / 2.0));
@@ -79,11 +79,11 @@ impl Chart {
         }
         let entries: Vec<_> = self.series.iter().map(Series::entry).collect();
         let entries: Vec<_> = entries.iter().chain(&self.backdrop.legend).collect();
-        let remark = (drawn < given).then(|| {
-            let (drawn, given) = (grouped(drawn), grouped(given));
-            format!("{drawn} of {given} points are drawn; overlapping points are merged.")
+        let note = (drawn < total).then(|| {
+            let (drawn, total) = (grouped(drawn), grouped(total));
+            format!("{drawn} of {total} points are drawn; overlapping points are merged.")
         });
-        frame::end(svg, &entries, remark.as_slice())
+        frame::end(svg, &entries, note.as_slice())
     }
 }
 
@@ -91,17 +91,17 @@ impl Series {
     /// Draws the series. Returns the number of points drawn and the total.
     fn draw(&self, svg: &mut String, x: &Mapping, y: &Mapping) -> (u64, u64) {
         let finite = |point: &&Point| point.x.is_finite() && point.y.is_finite();
-        let place = |point: &Point| (x.at(point.x), y.at(point.y));
+        let to_pixels = |point: &Point| (x.at(point.x), y.at(point.y));
         let counts = match self.marks {
             Marks::Dots | Marks::Triangles | Marks::Crosses => {
-                let all: Vec<_> = self.points.iter().filter(finite).map(place).collect();
+                let all: Vec<_> = self.points.iter().filter(finite).map(to_pixels).collect();
                 let kept = downsample::dots(&all);
-                draw_path(svg, self, kept.iter().map(|at| self.marks.at(*at)));
+                draw_path(svg, self, kept.iter().map(|pos| self.marks.path(*pos)));
                 (kept.len() as u64, all.len() as u64)
             }
             Marks::Line | Marks::Dashes => {
                 let runs = self.points.split(|point| !finite(&point));
-                let runs = runs.map(|run| run.iter().map(place).collect::<Vec<_>>());
+                let runs = runs.map(|run| run.iter().map(to_pixels).collect::<Vec<_>>());
                 draw_path(svg, self, runs.map(|run| polyline(&downsample::line(&run))));
                 // Downsampling does not change a line's appearance, so it is not reported.
                 (0, 0)
@@ -145,7 +145,7 @@ impl Marks {
     }
 
     /// Returns the SVG path data for one marker.
-    fn at(self, (x, y): (f64, f64)) -> String {
+    fn path(self, (x, y): (f64, f64)) -> String {
         match self {
             Marks::Dots => format!("M{} {}h.01", pixels(x), pixels(y)),
             Marks::Triangles => format!("M{} {}h6l-3-6z", pixels(x - 3.0), pixels(y + 3.0)),
@@ -174,8 +174,8 @@ fn draw_path(svg: &mut String, series: &Series, parts: impl Iterator<Item = Stri
 
 fn polyline(points: &[(f64, f64)]) -> String {
     let mut path = String::new();
-    for (place, (x, y)) in points.iter().enumerate() {
-        let command = if place == 0 { 'M' } else { 'L' };
+    for (i, (x, y)) in points.iter().enumerate() {
+        let command = if i == 0 { 'M' } else { 'L' };
         let _ = write!(path, "{command}{} {}", pixels(*x), pixels(*y));
     }
     if points.len() == 1 {

@@ -3,18 +3,18 @@
 use std::collections::HashSet;
 
 /// The most dots that a browser still scrolls smoothly.
-const MOST_DOTS: usize = 30_000;
+const MAX_DOTS: usize = 30_000;
 
 /// Keeps one dot per cell of a pixel grid. Cells start at 0.5 pixels and grow until at most
 /// [`MAX_DOTS`] remain. The extremes of each column are preserved to within one cell.
 pub(crate) fn dots(dots: &[(f64, f64)]) -> Vec<(f64, f64)> {
     let mut cell = 0.5;
     loop {
-        let mut taken = HashSet::with_capacity(dots.len().min(MOST_DOTS * 2));
-        let place = |at: f64| (at / cell).round() as i64;
+        let mut seen = HashSet::with_capacity(dots.len().min(MAX_DOTS * 2));
+        let snap = |v: f64| (v / cell).round() as i64;
         let kept: Vec<_> =
-            dots.iter().copied().filter(|(x, y)| taken.insert((place(*x), place(*y)))).collect();
-        if kept.len() <= MOST_DOTS || cell > 64.0 {
+            dots.iter().copied().filter(|(x, y)| seen.insert((snap(*x), snap(*y)))).collect();
+        if kept.len() <= MAX_DOTS || cell > 64.0 {
             return kept;
         }
         cell *= 1.25;
@@ -25,17 +25,17 @@ pub(crate) fn dots(dots: &[(f64, f64)]) -> Vec<(f64, f64)> {
 /// sorted by x.
 pub(crate) fn line(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
     let mut kept = Vec::new();
-    for column in points.chunk_by(|one, other| one.0.round() == other.0.round()) {
+    for column in points.chunk_by(|a, b| a.0.round() == b.0.round()) {
         if column.len() <= 4 {
             kept.extend_from_slice(column);
             continue;
         }
-        let by_height = |one: &usize, other: &usize| column[*one].1.total_cmp(&column[*other].1);
+        let by_height = |a: &usize, b: &usize| column[*a].1.total_cmp(&column[*b].1);
         let lowest = (0..column.len()).min_by(by_height).unwrap_or(0);
         let highest = (0..column.len()).max_by(by_height).unwrap_or(0);
-        let mut places = [0, lowest, highest, column.len() - 1];
-        places.sort_unstable();
-        kept.extend(places.map(|place| column[place]));
+        let mut indices = [0, lowest, highest, column.len() - 1];
+        indices.sort_unstable();
+        kept.extend(indices.map(|i| column[i]));
     }
     kept
 }
@@ -45,26 +45,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_dots_become_few_and_the_outermost_stay() {
+    fn downsampling_keeps_outliers() {
         let many: Vec<_> = (0..400_000)
             .map(|point| (f64::from(point % 1000), f64::from(point / 1000 * 7 % 300)))
             .chain([(500.0, 10_000.0)])
             .collect();
         let kept = dots(&many);
-        assert!(kept.len() <= MOST_DOTS, "{}", kept.len());
+        assert!(kept.len() <= MAX_DOTS, "{}", kept.len());
         assert!(kept.contains(&(500.0, 10_000.0)));
-        assert!(kept.len() > MOST_DOTS / 4, "{}", kept.len());
+        assert!(kept.len() > MAX_DOTS / 4, "{}", kept.len());
     }
 
     #[test]
-    fn few_dots_stay_as_they_are() {
+    fn small_inputs_are_unchanged() {
         let few = [(1.0, 1.0), (2.0, 1.0), (2.0, 5.5)];
         assert_eq!(dots(&few), few);
         assert_eq!(line(&few), few);
     }
 
     #[test]
-    fn a_line_keeps_its_peaks() {
+    fn line_keeps_peaks() {
         let mut points: Vec<_> = (0..10_000).map(|point| (f64::from(point) / 100.0, 1.0)).collect();
         points[5005].1 = 99.0;
         let kept = line(&points);

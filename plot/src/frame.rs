@@ -15,7 +15,7 @@ pub(crate) const LEFT: f64 = 72.0;
 pub(crate) const RIGHT: f64 = WIDTH - 20.0;
 pub(crate) const TOP: f64 = 8.0;
 /// Bottom margin for the x-axis labels.
-pub(crate) const UNDER: f64 = 40.0;
+pub(crate) const BOTTOM_MARGIN: f64 = 40.0;
 
 const FIGURE: &str = "<figure class=\"plot\">";
 
@@ -32,20 +32,20 @@ pub(crate) fn begin(title: &str, height: f64) -> String {
 }
 
 /// Closes the SVG and the figure, and adds the legend and notes below.
-pub(crate) fn end(mut svg: String, entries: &[&Entry], remarks: &[String]) -> String {
+pub(crate) fn end(mut svg: String, entries: &[&Entry], notes: &[String]) -> String {
     svg.push_str("</svg><figcaption>");
     if !entries.is_empty() {
         svg.push_str(&legend(entries));
     }
-    for remark in remarks {
-        let _ = write!(svg, "<p class=\"remark\">{}</p>", escape(remark));
+    for note in notes {
+        let _ = write!(svg, "<p class=\"remark\">{}</p>", escape(note));
     }
     svg.push_str("</figcaption></figure>\n");
     svg
 }
 
 /// Closes the SVG as a standalone file with embedded CSS.
-pub(crate) fn end_alone(svg: &str) -> String {
+pub(crate) fn end_standalone(svg: &str) -> String {
     let (svg, style) = (svg.trim_start_matches(FIGURE), STYLE.replace("figure.plot", "svg"));
     format!("{svg}<style>{style}svg {{ background: var(--ground); }}</style></svg>\n")
 }
@@ -79,7 +79,7 @@ fn swatch(entry: &Entry) -> String {
 }
 
 /// Draws the x axis with its labels, and its grid from `top` to `bottom`.
-pub(crate) fn horizontal(svg: &mut String, axis: &Axis, x: &Mapping, (top, bottom): Height) {
+pub(crate) fn x_axis(svg: &mut String, axis: &Axis, x: &Mapping, (top, bottom): Height) {
     for tick in x.ticks(12) {
         let at = pixels(x.at(tick));
         let _ = write!(
@@ -89,7 +89,7 @@ pub(crate) fn horizontal(svg: &mut String, axis: &Axis, x: &Mapping, (top, botto
             pixels(top),
             pixels(bottom),
             pixels(bottom + 16.0),
-            escape(&axis.unit.show(tick))
+            escape(&axis.unit.format(tick))
         );
     }
     let _ = write!(
@@ -106,9 +106,9 @@ pub(crate) fn horizontal(svg: &mut String, axis: &Axis, x: &Mapping, (top, botto
 }
 
 /// Draws the y axis with its labels and grid.
-pub(crate) fn vertical(svg: &mut String, axis: &Axis, y: &Mapping, (top, bottom): Height) {
-    let wanted = ((bottom - top) / 40.0).clamp(2.0, 10.0) as usize;
-    for tick in y.ticks(wanted) {
+pub(crate) fn y_axis(svg: &mut String, axis: &Axis, y: &Mapping, (top, bottom): Height) {
+    let tick_count = ((bottom - top) / 40.0).clamp(2.0, 10.0) as usize;
+    for tick in y.ticks(tick_count) {
         let at = y.at(tick);
         let _ = write!(
             svg,
@@ -118,7 +118,7 @@ pub(crate) fn vertical(svg: &mut String, axis: &Axis, y: &Mapping, (top, bottom)
             pixels(RIGHT),
             pixels(LEFT - 6.0),
             pixels(at + 4.0),
-            escape(&axis.unit.show(tick)),
+            escape(&axis.unit.format(tick)),
             at = pixels(at),
         );
     }

@@ -16,7 +16,7 @@ pub fn escape(text: &str) -> String {
                 escaped.push('\u{fffd}');
             }
             '\u{fffe}' | '\u{ffff}' => escaped.push('\u{fffd}'),
-            hidden if hidden.is_control() => escaped.push('\u{fffd}'),
+            control if control.is_control() => escaped.push('\u{fffd}'),
             plain => escaped.push(plain),
         }
     }
@@ -24,11 +24,11 @@ pub fn escape(text: &str) -> String {
 }
 
 /// Truncates `text` to `max_chars`, ending with an ellipsis if it was too long.
-pub fn shorten(text: &str, characters: usize) -> String {
-    if text.chars().count() <= characters {
+pub fn shorten(text: &str, max_chars: usize) -> String {
+    if text.chars().count() <= max_chars {
         return text.to_owned();
     }
-    let kept = text.chars().take(characters.saturating_sub(1));
+    let kept = text.chars().take(max_chars.saturating_sub(1));
     kept.chain(['…']).collect()
 }
 
@@ -36,8 +36,8 @@ pub fn shorten(text: &str, characters: usize) -> String {
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (i, digit) in digits.chars().enumerate() {
+        if i > 0 && (digits.len() - i).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -46,8 +46,8 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// Formats a coordinate to 0.1 pixel.
-pub(crate) fn pixels(at: f64) -> String {
-    let text = format!("{at:.1}");
+pub(crate) fn pixels(value: f64) -> String {
+    let text = format!("{value:.1}");
     text.strip_suffix(".0").map_or(text.clone(), str::to_owned)
 }
 
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_text_ends_its_element_or_attribute() {
+    fn escapes_markup_and_control_characters() {
         assert_eq!(
             escape("</script><script>\"'&\0\u{202e}\n"),
             "&lt;/script&gt;&lt;script&gt;&quot;&#39;&amp;\u{fffd}\u{fffd}\n"
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_short_and_exact() {
+    fn formats_numbers_and_truncates_text() {
         assert_eq!(significant(0.000_123_4), "0.000123");
         assert_eq!(significant(1.5), "1.5");
         assert_eq!(significant(100.0), "100");

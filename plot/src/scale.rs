@@ -4,9 +4,9 @@ use super::markup::{grouped, significant};
 
 /// Values are clamped to this so that differences cannot overflow. Real measurements are far
 /// smaller.
-const GREATEST: f64 = 1e15;
+const MAX_VALUE: f64 = 1e15;
 /// Minimum of a logarithmic axis: 1 ns, in seconds.
-const LEAST: f64 = 1e-9;
+const MIN_LOG: f64 = 1e-9;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
@@ -27,7 +27,7 @@ pub enum Unit {
 }
 
 impl Unit {
-    pub fn show(self, value: f64) -> String {
+    pub fn format(self, value: f64) -> String {
         let size = value.abs();
         match self {
             Unit::Time => significant(value),
@@ -75,21 +75,21 @@ impl Mapping {
     ) -> Mapping {
         let fixed = axis.range.filter(|(low, high)| low.is_finite() && high.is_finite());
         let (low, high) = match (fixed, axis.scale) {
-            (Some((low, high)), Scale::Linear) => widened(clamped(low), clamped(high)),
+            (Some((low, high)), Scale::Linear) => widen(clamped(low), clamped(high)),
             (Some((low, high)), Scale::Logarithmic) => {
-                rounded_outwards(low.clamp(LEAST, GREATEST), high.clamp(LEAST, GREATEST))
+                round_outwards(low.clamp(MIN_LOG, MAX_VALUE), high.clamp(MIN_LOG, MAX_VALUE))
             }
             (None, Scale::Linear) => {
                 let (low, high) = extent(values.map(clamped)).unwrap_or((0.0, 1.0));
-                let (low, high) = widened(low.min(0.0), high);
+                let (low, high) = widen(low.min(0.0), high);
                 let step = step(low, high, 5);
                 ((low / step).floor() * step, (high / step).ceil() * step)
             }
             (None, Scale::Logarithmic) => {
                 let positive = values.filter(|value| *value > 0.0);
-                let clamped = positive.map(|value| value.clamp(LEAST, GREATEST));
+                let clamped = positive.map(|value| value.clamp(MIN_LOG, MAX_VALUE));
                 let (low, high) = extent(clamped).unwrap_or((1e-3, 1.0));
-                rounded_outwards(low, high)
+                round_outwards(low, high)
             }
         };
         Mapping { scale: axis.scale, low, high, start, end }
@@ -98,18 +98,18 @@ impl Mapping {
     /// Returns the pixel position of `value`, clamped to the axis.
     pub(crate) fn at(&self, value: f64) -> f64 {
         let value = if value.is_nan() { self.low } else { value.clamp(self.low, self.high) };
-        let share = match self.scale {
+        let fraction = match self.scale {
             Scale::Linear => (value - self.low) / (self.high - self.low),
             Scale::Logarithmic => (value / self.low).log10() / (self.high / self.low).log10(),
         };
-        self.start + share * (self.end - self.start)
+        self.start + fraction * (self.end - self.start)
     }
 
     /// Returns about `target` round tick values within the axis.
-    pub(crate) fn ticks(&self, wanted: usize) -> Vec<f64> {
+    pub(crate) fn ticks(&self, target: usize) -> Vec<f64> {
         match self.scale {
             Scale::Linear => {
-                let step = step(self.low, self.high, wanted);
+                let step = step(self.low, self.high, target);
                 let first = (self.low / step - 1e-9).ceil();
                 let last = (self.high / step + 1e-9).floor();
                 let count = (last - first).clamp(0.0, 1000.0) as usize;
@@ -117,11 +117,12 @@ impl Mapping {
             }
             Scale::Logarithmic => {
                 let decades = (self.high / self.low).log10();
-                let every: &[f64] = if decades > 3.5 { &[1.0] } else { &[1.0, 2.0, 5.0] };
+                let mantissas: &[f64] = if decades > 3.5 { &[1.0] } else { &[1.0, 2.0, 5.0] };
                 let first = self.low.log10().floor() as i32;
                 let last = self.high.log10().ceil() as i32;
-                let all = (first..=last)
-                    .flat_map(|power| every.iter().map(move |leading| leading * 10f64.powi(power)));
+                let all = (first..=last).flat_map(|power| {
+                    mantissas.iter().map(move |leading| leading * 10f64.powi(power))
+                });
                 let (low, high) = (self.low * 0.999_999, self.high * 1.000_001);
                 all.filter(|tick| (low..=high).contains(tick)).collect()
             }
@@ -130,7 +131,7 @@ impl Mapping {
 }
 
 fn clamped(value: f64) -> f64 {
-    value.clamp(-GREATEST, GREATEST)
+    value.clamp(-MAX_VALUE, MAX_VALUE)
 }
 
 fn extent(values: impl Iterator<Item = f64>) -> Option<(f64, f64)> {
@@ -141,17 +142,17 @@ fn extent(values: impl Iterator<Item = f64>) -> Option<(f64, f64)> {
 }
 
 /// Widens a degenerate range, so that an axis never has zero length.
-fn widened(low: f64, high: f64) -> (f64, f64) {
-    let least = (low.abs().max(high.abs()) * 1e-9).max(1e-9);
+fn widen(low: f64, high: f64) -> (f64, f64) {
+    let min_length = (low.abs().max(high.abs()) * 1e-9).max(1e-9);
     match high - low {
-        length if length >= least => (low, high),
+        length if length >= min_length => (low, high),
         _ if low == 0.0 => (0.0, 1.0),
         _ => (low - low.abs() * 0.5, low + low.abs() * 0.5),
     }
 }
 
 /// Rounds both bounds outwards to 1, 2 or 5 times a power of ten.
-fn rounded_outwards(low: f64, high: f64) -> (f64, f64) {
+fn round_outwards(low: f64, high: f64) -> (f64, f64) {
     let round = |value: f64, up: bool| {
         let power = 10f64.powf(value.log10().floor());
         let leading = value / power;
@@ -167,8 +168,8 @@ fn rounded_outwards(low: f64, high: f64) -> (f64, f64) {
 }
 
 /// Returns a round tick spacing that yields about `target` ticks.
-fn step(low: f64, high: f64, wanted: usize) -> f64 {
-    let raw = (high - low) / wanted.max(1) as f64;
+fn step(low: f64, high: f64, target: usize) -> f64 {
+    let raw = (high - low) / target.max(1) as f64;
     let power = 10f64.powf(raw.log10().floor());
     let leading = raw / power;
     let round = [1.0, 2.0, 5.0].into_iter().find(|step| *step >= leading * 0.999);
@@ -184,18 +185,19 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_ticks(scale: Scale, values: &[f64], wanted: &[f64]) {
+    fn check_ticks(scale: Scale, values: &[f64], expected: &[f64]) {
         let mapping = Mapping::new(&axis(scale, None), values.iter().copied(), (0.0, 100.0));
         let ticks = mapping.ticks(5);
-        let near = |(tick, wanted): (&f64, &f64)| (tick - wanted).abs() <= wanted.abs() * 1e-9;
+        let near =
+            |(tick, expected): (&f64, &f64)| (tick - expected).abs() <= expected.abs() * 1e-9;
         assert!(
-            ticks.len() == wanted.len() && ticks.iter().zip(wanted).all(near),
-            "{ticks:?} instead of {wanted:?}"
+            ticks.len() == expected.len() && ticks.iter().zip(expected).all(near),
+            "{ticks:?} instead of {expected:?}"
         );
     }
 
     #[test]
-    fn ticks_are_round_and_within_the_axis() {
+    fn ticks_are_round_and_in_range() {
         check_ticks(Scale::Linear, &[0.0, 60.0], &[0.0, 20.0, 40.0, 60.0]);
         check_ticks(Scale::Linear, &[7.0], &[0.0, 2.0, 4.0, 6.0, 8.0]);
         check_ticks(Scale::Logarithmic, &[0.0015, 0.03], &[0.001, 0.002, 0.005, 0.01, 0.02, 0.05]);
@@ -203,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_the_values_are_every_pixel_is_a_number_within_the_plot() {
+    fn extreme_values_map_inside_plot() {
         let sets: [&[f64]; 9] = [
             &[],
             &[0.0],
@@ -221,8 +223,8 @@ mod tests {
                 let axis = axis(scale, range);
                 let mapping = Mapping::new(&axis, values.iter().copied(), (10.0, 90.0));
                 for value in values.iter().chain(&[0.0, f64::NEG_INFINITY]) {
-                    let at = mapping.at(*value);
-                    assert!((9.9..=90.1).contains(&at), "{at} of {value}: {values:?} {range:?}");
+                    let px = mapping.at(*value);
+                    assert!((9.9..=90.1).contains(&px), "{px} of {value}: {values:?} {range:?}");
                 }
                 let ticks = mapping.ticks(6);
                 assert!(ticks.len() < 50, "{ticks:?}: {values:?} {range:?}");
@@ -232,13 +234,13 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_is_shown_in_the_unit_that_suits_it() {
-        for (value, shown) in
+    fn formats_values_with_scaled_units() {
+        for (value, expected) in
             [(0.0, "0"), (2.5e-4, "250 µs"), (1e-3, "1 ms"), (0.0152, "15.2 ms"), (5.0, "5 s")]
         {
-            assert_eq!(Unit::Latency.show(value), shown);
+            assert_eq!(Unit::Latency.format(value), expected);
         }
-        assert_eq!(Unit::Count.show(12_000.0), "12,000");
-        assert_eq!(Unit::Bytes.show(25_300_000.0), "25.3 MB");
+        assert_eq!(Unit::Count.format(12_000.0), "12,000");
+        assert_eq!(Unit::Bytes.format(25_300_000.0), "25.3 MB");
     }
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::{
     Axis, Backdrop, Entry,
-    frame::{self, LEFT, RIGHT, TOP, UNDER},
+    frame::{self, BOTTOM_MARGIN, LEFT, RIGHT, TOP},
     markup::{escape, pixels},
     scale::Mapping,
 };
@@ -13,7 +13,7 @@ use super::{
 const ROW: f64 = 22.0;
 const GAP: f64 = 6.0;
 /// Width of one label character in pixels, rounded up.
-const CHARACTER: f64 = 7.0;
+const CHAR_WIDTH: f64 = 7.0;
 
 #[derive(Clone, Debug)]
 pub struct Strips {
@@ -54,11 +54,11 @@ impl Strips {
         let ends = self.rows.iter().flat_map(|row| &row.segments);
         let ends = ends.flat_map(|segment| [segment.from, segment.to]);
         let x = Mapping::new(&self.x, ends, (LEFT, RIGHT));
-        let mut svg = frame::begin(&self.title, bottom + UNDER);
-        frame::horizontal(&mut svg, &self.x, &x, (top, bottom));
-        let row_top = |place: usize| top + GAP + place as f64 * (ROW + GAP);
-        for (place, row) in self.rows.iter().enumerate() {
-            let row_top = row_top(place);
+        let mut svg = frame::begin(&self.title, bottom + BOTTOM_MARGIN);
+        frame::x_axis(&mut svg, &self.x, &x, (top, bottom));
+        let row_top = |i: usize| top + GAP + i as f64 * (ROW + GAP);
+        for (i, row) in self.rows.iter().enumerate() {
+            let row_top = row_top(i);
             let _ = write!(
                 svg,
                 "<text class=\"value\" x=\"{}\" y=\"{}\" text-anchor=\"end\">{}</text>",
@@ -71,9 +71,9 @@ impl Strips {
             }
         }
         self.backdrop.draw_lines(&mut svg, &x, (top, bottom));
-        for (place, row) in self.rows.iter().enumerate() {
+        for (i, row) in self.rows.iter().enumerate() {
             for segment in &row.segments {
-                self.write(&mut svg, segment, &x, row_top(place));
+                self.draw_label(&mut svg, segment, &x, row_top(i));
             }
         }
         let entries: Vec<_> = self.states.iter().chain(&self.backdrop.legend).collect();
@@ -98,11 +98,11 @@ impl Strips {
     }
 
     /// Draws a segment's label. Called after the rules, so that none crosses the text.
-    fn write(&self, svg: &mut String, segment: &Segment, x: &Mapping, top: f64) {
+    fn draw_label(&self, svg: &mut String, segment: &Segment, x: &Mapping, top: f64) {
         let Some(state) = self.states.get(segment.state) else { return };
         let (left, width) = (x.at(segment.from), x.at(segment.to) - x.at(segment.from));
-        let room = segment.label.chars().count() as f64 * CHARACTER + 8.0;
-        if segment.label.is_empty() || width < room {
+        let label_width = segment.label.chars().count() as f64 * CHAR_WIDTH + 8.0;
+        if segment.label.is_empty() || width < label_width {
             return;
         }
         let _ = write!(

@@ -28,13 +28,13 @@ fn backdrop() -> Backdrop {
 #[track_caller]
 fn check(figure: &str) {
     wellformed::check(figure).expect("well-formed");
-    for never in ["NaN", "inf", "<script", "url(", "href"] {
-        assert!(!figure.contains(never), "{never} in {figure}");
+    for forbidden in ["NaN", "inf", "<script", "url(", "href"] {
+        assert!(!figure.contains(forbidden), "{forbidden} in {figure}");
     }
 }
 
 #[test]
-fn a_chart_of_any_values_is_well_formed() {
+fn chart_is_well_formed_for_any_values() {
     let marks = [Marks::Dots, Marks::Triangles, Marks::Crosses, Marks::Line, Marks::Dashes];
     for scale in [Scale::Linear, Scale::Logarithmic] {
         for unit in [Unit::Time, Unit::Latency, Unit::Count, Unit::Bytes] {
@@ -64,7 +64,7 @@ fn a_chart_of_any_values_is_well_formed() {
 }
 
 #[test]
-fn strips_and_bars_of_any_values_are_well_formed() {
+fn strips_and_bars_are_well_formed_for_any_values() {
     for values in VALUES {
         let segment = |value: &f64| Segment {
             from: *value,
@@ -102,7 +102,7 @@ fn strips_and_bars_of_any_values_are_well_formed() {
 }
 
 #[test]
-fn a_bar_says_how_many_times_the_reference_it_is() {
+fn bar_shows_ratio_to_reference() {
     let entry = |name: &str, colour| Entry { name: name.to_owned(), colour, swatch: Swatch::Area };
     let bars = Bars {
         title: String::new(),
@@ -117,8 +117,8 @@ fn a_bar_says_how_many_times_the_reference_it_is() {
 }
 
 #[test]
-fn a_chart_says_how_many_points_it_left_out() {
-    let point = |at: u32| Point::new(f64::from(at % 100), f64::from(at % 100));
+fn chart_reports_omitted_points() {
+    let point = |i: u32| Point::new(f64::from(i % 100), f64::from(i % 100));
     let chart = Chart {
         title: String::new(),
         height: 200.0,

@@ -6,10 +6,10 @@ use std::fmt::Write as _;
 pub fn check(markup: &str) -> Result<(), String> {
     let markup = markup.strip_prefix("<!DOCTYPE html>").unwrap_or(markup);
     let (mut open, mut rest) = (Vec::new(), markup);
-    while let Some(at) = rest.find('<') {
-        text(&rest[..at])?;
-        let end = rest[at..].find('>').ok_or("unterminated tag")? + at;
-        let tag = &rest[at + 1..end];
+    while let Some(pos) = rest.find('<') {
+        text(&rest[..pos])?;
+        let end = rest[pos..].find('>').ok_or("unterminated tag")? + pos;
+        let tag = &rest[pos + 1..end];
         rest = &rest[end + 1..];
         if let Some(name) = tag.strip_prefix('/') {
             let expected = open.pop();
@@ -17,27 +17,27 @@ pub fn check(markup: &str) -> Result<(), String> {
                 return Err(format!("</{name}> where {expected:?} is open, before {rest:.80}"));
             }
         } else {
-            let (content, closed) = tag.strip_suffix('/').map_or((tag, false), |it| (it, true));
+            let (content, closed) = tag.strip_suffix('/').map_or((tag, false), |s| (s, true));
             let name = content.split_ascii_whitespace().next().unwrap_or_default();
             let letters = |character: char| character.is_ascii_alphanumeric();
             if name.is_empty() || !name.chars().all(letters) {
                 return Err(format!("invalid tag name {name:?}"));
             }
-            attributes(content[name.len()..].trim())?;
+            check_attributes(content[name.len()..].trim())?;
             if !closed {
                 open.push(name);
             }
         }
     }
     text(rest)?;
-    let mut left = String::new();
+    let mut unclosed = String::new();
     for name in open {
-        let _ = write!(left, "<{name}> ");
+        let _ = write!(unclosed, "<{name}> ");
     }
-    if left.is_empty() { Ok(()) } else { Err(format!("unclosed tags: {left}")) }
+    if unclosed.is_empty() { Ok(()) } else { Err(format!("unclosed tags: {unclosed}")) }
 }
 
-fn attributes(mut rest: &str) -> Result<(), String> {
+fn check_attributes(mut rest: &str) -> Result<(), String> {
     let mut names = Vec::new();
     while !rest.is_empty() {
         let (name, value) = rest.split_once("=\"").ok_or(format!("no value: {rest}"))?;
@@ -54,22 +54,22 @@ fn attributes(mut rest: &str) -> Result<(), String> {
 }
 
 fn text(text: &str) -> Result<(), String> {
-    for (at, _) in text.match_indices('&') {
-        let known = ["&lt;", "&gt;", "&amp;", "&quot;", "&#39;"];
-        if !known.iter().any(|entity| text[at..].starts_with(entity)) {
-            return Err(format!("unknown entity: {}", &text[at..]));
+    for (pos, _) in text.match_indices('&') {
+        let entities = ["&lt;", "&gt;", "&amp;", "&quot;", "&#39;"];
+        if !entities.iter().any(|entity| text[pos..].starts_with(entity)) {
+            return Err(format!("unknown entity: {}", &text[pos..]));
         }
     }
-    match text.chars().find(|it| it.is_control() && *it != '\n' && *it != '\t') {
+    match text.chars().find(|c| c.is_control() && *c != '\n' && *c != '\t') {
         Some(control) => Err(format!("{control:?} in {text}")),
         None => Ok(()),
     }
 }
 
 #[test]
-fn what_is_not_well_formed_is_found() {
-    for wrong in ["<p>", "<p></b>", "</p>", "<p a=1/>", "a & b", "<p a=\"&x;\"/>", "<p", "<!x>"] {
-        assert!(check(wrong).is_err(), "{wrong}");
+fn detects_malformed_markup() {
+    for invalid in ["<p>", "<p></b>", "</p>", "<p a=1/>", "a & b", "<p a=\"&x;\"/>", "<p", "<!x>"] {
+        assert!(check(invalid).is_err(), "{invalid}");
     }
     assert_eq!(check("<!DOCTYPE html><p a=\"1\" b-c=\"&lt;\">x<br/></p>"), Ok(()));
 }

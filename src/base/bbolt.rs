@@ -46,7 +46,7 @@ const IS_BUCKET: u32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
-enum Kind {
+enum PageType {
     Branch = 0x01,
     Leaf = 0x02,
     Meta = 0x04,
@@ -60,8 +60,8 @@ pub enum Error {
     /// No valid meta page. The message matches bbolt's.
     #[error("{0}")]
     NotBbolt(&'static str),
-    #[error("page {page}: {what}")]
-    Corrupt { page: u64, what: &'static str },
+    #[error("page {page}: {reason}")]
+    Corrupt { page: u64, reason: &'static str },
 }
 
 /// Contents of a meta page.
@@ -72,7 +72,7 @@ struct Meta {
     freelist: u64,
     /// Total page count.
     pages: u64,
-    transaction: u64,
+    txid: u64,
 }
 
 impl Meta {
@@ -81,7 +81,7 @@ impl Meta {
         for word in [MAGIC, VERSION, self.page_bytes, 0] {
             out.extend(word.to_le_bytes());
         }
-        for word in [self.root, 0, self.freelist, self.pages, self.transaction] {
+        for word in [self.root, 0, self.freelist, self.pages, self.txid] {
             out.extend(word.to_le_bytes());
         }
         out.extend(fnv64a(&out).to_le_bytes());
@@ -90,8 +90,8 @@ impl Meta {
 
     /// Decodes a meta, or returns bbolt's error message if it is invalid.
     fn decode(bytes: &[u8]) -> Result<Meta, &'static str> {
-        let word = |at| u32_at(bytes, at).ok_or("invalid database");
-        let long = |at| u64_at(bytes, at).ok_or("invalid database");
+        let word = |pos| u32_at(bytes, pos).ok_or("invalid database");
+        let long = |pos| u64_at(bytes, pos).ok_or("invalid database");
         if word(0)? != MAGIC {
             return Err("invalid database");
         }
@@ -106,7 +106,7 @@ impl Meta {
             root: long(16)?,
             freelist: long(32)?,
             pages: long(40)?,
-            transaction: long(48)?,
+            txid: long(48)?,
         })
     }
 }
@@ -117,14 +117,14 @@ fn fnv64a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xCBF2_9CE4_8422_2325, mix)
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u16_at(bytes: &[u8], pos: usize) -> Option<u16> {
+    Some(u16::from_le_bytes(*bytes.get(pos..)?.first_chunk()?))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u32_at(bytes: &[u8], pos: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(pos..)?.first_chunk()?))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u64_at(bytes: &[u8], pos: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(*bytes.get(pos..)?.first_chunk()?))
 }

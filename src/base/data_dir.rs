@@ -22,20 +22,20 @@ use crate::{
     types::{ClusterId, Format, Identity, MemberId},
 };
 
-pub use quarantine::{count_set_aside, is_set_aside, set_aside};
-pub use records::Noted;
-pub use recovery::given_up;
-pub use restore::{LOST_AND_FOUND, Restoring};
+pub use quarantine::{count_quarantined, is_quarantined, quarantine};
+pub use records::IdentityFile;
+pub use recovery::find_abandoned;
+pub use restore::{LOST_AND_FOUND, RestoreDir};
 
 /// The newest data directory format that this release can read.
 pub const FORMAT: u32 = Format::NEWEST.0 as u32;
 
 /// Base format of a regular member's directory.
-const WITH_KEYS: u32 = 1;
+const MEMBER_FORMAT: u32 = 1;
 
 /// Base format of a witness's directory. Releases without witness support must reject it, or they
 /// would treat it as a member with an empty store.
-const OF_WITNESS: u32 = 2;
+const WITNESS_FORMAT: u32 = 2;
 
 /// Identifies the directory. Its JSON keys are part of the on-disk format and must not change.
 const IDENTITY_FILE: &str = "orrery.json";
@@ -45,14 +45,14 @@ const LOCK_FILE: &str = "lock";
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    owner: Owner,
-    noted: Noted,
+    meta: Metadata,
+    file: IdentityFile,
     _lock: Flock<File>,
 }
 
 /// Contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Owner {
+struct Metadata {
     /// The format required to open the directory. See [`IdentityFile`].
     format: u32,
     /// Generated with the directory, so that a member that lost its data can be detected. Stored in
@@ -72,10 +72,10 @@ struct Owner {
     advertised: Vec<String>,
     /// Set while a forced recovery is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    recovering: Option<recovery::Next>,
+    recovering: Option<recovery::PendingRecovery>,
     /// Cluster ids before each forced recovery, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    formerly: Vec<recovery::Former>,
+    formerly: Vec<recovery::FormerId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub enum Error {
          new directory, or convert it with --adopt-etcd-data",
         path = .0.display()
     )]
-    OfEtcd(PathBuf),
+    EtcdData(PathBuf),
     /// Matches etcdutl's message.
     #[error("data-dir {0:?} not empty or could not be read")]
     NotEmpty(PathBuf),
@@ -105,34 +105,34 @@ pub enum Error {
         "--data-dir {path}: a restore into it was interrupted; remove it and restore again",
         path = .0.display()
     )]
-    Interrupted(PathBuf),
+    RestoreInterrupted(PathBuf),
     #[error(
         "--data-dir {path} has format {found}, and this release reads formats up to {FORMAT}; start \
          a newer release",
         path = .path.display()
     )]
-    Newer { path: PathBuf, found: u64 },
-    #[error("--data-dir {path}: {IDENTITY_FILE} cannot be read: {what}", path = .path.display())]
-    Unreadable { path: PathBuf, what: String },
+    UnsupportedFormat { path: PathBuf, found: u64 },
+    #[error("--data-dir {path}: {IDENTITY_FILE} cannot be read: {reason}", path = .path.display())]
+    Unreadable { path: PathBuf, reason: String },
     #[error(
         "--data-dir {path} belongs to a cluster with --initial-cluster-token {found:?}, not \
          {given:?}",
         path = .path.display()
     )]
-    OtherToken { path: PathBuf, found: String, given: String },
+    TokenMismatch { path: PathBuf, found: String, given: String },
     #[error(
         "--data-dir {path} belongs to member {found_member} of cluster {found_cluster}, not to \
          member {given_member} of cluster {given_cluster}",
         path = .path.display(), found_member = .found.member, found_cluster = .found.cluster,
         given_member = .given.member, given_cluster = .given.cluster
     )]
-    OtherMember { path: PathBuf, found: Identity, given: Identity },
+    MemberMismatch { path: PathBuf, found: Identity, given: Identity },
     #[error(
         "--role={given}: --data-dir {path} belongs to {found} and cannot change role; remove the \
          member from the cluster and add it again, with a new --data-dir",
         path = .path.display(), given = .given.name()
     )]
-    OtherRole { path: PathBuf, found: &'static str, given: Role },
+    RoleMismatch { path: PathBuf, found: &'static str, given: Role },
 }
 
 /// The member's `--initial-cluster-token`.
@@ -150,20 +150,20 @@ impl DataDir {
     /// # Errors
     /// Fails if the directory is in use or incompatible. A rejected directory is left unmodified.
     pub fn open(path: &Path, token: Token<'_>) -> Result<DataDir, Error> {
-        let at = |error| Error::Io { path: path.to_owned(), error };
-        refuse_etcd(path)?;
-        restore::refuse(path)?;
-        check(path, token)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at)?;
-        let lock = take(path)?;
+        let io_err = |error| Error::Io { path: path.to_owned(), error };
+        reject_etcd_dir(path)?;
+        restore::reject_incomplete(path)?;
+        check_token(path, token)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_err)?;
+        let lock = lock_dir(path)?;
         // Check again under the lock: another process may have just created the identity file.
-        let owner = match check(path, token)? {
-            Some(owner) => owner,
+        let meta = match check_token(path, token)? {
+            Some(meta) => meta,
             None => {
                 let incarnation = rand::random();
                 let token = token.value.to_owned();
-                let owner = Owner {
-                    format: WITH_KEYS,
+                let meta = Metadata {
+                    format: MEMBER_FORMAT,
                     incarnation,
                     token,
                     witness: false,
@@ -172,18 +172,18 @@ impl DataDir {
                     recovering: None,
                     formerly: Vec::new(),
                 };
-                write(path, &owner).map_err(at)?;
-                owner
+                write(path, &meta).map_err(io_err)?;
+                meta
             }
         };
-        let noted = Noted::new(path.to_owned(), &owner);
-        Ok(DataDir { path: path.to_owned(), owner, noted, _lock: lock })
+        let file = IdentityFile::new(path.to_owned(), &meta);
+        Ok(DataDir { path: path.to_owned(), meta, file, _lock: lock })
     }
 
     /// Returns true if the directory is bound to a member. Read-only; an unusable directory is
     /// reported by [`DataDir::open`] instead.
     pub fn holds_member(path: &Path) -> bool {
-        matches!(read(path), Ok(Some(Owner { member: Some(_), .. })))
+        matches!(read(path), Ok(Some(Metadata { member: Some(_), .. })))
     }
 
     pub fn path(&self) -> &Path {
@@ -212,25 +212,25 @@ impl DataDir {
     /// Returns the first path whose mode cannot be changed, after processing all others.
     pub fn make_private(&self) -> Result<(), (PathBuf, io::Error)> {
         let entries = std::fs::read_dir(&self.path).into_iter().flatten().flatten();
-        let aside = entries.filter(|entry| is_set_aside(&entry.file_name()));
-        let own = [self.log(), self.state(), self.snapshots()].into_iter();
-        let paths = own.chain(aside.map(|entry| entry.path()));
+        let quarantined = entries.filter(|entry| is_quarantined(&entry.file_name()));
+        let live = [self.log(), self.state(), self.snapshots()].into_iter();
+        let paths = live.chain(quarantined.map(|entry| entry.path()));
         paths.map(|path| permissions::make_private(&path)).fold(Ok(()), Result::and)
     }
 
     /// Returns the random number generated with the directory. It changes if the data is recreated.
     pub fn incarnation(&self) -> u64 {
-        self.owner.incarnation
+        self.meta.incarnation
     }
 
     /// Returns a handle for updating the identity file at runtime.
-    pub fn noted(&self) -> Noted {
-        self.noted.clone()
+    pub fn identity_file(&self) -> IdentityFile {
+        self.file.clone()
     }
 
     /// Returns the cluster and member ids, or `None` before [`DataDir::bind`].
     pub fn identity(&self) -> Option<Identity> {
-        self.owner.identity()
+        self.meta.identity()
     }
 
     /// Persists the member's identity, or verifies it if one is already stored.
@@ -238,36 +238,38 @@ impl DataDir {
         let path = &self.path;
         match self.identity() {
             Some(found) if found == identity => Ok(()),
-            Some(found) => Err(Error::OtherMember { path: path.clone(), found, given: identity }),
+            Some(found) => {
+                Err(Error::MemberMismatch { path: path.clone(), found, given: identity })
+            }
             None => {
                 let member = Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 };
-                self.note(Owner { member: Some(member), ..self.owner.clone() })
+                self.persist(Metadata { member: Some(member), ..self.meta.clone() })
             }
         }
     }
 
     /// Persists whether the member is a witness, or verifies it if the directory is already bound:
     /// a former witness would serve an empty store.
-    pub fn hold(&mut self, role: Role) -> Result<(), Error> {
+    pub fn bind_role(&mut self, role: Role) -> Result<(), Error> {
         let witness = role == Role::Witness;
-        if witness == self.owner.witness {
+        if witness == self.meta.witness {
             return Ok(());
         }
-        if self.owner.member.is_some() {
+        if self.meta.member.is_some() {
             let found = if witness { "a member that holds keys" } else { "a witness" };
-            return Err(Error::OtherRole { path: self.path.clone(), found, given: role });
+            return Err(Error::RoleMismatch { path: self.path.clone(), found, given: role });
         }
-        self.note(Owner { witness, ..self.owner.clone() })
+        self.persist(Metadata { witness, ..self.meta.clone() })
     }
 
-    fn note(&mut self, owner: Owner) -> Result<(), Error> {
-        self.noted.replace(&owner)?;
-        self.owner = owner;
+    fn persist(&mut self, meta: Metadata) -> Result<(), Error> {
+        self.file.replace(&meta)?;
+        self.meta = meta;
         Ok(())
     }
 }
 
-impl Owner {
+impl Metadata {
     fn identity(&self) -> Option<Identity> {
         let next = self.recovering.map(|next| next.cluster_id);
         self.member.map(|ids| Identity {
@@ -285,34 +287,34 @@ pub fn has_etcd_log(dir: &Path) -> bool {
 
 /// Rejects an etcd data directory. etcd keeps its store in `member/snap/db` and its WAL in
 /// `member/wal`, which may instead hold our own log because of `--wal-dir`.
-fn refuse_etcd(path: &Path) -> Result<(), Error> {
+fn reject_etcd_dir(path: &Path) -> Result<(), Error> {
     let member = path.join("member");
     if has_etcd_log(&member.join("wal"))
         || member.join("snap/db").exists()
         || path.join("snap/db").exists()
     {
-        return Err(Error::OfEtcd(path.to_owned()));
+        return Err(Error::EtcdData(path.to_owned()));
     }
     Ok(())
 }
 
 /// Reads the identity file, if any, and verifies an explicitly set token against it.
-fn check(path: &Path, token: Token<'_>) -> Result<Option<Owner>, Error> {
-    let Some(owner) = read(path)? else { return Ok(None) };
-    if token.is_set && token.value != owner.token {
-        return Err(Error::OtherToken {
+fn check_token(path: &Path, token: Token<'_>) -> Result<Option<Metadata>, Error> {
+    let Some(meta) = read(path)? else { return Ok(None) };
+    if token.is_set && token.value != meta.token {
+        return Err(Error::TokenMismatch {
             path: path.to_owned(),
-            found: owner.token,
+            found: meta.token,
             given: token.value.to_owned(),
         });
     }
-    Ok(Some(owner))
+    Ok(Some(meta))
 }
 
-fn read(path: &Path) -> Result<Option<Owner>, Error> {
+fn read(path: &Path) -> Result<Option<Metadata>, Error> {
     /// The only field guaranteed to exist in a newer release's file.
     #[derive(Deserialize)]
-    struct AnyFormat {
+    struct FormatOnly {
         format: u64,
     }
 
@@ -323,25 +325,25 @@ fn read(path: &Path) -> Result<Option<Owner>, Error> {
     };
     let unreadable = |error: serde_json::Error| Error::Unreadable {
         path: path.to_owned(),
-        what: error.to_string(),
+        reason: error.to_string(),
     };
-    let AnyFormat { format } = serde_json::from_str(&text).map_err(unreadable)?;
+    let FormatOnly { format } = serde_json::from_str(&text).map_err(unreadable)?;
     if format > u64::from(FORMAT) {
-        return Err(Error::Newer { path: path.to_owned(), found: format });
+        return Err(Error::UnsupportedFormat { path: path.to_owned(), found: format });
     }
     serde_json::from_str(&text).map(Some).map_err(unreadable)
 }
 
 /// Atomically replaces the identity file.
-fn write(dir: &Path, owner: &Owner) -> io::Result<()> {
-    let beside = dir.join(format!("{IDENTITY_FILE}.new"));
+fn write(dir: &Path, meta: &Metadata) -> io::Result<()> {
+    let tmp = dir.join(format!("{IDENTITY_FILE}.new"));
     let mut options = OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-    let text = serde_json::to_string_pretty(owner)?;
+    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&tmp)?;
+    let text = serde_json::to_string_pretty(meta)?;
     file.write_all(text.as_bytes())?;
     file.write_all(b"\n")?;
     file.sync_all()?;
-    std::fs::rename(&beside, dir.join(IDENTITY_FILE))?;
+    std::fs::rename(&tmp, dir.join(IDENTITY_FILE))?;
     File::open(dir)?.sync_all()?;
     // The directory itself may be new, so sync its parent too.
     match dir.canonicalize()?.parent() {
@@ -351,7 +353,7 @@ fn write(dir: &Path, owner: &Owner) -> io::Result<()> {
 }
 
 /// Locks the directory with `flock`, which the kernel releases however the process exits.
-fn take(path: &Path) -> Result<Flock<File>, Error> {
+fn lock_dir(path: &Path) -> Result<Flock<File>, Error> {
     let mut options = OpenOptions::new();
     let file = options
         .write(true)

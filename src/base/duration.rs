@@ -34,7 +34,7 @@ pub fn parse(text: &str) -> Option<Duration> {
             .iter()
             .filter(|(unit, _)| tail.starts_with(unit))
             .max_by_key(|(unit, _)| unit.len())?;
-        nanos = nanos.checked_add(scaled(number, *length)?)?;
+        nanos = nanos.checked_add(to_nanos(number, *length)?)?;
         rest = &tail[unit.len()..];
     }
     // Go's durations are signed 64-bit numbers.
@@ -42,10 +42,10 @@ pub fn parse(text: &str) -> Option<Duration> {
 }
 
 /// Returns Go's error message for an invalid duration.
-pub fn refusal(text: &str) -> String {
-    let bare = text.trim_start_matches(['-', '+']);
-    let digits = bare.len() - bare.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    if digits > 0 && digits == bare.len() {
+pub fn error_message(text: &str) -> String {
+    let unsigned = text.trim_start_matches(['-', '+']);
+    let digits = unsigned.len() - unsigned.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    if digits > 0 && digits == unsigned.len() {
         format!("time: missing unit in duration {text:?}")
     } else {
         format!("time: invalid duration {text:?}")
@@ -53,18 +53,18 @@ pub fn refusal(text: &str) -> String {
 }
 
 /// Multiplies the decimal `number` by `unit`, rounding down to whole nanoseconds.
-fn scaled(number: &str, unit: u64) -> Option<u64> {
+fn to_nanos(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
         return None;
     }
     let whole = if whole.is_empty() { 0 } else { whole.parse::<u64>().ok()? };
     let mut nanos = whole.checked_mul(unit)?;
-    let mut place = unit;
+    let mut scale = unit;
     for digit in fraction.bytes() {
         // A day has 14 digits of nanoseconds; further digits have no effect.
-        nanos = nanos.checked_add(u64::from(digit - b'0') * place / 10)?;
-        place /= 10;
+        nanos = nanos.checked_add(u64::from(digit - b'0') * scale / 10)?;
+        scale /= 10;
     }
     Some(nanos)
 }
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn parses_go_durations() {
         check("0", Some(0));
         check("0s", Some(0));
         check("300ms", Some(300));
@@ -95,13 +95,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_is_told_as_go_tells_it() {
-        assert_eq!(refusal("x"), r#"time: invalid duration "x""#);
-        assert_eq!(refusal("-1"), r#"time: missing unit in duration "-1""#);
+    fn errors_match_go() {
+        assert_eq!(error_message("x"), r#"time: invalid duration "x""#);
+        assert_eq!(error_message("-1"), r#"time: missing unit in duration "-1""#);
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn rejects_invalid_durations() {
         check("", None);
         check("5", None);
         check("-5s", None);

@@ -22,10 +22,10 @@ const ZEROS_BYTES: u64 = 1 << 20;
 
 /// Maximum bytes per write system call. Linux sizes page cache folios after the writes that first
 /// fill them, and every later small write then scans the whole folio and accounts it as written.
-const PIECE_BYTES: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// File system operations. Directory entries are durable only after [`FileSystem::sync_dir`].
-pub trait Files: Send + Sync {
+pub trait FileSystem: Send + Sync {
     /// Durably creates a directory and its parents. No-op if it exists.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
@@ -71,9 +71,9 @@ pub trait File: Send + Sync {
 }
 
 /// The operating system's file system.
-pub struct OsFiles;
+pub struct OsFs;
 
-impl Files for OsFiles {
+impl FileSystem for OsFs {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         if dir.is_dir() {
             return Ok(());
@@ -154,12 +154,12 @@ impl File for fs::File {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let first = (PIECE_BYTES - offset as usize % PIECE_BYTES).min(bytes.len());
+        let first = (CHUNK_BYTES - offset as usize % CHUNK_BYTES).min(bytes.len());
         let (first, rest) = bytes.split_at(first);
-        let mut pieces = [first].into_iter().chain(rest.chunks(PIECE_BYTES));
+        let mut chunks = [first].into_iter().chain(rest.chunks(CHUNK_BYTES));
         let write =
-            |at, piece: &[u8]| self.write_all_at(piece, at).map(|()| at + piece.len() as u64);
-        pieces.try_fold(offset, write).map(drop)
+            |pos, chunk: &[u8]| self.write_all_at(chunk, pos).map(|()| pos + chunk.len() as u64);
+        chunks.try_fold(offset, write).map(drop)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -5,10 +5,10 @@ mod protobuf;
 use serde_json::Value;
 
 /// Key prefix of Kubernetes Secrets.
-const SECRETS: &[u8] = b"/registry/secrets/";
+const SECRETS_PREFIX: &[u8] = b"/registry/secrets/";
 
 /// The Secret fields that are safe to show. Annotations are excluded: they may copy the data.
-const OF_SECRETS: [&str; 9] = [
+const SAFE_SECRET_FIELDS: [&str; 9] = [
     "apiVersion",
     "kind",
     "type",
@@ -21,7 +21,7 @@ const OF_SECRETS: [&str; 9] = [
 ];
 
 /// Maximum number of characters kept by [`truncate`].
-const SHOWN_MAX: usize = 200;
+const DISPLAY_CHARS_MAX: usize = 200;
 
 /// Pairs of field path, such as `spec.containers[0].image`, and value. An unstructured value is a
 /// single field with an empty path.
@@ -29,60 +29,61 @@ pub type Fields = Vec<(String, String)>;
 
 /// Decodes a stored value into fields.
 pub fn fields(key: &[u8], value: &[u8]) -> Fields {
-    let whole = |text: String| vec![(String::new(), text)];
+    let opaque = |text: String| vec![(String::new(), text)];
     if value.starts_with(b"k8s:enc:") {
-        return whole(format!("({} bytes, encrypted by the API server)", value.len()));
+        return opaque(format!("({} bytes, encrypted by the API server)", value.len()));
     }
-    let mut fields = protobuf::fields(value).or_else(|| json(value));
+    let mut fields = protobuf::fields(value).or_else(|| parse_json(value));
     let is_secret = |fields: &Fields| {
         (field(fields, "apiVersion"), field(fields, "kind")) == (Some("v1"), Some("Secret"))
     };
-    if key.starts_with(SECRETS) || fields.as_ref().is_some_and(is_secret) {
-        fields = Some(fields.map_or_else(|| whole("(hidden)".to_owned()), hidden));
+    if key.starts_with(SECRETS_PREFIX) || fields.as_ref().is_some_and(is_secret) {
+        fields = Some(fields.map_or_else(|| opaque("(hidden)".to_owned()), redact));
     }
-    fields.unwrap_or_else(|| whole(text(value)))
+    fields.unwrap_or_else(|| opaque(text(value)))
 }
 
 /// Returns the value of the field at `path`.
 pub fn field<'a>(fields: &'a Fields, path: &str) -> Option<&'a str> {
-    fields.iter().find(|(found, _)| found == path).map(|(_, value)| value.as_str())
+    fields.iter().find(|(name, _)| name == path).map(|(_, value)| value.as_str())
 }
 
 /// Returns diff lines: `-` for removed fields and `+` for added ones.
-pub fn difference(before: &Fields, after: &Fields) -> Vec<String> {
-    let only = |sign: char, these: &Fields, others: &Fields| {
+pub fn diff(before: &Fields, after: &Fields) -> Vec<String> {
+    let only = |sign: char, fields: &Fields, others: &Fields| {
         let others: std::collections::BTreeSet<_> = others.iter().collect();
-        let lacking = these.iter().filter(|it| !others.contains(it));
-        lacking.map(|it| (it.0.clone(), format!("{sign} {}", line(it)))).collect::<Vec<_>>()
+        let missing = fields.iter().filter(|f| !others.contains(f));
+        missing.map(|f| (f.0.clone(), format!("{sign} {}", format_field(f)))).collect::<Vec<_>>()
     };
     let mut lines = [only('-', before, after), only('+', after, before)].concat();
-    lines.sort_by(|one, other| one.0.cmp(&other.0));
+    lines.sort_by(|a, b| a.0.cmp(&b.0));
     lines.into_iter().map(|(_, line)| line).collect()
 }
 
 /// Formats a field as one line.
-pub fn line((path, value): &(String, String)) -> String {
+pub fn format_field((path, value): &(String, String)) -> String {
     match path.as_str() {
-        "" => shortened(value),
-        path => format!("{}: {}", shortened(path), shortened(value)),
+        "" => truncate(value),
+        path => format!("{}: {}", truncate(path), truncate(value)),
     }
 }
 
 /// Formats a key as one line, escaping terminal control characters.
 pub fn key(key: &[u8]) -> String {
-    str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), plain)
+    str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), escape)
 }
 
-fn shortened(text: &str) -> String {
-    match text.char_indices().nth(SHOWN_MAX) {
-        Some((end, _)) => format!("{}… ({} bytes)", plain(&text[..end]), text.len()),
-        None => plain(text),
+fn truncate(text: &str) -> String {
+    match text.char_indices().nth(DISPLAY_CHARS_MAX) {
+        Some((end, _)) => format!("{}… ({} bytes)", escape(&text[..end]), text.len()),
+        None => escape(text),
     }
 }
 
-fn plain(text: &str) -> String {
-    let shown = |c: char| if c.is_control() { c.escape_debug().to_string() } else { c.into() };
-    text.chars().map(shown).collect()
+fn escape(text: &str) -> String {
+    let escape_char =
+        |c: char| if c.is_control() { c.escape_debug().to_string() } else { c.into() };
+    text.chars().map(escape_char).collect()
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -90,19 +91,19 @@ fn text(bytes: &[u8]) -> String {
     str::from_utf8(bytes).map_or_else(binary, str::to_owned)
 }
 
-fn hidden(fields: Fields) -> Fields {
-    let is_shown = |path: &str| {
-        let is_below = |rest: &str| rest.is_empty() || rest.starts_with('.');
-        OF_SECRETS.iter().any(|shown| path.strip_prefix(shown).is_some_and(is_below))
+fn redact(fields: Fields) -> Fields {
+    let is_safe = |path: &str| {
+        let is_subpath = |rest: &str| rest.is_empty() || rest.starts_with('.');
+        SAFE_SECRET_FIELDS.iter().any(|safe| path.strip_prefix(safe).is_some_and(is_subpath))
     };
-    let hide = |(path, value): (String, String)| match is_shown(&path) {
+    let hide = |(path, value): (String, String)| match is_safe(&path) {
         true => (path, value),
         false => (path, "(hidden)".to_owned()),
     };
     fields.into_iter().map(hide).collect()
 }
 
-fn json(value: &[u8]) -> Option<Fields> {
+fn parse_json(value: &[u8]) -> Option<Fields> {
     let object = serde_json::from_slice(value).ok().filter(Value::is_object)?;
     let mut fields = Fields::new();
     flatten("", &object, &mut fields);
@@ -111,13 +112,13 @@ fn json(value: &[u8]) -> Option<Fields> {
 
 fn flatten(path: &str, value: &Value, fields: &mut Fields) {
     match value {
-        _ if is_bookkeeping(path) => {}
-        Value::Object(all) => {
-            all.iter().for_each(|(name, value)| flatten(&below(path, name), value, fields));
+        _ if is_omitted(path) => {}
+        Value::Object(items) => {
+            items.iter().for_each(|(name, value)| flatten(&join_path(path, name), value, fields));
         }
-        Value::Array(all) => {
-            for (at, value) in all.iter().enumerate() {
-                flatten(&format!("{path}[{at}]"), value, fields);
+        Value::Array(items) => {
+            for (i, value) in items.iter().enumerate() {
+                flatten(&format!("{path}[{i}]"), value, fields);
             }
         }
         Value::String(text) => fields.push((path.to_owned(), text.clone())),
@@ -126,11 +127,11 @@ fn flatten(path: &str, value: &Value, fields: &mut Fields) {
 }
 
 /// Returns true for `managedFields`, which kubectl also omits.
-fn is_bookkeeping(path: &str) -> bool {
+fn is_omitted(path: &str) -> bool {
     path == "metadata.managedFields"
 }
 
-fn below(path: &str, name: &str) -> String {
+fn join_path(path: &str, name: &str) -> String {
     if path.is_empty() || name.is_empty() { [path, name].concat() } else { [path, name].join(".") }
 }
 

@@ -44,14 +44,14 @@ use tokio::sync::oneshot;
 
 pub use self::writer::Writer;
 use self::{
-    directory::Folder,
-    recovery::Recovered,
-    state::{Handle, Shared},
+    directory::LogDir,
+    recovery::RecoveredLog,
+    state::{Handle, LogCore},
 };
 pub use crate::fs::{
-    File, Files, OsFiles,
-    faulty::{Fault, FaultyFiles},
-    no_sync::UnsyncedFiles,
+    File, FileSystem, OsFs,
+    faulty::{Fault, FaultyFs},
+    no_sync::NoSyncFs,
 };
 use crate::types::{LogId, Vote};
 
@@ -98,9 +98,9 @@ pub struct Options {
 
 /// A read-only handle to the log's entries and size. Does not keep the log open.
 #[derive(Clone)]
-pub struct Meter(Arc<Shared>);
+pub struct LogReader(Arc<LogCore>);
 
-impl Meter {
+impl LogReader {
     /// See [`Log::state`].
     pub fn state(&self) -> State {
         self.0.state()
@@ -108,8 +108,8 @@ impl Meter {
 
     /// Returns the index to purge up to so that at most `bytes_max` of records remain on disk, or
     /// `None` if the log already fits.
-    pub fn excess(&self, bytes_max: u64) -> Option<u64> {
-        self.0.excess(bytes_max)
+    pub fn purge_target(&self, bytes_max: u64) -> Option<u64> {
+        self.0.purge_target(bytes_max)
     }
 
     /// Returns the total size of the entry records on disk.
@@ -128,29 +128,29 @@ impl Meter {
     }
 
     /// Returns true if the log continues from `id`: it contains or last purged exactly that entry.
-    pub fn continues(&self, id: LogId) -> bool {
-        let has_it = |found: Vec<Entry>| found.first().is_some_and(|entry| entry.id == id);
+    pub fn continues_from(&self, id: LogId) -> bool {
+        let matches = |entries: Vec<Entry>| entries.first().is_some_and(|entry| entry.id == id);
         self.0.state().purged == Some(id)
-            || self.entries(id.index..id.index + 1, 0).is_ok_and(has_it)
+            || self.entries(id.index..id.index + 1, 0).is_ok_and(matches)
     }
 
     /// Waits until a write or fsync fails. Purges, truncations and commit records have no callback,
     /// so their failures are reported only here.
-    pub async fn failed(&self) -> &io::Error {
+    pub async fn wait_failure(&self) -> &io::Error {
         self.0.failure.wait().await
     }
 
     /// Verifies every entry record on disk, and describes the first corrupt one.
-    pub fn damage(&self) -> Option<String> {
-        let is_damage = |error: &io::Error| {
+    pub fn find_corruption(&self) -> Option<String> {
+        let is_corruption = |error: &io::Error| {
             matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
         };
-        self.0.verify().err().filter(is_damage).map(|error| error.to_string())
+        self.0.verify().err().filter(is_corruption).map(|error| error.to_string())
     }
 }
 
 /// Called once an append is durable or has failed.
-pub type Flushed = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub type FlushCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// An error opening the log.
 #[derive(Debug, thiserror::Error)]
@@ -161,8 +161,8 @@ pub enum Error {
     #[error("log file {} is corrupt at offset {offset}: {reason}", file.display())]
     Corrupt { file: PathBuf, offset: u64, reason: &'static str },
     /// The segment was written by a newer release.
-    #[error("log file {} has format {found}; this release supports format {known}", file.display())]
-    Format { file: PathBuf, found: u32, known: u32 },
+    #[error("log file {} has format {found}; this release supports format {supported}", file.display())]
+    Format { file: PathBuf, found: u32, supported: u32 },
     #[error("log file {} belongs to Raft group {found}, not {expected}", file.display())]
     Group { file: PathBuf, found: u32, expected: u32 },
     /// A missing segment held entries that have not been purged.
@@ -183,14 +183,14 @@ impl Log {
     /// Opens the log in `options.dir`, creating it if needed.
     ///
     /// The caller must ensure exclusive access and run the returned [`Writer`].
-    pub fn open(files: Arc<dyn Files>, options: Options) -> Result<(Log, Writer), Error> {
-        files.create_dir(&options.dir)?;
-        let mut folder = Folder::new(files, &options);
-        let recovered = recovery::recover(&mut folder)?;
-        let Recovered { outline, extents, segments, active } = recovered;
-        let shared = Arc::new(Shared::new(outline, options.cache_bytes, extents, segments));
-        let writer = Writer::new(shared.clone(), folder, active, outline);
-        Ok((Log { handle: Arc::new(Handle(shared)) }, writer))
+    pub fn open(fs: Arc<dyn FileSystem>, options: Options) -> Result<(Log, Writer), Error> {
+        fs.create_dir(&options.dir)?;
+        let mut dir = LogDir::new(fs, &options);
+        let recovered = recovery::recover(&mut dir)?;
+        let RecoveredLog { meta, extents, segments, active } = recovered;
+        let core = Arc::new(LogCore::new(meta, options.cache_bytes, extents, segments));
+        let writer = Writer::new(core.clone(), dir, active, meta);
+        Ok((Log { handle: Arc::new(Handle(core)) }, writer))
     }
 
     pub fn state(&self) -> State {
@@ -202,8 +202,8 @@ impl Log {
         self.handle.0.is_in_memory(index)
     }
 
-    pub fn meter(&self) -> Meter {
-        Meter(self.handle.0.clone())
+    pub fn reader(&self) -> LogReader {
+        LogReader(self.handle.0.clone())
     }
 
     /// Appends entries, replacing any existing entries from the first index on. They are readable
@@ -212,8 +212,8 @@ impl Log {
     /// The writer calls `callback` exactly once, in append order. The append fails immediately and
     /// changes nothing if the entries are not contiguous with the log (`InvalidInput`) or the
     /// writer has stopped.
-    pub fn append(&self, entries: Vec<Entry>, flushed: Flushed) {
-        self.handle.0.append(entries, flushed);
+    pub fn append(&self, entries: Vec<Entry>, callback: FlushCallback) {
+        self.handle.0.append(entries, callback);
     }
 
     /// Removes the entries after `last`, or all entries if `None`.
@@ -229,20 +229,20 @@ impl Log {
     /// Saves the vote and waits until it is durable.
     pub async fn save_vote(&self, vote: Vote) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
-        let flushed = Box::new(move |result| {
+        let callback = Box::new(move |result| {
             // The caller may have been cancelled. The vote is saved regardless.
             let _ = sender.send(result);
         });
-        self.handle.0.save_vote(vote, flushed);
-        receiver.await.unwrap_or_else(|_| Err(state::stopped()))
+        self.handle.0.save_vote(vote, callback);
+        receiver.await.unwrap_or_else(|_| Err(state::stopped_error()))
     }
 
     /// Waits until all previously queued writes are durable.
-    pub async fn flushed(&self) -> io::Result<()> {
+    pub async fn flush(&self) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
         // The caller may have been cancelled.
         self.append(Vec::new(), Box::new(move |result| drop(sender.send(result))));
-        receiver.await.unwrap_or_else(|_| Err(state::stopped()))
+        receiver.await.unwrap_or_else(|_| Err(state::stopped_error()))
     }
 
     /// Updates the commit position in memory. It is persisted with the next batch.

@@ -23,8 +23,8 @@ use tokio::{
 
 pub use listen::listen;
 pub use proxy_env::{Proxies, Proxy};
-pub use resolve::same_places;
-pub use tunnel::{Proxied, tunnel};
+pub use resolve::urls_equivalent;
+pub use tunnel::{ProxyNetwork, tunnel};
 
 /// A normalized peer URL. Equality ignores host name case and IP address notation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -139,7 +139,7 @@ pub trait Listener: Send + Sync {
     }
 
     /// Returns the bound address, with the port that the OS chose for port 0.
-    fn local(&self) -> io::Result<Address>;
+    fn local_addr(&self) -> io::Result<Address>;
 }
 
 /// TLS settings for peer connections. The configuration is fetched per connection, so certificates
@@ -163,7 +163,8 @@ impl Network for Sockets {
         Box::pin(async move {
             Ok(match address {
                 Address::Tcp { host, port } => {
-                    Box::new(prompt(TcpStream::connect((host.as_str(), *port)).await?)?) as Stream
+                    Box::new(with_nodelay(TcpStream::connect((host.as_str(), *port)).await?)?)
+                        as Stream
                 }
                 Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
             })
@@ -176,66 +177,66 @@ impl Network for Sockets {
 }
 
 /// Binds `address`, with `SO_REUSEPORT` if `reuse_port` is set.
-async fn bind(address: &Address, shared: bool) -> io::Result<Box<dyn Listener>> {
+async fn bind(address: &Address, reuse_port: bool) -> io::Result<Box<dyn Listener>> {
     let (host, port) = match address {
         Address::Tcp { host, port } => (host.as_str(), *port),
         Address::Unix(path) => {
-            remove_left_over(path).await?;
+            remove_stale_socket(path).await?;
             let listener = UnixListener::bind(path)?;
             crate::permissions::unrestrict(path)?;
             return Ok(Box::new(UnixSocket { listener, path: path.clone() }));
         }
     };
-    let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    let mut last_err = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for address in tokio::net::lookup_host((host, port)).await? {
-        match listen(address, shared) {
+        match listen(address, reuse_port) {
             Ok(listener) => {
                 let listener = TcpListener::from_std(listener)?;
                 return Ok(Box::new(TcpPort { listener, ip: address.ip() }));
             }
-            Err(error) => last = error,
+            Err(error) => last_err = error,
         }
     }
-    Err(last)
+    Err(last_err)
 }
 
 /// Like [`Sockets`], with configurable socket options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TunedSockets {
     /// Sets `SO_REUSEPORT`, so that other processes can listen on the same port.
-    pub shared_ports: bool,
+    pub reuse_port: bool,
     /// Source address for outgoing connections of the same address family.
-    pub from: Option<IpAddr>,
+    pub local_ip: Option<IpAddr>,
 }
 
 impl Network for TunedSockets {
     fn dial<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Stream>> {
-        let (Some(from), Address::Tcp { host, port }) = (self.from, address) else {
+        let (Some(local_ip), Address::Tcp { host, port }) = (self.local_ip, address) else {
             return Sockets.dial(address);
         };
         Box::pin(async move {
-            let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
-            for to in tokio::net::lookup_host((host.as_str(), *port)).await? {
-                match dial_from(from, to).await {
-                    Ok(stream) => return Ok(Box::new(prompt(stream)?) as Stream),
-                    Err(error) => last = error,
+            let mut last_err = io::Error::from(io::ErrorKind::AddrNotAvailable);
+            for addr in tokio::net::lookup_host((host.as_str(), *port)).await? {
+                match dial_from(local_ip, addr).await {
+                    Ok(stream) => return Ok(Box::new(with_nodelay(stream)?) as Stream),
+                    Err(error) => last_err = error,
                 }
             }
-            Err(last)
+            Err(last_err)
         })
     }
 
     fn bind<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
-        Box::pin(bind(address, self.shared_ports))
+        Box::pin(bind(address, self.reuse_port))
     }
 }
 
-async fn dial_from(from: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
-    let socket = socket_for(to)?;
-    if from.is_ipv4() == to.is_ipv4() {
-        socket.bind(SocketAddr::new(from, 0))?;
+async fn dial_from(local_ip: IpAddr, addr: SocketAddr) -> io::Result<TcpStream> {
+    let socket = socket_for(addr)?;
+    if local_ip.is_ipv4() == addr.is_ipv4() {
+        socket.bind(SocketAddr::new(local_ip, 0))?;
     }
-    socket.connect(to).await
+    socket.connect(addr).await
 }
 
 fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
@@ -246,7 +247,7 @@ fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
 }
 
 /// Disables Nagle's algorithm, so that votes and heartbeats do not wait for earlier ACKs.
-fn prompt(stream: TcpStream) -> io::Result<TcpStream> {
+fn with_nodelay(stream: TcpStream) -> io::Result<TcpStream> {
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -264,12 +265,12 @@ impl Listener for TcpPort {
 
     fn accept_from(&mut self) -> BoxFuture<'_, io::Result<(Stream, Option<SocketAddr>)>> {
         Box::pin(async {
-            let (stream, from) = self.listener.accept().await?;
-            Ok((Box::new(prompt(stream)?) as Stream, Some(listen::plain(from))))
+            let (stream, remote) = self.listener.accept().await?;
+            Ok((Box::new(with_nodelay(stream)?) as Stream, Some(listen::canonical(remote))))
         })
     }
 
-    fn local(&self) -> io::Result<Address> {
+    fn local_addr(&self) -> io::Result<Address> {
         let port = self.listener.local_addr()?.port();
         Ok(Address::Tcp { host: self.ip.to_string(), port })
     }
@@ -286,7 +287,7 @@ impl Listener for UnixSocket {
         Box::pin(async { Ok(Box::new(self.listener.accept().await?.0) as Stream) })
     }
 
-    fn local(&self) -> io::Result<Address> {
+    fn local_addr(&self) -> io::Result<Address> {
         Ok(Address::Unix(self.path.clone()))
     }
 }
@@ -298,10 +299,10 @@ impl Drop for UnixSocket {
 }
 
 /// Removes a socket file that has no listener, as left behind by a killed process.
-pub async fn remove_left_over(path: &Path) -> io::Result<()> {
-    let is_socket = tokio::fs::symlink_metadata(path).await.map(|it| it.file_type().is_socket());
-    let unanswered = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
-    if is_socket.unwrap_or(false) && UnixStream::connect(path).await.is_err_and(unanswered) {
+pub async fn remove_stale_socket(path: &Path) -> io::Result<()> {
+    let is_socket = tokio::fs::symlink_metadata(path).await.map(|m| m.file_type().is_socket());
+    let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+    if is_socket.unwrap_or(false) && UnixStream::connect(path).await.is_err_and(is_refused) {
         tokio::fs::remove_file(path).await?;
     }
     Ok(())
@@ -318,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_read_as_etcd_reads_them() {
+    fn parses_urls_like_etcd() {
         #[track_caller]
         fn check(url: &str, tls: bool, address: Address) {
             let parsed: PeerUrl = url.parse().unwrap();
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_url_is_refused_with_the_reason() {
+    fn rejects_invalid_urls() {
         #[track_caller]
         fn check(url: &str, reason: &str) {
             let error = url.parse::<PeerUrl>().unwrap_err().to_string();
@@ -351,21 +352,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_come_from_the_address_that_is_asked_for() {
+    async fn dials_from_configured_address() {
         let mut listener = Sockets.bind(&tcp("127.0.0.1", 0)).await.unwrap();
-        let address = listener.local().unwrap();
-        let from = Some(IpAddr::from([127, 0, 0, 2]));
-        let sockets = TunedSockets { from, ..TunedSockets::default() };
+        let address = listener.local_addr().unwrap();
+        let local_ip = Some(IpAddr::from([127, 0, 0, 2]));
+        let sockets = TunedSockets { local_ip, ..TunedSockets::default() };
         let (dialled, accepted) = tokio::join!(sockets.dial(&address), listener.accept_from());
         dialled.unwrap();
-        assert_eq!(accepted.unwrap().1.map(|it| it.ip()), from);
+        assert_eq!(accepted.unwrap().1.map(|addr| addr.ip()), local_ip);
     }
 
     #[tokio::test]
-    async fn a_unix_socket_carries_bytes_and_leaves_no_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let address = Address::Unix(folder.path().join("peer.sock"));
-        drop(std::os::unix::net::UnixListener::bind(folder.path().join("peer.sock")).unwrap());
+    async fn unix_socket_round_trip_and_cleanup() {
+        let tmp = tempfile::tempdir().unwrap();
+        let address = Address::Unix(tmp.path().join("peer.sock"));
+        drop(std::os::unix::net::UnixListener::bind(tmp.path().join("peer.sock")).unwrap());
         let mut listener = Sockets.bind(&address).await.expect("stale socket file is replaced");
         assert!(Sockets.bind(&address).await.is_err(), "live socket must not be replaced");
         let _ = listener.accept().await; // drain the liveness probe
@@ -377,6 +378,6 @@ mod tests {
         assert_eq!(text, "hello");
 
         drop(listener);
-        assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+        assert_eq!(tmp.path().read_dir().unwrap().count(), 0);
     }
 }

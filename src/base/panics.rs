@@ -18,7 +18,7 @@ thread_local! {
 /// A contained panic, with its message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("internal error (panic): {0}")]
-pub struct Panicked(String);
+pub struct PanicError(String);
 
 /// Returns true if a panic on this thread would currently be caught.
 pub fn is_contained() -> bool {
@@ -39,15 +39,15 @@ pub fn inherit<T>(is_contained: bool, work: impl FnOnce() -> T) -> T {
 }
 
 /// Runs a future, converting a panic into an error. Spawned tasks are not covered.
-pub fn contain<F: Future>(work: F) -> impl Future<Output = Result<F::Output, Panicked>> {
+pub fn contain<F: Future>(work: F) -> impl Future<Output = Result<F::Output, PanicError>> {
     let mut work = Box::pin(work);
     poll_fn(move |context| {
         match catch_unwind(AssertUnwindSafe(|| inherit(true, || work.as_mut().poll(context)))) {
-            Ok(polled) => polled.map(Ok),
+            Ok(poll) => poll.map(Ok),
             Err(panic) => {
-                let text = panic.downcast_ref::<String>().map(String::as_str);
-                let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-                Poll::Ready(Err(Panicked(text.unwrap_or_default().to_owned())))
+                let message = panic.downcast_ref::<String>().map(String::as_str);
+                let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+                Poll::Ready(Err(PanicError(message.unwrap_or_default().to_owned())))
             }
         }
     })
@@ -58,13 +58,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_contained_future_is_contained() {
+    async fn containment_is_scoped_to_future() {
         let job = contain(async {
             tokio::task::yield_now().await;
             assert!(!is_contained(), "on purpose");
         });
-        let (job, beside) = tokio::join!(job, async { is_contained() });
-        assert_eq!(job, Err(Panicked("on purpose".to_owned())));
-        assert!(!beside && !is_contained());
+        let (job, sibling) = tokio::join!(job, async { is_contained() });
+        assert_eq!(job, Err(PanicError("on purpose".to_owned())));
+        assert!(!sibling && !is_contained());
     }
 }

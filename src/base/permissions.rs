@@ -15,7 +15,7 @@ use std::{
 use nix::sys::stat::{Mode, umask};
 
 /// The group and other permission bits.
-const NOT_OWNER: u32 = 0o077;
+const GROUP_OTHER: u32 = 0o077;
 
 /// The umask before [`restrict_umask`] changed it.
 static ORIGINAL_UMASK: OnceLock<u32> = OnceLock::new();
@@ -89,9 +89,9 @@ pub fn make_private(path: &Path) -> Result<(), (PathBuf, io::Error)> {
                 pending.extend(entries.map(|entry| (entry.path(), entry.metadata())));
             }
             let mode = metadata.permissions().mode();
-            match metadata.is_symlink() || mode & NOT_OWNER == 0 {
+            match metadata.is_symlink() || mode & GROUP_OTHER == 0 {
                 true => Ok(()),
-                false => fs::set_permissions(&path, Permissions::from_mode(mode & !NOT_OWNER)),
+                false => fs::set_permissions(&path, Permissions::from_mode(mode & !GROUP_OTHER)),
             }
         };
         if let Err(error) = restrict()
@@ -112,21 +112,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_becomes_private_and_links_inside_it_are_not_followed() {
-        let home = TempDir::new().unwrap();
-        let at = |name: &str| home.path().join(name);
-        fs::create_dir_all(at("tree/inner")).unwrap();
-        fs::write(at("tree/inner/file"), "").unwrap();
-        fs::write(at("outside"), "").unwrap();
-        symlink(at("outside"), at("tree/link")).unwrap();
-        symlink(at("tree"), at("entry")).unwrap();
+    fn make_private_recurses_without_following_symlinks() {
+        let tmp = TempDir::new().unwrap();
+        let path = |name: &str| tmp.path().join(name);
+        fs::create_dir_all(path("tree/inner")).unwrap();
+        fs::write(path("tree/inner/file"), "").unwrap();
+        fs::write(path("outside"), "").unwrap();
+        symlink(path("outside"), path("tree/link")).unwrap();
+        symlink(path("tree"), path("entry")).unwrap();
         let names = ["tree", "tree/inner", "tree/inner/file", "outside"];
         for (name, mode) in names.into_iter().zip([0o755, 0o775, 0o644, 0o644]) {
-            fs::set_permissions(at(name), Permissions::from_mode(mode)).unwrap();
+            fs::set_permissions(path(name), Permissions::from_mode(mode)).unwrap();
         }
-        make_private(&at("entry")).unwrap();
-        make_private(&at("missing")).unwrap();
-        let modes = names.map(|name| fs::metadata(at(name)).unwrap().permissions().mode() & 0o777);
+        make_private(&path("entry")).unwrap();
+        make_private(&path("missing")).unwrap();
+        let modes =
+            names.map(|name| fs::metadata(path(name)).unwrap().permissions().mode() & 0o777);
         assert_eq!(modes, [0o700, 0o700, 0o600, 0o644]);
     }
 }

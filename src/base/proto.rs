@@ -55,7 +55,8 @@ include!(concat!(env!("OUT_DIR"), "/each_command.rs"));
 
 /// The generated peer messages refer to these types through `super`.
 use command::{
-    CareAnswer, CareAsked, ClustersAnswer, ClustersAsked, MemberLog, UsageAsked, UsageReply,
+    AdminPeerReply, AdminPeerRequest, MemberLog, MigrationReply, MigrationRequest, UsageReply,
+    UsageRequest,
 };
 
 /// Peer RPCs above the Raft layer.
@@ -78,12 +79,13 @@ pub mod region {
 /// The migration service and its commands, re-exported from the `orrery` package.
 pub mod connect {
     pub use super::command::{
-        CertificateEnd, ClusterReport, ClustersAnswer, ClustersAsked, ClustersConnectRequest,
-        ClustersDeleteRequest, ClustersListRequest, ClustersResponse, ClustersSwitchRequest,
-        Connection, ConnectionRemove, ConnectionSet, Connectivity, CopiedRow, CopyEnd, CopyPart,
-        HotKey, KindOfKeys, Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers,
-        PushedUsers, Recognised, Source, SourceMember, SourceNotes, SourcePosition, Stage,
-        StageSet, Standby, StandbyReport, clusters_asked, clusters_client, clusters_server, mirror,
+        CertificateEnd, ClusterReport, ClustersConnectRequest, ClustersDeleteRequest,
+        ClustersListRequest, ClustersResponse, ClustersSwitchRequest, Connection, ConnectionRemove,
+        ConnectionSet, Connectivity, CopiedRow, CopyEnd, CopyPart, HotKey, KindOfKeys,
+        MigrationReply, MigrationRequest, Mirror, MirroredLease, MirroredLeases, MirroredRevision,
+        MirroredUsers, PushedUsers, Source, SourceMember, SourcePosition, SourceRecords,
+        SourceState, Stage, StageSet, Standby, StandbyReport, clusters_client, clusters_server,
+        migration_request, mirror,
     };
 }
 
@@ -91,7 +93,7 @@ pub mod connect {
 pub mod throughput {
     pub use super::command::{
         Budgets, BudgetsSet, Container, Database, Limit, LimitUsage, MinuteOfUsage, PrefixUsage,
-        TenantUsage, ThroughputResponse, ThroughputShowRequest, UsageAsked, UsageReply,
+        TenantUsage, ThroughputResponse, ThroughputShowRequest, UsageReply, UsageRequest,
         throughput_client, throughput_server,
     };
 }
@@ -99,11 +101,11 @@ pub mod throughput {
 /// The admin service and the backup and rejoin messages, re-exported from the `orrery` package.
 pub mod care {
     pub use super::command::{
-        BackupCheckpoint, BackupEntry, BackupOwner, BackupPart, BackupPiece, BackupStatus,
-        CareAnswer, CareAsked, CareStatusRequest, CareStatusResponse, Clock, ClockAsked,
-        CommandOutline, Coverage, CoverageAsked, Differs, DigestAsked, HistoryIdentity,
-        HistoryRequest, HistoryResponse, JoinAnswer, JoinAsked, KeyVersion, KindSum, LeaveAsked,
-        Mark, MemberCare, MomentRequest, ResolveRequest, Stamp, care_asked, care_client,
-        care_server, history_identity,
+        AdminPeerReply, AdminPeerRequest, BackupCheckpoint, BackupChunk, BackupEntry, BackupOwner,
+        BackupPart, BackupStatus, CareStatusRequest, CareStatusResponse, Clock, ClockRequest,
+        CommandHeader, Coverage, CoverageRequest, DigestRequest, HistoryIdentity, HistoryRequest,
+        HistoryResponse, JoinReply, JoinRequest, KeyVersion, KindDigest, LeaveRequest, Mark,
+        MemberCare, Mismatch, MomentRequest, ResolveRequest, Stamp, admin_peer_request,
+        care_client, care_server, history_identity,
     };
 }

@@ -9,15 +9,15 @@ use serde_json::Value;
 /// # Errors
 /// Fails if `text` is not a valid size.
 pub fn parse(text: &str) -> Result<u64, String> {
-    bytes(&text.trim().to_lowercase())
+    parse_bytes(&text.trim().to_lowercase())
         .ok_or_else(|| "expected a size such as 1000, 500MB or 2GiB".to_owned())
 }
 
-fn bytes(text: &str) -> Option<u64> {
+fn parse_bytes(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let unit = unit.strip_suffix('b').unwrap_or(unit);
     let binary = unit.strip_suffix('i').filter(|prefix| !prefix.is_empty());
-    let power = ["", "k", "m", "g", "t"].iter().position(|it| *it == binary.unwrap_or(unit))?;
+    let power = ["", "k", "m", "g", "t"].iter().position(|p| *p == binary.unwrap_or(unit))?;
     let factor = u128::pow(if binary.is_some() { 1024 } else { 1000 }, power as u32);
     let number = number.trim_end();
     let (whole, fraction) = number.split_once('.').filter(|_| power > 0).unwrap_or((number, ""));
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decimal_and_binary_units_are_exact() {
+    fn parses_decimal_and_binary_units() {
         for (text, expected) in [
             ("0", 0),
             ("18446744073709551615", u64::MAX),

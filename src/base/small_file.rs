@@ -9,7 +9,7 @@ use std::{
 
 use crate::text_encoding;
 
-const MEBIBYTES_MAX: u64 = 16;
+const SIZE_MAX_MIB: u64 = 16;
 
 /// # Errors
 /// Fails if the file is unreadable or too large.
@@ -22,10 +22,10 @@ pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
 /// # Errors
 /// See [`read`].
 pub fn read_from(source: impl Read) -> io::Result<Vec<u8>> {
-    let (mut bytes, limit) = (Vec::new(), MEBIBYTES_MAX << 20);
+    let (mut bytes, limit) = (Vec::new(), SIZE_MAX_MIB << 20);
     if source.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit {
-        let why = format!("the file is too large: more than {MEBIBYTES_MAX} MiB");
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+        let msg = format!("the file is too large: more than {SIZE_MAX_MIB} MiB");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, msg));
     }
     Ok(bytes)
 }
@@ -36,7 +36,7 @@ pub fn read_from(source: impl Read) -> io::Result<Vec<u8>> {
 /// Fails like [`read`], or if the encoding is invalid.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     text_encoding::decode(&read(path)?)
-        .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+        .map_err(|msg| io::Error::new(io::ErrorKind::InvalidData, msg))
 }
 
 /// Reads a PEM file as UTF-8 without a BOM. Other data is returned as is, for the parser to reject.
@@ -53,12 +53,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_without_an_end_is_refused() {
+    fn rejects_endless_input() {
         assert_eq!(read_from(io::repeat(0)).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
     }
 
     #[test]
-    fn a_pem_file_in_utf_16_is_read() {
+    fn reads_utf16_pem() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, b"\xff\xfe-\0B\0").unwrap();
         assert_eq!(read_pem(&file).unwrap(), b"-B");

@@ -23,13 +23,13 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-pub use export::{Destination, ExportError, Exporter};
+pub use export::{ExportConfig, ExportError, Exporter};
 pub use histogram::Histogram;
 use line::LineFormat;
 pub use line::now;
-pub use metrics::{METERS, Meters, Peer as PeerMeter, TenantMeters, Watched};
+pub use metrics::{METRICS, Metrics, PeerMetrics, TenantMetrics, WatchSendKind};
 pub use sinks::OpenError;
-use sinks::{Shared, Sinks};
+use sinks::{SinkAdapter, Sinks};
 
 /// Logging configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,7 +106,7 @@ impl Level {
 }
 
 /// The process-wide outputs, for lines that bypass the subscriber.
-static LINES: OnceLock<(Arc<Sinks>, Format)> = OnceLock::new();
+static SINKS: OnceLock<(Arc<Sinks>, Format)> = OnceLock::new();
 
 /// Initializes logging, trace export if configured, and a panic hook that aborts the process. Call
 /// once per process.
@@ -117,20 +117,20 @@ static LINES: OnceLock<(Arc<Sinks>, Format)> = OnceLock::new();
 /// Fails if an output cannot be opened.
 pub fn start(options: &Options, traces: Option<&Exporter>) -> Result<(), OpenError> {
     let sinks = Arc::new(Sinks::open(options)?);
-    let _ = LINES.set((sinks.clone(), options.format));
-    let lines = subscriber(options.level, options.format, Shared(sinks));
-    lines.with(traces.map(Exporter::layer)).init();
+    let _ = SINKS.set((sinks.clone(), options.format));
+    let logger = subscriber(options.level, options.format, SinkAdapter(sinks));
+    logger.with(traces.map(Exporter::layer)).init();
     panic::set_hook(Box::new(|info| {
         let caller = info.location().map_or_else(
             || "unknown".to_owned(),
             |location| line::caller(location.file(), location.line()),
         );
         if crate::panics::is_contained() {
-            METERS.care.panics.inc();
-            let message = format!("panic in a background job: {}", text(info.payload()));
+            METRICS.admin.panics.inc();
+            let message = format!("panic in a background job: {}", panic_message(info.payload()));
             return write("error", &caller, &message, &Map::new());
         }
-        last_line(&caller, &format!("panic: {}", text(info.payload())), Map::new());
+        log_fatal(&caller, &format!("panic: {}", panic_message(info.payload())), Map::new());
         // Abort: the panicked task's work is half done, and its waiters would hang forever. The
         // Raft log is crash-safe.
         std::process::abort();
@@ -140,28 +140,28 @@ pub fn start(options: &Options, traces: Option<&Exporter>) -> Result<(), OpenErr
 
 /// Formats the time `ago` before now as a log timestamp.
 pub fn time_before(ago: std::time::Duration) -> String {
-    line::written(std::time::SystemTime::now().checked_sub(ago))
+    line::timestamp(std::time::SystemTime::now().checked_sub(ago))
 }
 
 /// Logs at level `fatal`. The caller must exit the process.
 #[track_caller]
 pub fn fatal(message: &str, fields: Map<String, Value>) {
-    last_line(&here(), message, fields);
+    log_fatal(&call_site(), message, fields);
 }
 
 /// Logs a line regardless of the configured level. Uses stderr before [`start`] is called.
 #[track_caller]
-pub fn say(level: &str, message: &str, fields: &Map<String, Value>) {
-    write(level, &here(), message, fields);
+pub fn log_always(level: &str, message: &str, fields: &Map<String, Value>) {
+    write(level, &call_site(), message, fields);
 }
 
 #[track_caller]
-fn here() -> String {
+fn call_site() -> String {
     let location = panic::Location::caller();
     line::caller(location.file(), location.line())
 }
 
-fn last_line(caller: &str, message: &str, mut fields: Map<String, Value>) {
+fn log_fatal(caller: &str, message: &str, mut fields: Map<String, Value>) {
     let trace = Backtrace::capture();
     if trace.status() == BacktraceStatus::Captured {
         fields.insert("stacktrace".to_owned(), Value::String(trace.to_string()));
@@ -171,18 +171,18 @@ fn last_line(caller: &str, message: &str, mut fields: Map<String, Value>) {
 
 fn write(level: &str, caller: &str, message: &str, fields: &Map<String, Value>) {
     let stderr;
-    let (sinks, format) = match LINES.get() {
+    let (sinks, format) = match SINKS.get() {
         Some((sinks, format)) => (sinks.as_ref(), *format),
         None => {
             stderr = Sinks::stderr();
             (&stderr, Format::Json)
         }
     };
-    let line = line::line(format, level, &now(), caller, message, fields);
+    let line = line::render(format, level, &now(), caller, message, fields);
     sinks.write(level, line.as_bytes());
 }
 
-fn text(payload: &dyn std::any::Any) -> &str {
+fn panic_message(payload: &dyn std::any::Any) -> &str {
     payload
         .downcast_ref::<&str>()
         .copied()
@@ -198,20 +198,20 @@ fn subscriber<W>(
 where
     W: for<'a> tracing_subscriber::fmt::MakeWriter<'a> + Send + Sync + 'static,
 {
-    let own = level.filter();
+    let filter = level.filter();
     // openraft warns on every attempt to reach an unreachable member; the transport logs it once.
     let targets = Targets::new()
-        .with_target("orrery", own)
-        .with_target("openraft", own.min(LevelFilter::ERROR))
+        .with_target("orrery", filter)
+        .with_target("openraft", filter.min(LevelFilter::ERROR))
         // openraft's API logs an error for every call after shutdown, even a clean one. Callers
         // receive that error, and the member logs the cause of an unexpected shutdown.
         .with_target("openraft::raft", LevelFilter::OFF)
-        .with_default(own.min(LevelFilter::WARN));
-    let lines = tracing_subscriber::fmt::layer()
+        .with_default(filter.min(LevelFilter::WARN));
+    let logger = tracing_subscriber::fmt::layer()
         .with_writer(writer)
         .fmt_fields(JsonFields::new())
         .event_format(LineFormat(format));
-    tracing_subscriber::registry().with(lines.with_filter(targets))
+    tracing_subscriber::registry().with(logger.with_filter(targets))
 }
 
 impl fmt::Display for Level {

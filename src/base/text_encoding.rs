@@ -7,33 +7,33 @@
 /// Fails with the message of Go's YAML parser if the encoding is invalid.
 pub fn decode(bytes: &[u8]) -> Result<String, &'static str> {
     match bytes {
-        [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf_8(rest),
-        _ => utf_8(bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest),
+        _ => decode_utf8(bytes),
     }
 }
 
 /// Strips the BOM and surrounding whitespace from a key or token file. Binary data is unchanged.
-pub fn secret(file: &[u8]) -> Vec<u8> {
+pub fn trim_secret(file: &[u8]) -> Vec<u8> {
     decode(file).as_ref().map_or(file, |text| text.as_bytes().trim_ascii()).to_vec()
 }
 
-fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, &'static str> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, &'static str> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     if !rest.is_empty() {
         return Err("incomplete UTF-16 character");
     }
     let characters = char::decode_utf16(pairs.iter().copied().map(unit));
-    characters.collect::<Result<String, _>>().map_err(|wrong| match wrong.unpaired_surrogate() {
+    characters.collect::<Result<String, _>>().map_err(|err| match err.unpaired_surrogate() {
         0xdc00.. => "unexpected low surrogate area",
         _ => "expected low surrogate area",
     })
 }
 
-fn utf_8(bytes: &[u8]) -> Result<String, &'static str> {
+fn decode_utf8(bytes: &[u8]) -> Result<String, &'static str> {
     let text = str::from_utf8(bytes);
-    text.map(str::to_owned).map_err(|wrong| match (wrong.error_len(), bytes[wrong.valid_up_to()]) {
+    text.map(str::to_owned).map_err(|err| match (err.error_len(), bytes[err.valid_up_to()]) {
         (None, _) => "incomplete UTF-8 octet sequence",
         (Some(_), 0x80..=0xbf | 0xf8..) => "invalid leading UTF-8 octet",
         (Some(_), _) => "invalid trailing UTF-8 octet",

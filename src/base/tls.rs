@@ -27,15 +27,15 @@ use std::{
 
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, crypto::CryptoProvider};
 
-pub use allowed_names::Allowed;
+pub use allowed_names::AllowList;
 use build::{client_config, server_config};
-pub use ca_set::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, share_a_ca};
-pub use client::{Dialling, DiallingFlags};
-pub use generate::{Authority, Usage, covers};
-pub use go_errors::words;
-pub use in_memory::Held;
+pub use ca_set::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, have_common_ca};
+pub use client::{DialFlags, DialTls};
+pub use generate::{CertificateAuthority, Usage, covers_hosts};
+pub use go_errors::go_error;
+pub use in_memory::InlineTls;
 pub use key_pair::Mismatch;
-use reload::Reloading;
+use reload::Reloader;
 pub use suites::Suites;
 pub use x509::{KeyKind, PublicKey, common_name, public_key};
 
@@ -47,7 +47,7 @@ pub const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 pub enum Source {
     /// No TLS.
     None,
-    Files(Box<Files>),
+    Files(Box<TlsInfo>),
     /// Self-signed, and stored in the data directory.
     Automatic {
         years: u32,
@@ -57,23 +57,23 @@ pub enum Source {
 
 /// A certificate chain and its key, in PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pair {
+pub struct CertPair {
     pub cert: PathBuf,
     pub key: PathBuf,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Files {
+pub struct TlsInfo {
     /// The certificate presented on incoming connections.
-    pub shown: Pair,
+    pub server: CertPair,
     /// The certificate presented on outgoing connections, if different.
-    pub dialling: Option<Pair>,
+    pub client: Option<CertPair>,
     pub trust: Trust,
     /// Requires client certificates even if no CA file is configured.
     pub client_cert_auth: bool,
     /// Certificate revocation list, in DER or PEM.
-    pub revoked: Option<PathBuf>,
-    pub allowed: Allowed,
+    pub crl: Option<PathBuf>,
+    pub allowed: AllowList,
     /// Verifies a connecting peer's address against its certificate. See [`address::check`].
     pub check_address: bool,
     pub protocol: Protocol,
@@ -89,7 +89,7 @@ pub enum Trust {
     /// The operating system's CAs.
     System,
     /// No verification: connections are encrypted but not authenticated.
-    Anybody,
+    SkipVerify,
 }
 
 /// The enabled TLS versions and cipher suites.
@@ -116,7 +116,7 @@ pub struct FlagNames {
     pub client_key: &'static str,
     pub trusted_ca: &'static str,
     pub client_cert_auth: &'static str,
-    pub revoked: &'static str,
+    pub crl: &'static str,
 }
 
 impl FlagNames {
@@ -127,7 +127,7 @@ impl FlagNames {
         client_key: "client-key-file",
         trusted_ca: "trusted-ca-file",
         client_cert_auth: "client-cert-auth",
-        revoked: "client-crl-file",
+        crl: "client-crl-file",
     };
     pub const PEERS: FlagNames = FlagNames {
         cert: "peer-cert-file",
@@ -136,7 +136,7 @@ impl FlagNames {
         client_key: "peer-client-key-file",
         trusted_ca: "peer-trusted-ca-file",
         client_cert_auth: "peer-client-cert-auth",
-        revoked: "peer-crl-file",
+        crl: "peer-crl-file",
     };
 }
 
@@ -145,63 +145,63 @@ pub enum Error {
     /// Matches etcd's message.
     #[error("open {path}: {why}", path = path.display(), why = read::reason(error))]
     Read { flag: &'static str, path: PathBuf, error: std::io::Error },
-    #[error("--{flag} {path}: {what}", path = path.display())]
-    Content { flag: &'static str, path: PathBuf, what: String },
+    #[error("--{flag} {path}: {reason}", path = path.display())]
+    Content { flag: &'static str, path: PathBuf, reason: String },
     /// etcd's message, extended with the file names.
     #[error(
         "--{flag} {cert}: tls: private key does not match public key (--{key_flag} {key})",
         cert = pair.cert.display(),
         key = pair.key.display()
     )]
-    OtherKey { flag: &'static str, key_flag: &'static str, pair: Pair },
+    KeyMismatch { flag: &'static str, key_flag: &'static str, pair: CertPair },
     #[error("--{flag}: no system CA bundle found; specify a CA file")]
-    NoSystemAuthorities { flag: &'static str },
+    NoSystemCas { flag: &'static str },
     #[error("failed to generate certificate: {0}")]
-    Make(#[from] rcgen::Error),
+    Generate(#[from] rcgen::Error),
     /// The CA's files cannot be used for signing.
-    #[error("{path}: {what}", path = path.display())]
-    Authority { path: PathBuf, what: String },
+    #[error("{path}: {reason}", path = path.display())]
+    InvalidCa { path: PathBuf, reason: String },
     #[error("{path}: {error}", path = path.display())]
     Write { path: PathBuf, error: std::io::Error },
     #[error("{0}")]
-    Refused(#[from] rustls::Error),
+    Rustls(#[from] rustls::Error),
 }
 
 impl Error {
     /// Returns the responsible flag if the message does not already name it.
-    pub fn about(&self) -> Option<String> {
+    pub fn flag(&self) -> Option<String> {
         match self {
             Error::Read { flag, .. } => Some(format!("--{flag}")),
             Error::Content { .. }
-            | Error::OtherKey { .. }
-            | Error::NoSystemAuthorities { .. }
-            | Error::Make(_)
-            | Error::Authority { .. }
+            | Error::KeyMismatch { .. }
+            | Error::NoSystemCas { .. }
+            | Error::Generate(_)
+            | Error::InvalidCa { .. }
             | Error::Write { .. }
-            | Error::Refused(_) => None,
+            | Error::Rustls(_) => None,
         }
     }
 }
 
 /// TLS configuration for incoming connections. Cheap to clone.
 #[derive(Clone)]
-pub struct ServerTls(Arc<Reloading<ServerConfig>>);
+pub struct ServerTls(Arc<Reloader<ServerConfig>>);
 
 impl ServerTls {
     /// Loads the configuration. `protocols` are offered by ALPN in order of preference.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid. The error identifies the flag and file.
-    pub fn load(files: &Files, protocols: &[&[u8]]) -> Result<ServerTls, Error> {
+    pub fn load(files: &TlsInfo, protocols: &[&[u8]]) -> Result<ServerTls, Error> {
         let protocols: Vec<Vec<u8>> = protocols.iter().map(|name| name.to_vec()).collect();
-        let (mut paths, files) = (files.paths(&files.shown), files.clone());
-        paths.extend(files.dialling.iter().flat_map(|pair| [pair.cert.clone(), pair.key.clone()]));
+        let (mut paths, files) = (files.paths(&files.server), files.clone());
+        paths.extend(files.client.iter().flat_map(|pair| [pair.cert.clone(), pair.key.clone()]));
         let build = move || {
             let mut config = server_config(&files)?;
             config.alpn_protocols.clone_from(&protocols);
             Ok(config)
         };
-        Ok(ServerTls(Arc::new(Reloading::new(paths, Box::new(build))?)))
+        Ok(ServerTls(Arc::new(Reloader::new(paths, Box::new(build))?)))
     }
 
     /// Returns the configuration for the next handshake, from the last valid version of the files.
@@ -212,20 +212,20 @@ impl ServerTls {
 
 /// TLS configuration for outgoing peer connections. Cheap to clone.
 #[derive(Clone)]
-pub struct ClientTls(Arc<Reloading<ClientConfig>>);
+pub struct ClientTls(Arc<Reloader<ClientConfig>>);
 
 impl ClientTls {
     /// # Errors
     /// Fails if a file is unreadable or invalid. The error identifies the flag and file.
-    pub fn load(files: &Files, protocols: &[&[u8]]) -> Result<ClientTls, Error> {
+    pub fn load(files: &TlsInfo, protocols: &[&[u8]]) -> Result<ClientTls, Error> {
         let protocols: Vec<Vec<u8>> = protocols.iter().map(|name| name.to_vec()).collect();
-        let (paths, files) = (files.paths(files.dialled()), files.clone());
+        let (paths, files) = (files.paths(files.client_pair()), files.clone());
         let build = move || {
             let mut config = client_config(&files)?;
             config.alpn_protocols.clone_from(&protocols);
             Ok(config)
         };
-        Ok(ClientTls(Arc::new(Reloading::new(paths, Box::new(build))?)))
+        Ok(ClientTls(Arc::new(Reloader::new(paths, Box::new(build))?)))
     }
 
     /// Returns the configuration for the next handshake, from the last valid version of the files.
@@ -234,7 +234,7 @@ impl ClientTls {
     }
 }
 
-impl Files {
+impl TlsInfo {
     /// Uses a self-signed certificate for `hosts` in `dir`, generating it if missing. As in etcd,
     /// peers with such certificates do not verify each other.
     pub fn automatic(
@@ -243,31 +243,31 @@ impl Files {
         years: u32,
         protocol: Protocol,
         flags: FlagNames,
-    ) -> Result<Files, Error> {
-        let shown = generate::self_signed(dir, hosts, years)?;
-        Ok(Files {
-            shown,
-            dialling: None,
-            trust: Trust::Anybody,
+    ) -> Result<TlsInfo, Error> {
+        let server = generate::self_signed(dir, hosts, years)?;
+        Ok(TlsInfo {
+            server,
+            client: None,
+            trust: Trust::SkipVerify,
             client_cert_auth: false,
-            revoked: None,
-            allowed: Allowed::All,
+            crl: None,
+            allowed: AllowList::All,
             check_address: false,
             protocol,
             flags,
         })
     }
 
-    pub fn dialled(&self) -> &Pair {
-        self.dialling.as_ref().unwrap_or(&self.shown)
+    pub fn client_pair(&self) -> &CertPair {
+        self.client.as_ref().unwrap_or(&self.server)
     }
 
-    fn paths(&self, pair: &Pair) -> Vec<PathBuf> {
+    fn paths(&self, pair: &CertPair) -> Vec<PathBuf> {
         let mut paths = vec![pair.cert.clone(), pair.key.clone()];
         if let Trust::File(path) = &self.trust {
             paths.push(path.clone());
         }
-        paths.extend(self.revoked.clone());
+        paths.extend(self.crl.clone());
         paths
     }
 }
@@ -284,7 +284,7 @@ impl Versions {
 
 /// Returns a verifier that only checks that the server holds its certificate's private key.
 pub(crate) fn accept_any_server() -> Arc<dyn rustls::client::danger::ServerCertVerifier> {
-    Arc::new(skip_verify::Accept::new(&provider()))
+    Arc::new(skip_verify::SkipVerifier::new(&provider()))
 }
 
 fn provider() -> Arc<CryptoProvider> {

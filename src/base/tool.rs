@@ -22,7 +22,7 @@ use clap::{
 use failure::{Failure, failed};
 
 /// Formats an I/O error like Go: lowercase, without the error number.
-pub fn plain(error: &std::io::Error) -> String {
+pub fn io_message(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     text.to_lowercase()
@@ -45,23 +45,23 @@ pub enum Format {
 }
 
 #[derive(Debug)]
-pub enum Parsed<A> {
+pub enum Invocation<A> {
     /// Help text to print.
     Print(String),
     Run(A),
 }
 
 /// Parses a command line. Errors are reduced to a single line.
-pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Parsed<A>, Failure> {
+pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Invocation<A>, Failure> {
     // Otherwise usage lines would start with the first argument instead of the binary name.
     let command = A::command();
     let name = command.get_name().to_owned();
     let matches = command.bin_name(name).try_get_matches_from(arguments);
     match matches.and_then(|matches| A::from_arg_matches(&matches)) {
-        Ok(arguments) => Ok(Parsed::Run(arguments)),
+        Ok(arguments) => Ok(Invocation::Run(arguments)),
         Err(error) => match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-                Ok(Parsed::Print(error.to_string()))
+                Ok(Invocation::Print(error.to_string()))
             }
             ErrorKind::UnknownArgument => {
                 let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
@@ -72,10 +72,10 @@ pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Parsed<A>, Failure> 
                 )))
             }
             ErrorKind::InvalidSubcommand => {
-                let word = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
+                let name = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
                 Err(failed(format!(
                     "unknown command {:?}{}",
-                    word.unwrap_or_default(),
+                    name.unwrap_or_default(),
                     suggestion(&error)
                 )))
             }
@@ -95,12 +95,12 @@ pub fn suggestion(error: &clap::Error) -> String {
         .get(ContextKind::SuggestedSubcommand)
         .or(error.get(ContextKind::SuggestedArg))
     {
-        Some(ContextValue::String(one)) => Some(one),
+        Some(ContextValue::String(name)) => Some(name),
         // The most similar is last.
-        Some(ContextValue::Strings(all)) => all.last(),
+        Some(ContextValue::Strings(names)) => names.last(),
         Some(_) | None => None,
     };
-    similar.map(|word| format!("; did you mean {word:?}?")).unwrap_or_default()
+    similar.map(|name| format!("; did you mean {name:?}?")).unwrap_or_default()
 }
 
 /// Prints a tool's output and returns success, even if stdout is closed.
@@ -112,19 +112,19 @@ pub fn print(text: &str) -> ExitCode {
 }
 
 /// Resolves an executable to an absolute path, searching `PATH` for a bare name.
-pub fn find_program(named: &Path) -> Option<PathBuf> {
-    let runs = |file: &PathBuf| {
-        file.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0)
+pub fn find_binary(path: &Path) -> Option<PathBuf> {
+    let is_executable = |file: &PathBuf| {
+        file.metadata().is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
     };
-    let is_name = named.parent().is_some_and(|folder| folder.as_os_str().is_empty());
-    let found = match is_name {
+    let is_name = path.parent().is_some_and(|dir| dir.as_os_str().is_empty());
+    let file = match is_name {
         true => {
-            let folders = std::env::var_os("PATH")?;
-            std::env::split_paths(&folders).map(|folder| folder.join(named)).find(runs)
+            let dirs = std::env::var_os("PATH")?;
+            std::env::split_paths(&dirs).map(|dir| dir.join(path)).find(is_executable)
         }
-        false => Some(named.to_owned()).filter(runs),
+        false => Some(path.to_owned()).filter(is_executable),
     };
-    std::path::absolute(found?).ok()
+    std::path::absolute(file?).ok()
 }
 
 /// Returns the process's arguments, without the binary name.
@@ -133,7 +133,7 @@ pub fn arguments() -> impl Iterator<Item = OsString> {
 }
 
 /// Returns the process's environment variables.
-pub fn variables() -> impl Iterator<Item = (OsString, OsString)> {
+pub fn env_vars() -> impl Iterator<Item = (OsString, OsString)> {
     std::env::vars_os()
 }
 
@@ -141,9 +141,9 @@ pub fn variables() -> impl Iterator<Item = (OsString, OsString)> {
 ///
 /// # Errors
 /// Fails if stdin is not a terminal.
-pub fn confirm(what: &str) -> Result<bool, Failure> {
+pub fn confirm(action: &str) -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
-        return Err(failed(format!("stdin is not a terminal; pass -y to {what}")));
+        return Err(failed(format!("stdin is not a terminal; pass -y to {action}")));
     }
     eprint!("Continue? (y/n): ");
     let mut answer = String::new();
@@ -152,18 +152,18 @@ pub fn confirm(what: &str) -> Result<bool, Failure> {
 }
 
 /// Returns the file name that this process was invoked as.
-pub fn program() -> String {
+pub fn binary_name() -> String {
     let path = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 /// Raises the soft open file limit to the hard limit, as every Go binary does. Each client needs a
 /// descriptor, and the soft limit is often kept low for legacy software.
-pub fn allow_files() {
+pub fn raise_fd_limit() {
     use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
-    let raised =
-        getrlimit(RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(RLIMIT_NOFILE, most, most));
-    if let Err(error) = raised {
+    let result =
+        getrlimit(RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(RLIMIT_NOFILE, hard, hard));
+    if let Err(error) = result {
         tracing::warn!(%error, "failed to raise the open file limit");
     }
 }

@@ -33,7 +33,7 @@ impl Revision {
     pub const EMPTY_STORE: Revision = Revision(1);
 
     /// Precedes all writes. etcd accepts a compaction at 0 if the store was never compacted.
-    pub const BEFORE_ALL: Revision = Revision(0);
+    pub const ZERO: Revision = Revision(0);
 
     /// Returns `None` for zero and negative values, which mean "unset" on the wire.
     pub fn from_wire(raw: i64) -> Option<Revision> {

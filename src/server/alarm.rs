@@ -75,8 +75,8 @@ impl Alarms {
 
     /// Returns the alarms of `kind`, or all alarms if `None`.
     pub fn list(&self, kind: Option<Kind>) -> Vec<AlarmMember> {
-        let wanted = |alarm: &Alarm| kind.is_none_or(|kind| alarm.kind == kind);
-        self.iter().filter(wanted).map(Alarm::to_wire).collect()
+        let matches = |alarm: &Alarm| kind.is_none_or(|kind| alarm.kind == kind);
+        self.iter().filter(matches).map(Alarm::to_wire).collect()
     }
 
     /// Activates an alarm. Idempotent.

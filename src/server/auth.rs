@@ -11,7 +11,7 @@ mod key_set;
 mod rules;
 pub mod table;
 
-pub use rules::{Access, Asker, Rules};
+pub use rules::{Access, AuthInfo, Rules};
 
 use base::proto::authpb::User;
 
@@ -51,14 +51,14 @@ pub enum Rejection {
 pub enum Change {
     Enabled,
     Disabled,
-    TokenGiven {
+    TokenIssued {
         user: String,
         /// SHA-256 of the token's first part; the second is `index`.
         secret_digest: bytes::Bytes,
         index: u64,
     },
     /// All tokens of this user are invalidated.
-    LoggedOut(String),
+    TokensRevoked(String),
 }
 
 /// Returns whether the user can only authenticate with a certificate.

@@ -33,17 +33,17 @@ mod timeline;
 #[cfg(test)]
 mod tests;
 
-pub use access::{Access, Variables};
+pub use access::{CloudEnv, StoreConfig};
 pub use entries::{advance, for_backup};
-pub use history::{Choice, History};
-pub use inventory::Span;
-pub use name::Name;
-pub use plan::Plan;
+pub use history::{History, HistoryFilter};
+pub use inventory::RestorableRange;
+pub use name::ObjectName;
+pub use plan::RestorePlan;
 pub use prune::Retention;
-pub use replay::Restoration;
-pub use replay_range::{Goal, Stretch};
-pub use store::Target;
-pub use timeline::{End, Line, PIECES_UNDER_WAY};
+pub use replay::Restore;
+pub use replay_range::{ReplayRange, RestoreTarget};
+pub use store::BackupStore;
+pub use timeline::{BackupTimeline, INFLIGHT_CHUNKS_MAX, TimelineEnd};
 
 use crate::{
     mvcc::Head,
@@ -55,34 +55,34 @@ use base::proto::{care::Mark, mark::now_ms};
 pub enum Error {
     /// A flag, or a file that it names, is invalid.
     #[error("{0}")]
-    Setting(String),
+    Config(String),
     /// The store is unavailable; a retry may succeed.
     #[error("{0}")]
     Unreachable(String),
     #[error("{0} is missing")]
     Missing(String),
     #[error("{0} is corrupt")]
-    Damaged(String),
+    Corrupt(String),
     #[error("{0} was encrypted with another key than the one in --backup-key-file")]
-    OtherKey(String),
+    WrongKey(String),
     #[error("{0} was written by a newer release")]
-    Newer(String),
+    NewerFormat(String),
     /// The backup does not contain the requested data.
     #[error("{0}")]
-    Lacks(String),
+    NotFound(String),
     #[error("{0}")]
     Storage(#[from] storage::Error),
 }
 
 impl Error {
     /// Returns whether the error affects only one object, so that others may still be usable.
-    pub fn is_loss(&self) -> bool {
-        matches!(self, Error::Missing(_) | Error::Damaged(_))
+    pub fn is_object_lost(&self) -> bool {
+        matches!(self, Error::Missing(_) | Error::Corrupt(_))
     }
 }
 
 /// Returns a mark for `snapshot` at the current time, or `None` if no entry has been applied.
 pub fn mark(snapshot: &Snapshot) -> Result<Option<Mark>, storage::Error> {
     let (revision, unix_ms) = (Head::read(snapshot)?.revision.get(), now_ms());
-    Ok(snapshot.position()?.applied.map(|id| Mark { revision, unix_ms, ..Mark::of(id) }))
+    Ok(snapshot.position()?.applied.map(|id| Mark { revision, unix_ms, ..Mark::from_id(id) }))
 }

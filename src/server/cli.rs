@@ -20,7 +20,7 @@ use std::{ffi::OsString, process::ExitCode};
 
 use serde_json::Map;
 
-use crate::config::{self, Asked, Config};
+use crate::config::{self, Action, Config};
 use base::{
     telemetry,
     tool::{print, suggestion},
@@ -39,33 +39,34 @@ pub fn run(arguments: Vec<OsString>, other_commands: &[&'static str]) -> anyhow:
     match arguments.first().and_then(|first| first.to_str()) {
         Some("snapshot") => return snapshot::run(arguments),
         Some("version") => return version::run(arguments),
-        Some(word) if admin::WORDS.contains(&word) => return admin::run(arguments),
-        Some(word) if word.starts_with(char::is_alphabetic) => {
-            return Err(unknown_command(word, other_commands));
+        Some(name) if admin::COMMANDS.contains(&name) => return admin::run(arguments),
+        Some(name) if name.starts_with(char::is_alphabetic) => {
+            return Err(unknown_command(name, other_commands));
         }
         Some(_) | None => {}
     }
-    match Config::of_process(arguments) {
-        Ok(Asked::Print(text)) => Ok(print(&text)),
-        Ok(Asked::Serve(config, warnings)) => Ok(serve::run(*config, &warnings)),
-        Err(error) => Ok(refuse(&error)),
+    match Config::from_args(arguments) {
+        Ok(Action::Print(text)) => Ok(print(&text)),
+        Ok(Action::Serve(config, warnings)) => Ok(serve::run(*config, &warnings)),
+        Err(error) => Ok(report_config_error(&error)),
     }
 }
 
 /// Builds the error for an unknown command. The message starts with etcd's.
-fn unknown_command(word: &str, other_commands: &[&'static str]) -> anyhow::Error {
-    let names = ["help", "snapshot", "version"].iter().chain(&admin::WORDS).chain(other_commands);
-    let all = clap::Command::new("orrery").disable_help_subcommand(true);
+fn unknown_command(name: &str, other_commands: &[&'static str]) -> anyhow::Error {
+    let names =
+        ["help", "snapshot", "version"].iter().chain(&admin::COMMANDS).chain(other_commands);
+    let cli = clap::Command::new("orrery").disable_help_subcommand(true);
     let parsed =
-        all.subcommands(names.map(clap::Command::new)).try_get_matches_from(["orrery", word]);
+        cli.subcommands(names.map(clap::Command::new)).try_get_matches_from(["orrery", name]);
     let hint = parsed.err().map(|error| suggestion(&error)).filter(|hint| !hint.is_empty());
     let hint = hint.as_deref().unwrap_or("; `orrery help` lists the commands");
-    anyhow::anyhow!("{word:?} is not a valid flag or command{hint}")
+    anyhow::anyhow!("{name:?} is not a valid flag or command{hint}")
 }
 
 /// Reports a configuration error as etcd does: a malformed flag prints the usage and exits with
 /// status 2; an invalid value is logged and exits with status 1.
-fn refuse(error: &config::Error) -> ExitCode {
+fn report_config_error(error: &config::Error) -> ExitCode {
     if error.is_usage() {
         eprintln!("{error}\n{}", USAGE);
         return ExitCode::from(USAGE_EXIT);
@@ -73,13 +74,13 @@ fn refuse(error: &config::Error) -> ExitCode {
     let mut fields = Map::new();
     if let config::Error::Shadowed(variable) = error {
         fields.insert("environment-variable".to_owned(), variable.clone().into());
-        telemetry::say("fatal", &error.to_string(), &fields);
+        telemetry::log_always("fatal", &error.to_string(), &fields);
         return ExitCode::FAILURE;
     }
     fields.insert("error".to_owned(), error.to_string().into());
-    if let Some(about) = error.about() {
-        fields.insert("about".to_owned(), about.into());
+    if let Some(subject) = error.setting() {
+        fields.insert("about".to_owned(), subject.into());
     }
-    telemetry::say("warn", "failed to verify flags", &fields);
+    telemetry::log_always("warn", "failed to verify flags", &fields);
     ExitCode::FAILURE
 }

@@ -26,9 +26,9 @@ mod yaml;
 use std::path::PathBuf;
 
 pub(crate) use self::help::version;
-pub use admin::{Care, advice, is_flag};
+pub use admin::{AdminConfig, advice, is_flag};
 pub use auth::{Auth, AuthToken};
-pub use cluster::{ClusterState, Founding};
+pub use cluster::{ClusterState, InitialCluster};
 pub use consistency::Defaults;
 pub use discovery::{Discovery, Domain, Endpoint, Registry, User};
 pub use error::Error;
@@ -37,13 +37,13 @@ pub use features::{Features, Gate};
 pub use help::USAGE;
 pub use http::Http;
 pub use services::Tracing;
-pub use url::{Address, ListenUrl, Place, Url};
+pub use url::{Address, ListenUrl, Location, Url};
 pub use warning::Warning;
 
 use crate::{
-    backup::Variables,
+    backup::CloudEnv,
     membership::Labels,
-    node::{CorruptionRules, TimingRules, auto_compaction::Retention},
+    node::{CorruptionConfig, TimingPolicy, auto_compaction::Retention},
     settings::Settings,
 };
 use base::{network::Proxies, telemetry, tls};
@@ -64,7 +64,7 @@ pub struct Config {
     /// Proxies for peer connections.
     pub proxies: Proxies,
     /// The cluster that a member without data bootstraps or joins.
-    pub founding: Founding,
+    pub initial: InitialCluster,
     /// Source of the initial members, if `--initial-cluster` does not list them.
     pub discovery: Discovery,
     /// Whether `--initial-cluster-token` was set, so that it can be compared with existing data.
@@ -74,11 +74,11 @@ pub struct Config {
     pub peer_urls_are_set: bool,
     /// All numeric and boolean settings.
     pub settings: Settings,
-    pub timing: TimingRules,
+    pub timing: TimingPolicy,
     /// Auto-compaction retention; `None` if disabled.
     pub auto_compaction: Option<Retention>,
-    pub corruption: CorruptionRules,
-    pub care: Care,
+    pub corruption: CorruptionConfig,
+    pub admin: AdminConfig,
     pub features: Features,
     pub auth: Auth,
     /// Default consistency for reads that do not specify one.
@@ -101,7 +101,7 @@ pub struct Listeners {
 
 /// The action requested by the command line.
 #[derive(Debug)]
-pub enum Asked {
+pub enum Action {
     /// Print this text and exit.
     Print(String),
     Serve(Box<Config>, Vec<Warning>),
@@ -109,9 +109,9 @@ pub enum Asked {
 
 impl Config {
     /// Parses `arguments`, which exclude the binary name, and the process environment.
-    pub fn of_process(
+    pub fn from_args(
         arguments: impl IntoIterator<Item = std::ffi::OsString>,
-    ) -> Result<Asked, Error> {
+    ) -> Result<Action, Error> {
         Config::read(arguments, std::env::vars_os())
     }
 
@@ -119,17 +119,17 @@ impl Config {
     pub fn read(
         arguments: impl IntoIterator<Item = std::ffi::OsString>,
         environment: impl IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
-    ) -> Result<Asked, Error> {
+    ) -> Result<Action, Error> {
         let environment: Vec<_> = environment.into_iter().collect();
-        let proxies = proxies::of_environment(&environment);
-        let variables = Variables::of(environment.iter().cloned());
+        let proxies = proxies::from_env(&environment);
+        let env = CloudEnv::new(environment.iter().cloned());
         match raw::read(arguments, environment)? {
-            raw::Asked::Help => Ok(Asked::Print(help::help())),
-            raw::Asked::Version => Ok(Asked::Print(help::version())),
-            raw::Asked::Serve(raw) => {
+            raw::Action::Help => Ok(Action::Print(help::help())),
+            raw::Action::Version => Ok(Action::Print(help::version())),
+            raw::Action::Serve(raw) => {
                 let (mut config, warnings) = validate::check(raw)?;
-                config.care.backup.iter_mut().for_each(|it| it.variables = variables.clone());
-                Ok(Asked::Serve(Box::new(Config { proxies, ..config }), warnings))
+                config.admin.backup.iter_mut().for_each(|it| it.env = env.clone());
+                Ok(Action::Serve(Box::new(Config { proxies, ..config }), warnings))
             }
         }
     }

@@ -48,14 +48,14 @@ use tempfile::TempDir;
 use crate::{mvcc, storage};
 use base::bbolt;
 
-pub use data_dir::{LeftBehind, find};
+pub use data_dir::{EtcdDataDir, find};
 pub use digest::state_digest;
-pub use finalize::{Bump, Origin, Restored, Settled, rehouse};
+pub use finalize::{Bump, ClusterSpec, Origin, RestoreResult, reset_cluster};
 pub use inspect::{Status, hash_kv, status};
 pub use load::{Source, restore};
 pub use membership::Membership;
-pub use save::{save, save_for_any};
-pub use source_snapshot::{Overlap, Received};
+pub use save::{save, save_portable};
+pub use source_snapshot::{Overlap, SourceSnapshot};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -67,25 +67,25 @@ pub enum Error {
     Storage(#[from] storage::Error),
     #[error("{0}")]
     Mvcc(#[from] mvcc::Error),
-    #[error("bucket {bucket}: {what}")]
-    Row { bucket: &'static str, what: String },
+    #[error("bucket {bucket}: {reason}")]
+    Row { bucket: &'static str, reason: String },
     #[error("{path}: {error}", path = .path.display())]
     File { path: PathBuf, error: io::Error },
     /// Another process has the file open for writing.
     #[error("{path} is in use by another process; stop etcd first", path = .0.display())]
     InUse(PathBuf),
-    #[error("WAL file {path} is corrupt at offset {offset}: {what}", path = .path.display())]
-    Log { path: PathBuf, offset: u64, what: String },
-    #[error("the WAL in {path} {what}", path = .path.display())]
-    Gap { path: PathBuf, what: String },
-    #[error("cannot import WAL entry {index}: {what}")]
-    Entry { index: u64, what: String },
+    #[error("WAL file {path} is corrupt at offset {offset}: {reason}", path = .path.display())]
+    Log { path: PathBuf, offset: u64, reason: String },
+    #[error("the WAL in {path} {reason}", path = .path.display())]
+    Gap { path: PathBuf, reason: String },
+    #[error("cannot import WAL entry {index}: {reason}")]
+    Entry { index: u64, reason: String },
     /// etcd's member list disagrees with its Raft configuration.
     #[error(
-        "member {member:x} {what}; start etcd again, and remove that member with `etcdctl member \
+        "member {member:x} {reason}; start etcd again, and remove that member with `etcdctl member \
          remove` first"
     )]
-    Member { member: u64, what: &'static str },
+    Member { member: u64, reason: &'static str },
 }
 
 /// Creates a directory for a temporary store under `parent`. Only its owner can access it, and it

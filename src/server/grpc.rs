@@ -50,10 +50,10 @@ use self::{
     admission::CallAdmission,
     admitted_kv::AdmittedKv,
     auth::Auth,
-    consistency::Levels,
+    consistency::ReadPolicy,
     election::Election,
     header::Header,
-    interceptor::{Gate, LetIn},
+    interceptor::{AuthorizeFn, Interceptor},
     kv::Kv,
     lease::Lease,
     local_client::Services,
@@ -62,20 +62,20 @@ use self::{
     membership::Cluster,
     metrics::Proposals,
     readiness::Readiness,
-    require_leader::Leadership,
+    require_leader::LeaderMonitor,
 };
 pub use self::{
-    consistency::{Defaults, ListenerDefault},
+    consistency::{ListenerDefault, ReadDefaults},
     credentials::CommonName,
-    interceptor::ShortWay,
-    metrics::{Extent, Metrics},
+    interceptor::FastPath,
+    metrics::{Metrics, MetricsLevel},
 };
 pub(crate) use self::{
-    credentials::{for_gateway, of_call as who_calls},
+    credentials::{for_gateway, from_http as request_credentials},
     interceptor::is_grpc,
     slow_log::slow_calls,
 };
-use crate::node::{Admission, Node, Serves};
+use crate::node::{Admission, Node, ServingMode};
 use base::proto::{
     etcdserverpb::{
         auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
@@ -87,54 +87,54 @@ use base::proto::{
 
 /// The entry points to the gRPC services.
 #[derive(Clone)]
-pub struct Ways {
+pub struct GrpcRoutes {
     /// Handles any RPC.
     pub router: axum::Router,
     /// Tried before `router`.
-    pub short: Option<ShortWay>,
+    pub fast_path: Option<FastPath>,
 }
 
-impl Ways {
+impl GrpcRoutes {
     /// Traces the RPCs that their callers sample, plus `rate` per million of the rest.
-    pub fn traced(self, rate: u32) -> Ways {
-        Ways { router: trace::traced(self.router, rate), short: None }
+    pub fn traced(self, rate: u32) -> GrpcRoutes {
+        GrpcRoutes { router: trace::traced(self.router, rate), fast_path: None }
     }
 
     /// Sets a per-listener default consistency level.
-    pub fn with_default(self, default: ListenerDefault) -> Ways {
-        let short = self.short.map(|short| short.with_default(default));
-        Ways { router: self.router.layer(axum::Extension(default)), short }
+    pub fn with_default(self, default: ListenerDefault) -> GrpcRoutes {
+        let fast_path = self.fast_path.map(|fast_path| fast_path.with_default(default));
+        GrpcRoutes { router: self.router.layer(axum::Extension(default)), fast_path }
     }
 }
 
-impl From<axum::Router> for Ways {
-    fn from(router: axum::Router) -> Ways {
-        Ways { router, short: None }
+impl From<axum::Router> for GrpcRoutes {
+    fn from(router: axum::Router) -> GrpcRoutes {
+        GrpcRoutes { router, fast_path: None }
     }
 }
 
 /// Builds all services and their middleware. Cancelling `stopping` closes open streams.
-pub fn ways(
+pub fn build_routes(
     node: &Node,
-    defaults: Defaults,
+    defaults: ReadDefaults,
     metrics: &Metrics,
     stopping: CancellationToken,
-    last: &TaskTracker,
-) -> Ways {
+    cleanup: &TaskTracker,
+) -> GrpcRoutes {
     let (readiness, header) = (readiness(node), Header::new(node));
     let proposals = Proposals::new(node, metrics.clone());
     let kv = Kv {
         proposals: proposals.clone(),
         reader: node.reader.clone(),
-        passage: node.passage.clone(),
+        router: node.router.clone(),
         admission: node.admission.clone(),
         readiness: readiness.clone(),
         header: header.clone(),
-        levels: Levels::new(node, defaults),
+        policy: ReadPolicy::new(node, defaults),
         settings: node.settings,
     };
     let auth = Auth {
-        credentials: node.credentials.clone(),
+        auth: node.auth.clone(),
         proposals: proposals.clone(),
         reader: node.reader.clone(),
         admission: node.admission.clone(),
@@ -143,75 +143,82 @@ pub fn ways(
     let calls = CallAdmission { admission: node.admission.clone(), stopping: stopping.clone() };
     let lease = Lease::new(node, proposals, header.clone(), calls.clone());
     let admitted = |kv| AdmittedKv {
-        kv: Arc::new(stats::Told { kv, settings: node.settings }),
+        inner: Arc::new(stats::LoggedKv { kv, settings: node.settings }),
         calls: calls.clone(),
     };
-    let within = Kv { levels: Levels::always_strong(node), ..kv.clone() };
-    let services = Services::new(admitted(within), lease.clone(), node, last.clone());
+    let internal = Kv { policy: ReadPolicy::always_strong(node), ..kv.clone() };
+    let services = Services::new(admitted(internal), lease.clone(), node, cleanup.clone());
     let lock = Lock { services: services.clone() };
     let cluster = Cluster {
         membership: node.membership.clone(),
         admission: node.admission.clone(),
         header: header.clone(),
     };
-    let watching = watch::service(node, (&header, &kv.levels));
+    let watches = watch::service(node, (&header, &kv.policy));
     let maintenance = Maintenance::new(node, kv.proposals.clone(), header.clone());
-    let largest = node.settings.message_bytes_max();
+    let max_len = node.settings.message_bytes_max();
     let kv = Arc::new(admitted(kv));
-    let routes = Routes::new(KvServer::from_arc(kv.clone()).max_decoding_message_size(largest))
-        .add_service(watching)
-        .add_service(LeaseServer::new(lease).max_decoding_message_size(largest))
-        .add_service(AuthServer::new(auth).max_decoding_message_size(largest))
-        .add_service(ClusterServer::new(cluster).max_decoding_message_size(largest))
-        .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(largest))
-        .add_service(region::service(node, &header, largest))
+    let routes = Routes::new(KvServer::from_arc(kv.clone()).max_decoding_message_size(max_len))
+        .add_service(watches)
+        .add_service(LeaseServer::new(lease).max_decoding_message_size(max_len))
+        .add_service(AuthServer::new(auth).max_decoding_message_size(max_len))
+        .add_service(ClusterServer::new(cluster).max_decoding_message_size(max_len))
+        .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(max_len))
+        .add_service(region::service(node, &header, max_len))
         .add_service(migration::service(node, &header))
         .add_service(rate_limit::service(node, &header))
         .add_service(admin::service(node, &header))
-        .add_service(LockServer::new(lock).max_decoding_message_size(largest))
-        .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(largest))
+        .add_service(LockServer::new(lock).max_decoding_message_size(max_len))
+        .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(max_len))
         .add_service(tonic_health::server::health_reporter().1);
-    let (metrics, let_in) = (metrics.clone(), let_in(&node.admission));
-    let stopping = until_outvoted(node, &stopping, last);
-    let gate = Arc::new(Gate { readiness, settings: node.settings, metrics, let_in, stopping });
-    Ways { router: gated(routes, gate.clone()), short: Some(ShortWay::new(gate, kv)) }
+    let (metrics, authorize) = (metrics.clone(), authorizer(&node.admission));
+    let stopping = stream_shutdown(node, &stopping, cleanup);
+    let interceptor =
+        Arc::new(Interceptor { readiness, settings: node.settings, metrics, authorize, stopping });
+    GrpcRoutes {
+        router: intercepted(routes, interceptor.clone()),
+        fast_path: Some(FastPath::new(interceptor, kv)),
+    }
 }
 
 /// Returns a token that is cancelled with `stopping`, or once this member's keys are known to
 /// differ from the majority's, so that open streams close then too.
-fn until_outvoted(
+fn stream_shutdown(
     node: &Node,
     stopping: &CancellationToken,
     tasks: &TaskTracker,
 ) -> CancellationToken {
-    let (ending, care) = (stopping.child_token(), node.care.clone());
-    let outvoted = ending.clone();
-    tasks.spawn(ending.clone().run_until_cancelled_owned(async move {
-        care.outvoted().await;
-        outvoted.cancel();
+    let (token, admin) = (stopping.child_token(), node.admin.clone());
+    let trigger = token.clone();
+    tasks.spawn(token.clone().run_until_cancelled_owned(async move {
+        admin.wait_diverged().await;
+        trigger.cancel();
     }));
-    ending
+    token
 }
 
 fn readiness(node: &Node) -> Readiness {
     let (status, timing) = (node.status.clone(), node.status.clone());
     let election_timeout = move || timing.timing().election;
-    let care = node.care.clone();
-    let serves = move || if care.is_outvoted() { Serves::Diverged } else { status.serves() };
+    let admin = node.admin.clone();
+    let mode =
+        move || if admin.is_diverged() { ServingMode::Diverged } else { status.serving_mode() };
     Readiness {
-        leadership: Leadership::new(node.status.leader(), election_timeout),
-        serves: Arc::new(serves),
+        leadership: LeaderMonitor::new(node.status.leader(), election_timeout),
+        mode: Arc::new(mode),
     }
 }
 
-fn let_in(admission: &Admission) -> LetIn {
+fn authorizer(admission: &Admission) -> AuthorizeFn {
     let admission = admission.clone();
-    Arc::new(move |who, standing| {
+    Arc::new(move |creds, role| {
         let admission = admission.clone();
-        Box::pin(async move { admission.require(&who, standing).await })
+        Box::pin(async move { admission.require(&creds, role).await })
     })
 }
 
-fn gated(routes: Routes, gate: Arc<Gate>) -> axum::Router {
-    routes.into_axum_router().layer(axum::middleware::from_fn_with_state(gate, interceptor::pass))
+fn intercepted(routes: Routes, interceptor: Arc<Interceptor>) -> axum::Router {
+    routes
+        .into_axum_router()
+        .layer(axum::middleware::from_fn_with_state(interceptor, interceptor::intercept))
 }

@@ -32,23 +32,23 @@ use axum::{
 };
 
 pub use self::{
-    access::{Access, Allowed},
-    connection_limit::Places,
-    debug::Debug,
+    access::{Access, AllowList},
+    connection_limit::ConnectionLimiter,
+    debug::DebugRoutes,
     metrics::{Feature, Metrics},
-    serve::{Connections, Front, Fronts, Listener, TlsSource, serve},
+    serve::{HttpConfig, Listener, ListenerServices, ServiceSet, TlsSource, serve},
 };
 use crate::{
     grpc::version,
     membership::Versions,
-    node::{Node, VersionPage},
+    node::{Node, VersionInfo},
 };
 
 /// Options for the HTTP routes of a client URL.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub access: Access,
-    pub debug: Debug,
+    pub debug: DebugRoutes,
     /// The JSON gateway's request size limit in bytes. `None` disables the gateway.
     pub gateway_message_bytes_max: Option<usize>,
 }
@@ -57,23 +57,23 @@ pub struct Options {
 /// [`crate::grpc::build_routes`].
 pub fn router(node: &Node, grpc: &Router, metrics: Arc<Metrics>, options: Options) -> Router {
     let status = node.status.clone();
-    let pages = metrics_router(node, metrics)
-        .merge(version_page(move || status.versions()))
+    let routes = metrics_router(node, metrics)
+        .merge(version_router(move || status.versions()))
         .merge(debug::router(node, options.debug))
         .merge(if node.settings.enable_ui { ui::router(node) } else { Router::new() })
         .fallback(not_found);
     let Some(bytes) = options.gateway_message_bytes_max else {
-        return options.access.guard(pages, Arc::new(|| false));
+        return options.access.guard(routes, Arc::new(|| false));
     };
-    let credentials = node.credentials.clone();
+    let auth = node.auth.clone();
     // Fail closed if the auth state cannot be read. The RPC itself would fail too.
-    let refuses_names = move || credentials.is_enabled().unwrap_or(true);
-    let pages = pages.merge(gateway::router(grpc.clone(), bytes));
-    options.access.guard(pages, Arc::new(refuses_names))
+    let auth_enabled = move || auth.is_enabled().unwrap_or(true);
+    let routes = routes.merge(gateway::router(grpc.clone(), bytes));
+    options.access.guard(routes, Arc::new(auth_enabled))
 }
 
 /// Returns the HTTP routes of a gRPC-only URL: 404 for everything.
-pub fn no_pages() -> Router {
+pub fn empty_router() -> Router {
     Router::new().fallback(not_found)
 }
 
@@ -83,26 +83,26 @@ async fn not_found() -> Response {
 
 /// Returns the routes of a `--listen-metrics-urls` URL: health and metrics.
 pub fn metrics_router(node: &Node, metrics: Arc<Metrics>) -> Router {
-    health::pages(health::checker(node), metrics.health()).merge(metrics::page(node, metrics))
+    health::router(health::checker(node), metrics.health()).merge(metrics::router(node, metrics))
 }
 
-fn version_page(versions: impl Fn() -> Versions + Clone + Send + Sync + 'static) -> Router {
-    let page = move || async move { Json(VersionPage::new(version::SERVER, versions())) };
-    pages(Router::new().route("/version", any(page)))
+fn version_router(versions: impl Fn() -> Versions + Clone + Send + Sync + 'static) -> Router {
+    let handler = move || async move { Json(VersionInfo::new(version::SERVER, versions())) };
+    get_only(Router::new().route("/version", any(handler)))
 }
 
 /// Restricts `router` to GET. As in etcd, even HEAD is rejected.
-fn pages(router: Router) -> Router {
-    router.route_layer(middleware::from_fn(get_only))
+fn get_only(router: Router) -> Router {
+    router.route_layer(middleware::from_fn(require_get))
 }
 
-async fn get_only(request: Request, next: Next) -> Response {
+async fn require_get(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;
     }
-    let mut refusal = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n".to_owned());
-    refusal.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
-    refusal
+    let mut resp = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n".to_owned());
+    resp.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+    resp
 }
 
 /// Builds a plain text response with content sniffing disabled.

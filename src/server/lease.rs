@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::types::LeaseId;
 
-pub use expiry::{ExpiryQueue, Pace, Renewal};
+pub use expiry::{Cadence, ExpiryQueue, Renewal};
 
 /// A row of the lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

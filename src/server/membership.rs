@@ -17,7 +17,7 @@ use base::{
 };
 
 pub use base::proto::command::{Labels, Role};
-pub use timing::{Agreed, Opinion, TIMING_DEFAULT, Verdict, judge};
+pub use timing::{ClusterTiming, Retune, TIMING_DEFAULT, TimingInput, recommend_timing};
 pub use versions::Versions;
 
 /// The replicated membership state.
@@ -26,17 +26,17 @@ pub struct Members {
     /// `None` until the bootstrap command is applied.
     pub cluster: Option<ClusterId>,
     /// Previous cluster ids, oldest first. Each forced recovery assigns a new id.
-    pub former: Vec<ClusterId>,
+    pub former_ids: Vec<ClusterId>,
     /// Sorted by id.
-    pub rows: Vec<Row>,
+    pub rows: Vec<MemberRow>,
     /// Removed members as of their removal, sorted by id. Their ids can never be reused, and Raft
     /// may need the rows until its own configuration catches up.
-    pub removed: Vec<Row>,
+    pub removed: Vec<MemberRow>,
     pub versions: Versions,
     /// The highest command format that may be proposed; every member supports it.
     pub format: Format,
     /// Cluster-wide election timing; `None` while each member uses its own flags.
-    pub timing: Option<Agreed>,
+    pub timing: Option<ClusterTiming>,
     /// Members without labels are omitted.
     pub labels: BTreeMap<MemberId, Labels>,
 }
@@ -47,7 +47,7 @@ static NO_LABELS: Labels =
 
 /// A member and its internal metadata.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Row {
+pub struct MemberRow {
     pub member: Member,
     /// Generated with the member's data directory; `None` until the member publishes its
     /// attributes.
@@ -59,7 +59,7 @@ impl Members {
         table::read(rows)
     }
 
-    pub fn get(&self, id: MemberId) -> Option<&Row> {
+    pub fn get(&self, id: MemberId) -> Option<&MemberRow> {
         self.rows.iter().find(|row| row.member.id == id.0)
     }
 
@@ -68,7 +68,7 @@ impl Members {
     }
 
     /// Returns whether `id` is a member and not a learner.
-    pub fn votes(&self, id: MemberId) -> bool {
+    pub fn is_voter(&self, id: MemberId) -> bool {
         self.get(id).is_some_and(|row| !row.member.is_learner)
     }
 
@@ -79,11 +79,11 @@ impl Members {
     }
 
     /// Returns whether the member has published this incarnation (data directory).
-    pub fn knows(&self, id: MemberId, incarnation: u64) -> bool {
+    pub fn has_incarnation(&self, id: MemberId, incarnation: u64) -> bool {
         self.get(id).is_some_and(|row| row.incarnation == Some(incarnation))
     }
 
-    pub fn removed(&self, id: MemberId) -> Option<&Row> {
+    pub fn removed(&self, id: MemberId) -> Option<&MemberRow> {
         self.removed.iter().find(|row| row.member.id == id.0)
     }
 
@@ -93,7 +93,7 @@ impl Members {
 
     /// Returns the number of forced recoveries. Each discards the tail of the previous history.
     pub fn epoch(&self) -> u64 {
-        self.former.len() as u64
+        self.former_ids.len() as u64
     }
 
     /// Returns the member's labels, which are empty if it has published none.
@@ -107,8 +107,8 @@ impl Members {
     }
 
     /// Returns whether the member is a voter that stores data, and can therefore lead.
-    pub fn is_voter_with_keys(&self, id: MemberId) -> bool {
-        self.votes(id) && self.role(id) != Role::Witness
+    pub fn is_data_voter(&self, id: MemberId) -> bool {
+        self.is_voter(id) && self.role(id) != Role::Witness
     }
 
     /// Returns the member list in its API form.
@@ -133,13 +133,13 @@ pub enum Rejection {
     /// etcd: "can only promote a learner member".
     NotLearner(MemberId),
     /// The member's role is read-only, so it cannot be promoted.
-    NeverVotes(MemberId),
+    NotPromotable(MemberId),
     /// A voter published a read-only role.
-    Votes(MemberId),
+    AlreadyVoter(MemberId),
     /// All other voters are witnesses, so no voter would store data.
-    NobodyHoldsKeys,
+    NoDataVoter,
     /// The member restarted with a different data directory and may have lost its votes.
-    OtherIncarnation(MemberId),
+    WrongIncarnation(MemberId),
     /// The cluster version differs from the expected previous version.
     VersionChanged,
     /// etcd: "cluster version not found during downgrade".
@@ -153,5 +153,5 @@ pub enum Rejection {
     /// The election timing differs from the expected previous timing.
     TimingChanged,
     /// Not every member has confirmed support for the format, or a newer format is active.
-    FormatUnasked,
+    FormatUnconfirmed,
 }

@@ -5,7 +5,7 @@ pub mod prefix;
 
 use prost::Message;
 
-pub use prefix::{NamesKeys, Side};
+pub use prefix::{KeyedRequest, Side};
 
 use crate::storage::{
     Batch, Error, Rows,
@@ -30,30 +30,30 @@ pub enum Rejection {
     #[error("this standby is read-only; write at its source")]
     ReadOnly,
     #[error("users and roles must be changed at the source; the standby copies them")]
-    Users,
+    AuthChange,
     #[error("this standby no longer follows its source: {0}")]
-    Apart(String),
+    Diverged(String),
     #[error("this cluster has data of its own; only an empty cluster can become a standby")]
-    OwnData,
+    NotEmpty,
     #[error("this cluster already holds the data of {0}")]
-    OtherStandby(String),
+    OtherSource(String),
     #[error("this cluster already migrates {0} with another prefix, or without one")]
-    OtherPrefix(String),
+    PrefixMismatch(String),
     #[error(
         "keys with prefix {0} are in this cluster and all others in its source; a request cannot name both"
     )]
-    BothSides(String),
+    CrossesPrefix(String),
     #[error(
         "only supported for keys that begin with {0}; all other keys are in the source cluster"
     )]
-    Outside(String),
+    OutsidePrefix(String),
     #[error("the migration stage changed concurrently")]
-    Changed,
+    StageChanged,
     /// The change is a duplicate, or its predecessor has not been applied.
     #[error("a change from the source arrived out of order")]
-    OutOfTurn,
+    OutOfOrder,
     #[error("revision {0} of the source does not follow from the local history")]
-    Differs(i64),
+    RevisionMismatch(i64),
 }
 
 impl Connections {
@@ -74,12 +74,12 @@ impl Connections {
     /// too.
     pub fn source_ids(&self) -> [u64; 2] {
         let Standby { name, prefix, cluster_id, .. } = &self.standby;
-        let given =
-            self.named(name).filter(|_| !prefix.is_empty() && !self.standby.stage().follows());
-        [*cluster_id, given.map_or(*cluster_id, |connection| connection.cluster_id)]
+        let latest =
+            self.get(name).filter(|_| !prefix.is_empty() && !self.standby.stage().is_following());
+        [*cluster_id, latest.map_or(*cluster_id, |connection| connection.cluster_id)]
     }
 
-    pub fn named(&self, name: &str) -> Option<&Connection> {
+    pub fn get(&self, name: &str) -> Option<&Connection> {
         self.list.iter().find(|connection| connection.name == name)
     }
 }

@@ -29,9 +29,9 @@ use base::{
 
 pub use head::Head;
 pub use history::history;
-pub use index::{Live, Version, live, read_all};
-pub use range::{Pages, range};
-pub use write_txn::Edit;
+pub use index::{LiveKeys, Version, live, read_all};
+pub use range::{Pager, range};
+pub use write_txn::WriteTxn;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -79,8 +79,8 @@ impl View {
     }
 
     /// Returns the compact revision (the oldest readable one), or `None` if never compacted.
-    pub fn floor(&self) -> Option<Revision> {
-        self.head.floor
+    pub fn compact_rev(&self) -> Option<Revision> {
+        self.head.compact_rev
     }
 
     /// Returns the underlying snapshot, for reading other tables consistently with the keys.
@@ -95,8 +95,8 @@ impl View {
     }
 
     /// Starts a paginated Range. Read the pages with [`View::next_page`].
-    pub fn pages(&self, request: &RangeRequest) -> Result<Pages, Error> {
-        Pages::new(&self.snapshot, self.head, request)
+    pub fn pages(&self, request: &RangeRequest) -> Result<Pager, Error> {
+        Pager::new(&self.snapshot, self.head, request)
     }
 
     /// Returns the next page of a Range started on this or an earlier view. The page is empty only
@@ -104,8 +104,8 @@ impl View {
     ///
     /// # Errors
     /// Returns [`Error::Compacted`] if the Range's revision is no longer readable.
-    pub fn next_page(&self, pages: &mut Pages) -> Result<Vec<KeyValue>, Error> {
-        self.head.readable(pages.at().get())?;
+    pub fn next_page(&self, pages: &mut Pager) -> Result<Vec<KeyValue>, Error> {
+        self.head.resolve(pages.rev().get())?;
         pages.next(&self.snapshot)
     }
 
@@ -131,14 +131,18 @@ impl View {
 
     /// Computes HashKV at `to` as it was before the compaction to `to`, when the compact revision
     /// was `from`. Valid only while nothing above `from` has been physically removed.
-    pub fn hash_before(&self, from: Option<Revision>, to: Revision) -> Result<HashKv, Error> {
-        hash::hash_before(&self.snapshot, from, to)
+    pub fn compaction_hash(&self, from: Option<Revision>, to: Revision) -> Result<HashKv, Error> {
+        hash::compaction_hash(&self.snapshot, from, to)
     }
 
     /// Computes the hash at `revision` as if the store were compacted at `compact_rev`. Returns
     /// `None` if the store is compacted further or does not have the revision.
-    pub fn hash_as_if(&self, floor: Option<Revision>, revision: i64) -> Result<Option<u32>, Error> {
-        hash::hash_as_if(&self.snapshot, self.head, floor, revision)
+    pub fn hash_compacted(
+        &self,
+        compact_rev: Option<Revision>,
+        revision: i64,
+    ) -> Result<Option<u32>, Error> {
+        hash::hash_compacted(&self.snapshot, self.head, compact_rev, revision)
     }
 
     /// Returns the events in `ranges` starting at revision `from`, oldest first and without
@@ -161,12 +165,12 @@ impl View {
 
     /// Returns the version of `key` that was live just before `revision`, or `None` if there was
     /// none or it is compacted. Used for watch events.
-    pub fn before(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, Error> {
-        let Some(at) = revision.previous() else { return Ok(None) };
-        if self.head.floor.is_some_and(|floor| at < floor) {
+    pub fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, Error> {
+        let Some(rev) = revision.previous() else { return Ok(None) };
+        if self.head.compact_rev.is_some_and(|compact_rev| rev < compact_rev) {
             return Ok(None);
         }
-        match index::live(&self.snapshot, key, at)? {
+        match index::live(&self.snapshot, key, rev)? {
             Some(version) => Ok(Some(version.read(&self.snapshot)?)),
             None => Ok(None),
         }

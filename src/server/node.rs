@@ -32,41 +32,41 @@ pub(crate) mod status;
 mod uncancelled;
 pub(crate) mod version;
 
-pub use admin::Care;
+pub use admin::Admin;
 pub use admission::{Admissible, Admission, Permit};
-pub use auth::{Credentials, Standing, Who};
-pub use bootstrap::start::Running;
-pub use election::timing::TimingRules;
+pub use auth::{Authenticator, PresentedCredentials, RequiredRole};
+pub use bootstrap::start::RunningNode;
+pub use election::timing::TimingPolicy;
 pub use error::Error;
-pub use integrity::corruption::{CorruptionRules, Inconsistent};
+pub use integrity::corruption::{CorruptionConfig, Inconsistent};
 pub use lease::{Leases, TimeToLive};
 pub use membership::Membership;
-pub use membership::peer_address::Advertised;
-pub use migration::{Clusters, Passage};
+pub use membership::peer_address::AdvertisedUrls;
+pub use migration::{Migrations, RequestRouter};
 pub use options::Options;
 pub use proposal::Proposer;
 pub use proposal::operation::Operation;
-pub use quota::Space;
-pub use rate_limit::{Charge, Lane, Method, Payer, Priced, Throughput};
+pub use quota::Quota;
+pub use rate_limit::{Charge, Method, Payer, Priority, RateLimiter, RequestCost};
 pub use read::consistency::Consistency;
-pub use read::staleness::Bound;
-pub use read::{Fresh, Freshness, Reader};
-pub use recovery::{NotRecovered, Survivors};
+pub use read::staleness::StalenessBound;
+pub use read::{Freshness, ReadView, Reader};
+pub use recovery::{QuorumRecovery, RecoveryError};
 pub use region::Regions;
-pub use snapshot::{Chunk, Saved, Saver};
-pub use status::{Serves, Status, StatusHandle};
+pub use snapshot::{Chunk, SnapshotExporter, SnapshotFile};
+pub use status::{ServingMode, Status, StatusHandle};
 pub(crate) use uncancelled::uncancelled;
-pub use version::VersionPage;
+pub use version::VersionInfo;
 pub use version::downgrade::Downgrades;
-pub use version::format_upgrade::FormatKeeper;
+pub use version::format_upgrade::FormatUpgrader;
 
 pub use crate::membership::{Labels, Role};
 use crate::settings::Settings;
 pub(crate) use crate::storage::{
     metering::{Meter, measure},
-    yield_cpu,
+    yielding,
 };
-pub use crate::watch::{Counts as WatchCounts, Session as WatchSession, WatchHub};
+pub use crate::watch::{Session as WatchSession, WatchHub, WatchStats as WatchCounts};
 use base::{proto::region::Recovery, types::Identity};
 
 /// The authenticated user of a request; anonymous while auth is disabled.
@@ -80,17 +80,17 @@ pub struct Caller {
 
 /// The reason a member shut itself down.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum ExitReason {
     /// The member was removed from the cluster.
     Removed,
     /// The cluster knows the member by a data directory that has been lost or replaced.
     DataLost,
     /// The member's data is corrupt, and quorum holds without it until it rejoins.
-    Damaged,
+    Corrupt,
     /// The member's data has diverged from the cluster's history and must not be used again.
     Diverged(String),
     /// A forced recovery formed a new cluster without this member.
-    LeftOut,
+    Excluded,
     /// The member must restart to complete a forced recovery.
     Recovering(Recovery),
     /// Raft hit a fatal error.
@@ -110,17 +110,17 @@ pub struct Node {
     pub leases: Leases,
     pub membership: Membership,
     pub regions: Regions,
-    pub survivors: Survivors,
+    pub recovery: QuorumRecovery,
     pub downgrades: Downgrades,
-    pub saver: Saver,
+    pub exporter: SnapshotExporter,
     pub status: StatusHandle,
-    pub space: Space,
-    pub credentials: Credentials,
+    pub quota: Quota,
+    pub auth: Authenticator,
     pub admission: Admission,
     /// Routes client writes and lease requests.
-    pub passage: Passage,
-    pub clusters: Clusters,
-    pub throughput: Throughput,
-    pub formats: FormatKeeper,
-    pub care: Care,
+    pub router: RequestRouter,
+    pub migrations: Migrations,
+    pub rate_limiter: RateLimiter,
+    pub formats: FormatUpgrader,
+    pub admin: Admin,
 }

@@ -50,24 +50,24 @@ use openraft::{
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-pub use applied::Applied;
-pub(crate) use apply::decode_logged;
-pub use apply::{Content, Notice, Origin, Outcome, Outlet};
+pub use applied::ApplyProgress;
+pub(crate) use apply::decode_entry;
+pub use apply::{ApplyEvent, ApplyListener, EntryType, Outcome, ProposalId};
 pub use clock::WallClock;
 pub use divergence::Divergence;
-pub use force_new_cluster::{FORCED_ENTRIES, Forced, force_new_cluster};
-pub use formats::{Formats, Note};
+pub use force_new_cluster::{FORCED_ENTRIES, ForceResult, force_new_cluster};
+pub use formats::{Formats, PersistFormat};
 pub use frame::PAYLOAD_BYTES_MAX;
-pub(crate) use handler::Answering;
-pub use incoming::Incoming;
+pub(crate) use handler::RaftHandler;
+pub use incoming::RaftService;
 pub use leadership::Leadership;
 pub use proposal::ProposeError;
-pub use read_index::{Held, ReadError};
-pub use start::{FirstElection, Parts, StartError};
-pub use terms::Terms;
-pub use time_index::Timeline;
+pub use read_index::{ReadError, VoteReport};
+pub use start::{FirstElection, RaftDeps, StartError};
+pub use terms::TermIndex;
+pub use time_index::RevisionTimeIndex;
 pub use transport::{PeerError, Peers};
-pub use type_config::founding_membership;
+pub use type_config::initial_membership;
 pub use workers::{Threads, Workers};
 
 use apply::ApplyHandle;
@@ -76,8 +76,8 @@ use base::{sync::watch, types::MemberId};
 use election::campaign::Candidacy;
 pub(crate) use election::campaign::Follower;
 pub(crate) use history_check::HistoryCheck;
-use snapshot::outgoing::Pictures;
-use supervisor::{Call, Runs};
+use snapshot::outgoing::OutgoingSnapshots;
+use supervisor::{RaftGuard, RaftSupervisor};
 use type_config::{TypeConfig, openraft_index};
 
 type OpenRaft = openraft::Raft<TypeConfig, ApplyHandle>;
@@ -86,31 +86,31 @@ type MetricsReceiver = WatchReceiverOf<TypeConfig, OpenMetrics>;
 
 /// Handle to the local Raft node. Cheap to clone.
 #[derive(Clone)]
-pub struct Raft(Arc<Shared>);
+pub struct Raft(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     id: MemberId,
-    runs: Runs,
+    supervisor: RaftSupervisor,
     leadership: watch::Receiver<Leadership>,
     leader: watch::Receiver<Option<MemberId>>,
     /// See [`Raft::participants`].
     participants: watch::Receiver<BTreeSet<MemberId>>,
-    applied: Applied,
+    applied: ApplyProgress,
     peers: Peers,
-    pictures: Pictures,
-    snapshots_received: TaskTracker,
+    snapshots: OutgoingSnapshots,
+    snapshot_tasks: TaskTracker,
     candidacy: Candidacy,
     history: HistoryCheck,
-    heard: leadership::Heard,
-    silence: election::failure_detector::Silence,
-    log: base::log::Meter,
-    kept: log_store::Kept,
+    contact: leadership::LeaderContact,
+    detector: election::failure_detector::FailureDetector,
+    log: base::log::LogReader,
+    retention: log_store::BackupRetentionPoint,
     clock: WallClock,
 }
 
 /// Maximum lag, in entries, at which a learner may become a voter without noticeably delaying
 /// commits.
-pub(crate) const CAUGHT_UP_WITHIN: u64 = 1024;
+pub(crate) const PROMOTE_LAG_MAX: u64 = 1024;
 
 impl Raft {
     pub fn id(&self) -> MemberId {
@@ -124,7 +124,7 @@ impl Raft {
     /// Fails if Raft has stopped.
     pub async fn initialize(&self, members: &[MemberId]) -> Result<(), ReadError> {
         let members: BTreeSet<u64> = members.iter().map(|id| id.0).collect();
-        match self.open().await.initialize(members).await {
+        match self.acquire().await.initialize(members).await {
             Ok(()) => Ok(()),
             Err(error) if error.fatal().is_some() => Err(ReadError::Stopped),
             // Already initialized.
@@ -133,30 +133,30 @@ impl Raft {
     }
 
     /// Acquires the current openraft instance for one call.
-    async fn open(&self) -> Call {
-        self.0.runs.call().await
+    async fn acquire(&self) -> RaftGuard {
+        self.0.supervisor.acquire().await
     }
 
     /// Returns the active heartbeat interval and election timeout.
     pub fn timing(&self) -> Timing {
-        self.0.runs.timing()
+        self.0.supervisor.timing()
     }
 
     /// Adds 2 election timeouts to `time`, so that a timeout outlasts a leader change.
-    pub fn with_elections(&self, time: Duration) -> Duration {
+    pub fn plus_failover(&self, time: Duration) -> Duration {
         time + self.timing().election * 2
     }
 
     /// Returns the typical round-trip time to the most distant voter, if known.
-    pub(crate) fn longest_round_trip(&self) -> Option<Duration> {
+    pub(crate) fn max_voter_rtt(&self) -> Option<Duration> {
         self.voters().into_iter().filter_map(|id| self.0.peers.round_trip(id)).max()
     }
 
     /// Switches to `timing` unless this member leads other voters or a snapshot transfer is in
     /// progress, which the restart would abort. Returns whether `timing` is active.
-    pub(crate) async fn adopt(&self, timing: Timing) -> bool {
-        let leads = *self.0.leader.borrow() == Some(self.0.id) && self.voters().len() > 1;
-        if !leads && !self.is_sending_snapshot() && self.0.snapshots_received.is_empty() {
+    pub(crate) async fn try_set_timing(&self, timing: Timing) -> bool {
+        let is_leader = *self.0.leader.borrow() == Some(self.0.id) && self.voters().len() > 1;
+        if !is_leader && !self.is_sending_snapshot() && self.0.snapshot_tasks.is_empty() {
             self.restart(timing).await;
         }
         self.timing() == timing
@@ -164,7 +164,7 @@ impl Raft {
 
     /// Restarts openraft with `timing` once in-flight calls have completed. New calls wait.
     pub(crate) async fn restart(&self, timing: Timing) {
-        self.0.runs.replace(timing).await;
+        self.0.supervisor.replace(timing).await;
     }
 
     /// Subscribes to the current leader and term.
@@ -178,12 +178,12 @@ impl Raft {
     }
 
     /// Returns whether this member is the leader.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.0.leadership.borrow().leader == Some(self.0.id)
     }
 
     /// Returns this member's apply progress.
-    pub fn applied(&self) -> &Applied {
+    pub fn applied(&self) -> &ApplyProgress {
         &self.0.applied
     }
 
@@ -191,12 +191,12 @@ impl Raft {
     pub fn committed_index(&self) -> u64 {
         let committed =
             |metrics: &OpenMetrics| metrics.local_committed.as_ref().map(openraft_index);
-        self.look(committed).unwrap_or(0).max(self.0.applied.index())
+        self.with_metrics(committed).unwrap_or(0).max(self.0.applied.index())
     }
 
     /// Returns whether Raft has stopped, by shutdown or by a fatal error.
     pub fn is_stopped(&self) -> bool {
-        self.0.runs.is_ended()
+        self.0.supervisor.is_stopped()
     }
 
     /// Waits until Raft has stopped, and returns the reason.
@@ -204,11 +204,11 @@ impl Raft {
         // The metrics change several times per write. The leadership channel rarely changes, and
         // closes when Raft stops.
         let _ = self.leadership().wait_for(|_| false).await;
-        let ended = |metrics: &OpenMetrics| {
+        let fatal = |metrics: &OpenMetrics| {
             let reason = metrics.running_state.as_ref().err()?;
             self.is_stopped().then(|| reason.to_string())
         };
-        self.until(ended).await.unwrap_or_else(|| "Raft has stopped".into())
+        self.wait_metrics(fatal).await.unwrap_or_else(|| "Raft has stopped".into())
     }
 
     /// Waits until Raft stops or a log write fails, and returns the reason; the member must then
@@ -217,7 +217,7 @@ impl Raft {
         /// Lets openraft report the failure first, with the entry, if it was awaiting the write.
         const GRACE: Duration = Duration::from_millis(500);
         let log = async {
-            let error = self.0.log.failed().await;
+            let error = self.0.log.wait_failure().await;
             tokio::time::sleep(GRACE).await;
             format!("failed to write the Raft log: {error}")
         };
@@ -231,7 +231,7 @@ impl Raft {
     /// Waits until this member's data is found to diverge from the cluster's history. By then it
     /// has stopped voting and accepting entries, and it must exit.
     pub async fn diverged(&self) -> Divergence {
-        self.0.history.divergence().await
+        self.0.history.wait_diverged().await
     }
 
     /// Returns the checker behind [`Raft::diverged`].
@@ -241,7 +241,7 @@ impl Raft {
 
     /// Returns the voters of the latest membership, including both halves of a joint configuration.
     pub fn voters(&self) -> BTreeSet<MemberId> {
-        self.look(|metrics| metrics.membership_config.voter_ids().map(MemberId).collect())
+        self.with_metrics(|metrics| metrics.membership_config.voter_ids().map(MemberId).collect())
     }
 
     /// Subscribes to the members whose messages are accepted: those in the last applied membership,
@@ -252,41 +252,46 @@ impl Raft {
 
     /// Returns whether `members` form a quorum.
     pub(crate) fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
-        let among = |voters: &BTreeSet<u64>| {
+        let count = |voters: &BTreeSet<u64>| {
             voters.iter().filter(|voter| members.contains(&MemberId(**voter))).count()
         };
-        self.look(|metrics| {
+        self.with_metrics(|metrics| {
             let mut sets = metrics.membership_config.membership().get_joint_config().iter();
-            sets.all(|voters| among(voters) * 2 > voters.len())
+            sets.all(|voters| count(voters) * 2 > voters.len())
         })
     }
 
     /// Returns how long this member has been without a leader.
     pub(crate) fn leaderless_for(&self) -> Duration {
-        self.0.heard.leaderless_for()
+        self.0.contact.leaderless_for()
     }
 
     /// Returns whether the membership is a joint configuration.
     pub(crate) fn is_joint(&self) -> bool {
-        self.look(|metrics| metrics.membership_config.membership().get_joint_config().len() > 1)
+        self.with_metrics(|metrics| {
+            metrics.membership_config.membership().get_joint_config().len() > 1
+        })
     }
 
     /// Returns whether this member is a voter.
     pub fn is_voter(&self) -> bool {
-        self.look(|metrics| metrics.membership_config.voter_ids().any(|id| id == self.0.id.0))
+        self.with_metrics(|metrics| {
+            metrics.membership_config.voter_ids().any(|id| id == self.0.id.0)
+        })
     }
 
     pub fn learners(&self) -> BTreeSet<MemberId> {
         let learners = |metrics: &OpenMetrics| {
             metrics.membership_config.membership().learner_ids().map(MemberId).collect()
         };
-        self.look(learners)
+        self.with_metrics(learners)
     }
 
     /// Returns whether the learner has 90% of the leader's log, as etcd requires for promotion, or
     /// `None` if this member is not the leader.
     pub fn learner_is_ready(&self, id: MemberId) -> Option<bool> {
-        let (last, matched) = self.look(|metrics| (metrics.last_log_index, matched(metrics)));
+        let (last, matched) =
+            self.with_metrics(|metrics| (metrics.last_log_index, matched(metrics)));
         let (last, matched) = (last.unwrap_or(0), matched?.get(&id).copied().flatten());
         Some(matched.is_some_and(|matched| matched.saturating_mul(10) >= last.saturating_mul(9)))
     }
@@ -294,9 +299,10 @@ impl Raft {
     /// Returns the members that are close enough to the leader's log to vote. Empty if this member
     /// is not the leader.
     pub(crate) fn caught_up(&self) -> BTreeSet<MemberId> {
-        let (last, matched) = self.look(|metrics| (metrics.last_log_index, matched(metrics)));
+        let (last, matched) =
+            self.with_metrics(|metrics| (metrics.last_log_index, matched(metrics)));
         let (last, Some(matched)) = (last.unwrap_or(0), matched) else { return BTreeSet::new() };
-        let near = |index: &Option<u64>| index.is_some_and(|at| at + CAUGHT_UP_WITHIN >= last);
+        let near = |index: &Option<u64>| index.is_some_and(|i| i + PROMOTE_LAG_MAX >= last);
         matched.into_iter().filter(|(_, index)| near(index)).map(|(id, _)| id).collect()
     }
 
@@ -304,17 +310,17 @@ impl Raft {
     ///
     /// # Errors
     /// Fails if this member is not the leader, or another change is in progress.
-    pub async fn add_learner(&self, id: MemberId) -> Result<(), ChangeFailed> {
-        let run = self.open().await.leave();
-        let added = run.open.add_learner(id.0, EmptyNode {}, false).await;
-        added.map(drop).map_err(|error| ChangeFailed(error.to_string()))
+    pub async fn add_learner(&self, id: MemberId) -> Result<(), ChangeError> {
+        let instance = self.acquire().await.release();
+        let added = instance.raft.add_learner(id.0, EmptyNode {}, false).await;
+        added.map(drop).map_err(|error| ChangeError(error.to_string()))
     }
 
     /// Promotes a learner and waits for the change to commit.
     ///
     /// # Errors
     /// Fails if this member is not the leader, or another change is in progress.
-    pub async fn add_voter(&self, id: MemberId) -> Result<(), ChangeFailed> {
+    pub async fn add_voter(&self, id: MemberId) -> Result<(), ChangeError> {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id.0]))).await
     }
 
@@ -322,7 +328,7 @@ impl Raft {
     ///
     /// # Errors
     /// Fails if this member is not the leader, or another change is in progress.
-    pub async fn remove(&self, id: MemberId) -> Result<(), ChangeFailed> {
+    pub async fn remove(&self, id: MemberId) -> Result<(), ChangeError> {
         let ids = BTreeSet::from([id.0]);
         if self.voters().contains(&id) {
             self.change(ChangeMembers::RemoveVoters(ids)).await
@@ -336,8 +342,8 @@ impl Raft {
     /// Raft stops first.
     ///
     /// A member does not wait to apply its own removal, which the remaining members commit.
-    pub(crate) async fn until_voter(&self, id: MemberId, votes: bool) -> Option<()> {
-        self.until(|metrics| {
+    pub(crate) async fn wait_voter_status(&self, id: MemberId, votes: bool) -> Option<()> {
+        self.wait_metrics(|metrics| {
             let (membership, applied) = (&metrics.membership_config, metrics.last_applied.as_ref());
             let is_applied = applied >= membership.log_id().as_ref() || (id == self.0.id && !votes);
             let is_joint = membership.membership().get_joint_config().len() > 1;
@@ -352,14 +358,14 @@ impl Raft {
     ///
     /// # Errors
     /// Fails if this member is not the leader, or another change is in progress.
-    pub(crate) async fn finish_change(&self) -> Result<(), ChangeFailed> {
+    pub(crate) async fn leave_joint(&self) -> Result<(), ChangeError> {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
-    async fn change(&self, change: ChangeMembers<u64, EmptyNode>) -> Result<(), ChangeFailed> {
-        let run = self.open().await.leave();
-        let changed = run.open.change_membership(change, false).await;
-        changed.map(drop).map_err(|error| ChangeFailed(error.to_string()))
+    async fn change(&self, change: ChangeMembers<u64, EmptyNode>) -> Result<(), ChangeError> {
+        let instance = self.acquire().await.release();
+        let changed = instance.raft.change_membership(change, false).await;
+        changed.map(drop).map_err(|error| ChangeError(error.to_string()))
     }
 
     /// Transfers leadership to voter `to` once it has caught up, and waits until it is the leader.
@@ -371,72 +377,72 @@ impl Raft {
         &self,
         to: MemberId,
         timeout: Duration,
-    ) -> Result<(), ChangeFailed> {
+    ) -> Result<(), ChangeError> {
         if self.0.peers.connected(to).is_none() {
-            return Err(ChangeFailed(format!("{to} is not connected")));
+            return Err(ChangeError(format!("{to} is not connected")));
         }
         let deadline = Instant::now() + timeout;
-        self.until_caught_up(to, deadline).await?;
+        self.wait_caught_up(to, deadline).await?;
         let transfer = {
             // Await first, so that cancellation cannot record a transfer that was never started.
-            let open = self.open().await;
-            self.note_order(to);
-            open.trigger().transfer_leader(to.0).await
+            let raft = self.acquire().await;
+            self.record_transfer(to);
+            raft.trigger().transfer_leader(to.0).await
         };
-        transfer.map_err(|error| ChangeFailed(error.to_string()))?;
+        transfer.map_err(|error| ChangeError(error.to_string()))?;
         let mut leadership = self.leadership();
         let other = |leader: MemberId| leader != self.0.id;
-        let taken = leadership.wait_for(|now| now.leader.is_some_and(other));
-        match tokio::time::timeout_at(deadline, taken).await {
-            Ok(Ok(now)) if now.leader == Some(to) => Ok(()),
-            Ok(Ok(_)) => Err(ChangeFailed(format!("another member took over instead of {to}"))),
-            Ok(Err(_)) | Err(_) => Err(ChangeFailed(format!("{to} did not take over in time"))),
+        let elected = leadership.wait_for(|state| state.leader.is_some_and(other));
+        match tokio::time::timeout_at(deadline, elected).await {
+            Ok(Ok(state)) if state.leader == Some(to) => Ok(()),
+            Ok(Ok(_)) => Err(ChangeError(format!("another member took over instead of {to}"))),
+            Ok(Err(_)) | Err(_) => Err(ChangeError(format!("{to} did not take over in time"))),
         }
     }
 
     /// Waits until voter `id` has all entries that exist now. A transfer must not start earlier,
     /// because openraft never aborts one. Newer entries arrive at about the same time as the
     /// transfer request.
-    async fn until_caught_up(&self, id: MemberId, deadline: Instant) -> Result<(), ChangeFailed> {
-        let now = self.look(|metrics| metrics.last_log_index.unwrap_or(0));
-        let level = self.until(|metrics| {
+    async fn wait_caught_up(&self, id: MemberId, deadline: Instant) -> Result<(), ChangeError> {
+        let target = self.with_metrics(|metrics| metrics.last_log_index.unwrap_or(0));
+        let synced = self.wait_metrics(|metrics| {
             let last = metrics.last_log_index.unwrap_or(0);
             let matched = matched(metrics)?.get(&id).copied().flatten()?;
-            (matched >= now && matched + TRANSFER_LAG_MAX >= last).then_some(())
+            (matched >= target && matched + TRANSFER_LAG_MAX >= last).then_some(())
         });
-        match tokio::time::timeout_at(deadline, level).await {
+        match tokio::time::timeout_at(deadline, synced).await {
             Ok(Some(())) => Ok(()),
-            Ok(None) | Err(_) => Err(ChangeFailed(format!("{id} did not catch up"))),
+            Ok(None) | Err(_) => Err(ChangeError(format!("{id} did not catch up"))),
         }
     }
 
     /// Waits until `f` returns `Some` for openraft's metrics. Returns `None` if Raft stops first.
-    async fn until<T>(&self, found: impl Fn(&OpenMetrics) -> Option<T>) -> Option<T> {
-        let mut run = self.0.runs.now();
+    async fn wait_metrics<T>(&self, f: impl Fn(&OpenMetrics) -> Option<T>) -> Option<T> {
+        let mut instance = self.0.supervisor.current();
         loop {
-            let mut metrics = run.metrics.clone();
+            let mut metrics = instance.metrics.clone();
             loop {
                 // Keep the borrow to this statement: it blocks openraft.
-                let it = found(&metrics.borrow_and_update());
-                if it.is_some() {
-                    return it;
+                let result = f(&metrics.borrow_and_update());
+                if result.is_some() {
+                    return result;
                 }
                 if metrics.changed().await.is_err() {
                     break;
                 }
             }
-            run = self.0.runs.after(&run).await?;
+            instance = self.0.supervisor.successor(&instance).await?;
         }
     }
 
-    fn look<T>(&self, look: impl FnOnce(&OpenMetrics) -> T) -> T {
-        self.0.runs.look(look)
+    fn with_metrics<T>(&self, f: impl FnOnce(&OpenMetrics) -> T) -> T {
+        self.0.supervisor.with_metrics(f)
     }
 
     /// Returns the best leadership transfer target: the connected non-witness voter with the
     /// longest log. Returns `None` if this member is not the leader or there is no such voter.
-    pub fn successor(&self) -> Option<MemberId> {
-        let (voters, matched) = (self.voters(), self.look(matched)?);
+    pub fn transferee(&self) -> Option<MemberId> {
+        let (voters, matched) = (self.voters(), self.with_metrics(matched)?);
         let can_lead = |id: MemberId| {
             let votes = voters.contains(&id) && !self.is_witness(id);
             votes && id != self.0.id && self.0.peers.connected(id).is_some()
@@ -452,7 +458,7 @@ impl Raft {
 
     /// Shuts down the local Raft node. Leadership should be transferred first.
     pub async fn shut_down(&self) {
-        self.0.runs.end().await;
+        self.0.supervisor.shutdown().await;
         self.0.applied.close();
     }
 }
@@ -465,7 +471,7 @@ const TRANSFER_LAG_MAX: u64 = 1024;
 /// A failed membership change or leadership transfer, with a message for the log.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct ChangeFailed(String);
+pub struct ChangeError(String);
 
 /// Returns the match index of each member, or `None` if this member is not the leader.
 fn matched(metrics: &OpenMetrics) -> Option<BTreeMap<MemberId, Option<u64>>> {

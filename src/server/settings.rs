@@ -11,7 +11,7 @@ use base::duration;
 pub(crate) use flag::{Effect, Flag, Kind, Section, flag};
 
 /// A type that a setting can have.
-trait Plain: Default + PartialEq {
+trait Scalar: Default + PartialEq {
     const KIND: Kind;
 
     fn read(text: &str) -> Option<Self>;
@@ -41,9 +41,9 @@ macro_rules! settings {
                             Err(_) => panic!("identifiers are UTF-8"),
                         }
                     },
-                    <$type as Plain>::KIND,
+                    <$type as Scalar>::KIND,
                     $default,
-                    Effect::Acts,
+                    Effect::Active,
                     $help,
                 ),
             )*)*];
@@ -167,7 +167,7 @@ settings! {
             "Number of entries kept when the Raft log is truncated, so that slow followers can \
              catch up.";
     }
-    Care {
+    Recovery {
         backup_retention_days: u64 = "7",
             "Point-in-time restore window of the backup, in days. The latest state is always kept.";
         backup_checkpoint_bytes: u64 = "67108864",
@@ -220,16 +220,16 @@ impl Default for Settings {
 
 /// Converts a field name to a flag name.
 const fn dashed<const LENGTH: usize>(name: &str) -> [u8; LENGTH] {
-    let (mut dashed, mut at) = ([0; LENGTH], 0);
-    while at < LENGTH {
-        dashed[at] = if name.as_bytes()[at] == b'_' { b'-' } else { name.as_bytes()[at] };
-        at += 1;
+    let (mut dashed, mut i) = ([0; LENGTH], 0);
+    while i < LENGTH {
+        dashed[i] = if name.as_bytes()[i] == b'_' { b'-' } else { name.as_bytes()[i] };
+        i += 1;
     }
     dashed
 }
 
 /// Parses a value, substituting `zero` if the result is 0.
-fn value<T: Plain>(text: Option<&str>, zero: Option<&str>) -> T {
+fn value<T: Scalar>(text: Option<&str>, zero: Option<&str>) -> T {
     let read =
         |text| T::read(text).expect("values are checked when they are set, defaults by a test");
     match (read(text.unwrap_or_default()), zero) {
@@ -238,7 +238,7 @@ fn value<T: Plain>(text: Option<&str>, zero: Option<&str>) -> T {
     }
 }
 
-impl Plain for bool {
+impl Scalar for bool {
     const KIND: Kind = Kind::Bool;
 
     fn read(text: &str) -> Option<bool> {
@@ -246,39 +246,39 @@ impl Plain for bool {
     }
 }
 
-impl Plain for u64 {
-    const KIND: Kind = Kind::Count;
+impl Scalar for u64 {
+    const KIND: Kind = Kind::Uint;
 
     fn read(text: &str) -> Option<u64> {
-        number::count(text).ok()
+        number::uint(text).ok()
     }
 }
 
-impl Plain for usize {
-    const KIND: Kind = Kind::Count;
+impl Scalar for usize {
+    const KIND: Kind = Kind::Uint;
 
     fn read(text: &str) -> Option<usize> {
         u64::read(text)?.try_into().ok()
     }
 }
 
-impl Plain for u32 {
-    const KIND: Kind = Kind::Count32;
+impl Scalar for u32 {
+    const KIND: Kind = Kind::Uint32;
 
     fn read(text: &str) -> Option<u32> {
         u64::read(text)?.try_into().ok()
     }
 }
 
-impl Plain for i64 {
-    const KIND: Kind = Kind::Number;
+impl Scalar for i64 {
+    const KIND: Kind = Kind::Int;
 
     fn read(text: &str) -> Option<i64> {
-        number::number(text).ok()
+        number::int(text).ok()
     }
 }
 
-impl Plain for Duration {
+impl Scalar for Duration {
     const KIND: Kind = Kind::Duration;
 
     fn read(text: &str) -> Option<Duration> {
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_is_a_flag_with_etcds_default() {
+    fn rows_define_flags_with_etcd_defaults() {
         let names: Vec<&str> = Settings::FLAGS.iter().map(|flag| flag.name).collect();
         assert!(names.contains(&"watch-progress-notify-interval"), "{names:?}");
         let settings = Settings::default();
@@ -301,10 +301,10 @@ mod tests {
     }
 
     #[test]
-    fn zero_may_stand_for_another_value() {
-        let is_switch =
+    fn zero_selects_fallback_value() {
+        let is_bool =
             |name: &str| Settings::FLAGS.iter().any(|it| it.name == name && it.kind == Kind::Bool);
-        let settings = Settings::read(|name| if is_switch(name) { "false" } else { "0" });
+        let settings = Settings::read(|name| if is_bool(name) { "false" } else { "0" });
         assert_eq!(settings.quota_backend_bytes, 2 << 30);
         assert_eq!(settings.compaction_sleep_interval, Duration::from_millis(10));
         assert_eq!(settings.downgrade_check_time, Duration::ZERO);

@@ -15,21 +15,21 @@ use arc_swap::ArcSwapOption;
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{sync::Mutex, time::Instant};
 
-pub(crate) use calls::{Answers, Call, Events, WATCH, everything};
-pub(crate) use link::{LOGGED_OUT, Link, OWN_USER};
+pub(crate) use calls::{ResponseStream, SourceWatch, UnaryRpc, WATCH, watch_all};
+pub(crate) use link::{Link, MIGRATION_USER, REAUTH_ERRORS};
 
 use base::proto::connect;
 
 /// Time for which a failed endpoint search is cached.
-const FAILURE_KEPT: Duration = Duration::from_millis(100);
+const FAILURE_TTL: Duration = Duration::from_millis(100);
 
 /// The endpoints of a source cluster. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Source {
+pub(crate) struct SourceClient {
     links: Arc<[Link]>,
-    chosen: Arc<ArcSwapOption<Link>>,
+    active: Arc<ArcSwapOption<Link>>,
     /// The last failed search. The lock also serializes searches.
-    failed: Arc<Mutex<Option<(Instant, Error)>>>,
+    last_failure: Arc<Mutex<Option<(Instant, Error)>>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,50 +42,50 @@ pub enum Error {
     Unsent(String),
     /// No response arrived; the request may have taken effect.
     #[error("{0}")]
-    Lost(String),
+    NoResponse(String),
     /// An error returned by the source, with its gRPC code.
     #[error("{message}")]
-    Refused { code: i32, message: String },
+    Rejected { code: i32, message: String },
 }
 
 impl Error {
     /// Returns whether the source rejected the request with a message containing `text`.
-    pub(crate) fn says(&self, words: &str) -> bool {
-        matches!(self, Error::Refused { message, .. } if message.contains(words))
+    pub(crate) fn has_message(&self, text: &str) -> bool {
+        matches!(self, Error::Rejected { message, .. } if message.contains(text))
     }
 
     pub(crate) fn is_compacted(&self) -> bool {
-        self.says("required revision has been compacted")
+        self.has_message("required revision has been compacted")
     }
 
-    pub(crate) fn lacks_lease(&self) -> bool {
-        self.says("lease not found")
+    pub(crate) fn is_lease_not_found(&self) -> bool {
+        self.has_message("lease not found")
     }
 
     /// Returns whether the request exceeded the source's `--max-request-bytes` or `--max-txn-ops`.
     pub(crate) fn exceeds_limits(&self) -> bool {
-        self.says("too many operations") || self.says("large")
+        self.has_message("too many operations") || self.has_message("large")
     }
 
     /// Returns whether the source is too old to support the RPC.
     pub(crate) fn is_unimplemented(&self) -> bool {
-        matches!(self, Error::Refused { code, .. } if *code == tonic::Code::Unimplemented as i32)
+        matches!(self, Error::Rejected { code, .. } if *code == tonic::Code::Unimplemented as i32)
     }
 }
 
-impl Source {
+impl SourceClient {
     /// Creates a client without connecting.
     ///
     /// # Errors
     /// Fails with [`Error::Invalid`] if the settings are unusable.
-    pub(crate) fn new(source: &connect::Source) -> Result<Source, Error> {
-        let (dialler, login) = (Arc::new(dial::Dialler::new(source)?), link::Login::new(source));
-        let links = source.endpoints.iter().map(|url| Link::new(url, &dialler, &login));
+    pub(crate) fn new(source: &connect::Source) -> Result<SourceClient, Error> {
+        let (dialer, login) = (Arc::new(dial::Dialer::new(source)?), link::Login::new(source));
+        let links = source.endpoints.iter().map(|url| Link::new(url, &dialer, &login));
         let links: Arc<[Link]> = links.collect::<Result<_, _>>()?;
         if links.is_empty() {
             return Err(Error::Invalid("the connection has no endpoints".to_owned()));
         }
-        Ok(Source { links, chosen: Arc::default(), failed: Arc::default() })
+        Ok(SourceClient { links, active: Arc::default(), last_failure: Arc::default() })
     }
 
     /// Returns one link per endpoint. These links reconnect, so use them only for status requests.
@@ -114,30 +114,31 @@ impl Source {
 
     /// Returns the last working link, unless it has since failed.
     pub(crate) fn current(&self) -> Option<Link> {
-        self.chosen.load().as_deref().filter(|link| link.check_usable().is_ok()).cloned()
+        self.active.load().as_deref().filter(|link| link.check_usable().is_ok()).cloned()
     }
 
-    async fn search(&self, ids: &[u64], takes_others: bool) -> Result<Link, Error> {
+    async fn search(&self, ids: &[u64], allow_others: bool) -> Result<Link, Error> {
         let is_wanted =
             |link: &Link| ids.is_empty() || link.cluster_id().is_none_or(|id| ids.contains(&id));
-        let chosen = || self.current().filter(is_wanted);
-        if let Some(link) = chosen() {
+        let active = || self.current().filter(is_wanted);
+        if let Some(link) = active() {
             return Ok(link);
         }
-        let mut failed = self.failed.lock().await;
-        if let Some(link) = chosen() {
+        let mut last_failure = self.last_failure.lock().await;
+        if let Some(link) = active() {
             return Ok(link);
         }
-        if let Some((_, error)) = failed.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_KEPT) {
+        if let Some((_, error)) = last_failure.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_TTL)
+        {
             return Err(error.clone());
         }
         let mut probes: FuturesUnordered<_> = self.links.iter().map(Link::probe).collect();
         let (mut reasons, mut found) = (Vec::new(), None);
         while !found.as_ref().is_some_and(is_wanted)
-            && let Some(probed) = probes.next().await
+            && let Some(result) = probes.next().await
         {
-            match probed {
-                Ok(link) if takes_others || is_wanted(&link) => found = Some(link),
+            match result {
+                Ok(link) if allow_others || is_wanted(&link) => found = Some(link),
                 Ok(link) => {
                     let (url, id) = (link.url(), link.cluster_id().unwrap_or_default());
                     reasons.push(format!("{url}: belongs to another cluster, {id:x}"));
@@ -146,12 +147,12 @@ impl Source {
             }
         }
         if let Some(link) = found {
-            self.chosen.store(Some(Arc::new(link.clone())));
+            self.active.store(Some(Arc::new(link.clone())));
             return Ok(link);
         }
         reasons.sort();
         let error = Error::Unsent(reasons.join("; "));
-        *failed = Some((Instant::now(), error.clone()));
+        *last_failure = Some((Instant::now(), error.clone()));
         Err(error)
     }
 }

@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use crate::{
     alarm::Alarms,
-    auth as rights,
+    auth as rbac,
     mvcc::{self, Head},
     storage::{
         self, Scope, Storage,
@@ -48,16 +48,16 @@ use base::{
     types::{LeaseId, LogId, Revision},
 };
 use bytes::Bytes;
-use command::Reach;
+use command::ApplyScope;
 use rate_limit::Accounting;
 
 pub use crate::storage::Position;
 pub use alarm::{COMPACTION_KEY, txn_takes_space};
-pub use auth_cache::InForce;
-pub use command::{About, about, known_to_every_release, name_of};
-pub use migration::{RAISED_BY, has_data};
+pub use auth_cache::AuthCache;
+pub use command::{CommandInfo, baseline_command, command_info, command_name};
+pub use migration::{REVISION_BUMP, has_data};
 pub use mirror::discard_copy;
-pub use permission::{Denied, Judge};
+pub use permission::{Authorizer, AuthzError};
 pub use view::View;
 
 /// A decoded Raft log entry.
@@ -77,7 +77,7 @@ pub enum Payload {
 
 /// The result of applying one entry. The caller dispatches the reply and the events.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Applied {
+pub struct ApplyResult {
     pub reply: Result<Reply, Rejection>,
     /// Revision of the key space after the entry.
     pub revision: Revision,
@@ -91,7 +91,7 @@ pub struct Applied {
     /// A source connection or the migration stage has changed.
     pub connections_changed: bool,
     /// Auth changes that affect tokens.
-    pub auth: Vec<rights::Change>,
+    pub auth: Vec<rbac::Change>,
     /// Storage work per segment start key; empty while rate limiting is off.
     pub work: Vec<(Bytes, Work)>,
 }
@@ -106,7 +106,7 @@ pub enum Reply {
     Txn(TxnResponse),
     /// The new compact revision is in effect; physical compaction continues in the background. Also
     /// returned by a forced recovery.
-    Compact(Compacted),
+    Compact(Compaction),
     /// A copied source snapshot is now visible, with its revision and compact revision.
     Copied,
     BudgetsSet,
@@ -118,14 +118,14 @@ pub enum Reply {
         members: Vec<Member>,
     },
     /// Carries the second part of the token.
-    TokenGiven {
+    TokenIssued {
         index: u64,
     },
 }
 
 /// The compact revision before and after a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Compacted {
+pub struct Compaction {
     pub from: Option<Revision>,
     pub to: Revision,
 }
@@ -144,7 +144,7 @@ pub enum Rejection {
     NoSpace,
     /// A CORRUPT alarm is active.
     Corrupt,
-    Auth(rights::Rejection),
+    Auth(rbac::Rejection),
     Region(base::region::Rejection),
     Connection(crate::migration::Rejection),
     /// The rate limit configuration was changed concurrently.
@@ -164,14 +164,14 @@ pub struct StateMachine {
     position: Position,
     head: Head,
     alarms: Alarms,
-    rules: Arc<rights::Rules>,
+    rules: Arc<rbac::Rules>,
     standby: Standby,
     accounting: Accounting,
-    in_force: InForce,
+    cache: AuthCache,
 }
 
 /// The reason a command was not applied.
-enum Failure {
+enum ApplyError {
     Rejected(Rejection),
     /// A local storage error, which is fatal for this member.
     Storage(storage::Error),
@@ -180,23 +180,23 @@ enum Failure {
 impl StateMachine {
     /// Loads the state from `storage`. Must be called again after installing a snapshot.
     pub fn open(storage: Storage) -> Result<StateMachine, storage::Error> {
-        StateMachine::open_telling(storage, InForce::default())
+        StateMachine::open_with_cache(storage, AuthCache::default())
     }
 
     /// Like [`StateMachine::open`], and keeps `cache` up to date with the applied auth rules.
-    pub fn open_telling(
+    pub fn open_with_cache(
         storage: Storage,
-        in_force: InForce,
+        cache: AuthCache,
     ) -> Result<StateMachine, storage::Error> {
         let snapshot = storage.snapshot();
         let (position, head) = (snapshot.position()?, Head::read(&snapshot)?);
         let alarms = Alarms::read(&snapshot)?;
-        let rules = Arc::new(rights::Rules::read(&snapshot)?);
+        let rules = Arc::new(rbac::Rules::read(&snapshot)?);
         let standby = crate::migration::standby(&snapshot)?;
         let accounting = Accounting::read(&snapshot, head)?;
         drop(snapshot);
-        in_force.settle(rules.clone());
-        Ok(StateMachine { storage, position, head, alarms, rules, standby, accounting, in_force })
+        cache.set(rules.clone());
+        Ok(StateMachine { storage, position, head, alarms, rules, standby, accounting, cache })
     }
 
     pub fn position(&self) -> &Position {
@@ -212,7 +212,7 @@ impl StateMachine {
     ///
     /// Deterministic: regardless of batching, the same entries produce the same rows in every table
     /// that a member stores. An error is a local storage failure, and the member must stop.
-    pub fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Applied>, storage::Error> {
+    pub fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<ApplyResult>, storage::Error> {
         Ok(self.apply_up_to(entries, i64::MAX)?.expect("no revision exceeds i64::MAX"))
     }
 
@@ -222,7 +222,7 @@ impl StateMachine {
         &mut self,
         entries: Vec<Entry>,
         limit: i64,
-    ) -> Result<Result<Vec<Applied>, usize>, storage::Error> {
+    ) -> Result<Result<Vec<ApplyResult>, usize>, storage::Error> {
         let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(Ok(Vec::new())) };
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
@@ -238,7 +238,7 @@ impl StateMachine {
                     membership = Some((entry.id, members));
                     Ok(apply::Effects::done())
                 }
-                Payload::Command(command) if self.passes_over(&command) => {
+                Payload::Command(command) if self.should_skip(&command) => {
                     Ok(apply::Effects::done())
                 }
                 Payload::Command(command) => {
@@ -260,7 +260,7 @@ impl StateMachine {
             if let Ok(effects) = &effects {
                 accounting.track(&batch, head, effects)?;
             }
-            applied.push(Applied::new(effects, head.revision, meter));
+            applied.push(ApplyResult::new(effects, head.revision, meter));
         }
         accounting.store(&mut batch, head);
         batch.put_applied(last);
@@ -269,11 +269,11 @@ impl StateMachine {
         }
         let new_rules = (!Arc::ptr_eq(&rules, &self.rules)).then_some(rules);
         if new_rules.is_some() {
-            self.in_force.withdraw();
+            self.cache.invalidate();
         }
         batch.write()?;
         if let Some(rules) = new_rules {
-            self.in_force.settle(rules.clone());
+            self.cache.set(rules.clone());
             self.rules = rules;
         }
         (self.head, self.alarms, self.standby) = (head, alarms, standby);
@@ -284,21 +284,21 @@ impl StateMachine {
     }
 
     /// Returns whether this member skips `command` because it is a witness and stores no keys.
-    fn passes_over(&self, command: &Command) -> bool {
-        let needs_keys = |operation| about(operation).reach == Reach::Keys;
+    fn should_skip(&self, command: &Command) -> bool {
+        let needs_keys = |operation| command_info(operation).scope == ApplyScope::Keys;
         self.storage.scope() == Scope::Cluster && command.operation.as_ref().is_some_and(needs_keys)
     }
 }
 
-impl Applied {
+impl ApplyResult {
     fn new(
         effects: Result<apply::Effects, Rejection>,
         revision: Revision,
         meter: Option<Meter>,
-    ) -> Applied {
+    ) -> ApplyResult {
         let work = meter.map_or_else(Vec::new, |meter| meter.take());
         match effects {
-            Ok(effects) => Applied {
+            Ok(effects) => ApplyResult {
                 reply: Ok(effects.reply),
                 revision,
                 events: effects.events,
@@ -309,7 +309,7 @@ impl Applied {
                 auth: effects.auth,
                 work,
             },
-            Err(rejection) => Applied {
+            Err(rejection) => ApplyResult {
                 reply: Err(rejection),
                 revision,
                 events: Vec::new(),
@@ -324,38 +324,38 @@ impl Applied {
     }
 }
 
-impl From<Rejection> for Failure {
-    fn from(rejection: Rejection) -> Failure {
-        Failure::Rejected(rejection)
+impl From<Rejection> for ApplyError {
+    fn from(rejection: Rejection) -> ApplyError {
+        ApplyError::Rejected(rejection)
     }
 }
 
-impl From<crate::membership::Rejection> for Failure {
-    fn from(rejection: crate::membership::Rejection) -> Failure {
-        Failure::Rejected(Rejection::Cluster(rejection))
+impl From<crate::membership::Rejection> for ApplyError {
+    fn from(rejection: crate::membership::Rejection) -> ApplyError {
+        ApplyError::Rejected(Rejection::Cluster(rejection))
     }
 }
 
-impl From<base::region::Rejection> for Failure {
-    fn from(rejection: base::region::Rejection) -> Failure {
-        Failure::Rejected(Rejection::Region(rejection))
+impl From<base::region::Rejection> for ApplyError {
+    fn from(rejection: base::region::Rejection) -> ApplyError {
+        ApplyError::Rejected(Rejection::Region(rejection))
     }
 }
 
-impl From<storage::Error> for Failure {
-    fn from(error: storage::Error) -> Failure {
-        Failure::Storage(error)
+impl From<storage::Error> for ApplyError {
+    fn from(error: storage::Error) -> ApplyError {
+        ApplyError::Storage(error)
     }
 }
 
-impl From<mvcc::Error> for Failure {
-    fn from(error: mvcc::Error) -> Failure {
+impl From<mvcc::Error> for ApplyError {
+    fn from(error: mvcc::Error) -> ApplyError {
         match error {
-            mvcc::Error::Compacted(oldest) => Failure::Rejected(Rejection::Compacted(oldest)),
-            mvcc::Error::FutureRevision(newest) => {
-                Failure::Rejected(Rejection::FutureRevision(newest))
+            mvcc::Error::Compacted(oldest) => ApplyError::Rejected(Rejection::Compacted(oldest)),
+            mvcc::Error::FutureRevision(current) => {
+                ApplyError::Rejected(Rejection::FutureRevision(current))
             }
-            mvcc::Error::Storage(error) => Failure::Storage(error),
+            mvcc::Error::Storage(error) => ApplyError::Storage(error),
         }
     }
 }

@@ -44,58 +44,58 @@ use bytes::Bytes;
 use base::types::{LogId, Revision};
 use engine::Engine;
 use generation::Generation;
-use read_point::Latest;
-use snapshot::Moment;
+use read_point::ReadPointCache;
+use snapshot::ReadPoint;
 use tables::Table;
 
 pub use batch::Batch;
 pub use column_families::Format;
-pub use cursor::{Cursor, End};
-pub(crate) use disk_space::{Unit, check_room, free_bytes, share_of_disk, total_bytes};
-pub use key_count::{Census, Fences, KeyChange, Part};
-pub use lookups::{Lookups, Neighbours};
+pub use cursor::{Cursor, UpperBound};
+pub(crate) use disk_space::{SizeUnit, check_free_space, free_bytes, share_of_disk, total_bytes};
+pub use key_count::{CountGap, KeyChange, KeyCountCache, RangeBoundaries};
+pub use lookups::{Locality, Lookups};
 pub use observe::observe_writes;
-pub(crate) use off_thread::{joined, off_thread, spawn_off_thread};
+pub(crate) use off_thread::{join_task, off_thread, spawn_off_thread};
 pub use scope::Scope;
 pub use snapshot::Snapshot;
 pub use transfer::{CHUNK_BYTES, Export, Import};
-pub(crate) use verify::take_suspicion;
-pub(crate) use yield_cpu::{ahead_if, yield_cpu};
+pub(crate) use verify::take_corruption_flag;
+pub(crate) use yield_cpu::{no_yield_if, yielding};
 
 /// A handle to the open store. Cheap to clone.
 #[derive(Clone)]
 pub struct Storage {
-    shared: Arc<Shared>,
+    inner: Arc<Inner>,
     scope: Scope,
 }
 
-struct Shared {
-    latest: Arc<Latest>,
+struct Inner {
+    latest: Arc<ReadPointCache>,
     engine: Engine,
     /// Installing a snapshot replaces the generation; readers of the old one keep it alive.
     current: ArcSwap<Generation>,
     /// The highest generation number allocated, including unfinished imports.
-    newest: AtomicU64,
+    last_gen: AtomicU64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("{0}")]
     Engine(String),
-    #[error("{table}: row does not decode: {what}")]
-    Corrupt { table: &'static str, what: String },
-    #[error("{path}: {what}")]
-    Files { path: PathBuf, what: String },
+    #[error("{table}: row does not decode: {reason}")]
+    Corrupt { table: &'static str, reason: String },
+    #[error("{path}: {reason}")]
+    Files { path: PathBuf, reason: String },
     /// The received data does not match the announced snapshot. The store is unchanged.
     #[error("snapshot rejected: {0}")]
     Import(&'static str),
     /// See [`Snapshot::cancel_on_drop`].
     #[error("read was cancelled")]
-    Unwanted,
+    Cancelled,
 }
 
 /// The location of the store's files.
-pub enum Place<'a> {
+pub enum Location<'a> {
     Directory(&'a Path),
     /// For tests and simulation: RocksDB's in-memory environment.
     Memory,
@@ -118,14 +118,14 @@ pub struct Sizes {
 }
 
 /// The revision of a key's version, and its row in [`Table::Versions`].
-pub type Found = (Revision, Bytes);
+pub type FoundVersion = (Revision, Bytes);
 
 /// Controls whether a read populates the block cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caching {
     Fill,
     /// For large scans, which would evict the working set.
-    Spare,
+    Bypass,
 }
 
 /// Read access to rows: a [`Snapshot`], or a [`Batch`] including its pending changes.
@@ -137,18 +137,18 @@ pub trait Rows {
 
     /// Returns a user key's latest version at or before `rev`, including tombstones. `key` must be
     /// encoded by [`tables::escape`], and `rev` must not exceed the current revision.
-    fn newest_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error>;
+    fn newest_version(&self, key: &[u8], rev: Revision) -> Result<Option<FoundVersion>, Error>;
 
     /// Returns a cursor in key order, up to `end`. It is unpositioned until [`Cursor::seek`].
-    fn cursor_to(&self, table: Table, end: End<'_>) -> Cursor<'_>;
+    fn cursor_to(&self, table: Table, end: UpperBound<'_>) -> Cursor<'_>;
 
     /// Returns a cursor over a whole table.
     fn cursor(&self, table: Table) -> Cursor<'_> {
-        self.cursor_to(table, End::OfTable)
+        self.cursor_to(table, UpperBound::Table)
     }
 
     /// Returns the key count cache, or `None` if it may not reflect these rows.
-    fn census(&self) -> Option<&Census>;
+    fn key_counts(&self) -> Option<&KeyCountCache>;
 }
 
 impl Storage {
@@ -156,25 +156,25 @@ impl Storage {
     ///
     /// # Errors
     /// Fails with [`Error::Files`] if the directory is inconsistent or has a newer format.
-    pub fn open(place: Place<'_>) -> Result<Storage, Error> {
-        Storage::open_as(place, Format::NEWEST)
+    pub fn open(location: Location<'_>) -> Result<Storage, Error> {
+        Storage::open_as(location, Format::NEWEST)
     }
 
     /// Opens the store and converts it to `format`. An upgrade is nearly instant; a downgrade
     /// copies the store, which temporarily doubles its size.
-    pub fn open_as(place: Place<'_>, format: Format) -> Result<Storage, Error> {
-        Storage::open_observed(place, format, &mut |_| ())
+    pub fn open_as(location: Location<'_>, format: Format) -> Result<Storage, Error> {
+        Storage::open_observed(location, format, &mut |_| ())
     }
 
     /// Calls `step` at each crash point of a conversion.
     fn open_observed(
-        place: Place<'_>,
+        location: Location<'_>,
         format: Format,
         step: &mut dyn FnMut(&'static str),
     ) -> Result<Storage, Error> {
-        let engine = Engine::new(place, format)?;
+        let engine = Engine::new(location, format)?;
         let generation = engine.open_current(step)?;
-        Storage::of(engine, generation, step)
+        Storage::new(engine, generation, step)
     }
 
     /// Opens a store with missing files, such as a copy taken while it was open, at the latest
@@ -185,38 +185,38 @@ impl Storage {
     /// # Errors
     /// Fails with [`Error::Files`], and changes nothing, if there is no such state or `can_replay`
     /// returns false.
-    pub fn open_earlier(
+    pub fn open_partial(
         directory: &Path,
         format: Format,
-        is_early_enough: impl FnOnce(LogId) -> bool,
+        can_replay: impl FnOnce(LogId) -> bool,
     ) -> Result<Storage, Error> {
-        let engine = Engine::new(Place::Directory(directory), format)?;
-        let generation = engine.open_earlier(is_early_enough)?;
-        Storage::of(engine, generation, &mut |_| ())
+        let engine = Engine::new(Location::Directory(directory), format)?;
+        let generation = engine.open_partial(can_replay)?;
+        Storage::new(engine, generation, &mut |_| ())
     }
 
     /// Creates the handle. Downgrades by copying if the generation is newer than the engine's
     /// format.
-    fn of(
+    fn new(
         engine: Engine,
         generation: Generation,
         step: &mut dyn FnMut(&'static str),
     ) -> Result<Storage, Error> {
-        let is_later = generation.families.format() != engine.format;
-        let newest = AtomicU64::new(generation.number());
+        let is_downgrade = generation.families.format() != engine.format;
+        let last_gen = AtomicU64::new(generation.number());
         let current = ArcSwap::from_pointee(generation);
-        let shared = Arc::new(Shared { latest: Arc::default(), engine, current, newest });
-        let storage = Storage { shared, scope: Scope::Everything };
-        if is_later {
+        let inner = Arc::new(Inner { latest: Arc::default(), engine, current, last_gen });
+        let storage = Storage { inner, scope: Scope::Everything };
+        if is_downgrade {
             let snapshot = storage.snapshot();
-            storage.copy_of(&snapshot)?.finish_observed(&snapshot.position()?, step)?;
+            storage.import_from(&snapshot)?.finish_observed(&snapshot.position()?, step)?;
         }
         Ok(storage)
     }
 
     /// Restricts the store to `scope`; imports skip all other rows. Must be called before the first
     /// write.
-    pub fn limited_to(self, scope: Scope) -> Storage {
+    pub fn with_scope(self, scope: Scope) -> Storage {
         Storage { scope, ..self }
     }
 
@@ -225,28 +225,28 @@ impl Storage {
     }
 
     pub fn snapshot(&self) -> Snapshot {
-        let Shared { latest, current, .. } = &*self.shared;
-        let moment = latest.get_or(|| Moment::of(current.load_full()));
-        Snapshot::of(moment, self.scope, Arc::downgrade(latest))
+        let Inner { latest, current, .. } = &*self.inner;
+        let point = latest.get_or(|| ReadPoint::new(current.load_full()));
+        Snapshot::new(point, self.scope, Arc::downgrade(latest))
     }
 
     /// Blocks until everything applied before the call is durable.
     pub fn flush(&self) -> Result<(), Error> {
-        self.shared.current.load_full().flush()
+        self.inner.current.load_full().flush()
     }
 
     /// Returns the last entry up to which the state is known to be durable.
     pub fn durable(&self) -> Option<LogId> {
-        self.shared.current.load().durable()
+        self.inner.current.load().durable()
     }
 
     pub fn sizes(&self) -> Sizes {
-        self.shared.current.load().sizes()
+        self.inner.current.load().sizes()
     }
 
     /// Returns the number of open [`Snapshot`]s.
     pub fn open_snapshots(&self) -> u64 {
-        Arc::weak_count(&self.shared.latest) as u64
+        Arc::weak_count(&self.inner.latest) as u64
     }
 
     /// Rewrites all files to reclaim the space of deleted rows, without blocking reads or writes.
@@ -254,33 +254,33 @@ impl Storage {
     ///
     /// Returns false if it stopped early because long reads pin the space it needs.
     pub fn reclaim(&self) -> Result<bool, Error> {
-        self.shared.current.load_full().reclaim()
+        self.inner.current.load_full().reclaim()
     }
 
     /// Enables or disables RocksDB's automatic compactions, which use space before freeing any.
-    pub fn let_compact(&self, allowed: bool) -> Result<(), Error> {
-        self.shared.current.load_full().let_compact(allowed)
+    pub fn set_auto_compaction(&self, enabled: bool) -> Result<(), Error> {
+        self.inner.current.load_full().set_auto_compaction(enabled)
     }
 
     /// Returns the row count of all files and memtables, including deleted rows and tombstones.
-    pub fn rows(&self) -> u64 {
-        self.shared.current.load().rows()
+    pub fn row_count(&self) -> u64 {
+        self.inner.current.load().row_count()
     }
 
     /// Returns the total size of the SST files.
     pub fn file_bytes(&self) -> u64 {
-        self.shared.current.load().file_bytes()
+        self.inner.current.load().file_bytes()
     }
 
     /// Starts importing a snapshot from another member. Readers and writers keep using the current
     /// state until [`Import::finish`].
     pub fn begin_import(&self) -> Result<Import, Error> {
-        let number = self.shared.newest.fetch_add(1, Ordering::Relaxed) + 1;
-        Ok(Import::new(self.clone(), self.shared.engine.create(number)?))
+        let number = self.inner.last_gen.fetch_add(1, Ordering::Relaxed) + 1;
+        Ok(Import::new(self.clone(), self.inner.engine.create(number)?))
     }
 
     /// Copies `snapshot`, which may be from any store, into an import that is ready to finish.
-    pub fn copy_of(&self, snapshot: &Snapshot) -> Result<Import, Error> {
+    pub fn import_from(&self, snapshot: &Snapshot) -> Result<Import, Error> {
         let mut import = self.begin_import()?;
         snapshot.export().try_for_each(|chunk| import.chunk(chunk?))?;
         Ok(import)
@@ -292,10 +292,10 @@ impl Storage {
         next: Arc<Generation>,
         step: &mut dyn FnMut(&'static str),
     ) -> Result<(), Error> {
-        self.shared.engine.make_current(&next, step)?;
-        let old = self.shared.current.swap(next);
+        self.inner.engine.set_current(&next, step)?;
+        let old = self.inner.current.swap(next);
         old.retire();
-        self.shared.latest.outdate();
+        self.inner.latest.invalidate();
         step("swapped");
         Ok(())
     }
@@ -303,6 +303,6 @@ impl Storage {
 
 impl fmt::Debug for Storage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Storage").field("generation", &self.shared.current.load().number()).finish()
+        f.debug_struct("Storage").field("generation", &self.inner.current.load().number()).finish()
     }
 }

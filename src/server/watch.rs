@@ -37,18 +37,18 @@ use std::sync::{
 
 use tokio::sync::Semaphore;
 
-pub use metering::{Metering, ReplayTicket};
+pub use metering::{Metering, ReplayPermit};
 pub use session::Session;
-pub(crate) use {stream::refusal::DUPLICATE_ID, watcher::NO_WATCHER};
+pub(crate) use {stream::reasons::DUPLICATE_ID, watcher::INVALID_WATCH_ID};
 
 use crate::{
     mvcc::{self, View},
     storage::Storage,
     watch::{
-        feed::{Feed, FeedBounds, Missed},
+        feed::{Feed, FeedLimits, Gap},
         history::History,
         registry::{Registry, StreamId},
-        responses::ResponseBounds,
+        responses::ResponseLimits,
         stream::Stream,
     },
 };
@@ -67,11 +67,11 @@ pub struct Batch {
 
 /// Stream and watcher counts, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct WatchStats {
     pub streams: usize,
     pub watchers: usize,
     /// Watchers that are catching up from the store.
-    pub catching_up: usize,
+    pub unsynced: usize,
     /// Events in stream queues, including non-matching events of the same revisions.
     pub pending_events: usize,
 }
@@ -79,17 +79,17 @@ pub struct Counts {
 /// Fans out events from the apply loop to watch streams. Cheap to clone.
 #[derive(Clone)]
 pub struct WatchHub {
-    shared: Arc<Shared>,
+    inner: Arc<Inner>,
 }
 
-struct Shared {
+struct Inner {
     open: OpenHistory,
-    bounds: Bounds,
+    limits: Limits,
     /// The latest published revision. Updated under the `registry` lock, after the queues.
     head: AtomicI64,
     registry: Mutex<Registry>,
-    catching_up: AtomicUsize,
-    turns: Arc<Semaphore>,
+    unsynced: AtomicUsize,
+    read_permits: Arc<Semaphore>,
 }
 
 /// Opens a view of the current history.
@@ -97,11 +97,11 @@ type OpenHistory = Box<dyn Fn() -> Result<Box<dyn History>, mvcc::Error> + Send 
 
 /// Limits that isolate other clients from a slow watcher.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
-    feed: FeedBounds,
+pub(crate) struct Limits {
+    feed: FeedLimits,
     /// Maximum bytes of stored versions scanned per history read.
     read_bytes: usize,
-    responses: ResponseBounds,
+    responses: ResponseLimits,
     /// Maximum concurrent history reads across all streams.
     reads: usize,
 }
@@ -116,11 +116,11 @@ pub(crate) struct Bounds {
 ///   waits until all ready responses are sent, so those are also limited to 4 MiB.
 /// - 4 concurrent reads saturate a disk. After a snapshot install all streams read at once, and
 ///   they must not starve the rest of the server.
-const BOUNDS: Bounds = Bounds {
-    feed: FeedBounds { batches: 4096, bytes: 4 << 20 },
+const LIMITS: Limits = Limits {
+    feed: FeedLimits { batches: 4096, bytes: 4 << 20 },
     read_bytes: 512 << 10,
-    responses: ResponseBounds {
-        separate: 128,
+    responses: ResponseLimits {
+        unbatched: 128,
         revisions: 1000,
         bytes: 512 << 10,
         ready_bytes: 4 << 20,
@@ -132,19 +132,19 @@ impl WatchHub {
     /// Creates a hub. `head` is the current revision of `storage`.
     pub fn new(storage: Storage, head: Revision) -> WatchHub {
         let open = move || Ok(Box::new(View::new(storage.snapshot())?) as Box<dyn History>);
-        WatchHub::with_history(Box::new(open), head, BOUNDS)
+        WatchHub::with_history(Box::new(open), head, LIMITS)
     }
 
-    fn with_history(open: OpenHistory, head: Revision, bounds: Bounds) -> WatchHub {
-        let shared = Shared {
+    fn with_history(open: OpenHistory, head: Revision, limits: Limits) -> WatchHub {
+        let inner = Inner {
             open,
-            bounds,
+            limits,
             head: AtomicI64::new(head.get()),
             registry: Mutex::default(),
-            catching_up: AtomicUsize::new(0),
-            turns: Arc::new(Semaphore::new(bounds.reads)),
+            unsynced: AtomicUsize::new(0),
+            read_permits: Arc::new(Semaphore::new(limits.reads)),
         };
-        WatchHub { shared: Arc::new(shared) }
+        WatchHub { inner: Arc::new(inner) }
     }
 
     /// Publishes batches in revision order. The apply loop calls this after writing them. Never
@@ -153,8 +153,8 @@ impl WatchHub {
         let mut registry = self.registry();
         for batch in batches {
             let revision = batch.revision;
-            registry.publish(batch, self.shared.bounds.feed);
-            self.shared.head.store(revision.get(), Ordering::Release);
+            registry.publish(batch, self.inner.limits.feed);
+            self.inner.head.store(revision.get(), Ordering::Release);
         }
     }
 
@@ -162,13 +162,13 @@ impl WatchHub {
     /// a snapshot install or a revision jump.
     pub fn reset(&self, head: Revision) {
         let registry = self.registry();
-        registry.miss(Missed { from: self.head().next(), through: head });
-        self.shared.head.store(head.get(), Ordering::Release);
+        registry.add_gap(Gap { from: self.head().next(), through: head });
+        self.inner.head.store(head.get(), Ordering::Release);
     }
 
     /// Returns the latest published revision.
     pub fn head(&self) -> Revision {
-        Revision::from_wire(self.shared.head.load(Ordering::Acquire))
+        Revision::from_wire(self.inner.head.load(Ordering::Acquire))
             .expect("head is a valid revision")
     }
 
@@ -184,15 +184,15 @@ impl WatchHub {
         Session::new(self.clone(), Stream::new(self.subscribe(), max_response_bytes))
     }
 
-    pub fn counts(&self) -> Counts {
+    pub fn stats(&self) -> WatchStats {
         let (watchers, feeds) = {
             let registry = self.registry();
             (registry.watchers(), registry.feeds())
         };
-        Counts {
+        WatchStats {
             streams: feeds.len(),
             watchers,
-            catching_up: self.shared.catching_up.load(Ordering::Relaxed),
+            unsynced: self.inner.unsynced.load(Ordering::Relaxed),
             // Computed outside the registry lock, to avoid blocking the apply loop.
             pending_events: feeds.iter().map(|feed| feed.pending_events()).sum(),
         }
@@ -201,11 +201,11 @@ impl WatchHub {
     fn subscribe(&self) -> Subscription {
         let feed = Arc::new(Feed::default());
         let id = self.registry().subscribe(Arc::clone(&feed));
-        Subscription { hub: self.clone(), id, feed, catching_up: 0 }
+        Subscription { hub: self.clone(), id, feed, unsynced: 0 }
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.shared.registry.lock().expect("registry lock poisoned")
+        self.inner.registry.lock().expect("registry lock poisoned")
     }
 }
 
@@ -215,7 +215,7 @@ struct Subscription {
     id: StreamId,
     feed: Arc<Feed>,
     /// This stream's contribution to the hub's count of unsynced watchers.
-    catching_up: usize,
+    unsynced: usize,
 }
 
 impl Subscription {
@@ -231,17 +231,17 @@ impl Subscription {
         self.hub.registry().remove(self.id, range, prev_kv);
     }
 
-    fn count_catching_up(&mut self, watchers: usize) {
-        let total = &self.hub.shared.catching_up;
+    fn set_unsynced(&mut self, watchers: usize) {
+        let total = &self.hub.inner.unsynced;
         total.fetch_add(watchers, Ordering::Relaxed);
-        total.fetch_sub(self.catching_up, Ordering::Relaxed);
-        self.catching_up = watchers;
+        total.fetch_sub(self.unsynced, Ordering::Relaxed);
+        self.unsynced = watchers;
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.count_catching_up(0);
+        self.set_unsynced(0);
         self.hub.registry().unsubscribe(self.id);
     }
 }

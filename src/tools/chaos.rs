@@ -23,13 +23,13 @@ use tokio::signal::unix::{SignalKind, signal};
 pub(super) use self::inject::clear_leftovers;
 use self::{fault::Target, health::Members};
 use super::{
-    cluster_dir::{DIRECTORY, Instance, Output},
+    cluster_dir::{ClusterDir, DIRECTORY, Instance},
     detached,
 };
-use base::tool::{Parsed, client::duration, parse};
+use base::tool::{Invocation, client::duration, parse};
 
 /// Maximum duration of a fault.
-const LASTING_MAX: Duration = Duration::from_secs(24 * 3600);
+const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Inject a temporary fault into a local cluster created by `orrery up`.
 ///
@@ -62,20 +62,20 @@ struct Arguments {
     in_person: bool,
 
     #[command(subcommand)]
-    what: What,
+    what: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Command {
     #[command(flatten)]
-    One(One),
+    One(FaultCommand),
     /// Inject a sequence of faults with random targets, waiting for recovery between them.
     Drill(drill::Drill),
 }
 
 /// A single fault.
 #[derive(Debug, Subcommand)]
-enum One {
+enum FaultCommand {
     /// Kill a member's process, and restart it when the fault ends.
     Kill {
         /// Member name, or `leader`.
@@ -141,39 +141,41 @@ enum One {
 
 /// Runs the command. `arguments` must start with `chaos`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let given = arguments.clone();
+    let raw_args = arguments.clone();
     let arguments: Arguments =
         match parse(arguments).map_err(|it| anyhow!("chaos: {}", it.message))? {
-            Parsed::Print(text) => return Ok(base::tool::print(&text)),
-            Parsed::Run(arguments) => arguments,
+            Invocation::Print(text) => return Ok(base::tool::print(&text)),
+            Invocation::Run(arguments) => arguments,
         };
     ensure!(
-        !arguments.lasting.is_zero() && arguments.lasting <= LASTING_MAX,
+        !arguments.lasting.is_zero() && arguments.lasting <= DURATION_MAX,
         "chaos: --for must be greater than 0 and at most 24h"
     );
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("chaos: cannot start the runtime")?;
     match arguments.in_person {
-        true => runtime.block_on(inflict(&arguments)).context("chaos")?,
-        false => return runtime.block_on(have_it_done(&arguments.output, given)).context("chaos"),
+        true => runtime.block_on(inject(&arguments)).context("chaos")?,
+        false => {
+            return runtime.block_on(spawn_worker(&arguments.output, raw_args)).context("chaos");
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Name prefix of worker process records, followed by a PID.
-const RECORD: &str = "chaos-";
+const WORKER_PREFIX: &str = "chaos-";
 
 /// Returns the running workers. Each reverts its fault on SIGTERM.
-pub(super) fn under_way(output: &Output) -> anyhow::Result<Vec<Instance>> {
-    output.all_running(output.recorded()?.iter().filter(|name| name.starts_with(RECORD)))
+pub(super) fn running_workers(output: &ClusterDir) -> anyhow::Result<Vec<Instance>> {
+    output.all_running(output.record_names()?.iter().filter(|name| name.starts_with(WORKER_PREFIX)))
 }
 
 /// Spawns a detached worker and waits for it. The worker survives if this process is killed.
-async fn have_it_done(dir: &Path, given: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let output = Output::new(dir)?;
-    output.made()?;
-    let record = output.record(&format!("{RECORD}{}", std::process::id()));
-    let arguments = given.into_iter().chain(["--in-person".into()]);
+async fn spawn_worker(dir: &Path, raw_args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let output = ClusterDir::new(dir)?;
+    output.load_state()?;
+    let record = output.record(&format!("{WORKER_PREFIX}{}", std::process::id()));
+    let arguments = raw_args.into_iter().chain(["--in-person".into()]);
     let mut command = tokio::process::Command::from(detached::command(&record, arguments));
     let mut child = command.stdout(Stdio::inherit()).stderr(Stdio::inherit()).spawn()?;
     let (mut stop, mut interrupt) =
@@ -192,42 +194,42 @@ async fn have_it_done(dir: &Path, given: Vec<OsString>) -> anyhow::Result<ExitCo
     };
     let _ = std::fs::remove_file(&record);
     if status.code().is_none() {
-        inject::mend_everything(&output, &output.made()?).await?;
+        inject::revert_all(&output, &output.load_state()?).await?;
         bail!("the fault injector was killed ({status}); all faults were reverted");
     }
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn inflict(arguments: &Arguments) -> anyhow::Result<()> {
-    let output = Output::new(&arguments.output)?;
-    let state = output.made()?;
+async fn inject(arguments: &Arguments) -> anyhow::Result<()> {
+    let output = ClusterDir::new(&arguments.output)?;
+    let state = output.load_state()?;
     let mut stop = signal(SignalKind::terminate())?;
-    let surgeon = inject::Surgeon {
+    let injector = inject::Injector {
         output: &output,
         state: &state,
-        members: Members::of(&output, &state)?,
-        lasting: arguments.lasting,
+        members: Members::new(&output, &state)?,
+        duration: arguments.lasting,
         without_majority: arguments.without_majority,
     };
     match &arguments.what {
-        What::Drill(drill) => drill.run(&surgeon, &mut stop).await,
-        What::One(one) => {
-            let fault = surgeon.plan(target(one)).await?;
-            surgeon.do_and_undo(fault, &mut stop).await.map(drop)
+        Command::Drill(drill) => drill.run(&injector, &mut stop).await,
+        Command::One(cmd) => {
+            let fault = injector.plan(target(cmd)).await?;
+            injector.run_fault(fault, &mut stop).await.map(drop)
         }
     }
 }
 
-fn target(one: &One) -> Target {
-    match one {
-        One::Kill { member } => Target::Kill(member.clone()),
-        One::Pause { member } => Target::Pause(member.clone()),
-        One::LoseZone { zone } => Target::LoseZone(zone.clone()),
-        One::LoseRegion { region } => Target::LoseRegion(region.clone()),
-        One::Isolate { region } => Target::Isolate(region.clone()),
-        One::IsolateMember { member } => Target::IsolateMember(member.clone()),
-        One::Slow { region, by } => Target::Slow(region.clone(), *by),
-        One::Cut { from, to } => Target::Cut(from.clone(), to.clone()),
-        One::Switch { region } => Target::Switch(region.clone()),
+fn target(cmd: &FaultCommand) -> Target {
+    match cmd {
+        FaultCommand::Kill { member } => Target::Kill(member.clone()),
+        FaultCommand::Pause { member } => Target::Pause(member.clone()),
+        FaultCommand::LoseZone { zone } => Target::LoseZone(zone.clone()),
+        FaultCommand::LoseRegion { region } => Target::LoseRegion(region.clone()),
+        FaultCommand::Isolate { region } => Target::Isolate(region.clone()),
+        FaultCommand::IsolateMember { member } => Target::IsolateMember(member.clone()),
+        FaultCommand::Slow { region, by } => Target::Slow(region.clone(), *by),
+        FaultCommand::Cut { from, to } => Target::Cut(from.clone(), to.clone()),
+        FaultCommand::Switch { region } => Target::Switch(region.clone()),
     }
 }

@@ -19,14 +19,14 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) use connect::{Endpoint, STRONG_CLIENT};
-pub(crate) use container::{Container, engine, said};
+pub(crate) use container::{Container, capture, engine};
 pub(crate) use instance::{Instance, kill, stop};
 pub(crate) use process::Process;
-pub(crate) use target::reach;
+pub(crate) use target::use_local_cluster;
 
 use super::up::{
     change::Change,
-    kubernetes::Plane,
+    kubernetes::ControlPlane,
     plan::{Plan, Role},
     ports::Ports,
 };
@@ -56,15 +56,15 @@ pub(crate) const NETWORK: &str = "wan";
 const FORMAT: u32 = 1;
 
 /// Modes of ordinary and secret files.
-const FOR_ALL: u32 = 0o666;
-const FOR_ITS_OWNER: u32 = 0o600;
+const MODE_PUBLIC: u32 = 0o666;
+const MODE_PRIVATE: u32 = 0o600;
 
 /// The kernel's limit on a Unix socket path, excluding the trailing NUL.
 const SOCKET_PATH_MAX: usize = 107;
 
 /// A cluster directory, held as an absolute path.
 #[derive(Clone, Debug)]
-pub(crate) struct Output {
+pub(crate) struct ClusterDir {
     dir: PathBuf,
 }
 
@@ -92,17 +92,17 @@ pub(crate) struct State {
     pub(crate) change: Option<Change>,
     /// The Kubernetes control plane, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) kubernetes: Option<Plane>,
+    pub(crate) kubernetes: Option<ControlPlane>,
 }
 
 impl State {
     pub(crate) fn new(deployment: String, plan: Plan, ports: Ports) -> State {
         // Initial members must vote, so read members join later.
-        let readers = plan.members.iter().filter(|seat| seat.role == Role::Read);
+        let readers = plan.members.iter().filter(|spec| spec.role == Role::Read);
         State {
             format: FORMAT,
             deployment,
-            joining: readers.map(|seat| seat.name.clone()).collect(),
+            joining: readers.map(|spec| spec.name.clone()).collect(),
             plan,
             ports,
             is_contained: false,
@@ -114,14 +114,14 @@ impl State {
 
     /// Returns the names of all processes, starting with the WAN.
     pub(crate) fn processes(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(NETWORK).chain(self.plan.members.iter().map(|seat| seat.name.as_str()))
+        std::iter::once(NETWORK).chain(self.plan.members.iter().map(|spec| spec.name.as_str()))
     }
 }
 
-impl Output {
-    pub(crate) fn new(dir: &Path) -> anyhow::Result<Output> {
+impl ClusterDir {
+    pub(crate) fn new(dir: &Path) -> anyhow::Result<ClusterDir> {
         let dir = std::path::absolute(dir).with_context(|| dir.display().to_string())?;
-        let output = Output { dir };
+        let output = ClusterDir { dir };
         let socket = output.path(CONTROL);
         ensure!(
             socket.as_os_str().len() <= SOCKET_PATH_MAX,
@@ -148,7 +148,7 @@ impl Output {
     }
 
     /// Returns the names of all process records, whether or not the process is running.
-    pub(crate) fn recorded(&self) -> anyhow::Result<Vec<String>> {
+    pub(crate) fn record_names(&self) -> anyhow::Result<Vec<String>> {
         let dir = self.path(RUNNING);
         let entries = match fs::read_dir(&dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -204,25 +204,25 @@ impl Output {
     }
 
     /// Loads the state and fails if there is none.
-    pub(crate) fn made(&self) -> anyhow::Result<State> {
-        let nothing = || format!("{}: no cluster found; run orrery up first", self.dir.display());
-        self.state()?.with_context(nothing)
+    pub(crate) fn load_state(&self) -> anyhow::Result<State> {
+        let missing = || format!("{}: no cluster found; run orrery up first", self.dir.display());
+        self.state()?.with_context(missing)
     }
 
     /// Takes the lock that guards starting and stopping processes. Fails if it is held.
     pub(crate) fn lock(&self) -> anyhow::Result<Flock<File>> {
-        self.lock_as(FlockArg::LockExclusiveNonblock)
+        self.lock_with(FlockArg::LockExclusiveNonblock)
     }
 
     /// Takes the lock, waiting if it is held.
-    pub(crate) fn lock_in_turn(&self) -> anyhow::Result<Flock<File>> {
-        self.lock_as(FlockArg::LockExclusive)
+    pub(crate) fn lock_blocking(&self) -> anyhow::Result<Flock<File>> {
+        self.lock_with(FlockArg::LockExclusive)
     }
 
-    fn lock_as(&self, how: FlockArg) -> anyhow::Result<Flock<File>> {
+    fn lock_with(&self, mode: FlockArg) -> anyhow::Result<Flock<File>> {
         let path = self.path(LOCK);
         let file = File::create(&path).with_context(|| path.display().to_string())?;
-        Flock::lock(file, how).map_err(|(_, error)| match error {
+        Flock::lock(file, mode).map_err(|(_, error)| match error {
             nix::errno::Errno::EWOULDBLOCK => anyhow::anyhow!(
                 "{}: another orrery up or down is running there",
                 self.dir.display()
@@ -237,12 +237,12 @@ impl Output {
     }
 
     pub(crate) fn write(&self, name: impl AsRef<Path>, text: &str) -> anyhow::Result<()> {
-        self.write_for(FOR_ALL, name, text)
+        self.write_with_mode(MODE_PUBLIC, name, text)
     }
 
-    fn write_for(&self, whom: u32, name: impl AsRef<Path>, text: &str) -> anyhow::Result<()> {
+    fn write_with_mode(&self, mode: u32, name: impl AsRef<Path>, text: &str) -> anyhow::Result<()> {
         let path = self.path(name);
-        write(&path, text, whom).with_context(|| path.display().to_string())
+        write(&path, text, mode).with_context(|| path.display().to_string())
     }
 
     pub(crate) fn write_json(
@@ -259,7 +259,7 @@ impl Output {
         name: impl AsRef<Path>,
         value: &impl Serialize,
     ) -> anyhow::Result<()> {
-        self.write_for(FOR_ITS_OWNER, name, &pretty(value)?)
+        self.write_with_mode(MODE_PRIVATE, name, &pretty(value)?)
     }
 }
 
@@ -273,21 +273,21 @@ fn pretty(value: &impl Serialize) -> serde_json::Result<String> {
 
 /// Writes a file atomically by renaming a temporary file. The umask applies to `mode`.
 fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    let beside = path.with_added_extension("new");
+    let temp = path.with_added_extension("new");
     // A leftover temporary file may be readable by other users.
-    let _ = fs::remove_file(&beside);
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(&beside)?;
+    let _ = fs::remove_file(&temp);
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(&temp)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(beside, path)
+    fs::rename(temp, path)
 }
 
 /// Reads a JSON file. Returns `None` if it does not exist.
 fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
-    let about = || path.display().to_string();
+    let context = || path.display().to_string();
     match fs::read_to_string(path) {
-        Ok(text) => serde_json::from_str(&text).with_context(about).map(Some),
+        Ok(text) => serde_json::from_str(&text).with_context(context).map(Some),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(about),
+        Err(error) => Err(error).with_context(context),
     }
 }

@@ -10,47 +10,47 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use super::cluster_dir::{Output, Process};
+use super::cluster_dir::{ClusterDir, Process};
 
 /// The internal subcommand that detaches a process. Not listed in `--help`.
-pub(super) const WORD: &str = "detached";
+pub(super) const COMMAND: &str = "detached";
 
 /// Link to the running executable.
-const OWN_FILE: &str = "/proc/self/exe";
+const SELF_EXE: &str = "/proc/self/exe";
 
 /// Builds a command that starts a new session, writes its process identity to `record`, and runs
 /// this binary with `arguments`.
 pub(super) fn command(record: &Path, arguments: impl IntoIterator<Item = OsString>) -> Command {
-    command_of(&program(), record, arguments)
+    command_for(&current_exe(), record, arguments)
 }
 
 /// Like [`command`], but runs `binary`.
-pub(super) fn command_of(
-    wanted: &Path,
+pub(super) fn command_for(
+    binary: &Path,
     record: &Path,
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Command {
-    let mut command = Command::new(program());
-    command.stdin(Stdio::null()).arg(WORD).arg(record).arg(wanted).args(arguments);
+    let mut command = Command::new(current_exe());
+    command.stdin(Stdio::null()).arg(COMMAND).arg(record).arg(binary).args(arguments);
     command
 }
 
 /// Builds a detached command for the `orrery up` process `name`, with output redirected to its log
 /// file. Runs this binary unless `binary` is set.
-pub(super) fn logged(
-    output: &Output,
+pub(super) fn logged_command(
+    output: &ClusterDir,
     name: &str,
-    wanted: Option<&Path>,
+    binary: Option<&Path>,
     arguments: impl IntoIterator<Item = OsString>,
 ) -> anyhow::Result<Command> {
     let path = output.log(name);
-    let about = || path.display().to_string();
-    let log = File::options().create(true).append(true).open(&path).with_context(about)?;
+    let context = || path.display().to_string();
+    let log = File::options().create(true).append(true).open(&path).with_context(context)?;
     // Any existing record belongs to an earlier process.
     let record = output.record(name);
     let _ = fs::remove_file(&record);
-    let mut command = match wanted {
-        Some(wanted) => command_of(wanted, &record, arguments),
+    let mut command = match binary {
+        Some(binary) => command_for(binary, &record, arguments),
         None => self::command(&record, arguments),
     };
     // Clear the environment, because inherited ETCD_* variables would act as flags.
@@ -60,27 +60,27 @@ pub(super) fn logged(
 
 /// Returns the path of this binary, which gives child processes their name. Falls back to
 /// `/proc/self/exe` if the file has been replaced, as in an upgrade.
-pub(super) fn program() -> PathBuf {
-    let path = fs::read_link(OWN_FILE).ok().filter(|path| path.exists());
-    path.unwrap_or_else(|| OWN_FILE.into())
+pub(super) fn current_exe() -> PathBuf {
+    let path = fs::read_link(SELF_EXE).ok().filter(|path| path.exists());
+    path.unwrap_or_else(|| SELF_EXE.into())
 }
 
 /// Runs the subcommand. `arguments` are its name, the record file, a binary and that binary's
 /// arguments.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let [_, record, wanted, rest @ ..] = arguments.as_slice() else {
-        bail!("{WORD}: expected a file and a program")
+    let [_, record, binary, rest @ ..] = arguments.as_slice() else {
+        bail!("{COMMAND}: expected a file and a program")
     };
-    nix::unistd::setsid().with_context(|| format!("{WORD}: setsid failed"))?;
+    nix::unistd::setsid().with_context(|| format!("{COMMAND}: setsid failed"))?;
     let record = Path::new(record);
-    let written = Process::of_this().and_then(|process| process.write(record));
+    let written = Process::current().and_then(|process| process.write(record));
     written.with_context(|| record.display().to_string())?;
     // `exec` keeps the PID and start time, so the record stays valid.
-    let mut command = Command::new(wanted);
-    if Path::new(wanted) == program() {
+    let mut command = Command::new(binary);
+    if Path::new(binary) == current_exe() {
         // argv[0] selects the tool, so it must be `orrery`.
         command.arg0("orrery");
     }
     let error = command.args(rest).exec();
-    Err(error).with_context(|| Path::new(wanted).display().to_string())
+    Err(error).with_context(|| Path::new(binary).display().to_string())
 }

@@ -7,17 +7,17 @@ use clap::Parser;
 
 use super::{
     chaos,
-    cluster_dir::{self, Output, State, stop},
+    cluster_dir::{self, ClusterDir, State, stop},
     sla::journal::JOURNAL,
     up::{certificate_files, compose, kubernetes},
 };
-use base::tool::{Parsed, parse};
+use base::tool::{Invocation, parse};
 
 /// Long enough for a member to transfer leadership and flush.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Long enough to revert a fault, which may involve restarting members.
-const MENDING: Duration = Duration::from_secs(60);
+const REVERT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stop a local cluster created by `orrery up` and remove its files.
 #[derive(Debug, Parser)]
@@ -43,21 +43,21 @@ struct Arguments {
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments: Arguments =
         match parse(arguments).map_err(|it| anyhow!("down: {}", it.message))? {
-            Parsed::Print(text) => return Ok(base::tool::print(&text)),
-            Parsed::Run(arguments) => arguments,
+            Invocation::Print(text) => return Ok(base::tool::print(&text)),
+            Invocation::Run(arguments) => arguments,
         };
-    let output = Output::new(&arguments.output).context("down")?;
+    let output = ClusterDir::new(&arguments.output).context("down")?;
     let text = down(&output, arguments.keep_data).context("down")?;
     Ok(base::tool::print(&text))
 }
 
-pub(super) fn down(output: &Output, keep_data: bool) -> anyhow::Result<String> {
-    output.made()?;
+pub(super) fn down(output: &ClusterDir, keep_data: bool) -> anyhow::Result<String> {
+    output.load_state()?;
     // Stop the chaos workers first: reverting a fault restarts killed processes and needs the lock.
-    stop(&chaos::under_way(output)?, MENDING);
+    stop(&chaos::running_workers(output)?, REVERT_TIMEOUT);
     let lock = output.lock()?;
     // Read the state under the lock, because the previous holder may have changed it.
-    let state = output.made()?;
+    let state = output.load_state()?;
     let counts = stop_all(output, &state)?;
     let mut text = format!(
         "stopped {} {}",
@@ -72,28 +72,26 @@ pub(super) fn down(output: &Output, keep_data: bool) -> anyhow::Result<String> {
         text.push_str(&format!("; kept all files in {dir}\n"));
         return Ok(text);
     }
-    let left = remove(output, &state)?;
+    let rest = remove(output, &state)?;
     drop(lock);
-    match left.as_slice() {
+    match rest.as_slice() {
         [] => text.push_str(&format!("; removed {dir}\n")),
-        left => {
-            text.push_str(&format!("; kept unrelated files in {dir}: {}\n", left.join(", ")))
-        }
+        rest => text.push_str(&format!("; kept unrelated files in {dir}: {}\n", rest.join(", "))),
     }
     Ok(text)
 }
 
 /// Stops all processes. Returns how many were running and how many had to be killed.
-pub(super) fn stop_all(output: &Output, state: &State) -> anyhow::Result<(usize, usize)> {
+pub(super) fn stop_all(output: &ClusterDir, state: &State) -> anyhow::Result<(usize, usize)> {
     let (network, members): (Vec<&str>, Vec<&str>) =
         state.processes().partition(|name| *name == cluster_dir::NETWORK);
     // Stop the members' clients first.
-    let mut counts = kubernetes::stop_all(output, state, PATIENCE)?;
+    let mut counts = kubernetes::stop_all(output, state, STOP_TIMEOUT)?;
     // Stop the members before the WAN, so that they can still communicate while shutting down.
     for names in [members, network] {
         let running = output.all_running(names)?;
         counts.0 += running.len();
-        counts.1 += stop(&running, PATIENCE);
+        counts.1 += stop(&running, STOP_TIMEOUT);
     }
     if state.is_contained && output.path(cluster_dir::COMPOSE).exists() {
         compose::down(output, state)?;
@@ -103,8 +101,8 @@ pub(super) fn stop_all(output: &Output, state: &State) -> anyhow::Result<(usize,
 
 /// Removes the files that `up` creates, and the directory if it is then empty. Returns the
 /// remaining file names.
-pub(super) fn remove(output: &Output, state: &State) -> anyhow::Result<Vec<String>> {
-    let gone = |result: io::Result<()>, path: PathBuf| match result {
+pub(super) fn remove(output: &ClusterDir, state: &State) -> anyhow::Result<Vec<String>> {
+    let ignore_missing = |result: io::Result<()>, path: PathBuf| match result {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(error).with_context(|| path.display().to_string())
         }
@@ -112,7 +110,7 @@ pub(super) fn remove(output: &Output, state: &State) -> anyhow::Result<Vec<Strin
     };
     for name in [cluster_dir::DATA, cluster_dir::LOGS, cluster_dir::RUNNING, cluster_dir::IMAGE] {
         let path = output.path(name);
-        gone(fs::remove_dir_all(&path), path)?;
+        ignore_missing(fs::remove_dir_all(&path), path)?;
     }
     kubernetes::remove(output, state)?;
     let files = certificate_files(state);
@@ -130,14 +128,14 @@ pub(super) fn remove(output: &Output, state: &State) -> anyhow::Result<Vec<Strin
     ];
     for name in files.iter().map(String::as_str).chain(others) {
         let path = output.path(name);
-        gone(fs::remove_file(&path), path)?;
+        ignore_missing(fs::remove_file(&path), path)?;
     }
-    let left: Vec<String> = fs::read_dir(output.dir())?
+    let rest: Vec<String> = fs::read_dir(output.dir())?
         .filter_map(Result::ok)
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
         .collect();
-    if left.is_empty() {
+    if rest.is_empty() {
         fs::remove_dir(output.dir()).with_context(|| output.dir().display().to_string())?;
     }
-    Ok(left)
+    Ok(rest)
 }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt, process::Command};
 
-use super::cluster_dir::{self, Output, State};
+use super::cluster_dir::{self, ClusterDir, State};
 
 const REQUEST_TIMEOUT: &str = "--request-timeout=10s";
 
@@ -19,15 +19,15 @@ pub(super) enum Error {
     #[error("kubectl not found")]
     Missing,
     #[error("kubectl: {0}")]
-    Unusable(#[from] io::Error),
+    Io(#[from] io::Error),
     /// The last line of kubectl's stderr.
     #[error("{0}")]
-    Said(String),
+    Failed(String),
 }
 
 /// A kubectl binary and the API server to query.
 pub(super) struct Kubectl {
-    program: PathBuf,
+    binary: PathBuf,
     /// Cache directory, which would otherwise be in the user's home.
     cache: PathBuf,
     kubeconfig: PathBuf,
@@ -44,23 +44,23 @@ pub(super) struct Node {
 
 impl Kubectl {
     /// Uses the kubectl that came with the control plane binaries, or else the one in PATH.
-    pub(super) fn new(output: &Output, state: &State, kubeconfig: &Path) -> Kubectl {
-        let own = state.kubernetes.as_ref().map(|plane| plane.kubectl().to_owned());
+    pub(super) fn new(output: &ClusterDir, state: &State, kubeconfig: &Path) -> Kubectl {
+        let bundled = state.kubernetes.as_ref().map(|plane| plane.kubectl().to_owned());
         Kubectl {
-            program: own.unwrap_or("kubectl".into()),
+            binary: bundled.unwrap_or("kubectl".into()),
             cache: output.path(cluster_dir::KUBERNETES).join("cache"),
             kubeconfig: kubeconfig.to_owned(),
             server: None,
         }
     }
 
-    pub(super) fn at(self, server: String) -> Kubectl {
+    pub(super) fn with_server(self, server: String) -> Kubectl {
         Kubectl { server: Some(server), ..self }
     }
 
     /// Runs kubectl with `input` on stdin and returns its stdout.
-    pub(super) async fn ask(&self, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, Error> {
-        let mut command = Command::new(&self.program);
+    pub(super) async fn run(&self, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, Error> {
+        let mut command = Command::new(&self.binary);
         command.arg("--kubeconfig").arg(&self.kubeconfig).arg("--cache-dir").arg(&self.cache);
         if let Some(server) = &self.server {
             command.args(["--server", server]);
@@ -69,22 +69,22 @@ impl Kubectl {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => Error::Missing,
-            _ => Error::Unusable(error),
+            _ => Error::Io(error),
         })?;
         if let Some(mut stdin) = child.stdin.take() {
             // If kubectl exits without reading, its own error is reported below.
             let _ = stdin.write_all(input).await;
         }
-        let answer = child.wait_with_output().await?;
-        if answer.status.success() {
-            return Ok(answer.stdout);
+        let output = child.wait_with_output().await?;
+        if output.status.success() {
+            return Ok(output.stdout);
         }
-        let said = String::from_utf8_lossy(&answer.stderr);
-        Err(Error::Said(said.lines().last().unwrap_or("kubectl failed").to_owned()))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        Err(Error::Failed(stderr.lines().last().unwrap_or("kubectl failed").to_owned()))
     }
 
     pub(super) async fn nodes(&self) -> anyhow::Result<Vec<Node>> {
-        parse(&self.ask(&["get", "nodes", "--output=json"], &[]).await?)
+        parse(&self.run(&["get", "nodes", "--output=json"], &[]).await?)
     }
 }
 
@@ -106,17 +106,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_ready_when_it_says_so() {
+    fn parses_node_readiness() {
         let node = |name: &str, status: &str| {
             let conditions = format!(r#"[{{"type":"Ready","status":"{status}"}}]"#);
             format!(r#"{{"metadata":{{"name":"{name}"}},"status":{{"conditions":{conditions}}}}}"#)
         };
         let new = r#"{"metadata":{"name":"new"}}"#.to_owned();
         let list = [node("a", "True"), node("b", "False"), node("c", "Unknown"), new];
-        let found = parse(format!(r#"{{"items":[{}]}}"#, list.join(",")).as_bytes()).unwrap();
+        let actual = parse(format!(r#"{{"items":[{}]}}"#, list.join(",")).as_bytes()).unwrap();
         let expected = [("a", true), ("b", false), ("c", false), ("new", false)];
         let expected = expected.map(|(name, is_ready)| Node { name: name.to_owned(), is_ready });
-        assert_eq!(found, expected);
+        assert_eq!(actual, expected);
         assert_eq!(parse(br#"{"items":[]}"#).unwrap(), []);
         assert!(parse(b"No resources found").is_err());
     }

@@ -37,12 +37,12 @@ pub const COMMANDS: [(&str, Tool); 10] = [
 
 /// Subcommands that the tools use internally.
 const INTERNAL: [(&str, Tool); 3] = [
-    (detached::WORD, detached::run),
-    (supervisor::WORD, supervisor::run),
-    (supervisor::BOUND, supervisor::become_bound),
+    (detached::COMMAND, detached::run),
+    (supervisor::COMMAND, supervisor::run),
+    (supervisor::EXEC, supervisor::exec_child),
 ];
 
 /// Looks up a tool by name. `None` means that the argument is for the server crate.
-pub fn named(word: &str) -> Option<Tool> {
-    COMMANDS.iter().chain(&INTERNAL).find(|(name, _)| *name == word).map(|(_, tool)| *tool)
+pub fn find(command: &str) -> Option<Tool> {
+    COMMANDS.iter().chain(&INTERNAL).find(|(name, _)| *name == command).map(|(_, tool)| *tool)
 }

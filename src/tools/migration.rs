@@ -19,11 +19,11 @@ use tonic::{Code, transport::Channel};
 use base::{
     proto::connect::{
         ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest, ClustersResponse,
-        ClustersSwitchRequest, clusters_asked::Order, clusters_client::ClustersClient,
+        ClustersSwitchRequest, clusters_client::ClustersClient, migration_request::Action,
     },
     tool::{
-        Format, Output, Parsed,
-        client::{Connection, duration, of_status},
+        Format, Invocation, Output,
+        client::{Connection, duration, rpc_failure},
         failure::{self, Exit, Failure, failed},
         parse,
     },
@@ -53,11 +53,11 @@ enum Command {
     List,
     /// Show a source cluster's members, size, write activity, certificate expiry and migration
     /// blockers.
-    Show(Named),
+    Show(NameArgs),
     /// Make this standby the primary in place of its source, while clients stay connected.
     Cutover {
         #[command(flatten)]
-        planned: Planned,
+        planned: PlanArgs,
         /// Refuse to cut over if a client wrote or renewed a lease directly on the source within
         /// this period (at most 1h). kube-apiserver writes every 10 seconds.
         #[arg(long, value_name = "TIME", value_parser = duration, default_value = "15s")]
@@ -66,7 +66,7 @@ enum Command {
     /// Reverse a cutover: make the source the primary and this cluster its standby again.
     Rollback {
         #[command(flatten)]
-        planned: Planned,
+        planned: PlanArgs,
         /// Overwrite users, and keys of a migrated prefix, that were changed directly on the
         /// source.
         #[arg(long)]
@@ -75,7 +75,7 @@ enum Command {
     /// Remove the connection to a source cluster. Both clusters keep their data.
     Delete {
         #[command(flatten)]
-        planned: Planned,
+        planned: PlanArgs,
         /// Remove it even if clients are writing through this standby or the source is unreachable.
         #[arg(long)]
         force: bool,
@@ -86,16 +86,16 @@ enum Command {
 }
 
 #[derive(Debug, Args)]
-struct Named {
+struct NameArgs {
     /// Name that identifies the source cluster's connection.
     #[arg(long, short = 'n', value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
 }
 
 #[derive(Debug, Args)]
-struct Planned {
+struct PlanArgs {
     #[command(flatten)]
-    named: Named,
+    named: NameArgs,
     /// Run all checks and print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -104,7 +104,7 @@ struct Planned {
 #[derive(Debug, Args)]
 struct Connect {
     #[command(flatten)]
-    planned: Planned,
+    planned: PlanArgs,
     /// Keep a synchronized copy that serves reads and watches and forwards writes to the source.
     /// The Orrery cluster must be empty.
     #[arg(long)]
@@ -120,39 +120,36 @@ struct Connect {
     /// cluster.
     #[arg(long)]
     force: bool,
-    #[command(
-        flatten,
-        next_help_heading = "Source cluster options (used by every Orrery member)"
-    )]
+    #[command(flatten, next_help_heading = "Source cluster options (used by every Orrery member)")]
     source: source::Flags,
 }
 
 /// Runs the command. `arguments` must start with `cluster`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::end(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
-        Parsed::Print(text) => Ok(text),
-        Parsed::Run(arguments) => arguments.run(),
+    failure::finish(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
+        Invocation::Print(text) => Ok(text),
+        Invocation::Run(arguments) => arguments.run(),
     }))
 }
 
 impl Arguments {
     /// Runs the command and returns its output.
     fn run(self) -> Result<String, Failure> {
-        let (order, connection) = (self.command.order()?, &self.connection);
+        let (req, connection) = (self.command.request()?, &self.connection);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(failed)?;
-        let give = |order| runtime.block_on(connection.within_limit(give(connection, order)));
-        if let (Command::Delete { yes: false, .. }, Order::Delete(delete)) = (&self.command, &order)
+        let send = |req| runtime.block_on(connection.with_timeout(send(connection, req)));
+        if let (Command::Delete { yes: false, .. }, Action::Delete(delete)) = (&self.command, &req)
             && !delete.dry_run
         {
-            let planned = ClustersDeleteRequest { dry_run: true, ..delete.clone() };
-            confirm(&give(Order::Delete(planned))?.steps)?;
+            let dry_run = ClustersDeleteRequest { dry_run: true, ..delete.clone() };
+            confirm(&send(Action::Delete(dry_run))?.steps)?;
         }
-        let (done, now) = (give(order)?, chrono::Utc::now().timestamp());
-        let ClustersResponse { clusters, steps, .. } = &done;
+        let (resp, now) = (send(req)?, chrono::Utc::now().timestamp());
+        let ClustersResponse { clusters, steps, .. } = &resp;
         Ok(match (self.output.format, &self.command) {
             (Format::Json, Command::List) => json::list(clusters),
-            (Format::Json, _) => json::one(clusters.first(), steps),
+            (Format::Json, _) => json::single(clusters.first(), steps),
             (Format::Table, Command::List) => show::list(clusters),
             (Format::Table, command) if command.is_dry_run() => show::plan(steps),
             (Format::Table, Command::Connect(_) | Command::Show(_)) => {
@@ -167,15 +164,15 @@ impl Arguments {
 }
 
 impl Command {
-    fn order(&self) -> Result<Order, Failure> {
-        let switch = |planned: &Planned, quiet: Duration| ClustersSwitchRequest {
+    fn request(&self) -> Result<Action, Failure> {
+        let switch_req = |planned: &PlanArgs, quiet: Duration| ClustersSwitchRequest {
             name: planned.named.name.clone(),
             quiet_ms: u64::try_from(quiet.as_millis()).unwrap_or(u64::MAX),
             dry_run: planned.dry_run,
             force: false,
         };
         Ok(match self {
-            Command::Connect(connect) => Order::Connect(ClustersConnectRequest {
+            Command::Connect(connect) => Action::Connect(ClustersConnectRequest {
                 name: connect.planned.named.name.clone(),
                 source: Some(connect.source.read()?),
                 standby: connect.standby,
@@ -184,16 +181,18 @@ impl Command {
                 force: connect.force,
                 dry_run: connect.planned.dry_run,
             }),
-            Command::List => Order::List(ClustersListRequest::default()),
-            Command::Show(Named { name }) => {
-                Order::List(ClustersListRequest { name: name.clone() })
+            Command::List => Action::List(ClustersListRequest::default()),
+            Command::Show(NameArgs { name }) => {
+                Action::List(ClustersListRequest { name: name.clone() })
             }
-            Command::Cutover { planned, quiet_for } => Order::Cutover(switch(planned, *quiet_for)),
-            Command::Rollback { planned, force } => Order::Rollback(ClustersSwitchRequest {
+            Command::Cutover { planned, quiet_for } => {
+                Action::Cutover(switch_req(planned, *quiet_for))
+            }
+            Command::Rollback { planned, force } => Action::Rollback(ClustersSwitchRequest {
                 force: *force,
-                ..switch(planned, Duration::ZERO)
+                ..switch_req(planned, Duration::ZERO)
             }),
-            Command::Delete { planned, force, .. } => Order::Delete(ClustersDeleteRequest {
+            Command::Delete { planned, force, .. } => Action::Delete(ClustersDeleteRequest {
                 name: planned.named.name.clone(),
                 force: *force,
                 dry_run: planned.dry_run,
@@ -212,39 +211,42 @@ impl Command {
     }
 }
 
-async fn give(connection: &Connection, order: Order) -> Result<ClustersResponse, Failure> {
+async fn send(connection: &Connection, req: Action) -> Result<ClustersResponse, Failure> {
     let channel: Channel = connection.dial_any().await.map_err(|failure| {
-        let at = connection.redacted_endpoints().join(",");
-        Failure { message: format!("cannot reach Orrery at {at}: {}", failure.message), ..failure }
+        let endpoints = connection.redacted_endpoints().join(",");
+        Failure {
+            message: format!("cannot reach Orrery at {endpoints}: {}", failure.message),
+            ..failure
+        }
     })?;
-    let user = connection.as_user(channel.clone()).await?;
+    let user = connection.interceptor(channel.clone()).await?;
     let mut client = ClustersClient::with_interceptor(channel, user);
-    let may_change = !matches!(order, Order::List(_));
-    let done = match order {
-        Order::Connect(order) => client.add(order).await,
-        Order::List(order) => client.list(order).await,
-        Order::Cutover(order) => client.cutover(order).await,
-        Order::Rollback(order) => client.rollback(order).await,
-        Order::Delete(order) => client.delete(order).await,
+    let mutates = !matches!(req, Action::List(_));
+    let resp = match req {
+        Action::Connect(req) => client.add(req).await,
+        Action::List(req) => client.list(req).await,
+        Action::Cutover(req) => client.cutover(req).await,
+        Action::Rollback(req) => client.rollback(req).await,
+        Action::Delete(req) => client.delete(req).await,
     };
-    for warning in done.iter().flat_map(|done| &done.get_ref().warnings) {
+    for warning in resp.iter().flat_map(|resp| &resp.get_ref().warnings) {
         eprintln!("Warning: {warning}.");
     }
-    done.map(tonic::Response::into_inner).map_err(|status| match status.code() {
+    resp.map(tonic::Response::into_inner).map_err(|status| match status.code() {
         Code::FailedPrecondition => failed(status.message()),
         Code::Unimplemented => Failure::new(
             Exit::BadFeature,
             "--endpoints must point to an Orrery release that supports migration; specify the \
              source cluster with --source-endpoints",
         ),
-        Code::Unknown | Code::Unavailable | Code::Cancelled if may_change => {
-            let Failure { exit, message } = of_status(status);
+        Code::Unknown | Code::Unavailable | Code::Cancelled if mutates => {
+            let Failure { exit, message } = rpc_failure(status);
             Failure::new(
                 exit,
                 format!("{message}; it may have taken effect, see `orrery cluster list`"),
             )
         }
-        _ => of_status(status),
+        _ => rpc_failure(status),
     })
 }
 

@@ -21,8 +21,8 @@ use base::{
         throughput_client::ThroughputClient,
     },
     tool::{
-        Format, Output, Parsed,
-        client::{Connection, duration, of_status},
+        Format, Invocation, Output,
+        client::{Connection, duration, rpc_failure},
         failure::{self, Exit, Failure, failed},
         parse,
     },
@@ -65,19 +65,19 @@ enum Command {
 
 /// Runs the command. `arguments` must start with `throughput`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::end(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
-        Parsed::Print(text) => Ok(text),
-        Parsed::Run(arguments) => arguments.run(),
+    failure::finish(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
+        Invocation::Print(text) => Ok(text),
+        Invocation::Run(arguments) => arguments.run(),
     }))
 }
 
 impl Arguments {
     /// Runs the command and returns its output.
     fn run(mut self) -> Result<String, Failure> {
-        cluster_dir::reach(&mut self.connection, None).map_err(failed)?;
+        cluster_dir::use_local_cluster(&mut self.connection, None).map_err(failed)?;
         let (connection, format) = (&self.connection, self.output.format);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.map_err(failed)?.block_on(connection.within_limit(async {
+        runtime.map_err(failed)?.block_on(connection.with_timeout(async {
             let change = match self.command {
                 Command::Calibrate { time } => {
                     return calibrate::run(connection, time, format).await;
@@ -85,16 +85,16 @@ impl Arguments {
                 Command::Set(flags) => Some(flags.read()?),
                 Command::Show => None,
             };
-            let shown = apply(connection, change.as_ref()).await?;
-            Ok(if format == Format::Json { show::json(&shown) } else { show::tables(&shown) })
+            let resp = apply(connection, change.as_ref()).await?;
+            Ok(if format == Format::Json { show::json(&resp) } else { show::tables(&resp) })
         }))
     }
 }
 
 /// Applies a change to the local cluster in `dir`.
 pub(crate) async fn apply_in(dir: &Path, change: &Change) -> anyhow::Result<()> {
-    let mut connection = Connection::plain();
-    cluster_dir::reach(&mut connection, Some(dir))?;
+    let mut connection = Connection::with_defaults();
+    cluster_dir::use_local_cluster(&mut connection, Some(dir))?;
     apply(&connection, Some(change)).await.map(drop).map_err(|failure| anyhow!(failure.message))
 }
 
@@ -104,20 +104,20 @@ async fn apply(
     change: Option<&Change>,
 ) -> Result<ThroughputResponse, Failure> {
     let channel = connection.dial_any().await?;
-    let user = connection.as_user(channel.clone()).await?;
+    let user = connection.interceptor(channel.clone()).await?;
     let mut auth = AuthClient::with_interceptor(channel.clone(), user.clone());
     let mut client =
         ThroughputClient::with_interceptor(channel, user).max_decoding_message_size(usize::MAX);
     for _ in 0..ATTEMPTS {
-        let shown = client.show(ThroughputShowRequest {}).await.map_err(refused)?.into_inner();
-        let BudgetsSet { budgets, version, .. } = shown.in_force.clone().unwrap_or_default();
+        let resp = client.show(ThroughputShowRequest {}).await.map_err(to_failure)?.into_inner();
+        let BudgetsSet { budgets, version, .. } = resp.in_force.clone().unwrap_or_default();
         let before = budgets.unwrap_or_default();
-        let after = change.map_or_else(|| Ok(before.clone()), |it| it.of(before.clone()))?;
+        let after = change.map_or_else(|| Ok(before.clone()), |it| it.apply(before.clone()))?;
         if after == before {
-            return Ok(shown);
+            return Ok(resp);
         }
-        let named = |it: &Budgets| it.containers.iter().flat_map(|it| it.users.clone()).collect();
-        let [old, new]: [BTreeSet<String>; 2] = [&before, &after].map(named);
+        let users = |it: &Budgets| it.containers.iter().flat_map(|it| it.users.clone()).collect();
+        let [old, new]: [BTreeSet<String>; 2] = [&before, &after].map(users);
         if new != old
             && let Ok(list) = auth.user_list(AuthUserListRequest {}).await
         {
@@ -127,19 +127,19 @@ async fn apply(
         }
         match client.set(BudgetsSet { budgets: Some(after), version, counted: None }).await {
             Err(status) if status.code() == Code::Aborted => {}
-            set => return Ok(set.map_err(refused)?.into_inner()),
+            set => return Ok(set.map_err(to_failure)?.into_inner()),
         }
     }
     Err(failed("too many concurrent changes to the rate limits"))
 }
 
-fn refused(status: Status) -> Failure {
+fn to_failure(status: Status) -> Failure {
     match status.code() {
         Code::FailedPrecondition => failed(status.message()),
         Code::Unimplemented => Failure::new(
             Exit::BadFeature,
             "--endpoints must point to an Orrery release that supports rate limits",
         ),
-        _ => of_status(status),
+        _ => rpc_failure(status),
     }
 }

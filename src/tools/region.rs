@@ -25,8 +25,8 @@ use base::{
         RegionsSetPrioritiesRequest, RegionsShowRequest, regions_client::RegionsClient,
     },
     tool::{
-        Parsed,
-        client::{AsUser, Connection, duration, interrupted},
+        Invocation,
+        client::{Connection, TokenAuth, duration, interrupted},
         failure::{self, Exit, Failure, failed},
         parse,
     },
@@ -52,11 +52,11 @@ struct Arguments {
     connection: Connection,
 
     #[command(subcommand)]
-    command: Wanted,
+    command: AnyCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Wanted {
+enum AnyCommand {
     #[command(flatten)]
     Account(Command),
     /// Recover from a permanent loss of quorum by making a surviving member a new single-member
@@ -127,7 +127,7 @@ struct Force {
 
 impl Force {
     /// Includes the credentials in the request, because no token can be issued without a leader.
-    fn by(self, login: Option<(&str, &str)>) -> Option<Forced> {
+    fn with_login(self, login: Option<(&str, &str)>) -> Option<Forced> {
         let (user, password) = login.unwrap_or_default();
         self.force.then(|| Forced { user: user.to_owned(), password: password.to_owned() })
     }
@@ -151,7 +151,7 @@ struct Configure {
 
     /// Whether a lost write region regains leadership automatically after it recovers.
     #[arg(long, value_name = "manual|automatic")]
-    failback: Option<Back>,
+    failback: Option<FailbackMode>,
 
     /// How long a recovered region must be healthy before --failback=automatic returns leadership
     /// to it.
@@ -160,16 +160,16 @@ struct Configure {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Back {
+enum FailbackMode {
     Manual,
     Automatic,
 }
 
 /// Runs the command. `arguments` must start with `region`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::end(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
-        Parsed::Print(text) => Ok(text),
-        Parsed::Run(arguments) => arguments.run(),
+    failure::finish(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
+        Invocation::Print(text) => Ok(text),
+        Invocation::Run(arguments) => arguments.run(),
     }))
 }
 
@@ -177,30 +177,31 @@ impl Arguments {
     /// Runs the command and returns its output.
     fn run(mut self) -> Result<String, Failure> {
         let format = Format::parse(&self.write_out)?;
-        cluster_dir::reach(&mut self.connection, self.output.as_deref()).map_err(failed)?;
+        cluster_dir::use_local_cluster(&mut self.connection, self.output.as_deref())
+            .map_err(failed)?;
         let connection = &self.connection;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(failed)?;
-        let asked = match self.command {
-            Wanted::Account(command) => command.ask(connection)?,
-            Wanted::ForceRecover(recover) => {
-                return runtime.block_on(connection.within_limit(recover.run(connection, format)));
+        let req = match self.command {
+            AnyCommand::Account(command) => command.request(connection)?,
+            AnyCommand::ForceRecover(recover) => {
+                return runtime.block_on(connection.with_timeout(recover.run(connection, format)));
             }
         };
-        runtime.block_on(connection.within_limit(async {
+        runtime.block_on(connection.with_timeout(async {
             let channel = connection.dial_any().await?;
-            let user = match asked.is_forced() {
-                Some(true) => AsUser::default(),
-                Some(false) | None => connection.as_user(channel.clone()).await?,
+            let user = match req.is_forced() {
+                Some(true) => TokenAuth::default(),
+                Some(false) | None => connection.interceptor(channel.clone()).await?,
             };
-            asked.answer(RegionsClient::with_interceptor(channel, user), format).await
+            req.send(RegionsClient::with_interceptor(channel, user), format).await
         }))
     }
 }
 
 /// A request to the Regions service.
 #[derive(Debug, PartialEq)]
-enum Ask {
+enum Request {
     List,
     SetPriorities(RegionsSetPrioritiesRequest),
     Failover(RegionsFailoverRequest),
@@ -212,68 +213,68 @@ enum Ask {
 }
 
 impl Command {
-    fn ask(self, connection: &Connection) -> Result<Ask, Failure> {
+    fn request(self, connection: &Connection) -> Result<Request, Failure> {
         let login = connection.login()?;
         Ok(match self {
-            Command::List => Ask::List,
+            Command::List => Request::List,
             Command::SetPriorities { priorities, force } => {
-                let (locations, force) = (locations(&priorities)?, force.by(login));
-                Ask::SetPriorities(RegionsSetPrioritiesRequest { locations, force })
+                let (locations, force) = (locations(&priorities)?, force.with_login(login));
+                Request::SetPriorities(RegionsSetPrioritiesRequest { locations, force })
             }
             Command::Failover { to: location_name, force } => {
-                let force = force.by(login);
-                Ask::Failover(RegionsFailoverRequest { location_name, force })
+                let force = force.with_login(login);
+                Request::Failover(RegionsFailoverRequest { location_name, force })
             }
             Command::Offline { region: location_name, force } => {
-                let force = force.by(login);
-                Ask::Offline(RegionsOfflineRequest { location_name, force })
+                let force = force.with_login(login);
+                Request::Offline(RegionsOfflineRequest { location_name, force })
             }
             Command::Online { region: location_name, force } => {
-                let force = force.by(login);
-                Ask::Online(RegionsOnlineRequest { location_name, force })
+                let force = force.with_login(login);
+                Request::Online(RegionsOnlineRequest { location_name, force })
             }
-            Command::Add { region } => Ask::Add(region),
-            Command::Remove { region } => Ask::Remove(region),
-            Command::Configure(configure) => Ask::Configure(configure.ask()?),
+            Command::Add { region } => Request::Add(region),
+            Command::Remove { region } => Request::Remove(region),
+            Command::Configure(configure) => Request::Configure(configure.request()?),
         })
     }
 }
 
 impl Configure {
-    fn ask(&self) -> Result<RegionsConfigureRequest, Failure> {
+    fn request(&self) -> Result<RegionsConfigureRequest, Failure> {
         let after_ms = u64::try_from(self.failback_after.as_millis()).map_err(failed)?;
-        let failback = self.failback.map(|back| match back {
-            Back::Manual => Failback { automatic: false, after_ms: 0 },
-            Back::Automatic => Failback { automatic: true, after_ms },
+        let failback = self.failback.map(|mode| match mode {
+            FailbackMode::Manual => Failback { automatic: false, after_ms: 0 },
+            FailbackMode::Automatic => Failback { automatic: true, after_ms },
         });
         let locations = locations(&self.locations)?;
         let enable_automatic_failover = self.enable_automatic_failover;
         if locations.is_empty() && enable_automatic_failover.is_none() && failback.is_none() {
-            let what = "configure needs --locations, --enable-automatic-failover or --failback";
-            return Err(Failure::new(Exit::BadArguments, what));
+            let message = "configure needs --locations, --enable-automatic-failover or --failback";
+            return Err(Failure::new(Exit::BadArguments, message));
         }
         Ok(RegionsConfigureRequest { locations, enable_automatic_failover, failback })
     }
 }
 
 /// Parses `REGION=PRIORITY` pairs.
-fn locations(words: &[String]) -> Result<Vec<Location>, Failure> {
-    let location = |word: &String| {
-        let (name, priority) = word.split_once('=')?;
+fn locations(pairs: &[String]) -> Result<Vec<Location>, Failure> {
+    let location = |pair: &String| {
+        let (name, priority) = pair.split_once('=')?;
         let failover_priority = priority.parse().ok()?;
         Some(Location { location_name: name.to_owned(), failover_priority, offline: false })
     };
-    let read = |word| {
-        location(word).ok_or_else(|| {
-            let what = format!("{word:?} is not REGION=PRIORITY, such as eastus=0");
-            Failure::new(Exit::BadArguments, what)
+    let read = |pair| {
+        location(pair).ok_or_else(|| {
+            let message = format!("{pair:?} is not REGION=PRIORITY, such as eastus=0");
+            Failure::new(Exit::BadArguments, message)
         })
     };
-    words.iter().map(read).collect()
+    pairs.iter().map(read).collect()
 }
 
-impl Ask {
-    async fn answer<I>(
+impl Request {
+    async fn send<I>(
         self,
         mut client: RegionsClient<tonic::service::interceptor::InterceptedService<Channel, I>>,
         format: Format,
@@ -281,52 +282,49 @@ impl Ask {
     where
         I: tonic::service::Interceptor,
     {
-        let begun = Instant::now();
+        let start = Instant::now();
         let forced = self.is_forced();
-        let changed = match self {
-            Ask::List => {
-                let shown = client.show(RegionsShowRequest {}).await.map_err(of_status)?;
-                return format.list(&shown.into_inner());
+        let resp = match self {
+            Request::List => {
+                let resp = client.show(RegionsShowRequest {}).await.map_err(to_failure)?;
+                return format.list(&resp.into_inner());
             }
-            Ask::SetPriorities(request) => client.set_priorities(request).await,
-            Ask::Failover(request) => client.failover(request).await,
-            Ask::Offline(request) => client.offline(request).await,
-            Ask::Online(request) => client.online(request).await,
-            Ask::Add(_) | Ask::Remove(_) => {
-                let shown = client.show(RegionsShowRequest {}).await.map_err(of_status)?;
-                let request = self.with_other_regions(shown.into_inner().account)?;
+            Request::SetPriorities(request) => client.set_priorities(request).await,
+            Request::Failover(request) => client.failover(request).await,
+            Request::Offline(request) => client.offline(request).await,
+            Request::Online(request) => client.online(request).await,
+            Request::Add(_) | Request::Remove(_) => {
+                let resp = client.show(RegionsShowRequest {}).await.map_err(to_failure)?;
+                let request = self.edit_regions(resp.into_inner().account)?;
                 client.configure(request).await
             }
-            Ask::Configure(request) => client.configure(request).await,
+            Request::Configure(request) => client.configure(request).await,
         };
-        let changed = changed.map_err(|status| with_hint(status, forced))?;
-        let account = changed.into_inner().account.ok_or_else(|| failed("no region policy"))?;
-        format.account(&account, begun.elapsed())
+        let resp = resp.map_err(|status| with_hint(status, forced))?;
+        let policy = resp.into_inner().account.ok_or_else(|| failed("no region policy"))?;
+        format.policy(&policy, start.elapsed())
     }
 
     /// Builds the request that adds a region to `policy` or removes one.
-    fn with_other_regions(
-        &self,
-        account: Option<Account>,
-    ) -> Result<RegionsConfigureRequest, Failure> {
-        let none = "there is no region policy yet; create one with `orrery region configure`";
-        let known = account.ok_or_else(|| interrupted(none))?.locations;
-        let mut names: Vec<String> = known.into_iter().map(|it| it.location_name).collect();
+    fn edit_regions(&self, policy: Option<Account>) -> Result<RegionsConfigureRequest, Failure> {
+        let missing = "there is no region policy yet; create one with `orrery region configure`";
+        let current = policy.ok_or_else(|| interrupted(missing))?.locations;
+        let mut names: Vec<String> = current.into_iter().map(|it| it.location_name).collect();
         match self {
-            Ask::Add(name) if names.contains(name) => {
+            Request::Add(name) if names.contains(name) => {
                 return Err(interrupted(format!("region {name} is already in the policy")));
             }
-            Ask::Add(name) => names.push(name.clone()),
-            Ask::Remove(name) if !names.contains(name) => {
+            Request::Add(name) => names.push(name.clone()),
+            Request::Remove(name) if !names.contains(name) => {
                 return Err(interrupted(format!("region {name} is not in the policy")));
             }
-            Ask::Remove(name) => names.retain(|known| known != name),
-            Ask::List
-            | Ask::SetPriorities(_)
-            | Ask::Failover(_)
-            | Ask::Offline(_)
-            | Ask::Online(_)
-            | Ask::Configure(_) => (),
+            Request::Remove(name) => names.retain(|other| other != name),
+            Request::List
+            | Request::SetPriorities(_)
+            | Request::Failover(_)
+            | Request::Offline(_)
+            | Request::Online(_)
+            | Request::Configure(_) => (),
         }
         if names.is_empty() {
             return Err(interrupted("cannot remove the last region"));
@@ -343,18 +341,18 @@ impl Ask {
     /// Returns whether `--force` is set, or `None` if the request has no such option.
     fn is_forced(&self) -> Option<bool> {
         match self {
-            Ask::SetPriorities(request) => Some(request.force.is_some()),
-            Ask::Failover(request) => Some(request.force.is_some()),
-            Ask::Offline(request) => Some(request.force.is_some()),
-            Ask::Online(request) => Some(request.force.is_some()),
-            Ask::List | Ask::Add(_) | Ask::Remove(_) | Ask::Configure(_) => None,
+            Request::SetPriorities(request) => Some(request.force.is_some()),
+            Request::Failover(request) => Some(request.force.is_some()),
+            Request::Offline(request) => Some(request.force.is_some()),
+            Request::Online(request) => Some(request.force.is_some()),
+            Request::List | Request::Add(_) | Request::Remove(_) | Request::Configure(_) => None,
         }
     }
 }
 
 fn with_hint(status: Status, forced: Option<bool>) -> Failure {
     let leaderless = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
-    let Failure { exit, message } = of_status(status);
+    let Failure { exit, message } = to_failure(status);
     match forced {
         Some(false) if leaderless => Failure::new(
             exit,
@@ -368,11 +366,11 @@ fn with_hint(status: Status, forced: Option<bool>) -> Failure {
 }
 
 /// Converts a status to a failure. Rejections are shown without the gRPC prefix.
-fn of_status(status: Status) -> Failure {
+fn to_failure(status: Status) -> Failure {
     interrupted(match status.code() {
         Code::InvalidArgument | Code::NotFound | Code::FailedPrecondition | Code::Aborted => {
             status.message().to_owned()
         }
-        _ => return base::tool::client::of_status(status),
+        _ => return base::tool::client::rpc_failure(status),
     })
 }

@@ -25,10 +25,10 @@ use std::{
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Parser;
 
-use self::{probe::Act, prober::Plan, run::History, summary::Summary};
-use super::cluster_dir::{DIRECTORY, Output};
+use self::{probe::Op, prober::Plan, run::History, summary::Summary};
+use super::cluster_dir::{ClusterDir, DIRECTORY};
 use base::{
-    tool::{Format, Parsed, client::duration, parse},
+    tool::{Format, Invocation, client::duration, parse},
     types::Level,
 };
 
@@ -37,7 +37,7 @@ const RATE_MAX: f64 = 1000.0;
 const RATE_MIN: f64 = 0.01;
 
 /// The levels that etcd supports: linearizable and serializable.
-const LEVELS_OF_ETCD: [Level; 2] = [Level::Strong, Level::Prefix];
+const ETCD_LEVELS: [Level; 2] = [Level::Strong, Level::Prefix];
 
 /// Measure availability, latency and consistency from every region of a local cluster created by
 /// `orrery up`. Exits with status 1 if a read is inconsistent or a write may be lost.
@@ -99,55 +99,55 @@ fn levels(text: &str) -> Result<Levels, String> {
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments: Arguments =
         match parse(arguments).map_err(|it| anyhow!("sla: {}", it.message))? {
-            Parsed::Print(text) => return Ok(base::tool::print(&text)),
-            Parsed::Run(arguments) => arguments,
+            Invocation::Print(text) => return Ok(base::tool::print(&text)),
+            Invocation::Run(arguments) => arguments,
         };
-    let summary = make(&arguments).context("sla")?;
+    let summary = build_report(&arguments).context("sla")?;
     let text = match arguments.write_out {
         Format::Table => terminal::table(&summary),
         Format::Json => serde_json::to_string_pretty(&summary)? + "\n",
     };
     base::tool::print(&text);
-    Ok(if summary.is_kept() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if summary.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn make(arguments: &Arguments) -> anyhow::Result<Summary> {
+fn build_report(arguments: &Arguments) -> anyhow::Result<Summary> {
     ensure!(
         (RATE_MIN..=RATE_MAX).contains(&arguments.rate),
         "--rate {}: must be between {RATE_MIN} and {RATE_MAX} requests per second",
         arguments.rate
     );
     ensure!(arguments.lasting >= Duration::from_secs(1), "--for: at least 1s");
-    let beside = arguments.beside.as_deref().map(history).transpose()?;
-    let beside = beside.map(|beside| (Summary::of(&beside), beside));
+    let other = arguments.beside.as_deref().map(load_history).transpose()?;
+    let other = other.map(|other| (Summary::new(&other), other));
     let history = match &arguments.from {
-        Some(file) => history(file)?,
+        Some(file) => load_history(file)?,
         None => {
-            Output::new(&arguments.output)?.made()?;
+            ClusterDir::new(&arguments.output)?.load_state()?;
             // Fail before the run if the history is not writable. An earlier history is kept until
             // the run ends.
-            let kept = arguments.report.with_added_extension("jsonl");
-            let opened = fs::File::options().create(true).append(true).open(&kept);
-            opened.with_context(|| kept.display().to_string())?;
+            let path = arguments.report.with_added_extension("jsonl");
+            let opened = fs::File::options().create(true).append(true).open(&path);
+            opened.with_context(|| path.display().to_string())?;
             let history = probe(arguments)?;
             write(&arguments.report, "jsonl", &history.to_lines()?)?;
             history
         }
     };
-    let summary = Summary::of(&history);
+    let summary = Summary::new(&history);
     write(&arguments.report, "json", &serde_json::to_string_pretty(&summary)?)?;
     let run = (&history, &summary);
-    let beside = beside.as_ref().map(|(summary, history)| (history, summary));
-    let runs: Vec<_> = std::iter::once(run).chain(beside).collect();
-    write(&arguments.report, "svg", &diagram::svg(&runs, diagram::Width::Broad))?;
-    write(&arguments.report, "html", &page::html(run, beside))?;
+    let other = other.as_ref().map(|(summary, history)| (history, summary));
+    let runs: Vec<_> = std::iter::once(run).chain(other).collect();
+    write(&arguments.report, "svg", &diagram::svg(&runs, diagram::Width::Wide))?;
+    write(&arguments.report, "html", &page::html(run, other))?;
     Ok(summary)
 }
 
-fn history(file: &Path) -> anyhow::Result<History> {
-    let about = || file.display().to_string();
-    let text = fs::read_to_string(file).with_context(about)?;
-    History::of_lines(&text).with_context(about)
+fn load_history(file: &Path) -> anyhow::Result<History> {
+    let context = || file.display().to_string();
+    let text = fs::read_to_string(file).with_context(context)?;
+    History::from_lines(&text).with_context(context)
 }
 
 fn write(report: &Path, extension: &str, text: &str) -> anyhow::Result<()> {
@@ -156,25 +156,25 @@ fn write(report: &Path, extension: &str, text: &str) -> anyhow::Result<()> {
 }
 
 fn probe(arguments: &Arguments) -> anyhow::Result<History> {
-    let output = Output::new(&arguments.output)?;
-    let state = output.made()?;
+    let output = ClusterDir::new(&arguments.output)?;
+    let state = output.load_state()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let levels = match (&arguments.levels, &state.plan.server) {
         (None, None) => Level::ALL.into_iter().rev().collect(),
-        (None, Some(_)) => LEVELS_OF_ETCD.to_vec(),
+        (None, Some(_)) => ETCD_LEVELS.to_vec(),
         (Some(Levels(levels)), server) => {
-            let is_known = |level| server.is_none() || LEVELS_OF_ETCD.contains(level);
-            if let Some(unknown) = levels.iter().find(|level| !is_known(level)) {
+            let supported = |level| server.is_none() || ETCD_LEVELS.contains(level);
+            if let Some(unknown) = levels.iter().find(|level| !supported(level)) {
                 bail!("--levels {}: supported only by Orrery members", unknown.name());
             }
             levels.clone()
         }
     };
     let plan = Plan {
-        acts: [Act::Write].into_iter().chain(levels.into_iter().map(Act::Read)).collect(),
+        ops: [Op::Write].into_iter().chain(levels.into_iter().map(Op::Read)).collect(),
         rate: arguments.rate,
-        lasting: arguments.lasting,
+        duration: arguments.lasting,
         max_staleness: arguments.max_staleness,
     };
     runtime.block_on(runner::probe_all(&output, &state, plan))

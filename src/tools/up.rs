@@ -27,15 +27,15 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Parser;
 
 pub(super) use self::certificates::files as certificate_files;
-use self::{launch::Started, log::Log, model::Model, plan::Plan, ports::Ports};
+use self::{launch::Launcher, log::Log, model::ApiModel, plan::Plan, ports::Ports};
 use super::{
     chaos,
-    cluster_dir::{self, Output, State},
+    cluster_dir::{self, ClusterDir, State},
     down,
 };
 use crate::rate_limit::{self, Change};
 use base::tool::{
-    Parsed, parse,
+    Invocation, parse,
     table::{Column, table},
 };
 
@@ -141,108 +141,108 @@ pub(super) struct Arguments {
 
 impl Arguments {
     /// Returns the flags that were set but have no effect.
-    fn meaningless(&self) -> impl Iterator<Item = &'static str> {
+    fn ignored_flags(&self) -> impl Iterator<Item = &'static str> {
         let flags = [
             ("--subscription-id", &self.subscription_id),
             ("--client-id", &self.client_id),
             ("--client-secret", &self.client_secret),
             ("--resource-group", &self.resource_group),
         ];
-        flags.into_iter().filter(|(_, given)| given.is_some()).map(|(flag, _)| flag)
+        flags.into_iter().filter(|(_, value)| value.is_some()).map(|(flag, _)| flag)
     }
 
     /// Returns the rate limits from the API model, then the one from `--throughput`. They are
     /// applied once the cluster is running.
-    fn budgets(&self) -> anyhow::Result<Vec<Change>> {
+    fn rate_limits(&self) -> anyhow::Result<Vec<Change>> {
         let model = self.api_model.as_deref().map(plan::read).transpose()?;
-        let of_file = model.as_ref().and_then(Model::throughput).cloned();
-        let given = [
-            ("databaseAccount.throughput", of_file),
+        let from_file = model.as_ref().and_then(ApiModel::throughput).cloned();
+        let sources = [
+            ("databaseAccount.throughput", from_file),
             ("--throughput", self.throughput.map(Into::into)),
         ];
-        let read = |(at, json): (&str, Option<serde_json::Value>)| {
-            Some(Change::of_json(&json?).map_err(|why| anyhow!("{at}: {why}")))
+        let read = |(source, json): (&str, Option<serde_json::Value>)| {
+            Some(Change::from_json(&json?).map_err(|err| anyhow!("{source}: {err}")))
         };
-        given.into_iter().filter_map(read).collect()
+        sources.into_iter().filter_map(read).collect()
     }
 
     /// Returns true if no flag specifies the cluster, so any existing cluster matches.
-    fn describe_nothing(&self) -> bool {
-        let texts = [&self.location, &self.dns_prefix, &self.witness];
+    fn is_unspecified(&self) -> bool {
+        let names = [&self.location, &self.dns_prefix, &self.witness];
         let files = [&self.api_model, &self.matrix, &self.server];
         self.regions.is_empty()
             && self.read_regions.is_none()
             && self.members_per_region.is_none()
-            && texts.into_iter().all(Option::is_none)
+            && names.into_iter().all(Option::is_none)
             && files.into_iter().all(Option::is_none)
     }
 }
 
 /// Runs the command. The first argument is `up`.
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let arguments: Arguments = match parse(arguments).map_err(|it| anyhow!("up: {}", it.message))? {
-        Parsed::Print(text) => return Ok(base::tool::print(&text)),
-        Parsed::Run(arguments) => arguments,
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let args: Arguments = match parse(args).map_err(|err| anyhow!("up: {}", err.message))? {
+        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Run(args) => args,
     };
     let log = Log::start();
-    let output = Output::new(&arguments.output).context("up")?;
-    let budgets = arguments.budgets().context("up")?;
-    let plane = kubernetes::prepare(&arguments, &output, &log).context("up")?;
-    let state = up(&arguments, &output, &log).context("up")?;
+    let output = ClusterDir::new(&args.output).context("up")?;
+    let rate_limits = args.rate_limits().context("up")?;
+    let plane = kubernetes::prepare(&args, &output, &log).context("up")?;
+    let state = up(&args, &output, &log).context("up")?;
     let state = match plane {
         Some(plane) => plane.up(&output, state, &log).context("up")?,
         None => state,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    for change in &budgets {
+    for change in &rate_limits {
         runtime.block_on(rate_limit::apply_in(output.dir(), change)).context("up: throughput")?;
     }
-    let state = runtime.block_on(bootstrap::as_it_leads(&output, state));
-    Ok(base::tool::print(&next_steps(&arguments.output, &state)))
+    let state = runtime.block_on(bootstrap::refresh_priorities(&output, state));
+    Ok(base::tool::print(&next_steps(&args.output, &state)))
 }
 
-fn up(arguments: &Arguments, output: &Output, log: &Log) -> anyhow::Result<State> {
-    let Some(found) = output.state()? else {
-        let (plan, model) = Plan::make(arguments, None, log)?;
-        return make(arguments, output, plan, &model, log);
+fn up(args: &Arguments, output: &ClusterDir, log: &Log) -> anyhow::Result<State> {
+    let Some(existing) = output.state()? else {
+        let (plan, model) = Plan::resolve(args, None, log)?;
+        return create(args, output, plan, &model, log);
     };
-    let first = found.ports.members.first().map(|ports| ports.client);
+    let first = existing.ports.members.first().map(|ports| ports.client);
     ensure!(
-        arguments.port.is_none_or(|port| port == 0 || Some(port) == first),
+        args.port.is_none_or(|port| port == 0 || Some(port) == first),
         "cannot change the ports of the existing cluster in {}: omit --port",
         output.dir().display()
     );
     ensure!(
-        found.is_contained || !arguments.compose,
+        existing.is_contained || !args.compose,
         "the cluster in {} runs as processes; run orrery down first, or use another --output",
         output.dir().display()
     );
-    if found.is_contained {
+    if existing.is_contained {
         compose::check()?;
     }
-    let given_up = members::given_up(output, &found);
-    let mut state = found.clone();
-    state.joining.extend(given_up.iter().filter(|name| !found.is_joining(name)).cloned());
-    let next = match arguments.describe_nothing() {
+    let evicted = members::evicted(output, &existing);
+    let mut state = existing.clone();
+    state.joining.extend(evicted.iter().filter(|name| !existing.is_joining(name)).cloned());
+    let next = match args.is_unspecified() {
         true => None,
         false => {
-            let (plan, mut model) = Plan::make(arguments, Some(state.goal()), log)?;
-            if arguments.api_model.is_none() {
+            let (plan, mut model) = Plan::resolve(args, Some(state.target_plan()), log)?;
+            if args.api_model.is_none() {
                 model.document =
                     output.read_json(cluster_dir::API_MODEL)?.unwrap_or(model.document);
             }
-            let next = (plan != *state.goal()).then(|| state.towards(&plan, arguments.port));
+            let next = (plan != *state.target_plan()).then(|| state.begin_change(&plan, args.port));
             next.transpose()?.map(|next| (next, model))
         }
     };
     let _lock = output.lock()?;
-    ensure!(output.state()?.as_ref() == Some(&found), "{}", just_been_at_work(output));
-    certificates::make(output.dir(), &state)?;
+    ensure!(output.state()?.as_ref() == Some(&existing), "{}", concurrent_run_error(output));
+    certificates::generate(output.dir(), &state)?;
     files::write(output, &state, None)?;
-    for name in given_up {
-        if let Some(aside) = members::set_aside(output, &state, &name)? {
-            let aside = aside.display();
-            log.warn(&format!("{name} was evicted and will rejoin; its old data is in {aside}"));
+    for name in evicted {
+        if let Some(path) = members::quarantine(output, &state, &name)? {
+            let path = path.display();
+            log.warn(&format!("{name} was evicted and will rejoin; its old data is in {path}"));
         }
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -253,29 +253,32 @@ fn up(arguments: &Arguments, output: &Output, log: &Log) -> anyhow::Result<State
 }
 
 /// Creates and starts a new cluster.
-fn make(
-    arguments: &Arguments,
-    output: &Output,
+fn create(
+    args: &Arguments,
+    output: &ClusterDir,
     plan: Plan,
-    model: &Model,
+    model: &ApiModel,
     log: &Log,
 ) -> anyhow::Result<State> {
     let deployment = format!("{}-{}", plan.cluster, rand::random_range(100_000_000..u32::MAX));
-    if arguments.compose {
-        ensure!(plan.server.is_none(), "--server conflicts with --compose: containers always run Orrery");
+    if args.compose {
+        ensure!(
+            plan.server.is_none(),
+            "--server conflicts with --compose: containers always run Orrery"
+        );
         compose::check()?;
     }
-    let ports = Ports::choose(&plan, arguments.port)?;
-    let state = State { is_contained: arguments.compose, ..State::new(deployment, plan, ports) };
+    let ports = Ports::choose(&plan, args.port)?;
+    let state = State { is_contained: args.compose, ..State::new(deployment, plan, ports) };
     let existed = output.dir().exists();
     fs::create_dir_all(output.dir()).with_context(|| output.dir().display().to_string())?;
     let _lock = output.lock()?;
-    ensure!(!output.path(cluster_dir::STATE).exists(), "{}", just_been_at_work(output));
+    ensure!(!output.path(cluster_dir::STATE).exists(), "{}", concurrent_run_error(output));
     // Write the state file first, so that `up` and `down` recognize an interrupted run.
     let written = files::write(output, &state, Some(model))
-        .and_then(|()| certificates::make(output.dir(), &state));
-    let made = written.and_then(|()| bring_up(output, state.clone(), None, log));
-    if made.is_err() {
+        .and_then(|()| certificates::generate(output.dir(), &state));
+    let result = written.and_then(|()| bring_up(output, state.clone(), None, log));
+    if result.is_err() {
         // Clean up after a cluster that never came up.
         let _ = down::stop_all(output, &state);
         let _ = down::remove(output, &state);
@@ -283,30 +286,30 @@ fn make(
             let _ = fs::remove_dir(output.dir());
         }
     }
-    made
+    result
 }
 
-fn just_been_at_work(output: &Output) -> String {
+fn concurrent_run_error(output: &ClusterDir) -> String {
     format!("a concurrent orrery up or down modified {}", output.dir().display())
 }
 
 /// Starts any stopped processes, then applies the pending reconfiguration.
 fn bring_up(
-    output: &Output,
+    output: &ClusterDir,
     mut state: State,
-    next: Option<(State, Model)>,
+    next: Option<(State, ApiModel)>,
     log: &Log,
 ) -> anyhow::Result<State> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut started = Started::default();
-    let steady = next.as_ref().map_or(&state, |(next, _)| next).steady_regions();
-    let serves = runtime.block_on(start(output, &state, steady, &mut started, log));
-    if serves.is_err() {
-        started.stop(output);
+    let mut launcher = Launcher::default();
+    let stable = next.as_ref().map_or(&state, |(next, _)| next).stable_regions();
+    let result = runtime.block_on(start(output, &state, stable, &mut launcher, log));
+    if result.is_err() {
+        launcher.stop(output);
     }
-    serves?;
+    result?;
     if let Some((next, model)) = next {
-        runtime.block_on(members::check_majority(output, &next))?;
+        runtime.block_on(members::check_quorum(output, &next))?;
         certificates::extend(output.dir(), &state, &next)?;
         state = next;
         files::write(output, &state, Some(&model))?;
@@ -315,17 +318,17 @@ fn bring_up(
     let is_changing = state.change.is_some();
     if is_changing {
         if state.is_contained {
-            compose::renew_network(output, &state)?;
+            compose::recreate_network(output, &state)?;
         }
-        runtime.block_on(launch::network_knows(output, &state))?;
+        runtime.block_on(launch::load_topology(output, &state))?;
     }
-    let settled = runtime.block_on(members::settle(output, &mut state, log));
+    let result = runtime.block_on(members::reconcile(output, &mut state, log));
     let account = match is_changing {
-        true => settled.context(unfinished)?,
-        false => settled?,
+        true => result.context(unfinished)?,
+        false => result?,
     };
-    if matches!(account, bootstrap::Account::Founded | bootstrap::Account::Kept) {
-        match runtime.block_on(bootstrap::place(output, &state)) {
+    if matches!(account, bootstrap::PolicyStatus::Created | bootstrap::PolicyStatus::Existing) {
+        match runtime.block_on(bootstrap::place_leader(output, &state)) {
             Ok(region) => log.info(&format!("The leader is in {region}")),
             // Not fatal: the cluster still serves requests.
             Err(error) => log.warn(&format!("{error:#}")),
@@ -336,23 +339,24 @@ fn bring_up(
 }
 
 async fn start(
-    output: &Output,
+    output: &ClusterDir,
     state: &State,
     regions: Vec<String>,
-    started: &mut Started,
+    launcher: &mut Launcher,
     log: &Log,
 ) -> anyhow::Result<()> {
-    started.find(output, state, |_| true)?;
+    launcher.find_stopped(output, state, |_| true)?;
     log.info(&format!("Starting deployment ({}). This will take some time...", state.deployment));
-    if started.running > 0 {
-        let all = state.processes().count();
-        log.info(&format!("{} of {all} processes are already running", started.running));
+    if launcher.running > 0 {
+        let total = state.processes().count();
+        log.info(&format!("{} of {total} processes are already running", launcher.running));
     }
-    started.start(output, state)?;
-    let took = started.wait(output, state, regions).await?;
-    let took = took.iter().map(|(region, took)| format!("{region} in {} ms", took.as_millis()));
-    let took = took.collect::<Vec<_>>().join(", ");
-    log.info(&format!("Test write succeeded in every region: {took}"));
+    launcher.start(output, state)?;
+    let latency = launcher.wait(output, state, regions).await?;
+    let latency =
+        latency.iter().map(|(region, latency)| format!("{region} in {} ms", latency.as_millis()));
+    let latency = latency.collect::<Vec<_>>().join(", ");
+    log.info(&format!("Test write succeeded in every region: {latency}"));
     Ok(())
 }
 
@@ -360,25 +364,25 @@ fn next_steps(output: &Path, state: &State) -> String {
     let dir = output.display();
     let regions = state.plan.serving_regions();
     let rows = regions.iter().flat_map(|region| {
-        let priority = state.plan.failover_priority(region).map(|it| it.to_string());
+        let priority = state.plan.failover_priority(region).map(|n| n.to_string());
         let priority = priority.unwrap_or("read".to_owned());
         let endpoints = state.endpoints(region).into_iter();
-        let own = endpoints.filter(move |endpoint| endpoint.member_region == *region);
-        own.map(move |endpoint| [region.clone(), priority.clone(), endpoint.member, endpoint.url])
+        let local = endpoints.filter(move |endpoint| endpoint.member_region == *region);
+        local.map(move |endpoint| [region.clone(), priority.clone(), endpoint.member, endpoint.url])
     });
     let headings = ["REGION", "PRIORITY", "MEMBER", "ENDPOINT"].map(Column::left);
     let mut text = format!("\n{}", table(headings, rows));
     let endpoints = regions.first().map(|first| state.endpoints(first)).unwrap_or_default();
     let url = endpoints.first().map(|endpoint| endpoint.url.as_str()).unwrap_or_default();
-    let at = match output == Path::new(cluster_dir::DIRECTORY) {
+    let dir_flag = match output == Path::new(cluster_dir::DIRECTORY) {
         true => String::new(),
         false => format!(" --output {dir}"),
     };
     text.push_str(&format!(
         "\nCross-region endpoints, with emulated latency: {dir}/{endpoints}\n\nNext steps:\n  . \
          {dir}/{environment}\n  etcdctl --cert={dir}/etcdclient.crt --key={dir}/etcdclient.key \
-         --endpoints={url} put /registry/greeting hello\n  {kubectl}orrery verify{at}\n  orrery \
-         down{at}\n",
+         --endpoints={url} put /registry/greeting hello\n  {kubectl}orrery verify{dir_flag}\n  orrery \
+         down{dir_flag}\n",
         endpoints = cluster_dir::ENDPOINTS,
         environment = cluster_dir::ENVIRONMENT,
         kubectl = kubernetes::next_step(output, state),

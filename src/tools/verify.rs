@@ -11,9 +11,9 @@ use clap::Parser;
 use serde::Serialize;
 
 use self::checks::Connections;
-use super::cluster_dir::{self, Output, State};
+use super::cluster_dir::{self, ClusterDir, State};
 use base::tool::{
-    Format, Parsed, parse,
+    Format, Invocation, parse,
     table::{Column, table},
 };
 
@@ -49,7 +49,7 @@ struct Report {
     /// `null` if there is no leader.
     leader_region: Option<String>,
     checks: Vec<Check>,
-    members: Vec<Standing>,
+    members: Vec<MemberStatus>,
 }
 
 #[derive(Debug, Serialize)]
@@ -72,7 +72,7 @@ enum Outcome {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Standing {
+struct MemberStatus {
     region: String,
     member: String,
     is_leader: bool,
@@ -93,39 +93,38 @@ impl From<anyhow::Result<String>> for Outcome {
 }
 
 /// Runs the command. The first argument is `verify`.
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let arguments: Arguments =
-        match parse(arguments).map_err(|it| anyhow!("verify: {}", it.message))? {
-            Parsed::Print(text) => return Ok(base::tool::print(&text)),
-            Parsed::Run(arguments) => arguments,
-        };
-    let output = Output::new(&arguments.output).context("verify")?;
-    let state = output.made().context("verify")?;
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let args: Arguments = match parse(args).map_err(|err| anyhow!("verify: {}", err.message))? {
+        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Run(args) => args,
+    };
+    let output = ClusterDir::new(&args.output).context("verify")?;
+    let state = output.load_state().context("verify")?;
     // Fail early on a bad client certificate, rather than once per check.
     output.strong_pair().context("verify")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let report = runtime.block_on(verify(&output, &state));
-    let text = match arguments.write_out {
+    let text = match args.write_out {
         Format::Json => serde_json::to_string_pretty(&report)? + "\n",
-        Format::Table => report.text(&etcdctl(&arguments.output, &state)),
+        Format::Table => report.render(&etcdctl(&args.output, &state)),
     };
     base::tool::print(&text);
     Ok(if report.is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn verify(output: &Output, state: &State) -> Report {
+async fn verify(output: &ClusterDir, state: &State) -> Report {
     let connections = Connections::open(output, state).await;
     let mut checks = connections.check_all().await;
     checks.extend(connections.check_witness(state).await);
     checks.extend(kubernetes::check_all(output, state).await);
-    let members = connections.standings().await;
-    let leader = members.iter().find(|standing| standing.is_leader);
+    let members = connections.statuses().await;
+    let leader = members.iter().find(|status| status.is_leader);
     let leader_region = leader.map(|leader| leader.region.clone());
-    let is_fine = |check: &Check| !matches!(check.outcome, Outcome::Failed(_));
-    let all_answer = members.iter().all(|standing| standing.revision.is_some());
+    let passed = |check: &Check| !matches!(check.outcome, Outcome::Failed(_));
+    let all_respond = members.iter().all(|status| status.revision.is_some());
     Report {
         cluster: state.plan.cluster.clone(),
-        is_healthy: checks.iter().all(is_fine) && leader_region.is_some() && all_answer,
+        is_healthy: checks.iter().all(passed) && leader_region.is_some() && all_respond,
         leader_region,
         checks,
         members,
@@ -147,7 +146,7 @@ fn etcdctl(output: &std::path::Path, state: &State) -> String {
 }
 
 impl Report {
-    fn text(&self, etcdctl: &str) -> String {
+    fn render(&self, etcdctl: &str) -> String {
         let checks = self.checks.iter().map(|check| {
             let (outcome, detail) = match &check.outcome {
                 Outcome::Ok(detail) => ("ok", detail),
@@ -156,18 +155,18 @@ impl Report {
             };
             [check.check.to_owned(), check.region.clone(), outcome.to_owned(), detail.clone()]
         });
-        let number = |number: Option<i64>| number.map_or("-".to_owned(), |it| it.to_string());
-        let members = self.members.iter().map(|standing| {
-            let role = if standing.is_leader { "leader" } else { "" };
-            let revision = match standing.revision {
+        let number = |number: Option<i64>| number.map_or("-".to_owned(), |n| n.to_string());
+        let members = self.members.iter().map(|status| {
+            let role = if status.is_leader { "leader" } else { "" };
+            let revision = match status.revision {
                 None => "no response".to_owned(),
                 revision => number(revision),
             };
-            let (region, member) = (standing.region.clone(), standing.member.clone());
-            [region, member, role.to_owned(), revision, number(standing.lag)]
+            let (region, member) = (status.region.clone(), status.member.clone());
+            [region, member, role.to_owned(), revision, number(status.lag)]
         });
         let headings = ["CHECK", "REGION", "RESULT", "DETAIL"].map(Column::left);
-        let standings = [
+        let member_columns = [
             Column::left("REGION"),
             Column::left("MEMBER"),
             Column::left("ROLE"),
@@ -178,7 +177,7 @@ impl Report {
             Some(region) => format!("The leader is in {region}."),
             None => "There is no leader.".to_owned(),
         };
-        let failed = self.checks.iter().filter(|it| matches!(it.outcome, Outcome::Failed(_)));
+        let failed = self.checks.iter().filter(|c| matches!(c.outcome, Outcome::Failed(_)));
         let verdict = match (self.is_healthy, failed.count()) {
             (true, _) => "All checks passed.".to_owned(),
             (false, 0) => "Some members did not respond.".to_owned(),
@@ -188,7 +187,7 @@ impl Report {
         format!(
             "To run the keys-only check with etcdctl:\n  {etcdctl}\n\n{}\n{}\n{leader} {verdict}\n",
             table(headings, checks),
-            table(standings, members)
+            table(member_columns, members)
         )
     }
 }

@@ -38,15 +38,15 @@ use tokio::{
 };
 
 use self::{
-    fault::{Faults, Link, Spot},
-    listener::Door,
+    fault::{Faults, Link, Locality},
+    listener::Listener,
     matrix::Matrix,
     topology::Topology,
 };
 use base::{
-    network::remove_left_over,
+    network::remove_stale_socket,
     telemetry,
-    tool::{Parsed, parse},
+    tool::{Invocation, parse},
 };
 
 /// Maximum concurrent connections. Also bounds memory, since each connection buffers in two pipes.
@@ -70,55 +70,54 @@ struct Arguments {
 
 /// The WAN emulator's state: the topology and the active faults.
 #[derive(Debug)]
-pub(crate) struct World {
+pub(crate) struct Emulator {
     topology: watch::Sender<Arc<Topology>>,
     pub(crate) faults: Faults,
     connections: Arc<Semaphore>,
 }
 
 /// Runs the command. The first argument is `wan`.
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let arguments: Arguments =
-        match parse(arguments).map_err(|it| anyhow!("wan: {}", it.message))? {
-            Parsed::Print(text) => return Ok(base::tool::print(&text)),
-            Parsed::Run(arguments) => arguments,
-        };
-    let topology = read(&arguments).context("wan")?;
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let args: Arguments = match parse(args).map_err(|err| anyhow!("wan: {}", err.message))? {
+        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Run(args) => args,
+    };
+    let topology = read(&args).context("wan")?;
     // Each connection uses 5 file descriptors.
-    base::tool::allow_files();
+    base::tool::raise_fd_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     runtime.block_on(serve(topology)).context("wan")?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn read(arguments: &Arguments) -> anyhow::Result<Topology> {
-    let path = &arguments.topology;
-    let about = || path.display().to_string();
-    let text = text(path).with_context(about)?;
-    let mut topology: Topology = serde_json::from_str(&text).with_context(about)?;
-    if let Some(path) = &arguments.matrix {
-        let matrix = self::text(path).and_then(|text| Ok(Matrix::parse(&text)?));
+fn read(args: &Arguments) -> anyhow::Result<Topology> {
+    let path = &args.topology;
+    let context = || path.display().to_string();
+    let text = read_text(path).with_context(context)?;
+    let mut topology: Topology = serde_json::from_str(&text).with_context(context)?;
+    if let Some(path) = &args.matrix {
+        let matrix = self::read_text(path).and_then(|text| Ok(Matrix::parse(&text)?));
         topology.matrix = matrix.with_context(|| path.display().to_string())?;
     }
-    topology.check().with_context(about)?;
+    topology.check().with_context(context)?;
     // The socket path is relative to the topology file, not the working directory.
-    let folder = path.parent().unwrap_or(std::path::Path::new("")).to_owned();
-    topology.control = folder.join(&topology.control);
+    let dir = path.parent().unwrap_or(std::path::Path::new("")).to_owned();
+    topology.control = dir.join(&topology.control);
     Ok(topology)
 }
 
 /// Reads a hand-edited text file in any supported encoding.
-pub(crate) fn text(path: &Path) -> anyhow::Result<String> {
+pub(crate) fn read_text(path: &Path) -> anyhow::Result<String> {
     Ok(base::small_file::read_text(path)?)
 }
 
 async fn serve(topology: Topology) -> anyhow::Result<()> {
     let (mut stop, mut interrupt) =
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let world = World::new(topology);
-    let (control, topology) = (world.listen().await?, world.topology());
-    telemetry::say(
+    let wan = Emulator::new(topology);
+    let (control, topology) = (wan.listen().await?, wan.topology());
+    telemetry::log_always(
         "info",
         "WAN emulator started",
         &Map::from_iter([
@@ -130,15 +129,15 @@ async fn serve(topology: Topology) -> anyhow::Result<()> {
     tokio::select! {
         _ = stop.recv() => (),
         _ = interrupt.recv() => (),
-        () = control::serve(control, world.clone()) => bail!("control socket closed"),
+        () = control::serve(control, wan.clone()) => bail!("control socket closed"),
     }
     let _ = std::fs::remove_file(&topology.control);
     Ok(())
 }
 
-impl World {
-    pub(crate) fn new(topology: Topology) -> Arc<World> {
-        Arc::new(World {
+impl Emulator {
+    pub(crate) fn new(topology: Topology) -> Arc<Emulator> {
+        Arc::new(Emulator {
             topology: watch::Sender::new(Arc::new(topology)),
             faults: Faults::default(),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
@@ -151,9 +150,9 @@ impl World {
     }
 
     /// Binds all listeners and starts the proxies and relays. Returns the control socket.
-    pub(crate) async fn listen(self: &Arc<World>) -> anyhow::Result<UnixListener> {
+    pub(crate) async fn listen(self: &Arc<Emulator>) -> anyhow::Result<UnixListener> {
         let topology = self.topology();
-        remove_left_over(&topology.control).await?;
+        remove_stale_socket(&topology.control).await?;
         let listeners = bind(&topology, &[])?;
         let control = UnixListener::bind(&topology.control)
             .with_context(|| format!("{}: cannot listen", topology.control.display()))?;
@@ -167,24 +166,24 @@ impl World {
     /// # Errors
     /// Fails without changing anything if the topology is invalid or a new listener cannot be
     /// bound.
-    pub(crate) fn load(self: &Arc<World>, topology: Topology) -> anyhow::Result<()> {
+    pub(crate) fn load(self: &Arc<Emulator>, topology: Topology) -> anyhow::Result<()> {
         topology.check()?;
         let before = self.topology();
-        let listeners = bind(&topology, &before.doors())?;
+        let listeners = bind(&topology, &before.listeners())?;
         self.topology
             .send_replace(Arc::new(Topology { control: before.control.clone(), ..topology }));
         self.serve(listeners);
         Ok(())
     }
 
-    fn serve(self: &Arc<World>, listeners: Vec<(SocketAddr, TcpListener)>) {
-        for (at, listener) in listeners {
-            tokio::spawn(listener::serve(listener, at, self.clone()));
+    fn serve(self: &Arc<Emulator>, listeners: Vec<(SocketAddr, TcpListener)>) {
+        for (addr, listener) in listeners {
+            tokio::spawn(listener::serve(listener, addr, self.clone()));
         }
     }
 
     /// Returns the one-way link between two localities.
-    fn link(&self, from: &Spot, to: &Spot) -> Link {
+    fn link(&self, from: &Locality, to: &Locality) -> Link {
         let round_trip = self.topology.borrow().matrix.round_trip(&from.region, &to.region);
         // A validated topology has every pair. A region removed since then gets no delay.
         let one_way = round_trip.unwrap_or_default() / 2;
@@ -195,20 +194,20 @@ impl World {
 /// Binds the listeners that are not in `bound`.
 fn bind(
     topology: &Topology,
-    known: &[(SocketAddr, Door)],
+    bound: &[(SocketAddr, Listener)],
 ) -> anyhow::Result<Vec<(SocketAddr, TcpListener)>> {
     let mut listeners = Vec::new();
-    for (at, door) in topology.doors() {
-        if known.iter().any(|(known, _)| *known == at) {
+    for (addr, kind) in topology.listeners() {
+        if bound.iter().any(|(other, _)| *other == addr) {
             continue;
         }
         let listen = || {
-            let listener = std::net::TcpListener::bind(at)?;
+            let listener = std::net::TcpListener::bind(addr)?;
             listener.set_nonblocking(true)?;
             TcpListener::from_std(listener)
         };
-        let listener = listen().with_context(|| format!("{door} at {at}: cannot listen"))?;
-        listeners.push((at, listener));
+        let listener = listen().with_context(|| format!("{kind} at {addr}: cannot listen"))?;
+        listeners.push((addr, listener));
     }
     Ok(listeners)
 }

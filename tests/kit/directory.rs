@@ -6,7 +6,7 @@ use std::{
 };
 
 /// Copies a live RocksDB directory as a process crash would leave it: without in-memory state.
-pub fn take_image(from: &Path, to: &Path) {
+pub fn crash_copy(from: &Path, to: &Path) {
     loop {
         // RocksDB compacts in the background, so retry until no file changed during the copy.
         let before = listing(from);
@@ -20,22 +20,22 @@ pub fn take_image(from: &Path, to: &Path) {
 }
 
 /// Lists all files with their sizes, except RocksDB's info logs.
-fn listing(folder: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
-    let mut found = Vec::new();
-    if !folder.is_dir() {
-        return Ok(found);
+fn listing(dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+    let mut files = Vec::new();
+    if !dir.is_dir() {
+        return Ok(files);
     }
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let (path, metadata) = (entry.path(), entry.metadata()?);
         if metadata.is_dir() {
-            found.extend(listing(&path)?);
+            files.extend(listing(&path)?);
         } else if !entry.file_name().to_string_lossy().starts_with("LOG") {
-            found.push((path, metadata.len()));
+            files.push((path, metadata.len()));
         }
     }
-    found.sort();
-    Ok(found)
+    files.sort();
+    Ok(files)
 }
 
 /// Copies a directory recursively, except RocksDB's info logs.
@@ -45,9 +45,9 @@ fn listing(folder: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
 pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for (path, _) in listing(from)? {
-        let copied = to.join(path.strip_prefix(from).expect("path is under `from`"));
-        fs::create_dir_all(copied.parent().expect("file has a parent"))?;
-        fs::copy(&path, copied)?;
+        let dest = to.join(path.strip_prefix(from).expect("path is under `from`"));
+        fs::create_dir_all(dest.parent().expect("file has a parent"))?;
+        fs::copy(&path, dest)?;
     }
     Ok(())
 }

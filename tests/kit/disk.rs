@@ -35,20 +35,20 @@ impl Disk {
     ///
     /// # Errors
     /// Fails if the host lacks a required tool or privilege.
-    pub fn make(directory: &Path, name: &str, gibibytes: u32) -> Result<Disk> {
-        Disk::of_mebibytes(directory, name, gibibytes << 10)
+    pub fn create(directory: &Path, name: &str, gibibytes: u32) -> Result<Disk> {
+        Disk::create_mib(directory, name, gibibytes << 10)
     }
 
     /// Like [`Disk::create`], with the size in MiB.
     ///
     /// # Errors
     /// Fails if the host lacks a required tool or privilege.
-    pub fn of_mebibytes(directory: &Path, name: &str, mebibytes: u32) -> Result<Disk> {
+    pub fn create_mib(directory: &Path, name: &str, mebibytes: u32) -> Result<Disk> {
         let image = directory.join(format!("{name}.ext4"));
         let mount = directory.join(name);
         fs::create_dir(&mount).with_context(|| mount.display().to_string())?;
-        run("truncate", &["--size", &format!("{mebibytes}M"), text(&image)])?;
-        run("mkfs.ext4", &["-q", "-F", text(&image)])?;
+        run("truncate", &["--size", &format!("{mebibytes}M"), utf8(&image)])?;
+        run("mkfs.ext4", &["-q", "-F", utf8(&image)])?;
         let disk = Disk { image, mount };
         disk.mount()?;
         Ok(disk)
@@ -60,7 +60,7 @@ impl Disk {
 
     /// Simulates power loss: unsynced data is discarded and all further I/O fails.
     pub fn cut_power(&self) -> Result<()> {
-        run("perl", &["-e", SHUTDOWN, text(&self.mount)]).map(drop)
+        run("perl", &["-e", SHUTDOWN, utf8(&self.mount)]).map(drop)
     }
 
     /// Remounts the disk. No process may have a file open on it.
@@ -71,14 +71,14 @@ impl Disk {
 
     /// Fills the disk until only `bytes_left` are free.
     pub fn fill(&self, bytes_left: u64) -> Result<()> {
-        let free = run("stat", &["-f", "-c", "%a %S", text(&self.mount)])?;
+        let free = run("stat", &["-f", "-c", "%a %S", utf8(&self.mount)])?;
         let (blocks, size) = free.trim().split_once(' ').context("stat -f prints two numbers")?;
         let free = blocks.parse::<u64>()? * size.parse::<u64>()?;
         let length = free.saturating_sub(bytes_left).to_string();
-        run("fallocate", &["-l", &length, text(&self.ballast())]).map(drop)
+        run("fallocate", &["-l", &length, utf8(&self.ballast())]).map(drop)
     }
 
-    pub fn empty(&self) -> Result<()> {
+    pub fn unfill(&self) -> Result<()> {
         match fs::remove_file(self.ballast()) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
             _ => Ok(()),
@@ -86,9 +86,9 @@ impl Disk {
     }
 
     /// Limits writes per second. 0 removes the limit.
-    pub fn throttle(&self, writes: u32) -> Result<()> {
-        let device = run("findmnt", &["-n", "-o", "MAJ:MIN", text(&self.mount)])?;
-        let rule = format!("{} {writes}", device.trim());
+    pub fn throttle(&self, iops: u32) -> Result<()> {
+        let device = run("findmnt", &["-n", "-o", "MAJ:MIN", utf8(&self.mount)])?;
+        let rule = format!("{} {iops}", device.trim());
         fs::write(THROTTLE, rule).with_context(|| THROTTLE.to_owned())
     }
 
@@ -97,11 +97,11 @@ impl Disk {
     }
 
     fn mount(&self) -> Result<()> {
-        run("mount", &["-o", "loop", text(&self.image), text(&self.mount)]).map(drop)
+        run("mount", &["-o", "loop", utf8(&self.image), utf8(&self.mount)]).map(drop)
     }
 
     fn unmount(&self) -> Result<()> {
-        run("umount", &[text(&self.mount)]).map(drop)
+        run("umount", &[utf8(&self.mount)]).map(drop)
     }
 }
 
@@ -115,6 +115,6 @@ impl Drop for Disk {
     }
 }
 
-fn text(path: &Path) -> &str {
+fn utf8(path: &Path) -> &str {
     path.to_str().expect("temporary paths are UTF-8")
 }

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 /// Response timeout, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Request<'a> {
     pub method: &'a str,
@@ -24,20 +24,20 @@ pub struct Request<'a> {
 }
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
 
-impl Answer {
+impl Response {
     pub fn header(&self, name: &str) -> Option<&str> {
-        let mut found = self.headers.iter().filter(|(its, _)| its.eq_ignore_ascii_case(name));
-        found.next().map(|(_, value)| value.as_str())
+        let mut matches = self.headers.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
+        matches.next().map(|(_, value)| value.as_str())
     }
 }
 
-pub async fn ask(address: SocketAddr, request: &Request<'_>) -> Answer {
+pub async fn send(address: SocketAddr, request: &Request<'_>) -> Response {
     exchange(TcpStream::connect(address).await.unwrap(), address, request).await
 }
 
@@ -46,16 +46,16 @@ pub async fn exchange(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     address: SocketAddr,
     request: &Request<'_>,
-) -> Answer {
-    let answer = timeout(PATIENCE, talk(socket, address, request)).await;
-    answer.unwrap_or_else(|_| panic!("{} {} timed out", request.method, request.path))
+) -> Response {
+    let resp = timeout(TIMEOUT, round_trip(socket, address, request)).await;
+    resp.unwrap_or_else(|_| panic!("{} {} timed out", request.method, request.path))
 }
 
-async fn talk(
+async fn round_trip(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     address: SocketAddr,
     request: &Request<'_>,
-) -> Answer {
+) -> Response {
     let mut socket = BufReader::new(socket);
     let Request { method, path, body, .. } = request;
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n");
@@ -65,28 +65,28 @@ async fn talk(
     head += &format!("Content-Length: {}\r\n\r\n{body}", body.len());
     socket.write_all(head.as_bytes()).await.unwrap();
 
-    let status = line(&mut socket).await;
+    let status = read_line(&mut socket).await;
     let status = status.split(' ').nth(1).unwrap_or_else(|| panic!("bad status line {status:?}"));
     let status = status.parse().unwrap();
     let mut headers = Vec::new();
     loop {
-        let header = line(&mut socket).await;
+        let header = read_line(&mut socket).await;
         let Some((name, value)) = header.split_once(':') else { break };
         headers.push((name.to_owned(), value.trim().to_owned()));
     }
-    let mut answer = Answer { status, headers, body: String::new() };
-    if answer.header("transfer-encoding") == Some("chunked") {
-        answer.body = chunks(&mut socket, request.lines).await;
+    let mut resp = Response { status, headers, body: String::new() };
+    if resp.header("transfer-encoding") == Some("chunked") {
+        resp.body = read_chunks(&mut socket, request.lines).await;
     } else if *method != "HEAD" {
-        socket.read_to_string(&mut answer.body).await.unwrap();
+        socket.read_to_string(&mut resp.body).await.unwrap();
     }
-    answer
+    resp
 }
 
-async fn chunks(socket: &mut (impl AsyncBufRead + Unpin), lines: usize) -> String {
+async fn read_chunks(socket: &mut (impl AsyncBufRead + Unpin), lines: usize) -> String {
     let mut body = Vec::new();
     while body.iter().filter(|byte| **byte == b'\n').count() < lines {
-        let size = line(socket).await;
+        let size = read_line(socket).await;
         let size = usize::from_str_radix(&size, 16).unwrap_or_else(|_| panic!("{size:?}"));
         if size == 0 {
             break;
@@ -94,12 +94,12 @@ async fn chunks(socket: &mut (impl AsyncBufRead + Unpin), lines: usize) -> Strin
         let from = body.len();
         body.resize(from + size, 0);
         socket.read_exact(&mut body[from..]).await.unwrap();
-        line(socket).await;
+        read_line(socket).await;
     }
     String::from_utf8(body).unwrap()
 }
 
-async fn line(socket: &mut (impl AsyncBufRead + Unpin)) -> String {
+async fn read_line(socket: &mut (impl AsyncBufRead + Unpin)) -> String {
     let mut line = String::new();
     socket.read_line(&mut line).await.unwrap();
     line.trim_end().to_owned()

@@ -17,8 +17,8 @@ use std::path::PathBuf;
 
 /// Returns the path of the `orrery` binary that cargo built alongside the current executable.
 pub fn orrery() -> PathBuf {
-    let program = std::env::current_exe().expect("current executable has a path");
+    let exe = std::env::current_exe().expect("current executable has a path");
     // Cargo puts tests into deps/.
-    let built = program.ancestors().skip(1).find(|folder| !folder.ends_with("deps"));
-    built.expect("executable has a parent directory").join("orrery")
+    let target_dir = exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
+    target_dir.expect("executable has a parent directory").join("orrery")
 }

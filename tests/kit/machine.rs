@@ -26,8 +26,7 @@ pub fn description() -> String {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     // Keep only the CPU family: the words before the first one with a digit.
     let model = field(&read("/proc/cpuinfo"), "model name").unwrap_or_default();
-    let words =
-        model.split_whitespace().take_while(|it| !it.contains(|c: char| c.is_ascii_digit()));
+    let words = model.split_whitespace().take_while(|s| !s.contains(|c: char| c.is_ascii_digit()));
     let model = words.collect::<Vec<_>>().join(" ");
     let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
     let kib: f64 = memory.trim_end_matches(" kB").parse().unwrap_or_default();
@@ -35,7 +34,7 @@ pub fn description() -> String {
     let release = read("/proc/sys/kernel/osrelease");
     let release = release.split('.').take(2).collect::<Vec<_>>().join(".");
     let load = read("/proc/loadavg");
-    let load = load.split(' ').next().and_then(|it| it.parse::<f64>().ok()).unwrap_or_default();
+    let load = load.split(' ').next().and_then(|s| s.parse::<f64>().ok()).unwrap_or_default();
     // Residual load from the previous benchmark stays below this threshold.
     let busy = if load > cores as f64 + 1.0 { ", **busy with other work**" } else { "" };
     format!("{cores} cores of an {model}, {gib} GiB, Linux {release}{busy}")

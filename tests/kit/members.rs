@@ -26,10 +26,10 @@ use crate::port::Port;
 const READY: &str = "ready to serve client requests";
 
 /// Startup timeout. Allows for crash recovery on a busy machine.
-const START_DEADLINE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Shutdown timeout. Allows for a leadership transfer.
-const STOP_DEADLINE: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 const POLL: Duration = Duration::from_millis(5);
 
@@ -41,7 +41,7 @@ pub struct Setup {
     pub binary: PathBuf,
     pub flags: Vec<String>,
     /// Additional flags for individual members, by index.
-    pub own_flags: Vec<Vec<String>>,
+    pub member_flags: Vec<Vec<String>>,
     pub environment: Vec<(String, String)>,
     /// Open-file limit for each member. `None` inherits the test's limit.
     pub open_files: Option<u32>,
@@ -49,38 +49,38 @@ pub struct Setup {
     pub data_dirs: Vec<PathBuf>,
     /// Client TLS options, if the members require certificates.
     tls: Option<TlsOptions>,
-    home: TempDir,
+    root: TempDir,
 }
 
 impl Setup {
     /// Configures `size` members of the server under test, with data in a temporary directory.
     pub fn new(size: usize) -> Setup {
-        let home = tempfile::Builder::new().prefix("orrery-cluster-").tempdir().unwrap();
-        let data_dirs = (0..size).map(|at| home.path().join(format!("m{at}.data"))).collect();
-        let (flags, own_flags, environment) = (Vec::new(), Vec::new(), Vec::new());
+        let root = tempfile::Builder::new().prefix("orrery-cluster-").tempdir().unwrap();
+        let data_dirs = (0..size).map(|i| root.path().join(format!("m{i}.data"))).collect();
+        let (flags, member_flags, environment) = (Vec::new(), Vec::new(), Vec::new());
         let binary = server_under_test();
         Setup {
             binary,
             flags,
-            own_flags,
+            member_flags,
             environment,
             open_files: None,
             data_dirs,
             tls: None,
-            home,
+            root,
         }
     }
 
     /// Like `new`, with mutual TLS for clients and peers.
     pub fn secure(size: usize) -> Setup {
         let mut setup = Setup::new(size);
-        let dir = setup.home.path().join(CERTIFICATES);
-        let made = Command::new(crate::orrery())
-            .args(["certs", "--host", "127.0.0.1", "--out", path_text(&dir)])
+        let dir = setup.root.path().join(CERTIFICATES);
+        let status = Command::new(crate::orrery())
+            .args(["certs", "--host", "127.0.0.1", "--out", path_str(&dir)])
             .stdout(Stdio::null())
             .status();
-        assert!(made.unwrap().success(), "orrery certs failed");
-        let file = |name: &str| path_text(&dir.join(name)).to_owned();
+        assert!(status.unwrap().success(), "orrery certs failed");
+        let file = |name: &str| path_str(&dir.join(name)).to_owned();
         for (prefix, name, ca) in
             [("", "server", "client-ca.crt"), ("peer-", "peer", "peer-ca.crt")]
         {
@@ -92,27 +92,27 @@ impl Setup {
             ]);
         }
         let read = |name: &str| fs::read(dir.join(name)).unwrap();
-        let shown = Identity::from_pem(read("etcdclient.crt"), read("etcdclient.key"));
-        let authority = Certificate::from_pem(read("ca.crt"));
-        setup.tls = Some(TlsOptions::new().ca_certificate(authority).identity(shown));
+        let identity = Identity::from_pem(read("etcdclient.crt"), read("etcdclient.key"));
+        let ca = Certificate::from_pem(read("ca.crt"));
+        setup.tls = Some(TlsOptions::new().ca_certificate(ca).identity(identity));
         setup
     }
 
     /// Returns the certificate directory, if TLS is enabled.
     pub fn certificates(&self) -> Option<PathBuf> {
-        self.tls.is_some().then(|| self.home.path().join(CERTIFICATES))
+        self.tls.is_some().then(|| self.root.path().join(CERTIFICATES))
     }
 
     /// Creates the cluster without starting any member.
     pub fn prepare(self) -> Cluster {
-        let members = (0..self.data_dirs.len()).map(|at| self.member(at)).collect();
+        let members = (0..self.data_dirs.len()).map(|i| self.member(i)).collect();
         Cluster { members, setup: self }
     }
 
     pub async fn start(self) -> Cluster {
         let mut cluster = self.prepare();
         let all = cluster.indices();
-        cluster.restart(&all).await.unwrap_or_else(|fault| panic!("{fault}"));
+        cluster.restart(&all).await.unwrap_or_else(|err| panic!("{err}"));
         cluster
     }
 
@@ -123,16 +123,16 @@ impl Setup {
         command
     }
 
-    fn member(&self, at: usize) -> Member {
+    fn member(&self, i: usize) -> Member {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         Member {
             client_port: Port::reserve(scheme),
             peer_port: Port::reserve(scheme),
-            data_dir: self.data_dirs[at].clone(),
-            log: self.home.path().join(format!("m{at}.log")),
-            log_read: 0,
+            data_dir: self.data_dirs[i].clone(),
+            log: self.root.path().join(format!("m{i}.log")),
+            log_offset: 0,
             process: None,
-            founder: true,
+            initial: true,
             removed: false,
         }
     }
@@ -140,8 +140,8 @@ impl Setup {
 
 /// Returns `ORRERY_BIN` if set, otherwise the binary that cargo built.
 pub fn server_under_test() -> PathBuf {
-    let named = std::env::var_os("ORRERY_BIN");
-    named.map_or_else(crate::orrery, PathBuf::from)
+    let path = std::env::var_os("ORRERY_BIN");
+    path.map_or_else(crate::orrery, PathBuf::from)
 }
 
 struct Member {
@@ -150,10 +150,10 @@ struct Member {
     data_dir: PathBuf,
     log: PathBuf,
     /// Log offset at which the current process's output starts.
-    log_read: usize,
+    log_offset: usize,
     process: Option<Child>,
     /// Whether the member is part of the initial cluster, rather than added later.
-    founder: bool,
+    initial: bool,
     /// Whether the member has been removed from the cluster.
     removed: bool,
 }
@@ -161,8 +161,8 @@ struct Member {
 impl Member {
     fn is_ready(&self) -> bool {
         let log = fs::read(&self.log).unwrap_or_default();
-        let ours = log.get(self.log_read..).unwrap_or_default();
-        ours.windows(READY.len()).any(|window| window == READY.as_bytes())
+        let current = log.get(self.log_offset..).unwrap_or_default();
+        current.windows(READY.len()).any(|window| window == READY.as_bytes())
     }
 
     fn pid(&self) -> Option<u32> {
@@ -199,61 +199,61 @@ impl Cluster {
     }
 
     pub fn indices(&self) -> Vec<usize> {
-        (0..self.members.len()).filter(|&at| !self.members[at].removed).collect()
+        (0..self.members.len()).filter(|&i| !self.members[i].removed).collect()
     }
 
     /// Returns the client URLs of all members.
     pub fn endpoints(&self) -> Vec<String> {
-        self.indices().into_iter().map(|at| self.endpoint(at)).collect()
+        self.indices().into_iter().map(|i| self.endpoint(i)).collect()
     }
 
-    pub fn endpoint(&self, at: usize) -> String {
-        self.members[at].client_port.url()
+    pub fn endpoint(&self, i: usize) -> String {
+        self.members[i].client_port.url()
     }
 
-    pub fn peer_url(&self, at: usize) -> String {
-        self.members[at].peer_port.url()
+    pub fn peer_url(&self, i: usize) -> String {
+        self.members[i].peer_port.url()
     }
 
     /// Allocates ports and a data directory for a new member, and returns its index. Start it after
     /// adding it to the cluster.
     pub fn prepare_member(&mut self) -> usize {
-        let at = self.members.len();
-        self.setup.data_dirs.push(self.setup.home.path().join(format!("m{at}.data")));
-        let member = self.setup.member(at);
-        self.members.push(Member { founder: false, ..member });
-        at
+        let i = self.members.len();
+        self.setup.data_dirs.push(self.setup.root.path().join(format!("m{i}.data")));
+        let member = self.setup.member(i);
+        self.members.push(Member { initial: false, ..member });
+        i
     }
 
     /// Assigns a new peer port to a stopped member.
-    pub fn move_peers(&mut self, at: usize) {
-        assert!(self.members[at].process.is_none(), "member {at} is running");
-        self.members[at].peer_port = self.setup.member(at).peer_port;
+    pub fn change_peer_port(&mut self, i: usize) {
+        assert!(self.members[i].process.is_none(), "member {i} is running");
+        self.members[i].peer_port = self.setup.member(i).peer_port;
     }
 
     /// Swaps the peer ports of two stopped members.
-    pub fn swap_peers(&mut self, pair: [usize; 2]) {
-        let [one, other] = self.members.get_disjoint_mut(pair).unwrap();
-        std::mem::swap(&mut one.peer_port, &mut other.peer_port);
+    pub fn swap_peer_ports(&mut self, pair: [usize; 2]) {
+        let [a, b] = self.members.get_disjoint_mut(pair).unwrap();
+        std::mem::swap(&mut a.peer_port, &mut b.peer_port);
     }
 
     /// Allocates ports and a data directory path for a second process with the same name as member
     /// `original`. The duplicate is excluded from `indices`.
-    pub fn prepare_twin(&mut self, of: usize) -> usize {
-        let at = self.prepare_member();
-        self.members[at].removed = true;
-        self.set_own_flags(at, &[&format!("--name=m{of}")]);
-        at
+    pub fn prepare_duplicate(&mut self, original: usize) -> usize {
+        let i = self.prepare_member();
+        self.members[i].removed = true;
+        self.set_member_flags(i, &[&format!("--name=m{original}")]);
+        i
     }
 
     /// Marks a member as removed, which excludes it from `indices`.
-    pub fn forget(&mut self, at: usize) {
-        self.members[at].removed = true;
+    pub fn mark_removed(&mut self, i: usize) {
+        self.members[i].removed = true;
     }
 
     /// Makes a member without data join the existing cluster at its next start.
-    pub fn join(&mut self, at: usize) {
-        self.members[at].founder = false;
+    pub fn mark_joining(&mut self, i: usize) {
+        self.members[i].initial = false;
     }
 
     /// Sets the extra flags for all later starts.
@@ -268,113 +268,113 @@ impl Cluster {
     }
 
     /// Sets the extra flags for later starts of one member.
-    pub fn set_own_flags(&mut self, at: usize, flags: &[&str]) {
-        let all = &mut self.setup.own_flags;
-        all.resize(all.len().max(at + 1), Vec::new());
-        all[at] = flags.iter().map(|flag| (*flag).to_owned()).collect();
+    pub fn set_member_flags(&mut self, i: usize, flags: &[&str]) {
+        let all = &mut self.setup.member_flags;
+        all.resize(all.len().max(i + 1), Vec::new());
+        all[i] = flags.iter().map(|flag| (*flag).to_owned()).collect();
     }
 
-    pub fn data_dir(&self, at: usize) -> &Path {
-        &self.members[at].data_dir
+    pub fn data_dir(&self, i: usize) -> &Path {
+        &self.members[i].data_dir
     }
 
     /// Deletes the data of a stopped member.
-    pub fn wipe(&self, at: usize) {
-        assert!(self.members[at].process.is_none(), "member {at} is running");
-        fs::remove_dir_all(&self.members[at].data_dir).unwrap();
+    pub fn wipe(&self, i: usize) {
+        assert!(self.members[i].process.is_none(), "member {i} is running");
+        fs::remove_dir_all(&self.members[i].data_dir).unwrap();
     }
 
     /// Waits for a member to exit on its own.
-    pub async fn ended(&mut self, at: usize) -> ExitStatus {
-        let begin = Instant::now();
-        let process = self.members[at].process.as_mut().expect("member was started");
+    pub async fn wait_exit(&mut self, i: usize) -> ExitStatus {
+        let start = Instant::now();
+        let process = self.members[i].process.as_mut().expect("member was started");
         let status = loop {
             if let Some(status) = process.try_wait().unwrap() {
                 break status;
             }
-            assert!(begin.elapsed() < STOP_DEADLINE, "member {at} did not exit");
+            assert!(start.elapsed() < STOP_TIMEOUT, "member {i} did not exit");
             sleep(POLL).await;
         };
-        self.members[at].process = None;
+        self.members[i].process = None;
         status
     }
 
-    pub fn client_address(&self, at: usize) -> SocketAddr {
-        self.members[at].client_port.address
+    pub fn client_address(&self, i: usize) -> SocketAddr {
+        self.members[i].client_port.address
     }
 
-    pub fn peer_address(&self, at: usize) -> SocketAddr {
-        self.members[at].peer_port.address
+    pub fn peer_address(&self, i: usize) -> SocketAddr {
+        self.members[i].peer_port.address
     }
 
     /// Returns the PID of a running member.
-    pub fn pid(&self, at: usize) -> u32 {
-        self.members[at].pid().expect("member is running")
+    pub fn pid(&self, i: usize) -> u32 {
+        self.members[i].pid().expect("member is running")
     }
 
     /// Returns a member's log across all restarts.
-    pub fn log(&self, at: usize) -> String {
-        String::from_utf8_lossy(&fs::read(&self.members[at].log).unwrap()).into_owned()
+    pub fn log(&self, i: usize) -> String {
+        String::from_utf8_lossy(&fs::read(&self.members[i].log).unwrap()).into_owned()
     }
 
     /// Sends SIGKILL to all `victims`, then waits for them to exit.
     pub fn kill(&mut self, victims: &[usize]) {
-        for &at in victims {
-            self.members[at].signal(Signal::SIGKILL);
+        for &i in victims {
+            self.members[i].signal(Signal::SIGKILL);
         }
-        for &at in victims {
-            self.members[at].kill();
+        for &i in victims {
+            self.members[i].kill();
         }
     }
 
     /// Sends SIGSTOP, and returns once all threads of these members have stopped.
     pub fn pause(&self, victims: &[usize]) {
-        for &at in victims {
-            self.members[at].signal(Signal::SIGSTOP);
+        for &i in victims {
+            self.members[i].signal(Signal::SIGSTOP);
         }
         // SIGSTOP is asynchronous: on a busy machine, other threads keep serving requests until one
         // handles it. WNOWAIT leaves an exited member's status for its `Child` to collect.
         let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
-        for &at in victims {
-            waitid(Id::Pid(self.members[at].running_pid()), flags).unwrap();
+        for &i in victims {
+            waitid(Id::Pid(self.members[i].running_pid()), flags).unwrap();
         }
     }
 
     /// Resumes paused members with SIGCONT.
     pub fn resume(&self, paused: &[usize]) {
-        for &at in paused {
-            self.members[at].signal(Signal::SIGCONT);
+        for &i in paused {
+            self.members[i].signal(Signal::SIGCONT);
         }
     }
 
     /// Sends SIGTERM and waits for the process to exit.
-    pub async fn stop(&mut self, at: usize) {
-        self.members[at].signal(Signal::SIGTERM);
-        let begin = Instant::now();
-        let process = self.members[at].process.as_mut().expect("member is running");
+    pub async fn stop(&mut self, i: usize) {
+        self.members[i].signal(Signal::SIGTERM);
+        let start = Instant::now();
+        let process = self.members[i].process.as_mut().expect("member is running");
         while process.try_wait().unwrap().is_none() {
-            assert!(begin.elapsed() < STOP_DEADLINE, "member {at} did not stop");
+            assert!(start.elapsed() < STOP_TIMEOUT, "member {i} did not stop");
             sleep(POLL).await;
         }
-        self.members[at].process = None;
+        self.members[i].process = None;
     }
 
     /// Starts stopped members and waits until they are ready.
     pub async fn restart(&mut self, members: &[usize]) -> Result<(), String> {
-        for &at in members {
-            self.spawn(at);
+        for &i in members {
+            self.spawn(i);
         }
-        let begin = Instant::now();
-        while !members.iter().all(|&at| self.members[at].is_ready()) {
-            for &at in members {
-                let process = self.members[at].process.as_mut().expect("just started");
+        let start = Instant::now();
+        while !members.iter().all(|&i| self.members[i].is_ready()) {
+            for &i in members {
+                let process = self.members[i].process.as_mut().expect("just started");
                 if let Some(status) = process.try_wait().unwrap() {
-                    self.members[at].process = None;
-                    return Err(format!("member {at} exited during startup: {status}"));
+                    self.members[i].process = None;
+                    return Err(format!("member {i} exited during startup: {status}"));
                 }
             }
-            if begin.elapsed() > START_DEADLINE {
-                return Err(format!("members {members:?} not ready after {START_DEADLINE:?}"));
+            if start.elapsed() > START_TIMEOUT {
+                return Err(format!("members {members:?} not ready after {START_TIMEOUT:?}"));
             }
             sleep(POLL).await;
         }
@@ -382,18 +382,18 @@ impl Cluster {
     }
 
     /// Starts a stopped member without waiting for it.
-    pub fn spawn(&mut self, at: usize) {
-        let arguments = self.arguments(at);
-        let member = &mut self.members[at];
-        assert!(member.process.is_none(), "member {at} is already running");
+    pub fn spawn(&mut self, i: usize) {
+        let arguments = self.arguments(i);
+        let member = &mut self.members[i];
+        assert!(member.process.is_none(), "member {i} is already running");
         let log = File::options().create(true).append(true).open(&member.log).unwrap();
-        member.log_read = log.metadata().unwrap().len().try_into().unwrap();
+        member.log_offset = log.metadata().unwrap().len().try_into().unwrap();
         let process = self
             .setup
             .command()
             .args(arguments)
             .args(&self.setup.flags)
-            .args(self.setup.own_flags.get(at).into_iter().flatten())
+            .args(self.setup.member_flags.get(i).into_iter().flatten())
             .envs(self.setup.environment.iter().cloned())
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
@@ -405,25 +405,25 @@ impl Cluster {
 
     /// Returns the flags that identify a member and its cluster. `snapshot restore` accepts them
     /// too.
-    pub fn identity_flags(&self, at: usize) -> Vec<String> {
-        let everybody: Vec<String> =
-            self.indices().iter().map(|&at| format!("m{at}={}", self.peer_url(at))).collect();
+    pub fn identity_flags(&self, i: usize) -> Vec<String> {
+        let peers: Vec<String> =
+            self.indices().iter().map(|&i| format!("m{i}={}", self.peer_url(i))).collect();
         vec![
-            format!("--name=m{at}"),
-            format!("--data-dir={}", path_text(self.data_dir(at))),
-            format!("--initial-advertise-peer-urls={}", self.peer_url(at)),
-            format!("--initial-cluster={}", everybody.join(",")),
-            format!("--initial-cluster-token={}", path_text(self.setup.home.path())),
+            format!("--name=m{i}"),
+            format!("--data-dir={}", path_str(self.data_dir(i))),
+            format!("--initial-advertise-peer-urls={}", self.peer_url(i)),
+            format!("--initial-cluster={}", peers.join(",")),
+            format!("--initial-cluster-token={}", path_str(self.setup.root.path())),
         ]
     }
 
-    fn arguments(&self, at: usize) -> Vec<String> {
-        let state = if self.members[at].founder { "new" } else { "existing" };
-        let mut arguments = self.identity_flags(at);
+    fn arguments(&self, i: usize) -> Vec<String> {
+        let state = if self.members[i].initial { "new" } else { "existing" };
+        let mut arguments = self.identity_flags(i);
         arguments.extend([
-            format!("--listen-client-urls={}", self.endpoint(at)),
-            format!("--advertise-client-urls={}", self.endpoint(at)),
-            format!("--listen-peer-urls={}", self.peer_url(at)),
+            format!("--listen-client-urls={}", self.endpoint(i)),
+            format!("--advertise-client-urls={}", self.endpoint(i)),
+            format!("--listen-peer-urls={}", self.peer_url(i)),
             format!("--initial-cluster-state={state}"),
         ]);
         arguments
@@ -431,21 +431,21 @@ impl Cluster {
 
     /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> usize {
-        let begin = Instant::now();
-        while begin.elapsed() < START_DEADLINE {
-            for (at, member) in self.members.iter().enumerate() {
-                if member.process.is_some() && leads(&mut self.client(at).await).await {
-                    return at;
+        let start = Instant::now();
+        while start.elapsed() < START_TIMEOUT {
+            for (i, member) in self.members.iter().enumerate() {
+                if member.process.is_some() && is_leader(&mut self.client(i).await).await {
+                    return i;
                 }
             }
             sleep(POLL).await;
         }
-        panic!("no leader in {START_DEADLINE:?}");
+        panic!("no leader in {START_TIMEOUT:?}");
     }
 
     /// Returns a client pinned to one member.
-    pub async fn client(&self, at: usize) -> Client {
-        let endpoints = [self.members[at].client_port.url()];
+    pub async fn client(&self, i: usize) -> Client {
+        let endpoints = [self.members[i].client_port.url()];
         let client = Client::connect(endpoints, Some(self.client_options())).await;
         client.expect("the endpoint is a URL")
     }
@@ -465,13 +465,13 @@ impl Drop for Cluster {
             member.kill();
         }
         if std::thread::panicking() {
-            self.setup.home.disable_cleanup(true);
-            eprintln!("logs and data are kept in {}", self.setup.home.path().display());
+            self.setup.root.disable_cleanup(true);
+            eprintln!("logs and data are kept in {}", self.setup.root.path().display());
             return;
         }
         // `TempDir` ignores removal errors, which would silently fill the disk.
-        let home = self.setup.home.path();
-        fs::remove_dir_all(home).unwrap_or_else(|error| panic!("{}: {error}", home.display()));
+        let root = self.setup.root.path();
+        fs::remove_dir_all(root).unwrap_or_else(|error| panic!("{}: {error}", root.display()));
     }
 }
 
@@ -486,11 +486,11 @@ fn client_options() -> ConnectOptions {
         .with_timeout(Duration::from_secs(10))
 }
 
-async fn leads(client: &mut Client) -> bool {
+async fn is_leader(client: &mut Client) -> bool {
     let Ok(status) = client.status().await else { return false };
     status.header().is_some_and(|header| header.member_id() == status.leader())
 }
 
-fn path_text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().expect("temporary paths are UTF-8")
 }

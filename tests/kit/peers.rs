@@ -6,8 +6,8 @@ use std::{env, fs, path::PathBuf};
 pub fn etcd() -> Option<PathBuf> {
     let cached = || {
         let peers = PathBuf::from(env::var_os("HOME")?).join(".cache/orrery/peers");
-        let folders = fs::read_dir(peers).ok()?.filter_map(Result::ok);
-        folders.map(|folder| folder.path().join("etcd")).find(|binary| binary.is_file())
+        let dirs = fs::read_dir(peers).ok()?.filter_map(Result::ok);
+        dirs.map(|dir| dir.path().join("etcd")).find(|binary| binary.is_file())
     };
-    env::var_os("ETCD").filter(|named| !named.is_empty()).map(PathBuf::from).or_else(cached)
+    env::var_os("ETCD").filter(|path| !path.is_empty()).map(PathBuf::from).or_else(cached)
 }

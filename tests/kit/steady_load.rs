@@ -22,21 +22,21 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Backoff between attempts, as in clientv3.
-const RETRY_PAUSE: Duration = Duration::from_millis(25);
+const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 
 /// Request outcomes as seen by the clients.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct LoadStats {
     /// The time at which each write was acknowledged.
     acknowledged: Vec<Instant>,
     pub requests: u64,
     /// Attempts that were unavailable or timed out, and were retried on another member.
-    pub repeated: u64,
+    pub retries: u64,
     /// The final error of each failed request.
     pub failed: Vec<String>,
 }
 
-impl Told {
+impl LoadStats {
     /// Returns the longest interval without an acknowledged write, across all clients.
     pub fn longest_gap(&mut self) -> Duration {
         self.acknowledged.sort_unstable();
@@ -47,41 +47,41 @@ impl Told {
 
 /// Sends writes and linearizable reads at a fixed rate, round-robin over the members.
 pub struct Load {
-    told: Arc<Mutex<Told>>,
+    stats: Arc<Mutex<LoadStats>>,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl Load {
     /// Starts the load. `period` is the time between requests, and so the smallest measurable gap.
-    pub fn start(members: Vec<Channel>, pace: Duration) -> Load {
+    pub fn start(members: Vec<Channel>, period: Duration) -> Load {
         let members: Vec<Client> = members.into_iter().map(Client::new).collect();
-        let (told, stop) = (Arc::default(), watch::Sender::new(false));
-        let task = tokio::spawn(ask_steadily(members, pace, Arc::clone(&told), stop.subscribe()));
-        Load { told, stop, task }
+        let (stats, stop) = (Arc::default(), watch::Sender::new(false));
+        let task = tokio::spawn(run_load(members, period, Arc::clone(&stats), stop.subscribe()));
+        Load { stats, stop, task }
     }
 
     /// Stops the load and waits for in-flight requests.
-    pub async fn finish(self) -> Told {
+    pub async fn finish(self) -> LoadStats {
         self.stop.send_replace(true);
         self.task.await.expect("load task panicked");
-        std::mem::take(&mut *lock(&self.told))
+        std::mem::take(&mut *lock(&self.stats))
     }
 }
 
 type Client = KvClient<Channel>;
 
-fn lock(told: &Mutex<Told>) -> MutexGuard<'_, Told> {
-    told.lock().expect("lock poisoned")
+fn lock(stats: &Mutex<LoadStats>) -> MutexGuard<'_, LoadStats> {
+    stats.lock().expect("lock poisoned")
 }
 
-async fn ask_steadily(
+async fn run_load(
     members: Vec<Client>,
-    pace: Duration,
-    told: Arc<Mutex<Told>>,
+    period: Duration,
+    stats: Arc<Mutex<LoadStats>>,
     stop: watch::Receiver<bool>,
 ) {
-    let mut ticks = interval(pace);
+    let mut ticks = interval(period);
     // Do not send missed ticks as a burst.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut requests = JoinSet::new();
@@ -90,49 +90,49 @@ async fn ask_steadily(
         if *stop.borrow() {
             break;
         }
-        requests.spawn(ask(members.clone(), number, Arc::clone(&told)));
+        requests.spawn(send(members.clone(), number, Arc::clone(&stats)));
         while requests.try_join_next().is_some() {}
     }
     requests.join_all().await;
 }
 
 /// Sends one request, retrying on the next member while it is unavailable.
-async fn ask(members: Vec<Client>, number: usize, told: Arc<Mutex<Told>>) {
-    let writes = !number.is_multiple_of(4);
-    let begin = Instant::now();
+async fn send(members: Vec<Client>, number: usize, stats: Arc<Mutex<LoadStats>>) {
+    let is_write = !number.is_multiple_of(4);
+    let start = Instant::now();
     for attempt in number.. {
         let mut client = members[attempt % members.len()].clone();
-        let answer = timeout(ATTEMPT_TIMEOUT, attempt_once(&mut client, number, writes)).await;
-        let why = match answer {
+        let result = timeout(ATTEMPT_TIMEOUT, attempt_once(&mut client, number, is_write)).await;
+        let reason = match result {
             Ok(Ok(())) => {
-                let mut told = lock(&told);
-                told.requests += 1;
-                if writes {
-                    told.acknowledged.push(Instant::now());
+                let mut stats = lock(&stats);
+                stats.requests += 1;
+                if is_write {
+                    stats.acknowledged.push(Instant::now());
                 }
                 return;
             }
             Ok(Err(status)) if is_unavailable(&status) => status.to_string(),
-            Ok(Err(status)) => return fail(&told, status.to_string()),
+            Ok(Err(status)) => return fail(&stats, status.to_string()),
             Err(_) => "timed out".to_owned(),
         };
-        if begin.elapsed() > REQUEST_DEADLINE {
-            return fail(&told, why);
+        if start.elapsed() > REQUEST_DEADLINE {
+            return fail(&stats, reason);
         }
-        lock(&told).repeated += 1;
-        sleep(RETRY_PAUSE).await;
+        lock(&stats).retries += 1;
+        sleep(RETRY_BACKOFF).await;
     }
 }
 
-fn fail(told: &Mutex<Told>, why: String) {
-    let mut told = lock(told);
-    told.requests += 1;
-    told.failed.push(why);
+fn fail(stats: &Mutex<LoadStats>, reason: String) {
+    let mut stats = lock(stats);
+    stats.requests += 1;
+    stats.failed.push(reason);
 }
 
-async fn attempt_once(client: &mut Client, number: usize, writes: bool) -> Result<(), Status> {
+async fn attempt_once(client: &mut Client, number: usize, is_write: bool) -> Result<(), Status> {
     let key = format!("{:08}", number % 1000);
-    if writes {
+    if is_write {
         let (key, value) = (key.into(), number.to_string().into());
         client.put(PutRequest { key, value, ..PutRequest::default() }).await.map(drop)
     } else {
@@ -143,6 +143,6 @@ async fn attempt_once(client: &mut Client, number: usize, writes: bool) -> Resul
 /// Also matches transport errors, which tonic does not always report as `Unavailable`.
 fn is_unavailable(status: &Status) -> bool {
     let cause = status.source();
-    let broke = cause.is_some_and(|cause| cause.is::<tonic::transport::Error>());
-    status.code() == Code::Unavailable || broke
+    let is_transport = cause.is_some_and(|cause| cause.is::<tonic::transport::Error>());
+    status.code() == Code::Unavailable || is_transport
 }

@@ -12,14 +12,14 @@ use anyhow::{Context, Result, bail};
 /// # Errors
 /// Fails if the command cannot be started or exits with an error, which then includes its stderr.
 pub fn run(name: &str, arguments: &[&str]) -> Result<String> {
-    fed(name, arguments, "")
+    run_with_input(name, arguments, "")
 }
 
 /// Like [`run`], but writes `input` to the command's stdin.
 ///
 /// # Errors
 /// See [`run`].
-pub fn fed(name: &str, arguments: &[&str], input: &str) -> Result<String> {
+pub fn run_with_input(name: &str, arguments: &[&str], input: &str) -> Result<String> {
     let mut command = Command::new(name);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| name.to_owned())?;
@@ -29,14 +29,14 @@ pub fn fed(name: &str, arguments: &[&str], input: &str) -> Result<String> {
     drop(stdin);
     let output = child.wait_with_output().with_context(|| name.to_owned())?;
     if !output.status.success() {
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        bail!("{name} {}: {}", arguments.join(" "), complaint.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("{name} {}: {}", arguments.join(" "), stderr.trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Returns the commit under test: `$COMMIT` if set, otherwise `HEAD`.
 pub fn commit() -> String {
-    let named = std::env::var("COMMIT").or_else(|_| run("git", &["rev-parse", "--short", "HEAD"]));
-    named.map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())
+    let hash = std::env::var("COMMIT").or_else(|_| run("git", &["rev-parse", "--short", "HEAD"]));
+    hash.map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())
 }

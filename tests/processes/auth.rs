@@ -17,10 +17,10 @@ use testkit::members;
 use tonic::{Code, Request, Status, transport::Channel};
 
 const PASSWORD: &str = "a-password-that-stands-nowhere";
-const CHANGED: &str = "another-one-that-stands-nowhere";
+const NEW_PASSWORD: &str = "another-one-that-stands-nowhere";
 
-async fn channel(cluster: &Cluster, at: usize) -> Channel {
-    Channel::from_shared(cluster.endpoint(at)).unwrap().connect().await.unwrap()
+async fn channel(cluster: &Cluster, i: usize) -> Channel {
+    Channel::from_shared(cluster.endpoint(i)).unwrap().connect().await.unwrap()
 }
 
 fn with_token<T>(message: T, token: &str) -> Request<T> {
@@ -38,7 +38,7 @@ async fn enable(auth: &mut AuthClient<Channel>) {
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 
-async fn come_in(auth: &mut AuthClient<Channel>, password: &str) -> Result<String, Status> {
+async fn login(auth: &mut AuthClient<Channel>, password: &str) -> Result<String, Status> {
     let (name, password) = ("root".to_owned(), password.to_owned());
     Ok(auth.authenticate(AuthenticateRequest { name, password }).await?.into_inner().token)
 }
@@ -64,16 +64,16 @@ fn files(dir: &Path) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn a_token_of_one_member_is_good_at_all_of_them() {
+async fn token_is_valid_on_all_members() {
     let cluster = Setup::new(3).start().await;
     let mut auth = AuthClient::new(channel(&cluster, 0).await);
     enable(&mut auth).await;
     let mut clients = Vec::new();
-    for at in cluster.indices() {
-        clients.push(KvClient::new(channel(&cluster, at).await));
+    for i in cluster.indices() {
+        clients.push(KvClient::new(channel(&cluster, i).await));
     }
     for _ in 0..20 {
-        let token = come_in(&mut auth, PASSWORD).await.unwrap();
+        let token = login(&mut auth, PASSWORD).await.unwrap();
         for kv in &mut clients {
             // Read serializably first: a linearizable read would make the member catch up.
             assert_eq!(get(kv, &token, true).await.unwrap(), 0);
@@ -81,50 +81,51 @@ async fn a_token_of_one_member_is_good_at_all_of_them() {
         }
     }
     for kv in &mut clients {
-        let refused = get(kv, "xxxxxxxxxxxxxxxx.7", true).await.unwrap_err();
-        assert_eq!(refused.code(), Code::Unauthenticated);
-        let refused = kv.range(RangeRequest { key: "k".into(), ..Default::default() }).await;
-        assert_eq!(refused.unwrap_err().message(), "etcdserver: user name is empty");
+        let err = get(kv, "xxxxxxxxxxxxxxxx.7", true).await.unwrap_err();
+        assert_eq!(err.code(), Code::Unauthenticated);
+        let result = kv.range(RangeRequest { key: "k".into(), ..Default::default() }).await;
+        assert_eq!(result.unwrap_err().message(), "etcdserver: user name is empty");
     }
 }
 
 /// CVE-2021-28235: etcd exposed login passwords in its request traces. Passwords and tokens must
 /// not appear in any data file or log, even at debug level.
 #[tokio::test]
-async fn passwords_and_tokens_are_written_nowhere() {
+async fn passwords_and_tokens_are_never_logged_or_stored() {
     let mut setup = Setup::new(1);
     setup.flags = vec!["--log-level=debug".to_owned()];
     let data_dir = setup.data_dirs[0].clone();
     let mut cluster = setup.start().await;
     let mut auth = AuthClient::new(channel(&cluster, 0).await);
     enable(&mut auth).await;
-    let token = come_in(&mut auth, PASSWORD).await.unwrap();
-    let (name, password) = ("root".to_owned(), CHANGED.to_owned());
+    let token = login(&mut auth, PASSWORD).await.unwrap();
+    let (name, password) = ("root".to_owned(), NEW_PASSWORD.to_owned());
     let change = AuthUserChangePasswordRequest { name, password, ..Default::default() };
     auth.user_change_password(with_token(change, &token)).await.unwrap();
-    let refused = come_in(&mut auth, PASSWORD).await.unwrap_err();
-    assert!(refused.message().contains("invalid user ID or password"));
-    let other_token = come_in(&mut auth, CHANGED).await.unwrap();
+    let err = login(&mut auth, PASSWORD).await.unwrap_err();
+    assert!(err.message().contains("invalid user ID or password"));
+    let other_token = login(&mut auth, NEW_PASSWORD).await.unwrap();
     cluster.stop(0).await;
     let secret = |token: &str| token.split('.').next().unwrap().to_owned();
-    let secrets = [PASSWORD.to_owned(), CHANGED.to_owned(), secret(&token), secret(&other_token)];
+    let secrets =
+        [PASSWORD.to_owned(), NEW_PASSWORD.to_owned(), secret(&token), secret(&other_token)];
     let log = cluster.log(0).into_bytes();
     assert!(!log.is_empty());
-    let mut root_is_there = false;
+    let mut found_root = false;
     for file in files(&data_dir).iter().chain([&log]) {
         let file = String::from_utf8_lossy(file);
         let has = |text: &str| file.contains(text);
-        root_is_there |= has("root");
+        found_root |= has("root");
         for secret in &secrets {
             assert!(!has(secret), "{secret}");
         }
     }
-    assert!(root_is_there, "the scan did not even find the user name");
+    assert!(found_root, "the scan did not even find the user name");
 }
 
 /// Lease expiry is not a user's request, so no permission check applies to it.
 #[tokio::test]
-async fn leases_run_out_while_authentication_is_on_and_tokens_end_with_the_process() {
+async fn leases_expire_with_auth_and_restart_invalidates_tokens() {
     let mut cluster = Setup::new(1).start().await;
     let mut auth = AuthClient::new(channel(&cluster, 0).await);
     let mut kv = KvClient::new(channel(&cluster, 0).await);
@@ -132,18 +133,18 @@ async fn leases_run_out_while_authentication_is_on_and_tokens_end_with_the_proce
     LeaseClient::new(channel(&cluster, 0).await).lease_grant(grant).await.unwrap();
     kv.put(put("k", 7)).await.unwrap();
     enable(&mut auth).await;
-    let token = come_in(&mut auth, PASSWORD).await.unwrap();
-    let begin = Instant::now();
+    let token = login(&mut auth, PASSWORD).await.unwrap();
+    let start = Instant::now();
     while get(&mut kv, &token, false).await.unwrap() > 0 {
-        assert!(begin.elapsed() < Duration::from_secs(30), "lease did not expire");
+        assert!(start.elapsed() < Duration::from_secs(30), "lease did not expire");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.stop(0).await;
     cluster.restart(&[0]).await.unwrap();
     let mut kv = KvClient::new(channel(&cluster, 0).await);
-    let refused = get(&mut kv, &token, false).await.unwrap_err();
-    assert_eq!(refused.message(), "etcdserver: invalid auth token");
+    let err = get(&mut kv, &token, false).await.unwrap_err();
+    assert_eq!(err.message(), "etcdserver: invalid auth token");
     let mut auth = AuthClient::new(channel(&cluster, 0).await);
-    let token = come_in(&mut auth, PASSWORD).await.unwrap();
+    let token = login(&mut auth, PASSWORD).await.unwrap();
     assert_eq!(get(&mut kv, &token, false).await.unwrap(), 0);
 }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use base::proto::etcdserverpb::{DowngradeRequest, maintenance_client::MaintenanceClient};
-use invalid_input::{only_line, refuses};
+use invalid_input::{command_error, last_line};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -36,7 +36,7 @@ fn run(dir: &Path, arguments: &[&str]) -> Output {
 }
 
 /// Flags for OS-assigned ports, so that tests do not collide.
-const ANYWHERE: [&str; 6] = [
+const ANY_PORTS: [&str; 6] = [
     "--listen-client-urls",
     "http://127.0.0.1:0",
     "--advertise-client-urls",
@@ -53,7 +53,7 @@ struct Member {
 
 impl Member {
     fn start(dir: &Path, arguments: &[&str]) -> Member {
-        Member::spawn(orrery(dir).args(ANYWHERE).args(arguments))
+        Member::spawn(orrery(dir).args(ANY_PORTS).args(arguments))
     }
 
     fn spawn(command: &mut Command) -> Member {
@@ -90,7 +90,7 @@ impl Drop for Member {
 }
 
 #[test]
-fn version_and_help_go_to_standard_output() {
+fn prints_version_and_help_to_stdout() {
     let dir = TempDir::new().unwrap();
     let version = run(dir.path(), &["--version"]);
     assert!(version.status.success());
@@ -101,7 +101,7 @@ fn version_and_help_go_to_standard_output() {
 }
 
 #[test]
-fn a_port_can_be_shared_on_request() {
+fn socket_reuse_port_shares_port() {
     let (one, two) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let mut first = Member::start(one.path(), &["--socket-reuse-port"]);
     let seen = first.wait_for("listening for clients");
@@ -111,23 +111,23 @@ fn a_port_can_be_shared_on_request() {
 }
 
 #[test]
-fn the_file_of_a_socket_is_in_nobodys_way_after_a_stop_or_a_kill() {
+fn leftover_unix_socket_does_not_block_restart() {
     let dir = TempDir::new().unwrap();
     let socket = dir.path().join("clients:1");
     let url = format!("unix://{}", socket.display());
     let arguments = ["--listen-client-urls", &url];
-    for (signal, is_left) in [(Signal::SIGKILL, true), (Signal::SIGTERM, false)] {
+    for (signal, remains) in [(Signal::SIGKILL, true), (Signal::SIGTERM, false)] {
         let mut member = Member::start(dir.path(), &arguments);
         member.wait_for("ready to serve client requests");
         std::os::unix::net::UnixStream::connect(&socket).unwrap();
         member.signal(signal);
         member.child.wait().unwrap();
-        assert_eq!(socket.exists(), is_left, "{signal}");
+        assert_eq!(socket.exists(), remains, "{signal}");
     }
 }
 
 #[test]
-fn a_member_takes_its_directory_and_stops_when_asked() {
+fn locks_data_dir_and_stops_on_signal() {
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         let dir = TempDir::new().unwrap();
         let mut member = Member::start(
@@ -139,9 +139,9 @@ fn a_member_takes_its_directory_and_stops_when_asked() {
         assert_eq!(seen[0]["about"], "--backend-bbolt-freelist-type");
         assert_eq!(seen[0]["level"], "warn");
 
-        let second = run(dir.path(), &ANYWHERE);
-        let words = "--data-dir default.orrery is in use by another process";
-        assert_eq!(only_line(&second)["error"], words);
+        let second = run(dir.path(), &ANY_PORTS);
+        let msg = "--data-dir default.orrery is in use by another process";
+        assert_eq!(last_line(&second)["error"], msg);
         assert_eq!(second.status.code(), Some(1));
         member.wait_for("ready to serve client requests");
         let segments = std::fs::read_dir(dir.path().join("elsewhere")).unwrap().count();
@@ -155,7 +155,7 @@ fn a_member_takes_its_directory_and_stops_when_asked() {
 
 /// Checks every log line from startup to shutdown.
 #[test]
-fn a_clean_run_has_no_line_at_error_level_and_each_line_has_zaps_form() {
+fn clean_run_logs_zap_format_without_errors() {
     let dir = TempDir::new().unwrap();
     let config = dir.path().join("member.yml");
     let text = "name: m1\nlog-level: debug\nlisten-client-urls: http://127.0.0.1:0\n\
@@ -182,14 +182,14 @@ fn a_clean_run_has_no_line_at_error_level_and_each_line_has_zaps_form() {
         }
         assert!(["debug", "info", "warn"].contains(&line["level"].as_str().unwrap()), "{line}");
     }
-    let said = |words: &str| seen.iter().any(|line| line["msg"] == words);
-    assert!(said("serving client traffic insecurely; this is strongly discouraged!"));
+    let logged = |msg: &str| seen.iter().any(|line| line["msg"] == msg);
+    assert!(logged("serving client traffic insecurely; this is strongly discouraged!"));
     let file = std::fs::read_to_string(dir.path().join("logs/member.log")).unwrap();
     assert_eq!(file.lines().count(), seen.len());
 }
 
 #[test]
-fn slow_requests_are_told_without_their_values() {
+fn logs_slow_requests_without_values() {
     let dir = TempDir::new().unwrap();
     let slow = ["--warning-unary-request-duration", "1ns", "--warning-apply-duration", "1ns"];
     let mut member = Member::start(dir.path(), &slow);
@@ -218,41 +218,41 @@ fn slow_requests_are_told_without_their_values() {
 }
 
 #[test]
-fn a_member_may_open_as_many_files_as_the_system_lets_it() {
+fn raises_open_file_limit_to_hard_limit() {
     let dir = TempDir::new().unwrap();
     let mut shell = Command::new("sh");
     shell.current_dir(dir.path()).args(["-c", "ulimit -S -n 256 && exec \"$0\" \"$@\""]);
-    let mut member = Member::spawn(shell.arg(testkit::orrery()).args(ANYWHERE));
+    let mut member = Member::spawn(shell.arg(testkit::orrery()).args(ANY_PORTS));
     member.wait_for("ready to serve client requests");
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", member.child.id())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
-    let [now, most] = [0, 1].map(|at| files.split_whitespace().nth(at).unwrap());
-    assert!(now == most && now != "256", "{files}");
+    let [soft, hard] = [0, 1].map(|i| files.split_whitespace().nth(i).unwrap());
+    assert!(soft == hard && soft != "256", "{files}");
 }
 
 /// Covers systemd services with `Type=notify`.
 #[test]
-fn systemd_is_told_when_the_member_serves_and_when_it_stops() {
+fn notifies_systemd_of_ready_and_stopping() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
-    let heard = || {
+    let recv = || {
         let mut text = [0; 64];
         let length = socket.recv(&mut text).unwrap();
         String::from_utf8_lossy(&text[..length]).into_owned()
     };
     let mut command = orrery(dir.path());
-    command.args(ANYWHERE).env("NOTIFY_SOCKET", &path).stderr(Stdio::null());
+    command.args(ANY_PORTS).env("NOTIFY_SOCKET", &path).stderr(Stdio::null());
     let mut child = command.spawn().unwrap();
-    assert_eq!(heard(), "READY=1\n");
+    assert_eq!(recv(), "READY=1\n");
     kill(Pid::from_raw(child.id() as i32), Signal::SIGTERM).unwrap();
-    assert_eq!(heard(), "STOPPING=1\n");
+    assert_eq!(recv(), "STOPPING=1\n");
     assert!(child.wait().unwrap().success());
 }
 
 /// Container images and pods invoke the binary as `etcd`.
 #[test]
-fn the_program_is_the_server_under_etcds_name_too() {
+fn runs_when_invoked_as_etcd() {
     let dir = TempDir::new().unwrap();
     let etcd = dir.path().join("etcd");
     std::os::unix::fs::symlink(testkit::orrery(), &etcd).unwrap();
@@ -261,16 +261,16 @@ fn the_program_is_the_server_under_etcds_name_too() {
 }
 
 #[test]
-fn dangerous_flags_work_and_are_loudly_warned_of() {
+fn unsafe_flags_log_warnings() {
     let dir = TempDir::new().unwrap();
     for _ in 0..2 {
         let mut member =
             Member::start(dir.path(), &["--unsafe-no-fsync", "--force-new-cluster=true"]);
         let seen = member.wait_for("ready to serve client requests");
         for flag in ["--unsafe-no-fsync", "--force-new-cluster"] {
-            let words = format!("UNSAFE: {flag} is set");
+            let msg = format!("UNSAFE: {flag} is set");
             let warns = |line: &serde_json::Value| {
-                line["level"] == "warn" && line["msg"].as_str().unwrap().starts_with(&words)
+                line["level"] == "warn" && line["msg"].as_str().unwrap().starts_with(&msg)
             };
             assert!(seen.iter().any(warns), "{seen:?}");
         }
@@ -280,17 +280,17 @@ fn dangerous_flags_work_and_are_loudly_warned_of() {
 }
 
 /// Returns the body of an HTTP GET to the member at `url`.
-fn page(url: &str, path: &str) -> String {
+fn http_get(url: &str, path: &str) -> String {
     let address = url.strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer.split_once("\r\n\r\n").unwrap().1.to_owned()
+    let mut resp = String::new();
+    stream.read_to_string(&mut resp).unwrap();
+    resp.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
 #[tokio::test]
-async fn the_cluster_version_is_decided_told_and_goes_back_by_one() {
+async fn sets_reports_and_downgrades_cluster_version() {
     let dir = TempDir::new().unwrap();
     let mut member = Member::start(dir.path(), &[]);
     let mut seen = member.wait_for("updated storage version");
@@ -298,48 +298,48 @@ async fn the_cluster_version_is_decided_told_and_goes_back_by_one() {
     if !seen.iter().any(|line| line["msg"] == "listening for clients") {
         seen.extend(member.wait_for("listening for clients"));
     }
-    let told = |message: &str| seen.iter().find(|line| line["msg"] == message).cloned();
-    assert_eq!(told("set initial cluster version").unwrap()["cluster-version"], "3.7");
-    let url = told("listening for clients").unwrap()["url"].as_str().unwrap().to_owned();
+    let logged = |message: &str| seen.iter().find(|line| line["msg"] == message).cloned();
+    assert_eq!(logged("set initial cluster version").unwrap()["cluster-version"], "3.7");
+    let url = logged("listening for clients").unwrap()["url"].as_str().unwrap().to_owned();
     let versions = r#"{"etcdserver":"3.7.0","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
-    assert_eq!(page(&url, "/version"), versions);
+    assert_eq!(http_get(&url, "/version"), versions);
 
     let mut client = MaintenanceClient::connect(url.clone()).await.unwrap();
-    let mut ask = async |action, version: &str| {
+    let mut call = async |action, version: &str| {
         let version = version.to_owned();
-        let answer = client.downgrade(DowngradeRequest { action, version }).await;
-        answer.map(|answer| answer.into_inner().version).map_err(|it| it.message().to_owned())
+        let resp = client.downgrade(DowngradeRequest { action, version }).await;
+        resp.map(|resp| resp.into_inner().version).map_err(|e| e.message().to_owned())
     };
     let (validate, enable, cancel) = (0, 1, 2);
     let error = |text: &str| Err(format!("etcdserver: {text}"));
-    assert_eq!(ask(cancel, "").await, Ok("3.7".to_owned()));
-    assert_eq!(ask(validate, "v3.6").await, error("wrong downgrade target version format"));
-    assert_eq!(ask(validate, "3.5").await, error("invalid downgrade target version"));
-    assert_eq!(ask(validate, "3.6").await, Ok("3.7".to_owned()));
-    assert_eq!(ask(7, "3.6").await, error("unknown method"));
-    assert_eq!(ask(enable, "3.6.1").await, Ok("3.7".to_owned()));
+    assert_eq!(call(cancel, "").await, Ok("3.7".to_owned()));
+    assert_eq!(call(validate, "v3.6").await, error("wrong downgrade target version format"));
+    assert_eq!(call(validate, "3.5").await, error("invalid downgrade target version"));
+    assert_eq!(call(validate, "3.6").await, Ok("3.7".to_owned()));
+    assert_eq!(call(7, "3.6").await, error("unknown method"));
+    assert_eq!(call(enable, "3.6.1").await, Ok("3.7".to_owned()));
     let ready = member.wait_for("The server is ready to downgrade");
     assert_eq!(ready.last().unwrap()["target-version"], "3.6.0");
     let versions = r#"{"etcdserver":"3.7.0","etcdcluster":"3.6.0","storage":"3.6.0"}"#;
-    assert_eq!(page(&url, "/version"), versions);
-    assert_eq!(ask(enable, "3.5").await, error("cluster has a downgrade job in progress"));
-    let metrics = page(&url, "/metrics");
+    assert_eq!(http_get(&url, "/version"), versions);
+    assert_eq!(call(enable, "3.5").await, error("cluster has a downgrade job in progress"));
+    let metrics = http_get(&url, "/metrics");
     assert!(metrics.contains("etcd_cluster_version{cluster_version=\"3.6\"} 1\n"), "{metrics}");
 
-    assert_eq!(ask(cancel, "").await, Ok("3.6".to_owned()));
-    let back = member.wait_for("updated storage version");
-    assert_eq!(back.last().unwrap()["new-storage-version"], "3.7.0");
+    assert_eq!(call(cancel, "").await, Ok("3.6".to_owned()));
+    let lines = member.wait_for("updated storage version");
+    assert_eq!(lines.last().unwrap()["new-storage-version"], "3.7.0");
 }
 
 /// Process exit must not race with closing the store.
 #[test]
-fn stopping_right_after_the_start_is_orderly() {
+fn stops_cleanly_right_after_start() {
     start_and_stop(5);
 }
 
 #[test]
 #[ignore = "long"]
-fn stopping_right_after_the_start_is_always_orderly() {
+fn stops_cleanly_right_after_start_stress() {
     start_and_stop(50);
 }
 
@@ -363,7 +363,7 @@ fn start_and_stop(times: usize) {
 }
 
 #[test]
-fn automatic_tls_keeps_its_certificates_under_the_data_directory() {
+fn auto_tls_stores_certificates_in_data_dir() {
     let dir = TempDir::new().unwrap();
     let arguments = [
         "--data-dir",
@@ -381,10 +381,10 @@ fn automatic_tls_keeps_its_certificates_under_the_data_directory() {
 }
 
 #[test]
-fn certs_makes_what_members_and_clients_need() {
+fn certs_generates_usable_certificates() {
     let dir = TempDir::new().unwrap();
-    let made = run(dir.path(), &["certs", "--out", "c", "--host", "localhost", "127.0.0.1"]);
-    assert!(made.status.success(), "{made:?}");
+    let output = run(dir.path(), &["certs", "--out", "c", "--host", "localhost", "127.0.0.1"]);
+    assert!(output.status.success(), "{output:?}");
     for name in ["ca", "server", "peer", "etcdclient"] {
         for extension in ["crt", "key"] {
             assert!(dir.path().join(format!("c/{name}.{extension}")).exists(), "{name}");
@@ -398,6 +398,6 @@ fn certs_makes_what_members_and_clients_need() {
         "--listen-client-urls=https://127.0.0.1:0",
     ];
     Member::start(dir.path(), &arguments).wait_for("starting member");
-    let words = "certs: the following required arguments were not provided: --host <NAME>...";
-    refuses(&["certs", "--out", "c"], words);
+    let msg = "certs: the following required arguments were not provided: --host <NAME>...";
+    command_error(&["certs", "--out", "c"], msg);
 }

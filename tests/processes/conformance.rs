@@ -26,26 +26,26 @@ mod watch_stream;
 
 use std::{env, fs, time::Duration};
 
-use disruption::Turmoil;
+use disruption::Nemesis;
 use members::{Cluster, Setup};
-use run::{Outcome, Peace};
+use run::{NoFaults, Outcome};
 use script::{Case, Exchange, Script};
 use server::Server;
 use testkit::{machine::announce, members, peers::etcd};
 
 #[test]
-fn the_state_machine_answers_as_the_scripts_say() {
+fn state_machine_conforms() {
     run::on_state_machines(&run::scripts()).check("the state machine");
 }
 
 #[tokio::test]
-async fn a_server_answers_as_the_scripts_say() {
+async fn single_member_conforms() {
     on_servers(|| Setup::new(1)).await.check("a server");
 }
 
 #[tokio::test]
 #[ignore = "long"]
-async fn a_follower_answers_as_the_scripts_say() {
+async fn follower_conforms() {
     let setup = || {
         let mut setup = Setup::new(3);
         // Pin the timeout: it determines the minimum lease TTL, and auto-tuning depends on machine
@@ -59,27 +59,27 @@ async fn a_follower_answers_as_the_scripts_say() {
 /// `ORRERY_CONFORMANCE_SEED` selects a different fault schedule.
 #[tokio::test]
 #[ignore = "long"]
-async fn what_happens_to_the_cluster_meanwhile_changes_no_answer() {
-    let given = env::var("ORRERY_CONFORMANCE_SEED").ok().filter(|text| !text.is_empty());
-    let seed = given.map_or(1, |text| text.parse().expect("ORRERY_CONFORMANCE_SEED is a number"));
-    let mut turmoil = Turmoil::new(Turmoil::setup().start().await, seed).await;
-    let mut server = Server::connect(&turmoil.cluster.endpoint(turmoil.asked)).await;
+async fn conforms_under_faults() {
+    let value = env::var("ORRERY_CONFORMANCE_SEED").ok().filter(|text| !text.is_empty());
+    let seed = value.map_or(1, |text| text.parse().expect("ORRERY_CONFORMANCE_SEED is a number"));
+    let mut nemesis = Nemesis::new(Nemesis::setup().start().await, seed).await;
+    let mut server = Server::connect(&nemesis.cluster.endpoint(nemesis.target)).await;
     let mut outcome = Outcome::default();
     for script in run::scripts() {
         for (case, exchanges) in script.cases().iter().filter(|(case, _)| !case.fresh) {
-            Box::pin(outcome.run(&mut server, &script, (case, exchanges), &mut turmoil)).await;
+            Box::pin(outcome.run(&mut server, &script, (case, exchanges), &mut nemesis)).await;
         }
     }
-    let (done, snapshots) = (&turmoil.done, turmoil.snapshots());
+    let (stats, snapshots) = (&nemesis.stats, nemesis.snapshots());
     outcome.check(&format!(
-        "3 members with faults from seed {seed}, {done:?}, {snapshots} snapshots installed"
+        "3 members with faults from seed {seed}, {stats:?}, {snapshots} snapshots installed"
     ));
-    assert!(snapshots > 0 && done.restarts > 0 && done.leader_changes > 0, "too few faults");
+    assert!(snapshots > 0 && stats.restarts > 0 && stats.leader_changes > 0, "too few faults");
 }
 
 #[tokio::test]
 #[ignore = "long"]
-async fn etcd_answers_as_the_scripts_say() {
+async fn etcd_conforms() {
     let Some(binary) = etcd() else {
         return announce("SKIPPED etcd conformance: no etcd (set ETCD, or run make peers)");
     };
@@ -96,27 +96,27 @@ async fn etcd_answers_as_the_scripts_say() {
 
 /// `ORRERY_FUZZ_SECONDS` sets the duration, and `ORRERY_FUZZ_SEED` the first seed.
 #[tokio::test]
-async fn random_programs_are_answered_as_by_etcd() {
+async fn random_programs_match_etcd() {
     let Some(etcd) = etcd() else {
         return announce("SKIPPED random programs: no etcd (set ETCD, or run make peers)");
     };
-    let number = |name: &str, or: u64| {
-        let given = env::var(name).ok().filter(|text| !text.is_empty());
-        given.map_or(or, |text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
+    let number = |name: &str, default: u64| {
+        let value = env::var(name).ok().filter(|text| !text.is_empty());
+        value.map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
     };
     let time = Duration::from_secs(number("ORRERY_FUZZ_SECONDS", 20));
     let first_seed = number("ORRERY_FUZZ_SEED", 1);
-    differential::Search { etcd, first_seed, time }.run().await;
+    differential::Fuzzer { etcd, first_seed, time }.run().await;
 }
 
 /// A cluster and a connection to the member under test, which is a follower if there is one.
-struct Asked {
+struct Target {
     _cluster: Cluster,
     server: Server,
 }
 
-impl Asked {
-    async fn start(setup: Setup) -> Asked {
+impl Target {
+    async fn start(setup: Setup) -> Target {
         let is_etcd = setup.binary != Setup::new(1).binary;
         let cluster = setup.start().await;
         let leader = cluster.leader().await;
@@ -124,34 +124,34 @@ impl Asked {
         let endpoint = cluster.endpoint(follower.unwrap_or(leader));
         let mut server = Server::connect(&endpoint).await;
         server.is_etcd = is_etcd;
-        Asked { server, _cluster: cluster }
+        Target { server, _cluster: cluster }
     }
 }
 
 /// Number of clusters that run scripts in parallel. They mostly wait to confirm that no further
 /// response arrives.
-const LANES: usize = 6;
+const SHARDS: usize = 6;
 
 /// Runs all scripts, sharded over `SHARDS` clusters. A case that needs a fresh store gets its own
 /// cluster.
 async fn on_servers(setup: impl Fn() -> Setup) -> Outcome {
     let (scripts, setup) = (run::scripts(), &setup);
-    let lane = |first| scripts.iter().skip(first).step_by(LANES);
-    let lanes = (0..LANES).map(|first| Box::pin(on_lane(lane(first), setup)));
-    futures::future::join_all(lanes).await.into_iter().fold(Outcome::default(), Outcome::with)
+    let shard = |first| scripts.iter().skip(first).step_by(SHARDS);
+    let shards = (0..SHARDS).map(|first| Box::pin(run_shard(shard(first), setup)));
+    futures::future::join_all(shards).await.into_iter().fold(Outcome::default(), Outcome::merge)
 }
 
-async fn on_lane(scripts: impl Iterator<Item = &Script>, setup: &impl Fn() -> Setup) -> Outcome {
+async fn run_shard(scripts: impl Iterator<Item = &Script>, setup: &impl Fn() -> Setup) -> Outcome {
     let mut outcome = Outcome::default();
-    let mut shared = Asked::start(setup()).await;
+    let mut shared = Target::start(setup()).await;
     for script in scripts {
         for (case, exchanges) in script.cases() {
             let case = (case, exchanges.as_slice());
             if case.0.fresh {
-                let server = &mut Asked::start(setup()).await.server;
-                outcome.run(server, script, case, &mut Peace).await;
+                let server = &mut Target::start(setup()).await.server;
+                outcome.run(server, script, case, &mut NoFaults).await;
             } else {
-                outcome.run(&mut shared.server, script, case, &mut Peace).await;
+                outcome.run(&mut shared.server, script, case, &mut NoFaults).await;
             }
         }
     }
@@ -160,24 +160,24 @@ async fn on_lane(scripts: impl Iterator<Item = &Script>, setup: &impl Fn() -> Se
 
 /// Records a server's responses into the named scripts.
 async fn record(setup: impl Fn() -> Setup, names: &str) {
-    let mut shared = Asked::start(setup()).await;
-    let wanted = |script: &Script| {
+    let mut shared = Target::start(setup()).await;
+    let selected = |script: &Script| {
         names.split(',').any(|name| name == "all" || format!("{name}.txt") == script.name)
     };
-    for script in run::scripts().into_iter().filter(wanted) {
-        let mut answers = Vec::new();
+    for script in run::scripts().into_iter().filter(selected) {
+        let mut responses = Vec::new();
         for (case, exchanges) in script.cases() {
-            let told = |exchange: &Exchange, answer| answers.push((exchange.line, answer));
+            let sink = |exchange: &Exchange, resp| responses.push((exchange.line, resp));
             let case: &Case = case;
             if case.fresh {
-                let server = &mut Asked::start(setup()).await.server;
-                run::on_server(server, &script, case, &exchanges, &mut Peace, told).await;
+                let server = &mut Target::start(setup()).await.server;
+                run::on_server(server, &script, case, &exchanges, &mut NoFaults, sink).await;
             } else {
                 let server = &mut shared.server;
-                run::on_server(server, &script, case, &exchanges, &mut Peace, told).await;
+                run::on_server(server, &script, case, &exchanges, &mut NoFaults, sink).await;
             }
         }
-        fs::write(run::folder().join(&script.name), script.with_answers(&answers)).unwrap();
-        announce(&format!("recorded {} responses in {}", answers.len(), script.name));
+        fs::write(run::script_dir().join(&script.name), script.with_responses(&responses)).unwrap();
+        announce(&format!("recorded {} responses in {}", responses.len(), script.name));
     }
 }

@@ -17,18 +17,18 @@ use members::{Cluster, Setup};
 use testkit::{http, members};
 use tonic::{Code, Request, Response, Status, metadata::MetadataMap, transport::Channel};
 
-async fn channel(cluster: &Cluster, at: usize) -> Channel {
-    Channel::from_shared(cluster.endpoint(at)).unwrap().connect().await.unwrap()
+async fn channel(cluster: &Cluster, i: usize) -> Channel {
+    Channel::from_shared(cluster.endpoint(i)).unwrap().connect().await.unwrap()
 }
 
-async fn kv(cluster: &Cluster, at: usize) -> KvClient<Channel> {
-    KvClient::new(channel(cluster, at).await)
+async fn kv(cluster: &Cluster, i: usize) -> KvClient<Channel> {
+    KvClient::new(channel(cluster, i).await)
 }
 
 /// Wraps `message` in a request. `headers` is a comma-separated list of `name: value` metadata.
-fn with<T>(message: T, says: &str) -> Request<T> {
+fn with<T>(message: T, headers: &str) -> Request<T> {
     let mut request = Request::new(message);
-    for (name, value) in says.split(", ").filter_map(|header| header.split_once(": ")) {
+    for (name, value) in headers.split(", ").filter_map(|header| header.split_once(": ")) {
         let name: tonic::metadata::AsciiMetadataKey = name.parse().unwrap();
         request.metadata_mut().append(name, value.parse().unwrap());
     }
@@ -49,15 +49,15 @@ async fn put(kv: &mut KvClient<Channel>) -> i64 {
     kv.put(put).await.unwrap().into_inner().header.unwrap().revision
 }
 
-fn told<'a>(metadata: &'a MetadataMap, name: &str) -> Option<&'a str> {
+fn header<'a>(metadata: &'a MetadataMap, name: &str) -> Option<&'a str> {
     metadata.get(name).map(|value| value.to_str().unwrap())
 }
 
 #[track_caller]
-fn check_refused<T: std::fmt::Debug>(answer: Result<Response<T>, Status>, code: Code, words: &str) {
-    let refused = answer.unwrap_err();
-    assert_eq!(refused.code(), code, "{refused}");
-    assert!(refused.message().contains(words), "{refused}");
+fn assert_rejected<T: std::fmt::Debug>(resp: Result<Response<T>, Status>, code: Code, msg: &str) {
+    let err = resp.unwrap_err();
+    assert_eq!(err.code(), code, "{err}");
+    assert!(err.message().contains(msg), "{err}");
 }
 
 async fn one_member(flags: &[String]) -> Cluster {
@@ -67,11 +67,11 @@ async fn one_member(flags: &[String]) -> Cluster {
 }
 
 #[tokio::test]
-async fn a_request_says_how_fresh_its_answer_has_to_be_and_is_told_how_fresh_it_is() {
+async fn honors_level_and_reports_staleness() {
     let cluster = one_member(&["--region=eastus".to_owned()]).await;
     let mut kv = kv(&cluster, 0).await;
     let revision = put(&mut kv).await;
-    for says in [
+    for headers in [
         "x-consistency: strong",
         "x-consistency: latest-committed",
         "x-max-staleness-ms: 5000",
@@ -80,19 +80,20 @@ async fn a_request_says_how_fresh_its_answer_has_to_be_and_is_told_how_fresh_it_
         "x-consistency: prefix",
         "x-ms-consistency-level: Eventual",
     ] {
-        let range = kv.range(with(get(), says)).await.unwrap();
-        let txn = kv.txn(with(get_in_txn(), says)).await.unwrap();
-        let stream = kv.range_stream(with(get(), says)).await.unwrap();
+        let range = kv.range(with(get(), headers)).await.unwrap();
+        let txn = kv.txn(with(get_in_txn(), headers)).await.unwrap();
+        let stream = kv.range_stream(with(get(), headers)).await.unwrap();
         for metadata in [range.metadata(), txn.metadata(), stream.metadata()] {
             let number = revision.to_string();
-            assert_eq!(told(metadata, "x-applied-revision"), Some(number.as_str()), "{says}");
-            assert_eq!(told(metadata, "x-region"), Some("eastus"), "{says}");
-            assert_eq!(told(metadata, "x-leader-region"), Some("eastus"), "{says}");
-            let token = told(metadata, "x-ms-session-token").unwrap();
+            assert_eq!(header(metadata, "x-applied-revision"), Some(number.as_str()), "{headers}");
+            assert_eq!(header(metadata, "x-region"), Some("eastus"), "{headers}");
+            assert_eq!(header(metadata, "x-leader-region"), Some("eastus"), "{headers}");
+            let token = header(metadata, "x-ms-session-token").unwrap();
             assert!(token.ends_with(&format!(":0:{revision}")), "{token}");
-            let staleness: u64 = told(metadata, "x-staleness-ms").unwrap().parse().unwrap();
-            let most = if says.contains("strong") || says.contains("committed") { 0 } else { 5000 };
-            assert!(staleness <= most, "{says}: {staleness}");
+            let staleness: u64 = header(metadata, "x-staleness-ms").unwrap().parse().unwrap();
+            let max =
+                if headers.contains("strong") || headers.contains("committed") { 0 } else { 5000 };
+            assert!(staleness <= max, "{headers}: {staleness}");
             // The returned session token is valid for the next request.
             let mut session = with(get(), "x-consistency: session");
             session.metadata_mut().insert("x-ms-session-token", token.parse().unwrap());
@@ -104,11 +105,11 @@ async fn a_request_says_how_fresh_its_answer_has_to_be_and_is_told_how_fresh_it_
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_refused_and_what_is_no_read_does_not_look_at_it() {
+async fn invalid_metadata_fails_reads_but_not_writes() {
     let cluster = one_member(&[]).await;
     let mut kv = kv(&cluster, 0).await;
     let revision = put(&mut kv).await;
-    for (says, code, words) in [
+    for (headers, code, msg) in [
         (
             "x-consistency: quorum",
             Code::InvalidArgument,
@@ -119,59 +120,59 @@ async fn what_makes_no_sense_is_refused_and_what_is_no_read_does_not_look_at_it(
         ("x-ms-session-token: abc:0:1", Code::FailedPrecondition, "of another cluster"),
         ("x-consistency: bounded", Code::InvalidArgument, "x-max-staleness-ms"),
     ] {
-        check_refused(kv.range(with(get(), says)).await, code, words);
-        check_refused(kv.txn(with(get_in_txn(), says)).await, code, words);
-        check_refused(kv.range_stream(with(get(), says)).await, code, words);
+        assert_rejected(kv.range(with(get(), headers)).await, code, msg);
+        assert_rejected(kv.txn(with(get_in_txn(), headers)).await, code, msg);
+        assert_rejected(kv.range_stream(with(get(), headers)).await, code, msg);
         let mut watch = WatchClient::new(channel(&cluster, 0).await);
         let none = || stream::pending::<WatchRequest>();
-        check_refused(watch.watch(with(none(), says)).await, code, words);
+        assert_rejected(watch.watch(with(none(), headers)).await, code, msg);
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
-        kv.put(with(put, says)).await.unwrap();
+        kv.put(with(put, headers)).await.unwrap();
     }
     // For a future revision, the server's error arrives before the client's deadline. Retry in case
     // the machine is busy.
-    let mut answer = None;
+    let mut resp = None;
     for _ in 0..3 {
         let mut future = with(get(), &format!("x-min-revision: {}", revision + 1000));
         future.set_timeout(Duration::from_secs(4));
-        let latest = answer.insert(kv.range(future).await);
-        if latest.as_ref().is_err_and(|refused| refused.code() == Code::Unavailable) {
+        let latest = resp.insert(kv.range(future).await);
+        if latest.as_ref().is_err_and(|err| err.code() == Code::Unavailable) {
             break;
         }
     }
-    check_refused(answer.unwrap(), Code::Unavailable, "read session not available");
+    assert_rejected(resp.unwrap(), Code::Unavailable, "read session not available");
 }
 
 #[tokio::test]
-async fn a_stream_of_watchers_opens_when_the_member_has_what_its_session_has_seen() {
+async fn watch_stream_waits_for_session_revision() {
     let cluster = one_member(&[]).await;
     let mut kv = kv(&cluster, 0).await;
     let revision = put(&mut kv).await;
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let endpoint = cluster.endpoint(0);
-    let watch = |says: String| {
+    let watch = |headers: String| {
         let (create, endpoint) = (create.clone(), endpoint.clone());
         async move {
             let requests = stream::iter([create]).chain(stream::pending());
             let channel = Channel::from_shared(endpoint).unwrap().connect().await.unwrap();
             let mut client = WatchClient::new(channel);
-            let mut responses = client.watch(with(requests, &says)).await?.into_inner();
+            let mut responses = client.watch(with(requests, &headers)).await?.into_inner();
             responses.message().await
         }
     };
     let created = watch(format!("x-min-revision: {revision}")).await.unwrap().unwrap();
     assert!(created.created);
-    let later = tokio::spawn(watch(format!("x-min-revision: {}", revision + 1)));
+    let pending = tokio::spawn(watch(format!("x-min-revision: {}", revision + 1)));
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert!(!later.is_finished());
+    assert!(!pending.is_finished());
     put(&mut kv).await;
-    let created = later.await.unwrap().unwrap().unwrap();
+    let created = pending.await.unwrap().unwrap().unwrap();
     assert_eq!(created.header.unwrap().revision, revision + 1);
 }
 
 #[tokio::test]
-async fn a_listener_with_a_weaker_default_weakens_what_says_nothing_and_caps_the_rest() {
+async fn listener_level_is_default_and_cap() {
     let mut cluster = Setup::new(1).prepare();
     let url = cluster.endpoint(0);
     let flag = format!("--listen-consistency={url}=bounded,max-staleness-ms=9000");
@@ -180,17 +181,18 @@ async fn a_listener_with_a_weaker_default_weakens_what_says_nothing_and_caps_the
     assert!(cluster.log(0).contains("kube-apiserver needs strong"));
     let mut kv = kv(&cluster, 0).await;
     put(&mut kv).await;
-    for says in ["", "x-consistency: bounded", "x-max-staleness-ms: 9000", "x-consistency: prefix"]
+    for headers in
+        ["", "x-consistency: bounded", "x-max-staleness-ms: 9000", "x-consistency: prefix"]
     {
-        let answer = kv.range(with(get(), says)).await.unwrap();
-        assert!(told(answer.metadata(), "x-staleness-ms").is_some(), "{says}");
+        let resp = kv.range(with(get(), headers)).await.unwrap();
+        assert!(header(resp.metadata(), "x-staleness-ms").is_some(), "{headers}");
     }
-    for says in ["x-consistency: strong", "x-max-staleness-ms: 8999"] {
-        let words = "stronger than what this client gets here (bounded,max-staleness-ms=9000)";
-        check_refused(kv.range(with(get(), says)).await, Code::InvalidArgument, words);
+    for headers in ["x-consistency: strong", "x-max-staleness-ms: 8999"] {
+        let msg = "stronger than what this client gets here (bounded,max-staleness-ms=9000)";
+        assert_rejected(kv.range(with(get(), headers)).await, Code::InvalidArgument, msg);
     }
     let committed = kv.range(with(get(), "x-consistency: latest-committed")).await.unwrap();
-    assert_eq!(told(committed.metadata(), "x-staleness-ms"), Some("0"));
+    assert_eq!(header(committed.metadata(), "x-staleness-ms"), Some("0"));
     // Locks ignore the consistency level.
     let mut locks = LockClient::new(channel(&cluster, 0).await);
     let lock = LockRequest { name: "l".into(), lease: 0 };
@@ -203,20 +205,20 @@ async fn a_listener_with_a_weaker_default_weakens_what_says_nothing_and_caps_the
         body: r#"{"key": "aw=="}"#,
         lines: usize::MAX,
     };
-    let answer = http::ask(cluster.client_address(0), &request).await;
-    assert_eq!(answer.status, 400, "{answer:?}");
-    let page =
+    let resp = http::send(cluster.client_address(0), &request).await;
+    assert_eq!(resp.status, 400, "{resp:?}");
+    let metrics =
         http::Request { method: "GET", path: "/metrics", headers: vec![], body: "", ..request };
-    let page = http::ask(cluster.client_address(0), &page).await.body;
+    let metrics = http::send(cluster.client_address(0), &metrics).await.body;
     for line in
         ["orrery_reads_total{level=\"bounded\"} 3", "orrery_reads_total{level=\"prefix\"} 1"]
     {
-        assert!(page.lines().any(|it| it == line), "{line}\n{page}");
+        assert!(metrics.lines().any(|l| l == line), "{line}\n{metrics}");
     }
 }
 
 #[tokio::test]
-async fn an_identity_has_a_default_of_its_own() {
+async fn identity_has_own_default_level() {
     let cluster = one_member(&["--identity-consistency=reports=prefix".to_owned()]).await;
     let mut auth = AuthClient::new(channel(&cluster, 0).await);
     for name in ["root", "reports"] {
@@ -227,48 +229,48 @@ async fn an_identity_has_a_default_of_its_own() {
     }
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
     let mut kv = kv(&cluster, 0).await;
-    for (name, is_told) in [("root", false), ("reports", true)] {
-        let come_in = AuthenticateRequest { name: name.to_owned(), password: "p".to_owned() };
-        let token = auth.authenticate(come_in).await.unwrap().into_inner().token;
-        let says = format!("token: {token}");
-        let answer = kv.range(with(get(), &says)).await.unwrap();
-        assert_eq!(told(answer.metadata(), "x-applied-revision").is_some(), is_told, "{name}");
-        let strong = kv.range(with(get(), &format!("{says}, x-consistency: strong"))).await;
-        assert_eq!(strong.is_err(), is_told, "{name}: {strong:?}");
+    for (name, is_weak) in [("root", false), ("reports", true)] {
+        let login = AuthenticateRequest { name: name.to_owned(), password: "p".to_owned() };
+        let token = auth.authenticate(login).await.unwrap().into_inner().token;
+        let headers = format!("token: {token}");
+        let resp = kv.range(with(get(), &headers)).await.unwrap();
+        assert_eq!(header(resp.metadata(), "x-applied-revision").is_some(), is_weak, "{name}");
+        let strong = kv.range(with(get(), &format!("{headers}, x-consistency: strong"))).await;
+        assert_eq!(strong.is_err(), is_weak, "{name}: {strong:?}");
     }
 }
 
 #[tokio::test]
-async fn a_member_without_a_quorum_serves_what_its_level_allows() {
+async fn weak_reads_work_without_quorum() {
     let cluster = Cluster::start(3).await;
-    let alone = (cluster.leader().await + 1) % 3;
-    let others: Vec<usize> = cluster.indices().into_iter().filter(|at| *at != alone).collect();
-    let mut kv = kv(&cluster, alone).await;
+    let isolated = (cluster.leader().await + 1) % 3;
+    let others: Vec<usize> = cluster.indices().into_iter().filter(|i| *i != isolated).collect();
+    let mut kv = kv(&cluster, isolated).await;
     let revision = put(&mut kv).await;
     kv.range(with(get(), "x-max-staleness-ms: 60000")).await.unwrap();
     cluster.pause(&others);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    for says in [
+    for headers in [
         "x-consistency: prefix",
         "x-consistency: eventual",
         "x-max-staleness-ms: 60000",
         &format!("x-min-revision: {revision}"),
     ] {
         // The other members are paused, so this read is served locally.
-        let answer = kv.range(with(get(), says)).await.unwrap();
-        let staleness: u64 = told(answer.metadata(), "x-staleness-ms").unwrap().parse().unwrap();
-        assert!((2000..60_000).contains(&staleness), "{says}: {staleness}");
-        assert_eq!(told(answer.metadata(), "x-leader-region"), None);
+        let resp = kv.range(with(get(), headers)).await.unwrap();
+        let staleness: u64 = header(resp.metadata(), "x-staleness-ms").unwrap().parse().unwrap();
+        assert!((2000..60_000).contains(&staleness), "{headers}: {staleness}");
+        assert_eq!(header(resp.metadata(), "x-leader-region"), None);
     }
-    for (says, words) in [
+    for (headers, msg) in [
         ("x-consistency: strong".to_owned(), "request timed out"),
         ("x-max-staleness-ms: 1000".to_owned(), "bounded read not available: this member's state"),
         (format!("x-min-revision: {}", revision + 1), "read session not available: revision"),
         ("x-consistency: prefix, hasleader: true".to_owned(), "no leader"),
     ] {
-        check_refused(kv.range(with(get(), &says)).await, Code::Unavailable, words);
+        assert_rejected(kv.range(with(get(), &headers)).await, Code::Unavailable, msg);
     }
     cluster.resume(&others);
-    let answer = kv.range(with(get(), "x-max-staleness-ms: 1000")).await.unwrap();
-    assert_eq!(answer.into_inner().kvs.len(), 1);
+    let resp = kv.range(with(get(), "x-max-staleness-ms: 1000")).await.unwrap();
+    assert_eq!(resp.into_inner().kvs.len(), 1);
 }

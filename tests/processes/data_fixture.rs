@@ -28,10 +28,10 @@ const FORMAT: u32 = 1;
 const USER: (&str, &str) = ("root", "fixture");
 
 /// About 30 years, so that the fixture's leases do not expire.
-const LONG: i64 = 1_000_000_000;
+const LONG_TTL: i64 = 1_000_000_000;
 
 /// The fixture's compact revision.
-const FLOOR: i64 = 12;
+const COMPACT_REV: i64 = 12;
 
 fn fixture(extension: &str) -> PathBuf {
     // Absolute, because tar changes directory.
@@ -55,7 +55,7 @@ fn one_member() -> Setup {
 }
 
 /// Returns a one-member setup with the fixture extracted into its data directory.
-fn unpacked() -> Setup {
+fn from_fixture() -> Setup {
     let setup = one_member();
     fs::create_dir(&setup.data_dirs[0]).unwrap();
     tar(&["--extract", "--gzip"], &setup.data_dirs[0], &fixture("tar.gz"));
@@ -68,16 +68,16 @@ async fn as_root(cluster: &Cluster) -> Client {
 }
 
 /// Dumps all client-visible state, except values that depend on restarts or clocks.
-async fn told(client: &mut Client) -> Result<String, Error> {
+async fn dump(client: &mut Client) -> Result<String, Error> {
     let mut out = String::new();
-    let everything = || GetOptions::new().with_all_keys();
-    let now = client.get("", Some(everything())).await?;
+    let all_keys = || GetOptions::new().with_all_keys();
+    let now = client.get("", Some(all_keys())).await?;
     let revision = now.header().unwrap().revision();
-    for at in FLOOR..=revision {
-        let hash = client.hash_kv(at).await?;
+    for rev in COMPACT_REV..=revision {
+        let hash = client.hash_kv(rev).await?;
         let compacted = hash.compact_version();
-        writeln!(out, "revision {at}: hash {} compacted {compacted}", hash.hash()).unwrap();
-        for kv in client.get("", Some(everything().with_revision(at))).await?.kvs() {
+        writeln!(out, "revision {rev}: hash {} compacted {compacted}", hash.hash()).unwrap();
+        for kv in client.get("", Some(all_keys().with_revision(rev))).await?.kvs() {
             let (key, value) = (kv.key_str()?, kv.value_str()?);
             let (created, changed) = (kv.create_revision(), kv.mod_revision());
             let (version, lease) = (kv.version(), kv.lease());
@@ -96,8 +96,8 @@ async fn told(client: &mut Client) -> Result<String, Error> {
     }
     for role in client.role_list().await?.roles() {
         writeln!(out, "role {role}").unwrap();
-        for held in client.role_get(role).await?.permissions() {
-            let (kind, key, end) = (held.get_type(), held.key_str()?, held.range_end_str()?);
+        for perm in client.role_get(role).await?.permissions() {
+            let (kind, key, end) = (perm.get_type(), perm.key_str()?, perm.range_end_str()?);
             let kind = PermissionType::try_from(kind).unwrap();
             writeln!(out, "  {kind:?} {key:?} {end:?}").unwrap();
         }
@@ -114,10 +114,10 @@ async fn told(client: &mut Client) -> Result<String, Error> {
 }
 
 /// Activates or deactivates the member's NOSPACE alarm.
-async fn no_space(client: &mut Client, action: AlarmAction) {
-    let mut of_member = AlarmOptions::new();
-    of_member.with_member(client.status().await.unwrap().header().unwrap().member_id());
-    client.alarm(action, AlarmType::Nospace, Some(of_member)).await.unwrap();
+async fn set_alarm(client: &mut Client, action: AlarmAction) {
+    let mut options = AlarmOptions::new();
+    options.with_member(client.status().await.unwrap().header().unwrap().member_id());
+    client.alarm(action, AlarmType::Nospace, Some(options)).await.unwrap();
 }
 
 /// Writes the fixture's contents: some of every kind of state, partly deleted again.
@@ -129,10 +129,10 @@ async fn fill(cluster: &mut Cluster) {
         }
     }
     client.delete("b", None).await.unwrap();
-    client.compact(FLOOR, None).await.unwrap();
+    client.compact(COMPACT_REV, None).await.unwrap();
     let leased = || LeaseGrantOptions::new();
-    client.lease_grant(LONG, Some(leased().with_id(7))).await.unwrap();
-    client.lease_grant(LONG, Some(leased().with_id(8))).await.unwrap();
+    client.lease_grant(LONG_TTL, Some(leased().with_id(7))).await.unwrap();
+    client.lease_grant(LONG_TTL, Some(leased().with_id(8))).await.unwrap();
     client.put("leased", "7", Some(PutOptions::new().with_lease(7))).await.unwrap();
     // The restart flushes the store. Later writes exist only in the Raft log.
     cluster.stop(0).await;
@@ -142,7 +142,7 @@ async fn fill(cluster: &mut Cluster) {
     client.put("b", "again", None).await.unwrap();
     client.delete("c", None).await.unwrap();
     client.lease_revoke(8).await.unwrap();
-    no_space(&mut client, AlarmAction::Activate).await;
+    set_alarm(&mut client, AlarmAction::Activate).await;
     client.role_add("reader").await.unwrap();
     let read = Permission::new(PermissionType::Read, "a").with_range_end("c");
     client.role_grant_permission("reader", read).await.unwrap();
@@ -160,7 +160,7 @@ async fn make() {
     let mut cluster = one_member().start().await;
     fill(&mut cluster).await;
     let mut root = as_root(&cluster).await;
-    let holds = told(&mut root).await.unwrap();
+    let contents = dump(&mut root).await.unwrap();
     // Simulate a crash, so that the log has entries that the store lacks.
     cluster.kill(&[0]);
     let sparse =
@@ -169,47 +169,47 @@ async fn make() {
     // Exclude the disk reserve, the lock file and RocksDB's info logs.
     arguments.extend(["--exclude=./reserve", "--exclude=./lock", "--exclude=LOG*"]);
     tar(&arguments, cluster.data_dir(0), &fixture("tar.gz"));
-    fs::write(fixture("txt"), holds).unwrap();
+    fs::write(fixture("txt"), contents).unwrap();
 }
 
 #[tokio::test]
-async fn a_directory_of_an_earlier_build_opens_with_all_that_it_holds() {
-    let mut cluster = unpacked().start().await;
+async fn opens_data_dir_of_older_build() {
+    let mut cluster = from_fixture().start().await;
     let expected = fs::read_to_string(fixture("txt")).unwrap();
-    assert_eq!(told(&mut as_root(&cluster).await).await.unwrap(), expected);
+    assert_eq!(dump(&mut as_root(&cluster).await).await.unwrap(), expected);
 
     // The alarm is still active, the history can be watched, and new writes persist.
     let mut root = as_root(&cluster).await;
     let full = root.put("new", "", None).await.unwrap_err().to_string();
     assert!(full.contains("etcdserver: mvcc: database space exceeded"), "{full}");
-    let from = WatchOptions::new().with_all_keys().with_start_revision(FLOOR);
+    let from = WatchOptions::new().with_all_keys().with_start_revision(COMPACT_REV);
     let mut watch = root.watch("", Some(from)).await.unwrap();
     let mut revisions = Vec::new();
     while revisions.last().is_none_or(|last| *last < 17) {
-        let heard = watch.message().await.unwrap().unwrap();
-        revisions.extend(heard.events().iter().map(|event| event.kv().unwrap().mod_revision()));
+        let resp = watch.message().await.unwrap().unwrap();
+        revisions.extend(resp.events().iter().map(|event| event.kv().unwrap().mod_revision()));
     }
     assert_eq!(revisions, [12, 13, 14, 15, 16, 17]);
-    no_space(&mut root, AlarmAction::Deactivate).await;
+    set_alarm(&mut root, AlarmAction::Deactivate).await;
     root.put("new", "1", None).await.unwrap();
     cluster.stop(0).await;
     cluster.restart(&[0]).await.unwrap();
-    let found = as_root(&cluster).await.get("new", None).await.unwrap();
-    assert_eq!(found.kvs()[0].value(), b"1");
+    let resp = as_root(&cluster).await.get("new", None).await.unwrap();
+    assert_eq!(resp.kvs()[0].value(), b"1");
 }
 
 #[tokio::test]
-async fn a_store_is_converted_and_converted_back_with_all_that_it_holds() {
-    let mut cluster = unpacked().start().await;
+async fn store_format_conversion_round_trips() {
+    let mut cluster = from_fixture().start().await;
     let expected = fs::read_to_string(fixture("txt")).unwrap();
     let current = cluster.data_dir(0).join("state/CURRENT");
     assert_eq!(fs::read_to_string(&current).unwrap(), "state-1 format 2\n");
     for (flag, name) in [("--store-format=1", "state-2"), ("--store-format=2", "state-2 format 2")]
     {
         cluster.stop(0).await;
-        cluster.set_own_flags(0, &[flag]);
+        cluster.set_member_flags(0, &[flag]);
         cluster.restart(&[0]).await.unwrap();
-        assert_eq!(told(&mut as_root(&cluster).await).await.unwrap(), expected, "{flag}");
+        assert_eq!(dump(&mut as_root(&cluster).await).await.unwrap(), expected, "{flag}");
         assert_eq!(fs::read_to_string(&current).unwrap().trim(), name);
     }
 }
@@ -226,21 +226,21 @@ fn segment(data_dir: &Path) -> PathBuf {
 }
 
 /// Position of the format version in a segment header, after the magic bytes.
-const FORMAT_AT: std::ops::Range<usize> = 8..12;
+const FORMAT_FIELD: std::ops::Range<usize> = 8..12;
 
 #[test]
-fn each_part_of_a_directory_names_its_format() {
-    let setup = unpacked();
+fn identity_file_and_log_record_format() {
+    let setup = from_fixture();
     let dir = &setup.data_dirs[0];
     let identity = fs::read_to_string(dir.join("orrery.json")).unwrap();
     assert!(identity.contains(&format!("\"format\": {FORMAT},")), "{identity}");
     let header = fs::read(segment(dir)).unwrap();
-    assert_eq!(header[FORMAT_AT], FORMAT.to_le_bytes());
+    assert_eq!(header[FORMAT_FIELD], FORMAT.to_le_bytes());
 }
 
 #[tokio::test]
-async fn a_directory_of_a_later_format_is_refused() {
-    let setup = unpacked();
+async fn rejects_data_dir_of_newer_format() {
+    let setup = from_fixture();
     let dir = setup.data_dirs[0].clone();
     let mut cluster = setup.prepare();
     let identity = dir.join("orrery.json");
@@ -249,24 +249,24 @@ async fn a_directory_of_a_later_format_is_refused() {
     cluster.restart(&[0]).await.unwrap_err();
     let log = cluster.log(0);
     let newest = base::types::Format::NEWEST;
-    let words = format!(
+    let msg = format!(
         "has format 9, and this release reads formats up to {newest}; start a newer release"
     );
-    assert!(log.contains(&words), "{log}");
+    assert!(log.contains(&msg), "{log}");
 
     fs::write(&identity, before).unwrap();
     let segment = segment(&dir);
     let mut bytes = fs::read(&segment).unwrap();
-    bytes[FORMAT_AT].copy_from_slice(&2_u32.to_le_bytes());
+    bytes[FORMAT_FIELD].copy_from_slice(&2_u32.to_le_bytes());
     fs::write(&segment, bytes).unwrap();
     cluster.restart(&[0]).await.unwrap_err();
-    let later = cluster.log(0)[log.len()..].to_owned();
-    assert!(later.contains("format 2"), "{later}");
+    let new_log = cluster.log(0)[log.len()..].to_owned();
+    assert!(new_log.contains("format 2"), "{new_log}");
 }
 
 /// The handshake has only the fields common to all formats: magic, format, length and checksum.
 #[tokio::test]
-async fn a_member_with_a_later_format_of_connections_is_told_so() {
+async fn rejects_peer_with_newer_format() {
     let cluster = Setup::new(1).start().await;
     let mut peer = TcpStream::connect(cluster.peer_address(0)).unwrap();
     peer.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -276,11 +276,11 @@ async fn a_member_with_a_later_format_of_connections_is_told_so() {
     hello.extend(*b"future");
     hello.extend(crc32c::crc32c(&hello).to_le_bytes());
     peer.write_all(&hello).unwrap();
-    let mut answer = Vec::new();
+    let mut resp = Vec::new();
     // The member may close the connection with a reset.
-    let _ = peer.read_to_end(&mut answer);
-    let own = [&b"\0orrery\n"[..], &base::types::Format::NEWEST.0.to_le_bytes()].concat();
-    assert!(answer.starts_with(&own), "{answer:?}");
-    let text = String::from_utf8_lossy(&answer);
+    let _ = peer.read_to_end(&mut resp);
+    let prefix = [&b"\0orrery\n"[..], &base::types::Format::NEWEST.0.to_le_bytes()].concat();
+    assert!(resp.starts_with(&prefix), "{resp:?}");
+    let text = String::from_utf8_lossy(&resp);
     assert!(text.contains("its connections have a newer format"), "{text}");
 }

@@ -17,16 +17,16 @@ use samples::Samples;
 use testkit::{http, machine::announce, members, peers::etcd};
 
 #[tokio::test]
-async fn every_request_is_answered_as_by_etcd() {
+async fn responses_match_golden_file() {
     let cluster = Setup::new(1).start().await;
     let samples = Samples::read();
-    let answers = samples.ask(cluster.client_address(0)).await;
-    let differing = samples.differing(&answers);
-    assert!(differing.is_empty(), "{}", differing.join("\n"));
+    let responses = samples.replay(cluster.client_address(0)).await;
+    let diffs = samples.diff(&responses);
+    assert!(diffs.is_empty(), "{}", diffs.join("\n"));
 }
 
 #[tokio::test]
-async fn the_samples_are_etcds() {
+async fn golden_file_matches_etcd() {
     let Some(etcd) = etcd() else {
         return announce("SKIPPED gateway samples on etcd: no etcd (set ETCD, or run make peers)");
     };
@@ -34,17 +34,17 @@ async fn the_samples_are_etcds() {
     setup.binary = etcd;
     let cluster = setup.start().await;
     let samples = Samples::read();
-    let answers = samples.ask(cluster.client_address(0)).await;
+    let responses = samples.replay(cluster.client_address(0)).await;
     if env::var_os("ORRERY_GATEWAY_RECORD").is_some() {
-        return samples.record(&answers);
+        return samples.record(&responses);
     }
-    let differing = samples.differing(&answers);
-    assert!(differing.is_empty(), "{}", differing.join("\n"));
+    let diffs = samples.diff(&responses);
+    assert!(diffs.is_empty(), "{}", diffs.join("\n"));
 }
 
 /// Starts the server under test, and etcd if available, with these flags.
-async fn each(flags: &[&str]) -> Vec<Cluster> {
-    let mut clusters = vec![one_of_ours(flags).await];
+async fn start_both(flags: &[&str]) -> Vec<Cluster> {
+    let mut clusters = vec![start_orrery(flags).await];
     match etcd() {
         Some(binary) => clusters.push(start(binary, flags).await),
         None => announce("SKIPPED HTTP tests on etcd: no etcd (set ETCD, or run make peers)"),
@@ -52,7 +52,7 @@ async fn each(flags: &[&str]) -> Vec<Cluster> {
     clusters
 }
 
-async fn one_of_ours(flags: &[&str]) -> Cluster {
+async fn start_orrery(flags: &[&str]) -> Cluster {
     start(members::server_under_test(), flags).await
 }
 

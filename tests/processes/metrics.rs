@@ -20,7 +20,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 ];
 
 /// Metrics that appear only after events that this test does not trigger.
-const UNSEEN: &[&str] = &[
+const UNTRIGGERED: &[&str] = &[
     "etcd_network_server_stream_failures_total",
     "etcd_network_snapshot_receive_failures",
     "etcd_network_snapshot_receive_inflights_total",
@@ -34,7 +34,7 @@ const UNSEEN: &[&str] = &[
 
 /// A parsed `/metrics` response.
 #[derive(Default)]
-struct Page {
+struct Metrics {
     /// Keyed by family name.
     families: BTreeMap<String, Family>,
     /// Keyed by series: name and sorted labels.
@@ -49,28 +49,28 @@ struct Family {
     bounds: Vec<String>,
 }
 
-impl Page {
-    fn read(text: &str) -> Page {
-        let mut page = Page::default();
+impl Metrics {
+    fn parse(text: &str) -> Metrics {
+        let mut metrics = Metrics::default();
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# TYPE ") {
                 let (name, kind) = rest.split_once(' ').unwrap();
-                page.families.entry(name.to_owned()).or_default().kind = kind.to_owned();
+                metrics.families.entry(name.to_owned()).or_default().kind = kind.to_owned();
             } else if !line.starts_with('#') {
-                page.sample(line);
+                metrics.sample(line);
             }
         }
-        page
+        metrics
     }
 
     fn sample(&mut self, line: &str) {
         let (series, value) = line.rsplit_once(' ').unwrap();
         self.samples.insert(sorted(series), value.parse().unwrap());
         let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-        let part = ["_bucket", "_sum", "_count"];
-        let whole = part.iter().find_map(|part| name.strip_suffix(part));
-        let whole = whole.filter(|whole| self.families.contains_key(*whole)).unwrap_or(name);
-        let family = self.families.entry(whole.to_owned()).or_default();
+        let suffixes = ["_bucket", "_sum", "_count"];
+        let base = suffixes.iter().find_map(|suffix| name.strip_suffix(suffix));
+        let base = base.filter(|base| self.families.contains_key(*base)).unwrap_or(name);
+        let family = self.families.entry(base.to_owned()).or_default();
         for label in labels.trim_end_matches('}').split("\",") {
             match label.split_once("=\"") {
                 Some(("le", bound)) => {
@@ -116,23 +116,23 @@ impl Family {
 }
 
 async fn scrape(address: SocketAddr) -> String {
-    ask(address, "/metrics").await
+    http_get(address, "/metrics").await
 }
 
-async fn ask(address: SocketAddr, path: &str) -> String {
+async fn http_get(address: SocketAddr, path: &str) -> String {
     let request =
         http::Request { method: "GET", path, headers: Vec::new(), body: "", lines: usize::MAX };
-    let answer = http::ask(address, &request).await;
-    assert_eq!(answer.status, 200);
-    answer.body
+    let resp = http::send(address, &request).await;
+    assert_eq!(resp.status, 200);
+    resp.body
 }
 
-async fn pages(cluster: &Cluster) -> Vec<Page> {
-    let mut pages = Vec::new();
+async fn scrape_all(cluster: &Cluster) -> Vec<Metrics> {
+    let mut all = Vec::new();
     for member in cluster.indices() {
-        pages.push(Page::read(&scrape(cluster.client_address(member)).await));
+        all.push(Metrics::parse(&scrape(cluster.client_address(member)).await));
     }
-    pages
+    all
 }
 
 /// Returns the union of the families that 3 members export after some traffic.
@@ -143,19 +143,19 @@ async fn families_of(binary: PathBuf) -> BTreeMap<String, Family> {
     let cluster = setup.start().await;
     for member in cluster.indices() {
         traffic(&cluster, member).await;
-        for page in ["/health", "/livez", "/readyz"] {
-            ask(cluster.client_address(member), page).await;
+        for path in ["/health", "/livez", "/readyz"] {
+            http_get(cluster.client_address(member), path).await;
         }
     }
-    seldom(&cluster).await;
+    rare_events(&cluster).await;
     let mut families: BTreeMap<String, Family> = BTreeMap::new();
-    for page in pages(&cluster).await {
-        for (name, family) in page.families {
-            let known = families.entry(name).or_default();
-            known.labels.extend(family.labels);
-            known.kind = family.kind;
-            if known.bounds.is_empty() {
-                known.bounds = family.bounds;
+    for metrics in scrape_all(&cluster).await {
+        for (name, family) in metrics.families {
+            let merged = families.entry(name).or_default();
+            merged.labels.extend(family.labels);
+            merged.kind = family.kind;
+            if merged.bounds.is_empty() {
+                merged.bounds = family.bounds;
             }
         }
     }
@@ -163,7 +163,7 @@ async fn families_of(binary: PathBuf) -> BTreeMap<String, Family> {
 }
 
 /// Triggers rare events whose series appear only on first use.
-async fn seldom(cluster: &Cluster) {
+async fn rare_events(cluster: &Cluster) {
     let mut client = cluster.client(0).await;
     client.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await.unwrap();
     let learner = MemberAddOptions::new().with_is_learner();
@@ -194,9 +194,9 @@ async fn traffic(cluster: &Cluster, member: usize) {
     ]);
     client.txn(txn).await.unwrap();
     let lease = client.lease_grant(100, None).await.unwrap().id();
-    let (mut keeper, mut kept) = client.lease_keep_alive(lease).await.unwrap();
+    let (mut keeper, mut renewals) = client.lease_keep_alive(lease).await.unwrap();
     keeper.keep_alive().await.unwrap();
-    kept.message().await.unwrap().unwrap();
+    renewals.message().await.unwrap().unwrap();
     client.lease_revoke(lease).await.unwrap();
     let mut watch = client.watch("key", None).await.unwrap();
     let put = client.put("key", "value", None).await.unwrap();
@@ -206,14 +206,14 @@ async fn traffic(cluster: &Cluster, member: usize) {
 }
 
 #[tokio::test]
-async fn every_metric_of_etcd_is_there_by_its_name_type_labels_and_buckets() {
-    let mut ours = families_of(members::server_under_test()).await;
+async fn exports_etcd_names_types_labels_and_buckets() {
+    let mut families = families_of(members::server_under_test()).await;
     let golden = include_str!("../golden/metrics.txt");
     let mut problems = Vec::new();
     for line in golden.lines().filter(|line| !line.starts_with('#')) {
         let name = line.split(' ').next().unwrap();
         let excepted = EXCEPTIONS.iter().any(|(excepted, _)| *excepted == name);
-        match ours.remove(name) {
+        match families.remove(name) {
             Some(_) if excepted => problems.push(format!("{name}: stale exception")),
             Some(family) if family.line(name) == line => {}
             // The family has no series yet, so its labels are not visible.
@@ -223,17 +223,17 @@ async fn every_metric_of_etcd_is_there_by_its_name_type_labels_and_buckets() {
                 }
             }
             Some(family) => problems.push(format!("etcd: {line}, ours: {}", family.line(name))),
-            None if excepted || UNSEEN.contains(&name) => {}
+            None if excepted || UNTRIGGERED.contains(&name) => {}
             None => problems.push(format!("missing: {line}")),
         }
     }
-    let unknown = ours.keys().filter(|name| name.starts_with("etcd_"));
+    let unknown = families.keys().filter(|name| name.starts_with("etcd_"));
     problems.extend(unknown.map(|name| format!("etcd has no {name}")));
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
 #[tokio::test]
-async fn the_list_is_etcds() {
+async fn golden_list_matches_etcd() {
     let Some(etcd) = peers::etcd() else {
         return announce("SKIPPED etcd metric list: no etcd (run make peers)");
     };
@@ -245,19 +245,19 @@ async fn the_list_is_etcds() {
         .collect();
     let mut problems = Vec::new();
     for (name, family) in families_of(etcd).await {
-        let is_of_the_runtime = ["go_", "promhttp_"].iter().any(|it| name.starts_with(it));
+        let is_go_runtime = ["go_", "promhttp_"].iter().any(|p| name.starts_with(p));
         let line = family.line(&name);
         match golden.get(name.as_str()) {
-            _ if is_of_the_runtime => {}
-            Some(known) if known.starts_with(&line) => {}
-            known => problems.push(format!("etcd: {line}, golden: {known:?}")),
+            _ if is_go_runtime => {}
+            Some(entry) if entry.starts_with(&line) => {}
+            entry => problems.push(format!("etcd: {line}, golden: {entry:?}")),
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
 /// The expected increase of each series after `traffic` on a single member.
-const COUNTED: &[(&str, f64)] = &[
+const DELTAS: &[(&str, f64)] = &[
     ("etcd_mvcc_put_total", 13.0),
     ("etcd_mvcc_delete_total", 1.0),
     ("etcd_mvcc_txn_total", 1.0),
@@ -281,64 +281,64 @@ const COUNTED: &[(&str, f64)] = &[
 ];
 
 /// Checked on Orrery only, because etcd also counts transaction compares as ranges.
-const COUNTED_HERE: &[(&str, f64)] = &[("etcd_mvcc_range_total", 2.0)];
+const ORRERY_DELTAS: &[(&str, f64)] = &[("etcd_mvcc_range_total", 2.0)];
 
 #[tokio::test]
-async fn the_numbers_are_those_of_what_happened() {
+async fn values_match_workload() {
     let (before, after) = around_traffic(&Cluster::start(1).await).await;
-    let more = |series: &str| more(&before, &after, series);
-    for (series, expected) in COUNTED.iter().chain(COUNTED_HERE) {
-        assert_eq!(more(series), *expected, "{series}");
+    let delta = |series: &str| delta(&before, &after, series);
+    for (series, expected) in DELTAS.iter().chain(ORRERY_DELTAS) {
+        assert_eq!(delta(series), *expected, "{series}");
     }
-    let syncs = more("etcd_disk_wal_fsync_duration_seconds_count");
+    let syncs = delta("etcd_disk_wal_fsync_duration_seconds_count");
     assert!((10.0..1000.0).contains(&syncs), "{syncs} fsyncs for 15 sequential entries");
-    assert!(more("etcd_disk_wal_write_bytes_total") > 500.0);
-    assert!(more("etcd_disk_backend_commit_duration_seconds_count") >= 10.0);
+    assert!(delta("etcd_disk_wal_write_bytes_total") > 500.0);
+    assert!(delta("etcd_disk_backend_commit_duration_seconds_count") >= 10.0);
     assert!(after.value("etcd_debugging_mvcc_db_compaction_keys_total") >= 0.0);
     assert!(
-        more(r#"etcd_server_client_requests_total{type="unary",client_api_version="unknown"}"#)
+        delta(r#"etcd_server_client_requests_total{type="unary",client_api_version="unknown"}"#)
             > 10.0
     );
 }
 
 #[tokio::test]
-async fn the_numbers_are_etcds() {
+async fn expected_values_match_etcd() {
     let Some(etcd) = peers::etcd() else {
         return announce("SKIPPED etcd metric values: no etcd (run make peers)");
     };
     let mut setup = Setup::new(1);
     setup.binary = etcd;
     let (before, after) = around_traffic(&setup.start().await).await;
-    for (series, expected) in COUNTED {
-        assert_eq!(more(&before, &after, series), *expected, "{series}");
+    for (series, expected) in DELTAS {
+        assert_eq!(delta(&before, &after, series), *expected, "{series}");
     }
 }
 
-async fn around_traffic(cluster: &Cluster) -> (Page, Page) {
-    let before = pages(cluster).await.swap_remove(0);
+async fn around_traffic(cluster: &Cluster) -> (Metrics, Metrics) {
+    let before = scrape_all(cluster).await.swap_remove(0);
     traffic(cluster, 0).await;
-    (before, pages(cluster).await.swap_remove(0))
+    (before, scrape_all(cluster).await.swap_remove(0))
 }
 
-fn more(before: &Page, after: &Page, series: &str) -> f64 {
+fn delta(before: &Metrics, after: &Metrics, series: &str) -> f64 {
     after.value(series) - before.samples.get(&sorted(series)).unwrap_or(&0.0)
 }
 
 #[tokio::test]
-async fn members_are_counted_with_what_goes_between_them() {
+async fn reports_peer_metrics() {
     let cluster = Cluster::start(3).await;
     traffic(&cluster, 0).await;
     for member in cluster.indices() {
         let address = cluster.client_address(member);
         // Idle peers probe each other only periodically.
-        let page = loop {
-            let page = Page::read(&scrape(address).await);
-            if count(&page, "etcd_network_peer_round_trip_time_seconds_count{") == 2 {
-                break page;
+        let metrics = loop {
+            let metrics = Metrics::parse(&scrape(address).await);
+            if count(&metrics, "etcd_network_peer_round_trip_time_seconds_count{") == 2 {
+                break metrics;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
-        let count = |name: &str| count(&page, name);
+        let count = |name: &str| count(&metrics, name);
         assert_eq!(count("etcd_network_known_peers{"), 3);
         assert_eq!(count("etcd_network_active_peers{"), 2);
         assert_eq!(count("etcd_network_peer_sent_bytes_total{"), 2);
@@ -347,13 +347,13 @@ async fn members_are_counted_with_what_goes_between_them() {
 }
 
 /// Counts the series with this prefix that have a positive value.
-fn count(page: &Page, name: &str) -> usize {
-    let samples = page.samples.iter();
+fn count(metrics: &Metrics, name: &str) -> usize {
+    let samples = metrics.samples.iter();
     samples.filter(|(series, value)| series.starts_with(name) && **value > 0.0).count()
 }
 
 #[tokio::test]
-async fn openmetrics_shows_the_same_names() {
+async fn openmetrics_has_same_names() {
     let cluster = Cluster::start(1).await;
     let request = http::Request {
         method: "GET",
@@ -363,18 +363,18 @@ async fn openmetrics_shows_the_same_names() {
         lines: usize::MAX,
     };
     // The cluster version is set only after the member starts serving.
-    let answer = loop {
-        let answer = http::ask(cluster.client_address(0), &request).await;
-        if answer.body.contains("\netcd_cluster_version{") {
-            break answer;
+    let resp = loop {
+        let resp = http::send(cluster.client_address(0), &request).await;
+        if resp.body.contains("\netcd_cluster_version{") {
+            break resp;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
-    assert!(answer.header("content-type").unwrap().starts_with("application/openmetrics-text;"));
-    assert!(answer.body.ends_with("# EOF\n"));
+    assert!(resp.header("content-type").unwrap().starts_with("application/openmetrics-text;"));
+    assert!(resp.body.ends_with("# EOF\n"));
     let names = |text: &str| -> BTreeSet<String> {
         let samples = text.lines().filter(|line| !line.starts_with('#'));
         samples.map(|line| line.split(['{', ' ']).next().unwrap().to_owned()).collect()
     };
-    assert_eq!(names(&answer.body), names(&scrape(cluster.client_address(0)).await));
+    assert_eq!(names(&resp.body), names(&scrape(cluster.client_address(0)).await));
 }

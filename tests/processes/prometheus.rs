@@ -29,16 +29,16 @@ use tokio::{net::TcpSocket, sync::Mutex, time::sleep};
 const JOB: &str = "orrery";
 
 /// Time allowed for Prometheus to start or for an alert to fire.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time for which a healthy cluster must raise no alert. Many times the shortened `for` duration.
 const QUIET: Duration = Duration::from_secs(15);
 
 /// Time for which the firing alerts must be stable. Longer than a pending alert takes to fire.
-const SETTLED: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Alerts that a busy test machine can trigger on its own.
-const SLOWNESS: [&str; 6] = [
+const LOAD_ALERTS: [&str; 6] = [
     "etcdGRPCRequestsSlow",
     "etcdHighCommitDurations",
     "etcdHighFsyncDurations",
@@ -48,7 +48,7 @@ const SLOWNESS: [&str; 6] = [
 ];
 
 /// Runs one cluster at a time, because CPU contention triggers alerts.
-static TURN: Mutex<()> = Mutex::const_new(());
+static LOCK: Mutex<()> = Mutex::const_new(());
 
 const QUOTA_BYTES: i64 = 16 << 20;
 
@@ -56,53 +56,53 @@ const GIBIBYTE: u64 = 1 << 30;
 
 #[tokio::test]
 async fn alerts_and_dashboard_work_on_real_members() {
-    let Some(program) = program() else { return };
-    let _turn = TURN.lock().await;
+    let Some(binary) = find_prometheus() else { return };
+    let _lock = LOCK.lock().await;
     let mut setup = Setup::new(3);
     setup.flags.push("--metrics=extensive".to_owned());
     // Keep the leader despite CPU contention. Another test covers elections.
     setup.flags.push("--election-timeout=10000".to_owned());
     let mut cluster = setup.start().await;
-    let prometheus = Prometheus::start(&program, &cluster).await;
+    let prometheus = Prometheus::start(&binary, &cluster).await;
     let mut client = cluster.client(0).await;
     client.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await.unwrap();
-    prometheus.until_firing(&["orreryAlarm"]).await;
+    prometheus.wait_firing(&["orreryAlarm"]).await;
     client.alarm(AlarmAction::Deactivate, AlarmType::Nospace, None).await.unwrap();
-    let busy = traffic(&cluster).await;
-    prometheus.until("all members are scraped", "count(up == 1) == 3").await;
+    let load = traffic(&cluster).await;
+    prometheus.wait_for("all members are scraped", "count(up == 1) == 3").await;
     // `rate` needs two scrapes after the traffic starts.
-    prometheus.until("calls are counted", "rate(etcd_mvcc_put_total[20s]) > 1").await;
+    prometheus.wait_for("calls are counted", "rate(etcd_mvcc_put_total[20s]) > 1").await;
 
-    let mut faults = prometheus.rules_without_series().await;
-    faults.extend(prometheus.panels_without_series().await);
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
-    let begin = Instant::now();
-    while begin.elapsed() < QUIET {
-        assert_eq!(prometheus.faults().await, BTreeSet::new(), "on a healthy cluster");
+    let mut errors = prometheus.rules_without_series().await;
+    errors.extend(prometheus.panels_without_series().await);
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+    let start = Instant::now();
+    while start.elapsed() < QUIET {
+        assert_eq!(prometheus.real_alerts().await, BTreeSet::new(), "on a healthy cluster");
         sleep(Duration::from_secs(1)).await;
     }
-    busy.abort();
+    load.abort();
 
     let follower = (cluster.leader().await + 1) % 3;
     cluster.kill(&[follower]);
-    prometheus.until_firing(&["etcdMembersDown"]).await;
+    prometheus.wait_firing(&["etcdMembersDown"]).await;
     let quiet = ["etcdInsufficientMembers", "etcdNoLeader"];
     let firing = prometheus.firing().await;
     assert!(quiet.iter().all(|name| !firing.contains(*name)), "{firing:?} with a majority");
     cluster.kill(&[(follower + 1) % 3]);
-    prometheus.until_firing(&["etcdMembersDown", "etcdInsufficientMembers", "etcdNoLeader"]).await;
+    prometheus.wait_firing(&["etcdMembersDown", "etcdInsufficientMembers", "etcdNoLeader"]).await;
 }
 
 #[tokio::test]
 #[ignore = "long"]
-async fn a_quota_that_is_used_up_is_told_of_before_and_after_writes_are_refused() {
-    let Some(program) = program() else { return };
-    let _turn = TURN.lock().await;
+async fn alerts_before_and_after_quota_is_exceeded() {
+    let Some(binary) = find_prometheus() else { return };
+    let _lock = LOCK.lock().await;
     let mut setup = Setup::new(3);
     setup.flags.push(format!("--quota-backend-bytes={QUOTA_BYTES}"));
     let cluster = setup.start().await;
-    let prometheus = Prometheus::start(&program, &cluster).await;
-    prometheus.until_only(&[]).await;
+    let prometheus = Prometheus::start(&binary, &cluster).await;
+    prometheus.wait_only(&[]).await;
 
     let mut client = cluster.client(0).await;
     let mut written = 0;
@@ -111,11 +111,11 @@ async fn a_quota_that_is_used_up_is_told_of_before_and_after_writes_are_refused(
         written += 1;
     }
     let growing = ["etcdDatabaseQuotaLowSpace", "etcdExcessiveDatabaseGrowth"];
-    prometheus.until_only(&growing).await;
+    prometheus.wait_only(&growing).await;
     while put(&mut client, written).await {
         written += 1;
     }
-    prometheus.until_only(&[growing[0], growing[1], "orreryAlarm"]).await;
+    prometheus.wait_only(&[growing[0], growing[1], "orreryAlarm"]).await;
 }
 
 /// Puts a 16 KiB value. Returns false if the space is exhausted.
@@ -131,61 +131,60 @@ async fn put(client: &mut Client, number: usize) -> bool {
 
 #[tokio::test]
 #[ignore = "long"]
-async fn a_disk_that_others_fill_is_told_of() {
-    let Some(program) = program() else { return };
-    let _turn = TURN.lock().await;
+async fn alerts_on_full_disk() {
+    let Some(binary) = find_prometheus() else { return };
+    let _lock = LOCK.lock().await;
     // Simulate a small disk with a reserve that covers most of the free space.
     let disk = tempfile::Builder::new().prefix("orrery-prometheus-").tempdir().unwrap();
-    let free =
-        || statvfs(disk.path()).map(|it| it.blocks_available() * it.fragment_size()).unwrap();
+    let free = || statvfs(disk.path()).map(|s| s.blocks_available() * s.fragment_size()).unwrap();
     assert!(free() > 4 * GIBIBYTE, "only {} bytes are free here", free());
     let reserve = free() - 2 * GIBIBYTE;
     let mut setup = Setup::new(3);
     setup.flags.push(format!("--disk-reserve-bytes={reserve}"));
     let cluster = setup.start().await;
-    let prometheus = Prometheus::start(&program, &cluster).await;
-    prometheus.until_only(&[]).await;
+    let prometheus = Prometheus::start(&binary, &cluster).await;
+    prometheus.wait_only(&[]).await;
 
     let file = fs::File::create(disk.path().join("file")).unwrap();
     // Other processes may have freed space in the meantime.
     let length = i64::try_from(free().saturating_sub(reserve) + GIBIBYTE).unwrap();
     fallocate(&file, FallocateFlags::empty(), 0, length).unwrap();
-    prometheus.until_only(&["orreryAlarm"]).await;
+    prometheus.wait_only(&["orreryAlarm"]).await;
     drop(cluster);
 }
 
 #[tokio::test]
 #[ignore = "long"]
-async fn a_backup_whose_target_is_gone_is_told_of() {
-    let Some(program) = program() else { return };
-    let _turn = TURN.lock().await;
-    let home = tempfile::tempdir().unwrap();
-    let (key, target) = (home.path().join("key"), home.path().join("backup"));
+async fn alerts_on_unavailable_backup_store() {
+    let Some(binary) = find_prometheus() else { return };
+    let _lock = LOCK.lock().await;
+    let dir = tempfile::tempdir().unwrap();
+    let (key, target) = (dir.path().join("key"), dir.path().join("backup"));
     fs::write(&key, "k".repeat(32)).unwrap();
     let mut setup = Setup::new(3);
     setup.flags.push(format!("--backup-to=file://{}", target.display()));
     setup.flags.push(format!("--backup-key-file={}", key.display()));
     let cluster = setup.start().await;
-    let prometheus = Prometheus::start(&program, &cluster).await;
-    prometheus.until_only(&[]).await;
+    let prometheus = Prometheus::start(&binary, &cluster).await;
+    prometheus.wait_only(&[]).await;
 
-    fs::rename(&target, home.path().join("away")).unwrap();
+    fs::rename(&target, dir.path().join("away")).unwrap();
     fs::write(&target, "no directory").unwrap();
     assert!(put(&mut cluster.client(0).await, 0).await);
-    prometheus.until_only(&["orreryBackupBehind"]).await;
+    prometheus.wait_only(&["orreryBackupBehind"]).await;
 }
 
 #[tokio::test]
 #[ignore = "long"]
-async fn leaders_that_change_often_are_told_of() {
-    let Some(program) = program() else { return };
-    let _turn = TURN.lock().await;
+async fn alerts_on_frequent_leader_changes() {
+    let Some(binary) = find_prometheus() else { return };
+    let _lock = LOCK.lock().await;
     let cluster = Setup::new(3).start().await;
-    let prometheus = Prometheus::start(&program, &cluster).await;
-    prometheus.until_only(&[]).await;
+    let prometheus = Prometheus::start(&binary, &cluster).await;
+    prometheus.wait_only(&[]).await;
 
     let mut client = cluster.client(0).await;
-    let busy = tokio::spawn(async move {
+    let load = tokio::spawn(async move {
         for number in 0_u64.. {
             // Writes may fail briefly during a leader change.
             let _ = client.put("key", number.to_string(), None).await;
@@ -200,42 +199,43 @@ async fn leaders_that_change_often_are_told_of() {
         // Allow a scrape, and some writes, under each leader.
         sleep(Duration::from_secs(1)).await;
     }
-    prometheus.until_only(&["etcdHighNumberOfLeaderChanges"]).await;
-    busy.abort();
+    prometheus.wait_only(&["etcdHighNumberOfLeaderChanges"]).await;
+    load.abort();
 }
 
 /// Returns `$PROMETHEUS` or the binary on `PATH`. Prints a skip notice if there is neither.
-fn program() -> Option<PathBuf> {
-    let named = env::var_os("PROMETHEUS").filter(|named| !named.is_empty()).map(PathBuf::from);
+fn find_prometheus() -> Option<PathBuf> {
+    let from_env =
+        env::var_os("PROMETHEUS").filter(|from_env| !from_env.is_empty()).map(PathBuf::from);
     let installed = || {
-        let places = env::split_paths(&env::var_os("PATH")?).collect::<Vec<_>>();
-        places.into_iter().map(|place| place.join("prometheus")).find(|it| it.is_file())
+        let dirs = env::split_paths(&env::var_os("PATH")?).collect::<Vec<_>>();
+        dirs.into_iter().map(|dir| dir.join("prometheus")).find(|p| p.is_file())
     };
-    let found = named.or_else(installed);
-    if found.is_none() {
+    let path = from_env.or_else(installed);
+    if path.is_none() {
         let text = "SKIPPED Prometheus: not found (apt-get install prometheus, or set PROMETHEUS)";
         let _ = writeln!(std::io::stderr(), "{text}");
     }
-    found
+    path
 }
 
 /// Spawns a light workload of puts, reads, watches, keep-alives and compactions.
 async fn traffic(cluster: &Cluster) -> tokio::task::JoinHandle<()> {
     let mut client = cluster.client(0).await;
     let lease = client.lease_grant(60, None).await.unwrap().id();
-    let (mut keeper, mut kept) = client.lease_keep_alive(lease).await.unwrap();
+    let (mut keeper, mut renewals) = client.lease_keep_alive(lease).await.unwrap();
     let watch = Some(WatchOptions::new().with_prefix());
-    let mut watched = client.watch("key", watch).await.unwrap();
+    let mut events = client.watch("key", watch).await.unwrap();
     let mut other = cluster.client(1).await;
     tokio::spawn(async move {
         for number in 0_u64.. {
             let key = format!("key{}", number % 10);
             let put = client.put(key.clone(), number.to_string(), None).await.unwrap();
             other.get(key, None).await.unwrap();
-            watched.message().await.unwrap().unwrap();
+            events.message().await.unwrap().unwrap();
             if number % 10 == 9 {
                 keeper.keep_alive().await.unwrap();
-                kept.message().await.unwrap().unwrap();
+                renewals.message().await.unwrap().unwrap();
                 let revision = put.header().unwrap().revision();
                 client.compact(revision - 1, None).await.unwrap();
             }
@@ -250,7 +250,7 @@ struct Prometheus {
     process: Child,
     /// Bound but never listening, to reserve the port.
     _reservation: TcpSocket,
-    _home: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Drop for Prometheus {
@@ -260,13 +260,13 @@ impl Drop for Prometheus {
     }
 }
 
-fn shipped(name: &str) -> String {
+fn read_asset(name: &str) -> String {
     let path = Path::new("deploy/prometheus").join(name);
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 /// Speeds up alert rules: `for` becomes 2 s, and 1 min subquery steps become 1 s.
-fn impatient(alerts: &str) -> String {
+fn speed_up(alerts: &str) -> String {
     let wait = |line: &str| match line.split_once("for: ") {
         Some((indent, time)) if indent.trim().is_empty() && time.ends_with('m') => {
             format!("{indent}for: 2s\n")
@@ -277,11 +277,11 @@ fn impatient(alerts: &str) -> String {
 }
 
 impl Prometheus {
-    async fn start(program: &Path, cluster: &Cluster) -> Prometheus {
-        let home = tempfile::Builder::new().prefix("orrery-prometheus-").tempdir().unwrap();
-        let file = |name: &str| home.path().join(name);
-        fs::write(file("alerts.yml"), impatient(&shipped("alerts.yml"))).unwrap();
-        let targets = cluster.indices().into_iter().map(|at| cluster.client_address(at));
+    async fn start(binary: &Path, cluster: &Cluster) -> Prometheus {
+        let dir = tempfile::Builder::new().prefix("orrery-prometheus-").tempdir().unwrap();
+        let file = |name: &str| dir.path().join(name);
+        fs::write(file("alerts.yml"), speed_up(&read_asset("alerts.yml"))).unwrap();
+        let targets = cluster.indices().into_iter().map(|i| cluster.client_address(i));
         let targets: Vec<String> = targets.map(|address| format!("{address:?}")).collect();
         let config = format!(
             "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\n\
@@ -297,7 +297,7 @@ impl Prometheus {
         let address = reservation.local_addr().unwrap();
         let log_path = file("log");
         let log = fs::File::create(&log_path).unwrap();
-        let process = Command::new(program)
+        let process = Command::new(binary)
             .arg(format!("--config.file={}", file("prometheus.yml").display()))
             .arg(format!("--storage.tsdb.path={}", file("data").display()))
             .arg(format!("--web.listen-address={address}"))
@@ -306,21 +306,20 @@ impl Prometheus {
             .stderr(log)
             .spawn()
             .unwrap();
-        let mut prometheus =
-            Prometheus { address, process, _reservation: reservation, _home: home };
-        prometheus.until_ready(&log_path).await;
+        let mut prometheus = Prometheus { address, process, _reservation: reservation, _dir: dir };
+        prometheus.wait_ready(&log_path).await;
         prometheus
     }
 
-    async fn until_ready(&mut self, log: &Path) {
-        let begin = Instant::now();
+    async fn wait_ready(&mut self, log: &Path) {
+        let start = Instant::now();
         while tokio::net::TcpStream::connect(self.address).await.is_err()
-            || http::ask(self.address, &get("/-/ready")).await.status != 200
+            || http::send(self.address, &get("/-/ready")).await.status != 200
         {
-            let said = || fs::read_to_string(log).unwrap();
-            let ended = self.process.try_wait().unwrap();
-            assert!(ended.is_none(), "Prometheus exited: {}", said());
-            assert!(begin.elapsed() < PATIENCE, "Prometheus is not ready: {}", said());
+            let output = || fs::read_to_string(log).unwrap();
+            let status = self.process.try_wait().unwrap();
+            assert!(status.is_none(), "Prometheus exited: {}", output());
+            assert!(start.elapsed() < TIMEOUT, "Prometheus is not ready: {}", output());
             sleep(Duration::from_millis(50)).await;
         }
     }
@@ -332,27 +331,27 @@ impl Prometheus {
             method: "POST",
             path: "/api/v1/query",
             headers: vec![form],
-            body: &format!("query={}", escaped(expression)),
+            body: &format!("query={}", url_encode(expression)),
             lines: usize::MAX,
         };
-        let answer = http::ask(self.address, &request).await;
-        let answer: Value = serde_json::from_str(&answer.body).unwrap();
-        if answer["status"] != "success" {
-            return Err(answer["error"].to_string());
+        let resp = http::send(self.address, &request).await;
+        let resp: Value = serde_json::from_str(&resp.body).unwrap();
+        if resp["status"] != "success" {
+            return Err(resp["error"].to_string());
         }
-        Ok(answer["data"]["result"].as_array().unwrap().clone())
+        Ok(resp["data"]["result"].as_array().unwrap().clone())
     }
 
     async fn get(&self, path: &str) -> Value {
-        let answer = http::ask(self.address, &get(path)).await;
-        assert_eq!(answer.status, 200, "{path}: {}", answer.body);
-        serde_json::from_str::<Value>(&answer.body).unwrap()["data"].take()
+        let resp = http::send(self.address, &get(path)).await;
+        assert_eq!(resp.status, 200, "{path}: {}", resp.body);
+        serde_json::from_str::<Value>(&resp.body).unwrap()["data"].take()
     }
 
-    async fn until(&self, what: &str, expression: &str) {
-        let begin = Instant::now();
+    async fn wait_for(&self, label: &str, expression: &str) {
+        let start = Instant::now();
         while self.query(expression).await.unwrap().is_empty() {
-            assert!(begin.elapsed() < PATIENCE, "timed out after {PATIENCE:?}: {what}");
+            assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?}: {label}");
             sleep(Duration::from_millis(200)).await;
         }
     }
@@ -366,67 +365,67 @@ impl Prometheus {
     }
 
     /// Like `firing`, but ignores `LOAD_ALERTS`.
-    async fn faults(&self) -> BTreeSet<String> {
+    async fn real_alerts(&self) -> BTreeSet<String> {
         let mut firing = self.firing().await;
-        firing.retain(|name| !SLOWNESS.contains(&name.as_str()));
+        firing.retain(|name| !LOAD_ALERTS.contains(&name.as_str()));
         firing
     }
 
-    async fn until_firing(&self, names: &[&str]) {
-        let begin = Instant::now();
+    async fn wait_firing(&self, names: &[&str]) {
+        let start = Instant::now();
         loop {
             let firing = self.firing().await;
             if names.iter().all(|name| firing.contains(*name)) {
                 return;
             }
-            assert!(begin.elapsed() < PATIENCE, "expected {names:?}, firing {firing:?}");
+            assert!(start.elapsed() < TIMEOUT, "expected {names:?}, firing {firing:?}");
             sleep(Duration::from_millis(200)).await;
         }
     }
 
     /// Waits until exactly these alerts have fired for `SETTLE_TIME`. Fails if any other fires.
-    async fn until_only(&self, names: &[&str]) {
-        self.until("all members are scraped", "count(up == 1) == 3").await;
+    async fn wait_only(&self, names: &[&str]) {
+        self.wait_for("all members are scraped", "count(up == 1) == 3").await;
         let expected: BTreeSet<String> = names.iter().map(|&name| name.to_owned()).collect();
-        let (begin, mut since) = (Instant::now(), None);
-        while since.is_none_or(|since: Instant| since.elapsed() < SETTLED) {
-            let firing = self.faults().await;
+        let (start, mut since) = (Instant::now(), None);
+        while since.is_none_or(|since: Instant| since.elapsed() < SETTLE_TIME) {
+            let firing = self.real_alerts().await;
             assert!(firing.is_subset(&expected), "expected {expected:?}, firing {firing:?}");
             since = (firing == expected).then(|| since.unwrap_or_else(Instant::now));
-            assert!(begin.elapsed() < PATIENCE, "expected {expected:?}, firing {firing:?}");
+            assert!(start.elapsed() < TIMEOUT, "expected {expected:?}, firing {firing:?}");
             sleep(Duration::from_millis(200)).await;
         }
     }
 
     /// Reports rules that fail to evaluate, or can never fire because they match no series.
     async fn rules_without_series(&self) -> Vec<String> {
-        let found = self.get("/api/v1/rules").await;
-        let groups = found["groups"].as_array().unwrap().iter();
+        let resp = self.get("/api/v1/rules").await;
+        let groups = resp["groups"].as_array().unwrap().iter();
         let rules = groups.flat_map(|group| group["rules"].as_array().unwrap().clone());
         let rules: Vec<Value> = rules.collect();
-        let alerts = shipped("alerts.yml").matches("- alert:").count();
+        let alerts = read_asset("alerts.yml").matches("- alert:").count();
         assert_eq!(rules.len(), alerts, "not all rules were loaded");
-        let mut faults = Vec::new();
+        let mut errors = Vec::new();
         for rule in rules {
             let name = rule["name"].as_str().unwrap();
             if rule["health"] != "ok" {
-                faults.push(format!("{name}: {} {}", rule["health"], rule["lastError"]));
+                errors.push(format!("{name}: {} {}", rule["health"], rule["lastError"]));
             }
-            let compared = compared(rule["query"].as_str().unwrap());
-            faults.extend(self.without_series(name, &compared).await);
+            let expr = with_bool(rule["query"].as_str().unwrap());
+            errors.extend(self.without_series(name, &expr).await);
         }
-        faults
+        errors
     }
 
     async fn panels_without_series(&self) -> Vec<String> {
-        let dashboard: Value = serde_json::from_str(&shipped("dashboard.json")).unwrap();
-        let mut faults = Vec::new();
+        let dashboard: Value = serde_json::from_str(&read_asset("dashboard.json")).unwrap();
+        let mut errors = Vec::new();
         for variable in dashboard["templating"]["list"].as_array().unwrap() {
             let query = variable["query"].as_str().unwrap();
             if let Some(values) = query.strip_prefix("label_values(") {
                 let (metric, label) = values.trim_end_matches(')').split_once(", ").unwrap();
-                let wanted = format!("count by ({label}) ({metric}{{{label}=\"{JOB}\"}})");
-                faults.extend(self.without_series(query, &wanted).await);
+                let expr = format!("count by ({label}) ({metric}{{{label}=\"{JOB}\"}})");
+                errors.extend(self.without_series(query, &expr).await);
             }
         }
         let mut expressions = 0;
@@ -434,13 +433,13 @@ impl Prometheus {
             let title = panel["title"].as_str().unwrap();
             for target in panel["targets"].as_array().unwrap_or(&Vec::new()) {
                 let expression = target["expr"].as_str().unwrap();
-                let asked = expression.replace("$cluster", JOB).replace("$__rate_interval", "20s");
-                faults.extend(self.without_series(title, &asked).await);
+                let expr = expression.replace("$cluster", JOB).replace("$__rate_interval", "20s");
+                errors.extend(self.without_series(title, &expr).await);
                 expressions += 1;
             }
         }
         assert!(expressions > 50, "only {expressions} expressions in the dashboard");
-        faults
+        errors
     }
 
     async fn without_series(&self, name: &str, expression: &str) -> Option<String> {
@@ -458,21 +457,21 @@ fn get(path: &str) -> http::Request<'_> {
 
 /// Adds `bool` to each comparison, so that the expression returns all series rather than only those
 /// past the threshold.
-fn compared(expression: &str) -> String {
+fn with_bool(expression: &str) -> String {
     let words: Vec<&str> = expression.split_whitespace().collect();
-    let mut told = Vec::new();
-    for (at, word) in words.iter().enumerate() {
-        told.push((*word).to_owned());
+    let mut out = Vec::new();
+    for (i, word) in words.iter().enumerate() {
+        out.push((*word).to_owned());
         let compares = ["<", ">", "==", ">="].contains(word);
-        if compares && words.get(at + 1) != Some(&"bool") {
-            told.push("bool".to_owned());
+        if compares && words.get(i + 1) != Some(&"bool") {
+            out.push("bool".to_owned());
         }
     }
-    told.join(" ")
+    out.join(" ")
 }
 
 /// Percent-encodes a form value.
-fn escaped(text: &str) -> String {
+fn url_encode(text: &str) -> String {
     text.bytes()
         .map(|byte| match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' => char::from(byte).to_string(),
@@ -482,14 +481,14 @@ fn escaped(text: &str) -> String {
 }
 
 #[test]
-fn comparisons_become_answers() {
-    for (alert, answer) in [
+fn rewrites_alert_expressions() {
+    for (alert, expected) in [
         ("a > 0", "a > bool 0"),
         ("sum(up == bool 0) < (b + 1) / 2", "sum(up == bool 0) < bool (b + 1) / 2"),
         ("a{x=\">\"}\n  >= 4", "a{x=\">\"} >= bool 4"),
     ] {
-        assert_eq!(compared(alert), answer);
+        assert_eq!(with_bool(alert), expected);
     }
-    assert_eq!(impatient("  for: 5m\n  x: for: 5m"), "  for: 2s\n  x: for: 5m\n");
-    assert_eq!(impatient("(a)[15m:1m]"), "(a)[15m:1s]\n");
+    assert_eq!(speed_up("  for: 5m\n  x: for: 5m"), "  for: 2s\n  x: for: 5m\n");
+    assert_eq!(speed_up("(a)[15m:1m]"), "(a)[15m:1s]\n");
 }

@@ -28,7 +28,7 @@ use base::proto::{
         regions_client::RegionsClient,
     },
 };
-use eligibility::until_patient;
+use eligibility::wait_passive;
 use etcd_client::{Client, GetOptions};
 use members::{Cluster, Setup};
 use testkit::members;
@@ -43,7 +43,7 @@ const JAPAN: &str = "japaneast";
 const REGIONS: [&str; 3] = [EAST, WEST, JAPAN];
 
 /// Covers the grace period for a lost region, plus slack for a busy machine.
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(20);
 
@@ -52,19 +52,19 @@ const ELECTION: Duration = Duration::from_millis(500);
 fn setup(regions: &[&str]) -> Setup {
     let mut setup = Setup::new(regions.len());
     setup.flags = vec!["--heartbeat-interval=50".to_owned(), "--election-timeout=500".to_owned()];
-    let own = |region: &&str| vec![format!("--region={region}"), "--zone=1".to_owned()];
-    setup.own_flags = regions.iter().map(own).collect();
+    let flags = |region: &&str| vec![format!("--region={region}"), "--zone=1".to_owned()];
+    setup.member_flags = regions.iter().map(flags).collect();
     setup
 }
 
 type Regions = RegionsClient<Channel>;
 
-async fn channel(cluster: &Cluster, at: usize) -> Channel {
-    Channel::from_shared(cluster.endpoint(at)).unwrap().connect().await.unwrap()
+async fn channel(cluster: &Cluster, i: usize) -> Channel {
+    Channel::from_shared(cluster.endpoint(i)).unwrap().connect().await.unwrap()
 }
 
-async fn regions(cluster: &Cluster, at: usize) -> Regions {
-    RegionsClient::new(channel(cluster, at).await)
+async fn regions(cluster: &Cluster, i: usize) -> Regions {
+    RegionsClient::new(channel(cluster, i).await)
 }
 
 fn locations(order: &[&str]) -> Vec<Location> {
@@ -98,58 +98,58 @@ fn online(region: &str, force: bool) -> RegionsOnlineRequest {
 }
 
 /// Formats the regions in priority order, with `-` before offline ones.
-fn shown(account: Option<Account>) -> String {
+fn priorities(policy: Option<Account>) -> String {
     let show = |location: &Location| {
         format!("{}{}", if location.offline { "-" } else { "" }, location.location_name)
     };
-    account.unwrap().locations.iter().map(show).collect::<Vec<_>>().join(" ")
+    policy.unwrap().locations.iter().map(show).collect::<Vec<_>>().join(" ")
 }
 
 /// Polls the region status until `pred` holds, and returns it.
-async fn until(
+async fn wait_for(
     regions: &mut Regions,
-    what: &str,
-    is_so: impl Fn(&RegionsShowResponse) -> bool,
+    label: &str,
+    pred: impl Fn(&RegionsShowResponse) -> bool,
 ) -> RegionsShowResponse {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
-        let shown = regions.show(RegionsShowRequest {}).await.unwrap().into_inner();
-        if is_so(&shown) {
-            return shown;
+        let status = regions.show(RegionsShowRequest {}).await.unwrap().into_inner();
+        if pred(&status) {
+            return status;
         }
-        assert!(begun.elapsed() < DEADLINE, "timed out waiting until {what}: {shown:?}");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {label}: {status:?}");
         sleep(POLL).await;
     }
 }
 
-async fn until_led_from(regions: &mut Regions, region: &str) -> RegionsShowResponse {
-    until(regions, &format!("led from {region}"), |shown| shown.leader_region == region).await
+async fn wait_leader_in(regions: &mut Regions, region: &str) -> RegionsShowResponse {
+    wait_for(regions, &format!("led from {region}"), |status| status.leader_region == region).await
 }
 
 /// Starts one member in each of 3 regions, with the leader in the first.
-async fn three() -> Cluster {
+async fn start_three() -> Cluster {
     let cluster = setup(&REGIONS).start().await;
     let mut east = regions(&cluster, 0).await;
-    let is_known = |shown: &RegionsShowResponse| {
+    let all_published = |status: &RegionsShowResponse| {
         let mut regions: Vec<&str> =
-            shown.members.iter().map(|member| member.region.as_str()).collect();
+            status.members.iter().map(|member| member.region.as_str()).collect();
         regions.sort_unstable();
         regions == [EAST, JAPAN, WEST]
     };
-    until(&mut east, "all regions are published", is_known).await;
-    let account = changed(async || east.configure(configure(&REGIONS, None)).await).await;
-    assert_eq!(shown(account), "eastus westeurope japaneast");
-    until_led_from(&mut east, EAST).await;
+    wait_for(&mut east, "all regions are published", all_published).await;
+    let policy = retry_change(async || east.configure(configure(&REGIONS, None)).await).await;
+    assert_eq!(priorities(policy), "eastus westeurope japaneast");
+    wait_leader_in(&mut east, EAST).await;
     cluster
 }
 
 /// Writes keys sequentially until stopped.
 struct Writer {
     stop: Arc<AtomicBool>,
-    written: JoinHandle<Written>,
+    task: JoinHandle<WriteStats>,
 }
 
-struct Written {
+struct WriteStats {
     acknowledged: Vec<u64>,
     longest_gap: Duration,
     failed: Vec<String>,
@@ -159,8 +159,8 @@ impl Writer {
     fn start(mut client: Client) -> Writer {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
-        let written = tokio::spawn(async move {
-            let mut written = Written {
+        let task = tokio::spawn(async move {
+            let mut stats = WriteStats {
                 acknowledged: Vec::new(),
                 longest_gap: Duration::ZERO,
                 failed: Vec::new(),
@@ -172,45 +172,45 @@ impl Writer {
                 }
                 match client.put(format!("w{number:08}"), "", None).await {
                     Ok(_) => {
-                        written.acknowledged.push(number);
-                        written.longest_gap = written.longest_gap.max(last.elapsed());
+                        stats.acknowledged.push(number);
+                        stats.longest_gap = stats.longest_gap.max(last.elapsed());
                         last = Instant::now();
                     }
-                    Err(error) => written.failed.push(error.to_string()),
+                    Err(error) => stats.failed.push(error.to_string()),
                 }
             }
-            written
+            stats
         });
-        Writer { stop, written }
+        Writer { stop, task }
     }
 
-    async fn stop(self) -> Written {
+    async fn stop(self) -> WriteStats {
         self.stop.store(true, Ordering::Relaxed);
-        self.written.await.unwrap()
+        self.task.await.unwrap()
     }
 }
 
-async fn keys(cluster: &Cluster, at: usize) -> Vec<u64> {
+async fn keys(cluster: &Cluster, i: usize) -> Vec<u64> {
     let all = GetOptions::new().with_prefix().with_keys_only();
-    let found = cluster.client(at).await.get("w", Some(all)).await.unwrap();
+    let resp = cluster.client(i).await.get("w", Some(all)).await.unwrap();
     let number = |key: &str| key[1..].parse().unwrap();
-    found.kvs().iter().map(|kv| number(kv.key_str().unwrap())).collect()
+    resp.kvs().iter().map(|kv| number(kv.key_str().unwrap())).collect()
 }
 
 /// Runs a region change and returns the new policy. Retries transient errors, as an operator would:
 /// a transfer target with a slow disk may lose the election, and leave the cluster briefly without
 /// a leader.
-async fn changed(
-    mut ask: impl AsyncFnMut() -> Result<Response<RegionsChangeResponse>, Status>,
+async fn retry_change(
+    mut call: impl AsyncFnMut() -> Result<Response<RegionsChangeResponse>, Status>,
 ) -> Option<Account> {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
-        match ask().await {
-            Ok(done) => return done.into_inner().account,
-            Err(refused) => {
-                let passes = refused.message().ends_with("nothing was changed")
-                    || matches!(refused.code(), Code::Unavailable | Code::DeadlineExceeded);
-                assert!(passes && begun.elapsed() < DEADLINE, "{refused}");
+        match call().await {
+            Ok(resp) => return resp.into_inner().account,
+            Err(err) => {
+                let is_transient = err.message().ends_with("nothing was changed")
+                    || matches!(err.code(), Code::Unavailable | Code::DeadlineExceeded);
+                assert!(is_transient && start.elapsed() < TIMEOUT, "{err}");
                 sleep(POLL).await;
             }
         }
@@ -218,80 +218,80 @@ async fn changed(
 }
 
 /// Performs a planned failover.
-async fn switch(regions: &mut Regions, to: &str) -> Option<Account> {
-    changed(async || regions.failover(failover(to, false)).await).await
+async fn fail_over(regions: &mut Regions, to: &str) -> Option<Account> {
+    retry_change(async || regions.failover(failover(to, false)).await).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_planned_switch_loses_nothing() {
-    let cluster = three().await;
+async fn planned_failover_loses_no_writes() {
+    let cluster = start_three().await;
     let mut japan = regions(&cluster, 2).await;
-    for at in [1, 2] {
-        let writer = Writer::start(cluster.client(at).await);
+    for i in [1, 2] {
+        let writer = Writer::start(cluster.client(i).await);
         for to in [WEST, JAPAN, EAST] {
-            let account = switch(&mut japan, to).await;
-            assert_eq!(account.unwrap().locations[0].location_name, to);
-            until_led_from(&mut japan, to).await;
+            let policy = fail_over(&mut japan, to).await;
+            assert_eq!(policy.unwrap().locations[0].location_name, to);
+            wait_leader_in(&mut japan, to).await;
         }
-        let written = writer.stop().await;
-        println!("longest gap {:?}, failed {:?}", written.longest_gap, written.failed);
-        let kept = keys(&cluster, at).await;
-        assert!(written.acknowledged.iter().all(|number| kept.contains(number)));
+        let stats = writer.stop().await;
+        println!("longest gap {:?}, failed {:?}", stats.longest_gap, stats.failed);
+        let stored = keys(&cluster, i).await;
+        assert!(stats.acknowledged.iter().all(|number| stored.contains(number)));
     }
     let order = locations(&[WEST, JAPAN, EAST]);
     let set = RegionsSetPrioritiesRequest { locations: order, force: None };
-    let account = changed(async || japan.set_priorities(set.clone()).await).await;
-    assert_eq!(shown(account), "westeurope japaneast eastus");
-    until_led_from(&mut japan, WEST).await;
+    let policy = retry_change(async || japan.set_priorities(set.clone()).await).await;
+    assert_eq!(priorities(policy), "westeurope japaneast eastus");
+    wait_leader_in(&mut japan, WEST).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_region_is_replaced_and_does_not_come_back_as_the_first() {
-    let mut cluster = three().await;
+async fn lost_region_fails_over_without_failback() {
+    let mut cluster = start_three().await;
     let writer = Writer::start(cluster.client(1).await);
     cluster.kill(&[0]);
     let mut west = regions(&cluster, 1).await;
-    let is_replaced = |shown: &RegionsShowResponse| {
-        let account = shown.account.as_ref();
-        account.is_some_and(|account| account.locations[0].location_name == WEST)
-            && shown.leader_region == WEST
+    let is_replaced = |status: &RegionsShowResponse| {
+        let policy = status.account.as_ref();
+        policy.is_some_and(|policy| policy.locations[0].location_name == WEST)
+            && status.leader_region == WEST
     };
-    let after = until(&mut west, "replaced", is_replaced).await;
-    assert_eq!(shown(after.account), "westeurope eastus japaneast");
-    let written = writer.stop().await;
-    println!("longest gap {:?}, failed {:?}", written.longest_gap, written.failed);
+    let after = wait_for(&mut west, "replaced", is_replaced).await;
+    assert_eq!(priorities(after.account), "westeurope eastus japaneast");
+    let stats = writer.stop().await;
+    println!("longest gap {:?}, failed {:?}", stats.longest_gap, stats.failed);
     cluster.restart(&[0]).await.unwrap();
-    let is_back = |shown: &RegionsShowResponse| {
-        shown.members.iter().any(|it| it.region == EAST && it.connected && it.lag == 0)
-            && shown.leader_region == WEST
+    let is_back = |status: &RegionsShowResponse| {
+        status.members.iter().any(|m| m.region == EAST && m.connected && m.lag == 0)
+            && status.leader_region == WEST
     };
-    let back = until(&mut west, "back", is_back).await;
-    assert_eq!(shown(back.account), "westeurope eastus japaneast");
-    let kept = keys(&cluster, 0).await;
-    assert!(written.acknowledged.iter().all(|number| kept.contains(number)));
+    let back = wait_for(&mut west, "back", is_back).await;
+    assert_eq!(priorities(back.account), "westeurope eastus japaneast");
+    let stored = keys(&cluster, 0).await;
+    assert!(stats.acknowledged.iter().all(|number| stored.contains(number)));
 }
 
 /// Runs a command that must fail. Returns its one-line error and exit status.
-fn refused(cluster: &Cluster, arguments: &[&str]) -> (String, Option<i32>) {
+fn run_err(cluster: &Cluster, arguments: &[&str]) -> (String, Option<i32>) {
     let output = tool(cluster, arguments);
-    let words = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(words.lines().count(), 1, "{words}");
-    (words.trim().to_owned(), output.status.code())
+    let msg = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(msg.lines().count(), 1, "{msg}");
+    (msg.trim().to_owned(), output.status.code())
 }
 
 /// Runs a command until it succeeds, retrying like [`retry_change`]. Returns its stdout.
-fn done(cluster: &Cluster, arguments: &[&str]) -> String {
-    let begun = Instant::now();
+fn run_ok(cluster: &Cluster, arguments: &[&str]) -> String {
+    let start = Instant::now();
     loop {
         let output = tool(cluster, arguments);
         if output.status.success() {
             return String::from_utf8(output.stdout).unwrap();
         }
-        let refused = String::from_utf8(output.stderr).unwrap();
-        let passes = refused.trim_end().ends_with("nothing was changed")
-            || refused.starts_with("Error: etcdserver: ")
-            || refused.contains("code = DeadlineExceeded");
-        assert!(passes && begun.elapsed() < DEADLINE, "{refused}");
+        let err = String::from_utf8(output.stderr).unwrap();
+        let is_transient = err.trim_end().ends_with("nothing was changed")
+            || err.starts_with("Error: etcdserver: ")
+            || err.contains("code = DeadlineExceeded");
+        assert!(is_transient && start.elapsed() < TIMEOUT, "{err}");
     }
 }
 
@@ -306,16 +306,16 @@ fn tool_at(endpoints: &str, arguments: &[&str]) -> std::process::Output {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_tool_shows_regions_and_says_in_one_sentence_what_cannot_be() {
+async fn cli_lists_regions_and_reports_errors() {
     let cluster = setup(&[EAST, WEST, WEST]).start().await;
     let mut client = regions(&cluster, 0).await;
-    let all_known =
-        |shown: &RegionsShowResponse| shown.members.iter().all(|it| !it.region.is_empty());
-    until(&mut client, "all regions are published", all_known).await;
+    let all_published =
+        |status: &RegionsShowResponse| status.members.iter().all(|m| !m.region.is_empty());
+    wait_for(&mut client, "all regions are published", all_published).await;
     #[track_caller]
-    fn check(cluster: &Cluster, arguments: &[&str], words: &str) {
-        let (said, status) = refused(cluster, arguments);
-        assert!(said.starts_with(&format!("Error: {words}")), "{arguments:?}: {said}");
+    fn check(cluster: &Cluster, arguments: &[&str], msg: &str) {
+        let (out, status) = run_err(cluster, arguments);
+        assert!(out.starts_with(&format!("Error: {msg}")), "{arguments:?}: {out}");
         assert_eq!(status, Some(5));
     }
     check(&cluster, &["failover", "--to", WEST], "there is no account of regions yet");
@@ -338,11 +338,11 @@ async fn the_tool_shows_regions_and_says_in_one_sentence_what_cannot_be() {
         &["configure", "--locations", "eastus=0,westeurope=2"],
         "no region has failover priority 1",
     );
-    let listed = tool(&cluster, &["list", "-w", "json"]);
-    let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
-    assert_eq!(listed["locations"][1]["locationName"], WEST);
-    assert_eq!(listed["locations"][1]["members"].as_array().unwrap().len(), 2);
-    assert_eq!(listed["locations"][1]["members"][0]["zone"], "1");
+    let list = tool(&cluster, &["list", "-w", "json"]);
+    let list: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
+    assert_eq!(list["locations"][1]["locationName"], WEST);
+    assert_eq!(list["locations"][1]["members"].as_array().unwrap().len(), 2);
+    assert_eq!(list["locations"][1]["members"][0]["zone"], "1");
     let table = String::from_utf8(tool(&cluster, &["list"]).stdout).unwrap();
     assert!(table.contains("no account: `orrery region configure` makes one"), "{table}");
 }
@@ -353,69 +353,70 @@ fn with_token<T>(message: T, token: &str) -> Request<T> {
     request
 }
 
-async fn user(auth: &mut AuthClient<Channel>, name: &str) -> Result<(), Status> {
+async fn add_user(auth: &mut AuthClient<Channel>, name: &str) -> Result<(), Status> {
     let (name, password) = (name.to_owned(), "p".to_owned());
     auth.user_add(AuthUserAddRequest { name, password, ..Default::default() }).await.map(drop)
 }
 
 /// Retries an auth change while there is no leader. An unacknowledged attempt may have been
 /// applied, in which case the user already exists or authentication is already required.
-async fn settled(mut ask: impl AsyncFnMut() -> Result<(), Status>) {
-    let begun = Instant::now();
-    while let Err(refused) = ask().await {
-        let done = ["user name already exists", "user name is empty"];
-        if done.iter().any(|words| refused.message().ends_with(words)) {
+async fn retry_auth(mut call: impl AsyncFnMut() -> Result<(), Status>) {
+    let start = Instant::now();
+    while let Err(err) = call().await {
+        let applied = ["user name already exists", "user name is empty"];
+        if applied.iter().any(|msg| err.message().ends_with(msg)) {
             return;
         }
-        let passes = matches!(refused.code(), Code::Unavailable | Code::DeadlineExceeded);
-        assert!(passes && begun.elapsed() < DEADLINE, "{refused}");
+        let is_transient = matches!(err.code(), Code::Unavailable | Code::DeadlineExceeded);
+        assert!(is_transient && start.elapsed() < TIMEOUT, "{err}");
         sleep(POLL).await;
     }
 }
 
 /// Enables authentication, with the users root and alice.
-async fn with_users(cluster: &Cluster, at: usize) -> AuthClient<Channel> {
-    let mut auth = AuthClient::new(channel(cluster, at).await);
-    settled(async || user(&mut auth, "root").await).await;
-    settled(async || user(&mut auth, "alice").await).await;
+async fn enable_auth(cluster: &Cluster, i: usize) -> AuthClient<Channel> {
+    let mut auth = AuthClient::new(channel(cluster, i).await);
+    retry_auth(async || add_user(&mut auth, "root").await).await;
+    retry_auth(async || add_user(&mut auth, "alice").await).await;
     let grant = AuthUserGrantRoleRequest { user: "root".to_owned(), role: "root".to_owned() };
-    settled(async || auth.user_grant_role(grant.clone()).await.map(drop)).await;
-    settled(async || auth.auth_enable(AuthEnableRequest {}).await.map(drop)).await;
+    retry_auth(async || auth.user_grant_role(grant.clone()).await.map(drop)).await;
+    retry_auth(async || auth.auth_enable(AuthEnableRequest {}).await.map(drop)).await;
     auth
 }
 
 async fn token(auth: &mut AuthClient<Channel>, name: &str) -> String {
     let (name, password) = (name.to_owned(), "p".to_owned());
-    let answer = auth.authenticate(AuthenticateRequest { name, password }).await;
-    answer.unwrap().into_inner().token
+    let resp = auth.authenticate(AuthenticateRequest { name, password }).await;
+    resp.unwrap().into_inner().token
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_authentication_users_look_and_root_changes() {
-    let mut cluster = three().await;
-    let mut auth = with_users(&cluster, 1).await;
+async fn users_can_read_policy_and_only_root_changes_it() {
+    let mut cluster = start_three().await;
+    let mut auth = enable_auth(&cluster, 1).await;
     let (root, alice) = (token(&mut auth, "root").await, token(&mut auth, "alice").await);
     let mut west = regions(&cluster, 1).await;
-    let nobody = west.show(RegionsShowRequest {}).await.unwrap_err();
-    assert_eq!(nobody.message(), "etcdserver: user name is empty");
+    let anonymous = west.show(RegionsShowRequest {}).await.unwrap_err();
+    assert_eq!(anonymous.message(), "etcdserver: user name is empty");
     assert!(west.show(with_token(RegionsShowRequest {}, &alice)).await.is_ok());
     let denied = west.failover(with_token(failover(WEST, false), &alice)).await.unwrap_err();
     assert_eq!(denied.code(), Code::PermissionDenied);
     let denied = west.configure(with_token(configure(&[], Some(false)), &alice)).await;
     assert_eq!(denied.unwrap_err().code(), Code::PermissionDenied);
     let to_west = async || west.failover(with_token(failover(WEST, false), &root)).await;
-    assert_eq!(shown(changed(to_west).await), "westeurope eastus japaneast");
-    let said = done(&cluster, &["failover", "--to", JAPAN, "--user", "root:p"]);
-    assert!(said.starts_with("write region japaneast; japaneast=0, westeurope=1"), "{said}");
+    assert_eq!(priorities(retry_change(to_west).await), "westeurope eastus japaneast");
+    let out = run_ok(&cluster, &["failover", "--to", JAPAN, "--user", "root:p"]);
+    assert!(out.starts_with("write region japaneast; japaneast=0, westeurope=1"), "{out}");
 
     // Tokens cannot be issued without a leader.
-    changed(async || west.configure(with_token(configure(&[], Some(false)), &root)).await).await;
-    until_patient(&cluster, 0).await;
-    until_patient(&cluster, 1).await;
+    retry_change(async || west.configure(with_token(configure(&[], Some(false)), &root)).await)
+        .await;
+    wait_passive(&cluster, 0).await;
+    wait_passive(&cluster, 1).await;
     cluster.kill(&[2]);
     let forced = ["failover", "--to", WEST, "--force", "--user"];
-    let (denied, _) = refused(&cluster, &[&forced[..], &["alice:p"]].concat());
+    let (denied, _) = run_err(&cluster, &[&forced[..], &["alice:p"]].concat());
     assert!(denied.starts_with("Error: etcdserver: "), "{denied}");
-    let said = done(&cluster, &[&forced[..], &["root:p"]].concat());
-    assert!(said.starts_with("write region westeurope; westeurope=0, japaneast=1"), "{said}");
+    let out = run_ok(&cluster, &[&forced[..], &["root:p"]].concat());
+    assert!(out.starts_with("write region westeurope; westeurope=0, japaneast=1"), "{out}");
 }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 /// Timeout for expected events.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const TOKEN_TTL: Duration = Duration::from_secs(10);
 
@@ -31,8 +31,8 @@ async fn start(flags: &[&str]) -> Cluster {
         client.role_add(user).await.unwrap();
         client.user_grant_role(user, user).await.unwrap();
     }
-    let below = Permission::new(PermissionType::Readwrite, "app/").with_prefix();
-    client.role_grant_permission("app", below).await.unwrap();
+    let prefix = Permission::new(PermissionType::Readwrite, "app/").with_prefix();
+    client.role_grant_permission("app", prefix).await.unwrap();
     client.auth_enable().await.unwrap();
     cluster
 }
@@ -50,7 +50,7 @@ async fn connect(cluster: &Cluster, user: &str) -> Client {
 }
 
 #[track_caller]
-fn assert_refused<T>(outcome: Result<T, Error>, code: Code, text: &str) {
+fn assert_status<T>(outcome: Result<T, Error>, code: Code, text: &str) {
     match outcome {
         Err(Error::GRpcStatus(status)) => {
             assert_eq!((status.code(), status.message()), (code, text));
@@ -62,11 +62,11 @@ fn assert_refused<T>(outcome: Result<T, Error>, code: Code, text: &str) {
 
 #[track_caller]
 fn assert_denied<T>(outcome: Result<T, Error>) {
-    assert_refused(outcome, Code::PermissionDenied, "etcdserver: permission denied");
+    assert_status(outcome, Code::PermissionDenied, "etcdserver: permission denied");
 }
 
 #[tokio::test]
-async fn a_user_does_what_it_may() {
+async fn permitted_requests_succeed() {
     let cluster = start(&[]).await;
     let mut app = connect(&cluster, "app").await;
     app.put("app/a", "1", None).await.unwrap();
@@ -81,19 +81,19 @@ async fn a_user_does_what_it_may() {
     let mut watch = app.watch("app/", Some(from_start)).await.unwrap();
     let mut values = Vec::new();
     while values.len() < 2 {
-        let heard = timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap();
-        values.extend(heard.events().iter().map(|event| event.kv().unwrap().value().to_vec()));
+        let resp = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
+        values.extend(resp.events().iter().map(|event| event.kv().unwrap().value().to_vec()));
     }
     assert_eq!(values, [b"1", b"2"]);
 
     let lease = app.lease_grant(60, None).await.unwrap().id();
     app.put("app/leased", "", Some(PutOptions::new().with_lease(lease))).await.unwrap();
-    let (mut keeper, mut answers) = app.lease_keep_alive(lease).await.unwrap();
+    let (mut keeper, mut renewals) = app.lease_keep_alive(lease).await.unwrap();
     keeper.keep_alive().await.unwrap();
-    assert_eq!(answers.message().await.unwrap().unwrap().ttl(), 60);
+    assert_eq!(renewals.message().await.unwrap().unwrap().ttl(), 60);
     let with_keys = LeaseTimeToLiveOptions::new().with_keys();
-    let left = app.lease_time_to_live(lease, Some(with_keys)).await.unwrap();
-    assert_eq!(left.keys(), [b"app/leased"]);
+    let resp = app.lease_time_to_live(lease, Some(with_keys)).await.unwrap();
+    assert_eq!(resp.keys(), [b"app/leased"]);
     app.lease_revoke(lease).await.unwrap();
 
     assert_eq!(app.member_list().await.unwrap().members().len(), 3);
@@ -101,33 +101,33 @@ async fn a_user_does_what_it_may() {
 }
 
 #[tokio::test]
-async fn locks_and_elections_are_services_that_a_user_may_call() {
+async fn locks_and_elections_respect_permissions() {
     let cluster = start(&[]).await;
     let (mut app, mut other) = (connect(&cluster, "app").await, connect(&cluster, "app").await);
     let lease = app.lease_grant(60, None).await.unwrap().id();
     let owned = LockOptions::new().with_lease(lease);
     let held = app.lock("app/lock", Some(owned.clone())).await.unwrap();
-    let mut waits = tokio::spawn(async move { other.lock("app/lock", None).await.map(|_| other) });
-    assert!(timeout(Duration::from_millis(300), &mut waits).await.is_err(), "lock not held");
+    let mut waiter = tokio::spawn(async move { other.lock("app/lock", None).await.map(|_| other) });
+    assert!(timeout(Duration::from_millis(300), &mut waiter).await.is_err(), "lock not held");
     app.unlock(held.key()).await.unwrap();
-    let mut other = timeout(PATIENCE, waits).await.unwrap().unwrap().unwrap();
-    assert_refused(
+    let mut other = timeout(TIMEOUT, waiter).await.unwrap().unwrap().unwrap();
+    assert_status(
         app.lock("other/lock", Some(owned)).await,
         Code::Unknown,
         "etcdserver: permission denied",
     );
 
-    let won = app.campaign("app/election", "one", lease).await.unwrap();
+    let campaign = app.campaign("app/election", "one", lease).await.unwrap();
     let mut observed = other.observe("app/election").await.unwrap();
-    let first = timeout(PATIENCE, observed.message()).await.unwrap().unwrap().unwrap();
+    let first = timeout(TIMEOUT, observed.message()).await.unwrap().unwrap().unwrap();
     assert_eq!(first.kv().unwrap().value(), b"one");
-    let resign = ResignOptions::new().with_leader(won.leader().unwrap().clone());
+    let resign = ResignOptions::new().with_leader(campaign.leader().unwrap().clone());
     app.resign(Some(resign)).await.unwrap();
-    assert_refused(other.leader("app/election").await, Code::Unknown, "election: no leader");
+    assert_status(other.leader("app/election").await, Code::Unknown, "election: no leader");
 }
 
 #[tokio::test]
-async fn a_user_is_denied_what_it_may_not() {
+async fn denies_unpermitted_requests() {
     let cluster = start(&[]).await;
     let mut app = connect(&cluster, "app").await;
     assert_denied(app.put("other", "", None).await);
@@ -146,7 +146,7 @@ async fn a_user_is_denied_what_it_may_not() {
     assert!(reason.contains("permission denied"), "{reason}");
 
     let wrong = cluster.client_options().with_user("app", "wrong");
-    assert_refused(
+    assert_status(
         Client::connect(cluster.endpoints(), Some(wrong)).await,
         Code::InvalidArgument,
         "etcdserver: authentication failed, invalid user ID or password",
@@ -160,31 +160,31 @@ async fn a_user_is_denied_what_it_may_not() {
 }
 
 #[tokio::test]
-async fn clients_come_in_anew_when_their_token_ends() {
+async fn clients_reauthenticate_after_token_expiry() {
     let cluster = start(&["--auth-token-ttl=10"]).await;
-    let mut renews = connect(&cluster, "app").await;
+    let mut fresh = connect(&cluster, "app").await;
     let stale = options(&cluster, "app").with_auto_token_refresh(false);
     let mut stale = Client::connect(cluster.endpoints(), Some(stale)).await.unwrap();
-    let mut watch = renews.watch("app/a", None).await.unwrap();
-    let lease = renews.lease_grant(60, None).await.unwrap().id();
+    let mut watch = fresh.watch("app/a", None).await.unwrap();
+    let lease = fresh.lease_grant(60, None).await.unwrap().id();
     for round in 0..2 {
         stale.get("app/a", None).await.unwrap();
-        let (mut keeper, mut answers) = renews.lease_keep_alive(lease).await.unwrap();
+        let (mut keeper, mut renewals) = fresh.lease_keep_alive(lease).await.unwrap();
         sleep(TOKEN_TTL + Duration::from_secs(2)).await;
-        renews.put("app/a", format!("{round}"), None).await.unwrap();
+        fresh.put("app/a", format!("{round}"), None).await.unwrap();
         let text = "etcdserver: invalid auth token";
-        assert_refused(stale.get("app/a", None).await, Code::Unauthenticated, text);
+        assert_status(stale.get("app/a", None).await, Code::Unauthenticated, text);
         stale.refresh_token().await.unwrap();
         // Every keep-alive is checked against its stream's token; a watch only on creation.
         keeper.keep_alive().await.unwrap();
-        assert_refused(answers.message().await, Code::Unauthenticated, text);
-        let heard = loop {
-            let heard = timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap();
-            if !heard.events().is_empty() {
-                break heard;
+        assert_status(renewals.message().await, Code::Unauthenticated, text);
+        let resp = loop {
+            let resp = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
+            if !resp.events().is_empty() {
+                break resp;
             }
         };
-        let value = heard.events()[0].kv().unwrap().value_str().unwrap().to_owned();
+        let value = resp.events()[0].kv().unwrap().value_str().unwrap().to_owned();
         assert_eq!(value, round.to_string());
     }
 }
@@ -192,16 +192,16 @@ async fn clients_come_in_anew_when_their_token_ends() {
 /// Writes keys until `count` more are acknowledged. Retries timeouts and unavailability, and panics
 /// on other errors.
 async fn write(client: &mut Client, written: &mut BTreeSet<String>, count: usize) {
-    let (begin, goal) = (Instant::now(), written.len() + count);
-    while written.len() < goal {
-        assert!(begin.elapsed() < PATIENCE, "writes stalled");
+    let (since, target) = (Instant::now(), written.len() + count);
+    while written.len() < target {
+        assert!(since.elapsed() < TIMEOUT, "writes stalled");
         let key = format!("app/w/{:05}", written.len());
         match timeout(Duration::from_secs(3), client.put(key.clone(), "", None)).await {
             Ok(Ok(_)) => assert!(written.insert(key)),
             Ok(Err(Error::GRpcStatus(status))) => {
                 // tonic reports a connection that breaks mid-call as a transport error.
-                let broke = status.message() == "transport error";
-                assert!(broke || status.code() == Code::Unavailable, "{status:?}");
+                let is_transport = status.message() == "transport error";
+                assert!(is_transport || status.code() == Code::Unavailable, "{status:?}");
             }
             Ok(Err(other)) => panic!("{other}"),
             Err(_) => {}
@@ -211,47 +211,47 @@ async fn write(client: &mut Client, written: &mut BTreeSet<String>, count: usize
 
 /// Both URLs are configured while clients migrate to TLS.
 #[tokio::test]
-async fn one_port_answers_clients_with_tls_and_without() {
+async fn one_port_serves_tls_and_plaintext() {
     let mut cluster = Setup::secure(1).prepare();
     let address = cluster.client_address(0);
     let urls = format!("--listen-client-urls=http://{address},https://{address}");
-    cluster.set_own_flags(0, &[&urls]);
-    cluster.restart(&[0]).await.unwrap_or_else(|fault| panic!("{fault}"));
+    cluster.set_member_flags(0, &[&urls]);
+    cluster.restart(&[0]).await.unwrap_or_else(|err| panic!("{err}"));
     cluster.client(0).await.put("key", "by TLS", None).await.unwrap();
     let mut plain = members::client(&format!("http://{address}")).await;
-    let got = plain.get("key", None).await.unwrap();
-    assert_eq!(got.kvs()[0].value(), b"by TLS");
+    let resp = plain.get("key", None).await.unwrap();
+    assert_eq!(resp.kvs()[0].value(), b"by TLS");
 }
 
 #[tokio::test]
-async fn the_leader_dies_and_clients_go_on_with_their_tokens_leases_and_watches() {
+async fn tokens_leases_and_watches_survive_leader_loss() {
     let mut cluster = start(&[]).await;
     let leader = cluster.leader().await;
     let mut app = connect(&cluster, "app").await;
     let lease = app.lease_grant(300, None).await.unwrap().id();
     app.put("app/leased", "", Some(PutOptions::new().with_lease(lease))).await.unwrap();
     let survivor = [cluster.endpoint((leader + 1) % 3)];
-    let mut follows = Client::connect(survivor, Some(options(&cluster, "app"))).await.unwrap();
-    let below = WatchOptions::new().with_prefix();
-    let mut watch = follows.watch("app/w/", Some(below)).await.unwrap();
+    let mut follower = Client::connect(survivor, Some(options(&cluster, "app"))).await.unwrap();
+    let prefix = WatchOptions::new().with_prefix();
+    let mut watch = follower.watch("app/w/", Some(prefix)).await.unwrap();
 
     let mut written = BTreeSet::new();
     write(&mut app, &mut written, 50).await;
     cluster.kill(&[leader]);
     write(&mut app, &mut written, 50).await;
-    let (mut keeper, mut answers) = follows.lease_keep_alive(lease).await.unwrap();
+    let (mut keeper, mut renewals) = follower.lease_keep_alive(lease).await.unwrap();
     keeper.keep_alive().await.unwrap();
-    assert_eq!(answers.message().await.unwrap().unwrap().ttl(), 300);
+    assert_eq!(renewals.message().await.unwrap().unwrap().ttl(), 300);
     cluster.restart(&[leader]).await.unwrap();
     write(&mut app, &mut written, 50).await;
 
-    let mut heard = BTreeSet::new();
-    while heard.len() < written.len() {
-        let response = timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap();
+    let mut seen = BTreeSet::new();
+    while seen.len() < written.len() {
+        let response = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
         let keys = response.events().iter().map(|event| event.kv().unwrap().key_str().unwrap());
-        heard.extend(keys.map(str::to_owned));
+        seen.extend(keys.map(str::to_owned));
     }
-    assert_eq!(heard, written);
-    let left = app.lease_time_to_live(lease, None).await.unwrap();
-    assert!(left.ttl() > 0, "lease expired");
+    assert_eq!(seen, written);
+    let resp = app.lease_time_to_live(lease, None).await.unwrap();
+    assert!(resp.ttl() > 0, "lease expired");
 }

@@ -52,13 +52,13 @@ struct Cluster {
 impl Cluster {
     fn up(arguments: &[&str]) -> Cluster {
         let cluster = Cluster { dir: TempDir::new().unwrap() };
-        cluster.runs(&[&["up", "--port", "0"], arguments].concat());
+        cluster.run(&[&["up", "--port", "0"], arguments].concat());
         cluster
     }
 
     /// Runs a command that must succeed, and returns its stdout.
     #[track_caller]
-    fn runs(&self, arguments: &[&str]) -> String {
+    fn run(&self, arguments: &[&str]) -> String {
         let output = orrery(self.dir.path(), arguments);
         assert!(output.status.success(), "{arguments:?}: {output:?}");
         text(&output.stdout)
@@ -93,7 +93,7 @@ impl Drop for Cluster {
     }
 }
 
-fn runs(pid: i32) -> bool {
+fn is_running(pid: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
@@ -101,7 +101,7 @@ fn runs(pid: i32) -> bool {
 const REGIONS: [&str; 3] = ["eastus", "eastus2", "centralus"];
 
 #[test]
-fn a_cluster_comes_up_verifies_comes_back_and_leaves_nothing() {
+fn up_verify_restart_and_down() {
     let cluster = Cluster::up(&["--regions", "eastus,eastus2,centralus"]);
     let mut expected = vec![
         "apimodel.json".to_owned(),
@@ -123,79 +123,73 @@ fn a_cluster_comes_up_verifies_comes_back_and_leaves_nothing() {
     expected.extend(["client-ca.crt", "peer-ca.crt", "peer-ca.key"].map(str::to_owned));
     expected.sort();
     let entries = std::fs::read_dir(cluster.path("")).unwrap();
-    let mut found: Vec<String> =
+    let mut actual: Vec<String> =
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    found.sort();
-    assert_eq!(found, expected);
+    actual.sort();
+    assert_eq!(actual, expected);
     let before = cluster.processes();
     let names: Vec<&str> = before.keys().map(String::as_str).collect();
     assert_eq!(names, ["centralus-0", "eastus-0", "eastus2-0", "wan"]);
 
-    let report: Value = serde_json::from_str(&cluster.runs(&["verify", "-w", "json"])).unwrap();
+    let report: Value = serde_json::from_str(&cluster.run(&["verify", "-w", "json"])).unwrap();
     assert_eq!(report["isHealthy"], true);
     assert!(REGIONS.contains(&report["leaderRegion"].as_str().unwrap()), "{report}");
     let outcomes = report["checks"].as_array().unwrap().iter().map(|check| {
         format!("{} {}", check["check"].as_str().unwrap(), check["outcome"].as_str().unwrap())
     });
-    let written = REGIONS.map(|_| "write and read ok".to_owned());
+    let writes = REGIONS.map(|_| "write and read ok".to_owned());
     let rest = ["lock ok", "lease ok", "watch ok", "kubectl get nodes skipped"];
     let expected = std::iter::once("keys without values ok".to_owned());
-    let expected = expected.chain(written).chain(rest.map(str::to_owned));
+    let expected = expected.chain(writes).chain(rest.map(str::to_owned));
     assert!(outcomes.eq(expected), "{report}");
 
     // A repeated `up` restarts only the stopped processes.
-    cluster.runs(&["up"]);
+    cluster.run(&["up"]);
     assert_eq!(cluster.processes(), before);
     let killed = ["eastus2-0", "wan"];
     for name in killed {
         kill(Pid::from_raw(before[name]), Signal::SIGKILL).unwrap();
     }
-    cluster.runs(&["up", "--regions", "eastus,eastus2,centralus"]);
+    cluster.run(&["up", "--regions", "eastus,eastus2,centralus"]);
     for (name, pid) in cluster.processes() {
         assert_eq!(pid != before[&name], killed.contains(&name.as_str()), "{name}");
     }
 
-    let now = cluster.processes();
-    cluster.runs(&["down", "--keep-data"]);
-    assert!(now.values().all(|pid| !runs(*pid)));
-    cluster.runs(&["up"]);
-    let report = cluster.runs(&["verify"]);
+    let pids = cluster.processes();
+    cluster.run(&["down", "--keep-data"]);
+    assert!(pids.values().all(|pid| !is_running(*pid)));
+    cluster.run(&["up"]);
+    let report = cluster.run(&["verify"]);
     assert!(report.contains("All checks passed."), "{report}");
 
-    let now = cluster.processes();
+    let pids = cluster.processes();
     std::fs::write(cluster.path("mine"), "a person's").unwrap();
-    let said = cluster.runs(&["down"]);
-    assert!(said.contains("stopped 4 processes") && said.contains("mine"), "{said}");
-    assert!(now.values().all(|pid| !runs(*pid)));
+    let out = cluster.run(&["down"]);
+    assert!(out.contains("stopped 4 processes") && out.contains("mine"), "{out}");
+    assert!(pids.values().all(|pid| !is_running(*pid)));
     assert_eq!(std::fs::read_dir(cluster.path("")).unwrap().count(), 1);
 }
 
 #[test]
-fn budgets_come_from_the_file_and_the_flag() {
+fn applies_rate_limits_from_file_and_flag() {
     let cluster = Cluster { dir: TempDir::new().unwrap() };
     let model = r#"{"apiVersion": "vlabs", "properties": {"masterProfile": {"cosmosEtcd": true},
         "databaseAccount": {"locations": [{"locationName": "eastus", "failoverPriority": 0}],
         "throughput": {"containers": [{"name": "shop", "users": ["a"], "throughput": 400}]}}}}"#;
     std::fs::write(cluster.dir.path().join("model.json"), model).unwrap();
-    let refused = orrery(cluster.dir.path(), &["up", "--throughput", "450"]);
-    assert!(text(&refused.stderr).contains("in steps of 100") && !cluster.path("").exists());
-    cluster.runs(&[
-        "up",
-        "--port=0",
-        "--members-per-region=1",
-        "-m=model.json",
-        "--throughput=500",
-    ]);
-    let shown = cluster.runs(&["throughput", "show", "--output=json"]);
-    let containers = &serde_json::from_str::<Value>(&shown).unwrap()["budgets"]["containers"];
+    let output = orrery(cluster.dir.path(), &["up", "--throughput", "450"]);
+    assert!(text(&output.stderr).contains("in steps of 100") && !cluster.path("").exists());
+    cluster.run(&["up", "--port=0", "--members-per-region=1", "-m=model.json", "--throughput=500"]);
+    let json = cluster.run(&["throughput", "show", "--output=json"]);
+    let containers = &serde_json::from_str::<Value>(&json).unwrap()["budgets"]["containers"];
     assert_eq!([&containers[0]["throughput"], &containers[1]["throughput"]], [400, 500]);
-    let kept = &cluster.json("apimodel.json")["properties"]["databaseAccount"]["throughput"];
-    assert_eq!(kept["containers"][0]["name"], "shop");
+    let saved = &cluster.json("apimodel.json")["properties"]["databaseAccount"]["throughput"];
+    assert_eq!(saved["containers"][0]["name"], "shop");
 }
 
 /// Runs the commands from the aks-engine articles, with dummy Azure credentials.
 #[test]
-fn the_articles_lines_work() {
+fn aks_engine_commands_work() {
     let model = model("article");
     let dir = TempDir::new().unwrap();
     let cluster = Cluster { dir };
@@ -204,8 +198,8 @@ fn the_articles_lines_work() {
     let line: Vec<&str> = line.split_whitespace().chain(["--api-model", &model]).collect();
     let output = orrery(cluster.dir.path(), &line);
     assert!(output.status.success(), "{output:?}");
-    let said = text(&output.stderr);
-    let mut warnings: Vec<&str> = said.lines().filter(|line| line.starts_with("WARN[")).collect();
+    let out = text(&output.stderr);
+    let mut warnings: Vec<&str> = out.lines().filter(|line| line.starts_with("WARN[")).collect();
     warnings.iter_mut().for_each(|line| *line = line.split_once("] ").unwrap().1);
     let expected = [
         "apimodel: agentPoolProfiles is ignored without --kubernetes",
@@ -219,12 +213,12 @@ fn the_articles_lines_work() {
         "apimodel: missing masterProfile.dnsPrefix will use \"aks-sg-test\"",
     ];
     assert_eq!(warnings, expected);
-    assert!(said.contains("] Starting deployment (aks-sg-test-"), "{said}");
-    assert!(said.contains("] The leader is in centralus"), "{said}");
-    assert!(said.trim_end().ends_with("). Succeeded"), "{said}");
+    assert!(out.contains("] Starting deployment (aks-sg-test-"), "{out}");
+    assert!(out.contains("] The leader is in centralus"), "{out}");
+    assert!(out.trim_end().ends_with("). Succeeded"), "{out}");
 
-    let filled_in = cluster.json("apimodel.json");
-    let properties = &filled_in["properties"];
+    let saved = cluster.json("apimodel.json");
+    let properties = &saved["properties"];
     assert_eq!(properties["masterProfile"]["dnsPrefix"], "aks-sg-test");
     assert_eq!(properties["masterProfile"]["vmSize"], "Standard_D2_v3");
     let locations = &properties["databaseAccount"]["locations"];
@@ -232,7 +226,7 @@ fn the_articles_lines_work() {
     assert_eq!(locations[2]["failoverPriority"], 2);
 
     // The keys-only command that Cosmos DB rejected.
-    let Some(etcdctl) = etcd::program("etcdctl") else { return };
+    let Some(etcdctl) = etcd::find_binary("etcdctl") else { return };
     let endpoints = cluster.json("endpoints.json");
     let url = endpoints["members"][0]["client"].as_str().unwrap();
     let shell = |rest: &str| {

@@ -115,12 +115,12 @@ fn txn() -> impl Strategy<Value = TxnRequest> {
         3 => put().prop_map(Request::RequestPut),
         1 => delete_range().prop_map(Request::RequestDeleteRange),
     ];
-    let request =
-        leaf.prop_recursive(2, 12, 4, |request| of(request).prop_map(Request::RequestTxn).boxed());
-    of(request.boxed())
+    let request = leaf
+        .prop_recursive(2, 12, 4, |request| txn_of(request).prop_map(Request::RequestTxn).boxed());
+    txn_of(request.boxed())
 }
 
-fn of(request: BoxedStrategy<Request>) -> impl Strategy<Value = TxnRequest> {
+fn txn_of(request: BoxedStrategy<Request>) -> impl Strategy<Value = TxnRequest> {
     let branch = prop::collection::vec(
         request.prop_map(|request| RequestOp { request: Some(request) }),
         0..4,

@@ -2,33 +2,33 @@
 
 use std::{collections::BTreeSet, fs};
 
-const LISTED: &str = include_str!("../golden/etcd_errors.txt");
+const ETCD_ERRORS: &str = include_str!("../golden/etcd_errors.txt");
 
 /// The errors that Orrery can return. A unit test checks this list against the code.
-const OURS: &str = include_str!("../golden/errors.txt");
+const ORRERY_ERRORS: &str = include_str!("../golden/errors.txt");
 
 /// etcd sends these two with the code `Unknown`.
 const SENT_AS_UNKNOWN: [&str; 2] =
     ["ErrGRPCMemberNotEnoughStarted", "ErrGRPCRequestTooManyRequests"];
 
-struct Listed<'a> {
+struct EtcdError<'a> {
     name: &'a str,
     text: &'a str,
     /// Code and message as the client receives them.
-    sent: String,
+    status: String,
     /// The kind of coverage (`script`, `test`, `race` or `never`) and its argument.
-    shown: (&'a str, &'a str),
+    coverage: (&'a str, &'a str),
 }
 
-fn listed() -> Vec<Listed<'static>> {
-    let lines: Vec<&str> = LISTED.lines().filter(|line| !line.starts_with('#')).collect();
+fn etcd_errors() -> Vec<EtcdError<'static>> {
+    let lines: Vec<&str> = ETCD_ERRORS.lines().filter(|line| !line.starts_with('#')).collect();
     let pairs = lines.chunks(2).map(|pair| {
-        let [error, shown] = pair else { panic!("{pair:?} has no coverage line") };
+        let [error, coverage] = pair else { panic!("{pair:?} has no coverage line") };
         let (name, status) = error.split_once(' ').expect("a name and a status");
         let (code, text) = status.split_once(": ").expect("a code and a text");
         let code = if SENT_AS_UNKNOWN.contains(&name) { "Unknown" } else { code };
-        let shown = shown.trim_start().split_once(' ').expect("a kind and an argument");
-        Listed { name, text, sent: format!("{code}: {text}"), shown }
+        let coverage = coverage.trim_start().split_once(' ').expect("a kind and an argument");
+        EtcdError { name, text, status: format!("{code}: {text}"), coverage }
     });
     pairs.collect()
 }
@@ -39,41 +39,41 @@ fn read(path: &str) -> String {
 
 /// Returns a function's source, from its declaration to its closing brace.
 fn body<'a>(source: &'a str, function: &str) -> Option<&'a str> {
-    let begin = ["fn ", "func "].iter().find_map(|word| {
-        let (generic, plain) = (format!("{word}{function}<"), format!("{word}{function}("));
+    let start = ["fn ", "func "].iter().find_map(|keyword| {
+        let (generic, plain) = (format!("{keyword}{function}<"), format!("{keyword}{function}("));
         source.find(&generic).or_else(|| source.find(&plain))
     })?;
-    let rest = &source[begin..];
+    let rest = &source[start..];
     Some(&rest[..rest.find("\n}")?])
 }
 
 /// Returns a message if the coverage listed for `error` does not hold.
-fn fault(error: &Listed) -> Option<String> {
-    let is_ours = OURS.lines().any(|line| line == error.sent);
-    let (kind, what) = error.shown;
+fn check_coverage(error: &EtcdError) -> Option<String> {
+    let is_returned = ORRERY_ERRORS.lines().any(|line| line == error.status);
+    let (kind, arg) = error.coverage;
     let holds = match kind {
         "script" => {
-            let answer = format!("error {}", error.sent);
-            is_ours && read(&format!("tests/conformance/{what}")).lines().any(|it| it == answer)
+            let line = format!("error {}", error.status);
+            is_returned && read(&format!("tests/conformance/{arg}")).lines().any(|l| l == line)
         }
         "test" => {
-            let (file, function) = what.split_once(' ').expect("a file and a function");
+            let (file, function) = arg.split_once(' ').expect("a file and a function");
             let source = read(file);
             let body = body(&source, function).unwrap_or_default();
-            is_ours && (body.contains(error.name) || body.contains(error.text))
+            is_returned && (body.contains(error.name) || body.contains(error.text))
         }
-        "race" => is_ours,
-        "never" => !is_ours,
+        "race" => is_returned,
+        "never" => !is_returned,
         _ => false,
     };
-    (!holds).then(|| format!("{} ({}): {kind} {what}", error.name, error.sent))
+    (!holds).then(|| format!("{} ({}): {kind} {arg}", error.name, error.status))
 }
 
 #[test]
-fn each_of_etcds_errors_is_provoked_or_cannot_be() {
-    let listed = listed();
-    let texts: BTreeSet<&str> = listed.iter().map(|error| error.text).collect();
-    assert_eq!((listed.len(), texts.len()), (63, 63));
-    let faults: Vec<String> = listed.iter().filter_map(fault).collect();
-    assert!(faults.is_empty(), "incorrect coverage:\n{}", faults.join("\n"));
+fn every_etcd_error_is_covered() {
+    let errors = etcd_errors();
+    let texts: BTreeSet<&str> = errors.iter().map(|error| error.text).collect();
+    assert_eq!((errors.len(), texts.len()), (63, 63));
+    let problems: Vec<String> = errors.iter().filter_map(check_coverage).collect();
+    assert!(problems.is_empty(), "incorrect coverage:\n{}", problems.join("\n"));
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use base::{
-    log::{Entry, EntryKind, Error, Fault, FaultyFiles, Log, Options, State},
+    log::{Entry, EntryKind, Error, Fault, FaultyFs, Log, Options, State},
     types::{LogId, Vote},
 };
 use bytes::Bytes;
@@ -35,7 +35,7 @@ struct History {
     term: u64,
 }
 
-type Acknowledgements = Arc<Mutex<Vec<(usize, io::Result<()>)>>>;
+type Acks = Arc<Mutex<Vec<(usize, io::Result<()>)>>>;
 
 impl Content {
     fn append(&mut self, entries: &[Entry]) {
@@ -72,25 +72,25 @@ impl History {
 
     /// Asserts that the recovered state is an allowed one, and restarts the history from it.
     #[track_caller]
-    fn reopened(&mut self, log: &Log) {
+    fn check_recovery(&mut self, log: &Log) {
         let State { vote, committed, purged, last } = log.state();
         let entries = log.entries(0..u64::MAX, usize::MAX).unwrap();
-        let found = Content { vote, purged, last, entries };
+        let actual = Content { vote, purged, last, entries };
         let allowed = &self.contents[self.acknowledged..];
-        assert!(allowed.contains(&found), "found {found:#?}\nallowed {allowed:#?}");
+        assert!(allowed.contains(&actual), "found {actual:#?}\nallowed {allowed:#?}");
         assert!(
             committed.map(|id| id.index) <= self.committed_index_max.min(last.map(|l| l.index))
         );
-        (self.contents, self.acknowledged) = (vec![found], 0);
+        (self.contents, self.acknowledged) = (vec![actual], 0);
     }
 
-    fn note(&mut self, acknowledgements: &Acknowledgements) {
-        let acknowledgements = acknowledgements.lock().unwrap();
-        assert!(acknowledgements.is_sorted_by(|a, b| a.0 <= b.0), "called out of order");
-        let failed = acknowledgements.iter().position(|(_, result)| result.is_err());
-        let good = failed.unwrap_or(acknowledgements.len());
-        assert!(acknowledgements[good..].iter().all(|(_, result)| result.is_err()));
-        if let Some((content, _)) = acknowledgements[..good].last() {
+    fn record_acks(&mut self, acks: &Acks) {
+        let acks = acks.lock().unwrap();
+        assert!(acks.is_sorted_by(|a, b| a.0 <= b.0), "called out of order");
+        let failed = acks.iter().position(|(_, result)| result.is_err());
+        let succeeded = failed.unwrap_or(acks.len());
+        assert!(acks[succeeded..].iter().all(|(_, result)| result.is_err()));
+        if let Some((content, _)) = acks[..succeeded].last() {
             self.acknowledged = *content;
         }
     }
@@ -105,65 +105,60 @@ fn options(cache_bytes: usize) -> Options {
 ///
 /// An I/O fault may end the session at any time. A corruption error fails the test.
 #[track_caller]
-fn session(files: &FaultyFiles, history: &mut History, seed: u64, steps: usize) {
-    let mut random = StdRng::seed_from_u64(seed);
-    let cache_bytes = [0, 1000, usize::MAX][random.random_range(0..3)];
+fn session(files: &FaultyFs, history: &mut History, seed: u64, steps: usize) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let cache_bytes = [0, 1000, usize::MAX][rng.random_range(0..3)];
     let (log, writer) = match Log::open(Arc::new(files.clone()), options(cache_bytes)) {
         Ok(opened) => opened,
         Err(Error::Io(_)) => return,
         Err(error) => panic!("seed {seed}: {error}"),
     };
-    history.reopened(&log);
+    history.check_recovery(&log);
     let mut pool = LocalPool::new();
     pool.spawner().spawn_local(writer.run()).unwrap();
-    let acknowledgements = Acknowledgements::default();
+    let acks = Acks::default();
     let mut calls = 0;
     for _ in 0..steps {
-        calls += step(&log, history, &acknowledgements, &mut random);
-        if random.random_bool(0.4) {
+        calls += step(&log, history, &acks, &mut rng);
+        if rng.random_bool(0.4) {
             pool.run_until_stalled();
-            assert_eq!(acknowledgements.lock().unwrap().len(), calls, "one callback per call");
-            history.note(&acknowledgements);
-            check_reads(&log, history, &mut random);
+            assert_eq!(acks.lock().unwrap().len(), calls, "one callback per call");
+            history.record_acks(&acks);
+            check_reads(&log, history, &mut rng);
         }
     }
-    if random.random_bool(0.5) {
+    if rng.random_bool(0.5) {
         drop(log);
         pool.run_until_stalled();
-        history.note(&acknowledgements);
+        history.record_acks(&acks);
     }
 }
 
 /// Runs one random operation. Returns the number of callbacks to expect.
-fn step(
-    log: &Log,
-    history: &mut History,
-    acknowledgements: &Acknowledgements,
-    random: &mut StdRng,
-) -> usize {
+fn step(log: &Log, history: &mut History, acks: &Acks, rng: &mut StdRng) -> usize {
     let mut content = history.newest().clone();
     let number = history.contents.len();
     let acknowledge = {
-        let acknowledgements = acknowledgements.clone();
-        move |result| acknowledgements.lock().unwrap().push((number, result))
+        let acks = acks.clone();
+        move |result| acks.lock().unwrap().push((number, result))
     };
     let lowest = content.purged.map_or(1, |purged| purged.index + 1);
     let next = content.next_index();
     let id = |term, index| LogId { term, node: 1, index };
     let mut calls = 0;
-    match random.random_range(0..100) {
+    match rng.random_range(0..100) {
         0..60 => {
-            let replaces = random.random_bool(0.1);
+            let replaces = rng.random_bool(0.1);
             history.term += u64::from(replaces);
-            let first = if replaces { random.random_range(lowest..=next) } else { next };
-            let entries = entries(history.term, first, random);
+            let first = if replaces { rng.random_range(lowest..=next) } else { next };
+            let entries = entries(history.term, first, rng);
             content.append(&entries);
             log.append(entries, Box::new(acknowledge));
             calls = 1;
         }
         60..70 => {
             history.term += 1;
-            let vote = Vote { term: history.term, node: 2, committed: random.random_bool(0.5) };
+            let vote = Vote { term: history.term, node: 2, committed: rng.random_bool(0.5) };
             content.vote = Some(vote);
             // The first poll enqueues the vote. Completions are ordered, so an empty append signals
             // when it is durable.
@@ -173,17 +168,17 @@ fn step(
             calls = 1;
         }
         70..80 if next > lowest => {
-            let index = random.random_range(lowest - 1..next);
+            let index = rng.random_range(lowest - 1..next);
             content.truncate_after(index);
             let kept = content.entries.last().map(|entry| entry.id);
             log.truncate_after(kept.or(content.purged));
             history.term += 1;
         }
         80..90 => {
-            let upto = match random.random_bool(0.1) {
+            let upto = match rng.random_bool(0.1) {
                 true => id(history.term, next + 5),
                 false => {
-                    let index = random.random_range(lowest - 1..next);
+                    let index = rng.random_range(lowest - 1..next);
                     match content.entries.iter().find(|entry| entry.id.index == index) {
                         Some(entry) => entry.id,
                         None => return 0,
@@ -204,25 +199,25 @@ fn step(
     calls
 }
 
-fn entries(term: u64, first: u64, random: &mut StdRng) -> Vec<Entry> {
-    let end = first + random.random_range(1..4);
+fn entries(term: u64, first: u64, rng: &mut StdRng) -> Vec<Entry> {
+    let end = first + rng.random_range(1..4);
     let entry = |index| Entry {
         id: LogId { term, node: 1, index },
         kind: EntryKind::Command,
-        payload: Bytes::from(vec![index as u8; random.random_range(0..300)]),
+        payload: Bytes::from(vec![index as u8; rng.random_range(0..300)]),
     };
     (first..end).map(entry).collect()
 }
 
-fn check_reads(log: &Log, history: &History, random: &mut StdRng) {
+fn check_reads(log: &Log, history: &History, rng: &mut StdRng) {
     let content = history.newest();
     assert_eq!((log.state().last, log.state().purged), (content.last, content.purged));
-    let start = random.random_range(0..=content.next_index());
-    let end = random.random_range(start..=content.next_index() + 2);
-    let wanted: Vec<_> =
+    let start = rng.random_range(0..=content.next_index());
+    let end = rng.random_range(start..=content.next_index() + 2);
+    let expected: Vec<_> =
         content.entries.iter().filter(|e| (start..end).contains(&e.id.index)).cloned().collect();
     match log.entries(start..end, usize::MAX) {
-        Ok(found) => assert_eq!(found, wanted),
+        Ok(actual) => assert_eq!(actual, expected),
         // Reads may fail only with EIO, after a power loss.
         Err(error) => assert_eq!(error.raw_os_error(), Some(5), "{error}"),
     }
@@ -230,22 +225,22 @@ fn check_reads(log: &Log, history: &History, random: &mut StdRng) {
 
 /// Returns the number of file operations in a fault-free session.
 fn count_operations(seed: u64) -> u64 {
-    let files = FaultyFiles::new(seed);
+    let files = FaultyFs::new(seed);
     session(&files, &mut History::new(), seed, STEPS);
     files.operations()
 }
 
 #[test]
-fn whatever_operation_fails_nothing_acknowledged_is_lost() {
+fn acknowledged_writes_survive_any_failed_operation() {
     for seed in 0..20 {
         for operation in 0..count_operations(seed) {
             let fault = [Fault::Io, Fault::NoSpace, Fault::Torn][(operation % 3) as usize];
-            let (files, mut history) = (FaultyFiles::new(seed), History::new());
+            let (files, mut history) = (FaultyFs::new(seed), History::new());
             files.fail_after(operation, fault);
             session(&files, &mut history, seed, STEPS);
-            files.fail_no_more();
+            files.clear_fault();
             for power_lost_first in [false, true] {
-                let (files, mut history) = (files.copy(), history.clone());
+                let (files, mut history) = (files.fork(), history.clone());
                 if power_lost_first {
                     files.lose_power();
                 }
@@ -260,16 +255,16 @@ fn whatever_operation_fails_nothing_acknowledged_is_lost() {
 }
 
 #[test]
-fn whenever_power_is_lost_nothing_acknowledged_is_lost() {
+fn acknowledged_writes_survive_power_loss_at_any_point() {
     for seed in 0..20 {
         for operation in 0..count_operations(seed) {
-            let (files, mut history) = (FaultyFiles::new(seed * 1000 + operation), History::new());
-            files.fail_after(operation, Fault::Power);
+            let (files, mut history) = (FaultyFs::new(seed * 1000 + operation), History::new());
+            files.fail_after(operation, Fault::PowerLoss);
             session(&files, &mut history, seed, STEPS);
             // Power-cycle the disk, or it would stay off for the next sessions.
             files.lose_power();
             for round in 1..4 {
-                files.fail_after((operation * 7 + round * 13) % 40, Fault::Power);
+                files.fail_after((operation * 7 + round * 13) % 40, Fault::PowerLoss);
                 session(&files, &mut history, seed + round, 20);
                 files.lose_power();
             }
@@ -279,9 +274,9 @@ fn whenever_power_is_lost_nothing_acknowledged_is_lost() {
 }
 
 #[test]
-fn a_full_disk_is_an_error_and_leaves_a_log_that_opens() {
+fn log_reopens_after_full_disk() {
     for (seed, limit) in (0..60).zip([8192, 9000, 12288, 16384, 20000].into_iter().cycle()) {
-        let (files, mut history) = (FaultyFiles::new(seed), History::new());
+        let (files, mut history) = (FaultyFs::new(seed), History::new());
         files.set_limit(Some(limit));
         session(&files, &mut history, seed, 200);
         session(&files, &mut history, seed, 200);
@@ -292,17 +287,17 @@ fn a_full_disk_is_an_error_and_leaves_a_log_that_opens() {
 }
 
 #[test]
-fn any_mixture_of_faults_over_many_restarts_loses_nothing_acknowledged() {
+fn acknowledged_writes_survive_mixed_faults() {
     for seed in 0..800 {
-        let mut random = StdRng::seed_from_u64(seed);
-        let (files, mut history) = (FaultyFiles::new(seed), History::new());
+        let mut rng = StdRng::seed_from_u64(seed);
+        let (files, mut history) = (FaultyFs::new(seed), History::new());
         for round in 0..12 {
-            let faults = [Fault::Io, Fault::NoSpace, Fault::Torn, Fault::Power];
-            files.fail_after(random.random_range(0..200), faults[random.random_range(0..4)]);
+            let faults = [Fault::Io, Fault::NoSpace, Fault::Torn, Fault::PowerLoss];
+            files.fail_after(rng.random_range(0..200), faults[rng.random_range(0..4)]);
             session(&files, &mut history, seed * 100 + round, 60);
-            files.fail_no_more();
+            files.clear_fault();
             // Otherwise only the process crashed, and the page cache survives.
-            if random.random_bool(0.5) {
+            if rng.random_bool(0.5) {
                 files.lose_power();
             }
         }

@@ -20,17 +20,17 @@ use server::{
         self,
         compaction::{self, Compactor},
     },
-    state_machine::{Applied, Entry, Payload, Rejection, StateMachine, View},
-    storage::{Place, Rows, Scope, Storage, tables::Table},
+    state_machine::{ApplyResult, Entry, Payload, Rejection, StateMachine, View},
+    storage::{self, Rows, Scope, Storage, tables::Table},
 };
 use tempfile::TempDir;
-use testkit::directory::take_image;
+use testkit::directory::crash_copy;
 
 use super::commands;
 
-fn compact_a_little(compactor: &mut Compactor, storage: &Storage) {
-    if let Some(floor) = view(storage).keys().floor() {
-        compactor.step(storage, floor, 2).unwrap();
+fn compact_step(compactor: &mut Compactor, storage: &Storage) {
+    if let Some(rev) = view(storage).keys().compact_rev() {
+        compactor.step(storage, rev, 2).unwrap();
     }
 }
 
@@ -88,7 +88,7 @@ fn membership() -> impl Strategy<Value = Operation> {
                 history: None,
             })
         }),
-        account().prop_map(|account| Operation::AccountSet(AccountSet { account })),
+        policy().prop_map(|policy| Operation::AccountSet(AccountSet { account: policy })),
         (0..4u64, 0..3u64).prop_map(|(version, election)| {
             let timing = Timing { version, heartbeat_ms: 100, election_ms: election * 1000 };
             Operation::TimingSet(TimingSet { timing: Some(timing) })
@@ -102,19 +102,19 @@ fn recovery() -> impl Strategy<Value = Recovery> {
 }
 
 /// Generates a region policy, usually a valid one.
-fn account() -> impl Strategy<Value = Option<Account>> {
+fn policy() -> impl Strategy<Value = Option<Account>> {
     let location = |(priority, location_name): (u32, &str)| Location {
         location_name: location_name.to_owned(),
         failover_priority: priority,
         offline: priority == 2,
     };
     let names = Just(vec!["eastus", "westeurope", "mars"]).prop_shuffle();
-    let account = (names, 0..4usize, 0..4u64).prop_map(move |(names, count, version)| Account {
+    let policy = (names, 0..4usize, 0..4u64).prop_map(move |(names, count, version)| Account {
         locations: (0..).zip(names).take(count).map(location).collect(),
         version,
         ..Account::default()
     });
-    prop::option::of(account)
+    prop::option::of(policy)
 }
 
 fn labels() -> impl Strategy<Value = Labels> {
@@ -134,17 +134,17 @@ fn version() -> impl Strategy<Value = String> {
 fn log(max: usize) -> impl Strategy<Value = Vec<Entry>> {
     let number = |payloads: Vec<Payload>| {
         let entry =
-            |(at, payload)| Entry { id: LogId { term: 1, node: 1, index: at as u64 + 1 }, payload };
+            |(i, payload)| Entry { id: LogId { term: 1, node: 1, index: i as u64 + 1 }, payload };
         payloads.into_iter().enumerate().map(entry).collect()
     };
     prop::collection::vec(payload(), 0..max).prop_map(number)
 }
 
 fn memory() -> Storage {
-    Storage::open(Place::Memory).unwrap()
+    Storage::open(storage::Location::Memory).unwrap()
 }
 
-fn apply(storage: &Storage, entries: &[Entry]) -> Vec<Applied> {
+fn apply(storage: &Storage, entries: &[Entry]) -> Vec<ApplyResult> {
     let mut machine = StateMachine::open(storage.clone()).unwrap();
     machine.apply(entries.to_vec()).unwrap()
 }
@@ -169,75 +169,76 @@ fn rows(storage: &Storage) -> Vec<(&'static str, Bytes, Bytes)> {
 fn visible(storage: &Storage) -> String {
     let view = view(storage);
     let keys = view.keys();
-    let floor = keys.floor().map_or(1, Revision::get).max(1);
-    let mut seen = String::new();
-    for at in floor..=keys.revision().get() {
-        let request = RangeRequest { revision: at, ..everything() };
-        seen += &format!("{:?}\n{:?}\n", keys.range(&request).unwrap(), keys.hash_kv(at).unwrap());
+    let oldest = keys.compact_rev().map_or(1, Revision::get).max(1);
+    let mut dump = String::new();
+    for rev in oldest..=keys.revision().get() {
+        let request = RangeRequest { revision: rev, ..all_keys() };
+        dump += &format!("{:?}\n{:?}\n", keys.range(&request).unwrap(), keys.hash_kv(rev).unwrap());
     }
     let all = [KeyRange::From(Bytes::new())];
-    let from = Revision::from_wire(floor).unwrap();
-    seen += &format!("{:?}\n", keys.history(&all, from, usize::MAX).unwrap());
+    let from = Revision::from_wire(oldest).unwrap();
+    dump += &format!("{:?}\n", keys.history(&all, from, usize::MAX).unwrap());
     for lease in view.leases().unwrap() {
-        seen += &format!("{lease:?} {:?}\n", view.lease_keys(lease.id).unwrap());
+        dump += &format!("{lease:?} {:?}\n", view.lease_keys(lease.id).unwrap());
     }
-    seen += &format!("{:?}\n", view.account().unwrap());
-    seen + &format!("{:?}\n{:?}", view.members().unwrap(), view.position().unwrap())
+    dump += &format!("{:?}\n", view.region_policy().unwrap());
+    dump + &format!("{:?}\n{:?}", view.members().unwrap(), view.position().unwrap())
 }
 
 fn view(storage: &Storage) -> View {
     View::new(storage.snapshot()).unwrap()
 }
 
-fn everything() -> RangeRequest {
+fn all_keys() -> RangeRequest {
     let zero = Bytes::from_static(b"\0");
     RangeRequest { key: zero.clone(), range_end: zero, ..RangeRequest::default() }
 }
 
 /// Returns the model's changes in revision `rev`, sorted by key.
-fn changes(model: &KeySpace, at: i64) -> Vec<(Bytes, Option<KeyValue>)> {
-    let (before, after) = (model.at(at - 1), model.at(at));
-    let gone = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
-    let put = after.values().filter(|kv| kv.mod_revision == at);
+fn changes(model: &KeySpace, rev: i64) -> Vec<(Bytes, Option<KeyValue>)> {
+    let (before, after) = (model.at(rev - 1), model.at(rev));
+    let deleted =
+        before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
+    let put = after.values().filter(|kv| kv.mod_revision == rev);
     let mut changes: Vec<_> =
-        gone.chain(put.map(|kv| (kv.key.clone(), Some(kv.clone())))).collect();
-    changes.sort_by(|one, other| one.0.cmp(&other.0));
+        deleted.chain(put.map(|kv| (kv.key.clone(), Some(kv.clone())))).collect();
+    changes.sort_by(|a, b| a.0.cmp(&b.0));
     changes
 }
 
 /// Converts the real store's events, which are in execution order, to the format of `changes`.
-fn told(events: &[Event], at: i64) -> Vec<(Bytes, Option<KeyValue>)> {
-    let mut told: Vec<_> = events
+fn event_changes(events: &[Event], rev: i64) -> Vec<(Bytes, Option<KeyValue>)> {
+    let mut sorted: Vec<_> = events
         .iter()
         .map(|event| {
             let kv = event.kv.clone().unwrap();
-            assert_eq!((kv.mod_revision, &event.prev_kv), (at, &None));
+            assert_eq!((kv.mod_revision, &event.prev_kv), (rev, &None));
             let put = event.r#type == EventType::Put as i32;
             (kv.key.clone(), put.then_some(kv))
         })
         .collect();
-    told.sort_by(|one, other| one.0.cmp(&other.0));
-    told
+    sorted.sort_by(|a, b| a.0.cmp(&b.0));
+    sorted
 }
 
 fn check_against_model(storage: &Storage, model: &KeySpace) -> Result<(), TestCaseError> {
     let view = view(storage);
     let keys = view.keys();
     prop_assert_eq!(keys.revision().get(), model.revision());
-    prop_assert_eq!(keys.floor().map(Revision::get), model.floor);
-    let floor = model.floor.unwrap_or(1).max(1);
-    for at in floor..=model.revision() {
-        let kvs = keys.range(&RangeRequest { revision: at, ..everything() }).unwrap().kvs;
-        prop_assert_eq!(kvs, model.at(at).values().cloned().collect::<Vec<_>>(), "at {}", at);
+    prop_assert_eq!(keys.compact_rev().map(Revision::get), model.compact_rev);
+    let oldest = model.compact_rev.unwrap_or(1).max(1);
+    for rev in oldest..=model.revision() {
+        let kvs = keys.range(&RangeRequest { revision: rev, ..all_keys() }).unwrap().kvs;
+        prop_assert_eq!(kvs, model.at(rev).values().cloned().collect::<Vec<_>>(), "at {}", rev);
     }
-    let from = Revision::from_wire(floor).unwrap();
+    let from = Revision::from_wire(oldest).unwrap();
     let (history, next) = keys.history(&[KeyRange::From(Bytes::new())], from, usize::MAX).unwrap();
     prop_assert_eq!(next.get(), model.revision() + 1);
     let mut history = history.into_iter();
-    for at in floor.max(2)..=model.revision() {
+    for rev in oldest.max(2)..=model.revision() {
         let change = history.next().unwrap();
-        prop_assert_eq!(change.revision.get(), at);
-        prop_assert_eq!(told(&change.events, at), changes(model, at), "at {}", at);
+        prop_assert_eq!(change.revision.get(), rev);
+        prop_assert_eq!(event_changes(&change.events, rev), changes(model, rev), "at {}", rev);
     }
     for (id, (ttl_secs, remaining_secs)) in &model.leases {
         let lease_id = LeaseId::from_wire(*id).unwrap();
@@ -253,7 +254,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn cutting_the_log_into_batches_anywhere_changes_nothing(
+    fn batching_does_not_affect_state(
         log in log(60),
         sizes in prop::collection::vec(1..9usize, 60),
     ) {
@@ -262,16 +263,16 @@ proptest! {
         let mut machine = StateMachine::open(cut.clone()).unwrap();
         let (mut in_batches, mut rest) = (Vec::new(), &log[..]);
         for size in sizes {
-            let (batch, behind) = rest.split_at(size.min(rest.len()));
+            let (batch, tail) = rest.split_at(size.min(rest.len()));
             in_batches.extend(machine.apply(batch.to_vec()).unwrap());
-            rest = behind;
+            rest = tail;
         }
         prop_assert_eq!(at_once, in_batches);
         prop_assert_eq!(rows(&whole), rows(&cut));
     }
 
     #[test]
-    fn members_agree_however_far_each_has_removed_what_is_compacted(
+    fn compaction_progress_does_not_affect_replies(
         log in log(60),
         pauses in prop::collection::vec(any::<bool>(), 60),
     ) {
@@ -281,17 +282,17 @@ proptest! {
             prop_assert_eq!(apply(&eager, entry), apply(&lazy, entry));
             compaction::finish(&eager).unwrap();
             if !pause {
-                compact_a_little(&mut compactor, &lazy);
+                compact_step(&mut compactor, &lazy);
             }
         }
         prop_assert_eq!(visible(&eager), visible(&lazy));
         compaction::finish(&lazy).unwrap();
-        let of_keys = |storage| rows(storage).into_iter().filter(|row| row.0 != "meta");
-        prop_assert!(of_keys(&eager).eq(of_keys(&lazy)));
+        let data_rows = |storage| rows(storage).into_iter().filter(|row| row.0 != "meta");
+        prop_assert!(data_rows(&eager).eq(data_rows(&lazy)));
     }
 
     #[test]
-    fn a_refused_command_changes_nothing_but_the_position(log in log(40)) {
+    fn rejected_command_changes_only_applied_index(log in log(40)) {
         let storage = memory();
         for entry in log {
             let before = rows(&storage);
@@ -311,61 +312,61 @@ proptest! {
 
     /// Holds whether the state came from the log, a full snapshot or a cluster-only snapshot.
     #[test]
-    fn a_witness_has_what_the_cluster_knows_of_itself_and_no_more(log in log(60)) {
-        let (full, witness) = (memory(), memory().limited_to(Scope::Cluster));
+    fn witness_stores_only_cluster_metadata(log in log(60)) {
+        let (full, witness) = (memory(), memory().with_scope(Scope::Cluster));
         apply(&full, &log);
         apply(&witness, &log);
         let snapshot = full.snapshot();
-        for sent in [Scope::Everything, Scope::Cluster] {
-            let taken = memory().limited_to(Scope::Cluster);
-            let mut import = taken.begin_import().unwrap();
-            for chunk in snapshot.export_of(sent) {
+        for scope in [Scope::Everything, Scope::Cluster] {
+            let restored = memory().with_scope(Scope::Cluster);
+            let mut import = restored.begin_import().unwrap();
+            for chunk in snapshot.export_scope(scope) {
                 import.chunk(chunk.unwrap()).unwrap();
             }
             import.finish(&snapshot.position().unwrap()).unwrap();
-            prop_assert_eq!(rows(&taken), rows(&witness));
+            prop_assert_eq!(rows(&restored), rows(&witness));
         }
-        let of_clients = ["revisions", "versions", "leases", "lease keys", "users", "roles"];
-        prop_assert!(rows(&witness).iter().all(|(table, ..)| !of_clients.contains(table)));
+        let data_tables = ["revisions", "versions", "leases", "lease keys", "users", "roles"];
+        prop_assert!(rows(&witness).iter().all(|(table, ..)| !data_tables.contains(table)));
         prop_assert_eq!(view(&witness).members().unwrap(), view(&full).members().unwrap());
     }
 
     #[test]
-    fn a_member_that_goes_on_from_a_snapshot_becomes_the_same(
+    fn snapshot_plus_log_tail_matches_full_log(
         log in log(60),
         cut in 0..60usize,
-        cleaned in any::<bool>(),
+        compacted in any::<bool>(),
     ) {
         let (head, tail) = log.split_at(cut.min(log.len()));
         let (from, to) = (memory(), memory());
         apply(&from, head);
-        if cleaned {
-            compact_a_little(&mut Compactor::default(), &from);
+        if compacted {
+            compact_step(&mut Compactor::default(), &from);
         }
         // The receiver's previous state must not matter.
         apply(&to, &tail[..tail.len().min(3)]);
         let snapshot = from.snapshot();
-        let later = apply(&from, tail);
+        let expected = apply(&from, tail);
 
         let mut import = to.begin_import().unwrap();
         for chunk in snapshot.export() {
             import.chunk(chunk.unwrap()).unwrap();
         }
         import.finish(&snapshot.position().unwrap()).unwrap();
-        prop_assert_eq!(apply(&to, tail), later);
+        prop_assert_eq!(apply(&to, tail), expected);
         prop_assert_eq!(rows(&to), rows(&from));
     }
 
     #[test]
-    fn replies_and_reads_agree_with_the_model(
+    fn replies_and_reads_match_model(
         operations in prop::collection::vec(commands::operation(), 0..50),
         reads in prop::collection::vec(commands::range_request(), 10),
-        cleanings in prop::collection::vec(0..3usize, 50),
+        steps in prop::collection::vec(0..3usize, 50),
     ) {
         let (storage, mut model) = (memory(), KeySpace::new());
         let mut machine = StateMachine::open(storage.clone()).unwrap();
         let mut compactor = Compactor::default();
-        for (index, (operation, cleanings)) in operations.into_iter().zip(cleanings).enumerate() {
+        for (index, (operation, steps)) in operations.into_iter().zip(steps).enumerate() {
             let expected = model.apply(&operation);
             let id = LogId { term: 1, node: 1, index: index as u64 + 1 };
             let command = Command { operation: Some(operation.clone()), ..Command::default() };
@@ -375,23 +376,23 @@ proptest! {
                 (Err(Rejection::Malformed(_)), Err(Rejection::Malformed(_))) => {}
                 (reply, expected) => prop_assert_eq!(reply, expected, "{:?}", operation),
             }
-            let at = applied.revision.get();
-            prop_assert_eq!(at, model.revision());
+            let rev = applied.revision.get();
+            prop_assert_eq!(rev, model.revision());
             if !applied.events.is_empty() {
-                prop_assert_eq!(told(&applied.events, at), changes(&model, at));
+                prop_assert_eq!(event_changes(&applied.events, rev), changes(&model, rev));
             }
-            for _ in 0..cleanings {
-                compact_a_little(&mut compactor, &storage);
+            for _ in 0..steps {
+                compact_step(&mut compactor, &storage);
             }
         }
         check_against_model(&storage, &model)?;
         for read in reads {
-            let real = view(&storage).keys().range(&read).map_err(|error| match error {
+            let actual = view(&storage).keys().range(&read).map_err(|error| match error {
                 mvcc::Error::Compacted(revision) => Rejection::Compacted(revision),
                 mvcc::Error::FutureRevision(revision) => Rejection::FutureRevision(revision),
                 mvcc::Error::Storage(error) => panic!("{error}"),
             });
-            prop_assert_eq!(real, model.range(&read), "{:?}", read);
+            prop_assert_eq!(actual, model.range(&read), "{:?}", read);
         }
     }
 }
@@ -400,23 +401,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn after_a_crash_the_log_is_replayed_to_the_same_state(
+    fn crash_replay_reaches_same_state(
         log in log(60),
         flushed in 0..60usize,
         crashed in 0..60usize,
     ) {
         let crashed = crashed.min(log.len());
         let flushed = flushed.min(crashed);
-        let (place, image) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        let storage = Storage::open(Place::Directory(place.path())).unwrap();
+        let (dir, image) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let storage = Storage::open(storage::Location::Directory(dir.path())).unwrap();
         let mut replies = apply(&storage, &log[..flushed]);
         storage.flush().unwrap();
         replies.extend(apply(&storage, &log[flushed..crashed]));
         compaction::finish(&storage).unwrap();
-        take_image(place.path(), image.path());
+        crash_copy(dir.path(), image.path());
         replies.extend(apply(&storage, &log[crashed..]));
 
-        let reopened = Storage::open(Place::Directory(image.path())).unwrap();
+        let reopened = Storage::open(storage::Location::Directory(image.path())).unwrap();
         let position = view(&reopened).position().unwrap();
         prop_assert_eq!(reopened.durable(), position.applied);
         let from = position.applied.map_or(0, |id| id.index as usize);

@@ -20,37 +20,37 @@ use server::{node::Freshness, state_machine::Reply};
 use orrery_model::KeySpace;
 
 use super::{
-    history::{Book, Fate, Moment, Watcher, Write},
+    history::{HistoryData, Outcome, Timestamp, Watcher, Write},
     levels,
 };
 
 /// Tolerance for timestamps. Clocks advance only between steps, so they are off by a few steps.
 const CLOCK_SLACK_MS: u64 = 5;
 
-type Verdict = Result<(), String>;
+type CheckResult = Result<(), String>;
 
 /// Checks the history. `last` is the revision on which all members converged.
-pub(crate) fn check(book: &Book, last: i64) -> Verdict {
-    let revisions = whole_history(&book.watchers[0], last)?;
-    for watcher in &book.watchers {
+pub(crate) fn check(history: &HistoryData, last: i64) -> CheckResult {
+    let revisions = events_by_revision(&history.watchers[0], last)?;
+    for watcher in &history.watchers {
         check_watcher(watcher, &revisions, last)?;
     }
-    let model = replay(book, &revisions)?;
-    check_previous(book, &model)?;
-    check_reads(book, &model)?;
-    levels::check(book)?;
-    check_order(book, &revisions)?;
-    check_leases(book)
+    let model = replay(history, &revisions)?;
+    check_prev_kvs(history, &model)?;
+    check_reads(history, &model)?;
+    levels::check(history)?;
+    check_order(history, &revisions)?;
+    check_leases(history)
 }
 
 /// Groups the events of the full-keyspace watcher by revision.
-fn whole_history(watcher: &Watcher, last: i64) -> Result<BTreeMap<i64, Vec<Event>>, String> {
+fn events_by_revision(watcher: &Watcher, last: i64) -> Result<BTreeMap<i64, Vec<Event>>, String> {
     let mut revisions: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
     let mut newest = 1;
-    for (moment, event) in &watcher.events {
+    for (time, event) in &watcher.events {
         let revision = kv(event).mod_revision;
         if revision != newest && revision != newest + 1 {
-            return Err(format!("{moment:?}: event at revision {revision} follows {newest}"));
+            return Err(format!("{time:?}: event at revision {revision} follows {newest}"));
         }
         newest = revision;
         revisions.entry(revision).or_default().push(event.clone());
@@ -70,22 +70,26 @@ fn is_put(event: &Event) -> bool {
 }
 
 /// Checks that the watcher received every event exactly once and in order.
-fn check_watcher(watcher: &Watcher, revisions: &BTreeMap<i64, Vec<Event>>, last: i64) -> Verdict {
+fn check_watcher(
+    watcher: &Watcher,
+    revisions: &BTreeMap<i64, Vec<Event>>,
+    last: i64,
+) -> CheckResult {
     let range = KeyRange::from_wire(watcher.key.into(), watcher.range_end.into());
-    let in_gap = |at: i64| watcher.gaps.iter().any(|(from, to)| (*from..*to).contains(&at));
+    let in_gap = |rev: i64| watcher.gaps.iter().any(|(from, to)| (*from..*to).contains(&rev));
     let expected: Vec<(i32, &KeyValue)> = (2..=last)
-        .filter(|at| !in_gap(*at))
-        .flat_map(|at| &revisions[&at])
+        .filter(|rev| !in_gap(*rev))
+        .flat_map(|rev| &revisions[&rev])
         .filter(|event| range.contains(&kv(event).key))
         .map(|event| (event.r#type, kv(event)))
         .collect();
-    let told: Vec<(i32, &KeyValue)> =
+    let actual: Vec<(i32, &KeyValue)> =
         watcher.events.iter().map(|(_, event)| (event.r#type, kv(event))).collect();
-    if let Some(at) =
-        (0..told.len().max(expected.len())).find(|at| told.get(*at) != expected.get(*at))
+    if let Some(i) =
+        (0..actual.len().max(expected.len())).find(|i| actual.get(*i) != expected.get(*i))
     {
-        let (told, expected) = (told.get(at), expected.get(at));
-        return Err(format!("watcher {}: got {told:?}, expected {expected:?}", watcher.name));
+        let (actual, expected) = (actual.get(i), expected.get(i));
+        return Err(format!("watcher {}: got {actual:?}, expected {expected:?}", watcher.name));
     }
     Ok(())
 }
@@ -95,32 +99,32 @@ struct Writes<'a> {
     /// Acknowledged writes that created a revision.
     by_revision: BTreeMap<i64, &'a Write>,
     /// Acknowledged writes that changed nothing.
-    idle: BTreeMap<i64, Vec<&'a Write>>,
+    noops: BTreeMap<i64, Vec<&'a Write>>,
     /// Writes with an unknown outcome, keyed by the value written.
     unknown: BTreeMap<Bytes, &'a Write>,
     unknown_deletes: Vec<&'a Write>,
 }
 
-fn sort_out(book: &Book) -> Result<Writes<'_>, String> {
+fn classify_writes(history: &HistoryData) -> Result<Writes<'_>, String> {
     let mut writes = Writes {
         by_revision: BTreeMap::new(),
-        idle: BTreeMap::new(),
+        noops: BTreeMap::new(),
         unknown: BTreeMap::new(),
         unknown_deletes: Vec::new(),
     };
-    for write in &book.writes {
-        match &write.fate {
-            Fate::Refused => {}
-            Fate::Unknown => match value_of(&write.operation) {
+    for write in &history.writes {
+        match &write.outcome {
+            Outcome::Fail => {}
+            Outcome::Unknown => match value_of(&write.operation) {
                 Some(value) => drop(writes.unknown.insert(value, write)),
                 None => writes.unknown_deletes.push(write),
             },
-            Fate::Done(reply, revision) if changed(reply) => {
+            Outcome::Ok(reply, revision) if changed(reply) => {
                 if let Some(other) = writes.by_revision.insert(*revision, write) {
                     return Err(format!("two writes at {revision}: {write:?} and {other:?}"));
                 }
             }
-            Fate::Done(_, revision) => writes.idle.entry(*revision).or_default().push(write),
+            Outcome::Ok(_, revision) => writes.noops.entry(*revision).or_default().push(write),
         }
     }
     Ok(writes)
@@ -151,13 +155,16 @@ fn value_of(operation: &Operation) -> Option<Bytes> {
 }
 
 /// Replays the write behind each revision on the model, comparing events and replies.
-fn replay(book: &Book, revisions: &BTreeMap<i64, Vec<Event>>) -> Result<KeySpace, String> {
-    let mut writes = sort_out(book)?;
+fn replay(
+    history: &HistoryData,
+    revisions: &BTreeMap<i64, Vec<Event>>,
+) -> Result<KeySpace, String> {
+    let mut writes = classify_writes(history)?;
     let mut model = KeySpace::new();
-    model.leases = book.leases.keys().map(|id| (*id, (1, None))).collect();
+    model.leases = history.leases.keys().map(|id| (*id, (1, None))).collect();
     for (revision, events) in revisions {
-        check_idle(&model, writes.idle.remove(&(revision - 1)))?;
-        let write = explain(&mut writes, &model, *revision, events);
+        check_noops(&model, writes.noops.remove(&(revision - 1)))?;
+        let write = find_write(&mut writes, &model, *revision, events);
         let operation = match write {
             Some(write) => write.operation.clone(),
             None => expiry(events, &model, *revision)?,
@@ -169,24 +176,24 @@ fn replay(book: &Book, revisions: &BTreeMap<i64, Vec<Event>>) -> Result<KeySpace
             return Err(format!("{operation:?} does not explain revision {revision}: {events:?}"));
         }
         check_events(&model, *revision, events)?;
-        if let Some(Write { fate: Fate::Done(told, _), .. }) = write
-            && *told != reply
+        if let Some(Write { outcome: Outcome::Ok(actual, _), .. }) = write
+            && *actual != reply
         {
-            return Err(format!("{operation:?} at {revision}: got {told:?}, want {reply:?}"));
+            return Err(format!("{operation:?} at {revision}: got {actual:?}, want {reply:?}"));
         }
     }
-    check_idle(&model, writes.idle.remove(&model.revision()))?;
+    check_noops(&model, writes.noops.remove(&model.revision()))?;
     if let Some((revision, write)) = writes.by_revision.pop_first() {
         return Err(format!("lost acknowledged write: {write:?} at {revision}"));
     }
-    match writes.idle.pop_first() {
+    match writes.noops.pop_first() {
         Some((revision, writes)) => Err(format!("{writes:?} at nonexistent revision {revision}")),
         None => Ok(model),
     }
 }
 
 /// Returns the write that created `revision`, or `None` for a lease expiry.
-fn explain<'a>(
+fn find_write<'a>(
     writes: &mut Writes<'a>,
     model: &KeySpace,
     revision: i64,
@@ -199,12 +206,12 @@ fn explain<'a>(
         return writes.unknown.remove(&kv(put).value);
     }
     let explains = |write: &&Write| {
-        let mut attempt = model.clone();
-        let _ = attempt.apply(&write.operation);
-        attempt.revision() == revision && check_events(&attempt, revision, events).is_ok()
+        let mut scratch = model.clone();
+        let _ = scratch.apply(&write.operation);
+        scratch.revision() == revision && check_events(&scratch, revision, events).is_ok()
     };
-    let found = writes.unknown_deletes.iter().position(explains)?;
-    Some(writes.unknown_deletes.remove(found))
+    let index = writes.unknown_deletes.iter().position(explains)?;
+    Some(writes.unknown_deletes.remove(index))
 }
 
 /// Returns the delete equivalent to a lease expiry. Each lease has at most one key in this
@@ -225,46 +232,46 @@ fn expiry(events: &[Event], model: &KeySpace, revision: i64) -> Result<Operation
 }
 
 /// Checks acknowledged no-op writes against the model at the revision they returned.
-fn check_idle(model: &KeySpace, writes: Option<Vec<&Write>>) -> Verdict {
+fn check_noops(model: &KeySpace, writes: Option<Vec<&Write>>) -> CheckResult {
     for write in writes.into_iter().flatten() {
-        let mut attempt = model.clone();
-        let reply = attempt.apply(&write.operation);
-        let Fate::Done(told, revision) = &write.fate else { continue };
-        if reply.as_ref() != Ok(told) || attempt.revision() != *revision {
+        let mut scratch = model.clone();
+        let reply = scratch.apply(&write.operation);
+        let Outcome::Ok(actual, revision) = &write.outcome else { continue };
+        if reply.as_ref() != Ok(actual) || scratch.revision() != *revision {
             return Err(format!("{write:?}: expected {reply:?}"));
         }
     }
     Ok(())
 }
 
-fn check_events(model: &KeySpace, revision: i64, events: &[Event]) -> Verdict {
+fn check_events(model: &KeySpace, revision: i64, events: &[Event]) -> CheckResult {
     let (before, after) = (model.at(revision - 1), model.at(revision));
-    let gone: BTreeSet<&Bytes> = before.keys().filter(|key| !after.contains_key(*key)).collect();
+    let removed: BTreeSet<&Bytes> = before.keys().filter(|key| !after.contains_key(*key)).collect();
     let put: Vec<&KeyValue> = after.values().filter(|kv| kv.mod_revision == revision).collect();
-    let mut told_put: Vec<&KeyValue> = events.iter().filter(|it| is_put(it)).map(kv).collect();
-    told_put.sort_by(|one, other| one.key.cmp(&other.key));
+    let mut actual_put: Vec<&KeyValue> = events.iter().filter(|e| is_put(e)).map(kv).collect();
+    actual_put.sort_by(|a, b| a.key.cmp(&b.key));
     let deleted = || events.iter().filter(|event| !is_put(event)).map(|event| &kv(event).key);
-    let told_gone: BTreeSet<&Bytes> = deleted().collect();
-    match put == told_put && gone == told_gone && deleted().count() == gone.len() {
+    let actual_removed: BTreeSet<&Bytes> = deleted().collect();
+    match put == actual_put && removed == actual_removed && deleted().count() == removed.len() {
         true => Ok(()),
-        false => Err(format!("revision {revision}: got {events:?}, want {put:?}, del {gone:?}")),
+        false => Err(format!("revision {revision}: got {events:?}, want {put:?}, del {removed:?}")),
     }
 }
 
 /// Checks `prev_kv` of every event that has one.
-fn check_previous(book: &Book, model: &KeySpace) -> Verdict {
-    for (_, event) in book.watchers.iter().flat_map(|watcher| &watcher.events) {
-        let Some(told) = &event.prev_kv else { continue };
+fn check_prev_kvs(history: &HistoryData, model: &KeySpace) -> CheckResult {
+    for (_, event) in history.watchers.iter().flat_map(|watcher| &watcher.events) {
+        let Some(actual) = &event.prev_kv else { continue };
         let before = model.at(kv(event).mod_revision - 1).get(&kv(event).key);
-        if before != Some(told) {
+        if before != Some(actual) {
             return Err(format!("{event:?}: expected prev_kv {before:?}"));
         }
     }
     Ok(())
 }
 
-fn check_reads(book: &Book, model: &KeySpace) -> Verdict {
-    for read in &book.reads {
+fn check_reads(history: &HistoryData, model: &KeySpace) -> CheckResult {
+    for read in &history.reads {
         if read.revision > model.revision() {
             return Err(format!("{read:?} observed a nonexistent revision"));
         }
@@ -280,65 +287,65 @@ fn check_reads(book: &Book, model: &KeySpace) -> Verdict {
 
 /// Checks real-time order: an operation that starts after a client observed a revision must not be
 /// ordered before that revision.
-fn check_order(book: &Book, revisions: &BTreeMap<i64, Vec<Event>>) -> Verdict {
-    let mut known: Vec<(u64, i64)> = Vec::new();
-    let done = |write: &Write| match write.fate {
-        Fate::Done(_, revision) => Some((write.ended.order, revision)),
-        Fate::Refused | Fate::Unknown => None,
+fn check_order(history: &HistoryData, revisions: &BTreeMap<i64, Vec<Event>>) -> CheckResult {
+    let mut observed: Vec<(u64, i64)> = Vec::new();
+    let acked = |write: &Write| match write.outcome {
+        Outcome::Ok(_, revision) => Some((write.completed.seq, revision)),
+        Outcome::Fail | Outcome::Unknown => None,
     };
-    known.extend(book.writes.iter().filter_map(done));
-    known.extend(book.reads.iter().map(|read| (read.ended.order, read.revision)));
-    let told = book.watchers.iter().flat_map(|watcher| &watcher.events);
-    known.extend(told.map(|(moment, event)| (moment.order, kv(event).mod_revision)));
-    known.sort_unstable();
+    observed.extend(history.writes.iter().filter_map(acked));
+    observed.extend(history.reads.iter().map(|read| (read.completed.seq, read.revision)));
+    let events = history.watchers.iter().flat_map(|watcher| &watcher.events);
+    observed.extend(events.map(|(time, event)| (time.seq, kv(event).mod_revision)));
+    observed.sort_unstable();
     let mut newest = 0;
-    for (_, revision) in &mut known {
+    for (_, revision) in &mut observed {
         newest = newest.max(*revision);
         *revision = newest;
     }
-    let before = |moment: Moment| {
-        let count = known.partition_point(|(order, _)| *order < moment.order);
-        count.checked_sub(1).map_or(1, |at| known[at].1)
+    let before = |time: Timestamp| {
+        let count = observed.partition_point(|(order, _)| *order < time.seq);
+        count.checked_sub(1).map_or(1, |i| observed[i].1)
     };
-    for read in &book.reads {
-        let known = before(read.began);
-        if read.freshness == Freshness::Linearizable && read.revision < known {
-            return Err(format!("stale read: {known} was observed before {read:?}"));
+    for read in &history.reads {
+        let observed = before(read.invoked);
+        if read.freshness == Freshness::Linearizable && read.revision < observed {
+            return Err(format!("stale read: {observed} was observed before {read:?}"));
         }
     }
     let value_at = revisions.iter().flat_map(|(revision, events)| {
-        events.iter().filter(|it| is_put(it)).map(|event| (kv(event).value.clone(), *revision))
+        events.iter().filter(|e| is_put(e)).map(|event| (kv(event).value.clone(), *revision))
     });
     let value_at: BTreeMap<Bytes, i64> = value_at.collect();
-    for write in &book.writes {
-        let (revision, is_new) = match &write.fate {
-            Fate::Done(reply, revision) => (Some(*revision), changed(reply)),
-            Fate::Refused => (None, false),
-            Fate::Unknown => {
+    for write in &history.writes {
+        let (revision, is_new) = match &write.outcome {
+            Outcome::Ok(reply, revision) => (Some(*revision), changed(reply)),
+            Outcome::Fail => (None, false),
+            Outcome::Unknown => {
                 let value = value_of(&write.operation);
                 (value.and_then(|value| value_at.get(&value).copied()), true)
             }
         };
-        let known = before(write.began);
-        if revision.is_some_and(|it| it < known || is_new && it == known) {
-            return Err(format!("{known} was observed before {write:?} at {revision:?}"));
+        let observed = before(write.invoked);
+        if revision.is_some_and(|rev| rev < observed || is_new && rev == observed) {
+            return Err(format!("{observed} was observed before {write:?} at {revision:?}"));
         }
     }
-    check_members(book)
+    check_monotonic_reads(history)
 }
 
 /// Checks that reads from one member are monotonic between restarts.
-fn check_members(book: &Book) -> Verdict {
+fn check_monotonic_reads(history: &HistoryData) -> CheckResult {
     let mut by_member: BTreeMap<(usize, u64), Vec<_>> = BTreeMap::new();
-    for read in &book.reads {
+    for read in &history.reads {
         by_member.entry(read.member).or_default().push(read);
     }
     for reads in by_member.values_mut() {
-        reads.sort_by_key(|read| read.ended.order);
-        for (at, read) in reads.iter().enumerate() {
-            let earlier = reads[..at].iter().take_while(|it| it.ended.order < read.began.order);
+        reads.sort_by_key(|read| read.completed.seq);
+        for (i, read) in reads.iter().enumerate() {
+            let earlier = reads[..i].iter().take_while(|r| r.completed.seq < read.invoked.seq);
             if let Some(newer) =
-                earlier.max_by_key(|it| it.revision).filter(|it| it.revision > read.revision)
+                earlier.max_by_key(|r| r.revision).filter(|r| r.revision > read.revision)
             {
                 return Err(format!("non-monotonic read: {newer:?}, then {read:?}"));
             }
@@ -348,22 +355,22 @@ fn check_members(book: &Book) -> Verdict {
 }
 
 /// Checks that no lease expired within its TTL of the last acknowledged renewal.
-fn check_leases(book: &Book) -> Verdict {
-    let all = &book.watchers[0];
-    let mut gone: BTreeMap<i64, u64> = BTreeMap::new();
-    for (id, lease) in &book.leases {
-        gone.extend(lease.gone.map(|at| (*id, at)));
+fn check_leases(history: &HistoryData) -> CheckResult {
+    let all = &history.watchers[0];
+    let mut expired: BTreeMap<i64, u64> = BTreeMap::new();
+    for (id, lease) in &history.leases {
+        expired.extend(lease.expired_at.map(|at| (*id, at)));
     }
-    for (moment, event) in &all.events {
+    for (time, event) in &all.events {
         let key = String::from_utf8_lossy(&kv(event).key).into_owned();
         let id = key.strip_prefix("lease/").and_then(|id| id.parse::<i64>().ok());
         if let Some(id) = id.filter(|_| !is_put(event)) {
-            let seen = gone.entry(id).or_insert(moment.ms);
-            *seen = (*seen).min(moment.ms);
+            let seen = expired.entry(id).or_insert(time.ms);
+            *seen = (*seen).min(time.ms);
         }
     }
-    for (id, at) in gone {
-        let lease = &book.leases[&id];
+    for (id, at) in expired {
+        let lease = &history.leases[&id];
         let newest = lease.renewed.iter().copied().max();
         if newest.is_some_and(|newest| at + CLOCK_SLACK_MS < newest + lease.ttl_ms) {
             return Err(format!("lease {id} expired early at {at}: {lease:?}"));

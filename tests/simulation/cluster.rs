@@ -16,106 +16,102 @@ use std::{
 
 use super::{
     coverage::Coverage,
-    machine::{Broken, VOTERS, WITH_A_WITNESS},
-    mutants::Lie,
-    world::{Finding, Report, join, run},
+    machine::{Bug, VOTERS, WITH_WITNESS},
+    mutants::Forgery,
+    world::{Failure, Report, join, run},
 };
 
 /// Small sample for regular test runs. `make simulate` runs thousands.
 const SEEDS: u64 = 16;
-const SEEDS_WITH_A_WITNESS: u64 = 8;
-const SEEDS_WITH_A_JOIN: u64 = 8;
+const WITNESS_SEEDS: u64 = 8;
+const JOIN_SEEDS: u64 = 8;
 
 /// Runs one seed.
-type Run = fn(u64) -> Result<Report, Finding>;
+type RunFn = fn(u64) -> Result<Report, Failure>;
 
 /// Number of trailing trace lines printed on failure. Rerun the seed for the full trace.
-const LINES_SHOWN: usize = 30;
+const TRACE_TAIL_LINES: usize = 30;
 
-fn number(variable: &str) -> Option<u64> {
-    let value = env::var(variable).ok().filter(|value| !value.is_empty())?;
-    Some(value.parse().unwrap_or_else(|_| panic!("{variable}={value} is not a number")))
+fn env_u64(name: &str) -> Option<u64> {
+    let value = env::var(name).ok().filter(|value| !value.is_empty())?;
+    Some(value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a number")))
 }
 
 /// Runs seeds on all cores until one fails. Returns per-seed coverage and the failures.
-fn run_all(run: Run, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Finding)>) {
-    let (next, covered, findings) =
+fn run_all(run: RunFn, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Failure)>) {
+    let (next, covered, failures) =
         (AtomicU64::new(from), Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     let threads = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                while findings.lock().unwrap().is_empty() {
+                while failures.lock().unwrap().is_empty() {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     if seed >= from + count {
                         return;
                     }
                     match run(seed) {
                         Ok(report) => covered.lock().unwrap().push(report.coverage),
-                        Err(finding) => findings.lock().unwrap().push((seed, finding)),
+                        Err(failure) => failures.lock().unwrap().push((seed, failure)),
                     }
                 }
             });
         }
     });
-    (covered.into_inner().unwrap(), findings.into_inner().unwrap())
+    (covered.into_inner().unwrap(), failures.into_inner().unwrap())
 }
 
-fn show(seed: u64, finding: &Finding) {
-    let skipped = finding.trace.len().saturating_sub(LINES_SHOWN);
-    for line in &finding.trace[skipped..] {
+fn print_failure(seed: u64, failure: &Failure) {
+    let skipped = failure.trace.len().saturating_sub(TRACE_TAIL_LINES);
+    for line in &failure.trace[skipped..] {
         eprintln!("{line}");
     }
-    eprintln!("seed {seed}: {}", finding.what);
+    eprintln!("seed {seed}: {}", failure.message);
     eprintln!("for the full trace: make simulate SEED={seed} (and WITNESS=1 or JOIN=1)");
 }
 
 #[test]
-fn three_members_under_faults_keep_every_promise() {
-    check_promises(|seed| run(seed, VOTERS, Broken::Not), SEEDS);
+fn invariants_hold_with_three_members() {
+    check_invariants(|seed| run(seed, VOTERS, Bug::None), SEEDS);
 }
 
 #[test]
-fn a_member_that_joins_again_under_faults_keeps_every_promise() {
-    check_promises(join::run, SEEDS_WITH_A_JOIN);
+fn invariants_hold_with_rejoin() {
+    check_invariants(join::run, JOIN_SEEDS);
 }
 
 #[test]
-fn a_witness_among_members_under_faults_keeps_every_promise() {
-    let total = check_promises(|seed| run(seed, WITH_A_WITNESS, Broken::Not), SEEDS_WITH_A_WITNESS);
-    assert!(total.is_none_or(|total| total.terms_lent > 0), "the witness's log was never used");
+fn invariants_hold_with_witness() {
+    let total = check_invariants(|seed| run(seed, WITH_WITNESS, Bug::None), WITNESS_SEEDS);
+    assert!(total.is_none_or(|total| total.witness_terms > 0), "the witness's log was never used");
 }
 
 /// Runs the seeds and returns their total coverage, or `None` in single-seed mode.
-fn check_promises(run: Run, seeds: u64) -> Option<Coverage> {
-    if let Some(seed) = number("ORRERY_SIM_SEED") {
+fn check_invariants(run: RunFn, seeds: u64) -> Option<Coverage> {
+    if let Some(seed) = env_u64("ORRERY_SIM_SEED") {
         if let Ok(filter) = env::var("ORRERY_SIM_LOG") {
             let log = tracing_subscriber::fmt().with_env_filter(filter).without_time();
             log.with_ansi(false).init();
         }
         let (trace, end) = match run(seed) {
             Ok(report) => (report.trace, Ok(report.coverage)),
-            Err(finding) => (finding.trace, Err(finding.what)),
+            Err(failure) => (failure.trace, Err(failure.message)),
         };
         trace.iter().for_each(|line| eprintln!("{line}"));
         eprintln!("{:?}", end.unwrap());
         return None;
     }
-    let count = number("ORRERY_SIM_SEEDS").unwrap_or(seeds);
-    let from = number("ORRERY_SIM_FROM").unwrap_or(1);
-    let begin = Instant::now();
-    let (covered, findings) = run_all(run, from, count);
-    for (seed, finding) in &findings {
-        show(*seed, finding);
+    let count = env_u64("ORRERY_SIM_SEEDS").unwrap_or(seeds);
+    let from = env_u64("ORRERY_SIM_FROM").unwrap_or(1);
+    let start = Instant::now();
+    let (covered, failures) = run_all(run, from, count);
+    for (seed, failure) in &failures {
+        print_failure(*seed, failure);
     }
-    let total = covered.iter().copied().reduce(Coverage::plus).unwrap_or_default();
+    let total = covered.iter().copied().reduce(Coverage::merge).unwrap_or_default();
     let effective = covered.iter().filter(|coverage| coverage.is_effective()).count();
-    eprintln!(
-        "{} seeds in {:?}, {effective} effective: {total:?}",
-        covered.len(),
-        begin.elapsed()
-    );
-    let seeds: Vec<u64> = findings.iter().map(|(seed, _)| *seed).collect();
+    eprintln!("{} seeds in {:?}, {effective} effective: {total:?}", covered.len(), start.elapsed());
+    let seeds: Vec<u64> = failures.iter().map(|(seed, _)| *seed).collect();
     assert!(seeds.is_empty(), "failed seeds: {seeds:?}");
     assert!(effective * 4 >= covered.len() * 3, "too few effective runs");
     assert!(total.cancelled > 0, "no call was cancelled");
@@ -123,7 +119,7 @@ fn check_promises(run: Run, seeds: u64) -> Option<Coverage> {
 }
 
 #[test]
-fn a_seed_replays_exactly() {
+fn seed_replays_exactly() {
     check_replays(1..=2);
 }
 
@@ -136,128 +132,128 @@ fn more_seeds_replay_exactly() {
 #[track_caller]
 fn check_replays(seeds: RangeInclusive<u64>) {
     for seed in seeds {
-        let (one, other) = (run(seed, VOTERS, Broken::Not), run(seed, VOTERS, Broken::Not));
-        let (one, other) = (trace(&one), trace(&other));
-        let differs = one.iter().zip(other).position(|(one, other)| one != other);
-        if let Some(at) = differs {
-            panic!("seed {seed} differs: {} and {}", one[at], other[at]);
+        let (a, b) = (run(seed, VOTERS, Bug::None), run(seed, VOTERS, Bug::None));
+        let (a, b) = (trace(&a), trace(&b));
+        let mismatch = a.iter().zip(b).position(|(a, b)| a != b);
+        if let Some(at) = mismatch {
+            panic!("seed {seed} differs: {} and {}", a[at], b[at]);
         }
-        assert_eq!(one.len(), other.len(), "seed {seed}");
+        assert_eq!(a.len(), b.len(), "seed {seed}");
     }
 }
 
-fn trace(outcome: &Result<Report, Finding>) -> &[String] {
+fn trace(outcome: &Result<Report, Failure>) -> &[String] {
     match outcome {
         Ok(report) => &report.trace,
-        Err(finding) => &finding.trace,
+        Err(failure) => &failure.trace,
     }
 }
 
 /// Asserts that one of the first `seeds` seeds detects the injected bug.
 #[track_caller]
-fn check_found(broken: Broken, seeds: u64) {
-    check_found_by(broken, seeds, "");
+fn assert_detected(bug: Bug, seeds: u64) {
+    assert_detected_by(bug, seeds, "");
 }
 
 /// Like [`assert_detected`], but the failure message must start with `prefix`.
 #[track_caller]
-fn check_found_by(broken: Broken, seeds: u64, words: &str) {
+fn assert_detected_by(bug: Bug, seeds: u64, prefix: &str) {
     for seed in 1..=seeds {
-        if let Err(finding) = run(seed, VOTERS, broken)
-            && finding.what.starts_with(words)
+        if let Err(failure) = run(seed, VOTERS, bug)
+            && failure.message.starts_with(prefix)
         {
-            eprintln!("{broken:?} detected by seed {seed}: {:.300}", finding.what);
+            eprintln!("{bug:?} detected by seed {seed}: {:.300}", failure.message);
             return;
         }
     }
-    panic!("{broken:?} not detected in {seeds} seeds");
+    panic!("{bug:?} not detected in {seeds} seeds");
 }
 
 #[test]
-fn a_member_that_forgets_its_vote_is_found() {
-    check_found(Broken::VoteForgotten, 20);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_leader_that_asks_no_quorum_is_found() {
-    check_found(Broken::Flattered(Lie::Stored), 20);
+fn detects_lost_vote() {
+    assert_detected(Bug::LostVote, 20);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_successor_that_asks_nobody_is_found() {
-    check_found(Broken::Flattered(Lie::Elected), 60);
+fn detects_commit_without_quorum() {
+    assert_detected(Bug::Forged(Forgery::AppendAck), 20);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_leader_that_reads_unconfirmed_is_found() {
-    check_found(Broken::Flattered(Lie::Confirmed), 60);
+fn detects_election_without_votes() {
+    assert_detected(Bug::Forged(Forgery::Vote), 60);
 }
 
 #[test]
-fn a_log_that_is_not_synced_is_found() {
-    check_found(Broken::NoSync, 20);
+#[ignore = "long"]
+fn detects_unconfirmed_read_index() {
+    assert_detected(Bug::Forged(Forgery::Leadership), 60);
 }
 
 #[test]
-fn a_leader_that_mistakes_where_a_log_ends_is_found() {
-    check_found(Broken::Flattered(Lie::Complete), 60);
+fn detects_missing_fsync() {
+    assert_detected(Bug::NoSync, 20);
 }
 
 #[test]
-fn a_round_that_is_answered_with_what_was_true_before_it_is_found_by_bounded_reads() {
-    check_found_by(Broken::Flattered(Lie::Echoed), 20, "too old:");
+fn detects_wrong_follower_log_end() {
+    assert_detected(Bug::Forged(Forgery::LastLogId), 60);
+}
+
+#[test]
+fn bounded_reads_detect_stale_read_index() {
+    assert_detected_by(Bug::Forged(Forgery::ReadIndex), 20, "too old:");
 }
 
 /// Failpoints are process-wide, so run this test and the following ones alone, e.g. `cargo test
 /// --test simulation -- --ignored late_timestamp`.
 #[test]
 #[ignore = "sets a process-wide failpoint"]
-fn a_beacon_that_stamps_rounds_late_is_found_by_bounded_reads() {
+fn bounded_reads_detect_late_timestamp() {
     fail::cfg("freshness-stamped-late", "return").unwrap();
-    check_found_by(Broken::Not, 100, "too old:");
+    assert_detected_by(Bug::None, 100, "too old:");
 }
 
 #[test]
 #[ignore = "sets a process-wide failpoint"]
-fn a_newer_command_that_a_member_does_not_know_is_found() {
+fn detects_unsupported_command_format() {
     fail::cfg("format-not-asked", "return").unwrap();
-    check_found(Broken::Not, 20);
+    assert_detected(Bug::None, 20);
 }
 
 #[test]
 #[ignore = "sets a process-wide failpoint"]
-fn a_raft_that_starts_anew_without_its_vote_is_found() {
+fn detects_vote_lost_on_raft_restart() {
     fail::cfg("vote-not-read", "return").unwrap();
-    check_found(Broken::WhereRaftRestarts, 100);
+    assert_detected(Bug::OnRaftRestart, 100);
 }
 
 #[test]
 #[ignore = "sets a process-wide failpoint"]
-fn a_lost_write_that_is_proposed_again_at_once_is_found() {
+fn detects_premature_proposal_retry() {
     fail::cfg("lost-proposals-repeated", "return").unwrap();
-    check_found(Broken::Not, 100);
+    assert_detected(Bug::None, 100);
 }
 
 #[test]
 #[ignore = "sets a process-wide failpoint"]
-fn a_count_that_misses_deletions_is_found() {
+fn detects_key_count_missing_deletes() {
     fail::cfg("deletions-not-counted", "return").unwrap();
-    check_found(Broken::Not, 20);
+    assert_detected(Bug::None, 20);
 }
 
 #[test]
 #[ignore = "sets a process-wide failpoint"]
-fn an_outdated_newest_version_is_found() {
+fn detects_stale_latest_version_cache() {
     fail::cfg("newest-not-replaced", "return").unwrap();
-    check_found(Broken::Not, 20);
+    assert_detected(Bug::None, 20);
 }
 
 #[test]
 #[ignore = "sets a process-wide failpoint"]
-fn a_compaction_that_leaves_versions_in_the_index_is_found() {
+fn detects_versions_left_by_compaction() {
     fail::cfg("replaced-versions-stay", "return").unwrap();
-    check_found(Broken::Not, 20);
+    assert_detected(Bug::None, 20);
 }

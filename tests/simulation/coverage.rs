@@ -2,7 +2,7 @@
 
 use server::node::Freshness;
 
-use super::history::{Book, Fate};
+use super::history::{HistoryData, Outcome};
 
 /// Counts of the operations and faults in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,19 +15,19 @@ pub(crate) struct Coverage {
     pub sessions: u64,
     pub terms_led: u64,
     /// Subset of `terms_led` in which a witness was leader.
-    pub terms_lent: u64,
+    pub witness_terms: u64,
     pub kills: u64,
     pub power_losses: u64,
     pub torn_writes: u64,
-    pub cuts: u64,
+    pub partitions: u64,
     pub pauses: u64,
-    pub slowed: u64,
+    pub slow_links: u64,
     pub transfers: u64,
-    pub retimed: u64,
+    pub raft_restarts: u64,
     pub compactions: u64,
     pub snapshots: u64,
     /// Runs in which all members became ready for a newer format.
-    pub raised: u64,
+    pub upgrades: u64,
     pub watchers_resumed: u64,
     pub watch_gaps: u64,
     pub leases_renewed: u64,
@@ -41,30 +41,30 @@ impl Coverage {
     }
 
     /// Fills in the counters derived from the client history.
-    pub(crate) fn with(self, book: &Book) -> Coverage {
-        let count = |number: usize| number as u64;
-        let fates = |wanted: fn(&Fate) -> bool| {
-            count(book.writes.iter().filter(|write| wanted(&write.fate)).count())
+    pub(crate) fn with_history(self, history: &HistoryData) -> Coverage {
+        let count = |n: usize| n as u64;
+        let writes = |pred: fn(&Outcome) -> bool| {
+            count(history.writes.iter().filter(|write| pred(&write.outcome)).count())
         };
-        let reads = |wanted: fn(&Freshness) -> bool| {
-            count(book.reads.iter().filter(|read| wanted(&read.freshness)).count())
+        let reads = |pred: fn(&Freshness) -> bool| {
+            count(history.reads.iter().filter(|read| pred(&read.freshness)).count())
         };
         Coverage {
-            acknowledged: fates(|fate| matches!(fate, Fate::Done(..))),
-            unknown: fates(|fate| matches!(fate, Fate::Unknown)),
-            cancelled: book.cancelled,
-            reads: count(book.reads.len()),
+            acknowledged: writes(|outcome| matches!(outcome, Outcome::Ok(..))),
+            unknown: writes(|outcome| matches!(outcome, Outcome::Unknown)),
+            cancelled: history.cancelled,
+            reads: count(history.reads.len()),
             bounded: reads(|freshness| matches!(freshness, Freshness::Within(_))),
             sessions: reads(|freshness| matches!(freshness, Freshness::AtLeast(_))),
-            watchers_resumed: book.watchers.iter().map(|watcher| watcher.resumed).sum(),
-            watch_gaps: book.watchers.iter().map(|watcher| count(watcher.gaps.len())).sum(),
-            leases_renewed: book.leases.values().map(|lease| count(lease.renewed.len())).sum(),
-            leases_expired: count(book.watchers[0].expiries()),
+            watchers_resumed: history.watchers.iter().map(|watcher| watcher.resumed).sum(),
+            watch_gaps: history.watchers.iter().map(|watcher| count(watcher.gaps.len())).sum(),
+            leases_renewed: history.leases.values().map(|lease| count(lease.renewed.len())).sum(),
+            leases_expired: count(history.watchers[0].expiries()),
             ..self
         }
     }
 
-    pub(crate) fn plus(self, other: Coverage) -> Coverage {
+    pub(crate) fn merge(self, other: Coverage) -> Coverage {
         Coverage {
             acknowledged: self.acknowledged + other.acknowledged,
             unknown: self.unknown + other.unknown,
@@ -73,18 +73,18 @@ impl Coverage {
             bounded: self.bounded + other.bounded,
             sessions: self.sessions + other.sessions,
             terms_led: self.terms_led + other.terms_led,
-            terms_lent: self.terms_lent + other.terms_lent,
+            witness_terms: self.witness_terms + other.witness_terms,
             kills: self.kills + other.kills,
             power_losses: self.power_losses + other.power_losses,
             torn_writes: self.torn_writes + other.torn_writes,
-            cuts: self.cuts + other.cuts,
+            partitions: self.partitions + other.partitions,
             pauses: self.pauses + other.pauses,
-            slowed: self.slowed + other.slowed,
+            slow_links: self.slow_links + other.slow_links,
             transfers: self.transfers + other.transfers,
-            retimed: self.retimed + other.retimed,
+            raft_restarts: self.raft_restarts + other.raft_restarts,
             compactions: self.compactions + other.compactions,
             snapshots: self.snapshots + other.snapshots,
-            raised: self.raised + other.raised,
+            upgrades: self.upgrades + other.upgrades,
             watchers_resumed: self.watchers_resumed + other.watchers_resumed,
             watch_gaps: self.watch_gaps + other.watch_gaps,
             leases_renewed: self.leases_renewed + other.leases_renewed,

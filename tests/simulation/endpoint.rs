@@ -17,12 +17,12 @@ use base::{
     },
     types::{LeaseId, MemberId, Revision},
 };
-use server::node::{self, Caller, Freshness, Node, Serves, Who};
+use server::node::{self, Caller, Freshness, Node, PresentedCredentials, ServingMode};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of requests queued while a member is paused. Further requests are rejected.
-const QUEUED: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
@@ -54,10 +54,10 @@ pub(crate) enum Reply {
     Range(RangeResponse, i64),
     Done,
     /// TTL in seconds, or `None` if the lease does not exist.
-    KeptAlive(Option<i64>),
+    KeepAlive(Option<i64>),
     /// Whether the lease exists.
     TimeToLive(bool),
-    Watching(Responses),
+    Watch(WatchStream),
     Summary(Summary),
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Summary {
 
 /// Error returned by a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum CallError {
     /// The request did not reach the member.
     Closed,
     /// The member crashed or timed out. The outcome is unknown.
@@ -84,13 +84,13 @@ pub(crate) enum Trouble {
     Error(node::Error),
 }
 
-impl Trouble {
+impl CallError {
     /// Returns whether the request definitely did not and will not take effect.
     pub(crate) fn is_definite(&self) -> bool {
         match self {
-            Trouble::Closed => true,
-            Trouble::Lost | Trouble::Cancelled => false,
-            Trouble::Error(error) => matches!(
+            CallError::Closed => true,
+            CallError::Lost | CallError::Cancelled => false,
+            CallError::Error(error) => matches!(
                 error,
                 node::Error::Rejected(_)
                     | node::Error::TooManyRequests
@@ -100,96 +100,92 @@ impl Trouble {
     }
 }
 
-type Answer = oneshot::Sender<Result<Reply, Trouble>>;
+type ReplySender = oneshot::Sender<Result<Reply, CallError>>;
 
 /// Server side of an [`Endpoint`].
 pub(crate) struct Requests {
-    received: mpsc::Receiver<(Request, Answer)>,
+    rx: mpsc::Receiver<(Request, ReplySender)>,
     closed: CancellationToken,
 }
 
 /// Stream of watch responses. Ends when the member stops.
 #[derive(Debug)]
-pub(crate) struct Responses {
-    received: mpsc::Receiver<WatchResponse>,
+pub(crate) struct WatchStream {
+    rx: mpsc::Receiver<WatchResponse>,
     closed: CancellationToken,
 }
 
-impl Responses {
+impl WatchStream {
     pub(crate) async fn recv(&mut self) -> Option<WatchResponse> {
-        let response = self.closed.run_until_cancelled(self.received.recv()).await;
+        let response = self.closed.run_until_cancelled(self.rx.recv()).await;
         response.flatten()
     }
 }
 
 /// Client handle to one member, valid across restarts. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Door(Arc<Mutex<Option<Open>>>);
+pub(crate) struct Endpoint(Arc<Mutex<Option<Connection>>>);
 
-struct Open {
-    requests: mpsc::Sender<(Request, Answer)>,
+struct Connection {
+    requests: mpsc::Sender<(Request, ReplySender)>,
     closed: CancellationToken,
 }
 
-impl Door {
+impl Endpoint {
     /// Opens the endpoint until `closed` is cancelled. For determinism, pending calls then fail in
     /// request order rather than in the order the member's tasks are dropped.
     pub(crate) fn open(&self, closed: CancellationToken) -> Requests {
-        let (requests, received) = mpsc::channel(QUEUED);
-        *self.0.lock().unwrap() = Some(Open { requests, closed: closed.clone() });
-        Requests { received, closed }
+        let (requests, rx) = mpsc::channel(QUEUE_CAPACITY);
+        *self.0.lock().unwrap() = Some(Connection { requests, closed: closed.clone() });
+        Requests { rx, closed }
     }
 
-    pub(crate) async fn call(&self, request: Request) -> Result<Reply, Trouble> {
-        let (sender, answer) = oneshot::channel();
+    pub(crate) async fn call(&self, request: Request) -> Result<Reply, CallError> {
+        let (tx, rx) = oneshot::channel();
         let closed = {
-            let door = self.0.lock().unwrap();
-            let door = door.as_ref().filter(|it| !it.closed.is_cancelled());
-            let door = door.ok_or(Trouble::Closed)?;
-            door.requests.try_send((request, sender)).map_err(|_| Trouble::Closed)?;
-            door.closed.clone()
+            let conn = self.0.lock().unwrap();
+            let conn = conn.as_ref().filter(|conn| !conn.closed.is_cancelled());
+            let conn = conn.ok_or(CallError::Closed)?;
+            conn.requests.try_send((request, tx)).map_err(|_| CallError::Closed)?;
+            conn.closed.clone()
         };
         tokio::select! {
             biased;
-            () = closed.cancelled() => Err(Trouble::Lost),
-            answer = answer => answer.unwrap_or(Err(Trouble::Lost)),
+            () = closed.cancelled() => Err(CallError::Lost),
+            reply = rx => reply.unwrap_or(Err(CallError::Lost)),
         }
     }
 }
 
 /// Serves requests on the member's runtime, one task each. A witness rejects all requests.
 pub(crate) async fn serve(node: Node, mut requests: Requests) {
-    while let Some((request, answer)) = requests.received.recv().await {
-        if node.status.serves() == Serves::Nobody {
-            let _ = answer.send(Err(Trouble::Closed));
+    while let Some((request, tx)) = requests.rx.recv().await {
+        if node.status.serving_mode() == ServingMode::Witness {
+            let _ = tx.send(Err(CallError::Closed));
             continue;
         }
         let (node, closed) = (node.clone(), requests.closed.clone());
         tokio::spawn(async move {
-            let (waits, request) = match request {
-                Request::Cancelled(waits, request) => (waits, *request),
+            let (polls, request) = match request {
+                Request::Cancelled(polls, request) => (polls, *request),
                 request => (u32::MAX, request),
             };
-            let reply = cancelled_at(waits, handle(&node, request, closed)).await;
-            let _ = answer.send(reply);
+            let reply = cancel_after(polls, handle(&node, request, closed)).await;
+            let _ = tx.send(reply);
         });
     }
 }
 
 /// Drops `call` at its n-th pending poll. These are the only points where a future can be dropped.
-async fn cancelled_at(
-    mut waits: u32,
+async fn cancel_after(
+    mut polls: u32,
     call: impl Future<Output = Result<Reply, node::Error>>,
-) -> Result<Reply, Trouble> {
+) -> Result<Reply, CallError> {
     let mut call = Box::pin(call);
-    poll_fn(|context| {
-        let polled = call.as_mut().poll(context).map_err(Trouble::Error);
-        waits = waits.saturating_sub(1);
-        if polled.is_pending() && waits == 0 {
-            Poll::Ready(Err(Trouble::Cancelled))
-        } else {
-            polled
-        }
+    poll_fn(|cx| {
+        let poll = call.as_mut().poll(cx).map_err(CallError::Error);
+        polls = polls.saturating_sub(1);
+        if poll.is_pending() && polls == 0 { Poll::Ready(Err(CallError::Cancelled)) } else { poll }
     })
     .await
 }
@@ -199,18 +195,18 @@ async fn handle(
     request: Request,
     closed: CancellationToken,
 ) -> Result<Reply, node::Error> {
-    let (caller, who) = (Caller::default(), &Who::default());
+    let (caller, creds) = (Caller::default(), &PresentedCredentials::default());
     // Charge each request its estimated cost.
     drop(match &request {
-        Request::Put(put) => node.admission.admit(who, put).await?.charge,
-        Request::Delete(delete) => node.admission.admit(who, delete).await?.charge,
-        Request::Txn(txn) => node.admission.admit(who, txn).await?.charge,
-        Request::Range(range, _) => node.admission.admit(who, range).await?.charge,
+        Request::Put(put) => node.admission.admit(creds, put).await?.charge,
+        Request::Delete(delete) => node.admission.admit(creds, delete).await?.charge,
+        Request::Txn(txn) => node.admission.admit(creds, txn).await?.charge,
+        Request::Range(range, _) => node.admission.admit(creds, range).await?.charge,
         _ => None,
     });
     Ok(match request {
         Request::SetBudgets(budgets) => {
-            node.throughput
+            node.rate_limiter
                 .set(BudgetsSet { budgets: Some(budgets), ..Default::default() })
                 .await?;
             Reply::Done
@@ -231,18 +227,18 @@ async fn handle(
             node.proposer.propose(&caller, grant).await?;
             Reply::Done
         }
-        Request::KeepAlive(id) => Reply::KeptAlive(node.leases.keep_alive(id).await?),
+        Request::KeepAlive(id) => Reply::KeepAlive(node.leases.keep_alive(id).await?),
         Request::TimeToLive(id) => Reply::TimeToLive(node.leases.time_to_live(id).await?.is_some()),
         Request::MoveLeader(to) => {
             node.membership.move_leader(to).await?;
             Reply::Done
         }
         Request::Recover => {
-            node.survivors.recover(true).await?;
+            node.recovery.recover(true).await?;
             Reply::Done
         }
         Request::Cancelled(..) => unreachable!("nested cancellation"),
-        Request::Watch(create) => Reply::Watching(watch(node, create, closed)),
+        Request::Watch(create) => Reply::Watch(watch(node, create, closed)),
         Request::Summary(revision) => {
             let view = node.reader.view(Freshness::Any).await?;
             let now = view.keys().revision().get();
@@ -264,17 +260,17 @@ async fn handle(
     })
 }
 
-fn watch(node: &Node, create: WatchCreateRequest, closed: CancellationToken) -> Responses {
-    let (sender, received) = mpsc::channel(QUEUED);
+fn watch(node: &Node, create: WatchCreateRequest, closed: CancellationToken) -> WatchStream {
+    let (tx, rx) = mpsc::channel(QUEUE_CAPACITY);
     let mut session = node.watch.open(1 << 20);
     tokio::spawn(async move {
         let request_union = Some(RequestUnion::CreateRequest(create));
         session.request(WatchRequest { request_union });
         while let Ok(response) = session.next_response().await {
-            if sender.send(response).await.is_err() {
+            if tx.send(response).await.is_err() {
                 return;
             }
         }
     });
-    Responses { received, closed }
+    WatchStream { rx, closed }
 }

@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 use super::{
     clients::put,
-    history::{Fate, History},
-    machine::{Broken, Death, ELECTION, MEMBERS, VOTERS},
+    history::{History, Outcome},
+    machine::{Bug, Crash, ELECTION, MEMBERS, VOTERS},
     nemesis::Fault,
     world::World,
 };
@@ -21,7 +21,7 @@ const ROUND_TRIP_MS: u64 = 20;
 
 /// Number of entries written before the fault, in batches of `BATCH_SIZE`.
 const ENTRIES: usize = 500;
-const AT_A_TIME: usize = 100;
+const BATCH_SIZE: usize = 100;
 
 /// Interval between writes to each member.
 const PERIOD_MS: u64 = 4;
@@ -30,105 +30,105 @@ const PERIOD_MS: u64 = 4;
 const BEFORE_MS: u64 = 100;
 const AFTER_MS: u64 = 400;
 
-struct Scene {
+struct Fixture {
     world: World,
     leader: usize,
 }
 
-impl Scene {
-    fn new(seed: u64) -> Scene {
-        let mut world = World::new(seed, VOTERS, Broken::Not, History::default());
+impl Fixture {
+    fn new(seed: u64) -> Fixture {
+        let mut world = World::new(seed, VOTERS, Bug::None, History::default());
         world.keep_log();
-        world.set_distance(ROUND_TRIP_MS / 2);
+        world.set_fixed_latency(ROUND_TRIP_MS / 2);
         world.start();
-        let leader = world.until_led();
-        let shared = world.shared();
-        world.carry_out(async move {
-            for _ in 0..ENTRIES / AT_A_TIME {
-                let write = |_| shared.write(leader, Operation::Put(put("a", "x".to_owned(), 0)));
-                join_all((0..AT_A_TIME).map(write)).await;
+        let leader = world.wait_for_leader();
+        let ctx = world.ctx();
+        world.block_on(async move {
+            for _ in 0..ENTRIES / BATCH_SIZE {
+                let write = |_| ctx.write(leader, Operation::Put(put("a", "x".to_owned(), 0)));
+                join_all((0..BATCH_SIZE).map(write)).await;
             }
         });
-        Scene { world, leader }
+        Fixture { world, leader }
     }
 
     /// Injects `fault` and returns the longest gap between acknowledged writes, in milliseconds.
     fn longest_gap(&mut self, fault: Fault) -> u64 {
-        let shared = self.world.shared();
+        let ctx = self.world.ctx();
         for member in 0..MEMBERS {
-            let shared = shared.clone();
+            let ctx = ctx.clone();
             self.world.spawn(async move {
                 for _ in 0..(BEFORE_MS + AFTER_MS) / PERIOD_MS {
-                    let shared = shared.clone();
+                    let ctx = ctx.clone();
                     tokio::spawn(async move {
                         let put = Operation::Put(put("a", "x".to_owned(), 0));
                         // A failed write shows up as a gap.
-                        let _ = shared.write(member, put).await;
+                        let _ = ctx.write(member, put).await;
                     });
                     sleep(Duration::from_millis(PERIOD_MS)).await;
                 }
             });
         }
-        self.world.pass(BEFORE_MS);
-        let begun = shared.history.ms();
-        self.world.strike(fault);
-        self.world.pass(AFTER_MS);
-        let book = shared.history.book();
-        let done = book.writes.iter().filter(|write| matches!(write.fate, Fate::Done(..)));
-        let mut times: Vec<u64> = done.map(|write| write.ended.ms).collect();
-        times.push(shared.history.ms());
+        self.world.advance(BEFORE_MS);
+        let start = ctx.history.ms();
+        self.world.inject(fault);
+        self.world.advance(AFTER_MS);
+        let data = ctx.history.lock();
+        let done = data.writes.iter().filter(|write| matches!(write.outcome, Outcome::Ok(..)));
+        let mut times: Vec<u64> = done.map(|write| write.completed.ms).collect();
+        times.push(ctx.history.ms());
         times.sort_unstable();
-        let gaps = times.windows(2).filter(|pair| pair[1] >= begun).map(|pair| pair[1] - pair[0]);
+        let gaps = times.windows(2).filter(|pair| pair[1] >= start).map(|pair| pair[1] - pair[0]);
         gaps.max().unwrap()
     }
 }
 
 /// Asserts an upper bound on the write gap. `fault` receives the leader's index.
 #[track_caller]
-fn check(what: &str, most_round_trips: u64, fault: impl Fn(usize) -> Fault) {
+fn check(name: &str, max_round_trips: u64, fault: impl Fn(usize) -> Fault) {
     let gaps = (1..=2).map(|seed| {
-        let mut scene = Scene::new(seed);
-        scene.longest_gap(fault(scene.leader))
+        let mut fixture = Fixture::new(seed);
+        fixture.longest_gap(fault(fixture.leader))
     });
     let gaps: Vec<u64> = gaps.collect();
-    eprintln!("{what}: {gaps:?} ms");
-    assert!(gaps.iter().all(|gap| *gap <= most_round_trips * ROUND_TRIP_MS), "{gaps:?} ms");
+    eprintln!("{name}: {gaps:?} ms");
+    assert!(gaps.iter().all(|gap| *gap <= max_round_trips * ROUND_TRIP_MS), "{gaps:?} ms");
 }
 
 #[test]
-fn a_planned_switch_takes_an_order_votes_and_a_write() {
+fn leader_transfer_takes_three_round_trips() {
     let transfer = |leader| Fault::Transfer { to: (leader + 1) % MEMBERS, deaf_ms: None };
     check("transfer", 3, transfer);
 }
 
 #[test]
-fn a_leader_that_is_killed_is_succeeded_without_a_timeout() {
+fn killed_leader_is_replaced_without_timeout() {
     let kill =
-        |leader| Fault::Die { members: vec![leader], death: Death::Kill, down_ms: 2 * AFTER_MS };
+        |leader| Fault::Crash { members: vec![leader], kind: Crash::Kill, down_ms: 2 * AFTER_MS };
     check("kill", 6, kill);
 }
 
 #[test]
-fn a_leader_that_is_cut_off_costs_no_request_and_strong_reads_wait_no_longer_than_writes() {
+fn leader_partition_fails_no_request_and_reads_recover_with_writes() {
     for seed in 1..=2 {
-        let Scene { mut world, leader } = Scene::new(seed);
+        let Fixture { mut world, leader } = Fixture::new(seed);
         let others = [(leader + 1) % MEMBERS, (leader + 2) % MEMBERS];
         world.block(others.map(|other| [(leader, other), (other, leader)]).as_flattened(), true);
-        let shared = world.shared();
-        let waits = world.carry_out(async move {
-            let (shared, begun) = (&shared, shared.history.ms());
+        let ctx = world.ctx();
+        let latencies = world.block_on(async move {
+            let (ctx, start) = (&ctx, ctx.history.ms());
             let write = |member| async move {
-                shared.write(member, Operation::Put(put("a", "y".to_owned(), 0))).await.unwrap();
-                shared.history.ms() - begun
+                ctx.write(member, Operation::Put(put("a", "y".to_owned(), 0))).await.unwrap();
+                ctx.history.ms() - start
             };
             let read = |member| async move {
                 let key = RangeRequest { key: "a".into(), ..RangeRequest::default() };
-                shared.read(member, key, Freshness::Linearizable).await.unwrap();
-                shared.history.ms() - begun
+                ctx.read(member, key, Freshness::Linearizable).await.unwrap();
+                ctx.history.ms() - start
             };
             join_all(others.map(|member| join(write(member), read(member)))).await
         });
-        for (write_ms, read_ms) in waits {
+        for (write_ms, read_ms) in latencies {
             assert!(read_ms <= write_ms, "seed {seed}: read {read_ms} ms, write {write_ms} ms");
             // Failover must complete before the election timeout would even have fired.
             assert!(Duration::from_millis(write_ms) < ELECTION, "seed {seed}: {write_ms} ms");
@@ -137,28 +137,28 @@ fn a_leader_that_is_cut_off_costs_no_request_and_strong_reads_wait_no_longer_tha
 }
 
 #[test]
-fn a_member_that_returns_and_needs_a_snapshot_fails_no_write() {
+fn writes_succeed_during_snapshot_catch_up() {
     for seed in 1..=3 {
-        let mut world = World::new(seed, VOTERS, Broken::Not, History::default());
-        world.set_distance(ROUND_TRIP_MS / 2);
+        let mut world = World::new(seed, VOTERS, Bug::None, History::default());
+        world.set_fixed_latency(ROUND_TRIP_MS / 2);
         world.start();
-        let lost = world.until_led();
-        world.pass(BEFORE_MS);
-        world.machine(lost).die(Death::Kill);
-        let shared = world.shared();
+        let victim = world.wait_for_leader();
+        world.advance(BEFORE_MS);
+        world.machine(victim).crash(Crash::Kill);
+        let ctx = world.ctx();
         // Open loop: each write starts on schedule, without waiting for the previous one.
-        let write = move |member, number| {
-            let shared = shared.clone();
+        let write = move |member, i| {
+            let ctx = ctx.clone();
             async move {
-                sleep(Duration::from_millis(number * PERIOD_MS)).await;
-                shared.write(member, Operation::Put(put("a", "x".to_owned(), 0))).await
+                sleep(Duration::from_millis(i * PERIOD_MS)).await;
+                ctx.write(member, Operation::Put(put("a", "x".to_owned(), 0))).await
             }
         };
         // Write long enough for the other members to purge their logs.
-        world.carry_out(join_all((0..400).map(|number| write((lost + 1) % MEMBERS, number))));
-        world.start_one(lost);
-        let written = world.carry_out(join_all((1..100).map(|number| write(lost, number))));
-        assert_eq!(world.machine(lost).snapshots(), 1, "seed {seed}");
-        assert!(written.iter().all(Result::is_ok), "seed {seed}: {written:?}");
+        world.block_on(join_all((0..400).map(|i| write((victim + 1) % MEMBERS, i))));
+        world.start_member(victim);
+        let results = world.block_on(join_all((1..100).map(|i| write(victim, i))));
+        assert_eq!(world.machine(victim).snapshots(), 1, "seed {seed}");
+        assert!(results.iter().all(Result::is_ok), "seed {seed}: {results:?}");
     }
 }

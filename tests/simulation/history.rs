@@ -17,25 +17,25 @@ use server::{node::Freshness, state_machine::Reply};
 
 /// A point in a run: a global sequence number and the simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Moment {
-    pub order: u64,
+pub(crate) struct Timestamp {
+    pub seq: u64,
     pub ms: u64,
 }
 
 #[derive(Debug)]
 pub(crate) struct Write {
     pub operation: Operation,
-    pub began: Moment,
-    pub ended: Moment,
-    pub fate: Fate,
+    pub invoked: Timestamp,
+    pub completed: Timestamp,
+    pub outcome: Outcome,
 }
 
 #[derive(Debug)]
-pub(crate) enum Fate {
+pub(crate) enum Outcome {
     /// Acknowledged, with the resulting revision.
-    Done(Reply, i64),
+    Ok(Reply, i64),
     /// Definitely did not take effect.
-    Refused,
+    Fail,
     /// May or may not have taken effect.
     Unknown,
 }
@@ -47,8 +47,8 @@ pub(crate) struct Read {
     pub freshness: Freshness,
     /// Member index and its start count.
     pub member: (usize, u64),
-    pub began: Moment,
-    pub ended: Moment,
+    pub invoked: Timestamp,
+    pub completed: Timestamp,
     pub response: RangeResponse,
     pub revision: i64,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Watcher {
     pub name: &'static str,
     pub key: &'static str,
     pub range_end: &'static str,
-    pub events: Vec<(Moment, Event)>,
+    pub events: Vec<(Timestamp, Event)>,
     /// Half-open revision ranges skipped because of compaction.
     pub gaps: Vec<(i64, i64)>,
     /// Next expected revision.
@@ -70,11 +70,11 @@ pub(crate) struct Watcher {
 impl Watcher {
     /// Returns the number of lease expiries observed.
     pub(crate) fn expiries(&self) -> usize {
-        let ended = |event: &Event| {
+        let is_expiry = |event: &Event| {
             let key = &event.kv.as_ref().expect("events have a key").key;
             event.r#type == EventType::Delete as i32 && key.starts_with(b"lease/")
         };
-        self.events.iter().filter(|(_, event)| ended(event)).count()
+        self.events.iter().filter(|(_, event)| is_expiry(event)).count()
     }
 }
 
@@ -85,13 +85,13 @@ pub(crate) struct Lease {
     /// Send time of each acknowledged grant or renewal.
     pub renewed: Vec<u64>,
     /// Completion time of the last renewal attempt, successful or not.
-    pub tried: u64,
+    pub last_attempt: u64,
     /// Time at which the lease was first reported missing.
-    pub gone: Option<u64>,
+    pub expired_at: Option<u64>,
 }
 
 #[derive(Default)]
-pub(crate) struct Book {
+pub(crate) struct HistoryData {
     pub writes: Vec<Write>,
     pub reads: Vec<Read>,
     pub watchers: Vec<Watcher>,
@@ -105,15 +105,15 @@ pub(crate) struct Book {
 /// Shared handle to the history of a run. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct History {
-    book: Arc<Mutex<Book>>,
-    order: Arc<AtomicU64>,
+    data: Arc<Mutex<HistoryData>>,
+    seq: Arc<AtomicU64>,
     ms: Arc<AtomicU64>,
 }
 
 impl History {
-    pub(crate) fn now(&self) -> Moment {
-        Moment {
-            order: self.order.fetch_add(1, Ordering::Relaxed),
+    pub(crate) fn now(&self) -> Timestamp {
+        Timestamp {
+            seq: self.seq.fetch_add(1, Ordering::Relaxed),
             ms: self.ms.load(Ordering::Relaxed),
         }
     }
@@ -126,12 +126,12 @@ impl History {
         self.ms.store(ms, Ordering::Relaxed);
     }
 
-    pub(crate) fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap()
+    pub(crate) fn lock(&self) -> MutexGuard<'_, HistoryData> {
+        self.data.lock().unwrap()
     }
 
-    pub(crate) fn note(&self, text: impl FnOnce() -> String) {
-        let line = format!("{:>6} {}", self.ms(), text());
-        self.book().trace.push(line);
+    pub(crate) fn trace(&self, message: impl FnOnce() -> String) {
+        let line = format!("{:>6} {}", self.ms(), message());
+        self.lock().trace.push(line);
     }
 }

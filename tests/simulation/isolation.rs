@@ -10,9 +10,9 @@ use server::node::{Error, Freshness};
 
 use super::{
     clients::put,
-    endpoint::{Reply, Request, Trouble},
+    endpoint::{CallError, Reply, Request},
     history::History,
-    machine::{Broken, MEMBERS, REQUEST_TIMEOUT, VOTERS},
+    machine::{Bug, MEMBERS, REQUEST_TIMEOUT, VOTERS},
     readers::within,
     world::World,
 };
@@ -21,61 +21,61 @@ use super::{
 type Outcome = Result<i64, Error>;
 
 /// A cluster with one follower to partition.
-struct Scene {
+struct Fixture {
     world: World,
     leader: usize,
     follower: usize,
-    others: Vec<(usize, usize)>,
+    links: Vec<(usize, usize)>,
 }
 
-impl Scene {
-    fn new(seed: u64) -> Scene {
-        let mut world = World::new(seed, VOTERS, Broken::Not, History::default());
+impl Fixture {
+    fn new(seed: u64) -> Fixture {
+        let mut world = World::new(seed, VOTERS, Bug::None, History::default());
         world.start();
         // Disable message loss, which can stall a connection for seconds and is not under test.
-        world.leave_in_peace();
-        let leader = world.until_led();
+        world.stop_faults();
+        let leader = world.wait_for_leader();
         let follower = (leader + 1) % MEMBERS;
         let others = (0..MEMBERS).filter(|other| *other != follower);
-        let others = others.flat_map(|other| [(follower, other), (other, follower)]).collect();
-        Scene { world, leader, follower, others }
+        let links = others.flat_map(|other| [(follower, other), (other, follower)]).collect();
+        Fixture { world, leader, follower, links }
     }
 
     /// Writes to the leader and returns the new revision.
     fn write(&mut self, value: &str) -> i64 {
-        let (shared, leader) = (self.world.shared(), self.leader);
+        let (ctx, leader) = (self.world.ctx(), self.leader);
         let operation = Operation::Put(put("a", value.to_owned(), 0));
-        self.world.carry_out(async move { shared.write(leader, operation).await }).unwrap()
+        self.world.block_on(async move { ctx.write(leader, operation).await }).unwrap()
     }
 
     /// Reads from the follower. Returns the result and the latency in milliseconds.
     fn read(&mut self, freshness: Freshness) -> (Outcome, u64) {
-        let (shared, follower) = (self.world.shared(), self.follower);
-        let began = shared.history.ms();
+        let (ctx, follower) = (self.world.ctx(), self.follower);
+        let start = ctx.history.ms();
         let range = RangeRequest { key: "a".into(), ..RangeRequest::default() };
-        let history = shared.history.clone();
-        let outcome = self.world.carry_out(async move {
-            match shared.call(follower, Request::Range(range, freshness)).await {
+        let history = ctx.history.clone();
+        let outcome = self.world.block_on(async move {
+            match ctx.call(follower, Request::Range(range, freshness)).await {
                 Ok(Reply::Range(_, revision)) => Ok(revision),
-                Err(Trouble::Error(error)) => Err(error),
+                Err(CallError::Error(error)) => Err(error),
                 other => panic!("{other:?}"),
             }
         });
-        (outcome, history.ms() - began)
+        (outcome, history.ms() - start)
     }
 
     #[track_caller]
-    fn check_at_once(&mut self, freshness: Freshness, revision: i64) {
+    fn assert_immediate(&mut self, freshness: Freshness, revision: i64) {
         let (outcome, took) = self.read(freshness);
         assert_eq!(outcome, Ok(revision), "{freshness:?}");
         assert!(took <= 3, "{freshness:?} took {took} ms");
     }
 
     #[track_caller]
-    fn check_refused(&mut self, freshness: Freshness) -> Error {
+    fn assert_rejected(&mut self, freshness: Freshness) -> Error {
         let (outcome, took) = self.read(freshness);
-        let least = u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap();
-        assert!((least..least + 10).contains(&took), "{freshness:?} took {took} ms: {outcome:?}");
+        let min = u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap();
+        assert!((min..min + 10).contains(&took), "{freshness:?} took {took} ms: {outcome:?}");
         outcome.unwrap_err()
     }
 }
@@ -85,46 +85,46 @@ fn session(revision: i64) -> Freshness {
 }
 
 #[test]
-fn a_member_that_is_cut_off_serves_what_its_level_allows() {
+fn partitioned_member_honors_consistency_levels() {
     for seed in 1..=10 {
-        let mut scene = Scene::new(seed);
-        let first = scene.write("one");
+        let mut fixture = Fixture::new(seed);
+        let first = fixture.write("one");
         // Staleness is unknown at first, so the first bounded read waits for a read index.
-        let (outcome, took) = scene.read(within(Some(1000), None));
+        let (outcome, took) = fixture.read(within(Some(1000), None));
         assert_eq!(outcome, Ok(first));
         assert!(took <= 200, "{took} ms");
-        scene.world.pass(3000);
+        fixture.world.advance(3000);
         // From then on, the staleness tracker refreshes it in the background.
-        scene.check_at_once(within(Some(1000), None), first);
+        fixture.assert_immediate(within(Some(1000), None), first);
 
-        scene.world.block(&scene.others.clone(), true);
-        scene.world.pass(300);
-        let second = scene.write("two");
-        scene.check_at_once(within(Some(1000), None), first);
-        scene.check_at_once(within(Some(1000), Some(5)), first);
-        scene.check_at_once(Freshness::Any, first);
-        scene.check_at_once(session(first), first);
-        assert_eq!(scene.check_refused(Freshness::Linearizable), Error::Timeout);
+        fixture.world.block(&fixture.links.clone(), true);
+        fixture.world.advance(300);
+        let second = fixture.write("two");
+        fixture.assert_immediate(within(Some(1000), None), first);
+        fixture.assert_immediate(within(Some(1000), Some(5)), first);
+        fixture.assert_immediate(Freshness::Any, first);
+        fixture.assert_immediate(session(first), first);
+        assert_eq!(fixture.assert_rejected(Freshness::Linearizable), Error::Timeout);
         let not_available = Error::SessionNotAvailable {
-            asked: Revision::from_wire(second).unwrap(),
-            newest: Revision::from_wire(first).unwrap(),
+            requested: Revision::from_wire(second).unwrap(),
+            current: Revision::from_wire(first).unwrap(),
         };
-        assert_eq!(scene.check_refused(session(second)), not_available);
-        match scene.check_refused(within(Some(1000), None)) {
+        assert_eq!(fixture.assert_rejected(session(second)), not_available);
+        match fixture.assert_rejected(within(Some(1000), None)) {
             Error::TooStale(Some(age)) => {
                 assert!((6000..8000).contains(&age.as_millis()), "{age:?}");
             }
             other => panic!("{other:?}"),
         }
-        assert!(matches!(scene.check_refused(within(None, Some(100))), Error::TooStale(_)));
+        assert!(matches!(fixture.assert_rejected(within(None, Some(100))), Error::TooStale(_)));
         // A looser bound is still satisfied.
-        scene.check_at_once(within(Some(30_000), None), first);
+        fixture.assert_immediate(within(Some(30_000), None), first);
 
-        scene.world.block(&scene.others.clone(), false);
+        fixture.world.block(&fixture.links.clone(), false);
         for freshness in [session(second), within(Some(100), None), Freshness::Linearizable] {
-            assert_eq!(scene.read(freshness).0, Ok(second), "{freshness:?}");
+            assert_eq!(fixture.read(freshness).0, Ok(second), "{freshness:?}");
         }
-        scene.world.pass(Duration::from_secs(2).as_millis() as u64);
-        scene.check_at_once(within(Some(1000), None), second);
+        fixture.world.advance(Duration::from_secs(2).as_millis() as u64);
+        fixture.assert_immediate(within(Some(1000), None), second);
     }
 }

@@ -17,10 +17,10 @@ use server::node::Freshness;
 use tokio::time::sleep;
 
 use super::{
-    clients::{Shared, put},
+    clients::{ClientContext, put},
     endpoint::{Reply, Request},
     history::History,
-    machine::{Broken, Death, MEMBERS, VOTERS},
+    machine::{Bug, Crash, MEMBERS, VOTERS},
     world::World,
 };
 
@@ -28,36 +28,36 @@ use super::{
 const TTL: i64 = 4;
 const TTL_MS: u64 = 4000;
 
-fn quiet(seed: u64) -> (World, usize) {
-    let mut world = World::new(seed, VOTERS, Broken::Not, History::default());
-    world.set_distance(20);
+fn start_cluster(seed: u64) -> (World, usize) {
+    let mut world = World::new(seed, VOTERS, Bug::None, History::default());
+    world.set_fixed_latency(20);
     world.start();
-    let leader = world.until_led();
+    let leader = world.wait_for_leader();
     // Let all peers connect.
-    world.pass(500);
+    world.advance(500);
     (world, leader)
 }
 
 /// Grants a lease through `member` and attaches a key named after its ID.
-async fn grant(shared: &Shared, member: usize, id: i64) {
+async fn grant(ctx: &ClientContext, member: usize, id: i64) {
     let request = Request::Grant(LeaseGrantRequest { id, ttl: TTL });
-    shared.call(member, request).await.unwrap();
+    ctx.call(member, request).await.unwrap();
     let key = format!("{id:03}");
-    shared.write(member, Operation::Put(put(&key, key.clone(), id))).await.unwrap();
+    ctx.write(member, Operation::Put(put(&key, key.clone(), id))).await.unwrap();
 }
 
-async fn is_renewed(shared: &Shared, member: usize, id: i64) -> bool {
-    let renewed = shared.call(member, Request::KeepAlive(LeaseId::from_wire(id).unwrap())).await;
-    matches!(renewed, Ok(Reply::KeptAlive(Some(TTL))))
+async fn try_renew(ctx: &ClientContext, member: usize, id: i64) -> bool {
+    let renewed = ctx.call(member, Request::KeepAlive(LeaseId::from_wire(id).unwrap())).await;
+    matches!(renewed, Ok(Reply::KeepAlive(Some(TTL))))
 }
 
 /// Returns the leases whose keys still exist on `member`.
-fn present(world: &mut World, member: usize) -> Vec<i64> {
-    let shared = world.shared();
+fn live_leases(world: &mut World, member: usize) -> Vec<i64> {
+    let ctx = world.ctx();
     let all = RangeRequest { key: "0".into(), range_end: "a".into(), ..RangeRequest::default() };
-    let read = async move { shared.call(member, Request::Range(all, Freshness::Any)).await };
-    match world.carry_out(read) {
-        Ok(Reply::Range(found, _)) => found.kvs.iter().map(|kv| kv.lease).collect(),
+    let read = async move { ctx.call(member, Request::Range(all, Freshness::Any)).await };
+    match world.block_on(read) {
+        Ok(Reply::Range(resp, _)) => resp.kvs.iter().map(|kv| kv.lease).collect(),
         other => panic!("{other:?}"),
     }
 }
@@ -65,36 +65,36 @@ fn present(world: &mut World, member: usize) -> Vec<i64> {
 /// Renewals are staggered so that they race with the leader's checkpoints of overdue leases. The
 /// leader is then killed.
 #[test]
-fn a_lease_that_was_renewed_lives_as_long_as_promised_under_the_next_leader() {
+fn renewed_lease_keeps_ttl_across_leader_change() {
     const LEASES: i64 = 100;
-    let (mut world, leader) = quiet(1);
-    let promised: Arc<Mutex<BTreeMap<i64, u64>>> = Arc::default();
+    let (mut world, leader) = start_cluster(1);
+    let deadlines: Arc<Mutex<BTreeMap<i64, u64>>> = Arc::default();
     for id in 1..=LEASES {
-        let (shared, promised) = (world.shared(), promised.clone());
+        let (ctx, deadlines) = (world.ctx(), deadlines.clone());
         world.spawn(async move {
-            grant(&shared, leader, id).await;
+            grant(&ctx, leader, id).await;
             sleep(Duration::from_millis(1900 + id.unsigned_abs() * 6)).await;
-            if is_renewed(&shared, leader, id).await {
-                promised.lock().unwrap().insert(id, shared.history.ms() + TTL_MS);
+            if try_renew(&ctx, leader, id).await {
+                deadlines.lock().unwrap().insert(id, ctx.history.ms() + TTL_MS);
             }
         });
     }
-    world.pass(2800);
-    world.machine(leader).die(Death::Kill);
-    let promised = promised.lock().unwrap().clone();
-    assert!(promised.len() > 50, "{} were renewed", promised.len());
+    world.advance(2800);
+    world.machine(leader).crash(Crash::Kill);
+    let deadlines = deadlines.lock().unwrap().clone();
+    assert!(deadlines.len() > 50, "{} were renewed", deadlines.len());
 
     let survivor = (leader + 1) % MEMBERS;
-    let mut gone: BTreeMap<i64, u64> = BTreeMap::new();
-    while gone.len() < promised.len() {
-        world.pass(20);
-        let (there, now) = (present(&mut world, survivor), world.shared().history.ms());
-        let missing = promised.keys().filter(|id| !there.contains(id));
+    let mut expired: BTreeMap<i64, u64> = BTreeMap::new();
+    while expired.len() < deadlines.len() {
+        world.advance(20);
+        let (live, now) = (live_leases(&mut world, survivor), world.ctx().history.ms());
+        let missing = deadlines.keys().filter(|id| !live.contains(id));
         for id in missing {
-            gone.entry(*id).or_insert(now);
+            expired.entry(*id).or_insert(now);
         }
     }
-    let early = promised.iter().map(|(id, until)| (until.saturating_sub(gone[id]), id));
+    let early = deadlines.iter().map(|(id, until)| (until.saturating_sub(expired[id]), id));
     let (ms, id) = early.max().unwrap();
     assert_eq!(ms, 0, "lease {id} expired {ms} ms early");
 }
@@ -103,48 +103,48 @@ fn a_lease_that_was_renewed_lives_as_long_as_promised_under_the_next_leader() {
 #[test]
 #[ignore = "sets a process-wide failpoint"]
 #[should_panic = "ms early"]
-fn a_renewal_that_the_others_are_not_told_of_is_found() {
+fn detects_unreplicated_renewal() {
     fail::cfg("renewed-untold", "return").unwrap();
-    a_lease_that_was_renewed_lives_as_long_as_promised_under_the_next_leader();
+    renewed_lease_keeps_ttl_across_leader_change();
 }
 
 #[test]
-fn a_lease_that_nobody_renews_ends_however_often_its_leader_dies() {
+fn lease_expires_despite_repeated_leader_failures() {
     for seed in 1..=3 {
-        let (mut world, leader) = quiet(seed);
-        let shared = world.shared();
-        let granted = world.shared().history.ms();
-        world.carry_out(async move { grant(&shared, leader, 1).await });
+        let (mut world, leader) = start_cluster(seed);
+        let ctx = world.ctx();
+        let granted = world.ctx().history.ms();
+        world.block_on(async move { grant(&ctx, leader, 1).await });
         loop {
             // Less than half the TTL.
-            world.pass(1700);
-            let leader = world.until_led();
-            if present(&mut world, leader).is_empty() {
+            world.advance(1700);
+            let leader = world.wait_for_leader();
+            if live_leases(&mut world, leader).is_empty() {
                 break;
             }
-            let lived = world.shared().history.ms() - granted;
-            assert!(lived < TTL_MS * 4, "seed {seed}: TTL is {TTL_MS} ms, still alive at {lived}");
-            world.machine(leader).die(Death::Kill);
-            world.pass(200);
-            world.start_one(leader);
+            let age = world.ctx().history.ms() - granted;
+            assert!(age < TTL_MS * 4, "seed {seed}: TTL is {TTL_MS} ms, still alive at {age}");
+            world.machine(leader).crash(Crash::Kill);
+            world.advance(200);
+            world.start_member(leader);
         }
     }
 }
 
 /// Leases cannot be renewed without a quorum, so the outage must not expire them.
 #[test]
-fn a_lease_outlives_a_time_in_which_nobody_could_renew_it() {
+fn lease_survives_quorum_loss() {
     for seed in 1..=6 {
-        let (mut world, leader) = quiet(seed);
-        let shared = world.shared();
-        world.carry_out(async move { grant(&shared, leader, 1).await });
-        let pairs = (0..MEMBERS).flat_map(|one| (0..MEMBERS).map(move |other| (one, other)));
-        let ways: Vec<_> = pairs.filter(|(one, other)| one != other).collect();
-        world.block(&ways, true);
-        world.pass(TTL_MS + 1000);
-        world.block(&ways, false);
-        let shared = world.shared();
-        let renewed = async move { is_renewed(&shared, leader, 1).await };
-        assert!(world.carry_out(renewed), "seed {seed}");
+        let (mut world, leader) = start_cluster(seed);
+        let ctx = world.ctx();
+        world.block_on(async move { grant(&ctx, leader, 1).await });
+        let pairs = (0..MEMBERS).flat_map(|from| (0..MEMBERS).map(move |to| (from, to)));
+        let links: Vec<_> = pairs.filter(|(from, to)| from != to).collect();
+        world.block(&links, true);
+        world.advance(TTL_MS + 1000);
+        world.block(&links, false);
+        let ctx = world.ctx();
+        let renewed = async move { try_renew(&ctx, leader, 1).await };
+        assert!(world.block_on(renewed), "seed {seed}");
     }
 }

@@ -12,13 +12,13 @@ use std::{
 };
 
 use base::{
-    log::{self, Fault, FaultyFiles, Files},
+    log::{self, Fault, FaultyFs, FileSystem},
     proto::{command::ForceNewCluster, etcdserverpb::Member, region::Recovery},
     types::{ClusterId, Format, Identity, MemberId, Timing},
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use server::{
-    node::{CorruptionRules, Ended, Labels, Options, Role, Running, TimingRules},
+    node::{CorruptionConfig, ExitReason, Labels, Options, Role, RunningNode, TimingPolicy},
     raft::{Formats, Workers},
     settings::Settings,
 };
@@ -26,12 +26,12 @@ use tempfile::TempDir;
 use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio_util::sync::CancellationToken;
 
-use testkit::directory::take_image;
+use testkit::directory::crash_copy;
 
 use super::{
-    endpoint::{self, Door},
-    mutants::{Flattery, Lie},
-    network::{Card, Orders},
+    endpoint::{self, Endpoint},
+    mutants::{Forgery, ForgingNetwork},
+    network::{Nic, NicReceiver},
 };
 
 pub(crate) const MEMBERS: usize = 3;
@@ -40,7 +40,7 @@ pub(crate) const MEMBERS: usize = 3;
 pub(crate) type Roles = [Role; MEMBERS];
 
 pub(crate) const VOTERS: Roles = [Role::Voter; MEMBERS];
-pub(crate) const WITH_A_WITNESS: Roles = [Role::Voter, Role::Voter, Role::Witness];
+pub(crate) const WITH_WITNESS: Roles = [Role::Voter, Role::Voter, Role::Witness];
 
 const HEARTBEAT: Duration = Duration::from_millis(25);
 pub(crate) const ELECTION: Duration = Duration::from_millis(250);
@@ -53,7 +53,7 @@ pub(crate) const STEP: Duration = Duration::from_millis(1);
 
 /// Kind of process crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Death {
+pub(crate) enum Crash {
     /// Written data is in the page cache and survives.
     Kill,
     /// Unsynced data is lost, fully or in part.
@@ -62,43 +62,43 @@ pub(crate) enum Death {
 
 /// A bug injected to verify that the simulation detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Broken {
-    Not,
+pub(crate) enum Bug {
+    None,
     /// A member loses its vote on restart.
-    VoteForgotten,
+    LostVote,
     /// The bug is a failpoint hit only by an in-process Raft restart, so no process is killed.
-    WhereRaftRestarts,
+    OnRaftRestart,
     /// Log fsync is a no-op.
     NoSync,
     /// Peer responses are forged.
-    Flattered(Lie),
+    Forged(Forgery),
 }
 
 pub(crate) struct Machine {
     pub index: usize,
-    pub door: Door,
-    pub files: FaultyFiles,
+    pub endpoint: Endpoint,
+    pub files: FaultyFs,
     /// Receives the host side of the new NIC each time the member starts.
-    pub slot: Rc<RefCell<Option<Orders>>>,
+    pub nic_slot: Rc<RefCell<Option<NicReceiver>>>,
     /// A power failure is armed and may hit any disk operation.
     pub is_failing: bool,
     /// Step until which the member is paused.
-    pub still_until: Option<u64>,
+    pub paused_until: Option<u64>,
     pub settings: Settings,
     /// Heartbeat interval for the next start.
     pub heartbeat: Duration,
     /// Newest format supported by the binary used for the next start.
-    pub program: Format,
+    pub max_format: Format,
     /// Format recorded in the data directory.
-    noted: Arc<Mutex<Format>>,
+    stored_format: Arc<Mutex<Format>>,
     /// The new cluster's parameters, if the member was told to force recovery.
     pub recovery: Option<Recovery>,
-    pub joining: disk_loss::Joining,
+    pub joining: disk_loss::JoinState,
     /// Whether `recovery` has been applied.
     is_recovered: bool,
-    random: StdRng,
+    rng: StdRng,
     role: Role,
-    broken: Broken,
+    bug: Bug,
     root: TempDir,
     /// Sequence number of the current state directory image.
     image: u64,
@@ -109,18 +109,18 @@ pub(crate) struct Machine {
 
 /// A running member. Field order matters: the runtime must be dropped after the state it hosts.
 struct Process {
-    shared: Arc<Mutex<Shared>>,
+    state: Arc<Mutex<ProcessState>>,
     /// Cancelled before the tasks are dropped, because their drop order is not deterministic.
-    gone: CancellationToken,
+    shutdown: CancellationToken,
     runtime: Runtime,
     /// Last step executed, initially the step at which the process started.
     clock: u64,
 }
 
 #[derive(Default)]
-struct Shared {
-    running: Option<Arc<Running>>,
-    ended: Option<String>,
+struct ProcessState {
+    running: Option<Arc<RunningNode>>,
+    exit_reason: Option<String>,
     recovery: Option<Recovery>,
 }
 
@@ -133,22 +133,22 @@ pub(crate) fn id(index: usize) -> MemberId {
 }
 
 /// Creates a temporary directory, on tmpfs if available.
-fn folder() -> TempDir {
+fn temp_dir() -> TempDir {
     let memory = Path::new("/dev/shm");
     let builder = || tempfile::Builder::new().prefix("orrery-sim-").rand_bytes(8).to_owned();
     if memory.is_dir() { builder().tempdir_in(memory) } else { builder().tempdir() }.unwrap()
 }
 
 impl Machine {
-    pub(crate) fn new(index: usize, seed: u64, role: Role, broken: Broken) -> Machine {
-        let mut random = StdRng::seed_from_u64(seed);
+    pub(crate) fn new(index: usize, seed: u64, role: Role, bug: Bug) -> Machine {
+        let mut rng = StdRng::seed_from_u64(seed);
         Machine {
             index,
-            door: Door::default(),
-            files: FaultyFiles::new(random.random()),
-            slot: Rc::default(),
+            endpoint: Endpoint::default(),
+            files: FaultyFs::new(rng.random()),
+            nic_slot: Rc::default(),
             is_failing: false,
-            still_until: None,
+            paused_until: None,
             // Small enough that a member needs a snapshot after 1 s of downtime.
             settings: Settings {
                 snapshot_count: 25,
@@ -160,15 +160,15 @@ impl Machine {
                 ..Settings::default()
             },
             heartbeat: HEARTBEAT,
-            program: Format::FIRST,
-            noted: Arc::default(),
+            max_format: Format::FIRST,
+            stored_format: Arc::default(),
             recovery: None,
-            joining: disk_loss::Joining::default(),
+            joining: disk_loss::JoinState::default(),
             is_recovered: false,
-            random,
+            rng,
             role,
-            broken,
-            root: folder(),
+            bug,
+            root: temp_dir(),
             image: 0,
             first_generation: 1,
             process: None,
@@ -180,7 +180,7 @@ impl Machine {
     }
 
     /// Returns the number of crashes so far, which identifies the current process.
-    pub(crate) fn life(&self) -> u64 {
+    pub(crate) fn crash_count(&self) -> u64 {
         self.image
     }
 
@@ -189,44 +189,44 @@ impl Machine {
     }
 
     pub(crate) fn start(&mut self, now: u64) {
-        if self.broken == Broken::VoteForgotten && self.image > 0 {
-            self.files = super::mutants::without_vote(&self.files, self.random.random());
+        if self.bug == Bug::LostVote && self.image > 0 {
+            self.files = super::mutants::without_vote(&self.files, self.rng.random());
         }
         self.first_generation = self.generation();
-        let gone = CancellationToken::new();
-        let (card, orders) = Card::new(gone.clone());
-        *self.slot.borrow_mut() = Some(orders);
+        let shutdown = CancellationToken::new();
+        let (nic, commands) = Nic::new(shutdown.clone());
+        *self.nic_slot.borrow_mut() = Some(commands);
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
-            .rng_seed(RngSeed::from_bytes(&self.random.random::<[u8; 32]>()))
+            .rng_seed(RngSeed::from_bytes(&self.rng.random::<[u8; 32]>()))
             .build()
             .unwrap();
-        let shared = Arc::new(Mutex::new(Shared::default()));
-        let options = self.joining.clone().before_start(self.options(card));
-        runtime.spawn(live(options, self.door.open(gone.clone()), shared.clone()));
+        let state = Arc::new(Mutex::new(ProcessState::default()));
+        let options = self.joining.clone().before_start(self.options(nic));
+        runtime.spawn(run_member(options, self.endpoint.open(shutdown.clone()), state.clone()));
         // Align later deadlines to whole milliseconds.
         runtime.block_on(async { tokio::time::sleep(STEP).await });
-        self.process = Some(Process { shared, gone, runtime, clock: now });
+        self.process = Some(Process { state, shutdown, runtime, clock: now });
     }
 
-    fn options(&mut self, card: Card) -> Options {
+    fn options(&mut self, nic: Nic) -> Options {
         let url = |index| format!("http://{}:2380", host(index));
-        let founders = (0..MEMBERS).map(|index| Member {
+        let members = (0..MEMBERS).map(|index| Member {
             id: id(index).0,
             name: host(index),
             peer_ur_ls: vec![url(index)],
             ..Member::default()
         });
-        let files: Arc<dyn Files> = match self.broken {
-            Broken::NoSync => Arc::new(log::UnsyncedFiles(self.files.clone())),
+        let files: Arc<dyn FileSystem> = match self.bug {
+            Bug::NoSync => Arc::new(log::NoSyncFs(self.files.clone())),
             _ => Arc::new(self.files.clone()),
         };
-        let network: Arc<dyn base::network::Network> = match self.broken {
-            Broken::Flattered(lie) => Arc::new(Flattery(card, lie)),
-            _ => Arc::new(card),
+        let network: Arc<dyn base::network::Network> = match self.bug {
+            Bug::Forged(forgery) => Arc::new(ForgingNetwork(nic, forgery)),
+            _ => Arc::new(nic),
         };
-        let (cluster, member) = (self.recovery.map_or(7, |it| it.cluster_id), self.id());
+        let (cluster, member) = (self.recovery.map_or(7, |r| r.cluster_id), self.id());
         let forced = ForceNewCluster {
             history_id: 7,
             member: Some(Member { id: member.0, ..Member::default() }),
@@ -237,21 +237,21 @@ impl Machine {
         Options {
             identity: Identity { cluster: ClusterId(cluster), member },
             incarnation: member.0,
-            epoch: self.random.random(),
+            epoch: self.rng.random(),
             name: host(self.index),
             client_urls: vec![format!("http://{}:2379", host(self.index))],
             labels: Labels { role: self.role.into(), ..Labels::default() },
-            founders: founders.collect(),
-            timing: TimingRules::Wanted(Timing {
+            initial_members: members.collect(),
+            timing: TimingPolicy::Preferred(Timing {
                 heartbeat: self.heartbeat,
                 election: self.heartbeat * 10,
             }),
             settings: self.settings,
             request_timeout: REQUEST_TIMEOUT - ELECTION * 2,
-            places: Vec::new(),
-            corruption: CorruptionRules::default(),
+            disk_paths: Vec::new(),
+            corruption: CorruptionConfig::default(),
             credentials: Default::default(),
-            care: self.care(),
+            admin: self.admin_options(),
             log: log_options(),
             files,
             state_dir: Some(self.state_dir()),
@@ -263,29 +263,29 @@ impl Machine {
             formats: self.formats(),
             advertised: Default::default(),
             force_new_cluster: is_forced.then_some(forced),
-            seed: self.random.random(),
+            seed: self.rng.random(),
         }
     }
 
     fn formats(&self) -> Formats {
-        let noted = self.noted.clone();
-        let note = move |format| {
-            *noted.lock().unwrap() = format;
+        let stored_format = self.stored_format.clone();
+        let persist = move |format| {
+            *stored_format.lock().unwrap() = format;
             Ok(())
         };
-        Formats::new(self.program, self.noted(), Arc::new(note))
+        Formats::new(self.max_format, self.stored_format(), Arc::new(persist))
     }
 
-    pub(crate) fn noted(&self) -> Format {
-        *self.noted.lock().unwrap()
+    pub(crate) fn stored_format(&self) -> Format {
+        *self.stored_format.lock().unwrap()
     }
 
     /// Runs the member for one step, first advancing its clock if it was paused.
     pub(crate) fn step(&mut self, now: u64) {
-        if self.still_until.is_some_and(|until| now < until) {
+        if self.paused_until.is_some_and(|until| now < until) {
             return;
         }
-        self.still_until = None;
+        self.paused_until = None;
         let Some(process) = &mut self.process else { return };
         let _span = tracing::info_span!("member", id = self.index + 1, now).entered();
         let missed = (now - process.clock).saturating_sub(1);
@@ -300,67 +300,67 @@ impl Machine {
 
     /// Returns this member's view of the term and leader.
     pub(crate) fn leadership(&self) -> Option<(u64, MemberId)> {
-        let shared = self.process.as_ref()?.shared.lock().unwrap();
-        let status = &shared.running.as_ref()?.node.status;
+        let state = self.process.as_ref()?.state.lock().unwrap();
+        let status = &state.running.as_ref()?.node.status;
         let leader = (*status.leader().borrow())?;
         Some((status.term(), leader))
     }
 
     /// Returns the applied index.
     pub(crate) fn applied(&self) -> Option<u64> {
-        let shared = self.process.as_ref()?.shared.lock().unwrap();
-        Some(shared.running.as_ref()?.node.status.now().applied_index)
+        let state = self.process.as_ref()?.state.lock().unwrap();
+        Some(state.running.as_ref()?.node.status.current().applied_index)
     }
 
     /// Returns the active election timing.
     pub(crate) fn timing(&self) -> Option<Timing> {
-        let shared = self.process.as_ref()?.shared.lock().unwrap();
-        Some(shared.running.as_ref()?.node.status.timing())
+        let state = self.process.as_ref()?.state.lock().unwrap();
+        Some(state.running.as_ref()?.node.status.timing())
     }
 
     /// Restarts Raft in-process. Returns `false` if the member is not running.
     pub(crate) fn restart_raft(&self, heartbeat: Duration) -> bool {
-        self.order_raft(heartbeat, Duration::MAX)
+        self.restart_raft_with_timeout(heartbeat, Duration::MAX)
     }
 
     /// Like `restart_raft`, but drops the call after `timeout`.
-    pub(crate) fn order_raft(&self, heartbeat: Duration, patience: Duration) -> bool {
+    pub(crate) fn restart_raft_with_timeout(&self, heartbeat: Duration, timeout: Duration) -> bool {
         let Some(process) = &self.process else { return false };
-        let running = process.shared.lock().unwrap().running.clone();
+        let running = process.state.lock().unwrap().running.clone();
         let Some(running) = running else { return false };
         let timing = Timing { heartbeat, election: heartbeat * 10 };
         process.runtime.spawn(async move {
-            let _ = tokio::time::timeout(patience, running.restart_raft(timing)).await;
+            let _ = tokio::time::timeout(timeout, running.restart_raft(timing)).await;
         });
         true
     }
 
     /// Returns the reason if the member has exited on its own.
-    pub(crate) fn ended(&self) -> Option<String> {
-        self.process.as_ref()?.shared.lock().unwrap().ended.clone()
+    pub(crate) fn exit_reason(&self) -> Option<String> {
+        self.process.as_ref()?.state.lock().unwrap().exit_reason.clone()
     }
 
     /// Crashes the member. The kind of crash determines what survives on disk.
-    pub(crate) fn die(&mut self, death: Death) {
+    pub(crate) fn crash(&mut self, kind: Crash) {
         let Some(process) = self.process.take() else { return };
-        self.still_until = None;
+        self.paused_until = None;
         // Copy the state first: closing RocksDB would flush data that a crash loses.
         let from = self.state_dir();
         self.image += 1;
-        take_image(&from, &self.state_dir());
+        crash_copy(&from, &self.state_dir());
         {
             // Mirrors what the CLI persists in the data directory.
-            let shared = process.shared.lock().unwrap();
-            self.is_recovered |= self.recovery.is_some() && shared.running.is_some();
-            self.recovery = self.recovery.or(shared.recovery);
+            let state = process.state.lock().unwrap();
+            self.is_recovered |= self.recovery.is_some() && state.running.is_some();
+            self.recovery = self.recovery.or(state.recovery);
         }
-        process.gone.cancel();
+        process.shutdown.cancel();
         drop(process);
         fs::remove_dir_all(from).unwrap();
-        self.fail_no_more();
+        self.clear_faults();
         self.is_failing = false;
         // Power may have failed in the same step as the kill.
-        if death == Death::PowerLoss || !self.files.has_power() {
+        if kind == Crash::PowerLoss || !self.files.has_power() {
             self.files.lose_power();
         }
     }
@@ -368,11 +368,11 @@ impl Machine {
     /// Arms a power failure at the n-th disk operation from now.
     pub(crate) fn fail_at(&mut self, operation: u64) {
         self.is_failing = true;
-        self.files.fail_after(operation, Fault::Power);
+        self.files.fail_after(operation, Fault::PowerLoss);
     }
 
-    pub(crate) fn fail_no_more(&self) {
-        self.files.fail_no_more();
+    pub(crate) fn clear_faults(&self) {
+        self.files.clear_fault();
     }
 
     /// Returns the number of snapshots installed since the last start.
@@ -404,7 +404,7 @@ pub(crate) fn log_options() -> log::Options {
 }
 
 /// Periodically requires the newest format on the leader, as a client using a new feature would.
-async fn want_format(node: server::node::Node, newest: Format) {
+async fn require_format_loop(node: server::node::Node, newest: Format) {
     loop {
         tokio::time::sleep(Duration::from_secs(4)).await;
         if *node.status.leader().borrow() == Some(node.identity.member) {
@@ -413,26 +413,26 @@ async fn want_format(node: server::node::Node, newest: Format) {
     }
 }
 
-async fn live(
+async fn run_member(
     options: impl Future<Output = Options>,
     requests: endpoint::Requests,
-    shared: Arc<Mutex<Shared>>,
+    state: Arc<Mutex<ProcessState>>,
 ) {
     let options = Box::pin(options).await;
     let newest = options.formats.newest();
-    let ended = match Running::start(options).await {
+    let reason = match RunningNode::start(options).await {
         Err(error) => format!("failed to start: {error}"),
         Ok(running) => {
             let running = Arc::new(running);
-            shared.lock().unwrap().running = Some(running.clone());
+            state.lock().unwrap().running = Some(running.clone());
             tokio::spawn(endpoint::serve(running.node.clone(), requests));
-            tokio::spawn(want_format(running.node.clone(), newest));
-            let ended = running.ended().await;
-            if let Ended::Recovering(recovery) = &ended {
-                shared.lock().unwrap().recovery = Some(*recovery);
+            tokio::spawn(require_format_loop(running.node.clone(), newest));
+            let reason = running.wait_for_exit().await;
+            if let ExitReason::Recovering(recovery) = &reason {
+                state.lock().unwrap().recovery = Some(*recovery);
             }
-            format!("{ended:?}")
+            format!("{reason:?}")
         }
     };
-    shared.lock().unwrap().ended = Some(ended);
+    state.lock().unwrap().exit_reason = Some(reason);
 }

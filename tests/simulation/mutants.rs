@@ -7,7 +7,7 @@ use std::{
 };
 
 use base::{
-    log::{FaultyFiles, Log},
+    log::{FaultyFs, Log},
     network::{Address, Listener, Network, Stream},
     proto::peer,
     types::LogId,
@@ -19,20 +19,20 @@ use server::raft::{
     PAYLOAD_BYTES_MAX,
     frame::{self, Decoder, Frame},
     message::{
-        AppendReply, ConfirmReply, Message, Reply, Request, VacancyReply, VoteReply, VoteRequest,
+        AppendReply, ConfirmReply, LeaderLostReply, Message, Reply, Request, VoteReply, VoteRequest,
     },
     transport::Lane,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, copy_bidirectional, duplex};
 
-use super::{machine::log_options, network::Card};
+use super::{machine::log_options, network::Nic};
 
 /// Copies the log to a new disk without the vote, as if votes were never persisted.
-pub(crate) fn without_vote(files: &FaultyFiles, seed: u64) -> FaultyFiles {
+pub(crate) fn without_vote(files: &FaultyFs, seed: u64) -> FaultyFs {
     let (old, old_writer) = Log::open(Arc::new(files.clone()), log_options()).unwrap();
     let state = old.state();
     let entries = old.entries(0..u64::MAX, usize::MAX).unwrap();
-    let disk = FaultyFiles::new(seed);
+    let disk = FaultyFs::new(seed);
     let (new, writer) = Log::open(Arc::new(disk.clone()), log_options()).unwrap();
     if let Some(purged) = state.purged {
         new.purge(purged);
@@ -48,43 +48,49 @@ pub(crate) fn without_vote(files: &FaultyFiles, seed: u64) -> FaultyFiles {
 }
 
 /// A network that forges peer responses.
-pub(crate) struct Flattery(pub Card, pub Lie);
+pub(crate) struct ForgingNetwork(pub Nic, pub Forgery);
 
 /// The response to forge. Each variant emulates a bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lie {
+pub(crate) enum Forgery {
     /// Acknowledges entries before the follower has them. Emulates committing without a quorum.
-    Stored,
+    AppendAck,
     /// Grants every fast-election request and vote. Emulates taking leadership without an election.
-    Elected,
+    Vote,
     /// Confirms any former leader. Emulates serving reads without a quorum check.
-    Confirmed,
+    Leadership,
     /// Reports that each voter's log ends where the candidate's does. Emulates a leader that
     /// replicates from the end of its own log.
-    Complete,
+    LastLogId,
     /// Returns the previous read index. Emulates measuring staleness from when the response
     /// arrived.
-    Echoed,
+    ReadIndex,
     /// Reports that every voter has the whole log. Emulates a witness that purges too early.
-    Shared,
+    LogReplicated,
 }
 
-impl Network for Flattery {
+impl Network for ForgingNetwork {
     fn dial<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async {
-            let far = self.0.dial(address).await?;
-            let (near, end) = duplex(64 << 10);
+            let peer = self.0.dial(address).await?;
+            let (local, end) = duplex(64 << 10);
             match self.1 {
-                Lie::Stored => {
-                    tokio::spawn(flatter(near, far, Lane::Replication, Flatterer::default()))
+                Forgery::AppendAck => {
+                    tokio::spawn(proxy(local, peer, Lane::Replication, AckForger::default()))
                 }
-                Lie::Elected => tokio::spawn(flatter(near, far, Lane::Urgent, Answers(elect))),
-                Lie::Confirmed => tokio::spawn(flatter(near, far, Lane::Urgent, Answers(confirm))),
-                Lie::Complete => {
-                    tokio::spawn(flatter(near, far, Lane::Urgent, Completed::default()))
+                Forgery::Vote => tokio::spawn(proxy(local, peer, Lane::Control, Responder(elect))),
+                Forgery::Leadership => {
+                    tokio::spawn(proxy(local, peer, Lane::Control, Responder(confirm)))
                 }
-                Lie::Shared => tokio::spawn(flatter(near, far, Lane::Urgent, Answers(share))),
-                Lie::Echoed => tokio::spawn(flatter(near, far, Lane::Urgent, Echo::default())),
+                Forgery::LastLogId => {
+                    tokio::spawn(proxy(local, peer, Lane::Control, LogIdForger::default()))
+                }
+                Forgery::LogReplicated => {
+                    tokio::spawn(proxy(local, peer, Lane::Control, Responder(replicated)))
+                }
+                Forgery::ReadIndex => {
+                    tokio::spawn(proxy(local, peer, Lane::Control, ReadIndexForger::default()))
+                }
             };
             Ok(Box::new(end) as Stream)
         })
@@ -97,95 +103,95 @@ impl Network for Flattery {
 
 /// Handshake message layout: size of the fixed header, and offset of the body length.
 const HELLO: (usize, usize) = (12, 10);
-const ANSWER: (usize, usize) = (21, 19);
-const LANE_AT: usize = 44;
+const HELLO_REPLY: (usize, usize) = (21, 19);
+const LANE_OFFSET: usize = 44;
 const CHECKSUM_BYTES: usize = 4;
 
 /// Intercepts the frames between two members on one lane.
-trait Liar {
-    fn request(&mut self, frame: Frame, to_near: &mut BytesMut, to_far: &mut BytesMut);
-    fn reply(&mut self, frame: Frame, to_near: &mut BytesMut);
+trait Interceptor {
+    fn on_request(&mut self, frame: Frame, to_local: &mut BytesMut, to_peer: &mut BytesMut);
+    fn on_reply(&mut self, frame: Frame, to_local: &mut BytesMut);
 }
 
-async fn flatter(
-    mut near: DuplexStream,
-    mut far: Stream,
+async fn proxy(
+    mut local: DuplexStream,
+    mut peer: Stream,
     lane: Lane,
-    mut flatterer: impl Liar,
+    mut interceptor: impl Interceptor,
 ) -> io::Result<()> {
-    let hello = first_words(&mut near, HELLO).await?;
-    far.write_all(&hello).await?;
-    let answer = first_words(&mut far, ANSWER).await?;
-    near.write_all(&answer).await?;
-    if hello[LANE_AT] != lane as u8 {
-        return copy_bidirectional(&mut near, &mut far).await.map(drop);
+    let hello = read_handshake(&mut local, HELLO).await?;
+    peer.write_all(&hello).await?;
+    let resp = read_handshake(&mut peer, HELLO_REPLY).await?;
+    local.write_all(&resp).await?;
+    if hello[LANE_OFFSET] != lane as u8 {
+        return copy_bidirectional(&mut local, &mut peer).await.map(drop);
     }
     let decoder = || Decoder::new(BytesMut::new(), PAYLOAD_BYTES_MAX);
     let (mut requests, mut replies) = (decoder(), decoder());
     loop {
-        let (mut to_near, mut to_far) = (BytesMut::new(), BytesMut::new());
+        let (mut to_local, mut to_peer) = (BytesMut::new(), BytesMut::new());
         let read = tokio::select! {
-            read = near.read_buf(requests.space()) => read?,
-            read = far.read_buf(replies.space()) => read?,
+            read = local.read_buf(requests.space()) => read?,
+            read = peer.read_buf(replies.space()) => read?,
         };
         while let Some(frame) = requests.decode().map_err(io::Error::other)? {
-            flatterer.request(frame, &mut to_near, &mut to_far);
+            interceptor.on_request(frame, &mut to_local, &mut to_peer);
         }
         while let Some(frame) = replies.decode().map_err(io::Error::other)? {
-            flatterer.reply(frame, &mut to_near);
+            interceptor.on_reply(frame, &mut to_local);
         }
-        near.write_all(&to_near).await?;
-        far.write_all(&to_far).await?;
+        local.write_all(&to_local).await?;
+        peer.write_all(&to_peer).await?;
         if read == 0 {
             return Ok(());
         }
     }
 }
 
-async fn first_words(
+async fn read_handshake(
     from: &mut (impl AsyncRead + Unpin),
-    (size, length_at): (usize, usize),
+    (size, len_offset): (usize, usize),
 ) -> io::Result<Vec<u8>> {
-    let mut words = vec![0; size];
-    from.read_exact(&mut words).await?;
-    let length = u16::from_le_bytes([words[length_at], words[length_at + 1]]);
-    words.resize(size + usize::from(length) + CHECKSUM_BYTES, 0);
-    from.read_exact(&mut words[size..]).await?;
-    Ok(words)
+    let mut buf = vec![0; size];
+    from.read_exact(&mut buf).await?;
+    let length = u16::from_le_bytes([buf[len_offset], buf[len_offset + 1]]);
+    buf.resize(size + usize::from(length) + CHECKSUM_BYTES, 0);
+    from.read_exact(&mut buf[size..]).await?;
+    Ok(buf)
 }
 
 #[derive(Default)]
-struct Flatterer {
+struct AckForger {
     /// Stream on which the follower has accepted an append, so later appends will match too.
     accepted: Option<u64>,
-    honest: BTreeSet<u64>,
-    flattered: BTreeSet<u64>,
+    forwarded: BTreeSet<u64>,
+    forged: BTreeSet<u64>,
 }
 
-impl Liar for Flatterer {
-    fn request(&mut self, frame: Frame, to_near: &mut BytesMut, to_far: &mut BytesMut) {
+impl Interceptor for AckForger {
+    fn on_request(&mut self, frame: Frame, to_local: &mut BytesMut, to_peer: &mut BytesMut) {
         let Frame { group, kind, id, payload } = frame;
-        frame::encode(to_far, group, kind, id, |out| out.extend_from_slice(&payload));
+        frame::encode(to_peer, group, kind, id, |out| out.extend_from_slice(&payload));
         let Ok(Message::Request(Request::Append(request))) = Message::decode(kind, payload) else {
             return;
         };
-        if self.accepted != Some(id >> 32) || !self.honest.is_empty() {
-            self.honest.insert(id);
+        if self.accepted != Some(id >> 32) || !self.forwarded.is_empty() {
+            self.forwarded.insert(id);
             return;
         }
-        self.flattered.insert(id);
+        self.forged.insert(id);
         let last = request.entries.last().map(|entry| entry.id).or(request.prev);
         let reply = Message::Reply(Reply::Append(AppendReply::Accepted(last)));
-        frame::encode(to_near, group, reply.kind(), id, |out| reply.encode(out));
+        frame::encode(to_local, group, reply.kind(), id, |out| reply.encode(out));
     }
 
-    fn reply(&mut self, frame: Frame, to_near: &mut BytesMut) {
+    fn on_reply(&mut self, frame: Frame, to_local: &mut BytesMut) {
         let Frame { group, kind, id, payload } = frame;
-        if self.flattered.remove(&id) {
+        if self.forged.remove(&id) {
             return;
         }
-        self.honest.remove(&id);
-        frame::encode(to_near, group, kind, id, |out| out.extend_from_slice(&payload));
+        self.forwarded.remove(&id);
+        frame::encode(to_local, group, kind, id, |out| out.extend_from_slice(&payload));
         if let Ok(Message::Reply(Reply::Append(AppendReply::Accepted(_)))) =
             Message::decode(kind, payload)
         {
@@ -195,24 +201,26 @@ impl Liar for Flatterer {
 }
 
 /// Responds to selected requests in place of the peer.
-struct Answers(fn(&Request) -> Option<Reply>);
+struct Responder(fn(&Request) -> Option<Reply>);
 
-impl Liar for Answers {
-    fn request(&mut self, frame: Frame, to_near: &mut BytesMut, to_far: &mut BytesMut) {
+impl Interceptor for Responder {
+    fn on_request(&mut self, frame: Frame, to_local: &mut BytesMut, to_peer: &mut BytesMut) {
         let Frame { group, kind, id, payload } = frame;
-        let answer = match Message::decode(kind, payload.clone()) {
+        let resp = match Message::decode(kind, payload.clone()) {
             Ok(Message::Request(request)) => self.0(&request),
             _ => None,
         };
-        match answer.map(Message::Reply) {
-            Some(reply) => frame::encode(to_near, group, reply.kind(), id, |out| reply.encode(out)),
-            None => frame::encode(to_far, group, kind, id, |out| out.extend_from_slice(&payload)),
+        match resp.map(Message::Reply) {
+            Some(reply) => {
+                frame::encode(to_local, group, reply.kind(), id, |out| reply.encode(out))
+            }
+            None => frame::encode(to_peer, group, kind, id, |out| out.extend_from_slice(&payload)),
         }
     }
 
-    fn reply(&mut self, frame: Frame, to_near: &mut BytesMut) {
+    fn on_reply(&mut self, frame: Frame, to_local: &mut BytesMut) {
         let Frame { group, kind, id, payload } = frame;
-        frame::encode(to_near, group, kind, id, |out| out.extend_from_slice(&payload));
+        frame::encode(to_local, group, kind, id, |out| out.extend_from_slice(&payload));
     }
 }
 
@@ -222,63 +230,66 @@ fn elect(request: &Request) -> Option<Reply> {
         Request::Vote(VoteRequest { vote, last, leadership_transfer: true, .. }) => {
             Some(Reply::Vote(VoteReply { vote, granted: true, last }))
         }
-        Request::Vacancy(_) => Some(Reply::Vacancy(VacancyReply { vacant: true, last: None })),
+        Request::LeaderLost(_) => {
+            Some(Reply::LeaderLost(LeaderLostReply { lost: true, last: None }))
+        }
         _ => None,
     }
 }
 
 /// Confirms leadership to any requester.
 fn confirm(request: &Request) -> Option<Reply> {
-    matches!(request, Request::Confirm(_)).then_some(Reply::Confirm(ConfirmReply { held: true }))
+    matches!(request, Request::Confirm(_))
+        .then_some(Reply::Confirm(ConfirmReply { confirmed: true }))
 }
 
 /// Rewrites vote responses to report the candidate's last log ID.
 #[derive(Default)]
-struct Completed(BTreeMap<u64, Option<LogId>>);
+struct LogIdForger(BTreeMap<u64, Option<LogId>>);
 
-impl Liar for Completed {
-    fn request(&mut self, frame: Frame, _: &mut BytesMut, to_far: &mut BytesMut) {
+impl Interceptor for LogIdForger {
+    fn on_request(&mut self, frame: Frame, _: &mut BytesMut, to_peer: &mut BytesMut) {
         let Frame { group, kind, id, payload } = frame;
-        frame::encode(to_far, group, kind, id, |out| out.extend_from_slice(&payload));
+        frame::encode(to_peer, group, kind, id, |out| out.extend_from_slice(&payload));
         if let Ok(Message::Request(Request::Vote(vote))) = Message::decode(kind, payload) {
             self.0.insert(id, vote.last);
         }
     }
 
-    fn reply(&mut self, frame: Frame, to_near: &mut BytesMut) {
+    fn on_reply(&mut self, frame: Frame, to_local: &mut BytesMut) {
         let Frame { group, kind, id, payload } = frame;
         match (self.0.remove(&id), Message::decode(kind, payload.clone())) {
             (Some(last), Ok(Message::Reply(Reply::Vote(vote)))) => {
                 let reply = Message::Reply(Reply::Vote(VoteReply { last, ..vote }));
-                frame::encode(to_near, group, kind, id, |out| reply.encode(out));
+                frame::encode(to_local, group, kind, id, |out| reply.encode(out));
             }
-            _ => frame::encode(to_near, group, kind, id, |out| out.extend_from_slice(&payload)),
+            _ => frame::encode(to_local, group, kind, id, |out| out.extend_from_slice(&payload)),
         }
     }
 }
 
 /// Reports to a witness that all voters have the whole log.
-fn share(request: &Request) -> Option<Reply> {
+fn replicated(request: &Request) -> Option<Reply> {
     let Request::Call(call) = request else { return None };
-    let asked = peer::Request::decode(call.clone()).ok()?.request?;
+    let req = peer::Request::decode(call.clone()).ok()?.request?;
     let reply = peer::reply::Reply::LogShared(peer::LogSharedReply { upto: u64::MAX });
     let reply = peer::Reply { reply: Some(reply) }.encode_to_vec();
-    matches!(asked, peer::request::Request::LogShared(_)).then(|| Reply::Call(reply.into()))
+    matches!(req, peer::request::Request::LogShared(_)).then(|| Reply::Call(reply.into()))
 }
 
 /// Responds to each read index request with the previous response.
 #[derive(Default)]
-struct Echo {
+struct ReadIndexForger {
     last: Option<Bytes>,
     /// Requests whose real responses are only cached. Responses to `first` are also forwarded.
-    echoed: BTreeSet<u64>,
+    forged: BTreeSet<u64>,
     first: BTreeSet<u64>,
 }
 
-impl Liar for Echo {
-    fn request(&mut self, frame: Frame, to_near: &mut BytesMut, to_far: &mut BytesMut) {
+impl Interceptor for ReadIndexForger {
+    fn on_request(&mut self, frame: Frame, to_local: &mut BytesMut, to_peer: &mut BytesMut) {
         let Frame { group, kind, id, payload } = frame;
-        frame::encode(to_far, group, kind, id, |out| out.extend_from_slice(&payload));
+        frame::encode(to_peer, group, kind, id, |out| out.extend_from_slice(&payload));
         let Ok(Message::Request(Request::Call(call))) = Message::decode(kind, payload) else {
             return;
         };
@@ -290,21 +301,21 @@ impl Liar for Echo {
             self.first.insert(id);
             return;
         };
-        self.echoed.insert(id);
+        self.forged.insert(id);
         let reply = Message::Reply(Reply::Call(last.clone()));
-        frame::encode(to_near, group, reply.kind(), id, |out| reply.encode(out));
+        frame::encode(to_local, group, reply.kind(), id, |out| reply.encode(out));
     }
 
-    fn reply(&mut self, frame: Frame, to_near: &mut BytesMut) {
+    fn on_reply(&mut self, frame: Frame, to_local: &mut BytesMut) {
         let Frame { group, kind, id, payload } = frame;
-        let is_echoed = self.echoed.remove(&id);
-        if !is_echoed {
-            frame::encode(to_near, group, kind, id, |out| out.extend_from_slice(&payload));
+        let is_forged = self.forged.remove(&id);
+        if !is_forged {
+            frame::encode(to_local, group, kind, id, |out| out.extend_from_slice(&payload));
         }
-        if (self.first.remove(&id) || is_echoed)
-            && let Ok(Message::Reply(Reply::Call(answer))) = Message::decode(kind, payload)
+        if (self.first.remove(&id) || is_forged)
+            && let Ok(Message::Reply(Reply::Call(resp))) = Message::decode(kind, payload)
         {
-            self.last = Some(answer);
+            self.last = Some(resp);
         }
     }
 }

@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 use turmoil::net::{TcpListener, TcpStream};
 
 /// Connects turmoil hosts directly, by host name.
-pub(crate) struct Simulated;
+pub(crate) struct SimNetwork;
 
-impl Network for Simulated {
+impl Network for SimNetwork {
     fn dial<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
             let (host, port) = tcp(address)?;
@@ -27,7 +27,7 @@ impl Network for Simulated {
         Box::pin(async move {
             let (_, port) = tcp(address)?;
             let listener = TcpListener::bind(("0.0.0.0", port)).await?;
-            Ok(Box::new(SimulatedPort(listener)) as Box<dyn Listener>)
+            Ok(Box::new(SimListener(listener)) as Box<dyn Listener>)
         })
     }
 }
@@ -39,14 +39,14 @@ fn tcp(address: &Address) -> io::Result<(&str, u16)> {
     }
 }
 
-struct SimulatedPort(TcpListener);
+struct SimListener(TcpListener);
 
-impl Listener for SimulatedPort {
+impl Listener for SimListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Stream>> {
         Box::pin(async { Ok(Box::new(self.0.accept().await?.0) as Stream) })
     }
 
-    fn local(&self) -> io::Result<Address> {
+    fn local_addr(&self) -> io::Result<Address> {
         let local = self.0.local_addr()?;
         Ok(Address::Tcp { host: local.ip().to_string(), port: local.port() })
     }
@@ -56,46 +56,46 @@ impl Listener for SimulatedPort {
 const SOCKET_BYTES: usize = 64 << 10;
 
 /// Capacity of the command and accept queues. A member has 3 lanes to each of 2 peers.
-const QUEUED: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 
 /// Member side of a simulated NIC. Each member has its own runtime, so it can be paused while its
 /// NIC, a turmoil host, keeps running like a kernel.
-pub(crate) struct Card(mpsc::Sender<Order>);
+pub(crate) struct Nic(mpsc::Sender<Command>);
 
 /// Host side of a simulated NIC.
-pub(crate) struct Orders {
-    received: mpsc::Receiver<Order>,
+pub(crate) struct NicReceiver {
+    rx: mpsc::Receiver<Command>,
     /// Cancelled when the member stops.
-    gone: CancellationToken,
+    shutdown: CancellationToken,
 }
 
-pub(crate) enum Order {
+pub(crate) enum Command {
     Dial(String, u16, oneshot::Sender<io::Result<DuplexStream>>),
     Bind(u16, oneshot::Sender<io::Result<mpsc::Receiver<DuplexStream>>>),
 }
 
-impl Card {
+impl Nic {
     /// Creates a NIC that operates until `shutdown` is cancelled.
-    pub(crate) fn new(gone: CancellationToken) -> (Card, Orders) {
-        let (sender, received) = mpsc::channel(QUEUED);
-        (Card(sender), Orders { received, gone })
+    pub(crate) fn new(shutdown: CancellationToken) -> (Nic, NicReceiver) {
+        let (sender, rx) = mpsc::channel(QUEUE_CAPACITY);
+        (Nic(sender), NicReceiver { rx, shutdown })
     }
 
-    async fn ask<T>(
+    async fn call<T>(
         &self,
-        order: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Order,
+        cmd: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Command,
     ) -> io::Result<T> {
-        let (sender, answer) = oneshot::channel();
-        self.0.send(order(sender)).await.map_err(io::Error::other)?;
-        answer.await.map_err(io::Error::other)?
+        let (sender, reply) = oneshot::channel();
+        self.0.send(cmd(sender)).await.map_err(io::Error::other)?;
+        reply.await.map_err(io::Error::other)?
     }
 }
 
-impl Network for Card {
+impl Network for Nic {
     fn dial<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
             let (host, port) = tcp(address)?;
-            let stream = self.ask(|answer| Order::Dial(host.to_owned(), port, answer)).await?;
+            let stream = self.call(|reply| Command::Dial(host.to_owned(), port, reply)).await?;
             Ok(Box::new(stream) as Stream)
         })
     }
@@ -103,18 +103,18 @@ impl Network for Card {
     fn bind<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let (_, port) = tcp(address)?;
-            let accepted = self.ask(|answer| Order::Bind(port, answer)).await?;
-            Ok(Box::new(CardPort { accepted, address: address.clone() }) as Box<dyn Listener>)
+            let accepted = self.call(|reply| Command::Bind(port, reply)).await?;
+            Ok(Box::new(NicListener { accepted, address: address.clone() }) as Box<dyn Listener>)
         })
     }
 }
 
-struct CardPort {
+struct NicListener {
     accepted: mpsc::Receiver<DuplexStream>,
     address: Address,
 }
 
-impl Listener for CardPort {
+impl Listener for NicListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Stream>> {
         Box::pin(async {
             let stream = self.accepted.recv().await;
@@ -122,7 +122,7 @@ impl Listener for CardPort {
         })
     }
 
-    fn local(&self) -> io::Result<Address> {
+    fn local_addr(&self) -> io::Result<Address> {
         Ok(self.address.clone())
     }
 }
@@ -131,64 +131,64 @@ impl Listener for CardPort {
 ///
 /// Each task awaits shutdown itself, so tasks exit deterministically in spawn order rather than in
 /// the order the member drops its connections.
-pub(crate) async fn serve(Orders { mut received, gone }: Orders) {
-    let mut work = JoinSet::new();
-    while let Some(Some(order)) = gone.run_until_cancelled(received.recv()).await {
-        let gone = gone.clone();
-        work.spawn(async move {
-            match order {
-                Order::Dial(host, port, answer) => {
-                    gone.run_until_cancelled(dial(host, port, answer)).await;
+pub(crate) async fn serve(NicReceiver { mut rx, shutdown }: NicReceiver) {
+    let mut tasks = JoinSet::new();
+    while let Some(Some(cmd)) = shutdown.run_until_cancelled(rx.recv()).await {
+        let shutdown = shutdown.clone();
+        tasks.spawn(async move {
+            match cmd {
+                Command::Dial(host, port, reply) => {
+                    shutdown.run_until_cancelled(dial(host, port, reply)).await;
                 }
-                Order::Bind(port, answer) => accept(port, answer, gone).await,
+                Command::Bind(port, reply) => accept(port, reply, shutdown).await,
             }
         });
-        while work.try_join_next().is_some() {}
+        while tasks.try_join_next().is_some() {}
     }
     // Free the port for the next process.
-    work.shutdown().await;
+    tasks.shutdown().await;
 }
 
-async fn dial(host: String, port: u16, answer: oneshot::Sender<io::Result<DuplexStream>>) {
+async fn dial(host: String, port: u16, reply: oneshot::Sender<io::Result<DuplexStream>>) {
     match TcpStream::connect((host, port)).await {
         Ok(stream) => {
-            let (near, far) = duplex(SOCKET_BYTES);
-            if answer.send(Ok(far)).is_ok() {
-                carry(near, stream).await;
+            let (local, remote) = duplex(SOCKET_BYTES);
+            if reply.send(Ok(remote)).is_ok() {
+                relay(local, stream).await;
             }
         }
-        Err(error) => drop(answer.send(Err(error))),
+        Err(error) => drop(reply.send(Err(error))),
     }
 }
 
 async fn accept(
     port: u16,
-    answer: oneshot::Sender<io::Result<mpsc::Receiver<DuplexStream>>>,
-    gone: CancellationToken,
+    reply: oneshot::Sender<io::Result<mpsc::Receiver<DuplexStream>>>,
+    shutdown: CancellationToken,
 ) {
     let listener = match TcpListener::bind(("0.0.0.0", port)).await {
         Ok(listener) => listener,
-        Err(error) => return drop(answer.send(Err(error))),
+        Err(error) => return drop(reply.send(Err(error))),
     };
-    let (sender, accepted) = mpsc::channel(QUEUED);
-    if answer.send(Ok(accepted)).is_err() {
+    let (sender, accepted) = mpsc::channel(QUEUE_CAPACITY);
+    if reply.send(Ok(accepted)).is_err() {
         return;
     }
     let mut connections = JoinSet::new();
-    while let Some(Ok((stream, _))) = gone.run_until_cancelled(listener.accept()).await {
-        let (near, far) = duplex(SOCKET_BYTES);
-        if sender.send(far).await.is_err() {
+    while let Some(Ok((stream, _))) = shutdown.run_until_cancelled(listener.accept()).await {
+        let (local, remote) = duplex(SOCKET_BYTES);
+        if sender.send(remote).await.is_err() {
             return;
         }
-        let gone = gone.clone();
+        let shutdown = shutdown.clone();
         connections.spawn(async move {
-            gone.run_until_cancelled(carry(near, stream)).await;
+            shutdown.run_until_cancelled(relay(local, stream)).await;
         });
         while connections.try_join_next().is_some() {}
     }
 }
 
-async fn carry(mut near: DuplexStream, mut far: TcpStream) {
+async fn relay(mut local: DuplexStream, mut remote: TcpStream) {
     // Both sides see a closed connection, whatever the result.
-    let _ = copy_bidirectional(&mut near, &mut far).await;
+    let _ = copy_bidirectional(&mut local, &mut remote).await;
 }

@@ -7,17 +7,17 @@ use std::{
 };
 
 thread_local! {
-    static NEWEST: RefCell<Option<String>> = const { RefCell::new(None) };
+    static LAST_PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Starts recording panics. Each run is single-threaded, so they are tracked per thread.
-pub(crate) fn watch() {
+pub(crate) fn install_hook() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let usual = take_hook();
+        let prev_hook = take_hook();
         set_hook(Box::new(move |panic| {
-            NEWEST.with(|newest| *newest.borrow_mut() = Some(panic.to_string()));
-            usual(panic);
+            LAST_PANIC.with(|last| *last.borrow_mut() = Some(panic.to_string()));
+            prev_hook(panic);
         }));
     });
     take();
@@ -25,5 +25,5 @@ pub(crate) fn watch() {
 
 /// Returns this thread's latest panic since the previous call.
 pub(crate) fn take() -> Option<String> {
-    NEWEST.with(RefCell::take)
+    LAST_PANIC.with(RefCell::take)
 }

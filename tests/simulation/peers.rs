@@ -17,25 +17,26 @@ use futures::{
 };
 use server::raft::{
     PAYLOAD_BYTES_MAX,
-    message::{AppendReply, AppendRequest, Failed, Reply, Request, SnapshotReply},
+    message::{AppendReply, AppendRequest, RemoteError, Reply, Request, SnapshotReply},
     transport::{
-        AppendRequests, Arriving, Gate, Handler, Identity, Options, PeerError, Peers, Refusal,
+        AppendRequests, Handler, Identity, IncomingSnapshot, Options, PeerError, PeerFilter, Peers,
+        Refusal,
     },
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::network::Simulated;
+use super::network::SimNetwork;
 
 const DEAD_AFTER: Duration = Duration::from_millis(800);
 
-struct Open;
+struct AllowAll;
 
-impl Gate for Open {
+impl PeerFilter for AllowAll {
     fn admit(&self, _: MemberId, _: u64) -> Result<(), Refusal> {
         Ok(())
     }
 
-    fn refused(&self, by: MemberId, refusal: &Refusal) {
+    fn on_refused(&self, by: MemberId, refusal: &Refusal) {
         panic!("rejected by {by}: {refusal}");
     }
 }
@@ -43,12 +44,12 @@ impl Gate for Open {
 /// Echoes calls, accepts appends, and does nothing else.
 struct Echo;
 
-fn unused<T>() -> Result<T, Failed> {
-    Err(Failed("unused".to_owned()))
+fn unused<T>() -> Result<T, RemoteError> {
+    Err(RemoteError("unused".to_owned()))
 }
 
 impl Handler for Echo {
-    fn answer(&self, _: MemberId, request: Request) -> BoxFuture<'_, Result<Reply, Failed>> {
+    fn handle(&self, _: MemberId, request: Request) -> BoxFuture<'_, Result<Reply, RemoteError>> {
         let reply = match request {
             Request::Call(call) => Ok(Reply::Call(call)),
             _ => unused(),
@@ -60,11 +61,15 @@ impl Handler for Echo {
         &self,
         _: MemberId,
         requests: AppendRequests,
-    ) -> BoxStream<'_, Result<AppendReply, Failed>> {
+    ) -> BoxStream<'_, Result<AppendReply, RemoteError>> {
         requests.map(|request| Ok(AppendReply::Accepted(request.prev))).boxed()
     }
 
-    fn snapshot(&self, _: MemberId, _: Arriving) -> BoxFuture<'_, Result<SnapshotReply, Failed>> {
+    fn snapshot(
+        &self,
+        _: MemberId,
+        _: IncomingSnapshot,
+    ) -> BoxFuture<'_, Result<SnapshotReply, RemoteError>> {
         ready(unused()).boxed()
     }
 
@@ -85,10 +90,10 @@ fn peers(id: u64) -> Peers {
             incarnation: id,
             group: 0,
         },
-        network: Arc::new(Simulated),
+        network: Arc::new(SimNetwork),
         tls: None,
-        gate: Arc::new(Open),
-        dead_after: DEAD_AFTER,
+        gate: Arc::new(AllowAll),
+        idle_timeout: DEAD_AFTER,
         payload_bytes_max: PAYLOAD_BYTES_MAX,
         formats: Default::default(),
         seed: id,
@@ -96,7 +101,7 @@ fn peers(id: u64) -> Peers {
 }
 
 /// Runs member 1 while member 2 is partitioned for 10 s and then reconnected.
-async fn watch_a_partition(note: impl Fn(&str)) {
+async fn observe_partition(record: impl Fn(&str)) {
     let two = MemberId(2);
     let peers = peers(1);
     peers.set_addresses(two, vec!["http://two:2380".parse().unwrap()]);
@@ -104,7 +109,7 @@ async fn watch_a_partition(note: impl Fn(&str)) {
     while call().await.is_err() {
         sleep(Duration::from_millis(10)).await; // until the other host has started
     }
-    note("connected");
+    record("connected");
     let (sender, mut replies) = peers.append_stream(two).await.unwrap();
     let append =
         |vote| AppendRequest { vote, prev: None, entries: vec![], commit: None, traces: vec![] };
@@ -113,32 +118,32 @@ async fn watch_a_partition(note: impl Fn(&str)) {
     assert_eq!(replies.next().await, Some(Ok(AppendReply::Accepted(None))));
 
     turmoil::partition("one", "two");
-    let cut = Instant::now();
+    let partitioned_at = Instant::now();
     sender.send(append(vote)).await.unwrap();
     assert_eq!(call().await, Err(PeerError::Disconnected));
-    note("call lost");
+    record("call lost");
     assert_eq!(replies.next().await, Some(Err(PeerError::TimedOut)));
-    note("stream lost");
-    assert!(cut.elapsed() < 2 * DEAD_AFTER, "{:?}", cut.elapsed());
+    record("stream lost");
+    assert!(partitioned_at.elapsed() < 2 * DEAD_AFTER, "{:?}", partitioned_at.elapsed());
     sleep(Duration::from_secs(10)).await;
-    let asked = Instant::now();
+    let start = Instant::now();
     assert!(matches!(call().await, Err(PeerError::Unreachable { .. })));
-    assert!(asked.elapsed() < Duration::from_millis(100), "should fail fast while down");
+    assert!(start.elapsed() < Duration::from_millis(100), "should fail fast while down");
 
     turmoil::repair("one", "two");
-    let back = async {
+    let reconnect = async {
         while call().await.is_err() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(4), back).await.expect("at most one backoff and one dial");
-    note("back");
+    timeout(Duration::from_secs(4), reconnect).await.expect("at most one backoff and one dial");
+    record("back");
     peers.append_stream(two).await.unwrap();
-    note("stream back");
+    record("stream back");
 }
 
 fn run(seed: u64) -> Vec<String> {
-    let notes = Arc::new(Mutex::new(Vec::new()));
+    let events = Arc::new(Mutex::new(Vec::new()));
     let mut simulation =
         turmoil::Builder::new().rng_seed(seed).simulation_duration(Duration::from_secs(60)).build();
     simulation.host("two", || async {
@@ -147,26 +152,26 @@ fn run(seed: u64) -> Vec<String> {
         peers.serve(bound, Arc::new(Echo));
         std::future::pending().await
     });
-    let written = Arc::clone(&notes);
+    let sink = Arc::clone(&events);
     simulation.client("one", async move {
         let started = Instant::now();
-        let note = |what: &str| {
-            written.lock().unwrap().push(format!("{what} {:?}", started.elapsed()));
+        let record = |event: &str| {
+            sink.lock().unwrap().push(format!("{event} {:?}", started.elapsed()));
         };
-        watch_a_partition(note).await;
+        observe_partition(record).await;
         Ok(())
     });
     simulation.run().unwrap();
     drop(simulation);
-    let notes = notes.lock().unwrap();
-    notes.clone()
+    let events = events.lock().unwrap();
+    events.clone()
 }
 
 #[test]
-fn a_partition_is_noticed_and_its_end_too() {
+fn transport_detects_partition_and_reconnects() {
     for seed in 0..20 {
-        let notes = run(seed);
-        assert_eq!(notes.len(), 5, "seed {seed}: {notes:?}");
-        assert_eq!(run(seed), notes, "seed {seed} is not deterministic");
+        let events = run(seed);
+        assert_eq!(events.len(), 5, "seed {seed}: {events:?}");
+        assert_eq!(run(seed), events, "seed {seed} is not deterministic");
     }
 }

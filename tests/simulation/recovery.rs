@@ -6,48 +6,48 @@ use base::proto::{
     etcdserverpb::{PutRequest, RangeRequest},
     region::Recovery,
 };
-use server::node::{Error, Freshness, NotRecovered};
+use server::node::{Error, Freshness, RecoveryError};
 
 use super::{
     clients::put,
-    endpoint::{Reply, Request, Trouble},
+    endpoint::{CallError, Reply, Request},
     history::History,
-    machine::{Broken, Death, ELECTION, MEMBERS, VOTERS},
+    machine::{Bug, Crash, ELECTION, MEMBERS, VOTERS},
     world::World,
 };
 
 /// Whether the survivor bumps its revision during recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Jump {
-    Made,
-    Forgotten,
+enum RevisionBump {
+    Applied,
+    Skipped,
 }
 
 /// Upper bound on every wait.
-const PATIENCE: u64 = 30_000;
+const TIMEOUT_MS: u64 = 30_000;
 
-struct Scene {
+struct Fixture {
     world: World,
     survivor: usize,
     lost: [usize; MEMBERS - 1],
 }
 
-impl Scene {
-    fn new(seed: u64) -> Scene {
-        let mut world = World::new(seed, VOTERS, Broken::Not, History::default());
+impl Fixture {
+    fn new(seed: u64) -> Fixture {
+        let mut world = World::new(seed, VOTERS, Bug::None, History::default());
         world.start();
-        let leader = world.until_led();
+        let leader = world.wait_for_leader();
         let next = |by| (leader + by) % MEMBERS;
-        Scene { world, survivor: next(1), lost: [leader, next(2)] }
+        Fixture { world, survivor: next(1), lost: [leader, next(2)] }
     }
 
     /// Retries a write until it is acknowledged. Returns the new revision.
     fn write(&mut self, member: usize, key: &str, value: &str) -> i64 {
         let put: PutRequest = put(key, value.to_owned(), 0);
         for _ in 0..10 {
-            let (shared, operation) = (self.world.shared(), Operation::Put(put.clone()));
-            let written = async move { shared.write(member, operation).await };
-            if let Ok(revision) = self.world.carry_out(written) {
+            let (ctx, operation) = (self.world.ctx(), Operation::Put(put.clone()));
+            let write = async move { ctx.write(member, operation).await };
+            if let Ok(revision) = self.world.block_on(write) {
                 return revision;
             }
         }
@@ -55,60 +55,60 @@ impl Scene {
     }
 
     fn read(&mut self, key: &str) -> String {
-        let (shared, survivor) = (self.world.shared(), self.survivor);
+        let (ctx, survivor) = (self.world.ctx(), self.survivor);
         let range = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
         let request = Request::Range(range, Freshness::Linearizable);
-        match self.world.carry_out(async move { shared.call(survivor, request).await }) {
-            Ok(Reply::Range(found, _)) => String::from_utf8(found.kvs[0].value.to_vec()).unwrap(),
+        match self.world.block_on(async move { ctx.call(survivor, request).await }) {
+            Ok(Reply::Range(resp, _)) => String::from_utf8(resp.kvs[0].value.to_vec()).unwrap(),
             other => panic!("{other:?}"),
         }
     }
 
     /// Advances time until a member exits, and asserts that the error contains `reason`.
-    fn until_ended(&mut self, words: &str) {
-        for _ in 0..PATIENCE {
-            if let Err(what) = self.world.step() {
-                assert!(what.contains(words), "{what}");
+    fn wait_for_exit(&mut self, reason: &str) {
+        for _ in 0..TIMEOUT_MS {
+            if let Err(err) = self.world.step() {
+                assert!(err.contains(reason), "{err}");
                 return;
             }
         }
-        panic!("no member exited with {words}");
+        panic!("no member exited with {reason}");
     }
 
     /// Kills the majority after writes that the survivor missed. Returns the last acknowledged
     /// revision.
     fn lose_majority(&mut self) -> i64 {
         let (survivor, lost) = (self.survivor, self.lost);
-        let ways: Vec<_> =
+        let links: Vec<_> =
             lost.iter().flat_map(|&other| [(survivor, other), (other, survivor)]).collect();
-        self.world.block(&ways, true);
-        let told = (0..5).map(|number| self.write(lost[0], "a", &number.to_string())).max();
-        lost.iter().for_each(|&index| self.world.machine(index).die(Death::Kill));
-        self.world.block(&ways, false);
-        self.world.pass(u64::try_from(ELECTION.as_millis()).unwrap() * 3);
-        told.unwrap()
+        self.world.block(&links, true);
+        let acked = (0..5).map(|i| self.write(lost[0], "a", &i.to_string())).max();
+        lost.iter().for_each(|&index| self.world.machine(index).crash(Crash::Kill));
+        self.world.block(&links, false);
+        self.world.advance(u64::try_from(ELECTION.as_millis()).unwrap() * 3);
+        acked.unwrap()
     }
 
     /// Forces recovery on the survivor, with a power failure at log disk operation `fails_at`.
     /// Returns the number of resulting restarts.
-    fn recover(&mut self, jump: Jump, fails_at: u64) -> u64 {
+    fn recover(&mut self, bump: RevisionBump, fails_at: u64) -> u64 {
         let survivor = self.survivor;
-        self.world.ask(survivor, Request::Recover);
-        self.until_ended("Recovering");
+        self.world.spawn_call(survivor, Request::Recover);
+        self.wait_for_exit("Recovering");
         let machine = self.world.machine(survivor);
-        machine.die(Death::Kill);
-        if jump == Jump::Forgotten {
-            machine.recovery = machine.recovery.map(|it| Recovery { revision: 1, ..it });
+        machine.crash(Crash::Kill);
+        if bump == RevisionBump::Skipped {
+            machine.recovery = machine.recovery.map(|r| Recovery { revision: 1, ..r });
         }
         machine.fail_at(fails_at);
-        let life = machine.life();
-        self.world.start_one(survivor);
-        for _ in 0..PATIENCE {
+        let crashes = machine.crash_count();
+        self.world.start_member(survivor);
+        for _ in 0..TIMEOUT_MS {
             self.world.step().unwrap();
             if self.world.leader() == Some(survivor) {
                 let machine = self.world.machine(survivor);
-                machine.fail_no_more();
-                return machine.life() - life;
+                machine.clear_faults();
+                return machine.crash_count() - crashes;
             }
         }
         panic!("survivor did not become leader");
@@ -117,51 +117,51 @@ impl Scene {
 
 struct Outcome {
     /// The new cluster reused no revision that the old one acknowledged.
-    is_new: bool,
+    is_monotonic: bool,
     /// Number of times the recovery was interrupted.
     interruptions: u64,
 }
 
-fn run(seed: u64, jump: Jump) -> Outcome {
-    let mut scene = Scene::new(seed);
-    let (survivor, lost) = (scene.survivor, scene.lost);
-    scene.write(lost[0], "b", "before");
-    scene.world.pass(1000);
-    let shared = scene.world.shared();
-    let early = async move { shared.call(survivor, Request::Recover).await };
-    match scene.world.carry_out(early) {
-        Err(Trouble::Error(Error::NotRecovered(NotRecovered::Led(_)))) => (),
+fn run(seed: u64, bump: RevisionBump) -> Outcome {
+    let mut fixture = Fixture::new(seed);
+    let (survivor, lost) = (fixture.survivor, fixture.lost);
+    fixture.write(lost[0], "b", "before");
+    fixture.world.advance(1000);
+    let ctx = fixture.world.ctx();
+    let early = async move { ctx.call(survivor, Request::Recover).await };
+    match fixture.world.block_on(early) {
+        Err(CallError::Error(Error::NotRecovered(RecoveryError::HasLeader(_)))) => (),
         other => panic!("seed {seed}: {other:?}"),
     }
-    let told = scene.lose_majority();
-    let interruptions = scene.recover(jump, seed);
-    let first = scene.write(survivor, "a", "after");
-    assert_eq!((scene.read("a"), scene.read("b")), ("after".to_owned(), "before".to_owned()));
+    let acked = fixture.lose_majority();
+    let interruptions = fixture.recover(bump, seed);
+    let first = fixture.write(survivor, "a", "after");
+    assert_eq!((fixture.read("a"), fixture.read("b")), ("after".to_owned(), "before".to_owned()));
 
     // The old members may elect a leader before the survivor rejects them, but must not affect it.
-    lost.iter().for_each(|&index| scene.world.start_one(index));
+    lost.iter().for_each(|&index| fixture.world.start_member(index));
     for _ in lost {
-        scene.until_ended("LeftOut");
-        let ended = lost.into_iter().find(|&index| scene.world.machine(index).ended().is_some());
-        scene.world.machine(ended.unwrap()).die(Death::Kill);
+        fixture.wait_for_exit("LeftOut");
+        let exited = lost.into_iter().find(|&i| fixture.world.machine(i).exit_reason().is_some());
+        fixture.world.machine(exited.unwrap()).crash(Crash::Kill);
     }
-    assert_eq!(scene.read("a"), "after");
-    assert_eq!(scene.write(survivor, "a", "later"), first + 1);
-    Outcome { is_new: first > told, interruptions }
+    assert_eq!(fixture.read("a"), "after");
+    assert_eq!(fixture.write(survivor, "a", "later"), first + 1);
+    Outcome { is_monotonic: first > acked, interruptions }
 }
 
 #[test]
-fn a_survivor_goes_on_alone_whenever_its_power_fails_and_the_others_find_no_place() {
+fn forced_recovery_survives_power_loss_and_excludes_old_members() {
     let mut interruptions = 0;
     for seed in 1..=24 {
-        let outcome = run(seed, Jump::Made);
-        assert!(outcome.is_new, "seed {seed}: revision reused");
+        let outcome = run(seed, RevisionBump::Applied);
+        assert!(outcome.is_monotonic, "seed {seed}: revision reused");
         interruptions += outcome.interruptions;
     }
     assert!(interruptions >= 3, "only {interruptions} interruptions");
 }
 
 #[test]
-fn a_survivor_that_goes_on_at_its_own_revision_is_found() {
-    assert!((1..=3).any(|seed| !run(seed, Jump::Forgotten).is_new));
+fn detects_missing_revision_bump() {
+    assert!((1..=3).any(|seed| !run(seed, RevisionBump::Skipped).is_monotonic));
 }

@@ -10,11 +10,11 @@ use base::{
 use server::node::Freshness;
 
 use super::{
-    clients::{Shared, put},
+    clients::{ClientContext, put},
     endpoint::{Reply, Request},
     history::History,
-    machine::{Broken, Death, WITH_A_WITNESS, log_options},
-    mutants::Lie,
+    machine::{Bug, Crash, WITH_WITNESS, log_options},
+    mutants::Forgery,
     world::World,
 };
 
@@ -27,36 +27,36 @@ const MISSED: usize = 1500;
 const WRITERS: usize = 25;
 
 /// Longer than any run.
-const FOR_EVER_MS: u64 = 1 << 40;
+const FOREVER_MS: u64 = 1 << 40;
 
 /// Allows for up to two elections and the catch-up.
 const RECOVERY_MS: u64 = 10_000;
 
-struct Scene {
+struct Fixture {
     world: World,
     /// The two data-bearing voters: the leader, and the follower to partition.
     leader: usize,
-    away: usize,
+    follower: usize,
 }
 
-impl Scene {
-    fn new(seed: u64, broken: Broken) -> Scene {
-        let mut world = World::new(seed, WITH_A_WITNESS, broken, History::default());
+impl Fixture {
+    fn new(seed: u64, bug: Bug) -> Fixture {
+        let mut world = World::new(seed, WITH_WITNESS, bug, History::default());
         world.start();
-        let mut leader = world.until_led();
+        let mut leader = world.wait_for_leader();
         while leader == WITNESS {
-            leader = world.until_led();
+            leader = world.wait_for_leader();
         }
-        Scene { world, leader, away: 1 - leader }
+        Fixture { world, leader, follower: 1 - leader }
     }
 
-    fn cut_off(&mut self, cut: bool) {
-        self.part(self.away, [self.leader, WITNESS], cut);
+    fn isolate_follower(&mut self, block: bool) {
+        self.partition(self.follower, [self.leader, WITNESS], block);
     }
 
-    fn part(&mut self, one: usize, others: [usize; 2], cut: bool) {
-        let ways = others.map(|other| [(one, other), (other, one)]).concat();
-        self.world.block(&ways, cut);
+    fn partition(&mut self, member: usize, others: [usize; 2], block: bool) {
+        let links = others.map(|other| [(member, other), (other, member)]).concat();
+        self.world.block(&links, block);
     }
 
     fn applied(&mut self, member: usize) -> Option<u64> {
@@ -65,17 +65,17 @@ impl Scene {
 
     /// Performs `count` writes, which must all succeed. Returns the last revision.
     fn write(&mut self, count: usize) -> i64 {
-        let (shared, leader) = (self.world.shared(), self.leader);
-        self.world.carry_out(async move {
-            let write = async |shared: Shared| {
+        let (ctx, leader) = (self.world.ctx(), self.leader);
+        self.world.block_on(async move {
+            let write = async |ctx: ClientContext| {
                 let mut last = 0;
-                for number in 0..count / WRITERS {
-                    let operation = Operation::Put(put("a", number.to_string(), 0));
-                    last = shared.write(leader, operation).await.unwrap();
+                for i in 0..count / WRITERS {
+                    let operation = Operation::Put(put("a", i.to_string(), 0));
+                    last = ctx.write(leader, operation).await.unwrap();
                 }
                 last
             };
-            let writers = (0..WRITERS).map(|_| write(shared.clone()));
+            let writers = (0..WRITERS).map(|_| write(ctx.clone()));
             futures::future::join_all(writers).await.into_iter().max().unwrap()
         })
     }
@@ -84,16 +84,16 @@ impl Scene {
     fn read(&mut self, member: usize) -> Option<i64> {
         let mut waited = 0;
         while self.world.leader() != Some(member) {
-            self.world.pass(1);
+            self.world.advance(1);
             waited += 1;
             if waited > RECOVERY_MS {
                 return None;
             }
         }
-        let shared = self.world.shared();
+        let ctx = self.world.ctx();
         let range = RangeRequest { key: "a".into(), ..RangeRequest::default() };
-        self.world.carry_out(async move {
-            match shared.call(member, Request::Range(range, Freshness::Linearizable)).await {
+        self.world.block_on(async move {
+            match ctx.call(member, Request::Range(range, Freshness::Linearizable)).await {
                 Ok(Reply::Range(_, revision)) => Some(revision),
                 _ => None,
             }
@@ -102,65 +102,65 @@ impl Scene {
 }
 
 /// Returns the last acknowledged revision and the revision read from the lagging voter.
-fn long_absence(seed: u64, broken: Broken) -> (i64, Option<i64>) {
-    let mut scene = Scene::new(seed, broken);
-    scene.write(WRITERS);
-    scene.cut_off(true);
-    let acknowledged = scene.write(MISSED);
+fn run_long_partition(seed: u64, bug: Bug) -> (i64, Option<i64>) {
+    let mut fixture = Fixture::new(seed, bug);
+    fixture.write(WRITERS);
+    fixture.isolate_follower(true);
+    let acknowledged = fixture.write(MISSED);
     // Let the leader purge the missed entries and the witness check how far it can purge.
-    scene.world.pass(5000);
-    scene.world.die(scene.leader, Death::PowerLoss, FOR_EVER_MS);
-    let lent = scene.world.terms_lent();
-    scene.cut_off(false);
-    let seen = scene.read(scene.away);
-    assert!(seen.is_none() || scene.world.terms_lent() > lent, "witness never led");
+    fixture.world.advance(5000);
+    fixture.world.crash(fixture.leader, Crash::PowerLoss, FOREVER_MS);
+    let terms = fixture.world.witness_terms();
+    fixture.isolate_follower(false);
+    let seen = fixture.read(fixture.follower);
+    assert!(seen.is_none() || fixture.world.witness_terms() > terms, "witness never led");
     (acknowledged, seen)
 }
 
 #[test]
-fn a_witness_brings_a_voter_up_to_date_that_missed_everything() {
+fn witness_catches_up_lagging_voter() {
     for seed in 1..=5 {
-        let (acknowledged, seen) = long_absence(seed, Broken::Not);
+        let (acknowledged, seen) = run_long_partition(seed, Bug::None);
         assert_eq!(seen, Some(acknowledged), "seed {seed}");
     }
 }
 
 #[test]
-fn a_witness_that_forgets_what_a_voter_lacks_is_found() {
-    let found = long_absence(1, Broken::Flattered(Lie::Shared));
-    assert_eq!(found.1, None, "{found:?}");
+fn detects_premature_witness_purge() {
+    let result = run_long_partition(1, Bug::Forged(Forgery::LogReplicated));
+    assert_eq!(result.1, None, "{result:?}");
 }
 
 /// The caller of the Raft restart goes away before it completes, as when a leader crashes.
 #[test]
-fn a_witness_whose_raft_starts_anew_leaves_elections_to_others() {
-    let milliseconds = Duration::from_millis;
+fn witness_does_not_campaign_after_raft_restart() {
+    let ms = Duration::from_millis;
     for seed in 1..=5 {
-        let mut scene = Scene::new(seed, Broken::Not);
-        scene.write(WRITERS);
-        let lent = scene.world.terms_lent();
+        let mut fixture = Fixture::new(seed, Bug::None);
+        fixture.write(WRITERS);
+        let terms = fixture.world.witness_terms();
         // Give the witness the shortest timeout, so that it would campaign first.
-        assert!(scene.world.machine(WITNESS).order_raft(milliseconds(50), Duration::ZERO));
-        assert!(scene.world.machine(scene.away).restart_raft(milliseconds(300)));
-        scene.world.pass(100);
+        assert!(fixture.world.machine(WITNESS).restart_raft_with_timeout(ms(50), Duration::ZERO));
+        assert!(fixture.world.machine(fixture.follower).restart_raft(ms(300)));
+        fixture.world.advance(100);
         // Let the follower catch up, so that it does not need the witness's log.
-        while scene.applied(scene.away) < scene.applied(scene.leader) {
-            scene.world.pass(1);
+        while fixture.applied(fixture.follower) < fixture.applied(fixture.leader) {
+            fixture.world.advance(1);
         }
-        scene.part(scene.leader, [scene.away, WITNESS], true);
-        scene.world.pass(10_000);
-        assert_eq!(scene.world.leader(), Some(scene.away), "seed {seed}");
-        assert_eq!(scene.world.terms_lent(), lent, "seed {seed}");
+        fixture.partition(fixture.leader, [fixture.follower, WITNESS], true);
+        fixture.world.advance(10_000);
+        assert_eq!(fixture.world.leader(), Some(fixture.follower), "seed {seed}");
+        assert_eq!(fixture.world.witness_terms(), terms, "seed {seed}");
     }
 }
 
 /// A witness retains its log only while a voter needs it.
 #[test]
-fn a_witness_forgets_what_all_have() {
-    let mut scene = Scene::new(1, Broken::Not);
-    scene.write(2 * MISSED);
-    scene.world.pass(5000);
-    let files = scene.world.disk(WITNESS);
+fn witness_purges_replicated_entries() {
+    let mut fixture = Fixture::new(1, Bug::None);
+    fixture.write(2 * MISSED);
+    fixture.world.advance(5000);
+    let files = fixture.world.disk(WITNESS);
     let (log, _writer) = Log::open(Arc::new(files), log_options()).unwrap();
     let purged = log.state().purged.expect("log was not purged").index;
     assert!(purged > MISSED as u64, "{purged}");

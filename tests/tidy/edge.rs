@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use super::{is_tests, named_after, occurrences, visit};
+use super::{is_tests, occurrences, segments_after, visit};
 
 /// Routes whose handlers take every request through admission.
 const ADMITTED: &[&str] = &["/ui", "/ui/", "/ui/history", "/v3/", "/v3/{*path}"];
@@ -28,10 +28,10 @@ const PUBLIC: &[&str] = &[
 ];
 
 /// Calls `check` with the relative path and non-test code of each file under `dir`.
-fn each_file(folder: &str, mut check: impl FnMut(&Path, &str)) {
-    visit(Path::new(folder), &mut |path, text| {
+fn for_each_file(dir: &str, mut check: impl FnMut(&Path, &str)) {
+    visit(Path::new(dir), &mut |path, text| {
         if !is_tests(path) {
-            check(path.strip_prefix(folder).unwrap(), text.split("#[cfg(test)]").next().unwrap());
+            check(path.strip_prefix(dir).unwrap(), text.split("#[cfg(test)]").next().unwrap());
         }
     });
 }
@@ -39,44 +39,44 @@ fn each_file(folder: &str, mut check: impl FnMut(&Path, &str)) {
 #[test]
 fn every_http_route_is_admitted_or_declared_public() {
     let mut routes = BTreeSet::new();
-    each_file("src/server", |_, code| {
+    for_each_file("src/server", |_, code| {
         for call in [".route(", ".route_service(", ".nest(", ".nest_service("] {
-            let path = |at: usize| code[at..].split('"').nth(1).unwrap_or(call).to_owned();
+            let path = |pos: usize| code[pos..].split('"').nth(1).unwrap_or(call).to_owned();
             routes.extend(occurrences(code, call).into_iter().map(path));
         }
     });
-    assert_eq!(routes, ADMITTED.iter().chain(PUBLIC).map(|it| (*it).to_owned()).collect());
+    assert_eq!(routes, ADMITTED.iter().chain(PUBLIC).map(|s| (*s).to_owned()).collect());
 }
 
 #[test]
-fn services_propose_only_with_a_permit() {
-    let mut proposing = Vec::new();
-    for folder in ["src/server/grpc", "src/server/http"] {
-        each_file(folder, |path, code| {
+fn services_propose_only_with_permit() {
+    let mut callers = Vec::new();
+    for dir in ["src/server/grpc", "src/server/http"] {
+        for_each_file(dir, |path, code| {
             if code.contains("passage.propose(") || code.contains(".proposer") {
-                proposing.push(path.display().to_string());
+                callers.push(path.display().to_string());
             }
         });
     }
-    assert_eq!(proposing, ["metrics.rs"]);
+    assert_eq!(callers, ["metrics.rs"]);
 }
 
 #[test]
-fn the_grpc_modules_have_no_import_cycle() {
+fn grpc_modules_have_no_import_cycle() {
     let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    each_file("src/server/grpc", |path, code| {
+    for_each_file("src/server/grpc", |path, code| {
         let module = path.iter().next().unwrap().to_string_lossy().replace(".rs", "");
-        let mut named = named_after(code, "grpc::");
+        let mut names = segments_after(code, "grpc::");
         if path.iter().count() == 1 {
-            named.extend(named_after(code, "super::"));
+            names.extend(segments_after(code, "super::"));
         }
-        let others = named.into_iter().map(|(_, name)| name.to_owned()).filter(|it| *it != module);
-        imports.entry(module.clone()).or_default().extend(others);
+        let deps = names.into_iter().map(|(_, name)| name.to_owned()).filter(|s| *s != module);
+        imports.entry(module.clone()).or_default().extend(deps);
     });
     assert!(imports["lock"].contains("queue"));
     while let Some(leaf) = imports
         .iter()
-        .find(|(_, used)| used.iter().all(|it| !imports.contains_key(it)))
+        .find(|(_, used)| used.iter().all(|s| !imports.contains_key(s)))
         .map(|(module, _)| module.clone())
     {
         imports.remove(&leaf);

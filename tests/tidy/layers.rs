@@ -153,7 +153,7 @@ pub(crate) const LOWER: &[&str] = &["panics", "<"];
 
 /// Layers within `node`, lowest first. Each may import only earlier layers. Unlisted modules are
 /// shared by all.
-pub(crate) const FLOORS: &[&str] = &[
+pub(crate) const NODE_LAYERS: &[&str] = &[
     "state",
     "members",
     "requests",

@@ -3,51 +3,51 @@
 use anyhow::{Context, ensure};
 use tokio::process::Command;
 
-use super::Figures;
+use super::Metrics;
 use crate::{
     keys::Keys,
-    measurement::{Figure, Unit},
-    testbed::Stage,
+    measurement::{Metric, Unit},
+    testbed::Env,
 };
 use testkit::members::Setup;
 
 /// Without `--key-space-size`, the tool writes a single key.
 const PUT: &str = "put --key-size=16 --val-size=256 --key-space-size=100000";
 
-pub(super) async fn measure(stage: &Stage) -> Figures {
-    let (run, key) = (stage.start(Setup::new(3), 3).await?, Keys::small(1));
+pub(super) async fn measure(env: &Env) -> Metrics {
+    let (run, key) = (env.start(Setup::new(3), 3).await?, Keys::small(1));
     key.fill(&run).await?;
     let get = format!("range {} --consistency=l", str::from_utf8(&key.one(0).key)?);
-    let (total, mut figures) = (stage.count(30_000), Vec::new());
-    for (part, arguments) in [("put", PUT), ("get", &get)] {
-        let before = run.processor_seconds()?;
-        let output = Command::new(&stage.benchmark)
-            .args(arguments.split(' '))
+    let (total, mut metrics) = (env.count(30_000), Vec::new());
+    for (part, args) in [("put", PUT), ("get", &get)] {
+        let before = run.cpu_seconds()?;
+        let output = Command::new(&env.benchmark)
+            .args(args.split(' '))
             .arg(format!("--endpoints={}", run.cluster.endpoints().join(",")))
             .args(["--conns=100", "--clients=1000", "--precise", &format!("--total={total}")])
             .kill_on_drop(true)
             .output();
-        let output = output.await.with_context(|| stage.benchmark.display().to_string())?;
-        let processor = (run.processor_seconds()? - before) / total as f64;
+        let output = output.await.with_context(|| env.benchmark.display().to_string())?;
+        let cpu = (run.cpu_seconds()? - before) / total as f64;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let mut all = read(&String::from_utf8_lossy(&output.stdout))?;
-        all.push(Figure::new("processor time", Unit::Seconds, processor));
-        figures.extend(all.into_iter().map(|figure| figure.of(part)));
+        let mut all = parse_report(&String::from_utf8_lossy(&output.stdout))?;
+        all.push(Metric::new("processor time", Unit::Seconds, cpu));
+        metrics.extend(all.into_iter().map(|m| m.label(part)));
     }
-    Ok(figures)
+    Ok(metrics)
 }
 
 /// Parses the tool's report. Fails if it lists errors.
-fn read(report: &str) -> Figures {
+fn parse_report(report: &str) -> Metrics {
     ensure!(!report.contains("Error distribution"), "requests failed:\n{report}");
-    let after = |words: &str| {
-        let rest = report.lines().find_map(|line| line.trim().strip_prefix(words));
+    let after = |prefix: &str| {
+        let rest = report.lines().find_map(|line| line.trim().strip_prefix(prefix));
         let number = rest.and_then(|rest| rest.split_whitespace().next()?.parse().ok());
-        number.with_context(|| format!("no number after {words:?} in:\n{report}"))
+        number.with_context(|| format!("no number after {prefix:?} in:\n{report}"))
     };
     Ok(vec![
-        Figure::new("per second", Unit::Count, after("Requests/sec:")?),
-        Figure::new("p50", Unit::Seconds, after("50% in")?),
-        Figure::new("p99", Unit::Seconds, after("99% in")?),
+        Metric::new("per second", Unit::Count, after("Requests/sec:")?),
+        Metric::new("p50", Unit::Seconds, after("50% in")?),
+        Metric::new("p99", Unit::Seconds, after("99% in")?),
     ])
 }

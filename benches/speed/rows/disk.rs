@@ -5,36 +5,36 @@ use std::{process, time::Duration};
 
 use tokio::time::sleep;
 
-use super::Figures;
+use super::Metrics;
 use crate::{
     keys::Keys,
     load,
-    measurement::{Figure, Target, Unit},
-    testbed::{Run, Stage},
-    usage::{Disk, dirtied_bytes},
+    measurement::{Metric, Target, Unit},
+    testbed::{Env, Run},
+    usage::{DiskStats, dirtied_bytes},
 };
 use testkit::members::Setup;
 
-pub(super) async fn full_load(stage: &Stage) -> Figures {
-    let (keys, puts) = (Keys::small(100_000), stage.count(200_000));
-    written(stage, async |run| {
-        load::each(puts, 1000, async |number| keys.put(run, number).await).await?;
+pub(super) async fn full_load(env: &Env) -> Metrics {
+    let (keys, puts) = (Keys::small(100_000), env.count(200_000));
+    measure(env, async |run| {
+        load::each(puts, 1000, async |i| keys.put(run, i).await).await?;
         Ok(puts as f64)
     })
     .await
 }
 
-pub(super) async fn trickle(stage: &Stage) -> Figures {
-    let (keys, time) = (Keys::small(100_000), stage.time(Duration::from_mins(2)));
-    written(stage, async |run| {
-        Ok(load::paced(2, sleep(time), async |number| keys.put(run, number).await).await.0.done())
+pub(super) async fn low_load(env: &Env) -> Metrics {
+    let (keys, time) = (Keys::small(100_000), env.time(Duration::from_mins(2)));
+    measure(env, async |run| {
+        Ok(load::paced(2, sleep(time), async |i| keys.put(run, i).await).await.0.succeeded())
     })
     .await
 }
 
 /// Measures the disk writes caused by `put`, which returns its number of puts.
-async fn written(stage: &Stage, put: impl AsyncFnOnce(&Run) -> anyhow::Result<f64>) -> Figures {
-    let run = stage.start(Setup::new(3), 100).await?;
+async fn measure(env: &Env, put: impl AsyncFnOnce(&Run) -> anyhow::Result<f64>) -> Metrics {
+    let run = env.start(Setup::new(3), 100).await?;
     nix::unistd::sync();
     let dirtied = run.pids().chain([process::id()]).map(dirtied_bytes);
     let (dirtied, disk) = (dirtied.sum::<anyhow::Result<f64>>()?, run.disk()?);
@@ -46,12 +46,12 @@ async fn written(stage: &Stage, put: impl AsyncFnOnce(&Run) -> anyhow::Result<f6
         cluster.stop((leader + step) % 3).await;
     }
     nix::unistd::sync();
-    let disk = Disk::of(cluster.data_dir(0))? - disk;
+    let disk = DiskStats::read(cluster.data_dir(0))? - disk;
     let dirtied = dirtied_bytes(process::id())? - dirtied;
-    let no_more = Target::RatioAtMost(1.0);
+    let parity = Target::RatioAtMost(1.0);
     Ok(vec![
-        Figure::new("sent to the disk", Unit::Bytes, disk.written_bytes / puts).aim(no_more),
-        Figure::new("counted for the processes", Unit::Bytes, dirtied / puts).aim(no_more),
-        Figure::new("flushes of the disk", Unit::Count, disk.flushes / puts),
+        Metric::new("sent to the disk", Unit::Bytes, disk.written_bytes / puts).target(parity),
+        Metric::new("counted for the processes", Unit::Bytes, dirtied / puts).target(parity),
+        Metric::new("flushes of the disk", Unit::Count, disk.flushes / puts),
     ])
 }

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use futures::{future::try_join_all, lock::Mutex};
 use prost::Message;
 
-use super::Figures;
+use super::Metrics;
 use crate::{
     connection::{Call, Connection},
     keys::{Keys, PUT},
     load,
-    measurement::{Figure, Target, Unit},
-    testbed::Stage,
+    measurement::{Metric, Target, Unit},
+    testbed::Env,
 };
 use base::proto::{
     etcdserverpb::{
@@ -29,23 +29,23 @@ use testkit::{members::Setup, statistics::quantile};
 
 /// A `WatchResponse` with undecoded events. Decoding them would make the generator the bottleneck.
 #[derive(Message)]
-struct Watched {
+struct RawWatchResponse {
     #[prost(bool, tag = "4")]
     canceled: bool,
     #[prost(bytes = "bytes", repeated, tag = "11")]
     events: Vec<Bytes>,
 }
 
-pub(super) async fn watch(stage: &Stage) -> Figures {
-    let (streams, watchers, puts) = (stage.count(100), 100, stage.count(50));
-    let (run, key) = (stage.start(Setup::new(3), 12).await?, Keys::small(1));
+pub(super) async fn watch(env: &Env) -> Metrics {
+    let (streams, watchers, puts) = (env.count(100), 100, env.count(50));
+    let (run, key) = (env.start(Setup::new(3), 12).await?, Keys::small(1));
     key.fill(&run).await?;
     let memory = run.resident_bytes();
-    let open = async |number| watching(run.connection(number), key, watchers).await;
+    let open = async |i| open_watch(run.connection(i), key, watchers).await;
     let mut calls = load::each(streams, 1, open).await?;
     let memory = (run.resident_bytes() - memory) / (streams * watchers) as f64;
 
-    let (begun, processor) = (Instant::now(), run.processor_seconds()?);
+    let (start, cpu) = (Instant::now(), run.cpu_seconds()?);
     let receive = async |call: &mut Call| {
         let mut received = 0;
         while received < watchers * puts {
@@ -53,68 +53,69 @@ pub(super) async fn watch(stage: &Stage) -> Figures {
         }
         anyhow::Ok(())
     };
-    let write = load::each(puts, 1, async |number| key.put(&run, number).await);
+    let write = load::each(puts, 1, async |i| key.put(&run, i).await);
     tokio::try_join!(write, try_join_all(calls.iter_mut().map(receive)))?;
-    let (took, processor) = (begun.elapsed(), run.processor_seconds()? - processor);
+    let (elapsed, cpu) = (start.elapsed(), run.cpu_seconds()? - cpu);
     let deliveries = (streams * watchers * puts) as f64;
     Ok(vec![
-        Figure::new("deliveries per second", Unit::Count, deliveries / took.as_secs_f64()),
-        Figure::new("per processor second", Unit::Count, deliveries / processor)
-            .aim(Target::RatioAtLeast(3.0)),
-        Figure::new("memory per watcher", Unit::Bytes, memory).aim(Target::RatioAtMost(0.5)),
+        Metric::new("deliveries per second", Unit::Count, deliveries / elapsed.as_secs_f64()),
+        Metric::new("per processor second", Unit::Count, deliveries / cpu)
+            .target(Target::RatioAtLeast(3.0)),
+        Metric::new("memory per watcher", Unit::Bytes, memory).target(Target::RatioAtMost(0.5)),
     ])
 }
 
-pub(super) async fn keep_alive(stage: &Stage) -> Figures {
+pub(super) async fn keep_alive(env: &Env) -> Metrics {
     const CLIENTS: usize = 200;
-    let run = stage.start(Setup::new(3), 21).await?;
-    let clients = load::each(stage.count(CLIENTS), 16, async |number| {
-        let connection = run.connection(number);
-        let call = connection.begin("/etcdserverpb.Lease/LeaseKeepAlive").await?;
+    let run = env.start(Setup::new(3), 21).await?;
+    let clients = load::each(env.count(CLIENTS), 16, async |i| {
+        let connection = run.connection(i);
+        let call = connection.start("/etcdserverpb.Lease/LeaseKeepAlive").await?;
         Ok((grant(connection, 600).await?, Mutex::new(call)))
     });
     let clients = clients.await?;
-    let renew = async |number: usize| {
-        let (id, call) = &clients[number % clients.len()];
+    let renew = async |i: usize| {
+        let (id, call) = &clients[i % clients.len()];
         let mut call = call.lock().await;
         call.send(&LeaseKeepAliveRequest { id: *id })?;
-        ensure!(call.answer::<LeaseKeepAliveResponse>().await?.ttl > 0, "lease expired");
+        ensure!(call.recv::<LeaseKeepAliveResponse>().await?.ttl > 0, "lease expired");
         Ok(())
     };
-    let mut cost = run.at_full_load(CLIENTS, renew).await?;
+    let mut cost = run.saturate(CLIENTS, renew).await?;
     cost.throughput.target = Some(Target::RatioAtLeast(2.0));
-    Ok(cost.figures())
+    Ok(cost.metrics())
 }
 
 /// Measures expiry lag: from grant request time plus TTL until a watcher sees the key deleted. This
 /// includes grant latency, so grant concurrency is kept low.
-pub(super) async fn expiry(stage: &Stage) -> Figures {
-    let (run, keys) = (stage.start(Setup::new(3), 3).await?, Keys::small(stage.count(20_000)));
+pub(super) async fn expiry(env: &Env) -> Metrics {
+    let (run, keys) = (env.start(Setup::new(3), 3).await?, Keys::small(env.count(20_000)));
     // Leave time for all grants; the last lease still needs the minimum TTL.
     let end = Instant::now() + Duration::from_millis(5000 + 2 * keys.count as u64);
-    let ends = load::each(keys.count, 32, async |number| {
-        let (connection, asked) = (run.connection(number), Instant::now());
-        let seconds = end.saturating_duration_since(asked).as_secs();
-        ensure!(seconds >= 2, "only {number} leases could be granted in time");
+    let deadlines = load::each(keys.count, 32, async |i| {
+        let (connection, sent) = (run.connection(i), Instant::now());
+        let seconds = end.saturating_duration_since(sent).as_secs();
+        ensure!(seconds >= 2, "only {i} leases could be granted in time");
         let lease = grant(connection, seconds).await?;
-        let put = PutRequest { lease, ..keys.put_request(number) };
+        let put = PutRequest { lease, ..keys.put_request(i) };
         connection.unary::<()>(PUT, &put).await?;
-        Ok((put.key, asked + Duration::from_secs(seconds)))
+        Ok((put.key, sent + Duration::from_secs(seconds)))
     });
-    let mut ends: HashMap<Bytes, Instant> = ends.await?.into_iter().collect();
+    let mut deadlines: HashMap<Bytes, Instant> = deadlines.await?.into_iter().collect();
     // Wait for the member to apply all puts, or the watcher would receive them.
     keys.get(run.connection(0), keys.one(0)).await?;
-    let (mut call, mut late) = (watching(run.connection(0), keys, 1).await?, Vec::new());
-    while !ends.is_empty() {
+    let (mut call, mut lags) = (open_watch(run.connection(0), keys, 1).await?, Vec::new());
+    while !deadlines.is_empty() {
         for event in events(&mut call).await? {
-            let end = Event::decode(event)?.kv.and_then(|kv| ends.remove(&kv.key));
-            let by = Instant::now().checked_duration_since(end.context("unexpected event")?);
-            late.push(by.context("lease expired early")?.as_secs_f64());
+            let end = Event::decode(event)?.kv.and_then(|kv| deadlines.remove(&kv.key));
+            let lag = Instant::now().checked_duration_since(end.context("unexpected event")?);
+            lags.push(lag.context("lease expired early")?.as_secs_f64());
         }
     }
     Ok(vec![
-        Figure::new("late, p50", Unit::Seconds, quantile(&mut late, 0.5)),
-        Figure::new("late, p99", Unit::Seconds, quantile(&mut late, 0.99)).aim(Target::AtMost(0.1)),
+        Metric::new("late, p50", Unit::Seconds, quantile(&mut lags, 0.5)),
+        Metric::new("late, p99", Unit::Seconds, quantile(&mut lags, 0.99))
+            .target(Target::AtMost(0.1)),
     ])
 }
 
@@ -127,21 +128,24 @@ async fn grant(connection: &Connection, seconds: u64) -> anyhow::Result<i64> {
 }
 
 /// Opens a stream with `watchers` watchers on all of `keys`.
-async fn watching(connection: &Connection, keys: Keys, watchers: usize) -> anyhow::Result<Call> {
+async fn open_watch(connection: &Connection, keys: Keys, watchers: usize) -> anyhow::Result<Call> {
     let RangeRequest { key, range_end, .. } = keys.all();
     let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut call = connection.begin("/etcdserverpb.Watch/Watch").await?;
+    let mut call = connection.start("/etcdserverpb.Watch/Watch").await?;
     (0..watchers).try_for_each(|_| call.send(&request))?;
     for _ in 0..watchers {
-        ensure!(events(&mut call).await?.is_empty(), "got an event before all watchers were created");
+        ensure!(
+            events(&mut call).await?.is_empty(),
+            "got an event before all watchers were created"
+        );
     }
     Ok(call)
 }
 
 /// Returns the encoded events of the next response.
 async fn events(call: &mut Call) -> anyhow::Result<Vec<Bytes>> {
-    let Watched { canceled, events } = call.answer().await?;
+    let RawWatchResponse { canceled, events } = call.recv().await?;
     ensure!(!canceled, "a watcher was canceled");
     Ok(events)
 }

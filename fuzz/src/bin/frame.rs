@@ -11,6 +11,6 @@ fuzz_target!(init: targets::start(seeds::frame), |input: &[u8]| frame::run(input
 
 fuzz_mutator!(|input: &mut [u8], size: usize, max_size: usize, seed: u32| {
     let size = fuzzer_mutate(input, size, max_size);
-    frame::seal(&mut input[..size], seed);
+    frame::fix_up(&mut input[..size], seed);
     size
 });

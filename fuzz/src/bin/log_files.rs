@@ -11,6 +11,6 @@ fuzz_target!(init: targets::start(seeds::log_files), |input: &[u8]| log_files::r
 
 fuzz_mutator!(|input: &mut [u8], size: usize, max_size: usize, seed: u32| {
     let size = fuzzer_mutate(input, size, max_size);
-    log_files::seal(&mut input[..size], seed);
+    log_files::fix_up(&mut input[..size], seed);
     size
 });

@@ -16,8 +16,8 @@ mod server {
     pub(super) fn filtered(input: &[u8], size: usize) -> Vec<u8> {
         let (mut requests, mut output) = (authority::Requests::default(), Vec::new());
         let mut space = [0; 1000];
-        for piece in input.chunks(size) {
-            output.extend(&piece[..requests.filter(piece)]);
+        for chunk in input.chunks(size) {
+            output.extend(&chunk[..requests.filter(chunk)]);
             loop {
                 let mut buffer = tokio::io::ReadBuf::new(&mut space);
                 requests.read(&mut buffer);
@@ -52,7 +52,7 @@ const AUTHORITIES: [&[u8]; 6] =
     [b"a:1", b"[::1]:2379", b"http://a:1", b"#initially=[a:1]", b"a:1,b:2", b""];
 
 /// A request as the server must receive it.
-struct Sent {
+struct ExpectedRequest {
     authority: Option<Authority>,
     path: String,
     metadata: String,
@@ -72,13 +72,13 @@ pub fn run(input: &[u8]) {
     }
 }
 
-fn requests(script: &[u8]) -> (Vec<u8>, Vec<Sent>) {
+fn requests(script: &[u8]) -> (Vec<u8>, Vec<ExpectedRequest>) {
     let script = RefCell::new(Script(script));
     let byte = || script.borrow_mut().byte();
     let mut encoder = Encoder::new(|choices| usize::from(byte()) % choices);
     let (mut connection, mut sent) = (OPENING.to_vec(), Vec::new());
-    for stream in (0..REQUESTS_MAX).map(|number| 2 * number + 1) {
-        if script.borrow().is_over() {
+    for stream in (0..REQUESTS_MAX).map(|i| 2 * i + 1) {
+        if script.borrow().is_empty() {
             break;
         }
         let authority = match byte() {
@@ -94,20 +94,20 @@ fn requests(script: &[u8]) -> (Vec<u8>, Vec<Sent>) {
         }
         fields.push(("metadata", metadata.as_bytes()));
         connection.extend(encoder.headers(stream, END_STREAM, &fields));
-        let authority = authority.and_then(|it| Authority::try_from(it).ok());
-        sent.push(Sent { authority, path, metadata });
+        let authority = authority.and_then(|raw| Authority::try_from(raw).ok());
+        sent.push(ExpectedRequest { authority, path, metadata });
     }
     (connection, sent)
 }
 
-async fn check_received(connection: &[u8], sent: Vec<Sent>) {
+async fn check_received(connection: &[u8], sent: Vec<ExpectedRequest>) {
     let (mut client, socket) = tokio::io::duplex(connection.len() + 4096);
     client.write_all(connection).await.expect("pipe has capacity");
     let handshake = h2::server::Builder::new().handshake::<_, Bytes>(socket);
     let mut server = handshake.await.expect("the preface is intact");
     // Keep the handles: dropping one resets its stream.
     let mut open = Vec::new();
-    for Sent { authority, path, metadata } in sent {
+    for ExpectedRequest { authority, path, metadata } in sent {
         let accepted = futures::poll!(std::pin::pin!(server.accept()));
         let std::task::Poll::Ready(Some(Ok((request, respond)))) = accepted else {
             panic!("request for {authority:?} was rejected: {accepted:?}");
@@ -122,7 +122,7 @@ async fn check_received(connection: &[u8], sent: Vec<Sent>) {
 /// Returns scripts and the raw connections they generate.
 pub fn seeds() -> Vec<Vec<u8>> {
     let both = |step: usize| {
-        let script: Vec<u8> = (0..300).map(|at| (at * at * step / 7 + at) as u8).collect();
+        let script: Vec<u8> = (0..300).map(|i| (i * i * step / 7 + i) as u8).collect();
         let (connection, _) = requests(&script);
         [[&[1, 5], &script[..]].concat(), [&[0, 5], &connection[OPENING.len()..]].concat()]
     };

@@ -20,13 +20,13 @@ mod server {
     pub(super) use self::{history::History, replay_range::Goal};
     use self::{name::Name, replay_range::Stretch, timeline::Line};
     use crate::stand_in::backup::{Error, Target};
-    use base::proto::care::BackupPiece;
+    use base::proto::care::BackupChunk;
 
     /// Encrypts a log chunk, applies `change` to the ciphertext, and decrypts it.
     pub(super) fn reopen(
-        piece: &BackupPiece,
+        piece: &BackupChunk,
         change: impl FnOnce(&mut Vec<u8>),
-    ) -> Option<BackupPiece> {
+    ) -> Option<BackupChunk> {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/token/ec.key");
         let key = encryption::Key::read(file.as_ref()).expect("any long file is a key");
         let mut object = Vec::from(key.seal("name", piece));
@@ -51,13 +51,13 @@ use prost::Message;
 use self::server::{Goal, History};
 use super::Script;
 use crate::{memory, stand_in::backup::Target};
-use base::proto::care::{BackupCheckpoint, BackupEntry, BackupPiece, Mark};
+use base::proto::care::{BackupCheckpoint, BackupChunk, BackupEntry, Mark};
 
 /// Script opcodes.
 const CHECKPOINT: u8 = 0;
-const FOLDER: u8 = 1;
-const PIECE: u8 = 2;
-const LINE: u8 = 3;
+const DIR: u8 = 1;
+const CHUNK: u8 = 2;
+const TIMELINE: u8 = 3;
 
 const OBJECTS_MAX: usize = 32;
 const MEMORY_BYTES_MAX: usize = 4 << 20;
@@ -65,36 +65,36 @@ const MEMORY_BYTES_MAX: usize = 4 << 20;
 pub fn run(input: &[u8]) {
     let [mode, rest @ ..] = input else { return };
     memory::bounded(MEMORY_BYTES_MAX, || {
-        if mode % 2 == 0 { corrupted(Script(rest)) } else { planned(Script(rest)) }
+        if mode % 2 == 0 { fuzz_decrypt(Script(rest)) } else { fuzz_plan(Script(rest)) }
     });
 }
 
-fn corrupted(mut script: Script<'_>) {
-    let (piece, mut is_changed) = (piece(1), false);
-    let opened = server::reopen(&piece, |object| {
+fn fuzz_decrypt(mut script: Script<'_>) {
+    let (chunk, mut is_changed) = (chunk(1), false);
+    let decrypted = server::reopen(&chunk, |object| {
         let original = object.clone();
         object.resize(object.len().saturating_add_signed(script.byte().cast_signed().into()), 0);
         object.iter_mut().for_each(|byte| *byte ^= script.byte());
         is_changed = *object != original;
     });
-    assert_eq!(opened, (!is_changed).then_some(piece));
+    assert_eq!(decrypted, (!is_changed).then_some(chunk));
 }
 
-fn planned(mut script: Script<'_>) {
-    let (kind, wanted) = (script.byte(), number(&mut script));
-    let target = objects(script);
-    let _ = block_on(server::survey(&target));
-    let Ok(history) = block_on(History::choose(&target, &Default::default())) else { return };
+fn fuzz_plan(mut script: Script<'_>) {
+    let (kind, value) = (script.byte(), number(&mut script));
+    let store = objects(script);
+    let _ = block_on(server::survey(&store));
+    let Ok(history) = block_on(History::choose(&store, &Default::default())) else { return };
     let goal = match kind % 4 {
         0 => Goal::Newest,
         1 => {
-            let Ok(coverage) = block_on(history.coverage(wanted.cast_signed())) else { return };
+            let Ok(coverage) = block_on(history.coverage(value.cast_signed())) else { return };
             let Ok(state) = coverage.state(true, "") else { return };
-            assert!(state.unix_ms <= wanted.cast_signed());
+            assert!(state.unix_ms <= value.cast_signed());
             Goal::Index(state.index)
         }
-        2 => Goal::Revision(wanted.cast_signed()),
-        _ => Goal::Index(wanted),
+        2 => Goal::Revision(value.cast_signed()),
+        _ => Goal::Index(value),
     };
     let Ok(plan) = block_on(history.plan(goal)) else { return };
     let _ = plan.bytes();
@@ -115,22 +115,22 @@ fn number(script: &mut Script<'_>) -> u64 {
 }
 
 fn objects(mut script: Script<'_>) -> Target {
-    let line_at = |unix_ms: u64| format!("{:016x}/{unix_ms}-t1-{:016x}", 1, 2);
-    let (mut target, mut line, mut folder) = (Target::default(), line_at(0), String::from("x"));
-    while !script.is_over() && target.len() < OBJECTS_MAX {
+    let timeline_at = |unix_ms: u64| format!("{:016x}/{unix_ms}-t1-{:016x}", 1, 2);
+    let (mut store, mut timeline, mut dir) = (Target::default(), timeline_at(0), String::from("x"));
+    while !script.is_empty() && store.len() < OBJECTS_MAX {
         let step = script.byte() % 4;
         let [first, last, index, revision, unix_ms, bytes] = [(); 6].map(|()| number(&mut script));
         let name = format!("{first:020}-{last}-t1-i{index}-r{revision}-m{unix_ms}-b{bytes}-7");
         let length = script.byte().into();
         let content = script.bytes(length);
         match step {
-            CHECKPOINT => target.insert(format!("{line}/checkpoints/{name}"), content),
-            FOLDER => folder = name,
-            PIECE => target.insert(format!("{line}/log/{folder}/{name}"), content),
-            _ => line = line_at(unix_ms),
+            CHECKPOINT => store.insert(format!("{timeline}/checkpoints/{name}"), content),
+            DIR => dir = name,
+            CHUNK => store.insert(format!("{timeline}/log/{dir}/{name}"), content),
+            _ => timeline = timeline_at(unix_ms),
         }
     }
-    target
+    store
 }
 
 fn mark(index: u8) -> Mark {
@@ -145,10 +145,10 @@ fn mark(index: u8) -> Mark {
 }
 
 /// Returns a log chunk with the two entries after index `after`.
-fn piece(after: u8) -> BackupPiece {
+fn chunk(after: u8) -> BackupChunk {
     let entry = BackupEntry { term: 1, node: 1, kind: 0, payload: "put".into() };
     let marks = vec![mark(after + 1), mark(after + 2)];
-    BackupPiece { after: Some(mark(after)), entries: vec![entry; 2], marks, ..Default::default() }
+    BackupChunk { after: Some(mark(after)), entries: vec![entry; 2], marks, ..Default::default() }
 }
 
 /// Returns an intact object, and a two-timeline backup with each kind of restore target.
@@ -156,17 +156,17 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let step = |kind: u8, first: u8, last: u8, content: Vec<u8>| {
         [vec![kind, first, last, last, last, last, 50, content.len() as u8], content].concat()
     };
-    let line = |at: u8| {
+    let timeline = |at: u8| {
         let checkpoint = BackupCheckpoint { mark: Some(mark(at)), ..Default::default() };
         [
-            step(LINE, 0, at, Vec::new()),
+            step(TIMELINE, 0, at, Vec::new()),
             step(CHECKPOINT, at + 1, at, checkpoint.encode_to_vec()),
-            step(FOLDER, at + 1, at, Vec::new()),
-            step(PIECE, at + 1, at + 2, piece(at).encode_to_vec()),
-            step(PIECE, at + 3, at + 4, piece(at + 2).encode_to_vec()),
+            step(DIR, at + 1, at, Vec::new()),
+            step(CHUNK, at + 1, at + 2, chunk(at).encode_to_vec()),
+            step(CHUNK, at + 3, at + 4, chunk(at + 2).encode_to_vec()),
         ]
         .concat()
     };
-    let backups = (0..4).map(|goal| [vec![1, goal, 4], line(1), line(10)].concat());
+    let backups = (0..4).map(|goal| [vec![1, goal, 4], timeline(1), timeline(10)].concat());
     backups.chain([vec![0, 0], vec![0, 0, 1]]).collect()
 }

@@ -45,11 +45,11 @@ pub fn run(input: &[u8]) {
 
 fn patched(mut script: Script<'_>) -> Vec<u8> {
     let (mut file, mode) = (FILE.clone(), script.byte());
-    while !script.is_over() {
+    while !script.is_empty() {
         let page = usize::from(script.byte()) % (FILE.len() / PAGE_BYTES);
         let (offset, count) = (script.number() % PAGE_BYTES, usize::from(script.byte() % 64));
-        let place = file[page * PAGE_BYTES + offset..].iter_mut();
-        place.zip(script.bytes(count)).for_each(|(byte, patch)| *byte = *patch);
+        let dest = file[page * PAGE_BYTES + offset..].iter_mut();
+        dest.zip(script.bytes(count)).for_each(|(byte, patch)| *byte = *patch);
     }
     if mode % 2 == 1 {
         for page in file.chunks_mut(PAGE_BYTES).take(2) {

@@ -11,7 +11,7 @@ use rustls::pki_types::{
 };
 
 use base::tls::{
-    chain::{Authorities, Certificate, List, Purpose},
+    chain::{Certificate, Crl, Purpose, TrustStore},
     der, x509,
 };
 
@@ -19,9 +19,9 @@ use base::tls::{
 const NOW: Duration = Duration::from_secs(1_893_456_000);
 
 #[derive(Debug)]
-struct Credulous;
+struct AcceptAll;
 
-impl SignatureVerificationAlgorithm for Credulous {
+impl SignatureVerificationAlgorithm for AcceptAll {
     fn verify_signature(&self, _: &[u8], _: &[u8], _: &[u8]) -> Result<(), InvalidSignature> {
         Ok(())
     }
@@ -36,10 +36,10 @@ impl SignatureVerificationAlgorithm for Credulous {
 }
 
 pub fn run(input: &[u8]) {
-    let _ = List::read(&CertificateRevocationListDer::from(input));
-    let Some(ders) = der::written(input) else { return };
+    let _ = Crl::parse(&CertificateRevocationListDer::from(input));
+    let Some(ders) = der::raw_values(input) else { return };
     let mut certificates = Vec::new();
-    let read = ders.iter().try_for_each(|der| match Certificate::read(der) {
+    let parsed = ders.iter().try_for_each(|der| match Certificate::parse(der) {
         Some(certificate) => {
             assert_eq!(certificate.der, *der);
             let _ = (certificate.name(), x509::key_identifier(der));
@@ -48,11 +48,11 @@ pub fn run(input: &[u8]) {
         }
         None => ControlFlow::Break(()),
     });
-    let (ControlFlow::Continue(()), Some(authority)) = (read, certificates.pop()) else { return };
-    let authorities = Authorities { certificates: vec![authority], revoked: Vec::new() };
+    let (ControlFlow::Continue(()), Some(ca)) = (parsed, certificates.pop()) else { return };
+    let roots = TrustStore { roots: vec![ca], crls: Vec::new() };
     for purpose in [Purpose::Client, Purpose::Server] {
         let now = UnixTime::since_unix_epoch(NOW);
-        let judged = authorities.check(&certificates, purpose, now, &[&Credulous]);
-        let _ = judged.map_err(|refusal| refusal.to_string());
+        let result = roots.verify(&certificates, purpose, now, &[&AcceptAll]);
+        let _ = result.map_err(|err| err.to_string());
     }
 }

@@ -42,7 +42,7 @@ const SNAPSHOT: u8 = 5;
 const NEXT_FILE: u8 = 6;
 const RAW: u8 = 7;
 const ZEROS: u8 = 8;
-const CUT: u8 = 9;
+const TRUNCATE: u8 = 9;
 
 const FILES_MAX: usize = 4;
 
@@ -53,8 +53,8 @@ pub fn run(input: &[u8]) {
     let mut script = Script(input);
     let after = index(script.byte());
     let dir = tempfile::tempdir().expect("failed to create temp dir");
-    for ((number, first), content) in files(script) {
-        let path = dir.path().join(format!("{number:016x}-{first:016x}.wal"));
+    for ((seq, first), content) in files(script) {
+        let path = dir.path().join(format!("{seq:016x}-{first:016x}.wal"));
         fs::write(path, content).expect("the directory is writable");
     }
     let read = memory::bounded(MEMORY_BYTES_MAX, || server::read(dir.path(), after));
@@ -75,8 +75,8 @@ fn index(byte: u8) -> u64 {
 /// Returns each file's `(sequence, first index)` and content.
 fn files(mut script: Script<'_>) -> Vec<((u64, u64), Vec<u8>)> {
     let (mut files, mut name, mut content, mut crc) = (Vec::new(), (0, 0), Vec::new(), 0);
-    while !script.is_over() {
-        let (step, count) = (script.byte() % (CUT + 1), script.byte());
+    while !script.is_empty() {
+        let (step, count) = (script.byte() % (TRUNCATE + 1), script.byte());
         match step {
             NEXT_FILE if files.len() + 1 < FILES_MAX => {
                 files.push((name, std::mem::take(&mut content)));
@@ -84,7 +84,7 @@ fn files(mut script: Script<'_>) -> Vec<((u64, u64), Vec<u8>)> {
             }
             RAW => content.extend(script.bytes(count.into())),
             ZEROS => content.resize(content.len() + 4 * usize::from(count), 0),
-            CUT => content.truncate(content.len().saturating_sub(count.into())),
+            TRUNCATE => content.truncate(content.len().saturating_sub(count.into())),
             kind => {
                 let data = script.bytes(count.into());
                 if kind != CRC {
@@ -124,7 +124,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         step(STATE, HardState { term: 2, vote: 1, commit: 3 }.encode_to_vec()),
     ]
     .concat();
-    let endings = [vec![], vec![CUT, 5], vec![CUT, 12, ZEROS, 255], entry(2, u64::MAX)];
-    let inputs = |after: u8| endings.each_ref().map(|end| [&[after][..], &log, end].concat());
+    let tails = [vec![], vec![TRUNCATE, 5], vec![TRUNCATE, 12, ZEROS, 255], entry(2, u64::MAX)];
+    let inputs = |after: u8| tails.each_ref().map(|end| [&[after][..], &log, end].concat());
     [0, 2, 4, 254].into_iter().flat_map(inputs).collect()
 }

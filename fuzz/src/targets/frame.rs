@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use futures::executor::block_on;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
-use super::{Script, request::survives};
+use super::{Script, request::assert_round_trip};
 use crate::{
     memory,
     raft::{
@@ -32,9 +32,9 @@ pub(crate) mod side {
     /// Frames only.
     pub(crate) const ESTABLISHED: u8 = 0;
     /// Starts with a hello, as received by the accepting member.
-    pub(crate) const DIALLED: u8 = 1;
+    pub(crate) const INBOUND: u8 = 1;
     /// Starts with a hello response.
-    pub(crate) const DIALLING: u8 = 2;
+    pub(crate) const OUTBOUND: u8 = 2;
 }
 
 /// Alternative to the real payload limit, small enough for inputs to exceed.
@@ -43,11 +43,11 @@ const PAYLOAD_BYTES_MAX: usize = 1024;
 /// Fixed allowance for read buffers and decoded data, plus slack.
 const MEMORY_BYTES: usize = 512 << 10;
 /// An empty entry is 29 bytes encoded and 64 in memory, doubled while its `Vec` grows.
-const MEMORY_TIMES: usize = 16;
+const MEMORY_PER_BYTE: usize = 16;
 
 /// Sizes of the fixed headers of a hello and its response. Each ends with the body length.
 const HELLO_PREFIX_BYTES: usize = 12;
-const ANSWER_BYTES: usize = 21;
+const RESPONSE_BYTES: usize = 21;
 
 const HELLO: Hello = Hello {
     format: 1,
@@ -61,22 +61,22 @@ const HELLO: Hello = Hello {
 
 pub fn run(input: &[u8]) {
     let mut script = Script(input);
-    let (side, form) = (script.byte(), script.byte());
-    let piece_bytes = usize::from(script.byte()).max(1);
+    let (side, flags) = (script.byte(), script.byte());
+    let chunk_size = usize::from(script.byte()).max(1);
     let bytes = script.0;
     let payload_bytes_max =
-        if form & 1 == 0 { frame::PAYLOAD_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
-    memory::bounded(MEMORY_BYTES + MEMORY_TIMES * input.len(), || match side % 3 {
-        side::DIALLED => {
-            let whole = greet(bytes, usize::MAX, payload_bytes_max);
-            let pieces = greet(bytes, piece_bytes, payload_bytes_max);
-            assert_eq!(pieces, whole, "result depends on chunking");
+        if flags & 1 == 0 { frame::PAYLOAD_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
+    memory::bounded(MEMORY_BYTES + MEMORY_PER_BYTE * input.len(), || match side % 3 {
+        side::INBOUND => {
+            let whole = accept(bytes, usize::MAX, payload_bytes_max);
+            let chunks = accept(bytes, chunk_size, payload_bytes_max);
+            assert_eq!(chunks, whole, "result depends on chunking");
         }
-        side::DIALLING => dial(bytes, piece_bytes, payload_bytes_max),
+        side::OUTBOUND => dial(bytes, chunk_size, payload_bytes_max),
         _ => {
             let whole = receive(BytesMut::new(), bytes, usize::MAX, payload_bytes_max);
-            let pieces = receive(BytesMut::new(), bytes, piece_bytes, payload_bytes_max);
-            assert_eq!(pieces, whole, "result depends on chunking");
+            let chunks = receive(BytesMut::new(), bytes, chunk_size, payload_bytes_max);
+            assert_eq!(chunks, whole, "result depends on chunking");
             let (frames, _) = whole;
             let mut encoded = BytesMut::new();
             for Frame { group, kind, id, payload } in &frames {
@@ -87,80 +87,80 @@ pub fn run(input: &[u8]) {
     });
 }
 
-type Received = (Vec<Frame>, Option<frame::Error>);
+type DecodeResult = (Vec<Frame>, Option<frame::Error>);
 
 /// Accepting side: reads the hello, then frames.
-fn greet(bytes: &[u8], piece_bytes: usize, payload_bytes_max: usize) -> (Opening, Received) {
+fn accept(bytes: &[u8], chunk_size: usize, payload_bytes_max: usize) -> (Opening, DecodeResult) {
     let mut received = BytesMut::new();
     let mut read = 0;
     loop {
         let opening = handshake::opening(&mut received);
         match &opening {
             Opening::More if read < bytes.len() => {
-                let piece = &bytes[read..bytes.len().min(read.saturating_add(piece_bytes))];
-                received.extend_from_slice(piece);
-                read += piece.len();
+                let chunk = &bytes[read..bytes.len().min(read.saturating_add(chunk_size))];
+                received.extend_from_slice(chunk);
+                read += chunk.len();
             }
             Opening::Hello(hello) => {
-                let again = handshake::opening(&mut hello.encode());
-                assert_eq!(again, opening);
-                let rest = receive(received, &bytes[read..], piece_bytes, payload_bytes_max);
+                let decoded = handshake::opening(&mut hello.encode());
+                assert_eq!(decoded, opening);
+                let rest = receive(received, &bytes[read..], chunk_size, payload_bytes_max);
                 return (opening, rest);
             }
             Opening::More | Opening::NewerHello | Opening::Text | Opening::Garbage => {
-                return (opening, Received::default());
+                return (opening, DecodeResult::default());
             }
         }
     }
 }
 
 /// Dialling side: sends the hello, reads the response, then frames.
-fn dial(bytes: &[u8], piece_bytes: usize, payload_bytes_max: usize) {
-    let (answer, rest) = answer(bytes, piece_bytes);
-    let (whole, _) = self::answer(bytes, usize::MAX);
-    assert_eq!(answer.as_ref().ok(), whole.as_ref().ok(), "result depends on chunking");
-    let Ok(answer) = answer else { return };
-    let (again, _) = self::answer(&answer.encode(), usize::MAX);
-    let again = again.expect("re-encoded response must decode");
+fn dial(bytes: &[u8], chunk_size: usize, payload_bytes_max: usize) {
+    let (resp, rest) = read_response(bytes, chunk_size);
+    let (whole, _) = self::read_response(bytes, usize::MAX);
+    assert_eq!(resp.as_ref().ok(), whole.as_ref().ok(), "result depends on chunking");
+    let Ok(resp) = resp else { return };
+    let (decoded, _) = self::read_response(&resp.encode(), usize::MAX);
+    let decoded = decoded.expect("re-encoded response must decode");
     // Lossy UTF-8 decoding can lengthen the message, which is then truncated.
-    match (&answer.verdict, &again.verdict) {
+    match (&resp.verdict, &decoded.verdict) {
         (Err(Refusal::Other(long)), Err(Refusal::Other(cut))) => assert!(long.starts_with(cut)),
-        (verdict, again) => assert_eq!(again, verdict),
+        (verdict, decoded) => assert_eq!(decoded, verdict),
     }
-    receive(BytesMut::new(), &rest, piece_bytes, payload_bytes_max);
+    receive(BytesMut::new(), &rest, chunk_size, payload_bytes_max);
 }
 
-fn answer(bytes: &[u8], piece_bytes: usize) -> (io::Result<Answer>, Vec<u8>) {
-    let pieces = Pieces { bytes: bytes.to_vec(), read: 0, piece_bytes };
-    let mut stream: Stream = Box::new(tokio::io::join(pieces, tokio::io::sink()));
+fn read_response(bytes: &[u8], chunk_size: usize) -> (io::Result<Answer>, Vec<u8>) {
+    let chunks = ChunkedReader { bytes: bytes.to_vec(), read: 0, chunk_size };
+    let mut stream: Stream = Box::new(tokio::io::join(chunks, tokio::io::sink()));
     let mut rest = Vec::new();
-    let answer = block_on(async {
-        let answer = handshake::introduce(&mut stream, &HELLO).await;
+    let resp = block_on(async {
+        let resp = handshake::introduce(&mut stream, &HELLO).await;
         stream.read_to_end(&mut rest).await.expect("in-memory read");
-        answer
+        resp
     });
-    (answer, rest)
+    (resp, rest)
 }
 
 /// Decodes frames until the end of input or the first error.
 fn receive(
     received: BytesMut,
     bytes: &[u8],
-    piece_bytes: usize,
+    chunk_size: usize,
     payload_bytes_max: usize,
-) -> Received {
+) -> DecodeResult {
     let mut decoder = Decoder::new(received, payload_bytes_max);
     let mut frames = Vec::new();
-    let mut pieces = bytes.chunks(piece_bytes);
+    let mut chunks = bytes.chunks(chunk_size);
     loop {
         match decoder.decode() {
             Ok(Some(frame)) => {
                 assert!(frame.payload.len() <= payload_bytes_max);
-                look_into(&frame);
+                check_message(&frame);
                 frames.push(frame);
             }
-            Ok(None) => match pieces.next() {
-                Some(piece) => decoder.space().extend_from_slice(piece),
+            Ok(None) => match chunks.next() {
+                Some(chunk) => decoder.space().extend_from_slice(chunk),
                 None => return (frames, None),
             },
             Err(error) => {
@@ -172,7 +172,7 @@ fn receive(
 }
 
 /// Checks that the frame's message has a canonical encoding.
-fn look_into(frame: &Frame) {
+fn check_message(frame: &Frame) {
     let Ok(message) = Message::decode(frame.kind, frame.payload.clone()) else { return };
     assert_eq!(message.kind(), frame.kind);
     assert!(message.bytes() >= frame.payload.len());
@@ -182,7 +182,7 @@ fn look_into(frame: &Frame) {
     assert_eq!(Decoder::new(encoded, usize::MAX).decode(), Ok(Some(frame.clone())));
     match message {
         Message::Request(Request::Call(call)) => decode::<peer::Request>(call),
-        Message::Reply(Reply::Call(answer)) => decode::<peer::Reply>(answer),
+        Message::Reply(Reply::Call(resp)) => decode::<peer::Reply>(resp),
         Message::Request(_)
         | Message::Reply(_)
         | Message::Snapshot(_)
@@ -193,24 +193,24 @@ fn look_into(frame: &Frame) {
 
 fn decode<M: prost::Message + Default + PartialEq>(bytes: Bytes) {
     if let Ok(message) = M::decode(bytes) {
-        survives(&message);
+        assert_round_trip(&message);
     }
 }
 
 /// Reader that yields at most `chunk_size` bytes per read.
-struct Pieces {
+struct ChunkedReader {
     bytes: Vec<u8>,
     read: usize,
-    piece_bytes: usize,
+    chunk_size: usize,
 }
 
-impl AsyncRead for Pieces {
+impl AsyncRead for ChunkedReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let count = self.piece_bytes.min(buffer.remaining()).min(self.bytes.len() - self.read);
+        let count = self.chunk_size.min(buffer.remaining()).min(self.bytes.len() - self.read);
         let end = self.read + count;
         buffer.put_slice(&self.bytes[self.read..end]);
         self.read = end;
@@ -220,32 +220,32 @@ impl AsyncRead for Pieces {
 
 /// Repairs the lengths and checksums of most mutated inputs. Otherwise the code behind a checksum
 /// would almost never be reached.
-pub fn seal(input: &mut [u8], seed: u32) {
+pub fn fix_up(input: &mut [u8], seed: u32) {
     let Some((settings, mut bytes)) = input.split_at_mut_checked(3) else { return };
     if seed.is_multiple_of(4) {
         return;
     }
-    let opened = match settings[0] % 3 {
-        side::DIALLED => seal_hello(bytes),
-        side::DIALLING => seal_answer(bytes),
+    let offset = match settings[0] % 3 {
+        side::INBOUND => fix_hello(bytes),
+        side::OUTBOUND => fix_response(bytes),
         _ => Some(0),
     };
-    let Some(opened) = opened else { return };
-    bytes = &mut bytes[opened..];
-    while let Some(length) = seal_frame(bytes, seed) {
+    let Some(offset) = offset else { return };
+    bytes = &mut bytes[offset..];
+    while let Some(length) = fix_frame(bytes, seed) {
         bytes = &mut bytes[length..];
     }
 }
 
-fn seal_hello(bytes: &mut [u8]) -> Option<usize> {
+fn fix_hello(bytes: &mut [u8]) -> Option<usize> {
     let length: [u8; 2] = bytes.get(10..HELLO_PREFIX_BYTES)?.try_into().ok()?;
     let end = HELLO_PREFIX_BYTES + usize::from(u16::from_le_bytes(length));
     put_magic_and_crc(bytes, end)
 }
 
-fn seal_answer(bytes: &mut [u8]) -> Option<usize> {
-    let length: [u8; 2] = bytes.get(19..ANSWER_BYTES)?.try_into().ok()?;
-    let end = ANSWER_BYTES + usize::from(u16::from_le_bytes(length));
+fn fix_response(bytes: &mut [u8]) -> Option<usize> {
+    let length: [u8; 2] = bytes.get(19..RESPONSE_BYTES)?.try_into().ok()?;
+    let end = RESPONSE_BYTES + usize::from(u16::from_le_bytes(length));
     put_magic_and_crc(bytes, end)
 }
 
@@ -257,7 +257,7 @@ fn put_magic_and_crc(bytes: &mut [u8], end: usize) -> Option<usize> {
 }
 
 /// Repairs one frame, clamping it to the input, and returns its length.
-fn seal_frame(bytes: &mut [u8], seed: u32) -> Option<usize> {
+fn fix_frame(bytes: &mut [u8], seed: u32) -> Option<usize> {
     let (header, rest) = bytes.split_first_chunk_mut::<HEADER_BYTES>()?;
     let mut length = u32::from_le_bytes(header[..4].try_into().ok()?) as usize;
     if length > rest.len() {

@@ -21,8 +21,8 @@ mod server {
     /// Parses a stream up to the first malformed request, where the gateway stops reading.
     pub(super) fn stream(kind: &MessageDescriptor, body: &[u8], size: usize) -> Vec<Vec<u8>> {
         let (mut objects, mut requests) = (json::Objects::default(), Vec::new());
-        for piece in body.chunks(size) {
-            objects.push(piece);
+        for chunk in body.chunks(size) {
+            objects.push(chunk);
             while let Some(object) = objects.next() {
                 let Some(request) = read(kind, &object) else { return requests };
                 requests.push(request);
@@ -41,7 +41,7 @@ use crate::memory;
 use base::proto::CLIENT_API;
 
 /// Request type of each method.
-static KINDS: LazyLock<Vec<MessageDescriptor>> = LazyLock::new(|| {
+static REQUEST_TYPES: LazyLock<Vec<MessageDescriptor>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(CLIENT_API).expect("generated descriptor is valid");
     let inputs = |service: prost_reflect::ServiceDescriptor| {
         service.methods().map(|method| method.input()).collect::<Vec<_>>()
@@ -54,12 +54,12 @@ const MEMORY_PER_BYTE: usize = 1024;
 
 pub fn run(input: &[u8]) {
     let [method, size, body @ ..] = input else { return };
-    let kind = &KINDS[usize::from(*method) % KINDS.len()];
+    let kind = &REQUEST_TYPES[usize::from(*method) % REQUEST_TYPES.len()];
     memory::bounded(MEMORY_PER_BYTE * body.len() + (64 << 10), || {
         if let Some(message) = read(kind, body) {
             let written = write(kind, message).expect("parsed message must serialize");
-            let again = read(kind, &written).and_then(|message| write(kind, message));
-            assert_eq!(again, Some(written));
+            let reparsed = read(kind, &written).and_then(|message| write(kind, message));
+            assert_eq!(reparsed, Some(written));
         }
         assert_eq!(stream(kind, body, usize::from(*size) + 1), stream(kind, body, usize::MAX));
     });
@@ -75,7 +75,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let watch =
         r#"{"create_request":{"filters":["NOPUT",1]}} {"x":["}\"",{}]}{"cancel_request":{}}"#;
     let mut inputs = Vec::new();
-    for (method, kind) in (0..).zip(KINDS.iter()) {
+    for (method, kind) in (0..).zip(REQUEST_TYPES.iter()) {
         let fields: Vec<_> =
             kind.fields().map(|field| format!("{:?}:null", field.name())).collect();
         let full = match kind.name() {

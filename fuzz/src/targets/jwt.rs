@@ -68,24 +68,24 @@ static SECRET: LazyLock<hmac::Key> = LazyLock::new(|| {
 pub fn run(input: &[u8]) {
     let [mode, choice, rest @ ..] = input else { return };
     match mode % 3 {
-        0 => edited(&SIGNED[usize::from(*choice) % SIGNED.len()], rest),
+        0 => fuzz_edit(&SIGNED[usize::from(*choice) % SIGNED.len()], rest),
         1 => {
             let (header, claims) = rest.split_at(rest.len().min(usize::from(*choice)));
-            signed(header, claims);
+            fuzz_claims(header, claims);
         }
-        _ => key_file(KEYS[usize::from(*choice) % KEYS.len()], rest),
+        _ => fuzz_key_file(KEYS[usize::from(*choice) % KEYS.len()], rest),
     }
 }
 
-fn edited((key, token): &(Jwt, String), edit: &[u8]) {
-    let [place, removed, inserted @ ..] = edit else { return };
-    let start = usize::from(*place) * token.len() / 255;
+fn fuzz_edit((key, token): &(Jwt, String), edit: &[u8]) {
+    let [pos, removed, inserted @ ..] = edit else { return };
+    let start = usize::from(*pos) * token.len() / 255;
     let end = token.len().min(start + usize::from(*removed));
     let edited = [&token[..start], &String::from_utf8_lossy(inserted), &token[end..]].concat();
     assert_eq!(verify(key, &edited).is_some(), edited == *token, "{edited}");
 }
 
-fn signed(header: &[u8], claims: &[u8]) {
+fn fuzz_claims(header: &[u8], claims: &[u8]) {
     let text = format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims));
     let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&SECRET, text.as_bytes()));
     let before = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
@@ -97,14 +97,14 @@ fn signed(header: &[u8], claims: &[u8]) {
     assert_eq!(header["alg"], "HS256");
     assert_eq!(claims["username"], user);
     assert_eq!(claims["revision"].as_f64().map(f64::trunc), Some(revision as f64));
-    assert!(claims.get("exp").is_none_or(|ends| ends.as_f64() > Some(before)), "token expired");
+    assert!(claims.get("exp").is_none_or(|exp| exp.as_f64() > Some(before)), "token expired");
 }
 
 /// Checks that any key that loads can verify its own tokens.
-fn key_file((method, name): (&str, &str), der: &[u8]) {
+fn fuzz_key_file((method, name): (&str, &str), der: &[u8]) {
     let dir = tempfile::tempdir().expect("failed to create temp dir");
     let path = dir.path().join(name);
-    let content = pem::encode(&pem::Pem::new(original(name).tag(), der));
+    let content = pem::encode(&pem::Pem::new(fixture_pem(name).tag(), der));
     fs::write(&path, content).expect("the directory is writable");
     let Some(key) = load(method, &path) else { return };
     match sign(&key) {
@@ -129,7 +129,7 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 /// Returns the last PEM block of a fixture, skipping any leading parameters.
-fn original(name: &str) -> pem::Pem {
+fn fixture_pem(name: &str) -> pem::Pem {
     let blocks = pem::parse_many(fs::read(fixture(name)).expect("the fixture exists"));
     blocks.ok().and_then(|mut blocks| blocks.pop()).expect("the fixture is PEM")
 }
@@ -140,6 +140,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let claims = br#"{"username":"u","revision":7.0,"exp":9999999999,"nbf":1e3}"#;
     let mut inputs = vec![[&[1, header.len() as u8][..], header, claims].concat()];
     inputs.extend((0..5).flat_map(|key| [vec![0, key, 0, 0], vec![0, key, 250, 1, b'A']]));
-    inputs.extend((0..).zip(KEYS).map(|(at, key)| [&[2, at], original(key.1).contents()].concat()));
+    inputs
+        .extend((0..).zip(KEYS).map(|(i, key)| [&[2, i], fixture_pem(key.1).contents()].concat()));
     inputs
 }

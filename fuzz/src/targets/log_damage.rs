@@ -9,7 +9,7 @@ use futures::{FutureExt, executor::LocalPool, task::LocalSpawnExt};
 
 use super::{Script, log_files::options};
 use base::{
-    log::{Entry, EntryKind, FaultyFiles, Files, Log, State, segment},
+    log::{Entry, EntryKind, FaultyFs, FileSystem, Log, State, segment},
     types::{LogId, Vote},
 };
 
@@ -29,9 +29,9 @@ pub(crate) mod write {
 }
 
 /// Opcodes of corruption steps. Unknown opcodes flip a bit.
-pub(crate) mod damage {
+pub(crate) mod corruption {
     pub(crate) const FLIP: u8 = 0;
-    pub(crate) const CUT: u8 = 1;
+    pub(crate) const TRUNCATE: u8 = 1;
     pub(crate) const ZERO: u8 = 2;
     pub(crate) const SPLICE: u8 = 3;
     /// Restores a file from the saved copy.
@@ -49,61 +49,61 @@ const ENTRY_BYTES_MAX: usize = 2048;
 
 pub fn run(input: &[u8]) {
     let mut script = Script(input);
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     for _ in 0..STEPS_MAX {
-        if script.is_over() || !bench.write(&mut script) {
+        if script.is_empty() || !harness.write(&mut script) {
             break;
         }
     }
-    bench.flush();
-    let Bench { files, copy, written, log, pool, .. } = bench;
-    let before = (log.state(), all(&log));
+    harness.flush();
+    let Harness { files, copy, written, log, pool, .. } = harness;
+    let before = (log.state(), read_all(&log));
     drop((pool, log)); // simulates a kill: the last mark is not synced
     // Recovery ignores data after the last mark, so a power loss changes nothing.
     let mut kinds = Vec::new();
     for _ in 0..STEPS_MAX {
-        if script.is_over() {
+        if script.is_empty() {
             break;
         }
-        kinds.push(harm(&mut script, &files, &copy));
+        kinds.push(corrupt(&mut script, &files, &copy));
     }
     let Ok((log, writer)) = Log::open(Arc::new(files.clone()), options()) else {
-        let refused = kinds.iter().any(|kind| *kind != damage::LOSE_POWER);
-        assert!(refused, "failed to open an intact log");
+        let corrupted = kinds.iter().any(|kind| *kind != corruption::LOSE_POWER);
+        assert!(corrupted, "failed to open an intact log");
         return;
     };
-    let (state, found) = (log.state(), all(&log));
+    let (state, entries) = (log.state(), read_all(&log));
     // A single bit flip must be detected in acknowledged data, and harmless elsewhere.
-    if matches!(kinds[..], [] | [damage::FLIP] | [damage::LOSE_POWER]) {
-        assert_eq!((durable(state), &found), (durable(before.0), &before.1));
+    if matches!(kinds[..], [] | [corruption::FLIP] | [corruption::LOSE_POWER]) {
+        assert_eq!((durable(state), &entries), (durable(before.0), &before.1));
     }
-    for pair in found.windows(2) {
+    for pair in entries.windows(2) {
         assert_eq!(pair[0].id.index + 1, pair[1].id.index, "gap in log");
     }
-    for entry in &found {
+    for entry in &entries {
         assert_eq!(written.get(&entry.id), Some(entry), "entry was never written");
     }
-    let last = found.last().map(|entry| entry.id);
+    let last = entries.last().map(|entry| entry.id);
     assert_eq!(state.last, last.or(state.purged));
-    goes_on(&files, log, writer, found);
+    check_append(&files, log, writer, entries);
 }
 
 /// Checks that the recovered log accepts an append and reopens.
-fn goes_on(files: &FaultyFiles, log: Log, writer: base::log::Writer, mut found: Vec<Entry>) {
+fn check_append(files: &FaultyFs, log: Log, writer: base::log::Writer, mut entries: Vec<Entry>) {
     let index = log.state().last.map_or(0, |last| last.index + 1);
     let id = LogId { term: u64::MAX, node: 1, index };
-    found.push(Entry { id, kind: EntryKind::Blank, payload: Bytes::new() });
-    log.append(found[found.len() - 1..].to_vec(), Box::new(|flushed| flushed.expect("flush")));
+    entries.push(Entry { id, kind: EntryKind::Blank, payload: Bytes::new() });
+    log.append(entries[entries.len() - 1..].to_vec(), Box::new(|flushed| flushed.expect("flush")));
     let state = log.state();
     drop(log);
     futures::executor::block_on(writer.run());
     let (log, writer) = Log::open(Arc::new(files.clone()), options()).expect("failed to reopen");
-    assert_eq!(all(&log), found);
+    assert_eq!(read_all(&log), entries);
     assert_eq!(durable(log.state()), durable(state));
     drop(writer);
 }
 
-fn all(log: &Log) -> Vec<Entry> {
+fn read_all(log: &Log) -> Vec<Entry> {
     log.entries(0..u64::MAX, usize::MAX).expect("entries were verified on open")
 }
 
@@ -114,20 +114,20 @@ fn durable(state: State) -> State {
 }
 
 /// An in-memory log and every entry ever appended to it.
-struct Bench {
-    files: FaultyFiles,
-    copy: FaultyFiles,
+struct Harness {
+    files: FaultyFs,
+    copy: FaultyFs,
     written: BTreeMap<LogId, Entry>,
     log: Log,
     pool: LocalPool,
     term: u64,
 }
 
-impl Bench {
-    fn new() -> Bench {
-        let files = FaultyFiles::new(1);
+impl Harness {
+    fn new() -> Harness {
+        let files = FaultyFs::new(1);
         let (log, pool) = open(&files);
-        Bench { copy: files.copy(), files, written: BTreeMap::new(), log, pool, term: 0 }
+        Harness { copy: files.fork(), files, written: BTreeMap::new(), log, pool, term: 0 }
     }
 
     /// Executes one write step. Returns `false` at the end marker.
@@ -136,14 +136,14 @@ impl Bench {
         let last = self.log.state().last;
         match step % 16 {
             write::TRUNCATE => {
-                let kept = self.back(script.byte());
+                let kept = self.nth_from_end(script.byte());
                 if self.is_uncommitted(kept.map_or(0, |kept| kept.index + 1)) {
                     self.log.truncate_after(kept);
                 }
             }
             write::PURGE => {
                 let ahead = script.byte();
-                let upto = self.back(ahead).unwrap_or(LogId { term: 1, node: 1, index: 3 });
+                let upto = self.nth_from_end(ahead).unwrap_or(LogId { term: 1, node: 1, index: 3 });
                 self.log.purge(LogId { index: upto.index + u64::from(ahead >> 6), ..upto });
             }
             write::VOTE => {
@@ -152,18 +152,18 @@ impl Bench {
                 let log = self.log.clone();
                 assert!(Box::pin(log.save_vote(vote)).now_or_never().is_none());
             }
-            write::COMMIT => self.log.save_committed(self.back(script.byte())),
+            write::COMMIT => self.log.save_committed(self.nth_from_end(script.byte())),
             write::FLUSH => self.flush(),
             write::REOPEN => {
                 self.flush();
-                let before = (durable(self.log.state()), all(&self.log));
+                let before = (durable(self.log.state()), read_all(&self.log));
                 self.pool = LocalPool::new();
                 (self.log, self.pool) = open(&self.files);
-                assert_eq!((durable(self.log.state()), all(&self.log)), before);
+                assert_eq!((durable(self.log.state()), read_all(&self.log)), before);
             }
             write::COPY => {
                 self.flush();
-                self.copy = self.files.copy();
+                self.copy = self.files.fork();
             }
             write::END => return false,
             _ => self.append(last, script),
@@ -173,18 +173,18 @@ impl Bench {
 
     /// Appends entries, sometimes overwriting the tail.
     fn append(&mut self, last: Option<LogId>, script: &mut Script<'_>) {
-        let form = script.byte();
+        let flags = script.byte();
         let size = script.number() % ENTRY_BYTES_MAX;
         self.term += 1;
         let next = last.map_or(0, |last| last.index + 1);
-        let first = next.saturating_sub(u64::from(form >> 6));
+        let first = next.saturating_sub(u64::from(flags >> 6));
         let first = if self.is_uncommitted(first) { first } else { next };
-        let entries: Vec<Entry> = (first..=first + u64::from(form & 3))
+        let entries: Vec<Entry> = (first..=first + u64::from(flags & 3))
             .map(|index| Entry {
                 id: LogId { term: self.term, node: 1, index },
-                kind: if form & 4 == 0 { EntryKind::Command } else { EntryKind::Membership },
+                kind: if flags & 4 == 0 { EntryKind::Command } else { EntryKind::Membership },
                 // Vary payload bytes so that they can resemble the surrounding framing.
-                payload: vec![(self.term ^ index) as u8 & form; size].into(),
+                payload: vec![(self.term ^ index) as u8 & flags; size].into(),
             })
             .collect();
         self.written.extend(entries.iter().map(|entry| (entry.id, entry.clone())));
@@ -197,10 +197,10 @@ impl Bench {
     }
 
     /// Returns the ID of the entry `count` before the last, or `None` if the log is shorter.
-    fn back(&self, count: u8) -> Option<LogId> {
-        let entries = all(&self.log);
-        let at = entries.len().checked_sub(usize::from(count & 0x3f) + 1)?;
-        Some(entries[at].id)
+    fn nth_from_end(&self, count: u8) -> Option<LogId> {
+        let entries = read_all(&self.log);
+        let pos = entries.len().checked_sub(usize::from(count & 0x3f) + 1)?;
+        Some(entries[pos].id)
     }
 
     fn flush(&mut self) {
@@ -208,7 +208,7 @@ impl Bench {
     }
 }
 
-fn open(files: &FaultyFiles) -> (Log, LocalPool) {
+fn open(files: &FaultyFs) -> (Log, LocalPool) {
     let (log, writer) = Log::open(Arc::new(files.clone()), options()).expect("log is intact");
     let pool = LocalPool::new();
     pool.spawner().spawn_local(writer.run()).expect("failed to spawn");
@@ -216,42 +216,45 @@ fn open(files: &FaultyFiles) -> (Log, LocalPool) {
 }
 
 /// Executes one corruption step and returns its opcode.
-fn harm(script: &mut Script<'_>, files: &FaultyFiles, copy: &FaultyFiles) -> u8 {
+fn corrupt(script: &mut Script<'_>, files: &FaultyFs, copy: &FaultyFs) -> u8 {
     let kind = script.byte() % 8;
-    if kind == damage::LOSE_POWER {
+    if kind == corruption::LOSE_POWER {
         files.lose_power();
         return kind;
     }
     let names = files.list(&options().dir).expect("the files are in memory");
-    let which = usize::from(script.byte());
-    let Some(name) = names.get(which % names.len().max(1)) else { return kind };
+    let choice = usize::from(script.byte());
+    let Some(name) = names.get(choice % names.len().max(1)) else { return kind };
     let path = options().dir.join(name);
     let mut content = files.content(&path).expect("file exists");
-    let at = script.number() % (content.len() + 1);
+    let pos = script.number() % (content.len() + 1);
     match kind {
-        damage::CUT => content.truncate(at),
-        damage::ZERO => {
-            let end = (at + script.number()).min(content.len());
-            content[at..end].fill(0);
+        corruption::TRUNCATE => content.truncate(pos),
+        corruption::ZERO => {
+            let end = (pos + script.number()).min(content.len());
+            content[pos..end].fill(0);
         }
-        damage::SPLICE => splice(&mut content, at, script, if which < 128 { files } else { copy }),
-        damage::ROLL_BACK => {
+        corruption::SPLICE => {
+            splice(&mut content, pos, script, if choice < 128 { files } else { copy })
+        }
+        corruption::ROLL_BACK => {
             let Some(earlier) = copy.content(&path) else { return kind };
             content = earlier;
         }
-        damage::REMOVE => {
+        corruption::REMOVE => {
             files.remove(&path).expect("file exists");
             return kind;
         }
-        damage::DUPLICATE => {
-            let next = segment::sequence_of(name).map(|sequence| segment::file_name(sequence + 1));
-            let next = next.unwrap_or_else(|| segment::file_name(at as u64));
+        corruption::DUPLICATE => {
+            let next =
+                segment::parse_sequence(name).map(|sequence| segment::file_name(sequence + 1));
+            let next = next.unwrap_or_else(|| segment::file_name(pos as u64));
             files.set_content(&options().dir.join(next), content);
             return kind;
         }
         _ => {
-            if let Some(byte) = content.get_mut(at) {
-                *byte ^= 1 << (which % 8);
+            if let Some(byte) = content.get_mut(pos) {
+                *byte ^= 1 << (choice % 8);
             }
         }
     }
@@ -260,12 +263,12 @@ fn harm(script: &mut Script<'_>, files: &FaultyFiles, copy: &FaultyFiles) -> u8 
 }
 
 /// Overwrites part of `content` with bytes from another file.
-fn splice(content: &mut [u8], at: usize, script: &mut Script<'_>, from: &FaultyFiles) {
+fn splice(content: &mut [u8], pos: usize, script: &mut Script<'_>, from: &FaultyFs) {
     let names = from.list(&options().dir).expect("the files are in memory");
     let Some(name) = names.get(usize::from(script.byte()) % names.len().max(1)) else { return };
     let path: PathBuf = options().dir.join(name);
     let other = from.content(&path).expect("file exists");
     let start = script.number() % (other.len() + 1);
-    let count = script.number().min(other.len() - start).min(content.len() - at);
-    content[at..at + count].copy_from_slice(&other[start..start + count]);
+    let count = script.number().min(other.len() - start).min(content.len() - pos);
+    content[pos..pos + count].copy_from_slice(&other[start..start + count]);
 }

@@ -69,22 +69,22 @@ pub(crate) const ONE_MESSAGE: u8 = 0x80;
 /// Fixed allowance for the middleware and one decoded message.
 const MEMORY_BYTES: usize = 256 << 10;
 /// An empty string is 2 bytes encoded and 24 in memory, doubled while its `Vec` grows.
-const MEMORY_TIMES: usize = 64;
+const MEMORY_PER_BYTE: usize = 64;
 /// Allowance per txn operation, including `Vec` growth.
 const OPERATION_BYTES: usize = 1024;
 /// Maximum number of operations admitted, as a multiple of `max-txn-ops`.
-const TIMES_MAX_TXN_OPS: usize = 128;
+const TXN_OPS_FACTOR: usize = 128;
 
 type Outcome = Result<(), Status>;
 
 pub fn run(input: &[u8]) {
     let mut script = Script(input);
     let method = &method::ALL[usize::from(script.byte()) % method::ALL.len()];
-    let (form, chunk_bytes) = (script.byte(), usize::from(script.byte()).max(1));
+    let (flags, chunk_bytes) = (script.byte(), usize::from(script.byte()).max(1));
     // From 1 to 128 operations.
     let settings =
-        Settings { max_request_bytes: 2048, max_txn_ops: 1 << (form % 8), ..Settings::default() };
-    let body = match form & ONE_MESSAGE {
+        Settings { max_request_bytes: 2048, max_txn_ops: 1 << (flags % 8), ..Settings::default() };
+    let body = match flags & ONE_MESSAGE {
         0 => script.0.to_vec(),
         _ => {
             let length = u32::try_from(script.0.len()).expect("an input is short");
@@ -94,8 +94,8 @@ pub fn run(input: &[u8]) {
     // tonic preallocates a message once it has read the length.
     let bytes_max = MEMORY_BYTES
         + settings.message_bytes_max()
-        + MEMORY_TIMES * input.len()
-        + OPERATION_BYTES * TIMES_MAX_TXN_OPS * settings.max_txn_ops.min(input.len());
+        + MEMORY_PER_BYTE * input.len()
+        + OPERATION_BYTES * TXN_OPS_FACTOR * settings.max_txn_ops.min(input.len());
     let path = format!("/{}/{}", method.service, method.name);
     memory::bounded(bytes_max, || call(&path, &body, chunk_bytes, settings));
 }
@@ -129,11 +129,11 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
             Err(status) => status.into_http(),
         })
     });
-    let short = ShortWay::new(gate.clone(), Arc::new(checked::Checked(settings)));
+    let fast_path = ShortWay::new(gate.clone(), Arc::new(checked::ValidatingKv(settings)));
     let gated = from_fn_with_state(gate, interceptor::pass).layer(service);
     let _ = block_on(gated.clone().oneshot(request()));
-    match short.take(request()) {
-        Ok(answering) => drop(block_on(answering)),
+    match fast_path.take(request()) {
+        Ok(response) => drop(block_on(response)),
         Err(request) => drop(block_on(gated.oneshot(request))),
     }
 }
@@ -143,9 +143,9 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
     let path = request.uri().path().to_owned();
     let call = Call { body: request.into_body(), settings };
     match path.as_str() {
-        "/etcdserverpb.KV/Range" => call.unary(|it: &RangeRequest, _| validate::range(it)).await,
+        "/etcdserverpb.KV/Range" => call.unary(|req: &RangeRequest, _| validate::range(req)).await,
         "/etcdserverpb.KV/RangeStream" => {
-            call.unary(|it: &RangeRequest, _| validate::range_stream(it)).await
+            call.unary(|req: &RangeRequest, _| validate::range_stream(req)).await
         }
         "/etcdserverpb.KV/Put" => call.logged(validate::put, Operation::Put).await,
         "/etcdserverpb.KV/DeleteRange" => {
@@ -153,7 +153,7 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
         }
         "/etcdserverpb.KV/Txn" => {
             let check = |txn: &TxnRequest, settings: &Settings| {
-                assert!(operations(txn) <= TIMES_MAX_TXN_OPS * settings.max_txn_ops, "uncounted");
+                assert!(count_ops(txn) <= TXN_OPS_FACTOR * settings.max_txn_ops, "uncounted");
                 validate::txn(txn, settings)
             };
             call.logged(check, Operation::Txn).await
@@ -161,19 +161,19 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
         "/etcdserverpb.KV/Compact" => call.logged(validate::compact, Operation::Compact).await,
         "/etcdserverpb.Watch/Watch" => call.stream::<WatchRequest>().await,
         "/etcdserverpb.Lease/LeaseGrant" => {
-            call.logged(|it, _| validate::lease_grant(it), Operation::LeaseGrant).await
+            call.logged(|req, _| validate::lease_grant(req), Operation::LeaseGrant).await
         }
         "/etcdserverpb.Lease/LeaseRevoke" => {
-            call.logged(|it, _| validate::lease_revoke(it), Operation::LeaseRevoke).await
+            call.logged(|req, _| validate::lease_revoke(req), Operation::LeaseRevoke).await
         }
         "/etcdserverpb.Lease/LeaseKeepAlive" => call.stream::<LeaseKeepAliveRequest>().await,
         "/etcdserverpb.Lease/LeaseTimeToLive" => call.plain::<LeaseTimeToLiveRequest>().await,
         "/etcdserverpb.Lease/LeaseLeases" => call.plain::<LeaseLeasesRequest>().await,
         "/etcdserverpb.Cluster/MemberAdd" => {
-            call.unary(|it: &MemberAddRequest, _| validate::member_urls(&it.peer_ur_ls)).await
+            call.unary(|req: &MemberAddRequest, _| validate::member_urls(&req.peer_ur_ls)).await
         }
         "/etcdserverpb.Cluster/MemberUpdate" => {
-            call.unary(|it: &MemberUpdateRequest, _| validate::member_urls(&it.peer_ur_ls)).await
+            call.unary(|req: &MemberUpdateRequest, _| validate::member_urls(&req.peer_ur_ls)).await
         }
         "/etcdserverpb.Cluster/MemberRemove" => call.plain::<MemberRemoveRequest>().await,
         "/etcdserverpb.Cluster/MemberList" => call.plain::<MemberListRequest>().await,
@@ -199,12 +199,12 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
         path if path.starts_with("/etcdserverpb.Auth/") => {
             serve_auth(path.trim_start_matches("/etcdserverpb.Auth/"), call).await
         }
-        path => serve_own(path, call).await,
+        path => serve_extensions(path, call).await,
     }
 }
 
 /// Orrery-specific services. Their requests are validated by the node.
-async fn serve_own(path: &str, call: Call) -> Outcome {
+async fn serve_extensions(path: &str, call: Call) -> Outcome {
     match path.trim_start_matches("/orrery.").split_once('/').unwrap_or_default() {
         ("Regions", method) => serve_regions(method, call).await,
         ("Clusters", "Add") => call.plain::<ClustersConnectRequest>().await,
@@ -262,13 +262,13 @@ async fn serve_auth(method: &str, call: Call) -> Outcome {
 }
 
 /// Counts the comparisons and operations of a txn, including nested txns.
-fn operations(txn: &TxnRequest) -> usize {
-    let of_operation = |operation: &RequestOp| match &operation.request {
-        Some(request_op::Request::RequestTxn(txn)) => 1 + operations(txn),
+fn count_ops(txn: &TxnRequest) -> usize {
+    let count = |operation: &RequestOp| match &operation.request {
+        Some(request_op::Request::RequestTxn(txn)) => 1 + count_ops(txn),
         _ => 1,
     };
     let operations = txn.success.iter().chain(&txn.failure);
-    txn.compare.len() + operations.map(of_operation).sum::<usize>()
+    txn.compare.len() + operations.map(count).sum::<usize>()
 }
 
 struct Call {
@@ -287,7 +287,7 @@ impl Call {
         let Some(message) = stream.message().await? else { return Ok(()) };
         // Drains the rest of the stream.
         stream.trailers().await?;
-        survives(&message);
+        assert_round_trip(&message);
         // Either result is fine; only a panic is a failure.
         let _ = check(&message, &settings);
         Ok(())
@@ -309,7 +309,7 @@ impl Call {
         self.unary(|message: &M, settings| {
             if check(message, settings).is_ok() {
                 let operation = Some(operation(message.clone()));
-                survives(&Command { proposal: 1, operation, ..Command::default() });
+                assert_round_trip(&Command { proposal: 1, operation, ..Command::default() });
             }
         })
         .await
@@ -319,7 +319,7 @@ impl Call {
     async fn stream<M: Message + Default + PartialEq + 'static>(self) -> Outcome {
         let mut stream = self.messages::<M>();
         while let Some(message) = stream.message().await? {
-            survives(&message);
+            assert_round_trip(&message);
         }
         Ok(())
     }
@@ -331,7 +331,7 @@ impl Call {
 }
 
 /// Asserts that `message` is unchanged by encoding and decoding.
-pub(super) fn survives<M: Message + Default + PartialEq>(message: &M) {
+pub(super) fn assert_round_trip<M: Message + Default + PartialEq>(message: &M) {
     let encoded = Bytes::from(message.encode_to_vec());
     assert_eq!(encoded.len(), message.encoded_len());
     let decoded = M::decode(encoded.clone()).expect("encoded message must decode");

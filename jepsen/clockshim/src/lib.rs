@@ -15,31 +15,31 @@ use libc::{c_int, c_void, clockid_t, time_t, timespec, timeval};
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// Length of the mapping.
-const MAPPED: usize = 8;
+const MAP_LEN: usize = 8;
 
-static STATE: AtomicU8 = AtomicU8::new(UNKNOWN);
-const UNKNOWN: u8 = 0;
-const LOOKING: u8 = 1;
-const KNOWN: u8 = 2;
+static STATE: AtomicU8 = AtomicU8::new(UNINIT);
+const UNINIT: u8 = 0;
+const MAPPING: u8 = 1;
+const READY: u8 = 2;
 
 /// Pointer to the mapped offset, or null if there is none.
 static OFFSET: AtomicPtr<AtomicI64> = AtomicPtr::new(ptr::null_mut());
 
 fn offset() -> i64 {
-    if STATE.load(Ordering::Acquire) != KNOWN {
-        let first = STATE.compare_exchange(UNKNOWN, LOOKING, Ordering::AcqRel, Ordering::Acquire);
+    if STATE.load(Ordering::Acquire) != READY {
+        let first = STATE.compare_exchange(UNINIT, MAPPING, Ordering::AcqRel, Ordering::Acquire);
         if first.is_ok() {
             OFFSET.store(map(), Ordering::Release);
-            STATE.store(KNOWN, Ordering::Release);
+            STATE.store(READY, Ordering::Release);
         }
     }
-    let place = OFFSET.load(Ordering::Acquire);
-    if place.is_null() {
+    let addr = OFFSET.load(Ordering::Acquire);
+    if addr.is_null() {
         return 0;
     }
     // SAFETY: the mapping is 8 bytes long, page-aligned, never unmapped, and accessed only
     // atomically here.
-    unsafe { (*place).load(Ordering::Relaxed) }
+    unsafe { (*addr).load(Ordering::Relaxed) }
 }
 
 /// Maps the offset file, or returns null. Must not read a clock or allocate.
@@ -51,15 +51,15 @@ fn map() -> *mut AtomicI64 {
         return ptr::null_mut();
     }
     // SAFETY: `path` is a C string returned by `getenv`.
-    let file = unsafe { libc::open(path, libc::O_RDONLY | libc::O_CLOEXEC) };
-    if file < 0 {
+    let fd = unsafe { libc::open(path, libc::O_RDONLY | libc::O_CLOEXEC) };
+    if fd < 0 {
         return ptr::null_mut();
     }
     // SAFETY: the kernel chooses the address, so no existing memory is affected.
     let mapped =
-        unsafe { libc::mmap(ptr::null_mut(), MAPPED, libc::PROT_READ, libc::MAP_SHARED, file, 0) };
+        unsafe { libc::mmap(ptr::null_mut(), MAP_LEN, libc::PROT_READ, libc::MAP_SHARED, fd, 0) };
     // SAFETY: this function owns the descriptor.
-    unsafe { libc::close(file) };
+    unsafe { libc::close(fd) };
     if mapped == libc::MAP_FAILED { ptr::null_mut() } else { mapped.cast() }
 }
 

@@ -1,10 +1,10 @@
 //! Counter checker: each read must lie between the bounds given by definite and possible adds.
 
 use super::{
-    Checked, Findings,
-    findings::{by_beginning, show},
+    CheckResult, Findings,
+    findings::{by_start, show},
 };
-use crate::history::{History, Kind, Nanos, Step};
+use crate::history::{History, Kind, Nanos, Op};
 
 struct Add {
     amount: i64,
@@ -24,65 +24,65 @@ impl Add {
     }
 }
 
-pub fn check(history: &History) -> Checked {
+pub fn check(history: &History) -> CheckResult {
     let mut findings = Findings::new("counter");
     let mut adds = Vec::new();
     let mut reads = Vec::new();
-    for step in by_beginning(&history.steps) {
-        match (step.f.as_str(), step.kind) {
+    for op in by_start(&history.ops) {
+        match (op.f.as_str(), op.kind) {
             ("add", Kind::Ok | Kind::Info) => {
-                let acknowledged = (step.kind == Kind::Ok).then_some(step.ended);
-                let amount = findings.value(step);
-                adds.extend(amount.map(|amount| Add { amount, began: step.began, acknowledged }));
+                let acknowledged = (op.kind == Kind::Ok).then_some(op.ended);
+                let amount = findings.value(op);
+                adds.extend(amount.map(|amount| Add { amount, began: op.began, acknowledged }));
             }
             ("read" | "final-read", Kind::Ok) => {
-                reads.extend(findings.result::<i64>(step).map(|count| (step, count)));
+                reads.extend(findings.result::<i64>(op).map(|count| (op, count)));
             }
             ("add" | "read" | "final-read", Kind::Fail | Kind::Info) => {}
-            _ => findings.stranger(step),
+            _ => findings.unexpected(op),
         }
     }
-    for (step, count) in &reads {
-        bounds(step, *count, &adds, &mut findings);
+    for (op, count) in &reads {
+        check_bounds(op, *count, &adds, &mut findings);
     }
     if adds.iter().all(|add| add.amount >= 0) {
-        never_back(&reads, &mut findings);
+        check_monotonic(&reads, &mut findings);
     }
     let unknown = adds.iter().filter(|add| add.acknowledged.is_none()).count();
     findings.note(format!("{} adds, {unknown} indeterminate", adds.len()));
     findings.finish()
 }
 
-fn bounds(step: &Step, count: i64, adds: &[Add], findings: &mut Findings) {
-    findings.looked_at(1);
-    let (mut least, mut most) = (0, 0);
-    for add in adds.iter().filter(|add| add.may_count(step.ended)) {
-        let is_certain = add.must_count(step.began);
-        if is_certain || add.amount < 0 {
-            least += add.amount;
+fn check_bounds(op: &Op, count: i64, adds: &[Add], findings: &mut Findings) {
+    findings.add_checked(1);
+    let (mut min, mut max) = (0, 0);
+    for add in adds.iter().filter(|add| add.may_count(op.ended)) {
+        let is_definite = add.must_count(op.began);
+        if is_definite || add.amount < 0 {
+            min += add.amount;
         }
-        if is_certain || add.amount > 0 {
-            most += add.amount;
+        if is_definite || add.amount > 0 {
+            max += add.amount;
         }
     }
-    findings.demand((least..=most).contains(&count), || {
-        format!("{count} is not between {least} and {most}: {}", show(step))
+    findings.ensure((min..=max).contains(&count), || {
+        format!("{count} is not between {min} and {max}: {}", show(op))
     });
 }
 
 /// Checks that reads are monotonic. Applies only if no add is negative.
-fn never_back(reads: &[(&Step, i64)], findings: &mut Findings) {
-    let mut by_end: Vec<&(&Step, i64)> = reads.iter().collect();
-    by_end.sort_by_key(|(step, _)| step.ended);
-    let mut over = by_end.into_iter().peekable();
-    let mut greatest: Option<&(&Step, i64)> = None;
-    for (step, count) in reads {
-        while let Some(read) = over.next_if(|(earlier, _)| earlier.ended < step.began) {
-            greatest = greatest.filter(|greatest| greatest.1 >= read.1).or(Some(read));
+fn check_monotonic(reads: &[(&Op, i64)], findings: &mut Findings) {
+    let mut by_end: Vec<&(&Op, i64)> = reads.iter().collect();
+    by_end.sort_by_key(|(op, _)| op.ended);
+    let mut completed = by_end.into_iter().peekable();
+    let mut highest: Option<&(&Op, i64)> = None;
+    for (op, count) in reads {
+        while let Some(read) = completed.next_if(|(earlier, _)| earlier.ended < op.began) {
+            highest = highest.filter(|highest| highest.1 >= read.1).or(Some(read));
         }
-        if let Some((earlier, before)) = greatest.filter(|(_, before)| before > count) {
-            let (earlier, step) = (show(earlier), show(step));
-            findings.violated(format!("non-monotonic read after {before}:\n  {earlier}\n  {step}"));
+        if let Some((earlier, before)) = highest.filter(|(_, before)| before > count) {
+            let (earlier, op) = (show(earlier), show(op));
+            findings.violated(format!("non-monotonic read after {before}:\n  {earlier}\n  {op}"));
         }
     }
 }
@@ -95,41 +95,41 @@ mod tests {
     use super::*;
     use crate::check::fixtures::{fail, info, ok, sequence, simulate, unknown, valid, violated};
 
-    fn add(amount: i64) -> Step {
+    fn add(amount: i64) -> Op {
         ok("add", json!(amount), json!(null))
     }
 
-    fn read(count: i64) -> Step {
+    fn read(count: i64) -> Op {
         ok("read", json!(null), json!(count))
     }
 
     #[track_caller]
-    fn within(steps: Vec<Step>, possible: std::ops::RangeInclusive<i64>) {
+    fn assert_bounds(ops: Vec<Op>, possible: std::ops::RangeInclusive<i64>) {
         let check = |count| {
-            let mut steps = steps.clone();
-            steps.push(ok("final-read", json!(null), json!(count)));
-            check(&sequence(steps))
+            let mut ops = ops.clone();
+            ops.push(ok("final-read", json!(null), json!(count)));
+            check(&sequence(ops))
         };
-        let (least, most) = (*possible.start(), *possible.end());
+        let (min, max) = (*possible.start(), *possible.end());
         possible.for_each(|count| valid(check(count)));
-        violated(check(least - 1), "is not between");
-        violated(check(most + 1), "is not between");
+        violated(check(min - 1), "is not between");
+        violated(check(max + 1), "is not between");
     }
 
     #[test]
-    fn what_is_acknowledged_counts_and_what_failed_does_not() {
-        within(vec![add(3), add(4), fail("add", json!(9))], 7..=7);
-        within(vec![add(3), add(-5)], -2..=-2);
+    fn counts_ok_adds_but_not_failed_adds() {
+        assert_bounds(vec![add(3), add(4), fail("add", json!(9))], 7..=7);
+        assert_bounds(vec![add(3), add(-5)], -2..=-2);
     }
 
     #[test]
-    fn what_is_unknown_may_count_whatever_its_sign() {
-        within(vec![add(3), info("add", json!(2))], 3..=5);
-        within(vec![add(3), info("add", json!(-2)), info("add", json!(1))], 1..=4);
+    fn indeterminate_adds_widen_bounds() {
+        assert_bounds(vec![add(3), info("add", json!(2))], 3..=5);
+        assert_bounds(vec![add(3), info("add", json!(-2)), info("add", json!(1))], 1..=4);
     }
 
     #[test]
-    fn what_is_under_way_may_count_and_what_is_to_come_may_not() {
+    fn concurrent_adds_may_count_but_future_adds_may_not() {
         let read = |began, ended, count| {
             check(&sequence(vec![
                 add(2).at(10, 20),
@@ -147,19 +147,19 @@ mod tests {
     }
 
     #[test]
-    fn random_counters_are_valid() {
+    fn accepts_random_histories() {
         for seed in 0..100 {
             let history = simulate::<i64>(
                 seed,
-                |random, _| match random.random_bool(0.5) {
+                |rng, _| match rng.random_bool(0.5) {
                     true => {
-                        let least = if seed % 2 == 0 { 0 } else { -5 };
-                        ("add", None, json!(random.random_range(least..6)))
+                        let min = if seed % 2 == 0 { 0 } else { -5 };
+                        ("add", None, json!(rng.random_range(min..6)))
                     }
                     false => ("read", None, json!(null)),
                 },
-                |count, step, _| {
-                    *count += step.value.as_i64().unwrap_or(0);
+                |count, op, _| {
+                    *count += op.value.as_i64().unwrap_or(0);
                     Some(json!(count))
                 },
             );
@@ -168,15 +168,15 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_was_read_stays() {
-        let mut steps = vec![add(2).at(1, 100), read(2).at(10, 20), read(0).at(30, 40)];
-        violated(check(&sequence(steps.clone())), "non-monotonic read");
-        steps[2] = read(0).at(15, 40);
-        valid(check(&sequence(steps)));
+    fn detects_non_monotonic_read() {
+        let mut ops = vec![add(2).at(1, 100), read(2).at(10, 20), read(0).at(30, 40)];
+        violated(check(&sequence(ops.clone())), "non-monotonic read");
+        ops[2] = read(0).at(15, 40);
+        valid(check(&sequence(ops)));
     }
 
     #[test]
-    fn what_is_no_counter_is_unknown() {
+    fn malformed_history_is_unknown() {
         unknown(check(&sequence(vec![add(1)])), "nothing");
         unknown(check(&sequence(vec![ok("read", json!(null), json!([1]))])), "result");
     }

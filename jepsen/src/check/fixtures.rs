@@ -3,12 +3,12 @@
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 
-use super::{Checked, Verdict};
-use crate::history::{Fault, History, Kind, MemberIndex, Nanos, Step};
+use super::{CheckResult, Verdict};
+use crate::history::{Fault, History, Kind, MemberIndex, Nanos, Op};
 
 /// Returns a successful op by process 0, without timestamps. Adjust it with the methods below.
-pub(crate) fn ok(f: &str, value: Value, result: Value) -> Step {
-    Step {
+pub(crate) fn ok(f: &str, value: Value, result: Value) -> Op {
+    Op {
         process: 0,
         member: 0,
         f: f.into(),
@@ -23,64 +23,64 @@ pub(crate) fn ok(f: &str, value: Value, result: Value) -> Step {
     }
 }
 
-pub(crate) fn fail(f: &str, value: Value) -> Step {
-    Step { kind: Kind::Fail, error: "refused".into(), ..ok(f, value, Value::Null) }
+pub(crate) fn fail(f: &str, value: Value) -> Op {
+    Op { kind: Kind::Fail, error: "refused".into(), ..ok(f, value, Value::Null) }
 }
 
-pub(crate) fn info(f: &str, value: Value) -> Step {
-    Step { kind: Kind::Info, error: "timed out".into(), ..ok(f, value, Value::Null) }
+pub(crate) fn info(f: &str, value: Value) -> Op {
+    Op { kind: Kind::Info, error: "timed out".into(), ..ok(f, value, Value::Null) }
 }
 
-impl Step {
-    pub(crate) fn by(self, process: u64) -> Step {
-        Step { process, ..self }
+impl Op {
+    pub(crate) fn by(self, process: u64) -> Op {
+        Op { process, ..self }
     }
 
-    pub(crate) fn of(self, key: &str) -> Step {
-        Step { key: Some(key.into()), ..self }
+    pub(crate) fn on(self, key: &str) -> Op {
+        Op { key: Some(key.into()), ..self }
     }
 
-    pub(crate) fn at(self, began: Nanos, ended: Nanos) -> Step {
-        Step { began, ended, ..self }
+    pub(crate) fn at(self, began: Nanos, ended: Nanos) -> Op {
+        Op { began, ended, ..self }
     }
 
-    pub(crate) fn revision(self, revision: i64) -> Step {
-        Step { revision, ..self }
+    pub(crate) fn revision(self, revision: i64) -> Op {
+        Op { revision, ..self }
     }
 }
 
 /// Builds a sequential history: the first op spans 1..6, the second 11..16, and so on. Ops with
 /// explicit timestamps keep them.
-pub(crate) fn sequence(steps: Vec<Step>) -> History {
-    let place = |(at, step): (usize, Step)| match (step.began, step.ended) {
-        (0, 0) => step.at(at as u64 * 10 + 1, at as u64 * 10 + 6),
-        _ => step,
+pub(crate) fn sequence(ops: Vec<Op>) -> History {
+    let schedule = |(i, op): (usize, Op)| match (op.began, op.ended) {
+        (0, 0) => op.at(i as u64 * 10 + 1, i as u64 * 10 + 6),
+        _ => op,
     };
-    let steps = steps.into_iter().enumerate().map(place).collect();
-    History { steps, ..History::default() }
+    let ops = ops.into_iter().enumerate().map(schedule).collect();
+    History { ops, ..History::default() }
 }
 
 #[track_caller]
-pub(crate) fn valid(checked: Checked) {
-    assert_eq!(checked.verdict, Verdict::Valid);
-    assert!(checked.checked > 0);
+pub(crate) fn valid(result: CheckResult) {
+    assert_eq!(result.verdict, Verdict::Valid);
+    assert!(result.checked > 0);
 }
 
 /// Asserts a violation whose evidence contains `want`.
 #[track_caller]
-pub(crate) fn violated(checked: Checked, words: &str) {
-    match checked.verdict {
-        Verdict::Violated(proof) => assert!(proof.contains(words), "{proof}"),
-        Verdict::Valid | Verdict::Unknown(_) => panic!("{checked:?}"),
+pub(crate) fn violated(result: CheckResult, want: &str) {
+    match result.verdict {
+        Verdict::Violated(proof) => assert!(proof.contains(want), "{proof}"),
+        Verdict::Valid | Verdict::Unknown(_) => panic!("{result:?}"),
     }
 }
 
 /// Asserts an unknown verdict whose reason contains `want`.
 #[track_caller]
-pub(crate) fn unknown(checked: Checked, words: &str) {
-    match checked.verdict {
-        Verdict::Unknown(reason) => assert!(reason.contains(words), "{reason}"),
-        Verdict::Valid | Verdict::Violated(_) => panic!("{checked:?}"),
+pub(crate) fn unknown(result: CheckResult, want: &str) {
+    match result.verdict {
+        Verdict::Unknown(reason) => assert!(reason.contains(want), "{reason}"),
+        Verdict::Valid | Verdict::Violated(_) => panic!("{result:?}"),
     }
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn fault(name: &str, members: &[MemberIndex], began: Nanos, ended: Na
 }
 
 /// The `f`, key and value of an op to simulate.
-pub(crate) type Asked = (&'static str, Option<String>, Value);
+pub(crate) type Invocation = (&'static str, Option<String>, Value);
 
 /// Generates a linearizable history of 8 processes, in which each op takes effect at one instant
 /// between its invocation and completion.
@@ -110,53 +110,53 @@ pub(crate) type Asked = (&'static str, Option<String>, Value);
 /// never. `apply` returns the result, or `None` to reject the op. An op's revision counts effects.
 pub(crate) fn simulate<State: Default>(
     seed: u64,
-    asks: impl Fn(&mut StdRng, usize) -> Asked,
-    answers: impl Fn(&mut State, &Step, i64) -> Option<Value>,
+    generate: impl Fn(&mut StdRng, usize) -> Invocation,
+    apply: impl Fn(&mut State, &Op, i64) -> Option<Value>,
 ) -> History {
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut free_at: Vec<(Nanos, u64)> = (0..8).map(|process| (0, process)).collect();
     let mut planned = Vec::new();
-    for at in 0..300 {
-        let (f, key, value) = asks(&mut random, at);
-        let place = random.random_range(0..free_at.len());
-        let (free, process) = free_at[place];
-        let began = free.max(at as Nanos * 10) + random.random_range(1..10);
-        let ended = began + random.random_range(2..80);
-        let mut step = Step { key, ..ok(f, value, Value::Null) }.by(process).at(began, ended);
-        let mut effect = random.random_range(began..=ended);
+    for i in 0..300 {
+        let (f, key, value) = generate(&mut rng, i);
+        let slot = rng.random_range(0..free_at.len());
+        let (free, process) = free_at[slot];
+        let began = free.max(i as Nanos * 10) + rng.random_range(1..10);
+        let ended = began + rng.random_range(2..80);
+        let mut op = Op { key, ..ok(f, value, Value::Null) }.by(process).at(began, ended);
+        let mut effect = rng.random_range(began..=ended);
         if !f.contains("read") {
-            (step.kind, effect) = match random.random_range(0..24) {
+            (op.kind, effect) = match rng.random_range(0..24) {
                 0 => (Kind::Info, Nanos::MAX),
-                1 => (Kind::Info, began + random.random_range(1..1000)),
+                1 => (Kind::Info, began + rng.random_range(1..1000)),
                 2 | 3 => (Kind::Fail, Nanos::MAX),
                 _ => (Kind::Ok, effect),
             };
         }
-        free_at[place] = (ended, process + if step.kind == Kind::Info { 8 } else { 0 });
-        planned.push((effect, step));
+        free_at[slot] = (ended, process + if op.kind == Kind::Info { 8 } else { 0 });
+        planned.push((effect, op));
     }
     planned.sort_by_key(|(effect, _)| *effect);
     let mut state = State::default();
-    for (at, (effect, step)) in planned.iter_mut().enumerate() {
+    for (i, (effect, op)) in planned.iter_mut().enumerate() {
         if *effect == Nanos::MAX {
             continue;
         }
-        match answers(&mut state, step, at as i64 + 2) {
-            Some(result) if step.kind == Kind::Ok => {
-                step.result = result;
-                step.revision = at as i64 + 2;
+        match apply(&mut state, op, i as i64 + 2) {
+            Some(result) if op.kind == Kind::Ok => {
+                op.result = result;
+                op.revision = i as i64 + 2;
             }
-            None if step.kind == Kind::Ok => step.kind = Kind::Fail,
+            None if op.kind == Kind::Ok => op.kind = Kind::Fail,
             Some(_) | None => {}
         }
     }
-    let mut steps: Vec<Step> = planned.into_iter().map(|(_, step)| step).collect();
-    steps.sort_by_key(|step| step.ended);
-    History { steps, ..History::default() }
+    let mut ops: Vec<Op> = planned.into_iter().map(|(_, op)| op).collect();
+    ops.sort_by_key(|op| op.ended);
+    History { ops, ..History::default() }
 }
 
 /// Builds a sequential history with the op at index `i` replaced.
-pub(super) fn mutated(mut steps: Vec<Step>, at: usize, step: Step) -> History {
-    steps[at] = step;
-    sequence(steps)
+pub(super) fn mutated(mut ops: Vec<Op>, i: usize, op: Op) -> History {
+    ops[i] = op;
+    sequence(ops)
 }

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use base::proto::mvccpb::event::EventType;
 
-use super::{Checked, Verdict, replay::revision_log::Story};
-use crate::history::{Answer, History, Nanos, Outcome, Request};
+use super::{CheckResult, Verdict, replay::revision_log::EventLog};
+use crate::history::{History, Nanos, Outcome, Request, RpcReply};
 
 /// Maximum time a lease may outlive its TTL after the last renewal attempt. Failovers extend
 /// leases, and faults can delay expiry.
-const LATE: Nanos = 30 * SECOND;
+const MAX_LAG: Nanos = 30 * SECOND;
 
 const SECOND: Nanos = 1_000_000_000;
 
@@ -27,40 +27,44 @@ struct Lease {
     /// Send time of the last acknowledged grant or renewal.
     renewed: Nanos,
     /// Completion time of the last renewal attempt.
-    tried: Nanos,
+    attempted: Nanos,
     revoked: bool,
     put_at: Option<i64>,
 }
 
-pub fn check(history: &History) -> Checked {
+pub fn check(history: &History) -> CheckResult {
     let mut notes = Vec::new();
-    let (verdict, checked) = match Story::of(history) {
-        Err(fault) => (fault.into(), 0),
-        Ok(story) => match judge(history, &story, &mut notes) {
+    let (verdict, checked) = match EventLog::new(history) {
+        Err(err) => (err.into(), 0),
+        Ok(log) => match check_expiries(history, &log, &mut notes) {
             Ok(0) => (Verdict::Unknown("no lease expired".to_owned()), 0),
             Ok(checked) => (Verdict::Valid, checked),
             Err(proof) => (Verdict::Violated(proof), 1),
         },
     };
-    Checked { name: "lease".to_owned(), verdict, checked, notes }
+    CheckResult { name: "lease".to_owned(), verdict, checked, notes }
 }
 
-fn judge(history: &History, story: &Story, notes: &mut Vec<String>) -> Result<u64, String> {
+fn check_expiries(
+    history: &History,
+    log: &EventLog,
+    notes: &mut Vec<String>,
+) -> Result<u64, String> {
     let leases = leases(history);
-    let mut ended = BTreeMap::new();
-    for revision in 2..=story.last() {
-        let (events, seen) = story.events(revision);
+    let mut expired = BTreeMap::new();
+    for revision in 2..=log.last() {
+        let (events, seen) = log.events(revision);
         for event in events.iter().filter(|event| event.r#type == EventType::Delete as i32) {
             let key = event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
-            if let Some(id) = id(&key) {
-                ended.insert(id, seen);
+            if let Some(id) = lease_id(&key) {
+                expired.insert(id, seen);
             }
         }
     }
     let end = history.calls.iter().map(|call| call.ended).max().unwrap_or(0);
-    let mut late: Vec<Nanos> = Vec::new();
+    let mut lags: Vec<Nanos> = Vec::new();
     for (id, lease) in leases.iter().filter(|(_, lease)| lease.put_at.is_some()) {
-        match ended.get(id) {
+        match expired.get(id) {
             Some(seen) if !lease.revoked && *seen < lease.renewed + lease.ttl => {
                 let early = lease.renewed + lease.ttl - seen;
                 return Err(format!(
@@ -70,27 +74,27 @@ fn judge(history: &History, story: &Story, notes: &mut Vec<String>) -> Result<u6
                     early / 1_000_000
                 ));
             }
-            Some(seen) => late.push(seen.saturating_sub(lease.tried + lease.ttl)),
-            None if end > lease.tried + lease.ttl + LATE => {
-                return Err(format!("lease {id:x} never expired: last try at {}", lease.tried));
+            Some(seen) => lags.push(seen.saturating_sub(lease.attempted + lease.ttl)),
+            None if end > lease.attempted + lease.ttl + MAX_LAG => {
+                return Err(format!("lease {id:x} never expired: last try at {}", lease.attempted));
             }
             None => {}
         }
     }
-    late.sort_unstable();
-    if let Some(worst) = late.last() {
-        let median = late[late.len() / 2];
+    lags.sort_unstable();
+    if let Some(worst) = lags.last() {
+        let median = lags[lags.len() / 2];
         let ms = |nanos: Nanos| nanos / 1_000_000;
         notes.push(format!("late by {} ms (median), {} ms (max)", ms(median), ms(*worst)));
-        if *worst > LATE {
+        if *worst > MAX_LAG {
             return Err(format!("a lease expired {} ms late", ms(*worst)));
         }
     }
-    Ok(late.len() as u64)
+    Ok(lags.len() as u64)
 }
 
 /// Parses the lease ID from a key.
-fn id(key: &[u8]) -> Option<i64> {
+fn lease_id(key: &[u8]) -> Option<i64> {
     std::str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.parse().ok()
 }
 
@@ -99,17 +103,17 @@ fn leases(history: &History) -> BTreeMap<i64, Lease> {
     let nanos = |seconds: i64| u64::try_from(seconds).unwrap_or(0) * SECOND;
     for call in &history.calls {
         match (&call.request, &call.outcome) {
-            (Request::LeaseGrant(_), Outcome::Ok(Answer::LeaseGrant(granted))) => {
+            (Request::LeaseGrant(_), Outcome::Ok(RpcReply::LeaseGrant(granted))) => {
                 let lease = leases.entry(granted.id).or_default();
                 lease.ttl = nanos(granted.ttl);
                 lease.renewed = lease.renewed.max(call.began);
-                lease.tried = lease.tried.max(call.ended);
+                lease.attempted = lease.attempted.max(call.ended);
             }
             (Request::LeaseKeepAlive(request), outcome) => {
                 let lease = leases.entry(request.id).or_default();
-                lease.tried = lease.tried.max(call.ended);
-                if let Outcome::Ok(Answer::LeaseKeepAlive(kept)) = outcome
-                    && kept.ttl > 0
+                lease.attempted = lease.attempted.max(call.ended);
+                if let Outcome::Ok(RpcReply::LeaseKeepAlive(resp)) = outcome
+                    && resp.ttl > 0
                 {
                     lease.renewed = lease.renewed.max(call.began);
                 }
@@ -117,9 +121,9 @@ fn leases(history: &History) -> BTreeMap<i64, Lease> {
             (Request::LeaseRevoke(request), _) => {
                 leases.entry(request.id).or_default().revoked = true;
             }
-            (Request::Put(request), Outcome::Ok(answer)) => {
-                if let Some(id) = id(&request.key) {
-                    leases.entry(id).or_default().put_at = Some(answer.revision());
+            (Request::Put(request), Outcome::Ok(resp)) => {
+                if let Some(id) = lease_id(&request.key) {
+                    leases.entry(id).or_default().put_at = Some(resp.revision());
                 }
             }
             _ => {}

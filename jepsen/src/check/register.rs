@@ -9,20 +9,20 @@ use std::{
 use serde::Deserialize;
 
 use super::{
-    Checked, Findings,
+    CheckResult, Findings,
     findings::show,
-    wgl::{Answer, Model, Proof, Timed, linearize},
+    wgl::{Analysis, Counterexample, Model, TimedOp, linearize},
 };
-use crate::history::{History, Kind, Step};
+use crate::history::{History, Kind, Op};
 
 /// Time limit for all keys together. A key with 300 operations takes milliseconds.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Time limit for one key.
-const LIMIT_PER_KEY: Duration = Duration::from_secs(30);
+const KEY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Number of trailing ops of the longest linearization shown in a counterexample.
-const SHOWN: usize = 12;
+const MAX_SHOWN: usize = 12;
 
 /// Model of a single register, initially absent.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub enum Operation {
     Read(Option<i64>),
     Write(i64),
     /// Expected value and new value.
-    Swap(i64, i64),
+    Cas(i64, i64),
 }
 
 impl Model for Register {
@@ -48,7 +48,7 @@ impl Model for Register {
         match operation {
             Operation::Read(value) => (value == state).then_some(*state),
             Operation::Write(value) => Some(Some(*value)),
-            Operation::Swap(old, new) => (*state == Some(*old)).then_some(Some(*new)),
+            Operation::Cas(old, new) => (*state == Some(*old)).then_some(Some(*new)),
         }
     }
 
@@ -56,7 +56,7 @@ impl Model for Register {
         match operation {
             Operation::Read(_) => true,
             Operation::Write(_) => false,
-            Operation::Swap(old, new) => old == new,
+            Operation::Cas(old, new) => old == new,
         }
     }
 }
@@ -71,31 +71,31 @@ struct Read {
 }
 
 #[derive(Default)]
-struct Key<'a> {
-    operations: Vec<Timed<Operation>>,
+struct KeyHistory<'a> {
+    operations: Vec<TimedOp<Operation>>,
     /// History op for each entry of `operations`.
-    steps: Vec<&'a Step>,
-    reads: Vec<(Read, &'a Step)>,
+    ops: Vec<&'a Op>,
+    reads: Vec<(Read, &'a Op)>,
 }
 
-pub fn check(history: &History) -> Checked {
+pub fn check(history: &History) -> CheckResult {
     let mut findings = Findings::new("register");
-    let mut keys: BTreeMap<&str, Key<'_>> = BTreeMap::new();
-    for step in &history.steps {
-        if let Some(key) = findings.key(step) {
-            take(step, keys.entry(key).or_default(), &mut findings);
+    let mut keys: BTreeMap<&str, KeyHistory<'_>> = BTreeMap::new();
+    for op in &history.ops {
+        if let Some(key) = findings.key(op) {
+            record(op, keys.entry(key).or_default(), &mut findings);
         }
     }
-    let began = Instant::now();
+    let start = Instant::now();
     for (name, key) in &mut keys {
-        versions(name, &mut key.reads, &mut findings);
-        let limit = LIMIT.saturating_sub(began.elapsed()).min(LIMIT_PER_KEY);
+        check_versions(name, &mut key.reads, &mut findings);
+        let limit = TIMEOUT.saturating_sub(start.elapsed()).min(KEY_TIMEOUT);
         match linearize(&Register, &key.operations, limit) {
-            Answer::Linearizable => {}
-            Answer::Unknown(reason) => findings.unknown(format!("{name}: {reason}")),
-            Answer::Violated(proof) => findings.violated(say(name, &proof, &key.steps)),
+            Analysis::Linearizable => {}
+            Analysis::Unknown(reason) => findings.unknown(format!("{name}: {reason}")),
+            Analysis::Violated(proof) => findings.violated(describe(name, &proof, &key.ops)),
         }
-        findings.looked_at(key.operations.len());
+        findings.add_checked(key.operations.len());
     }
     let largest = keys.values().map(|key| key.operations.len()).max().unwrap_or(0);
     findings.note(format!("{} keys, at most {largest} operations each", keys.len()));
@@ -103,62 +103,62 @@ pub fn check(history: &History) -> Checked {
 }
 
 /// Adds an op to its key's history, unless it had no effect and observed nothing.
-fn take<'a>(step: &'a Step, key: &mut Key<'a>, findings: &mut Findings) {
-    let operation = match (step.f.as_str(), step.kind) {
+fn record<'a>(op: &'a Op, key: &mut KeyHistory<'a>, findings: &mut Findings) {
+    let operation = match (op.f.as_str(), op.kind) {
         (_, Kind::Fail) | ("read", Kind::Info) => None,
-        ("read", Kind::Ok) => findings.result::<Read>(step).map(|read| {
+        ("read", Kind::Ok) => findings.result::<Read>(op).map(|read| {
             let value = read.value;
-            key.reads.push((read, step));
+            key.reads.push((read, op));
             Operation::Read(value)
         }),
-        ("write", Kind::Ok | Kind::Info) => findings.value(step).map(Operation::Write),
+        ("write", Kind::Ok | Kind::Info) => findings.value(op).map(Operation::Write),
         ("cas", Kind::Ok | Kind::Info) => {
-            findings.value(step).map(|(old, new)| Operation::Swap(old, new))
+            findings.value(op).map(|(old, new)| Operation::Cas(old, new))
         }
         _ => {
-            findings.stranger(step);
+            findings.unexpected(op);
             None
         }
     };
     if let Some(operation) = operation {
-        let ended = (step.kind == Kind::Ok).then_some(step.ended);
-        key.operations.push(Timed { operation, began: step.began, ended });
-        key.steps.push(step);
+        let ended = (op.kind == Kind::Ok).then_some(op.ended);
+        key.operations.push(TimedOp { operation, began: op.began, ended });
+        key.ops.push(op);
     }
 }
 
 /// Checks that reads with equal mod revisions agree, and that a later mod revision has a higher
 /// version, by at most the revision difference.
-fn versions(name: &str, reads: &mut [(Read, &Step)], findings: &mut Findings) {
-    reads.sort_by_key(|(read, step)| (read.modified, step.began));
+fn check_versions(name: &str, reads: &mut [(Read, &Op)], findings: &mut Findings) {
+    reads.sort_by_key(|(read, op)| (read.modified, op.began));
     for pair in reads.windows(2) {
         let ((before, first), (after, second)) = (&pair[0], &pair[1]);
         let holds = if before.modified == after.modified {
             before.version == after.version && before.value == after.value
         } else {
-            let grown = after.version - before.version;
-            grown > 0 && grown <= after.modified - before.modified
+            let delta = after.version - before.version;
+            delta > 0 && delta <= after.modified - before.modified
         };
-        findings.demand(holds, || {
+        findings.ensure(holds, || {
             format!("{name}: version mismatch:\n  {}\n  {}", show(first), show(second))
         });
     }
 }
 
-fn say(name: &str, proof: &Proof, steps: &[&Step]) -> String {
-    let hidden = proof.longest.len().saturating_sub(SHOWN);
+fn describe(name: &str, proof: &Counterexample, ops: &[&Op]) -> String {
+    let hidden = proof.longest.len().saturating_sub(MAX_SHOWN);
     let mut lines = vec![format!(
         "{name} is not linearizable: {} of {} operations can be ordered, ending with",
         proof.longest.len(),
-        steps.len()
+        ops.len()
     )];
-    lines.extend(proof.longest[hidden..].iter().map(|at| format!("  {}", show(steps[*at]))));
+    lines.extend(proof.longest[hidden..].iter().map(|i| format!("  {}", show(ops[*i]))));
     lines.push(format!("the register is then {}; cannot linearize", proof.state));
-    lines.push(format!("  {}", show(steps[proof.stuck])));
-    let others: Vec<&usize> = proof.next.iter().filter(|at| **at != proof.stuck).collect();
+    lines.push(format!("  {}", show(ops[proof.stuck])));
+    let others: Vec<&usize> = proof.next.iter().filter(|i| **i != proof.stuck).collect();
     if !others.is_empty() {
         lines.push("nor make progress with any concurrent operation:".into());
-        lines.extend(others.iter().map(|at| format!("  {}", show(steps[**at]))));
+        lines.extend(others.iter().map(|i| format!("  {}", show(ops[**i]))));
     }
     lines.join("\n")
 }
@@ -170,26 +170,26 @@ mod tests {
     use super::*;
     use crate::check::fixtures::{fail, info, mutated, ok, sequence, unknown, valid, violated};
 
-    fn read(value: Value, version: i64, modified: i64) -> Step {
+    fn read(value: Value, version: i64, modified: i64) -> Op {
         let result = json!({"value": value, "version": version, "mod": modified});
-        ok("read", json!(null), result).of("r1")
+        ok("read", json!(null), result).on("r1")
     }
 
-    fn write(value: i64) -> Step {
-        ok("write", json!(value), json!(null)).of("r1")
+    fn write(value: i64) -> Op {
+        ok("write", json!(value), json!(null)).on("r1")
     }
 
-    fn cas(old: i64, new: i64) -> Step {
-        ok("cas", json!([old, new]), json!(null)).of("r1")
+    fn cas(old: i64, new: i64) -> Op {
+        ok("cas", json!([old, new]), json!(null)).on("r1")
     }
 
-    fn some_history() -> Vec<Step> {
+    fn valid_ops() -> Vec<Op> {
         vec![
             read(json!(null), 0, 0),
             write(3),
             read(json!(3), 1, 2),
             cas(3, 4),
-            fail("cas", json!([3, 1])).of("r1"),
+            fail("cas", json!([3, 1])).on("r1"),
             read(json!(4), 2, 7),
             write(3),
             read(json!(3), 3, 9),
@@ -197,14 +197,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_register_does_is_valid() {
-        valid(check(&sequence(some_history())));
+    fn accepts_valid_history() {
+        valid(check(&sequence(valid_ops())));
     }
 
     #[test]
-    fn every_mutation_is_found() {
-        let check = |at: usize, step: Step, words: &str| {
-            violated(super::check(&mutated(some_history(), at, step)), words);
+    fn detects_every_mutation() {
+        let check = |i: usize, op: Op, want: &str| {
+            violated(super::check(&mutated(valid_ops(), i, op)), want);
         };
         check(5, read(json!(3), 1, 2), "cannot linearize"); // stale
         check(5, read(json!(1), 2, 7), "cannot linearize"); // failed CAS is visible
@@ -217,18 +217,18 @@ mod tests {
     }
 
     #[test]
-    fn swapped_acknowledgements_are_found_and_named() {
-        let mut steps = some_history();
-        steps.swap(1, 3);
-        violated(check(&sequence(steps)), "r1 is not linearizable: 1 of 7");
+    fn detects_reordered_ops() {
+        let mut ops = valid_ops();
+        ops.swap(1, 3);
+        violated(check(&sequence(ops)), "r1 is not linearizable: 1 of 7");
     }
 
     #[test]
-    fn a_write_of_unknown_outcome_may_come_late_or_never_but_not_twice() {
-        let late = |mut rest: Vec<Step>| {
-            let mut steps = vec![write(1), info("write", json!(2)).of("r1").by(1)];
-            steps.append(&mut rest);
-            check(&sequence(steps))
+    fn indeterminate_write_applies_at_most_once() {
+        let late = |mut rest: Vec<Op>| {
+            let mut ops = vec![write(1), info("write", json!(2)).on("r1").by(1)];
+            ops.append(&mut rest);
+            check(&sequence(ops))
         };
         valid(late(vec![read(json!(1), 1, 2), read(json!(2), 2, 3)]));
         valid(late(vec![read(json!(1), 1, 2), read(json!(1), 1, 2)]));
@@ -237,16 +237,16 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_apart_and_a_violation_names_its_key() {
-        let mut steps = some_history();
-        steps.push(Step { key: Some("r2".into()), ..read(json!(7), 1, 4) });
-        violated(check(&sequence(steps)), "r2 is not linearizable: 0 of 1");
+    fn keys_are_checked_independently() {
+        let mut ops = valid_ops();
+        ops.push(Op { key: Some("r2".into()), ..read(json!(7), 1, 4) });
+        violated(check(&sequence(ops)), "r2 is not linearizable: 0 of 1");
     }
 
     #[test]
-    fn what_is_no_register_is_unknown() {
-        unknown(check(&sequence(vec![ok("pop", json!(null), json!(1)).of("r1")])), "pop");
-        unknown(check(&sequence(vec![ok("read", json!(null), json!(1)).of("r1")])), "result");
-        unknown(check(&sequence(vec![fail("write", json!(1)).of("r1")])), "nothing");
+    fn malformed_history_is_unknown() {
+        unknown(check(&sequence(vec![ok("pop", json!(null), json!(1)).on("r1")])), "pop");
+        unknown(check(&sequence(vec![ok("read", json!(null), json!(1)).on("r1")])), "result");
+        unknown(check(&sequence(vec![fail("write", json!(1)).on("r1")])), "nothing");
     }
 }

@@ -20,102 +20,102 @@ use base::proto::{
 use orrery_model::KeySpace;
 use server::state_machine::Reply;
 
-use super::{Checked, Verdict};
+use super::{CheckResult, Verdict};
 use crate::{
-    history::{Answer, Call, History, Outcome, Request},
+    history::{Call, History, Outcome, Request, RpcReply},
     server::Kind,
 };
-use explain::Explained;
-use revision_log::Story;
+use explain::WriteMatcher;
+use revision_log::EventLog;
 
 /// Name prefix of the reference watchers, which watch all keys from the first revision.
-pub const RECORD: &str = "record";
+pub const REFERENCE_WATCHER: &str = "record";
 
-pub fn check(history: &History) -> Checked {
+pub fn check(history: &History) -> CheckResult {
     let mut checked = 0;
     let mut notes = Vec::new();
     let verdict = match replay(history, &mut checked, &mut notes) {
         Ok(()) if checked == 0 => Verdict::Unknown("nothing was acknowledged".to_owned()),
         Ok(()) => Verdict::Valid,
-        Err(fault) => fault.into(),
+        Err(err) => err.into(),
     };
-    Checked { name: "replay".to_owned(), verdict, checked, notes }
+    CheckResult { name: "replay".to_owned(), verdict, checked, notes }
 }
 
-pub(super) enum Fault {
+pub(super) enum CheckError {
     Violated(String),
     Unknown(String),
 }
 
-impl From<Fault> for Verdict {
-    fn from(fault: Fault) -> Verdict {
-        match fault {
-            Fault::Violated(proof) => Verdict::Violated(proof),
-            Fault::Unknown(reason) => Verdict::Unknown(reason),
+impl From<CheckError> for Verdict {
+    fn from(err: CheckError) -> Verdict {
+        match err {
+            CheckError::Violated(proof) => Verdict::Violated(proof),
+            CheckError::Unknown(reason) => Verdict::Unknown(reason),
         }
     }
 }
 
-fn violated(proof: String) -> Fault {
-    Fault::Violated(proof)
+fn violated(proof: String) -> CheckError {
+    CheckError::Violated(proof)
 }
 
-fn replay(history: &History, checked: &mut u64, notes: &mut Vec<String>) -> Result<(), Fault> {
-    let story = Story::of(history)?;
-    notes.push(format!("{} revisions", story.last()));
-    let mut explained = Explained::new(history);
+fn replay(history: &History, checked: &mut u64, notes: &mut Vec<String>) -> Result<(), CheckError> {
+    let log = EventLog::new(history)?;
+    notes.push(format!("{} revisions", log.last()));
+    let mut writes = WriteMatcher::new(history);
     let mut model = KeySpace::new();
-    for (id, ttl) in explained.leases() {
+    for (id, ttl) in writes.leases() {
         model.leases.insert(id, (ttl, None));
     }
     let is_etcd = history.run.server.starts_with(Kind::Etcd.name());
     let server = if is_etcd { Kind::Etcd } else { Kind::Orrery };
-    let mut answers = answers_by_revision(history);
-    for revision in 1..=story.last() {
+    let mut reads = reads_by_revision(history);
+    for revision in 1..=log.last() {
         if revision > 1 {
-            explained.next(&mut model, revision, story.events(revision)).map_err(violated)?;
+            writes.replay(&mut model, revision, log.events(revision)).map_err(violated)?;
             *checked += 1;
         }
-        for call in answers.remove(&revision).unwrap_or_default() {
+        for call in reads.remove(&revision).unwrap_or_default() {
             compare(&model, call, server).map_err(violated)?;
             *checked += 1;
         }
     }
-    if let Some((revision, calls)) = answers.into_iter().next() {
+    if let Some((revision, calls)) = reads.into_iter().next() {
         let text = format!("response at unobserved revision {revision}: {:?}", calls[0]);
         // The event log is incomplete if a member never recovers, which `recovery` reports.
         let is_complete = history.ending.healed_in.is_some();
-        return Err(if is_complete { violated(text) } else { Fault::Unknown(text) });
+        return Err(if is_complete { violated(text) } else { CheckError::Unknown(text) });
     }
-    explained.check_all_used(story.last()).map_err(violated)?;
-    order::check(history, &explained).map_err(violated)?;
-    notes.push(format!("{} indeterminate writes took effect", explained.unknown_used()));
+    writes.check_all_used(log.last()).map_err(violated)?;
+    order::check(history, &writes).map_err(violated)?;
+    notes.push(format!("{} indeterminate writes took effect", writes.unknown_used()));
     Ok(())
 }
 
 /// Groups successful calls that changed nothing by their response revision.
-fn answers_by_revision(history: &History) -> std::collections::BTreeMap<i64, Vec<&Call>> {
+fn reads_by_revision(history: &History) -> std::collections::BTreeMap<i64, Vec<&Call>> {
     let mut by_revision: std::collections::BTreeMap<i64, Vec<&Call>> = Default::default();
     for call in &history.calls {
-        if let Outcome::Ok(answer) = &call.outcome
+        if let Outcome::Ok(resp) = &call.outcome
             && matches!(
-                answer,
-                Answer::Range(_) | Answer::Put(_) | Answer::DeleteRange(_) | Answer::Txn(_)
+                resp,
+                RpcReply::Range(_) | RpcReply::Put(_) | RpcReply::DeleteRange(_) | RpcReply::Txn(_)
             )
-            && !changed(answer)
+            && !changed(resp)
         {
-            by_revision.entry(answer.revision()).or_default().push(call);
+            by_revision.entry(resp.revision()).or_default().push(call);
         }
     }
     by_revision
 }
 
 /// Returns whether the response indicates that its request created a revision.
-pub(super) fn changed(answer: &Answer) -> bool {
-    match answer {
-        Answer::Put(_) => true,
-        Answer::DeleteRange(response) => response.deleted > 0,
-        Answer::Txn(response) => txn_changed(response),
+pub(super) fn changed(resp: &RpcReply) -> bool {
+    match resp {
+        RpcReply::Put(_) => true,
+        RpcReply::DeleteRange(response) => response.deleted > 0,
+        RpcReply::Txn(response) => txn_changed(response),
         _ => false,
     }
 }
@@ -141,27 +141,27 @@ fn operation(request: &Request) -> Option<Operation> {
 
 /// Compares the response of a call that changed nothing with the model's current response.
 fn compare(model: &KeySpace, call: &Call, server: Kind) -> Result<(), String> {
-    let Outcome::Ok(answer) = &call.outcome else { return Ok(()) };
+    let Outcome::Ok(resp) = &call.outcome else { return Ok(()) };
     let expected = match (&call.request, operation(&call.request)) {
-        (Request::Range(request), _) => Answer::Range(range(model, request, server)?),
+        (Request::Range(request), _) => RpcReply::Range(range(model, request, server)?),
         (_, Some(operation)) => {
-            let (reply, after) = model.answer(&operation).map_err(|refused| {
-                format!("{call:?} should be rejected at {}: {refused:?}", model.revision())
+            let (reply, after) = model.evaluate(&operation).map_err(|err| {
+                format!("{call:?} should be rejected at {}: {err:?}", model.revision())
             })?;
             if after.is_some() {
                 return Err(format!("{call:?} should have changed the store, but did not"));
             }
-            as_answer(reply)?
+            to_response(reply)?
         }
         _ => return Ok(()),
     };
-    same(call, answer, &expected)
+    check_equal(call, resp, &expected)
 }
 
 fn range(model: &KeySpace, request: &RangeRequest, server: Kind) -> Result<RangeResponse, String> {
     let request = RangeRequest { serializable: false, ..request.clone() };
-    let mut response = model.range(&request).map_err(|refused| {
-        format!("{request:?} should be rejected at revision {}: {refused:?}", model.revision())
+    let mut response = model.range(&request).map_err(|err| {
+        format!("{request:?} should be rejected at revision {}: {err:?}", model.revision())
     })?;
     // A deliberate difference from etcd (docs/compatibility.md), not an etcd bug.
     if server == Kind::Etcd && request.keys_only && request.sort_target() != SortTarget::Value {
@@ -170,7 +170,7 @@ fn range(model: &KeySpace, request: &RangeRequest, server: Kind) -> Result<Range
     Ok(response)
 }
 
-fn as_answer(reply: Reply) -> Result<Answer, String> {
+fn to_response(reply: Reply) -> Result<RpcReply, String> {
     match reply {
         Reply::Put(response) => Ok(response.into()),
         Reply::DeleteRange(response) => Ok(response.into()),
@@ -180,39 +180,39 @@ fn as_answer(reply: Reply) -> Result<Answer, String> {
 }
 
 /// Compares two responses, ignoring member-specific header fields.
-fn same(call: &Call, answer: &Answer, expected: &Answer) -> Result<(), String> {
-    let bare = |answer: &Answer| {
-        let mut answer = answer.clone();
-        let header = match &mut answer {
-            Answer::Range(response) => &mut response.header,
-            Answer::Put(response) => &mut response.header,
-            Answer::DeleteRange(response) => &mut response.header,
-            Answer::Txn(response) => {
-                response.responses.iter_mut().for_each(forget_headers);
+fn check_equal(call: &Call, resp: &RpcReply, expected: &RpcReply) -> Result<(), String> {
+    let normalize = |resp: &RpcReply| {
+        let mut resp = resp.clone();
+        let header = match &mut resp {
+            RpcReply::Range(response) => &mut response.header,
+            RpcReply::Put(response) => &mut response.header,
+            RpcReply::DeleteRange(response) => &mut response.header,
+            RpcReply::Txn(response) => {
+                response.responses.iter_mut().for_each(clear_headers);
                 &mut response.header
             }
-            _ => return answer,
+            _ => return resp,
         };
         let revision = crate::history::revision(header.as_ref());
         *header = Some(ResponseHeader { revision, ..Default::default() });
-        answer
+        resp
     };
-    let (told, expected) = (bare(answer), bare(expected));
-    if told == expected {
+    let (actual, expected) = (normalize(resp), normalize(expected));
+    if actual == expected {
         return Ok(());
     }
-    Err(format!("{call:?}\ngot      {told:?}\nexpected {expected:?}"))
+    Err(format!("{call:?}\ngot      {actual:?}\nexpected {expected:?}"))
 }
 
 /// Clears the headers nested in a txn. The conformance tests cover them.
-fn forget_headers(operation: &mut base::proto::etcdserverpb::ResponseOp) {
+fn clear_headers(operation: &mut base::proto::etcdserverpb::ResponseOp) {
     match &mut operation.response {
         Some(Response::ResponseRange(response)) => response.header = None,
         Some(Response::ResponsePut(response)) => response.header = None,
         Some(Response::ResponseDeleteRange(response)) => response.header = None,
         Some(Response::ResponseTxn(response)) => {
             response.header = None;
-            response.responses.iter_mut().for_each(forget_headers);
+            response.responses.iter_mut().for_each(clear_headers);
         }
         None => {}
     }
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_etcd_may_list_keys_without_their_leases() {
+    fn only_etcd_omits_lease_in_keys_only_range() {
         let mut model = KeySpace::new();
         model.leases.insert(7, (60, None));
         let put = PutRequest { key: "a".into(), lease: 7, ..PutRequest::default() };

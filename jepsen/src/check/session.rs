@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, HashMap};
 use serde::Deserialize;
 
 use super::{
-    Checked, Findings,
-    findings::{by_beginning, show},
+    CheckResult, Findings,
+    findings::{by_start, show},
 };
-use crate::history::{History, Kind, MemberIndex, Nanos, Process, Step};
+use crate::history::{History, Kind, MemberIndex, Nanos, Op, Process};
 
 /// Name fragments of faults that restart a member. It may come back with a lower applied index,
 /// which serializable reads are allowed to expose.
@@ -19,38 +19,36 @@ const RESTARTS: &[&str] = &["kill", "power", "stop", "disk", "corrupt", "rolling
 #[derive(Default)]
 struct View<'a> {
     /// Lowest value the client may read from now on, and the op that established it.
-    floor: Option<(i64, &'a Step)>,
+    min: Option<(i64, &'a Op)>,
 }
 
 /// Checks `write` and `read` ops. Assumes stored values only increase: a late indeterminate write
 /// must not overwrite a higher value.
-pub fn check(history: &History) -> Checked {
+pub fn check(history: &History) -> CheckResult {
     let mut findings = Findings::new("session");
     let mut views: HashMap<(Process, &str), View<'_>> = HashMap::new();
     let mut written: HashMap<(&str, i64), Nanos> = HashMap::new();
-    let steps = by_beginning(&history.steps);
-    for step in steps.iter().filter(|step| step.f == "write" && step.kind != Kind::Fail) {
-        if let (Some(key), Some(value)) = (findings.key(step), findings.value(step)) {
-            written.entry((key, value)).or_insert(step.began);
+    let ops = by_start(&history.ops);
+    for op in ops.iter().filter(|op| op.f == "write" && op.kind != Kind::Fail) {
+        if let (Some(key), Some(value)) = (findings.key(op), findings.value(op)) {
+            written.entry((key, value)).or_insert(op.began);
         }
     }
-    for step in steps {
-        let Some(key) = findings.key(step) else { continue };
-        let view = views.entry((step.process, key)).or_default();
-        match (step.f.as_str(), step.kind) {
-            ("write", Kind::Ok) => view.write(step, &mut findings),
+    for op in ops {
+        let Some(key) = findings.key(op) else { continue };
+        let view = views.entry((op.process, key)).or_default();
+        match (op.f.as_str(), op.kind) {
+            ("write", Kind::Ok) => view.write(op, &mut findings),
             ("read", Kind::Ok) => {
-                let Some(value) = findings.result::<Option<i64>>(step) else { continue };
-                view.read(value, step, &mut findings);
-                let is_real = value.is_none_or(|value| {
-                    written.get(&(key, value)).is_some_and(|began| *began <= step.ended)
+                let Some(value) = findings.result::<Option<i64>>(op) else { continue };
+                view.read(value, op, &mut findings);
+                let is_written = value.is_none_or(|value| {
+                    written.get(&(key, value)).is_some_and(|began| *began <= op.ended)
                 });
-                findings.demand(is_real, || {
-                    format!("read of an unwritten value: {}", show(step))
-                });
+                findings.ensure(is_written, || format!("read of an unwritten value: {}", show(op)));
             }
             ("read" | "write", Kind::Fail | Kind::Info) => {}
-            _ => findings.stranger(step),
+            _ => findings.unexpected(op),
         }
     }
     findings.note(format!("{} (process, key) pairs", views.len()));
@@ -58,26 +56,25 @@ pub fn check(history: &History) -> Checked {
 }
 
 impl<'a> View<'a> {
-    fn write(&mut self, step: &'a Step, findings: &mut Findings) {
-        let Some(value) = findings.value(step) else { return };
-        if let Some((floor, by)) = self.floor
-            && floor > value
+    fn write(&mut self, op: &'a Op, findings: &mut Findings) {
+        let Some(value) = findings.value(op) else { return };
+        if let Some((min, prev)) = self.min
+            && min > value
         {
-            let by = show(by);
-            findings.unknown(format!("values must increase: {by}, then {}", show(step)));
+            let prev = show(prev);
+            findings.unknown(format!("values must increase: {prev}, then {}", show(op)));
         }
-        self.floor = Some((value, step));
+        self.min = Some((value, op));
     }
 
-    fn read(&mut self, value: Option<i64>, step: &'a Step, findings: &mut Findings) {
-        findings.looked_at(1);
-        match (self.floor, value) {
-            (Some((floor, by)), value) if value.is_none_or(|value| value < floor) => {
-                let word =
-                    if by.f == "write" { "missed own write" } else { "non-monotonic" };
-                findings.violated(format!("{word}:\n  {}\n  {}", show(by), show(step)));
+    fn read(&mut self, value: Option<i64>, op: &'a Op, findings: &mut Findings) {
+        findings.add_checked(1);
+        match (self.min, value) {
+            (Some((min, prev)), value) if value.is_none_or(|value| value < min) => {
+                let anomaly = if prev.f == "write" { "missed own write" } else { "non-monotonic" };
+                findings.violated(format!("{anomaly}:\n  {}\n  {}", show(prev), show(op)));
             }
-            (_, Some(value)) => self.floor = Some((value, step)),
+            (_, Some(value)) => self.min = Some((value, op)),
             (_, None) => {}
         }
     }
@@ -85,7 +82,7 @@ impl<'a> View<'a> {
 
 /// Result of a serializable read.
 #[derive(Clone, Copy, Deserialize)]
-struct Local {
+struct LocalRead {
     #[serde(rename = "mod")]
     modified: i64,
     revision: i64,
@@ -93,32 +90,32 @@ struct Local {
 
 /// Checks that serializable read revisions never decrease on one connection. The replay checker
 /// verifies the values.
-pub fn check_serializable(history: &History) -> Checked {
+pub fn check_serializable(history: &History) -> CheckResult {
     let mut findings = Findings::new("serializable");
-    let mut last: BTreeMap<(Process, MemberIndex), (Local, &Step)> = BTreeMap::new();
+    let mut last: BTreeMap<(Process, MemberIndex), (LocalRead, &Op)> = BTreeMap::new();
     let mut restarts = 0;
-    for step in by_beginning(&history.steps) {
-        let connection = (step.process, step.member);
-        if step.kind != Kind::Ok {
+    for op in by_start(&history.ops) {
+        let connection = (op.process, op.member);
+        if op.kind != Kind::Ok {
             last.remove(&connection); // the client may have reconnected
             continue;
         }
-        if step.f != "read" {
+        if op.f != "read" {
             continue;
         }
-        let Some(read) = findings.result::<Local>(step) else { continue };
-        findings.looked_at(1);
-        findings.demand(read.modified <= read.revision, || {
-            format!("mod revision is in the future: {}", show(step))
+        let Some(read) = findings.result::<LocalRead>(op) else { continue };
+        findings.add_checked(1);
+        findings.ensure(read.modified <= read.revision, || {
+            format!("mod revision is in the future: {}", show(op))
         });
-        if let Some((before, earlier)) = last.insert(connection, (read, step))
+        if let Some((before, earlier)) = last.insert(connection, (read, op))
             && before.revision > read.revision
         {
-            if may_have_restarted(history, earlier, step) {
+            if may_have_restarted(history, earlier, op) {
                 restarts += 1;
             } else {
-                let (earlier, step) = (show(earlier), show(step));
-                findings.violated(format!("non-monotonic read:\n  {earlier}\n  {step}"));
+                let (earlier, op) = (show(earlier), show(op));
+                findings.violated(format!("non-monotonic read:\n  {earlier}\n  {op}"));
             }
         }
     }
@@ -126,7 +123,7 @@ pub fn check_serializable(history: &History) -> Checked {
     findings.finish()
 }
 
-fn may_have_restarted(history: &History, earlier: &Step, later: &Step) -> bool {
+fn may_have_restarted(history: &History, earlier: &Op, later: &Op) -> bool {
     history.faults.iter().any(|fault| {
         let is_hit = fault.members.is_empty() || fault.members.contains(&later.member);
         let is_between = fault.began <= later.ended && fault.ended >= earlier.began;
@@ -145,46 +142,46 @@ mod tests {
         fixtures::{fail, fault, info, mutated, ok, sequence, simulate, unknown, valid, violated},
     };
 
-    fn write(value: i64) -> Step {
-        ok("write", json!(value), json!(null)).of("s1")
+    fn write(value: i64) -> Op {
+        ok("write", json!(value), json!(null)).on("s1")
     }
 
-    fn read(value: i64) -> Step {
-        ok("read", json!(null), json!(value)).of("s1")
+    fn read(value: i64) -> Op {
+        ok("read", json!(null), json!(value)).on("s1")
     }
 
-    fn local(modified: i64, revision: i64) -> Step {
+    fn local(modified: i64, revision: i64) -> Op {
         let result = json!({"value": 1, "mod": modified, "revision": revision});
-        ok("read", json!(null), result).of("s1")
+        ok("read", json!(null), result).on("s1")
     }
 
-    fn some_history() -> Vec<Step> {
+    fn valid_ops() -> Vec<Op> {
         vec![
-            ok("read", json!(null), json!(null)).of("s1"),
+            ok("read", json!(null), json!(null)).on("s1"),
             write(1),
             read(1),
             write(2).by(1),
             read(1).by(2),
             read(2),
-            info("write", json!(3)).of("s1").by(1),
+            info("write", json!(3)).on("s1").by(1),
             read(2),
             read(3),
-            fail("write", json!(4)).of("s1"),
+            fail("write", json!(4)).on("s1"),
             read(3),
         ]
     }
 
     #[test]
-    fn what_a_session_sees_is_valid() {
-        valid(check(&sequence(some_history())));
+    fn accepts_valid_history() {
+        valid(check(&sequence(valid_ops())));
     }
 
     #[test]
-    fn every_mutation_is_found() {
-        let check = |at: usize, step: Step, words: &str| {
-            violated(check(&mutated(some_history(), at, step)), words);
+    fn detects_every_mutation() {
+        let check = |i: usize, op: Op, want: &str| {
+            violated(check(&mutated(valid_ops(), i, op)), want);
         };
-        check(2, ok("read", json!(null), json!(null)).of("s1"), "missed own write");
+        check(2, ok("read", json!(null), json!(null)).on("s1"), "missed own write");
         check(7, read(1), "non-monotonic");
         check(10, read(2), "non-monotonic");
         check(10, read(4), "unwritten value");
@@ -194,40 +191,40 @@ mod tests {
     }
 
     #[test]
-    fn random_sessions_are_valid_and_a_member_behind_is_found() {
-        let mut found = 0;
+    fn detects_lagging_reads_in_random_histories() {
+        let mut detected = 0;
         for seed in 0..50 {
             let run = |lag: usize| {
-                let asks = |random: &mut rand::rngs::StdRng, at| match random.random_bool(0.4) {
-                    true => ("write", Some("s1".into()), json!(at)),
+                let generate = |rng: &mut rand::rngs::StdRng, i| match rng.random_bool(0.4) {
+                    true => ("write", Some("s1".into()), json!(i)),
                     false => ("read", Some("s1".into()), json!(null)),
                 };
                 // Reject lower values, so that late writes are harmless. Every other read lags by
                 // `lag` writes.
-                simulate::<Vec<i64>>(seed, asks, |values, step, at| match step.value.as_i64() {
+                simulate::<Vec<i64>>(seed, generate, |values, op, i| match op.value.as_i64() {
                     Some(value) if values.last().is_some_and(|last| *last > value) => None,
                     Some(value) => {
                         values.push(value);
                         Some(json!(null))
                     }
-                    None => Some(json!(values.iter().rev().nth(at as usize % 2 * lag))),
+                    None => Some(json!(values.iter().rev().nth(i as usize % 2 * lag))),
                 })
             };
             valid(check(&run(0)));
-            found += usize::from(matches!(check(&run(9)).verdict, Verdict::Violated(_)));
+            detected += usize::from(matches!(check(&run(9)).verdict, Verdict::Violated(_)));
         }
-        assert_eq!(found, 50);
+        assert_eq!(detected, 50);
     }
 
     #[test]
-    fn values_that_do_not_grow_decide_nothing() {
+    fn malformed_history_is_unknown() {
         unknown(check(&sequence(vec![write(2), write(1), read(1)])), "values must increase");
         unknown(check(&sequence(vec![ok("read", json!(null), json!(1))])), "no key");
         unknown(check(&sequence(vec![write(2)])), "nothing");
     }
 
     #[test]
-    fn a_member_never_goes_back_for_one_who_stays_connected() {
+    fn serializable_reads_are_monotonic_per_connection() {
         valid(check_serializable(&sequence(vec![local(3, 5), local(3, 5), local(6, 7)])));
         valid(check_serializable(&sequence(vec![local(3, 5), local(3, 4).by(1)])));
         violated(check_serializable(&sequence(vec![local(3, 5), local(3, 4)])), "non-monotonic");
@@ -236,9 +233,9 @@ mod tests {
     }
 
     #[test]
-    fn a_member_may_have_less_after_a_restart_but_not_after_a_pause() {
-        let broken = vec![local(3, 5), fail("read", json!(null)).of("s1"), local(3, 4)];
-        valid(check_serializable(&sequence(broken)));
+    fn regression_is_allowed_after_restart_but_not_pause() {
+        let reconnect = vec![local(3, 5), fail("read", json!(null)).on("s1"), local(3, 4)];
+        valid(check_serializable(&sequence(reconnect)));
         let mut history = sequence(vec![local(3, 5), local(3, 4)]);
         history.faults = vec![fault("kill", &[0], 7, 10)];
         valid(check_serializable(&history));

@@ -11,37 +11,37 @@ use adya::{Anomaly, Opts, Report, Valid, Workload};
 use serde_json::{Value, json};
 
 use super::{
-    Checked, Findings,
-    findings::{by_beginning, show},
+    CheckResult, Findings,
+    findings::{by_start, show},
 };
-use crate::history::{History, Kind, Nanos, Step};
+use crate::history::{History, Kind, Nanos, Op};
 
 /// Time limit for the cycle search in one group of interdependent transactions.
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum number of anomaly types shown, one example each. One cycle often matches several types.
-const SHOWN: usize = 3;
+const MAX_SHOWN: usize = 3;
 
 /// Maximum length of one anomaly's text. Reads can return thousands of elements.
 const EXPLANATION_BYTES_MAX: usize = 8 * 1024;
 
 /// Checks list-append transactions such as `[["append", "k1", 5], ["r", "k2", [1, 2]]]`.
-pub fn check_append(history: &History) -> Checked {
+pub fn check_append(history: &History) -> CheckResult {
     check(history, Findings::new("append"), Workload::ListAppend)
 }
 
 /// Checks register transactions such as `[["w", "k1", 5], ["r", "k2", 7]]`.
-pub fn check_wr(history: &History) -> Checked {
+pub fn check_wr(history: &History) -> CheckResult {
     check(history, Findings::new("wr"), Workload::RwRegister)
 }
 
-fn check(history: &History, mut findings: Findings, workload: Workload) -> Checked {
-    let steps = &history.steps;
-    let (own, others): (Vec<&Step>, Vec<&Step>) =
-        steps.iter().partition(|step| is_transaction(step, workload));
-    others.iter().for_each(|step| findings.stranger(step));
-    let count = |kind| own.iter().filter(|step| step.kind == kind).count();
-    findings.looked_at(count(Kind::Ok));
+fn check(history: &History, mut findings: Findings, workload: Workload) -> CheckResult {
+    let ops = &history.ops;
+    let (txns, others): (Vec<&Op>, Vec<&Op>) =
+        ops.iter().partition(|op| is_transaction(op, workload));
+    others.iter().for_each(|op| findings.unexpected(op));
+    let count = |kind| txns.iter().filter(|op| op.kind == kind).count();
+    findings.add_checked(count(Kind::Ok));
     findings.note(format!(
         "{} transactions acknowledged, {} failed, {} unknown",
         count(Kind::Ok),
@@ -49,44 +49,44 @@ fn check(history: &History, mut findings: Findings, workload: Workload) -> Check
         count(Kind::Info)
     ));
     if others.is_empty() {
-        cycles(steps, workload, &mut findings);
-        let writes = writes(steps);
-        for step in steps.iter().filter(|step| step.kind == Kind::Ok) {
-            phantoms(step, &writes, &mut findings);
+        check_cycles(ops, workload, &mut findings);
+        let writes = writes(ops);
+        for op in ops.iter().filter(|op| op.kind == Kind::Ok) {
+            check_unwritten(op, &writes, &mut findings);
             if workload == Workload::ListAppend {
-                lost(step, &writes, &mut findings);
+                check_lost(op, &writes, &mut findings);
             }
         }
     }
     findings.finish()
 }
 
-fn cycles(steps: &[Step], workload: Workload, findings: &mut Findings) {
-    match adya::History::from_json(&lines(steps)) {
+fn check_cycles(ops: &[Op], workload: Workload, findings: &mut Findings) {
+    match adya::History::from_json(&to_json_lines(ops)) {
         Err(error) => findings.unknown(format!("invalid transaction history: {error}")),
         Ok(parsed) => {
             let options = Opts {
                 models: vec!["strict-serializable".into()],
-                timeout: LIMIT,
+                timeout: TIMEOUT,
                 // The server guarantees that writes follow reads within a transaction, and that
                 // each key's version order is consistent with real time.
                 wfr_keys: true,
                 linearizable_keys: true,
                 ..Opts::default()
             };
-            judge(&adya::check(&parsed, workload, &options), steps, findings);
+            record_report(&adya::check(&parsed, workload, &options), ops, findings);
         }
     }
 }
 
 /// Returns whether `op` is a well-formed transaction of this workload.
-fn is_transaction(step: &Step, workload: Workload) -> bool {
+fn is_transaction(op: &Op, workload: Workload) -> bool {
     let writes = match workload {
         Workload::ListAppend => "append",
         Workload::RwRegister => "w",
     };
-    let fits = |part: &Value| {
-        let operation = part.as_array().map(Vec::as_slice);
+    let is_valid = |mop: &Value| {
+        let operation = mop.as_array().map(Vec::as_slice);
         let Some([f, Value::String(_), value]) = operation else { return false };
         match f.as_str() {
             Some("r") => value.is_null() || value.is_array() == (writes == "append"),
@@ -94,43 +94,43 @@ fn is_transaction(step: &Step, workload: Workload) -> bool {
             None => false,
         }
     };
-    let all_fit = |parts: &Value| parts.as_array().is_some_and(|parts| parts.iter().all(fits));
-    let answers = step.kind != Kind::Ok || (all_fit(&step.result) && same(step));
-    step.f == "txn" && all_fit(&step.value) && answers
+    let all_valid = |mops: &Value| mops.as_array().is_some_and(|mops| mops.iter().all(is_valid));
+    let result_ok = op.kind != Kind::Ok || (all_valid(&op.result) && result_matches(op));
+    op.f == "txn" && all_valid(&op.value) && result_ok
 }
 
 /// Returns whether the result has the same micro-operations as the request.
-fn same(step: &Step) -> bool {
-    let (Some(asked), Some(told)) = (step.value.as_array(), step.result.as_array()) else {
+fn result_matches(op: &Op) -> bool {
+    let (Some(req), Some(result)) = (op.value.as_array(), op.result.as_array()) else {
         return false;
     };
-    let same_part = |(asked, told): (&Value, &Value)| {
-        asked[0] == told[0] && asked[1] == told[1] && (asked[0] == "r" || asked[2] == told[2])
+    let same_mop = |(req, result): (&Value, &Value)| {
+        req[0] == result[0] && req[1] == result[1] && (req[0] == "r" || req[2] == result[2])
     };
-    asked.len() == told.len() && asked.iter().zip(told).all(same_part)
+    req.len() == result.len() && req.iter().zip(result).all(same_mop)
 }
 
 /// Renders the history as JSON lines of invocations and completions in time order. Ops that touch
 /// at their boundary are concurrent. Op n gets indexes 2n and 2n + 1 and its own process, since
 /// real-time order subsumes process order.
-fn lines(steps: &[Step]) -> String {
+fn to_json_lines(ops: &[Op]) -> String {
     let mut events: Vec<(Nanos, bool, usize)> = Vec::new();
-    for (at, step) in steps.iter().enumerate() {
-        events.push((step.began, false, at));
-        events.push((step.ended, true, at));
+    for (i, op) in ops.iter().enumerate() {
+        events.push((op.began, false, i));
+        events.push((op.ended, true, i));
     }
     events.sort_unstable();
-    let line = |(time, is_end, at): (Nanos, bool, usize)| {
-        let step = &steps[at];
-        let (kind, value) = match (is_end, step.kind) {
-            (false, _) => ("invoke", &step.value),
-            (true, Kind::Ok) => ("ok", &step.result),
-            (true, Kind::Fail) => ("fail", &step.value),
-            (true, Kind::Info) => ("info", &step.value),
+    let line = |(time, is_end, i): (Nanos, bool, usize)| {
+        let op = &ops[i];
+        let (kind, value) = match (is_end, op.kind) {
+            (false, _) => ("invoke", &op.value),
+            (true, Kind::Ok) => ("ok", &op.result),
+            (true, Kind::Fail) => ("fail", &op.value),
+            (true, Kind::Info) => ("info", &op.value),
         };
-        let index = 2 * at + usize::from(is_end);
+        let index = 2 * i + usize::from(is_end);
         let event = json!({
-            "index": index, "time": time, "type": kind, "process": at, "f": step.f, "value": value,
+            "index": index, "time": time, "type": kind, "process": i, "f": op.f, "value": value,
         });
         event.to_string()
     };
@@ -138,27 +138,27 @@ fn lines(steps: &[Step]) -> String {
 }
 
 /// All attempted writes, whatever their outcome: key, value, and the first op to write that value.
-type Writes<'a> = HashMap<&'a str, HashMap<&'a Value, &'a Step>>;
+type Writes<'a> = HashMap<&'a str, HashMap<&'a Value, &'a Op>>;
 
-fn writes(steps: &[Step]) -> Writes<'_> {
+fn writes(ops: &[Op]) -> Writes<'_> {
     let mut writes = Writes::new();
-    for step in by_beginning(steps) {
-        for (_, key, value) in parts(&step.value).filter(|(f, ..)| *f != "r") {
-            writes.entry(key).or_default().entry(value).or_insert(step);
+    for op in by_start(ops) {
+        for (_, key, value) in mops(&op.value).filter(|(f, ..)| *f != "r") {
+            writes.entry(key).or_default().entry(value).or_insert(op);
         }
     }
     writes
 }
 
-fn parts(transaction: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
-    let parts = transaction.as_array().into_iter().flatten();
-    parts.filter_map(|part| Some((part[0].as_str()?, part[1].as_str()?, part.get(2)?)))
+fn mops(transaction: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
+    let mops = transaction.as_array().into_iter().flatten();
+    mops.filter_map(|mop| Some((mop[0].as_str()?, mop[1].as_str()?, mop.get(2)?)))
 }
 
 /// Returns the values that a transaction read, by key.
-fn reads(step: &Step) -> impl Iterator<Item = (&str, &[Value])> {
-    let reads = parts(&step.result).filter(|(f, ..)| *f == "r");
-    reads.map(|(_, key, told)| match told {
+fn reads(op: &Op) -> impl Iterator<Item = (&str, &[Value])> {
+    let reads = mops(&op.result).filter(|(f, ..)| *f == "r");
+    reads.map(|(_, key, result)| match result {
         Value::Array(elements) => (key, elements.as_slice()),
         Value::Null => (key, &[][..]),
         single => (key, std::slice::from_ref(single)),
@@ -166,38 +166,38 @@ fn reads(step: &Step) -> impl Iterator<Item = (&str, &[Value])> {
 }
 
 /// Checks that every value read has a write invoked before the read completed.
-fn phantoms(step: &Step, writes: &Writes<'_>, findings: &mut Findings) {
-    for (key, values) in reads(step) {
+fn check_unwritten(op: &Op, writes: &Writes<'_>, findings: &mut Findings) {
+    for (key, values) in reads(op) {
         for value in values {
-            let by = writes.get(key).and_then(|values| values.get(value));
-            findings.demand(by.is_some_and(|by| by.began <= step.ended), || {
-                format!("read unwritten value {value} from {key}: {}", show(step))
+            let writer = writes.get(key).and_then(|values| values.get(value));
+            findings.ensure(writer.is_some_and(|writer| writer.began <= op.ended), || {
+                format!("read unwritten value {value} from {key}: {}", show(op))
             });
         }
     }
 }
 
 /// Checks that each list read contains all appends acknowledged before the transaction began.
-fn lost(step: &Step, writes: &Writes<'_>, findings: &mut Findings) {
-    for (key, values) in reads(step) {
+fn check_lost(op: &Op, writes: &Writes<'_>, findings: &mut Findings) {
+    for (key, values) in reads(op) {
         let values: HashSet<&Value> = values.iter().collect();
-        for (value, by) in writes.get(key).into_iter().flatten() {
-            let is_due = by.kind == Kind::Ok && by.ended < step.began;
-            findings.demand(!is_due || values.contains(value), || {
-                let (by, step) = (show(by), show(step));
-                format!("lost append: {value} is not in {key}:\n  {by}\n  {step}")
+        for (value, writer) in writes.get(key).into_iter().flatten() {
+            let is_expected = writer.kind == Kind::Ok && writer.ended < op.began;
+            findings.ensure(!is_expected || values.contains(value), || {
+                let (writer, op) = (show(writer), show(op));
+                format!("lost append: {value} is not in {key}:\n  {writer}\n  {op}")
             });
         }
     }
 }
 
-fn judge(report: &Report, steps: &[Step], findings: &mut Findings) {
+fn record_report(report: &Report, ops: &[Op], findings: &mut Findings) {
     let kinds = report.anomaly_types.join(", ");
     match report.valid {
         Valid::True => {}
         Valid::Unknown => {
-            let reasons = report.anomalies.values().flatten().map(|it| it.explanation.as_str());
-            let reasons: Vec<&str> = reasons.take(SHOWN).collect();
+            let reasons = report.anomalies.values().flatten().map(|a| a.explanation.as_str());
+            let reasons: Vec<&str> = reasons.take(MAX_SHOWN).collect();
             findings.unknown(format!("{kinds}: {}", reasons.join("\n")));
         }
         Valid::False => {
@@ -205,16 +205,16 @@ fn judge(report: &Report, steps: &[Step], findings: &mut Findings) {
             let mut proof = vec![format!("not strictly serializable, not even {not}: {kinds}")];
             let first =
                 report.anomalies.iter().filter_map(|(kind, all)| Some((kind, all.first()?)));
-            proof.extend(first.take(SHOWN).map(|(kind, anomaly)| say(kind, anomaly, steps)));
+            proof.extend(first.take(MAX_SHOWN).map(|(kind, anomaly)| describe(kind, anomaly, ops)));
             findings.violated(proof.join("\n"));
         }
     }
 }
 
 /// Formats an anomaly with its explanation and the ops involved.
-fn say(kind: &str, anomaly: &Anomaly, steps: &[Step]) -> String {
-    let involved = anomaly.ops.iter().filter_map(|index| steps.get(*index as usize / 2));
-    let involved: Vec<String> = involved.map(|step| format!("  {}", show(step))).collect();
+fn describe(kind: &str, anomaly: &Anomaly, ops: &[Op]) -> String {
+    let involved = anomaly.ops.iter().filter_map(|index| ops.get(*index as usize / 2));
+    let involved: Vec<String> = involved.map(|op| format!("  {}", show(op))).collect();
     let text = format!("{kind}: {}\n{}", anomaly.explanation, involved.join("\n"));
     let end = text.floor_char_boundary(EXPLANATION_BYTES_MAX);
     let more = if end < text.len() { "..." } else { "" };
@@ -229,15 +229,15 @@ mod tests {
     use crate::check::fixtures::{fail, info, ok, sequence, simulate, unknown, valid, violated};
 
     /// Builds a transaction from its result. The request is the result with read values nulled.
-    fn txn(told: Value) -> Step {
-        let mut asked = told.clone();
-        for part in asked.as_array_mut().unwrap().iter_mut().filter(|part| part[0] == "r") {
-            part[2] = Value::Null;
+    fn txn(result: Value) -> Op {
+        let mut req = result.clone();
+        for mop in req.as_array_mut().unwrap().iter_mut().filter(|mop| mop[0] == "r") {
+            mop[2] = Value::Null;
         }
-        ok("txn", asked, told)
+        ok("txn", req, result)
     }
 
-    fn appends() -> Vec<Step> {
+    fn appends() -> Vec<Op> {
         vec![
             txn(json!([["append", "a", 1], ["r", "b", []]])),
             txn(json!([["r", "a", [1]], ["append", "a", 2], ["append", "b", 1]])),
@@ -249,7 +249,7 @@ mod tests {
         ]
     }
 
-    fn writes() -> Vec<Step> {
+    fn writes() -> Vec<Op> {
         vec![
             txn(json!([["w", "a", 1], ["r", "b", null]])),
             txn(json!([["r", "a", 1], ["w", "a", 2], ["w", "b", 1]])),
@@ -262,17 +262,17 @@ mod tests {
     }
 
     #[test]
-    fn what_transactions_do_is_valid() {
+    fn accepts_valid_histories() {
         valid(check_append(&sequence(appends())));
         valid(check_wr(&sequence(writes())));
     }
 
     #[test]
-    fn every_mutation_of_appends_is_found() {
-        let check = |at: usize, told: Value, words: &str| {
-            let mut steps = appends();
-            steps[at] = txn(told);
-            violated(check_append(&sequence(steps)), words);
+    fn detects_every_append_mutation() {
+        let check = |i: usize, result: Value, want: &str| {
+            let mut ops = appends();
+            ops[i] = txn(result);
+            violated(check_append(&sequence(ops)), want);
         };
         // Half a transaction.
         check(6, json!([["r", "a", [1, 2, 3]], ["r", "b", [1, 2]]]), "G-single");
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_appended_is_found() {
+    fn detects_unwritten_value() {
         let phantom = vec![txn(json!([["append", "a", 1]])), txn(json!([["r", "a", [1, 99]]]))];
         violated(check_append(&sequence(phantom)), "unwritten value 99");
         let early = vec![
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_append_is_found() {
+    fn detects_lost_append() {
         let check = |last| {
             let first = [txn(json!([["append", "a", 1]])), txn(json!([["append", "a", 2]]))];
             check_append(&sequence([&first[..], &[txn(json!([["r", "a", last]]))]].concat()))
@@ -319,35 +319,35 @@ mod tests {
 
     /// Generates random, serially executed transactions with unique written values.
     fn random_transactions(seed: u64, writes: &'static str) -> History {
-        let asks = |random: &mut rand::rngs::StdRng, at: usize| {
-            let parts = (0..random.random_range(1..5)).map(|part| {
-                let key = format!("k{}", random.random_range(0..3) + at / 100);
-                match random.random_bool(0.5) {
-                    true => json!([writes, key, at * 10 + part]),
+        let generate = |rng: &mut rand::rngs::StdRng, i: usize| {
+            let mops = (0..rng.random_range(1..5)).map(|mop| {
+                let key = format!("k{}", rng.random_range(0..3) + i / 100);
+                match rng.random_bool(0.5) {
+                    true => json!([writes, key, i * 10 + mop]),
                     false => json!(["r", key, null]),
                 }
             });
-            ("txn", None, Value::Array(parts.collect()))
+            ("txn", None, Value::Array(mops.collect()))
         };
-        simulate::<Store>(seed, asks, |store, step, _| {
-            let mut told = step.value.clone();
-            for part in told.as_array_mut().unwrap() {
-                let held = store.entry(part[1].as_str().unwrap().into()).or_default();
-                match part[0].as_str() {
+        simulate::<Store>(seed, generate, |store, op, _| {
+            let mut result = op.value.clone();
+            for mop in result.as_array_mut().unwrap() {
+                let value = store.entry(mop[1].as_str().unwrap().into()).or_default();
+                match mop[0].as_str() {
                     Some("append") => {
-                        let elements = held.as_array().cloned().unwrap_or_default();
-                        *held = [elements, vec![part[2].clone()]].concat().into();
+                        let elements = value.as_array().cloned().unwrap_or_default();
+                        *value = [elements, vec![mop[2].clone()]].concat().into();
                     }
-                    Some("w") => *held = part[2].clone(),
-                    _ => part[2] = held.clone(),
+                    Some("w") => *value = mop[2].clone(),
+                    _ => mop[2] = value.clone(),
                 }
             }
-            Some(told)
+            Some(result)
         })
     }
 
     #[test]
-    fn random_transactions_are_valid() {
+    fn accepts_random_histories() {
         for seed in 0..60 {
             valid(check_append(&random_transactions(seed, "append")));
             valid(check_wr(&random_transactions(seed, "w")));
@@ -355,13 +355,13 @@ mod tests {
     }
 
     #[test]
-    fn an_append_that_is_taken_out_of_a_random_read_is_missed() {
+    fn detects_removed_append_in_random_histories() {
         for seed in 0..60 {
             let mut history = random_transactions(seed, "append");
-            let long = history.steps.iter_mut().rev().find_map(|step| {
-                let parts = step.result.as_array_mut()?.iter_mut();
-                let mut reads = parts.filter(|part| part[0] == "r");
-                reads.find_map(|part| part[2].as_array_mut().filter(|list| list.len() > 9))
+            let long = history.ops.iter_mut().rev().find_map(|op| {
+                let mops = op.result.as_array_mut()?.iter_mut();
+                let mut reads = mops.filter(|mop| mop[0] == "r");
+                reads.find_map(|mop| mop[2].as_array_mut().filter(|list| list.len() > 9))
             });
             long.unwrap().remove(seed as usize % 9);
             violated(check_append(&history), "");
@@ -369,22 +369,22 @@ mod tests {
     }
 
     #[test]
-    fn write_skew_is_found_and_the_steps_are_named() {
-        let steps = vec![
+    fn detects_write_skew() {
+        let ops = vec![
             txn(json!([["r", "a", []], ["append", "b", 1]])).at(1, 20),
             txn(json!([["r", "b", []], ["append", "a", 1]])).by(1).at(2, 19),
             txn(json!([["r", "a", [1]], ["r", "b", [1]]])).by(2).at(30, 40),
         ];
-        violated(check_append(&sequence(steps.clone())), "G2-item");
-        violated(check_append(&sequence(steps)), "process 1 at member 0: txn");
+        violated(check_append(&sequence(ops.clone())), "G2-item");
+        violated(check_append(&sequence(ops)), "process 1 at member 0: txn");
     }
 
     #[test]
-    fn every_mutation_of_writes_is_found() {
-        let check = |at: usize, told: Value, words: &str| {
-            let mut steps = writes();
-            steps[at] = txn(told);
-            violated(check_wr(&sequence(steps)), words);
+    fn detects_every_register_mutation() {
+        let check = |i: usize, result: Value, want: &str| {
+            let mut ops = writes();
+            ops[i] = txn(result);
+            violated(check_wr(&sequence(ops)), want);
         };
         check(4, json!([["r", "a", 1], ["r", "b", 1]]), "G-single"); // half a transaction
         check(4, json!([["r", "a", 1], ["r", "b", null]]), "cyclic-versions"); // stale
@@ -396,17 +396,17 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_update_is_found() {
-        let steps = vec![
+    fn detects_lost_update() {
+        let ops = vec![
             txn(json!([["w", "a", 1]])),
             txn(json!([["r", "a", 1], ["w", "a", 2]])).at(20, 30),
             txn(json!([["r", "a", 1], ["w", "a", 3]])).by(1).at(21, 29),
         ];
-        violated(check_wr(&sequence(steps)), "lost-update");
+        violated(check_wr(&sequence(ops)), "lost-update");
     }
 
     #[test]
-    fn what_is_no_history_of_transactions_is_unknown() {
+    fn malformed_history_is_unknown() {
         unknown(check_append(&sequence(vec![])), "");
         unknown(check_append(&sequence(writes())), "unexpected op");
         unknown(check_wr(&sequence(appends())), "unexpected op");

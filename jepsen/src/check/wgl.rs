@@ -34,7 +34,7 @@ pub trait Model {
 
 /// An operation with its invocation and completion times.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Timed<Operation> {
+pub struct TimedOp<Operation> {
     pub operation: Operation,
     pub began: Nanos,
     /// `None` if the outcome is unknown: it may take effect at any time or never.
@@ -42,16 +42,16 @@ pub struct Timed<Operation> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Analysis {
     Linearizable,
     /// Undecided within the limits. Holds the reason.
     Unknown(String),
-    Violated(Proof),
+    Violated(Counterexample),
 }
 
 /// Evidence that no linearization exists. Numbers are indexes into the input operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proof {
+pub struct Counterexample {
     /// The longest linearizable prefix found.
     pub longest: Vec<usize>,
     /// The state after that prefix.
@@ -66,9 +66,9 @@ pub struct Proof {
 /// Searches for a linearization for at most `limit`.
 pub fn linearize<M: Model>(
     model: &M,
-    operations: &[Timed<M::Operation>],
+    operations: &[TimedOp<M::Operation>],
     limit: Duration,
-) -> Answer {
+) -> Analysis {
     Search::new(model, operations).run(limit)
 }
 

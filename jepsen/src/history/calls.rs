@@ -19,15 +19,15 @@ use serde::{Deserialize, Serialize};
 use super::wire;
 
 macro_rules! kinds {
-    ($($kind:ident($request:ty, $answer:ty)),* $(,)?) => {
+    ($($kind:ident($request:ty, $response:ty)),* $(,)?) => {
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
         pub enum Request {
             $($kind(#[serde(with = "wire")] $request)),*
         }
 
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-        pub enum Answer {
-            $($kind(#[serde(with = "wire")] $answer)),*
+        pub enum RpcReply {
+            $($kind(#[serde(with = "wire")] $response)),*
         }
 
         impl Request {
@@ -39,10 +39,10 @@ macro_rules! kinds {
             }
         }
 
-        impl Answer {
+        impl RpcReply {
             pub fn header(&self) -> Option<&ResponseHeader> {
                 match self {
-                    $(Answer::$kind(answer) => answer.header.as_ref()),*
+                    $(RpcReply::$kind(resp) => resp.header.as_ref()),*
                 }
             }
         }
@@ -54,18 +54,18 @@ macro_rules! kinds {
                 }
             }
 
-            impl From<$answer> for Answer {
-                fn from(answer: $answer) -> Answer {
-                    Answer::$kind(answer)
+            impl From<$response> for RpcReply {
+                fn from(resp: $response) -> RpcReply {
+                    RpcReply::$kind(resp)
                 }
             }
 
-            impl TryFrom<Answer> for $answer {
-                type Error = Answer;
+            impl TryFrom<RpcReply> for $response {
+                type Error = RpcReply;
 
-                fn try_from(answer: Answer) -> Result<$answer, Answer> {
-                    match answer {
-                        Answer::$kind(answer) => Ok(answer),
+                fn try_from(resp: RpcReply) -> Result<$response, RpcReply> {
+                    match resp {
+                        RpcReply::$kind(resp) => Ok(resp),
                         other => Err(other),
                     }
                 }
@@ -92,7 +92,7 @@ kinds! {
     Resign(ResignRequest, ResignResponse),
 }
 
-impl Answer {
+impl RpcReply {
     /// Returns the header's revision, or 0 if there is no header.
     pub fn revision(&self) -> i64 {
         super::revision(self.header())

@@ -10,18 +10,18 @@ use std::{
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use super::{Call, Ending, Fault, History, Run, Sample, Step, Watch};
+use super::{Call, Fault, FinalState, History, Op, Run, Sample, Watch};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Line {
     Run(Run),
-    Step(Step),
+    Step(Op),
     Call(Box<Call>),
     Watch(Watch),
     Fault(Fault),
     Sample(Sample),
-    Ending(Ending),
+    Ending(FinalState),
 }
 
 impl History {
@@ -31,7 +31,7 @@ impl History {
         let file = File::create(path).with_context(|| path.display().to_string())?;
         let mut file = BufWriter::new(file);
         let mut lines = vec![Line::Run(self.run.clone())];
-        lines.extend(self.steps.iter().cloned().map(Line::Step));
+        lines.extend(self.ops.iter().cloned().map(Line::Step));
         lines.extend(self.calls.iter().cloned().map(|call| Line::Call(Box::new(call))));
         lines.extend(self.watches.iter().cloned().map(Line::Watch));
         lines.extend(self.faults.iter().cloned().map(Line::Fault));
@@ -49,11 +49,11 @@ impl History {
     pub fn read(path: &Path) -> Result<History> {
         let file = File::open(path).with_context(|| path.display().to_string())?;
         let mut history = History::default();
-        for (number, line) in BufReader::new(file).lines().enumerate() {
-            let place = || format!("{}:{}", path.display(), number + 1);
-            match serde_json::from_str(&line.with_context(place)?).with_context(place)? {
+        for (i, line) in BufReader::new(file).lines().enumerate() {
+            let location = || format!("{}:{}", path.display(), i + 1);
+            match serde_json::from_str(&line.with_context(location)?).with_context(location)? {
                 Line::Run(run) => history.run = run,
-                Line::Step(step) => history.steps.push(step),
+                Line::Step(op) => history.ops.push(op),
                 Line::Call(call) => history.calls.push(*call),
                 Line::Watch(watch) => history.watches.push(watch),
                 Line::Fault(fault) => history.faults.push(fault),
@@ -74,7 +74,7 @@ mod tests {
     use crate::history::{Failure, Kind, Outcome};
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn history_round_trips() {
         let put = PutRequest { key: "\0key".into(), value: vec![255].into(), ..Default::default() };
         let call = |outcome| Call {
             process: 1,
@@ -86,7 +86,7 @@ mod tests {
         };
         let failure = Failure { code: "Unavailable".into(), message: "\"gone\"\n".into() };
         let history = History {
-            steps: vec![Step {
+            ops: vec![Op {
                 process: 1,
                 member: 0,
                 f: "cas".into(),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_no_history_is_named() {
+    fn parse_error_names_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         std::fs::write(&path, "{\"nothing\":1}\n").unwrap();

@@ -7,19 +7,19 @@ use prost::Message;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 #[derive(Serialize, Deserialize)]
-struct Written {
+struct EncodedMessage {
     #[serde(default)]
     text: String,
     wire: String,
 }
 
-fn write<M: Message + Debug>(message: &M) -> Written {
+fn write<M: Message + Debug>(message: &M) -> EncodedMessage {
     let wire = BASE64_STANDARD.encode(message.encode_to_vec());
-    Written { text: format!("{message:?}"), wire }
+    EncodedMessage { text: format!("{message:?}"), wire }
 }
 
-fn read<M: Message + Default, E: Error>(written: &Written) -> Result<M, E> {
-    let bytes = BASE64_STANDARD.decode(&written.wire).map_err(E::custom)?;
+fn read<M: Message + Default, E: Error>(encoded: &EncodedMessage) -> Result<M, E> {
+    let bytes = BASE64_STANDARD.decode(&encoded.wire).map_err(E::custom)?;
     M::decode(bytes.as_slice()).map_err(E::custom)
 }
 
@@ -33,13 +33,14 @@ pub(super) fn serialize<M: Message + Debug, S: Serializer>(
 pub(super) fn deserialize<'de, M: Message + Default, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<M, D::Error> {
-    read(&Written::deserialize(deserializer)?)
+    read(&EncodedMessage::deserialize(deserializer)?)
 }
 
 /// Adapter for lists of timestamped messages.
 pub(super) mod timed {
     use super::{
-        Debug, Deserialize, Deserializer, Message, Serialize, Serializer, Written, read, write,
+        Debug, Deserialize, Deserializer, EncodedMessage, Message, Serialize, Serializer, read,
+        write,
     };
     use crate::history::Nanos;
 
@@ -47,14 +48,14 @@ pub(super) mod timed {
         messages: &[(Nanos, M)],
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let written: Vec<_> = messages.iter().map(|(at, message)| (at, write(message))).collect();
-        written.serialize(serializer)
+        let encoded: Vec<_> = messages.iter().map(|(at, message)| (at, write(message))).collect();
+        encoded.serialize(serializer)
     }
 
     pub(crate) fn deserialize<'de, M: Message + Default, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Vec<(Nanos, M)>, D::Error> {
-        let written: Vec<(Nanos, Written)> = Vec::deserialize(deserializer)?;
-        written.iter().map(|(at, message)| Ok((*at, read(message)?))).collect()
+        let encoded: Vec<(Nanos, EncodedMessage)> = Vec::deserialize(deserializer)?;
+        encoded.iter().map(|(at, message)| Ok((*at, read(message)?))).collect()
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    check::{Checked, Verdict},
+    check::{CheckResult, Verdict},
     history::{Fault, History, Kind, Nanos},
     stats::{self, Counts, Operation, Quantiles, operations, seconds},
 };
@@ -30,8 +30,8 @@ pub struct Cell {
     pub seed: u64,
     pub members: usize,
     pub duration_s: f64,
-    pub verdict: Standing,
-    pub checked: Vec<Checked>,
+    pub verdict: Validity,
+    pub checked: Vec<CheckResult>,
     /// Workload operation counts.
     pub steps: Counts,
     /// Number of RPCs.
@@ -55,7 +55,7 @@ pub struct Cell {
 /// A verdict without its reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Standing {
+pub enum Validity {
     Violated,
     Unknown,
     Valid,
@@ -75,23 +75,23 @@ pub struct CellFault {
     pub took_effect: bool,
 }
 
-impl Standing {
+impl Validity {
     /// Returns the lowercase name, which is also the CSS class.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            Standing::Violated => "violated",
-            Standing::Unknown => "unknown",
-            Standing::Valid => "valid",
+            Validity::Violated => "violated",
+            Validity::Unknown => "unknown",
+            Validity::Valid => "valid",
         }
     }
 }
 
-impl From<&Verdict> for Standing {
-    fn from(verdict: &Verdict) -> Standing {
+impl From<&Verdict> for Validity {
+    fn from(verdict: &Verdict) -> Validity {
         match verdict {
-            Verdict::Valid => Standing::Valid,
-            Verdict::Unknown(_) => Standing::Unknown,
-            Verdict::Violated(_) => Standing::Violated,
+            Verdict::Valid => Validity::Valid,
+            Verdict::Unknown(_) => Validity::Unknown,
+            Verdict::Violated(_) => Validity::Violated,
         }
     }
 }
@@ -110,15 +110,15 @@ impl From<&Fault> for CellFault {
 
 impl Cell {
     /// Summarizes a run of the server at `commit`.
-    pub fn from(history: &History, checked: &[Checked], commit: &str) -> Cell {
+    pub fn from(history: &History, results: &[CheckResult], commit: &str) -> Cell {
         let run = &history.run;
         let operations = operations(history);
-        let ok = || operations.iter().filter(|one| one.kind == Kind::Ok);
-        let latency = Quantiles::of(ok().map(Operation::took));
+        let ok = || operations.iter().filter(|op| op.kind == Kind::Ok);
+        let latency = Quantiles::new(ok().map(Operation::latency));
         let milliseconds = |pick: fn(Quantiles) -> Nanos| {
             latency.map(|quantiles| (seconds(pick(quantiles)) * 1e6).round() / 1e3)
         };
-        let rate = ok().count() as f64 / stats::working_seconds(history);
+        let rate = ok().count() as f64 / stats::workload_seconds(history);
         Cell {
             server: run.server.clone(),
             workload: run.workload.clone(),
@@ -126,14 +126,14 @@ impl Cell {
             seed: run.seed,
             members: run.members,
             duration_s: seconds(run.duration),
-            verdict: Standing::from(&stats::overall(checked)),
-            checked: checked.to_vec(),
-            steps: Counts::of(&operations),
+            verdict: Validity::from(&stats::overall(results)),
+            checked: results.to_vec(),
+            steps: Counts::new(&operations),
             calls: history.calls.len() as u64,
             leaders_lost: stats::leaders_lost(history),
             faults: history.faults.iter().map(CellFault::from).collect(),
-            p50_ms: milliseconds(|it| it.p50),
-            p99_ms: milliseconds(|it| it.p99),
+            p50_ms: milliseconds(|q| q.p50),
+            p99_ms: milliseconds(|q| q.p99),
             throughput: (rate * 10.0).round() / 10.0,
             began_at: run.began_at.clone(),
             commit: commit.to_owned(),
@@ -144,29 +144,29 @@ impl Cell {
     /// Returns a name like "orrery-register-kill-7-3.json", which is stable across reruns.
     pub fn file_name(&self) -> String {
         let server = if self.is_etcd() { "etcd" } else { "orrery" };
-        let plain = |text: &str| text.replace(|it: char| !it.is_ascii_alphanumeric(), "_");
-        let (workload, nemesis) = (plain(&self.workload), plain(&self.nemesis));
+        let sanitize = |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        let (workload, nemesis) = (sanitize(&self.workload), sanitize(&self.nemesis));
         format!("{server}-{workload}-{nemesis}-{}-{}.json", self.seed, self.members)
     }
 
     /// Writes the cell to `dir`, atomically with respect to process crashes.
-    pub fn write(&self, directory: &Path) -> io::Result<PathBuf> {
-        fs::create_dir_all(directory)?;
-        let path = directory.join(self.file_name());
-        let unfinished = path.with_extension("unfinished");
-        fs::write(&unfinished, serde_json::to_vec_pretty(self)?)?;
-        fs::rename(&unfinished, &path)?;
+    pub fn write(&self, dir: &Path) -> io::Result<PathBuf> {
+        fs::create_dir_all(dir)?;
+        let path = dir.join(self.file_name());
+        let tmp = path.with_extension("unfinished");
+        fs::write(&tmp, serde_json::to_vec_pretty(self)?)?;
+        fs::rename(&tmp, &path)?;
         Ok(path)
     }
 
     /// Reads all cells in `dir`, sorted by file name. A missing directory yields no cells.
-    pub fn read_all(directory: &Path) -> io::Result<Vec<Cell>> {
-        let entries = match fs::read_dir(directory) {
+    pub fn read_all(dir: &Path) -> io::Result<Vec<Cell>> {
+        let entries = match fs::read_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
         let paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-        let is_cell = |path: &&PathBuf| path.extension().is_some_and(|it| it == "json");
+        let is_cell = |path: &&PathBuf| path.extension().is_some_and(|ext| ext == "json");
         let mut cells: Vec<_> = paths.iter().filter(is_cell).collect();
         cells.sort();
         let read = |path: &&PathBuf| {
@@ -186,24 +186,24 @@ impl Cell {
         let mut reasons: Vec<_> = self
             .checked
             .iter()
-            .filter_map(|one| match &one.verdict {
+            .filter_map(|r| match &r.verdict {
                 Verdict::Valid => None,
-                Verdict::Violated(reason) => Some((0, one.name.as_str(), "violated", reason)),
-                Verdict::Unknown(reason) => Some((1, one.name.as_str(), "unknown", reason)),
+                Verdict::Violated(reason) => Some((0, r.name.as_str(), "violated", reason)),
+                Verdict::Unknown(reason) => Some((1, r.name.as_str(), "unknown", reason)),
             })
             .collect();
-        reasons.sort_by_key(|(gravity, ..)| *gravity);
-        reasons.into_iter().map(|(_, name, word, why)| (name, word, why.as_str())).collect()
+        reasons.sort_by_key(|(rank, ..)| *rank);
+        reasons.into_iter().map(|(_, name, label, reason)| (name, label, reason.as_str())).collect()
     }
 }
 
 /// Sorts cells by verdict, worst first, then by name.
 fn sorted(cells: &[Cell]) -> Vec<&Cell> {
     let mut cells: Vec<_> = cells.iter().collect();
-    cells.sort_by(|one, other| {
+    cells.sort_by(|a, b| {
         let key = |cell: &Cell| (cell.verdict, cell.is_etcd(), cell.members, cell.seed);
-        let names = (&one.workload, &one.nemesis).cmp(&(&other.workload, &other.nemesis));
-        key(one).0.cmp(&key(other).0).then(names).then(key(one).cmp(&key(other)))
+        let names = (&a.workload, &a.nemesis).cmp(&(&b.workload, &b.nemesis));
+        key(a).0.cmp(&key(b).0).then(names).then(key(a).cmp(&key(b)))
     });
     cells
 }
@@ -217,33 +217,33 @@ struct Tally {
 }
 
 impl Tally {
-    fn of<'a>(cells: impl IntoIterator<Item = &'a Cell>) -> Tally {
+    fn new<'a>(cells: impl IntoIterator<Item = &'a Cell>) -> Tally {
         let mut tally = Tally::default();
         for cell in cells {
             match cell.verdict {
-                Standing::Valid => tally.valid += 1,
-                Standing::Unknown => tally.unknown += 1,
-                Standing::Violated => tally.violated += 1,
+                Validity::Valid => tally.valid += 1,
+                Validity::Unknown => tally.unknown += 1,
+                Validity::Violated => tally.violated += 1,
             }
         }
         tally
     }
 
-    fn all(self) -> usize {
+    fn total(self) -> usize {
         self.valid + self.unknown + self.violated
     }
 
-    fn in_words(self) -> String {
+    fn summary(self) -> String {
         let Tally { valid, unknown, violated } = self;
-        let (all, cells) = (self.all(), if self.all() == 1 { "cell" } else { "cells" });
-        format!("{all} {cells}: {valid} valid, {violated} violated, {unknown} unknown")
+        let (total, cells) = (self.total(), if self.total() == 1 { "cell" } else { "cells" });
+        format!("{total} {cells}: {valid} valid, {violated} violated, {unknown} unknown")
     }
 
-    fn gravest(self) -> Standing {
+    fn worst(self) -> Validity {
         match self {
-            Tally { violated: 1.., .. } => Standing::Violated,
-            Tally { unknown: 1.., .. } | Tally { valid: 0, .. } => Standing::Unknown,
-            Tally { .. } => Standing::Valid,
+            Tally { violated: 1.., .. } => Validity::Violated,
+            Tally { unknown: 1.., .. } | Tally { valid: 0, .. } => Validity::Unknown,
+            Tally { .. } => Validity::Valid,
         }
     }
 }
@@ -251,9 +251,9 @@ impl Tally {
 /// Recovery statistics of one fault type in one cell.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Recovery {
-    times: usize,
+    count: usize,
     /// Number of recoveries that timed out.
-    never: usize,
+    timeouts: usize,
     /// Median and longest recovery, in seconds.
     p50: Option<f64>,
     max: Option<f64>,
@@ -263,45 +263,45 @@ struct Recovery {
 
 impl Recovery {
     /// Returns `None` if the cell has no such fault.
-    fn of(cell: &Cell, fault: &str) -> Option<Recovery> {
-        let those: Vec<_> = cell.faults.iter().filter(|one| one.name == fault).collect();
-        let mut seconds: Vec<_> = those.iter().filter_map(|one| one.recovery_s).collect();
+    fn new(cell: &Cell, fault: &str) -> Option<Recovery> {
+        let faults: Vec<_> = cell.faults.iter().filter(|f| f.name == fault).collect();
+        let mut seconds: Vec<_> = faults.iter().filter_map(|f| f.recovery_s).collect();
         seconds.sort_by(f64::total_cmp);
         let middle = seconds.len().saturating_sub(1) / 2;
-        (!those.is_empty()).then(|| Recovery {
-            times: those.len(),
-            never: those.len() - seconds.len(),
+        (!faults.is_empty()).then(|| Recovery {
+            count: faults.len(),
+            timeouts: faults.len() - seconds.len(),
             p50: seconds.get(middle).copied(),
             max: seconds.last().copied(),
-            outage: those.iter().map(|one| one.outage_s).fold(0.0, f64::max),
+            outage: faults.iter().map(|f| f.outage_s).fold(0.0, f64::max),
         })
     }
 }
 
 /// Recovery from one fault type in an Orrery cell and in the matching etcd cell.
-struct Compared<'a> {
+struct Comparison<'a> {
     cell: &'a Cell,
     fault: &'a str,
-    ours: Option<Recovery>,
+    orrery: Option<Recovery>,
     etcd: Option<Recovery>,
 }
 
 /// Returns one comparison per fault type and Orrery cell, those with an etcd reference first.
-fn compared(cells: &[Cell]) -> Vec<Compared<'_>> {
-    let mut compared = Vec::new();
+fn comparisons(cells: &[Cell]) -> Vec<Comparison<'_>> {
+    let mut rows = Vec::new();
     for cell in sorted(cells).into_iter().filter(|cell| !cell.is_etcd()) {
-        let like =
+        let key =
             |cell: &Cell| (cell.workload.clone(), cell.nemesis.clone(), cell.seed, cell.members);
-        let etcd = cells.iter().find(|other| other.is_etcd() && like(other) == like(cell));
+        let etcd = cells.iter().find(|other| other.is_etcd() && key(other) == key(cell));
         let faults: BTreeSet<_> = cell.faults.iter().map(|fault| fault.name.as_str()).collect();
         for fault in faults {
-            let ours = Recovery::of(cell, fault);
-            let etcd = etcd.and_then(|etcd| Recovery::of(etcd, fault));
-            compared.push(Compared { cell, fault, ours, etcd });
+            let orrery = Recovery::new(cell, fault);
+            let etcd = etcd.and_then(|etcd| Recovery::new(etcd, fault));
+            rows.push(Comparison { cell, fault, orrery, etcd });
         }
     }
-    compared.sort_by_key(|one| one.etcd.is_none());
-    compared
+    rows.sort_by_key(|row| row.etcd.is_none());
+    rows
 }
 
 #[cfg(test)]

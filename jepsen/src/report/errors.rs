@@ -14,11 +14,11 @@ use crate::{
 };
 
 /// Maximum number of rows. Rarer messages are only counted.
-const MOST: usize = 60;
+const MAX_ROWS: usize = 60;
 /// Maximum length of a message.
-const MESSAGE: usize = 400;
+const MAX_MESSAGE_CHARS: usize = 400;
 
-struct Told {
+struct ErrorStats {
     count: u64,
     first: Nanos,
     last: Nanos,
@@ -29,34 +29,34 @@ type Error<'a> = (bool, &'a str, &'a str);
 
 pub(super) fn write(html: &mut String, history: &History) {
     html.push_str("<section id=\"errors\"><h2>Errors</h2>\n");
-    let mut told: BTreeMap<Error<'_>, Told> = BTreeMap::new();
-    let calls = history.calls.iter().filter_map(of_call);
-    let steps = history.steps.iter().filter(|step| !step.error.is_empty());
-    let steps = steps.map(|step| {
-        let certain = step.kind == crate::history::Kind::Fail;
-        ((certain, "", step.error.as_str()), step.ended)
+    let mut errors: BTreeMap<Error<'_>, ErrorStats> = BTreeMap::new();
+    let calls = history.calls.iter().filter_map(call_error);
+    let ops = history.ops.iter().filter(|op| !op.error.is_empty());
+    let ops = ops.map(|op| {
+        let definite = op.kind == crate::history::Kind::Fail;
+        ((definite, "", op.error.as_str()), op.ended)
     });
     // Ops repeat the errors of their calls, so use only one of the two.
     let all: Vec<_> = match history.calls.is_empty() {
-        true => steps.collect(),
+        true => ops.collect(),
         false => calls.collect(),
     };
     for (error, at) in all {
-        let told = told.entry(error).or_insert(Told { count: 0, first: at, last: at });
-        told.count += 1;
-        told.first = told.first.min(at);
-        told.last = told.last.max(at);
+        let stats = errors.entry(error).or_insert(ErrorStats { count: 0, first: at, last: at });
+        stats.count += 1;
+        stats.first = stats.first.min(at);
+        stats.last = stats.last.max(at);
     }
-    if told.is_empty() {
+    if errors.is_empty() {
         html.push_str("<p>No errors.</p></section>\n");
         return;
     }
-    let mut all: Vec<_> = told.iter().collect();
-    all.sort_by_key(|(_, told)| Reverse(told.count));
-    let mut rows: Vec<_> = all.iter().take(MOST).map(|(error, told)| row(error, told)).collect();
-    let rest: u64 = all.iter().skip(MOST).map(|(_, told)| told.count).sum();
+    let mut all: Vec<_> = errors.iter().collect();
+    all.sort_by_key(|(_, stats)| Reverse(stats.count));
+    let mut rows: Vec<_> = all.iter().take(MAX_ROWS).map(|(error, s)| row(error, s)).collect();
+    let rest: u64 = all.iter().skip(MAX_ROWS).map(|(_, stats)| stats.count).sum();
     if rest > 0 {
-        let more = format!("{} other messages", all.len() - MOST);
+        let more = format!("{} other messages", all.len() - MAX_ROWS);
         let none = String::new;
         rows.push(vec![grouped(rest), none(), none(), more, none(), none()]);
     }
@@ -72,23 +72,23 @@ pub(super) fn write(html: &mut String, history: &History) {
     html.push_str("</section>\n");
 }
 
-fn of_call(call: &Call) -> Option<(Error<'_>, Nanos)> {
-    let (certain, failure) = match &call.outcome {
+fn call_error(call: &Call) -> Option<(Error<'_>, Nanos)> {
+    let (definite, failure) = match &call.outcome {
         Outcome::Ok(_) => return None,
         Outcome::Fail(failure) => (true, failure),
         Outcome::Info(failure) => (false, failure),
     };
-    Some(((certain, &failure.code, &failure.message), call.ended))
+    Some(((definite, &failure.code, &failure.message), call.ended))
 }
 
-fn row((certain, code, message): &Error<'_>, told: &Told) -> Vec<String> {
+fn row((definite, code, message): &Error<'_>, stats: &ErrorStats) -> Vec<String> {
     let at = |nanos| format!("{:.1} s", seconds(nanos));
     vec![
-        grouped(told.count),
-        if *certain { "none" } else { "unknown" }.to_owned(),
+        grouped(stats.count),
+        if *definite { "none" } else { "unknown" }.to_owned(),
         escape(code),
-        escape(&shorten(message, MESSAGE)),
-        at(told.first),
-        at(told.last),
+        escape(&shorten(message, MAX_MESSAGE_CHARS)),
+        at(stats.first),
+        at(stats.last),
     ]
 }

@@ -45,15 +45,15 @@ impl Family {
     ];
 
     /// Returns the first family with a prefix that matches a word in the fault's name.
-    fn of(name: &str) -> Family {
+    fn classify(name: &str) -> Family {
         let name = name.to_lowercase();
-        let words: Vec<_> = name.split(|it: char| !it.is_ascii_alphanumeric()).collect();
-        let has = |beginning: &&str| words.iter().any(|word| word.starts_with(*beginning));
-        let found = Family::ALL.into_iter().find(|family| family.beginnings().iter().any(&has));
+        let words: Vec<_> = name.split(|c: char| !c.is_ascii_alphanumeric()).collect();
+        let has = |prefix: &&str| words.iter().any(|word| word.starts_with(*prefix));
+        let found = Family::ALL.into_iter().find(|family| family.prefixes().iter().any(&has));
         found.unwrap_or(Family::Other)
     }
 
-    fn beginnings(self) -> &'static [&'static str] {
+    fn prefixes(self) -> &'static [&'static str] {
         match self {
             Family::Process => &["kill", "stop", "power", "crash", "restart"],
             Family::Pause => &["pause"],
@@ -117,7 +117,7 @@ impl Family {
     }
 
     /// Returns whether the fault is instantaneous, and so drawn as a line instead of a band.
-    fn is_moment(self) -> bool {
+    fn is_instant(self) -> bool {
         matches!(self, Family::Compact | Family::Defragment)
     }
 }
@@ -127,16 +127,16 @@ pub(crate) fn backdrop(history: &History) -> Backdrop {
     let mut backdrop = Backdrop::default();
     let mut names: Vec<(Family, Vec<&str>)> = Vec::new();
     for fault in &history.faults {
-        let family = Family::of(&fault.name);
+        let family = Family::classify(&fault.name);
         let (from, to) = (seconds(fault.began), seconds(fault.ended.max(fault.began)));
-        let title = said(fault);
-        if family.is_moment() {
+        let title = tooltip(fault);
+        if family.is_instant() {
             backdrop.rules.push(Rule { at: from, colour: family.colour(), title });
         } else {
             let (lane, colour) = (family.lane(), family.colour());
             backdrop.bands.push(Band { lane, from, to, colour, title });
         }
-        match names.iter_mut().find(|(one, _)| *one == family) {
+        match names.iter_mut().find(|(other, _)| *other == family) {
             Some((_, names)) if names.contains(&fault.name.as_str()) => {}
             Some((_, names)) => names.push(&fault.name),
             None => names.push((family, vec![&fault.name])),
@@ -144,9 +144,9 @@ pub(crate) fn backdrop(history: &History) -> Backdrop {
     }
     names.sort_by_key(|(family, _)| *family);
     // Drop empty lanes, which would push the others down over the data points.
-    let taken: Vec<_> = names.iter().filter(|(family, _)| !family.is_moment()).collect();
+    let lanes: Vec<_> = names.iter().filter(|(family, _)| !family.is_instant()).collect();
     for band in &mut backdrop.bands {
-        let lane = taken.iter().position(|(family, _)| family.lane() == band.lane);
+        let lane = lanes.iter().position(|(family, _)| family.lane() == band.lane);
         band.lane = lane.unwrap_or(LANES - 1);
     }
     backdrop.legend = names.iter().map(|(family, names)| entry(*family, names)).collect();
@@ -154,7 +154,7 @@ pub(crate) fn backdrop(history: &History) -> Backdrop {
 }
 
 fn entry(family: Family, names: &[&str]) -> Entry {
-    let swatch = if family.is_moment() { Swatch::Line } else { Swatch::Band };
+    let swatch = if family.is_instant() { Swatch::Line } else { Swatch::Band };
     Entry { name: names.join(", "), colour: family.colour(), swatch }
 }
 
@@ -163,21 +163,21 @@ fn members(fault: &Fault) -> String {
     if members.is_empty() { "–".to_owned() } else { members.join(", ") }
 }
 
-fn said(fault: &Fault) -> String {
+fn tooltip(fault: &Fault) -> String {
     let recovered = stats::recovery(fault)
-        .map_or("not recovered".to_owned(), |it| format!("recovered after {}", show(it)));
+        .map_or("not recovered".to_owned(), |t| format!("recovered after {}", show(t)));
     format!(
         "{} (members: {}), {} s to {} s, {recovered}\n{}",
         fault.name,
         members(fault),
-        Unit::Time.show(seconds(fault.began)),
-        Unit::Time.show(seconds(fault.ended)),
+        Unit::Time.format(seconds(fault.began)),
+        Unit::Time.format(seconds(fault.ended)),
         fault.detail
     )
 }
 
 fn show(nanos: u64) -> String {
-    Unit::Latency.show(seconds(nanos))
+    Unit::Latency.format(seconds(nanos))
 }
 
 pub(super) fn write(html: &mut String, history: &History) {
@@ -187,7 +187,7 @@ pub(super) fn write(html: &mut String, history: &History) {
         return;
     }
     let recoveries = history.faults.iter().filter_map(stats::recovery);
-    if let Some(all) = stats::Quantiles::of(recoveries) {
+    if let Some(all) = stats::Quantiles::new(recoveries) {
         let _ = writeln!(
             html,
             "<p>From the end of a fault to the next acknowledged write: p50 {}, max {}.</p>",
@@ -210,7 +210,7 @@ pub(super) fn write(html: &mut String, history: &History) {
 }
 
 fn row(fault: &Fault) -> Vec<String> {
-    let chip = Family::of(&fault.name).colour();
+    let chip = Family::classify(&fault.name).colour();
     let at = |nanos| format!("{:.1} s", seconds(nanos));
     let marks = match (fault.hit_leader, fault.quorum_lives) {
         (true, true) => "<br/><span class=\"soft\">hit the leader</span>",
@@ -218,7 +218,7 @@ fn row(fault: &Fault) -> Vec<String> {
         (false, false) => "<br/><span class=\"soft\">no quorum</span>",
         (false, true) => "",
     };
-    let never = || "<span class=\"violated\">timed out</span>".to_owned();
+    let timed_out = || "<span class=\"violated\">timed out</span>".to_owned();
     let no_evidence = || "<span class=\"unknown\">none</span>".to_owned();
     vec![
         format!(
@@ -229,7 +229,7 @@ fn row(fault: &Fault) -> Vec<String> {
         escape(&members(fault)),
         at(fault.began),
         at(fault.ended),
-        stats::recovery(fault).map_or_else(never, show),
+        stats::recovery(fault).map_or_else(timed_out, show),
         escape(&fault.detail),
         fault.evidence.as_deref().map_or_else(no_evidence, escape),
     ]
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_has_the_colour_of_its_family() {
+    fn classifies_faults_by_name() {
         for (name, family) in [
             ("kill", Family::Process),
             ("power-loss-minority", Family::Process),
@@ -258,7 +258,7 @@ mod tests {
             ("defrag", Family::Defragment),
             ("unheard of", Family::Other),
         ] {
-            assert_eq!(Family::of(name), family, "{name}");
+            assert_eq!(Family::classify(name), family, "{name}");
         }
     }
 }

@@ -9,13 +9,13 @@ use orrery_plot::{
 
 use super::{Links, verdicts};
 use crate::{
-    check::{Checked, Verdict},
+    check::{CheckResult, Verdict},
     history::{History, Kind, Run},
     stats::{self, Counts, Quantiles, operations, seconds},
 };
 
 /// Maximum length of the evidence in the header. The checker section has the full text.
-const GLANCE: usize = 240;
+const PREVIEW_CHARS: usize = 240;
 
 const SECTIONS: [(&str, &str); 8] = [
     ("checkers", "Checkers"),
@@ -28,7 +28,7 @@ const SECTIONS: [(&str, &str); 8] = [
     ("files", "Files"),
 ];
 
-pub(super) fn write(html: &mut String, history: &History, checked: &[Checked], links: &Links) {
+pub(super) fn write(html: &mut String, history: &History, results: &[CheckResult], links: &Links) {
     let run = &history.run;
     let _ = write!(
         html,
@@ -41,19 +41,19 @@ pub(super) fn write(html: &mut String, history: &History, checked: &[Checked], l
         seconds(run.duration).round(),
         escape(&run.began_at)
     );
-    banner(html, history, checked);
-    facts(html, history);
+    banner(html, history, results);
+    stats(html, history);
     let _ = writeln!(html, "<p>To reproduce: <code>{}</code></p>", escape(&command(run)));
     html.push_str("<nav class=\"contents\" aria-label=\"Contents\">");
     for (id, name) in SECTIONS.iter().filter(|(id, _)| *id != "files") {
         let _ = write!(html, "<a href=\"#{id}\">{name}</a>");
     }
     html.push_str("</nav>\n<p id=\"files\">Files: ");
-    let history = links.history.iter().map(|address| ("history", address.as_str()));
-    let others = links.others.iter().map(|(name, address)| (name.as_str(), address.as_str()));
+    let history = links.history.iter().map(|url| ("history", url.as_str()));
+    let others = links.others.iter().map(|(name, url)| (name.as_str(), url.as_str()));
     let all: Vec<_> = history
         .chain(others)
-        .map(|(name, address)| format!("<a href=\"{}\">{}</a>", escape(address), escape(name)))
+        .map(|(name, url)| format!("<a href=\"{}\">{}</a>", escape(url), escape(name)))
         .collect();
     html.push_str(&if all.is_empty() { "none were kept".to_owned() } else { all.join(" · ") });
     html.push_str("</p>\n");
@@ -72,68 +72,69 @@ fn command(run: &Run) -> String {
     )
 }
 
-fn banner(html: &mut String, history: &History, checked: &[Checked]) {
-    let overall = stats::overall(checked);
-    let word = verdicts::word(&overall);
-    let names = |wanted: &str| {
-        let those = checked.iter().filter(|one| verdicts::word(&one.verdict) == wanted);
-        those.map(|one| one.name.as_str()).collect::<Vec<_>>().join(", ")
+fn banner(html: &mut String, history: &History, results: &[CheckResult]) {
+    let overall = stats::overall(results);
+    let label = verdicts::label(&overall);
+    let names = |want: &str| {
+        let matching = results.iter().filter(|r| verdicts::label(&r.verdict) == want);
+        matching.map(|r| r.name.as_str()).collect::<Vec<_>>().join(", ")
     };
-    let said = match &overall {
-        Verdict::Unknown(_) if checked.is_empty() => "Nothing was checked.".to_owned(),
-        Verdict::Valid => format!("All {} checkers passed.", checked.len()),
+    let summary = match &overall {
+        Verdict::Unknown(_) if results.is_empty() => "Nothing was checked.".to_owned(),
+        Verdict::Valid => format!("All {} checkers passed.", results.len()),
         Verdict::Violated(_) => format!("A guarantee was violated: {}.", names("violated")),
         Verdict::Unknown(_) => format!("Inconclusive: {}.", names("unknown")),
     };
     let _ = write!(
         html,
-        "<section class=\"banner {word}\"><div class=\"verdict {word}\">{}</div>\n<p>{}</p>\n",
-        word.to_uppercase(),
-        escape(&said)
+        "<section class=\"banner {label}\"><div class=\"verdict {label}\">{}</div>\n<p>{}</p>\n",
+        label.to_uppercase(),
+        escape(&summary)
     );
-    let first = checked.iter().find(|one| verdicts::word(&one.verdict) == word);
-    let reason = verdicts::reason(&overall).filter(|_| word != "valid");
-    if let Some(reason) = first.and_then(|one| verdicts::reason(&one.verdict)).or(reason) {
-        let _ = writeln!(html, "<pre>{}</pre>", escape(&shorten(reason, GLANCE)));
+    let first = results.iter().find(|r| verdicts::label(&r.verdict) == label);
+    let reason = verdicts::reason(&overall).filter(|_| label != "valid");
+    if let Some(reason) = first.and_then(|r| verdicts::reason(&r.verdict)).or(reason) {
+        let _ = writeln!(html, "<pre>{}</pre>", escape(&shorten(reason, PREVIEW_CHARS)));
         html.push_str("<p><a href=\"#checkers\">Full details</a></p>\n");
     }
     let ending = &history.ending;
-    let ends = ending.panics.iter().chain(&ending.ended_alone);
-    let ends: Vec<_> = ends.map(|(member, line)| format!("member {member}: {line}")).collect();
-    if !ends.is_empty() {
-        let _ = writeln!(html, "<pre>{}</pre>", escape(&ends.join("\n")));
+    let crashes = ending.panics.iter().chain(&ending.ended_alone);
+    let crashes: Vec<_> =
+        crashes.map(|(member, line)| format!("member {member}: {line}")).collect();
+    if !crashes.is_empty() {
+        let _ = writeln!(html, "<pre>{}</pre>", escape(&crashes.join("\n")));
     }
     html.push_str("</section>\n");
 }
 
-fn facts(html: &mut String, history: &History) {
+fn stats(html: &mut String, history: &History) {
     let operations = operations(history);
-    let counts = Counts::of(&operations);
+    let counts = Counts::new(&operations);
     let ok = operations.iter().filter(|operation| operation.kind == Kind::Ok);
-    let latency = Quantiles::of(ok.map(stats::Operation::took));
-    let show = |nanos| Unit::Latency.show(seconds(nanos));
-    let rate = counts.ok as f64 / stats::working_seconds(history);
+    let latency = Quantiles::new(ok.map(stats::Operation::latency));
+    let show = |nanos| Unit::Latency.format(seconds(nanos));
+    let rate = counts.ok as f64 / stats::workload_seconds(history);
     let recoveries: Vec<_> = history.faults.iter().map(stats::recovery).collect();
-    let slowest = recoveries.iter().flatten().max().map_or("–".to_owned(), |it| show(*it));
-    let never = recoveries.iter().filter(|recovery| recovery.is_none()).count();
+    let slowest = recoveries.iter().flatten().max().map_or("–".to_owned(), |t| show(*t));
+    let timeouts = recoveries.iter().filter(|recovery| recovery.is_none()).count();
     let healed = history.ending.healed_in.map_or("timed out".to_owned(), show);
-    let facts = [
+    let stats = [
         (
             "operations",
-            grouped(counts.all()),
+            grouped(counts.total()),
             match history.calls.len() {
                 0 => String::new(),
                 calls => format!("{} requests", grouped(calls as u64)),
             },
         ),
-        ("ok", grouped(counts.ok), format!("{} /s", Unit::Count.show(rate))),
+        ("ok", grouped(counts.ok), format!("{} /s", Unit::Count.format(rate))),
         ("fail · info", format!("{} · {}", grouped(counts.fail), grouped(counts.info)), {
             "definite · indeterminate".to_owned()
         }),
         (
             "latency p50",
-            latency.map_or("–".to_owned(), |it| show(it.p50)),
-            latency.map_or(String::new(), |it| format!("p99 {}", show(it.p99))),
+            latency.map_or("–".to_owned(), |q| show(q.p50)),
+            latency.map_or(String::new(), |q| format!("p99 {}", show(q.p99))),
         ),
         ("faults", history.faults.len().to_string(), {
             let leaders = history.faults.iter().filter(|fault| fault.hit_leader).count();
@@ -143,20 +144,20 @@ fn facts(html: &mut String, history: &History) {
         (
             "slowest recovery",
             slowest,
-            match never {
+            match timeouts {
                 0 => String::new(),
-                never => format!("{never} timed out"),
+                timeouts => format!("{timeouts} timed out"),
             },
         ),
         ("healed in", healed, String::new()),
     ];
     html.push_str("<dl class=\"facts\">\n");
-    for (name, value, more) in facts {
+    for (name, value, detail) in stats {
         let _ = writeln!(
             html,
             "<div><dt>{name}</dt><dd>{} <small>{}</small></dd></div>",
             escape(&value),
-            escape(&more)
+            escape(&detail)
         );
     }
     html.push_str("</dl>\n");

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Number of slowest points per series that get a tooltip.
-const NAMED: usize = 150;
+const MAX_TOOLTIPS: usize = 150;
 
 /// Plot style of each completion type, in drawing order with rare types on top.
 pub(super) const KINDS: [(Kind, &str, &str, Marks); 3] = [
@@ -41,7 +41,7 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
     html.push_str("<h3>Quantiles of successful operations</h3>\n");
     let series = quantiles(&operations, window(history));
     let title = "Quantiles of latency over time".to_owned();
-    let curves = Chart { title, height: 220.0, x, y, backdrop: backdrop.unexplained(), series };
+    let curves = Chart { title, height: 220.0, x, y, backdrop: backdrop.without_legend(), series };
     html.push_str(&curves.figure());
     by_function(html, &operations);
     html.push_str("</section>\n");
@@ -52,47 +52,47 @@ fn series(
     operations: &[Operation<'_>],
     (kind, name, colour, marks): (Kind, &str, &'static str, Marks),
 ) -> Series {
-    let mut those: Vec<_> = operations.iter().filter(|one| one.kind == kind).collect();
-    those.sort_by_key(|one| std::cmp::Reverse(one.took()));
-    let points = those.iter().enumerate().map(|(rank, one)| Point {
-        x: seconds(one.began),
+    let mut ops: Vec<_> = operations.iter().filter(|op| op.kind == kind).collect();
+    ops.sort_by_key(|op| std::cmp::Reverse(op.latency()));
+    let points = ops.iter().enumerate().map(|(rank, op)| Point {
+        x: seconds(op.began),
         // A log scale has no zero, and zero only means below the clock's resolution.
-        y: seconds(one.took().max(1)),
-        title: (rank < NAMED).then(|| said(one)),
+        y: seconds(op.latency().max(1)),
+        title: (rank < MAX_TOOLTIPS).then(|| tooltip(op)),
     });
     let points = points.collect();
-    let name = format!("{name}: {}", grouped(those.len() as u64));
+    let name = format!("{name}: {}", grouped(ops.len() as u64));
     Series { name, colour, marks, points }
 }
 
-fn said(one: &Operation<'_>) -> String {
-    let Operation { f, member, error, .. } = one;
-    let (at, took) = (seconds(one.began), Unit::Latency.show(seconds(one.took())));
+fn tooltip(op: &Operation<'_>) -> String {
+    let Operation { f, member, error, .. } = op;
+    let (at, latency) = (seconds(op.began), Unit::Latency.format(seconds(op.latency())));
     let error = shorten(error, 120);
-    format!("{f} at member {member}, {at:.3} s: {took} {error}").trim_end().to_owned()
+    format!("{f} at member {member}, {at:.3} s: {latency} {error}").trim_end().to_owned()
 }
 
 fn quantiles(operations: &[Operation<'_>], window: f64) -> Vec<Series> {
     let mut windows: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-    for one in operations.iter().filter(|one| one.kind == Kind::Ok) {
-        let place = (seconds(one.began) / window) as u64;
-        windows.entry(place).or_default().push(one.took().max(1));
+    for op in operations.iter().filter(|op| op.kind == Kind::Ok) {
+        let i = (seconds(op.began) / window) as u64;
+        windows.entry(i).or_default().push(op.latency().max(1));
     }
     let last = windows.keys().last().copied().unwrap_or_default();
     let all: Vec<_> = (0..=last.min(100_000))
-        .map(|place| (place, Quantiles::of(windows.remove(&place).unwrap_or_default())))
+        .map(|i| (i, Quantiles::new(windows.remove(&i).unwrap_or_default())))
         .collect();
     type Pick = fn(&Quantiles) -> u64;
     let picks: [(&str, Pick); 4] =
-        [("p50", |it| it.p50), ("p95", |it| it.p95), ("p99", |it| it.p99), ("max", |it| it.max)];
-    let curve = |(place, (name, pick)): (usize, (&str, Pick))| Series {
+        [("p50", |q| q.p50), ("p95", |q| q.p95), ("p99", |q| q.p99), ("max", |q| q.max)];
+    let curve = |(i, (name, pick)): (usize, (&str, Pick))| Series {
         name: name.to_owned(),
-        colour: PALETTE[place],
+        colour: PALETTE[i],
         marks: if name == "max" { Marks::Dashes } else { Marks::Line },
         points: all
             .iter()
             .map(|(at, quantiles)| {
-                let y = quantiles.as_ref().map_or(f64::NAN, |it| seconds(pick(it)));
+                let y = quantiles.as_ref().map_or(f64::NAN, |q| seconds(pick(q)));
                 Point::new((*at as f64 + 0.5) * window, y)
             })
             .collect(),
@@ -103,10 +103,10 @@ fn quantiles(operations: &[Operation<'_>], window: f64) -> Vec<Series> {
 /// Renders outcome counts and success latency quantiles, one row per function.
 fn by_function(html: &mut String, operations: &[Operation<'_>]) {
     let mut functions: BTreeMap<&str, Vec<&Operation<'_>>> = BTreeMap::new();
-    for one in operations {
-        functions.entry(one.f).or_default().push(one);
+    for op in operations {
+        functions.entry(op.f).or_default().push(op);
     }
-    let mut rows: Vec<_> = functions.iter().map(|(f, those)| row(&escape(f), those)).collect();
+    let mut rows: Vec<_> = functions.iter().map(|(f, ops)| row(&escape(f), ops)).collect();
     if rows.len() > 1 {
         rows.push(row("<strong>all</strong>", &operations.iter().collect::<Vec<_>>()));
     }
@@ -123,21 +123,21 @@ fn by_function(html: &mut String, operations: &[Operation<'_>]) {
     table(html, &columns, &rows);
 }
 
-fn row(name: &str, those: &[&Operation<'_>]) -> Vec<String> {
-    let counts = Counts::of(those.iter().copied());
-    let ok = those.iter().filter(|one| one.kind == Kind::Ok);
-    let quantiles = Quantiles::of(ok.map(|one| one.took()));
+fn row(name: &str, ops: &[&Operation<'_>]) -> Vec<String> {
+    let counts = Counts::new(ops.iter().copied());
+    let ok = ops.iter().filter(|op| op.kind == Kind::Ok);
+    let quantiles = Quantiles::new(ok.map(|op| op.latency()));
     let show = |pick: fn(Quantiles) -> u64| {
-        quantiles.map_or("–".to_owned(), |it| Unit::Latency.show(seconds(pick(it))))
+        quantiles.map_or("–".to_owned(), |q| Unit::Latency.format(seconds(pick(q))))
     };
     vec![
         name.to_owned(),
         grouped(counts.ok),
         grouped(counts.fail),
         grouped(counts.info),
-        show(|it| it.p50),
-        show(|it| it.p95),
-        show(|it| it.p99),
-        show(|it| it.max),
+        show(|q| q.p50),
+        show(|q| q.p95),
+        show(|q| q.p99),
+        show(|q| q.max),
     ]
 }

@@ -8,7 +8,7 @@ use orrery_plot::{
 };
 
 use crate::{
-    history::{Ending, History, MemberIndex, MemberState, Nanos, Sample},
+    history::{FinalState, History, MemberIndex, MemberState, Nanos, Sample},
     stats::{self, seconds},
 };
 
@@ -17,7 +17,7 @@ enum Role {
     Leader,
     Follower,
     Learner,
-    Away,
+    Unreachable,
 }
 
 impl Role {
@@ -25,26 +25,26 @@ impl Role {
         (Role::Leader, "leader (with its term)", "var(--leader)"),
         (Role::Follower, "follower", "var(--follower)"),
         (Role::Learner, "learner", "var(--learner)"),
-        (Role::Away, "unreachable", "var(--down)"),
+        (Role::Unreachable, "unreachable", "var(--down)"),
     ];
 
-    fn of(state: Option<&MemberState>) -> Role {
+    fn from_state(state: Option<&MemberState>) -> Role {
         match state {
-            None => Role::Away,
+            None => Role::Unreachable,
             Some(state) if state.leads => Role::Leader,
             Some(state) if state.is_learner => Role::Learner,
             Some(_) => Role::Follower,
         }
     }
 
-    fn place(self) -> usize {
+    fn index(self) -> usize {
         Role::ALL.iter().position(|(role, ..)| *role == self).unwrap_or(0)
     }
 }
 
 /// A run of samples with the same role and term.
 #[derive(Debug, PartialEq, Eq)]
-struct Stretch {
+struct Span {
     role: Role,
     term: Option<u64>,
     from: Nanos,
@@ -62,7 +62,7 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
     let end = stats::end(history);
     let rows = members.iter().map(|(member, samples)| Row {
         label: format!("member {member}"),
-        segments: stretches(samples, end).iter().map(segment).collect(),
+        segments: spans(samples, end).iter().map(segment).collect(),
     });
     let states = Role::ALL.map(|(_, name, colour)| Entry {
         name: name.to_owned(),
@@ -82,14 +82,12 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
         height: 150.0,
         x: Axis::time(seconds(end)),
         y: Axis::fitted(label, Scale::Linear, unit),
-        backdrop: backdrop.unexplained(),
+        backdrop: backdrop.without_legend(),
         series,
     };
     html.push_str("<h3>Apply lag behind the most advanced member</h3>\n");
-    let behind = curves(&members, &behind(&history.samples));
-    html.push_str(
-        &chart("Apply lag in entries", "lag", Unit::Count, behind).figure(),
-    );
+    let lag = curves(&members, &apply_lag(&history.samples));
+    html.push_str(&chart("Apply lag in entries", "lag", Unit::Count, lag).figure());
     html.push_str("<h3>Size of the store</h3>\n");
     let size = curves(&members, &|state, _| state.db_size as f64);
     html.push_str(&chart("Size of each member's store", "size", Unit::Bytes, size).figure());
@@ -97,23 +95,23 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
 }
 
 /// Renders the final hashes. The `hashes` checker provides the verdict.
-fn hashes(html: &mut String, ending: &Ending) {
+fn hashes(html: &mut String, ending: &FinalState) {
     if ending.hashes.is_empty() {
         return;
     }
-    let mut alike: BTreeMap<(u32, i64), Vec<String>> = BTreeMap::new();
+    let mut groups: BTreeMap<(u32, i64), Vec<String>> = BTreeMap::new();
     for (member, hash) in &ending.hashes {
-        alike.entry(*hash).or_default().push(member.to_string());
+        groups.entry(*hash).or_default().push(member.to_string());
     }
-    let said: Vec<_> = alike
+    let text: Vec<_> = groups
         .iter()
         .map(|((hash, compacted), members)| {
             let members = members.join(", ");
             format!("<code>{hash:08x}</code> (compacted at {compacted}) at {members}")
         })
         .collect();
-    let (revision, said) = (ending.hash_revision, said.join("; "));
-    let _ = writeln!(html, "<p>Hash of the store at revision {revision}: {said}.</p>");
+    let (revision, text) = (ending.hash_revision, text.join("; "));
+    let _ = writeln!(html, "<p>Hash of the store at revision {revision}: {text}.</p>");
 }
 
 fn by_member(history: &History) -> BTreeMap<MemberIndex, Vec<&Sample>> {
@@ -128,51 +126,51 @@ fn by_member(history: &History) -> BTreeMap<MemberIndex, Vec<&Sample>> {
 }
 
 /// Merges samples into spans. Each sample holds until the member's next sample.
-fn stretches(samples: &[&Sample], end: Nanos) -> Vec<Stretch> {
-    let mut stretches: Vec<Stretch> = Vec::new();
-    for (place, sample) in samples.iter().enumerate() {
-        let role = Role::of(sample.state.as_ref());
+fn spans(samples: &[&Sample], end: Nanos) -> Vec<Span> {
+    let mut spans: Vec<Span> = Vec::new();
+    for (i, sample) in samples.iter().enumerate() {
+        let role = Role::from_state(sample.state.as_ref());
         let term = sample.state.as_ref().map(|state| state.term);
-        let (from, to) = (sample.at, samples.get(place + 1).map_or(end, |next| next.at));
-        match stretches.last_mut() {
+        let (from, to) = (sample.at, samples.get(i + 1).map_or(end, |next| next.at));
+        match spans.last_mut() {
             Some(last) if last.role == role && last.term == term => last.to = to,
-            _ => stretches.push(Stretch { role, term, from, to }),
+            _ => spans.push(Span { role, term, from, to }),
         }
     }
-    stretches
+    spans
 }
 
-fn segment(stretch: &Stretch) -> Segment {
-    let (from, to) = (seconds(stretch.from), seconds(stretch.to));
-    let (_, name, _) = Role::ALL[stretch.role.place()];
+fn segment(span: &Span) -> Segment {
+    let (from, to) = (seconds(span.from), seconds(span.to));
+    let (_, name, _) = Role::ALL[span.role.index()];
     let name = name.split(" (").next().unwrap_or(name);
-    let term = stretch.term.map(|term| format!("term {term}")).unwrap_or_default();
+    let term = span.term.map(|term| format!("term {term}")).unwrap_or_default();
     Segment {
         from,
         to,
-        state: stretch.role.place(),
-        label: if stretch.role == Role::Leader { term.clone() } else { String::new() },
+        state: span.role.index(),
+        label: if span.role == Role::Leader { term.clone() } else { String::new() },
         ink: "var(--on-strong)",
         title: format!("{name} {term} from {from:.1} s to {to:.1} s"),
     }
 }
 
 /// Returns a function giving a member's lag behind the highest applied index seen by that time.
-fn behind(samples: &[Sample]) -> impl Fn(&MemberState, Nanos) -> f64 {
+fn apply_lag(samples: &[Sample]) -> impl Fn(&MemberState, Nanos) -> f64 {
     let mut applied: Vec<_> = samples
         .iter()
         .filter_map(|sample| sample.state.as_ref().map(|state| (sample.at, state.applied)))
         .collect();
     applied.sort_unstable();
-    let mut furthest = 0;
+    let mut max = 0;
     for (_, index) in &mut applied {
-        furthest = furthest.max(*index);
-        *index = furthest;
+        max = max.max(*index);
+        *index = max;
     }
     move |state, at| {
-        let known = applied.partition_point(|(when, _)| *when <= at);
-        let furthest = known.checked_sub(1).map_or(0, |place| applied[place].1);
-        furthest.saturating_sub(state.applied) as f64
+        let count = applied.partition_point(|(time, _)| *time <= at);
+        let max = count.checked_sub(1).map_or(0, |i| applied[i].1);
+        max.saturating_sub(state.applied) as f64
     }
 }
 
@@ -184,9 +182,9 @@ fn curves(
         let y = sample.state.as_ref().map_or(f64::NAN, |state| value(state, sample.at));
         Point::new(seconds(sample.at), y)
     };
-    let series = |(place, (member, samples)): (usize, (&MemberIndex, &Vec<&Sample>))| Series {
+    let series = |(i, (member, samples)): (usize, (&MemberIndex, &Vec<&Sample>))| Series {
         name: format!("member {member}"),
-        colour: PALETTE[place % PALETTE.len()],
+        colour: PALETTE[i % PALETTE.len()],
         marks: Marks::Line,
         points: samples.iter().map(point).collect(),
     };
@@ -198,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_samples_are_one_stretch_until_the_next_differs() {
+    fn merges_equal_samples_into_spans() {
         let state = |leads, term| {
             Some(MemberState {
                 leads,
@@ -213,13 +211,13 @@ mod tests {
         let samples: Vec<_> =
             (0..).zip(states).map(|(at, state)| Sample { at: at * 10, member: 0, state }).collect();
         let samples: Vec<_> = samples.iter().collect();
-        let stretch = |role, term, from, to| Stretch { role, term, from, to };
+        let span = |role, term, from, to| Span { role, term, from, to };
         assert_eq!(
-            stretches(&samples, 50),
+            spans(&samples, 50),
             [
-                stretch(Role::Follower, Some(1), 0, 20),
-                stretch(Role::Away, None, 20, 30),
-                stretch(Role::Leader, Some(2), 30, 50),
+                span(Role::Follower, Some(1), 0, 20),
+                span(Role::Unreachable, None, 20, 30),
+                span(Role::Leader, Some(2), 30, 50),
             ]
         );
     }

@@ -7,14 +7,14 @@ use orrery_plot::wellformed;
 use super::*;
 use crate::{
     check::Verdict,
-    history::{Call, Ending, Failure, Fault, Kind, MemberState, Outcome, Run, Sample, Step},
+    history::{Call, Failure, Fault, FinalState, Kind, MemberState, Op, Outcome, Run, Sample},
 };
 
 const HOSTILE: &str = "</script><script>alert(1)</script>\"'&\0\u{202e} <img src=x onerror=y>";
 const SECOND: u64 = 1_000_000_000;
 
-fn step(process: u64, began: u64, kind: Kind) -> Step {
-    Step {
+fn op(process: u64, began: u64, kind: Kind) -> Op {
+    Op {
         process,
         member: 1,
         f: HOSTILE.to_owned(),
@@ -70,7 +70,7 @@ fn hostile() -> History {
             duration: 10 * SECOND,
             began_at: HOSTILE.to_owned(),
         },
-        steps: (0..30).map(|at| step(at % 4, at * SECOND / 4, kinds[at as usize % 3])).collect(),
+        ops: (0..30).map(|i| op(i % 4, i * SECOND / 4, kinds[i as usize % 3])).collect(),
         calls: vec![call],
         watches: Vec::new(),
         faults: vec![fault("kill", Some(4 * SECOND)), fault("compact", None)],
@@ -78,16 +78,16 @@ fn hostile() -> History {
             Sample { at: 0, member: 0, state: Some(state) },
             Sample { at: SECOND, member: 0, state: None },
         ],
-        ending: Ending {
+        ending: FinalState {
             panics: vec![(1, HOSTILE.to_owned())],
             hashes: [(0, (1, 2)), (1, (1, 2)), (2, (3, 2))].into(),
-            ..Ending::default()
+            ..FinalState::default()
         },
     }
 }
 
-fn checked(verdict: Verdict) -> Checked {
-    Checked { name: HOSTILE.to_owned(), verdict, checked: 0, notes: vec![HOSTILE.to_owned()] }
+fn result(verdict: Verdict) -> CheckResult {
+    CheckResult { name: HOSTILE.to_owned(), verdict, checked: 0, notes: vec![HOSTILE.to_owned()] }
 }
 
 /// Asserts that the page is well-formed, ignoring its own script, and loads no external resources.
@@ -97,29 +97,29 @@ fn check(html: &str) {
     let (script, after) = script.split_once("</script>").expect("unterminated script");
     assert_eq!(script, timeline::SCRIPT);
     wellformed::check(&format!("{before}{after}")).expect("well-formed");
-    for never in ["<script", "<img", "NaN", "http://", "https://", "@import", "url("] {
+    for banned in ["<script", "<img", "NaN", "http://", "https://", "@import", "url("] {
         let rest = format!("{before}{after}").replace("http://www.w3.org/2000/svg", "");
-        assert!(!rest.contains(never), "{never}");
+        assert!(!rest.contains(banned), "{banned}");
     }
 }
 
 #[test]
-fn a_report_of_nothing_is_well_formed_and_no_pass() {
+fn empty_report_is_well_formed_and_unknown() {
     let html = html(&History::default(), &[], &Links::default());
     check(&html);
     assert!(html.contains(">UNKNOWN<"));
 }
 
 #[test]
-fn hostile_text_stays_text_wherever_it_stands() {
+fn escapes_hostile_text() {
     let links = Links {
         history: Some("history.jsonl".to_owned()),
         others: vec![(HOSTILE.to_owned(), HOSTILE.to_owned())],
     };
     let verdicts = [
-        checked(Verdict::Valid),
-        checked(Verdict::Unknown(HOSTILE.to_owned())),
-        checked(Verdict::Violated(HOSTILE.to_owned())),
+        result(Verdict::Valid),
+        result(Verdict::Unknown(HOSTILE.to_owned())),
+        result(Verdict::Violated(HOSTILE.to_owned())),
     ];
     let html = html(&hostile(), &verdicts, &links);
     check(&html);
@@ -130,12 +130,12 @@ fn hostile_text_stays_text_wherever_it_stands() {
 }
 
 #[test]
-fn a_report_says_how_to_run_it_again_and_proves_what_it_says() {
+fn shows_repro_command_and_evidence() {
     let mut history = hostile();
     history.run.workload = "register".to_owned();
     history.run.nemesis = "kill".to_owned();
     let proof = "register k1: read 3 at revision 9, but 4 was written".to_owned();
-    let verdicts = [checked(Verdict::Valid), checked(Verdict::Violated(proof.clone()))];
+    let verdicts = [result(Verdict::Valid), result(Verdict::Violated(proof.clone()))];
     let html = html(&history, &verdicts, &Links::default());
     check(&html);
     assert!(html.contains("jepsen run --workload register --nemesis kill --seed 7 --members 3"));
@@ -143,10 +143,10 @@ fn a_report_says_how_to_run_it_again_and_proves_what_it_says() {
 }
 
 #[test]
-fn a_long_timeline_is_cut_and_says_so() {
+fn truncates_long_timeline() {
     let mut history = hostile();
-    history.steps = (0..10_500).map(|at| step(at % 9, at * 1_000_000, Kind::Ok)).collect();
-    let html = html(&history, &[checked(Verdict::Valid)], &Links::default());
+    history.ops = (0..10_500).map(|i| op(i % 9, i * 1_000_000, Kind::Ok)).collect();
+    let html = html(&history, &[result(Verdict::Valid)], &Links::default());
     check(&html);
     assert_eq!(html.matches("class=\"op ok\"").count(), 10_000);
     assert!(html.contains("The first 10,000 of 10,500 are shown."));

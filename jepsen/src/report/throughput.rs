@@ -13,13 +13,13 @@ use crate::{
 /// Target number of windows, balancing resolution against noise.
 const WINDOWS: f64 = 100.0;
 /// Maximum number of functions plotted separately. The rest are combined.
-const MOST_FUNCTIONS: usize = 7;
+const MAX_FUNCTIONS: usize = 7;
 
 /// Returns the averaging window: a round number of seconds, at least 1.
 pub(super) fn window(history: &History) -> f64 {
-    let wanted = seconds(stats::end(history)) / WINDOWS;
+    let ideal = seconds(stats::end(history)) / WINDOWS;
     let round = [1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0];
-    round.into_iter().find(|window| *window >= wanted).unwrap_or(wanted.ceil())
+    round.into_iter().find(|window| *window >= ideal).unwrap_or(ideal.ceil())
 }
 
 pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
@@ -31,15 +31,15 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
         height: 220.0,
         x: Axis::time(end),
         y: Axis::fitted("operations per second", Scale::Linear, Unit::Count),
-        backdrop: backdrop.unexplained(),
+        backdrop: backdrop.without_legend(),
         series,
     };
     html.push_str("<section id=\"throughput\"><h2>Throughput</h2>\n");
     html.push_str("<h3>By outcome</h3>\n");
     let line = |(kind, name, colour, _): (Kind, &str, &'static str, Marks)| {
-        let those = operations.iter().filter(|one| one.kind == kind);
+        let ops = operations.iter().filter(|op| op.kind == kind);
         let marks = if kind == Kind::Info { Marks::Dashes } else { Marks::Line };
-        Series { name: name.to_owned(), colour, marks, points: rate(those, window, end) }
+        Series { name: name.to_owned(), colour, marks, points: rate(ops, window, end) }
     };
     let kinds = KINDS.map(line).to_vec();
     html.push_str(&chart("Operations per second, by outcome", kinds).figure());
@@ -51,22 +51,21 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
 
 fn by_function(operations: &[Operation<'_>], window: f64, end: f64) -> Vec<Series> {
     let mut functions: BTreeMap<&str, Vec<&Operation<'_>>> = BTreeMap::new();
-    for one in operations.iter().filter(|one| one.kind == Kind::Ok) {
-        functions.entry(one.f).or_default().push(one);
+    for op in operations.iter().filter(|op| op.kind == Kind::Ok) {
+        functions.entry(op.f).or_default().push(op);
     }
     let mut functions: Vec<_> = functions.into_iter().collect();
-    functions.sort_by_key(|(_, those)| std::cmp::Reverse(those.len()));
-    let rest: Vec<_> =
-        functions.iter().skip(MOST_FUNCTIONS).flat_map(|it| &it.1).copied().collect();
-    functions.truncate(MOST_FUNCTIONS);
+    functions.sort_by_key(|(_, ops)| std::cmp::Reverse(ops.len()));
+    let rest: Vec<_> = functions.iter().skip(MAX_FUNCTIONS).flat_map(|f| &f.1).copied().collect();
+    functions.truncate(MAX_FUNCTIONS);
     if !rest.is_empty() {
         functions.push(("all others", rest));
     }
-    let line = |(place, (f, those)): (usize, &(&str, Vec<&Operation<'_>>))| Series {
+    let line = |(i, (f, ops)): (usize, &(&str, Vec<&Operation<'_>>))| Series {
         name: (*f).to_owned(),
-        colour: PALETTE[place % PALETTE.len()],
+        colour: PALETTE[i % PALETTE.len()],
         marks: Marks::Line,
-        points: rate(those.iter().copied(), window, end),
+        points: rate(ops.iter().copied(), window, end),
     };
     functions.iter().enumerate().map(line).collect()
 }
@@ -79,12 +78,12 @@ fn rate<'a>(
 ) -> Vec<Point> {
     let windows = ((end / window).ceil() as usize).clamp(1, 100_000);
     let mut counts = vec![0u64; windows];
-    for one in operations {
-        let place = (seconds(one.ended) / window) as usize;
-        counts[place.min(windows - 1)] += 1;
+    for op in operations {
+        let i = (seconds(op.ended) / window) as usize;
+        counts[i.min(windows - 1)] += 1;
     }
-    let point = |(place, count): (usize, &u64)| {
-        let from = place as f64 * window;
+    let point = |(i, count): (usize, &u64)| {
+        let from = i as f64 * window;
         let length = (end - from).clamp(window / 10.0, window);
         Point::new(from + length / 2.0, *count as f64 / length)
     };

@@ -10,29 +10,29 @@ use orrery_plot::{
 
 use super::faults;
 use crate::{
-    history::{History, Kind, Nanos, Process, Step},
+    history::{History, Kind, Nanos, Op, Process},
     stats::{self, seconds},
 };
 
 /// Maximum number of operations shown. Each is one DOM element.
-const MOST: usize = 10_000;
+const MAX_OPS: usize = 10_000;
 /// Vertical distance between consecutive events.
-const EVENT: usize = 7;
+const ROW_PX: usize = 7;
 /// Minimum height of an operation in pixels. The next one in its column starts 2 events below.
-const LEAST_HEIGHT: usize = 13;
+const MIN_HEIGHT: usize = 13;
 /// Column pitch, and width of the gutter for times and faults. The stylesheet sets the width of an
 /// operation.
-const COLUMN: usize = 83;
-const GUTTER: usize = 118;
+const COLUMN_PX: usize = 83;
+const GUTTER_PX: usize = 118;
 /// Offset and spacing of the fault bars in the gutter.
-const FAULTS: usize = 58;
-const FAULT: usize = 8;
+const FAULT_LEFT_PX: usize = 58;
+const FAULT_PX: usize = 8;
 const FAULT_COLUMNS: usize = 7;
 /// Number of events between timestamps in the gutter.
 const CLOCK_EVERY: usize = 30;
 /// Maximum length of an operation's label, and of a value in its tooltip.
-const LABEL: usize = 24;
-const VALUE: usize = 160;
+const LABEL_CHARS: usize = 24;
+const VALUE_CHARS: usize = 160;
 
 /// Highlights all operations on the clicked operation's key. Optional.
 pub(super) const SCRIPT: &str = "\
@@ -49,10 +49,10 @@ for (const timeline of document.querySelectorAll('.timeline')) {
 
 pub(super) fn write(html: &mut String, history: &History) {
     html.push_str("<section id=\"timeline\"><h2>Timeline</h2>\n");
-    let mut steps: Vec<_> = history.steps.iter().enumerate().collect();
-    steps.sort_by_key(|(place, step)| (step.began, *place));
-    steps.truncate(MOST);
-    if steps.is_empty() {
+    let mut ops: Vec<_> = history.ops.iter().enumerate().collect();
+    ops.sort_by_key(|(i, op)| (op.began, *i));
+    ops.truncate(MAX_OPS);
+    if ops.is_empty() {
         html.push_str("<p>No operations were recorded.</p></section>\n");
         return;
     }
@@ -60,30 +60,30 @@ pub(super) fn write(html: &mut String, history: &History) {
         "<p class=\"soft\">Time runs down, one row per invocation or completion; each column is \
          a process. Hover over an operation for details; click it to highlight its key.",
     );
-    if history.steps.len() > MOST {
-        let all = grouped(history.steps.len() as u64);
-        let _ = write!(html, " The first {} of {all} are shown.", grouped(MOST as u64));
+    if history.ops.len() > MAX_OPS {
+        let all = grouped(history.ops.len() as u64);
+        let _ = write!(html, " The first {} of {all} are shown.", grouped(MAX_OPS as u64));
     }
-    let failed = steps.iter().find(|(_, step)| step.kind != Kind::Ok);
-    if let Some((place, _)) = failed {
-        let _ = write!(html, " <a href=\"#op-{place}\">First unsuccessful operation</a>.");
+    let failed = ops.iter().find(|(_, op)| op.kind != Kind::Ok);
+    if let Some((i, _)) = failed {
+        let _ = write!(html, " <a href=\"#op-{i}\">First unsuccessful operation</a>.");
     }
     html.push_str("</p>\n");
-    let events = events(&steps);
-    let columns = columns(&steps);
-    let width = GUTTER + COLUMN * columns.values().max().map_or(1, |last| last + 1);
-    let height = events.len() * EVENT + LEAST_HEIGHT;
+    let events = events(&ops);
+    let columns = columns(&ops);
+    let width = GUTTER_PX + COLUMN_PX * columns.values().max().map_or(1, |last| last + 1);
+    let height = events.len() * ROW_PX + MIN_HEIGHT;
     let _ = writeln!(
         html,
         "<div class=\"timeline\" tabindex=\"0\"><div class=\"inner\" \
          style=\"width:{width}px;height:{height}px\">"
     );
     gutter(html, history, &events);
-    for (place, (number, step)) in steps.iter().enumerate() {
-        let top = position(&events, (step.began, 2 * place));
-        let bottom = position(&events, (step.ended, 2 * place + 1)).max(top);
-        let left = GUTTER + COLUMN * columns.get(&step.process).copied().unwrap_or_default();
-        operation(html, *number, step, (left, top * EVENT, (bottom - top) * EVENT));
+    for (i, (index, op)) in ops.iter().enumerate() {
+        let top = position(&events, (op.began, 2 * i));
+        let bottom = position(&events, (op.ended, 2 * i + 1)).max(top);
+        let left = GUTTER_PX + COLUMN_PX * columns.get(&op.process).copied().unwrap_or_default();
+        operation(html, *index, op, (left, top * ROW_PX, (bottom - top) * ROW_PX));
     }
     html.push_str("</div></div>\n</section>\n");
 }
@@ -92,11 +92,11 @@ pub(super) fn write(html: &mut String, history: &History) {
 type Event = (Nanos, usize);
 
 /// Returns all invocations and completions in time order.
-fn events(steps: &[(usize, &Step)]) -> Vec<Event> {
-    let of_step = |(place, (_, step)): (usize, &(usize, &Step))| {
-        [(step.began, 2 * place), (step.ended.max(step.began), 2 * place + 1)]
+fn events(ops: &[(usize, &Op)]) -> Vec<Event> {
+    let op_events = |(i, (_, op)): (usize, &(usize, &Op))| {
+        [(op.began, 2 * i), (op.ended.max(op.began), 2 * i + 1)]
     };
-    let mut events: Vec<_> = steps.iter().enumerate().flat_map(of_step).collect();
+    let mut events: Vec<_> = ops.iter().enumerate().flat_map(op_events).collect();
     events.sort_unstable();
     events
 }
@@ -106,46 +106,46 @@ fn position(events: &[Event], event: Event) -> usize {
 }
 
 /// Assigns a column to each process, reusing the columns of finished processes.
-fn columns(steps: &[(usize, &Step)]) -> BTreeMap<Process, usize> {
+fn columns(ops: &[(usize, &Op)]) -> BTreeMap<Process, usize> {
     let mut last: BTreeMap<Process, Nanos> = BTreeMap::new();
-    for (_, step) in steps {
-        let end = last.entry(step.process).or_default();
-        *end = step.ended.max(*end);
+    for (_, op) in ops {
+        let end = last.entry(op.process).or_default();
+        *end = op.ended.max(*end);
     }
     let mut columns = BTreeMap::new();
     let mut busy_until: Vec<Nanos> = Vec::new();
-    for (_, step) in steps {
-        if columns.contains_key(&step.process) {
+    for (_, op) in ops {
+        if columns.contains_key(&op.process) {
             continue;
         }
-        let until = last.get(&step.process).copied().unwrap_or_default();
-        let free = busy_until.iter().position(|busy| *busy <= step.began);
+        let until = last.get(&op.process).copied().unwrap_or_default();
+        let free = busy_until.iter().position(|busy| *busy <= op.began);
         let column = free.unwrap_or(busy_until.len());
         match busy_until.get_mut(column) {
             Some(busy) => *busy = until,
             None => busy_until.push(until),
         }
-        columns.insert(step.process, column);
+        columns.insert(op.process, column);
     }
     columns
 }
 
 /// Renders timestamps and fault bars.
 fn gutter(html: &mut String, history: &History, events: &[Event]) {
-    for (place, (at, _)) in events.iter().enumerate().step_by(CLOCK_EVERY) {
-        let (top, at) = (place * EVENT, seconds(*at));
+    for (i, (at, _)) in events.iter().enumerate().step_by(CLOCK_EVERY) {
+        let (top, at) = (i * ROW_PX, seconds(*at));
         let _ = write!(html, "<div class=\"clock\" style=\"top:{top}px\">{at:.3} s</div>");
     }
     let last = events.last().map_or(0, |(at, _)| *at);
     let backdrop = faults::backdrop(history);
     for band in backdrop.bands.iter().filter(|band| band.from <= seconds(last)) {
-        let place = |at: f64| events.partition_point(|(other, _)| seconds(*other) < at) * EVENT;
-        let (top, bottom) = (place(band.from), place(band.to));
+        let offset = |at: f64| events.partition_point(|(other, _)| seconds(*other) < at) * ROW_PX;
+        let (top, bottom) = (offset(band.from), offset(band.to));
         let _ = write!(
             html,
             "<div class=\"hurt\" style=\"left:{}px;top:{top}px;height:{}px;background:{}\" \
              title=\"{}\"></div>",
-            FAULTS + band.lane % FAULT_COLUMNS * FAULT,
+            FAULT_LEFT_PX + band.lane % FAULT_COLUMNS * FAULT_PX,
             (bottom - top).max(3),
             band.colour,
             escape(&band.title)
@@ -154,33 +154,28 @@ fn gutter(html: &mut String, history: &History, events: &[Event]) {
     html.push('\n');
 }
 
-fn operation(
-    html: &mut String,
-    number: usize,
-    step: &Step,
-    (left, top, height): (usize, usize, usize),
-) {
-    let (kind, height) = (word(step.kind), height.saturating_sub(1).max(LEAST_HEIGHT));
-    let shown = if step.result.is_null() { &step.value } else { &step.result };
-    let mut label = step.f.clone();
-    if let Some(key) = &step.key {
+fn operation(html: &mut String, index: usize, op: &Op, (left, top, height): (usize, usize, usize)) {
+    let (kind, height) = (kind_name(op.kind), height.saturating_sub(1).max(MIN_HEIGHT));
+    let value = if op.result.is_null() { &op.value } else { &op.result };
+    let mut label = op.f.clone();
+    if let Some(key) = &op.key {
         let _ = write!(label, " {key}");
     }
-    if !shown.is_null() {
-        let _ = write!(label, " {shown}");
+    if !value.is_null() {
+        let _ = write!(label, " {value}");
     }
     let _ = write!(
         html,
-        "<div class=\"op {kind}\" id=\"op-{number}\" data-key=\"{}\" title=\"{}\" \
+        "<div class=\"op {kind}\" id=\"op-{index}\" data-key=\"{}\" title=\"{}\" \
          style=\"left:{left}px;top:{top}px;height:{height}px\">{}</div>",
-        escape(step.key.as_deref().unwrap_or_default()),
-        escape(&said(number, step)),
-        escape(&shorten(&label, LABEL))
+        escape(op.key.as_deref().unwrap_or_default()),
+        escape(&tooltip(index, op)),
+        escape(&shorten(&label, LABEL_CHARS))
     );
     html.push('\n');
 }
 
-fn word(kind: Kind) -> &'static str {
+fn kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Ok => "ok",
         Kind::Fail => "fail",
@@ -189,29 +184,29 @@ fn word(kind: Kind) -> &'static str {
 }
 
 /// Formats the details of an operation.
-fn said(number: usize, step: &Step) -> String {
-    let mut said =
-        format!("#{number}, process {} at member {}\n{}", step.process, step.member, { &step.f });
-    if let Some(key) = &step.key {
-        let _ = write!(said, " {key}");
+fn tooltip(index: usize, op: &Op) -> String {
+    let mut text =
+        format!("#{index}, process {} at member {}\n{}", op.process, op.member, { &op.f });
+    if let Some(key) = &op.key {
+        let _ = write!(text, " {key}");
     }
-    if !step.value.is_null() {
-        let _ = write!(said, " {}", shorten(&step.value.to_string(), VALUE));
+    if !op.value.is_null() {
+        let _ = write!(text, " {}", shorten(&op.value.to_string(), VALUE_CHARS));
     }
-    let _ = write!(said, "\n{}", word(step.kind));
-    if !step.result.is_null() {
-        let _ = write!(said, ": {}", shorten(&step.result.to_string(), VALUE));
+    let _ = write!(text, "\n{}", kind_name(op.kind));
+    if !op.result.is_null() {
+        let _ = write!(text, ": {}", shorten(&op.result.to_string(), VALUE_CHARS));
     }
-    if !step.error.is_empty() {
-        let _ = write!(said, ": {}", shorten(&step.error, VALUE));
+    if !op.error.is_empty() {
+        let _ = write!(text, ": {}", shorten(&op.error, VALUE_CHARS));
     }
-    if step.revision != 0 {
-        let _ = write!(said, "\nrevision {}", step.revision);
+    if op.revision != 0 {
+        let _ = write!(text, "\nrevision {}", op.revision);
     }
-    let took = stats::seconds(step.ended.saturating_sub(step.began));
-    let (began, ended) = (seconds(step.began), seconds(step.ended));
-    let _ = write!(said, "\n{began:.4} s to {ended:.4} s: {}", Unit::Latency.show(took));
-    said
+    let latency = stats::seconds(op.ended.saturating_sub(op.began));
+    let (began, ended) = (seconds(op.began), seconds(op.ended));
+    let _ = write!(text, "\n{began:.4} s to {ended:.4} s: {}", Unit::Latency.format(latency));
+    text
 }
 
 #[cfg(test)]
@@ -220,8 +215,8 @@ mod tests {
 
     use super::*;
 
-    fn step(process: Process, began: Nanos, ended: Nanos) -> Step {
-        Step {
+    fn op(process: Process, began: Nanos, ended: Nanos) -> Op {
+        Op {
             process,
             member: 0,
             f: "read".to_owned(),
@@ -237,17 +232,17 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_over_leaves_its_column() {
-        let steps = [step(0, 0, 5), step(1, 1, 3), step(7, 5, 9), step(1, 6, 8)];
-        let steps: Vec<_> = steps.iter().enumerate().collect();
-        assert_eq!(columns(&steps), BTreeMap::from([(0, 0), (1, 1), (7, 0)]));
+    fn reuses_column_of_finished_process() {
+        let ops = [op(0, 0, 5), op(1, 1, 3), op(7, 5, 9), op(1, 6, 8)];
+        let ops: Vec<_> = ops.iter().enumerate().collect();
+        assert_eq!(columns(&ops), BTreeMap::from([(0, 0), (1, 1), (7, 0)]));
     }
 
     #[test]
-    fn an_operation_that_took_no_time_begins_before_it_ends() {
-        let steps = [step(0, 4, 4), step(0, 4, 4)];
-        let steps: Vec<_> = steps.iter().enumerate().collect();
-        assert_eq!(events(&steps), [(4, 0), (4, 1), (4, 2), (4, 3)]);
-        assert_eq!(position(&events(&steps), (4, 2)), 2);
+    fn instant_op_is_invoked_before_it_completes() {
+        let ops = [op(0, 4, 4), op(0, 4, 4)];
+        let ops: Vec<_> = ops.iter().enumerate().collect();
+        assert_eq!(events(&ops), [(4, 0), (4, 1), (4, 2), (4, 3)]);
+        assert_eq!(position(&events(&ops), (4, 2)), 2);
     }
 }

@@ -8,10 +8,10 @@ use orrery_plot::{
     table,
 };
 
-use crate::check::{Checked, Verdict};
+use crate::check::{CheckResult, Verdict};
 
 /// Returns the verdict's name, which is also its CSS class.
-pub(crate) fn word(verdict: &Verdict) -> &'static str {
+pub(crate) fn label(verdict: &Verdict) -> &'static str {
     match verdict {
         Verdict::Valid => "valid",
         Verdict::Unknown(_) => "unknown",
@@ -28,31 +28,31 @@ pub(crate) fn reason(verdict: &Verdict) -> Option<&str> {
 }
 
 pub(crate) fn tag(verdict: &Verdict) -> String {
-    let word = word(verdict);
-    format!("<span class=\"tag {word}\">{word}</span>")
+    let label = label(verdict);
+    format!("<span class=\"tag {label}\">{label}</span>")
 }
 
 /// Renders the evidence first, as it matters most after a violation, then the table.
-pub(super) fn write(html: &mut String, checked: &[Checked]) {
+pub(super) fn write(html: &mut String, results: &[CheckResult]) {
     html.push_str("<section id=\"checkers\"><h2>Checkers</h2>\n");
-    let mut gravest: Vec<_> = checked.iter().collect();
-    gravest.sort_by_key(|one| match one.verdict {
+    let mut sorted: Vec<_> = results.iter().collect();
+    sorted.sort_by_key(|result| match result.verdict {
         Verdict::Violated(_) => 0,
         Verdict::Unknown(_) => 1,
         Verdict::Valid => 2,
     });
-    for one in &gravest {
-        if let Some(reason) = reason(&one.verdict) {
+    for result in &sorted {
+        if let Some(reason) = reason(&result.verdict) {
             let _ = write!(
                 html,
                 "<h3>{} {}</h3>\n<pre>{}</pre>\n",
-                tag(&one.verdict),
-                escape(&one.name),
+                tag(&result.verdict),
+                escape(&result.name),
                 escape(reason)
             );
         }
     }
-    let rows: Vec<_> = gravest.iter().map(|one| row(one)).collect();
+    let rows: Vec<_> = sorted.iter().map(|result| row(result)).collect();
     let columns = [
         Column::Text("checker"),
         Column::Text("verdict"),
@@ -63,18 +63,18 @@ pub(super) fn write(html: &mut String, checked: &[Checked]) {
     html.push_str("</section>\n");
 }
 
-fn row(one: &Checked) -> Vec<String> {
+fn row(result: &CheckResult) -> Vec<String> {
     let mut notes = String::new();
-    if !one.notes.is_empty() {
+    if !result.notes.is_empty() {
         notes.push_str("<ul>");
-        for note in &one.notes {
+        for note in &result.notes {
             let _ = write!(notes, "<li>{}</li>", escape(note));
         }
         notes.push_str("</ul>");
     }
-    let looked_at = match one.checked {
+    let count = match result.checked {
         0 => "<span class=\"unknown\">nothing</span>".to_owned(),
         checked => grouped(checked),
     };
-    vec![escape(&one.name), tag(&one.verdict), looked_at, notes]
+    vec![escape(&result.name), tag(&result.verdict), count, notes]
 }

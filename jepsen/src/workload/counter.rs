@@ -5,63 +5,63 @@ use rand::Rng;
 use serde_json::json;
 
 use super::{Worker, guarded};
-use crate::client::Failed;
+use crate::client::CallError;
 
 const KEY: &str = "counter";
 
 /// Maximum number of CAS attempts. After that, the add fails definitely.
 const ATTEMPTS: usize = 5;
 
-pub(super) async fn begin(worker: &mut Worker) -> Result<(), Failed> {
+pub(super) async fn setup(worker: &mut Worker) -> Result<(), CallError> {
     let put = guarded::put(KEY, "0".to_owned());
     guarded::write(&mut worker.client, Vec::new(), vec![put]).await.map(drop)
 }
 
 pub(super) async fn step(worker: &mut Worker) {
-    if worker.random.random_range(0..4) == 0 {
+    if worker.rng.random_range(0..4) == 0 {
         let _ = read(worker, "read").await;
         return;
     }
-    let amount = worker.random.random_range(-2i64..=5);
-    let begun = worker.begin("add", None, json!(amount));
-    let added = add(worker, amount).await;
-    worker.end(begun, added.map(|revision| (json!(null), revision)));
+    let amount = worker.rng.random_range(-2i64..=5);
+    let op = worker.invoke("add", None, json!(amount));
+    let result = add(worker, amount).await;
+    worker.complete(op, result.map(|revision| (json!(null), revision)));
 }
 
-pub(super) async fn end(worker: &mut Worker) -> Result<(), Failed> {
+pub(super) async fn final_read(worker: &mut Worker) -> Result<(), CallError> {
     read(worker, "final-read").await
 }
 
-async fn add(worker: &mut Worker, amount: i64) -> Result<i64, Failed> {
+async fn add(worker: &mut Worker, amount: i64) -> Result<i64, CallError> {
     for _ in 0..ATTEMPTS {
         let response: RangeResponse =
-            worker.client.call(guarded::get(KEY)).await.map_err(|failed| {
+            worker.client.call(guarded::get(KEY)).await.map_err(|err| {
                 // A failed read means that nothing was added.
-                Failed::Surely(failed.failure().clone())
+                CallError::Definite(err.failure().clone())
             })?;
-        let (value, changed) = number(&response);
+        let (value, mod_rev) = parse(&response);
         let put = guarded::put(KEY, (value + amount).to_string());
-        let compare = vec![guarded::unchanged(KEY, changed)];
+        let compare = vec![guarded::unchanged(KEY, mod_rev)];
         match guarded::write(&mut worker.client, compare, vec![put]).await {
-            Err(refused) if refused == guarded::refused() => continue,
-            ended => return ended,
+            Err(err) if err == guarded::compare_failed() => continue,
+            result => return result,
         }
     }
-    Err(guarded::refused())
+    Err(guarded::compare_failed())
 }
 
-async fn read(worker: &mut Worker, f: &'static str) -> Result<(), Failed> {
-    let begun = worker.begin(f, None, json!(null));
-    let answered = worker.client.call::<RangeResponse>(guarded::get(KEY)).await;
-    let ended = answered
-        .map(|response| (json!(number(&response).0), guarded::revision(response.header.as_ref())));
-    let outcome = ended.as_ref().map(drop).map_err(Clone::clone);
-    worker.end(begun, ended);
+async fn read(worker: &mut Worker, f: &'static str) -> Result<(), CallError> {
+    let op = worker.invoke(f, None, json!(null));
+    let result = worker.client.call::<RangeResponse>(guarded::get(KEY)).await;
+    let result = result
+        .map(|response| (json!(parse(&response).0), guarded::revision(response.header.as_ref())));
+    let outcome = result.as_ref().map(drop).map_err(Clone::clone);
+    worker.complete(op, result);
     outcome
 }
 
 /// Returns the value and its mod revision, or zeros if the key is missing.
-fn number(response: &RangeResponse) -> (i64, i64) {
+fn parse(response: &RangeResponse) -> (i64, i64) {
     let kv = response.kvs.first();
     let value = kv.and_then(|kv| guarded::text(&kv.value).parse().ok()).unwrap_or(0);
     (value, kv.map_or(0, |kv| kv.mod_revision))

@@ -13,15 +13,18 @@ use base::proto::{
 };
 
 use crate::{
-    client::{Client, Failed},
+    client::{CallError, Client},
     history::Failure,
 };
 
 pub(super) use crate::history::revision;
 
 /// Returns the definite error for a failed comparison.
-pub(super) fn refused() -> Failed {
-    Failed::Surely(Failure { code: "Compare".to_owned(), message: "compare failed".to_owned() })
+pub(super) fn compare_failed() -> CallError {
+    CallError::Definite(Failure {
+        code: "Compare".to_owned(),
+        message: "compare failed".to_owned(),
+    })
 }
 
 pub(super) fn get(key: &str) -> RangeRequest {
@@ -73,7 +76,7 @@ pub(super) fn operation(request: Request) -> RequestOp {
 pub(super) async fn read(
     client: &mut Client,
     keys: &[String],
-) -> Result<(BTreeMap<String, KeyValue>, i64), Failed> {
+) -> Result<(BTreeMap<String, KeyValue>, i64), CallError> {
     let ranges = keys.iter().map(|key| operation(Request::RequestRange(get(key))));
     let request = TxnRequest { success: ranges.collect(), ..Default::default() };
     let response: TxnResponse = client.call(request).await?;
@@ -82,8 +85,8 @@ pub(super) async fn read(
         Some(Response::ResponseRange(range)) => Some(range.kvs),
         _ => None,
     });
-    let found = ranges.flatten().map(|kv| (text(&kv.key), kv));
-    Ok((found.collect(), revision))
+    let kvs = ranges.flatten().map(|kv| (text(&kv.key), kv));
+    Ok((kvs.collect(), revision))
 }
 
 /// Writes if all comparisons hold. Returns the revision of the write.
@@ -91,13 +94,13 @@ pub(super) async fn write(
     client: &mut Client,
     compares: Vec<Compare>,
     puts: Vec<PutRequest>,
-) -> Result<i64, Failed> {
+) -> Result<i64, CallError> {
     let success = puts.into_iter().map(|put| operation(Request::RequestPut(put))).collect();
     let request = TxnRequest { compare: compares, success, ..Default::default() };
     let response: TxnResponse = client.call(request).await?;
     match response.succeeded {
         true => Ok(revision(response.header.as_ref())),
-        false => Err(refused()),
+        false => Err(compare_failed()),
     }
 }
 

@@ -12,16 +12,16 @@ use tokio::time::sleep;
 
 use super::Worker;
 use crate::{
-    client::{Client, Failed, TIMEOUT},
-    history::{Answer, Request},
+    client::{CallError, Client, TIMEOUT},
+    history::{Request, RpcReply},
 };
 
 /// Timeout of blocking requests. Allows several earlier holders' leases to expire.
-const WAIT: Duration = Duration::from_secs(8);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Extra sleep after a deliberate lease expiry. Expiry may lag by this much, and the next holder
 /// needs time to act.
-const OUTLIVED_BY: std::ops::Range<f64> = 0.5..1.5;
+const OVERSLEEP_SECS: std::ops::Range<f64> = 0.5..1.5;
 
 pub(super) struct Lease {
     pub(super) id: i64,
@@ -29,10 +29,10 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    pub(super) async fn grant(client: &mut Client, ttl: i64) -> Result<Lease, Failed> {
-        let granted: LeaseGrantResponse = client.call(LeaseGrantRequest { ttl, id: 0 }).await?;
-        let ttl = Duration::from_secs(u64::try_from(granted.ttl).unwrap_or(0));
-        Ok(Lease { id: granted.id, ttl })
+    pub(super) async fn grant(client: &mut Client, ttl: i64) -> Result<Lease, CallError> {
+        let resp: LeaseGrantResponse = client.call(LeaseGrantRequest { ttl, id: 0 }).await?;
+        let ttl = Duration::from_secs(u64::try_from(resp.ttl).unwrap_or(0));
+        Ok(Lease { id: resp.id, ttl })
     }
 
     /// Sends a blocking request, renewing the lease while it waits.
@@ -40,37 +40,37 @@ impl Lease {
         &self,
         client: &mut Client,
         request: impl Into<Request>,
-    ) -> Result<A, Failed>
+    ) -> Result<A, CallError>
     where
-        A: TryFrom<Answer>,
+        A: TryFrom<RpcReply>,
     {
-        let mut keeper = Client::new(client.recorder().clone(), client.member());
-        client.set_timeout(WAIT);
-        let answered = tokio::select! {
-            answered = client.call(request) => answered,
-            never = self.keep_on(&mut keeper) => match never {},
+        let mut renewer = Client::new(client.recorder().clone(), client.member());
+        client.set_timeout(WAIT_TIMEOUT);
+        let result = tokio::select! {
+            result = client.call(request) => result,
+            never = self.renew_loop(&mut renewer) => match never {},
         };
         client.set_timeout(TIMEOUT);
-        answered
+        result
     }
 
     /// Renews the lease, ignoring the result so that a holder can act on an expired lease.
-    pub(super) async fn keep(&self, client: &mut Client) {
+    pub(super) async fn renew(&self, client: &mut Client) {
         let request = LeaseKeepAliveRequest { id: self.id };
         let _ = client.call::<LeaseKeepAliveResponse>(request).await;
     }
 
-    async fn keep_on(&self, client: &mut Client) -> Infallible {
+    async fn renew_loop(&self, client: &mut Client) -> Infallible {
         loop {
             sleep(self.ttl / 3).await;
-            self.keep(client).await;
+            self.renew(client).await;
         }
     }
 
     /// Sleeps until the lease has expired and another client has taken over.
-    pub(super) async fn outlive(&self, worker: &mut Worker) {
-        let more = worker.random.random_range(OUTLIVED_BY);
-        sleep(self.ttl + Duration::from_secs_f64(more)).await;
+    pub(super) async fn wait_expired(&self, worker: &mut Worker) {
+        let extra = worker.rng.random_range(OVERSLEEP_SECS);
+        sleep(self.ttl + Duration::from_secs_f64(extra)).await;
     }
 
     /// Revokes the lease so that others need not wait for expiry. It may have expired already.

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{Worker, guarded, leased::Lease};
-use crate::{client::Failed, history::Failure};
+use crate::{client::CallError, history::Failure};
 
 const NAME: &str = "lock";
 
@@ -30,13 +30,13 @@ const LIST: &str = "elements";
 const ADDS_MAX: u32 = 4;
 
 /// Probability that the holder sleeps past its lease's expiry before an add.
-const OUTLIVING: f64 = 0.02;
+const EXPIRE_PROB: f64 = 0.02;
 
 /// Probability of renewing the lease before an add.
-const KEPT: f64 = 0.2;
+const RENEW_PROB: f64 = 0.2;
 
 /// Think time before an add.
-const THOUGHT: std::ops::Range<u64> = 1..20;
+const THINK_MS: std::ops::Range<u64> = 1..20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -47,7 +47,7 @@ pub(super) enum Kind {
 }
 
 /// An acquired lock.
-struct Held {
+struct Lock {
     key: String,
     /// Create revision of the key.
     revision: i64,
@@ -56,97 +56,97 @@ struct Held {
 pub(super) async fn step(worker: &mut Worker, kind: Kind) {
     // The failure is already recorded as a call.
     let Ok(lease) = Lease::grant(&mut worker.client, TTL).await else { return };
-    if let Some(held) = acquire(worker, &lease).await {
-        for _ in 0..worker.random.random_range(1..=ADDS_MAX) {
-            add(worker, kind, &lease, &held).await;
+    if let Some(lock) = acquire(worker, &lease).await {
+        for _ in 0..worker.rng.random_range(1..=ADDS_MAX) {
+            add(worker, kind, &lease, &lock).await;
         }
-        release(worker, &held).await;
+        release(worker, &lock).await;
     }
     lease.revoke(&mut worker.client).await;
 }
 
-pub(super) async fn end(worker: &mut Worker, kind: Kind) -> Result<(), Failed> {
-    let begun = worker.begin("final-read", None, json!(null));
+pub(super) async fn final_read(worker: &mut Worker, kind: Kind) -> Result<(), CallError> {
+    let op = worker.invoke("final-read", None, json!(null));
     let request = match kind {
         Kind::Fenced => guarded::prefix(PREFIX),
         Kind::Unfenced => guarded::get(LIST),
     };
-    let answered = worker.client.call::<RangeResponse>(request).await;
-    let ended = answered.map(|response| {
+    let result = worker.client.call::<RangeResponse>(request).await;
+    let result = result.map(|response| {
         let elements = match kind {
-            Kind::Fenced => response.kvs.iter().map(|kv| number(&kv.value)).collect(),
+            Kind::Fenced => response.kvs.iter().map(|kv| parse(&kv.value)).collect(),
             Kind::Unfenced => list(&response),
         };
         (json!(elements), guarded::revision(response.header.as_ref()))
     });
-    let outcome = ended.as_ref().map(drop).map_err(Clone::clone);
-    worker.end(begun, ended);
+    let outcome = result.as_ref().map(drop).map_err(Clone::clone);
+    worker.complete(op, result);
     outcome
 }
 
-async fn acquire(worker: &mut Worker, lease: &Lease) -> Option<Held> {
-    let begun = worker.begin("acquire", None, json!(null));
+async fn acquire(worker: &mut Worker, lease: &Lease) -> Option<Lock> {
+    let op = worker.invoke("acquire", None, json!(null));
     let acquired = wait(worker, lease).await;
-    let ended = acquired.as_ref().map_err(Clone::clone);
-    worker.end(
-        begun,
-        ended.map(|(held, now)| (json!({ "key": held.key, "revision": held.revision }), *now)),
+    let result = acquired.as_ref().map_err(Clone::clone);
+    worker.complete(
+        op,
+        result.map(|(lock, rev)| (json!({ "key": lock.key, "revision": lock.revision }), *rev)),
     );
-    acquired.ok().map(|(held, _)| held)
+    acquired.ok().map(|(lock, _)| lock)
 }
 
 /// Acquires the lock, then reads its key for the create revision, which the lock response lacks.
 /// Also returns the read's revision.
-async fn wait(worker: &mut Worker, lease: &Lease) -> Result<(Held, i64), Failed> {
+async fn wait(worker: &mut Worker, lease: &Lease) -> Result<(Lock, i64), CallError> {
     let request = LockRequest { name: NAME.into(), lease: lease.id };
     let locked: LockResponse = lease.wait(&mut worker.client, request).await?;
     let key = guarded::text(&locked.key);
     let response: RangeResponse = worker.client.call(guarded::get(&key)).await?;
     match response.kvs.first() {
         Some(kv) => Ok((
-            Held { key, revision: kv.create_revision },
+            Lock { key, revision: kv.create_revision },
             guarded::revision(response.header.as_ref()),
         )),
-        None => Err(Failed::Surely(Failure {
+        None => Err(CallError::Definite(Failure {
             code: "NotFound".to_owned(),
             message: "lock already lost".to_owned(),
         })),
     }
 }
 
-async fn add(worker: &mut Worker, kind: Kind, lease: &Lease, held: &Held) {
+async fn add(worker: &mut Worker, kind: Kind, lease: &Lease, lock: &Lock) {
     let element = worker.shared.unique();
-    let begun = worker.begin("add", None, json!(element));
-    let ended = match kind {
-        Kind::Fenced => add_fenced(worker, lease, held, element).await,
+    let op = worker.invoke("add", None, json!(element));
+    let result = match kind {
+        Kind::Fenced => add_fenced(worker, lease, lock, element).await,
         Kind::Unfenced => add_unfenced(worker, lease, element).await,
     };
-    worker.end(begun, ended);
+    worker.complete(op, result);
 }
 
 async fn add_fenced(
     worker: &mut Worker,
     lease: &Lease,
-    held: &Held,
+    lock: &Lock,
     element: u64,
-) -> Result<(Value, i64), Failed> {
+) -> Result<(Value, i64), CallError> {
     think(worker, lease).await;
     let put = guarded::put(&format!("{PREFIX}{element:08}"), element.to_string());
-    let fence = vec![guarded::created(&held.key, held.revision)];
+    let fence = vec![guarded::created(&lock.key, lock.revision)];
     let revision = guarded::write(&mut worker.client, fence, vec![put]).await?;
-    Ok((json!({ "lock": held.revision, "revision": revision }), revision))
+    Ok((json!({ "lock": lock.revision, "revision": revision }), revision))
 }
 
 async fn add_unfenced(
     worker: &mut Worker,
     lease: &Lease,
     element: u64,
-) -> Result<(Value, i64), Failed> {
+) -> Result<(Value, i64), CallError> {
     let response: RangeResponse = worker
         .client
         .call(guarded::get(LIST))
         .await
-        .map_err(|failed| Failed::Surely(failed.failure().clone()))?;
+        .map_err(|err| CallError::Definite(err.failure().clone()))?;
     let mut elements = list(&response);
     elements.push(element);
     think(worker, lease).await;
@@ -157,21 +157,21 @@ async fn add_unfenced(
 
 /// Simulates the delay between acquiring the lock and using it.
 async fn think(worker: &mut Worker, lease: &Lease) {
-    if worker.random.random_bool(OUTLIVING) {
-        return lease.outlive(worker).await;
+    if worker.rng.random_bool(EXPIRE_PROB) {
+        return lease.wait_expired(worker).await;
     }
-    sleep(Duration::from_millis(worker.random.random_range(THOUGHT))).await;
-    if worker.random.random_bool(KEPT) {
-        lease.keep(&mut worker.client).await;
+    sleep(Duration::from_millis(worker.rng.random_range(THINK_MS))).await;
+    if worker.rng.random_bool(RENEW_PROB) {
+        lease.renew(&mut worker.client).await;
     }
 }
 
-async fn release(worker: &mut Worker, held: &Held) {
-    let begun = worker.begin("release", None, json!(null));
-    let request = UnlockRequest { key: Bytes::from(held.key.clone()) };
-    let unlocked = worker.client.call::<UnlockResponse>(request).await;
+async fn release(worker: &mut Worker, lock: &Lock) {
+    let op = worker.invoke("release", None, json!(null));
+    let request = UnlockRequest { key: Bytes::from(lock.key.clone()) };
+    let result = worker.client.call::<UnlockResponse>(request).await;
     let revision = |response: UnlockResponse| guarded::revision(response.header.as_ref());
-    worker.end(begun, unlocked.map(|response| (json!(null), revision(response))));
+    worker.complete(op, result.map(|response| (json!(null), revision(response))));
 }
 
 /// Decodes the element list from a read of its key.
@@ -180,6 +180,6 @@ fn list(response: &RangeResponse) -> Vec<u64> {
     kv.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default()
 }
 
-fn number(value: &[u8]) -> u64 {
+fn parse(value: &[u8]) -> u64 {
     guarded::text(value).parse().unwrap_or(u64::MAX)
 }

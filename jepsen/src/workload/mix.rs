@@ -12,14 +12,14 @@ use rand::Rng;
 use serde_json::json;
 
 use super::{Worker, guarded};
-use crate::client::Failed;
+use crate::client::CallError;
 
 const PREFIX: &str = "mix/";
 const KEYS: u32 = 10;
 
 /// Fraction of calls that go to a second set of `KEYS` cold keys. These stay unchanged for longer
 /// than the retained history, so reads exercise compacted keys.
-const QUIET_SHARE: f64 = 0.1;
+const COLD_FRACTION: f64 = 0.1;
 
 /// Lease TTLs in seconds, short enough to expire within a run.
 const TTLS: std::ops::RangeInclusive<i64> = 2..=6;
@@ -28,7 +28,7 @@ const TTLS: std::ops::RangeInclusive<i64> = 2..=6;
 const REVISIONS_KEPT: i64 = 100;
 
 pub(super) async fn step(worker: &mut Worker) {
-    let (f, key) = match worker.random.random_range(0..100) {
+    let (f, key) = match worker.rng.random_range(0..100) {
         0..28 => ("put", true),
         28..40 => ("get", true),
         40..50 => ("list", false),
@@ -42,19 +42,19 @@ pub(super) async fn step(worker: &mut Worker) {
         97..98 => ("revoke", false),
         _ => ("compact", false),
     };
-    let first = if worker.random.random_bool(QUIET_SHARE) { KEYS } else { 0 };
-    let name = format!("{PREFIX}{}", first + worker.random.random_range(0..KEYS));
-    let begun = worker.begin(f, key.then_some(name.as_str()), json!(null));
-    let ended = send(worker, f, &name).await;
-    worker.end(begun, ended.map(|revision| (json!(null), revision)));
+    let first = if worker.rng.random_bool(COLD_FRACTION) { KEYS } else { 0 };
+    let name = format!("{PREFIX}{}", first + worker.rng.random_range(0..KEYS));
+    let op = worker.invoke(f, key.then_some(name.as_str()), json!(null));
+    let result = send(worker, f, &name).await;
+    worker.complete(op, result.map(|revision| (json!(null), revision)));
 }
 
-async fn send(worker: &mut Worker, f: &str, key: &str) -> Result<i64, Failed> {
+async fn send(worker: &mut Worker, f: &str, key: &str) -> Result<i64, CallError> {
     match f {
         "put" => write(worker, key, 0).await,
         "get" => range(worker, guarded::get(key)).await,
         "list" => {
-            let request = any_list(worker);
+            let request = random_list(worker);
             range(worker, request).await
         }
         "stale-get" => {
@@ -62,14 +62,14 @@ async fn send(worker: &mut Worker, f: &str, key: &str) -> Result<i64, Failed> {
         }
         "old-list" => {
             let newest = worker.shared.newest().max(2);
-            let revision = worker.random.random_range((newest - REVISIONS_KEPT).max(1)..=newest);
-            let serializable = worker.random.random_bool(0.5);
+            let revision = worker.rng.random_range((newest - REVISIONS_KEPT).max(1)..=newest);
+            let serializable = worker.rng.random_bool(0.5);
             range(worker, RangeRequest { revision, serializable, ..guarded::prefix(PREFIX) }).await
         }
         "delete" => {
             let request = DeleteRangeRequest {
                 key: key.to_owned().into(),
-                prev_kv: worker.random.random_bool(0.5),
+                prev_kv: worker.rng.random_bool(0.5),
                 ..Default::default()
             };
             let response: DeleteRangeResponse = worker.client.call(request).await?;
@@ -87,16 +87,16 @@ async fn send(worker: &mut Worker, f: &str, key: &str) -> Result<i64, Failed> {
     }
 }
 
-async fn range(worker: &mut Worker, request: RangeRequest) -> Result<i64, Failed> {
+async fn range(worker: &mut Worker, request: RangeRequest) -> Result<i64, CallError> {
     let response: RangeResponse = worker.client.call(request).await?;
     Ok(guarded::revision(response.header.as_ref()))
 }
 
-fn any_list(worker: &mut Worker) -> RangeRequest {
-    let random = &mut worker.random;
-    let limit = if random.random_bool(0.5) { random.random_range(1..KEYS.into()) } else { 0 };
+fn random_list(worker: &mut Worker) -> RangeRequest {
+    let rng = &mut worker.rng;
+    let limit = if rng.random_bool(0.5) { rng.random_range(1..KEYS.into()) } else { 0 };
     let mut request = RangeRequest { limit, ..guarded::prefix(PREFIX) };
-    match random.random_range(0..5) {
+    match rng.random_range(0..5) {
         0 => request.keys_only = true,
         1 => request.count_only = true,
         2 => {
@@ -110,20 +110,20 @@ fn any_list(worker: &mut Worker) -> RangeRequest {
 }
 
 /// Puts a unique value, so that each event can be attributed to one put.
-async fn write(worker: &mut Worker, key: &str, lease: i64) -> Result<i64, Failed> {
+async fn write(worker: &mut Worker, key: &str, lease: i64) -> Result<i64, CallError> {
     let value = worker.shared.unique().to_string();
-    let prev_kv = worker.random.random_bool(0.3);
+    let prev_kv = worker.rng.random_bool(0.3);
     let request = PutRequest { lease, prev_kv, ..guarded::put(key, value) };
     let response: PutResponse = worker.client.call(request).await?;
     Ok(guarded::revision(response.header.as_ref()))
 }
 
 /// Runs a txn of puts, reads and deletes on several keys.
-async fn txn(worker: &mut Worker) -> Result<i64, Failed> {
-    let first = worker.random.random_range(0..KEYS);
-    let operations = (0..worker.random.random_range(2..=4)).map(|at| {
-        let key = format!("{PREFIX}{}", (first + at) % KEYS);
-        guarded::operation(match worker.random.random_range(0..4) {
+async fn txn(worker: &mut Worker) -> Result<i64, CallError> {
+    let first = worker.rng.random_range(0..KEYS);
+    let operations = (0..worker.rng.random_range(2..=4)).map(|i| {
+        let key = format!("{PREFIX}{}", (first + i) % KEYS);
+        guarded::operation(match worker.rng.random_range(0..4) {
             0 => Request::RequestRange(guarded::get(&key)),
             1 => Request::RequestDeleteRange(DeleteRangeRequest {
                 key: key.into(),
@@ -138,19 +138,19 @@ async fn txn(worker: &mut Worker) -> Result<i64, Failed> {
     Ok(guarded::revision(response.header.as_ref()))
 }
 
-async fn cas(worker: &mut Worker, key: &str) -> Result<i64, Failed> {
+async fn cas(worker: &mut Worker, key: &str) -> Result<i64, CallError> {
     let response: RangeResponse = worker
         .client
         .call(guarded::get(key))
         .await
-        .map_err(|failed| Failed::Surely(failed.failure().clone()))?;
-    let changed = response.kvs.first().map_or(0, |kv| kv.mod_revision);
+        .map_err(|err| CallError::Definite(err.failure().clone()))?;
+    let mod_rev = response.kvs.first().map_or(0, |kv| kv.mod_revision);
     let put = guarded::put(key, worker.shared.unique().to_string());
-    guarded::write(&mut worker.client, vec![guarded::unchanged(key, changed)], vec![put]).await
+    guarded::write(&mut worker.client, vec![guarded::unchanged(key, mod_rev)], vec![put]).await
 }
 
-async fn grant(worker: &mut Worker) -> Result<i64, Failed> {
-    let ttl = worker.random.random_range(TTLS);
+async fn grant(worker: &mut Worker) -> Result<i64, CallError> {
+    let ttl = worker.rng.random_range(TTLS);
     let id = i64::try_from(worker.shared.unique()).unwrap_or(i64::MAX) + 1;
     let request = LeaseGrantRequest { ttl, id };
     let response: LeaseGrantResponse = worker.client.call(request).await?;
@@ -158,19 +158,19 @@ async fn grant(worker: &mut Worker) -> Result<i64, Failed> {
     Ok(guarded::revision(response.header.as_ref()))
 }
 
-async fn revoke(worker: &mut Worker) -> Result<i64, Failed> {
+async fn revoke(worker: &mut Worker) -> Result<i64, CallError> {
     let Some(id) = worker.shared.leases().pop() else { return Ok(0) };
     let response: LeaseRevokeResponse = worker.client.call(LeaseRevokeRequest { id }).await?;
     Ok(guarded::revision(response.header.as_ref()))
 }
 
 /// Compacts, staying behind the reference watcher so that the event log is complete.
-async fn compact(worker: &mut Worker) -> Result<i64, Failed> {
+async fn compact(worker: &mut Worker) -> Result<i64, CallError> {
     let revision = worker.shared.recorded() - REVISIONS_KEPT;
     if revision < 1 {
         return Ok(0);
     }
-    let physical = worker.random.random_bool(0.3);
+    let physical = worker.rng.random_bool(0.3);
     let request = CompactionRequest { revision, physical };
     let response: CompactionResponse = worker.client.call(request).await?;
     Ok(guarded::revision(response.header.as_ref()))

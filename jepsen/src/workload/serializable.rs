@@ -10,11 +10,11 @@ const PREFIX: &str = "serializable/";
 const KEYS: u32 = 4;
 
 /// Every n-th client only reads. With 3 members, each has both readers and writers.
-const READERS: usize = 2;
+const READER_EVERY: usize = 2;
 
 pub(super) async fn step(worker: &mut Worker) {
-    let key = format!("{PREFIX}{}", worker.random.random_range(0..KEYS));
-    match worker.number.is_multiple_of(READERS) {
+    let key = format!("{PREFIX}{}", worker.rng.random_range(0..KEYS));
+    match worker.index.is_multiple_of(READER_EVERY) {
         true => read(worker, &key).await,
         false => write(worker, &key).await,
     }
@@ -22,22 +22,22 @@ pub(super) async fn step(worker: &mut Worker) {
 
 async fn write(worker: &mut Worker, key: &str) {
     let value = worker.shared.unique();
-    let begun = worker.begin("write", Some(key), json!(value));
-    let answered = worker.client.call::<PutResponse>(guarded::put(key, value.to_string())).await;
+    let op = worker.invoke("write", Some(key), json!(value));
+    let result = worker.client.call::<PutResponse>(guarded::put(key, value.to_string())).await;
     let revision = |response: PutResponse| guarded::revision(response.header.as_ref());
-    worker.end(begun, answered.map(|response| (json!(null), revision(response))));
+    worker.complete(op, result.map(|response| (json!(null), revision(response))));
 }
 
 async fn read(worker: &mut Worker, key: &str) {
-    let begun = worker.begin("read", Some(key), json!(null));
+    let op = worker.invoke("read", Some(key), json!(null));
     let request = RangeRequest { serializable: true, ..guarded::get(key) };
-    let answered = worker.client.call::<RangeResponse>(request).await;
-    let ended = answered.map(|response| {
+    let result = worker.client.call::<RangeResponse>(request).await;
+    let result = result.map(|response| {
         let kv = response.kvs.first();
         let value = kv.and_then(|kv| guarded::text(&kv.value).parse::<u64>().ok());
-        let (changed, revision) =
+        let (mod_rev, revision) =
             (kv.map_or(0, |kv| kv.mod_revision), guarded::revision(response.header.as_ref()));
-        (json!({ "value": value, "mod": changed, "revision": revision }), revision)
+        (json!({ "value": value, "mod": mod_rev, "revision": revision }), revision)
     });
-    worker.end(begun, ended);
+    worker.complete(op, result);
 }

@@ -13,30 +13,30 @@ use std::{
 
 /// One spinning thread per CPU. Stopped on drop.
 #[derive(Debug)]
-pub struct Busy {
+pub struct CpuLoad {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Busy {
+impl CpuLoad {
     /// # Errors
     /// Fails if a thread cannot be spawned.
-    pub fn start() -> Result<Busy> {
-        let mut busy = Busy { stop: Arc::default(), threads: Vec::new() };
+    pub fn start() -> Result<CpuLoad> {
+        let mut load = CpuLoad { stop: Arc::default(), threads: Vec::new() };
         for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
-            let stop = busy.stop.clone();
+            let stop = load.stop.clone();
             let spin = move || {
                 while !stop.load(Ordering::Relaxed) {
                     hint::spin_loop();
                 }
             };
-            busy.threads.push(thread::Builder::new().name("busy".to_owned()).spawn(spin)?);
+            load.threads.push(thread::Builder::new().name("busy".to_owned()).spawn(spin)?);
         }
-        Ok(busy)
+        Ok(load)
     }
 }
 
-impl Drop for Busy {
+impl Drop for CpuLoad {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {

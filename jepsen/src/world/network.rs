@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, fmt::Write, net::Ipv4Addr};
 use anyhow::{Context, Result};
 
 use crate::history::MemberIndex;
-use testkit::tool::{fed, run};
+use testkit::tool::{run, run_with_input};
 
 /// A traffic endpoint: one member, or all clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +20,7 @@ pub enum Side {
 
 /// The active network faults.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Weather {
+pub struct NetFaults {
     /// Directed links on which all packets are dropped.
     pub cut: BTreeSet<(Side, Side)>,
     /// Directed links with their packet loss percentage.
@@ -40,7 +40,7 @@ pub struct Network(());
 
 impl Network {
     /// Creates a namespace and a veth link per member, inside the harness's namespaces.
-    pub(super) fn make(members: usize) -> Result<Network> {
+    pub(super) fn create(members: usize) -> Result<Network> {
         run("ip", &["link", "set", "lo", "up"])?;
         std::fs::create_dir_all("/run/netns").context("/run/netns")?;
         run("mount", &["-t", "tmpfs", "none", "/run/netns"])?;
@@ -54,26 +54,26 @@ impl Network {
             )?;
             run("ip", &["addr", "add", &format!("{}/30", gateway(member)), "dev", &link])?;
             run("ip", &["link", "set", &link, "up"])?;
-            for arguments in [
+            for args in [
                 format!("addr add {}/30 dev eth0", address(member)),
                 "link set eth0 up".to_owned(),
                 "link set lo up".to_owned(),
                 format!("route add default via {}", gateway(member)),
             ] {
-                let arguments: Vec<&str> = arguments.split(' ').collect();
-                run("ip", &[&["-n", &ns], &arguments[..]].concat())?;
+                let args: Vec<&str> = args.split(' ').collect();
+                run("ip", &[&["-n", &ns], &args[..]].concat())?;
             }
         }
         let network = Network(());
-        network.set(&Weather::default())?;
+        network.set(&NetFaults::default())?;
         Ok(network)
     }
 
     /// Replaces all network faults at once.
-    pub fn set(&self, weather: &Weather) -> Result<()> {
-        fed("nft", &["-f", "-"], &rules(weather))?;
+    pub fn set(&self, faults: &NetFaults) -> Result<()> {
+        run_with_input("nft", &["-f", "-"], &rules(faults))?;
         run("iptables", &["-t", "mangle", "-F", "FORWARD"])?;
-        if weather.queued {
+        if faults.queued {
             let queue = QUEUE.to_string();
             let rule = ["-A", "FORWARD", "-j", "NFQUEUE", "--queue-num", &queue, "--queue-bypass"];
             run("iptables", &[&["-t", "mangle"], &rule[..]].concat())?;
@@ -82,9 +82,9 @@ impl Network {
     }
 
     /// Returns the number of packets dropped by the current rules.
-    pub fn stopped(&self) -> Result<u64> {
-        let listed = run("nft", &["list", "table", "ip", "jepsen"])?;
-        let counters = listed.split("counter packets ").skip(1);
+    pub fn dropped(&self) -> Result<u64> {
+        let output = run("nft", &["list", "table", "ip", "jepsen"])?;
+        let counters = output.split("counter packets ").skip(1);
         Ok(counters.filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum())
     }
 
@@ -105,11 +105,9 @@ impl Network {
     /// Returns the links between two groups of members, in both directions.
     pub fn between(left: &[MemberIndex], right: &[MemberIndex]) -> BTreeSet<(Side, Side)> {
         let mut pairs = BTreeSet::new();
-        for (one, other) in
-            left.iter().flat_map(|one| right.iter().map(move |other| (*one, *other)))
-        {
-            pairs.insert((Side::Member(one), Side::Member(other)));
-            pairs.insert((Side::Member(other), Side::Member(one)));
+        for (a, b) in left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b))) {
+            pairs.insert((Side::Member(a), Side::Member(b)));
+            pairs.insert((Side::Member(b), Side::Member(a)));
         }
         pairs
     }
@@ -137,10 +135,10 @@ fn octet(member: MemberIndex) -> u8 {
 }
 
 /// Renders an nft script that replaces the whole table in one transaction.
-fn rules(weather: &Weather) -> String {
+fn rules(faults: &NetFaults) -> String {
     let mut chains = [String::new(), String::new(), String::new()];
     let mut add = |from: Side, to: Side, verdict: &str| {
-        let (chain, ends) = match (from, to) {
+        let (chain, filter) = match (from, to) {
             (Side::Member(from), Side::Member(to)) => {
                 (0, format!("ip saddr {} ip daddr {}", address(from), address(to)))
             }
@@ -149,15 +147,15 @@ fn rules(weather: &Weather) -> String {
             // There is no traffic between clients.
             (Side::Clients, Side::Clients) => return,
         };
-        let _ = writeln!(chains[chain], "    {ends} {verdict}");
+        let _ = writeln!(chains[chain], "    {filter} {verdict}");
     };
-    for (from, to) in &weather.cut {
+    for (from, to) in &faults.cut {
         add(*from, *to, "counter drop");
     }
-    for (from, to) in &weather.reset {
+    for (from, to) in &faults.reset {
         add(*from, *to, "meta l4proto tcp counter reject with tcp reset");
     }
-    for (from, to, percent) in &weather.lossy {
+    for (from, to, percent) in &faults.lossy {
         add(*from, *to, &format!("numgen random mod 100 < {percent} counter drop"));
     }
     let mut text = "table ip jepsen\ndelete table ip jepsen\ntable ip jepsen {\n".to_owned();
@@ -175,11 +173,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_stand_in_the_chain_that_their_packets_pass() {
-        let mut weather = Weather { cut: Network::between(&[0], &[1]), ..Default::default() };
-        weather.cut.insert((Side::Clients, Side::Member(2)));
-        weather.lossy.push((Side::Member(2), Side::Clients, 30));
-        let text = rules(&weather);
+    fn rules_are_in_correct_chain() {
+        let mut faults = NetFaults { cut: Network::between(&[0], &[1]), ..Default::default() };
+        faults.cut.insert((Side::Clients, Side::Member(2)));
+        faults.lossy.push((Side::Member(2), Side::Clients, 30));
+        let text = rules(&faults);
         let chain = |name: &str| {
             let rest = text.split(&format!("chain {name}")).nth(1).unwrap();
             rest.split("  }").next().unwrap().to_owned()

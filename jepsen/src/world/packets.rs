@@ -22,63 +22,63 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::network::QUEUE;
 
 /// Queue length. Exceeds the number of packets in flight in any run.
-const WAITING_MAX: u32 = 65_536;
+const QUEUE_LEN: u32 = 65_536;
 
 /// Delay resolution.
 const TICK: Duration = Duration::from_micros(200);
 
 /// Shaping applied to each packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Treatment {
+pub struct Shaping {
     pub delay: Duration,
     /// Maximum random extra delay, which reorders packets.
     pub jitter: Duration,
     /// Percentage of packets duplicated.
-    pub twice_percent: u32,
+    pub dup_percent: u32,
 }
 
 /// Handle to the packet shaping thread. Stopped on drop.
 #[derive(Debug)]
-pub struct Packets {
-    treatment: Arc<Mutex<Treatment>>,
+pub struct Shaper {
+    shaping: Arc<Mutex<Shaping>>,
     handled: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Packets {
+impl Shaper {
     /// # Errors
     /// Fails if NFQUEUE is unavailable or bound by another process.
-    pub fn start(seed: u64) -> Result<Packets> {
+    pub fn start(seed: u64) -> Result<Shaper> {
         let mut queue = Queue::open().context("NFQUEUE")?;
         queue.bind(QUEUE).context("NFQUEUE")?;
-        queue.set_queue_max_len(QUEUE, WAITING_MAX).context("NFQUEUE")?;
+        queue.set_queue_max_len(QUEUE, QUEUE_LEN).context("NFQUEUE")?;
         queue.set_nonblocking(true);
         // Duplicates are sent through a raw socket, which accepts whole packets.
         let raw = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(IPPROTO_RAW)))?;
-        let (treatment, handled) = (Arc::new(Mutex::default()), Arc::new(AtomicU64::new(0)));
+        let (shaping, handled) = (Arc::new(Mutex::default()), Arc::new(AtomicU64::new(0)));
         let stop = Arc::new(AtomicBool::new(false));
-        let mut post = Post {
+        let mut worker = Worker {
             queue,
             raw,
-            random: StdRng::seed_from_u64(seed),
-            waiting: BinaryHeap::new(),
-            treatment: treatment.clone(),
+            rng: StdRng::seed_from_u64(seed),
+            delayed: BinaryHeap::new(),
+            shaping: shaping.clone(),
             handled: handled.clone(),
         };
         let stopped = stop.clone();
         let thread = thread::Builder::new().name("packets".to_owned()).spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                post.take();
-                post.pass_on();
+                worker.receive();
+                worker.release_due();
                 thread::sleep(TICK);
             }
         })?;
-        Ok(Packets { treatment, handled, stop, thread: Some(thread) })
+        Ok(Shaper { shaping, handled, stop, thread: Some(thread) })
     }
 
-    pub fn treat(&self, treatment: Treatment) {
-        *self.treatment.lock().unwrap_or_else(PoisonError::into_inner) = treatment;
+    pub fn configure(&self, shaping: Shaping) {
+        *self.shaping.lock().unwrap_or_else(PoisonError::into_inner) = shaping;
     }
 
     /// Returns the number of packets processed.
@@ -87,7 +87,7 @@ impl Packets {
     }
 }
 
-impl Drop for Packets {
+impl Drop for Shaper {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -99,21 +99,21 @@ impl Drop for Packets {
 /// Raw IP protocol: the caller supplies the IP header.
 const IPPROTO_RAW: i32 = 255;
 
-struct Post {
+struct Worker {
     queue: Queue,
     raw: Socket,
-    random: StdRng,
-    waiting: BinaryHeap<Reverse<Waiting>>,
-    treatment: Arc<Mutex<Treatment>>,
+    rng: StdRng,
+    delayed: BinaryHeap<Reverse<DelayedPacket>>,
+    shaping: Arc<Mutex<Shaping>>,
     handled: Arc<AtomicU64>,
 }
 
-impl Post {
-    fn take(&mut self) {
-        let treatment = *self.treatment.lock().unwrap_or_else(PoisonError::into_inner);
+impl Worker {
+    fn receive(&mut self) {
+        let shaping = *self.shaping.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             match self.queue.recv() {
-                Ok(message) => self.keep(message, treatment),
+                Ok(message) => self.enqueue(message, shaping),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 // The queue overflowed and the kernel dropped packets. Treat it as ordinary loss.
                 Err(_) => return,
@@ -121,20 +121,20 @@ impl Post {
         }
     }
 
-    fn keep(&mut self, message: Message, treatment: Treatment) {
-        let number = self.handled.fetch_add(1, Ordering::Relaxed);
-        if self.random.random_range(0..100) < treatment.twice_percent {
+    fn enqueue(&mut self, message: Message, shaping: Shaping) {
+        let seq = self.handled.fetch_add(1, Ordering::Relaxed);
+        if self.rng.random_range(0..100) < shaping.dup_percent {
             self.send_copy(&message);
         }
-        let jitter = treatment.jitter.mul_f64(self.random.random_range(0.0..1.0));
-        let due = Instant::now() + treatment.delay + jitter;
-        self.waiting.push(Reverse(Waiting { due, number, message }));
+        let jitter = shaping.jitter.mul_f64(self.rng.random_range(0.0..1.0));
+        let due = Instant::now() + shaping.delay + jitter;
+        self.delayed.push(Reverse(DelayedPacket { due, seq, message }));
     }
 
-    fn pass_on(&mut self) {
+    fn release_due(&mut self) {
         let now = Instant::now();
-        while self.waiting.peek().is_some_and(|Reverse(next)| next.due <= now) {
-            let Some(Reverse(mut next)) = self.waiting.pop() else { return };
+        while self.delayed.peek().is_some_and(|Reverse(next)| next.due <= now) {
+            let Some(Reverse(mut next)) = self.delayed.pop() else { return };
             next.message.set_verdict(Verdict::Accept);
             // An error means that the packet was already dropped.
             let _ = self.queue.verdict(next.message);
@@ -151,28 +151,28 @@ impl Post {
     }
 }
 
-struct Waiting {
+struct DelayedPacket {
     due: Instant,
-    number: u64,
+    seq: u64,
     message: Message,
 }
 
-impl PartialEq for Waiting {
-    fn eq(&self, other: &Waiting) -> bool {
-        (self.due, self.number) == (other.due, other.number)
+impl PartialEq for DelayedPacket {
+    fn eq(&self, other: &DelayedPacket) -> bool {
+        (self.due, self.seq) == (other.due, other.seq)
     }
 }
 
-impl Eq for Waiting {}
+impl Eq for DelayedPacket {}
 
-impl PartialOrd for Waiting {
-    fn partial_cmp(&self, other: &Waiting) -> Option<std::cmp::Ordering> {
+impl PartialOrd for DelayedPacket {
+    fn partial_cmp(&self, other: &DelayedPacket) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Waiting {
-    fn cmp(&self, other: &Waiting) -> std::cmp::Ordering {
-        (self.due, self.number).cmp(&(other.due, other.number))
+impl Ord for DelayedPacket {
+    fn cmp(&self, other: &DelayedPacket) -> std::cmp::Ordering {
+        (self.due, self.seq).cmp(&(other.due, other.seq))
     }
 }

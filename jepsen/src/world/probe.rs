@@ -4,12 +4,12 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::{World, packets::Packets};
+use super::{World, packets::Shaper};
 use testkit::tool::run;
 
 /// A fault injection capability and, if it is missing, the reason.
 #[derive(Debug)]
-pub struct Ability {
+pub struct Capability {
     pub name: &'static str,
     pub missing: Option<String>,
 }
@@ -18,35 +18,35 @@ pub struct Ability {
 ///
 /// # Errors
 /// Fails if hosts cannot be created, in which case no test can run.
-pub fn probe(directory: &Path, clock_shim: Option<&Path>) -> Result<Vec<Ability>> {
-    let world = World::make(directory, 2)?;
+pub fn probe(directory: &Path, clock_shim: Option<&Path>) -> Result<Vec<Capability>> {
+    let world = World::create(directory, 2)?;
     let disk = &world.disks[0];
-    let ability = |name, tried: Result<()>| Ability {
+    let cap = |name, result: Result<()>| Capability {
         name,
-        missing: tried.err().map(|error| format!("{error:#}")),
+        missing: result.err().map(|error| format!("{error:#}")),
     };
-    let mut found = vec![
-        ability("network namespaces: partitions, loss, resets", Ok(())),
-        ability("bandwidth", {
+    let mut caps = vec![
+        cap("network namespaces: partitions, loss, resets", Ok(())),
+        cap("bandwidth", {
             world.network.limit(0, Some(1000)).and_then(|()| {
                 run("tc", &["-n", "m0", "qdisc", "show"]).map(drop)?;
                 world.network.limit(0, None)
             })
         }),
-        ability("delay, reordering and duplication", Packets::start(1).map(drop)),
-        ability("power loss", disk.cut_power().and_then(|()| disk.restore_power())),
-        ability("full disks", disk.fill(1 << 20).and_then(|()| disk.empty())),
-        ability("slow disks", disk.throttle(20).and_then(|()| disk.throttle(0))),
-        ability("monotonic clock offsets", {
+        cap("delay, reordering and duplication", Shaper::start(1).map(drop)),
+        cap("power loss", disk.cut_power().and_then(|()| disk.restore_power())),
+        cap("full disks", disk.fill(1 << 20).and_then(|()| disk.unfill())),
+        cap("slow disks", disk.throttle(20).and_then(|()| disk.throttle(0))),
+        cap("monotonic clock offsets", {
             run("unshare", &["-T", "--monotonic", "1000", "true"]).map(drop)
         }),
     ];
-    found.push(Ability {
+    caps.push(Capability {
         name: "wall clock jumps",
         missing: match clock_shim {
             Some(_) => None,
             None => Some("the clock shim is not built".to_owned()),
         },
     });
-    Ok(found)
+    Ok(caps)
 }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt};
 
 use super::{
-    BUCKET_BYTES, ELEMENT_BYTES, Error, IS_BUCKET, Kind, META_BYTES, Meta, PAGE_HEADER_BYTES,
+    BUCKET_BYTES, ELEMENT_BYTES, Error, IS_BUCKET, META_BYTES, Meta, PAGE_HEADER_BYTES, PageType,
     u16_at, u32_at, u64_at,
 };
 
@@ -39,8 +39,8 @@ pub struct Rows<'a> {
 }
 
 struct Page {
-    number: u64,
-    kind: Kind,
+    id: u64,
+    kind: PageType,
     count: usize,
     /// Page contents, including the header.
     bytes: Vec<u8>,
@@ -53,25 +53,25 @@ impl Database {
         let first = read_meta(&file, 0)?;
         let (first, page_bytes) = match first {
             Ok(meta) => (Ok(meta), meta.page_bytes),
-            Err(what) => {
+            Err(reason) => {
                 // The first meta is invalid, so find the page size by probing for the second.
                 let mut size = PAGE_BYTES_MIN;
-                let is_there = |size: u32| matches!(read_meta(&file, size.into()), Ok(Ok(_)));
-                while size < PAGE_BYTES_MAX && !is_there(size) {
+                let has_meta = |size: u32| matches!(read_meta(&file, size.into()), Ok(Ok(_)));
+                while size < PAGE_BYTES_MAX && !has_meta(size) {
                     size *= 2;
                 }
-                (Err(what), size)
+                (Err(reason), size)
             }
         };
         let second = read_meta(&file, page_bytes.into())?;
         let meta = match (first, second) {
-            (Ok(first), Ok(second)) if second.transaction > first.transaction => second,
+            (Ok(first), Ok(second)) if second.txid > first.txid => second,
             (Ok(meta), _) | (Err(_), Ok(meta)) => meta,
-            (Err(what), Err(_)) => return Err(Error::NotBbolt(what)),
+            (Err(reason), Err(_)) => return Err(Error::NotBbolt(reason)),
         };
-        let is_size = meta.page_bytes.is_power_of_two()
+        let is_valid_size = meta.page_bytes.is_power_of_two()
             && (PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&meta.page_bytes);
-        if !is_size {
+        if !is_valid_size {
             return Err(Error::NotBbolt("invalid database"));
         }
         let database = Database { file, meta };
@@ -94,7 +94,7 @@ impl Database {
     pub fn buckets(&self) -> Result<Vec<Vec<u8>>, Error> {
         let mut names = Vec::new();
         let mut rows = self.rows(self.meta.root)?;
-        while rows.step()? {
+        while rows.advance()? {
             if rows.is_bucket {
                 names.push(rows.key.clone());
             }
@@ -105,28 +105,28 @@ impl Database {
     /// Returns a cursor over a bucket, or `None` if the bucket does not exist.
     pub fn bucket(&self, name: &[u8]) -> Result<Option<Rows<'_>>, Error> {
         let mut rows = self.rows(self.meta.root)?;
-        while rows.step()? {
+        while rows.advance()? {
             if rows.is_bucket && rows.key == name {
-                return self.rows_of(&rows.value).map(Some);
+                return self.open_bucket(&rows.value).map(Some);
             }
         }
         Ok(None)
     }
 
     /// Loads a small bucket into memory. Returns an empty map if the bucket does not exist.
-    pub fn small_bucket(&self, name: &str) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
-        let mut found = BTreeMap::new();
+    pub fn load_bucket(&self, name: &str) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
+        let mut map = BTreeMap::new();
         if let Some(mut rows) = self.bucket(name.as_bytes())? {
             while let Some((key, value)) = rows.next_row()? {
-                found.insert(key.to_vec(), value.to_vec());
+                map.insert(key.to_vec(), value.to_vec());
             }
         }
-        Ok(found)
+        Ok(map)
     }
 
     /// Returns a cursor for an encoded bucket header.
-    fn rows_of(&self, bucket: &[u8]) -> Result<Rows<'_>, Error> {
-        let corrupt = Error::Corrupt { page: self.meta.root, what: "bucket has no root" };
+    fn open_bucket(&self, bucket: &[u8]) -> Result<Rows<'_>, Error> {
+        let corrupt = Error::Corrupt { page: self.meta.root, reason: "bucket has no root" };
         match u64_at(bucket, 0) {
             Some(0) => {
                 let bytes = bucket.get(BUCKET_BYTES..).ok_or(corrupt)?.to_vec();
@@ -157,33 +157,33 @@ impl Database {
     }
 
     /// Reads a page with its overflow pages. Also returns the number of pages read.
-    fn page(&self, number: u64) -> Result<(Page, u64), Error> {
-        let corrupt = |what| Error::Corrupt { page: number, what };
-        if number >= self.meta.pages {
+    fn page(&self, id: u64) -> Result<(Page, u64), Error> {
+        let corrupt = |reason| Error::Corrupt { page: id, reason };
+        if id >= self.meta.pages {
             return Err(corrupt("page id out of bounds"));
         }
         let page_bytes = u64::from(self.meta.page_bytes);
-        let place = number * page_bytes;
+        let offset = id * page_bytes;
         let mut header = [0; PAGE_HEADER_BYTES];
-        self.file.read_exact_at(&mut header, place)?;
-        if u64_at(&header, 0) != Some(number) {
+        self.file.read_exact_at(&mut header, offset)?;
+        if u64_at(&header, 0) != Some(id) {
             return Err(corrupt("page id mismatch"));
         }
         let pages = 1 + u64::from(u32_at(&header, 12).unwrap_or(0));
-        if pages > self.meta.pages - number {
+        if pages > self.meta.pages - id {
             return Err(corrupt("overflow extends past end of file"));
         }
         let length = usize::try_from(pages * page_bytes).map_err(|_| corrupt("page too large"))?;
         let mut bytes = vec![0; length];
-        self.file.read_exact_at(&mut bytes, place)?;
-        Ok((Page::parse(number, bytes)?, pages))
+        self.file.read_exact_at(&mut bytes, offset)?;
+        Ok((Page::parse(id, bytes)?, pages))
     }
 }
 
 /// Reads the meta page at `offset`. The inner error is the reason it is invalid.
-fn read_meta(file: &File, page: u64) -> Result<Result<Meta, &'static str>, Error> {
+fn read_meta(file: &File, offset: u64) -> Result<Result<Meta, &'static str>, Error> {
     let mut bytes = [0; META_BYTES + 8];
-    match file.read_exact_at(&mut bytes, page + PAGE_HEADER_BYTES as u64) {
+    match file.read_exact_at(&mut bytes, offset + PAGE_HEADER_BYTES as u64) {
         Ok(()) => Ok(Meta::decode(&bytes)),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(Err("invalid database")),
         Err(error) => Err(error.into()),
@@ -193,7 +193,7 @@ fn read_meta(file: &File, page: u64) -> Result<Result<Meta, &'static str>, Error
 impl Rows<'_> {
     /// Returns the next row, or `None` at the end. Skips nested buckets.
     pub fn next_row(&mut self) -> Result<Option<Row<'_>>, Error> {
-        while self.step()? {
+        while self.advance()? {
             if !self.is_bucket {
                 return Ok(Some((&self.key, &self.value)));
             }
@@ -202,17 +202,17 @@ impl Rows<'_> {
     }
 
     /// Advances to the next leaf element. Returns `false` at the end.
-    fn step(&mut self) -> Result<bool, Error> {
+    fn advance(&mut self) -> Result<bool, Error> {
         while let Some((page, next)) = self.path.last_mut() {
             if *next == page.count {
                 self.path.pop();
                 continue;
             }
-            let at = *next;
+            let index = *next;
             *next += 1;
             match page.kind {
-                Kind::Leaf => {
-                    let (flags, key, value) = page.row(at)?;
+                PageType::Leaf => {
+                    let (flags, key, value) = page.row(index)?;
                     let is_first = self.key.is_empty();
                     if key.is_empty() || (!is_first && key <= self.key.as_slice()) {
                         return Err(page.corrupt("keys out of order"));
@@ -224,11 +224,11 @@ impl Rows<'_> {
                     self.value.extend_from_slice(value);
                     return Ok(true);
                 }
-                Kind::Branch => {
-                    let child = page.child(at)?;
+                PageType::Branch => {
+                    let child = page.child(index)?;
                     self.descend(child)?;
                 }
-                Kind::Meta | Kind::Freelist => {
+                PageType::Meta | PageType::Freelist => {
                     return Err(page.corrupt("not a branch or leaf page"));
                 }
             }
@@ -249,22 +249,22 @@ impl Rows<'_> {
 }
 
 impl Page {
-    fn parse(number: u64, bytes: Vec<u8>) -> Result<Page, Error> {
-        let corrupt = |what| Error::Corrupt { page: number, what };
+    fn parse(id: u64, bytes: Vec<u8>) -> Result<Page, Error> {
+        let corrupt = |reason| Error::Corrupt { page: id, reason };
         let (Some(flags), Some(count)) = (u16_at(&bytes, 8), u16_at(&bytes, 10)) else {
             return Err(corrupt("truncated page"));
         };
-        let kinds = [Kind::Branch, Kind::Leaf, Kind::Meta, Kind::Freelist];
+        let kinds = [PageType::Branch, PageType::Leaf, PageType::Meta, PageType::Freelist];
         let kind = kinds.into_iter().find(|kind| *kind as u16 == flags);
         let kind = kind.ok_or_else(|| corrupt("unknown page type"))?;
-        Ok(Page { number, kind, count: count.into(), bytes })
+        Ok(Page { id, kind, count: count.into(), bytes })
     }
 
     /// Returns the flags, key and value of a leaf element.
-    fn row(&self, at: usize) -> Result<(u32, &[u8], &[u8]), Error> {
-        let start = PAGE_HEADER_BYTES + at * ELEMENT_BYTES;
-        let word = |number: usize| {
-            u32_at(&self.bytes, start + number * 4).ok_or_else(|| self.corrupt("truncated page"))
+    fn row(&self, index: usize) -> Result<(u32, &[u8], &[u8]), Error> {
+        let start = PAGE_HEADER_BYTES + index * ELEMENT_BYTES;
+        let word = |n: usize| {
+            u32_at(&self.bytes, start + n * 4).ok_or_else(|| self.corrupt("truncated page"))
         };
         let (flags, offset) = (word(0)?, word(1)? as usize);
         let (key_bytes, value_bytes) = (word(2)? as usize, word(3)? as usize);
@@ -276,12 +276,12 @@ impl Page {
     }
 
     /// Returns the child page id of a branch element.
-    fn child(&self, at: usize) -> Result<u64, Error> {
-        let start = PAGE_HEADER_BYTES + at * ELEMENT_BYTES;
+    fn child(&self, index: usize) -> Result<u64, Error> {
+        let start = PAGE_HEADER_BYTES + index * ELEMENT_BYTES;
         u64_at(&self.bytes, start + 8).ok_or_else(|| self.corrupt("truncated page"))
     }
 
-    fn corrupt(&self, what: &'static str) -> Error {
-        Error::Corrupt { page: self.number, what }
+    fn corrupt(&self, reason: &'static str) -> Error {
+        Error::Corrupt { page: self.id, reason }
     }
 }

@@ -12,7 +12,7 @@ use super::*;
 
 type Content = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-fn written(content: &Content) -> Vec<u8> {
+fn encode(content: &Content) -> Vec<u8> {
     let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
     for (name, rows) in content {
         let mut bucket = writer.bucket(name);
@@ -37,13 +37,13 @@ fn read(bytes: &[u8]) -> Result<Content, Error> {
     let mut content = Content::new();
     for name in database.buckets()? {
         let name = String::from_utf8_lossy(&name).into_owned();
-        let rows = database.small_bucket(&name)?;
+        let rows = database.load_bucket(&name)?;
         content.insert(name, rows);
     }
     Ok(content)
 }
 
-fn numbered(rows: u32, value: &[u8]) -> BTreeMap<Vec<u8>, Vec<u8>> {
+fn numbered_rows(rows: u32, value: &[u8]) -> BTreeMap<Vec<u8>, Vec<u8>> {
     (0..rows).map(|number| (number.to_be_bytes().to_vec(), value.to_vec())).collect()
 }
 
@@ -51,23 +51,23 @@ fn numbered(rows: u32, value: &[u8]) -> BTreeMap<Vec<u8>, Vec<u8>> {
 fn content() -> Content {
     Content::from([
         ("empty".into(), BTreeMap::new()),
-        ("large".into(), numbered(3, &[7; 100_000])),
-        ("long keys".into(), (0..9).map(|it| (vec![it; 5000], vec![])).collect()),
-        ("one".into(), numbered(1, b"value")),
-        ("tall".into(), numbered(30_000, &[1; 40])),
+        ("large".into(), numbered_rows(3, &[7; 100_000])),
+        ("long keys".into(), (0..9).map(|i| (vec![i; 5000], vec![])).collect()),
+        ("one".into(), numbered_rows(1, b"value")),
+        ("tall".into(), numbered_rows(30_000, &[1; 40])),
     ])
 }
 
 #[test]
-fn what_was_written_is_read_again() {
+fn round_trip() {
     let content = content();
-    assert_eq!(read(&written(&content)).unwrap(), content);
-    assert_eq!(read(&written(&Content::new())).unwrap(), Content::new());
+    assert_eq!(read(&encode(&content)).unwrap(), content);
+    assert_eq!(read(&encode(&Content::new())).unwrap(), Content::new());
 }
 
 #[test]
-fn a_checksum_behind_the_file_does_no_harm() {
-    let mut bytes = written(&content());
+fn ignores_trailing_checksum() {
+    let mut bytes = encode(&content());
     let size = bytes.len() as u64;
     bytes.extend([9; 32]);
     assert_eq!(Database::open(file(&bytes)).unwrap().size(), size);
@@ -75,8 +75,8 @@ fn a_checksum_behind_the_file_does_no_harm() {
 }
 
 #[test]
-fn one_damaged_meta_is_survived() {
-    let bytes = written(&content());
+fn tolerates_one_corrupt_meta() {
+    let bytes = encode(&content());
     for meta in 0..2 {
         let mut bytes = bytes.clone();
         bytes[meta * PAGE_BYTES + PAGE_HEADER_BYTES + 20] ^= 1;
@@ -85,23 +85,23 @@ fn one_damaged_meta_is_survived() {
 }
 
 #[test]
-fn what_is_no_file_of_bbolt_is_refused_in_its_words() {
-    let refused = |bytes: &[u8]| read(bytes).unwrap_err().to_string();
-    assert_eq!(refused(b""), "invalid database");
-    assert_eq!(refused(&[7; 10_000]), "invalid database");
-    let bytes = written(&content());
-    assert_eq!(refused(&bytes[..bytes.len() - PAGE_BYTES]), "file is truncated");
-    let damage = |at: usize| {
+fn rejects_invalid_file_with_bbolt_errors() {
+    let error = |bytes: &[u8]| read(bytes).unwrap_err().to_string();
+    assert_eq!(error(b""), "invalid database");
+    assert_eq!(error(&[7; 10_000]), "invalid database");
+    let bytes = encode(&content());
+    assert_eq!(error(&bytes[..bytes.len() - PAGE_BYTES]), "file is truncated");
+    let corrupt = |pos: usize| {
         let mut bytes = bytes.clone();
-        bytes[PAGE_HEADER_BYTES + at] ^= 1;
-        bytes[PAGE_BYTES + PAGE_HEADER_BYTES + at] ^= 1;
-        refused(&bytes)
+        bytes[PAGE_HEADER_BYTES + pos] ^= 1;
+        bytes[PAGE_BYTES + PAGE_HEADER_BYTES + pos] ^= 1;
+        error(&bytes)
     };
-    assert_eq!([damage(4), damage(60)], ["version mismatch", "checksum error"]);
+    assert_eq!([corrupt(4), corrupt(60)], ["version mismatch", "checksum error"]);
 }
 
 #[test]
-fn keys_out_of_order_are_not_written() {
+fn rejects_unsorted_keys() {
     let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
     let mut bucket = writer.bucket("b");
     bucket.put(b"b", b"").unwrap();
@@ -112,20 +112,20 @@ fn keys_out_of_order_are_not_written() {
 
 /// Makes each branch page its own child.
 #[test]
-fn pages_that_go_round_in_circles_end() {
-    let content = Content::from([("tall".into(), numbered(30_000, &[1; 40]))]);
-    let bytes = written(&content);
+fn detects_page_cycles() {
+    let content = Content::from([("tall".into(), numbered_rows(30_000, &[1; 40]))]);
+    let bytes = encode(&content);
     let pages = bytes.chunks(PAGE_BYTES).enumerate();
     let branches: Vec<usize> = pages
-        .filter(|(_, page)| u16_at(page, 8) == Some(Kind::Branch as u16))
+        .filter(|(_, page)| u16_at(page, 8) == Some(PageType::Branch as u16))
         .map(|(number, _)| number)
         .collect();
     assert!(branches.len() > 2);
     for number in branches {
         let mut bytes = bytes.clone();
         for element in 0..3 {
-            let at = number * PAGE_BYTES + PAGE_HEADER_BYTES + element * ELEMENT_BYTES + 8;
-            bytes[at..at + 8].copy_from_slice(&(number as u64).to_le_bytes());
+            let pos = number * PAGE_BYTES + PAGE_HEADER_BYTES + element * ELEMENT_BYTES + 8;
+            bytes[pos..pos + 8].copy_from_slice(&(number as u64).to_le_bytes());
         }
         read(&bytes).unwrap_err();
     }
@@ -134,24 +134,24 @@ fn pages_that_go_round_in_circles_end() {
 proptest! {
     /// Corrupt bytes may yield an error or different rows, but never a panic or an endless scan.
     #[test]
-    fn damage_is_noticed_or_harmless(
+    fn corruption_never_panics(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         let content = Content::from([
             ("empty".into(), BTreeMap::new()),
-            ("large".into(), numbered(2, &[7; 9000])),
-            ("tall".into(), numbered(400, &[1; 60])),
+            ("large".into(), numbered_rows(2, &[7; 9000])),
+            ("tall".into(), numbered_rows(400, &[1; 60])),
         ]);
-        let mut bytes = written(&content);
-        for (at, byte) in changes {
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
+        let mut bytes = encode(&content);
+        for (pos, byte) in changes {
+            let pos = pos.index(bytes.len());
+            bytes[pos] = byte;
         }
         let _ = read(&bytes);
     }
 
     #[test]
-    fn any_rows_come_back(
+    fn round_trip_arbitrary_rows(
         rows in prop::collection::btree_map(
             prop::collection::vec(any::<u8>(), 1..40),
             prop::collection::vec(any::<u8>(), 0..300),
@@ -159,11 +159,11 @@ proptest! {
         ),
     ) {
         let content = Content::from([("b".into(), rows)]);
-        prop_assert_eq!(read(&written(&content)).unwrap(), content);
+        prop_assert_eq!(read(&encode(&content)).unwrap(), content);
     }
 
     #[test]
-    fn garbage_is_refused(bytes in prop::collection::vec(any::<u8>(), 0..9000)) {
+    fn rejects_garbage(bytes in prop::collection::vec(any::<u8>(), 0..9000)) {
         prop_assert!(read(&bytes).is_err());
     }
 }

@@ -7,7 +7,9 @@
 
 use std::io::{self, Seek, SeekFrom, Write};
 
-use super::{BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, Kind, Meta, PAGE_BYTES, PAGE_HEADER_BYTES};
+use super::{
+    BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, Meta, PAGE_BYTES, PAGE_HEADER_BYTES, PageType,
+};
 
 /// Pages 0 and 1 are the meta pages.
 const FREELIST: u64 = 2;
@@ -25,7 +27,7 @@ pub struct Bucket<'a, W> {
     writer: &'a mut Writer<W>,
     name: String,
     tree: Tree,
-    latest: Option<Vec<u8>>,
+    last_key: Option<Vec<u8>>,
 }
 
 impl<W: Write + Seek> Writer<W> {
@@ -33,14 +35,14 @@ impl<W: Write + Seek> Writer<W> {
     pub fn new(mut out: W) -> io::Result<Writer<W>> {
         out.write_all(&[0; 2 * PAGE_BYTES])?;
         let mut writer = Writer { out, next_page: FREELIST, root: Tree::default() };
-        writer.page(&Page { kind: Kind::Freelist, elements: Vec::new(), data: Vec::new() })?;
+        writer.page(&Page { kind: PageType::Freelist, elements: Vec::new(), data: Vec::new() })?;
         debug_assert_eq!(writer.next_page, FIRST_FREE);
         Ok(writer)
     }
 
     /// Starts a bucket. Buckets must be added in name order.
     pub fn bucket(&mut self, name: &str) -> Bucket<'_, W> {
-        Bucket { writer: self, name: name.to_owned(), tree: Tree::default(), latest: None }
+        Bucket { writer: self, name: name.to_owned(), tree: Tree::default(), last_key: None }
     }
 
     /// Completes the file, and returns it with its size in bytes.
@@ -48,10 +50,10 @@ impl<W: Write + Seek> Writer<W> {
         let root = std::mem::take(&mut self.root).finish(&mut self)?;
         let pages = self.next_page;
         self.out.seek(SeekFrom::Start(0))?;
-        for transaction in [2, 1] {
+        for txid in [2, 1] {
             let page_bytes = u32::try_from(PAGE_BYTES).expect("page size fits in u32");
-            let meta = Meta { page_bytes, root, freelist: FREELIST, pages, transaction };
-            let mut page = header(transaction % 2, Kind::Meta, 0, 0);
+            let meta = Meta { page_bytes, root, freelist: FREELIST, pages, txid };
+            let mut page = header(txid % 2, PageType::Meta, 0, 0);
             page.extend(meta.encode());
             page.resize(PAGE_BYTES, 0);
             self.out.write_all(&page)?;
@@ -62,37 +64,37 @@ impl<W: Write + Seek> Writer<W> {
 
     /// Appends a page and returns its id.
     fn page(&mut self, page: &Page) -> io::Result<u64> {
-        let number = self.next_page;
+        let id = self.next_page;
         let pages = page.bytes().div_ceil(PAGE_BYTES);
-        let count = u16::try_from(page.elements.len()).map_err(|_| too_much("a page"))?;
-        let overflow = u32::try_from(pages - 1).map_err(|_| too_much("a page"))?;
-        let mut bytes = header(number, page.kind, count, overflow);
+        let count = u16::try_from(page.elements.len()).map_err(|_| too_large("a page"))?;
+        let overflow = u32::try_from(pages - 1).map_err(|_| too_large("a page"))?;
+        let mut bytes = header(id, page.kind, count, overflow);
         // Key offsets are relative to the element.
-        let mut place = page.elements.len() * ELEMENT_BYTES;
+        let mut pos = page.elements.len() * ELEMENT_BYTES;
         for element in &page.elements {
-            let offset = u32::try_from(place).map_err(|_| too_much("a page"))?;
+            let offset = u32::try_from(pos).map_err(|_| too_large("a page"))?;
             element.encode(offset, &mut bytes);
-            place = place - ELEMENT_BYTES + element.data_bytes();
+            pos = pos - ELEMENT_BYTES + element.data_bytes();
         }
         self.out.write_all(&bytes)?;
         self.out.write_all(&page.data)?;
         let written = bytes.len() + page.data.len();
         self.out.write_all(&vec![0; pages * PAGE_BYTES - written])?;
         self.next_page += pages as u64;
-        Ok(number)
+        Ok(id)
     }
 }
 
 impl<W: Write + Seek> Bucket<'_, W> {
     /// Appends a row. Fails with `InvalidInput` if the key is empty or out of order.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        if key.is_empty() || self.latest.as_deref().is_some_and(|latest| latest >= key) {
-            let what = format!("bucket {}: key is empty or out of order", self.name);
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
+        if key.is_empty() || self.last_key.as_deref().is_some_and(|last_key| last_key >= key) {
+            let message = format!("bucket {}: key is empty or out of order", self.name);
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
-        let latest = self.latest.get_or_insert_default();
-        latest.clear();
-        latest.extend_from_slice(key);
+        let last_key = self.last_key.get_or_insert_default();
+        last_key.clear();
+        last_key.extend_from_slice(key);
         self.tree.put(self.writer, 0, key, value)
     }
 
@@ -110,7 +112,7 @@ impl<W: Write + Seek> Bucket<'_, W> {
 /// The open page at each level of a bucket's tree, leaf level first.
 #[derive(Default)]
 struct Tree {
-    heights: Vec<Page>,
+    levels: Vec<Page>,
 }
 
 impl Tree {
@@ -121,8 +123,8 @@ impl Tree {
         key: &[u8],
         value: &[u8],
     ) -> io::Result<()> {
-        let (key_bytes, value_bytes) = (length(key)?, length(value)?);
-        let element = Element::Row { flags, key_bytes, value_bytes };
+        let (key_bytes, value_bytes) = (checked_len(key)?, checked_len(value)?);
+        let element = Element::Leaf { flags, key_bytes, value_bytes };
         self.push(writer, 0, element, key, value)
     }
 
@@ -130,19 +132,19 @@ impl Tree {
     fn push<W: Write + Seek>(
         &mut self,
         writer: &mut Writer<W>,
-        height: usize,
+        level: usize,
         element: Element,
         key: &[u8],
         value: &[u8],
     ) -> io::Result<()> {
-        if self.heights.len() == height {
-            let kind = if height == 0 { Kind::Leaf } else { Kind::Branch };
-            self.heights.push(Page { kind, elements: Vec::new(), data: Vec::new() });
+        if self.levels.len() == level {
+            let kind = if level == 0 { PageType::Leaf } else { PageType::Branch };
+            self.levels.push(Page { kind, elements: Vec::new(), data: Vec::new() });
         }
-        if self.heights[height].is_full(&element) {
-            self.write(writer, height)?;
+        if self.levels[level].is_full(&element) {
+            self.flush(writer, level)?;
         }
-        let page = &mut self.heights[height];
+        let page = &mut self.levels[level];
         page.elements.push(element);
         page.data.extend_from_slice(key);
         page.data.extend_from_slice(value);
@@ -150,30 +152,30 @@ impl Tree {
     }
 
     /// Writes the open page at `level` and adds it to its parent.
-    fn write<W: Write + Seek>(&mut self, writer: &mut Writer<W>, height: usize) -> io::Result<()> {
-        let page = &mut self.heights[height];
-        let number = writer.page(page)?;
+    fn flush<W: Write + Seek>(&mut self, writer: &mut Writer<W>, level: usize) -> io::Result<()> {
+        let page = &mut self.levels[level];
+        let id = writer.page(page)?;
         let first = page.first_key().to_vec();
         page.elements.clear();
         page.data.clear();
-        let element = Element::Page { key_bytes: length(&first)?, number };
-        self.push(writer, height + 1, element, &first, &[])
+        let element = Element::Branch { key_bytes: checked_len(&first)?, id };
+        self.push(writer, level + 1, element, &first, &[])
     }
 
     /// Flushes the remaining pages and returns the root page id.
     fn finish<W: Write + Seek>(mut self, writer: &mut Writer<W>) -> io::Result<u64> {
-        if self.heights.is_empty() {
-            let empty = Page { kind: Kind::Leaf, elements: Vec::new(), data: Vec::new() };
+        if self.levels.is_empty() {
+            let empty = Page { kind: PageType::Leaf, elements: Vec::new(), data: Vec::new() };
             return writer.page(&empty);
         }
-        let mut height = 0;
-        while height + 1 < self.heights.len() {
-            self.write(writer, height)?;
-            height += 1;
+        let mut level = 0;
+        while level + 1 < self.levels.len() {
+            self.flush(writer, level)?;
+            level += 1;
         }
-        let top = &self.heights[height];
+        let top = &self.levels[level];
         match top.elements.as_slice() {
-            [Element::Page { number, .. }] => Ok(*number),
+            [Element::Branch { id, .. }] => Ok(*id),
             _ => writer.page(top),
         }
     }
@@ -181,15 +183,15 @@ impl Tree {
 
 /// A page that is being filled.
 struct Page {
-    kind: Kind,
+    kind: PageType,
     elements: Vec<Element>,
     /// Keys and values of all elements.
     data: Vec<u8>,
 }
 
 enum Element {
-    Row { flags: u32, key_bytes: u32, value_bytes: u32 },
-    Page { key_bytes: u32, number: u64 },
+    Leaf { flags: u32, key_bytes: u32, value_bytes: u32 },
+    Branch { key_bytes: u32, id: u64 },
 }
 
 impl Page {
@@ -200,17 +202,17 @@ impl Page {
     /// Returns true if `element` must go to the next page. A branch holds at least 2 elements, so
     /// that each level is narrower than the one below.
     fn is_full(&self, element: &Element) -> bool {
-        let least = match self.kind {
-            Kind::Branch => 2,
-            Kind::Leaf | Kind::Meta | Kind::Freelist => 1,
+        let min_len = match self.kind {
+            PageType::Branch => 2,
+            PageType::Leaf | PageType::Meta | PageType::Freelist => 1,
         };
-        self.elements.len() >= least
+        self.elements.len() >= min_len
             && self.bytes() + ELEMENT_BYTES + element.data_bytes() > PAGE_BYTES
     }
 
     fn first_key(&self) -> &[u8] {
         let bytes = match self.elements.first() {
-            Some(Element::Row { key_bytes, .. } | Element::Page { key_bytes, .. }) => *key_bytes,
+            Some(Element::Leaf { key_bytes, .. } | Element::Branch { key_bytes, .. }) => *key_bytes,
             None => 0,
         };
         &self.data[..bytes as usize]
@@ -221,21 +223,21 @@ impl Element {
     /// Returns the size of the key and value.
     fn data_bytes(&self) -> usize {
         match self {
-            Element::Row { key_bytes, value_bytes, .. } => {
+            Element::Leaf { key_bytes, value_bytes, .. } => {
                 *key_bytes as usize + *value_bytes as usize
             }
-            Element::Page { key_bytes, .. } => *key_bytes as usize,
+            Element::Branch { key_bytes, .. } => *key_bytes as usize,
         }
     }
 
     /// Appends the element to `out`. `offset` is the distance from the element to its key.
     fn encode(&self, offset: u32, out: &mut Vec<u8>) {
         let words = match self {
-            Element::Row { flags, key_bytes, value_bytes } => {
+            Element::Leaf { flags, key_bytes, value_bytes } => {
                 [*flags, offset, *key_bytes, *value_bytes]
             }
-            Element::Page { key_bytes, number } => {
-                let [low, high] = [*number as u32, (*number >> 32) as u32];
+            Element::Branch { key_bytes, id } => {
+                let [low, high] = [*id as u32, (*id >> 32) as u32];
                 [offset, *key_bytes, low, high]
             }
         };
@@ -243,24 +245,24 @@ impl Element {
     }
 }
 
-fn header(number: u64, kind: Kind, count: u16, overflow: u32) -> Vec<u8> {
+fn header(id: u64, kind: PageType, count: u16, overflow: u32) -> Vec<u8> {
     let mut header = Vec::with_capacity(PAGE_BYTES);
-    header.extend(number.to_le_bytes());
+    header.extend(id.to_le_bytes());
     header.extend((kind as u16).to_le_bytes());
     header.extend(count.to_le_bytes());
     header.extend(overflow.to_le_bytes());
     header
 }
 
-fn length(part: &[u8]) -> io::Result<u32> {
+fn checked_len(part: &[u8]) -> io::Result<u32> {
     // bbolt's own limit.
     const BYTES_MAX: usize = i32::MAX as usize - 2;
     if part.len() > BYTES_MAX {
-        return Err(too_much("a key or value"));
+        return Err(too_large("a key or value"));
     }
     Ok(part.len() as u32)
 }
 
-fn too_much(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("{what} exceeds bbolt's size limit"))
+fn too_large(item: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, format!("{item} exceeds bbolt's size limit"))
 }

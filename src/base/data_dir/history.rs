@@ -24,15 +24,15 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if the counter cannot be read or written. Updates are in place and need no free space.
-    pub fn count_start(&self) -> io::Result<u64> {
+    pub fn record_start(&self) -> io::Result<u64> {
         let mut file = open(&self.path.join(STARTS_FILE))?;
         let mut text = String::new();
         file.read_to_string(&mut text)?;
-        let before: u64 = match text.trim() {
+        let prev: u64 = match text.trim() {
             "" => 0,
             text => text.parse().map_err(io::Error::other)?,
         };
-        let number = before.saturating_add(1);
+        let number = prev.saturating_add(1);
         file.write_all_at(format!("{number:020}\n").as_bytes(), 0)?;
         file.sync_all()?;
         File::open(&self.path)?.sync_all()?;
@@ -76,27 +76,27 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::data_dir::{Token, set_aside};
+    use crate::data_dir::{Token, quarantine};
 
-    fn opened(dir: &TempDir) -> DataDir {
+    fn open_dir(dir: &TempDir) -> DataDir {
         DataDir::open(dir.path(), Token { value: "t", is_set: false }).unwrap()
     }
 
     #[test]
-    fn starts_are_counted_and_an_unreadable_count_is_not_begun_again() {
+    fn counts_starts_and_rejects_corrupt_counter() {
         let dir = TempDir::new().unwrap();
-        assert_eq!([(); 3].map(|()| opened(&dir).count_start().unwrap()), [1, 2, 3]);
+        assert_eq!([(); 3].map(|()| open_dir(&dir).record_start().unwrap()), [1, 2, 3]);
         fs::write(dir.path().join(STARTS_FILE), "garbage").unwrap();
-        opened(&dir).count_start().unwrap_err();
+        open_dir(&dir).record_start().unwrap_err();
     }
 
     #[test]
-    fn the_mark_survives_a_restart_and_is_set_aside_with_the_data() {
+    fn divergence_marker_persists_until_quarantine() {
         let dir = TempDir::new().unwrap();
-        assert_eq!(opened(&dir).divergence(), None);
-        opened(&dir).mark_diverged("a reason").unwrap();
-        assert_eq!(opened(&dir).divergence().as_deref(), Some("a reason"));
-        set_aside(dir.path(), None).unwrap();
-        assert_eq!(opened(&dir).divergence(), None);
+        assert_eq!(open_dir(&dir).divergence(), None);
+        open_dir(&dir).mark_diverged("a reason").unwrap();
+        assert_eq!(open_dir(&dir).divergence().as_deref(), Some("a reason"));
+        quarantine(dir.path(), None).unwrap();
+        assert_eq!(open_dir(&dir).divergence(), None);
     }
 }

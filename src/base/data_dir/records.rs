@@ -6,26 +6,26 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use super::{Error, OF_WITNESS, Owner, WITH_KEYS, read, write};
+use super::{Error, MEMBER_FORMAT, Metadata, WITNESS_FORMAT, read, write};
 use crate::types::Format;
 
 /// Serializes all writes to the identity file, so that no update is lost. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Noted {
+pub struct IdentityFile {
     path: PathBuf,
-    notes: Arc<Mutex<Notes>>,
+    state: Arc<Mutex<State>>,
 }
 
 #[derive(Clone, Debug)]
-struct Notes {
+struct State {
     format: Format,
     advertised: Vec<String>,
 }
 
-impl Noted {
-    pub(super) fn new(path: PathBuf, owner: &Owner) -> Noted {
-        let (format, advertised) = (Format::from_wire(owner.format), owner.advertised.clone());
-        Noted { path, notes: Arc::new(Mutex::new(Notes { format, advertised })) }
+impl IdentityFile {
+    pub(super) fn new(path: PathBuf, meta: &Metadata) -> IdentityFile {
+        let (format, advertised) = (Format::from_wire(meta.format), meta.advertised.clone());
+        IdentityFile { path, state: Arc::new(Mutex::new(State { format, advertised })) }
     }
 
     pub fn format(&self) -> Format {
@@ -33,8 +33,8 @@ impl Noted {
     }
 
     /// Durably raises the required format. Older releases then refuse to open the directory.
-    pub fn note(&self, format: Format) -> Result<(), Error> {
-        self.change(|notes| notes.format = notes.format.max(format))
+    pub fn require_format(&self, format: Format) -> Result<(), Error> {
+        self.update(|state| state.format = state.format.max(format))
     }
 
     /// Returns true if `advertised` differs from the saved URLs. If none are saved, saves these and
@@ -47,47 +47,47 @@ impl Noted {
             return Ok(false);
         }
         if self.lock().advertised.is_empty() {
-            self.note_advertised(advertised)?;
+            self.save_advertised(advertised)?;
         }
         Ok(self.lock().advertised != advertised)
     }
 
     /// Persists the URLs from the flags, recording that the membership list supersedes them.
-    pub fn note_advertised(&self, advertised: &[String]) -> Result<(), Error> {
-        self.change(|notes| notes.advertised = advertised.to_vec())
+    pub fn save_advertised(&self, advertised: &[String]) -> Result<(), Error> {
+        self.update(|state| state.advertised = advertised.to_vec())
     }
 
     /// Replaces the identity file, preserving the current format and advertised URLs.
-    pub(super) fn replace(&self, owner: &Owner) -> Result<(), Error> {
-        let notes = self.lock();
-        self.write(owner, &notes)
+    pub(super) fn replace(&self, meta: &Metadata) -> Result<(), Error> {
+        let state = self.lock();
+        self.write(meta, &state)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Notes)) -> Result<(), Error> {
-        let mut notes = self.lock();
-        let mut new = notes.clone();
-        change(&mut new);
-        let differs = (new.format, &new.advertised) != (notes.format, &notes.advertised);
-        if differs && let Some(owner) = read(&self.path)? {
-            self.write(&owner, &new)?;
-            *notes = new;
+    fn update(&self, update: impl FnOnce(&mut State)) -> Result<(), Error> {
+        let mut state = self.lock();
+        let mut new = state.clone();
+        update(&mut new);
+        let changed = (new.format, &new.advertised) != (state.format, &state.advertised);
+        if changed && let Some(meta) = read(&self.path)? {
+            self.write(&meta, &new)?;
+            *state = new;
         }
         Ok(())
     }
 
-    fn write(&self, owner: &Owner, notes: &Notes) -> Result<(), Error> {
-        let format = match owner.witness {
-            _ if notes.format > Format::FIRST => notes.format.to_wire(),
-            true => OF_WITNESS,
-            false => WITH_KEYS,
+    fn write(&self, meta: &Metadata, state: &State) -> Result<(), Error> {
+        let format = match meta.witness {
+            _ if state.format > Format::FIRST => state.format.to_wire(),
+            true => WITNESS_FORMAT,
+            false => MEMBER_FORMAT,
         };
-        let advertised = notes.advertised.clone();
-        write(&self.path, &Owner { format, advertised, ..owner.clone() })
+        let advertised = state.advertised.clone();
+        write(&self.path, &Metadata { format, advertised, ..meta.clone() })
             .map_err(|error| Error::Io { path: self.path.clone(), error })
     }
 
     /// Ignores poisoning: the state is assigned last, so it is always consistent.
-    fn lock(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Error, IDENTITY_FILE, Ids, Owner, WITH_KEYS, write};
+use super::{Error, IDENTITY_FILE, Ids, MEMBER_FORMAT, Metadata, write};
 use crate::types::Identity;
 
 /// Marker file, created before the first change and removed after the last.
@@ -19,34 +19,34 @@ pub const LOST_AND_FOUND: &str = "lost+found";
 /// A restore in progress. Dropping it before [`RestoreDir::finish`] removes its files. After a
 /// crash, members reject the directory and the next restore clears it.
 #[derive(Debug)]
-pub struct Restoring {
+pub struct RestoreDir {
     path: PathBuf,
     /// True if this restore created the directory.
-    made: bool,
+    created: bool,
     finished: bool,
-    owner: Owner,
+    meta: Metadata,
     /// Locked while the restore runs.
     _marker: File,
 }
 
-impl Restoring {
+impl RestoreDir {
     /// Creates a member's data directory. An existing directory must be empty or a new volume.
-    pub fn begin(path: &Path, token: &str, identity: Identity) -> Result<Restoring, Error> {
-        let at = |error| Error::Io { path: path.to_owned(), error };
+    pub fn begin(path: &Path, token: &str, identity: Identity) -> Result<RestoreDir, Error> {
+        let io_err = |error| Error::Io { path: path.to_owned(), error };
         clear_interrupted(path);
-        let made = match fs::read_dir(path).map(|mut entries| entries.next().is_none()) {
+        let created = match fs::read_dir(path).map(|mut entries| entries.next().is_none()) {
             Ok(true) => false,
-            Ok(false) if Restoring::is_new_volume(path) => false,
+            Ok(false) if RestoreDir::is_new_volume(path) => false,
             Err(error) if error.kind() == io::ErrorKind::NotFound => true,
             Ok(false) | Err(_) => return Err(Error::NotEmpty(path.to_owned())),
         };
-        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at)?;
-        let _marker = File::create_new(path.join(MARKER)).map_err(at)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_err)?;
+        let _marker = File::create_new(path.join(MARKER)).map_err(io_err)?;
         // If locking is unsupported, no other process can take the lock either.
         let _ = _marker.try_lock();
         let member = Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 };
-        let owner = Owner {
-            format: WITH_KEYS,
+        let meta = Metadata {
+            format: MEMBER_FORMAT,
             incarnation: rand::random(),
             token: token.to_owned(),
             witness: false,
@@ -55,18 +55,18 @@ impl Restoring {
             recovering: None,
             formerly: Vec::new(),
         };
-        let restoring = Restoring { path: path.to_owned(), made, finished: false, owner, _marker };
-        File::open(path).and_then(|dir| dir.sync_all()).map_err(at)?;
-        write(path, &restoring.owner).map_err(at)?;
+        let dir = RestoreDir { path: path.to_owned(), created, finished: false, meta, _marker };
+        File::open(path).and_then(|dir| dir.sync_all()).map_err(io_err)?;
+        write(path, &dir.meta).map_err(io_err)?;
         // A pre-existing directory may be accessible to other users.
-        DirBuilder::new().mode(0o700).create(restoring.state()).map_err(at)?;
-        Ok(restoring)
+        DirBuilder::new().mode(0o700).create(dir.state()).map_err(io_err)?;
+        Ok(dir)
     }
 
     /// Returns true if `path` contains only `lost+found`.
     pub fn is_new_volume(path: &Path) -> bool {
-        let is_only = |entries: fs::ReadDir| entries.count() == 1;
-        path.join(LOST_AND_FOUND).is_dir() && fs::read_dir(path).is_ok_and(is_only)
+        let has_one_entry = |entries: fs::ReadDir| entries.count() == 1;
+        path.join(LOST_AND_FOUND).is_dir() && fs::read_dir(path).is_ok_and(has_one_entry)
     }
 
     /// Returns the RocksDB directory.
@@ -76,24 +76,24 @@ impl Restoring {
 
     /// Replaces the identity passed to [`RestoreDir::begin`].
     pub fn bind(&mut self, identity: Identity) -> Result<(), Error> {
-        self.owner.member =
+        self.meta.member =
             Some(Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 });
-        write(&self.path, &self.owner).map_err(|error| Error::Io { path: self.path.clone(), error })
+        write(&self.path, &self.meta).map_err(|error| Error::Io { path: self.path.clone(), error })
     }
 
     /// Marks the restore as complete. The caller must have synced all restored data.
     pub fn finish(mut self) -> Result<(), Error> {
-        let at = |error| Error::Io { path: self.path.clone(), error };
-        fs::remove_file(self.path.join(MARKER)).map_err(at)?;
-        File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(at)?;
+        let io_err = |error| Error::Io { path: self.path.clone(), error };
+        fs::remove_file(self.path.join(MARKER)).map_err(io_err)?;
+        File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(io_err)?;
         self.finished = true;
         Ok(())
     }
 }
 
-impl Drop for Restoring {
+impl Drop for RestoreDir {
     fn drop(&mut self) {
-        if !self.finished && clear(&self.path) && self.made {
+        if !self.finished && clear(&self.path) && self.created {
             let _ = fs::remove_dir(&self.path);
         }
     }
@@ -112,17 +112,18 @@ fn clear_interrupted(path: &Path) {
 
 /// Removes an unfinished restore and returns true on success. On failure the marker remains.
 fn clear(path: &Path) -> bool {
-    let all = [fs::remove_dir_all(path.join("state")), fs::remove_file(path.join(IDENTITY_FILE))];
-    let is_gone = |gone: &io::Result<()>| match gone {
+    let results =
+        [fs::remove_dir_all(path.join("state")), fs::remove_file(path.join(IDENTITY_FILE))];
+    let is_gone = |result: &io::Result<()>| match result {
         Ok(()) => true,
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     };
-    all.iter().all(is_gone) && fs::remove_file(path.join(MARKER)).is_ok()
+    results.iter().all(is_gone) && fs::remove_file(path.join(MARKER)).is_ok()
 }
 
-pub(super) fn refuse(path: &Path) -> Result<(), Error> {
+pub(super) fn reject_incomplete(path: &Path) -> Result<(), Error> {
     match path.join(MARKER).exists() {
-        true => Err(Error::Interrupted(path.to_owned())),
+        true => Err(Error::RestoreInterrupted(path.to_owned())),
         false => Ok(()),
     }
 }
@@ -143,60 +144,60 @@ mod tests {
     const TOKEN: Token<'static> = Token { value: "t", is_set: true };
 
     #[test]
-    fn a_member_starts_only_from_a_complete_directory() {
-        let folder = TempDir::new().unwrap();
-        let path = folder.path().join("a/b");
-        let restoring = Restoring::begin(&path, "t", IDENTITY).unwrap();
+    fn rejects_incomplete_restore() {
+        let tmp = TempDir::new().unwrap();
+        let path = tmp.path().join("a/b");
+        let dir = RestoreDir::begin(&path, "t", IDENTITY).unwrap();
         let error = DataDir::open(&path, TOKEN).unwrap_err().to_string();
         assert!(error.ends_with("was interrupted; remove it and restore again"), "{error}");
-        restoring.finish().unwrap();
+        dir.finish().unwrap();
         assert_eq!(DataDir::open(&path, TOKEN).unwrap().identity(), Some(IDENTITY));
     }
 
     #[test]
-    fn a_restore_replaces_one_that_was_killed_and_not_one_that_runs() {
-        let folder = TempDir::new().unwrap();
-        let path = folder.path();
+    fn replaces_killed_restore_but_not_running_one() {
+        let tmp = TempDir::new().unwrap();
+        let path = tmp.path();
         fs::create_dir_all(path.join("state/half")).unwrap();
         fs::write(path.join(MARKER), "").unwrap();
-        let running = Restoring::begin(path, "t", IDENTITY).unwrap();
+        let running = RestoreDir::begin(path, "t", IDENTITY).unwrap();
         assert!(!path.join("state/half").exists());
-        assert!(matches!(Restoring::begin(path, "t", IDENTITY), Err(Error::NotEmpty(_))));
+        assert!(matches!(RestoreDir::begin(path, "t", IDENTITY), Err(Error::NotEmpty(_))));
         running.finish().unwrap();
     }
 
     #[test]
-    fn what_fails_leaves_nothing_behind() {
-        let folder = TempDir::new().unwrap();
-        let (empty, new) = (folder.path().join("empty"), folder.path().join("new"));
+    fn failed_restore_cleans_up() {
+        let tmp = TempDir::new().unwrap();
+        let (empty, new) = (tmp.path().join("empty"), tmp.path().join("new"));
         fs::create_dir(&empty).unwrap();
         for path in [&empty, &new] {
-            let restoring = Restoring::begin(path, "t", IDENTITY).unwrap();
-            fs::write(restoring.state().join("file"), "").unwrap();
+            let dir = RestoreDir::begin(path, "t", IDENTITY).unwrap();
+            fs::write(dir.state().join("file"), "").unwrap();
         }
         assert!(!new.exists());
         assert!(fs::read_dir(&empty).unwrap().next().is_none());
     }
 
     #[test]
-    fn a_new_volume_is_filled_privately_and_keeps_its_lost_and_found() {
+    fn restores_privately_to_new_volume() {
         let volume = TempDir::new().unwrap();
-        let (path, kept) = (volume.path(), volume.path().join("lost+found/#12"));
-        fs::create_dir_all(&kept).unwrap();
-        drop(Restoring::begin(path, "t", IDENTITY).unwrap());
-        let restoring = Restoring::begin(path, "t", IDENTITY).unwrap();
-        assert_eq!(fs::metadata(restoring.state()).unwrap().mode() & 0o777, 0o700);
-        restoring.finish().unwrap();
-        assert!(kept.exists());
-        assert!(matches!(Restoring::begin(path, "t", IDENTITY), Err(Error::NotEmpty(_))));
+        let (path, orphan) = (volume.path(), volume.path().join("lost+found/#12"));
+        fs::create_dir_all(&orphan).unwrap();
+        drop(RestoreDir::begin(path, "t", IDENTITY).unwrap());
+        let dir = RestoreDir::begin(path, "t", IDENTITY).unwrap();
+        assert_eq!(fs::metadata(dir.state()).unwrap().mode() & 0o777, 0o700);
+        dir.finish().unwrap();
+        assert!(orphan.exists());
+        assert!(matches!(RestoreDir::begin(path, "t", IDENTITY), Err(Error::NotEmpty(_))));
     }
 
     #[test]
-    fn a_directory_with_something_in_it_is_refused_in_etcds_words() {
-        let folder = TempDir::new().unwrap();
-        let path = folder.path();
+    fn rejects_non_empty_dir_with_etcd_error() {
+        let tmp = TempDir::new().unwrap();
+        let path = tmp.path();
         fs::write(path.join("file"), "").unwrap();
-        let error = Restoring::begin(path, "t", IDENTITY).unwrap_err().to_string();
+        let error = RestoreDir::begin(path, "t", IDENTITY).unwrap_err().to_string();
         assert_eq!(error, format!("data-dir {path:?} not empty or could not be read"));
         assert!(path.join("file").exists());
     }

@@ -14,7 +14,7 @@ use std::{
 
 use nix::errno::Errno;
 
-use crate::log::{File, Files};
+use crate::log::{File, FileSystem};
 
 /// The unit of atomic disk writes.
 const SECTOR_BYTES: usize = 512;
@@ -29,15 +29,15 @@ pub enum Fault {
     /// Fails with EIO after writing a random subset of the sectors.
     Torn,
     /// Like `Torn`, and all later operations fail until [`FaultyFs::lose_power`].
-    Power,
+    PowerLoss,
 }
 
 /// A handle to an in-memory file system. Clones refer to the same files.
 #[derive(Clone)]
-pub struct FaultyFiles(Arc<Mutex<Disk>>);
+pub struct FaultyFs(Arc<Mutex<Disk>>);
 
 struct Disk {
-    random: u64,
+    rng: u64,
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
     names: BTreeMap<PathBuf, u64>,
@@ -77,15 +77,15 @@ enum NameChange {
 }
 
 struct Handle {
-    disk: FaultyFiles,
+    disk: FaultyFs,
     inode: u64,
     boot: u64,
 }
 
-impl FaultyFiles {
-    pub fn new(seed: u64) -> FaultyFiles {
-        FaultyFiles(Arc::new(Mutex::new(Disk {
-            random: seed,
+impl FaultyFs {
+    pub fn new(seed: u64) -> FaultyFs {
+        FaultyFs(Arc::new(Mutex::new(Disk {
+            rng: seed,
             inodes: BTreeMap::new(),
             next_inode: 0,
             names: BTreeMap::new(),
@@ -112,7 +112,7 @@ impl FaultyFiles {
     }
 
     /// Cancels a pending fault set by [`Self::fail_after`].
-    pub fn fail_no_more(&self) {
+    pub fn clear_fault(&self) {
         self.disk().fault = None;
     }
 
@@ -133,13 +133,13 @@ impl FaultyFiles {
         disk.powered = true;
         disk.fault = None;
         for (path, change) in std::mem::take(&mut disk.pending_names) {
-            if next_random(&mut disk.random).is_multiple_of(2) {
+            if next_random(&mut disk.rng).is_multiple_of(2) {
                 apply(&mut disk.durable_names, &path, change);
             }
         }
         disk.names = disk.durable_names.clone();
         for inode in disk.inodes.values_mut() {
-            inode.lose_power(&mut disk.random);
+            inode.lose_power(&mut disk.rng);
         }
         disk.collect_garbage();
     }
@@ -162,11 +162,11 @@ impl FaultyFiles {
     }
 
     /// Returns an independent copy with the same unsynced data and RNG state.
-    pub fn copy(&self) -> FaultyFiles {
+    pub fn fork(&self) -> FaultyFs {
         let disk = self.disk();
         let mut inodes = disk.inodes.clone();
         inodes.values_mut().for_each(|inode| inode.handles = 0);
-        FaultyFiles(Arc::new(Mutex::new(Disk {
+        FaultyFs(Arc::new(Mutex::new(Disk {
             inodes,
             names: disk.names.clone(),
             durable_names: disk.durable_names.clone(),
@@ -179,16 +179,16 @@ impl FaultyFiles {
         self.0.lock().expect("lock poisoned")
     }
 
-    fn handle(&self, disk: &mut Disk, number: u64) -> Arc<dyn File> {
+    fn handle(&self, disk: &mut Disk, ino: u64) -> Arc<dyn File> {
         let boot = disk.boots;
-        if let Some(inode) = disk.inodes.get_mut(&number) {
+        if let Some(inode) = disk.inodes.get_mut(&ino) {
             inode.handles += 1;
         }
-        Arc::new(Handle { disk: self.clone(), inode: number, boot })
+        Arc::new(Handle { disk: self.clone(), inode: ino, boot })
     }
 }
 
-impl Files for FaultyFiles {
+impl FileSystem for FaultyFs {
     fn create_dir(&self, _: &Path) -> io::Result<()> {
         // Directories are implicit.
         self.disk().check_power()
@@ -210,7 +210,7 @@ impl Files for FaultyFiles {
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let mut disk = self.disk();
-        disk.operate()?;
+        disk.begin_op()?;
         if disk.names.contains_key(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -223,7 +223,7 @@ impl Files for FaultyFiles {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut disk = self.disk();
-        disk.operate()?;
+        disk.begin_op()?;
         if !disk.names.contains_key(from) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -233,7 +233,7 @@ impl Files for FaultyFiles {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut disk = self.disk();
-        disk.operate()?;
+        disk.begin_op()?;
         if !disk.names.contains_key(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -243,7 +243,7 @@ impl Files for FaultyFiles {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let disk = &mut *self.disk();
-        disk.operate()?;
+        disk.begin_op()?;
         for (path, change) in std::mem::take(&mut disk.pending_names) {
             if path.parent() == Some(dir) {
                 apply(&mut disk.durable_names, &path, change);
@@ -255,7 +255,7 @@ impl Files for FaultyFiles {
     }
 
     fn random(&self) -> u64 {
-        next_random(&mut self.disk().random)
+        next_random(&mut self.disk().rng)
     }
 }
 
@@ -266,18 +266,18 @@ impl File for Handle {
 
     fn allocate(&self, size: u64) -> io::Result<()> {
         let mut disk = self.disk.disk();
-        disk.operate()?;
-        let more = (size as usize).saturating_sub(self.inode(&mut disk)?.content.len());
-        disk.check_space(more)?;
+        disk.begin_op()?;
+        let extra = (size as usize).saturating_sub(self.inode(&mut disk)?.content.len());
+        disk.check_space(extra)?;
         let inode = self.inode(&mut disk)?;
-        inode.content.resize(inode.content.len() + more, 0);
+        inode.content.resize(inode.content.len() + extra, 0);
         Ok(())
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {
         let mut disk = self.disk.disk();
-        disk.operate()?;
-        self.inode(&mut disk)?.cut(size as usize);
+        disk.begin_op()?;
+        self.inode(&mut disk)?.truncate(size as usize);
         Ok(())
     }
 
@@ -292,29 +292,29 @@ impl File for Handle {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let disk = &mut *self.disk.disk();
-        let allowed = disk.operate();
-        let (torn, mut random) = (disk.torn, disk.random);
+        let result = disk.begin_op();
+        let (torn, mut rng) = (disk.torn, disk.rng);
         let inode = self.inode(disk)?;
         if torn {
-            inode.write_torn(bytes, offset as usize, &mut random);
+            inode.write_torn(bytes, offset as usize, &mut rng);
         }
-        let more = (offset as usize + bytes.len()).saturating_sub(inode.content.len());
-        disk.random = random;
-        allowed?;
-        disk.check_space(more)?;
+        let extra = (offset as usize + bytes.len()).saturating_sub(inode.content.len());
+        disk.rng = rng;
+        result?;
+        disk.check_space(extra)?;
         self.inode(disk)?.write(bytes, offset as usize);
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut disk = self.disk.disk();
-        let allowed = disk.operate();
+        let result = disk.begin_op();
         let inode = self.inode(&mut disk)?;
-        match &allowed {
+        match &result {
             Ok(()) => inode.sync(),
             Err(_) => inode.stuck.extend(inode.originals.keys()),
         }
-        allowed
+        result
     }
 }
 
@@ -349,29 +349,29 @@ impl Disk {
     }
 
     /// Counts a mutating operation, and fails it if a fault is due.
-    fn operate(&mut self) -> io::Result<()> {
+    fn begin_op(&mut self) -> io::Result<()> {
         self.torn = false;
         self.check_power()?;
         let number = self.operations;
         self.operations += 1;
-        let Some((_, fault)) = self.fault.take_if(|(at, _)| *at == number) else { return Ok(()) };
-        self.torn = matches!(fault, Fault::Torn | Fault::Power);
-        self.powered = fault != Fault::Power;
+        let Some((_, fault)) = self.fault.take_if(|(due, _)| *due == number) else { return Ok(()) };
+        self.torn = matches!(fault, Fault::Torn | Fault::PowerLoss);
+        self.powered = fault != Fault::PowerLoss;
         Err(if fault == Fault::NoSpace { Errno::ENOSPC } else { Errno::EIO }.into())
     }
 
     /// Fails with ENOSPC if `extra` more bytes would exceed the limit.
-    fn check_space(&self, more: usize) -> io::Result<()> {
+    fn check_space(&self, extra: usize) -> io::Result<()> {
         let sizes = self.names.values().filter_map(|inode| self.inodes.get(inode));
         let used: usize = sizes.map(|inode| inode.content.len()).sum();
-        let full = self.limit.is_some_and(|limit| (used + more) as u64 > limit);
-        if full && more > 0 { Err(Errno::ENOSPC.into()) } else { Ok(()) }
+        let full = self.limit.is_some_and(|limit| (used + extra) as u64 > limit);
+        if full && extra > 0 { Err(Errno::ENOSPC.into()) } else { Ok(()) }
     }
 
     /// Frees the files that have neither a name nor an open handle.
     fn collect_garbage(&mut self) {
         let named: BTreeSet<_> = self.names.values().chain(self.durable_names.values()).collect();
-        self.inodes.retain(|number, inode| named.contains(number) || inode.handles > 0);
+        self.inodes.retain(|ino, inode| named.contains(ino) || inode.handles > 0);
     }
 
     fn change_name(&mut self, path: &Path, change: NameChange) {
@@ -403,7 +403,7 @@ impl Inode {
             self.content.resize(end, 0);
         }
         for sector in offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES) {
-            self.keep_original(sector);
+            self.save_original(sector);
             self.stuck.remove(&sector);
         }
         self.content[offset..end].copy_from_slice(bytes);
@@ -411,25 +411,25 @@ impl Inode {
     }
 
     /// Writes a random subset of the sectors, each as a separate write.
-    fn write_torn(&mut self, bytes: &[u8], offset: usize, random: &mut u64) {
+    fn write_torn(&mut self, bytes: &[u8], offset: usize, rng: &mut u64) {
         let end = offset + bytes.len();
         for sector in offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES) {
             let from = (sector * SECTOR_BYTES).max(offset);
             let to = ((sector + 1) * SECTOR_BYTES).min(end);
-            if next_random(random).is_multiple_of(2) && to <= self.content.len() {
+            if next_random(rng).is_multiple_of(2) && to <= self.content.len() {
                 self.write(&bytes[from - offset..to - offset], from);
             }
         }
     }
 
-    fn cut(&mut self, size: usize) {
+    fn truncate(&mut self, size: usize) {
         for sector in size / SECTOR_BYTES..self.content.len().div_ceil(SECTOR_BYTES) {
-            self.keep_original(sector);
+            self.save_original(sector);
         }
         self.content.truncate(size);
     }
 
-    fn keep_original(&mut self, sector: usize) {
+    fn save_original(&mut self, sector: usize) {
         let start = sector * SECTOR_BYTES;
         let end = (start + SECTOR_BYTES).min(self.content.len());
         let content = &self.content;
@@ -446,28 +446,28 @@ impl Inode {
         });
     }
 
-    fn lose_power(&mut self, random: &mut u64) {
+    fn lose_power(&mut self, rng: &mut u64) {
         self.handles = 0;
-        if next_random(random).is_multiple_of(2) {
+        if next_random(rng).is_multiple_of(2) {
             self.content.resize(self.durable_size, 0);
         }
         // Lose all writes, keep all writes, or decide per sector.
-        let mood = next_random(random) % 4;
+        let mode = next_random(rng) % 4;
         for (sector, original) in std::mem::take(&mut self.originals) {
             let range = sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES;
-            let touching: Vec<_> = self
+            let overlapping: Vec<_> = self
                 .writes
                 .iter()
                 .filter(|(offset, bytes)| *offset < range.end && offset + bytes.len() > range.start)
                 .collect();
-            let kept = match mood {
+            let kept = match mode {
                 0 => 0,
-                1 => touching.len(),
-                _ => next_random(random) as usize % (touching.len() + 1),
+                1 => overlapping.len(),
+                _ => next_random(rng) as usize % (overlapping.len() + 1),
             };
             let mut image = original;
             image.resize(SECTOR_BYTES, 0);
-            for (offset, bytes) in &touching[..kept] {
+            for (offset, bytes) in &overlapping[..kept] {
                 let (from, to) =
                     ((*offset).max(range.start), (offset + bytes.len()).min(range.end));
                 image[from - range.start..to - range.start]

@@ -2,15 +2,15 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use crate::log::{File, Files};
+use crate::log::{File, FileSystem};
 
 /// Skips file and directory syncs. A machine crash can lose or reorder any writes; a process crash
 /// alone loses nothing.
-pub struct UnsyncedFiles<F>(pub F);
+pub struct NoSyncFs<F>(pub F);
 
-struct Unsynced(Arc<dyn File>);
+struct NoSyncFile(Arc<dyn File>);
 
-impl<F: Files> Files for UnsyncedFiles<F> {
+impl<F: FileSystem> FileSystem for NoSyncFs<F> {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         self.0.create_dir(dir)
     }
@@ -20,11 +20,11 @@ impl<F: Files> Files for UnsyncedFiles<F> {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(Unsynced(self.0.open(path)?)))
+        Ok(Arc::new(NoSyncFile(self.0.open(path)?)))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(Unsynced(self.0.create(path)?)))
+        Ok(Arc::new(NoSyncFile(self.0.create(path)?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -44,7 +44,7 @@ impl<F: Files> Files for UnsyncedFiles<F> {
     }
 }
 
-impl File for Unsynced {
+impl File for NoSyncFile {
     fn size(&self) -> io::Result<u64> {
         self.0.size()
     }
@@ -73,30 +73,30 @@ impl File for Unsynced {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::FaultyFiles;
+    use crate::log::FaultyFs;
 
     /// Writes and syncs a file, runs `crash`, and returns the file's contents.
-    fn left(unsynced: bool, happen: impl Fn(&FaultyFiles)) -> Option<Vec<u8>> {
-        let (disk, path) = (FaultyFiles::new(7), Path::new("/log/file"));
-        let files: Box<dyn Files> = match unsynced {
-            true => Box::new(UnsyncedFiles(disk.clone())),
+    fn content_after(unsynced: bool, crash: impl Fn(&FaultyFs)) -> Option<Vec<u8>> {
+        let (disk, path) = (FaultyFs::new(7), Path::new("/log/file"));
+        let fs: Box<dyn FileSystem> = match unsynced {
+            true => Box::new(NoSyncFs(disk.clone())),
             false => Box::new(disk.clone()),
         };
-        files.create_dir(Path::new("/log")).unwrap();
-        let file = files.create(path).unwrap();
+        fs.create_dir(Path::new("/log")).unwrap();
+        let file = fs.create(path).unwrap();
         file.write_at(b"acknowledged", 0).unwrap();
         file.sync().unwrap();
-        files.sync_dir(Path::new("/log")).unwrap();
+        fs.sync_dir(Path::new("/log")).unwrap();
         drop(file);
-        happen(&disk);
+        crash(&disk);
         disk.content(path)
     }
 
     #[test]
-    fn what_is_not_synced_survives_the_process_and_not_the_machine() {
-        let whole = Some(b"acknowledged".to_vec());
-        assert_eq!(left(true, |_| ()), whole);
-        assert_eq!(left(false, FaultyFiles::lose_power), whole);
-        assert_ne!(left(true, FaultyFiles::lose_power), whole);
+    fn survives_process_crash_but_not_power_loss() {
+        let intact = Some(b"acknowledged".to_vec());
+        assert_eq!(content_after(true, |_| ()), intact);
+        assert_eq!(content_after(false, FaultyFs::lose_power), intact);
+        assert_ne!(content_after(true, FaultyFs::lose_power), intact);
     }
 }

@@ -10,7 +10,7 @@ use std::{collections::HashMap, sync::LazyLock};
 use chrono::{DateTime, SecondsFormat};
 use prost::encoding::decode_varint;
 
-use super::{Fields, below, is_bookkeeping, text};
+use super::{Fields, is_omitted, join_path, text};
 
 const MAGIC: &[u8] = b"k8s\0";
 
@@ -18,9 +18,9 @@ const MAGIC: &[u8] = b"k8s\0";
 const DEPTH_MAX: usize = 32;
 
 /// Maps (message, field number) to (field name, type).
-type Table = HashMap<(&'static str, u64), (&'static str, &'static str)>;
+type Schema = HashMap<(&'static str, u64), (&'static str, &'static str)>;
 
-static TABLE: LazyLock<Table> = LazyLock::new(|| {
+static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     let line = |line: &'static str| {
         let (message, fields) = line.split_once(' ').unwrap_or_default();
         fields.split(' ').filter_map(move |field| {
@@ -40,12 +40,12 @@ enum Wire<'a> {
 /// Decodes a Kubernetes protobuf object, or returns `None` if `value` is not one.
 pub(super) fn fields(value: &[u8]) -> Option<Fields> {
     let envelope = parse(value.strip_prefix(MAGIC)?)?;
-    let about = parse(bytes(&envelope, 1))?;
-    let (version, kind) = (text(bytes(&about, 1)), text(bytes(&about, 2)));
+    let type_meta = parse(bytes(&envelope, 1))?;
+    let (version, kind) = (text(bytes(&type_meta, 1)), text(bytes(&type_meta, 2)));
     let (object, message) = (parse(bytes(&envelope, 2))?, format!("{version}/{kind}"));
     let mut fields = vec![("apiVersion".to_owned(), version), ("kind".to_owned(), kind)];
     // Field 1 is the metadata in every kind, including unknown ones.
-    let message = if TABLE.contains_key(&(&*message, 1)) { &message } else { "Object" };
+    let message = if SCHEMA.contains_key(&(&*message, 1)) { &message } else { "Object" };
     walk(("", 0), message, &object, &mut fields);
     Some(fields)
 }
@@ -65,38 +65,38 @@ fn parse(mut rest: &[u8]) -> Option<Vec<(u64, Wire<'_>)>> {
 }
 
 fn find<'a>(fields: &[(u64, Wire<'a>)], number: u64) -> Option<Wire<'a>> {
-    fields.iter().find(|(found, _)| *found == number).map(|(_, value)| *value)
+    fields.iter().find(|(tag, _)| *tag == number).map(|(_, value)| *value)
 }
 
 fn bytes<'a>(fields: &[(u64, Wire<'a>)], number: u64) -> &'a [u8] {
     if let Some(Wire::Bytes(bytes)) = find(fields, number) { bytes } else { &[] }
 }
 
-fn walk((path, depth): (&str, usize), message: &str, all: &[(u64, Wire<'_>)], out: &mut Fields) {
-    let mut seen: HashMap<u64, usize> = HashMap::new();
-    for (number, value) in all {
+fn walk((path, depth): (&str, usize), message: &str, msg: &[(u64, Wire<'_>)], out: &mut Fields) {
+    let mut counts: HashMap<u64, usize> = HashMap::new();
+    for (number, value) in msg {
         let unknown = format!("#{number}");
-        let (name, kind) = TABLE.get(&(message, *number)).copied().unwrap_or((&unknown, ""));
-        let (path, count) = (below(path, name), seen.entry(*number).or_default());
-        let at = std::mem::replace(count, *count + 1);
+        let (name, kind) = SCHEMA.get(&(message, *number)).copied().unwrap_or((&unknown, ""));
+        let (path, count) = (join_path(path, name), counts.entry(*number).or_default());
+        let i = std::mem::replace(count, *count + 1);
         match (kind.split_at_checked(2), value) {
-            _ if is_bookkeeping(&path) => {}
-            (Some(("[]", kind)), _) => show((format!("{path}[{at}]"), depth), kind, *value, out),
+            _ if is_omitted(&path) => {}
+            (Some(("[]", kind)), _) => emit((format!("{path}[{i}]"), depth), kind, *value, out),
             (Some(("{}", kind)), Wire::Bytes(entry)) => {
                 let entry = parse(entry).unwrap_or_default();
-                let (path, value) = (below(&path, &text(bytes(&entry, 1))), bytes(&entry, 2));
+                let (path, value) = (join_path(&path, &text(bytes(&entry, 1))), bytes(&entry, 2));
                 match value {
                     [] => out.push((path, String::new())),
-                    _ => show((path, depth), kind, Wire::Bytes(value), out),
+                    _ => emit((path, depth), kind, Wire::Bytes(value), out),
                 }
             }
-            _ => show((path, depth), kind, *value, out),
+            _ => emit((path, depth), kind, *value, out),
         }
     }
 }
 
-fn show((path, depth): (String, usize), kind: &str, value: Wire<'_>, out: &mut Fields) {
-    let shown = match (kind, value) {
+fn emit((path, depth): (String, usize), kind: &str, value: Wire<'_>, out: &mut Fields) {
+    let rendered = match (kind, value) {
         ("i" | "b" | "", Wire::Number(0)) | (_, Wire::Bytes([])) => return,
         ("b" | "B", Wire::Number(number)) => (number != 0).to_string(),
         (_, Wire::Number(number)) => number.cast_signed().to_string(),
@@ -117,5 +117,5 @@ fn show((path, depth): (String, usize), kind: &str, value: Wire<'_>, out: &mut F
             (message, Some(parts)) => return walk((&path, depth + 1), message, &parts, out),
         },
     };
-    out.push((path, shown));
+    out.push((path, rendered));
 }

@@ -5,11 +5,11 @@ use proptest::prelude::*;
 use super::*;
 
 fn lines(key: &str, value: &[u8]) -> Vec<String> {
-    fields(key.as_bytes(), value).iter().map(line).collect()
+    fields(key.as_bytes(), value).iter().map(format_field).collect()
 }
 
 #[test]
-fn json_is_shown_by_its_fields_and_other_values_as_they_are() {
+fn renders_json_text_and_binary() {
     let object = br#"{"a":[1,{"b":"c"}],"metadata":{"managedFields":[2]}}"#;
     assert_eq!(lines("k", object), ["a[0]: 1", "a[1].b: c"]);
     assert_eq!(lines("k", b"two\nlines\x1b"), ["two\\nlines\\u{1b}"]);
@@ -18,25 +18,25 @@ fn json_is_shown_by_its_fields_and_other_values_as_they_are() {
 }
 
 #[test]
-fn nothing_shows_what_a_secret_holds() {
+fn redacts_secret_data() {
     let secret = br#"{"apiVersion":"v1","kind":"Secret","data":{"p":"sesame"},"typeface":"sesame",
         "metadata":{"name":"n","annotations":{"last-applied":"sesame"}}}"#;
-    for shown in [lines("/other/prefix", secret), lines("/registry/secrets/a/b", b"sesame")] {
-        assert!(shown.concat().contains("(hidden)"), "{shown:?}");
-        assert!(!shown.concat().contains("sesame"), "{shown:?}");
+    for output in [lines("/other/prefix", secret), lines("/registry/secrets/a/b", b"sesame")] {
+        assert!(output.concat().contains("(hidden)"), "{output:?}");
+        assert!(!output.concat().contains("sesame"), "{output:?}");
     }
 }
 
 #[test]
-fn a_difference_has_only_what_has_changed() {
+fn diff_lists_only_changed_fields() {
     let (before, after) = (br#"{"a":1,"b":2,"c":3}"#, br#"{"a":1,"b":5,"d":4}"#);
-    let lines = difference(&fields(b"k", before), &fields(b"k", after));
+    let lines = diff(&fields(b"k", before), &fields(b"k", after));
     assert_eq!(lines, ["- b: 2", "+ b: 5", "- c: 3", "+ d: 4"]);
 }
 
 proptest! {
     #[test]
-    fn whatever_claims_to_be_a_pod_is_shown(body in prop::collection::vec(0..40_u8, 0..120)) {
+    fn renders_malformed_pod(body in prop::collection::vec(0..40_u8, 0..120)) {
         let envelope = b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\x12";
         let value = [envelope, &[body.len() as u8][..], &body].concat();
         prop_assert!(!fields(b"k", &value).is_empty());

@@ -5,14 +5,14 @@ use std::{collections::VecDeque, ops::Range};
 use super::Entry;
 
 /// Fixed cost per entry, so that entries with empty payloads are bounded too.
-const ENTRY_OVERHEAD_BYTES: usize = size_of::<Held>();
+const ENTRY_OVERHEAD_BYTES: usize = size_of::<CachedEntry>();
 
 /// A size-bounded cache of the log's tail. Entries that are not yet durable are never evicted.
 ///
 /// Durability is tracked by append sequence number rather than by log index, because a later append
 /// can replace the entry at an index.
 pub(super) struct Cache {
-    held: VecDeque<Held>,
+    entries: VecDeque<CachedEntry>,
     /// Index of the oldest cached entry, or of the next entry if the cache is empty.
     first: u64,
     bytes: usize,
@@ -21,15 +21,15 @@ pub(super) struct Cache {
     durable: u64,
 }
 
-struct Held {
+struct CachedEntry {
     entry: Entry,
-    append: u64,
+    seq: u64,
 }
 
 impl Cache {
     /// Creates an empty cache whose first entry will have index `next`.
     pub(super) fn new(next: u64, bytes_max: usize) -> Cache {
-        Cache { held: VecDeque::new(), first: next, bytes: 0, bytes_max, durable: 0 }
+        Cache { entries: VecDeque::new(), first: next, bytes: 0, bytes_max, durable: 0 }
     }
 
     /// Returns the index of the oldest cached entry. Older entries are only on disk.
@@ -37,25 +37,25 @@ impl Cache {
         self.first
     }
 
-    pub(super) fn push(&mut self, entries: &[Entry], append: u64) {
+    pub(super) fn push(&mut self, entries: &[Entry], seq: u64) {
         if let Some(first) = entries.first() {
-            self.cut(first.id.index);
-            if self.held.is_empty() {
+            self.truncate(first.id.index);
+            if self.entries.is_empty() {
                 self.first = first.id.index;
             }
         }
         for entry in entries {
             self.bytes += cost(entry);
-            self.held.push_back(Held { entry: entry.clone(), append });
+            self.entries.push_back(CachedEntry { entry: entry.clone(), seq });
         }
-        self.shrink();
+        self.evict();
     }
 
     /// Removes the entries from `index` on. The next entry is expected at `index`.
-    pub(super) fn cut(&mut self, index: u64) {
+    pub(super) fn truncate(&mut self, index: u64) {
         self.first = self.first.min(index);
-        while self.first + self.held.len() as u64 > index
-            && let Some(newest) = self.held.pop_back()
+        while self.first + self.entries.len() as u64 > index
+            && let Some(newest) = self.entries.pop_back()
         {
             self.bytes -= cost(&newest.entry);
         }
@@ -67,28 +67,28 @@ impl Cache {
         self.first = self.first.max(index);
     }
 
-    pub(super) fn set_durable(&mut self, append: u64) {
-        self.durable = append;
-        self.shrink();
+    pub(super) fn set_durable(&mut self, seq: u64) {
+        self.durable = seq;
+        self.evict();
     }
 
     /// Returns the entries in `range`, which must not start before [`Self::first`].
     pub(super) fn range(&self, range: Range<u64>) -> impl Iterator<Item = &Entry> {
         let skip = range.start.saturating_sub(self.first) as usize;
         let count = range.end.saturating_sub(range.start) as usize;
-        self.held.iter().skip(skip).take(count).map(|held| &held.entry)
+        self.entries.iter().skip(skip).take(count).map(|cached| &cached.entry)
     }
 
-    fn shrink(&mut self) {
+    fn evict(&mut self) {
         while self.bytes > self.bytes_max
-            && self.held.front().is_some_and(|oldest| oldest.append <= self.durable)
+            && self.entries.front().is_some_and(|oldest| oldest.seq <= self.durable)
         {
             self.drop_oldest();
         }
     }
 
     fn drop_oldest(&mut self) -> bool {
-        let Some(oldest) = self.held.pop_front() else { return false };
+        let Some(oldest) = self.entries.pop_front() else { return false };
         self.bytes -= cost(&oldest.entry);
         self.first += 1;
         true
@@ -121,12 +121,12 @@ mod tests {
     #[track_caller]
     fn check(cache: &Cache, indexes: Range<u64>) {
         assert_eq!(cache.first(), indexes.start);
-        let held: Vec<_> = cache.range(indexes.start..u64::MAX).map(|e| e.id.index).collect();
-        assert_eq!(held, indexes.collect::<Vec<_>>());
+        let cached: Vec<_> = cache.range(indexes.start..u64::MAX).map(|e| e.id.index).collect();
+        assert_eq!(cached, indexes.collect::<Vec<_>>());
     }
 
     #[test]
-    fn what_is_not_durable_stays_however_much_it_is() {
+    fn never_evicts_unsynced_entries() {
         let mut cache = Cache::new(1, 3 * (100 + ENTRY_OVERHEAD_BYTES));
         cache.push(&entries(1, 1..6), 1);
         cache.push(&entries(1, 6..11), 2);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_entry_waits_for_its_own_append() {
+    fn replaced_entry_stays_until_own_append_is_durable() {
         let mut cache = Cache::new(1, 0);
         cache.push(&entries(1, 1..6), 1);
         cache.push(&entries(2, 3..5), 2);
@@ -148,12 +148,12 @@ mod tests {
     }
 
     #[test]
-    fn cutting_below_the_oldest_entry_moves_where_the_next_is_expected() {
+    fn truncate_below_first_resets_next_index() {
         let mut cache = Cache::new(1, 0);
         cache.push(&entries(1, 1..6), 1);
         cache.set_durable(1);
         check(&cache, 6..6);
-        cache.cut(3);
+        cache.truncate(3);
         check(&cache, 3..3);
         cache.push(&entries(2, 3..4), 2);
         check(&cache, 3..4);

@@ -3,9 +3,9 @@
 use std::{collections::VecDeque, io, path::PathBuf, sync::Arc};
 
 use super::{
-    File, Files, Options,
-    metadata::Outline,
-    segment::{self, Active, End, HEADER_BYTES, Header, Segment},
+    File, FileSystem, Options,
+    metadata::LogMetadata,
+    segment::{self, ActiveSegment, HEADER_BYTES, Header, Position, Segment},
 };
 
 /// Minimum number of preallocated spare files. A spare lets a new segment start without waiting for
@@ -17,9 +17,9 @@ const SPARES_MAX: usize = 2;
 
 const SPARE_PREFIX: &str = "spare-";
 
-pub struct Folder {
+pub struct LogDir {
     pub group: u32,
-    files: Arc<dyn Files>,
+    fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     segment_bytes: u64,
     spares: VecDeque<Spare>,
@@ -31,14 +31,14 @@ struct Spare {
     path: PathBuf,
     file: Arc<dyn File>,
     /// True if the file was a segment before, so all its blocks have been written.
-    written: bool,
+    recycled: bool,
 }
 
-impl Folder {
-    pub fn new(files: Arc<dyn Files>, options: &Options) -> Folder {
-        Folder {
+impl LogDir {
+    pub fn new(fs: Arc<dyn FileSystem>, options: &Options) -> LogDir {
+        LogDir {
             group: options.group,
-            files,
+            fs,
             dir: options.dir.clone(),
             segment_bytes: segment::capacity_for(options.segment_bytes, 0),
             spares: VecDeque::new(),
@@ -52,8 +52,9 @@ impl Folder {
 
     /// Returns the segment sequence numbers in ascending order, and registers existing spares.
     pub fn scan(&mut self) -> io::Result<Vec<u64>> {
-        let names = self.files.list(&self.dir)?;
-        let mut sequences: Vec<_> = names.iter().filter_map(|n| segment::sequence_of(n)).collect();
+        let names = self.fs.list(&self.dir)?;
+        let mut sequences: Vec<_> =
+            names.iter().filter_map(|n| segment::parse_sequence(n)).collect();
         sequences.sort_unstable();
         let mut numbers: Vec<u64> =
             names.iter().filter_map(|name| name.strip_prefix(SPARE_PREFIX)?.parse().ok()).collect();
@@ -61,21 +62,21 @@ impl Folder {
         self.next_spare = numbers.last().map_or(0, |newest| newest.saturating_add(1));
         for number in numbers {
             let path = self.dir.join(format!("{SPARE_PREFIX}{number}"));
-            let file = self.files.open(&path)?;
-            self.spares.push_back(Spare { path, file, written: false });
+            let file = self.fs.open(&path)?;
+            self.spares.push_back(Spare { path, file, recycled: false });
         }
         Ok(sequences)
     }
 
     pub fn open(&self, sequence: u64) -> io::Result<Segment> {
         let path = self.dir.join(segment::file_name(sequence));
-        let file = self.files.open(&path)?;
+        let file = self.fs.open(&path)?;
         Ok(Segment { sequence, path, file })
     }
 
     /// Syncs the directory entries.
     pub fn sync(&self) -> io::Result<()> {
-        self.files.sync_dir(&self.dir)
+        self.fs.sync_dir(&self.dir)
     }
 
     /// Turns a spare file into the next segment, large enough for a record of `record_bytes`.
@@ -84,12 +85,12 @@ impl Folder {
     pub fn activate(
         &mut self,
         sequence: u64,
-        previous: Option<End>,
-        outline: Outline,
+        previous: Option<Position>,
+        meta: LogMetadata,
         record_bytes: usize,
-    ) -> io::Result<Active> {
+    ) -> io::Result<ActiveSegment> {
         let capacity = segment::capacity_for(self.segment_bytes, record_bytes);
-        let Spare { path: spare_path, file, written } = match self.spares.pop_front() {
+        let Spare { path: spare_path, file, recycled } = match self.spares.pop_front() {
             Some(spare) => spare,
             None => self.create_spare()?,
         };
@@ -97,18 +98,18 @@ impl Folder {
         if size < capacity {
             file.allocate(capacity)?;
         }
-        let salt = self.files.random();
+        let salt = self.fs.random();
         let group = self.group;
-        let header = Header { group, sequence, salt, capacity, previous, outline };
+        let header = Header { group, sequence, salt, capacity, previous, meta };
         file.write_at(&header.encode(), 0)?;
         file.sync()?;
         let path = self.dir.join(segment::file_name(sequence));
-        self.files.rename(&spare_path, &path)?;
+        self.fs.rename(&spare_path, &path)?;
         self.sync()?;
         let start = header.start();
-        let zeroed = if written { size } else { HEADER_BYTES as u64 };
+        let zeroed = if recycled { size } else { HEADER_BYTES as u64 };
         let segment = Arc::new(Segment { sequence, path, file });
-        Ok(Active { segment, header, tail: start, durable: start, zeroed, usual: 0 })
+        Ok(ActiveSegment { segment, header, tail: start, durable: start, zeroed, avg_write: 0 })
     }
 
     /// Recycles or deletes segments whose entries are all durably purged. A file that still has
@@ -122,13 +123,13 @@ impl Folder {
             match Arc::try_unwrap(segment) {
                 Ok(segment) if reusable && segment.file.size()? == self.segment_bytes => {
                     let path = self.next_spare_path();
-                    self.files.rename(&segment.path, &path)?;
+                    self.fs.rename(&segment.path, &path)?;
                     // Use recycled files first, since they need no zero-filling.
-                    let spare = Spare { path, file: segment.file, written: true };
+                    let spare = Spare { path, file: segment.file, recycled: true };
                     self.spares.push_front(spare);
                 }
-                Ok(Segment { path, .. }) => self.files.remove(&path)?,
-                Err(shared) => self.files.remove(&shared.path)?,
+                Ok(Segment { path, .. }) => self.fs.remove(&path)?,
+                Err(shared) => self.fs.remove(&shared.path)?,
             }
         }
         // Otherwise a crash could leave a recycled file with a new header under its old name.
@@ -138,23 +139,23 @@ impl Folder {
     /// Deletes retired segments that reappeared after a crash.
     pub fn remove(&self, sequences: &[u64]) -> io::Result<()> {
         for sequence in sequences {
-            self.files.remove(&self.dir.join(segment::file_name(*sequence)))?;
+            self.fs.remove(&self.dir.join(segment::file_name(*sequence)))?;
         }
         Ok(())
     }
 
     /// Brings the number of spare files within bounds. A full disk is not an error; allocation is
     /// retried after the next segment is started.
-    pub fn keep_spares(&mut self) -> io::Result<()> {
+    pub fn maintain_spares(&mut self) -> io::Result<()> {
         while self.spares.len() > SPARES_MAX
             && let Some(spare) = self.spares.pop_back()
         {
-            self.files.remove(&spare.path)?;
+            self.fs.remove(&spare.path)?;
         }
         while self.spares.len() < SPARES_MIN {
             match self.create_spare() {
                 Ok(spare) => self.spares.push_back(spare),
-                Err(error) if is_full(&error) => break,
+                Err(error) if is_disk_full(&error) => break,
                 Err(error) => return Err(error),
             }
         }
@@ -163,13 +164,13 @@ impl Folder {
 
     fn create_spare(&mut self) -> io::Result<Spare> {
         let path = self.next_spare_path();
-        let file = self.files.create(&path)?;
+        let file = self.fs.create(&path)?;
         if let Err(error) = file.allocate(self.segment_bytes) {
             // Release the partial allocation. If that fails, the next start picks the file up.
-            let _ = self.files.remove(&path);
+            let _ = self.fs.remove(&path);
             return Err(error);
         }
-        Ok(Spare { path, file, written: false })
+        Ok(Spare { path, file, recycled: false })
     }
 
     fn next_spare_path(&mut self) -> PathBuf {
@@ -179,6 +180,6 @@ impl Folder {
     }
 }
 
-fn is_full(error: &io::Error) -> bool {
+fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

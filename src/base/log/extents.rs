@@ -38,13 +38,13 @@ impl Extents {
     /// Appends an extent, replacing any entries from its first index on.
     pub fn push(&mut self, extent: Extent) {
         debug_assert!(extent.size as usize > RECORD_HEADER_BYTES);
-        self.cut(extent.first);
+        self.truncate(extent.first);
         self.bytes += u64::from(extent.size);
         self.records.push_back(extent);
     }
 
     /// Removes the entries from `index` on.
-    pub fn cut(&mut self, index: u64) {
+    pub fn truncate(&mut self, index: u64) {
         while let Some(newest) = self.records.back_mut()
             && newest.end() > index
         {
@@ -69,14 +69,14 @@ impl Extents {
 
     /// Returns the index to purge up to so that at most `bytes_max` remain, or `None` if the log
     /// already fits.
-    pub fn excess(&self, bytes_max: u64) -> Option<u64> {
-        let mut left = self.bytes;
-        let too_many = self.records.iter().take_while(|extent| {
-            let goes = left > bytes_max;
-            left = left.saturating_sub(extent.size.into());
-            goes
+    pub fn purge_target(&self, bytes_max: u64) -> Option<u64> {
+        let mut remaining = self.bytes;
+        let to_purge = self.records.iter().take_while(|extent| {
+            let over_limit = remaining > bytes_max;
+            remaining = remaining.saturating_sub(extent.size.into());
+            over_limit
         });
-        too_many.last().map(|extent| extent.end().saturating_sub(1))
+        to_purge.last().map(|extent| extent.end().saturating_sub(1))
     }
 
     /// Returns the size of the records that hold entries after `index`.
@@ -87,8 +87,8 @@ impl Extents {
 
     pub fn find(&self, index: u64) -> Option<Extent> {
         let after = self.records.partition_point(|extent| extent.first <= index);
-        let found = self.records.get(after.checked_sub(1)?)?;
-        (index < found.end()).then_some(*found)
+        let extent = self.records.get(after.checked_sub(1)?)?;
+        (index < extent.end()).then_some(*extent)
     }
 
     /// Returns the sequence number of the segment with the oldest entry.
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_counts_as_long_as_one_of_its_entries_follows() {
+    fn bytes_after_counts_partial_records() {
         let mut extents = Extents::default();
         extents.push(extent(1, 10, 1));
         extents.push(extent(11, 5, 1));
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_record_replaces_what_it_overlaps() {
+    fn push_replaces_overlapping_entries() {
         let mut extents = Extents::default();
         extents.push(extent(1, 10, 1));
         extents.push(extent(11, 5, 1));
@@ -128,15 +128,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_is_the_oldest() {
+    fn purge_target_selects_oldest_records() {
         let mut extents = Extents::default();
-        assert_eq!(extents.excess(0), None);
+        assert_eq!(extents.purge_target(0), None);
         extents.push(extent(1, 10, 1));
         extents.push(extent(11, 10, 1));
         extents.push(extent(21, 10, 2));
         #[track_caller]
-        fn check(extents: &Extents, bytes_max: u64, excess: Option<u64>) {
-            assert_eq!(extents.excess(bytes_max), excess);
+        fn check(extents: &Extents, bytes_max: u64, expected: Option<u64>) {
+            assert_eq!(extents.purge_target(bytes_max), expected);
         }
         check(&extents, 192, None);
         check(&extents, 191, Some(10));
@@ -145,13 +145,13 @@ mod tests {
         check(&extents, 0, Some(30));
         extents.drop_before(11);
         check(&extents, 128, None);
-        extents.cut(21);
+        extents.truncate(21);
         check(&extents, 64, None);
         check(&extents, 63, Some(20));
     }
 
     #[test]
-    fn a_record_stays_until_all_of_it_is_purged() {
+    fn keeps_partially_purged_record() {
         let mut extents = Extents::default();
         extents.push(extent(1, 10, 1));
         extents.push(extent(11, 10, 2));

@@ -44,13 +44,13 @@ pub enum Record {
     TruncateAfter(Option<LogId>),
     PurgeTo(LogId),
     Committed(Option<LogId>),
-    Mark(Mark),
+    Mark(SyncMark),
 }
 
 /// Records a segment's durable offset. Verifiable without the checksum chain, and valid only at one
 /// offset of one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct SyncMark {
     /// The segment's salt.
     pub salt: u64,
     /// Offset of this mark's record in the segment.
@@ -90,19 +90,21 @@ enum Kind {
 pub fn encode(buffer: &mut Vec<u8>, chain: u32, group: u32, record: &Record) -> u32 {
     match record {
         Record::Entries(entries) => encode_entries(buffer, chain, group, entries),
-        Record::Vote(vote) => frame_up(buffer, chain, group, Kind::Vote, |buffer| {
+        Record::Vote(vote) => put_frame(buffer, chain, group, Kind::Vote, |buffer| {
             put_vote(buffer, Some(*vote));
         }),
         Record::TruncateAfter(last) => {
-            frame_up(buffer, chain, group, Kind::TruncateAfter, |buffer| put_log_id(buffer, *last))
+            put_frame(buffer, chain, group, Kind::TruncateAfter, |buffer| put_log_id(buffer, *last))
         }
         Record::PurgeTo(upto) => {
-            frame_up(buffer, chain, group, Kind::PurgeTo, |buffer| put_log_id(buffer, Some(*upto)))
+            put_frame(buffer, chain, group, Kind::PurgeTo, |buffer| put_log_id(buffer, Some(*upto)))
         }
         Record::Committed(committed) => {
-            frame_up(buffer, chain, group, Kind::Committed, |buffer| put_log_id(buffer, *committed))
+            put_frame(buffer, chain, group, Kind::Committed, |buffer| {
+                put_log_id(buffer, *committed)
+            })
         }
-        Record::Mark(mark) => frame_up(buffer, chain, group, Kind::Mark, |buffer| {
+        Record::Mark(mark) => put_frame(buffer, chain, group, Kind::Mark, |buffer| {
             let start = buffer.len();
             buffer.put_u64_le(mark.salt);
             buffer.put_u64_le(mark.offset);
@@ -116,7 +118,7 @@ pub fn encode(buffer: &mut Vec<u8>, chain: u32, group: u32, record: &Record) -> 
 /// Like [`encode`] for [`Record::Entries`], but borrows the entries.
 pub fn encode_entries(buffer: &mut Vec<u8>, chain: u32, group: u32, entries: &[Entry]) -> u32 {
     buffer.reserve(entries_size(entries));
-    frame_up(buffer, chain, group, Kind::Entries, |buffer| {
+    put_frame(buffer, chain, group, Kind::Entries, |buffer| {
         buffer.put_u32_le(entries.len() as u32);
         for Entry { id, kind, payload } in entries {
             buffer.put_u64_le(id.term);
@@ -152,14 +154,14 @@ pub fn split(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
 }
 
 /// Returns the unverified size from a record header, or `None` if `bytes` is too short.
-pub fn claimed_size(bytes: &[u8]) -> Option<usize> {
+pub fn peek_size(bytes: &[u8]) -> Option<usize> {
     let length = bytes.get(..RECORD_HEADER_BYTES)?.get_u32_le();
     (RECORD_HEADER_BYTES + length as usize).checked_next_multiple_of(ALIGNMENT)
 }
 
 /// Returns the record at the start of `bytes` if its checksum continues `chain`.
-pub fn frame(bytes: &Bytes, chain: u32) -> Option<Frame> {
-    let size = claimed_size(bytes)?;
+pub fn parse_frame(bytes: &Bytes, chain: u32) -> Option<Frame> {
+    let size = peek_size(bytes)?;
     let record = bytes.get(..size)?;
     let mut header = &record[..RECORD_HEADER_BYTES];
     let (length, stored, group) = (header.get_u32_le(), header.get_u32_le(), header.get_u32_le());
@@ -193,14 +195,14 @@ impl Frame {
 
 /// Scans `bytes` for sync marks with `salt`, without using the checksum chain. `start` is the
 /// segment offset of `bytes` and must be a multiple of [`ALIGNMENT`].
-pub fn marks(bytes: &[u8], start: u64, salt: u64) -> impl Iterator<Item = Mark> {
+pub fn find_marks(bytes: &[u8], start: u64, salt: u64) -> impl Iterator<Item = SyncMark> {
     let pattern = salt.to_le_bytes();
     let words = bytes.chunks_exact(ALIGNMENT).enumerate();
     words.filter(move |(_, word)| **word == pattern).filter_map(move |(word, _)| {
-        let at = word * ALIGNMENT;
-        let mark = take_mark(bytes.get(at..at + MARK_PAYLOAD_BYTES)?)?;
-        let stands_there = mark.offset + RECORD_HEADER_BYTES as u64 == start + at as u64;
-        stands_there.then_some(mark)
+        let pos = word * ALIGNMENT;
+        let mark = take_mark(bytes.get(pos..pos + MARK_PAYLOAD_BYTES)?)?;
+        let offset_matches = mark.offset + RECORD_HEADER_BYTES as u64 == start + pos as u64;
+        offset_matches.then_some(mark)
     })
 }
 
@@ -256,16 +258,16 @@ pub fn put_vote(buffer: &mut Vec<u8>, vote: Option<Vote>) {
 }
 
 pub fn take_vote(bytes: &mut &[u8]) -> Result<Option<Vote>, Malformed> {
-    let form = bytes.try_get_u8()?;
+    let tag = bytes.try_get_u8()?;
     let (term, node) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
-    match form {
+    match tag {
         0 => Ok(None),
-        1 | 2 => Ok(Some(Vote { term, node, committed: form == 2 })),
+        1 | 2 => Ok(Some(Vote { term, node, committed: tag == 2 })),
         _ => Err(Malformed),
     }
 }
 
-fn take_mark(payload: &[u8]) -> Option<Mark> {
+fn take_mark(payload: &[u8]) -> Option<SyncMark> {
     let mut rest = payload;
     if payload.len() != MARK_PAYLOAD_BYTES {
         return None;
@@ -273,7 +275,7 @@ fn take_mark(payload: &[u8]) -> Option<Mark> {
     let (salt, offset, durable) = (rest.get_u64_le(), rest.get_u64_le(), rest.get_u64_le());
     let intact = rest.get_u32_le() == mark_checksum(&payload[..24]) && rest.get_u32_le() == 0;
     // A mark cannot cover bytes that follow it.
-    (intact && durable <= offset && offset < i64::MAX as u64).then_some(Mark {
+    (intact && durable <= offset && offset < i64::MAX as u64).then_some(SyncMark {
         salt,
         offset,
         durable,
@@ -287,7 +289,7 @@ fn mark_checksum(fields: &[u8]) -> u32 {
 }
 
 /// Appends a record: header, the payload written by `put_payload`, and padding.
-fn frame_up(
+fn put_frame(
     buffer: &mut Vec<u8>,
     chain: u32,
     group: u32,
@@ -377,78 +379,78 @@ mod tests {
             log_id().prop_map(Record::PurgeTo),
             prop::option::of(log_id()).prop_map(Record::Committed),
             (any::<u64>(), 0..1u64 << 40, 0..1u64 << 20).prop_map(|(salt, offset, below)| {
-                Record::Mark(Mark { salt, offset, durable: offset.saturating_sub(below) })
+                Record::Mark(SyncMark { salt, offset, durable: offset.saturating_sub(below) })
             }),
         ]
     }
 
     proptest! {
         #[test]
-        fn records_come_back(records in prop::collection::vec(record(), 0..6), seed: u32) {
+        fn round_trip(records in prop::collection::vec(record(), 0..6), seed: u32) {
             let mut buffer = Vec::new();
             let mut chain = seed;
             for record in &records {
                 chain = encode(&mut buffer, chain, 3, record);
             }
-            let (mut rest, mut found, mut read) = (Bytes::from(buffer), Vec::new(), seed);
-            while let Some(frame) = frame(&rest, read) {
+            let (mut rest, mut decoded, mut crc) = (Bytes::from(buffer), Vec::new(), seed);
+            while let Some(frame) = parse_frame(&rest, crc) {
                 prop_assert_eq!(frame.group, 3);
-                found.push(frame.decode().unwrap());
-                read = frame.chain;
+                decoded.push(frame.decode().unwrap());
+                crc = frame.chain;
                 rest.advance(frame.size);
             }
             prop_assert!(rest.is_empty());
-            prop_assert_eq!(read, chain);
-            prop_assert_eq!(found, records);
+            prop_assert_eq!(crc, chain);
+            prop_assert_eq!(decoded, records);
         }
 
         #[test]
-        fn no_bytes_make_it_panic(
+        fn decoding_never_panics(
             bytes in prop::collection::vec(any::<u8>(), 0..120), kind in 0u8..8,
         ) {
-            let _ = frame(&Bytes::from(bytes.clone()), 0);
-            let _ = marks(&bytes, 0, 0).count();
+            let _ = parse_frame(&Bytes::from(bytes.clone()), 0);
+            let _ = find_marks(&bytes, 0, 0).count();
             let payload = Bytes::from(bytes);
             let _ = Frame { group: 0, size: 0, chain: 0, payload, kind }.decode();
         }
 
         #[test]
-        fn a_record_verifies_only_behind_the_one_that_it_was_written_behind(
+        fn verifies_only_with_matching_chain(
             record in record(), chain: u32, other: u32,
         ) {
             let mut buffer = Vec::new();
             encode(&mut buffer, chain, 0, &record);
-            prop_assert_eq!(frame(&Bytes::from(buffer), other).is_some(), chain == other);
+            prop_assert_eq!(parse_frame(&Bytes::from(buffer), other).is_some(), chain == other);
         }
     }
 
     #[test]
-    fn a_mark_is_found_only_where_it_was_written_and_with_its_salt() {
+    fn sync_mark_requires_matching_offset_and_salt() {
         let mut buffer = vec![0xEE; 64];
-        let mark = Mark { salt: 77, offset: 512 + 64, durable: 560 };
+        let mark = SyncMark { salt: 77, offset: 512 + 64, durable: 560 };
         encode(&mut buffer, 5, 0, &Record::Mark(mark));
         assert_eq!(buffer.len(), 64 + MARK_BYTES);
-        assert_eq!(marks(&buffer, 512, 77).collect::<Vec<_>>(), [mark]);
-        assert_eq!(marks(&buffer, 520, 77).count(), 0, "wrong offset");
-        assert_eq!(marks(&buffer, 512, 78).count(), 0, "wrong salt");
+        assert_eq!(find_marks(&buffer, 512, 77).collect::<Vec<_>>(), [mark]);
+        assert_eq!(find_marks(&buffer, 520, 77).count(), 0, "wrong offset");
+        assert_eq!(find_marks(&buffer, 512, 78).count(), 0, "wrong salt");
         buffer[64 + 40] ^= 1;
-        assert_eq!(marks(&buffer, 512, 77).count(), 0, "corrupt");
+        assert_eq!(find_marks(&buffer, 512, 77).count(), 0, "corrupt");
     }
 
     #[test]
-    fn a_mark_of_an_earlier_use_does_not_continue_the_chain() {
+    fn stale_sync_mark_breaks_chain() {
         let encoded = |salt| {
             let mut buffer = Vec::new();
-            encode(&mut buffer, 5, 0, &Record::Mark(Mark { salt, offset: 512, durable: 512 }));
+            encode(&mut buffer, 5, 0, &Record::Mark(SyncMark { salt, offset: 512, durable: 512 }));
             buffer
         };
         let (mut mixed, old) = (encoded(1), encoded(2));
         mixed[8..].copy_from_slice(&old[8..]);
-        assert!(frame(&Bytes::from(mixed), 5).is_none());
+        assert!(parse_frame(&Bytes::from(mixed), 5).is_none());
     }
 
     #[test]
-    fn long_lists_are_split_and_nothing_is_lost() {
+    fn splits_large_appends() {
         let entry = |index, size| Entry {
             id: LogId { term: 1, node: 1, index },
             kind: EntryKind::Command,

@@ -55,36 +55,36 @@ use bytes::Bytes;
 
 use super::{
     Error, File,
-    directory::Folder,
+    directory::LogDir,
     extents::{Extent, Extents},
-    metadata::{Outline, after},
+    metadata::{LogMetadata, index_after},
     record::{self, ALIGNMENT, Frame, MARK_BYTES, RECORD_HEADER_BYTES, Record},
-    segment::{Active, End, HEADER_BYTES, Header, Segment},
+    segment::{ActiveSegment, HEADER_BYTES, Header, Position, Segment},
 };
 
 /// Read-ahead size. A larger record is read in one piece.
 const WINDOW_BYTES: usize = 1 << 20;
 
-pub(super) struct Recovered {
-    pub outline: Outline,
+pub(super) struct RecoveredLog {
+    pub meta: LogMetadata,
     pub extents: Extents,
     /// Live segments, oldest first. The last one is active.
     pub segments: VecDeque<Arc<Segment>>,
-    pub active: Active,
+    pub active: ActiveSegment,
 }
 
 /// The state rebuilt from the records replayed so far.
 struct Replay {
     group: u32,
-    outline: Outline,
+    meta: LogMetadata,
     extents: Extents,
     /// Unpurged entries below this index were in segments that no longer exist.
-    unseen_before: u64,
+    missing_before: u64,
 }
 
 /// The end of a segment's valid records.
 struct Tail {
-    end: End,
+    end: Position,
     /// The durable offset according to the last sync mark.
     durable: u64,
     /// True if the last record is a sync mark.
@@ -92,72 +92,72 @@ struct Tail {
 }
 
 /// The bytes after the last valid record.
-enum Rest {
+enum Remainder {
     Zeros,
     /// A torn write, or stale data in a recycled file.
-    Other,
+    Garbage,
 }
 
 /// Recovers the log in `dir` and prepares it for writing.
-pub(super) fn recover(folder: &mut Folder) -> Result<Recovered, Error> {
-    let sequences = folder.scan()?;
+pub(super) fn recover(dir: &mut LogDir) -> Result<RecoveredLog, Error> {
+    let sequences = dir.scan()?;
     // Segments are removed oldest first, but a removed one may reappear after a crash.
     let consecutive = sequences.windows(2).rev().take_while(|pair| pair[0] + 1 == pair[1]).count();
-    let (left_over, run) = sequences.split_at(sequences.len().saturating_sub(consecutive + 1));
-    let mut opened = Vec::with_capacity(run.len());
-    for sequence in run {
-        let segment = folder.open(*sequence)?;
-        let header = read_header(&segment, folder.group)?;
+    let (stale, live) = sequences.split_at(sequences.len().saturating_sub(consecutive + 1));
+    let mut opened = Vec::with_capacity(live.len());
+    for sequence in live {
+        let segment = dir.open(*sequence)?;
+        let header = read_header(&segment, dir.group)?;
         opened.push((segment, header));
     }
     let Some((newest, newest_header)) = opened.pop() else {
-        return start(folder);
+        return create_empty(dir);
     };
     let oldest = opened.first().map_or(&newest_header, |(_, header)| header);
-    let mut replay = Replay::new(folder.group, oldest.outline);
+    let mut replay = Replay::new(dir.group, oldest.meta);
     for (position, (segment, header)) in opened.iter().enumerate() {
         let next = opened.get(position + 1).map_or((&newest, &newest_header), |(s, h)| (s, h));
-        replay.closed_segment(segment, header, next)?;
+        replay.apply_sealed(segment, header, next)?;
     }
-    let tail = replay.segment(&newest, &newest_header, None)?;
-    let rest = check_rest(&newest, &newest_header, &tail)?;
-    replay.check_complete(folder)?;
+    let tail = replay.apply_segment(&newest, &newest_header, None)?;
+    let rest = scan_remainder(&newest, &newest_header, &tail)?;
+    replay.check_complete(dir)?;
 
     let mut segments: VecDeque<_> = opened.into_iter().map(|(segment, _)| segment.into()).collect();
     let newest = Arc::new(newest);
     segments.push_back(newest.clone());
-    let active = go_on(folder, &newest, newest_header, tail, rest, replay.outline)?;
+    let active = resume(dir, &newest, newest_header, tail, rest, replay.meta)?;
     if !Arc::ptr_eq(&newest, &active.segment) {
         segments.push_back(active.segment.clone());
     }
     drop(newest);
-    folder.remove(left_over)?;
-    folder.retire(replay.unneeded(&mut segments))?;
-    folder.keep_spares()?;
-    let Replay { mut outline, extents, .. } = replay;
-    let state = &mut outline.state;
+    dir.remove(stale)?;
+    dir.retire(replay.take_obsolete(&mut segments))?;
+    dir.maintain_spares()?;
+    let Replay { mut meta, extents, .. } = replay;
+    let state = &mut meta.state;
     // The log reached the commit index when it was saved. If the last of those entries were not
     // durable, the remaining ones are still committed.
     if state.committed.map(|id| id.index) > state.last.map(|id| id.index) {
         state.committed = state.last;
     }
-    Ok(Recovered { outline, extents, segments, active })
+    Ok(RecoveredLog { meta, extents, segments, active })
 }
 
 /// Creates an empty log.
-fn start(folder: &mut Folder) -> Result<Recovered, Error> {
-    let outline = Outline::default();
-    let active = folder.activate(1, None, outline, 0)?;
-    folder.keep_spares()?;
+fn create_empty(dir: &mut LogDir) -> Result<RecoveredLog, Error> {
+    let meta = LogMetadata::default();
+    let active = dir.activate(1, None, meta, 0)?;
+    dir.maintain_spares()?;
     let segments = VecDeque::from([active.segment.clone()]);
-    Ok(Recovered { outline, extents: Extents::default(), segments, active })
+    Ok(RecoveredLog { meta, extents: Extents::default(), segments, active })
 }
 
 fn read_header(segment: &Segment, group: u32) -> Result<Header, Error> {
     let file = segment.path.clone();
     let mut bytes = vec![0; (HEADER_BYTES as u64).min(segment.file.size()?) as usize];
     segment.file.read_at(&mut bytes, 0)?;
-    let header = Header::decode(&bytes).map_err(|fault| fault.of_file(&segment.path))?;
+    let header = Header::decode(&bytes).map_err(|err| err.with_path(&segment.path))?;
     if header.group != group {
         return Err(Error::Group { file, found: header.group, expected: group });
     }
@@ -168,33 +168,34 @@ fn read_header(segment: &Segment, group: u32) -> Result<Header, Error> {
 }
 
 /// Makes the recovered records durable and returns the segment to append to.
-fn go_on(
-    folder: &mut Folder,
+fn resume(
+    dir: &mut LogDir,
     newest: &Arc<Segment>,
     header: Header,
     tail: Tail,
-    rest: Rest,
-    outline: Outline,
-) -> io::Result<Active> {
+    rest: Remainder,
+    meta: LogMetadata,
+) -> io::Result<ActiveSegment> {
     // Bytes that no sync mark covers may exist only in the page cache, and after a failed fsync
     // another fsync would skip them. Rewriting them marks the pages dirty again.
-    let mut unsure = vec![0; (tail.end.offset - tail.durable) as usize];
-    newest.file.read_at(&mut unsure, tail.durable)?;
-    newest.file.write_at(&unsure, tail.durable)?;
+    let mut unsynced = vec![0; (tail.end.offset - tail.durable) as usize];
+    newest.file.read_at(&mut unsynced, tail.durable)?;
+    newest.file.write_at(&unsynced, tail.durable)?;
     newest.file.sync()?;
-    folder.sync()?;
+    dir.sync()?;
     match rest {
-        Rest::Zeros => {
+        Remainder::Zeros => {
             let (segment, end, zeroed) = (newest.clone(), tail.end, tail.end.offset);
-            let mut active = Active { segment, header, tail: end, durable: end, zeroed, usual: 0 };
+            let mut active =
+                ActiveSegment { segment, header, tail: end, durable: end, zeroed, avg_write: 0 };
             if !tail.marked {
                 active.mark_durable()?;
             }
             Ok(active)
         }
-        Rest::Other => {
+        Remainder::Garbage => {
             let end = Some(tail.end);
-            let active = folder.activate(newest.sequence + 1, end, outline, 0)?;
+            let active = dir.activate(newest.sequence + 1, end, meta, 0)?;
             // Release the unused remainder of the old segment.
             newest.file.truncate(tail.end.offset)?;
             Ok(active)
@@ -204,16 +205,16 @@ fn go_on(
 
 /// Scans past the last valid record for a sync mark with a higher durable offset. Such a mark
 /// proves that corruption, not a torn write, broke the chain.
-fn check_rest(segment: &Segment, header: &Header, tail: &Tail) -> Result<Rest, Error> {
+fn scan_remainder(segment: &Segment, header: &Header, tail: &Tail) -> Result<Remainder, Error> {
     let mut window = Window::new(&segment.file, header.capacity);
-    let (mut offset, mut rest) = (tail.end.offset, Rest::Zeros);
+    let (mut offset, mut rest) = (tail.end.offset, Remainder::Zeros);
     while offset < header.capacity {
         let bytes = window.get(offset, WINDOW_BYTES)?;
         if bytes.iter().fold(0, |any, byte| any | byte) != 0 {
-            rest = Rest::Other;
-            let vouched = record::marks(&bytes, offset, header.salt)
+            rest = Remainder::Garbage;
+            let was_synced = record::find_marks(&bytes, offset, header.salt)
                 .any(|mark| mark.durable > tail.end.offset);
-            if vouched {
+            if was_synced {
                 let reason = "checksum mismatch in synced record";
                 return Err(corrupt(segment, tail.end.offset, reason));
             }
@@ -227,13 +228,13 @@ fn check_rest(segment: &Segment, header: &Header, tail: &Tail) -> Result<Rest, E
 }
 
 impl Replay {
-    fn new(group: u32, outline: Outline) -> Replay {
-        let unseen_before = outline.next_index();
-        Replay { group, outline, extents: Extents::default(), unseen_before }
+    fn new(group: u32, meta: LogMetadata) -> Replay {
+        let missing_before = meta.next_index();
+        Replay { group, meta, extents: Extents::default(), missing_before }
     }
 
     /// Replays a sealed segment, and verifies its end and metadata against the next header.
-    fn closed_segment(
+    fn apply_sealed(
         &mut self,
         segment: &Segment,
         header: &Header,
@@ -242,22 +243,22 @@ impl Replay {
         let Some(end) = next_header.previous else {
             return Err(corrupt(next, 0, "header has no link to previous segment"));
         };
-        self.segment(segment, header, Some(end))?;
+        self.apply_segment(segment, header, Some(end))?;
         // `committed` may differ: an earlier recovery may have clamped it to a shorter log.
-        let mut expected = self.outline;
-        expected.state.committed = next_header.outline.state.committed;
-        if next_header.outline != expected {
+        let mut expected = self.meta;
+        expected.state.committed = next_header.meta.state.committed;
+        if next_header.meta != expected {
             return Err(corrupt(next, 0, "header does not match previous segment"));
         }
         Ok(())
     }
 
     /// Replays a segment's records up to `end`, or up to the first invalid record if `None`.
-    fn segment(
+    fn apply_segment(
         &mut self,
         segment: &Segment,
         header: &Header,
-        end: Option<End>,
+        end: Option<Position>,
     ) -> Result<Tail, Error> {
         let limit = end.map_or(header.capacity, |end| end.offset);
         let size = segment.file.size()?;
@@ -268,12 +269,12 @@ impl Replay {
         let start = header.start();
         let mut tail = Tail { end: start, durable: start.offset, marked: false };
         while let Some(frame) = window.frame(tail.end)? {
-            let at = tail.end;
-            let damaged = |reason| corrupt(segment, at.offset, reason);
-            tail.end = End { offset: at.offset + frame.size as u64, chain: frame.chain };
-            match self.record(&frame, at, segment.sequence).map_err(damaged)? {
-                Some(mark) if (mark.salt, mark.offset) != (header.salt, at.offset) => {
-                    return Err(damaged("sync mark has wrong salt or offset"));
+            let pos = tail.end;
+            let corrupt_at = |reason| corrupt(segment, pos.offset, reason);
+            tail.end = Position { offset: pos.offset + frame.size as u64, chain: frame.chain };
+            match self.apply_record(&frame, pos, segment.sequence).map_err(corrupt_at)? {
+                Some(mark) if (mark.salt, mark.offset) != (header.salt, pos.offset) => {
+                    return Err(corrupt_at("sync mark has wrong salt or offset"));
                 }
                 Some(mark) => (tail.durable, tail.marked) = (mark.durable, true),
                 None => tail.marked = false,
@@ -288,61 +289,61 @@ impl Replay {
     }
 
     /// Applies the record at `pos`, and returns it if it is a sync mark.
-    fn record(
+    fn apply_record(
         &mut self,
         frame: &Frame,
-        at: End,
+        pos: Position,
         sequence: u64,
-    ) -> Result<Option<record::Mark>, &'static str> {
+    ) -> Result<Option<record::SyncMark>, &'static str> {
         if frame.group != self.group {
             return Err("record belongs to another Raft group");
         }
         match frame.decode().map_err(|record::Malformed| "malformed record")? {
             Record::Entries(entries) => {
-                if !self.outline.accepts(&entries) {
+                if !self.meta.can_append(&entries) {
                     return Err("entries are not contiguous");
                 }
                 let first = entries[0].id.index;
                 self.extents.push(Extent {
                     first,
                     count: entries.len() as u32,
-                    chain: at.chain,
+                    chain: pos.chain,
                     sequence,
-                    offset: at.offset,
+                    offset: pos.offset,
                     size: frame.size as u32,
                 });
-                self.unseen_before = self.unseen_before.min(first);
-                self.outline.append(&entries);
+                self.missing_before = self.missing_before.min(first);
+                self.meta.append(&entries);
             }
-            Record::Vote(vote) => self.outline.state.vote = Some(vote),
+            Record::Vote(vote) => self.meta.state.vote = Some(vote),
             Record::TruncateAfter(last) => {
-                self.outline.truncate_after(last);
-                self.extents.cut(after(last));
-                self.unseen_before = self.unseen_before.min(after(last));
+                self.meta.truncate_after(last);
+                self.extents.truncate(index_after(last));
+                self.missing_before = self.missing_before.min(index_after(last));
             }
             Record::PurgeTo(upto) => {
-                self.outline.purge(upto);
-                self.extents.drop_before(after(Some(upto)));
+                self.meta.purge(upto);
+                self.extents.drop_before(index_after(Some(upto)));
             }
-            Record::Committed(committed) => self.outline.state.committed = committed,
+            Record::Committed(committed) => self.meta.state.committed = committed,
             Record::Mark(mark) => return Ok(Some(mark)),
         }
         Ok(None)
     }
 
-    fn check_complete(&self, folder: &Folder) -> Result<(), Error> {
-        let first = self.outline.first;
-        if first < self.unseen_before {
-            return Err(Error::Missing { dir: folder.dir(), first, last: self.unseen_before - 1 });
+    fn check_complete(&self, dir: &LogDir) -> Result<(), Error> {
+        let first = self.meta.first;
+        if first < self.missing_before {
+            return Err(Error::Missing { dir: dir.dir(), first, last: self.missing_before - 1 });
         }
         Ok(())
     }
 
     /// Removes and returns the oldest segments that hold no live entries.
-    fn unneeded(&self, segments: &mut VecDeque<Arc<Segment>>) -> Vec<Arc<Segment>> {
+    fn take_obsolete(&self, segments: &mut VecDeque<Arc<Segment>>) -> Vec<Arc<Segment>> {
         let needed = self.extents.oldest_sequence().unwrap_or(u64::MAX);
-        let others = segments.len().saturating_sub(1);
-        let count = segments.iter().take(others).take_while(|s| s.sequence < needed).count();
+        let sealed = segments.len().saturating_sub(1);
+        let count = segments.iter().take(sealed).take_while(|s| s.sequence < needed).count();
         segments.drain(..count).collect()
     }
 }
@@ -365,8 +366,8 @@ impl Window<'_> {
     fn get(&mut self, offset: u64, size: usize) -> io::Result<Bytes> {
         let left = usize::try_from(self.limit.saturating_sub(offset)).unwrap_or(usize::MAX);
         let size = size.min(left);
-        let held = self.start..self.start + self.bytes.len() as u64;
-        if offset < held.start || offset + size as u64 > held.end {
+        let buffered = self.start..self.start + self.bytes.len() as u64;
+        if offset < buffered.start || offset + size as u64 > buffered.end {
             let mut bytes = vec![0; size.max(WINDOW_BYTES).min(left)];
             self.file.read_at(&mut bytes, offset)?;
             (self.start, self.bytes) = (offset, Bytes::from(bytes));
@@ -376,15 +377,15 @@ impl Window<'_> {
     }
 
     /// Returns the record at `pos` if its checksum is valid.
-    fn frame(&mut self, at: End) -> io::Result<Option<Frame>> {
-        debug_assert!(at.offset.is_multiple_of(ALIGNMENT as u64));
-        let header = self.get(at.offset, RECORD_HEADER_BYTES)?;
-        let Some(size) = record::claimed_size(&header) else { return Ok(None) };
-        if size as u64 > self.limit - at.offset {
+    fn frame(&mut self, pos: Position) -> io::Result<Option<Frame>> {
+        debug_assert!(pos.offset.is_multiple_of(ALIGNMENT as u64));
+        let header = self.get(pos.offset, RECORD_HEADER_BYTES)?;
+        let Some(size) = record::peek_size(&header) else { return Ok(None) };
+        if size as u64 > self.limit - pos.offset {
             return Ok(None);
         }
-        let bytes = self.get(at.offset, size)?;
-        Ok(record::frame(&bytes, at.chain))
+        let bytes = self.get(pos.offset, size)?;
+        Ok(record::parse_frame(&bytes, pos.chain))
     }
 }
 
@@ -400,7 +401,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        log::{Entry, EntryKind, FaultyFiles, Log, Options, State, record::Mark, segment},
+        log::{Entry, EntryKind, FaultyFs, Log, Options, State, record::SyncMark, segment},
         types::{LogId, Vote},
     };
 
@@ -413,11 +414,11 @@ mod tests {
         (number(), number()).prop_map(|(term, index)| LogId { term, node: 1, index })
     }
 
-    fn outline() -> impl Strategy<Value = Outline> {
+    fn meta() -> impl Strategy<Value = LogMetadata> {
         let id = || prop::option::of(log_id());
         (id(), id(), id(), number()).prop_map(|(committed, purged, last, first)| {
             let vote = Some(Vote { term: first, node: 1, committed: false });
-            Outline { state: State { vote, committed, purged, last }, first }
+            LogMetadata { state: State { vote, committed, purged, last }, first }
         })
     }
 
@@ -435,7 +436,7 @@ mod tests {
             prop::option::of(log_id()).prop_map(Record::TruncateAfter),
             log_id().prop_map(Record::PurgeTo),
             prop::option::of(log_id()).prop_map(Record::Committed),
-            (number(), number()).prop_map(|(offset, durable)| Record::Mark(Mark {
+            (number(), number()).prop_map(|(offset, durable)| Record::Mark(SyncMark {
                 salt: 7,
                 offset,
                 durable
@@ -447,23 +448,23 @@ mod tests {
     fn file(sequence: u64) -> impl Strategy<Value = Vec<u8>> {
         let records = prop::collection::vec(record(), 0..5);
         let previous = prop::option::of(number());
-        let right = (any::<bool>(), outline(), prop::option::of(0..1usize << 11));
-        (number(), previous, right, records).prop_map(
-            move |(capacity, previous, (plain, outline, cut), records)| {
+        let shape = (any::<bool>(), meta(), prop::option::of(0..1usize << 11));
+        (number(), previous, shape, records).prop_map(
+            move |(capacity, previous, (valid, meta, len), records)| {
                 let header = Header {
                     group: 0,
                     sequence,
                     salt: 7,
-                    capacity: if plain { 2048 } else { capacity },
-                    previous: previous.map(|offset| End { offset, chain: 0 }),
-                    outline: if plain { Outline::default() } else { outline },
+                    capacity: if valid { 2048 } else { capacity },
+                    previous: previous.map(|offset| Position { offset, chain: 0 }),
+                    meta: if valid { LogMetadata::default() } else { meta },
                 };
                 let (mut bytes, mut chain) = (header.encode(), header.start().chain);
                 for record in &records {
                     chain = record::encode(&mut bytes, chain, 0, record);
                 }
                 bytes.resize(2048, 0);
-                bytes.truncate(cut.unwrap_or(2048));
+                bytes.truncate(len.unwrap_or(2048));
                 bytes
             },
         )
@@ -473,10 +474,10 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn no_content_makes_opening_or_reading_panic(
+        fn arbitrary_segments_never_panic(
             one in file(1), two in prop::option::of(file(2)),
         ) {
-            let (files, dir) = (FaultyFiles::new(1), PathBuf::from("/log"));
+            let (files, dir) = (FaultyFs::new(1), PathBuf::from("/log"));
             for (sequence, bytes) in [(1, Some(one)), (2, two)] {
                 if let Some(bytes) = bytes {
                     files.set_content(&Path::new(&dir).join(segment::file_name(sequence)), bytes);
@@ -486,7 +487,7 @@ mod tests {
             if let Ok((log, writer)) = Log::open(Arc::new(files), options) {
                 let _ = log.entries(0..u64::MAX, usize::MAX);
                 let last = log.state().last;
-                let id = LogId { term: 9, node: 1, index: after(last) };
+                let id = LogId { term: 9, node: 1, index: index_after(last) };
                 let entry = Entry { id, kind: EntryKind::Blank, payload: Bytes::new() };
                 log.append(vec![entry], Box::new(|_| ()));
                 log.truncate_after(last);

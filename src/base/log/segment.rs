@@ -11,8 +11,8 @@ use crc32c::crc32c;
 
 use super::{
     Error, File, State,
-    metadata::Outline,
-    record::{self, MARK_BYTES, Malformed, Mark, Record},
+    metadata::LogMetadata,
+    record::{self, MARK_BYTES, Malformed, Record, SyncMark},
 };
 
 /// One sector, so that the header is written atomically.
@@ -36,7 +36,7 @@ const BLOCK_BYTES: u64 = 4096;
 
 /// A record boundary in a segment, with the checksum chain at that offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct End {
+pub struct Position {
     pub offset: u64,
     pub chain: u32,
 }
@@ -51,15 +51,15 @@ pub struct Header {
     /// Minimum size of the file.
     pub capacity: u64,
     /// End of the previous segment. Any data after it was never acknowledged.
-    pub previous: Option<End>,
+    pub previous: Option<Position>,
     /// The log metadata at the start of this segment.
-    pub outline: Outline,
+    pub meta: LogMetadata,
 }
 
 /// An error decoding a segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HeaderFault {
-    Damaged,
+pub enum HeaderError {
+    Corrupt,
     Format(u32),
 }
 
@@ -71,17 +71,17 @@ pub struct Segment {
 }
 
 /// The segment being appended to.
-pub struct Active {
+pub struct ActiveSegment {
     pub segment: Arc<Segment>,
     pub header: Header,
     /// Position of the next record.
-    pub tail: End,
+    pub tail: Position,
     /// End of the synced records.
-    pub durable: End,
+    pub durable: Position,
     /// Blocks are initialized up to this offset or the tail, whichever is greater.
     pub zeroed: u64,
     /// Moving average of recent write sizes, in bytes.
-    pub usual: u64,
+    pub avg_write: u64,
 }
 
 pub fn file_name(sequence: u64) -> String {
@@ -89,7 +89,7 @@ pub fn file_name(sequence: u64) -> String {
 }
 
 /// Parses the sequence number from a segment's file name. Returns `None` for other files.
-pub fn sequence_of(file_name: &str) -> Option<u64> {
+pub fn parse_sequence(file_name: &str) -> Option<u64> {
     let digits = file_name.strip_suffix(".log").filter(|digits| digits.len() == 16)?;
     // Exclude `u64::MAX`, which has no successor.
     u64::from_str_radix(digits, 16).ok().filter(|sequence| *sequence < u64::MAX)
@@ -97,8 +97,8 @@ pub fn sequence_of(file_name: &str) -> Option<u64> {
 
 /// Returns the segment size needed for a record of `record_bytes`, at least `segment_bytes`.
 pub fn capacity_for(segment_bytes: u64, record_bytes: usize) -> u64 {
-    let least = (HEADER_BYTES + record_bytes + MARK_BYTES) as u64;
-    segment_bytes.max(least).next_multiple_of(HEADER_BYTES as u64)
+    let min = (HEADER_BYTES + record_bytes + MARK_BYTES) as u64;
+    segment_bytes.max(min).next_multiple_of(HEADER_BYTES as u64)
 }
 
 impl Header {
@@ -112,7 +112,7 @@ impl Header {
         bytes.put_u64_le(self.capacity);
         bytes.put_u64_le(self.previous.map_or(0, |end| end.offset));
         bytes.put_u32_le(self.previous.map_or(0, |end| end.chain));
-        let Outline { state: State { vote, committed, purged, last }, first } = self.outline;
+        let LogMetadata { state: State { vote, committed, purged, last }, first } = self.meta;
         bytes.put_u64_le(first);
         record::put_vote(&mut bytes, vote);
         for id in [committed, purged, last] {
@@ -123,20 +123,20 @@ impl Header {
         bytes
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Header, HeaderFault> {
+    pub fn decode(bytes: &[u8]) -> Result<Header, HeaderError> {
         let (mut body, mut checksum) = match bytes.get(..HEADER_BYTES) {
             Some(bytes) if bytes.starts_with(&MAGIC) => bytes.split_at(HEADER_BYTES - 4),
-            Some(_) | None => return Err(HeaderFault::Damaged),
+            Some(_) | None => return Err(HeaderError::Corrupt),
         };
         let intact = checksum.get_u32_le() == crc32c(body);
         body.advance(MAGIC.len());
         match body.get_u32_le() {
             FORMAT if intact => {
-                Header::decode_fields(body).map_err(|Malformed| HeaderFault::Damaged)
+                Header::decode_fields(body).map_err(|Malformed| HeaderError::Corrupt)
             }
-            FORMAT | 0 => Err(HeaderFault::Damaged),
+            FORMAT | 0 => Err(HeaderError::Corrupt),
             // Another format may keep its checksum elsewhere.
-            other => Err(HeaderFault::Format(other)),
+            other => Err(HeaderError::Format(other)),
         }
     }
 
@@ -148,10 +148,11 @@ impl Header {
             salt: body.try_get_u64_le()?,
             capacity: body.try_get_u64_le()?,
             previous: {
-                let end = End { offset: body.try_get_u64_le()?, chain: body.try_get_u32_le()? };
+                let end =
+                    Position { offset: body.try_get_u64_le()?, chain: body.try_get_u32_le()? };
                 (end.offset != 0).then_some(end)
             },
-            outline: Outline {
+            meta: LogMetadata {
                 first: body.try_get_u64_le()?,
                 state: State {
                     vote: record::take_vote(body)?,
@@ -165,28 +166,28 @@ impl Header {
 
     /// Returns the position of the first record. The chain is seeded with the header's stored
     /// checksum, because a CRC over the header *including* it is the same for all headers.
-    pub fn start(&self) -> End {
+    pub fn start(&self) -> Position {
         let bytes = self.encode();
         let (_, mut checksum) = bytes.split_at(HEADER_BYTES - 4);
-        End { offset: HEADER_BYTES as u64, chain: checksum.get_u32_le() }
+        Position { offset: HEADER_BYTES as u64, chain: checksum.get_u32_le() }
     }
 }
 
-impl HeaderFault {
-    pub fn of_file(self, path: &Path) -> Error {
+impl HeaderError {
+    pub fn with_path(self, path: &Path) -> Error {
         let file = path.to_owned();
         match self {
-            HeaderFault::Damaged => {
+            HeaderError::Corrupt => {
                 Error::Corrupt { file, offset: 0, reason: "invalid segment header" }
             }
-            HeaderFault::Format(found) => Error::Format { file, found, known: FORMAT },
+            HeaderError::Format(found) => Error::Format { file, found, supported: FORMAT },
         }
     }
 }
 
-impl Active {
+impl ActiveSegment {
     /// Returns the space left for records, reserving the sync mark that follows every write.
-    pub fn room(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         let used = self.tail.offset + MARK_BYTES as u64;
         usize::try_from(self.header.capacity.saturating_sub(used)).unwrap_or(usize::MAX)
     }
@@ -197,28 +198,28 @@ impl Active {
     pub fn write(&mut self, buffer: &mut Vec<u8>, chain: u32) -> io::Result<()> {
         let start = self.tail.offset;
         let end = start + buffer.len() as u64;
-        let marked = end + MARK_BYTES as u64;
-        self.usual = (7 * self.usual + buffer.len() as u64) / 8;
-        if marked > self.zeroed && self.usual < LARGE_WRITE_BYTES {
-            let ahead = (marked + ZERO_AHEAD_BYTES).next_multiple_of(BLOCK_BYTES);
+        let mark_end = end + MARK_BYTES as u64;
+        self.avg_write = (7 * self.avg_write + buffer.len() as u64) / 8;
+        if mark_end > self.zeroed && self.avg_write < LARGE_WRITE_BYTES {
+            let ahead = (mark_end + ZERO_AHEAD_BYTES).next_multiple_of(BLOCK_BYTES);
             self.zeroed = ahead.min(self.header.capacity);
             buffer.resize((self.zeroed - start) as usize, 0);
         }
         self.segment.file.write_at(buffer, start)?;
         self.segment.file.sync()?;
-        self.tail = End { offset: end, chain };
+        self.tail = Position { offset: end, chain };
         self.mark_durable()
     }
 
     /// Appends a sync mark that covers everything before the tail.
     pub fn mark_durable(&mut self) -> io::Result<()> {
         self.durable = self.tail;
-        let End { offset, chain } = self.tail;
-        let mark = Mark { salt: self.header.salt, offset, durable: offset };
+        let Position { offset, chain } = self.tail;
+        let mark = SyncMark { salt: self.header.salt, offset, durable: offset };
         let mut buffer = Vec::with_capacity(MARK_BYTES);
         let chain = record::encode(&mut buffer, chain, self.header.group, &Record::Mark(mark));
         self.segment.file.write_at(&buffer, offset)?;
-        self.tail = End { offset: offset + MARK_BYTES as u64, chain };
+        self.tail = Position { offset: offset + MARK_BYTES as u64, chain };
         Ok(())
     }
 }
@@ -235,8 +236,8 @@ mod tests {
             sequence: 12,
             salt: 0x0123_4567_89ab_cdef,
             capacity: 1 << 20,
-            previous: Some(End { offset: 4096, chain: 77 }),
-            outline: Outline {
+            previous: Some(Position { offset: 4096, chain: 77 }),
+            meta: LogMetadata {
                 state: State {
                     vote: Some(Vote { term: 5, node: 3, committed: true }),
                     committed: id(8),
@@ -249,39 +250,39 @@ mod tests {
     }
 
     #[test]
-    fn a_header_comes_back_and_notices_every_flipped_bit() {
+    fn header_round_trips_and_detects_bit_flips() {
         let bytes = header().encode();
         assert_eq!(bytes.len(), HEADER_BYTES);
         assert_eq!(Header::decode(&bytes), Ok(header()));
         for bit in 0..HEADER_BYTES * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Header::decode(&damaged).is_err(), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(Header::decode(&corrupt).is_err(), "bit {bit}");
         }
         for length in 0..HEADER_BYTES {
-            assert_eq!(Header::decode(&bytes[..length]), Err(HeaderFault::Damaged));
+            assert_eq!(Header::decode(&bytes[..length]), Err(HeaderError::Corrupt));
         }
     }
 
     #[test]
-    fn each_header_starts_a_chain_of_its_own() {
+    fn salt_changes_chain_seed() {
         let other = Header { salt: 1, ..header() };
         assert_ne!(header().start().chain, other.start().chain);
     }
 
     #[test]
-    fn a_newer_format_is_named() {
+    fn reports_newer_format() {
         let mut bytes = header().encode();
         bytes[8] = 2;
-        assert_eq!(Header::decode(&bytes), Err(HeaderFault::Format(2)));
+        assert_eq!(Header::decode(&bytes), Err(HeaderError::Format(2)));
     }
 
     #[test]
-    fn names_carry_the_sequence() {
+    fn file_name_round_trip() {
         assert_eq!(file_name(255), "00000000000000ff.log");
-        assert_eq!(sequence_of("00000000000000ff.log"), Some(255));
+        assert_eq!(parse_sequence("00000000000000ff.log"), Some(255));
         for other in ["ff.log", "spare-1", "00000000000000fg.log", "00000000000000ff.tmp"] {
-            assert_eq!(sequence_of(other), None);
+            assert_eq!(parse_sequence(other), None);
         }
     }
 }

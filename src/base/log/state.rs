@@ -12,19 +12,19 @@ use bytes::Bytes;
 use tokio::sync::{Notify, SetOnce};
 
 use super::{
-    Entry, Flushed, State,
+    Entry, FlushCallback, State,
     cache::Cache,
     extents::{Extent, Extents},
-    metadata::{Outline, after},
+    metadata::{LogMetadata, index_after},
     record::{self, Record},
     segment::Segment,
 };
 use crate::types::{LogId, Vote};
 
 /// Shared by all `Log` clones. Dropping it shuts the writer down.
-pub(super) struct Handle(pub Arc<Shared>);
+pub(super) struct Handle(pub Arc<LogCore>);
 
-pub struct Shared {
+pub struct LogCore {
     inner: Mutex<Inner>,
     /// Wakes the writer.
     wake: Notify,
@@ -37,12 +37,12 @@ pub enum Request {
     /// `seq` numbers the appends, starting at 1.
     Append {
         entries: Vec<Entry>,
-        number: u64,
-        flushed: Flushed,
+        seq: u64,
+        callback: FlushCallback,
     },
     TruncateAfter(Option<LogId>),
     PurgeTo(LogId),
-    Vote(Vote, Flushed),
+    Vote(Vote, FlushCallback),
 }
 
 /// The requests drained from the queue in one step.
@@ -52,21 +52,21 @@ pub struct Work {
     /// The commit position to persist, if it has changed.
     pub committed: Option<Option<LogId>>,
     /// True if the log is closed and no more requests will follow.
-    pub last: bool,
+    pub closed: bool,
 }
 
 /// A change to the record index, applied once the write is durable.
-pub enum Effect {
-    Record(Extent),
+pub enum IndexUpdate {
+    Append(Extent),
     /// Removes the entries from this index on.
-    Cut(u64),
+    Truncate(u64),
     /// Removes the entries before this index.
     DropBefore(u64),
 }
 
 struct Inner {
     /// The metadata visible to callers, which is ahead of the disk.
-    outline: Outline,
+    meta: LogMetadata,
     cache: Cache,
     /// Bounded by admission control above the log.
     queue: Vec<Request>,
@@ -74,7 +74,7 @@ struct Inner {
     committed_changed: bool,
     /// Incremented when entries are removed at either end. A reader that released the lock must
     /// stop if this has changed.
-    drops: u64,
+    generation: u64,
     /// True once all handles are dropped.
     closed: bool,
     /// True once the writer is dropped.
@@ -87,12 +87,12 @@ struct Inner {
 }
 
 /// The location of a record to read outside the lock.
-struct Place {
+struct RecordLocation {
     extent: Extent,
     segment: Arc<Segment>,
     /// Exclusive upper bound of the indexes to use from the record.
     end: u64,
-    drops: u64,
+    generation: u64,
 }
 
 impl Drop for Handle {
@@ -102,40 +102,40 @@ impl Drop for Handle {
     }
 }
 
-impl Shared {
+impl LogCore {
     pub fn new(
-        outline: Outline,
+        meta: LogMetadata,
         cache_bytes: usize,
         extents: Extents,
         segments: VecDeque<Arc<Segment>>,
-    ) -> Shared {
+    ) -> LogCore {
         let inner = Inner {
-            outline,
-            cache: Cache::new(outline.next_index(), cache_bytes),
+            meta,
+            cache: Cache::new(meta.next_index(), cache_bytes),
             queue: Vec::new(),
             appends: 0,
             committed_changed: false,
-            drops: 0,
+            generation: 0,
             closed: false,
             stopped: false,
             extents,
             segments,
         };
-        Shared { inner: Mutex::new(inner), wake: Notify::new(), failure: SetOnce::new() }
+        LogCore { inner: Mutex::new(inner), wake: Notify::new(), failure: SetOnce::new() }
     }
 
     pub fn state(&self) -> State {
-        self.lock().outline.state
+        self.lock().meta.state
     }
 
     pub fn is_in_memory(&self, index: u64) -> bool {
         let inner = self.lock();
         // Purged entries are skipped, so they need no disk read either.
-        index.max(inner.outline.first) >= inner.cache.first()
+        index.max(inner.meta.first) >= inner.cache.first()
     }
 
-    pub fn excess(&self, bytes_max: u64) -> Option<u64> {
-        self.lock().extents.excess(bytes_max)
+    pub fn purge_target(&self, bytes_max: u64) -> Option<u64> {
+        self.lock().extents.purge_target(bytes_max)
     }
 
     pub fn bytes(&self) -> u64 {
@@ -146,113 +146,114 @@ impl Shared {
         self.lock().extents.bytes_after(index)
     }
 
-    pub fn append(&self, entries: Vec<Entry>, flushed: Flushed) {
+    pub fn append(&self, entries: Vec<Entry>, callback: FlushCallback) {
         let mut inner = self.lock();
-        if inner.stopped || !inner.outline.accepts(&entries) {
-            let error = if inner.stopped { stopped() } else { io::ErrorKind::InvalidInput.into() };
+        if inner.stopped || !inner.meta.can_append(&entries) {
+            let error =
+                if inner.stopped { stopped_error() } else { io::ErrorKind::InvalidInput.into() };
             drop(inner);
-            return flushed(Err(error));
+            return callback(Err(error));
         }
         inner.appends += 1;
-        let number = inner.appends;
-        if inner.outline.append(&entries) {
-            inner.drops += 1;
+        let seq = inner.appends;
+        if inner.meta.append(&entries) {
+            inner.generation += 1;
         }
-        inner.cache.push(&entries, number);
-        self.enqueue(inner, Request::Append { entries, number, flushed });
+        inner.cache.push(&entries, seq);
+        self.enqueue(inner, Request::Append { entries, seq, callback });
     }
 
     pub fn truncate_after(&self, last: Option<LogId>) {
         let mut inner = self.lock();
-        if inner.outline.truncate_after(last) {
-            inner.drops += 1;
-            let next = inner.outline.next_index();
-            inner.cache.cut(next);
-            let last = inner.outline.state.last;
+        if inner.meta.truncate_after(last) {
+            inner.generation += 1;
+            let next = inner.meta.next_index();
+            inner.cache.truncate(next);
+            let last = inner.meta.state.last;
             self.enqueue(inner, Request::TruncateAfter(last));
         }
     }
 
     pub fn purge(&self, upto: LogId) {
         let mut inner = self.lock();
-        if inner.outline.purge(upto) {
-            inner.drops += 1;
-            inner.cache.drop_before(after(Some(upto)));
+        if inner.meta.purge(upto) {
+            inner.generation += 1;
+            inner.cache.drop_before(index_after(Some(upto)));
             self.enqueue(inner, Request::PurgeTo(upto));
         }
     }
 
-    pub fn save_vote(&self, vote: Vote, flushed: Flushed) {
+    pub fn save_vote(&self, vote: Vote, callback: FlushCallback) {
         let mut inner = self.lock();
         if inner.stopped {
             drop(inner);
-            return flushed(Err(stopped()));
+            return callback(Err(stopped_error()));
         }
-        inner.outline.state.vote = Some(vote);
-        self.enqueue(inner, Request::Vote(vote, flushed));
+        inner.meta.state.vote = Some(vote);
+        self.enqueue(inner, Request::Vote(vote, callback));
     }
 
     pub fn save_committed(&self, committed: Option<LogId>) {
         let mut inner = self.lock();
-        inner.committed_changed |= inner.outline.state.committed != committed;
-        inner.outline.state.committed = committed;
+        inner.committed_changed |= inner.meta.state.committed != committed;
+        inner.meta.state.committed = committed;
     }
 
     pub fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let mut taken = Taken { entries: Vec::new(), bytes: 0, bytes_max: max_bytes };
+        let mut out = EntryCollector { entries: Vec::new(), bytes: 0, bytes_max: max_bytes };
         let mut next = range.start;
-        let mut drops = None;
+        let mut generation = None;
         loop {
-            let place = {
+            let location = {
                 let inner = self.lock();
-                if drops.is_some_and(|drops| drops != inner.drops) {
+                if generation.is_some_and(|generation| generation != inner.generation) {
                     break;
                 }
-                next = next.max(inner.outline.first);
-                let end = range.end.min(inner.outline.next_index());
+                next = next.max(inner.meta.first);
+                let end = range.end.min(inner.meta.next_index());
                 if next >= end {
                     break;
                 }
                 if next >= inner.cache.first() {
                     let mut cached = inner.cache.range(next..end);
-                    let _ = cached.try_for_each(|entry| taken.take(entry));
+                    let _ = cached.try_for_each(|entry| out.push(entry));
                     break;
                 }
-                inner.place(next, end)?
+                inner.locate(next, end)?
             };
-            drops = Some(place.drops);
-            let entries = place.read()?;
-            let skip = usize::try_from(next - place.extent.first).unwrap_or(usize::MAX);
-            next = place.end;
-            let count = usize::try_from(next - place.extent.first).unwrap_or(usize::MAX);
-            let mut wanted = entries.iter().take(count).skip(skip);
-            if wanted.try_for_each(|entry| taken.take(entry)).is_none() {
+            generation = Some(location.generation);
+            let entries = location.read()?;
+            let skip = usize::try_from(next - location.extent.first).unwrap_or(usize::MAX);
+            next = location.end;
+            let count = usize::try_from(next - location.extent.first).unwrap_or(usize::MAX);
+            let mut selected = entries.iter().take(count).skip(skip);
+            if selected.try_for_each(|entry| out.push(entry)).is_none() {
                 break;
             }
         }
-        Ok(taken.entries)
+        Ok(out.entries)
     }
 
     /// Reads and verifies every entry record on disk, bypassing the cache.
     pub fn verify(&self) -> io::Result<()> {
-        let (mut next, end) = (0, self.lock().outline.next_index());
+        let (mut next, end) = (0, self.lock().meta.next_index());
         loop {
-            let place = {
+            let location = {
                 let inner = self.lock();
-                next = next.max(inner.outline.first);
+                next = next.max(inner.meta.first);
                 if next >= end || inner.extents.find(next).is_none() {
                     return Ok(());
                 }
-                inner.place(next, end)?
+                inner.locate(next, end)?
             };
-            place.read()?;
-            next = place.extent.end();
+            location.read()?;
+            next = location.extent.end();
             std::thread::yield_now();
         }
     }
 
     /// Waits until requests are queued or the log is closed, then drains the queue.
-    pub async fn work(&self) -> Work {
+    pub async fn wait_for_work(&self) -> Work {
         loop {
             if let Some(work) = self.take_work() {
                 return work;
@@ -269,8 +270,8 @@ impl Shared {
         let committed = std::mem::take(&mut inner.committed_changed);
         Some(Work {
             requests: std::mem::take(&mut inner.queue),
-            committed: committed.then_some(inner.outline.state.committed),
-            last: inner.closed,
+            committed: committed.then_some(inner.meta.state.committed),
+            closed: inner.closed,
         })
     }
 
@@ -280,17 +281,17 @@ impl Shared {
     }
 
     /// Applies a durable batch to the index and the cache. Returns the segments now obsolete.
-    pub fn settle(&self, effects: Vec<Effect>, durable_append: u64) -> Vec<Arc<Segment>> {
+    pub fn on_durable(&self, updates: Vec<IndexUpdate>, durable_seq: u64) -> Vec<Arc<Segment>> {
         let mut inner = self.lock();
-        for effect in effects {
-            match effect {
-                Effect::Record(extent) => inner.extents.push(extent),
-                Effect::Cut(index) => inner.extents.cut(index),
-                Effect::DropBefore(index) => inner.extents.drop_before(index),
+        for update in updates {
+            match update {
+                IndexUpdate::Append(extent) => inner.extents.push(extent),
+                IndexUpdate::Truncate(index) => inner.extents.truncate(index),
+                IndexUpdate::DropBefore(index) => inner.extents.drop_before(index),
             }
         }
-        inner.cache.set_durable(durable_append);
-        inner.unneeded()
+        inner.cache.set_durable(durable_seq);
+        inner.take_obsolete()
     }
 
     /// Marks the writer as stopped, which fails all queued and future requests.
@@ -302,8 +303,8 @@ impl Shared {
         };
         for request in queue {
             match request {
-                Request::Append { flushed, .. } | Request::Vote(_, flushed) => {
-                    flushed(Err(stopped()));
+                Request::Append { callback, .. } | Request::Vote(_, callback) => {
+                    callback(Err(stopped_error()));
                 }
                 Request::TruncateAfter(_) | Request::PurgeTo(_) => (),
             }
@@ -324,36 +325,36 @@ impl Shared {
 }
 
 impl Inner {
-    fn place(&self, index: u64, end: u64) -> io::Result<Place> {
+    fn locate(&self, index: u64, end: u64) -> io::Result<RecordLocation> {
         let extent = self.extents.find(index).ok_or_else(|| unreadable(index))?;
         let oldest = self.segments.front().map_or(0, |segment| segment.sequence);
         let position = usize::try_from(extent.sequence.wrapping_sub(oldest)).ok();
         let segment = position.and_then(|position| self.segments.get(position));
-        Ok(Place {
+        Ok(RecordLocation {
             extent,
             segment: segment.ok_or_else(|| unreadable(index))?.clone(),
             // Cached entries supersede those on disk.
             end: extent.end().min(end).min(self.cache.first()),
-            drops: self.drops,
+            generation: self.generation,
         })
     }
 
     /// Removes and returns the oldest segments without live entries, never the active segment.
-    fn unneeded(&mut self) -> Vec<Arc<Segment>> {
+    fn take_obsolete(&mut self) -> Vec<Arc<Segment>> {
         let oldest_needed = self.extents.oldest_sequence().unwrap_or(u64::MAX);
-        let holds_nothing = |segment: &Arc<Segment>| segment.sequence < oldest_needed;
-        let others = self.segments.len().saturating_sub(1);
-        let count = self.segments.iter().take(others).take_while(|s| holds_nothing(s)).count();
+        let is_obsolete = |segment: &Arc<Segment>| segment.sequence < oldest_needed;
+        let sealed = self.segments.len().saturating_sub(1);
+        let count = self.segments.iter().take(sealed).take_while(|s| is_obsolete(s)).count();
         self.segments.drain(..count).collect()
     }
 }
 
-impl Place {
+impl RecordLocation {
     /// Reads and verifies the record, and returns all its entries.
     fn read(&self) -> io::Result<Vec<Entry>> {
         let mut bytes = vec![0; self.extent.size as usize];
         self.segment.file.read_at(&mut bytes, self.extent.offset)?;
-        let frame = record::frame(&Bytes::from(bytes), self.extent.chain);
+        let frame = record::parse_frame(&Bytes::from(bytes), self.extent.chain);
         match frame.as_ref().map(record::Frame::decode) {
             Some(Ok(Record::Entries(entries))) => Ok(entries),
             Some(Ok(_) | Err(_)) | None => Err(unreadable(self.extent.first)),
@@ -362,15 +363,15 @@ impl Place {
 }
 
 /// Collects entries up to a size limit.
-struct Taken {
+struct EntryCollector {
     entries: Vec<Entry>,
     bytes: usize,
     bytes_max: usize,
 }
 
-impl Taken {
+impl EntryCollector {
     /// Adds an entry, or returns `None` if it exceeds the limit. The first entry always fits.
-    fn take(&mut self, entry: &Entry) -> Option<()> {
+    fn push(&mut self, entry: &Entry) -> Option<()> {
         self.bytes = self.bytes.saturating_add(entry.payload.len());
         if self.bytes > self.bytes_max && !self.entries.is_empty() {
             return None;
@@ -380,11 +381,11 @@ impl Taken {
     }
 }
 
-pub(super) fn stopped() -> io::Error {
+pub(super) fn stopped_error() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "log writer has stopped")
 }
 
 fn unreadable(index: u64) -> io::Error {
-    let text = format!("log record of entry {index} is corrupt or missing");
-    io::Error::new(io::ErrorKind::InvalidData, text)
+    let message = format!("log record of entry {index} is corrupt or missing");
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }

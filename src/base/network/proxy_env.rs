@@ -17,7 +17,7 @@ pub struct Proxies {
     /// For `http://` URLs.
     http: Option<Proxy>,
     /// Destinations that are dialled directly.
-    exempt: Vec<Exempt>,
+    no_proxy: Vec<NoProxy>,
 }
 
 /// A proxy server. `Display` and `Debug` omit its credentials.
@@ -31,10 +31,10 @@ pub struct Proxy {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Exempt {
-    Everything,
-    Network {
-        first: IpAddr,
+enum NoProxy {
+    All,
+    Cidr {
+        base: IpAddr,
         bits: u8,
     },
     Ip {
@@ -45,18 +45,18 @@ enum Exempt {
     /// the domain itself.
     Domain {
         suffix: String,
-        itself: bool,
+        match_host: bool,
         port: Option<String>,
     },
 }
 
 impl Proxies {
     /// Parses the values of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. Empty means unset.
-    pub fn parse(https: &str, http: &str, exempt: &str) -> Proxies {
+    pub fn parse(https: &str, http: &str, no_proxy: &str) -> Proxies {
         Proxies {
             https: Proxy::parse(https),
             http: Proxy::parse(http),
-            exempt: parse_exempt(exempt),
+            no_proxy: parse_no_proxy(no_proxy),
         }
     }
 
@@ -64,30 +64,32 @@ impl Proxies {
     ///
     /// # Errors
     /// Fails on an invalid proxy URL. The error omits the value, which may contain a password.
-    pub fn named(https: &str, http: &str, exempt: &str) -> Result<Proxies, String> {
+    pub fn from_flags(https: &str, http: &str, no_proxy: &str) -> Result<Proxies, String> {
         for (flag, text) in [("--proxy-https", https), ("--proxy-http", http)] {
-            let is_known = |proxy: Proxy| ["http", "https"].contains(&proxy.scheme.as_str());
-            if !text.is_empty() && !Proxy::parse(text).is_some_and(is_known) {
-                return Err(format!("{flag} is not a URL like http://host:3128 or https://host:443"));
+            let is_supported = |proxy: Proxy| ["http", "https"].contains(&proxy.scheme.as_str());
+            if !text.is_empty() && !Proxy::parse(text).is_some_and(is_supported) {
+                return Err(format!(
+                    "{flag} is not a URL like http://host:3128 or https://host:443"
+                ));
             }
         }
-        Ok(Proxies::parse(https, http, exempt))
+        Ok(Proxies::parse(https, http, no_proxy))
     }
 
     /// Returns the proxy for `url`, if any. Loopback addresses are never proxied.
-    pub fn of(&self, url: &PeerUrl) -> Option<&Proxy> {
+    pub fn for_url(&self, url: &PeerUrl) -> Option<&Proxy> {
         let Address::Tcp { host, .. } = &url.address else { return None };
         let is_loopback = host == "localhost" || ip(host).is_some_and(|ip| ip.is_loopback());
-        self.of_named(url).filter(|_| !is_loopback)
+        self.for_url_explicit(url).filter(|_| !is_loopback)
     }
 
     /// Like [`Proxies::for_url`], for proxies configured explicitly for a connection. Loopback
     /// addresses are proxied too, and then refer to the proxy's host.
-    pub fn of_named(&self, url: &PeerUrl) -> Option<&Proxy> {
+    pub fn for_url_explicit(&self, url: &PeerUrl) -> Option<&Proxy> {
         let Address::Tcp { host, port } = &url.address else { return None };
         let proxy = if url.tls { self.https.as_ref() } else { self.http.as_ref() }?;
         let (ip, host, port) = (ip(host), host.trim().to_lowercase(), port.to_string());
-        (!self.exempt.iter().any(|exempt| exempt.covers(&host, ip, &port))).then_some(proxy)
+        (!self.no_proxy.iter().any(|rule| rule.matches(&host, ip, &port))).then_some(proxy)
     }
 }
 
@@ -95,67 +97,63 @@ fn ip(host: &str) -> Option<IpAddr> {
     host.parse().ok().map(|ip: IpAddr| ip.to_canonical())
 }
 
-impl Exempt {
-    fn covers(&self, host: &str, ip: Option<IpAddr>, port: &str) -> bool {
-        let fits = |wanted: &Option<String>| wanted.as_deref().is_none_or(|it| it == port);
+impl NoProxy {
+    fn matches(&self, host: &str, ip: Option<IpAddr>, port: &str) -> bool {
+        let port_ok = |expected: &Option<String>| expected.as_deref().is_none_or(|p| p == port);
         match (self, ip) {
-            (Exempt::Everything, _) => true,
-            (Exempt::Network { first, bits }, Some(ip)) => shares(*first, ip, *bits),
-            (Exempt::Ip { ip: exempt, port }, Some(ip)) => *exempt == ip && fits(port),
-            (Exempt::Domain { suffix, itself, port }, None) => {
-                let is_it = *itself && host == &suffix[1..];
-                (is_it || host.ends_with(suffix.as_str())) && fits(port)
+            (NoProxy::All, _) => true,
+            (NoProxy::Cidr { base, bits }, Some(ip)) => same_prefix(*base, ip, *bits),
+            (NoProxy::Ip { ip: rule_ip, port }, Some(ip)) => *rule_ip == ip && port_ok(port),
+            (NoProxy::Domain { suffix, match_host, port }, None) => {
+                let is_exact = *match_host && host == &suffix[1..];
+                (is_exact || host.ends_with(suffix.as_str())) && port_ok(port)
             }
-            (Exempt::Network { .. } | Exempt::Ip { .. }, None)
-            | (Exempt::Domain { .. }, Some(_)) => false,
+            (NoProxy::Cidr { .. } | NoProxy::Ip { .. }, None)
+            | (NoProxy::Domain { .. }, Some(_)) => false,
         }
     }
 }
 
 /// Returns true if both addresses have the same family and the same first `bits` bits.
-fn shares(one: IpAddr, other: IpAddr, bits: u8) -> bool {
+fn same_prefix(a: IpAddr, b: IpAddr, bits: u8) -> bool {
     let bits = u32::from(bits);
-    match (one, other) {
-        (IpAddr::V4(one), IpAddr::V4(other)) => {
-            (one.to_bits() ^ other.to_bits()).leading_zeros() >= bits
-        }
-        (IpAddr::V6(one), IpAddr::V6(other)) => {
-            (one.to_bits() ^ other.to_bits()).leading_zeros() >= bits
-        }
+    match (a, b) {
+        (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros() >= bits,
+        (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros() >= bits,
         (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => false,
     }
 }
 
-fn parse_exempt(text: &str) -> Vec<Exempt> {
-    let mut found = Vec::new();
+fn parse_no_proxy(text: &str) -> Vec<NoProxy> {
+    let mut rules = Vec::new();
     for part in text.split(',').map(|part| part.trim().to_lowercase()) {
         match part.as_str() {
             "" => {}
-            "*" => return vec![Exempt::Everything],
-            part => found.extend(exempt(part)),
+            "*" => return vec![NoProxy::All],
+            part => rules.extend(parse_rule(part)),
         }
     }
-    found
+    rules
 }
 
 /// Parses one `NO_PROXY` entry. Returns `None` if it has no host.
-fn exempt(part: &str) -> Option<Exempt> {
+fn parse_rule(part: &str) -> Option<NoProxy> {
     if let Some((ip, bits)) = part.split_once('/')
-        && let (Ok(first), Ok(bits)) = (ip.parse::<IpAddr>(), bits.parse::<u8>())
-        && bits <= if first.is_ipv4() { 32 } else { 128 }
+        && let (Ok(base), Ok(bits)) = (ip.parse::<IpAddr>(), bits.parse::<u8>())
+        && bits <= if base.is_ipv4() { 32 } else { 128 }
     {
-        return Some(Exempt::Network { first, bits });
+        return Some(NoProxy::Cidr { base, bits });
     }
     let (host, port) = split_port(part).unwrap_or((part, ""));
     let port = (!port.is_empty()).then(|| port.to_owned());
     if let Ok(ip) = host.parse::<IpAddr>() {
-        return Some(Exempt::Ip { ip: ip.to_canonical(), port });
+        return Some(NoProxy::Ip { ip: ip.to_canonical(), port });
     }
     let host = host.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(host);
     match host.strip_prefix('.') {
         _ if host.is_empty() => None,
-        Some(_) => Some(Exempt::Domain { suffix: host.to_owned(), itself: false, port }),
-        None => Some(Exempt::Domain { suffix: format!(".{host}"), itself: true, port }),
+        Some(_) => Some(NoProxy::Domain { suffix: host.to_owned(), match_host: false, port }),
+        None => Some(NoProxy::Domain { suffix: format!(".{host}"), match_host: true, port }),
     }
 }
 
@@ -175,29 +173,29 @@ impl Proxy {
         if text.is_empty() {
             return None;
         }
-        let whole = text.split_once("://").filter(|(scheme, rest)| {
+        let parts = text.split_once("://").filter(|(scheme, rest)| {
             let is_scheme = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.');
             scheme.starts_with(char::is_alphabetic)
                 && scheme.chars().all(is_scheme)
                 && !rest.starts_with('/')
         });
-        let (scheme, rest) = whole.unwrap_or(("http", text));
+        let (scheme, rest) = parts.unwrap_or(("http", text));
         let scheme = scheme.to_ascii_lowercase();
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-        let (user, place) = match authority.rsplit_once('@') {
-            Some((user, place)) => (Some(user), place),
+        let (user, addr) = match authority.rsplit_once('@') {
+            Some((user, addr)) => (Some(user), addr),
             None => (None, authority),
         };
-        let (host, port) = match split_port(place) {
+        let (host, port) = match split_port(addr) {
             Some((host, "")) => (host, None),
             Some((host, port)) => (host, Some(port.parse().ok()?)),
             None => {
-                (place.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(place), None)
+                (addr.strip_prefix('[').and_then(|s| s.strip_suffix(']')).unwrap_or(addr), None)
             }
         };
-        let usual = if scheme == "https" { 443 } else { 80 };
+        let default_port = if scheme == "https" { 443 } else { 80 };
         (!host.is_empty()).then(|| Proxy {
-            port: port.unwrap_or(usual),
+            port: port.unwrap_or(default_port),
             host: host.to_owned(),
             authorization: user.map(authorization),
             scheme,
@@ -208,27 +206,27 @@ impl Proxy {
 /// Encodes a URL's `user:password` as an HTTP Basic authorization value.
 fn authorization(user: &str) -> String {
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
-    let mut plain = unescape(name);
-    plain.push(b':');
-    plain.extend(unescape(password));
-    format!("Basic {}", BASE64_STANDARD.encode(plain))
+    let mut decoded = unescape(name);
+    decoded.push(b':');
+    decoded.extend(unescape(password));
+    format!("Basic {}", BASE64_STANDARD.encode(decoded))
 }
 
 /// Percent-decodes `text`, leaving invalid escapes unchanged.
 fn unescape(text: &str) -> Vec<u8> {
-    let (mut plain, mut rest) = (Vec::new(), text.as_bytes());
-    while let [first, behind @ ..] = rest {
-        let escaped = match (*first, behind) {
+    let (mut decoded, mut rest) = (Vec::new(), text.as_bytes());
+    while let [first, tail @ ..] = rest {
+        let escaped = match (*first, tail) {
             (b'%', [high, low, ..]) => {
                 let digit = |byte: u8| char::from(byte).to_digit(16);
                 digit(*high).zip(digit(*low)).map(|(high, low)| (high * 16 + low) as u8)
             }
             _ => None,
         };
-        plain.push(escaped.unwrap_or(*first));
-        rest = if escaped.is_some() { &behind[2..] } else { behind };
+        decoded.push(escaped.unwrap_or(*first));
+        rest = if escaped.is_some() { &tail[2..] } else { tail };
     }
-    plain
+    decoded
 }
 
 impl fmt::Display for Proxy {
@@ -252,16 +250,16 @@ mod tests {
     use super::*;
 
     /// Returns the URL of the proxy selected for `url`.
-    fn through(proxies: &Proxies, url: &str) -> Option<String> {
-        proxies.of(&url.parse().unwrap()).map(ToString::to_string)
+    fn proxy_for(proxies: &Proxies, url: &str) -> Option<String> {
+        proxies.for_url(&url.parse().unwrap()).map(ToString::to_string)
     }
 
     #[test]
-    fn each_scheme_has_its_proxy_and_loopback_has_none() {
+    fn selects_proxy_by_scheme_except_loopback() {
         let proxies = Proxies::parse("http://s:1", "p:2", "");
         #[track_caller]
         fn check(proxies: &Proxies, url: &str, expected: Option<&str>) {
-            assert_eq!(through(proxies, url).as_deref(), expected, "{url}");
+            assert_eq!(proxy_for(proxies, url).as_deref(), expected, "{url}");
         }
         check(&proxies, "https://m1.example:2380", Some("http://s:1"));
         check(&proxies, "http://m1.example:2380", Some("http://p:2"));
@@ -271,18 +269,18 @@ mod tests {
         check(&proxies, "https://[::1]:2380", None);
         check(&proxies, "https://[::ffff:127.0.0.1]:2380", None);
         check(&proxies, "unixs:///run/peer.sock", None);
-        let only_one = Proxies::parse("", "http://p:2", "");
-        check(&only_one, "https://m1.example:2380", None);
+        let http_only = Proxies::parse("", "http://p:2", "");
+        check(&http_only, "https://m1.example:2380", None);
     }
 
     #[test]
-    fn a_proxy_is_a_url_or_a_host_and_a_port() {
+    fn parses_url_or_host_port() {
         #[track_caller]
         fn check(text: &str, expected: Option<(&str, Option<&str>)>) {
             let proxy = Proxy::parse(text);
-            let found = proxy.as_ref().map(|it| (it.to_string(), it.authorization.clone()));
-            let expected = expected.map(|(it, word)| (it.to_owned(), word.map(str::to_owned)));
-            assert_eq!(found, expected, "{text}");
+            let actual = proxy.as_ref().map(|p| (p.to_string(), p.authorization.clone()));
+            let expected = expected.map(|(url, auth)| (url.to_owned(), auth.map(str::to_owned)));
+            assert_eq!(actual, expected, "{text}");
         }
         check("", None);
         check("http://p", Some(("http://p:80", None)));
@@ -299,11 +297,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_exempt_is_read_as_go_reads_it() {
+    fn no_proxy_matches_go() {
         #[track_caller]
-        fn check(exempt: &str, url: &str, is_exempt: bool) {
-            let proxies = Proxies::parse("http://p:1", "", exempt);
-            assert_eq!(through(&proxies, url).is_none(), is_exempt, "{exempt}: {url}");
+        fn check(no_proxy: &str, url: &str, is_exempt: bool) {
+            let proxies = Proxies::parse("http://p:1", "", no_proxy);
+            assert_eq!(proxy_for(&proxies, url).is_none(), is_exempt, "{no_proxy}: {url}");
         }
         for (url, is_exempt) in [
             ("https://foo.com:1", true),

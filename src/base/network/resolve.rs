@@ -6,38 +6,40 @@ use super::{Address, PeerUrl};
 
 /// Returns true if every URL in each list has an equivalent in the other. Differing host names are
 /// resolved, which can block for the resolver's full timeout.
-pub fn same_places<T: AsRef<str>>(some: &[T], others: &[T]) -> bool {
-    let covers = |these: &[T], those: &[T]| {
-        those.iter().all(|that| these.iter().any(|this| is_same(this.as_ref(), that.as_ref())))
+pub fn urls_equivalent<T: AsRef<str>>(left: &[T], right: &[T]) -> bool {
+    let covers = |urls: &[T], targets: &[T]| {
+        targets
+            .iter()
+            .all(|target| urls.iter().any(|url| is_equivalent(url.as_ref(), target.as_ref())))
     };
-    some.len() == others.len() && covers(some, others) && covers(others, some)
+    left.len() == right.len() && covers(left, right) && covers(right, left)
 }
 
-fn is_same(one: &str, other: &str) -> bool {
-    if one == other {
+fn is_equivalent(a: &str, b: &str) -> bool {
+    if a == b {
         return true;
     }
-    let (Ok(one), Ok(other)) = (one.parse::<PeerUrl>(), other.parse::<PeerUrl>()) else {
+    let (Ok(a), Ok(b)) = (a.parse::<PeerUrl>(), b.parse::<PeerUrl>()) else {
         return false;
     };
-    one == other || one.tls == other.tls && leads_alike(&one.address, &other.address)
+    a == b || a.tls == b.tls && resolve_to_same(&a.address, &b.address)
 }
 
-fn leads_alike(one: &Address, other: &Address) -> bool {
-    let (Address::Tcp { host: this, port }, Address::Tcp { host: that, port: its }) = (one, other)
+fn resolve_to_same(a: &Address, b: &Address) -> bool {
+    let (Address::Tcp { host: host_a, port }, Address::Tcp { host: host_b, port: port_b }) = (a, b)
     else {
         return false;
     };
-    port == its && {
-        let found = addresses(that);
-        addresses(this).iter().any(|ip| found.contains(ip))
+    port == port_b && {
+        let addrs = resolve(host_b);
+        resolve(host_a).iter().any(|ip| addrs.contains(ip))
     }
 }
 
 /// Resolves `host`. Returns no addresses if the lookup fails.
-fn addresses(host: &str) -> Vec<IpAddr> {
-    let found = (host, 0).to_socket_addrs();
-    found.map_or_else(|_| Vec::new(), |found| found.map(|it| it.ip().to_canonical()).collect())
+fn resolve(host: &str) -> Vec<IpAddr> {
+    let addrs = (host, 0).to_socket_addrs();
+    addrs.map_or_else(|_| Vec::new(), |addrs| addrs.map(|addr| addr.ip().to_canonical()).collect())
 }
 
 #[cfg(test)]
@@ -45,12 +47,12 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(some: &[&str], others: &[&str], expected: bool) {
-        assert_eq!(same_places(some, others), expected, "{some:?} {others:?}");
+    fn check(left: &[&str], right: &[&str], expected: bool) {
+        assert_eq!(urls_equivalent(left, right), expected, "{left:?} {right:?}");
     }
 
     #[test]
-    fn a_place_has_many_spellings() {
+    fn matches_equivalent_urls() {
         check(&["http://[::1]:1"], &["http://[0:0:0:0:0:0:0:1]:1"], true);
         check(&["http://[::1]:1"], &["http://[0000::0001]:1"], true);
         check(&["http://[::ffff:127.0.0.1]:1"], &["http://127.0.0.1:1"], true);
@@ -61,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn other_places_stay_others() {
+    fn distinguishes_different_urls() {
         check(&["http://127.0.0.1:1"], &["http://127.0.0.1:2"], false);
         check(&["http://127.0.0.1:1"], &["https://127.0.0.1:1"], false);
         check(&["http://127.0.0.1:1"], &["http://127.0.0.2:1"], false);

@@ -9,24 +9,24 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::{Address, Listener, Network, PeerUrl, Proxies, Stream, TunedSockets, proxy_env::Proxy};
 
 /// Maximum size of a proxy's response. Typical responses are a few hundred bytes; Go allows 10 MB.
-const ANSWER_BYTES_MAX: usize = 16 << 10;
+const RESPONSE_BYTES_MAX: usize = 16 << 10;
 
 /// A [`Network`] that dials through the proxies configured in the environment.
 #[derive(Clone, Debug, Default)]
-pub struct Proxied {
+pub struct ProxyNetwork {
     pub sockets: TunedSockets,
     pub proxies: Proxies,
 }
 
-impl Network for Proxied {
+impl Network for ProxyNetwork {
     fn dial<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Stream>> {
         self.sockets.dial(address)
     }
 
     fn dial_url<'a>(&'a self, url: &'a PeerUrl) -> BoxFuture<'a, io::Result<Stream>> {
-        match self.proxies.of(url) {
+        match self.proxies.for_url(url) {
             None => self.sockets.dial(&url.address),
-            Some(proxy) => Box::pin(through(&self.sockets, proxy, &url.address)),
+            Some(proxy) => Box::pin(dial_via(&self.sockets, proxy, &url.address)),
         }
     }
 
@@ -36,17 +36,17 @@ impl Network for Proxied {
 }
 
 /// Dials `to` through `proxy`. The caller must apply a timeout.
-async fn through(sockets: &TunedSockets, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
+async fn dial_via(sockets: &TunedSockets, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
     if proxy.scheme != "http" {
-        let why = format!("proxy {proxy}: peer proxies support http only");
-        return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+        let message = format!("proxy {proxy}: peer proxies support http only");
+        return Err(io::Error::new(io::ErrorKind::Unsupported, message));
     }
-    let at = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
-    tunnel(sockets.dial(&at).await.map_err(|error| down(proxy, &error))?, proxy, to).await
+    let addr = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
+    tunnel(sockets.dial(&addr).await.map_err(|error| proxy_error(proxy, &error))?, proxy, to).await
 }
 
 /// Reports a proxy failure as `HostUnreachable`, since it does not show that the peer is down.
-fn down(proxy: &Proxy, error: &io::Error) -> io::Error {
+fn proxy_error(proxy: &Proxy, error: &io::Error) -> io::Error {
     io::Error::new(io::ErrorKind::HostUnreachable, format!("proxy {proxy}: {error}"))
 }
 
@@ -55,27 +55,26 @@ fn down(proxy: &Proxy, error: &io::Error) -> io::Error {
 /// # Errors
 /// Fails if the tunnel is not established. The error includes the proxy and its response.
 pub async fn tunnel(mut stream: Stream, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
-    let down = |error: io::Error| down(proxy, &error);
-    ask(&mut stream, proxy, to).await.map_err(down)?;
-    let mut answer = BytesMut::new();
+    let wrap = |error: io::Error| proxy_error(proxy, &error);
+    send_connect(&mut stream, proxy, to).await.map_err(wrap)?;
+    let mut resp = BytesMut::new();
     let head = loop {
-        if let Some(end) = answer.windows(4).position(|window| window == b"\r\n\r\n") {
-            break answer.split_to(end + 4);
+        if let Some(end) = resp.windows(4).position(|window| window == b"\r\n\r\n") {
+            break resp.split_to(end + 4);
         }
-        if answer.len() > ANSWER_BYTES_MAX || stream.read_buf(&mut answer).await.map_err(down)? == 0
-        {
-            return Err(down(io::Error::other("invalid HTTP response")));
+        if resp.len() > RESPONSE_BYTES_MAX || stream.read_buf(&mut resp).await.map_err(wrap)? == 0 {
+            return Err(wrap(io::Error::other("invalid HTTP response")));
         }
     };
-    judge(&String::from_utf8_lossy(&head), proxy)?;
+    check_response(&String::from_utf8_lossy(&head), proxy)?;
     // The dialling side always sends first, so no data may follow the response.
-    if !answer.is_empty() {
-        return Err(down(io::Error::other("unexpected data after response")));
+    if !resp.is_empty() {
+        return Err(wrap(io::Error::other("unexpected data after response")));
     }
     Ok(stream)
 }
 
-async fn ask(stream: &mut Stream, proxy: &Proxy, to: &Address) -> io::Result<()> {
+async fn send_connect(stream: &mut Stream, proxy: &Proxy, to: &Address) -> io::Result<()> {
     let mut request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\nUser-Agent: orrery\r\n");
     if let Some(authorization) = &proxy.authorization {
         request.push_str(&format!("Proxy-Authorization: {authorization}\r\n"));
@@ -87,7 +86,7 @@ async fn ask(stream: &mut Stream, proxy: &Proxy, to: &Address) -> io::Result<()>
 
 /// Checks the CONNECT response. Returns `ConnectionRefused` only if the proxy reports (RFC 9209)
 /// that the peer's host refused the connection, the only failure that proves the process is down.
-fn judge(head: &str, proxy: &Proxy) -> io::Result<()> {
+fn check_response(head: &str, proxy: &Proxy) -> io::Result<()> {
     let mut lines = head.split("\r\n");
     let status = lines.next().unwrap_or_default();
     let (version, rest) = status.split_once(' ').unwrap_or((status, ""));
@@ -96,8 +95,8 @@ fn judge(head: &str, proxy: &Proxy) -> io::Result<()> {
         return Ok(());
     }
     let fields = lines.filter_map(|line| line.split_once(':'));
-    let mut told = fields.filter(|(name, _)| name.eq_ignore_ascii_case("proxy-status"));
-    let is_refused = told.any(|(_, value)| {
+    let mut proxy_status = fields.filter(|(name, _)| name.eq_ignore_ascii_case("proxy-status"));
+    let is_refused = proxy_status.any(|(_, value)| {
         value.split([';', ',']).any(|part| part.trim() == "error=connection_refused")
     });
     let kind = match is_refused {
@@ -115,7 +114,7 @@ mod tests {
 
     /// Starts a mock proxy and returns its address. It accepts one connection, checks the request,
     /// sends `response` and then echoes.
-    async fn proxy(expected: &'static str, answer: &'static str) -> String {
+    async fn proxy(expected: &'static str, response: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
@@ -123,7 +122,7 @@ mod tests {
             let mut request = vec![0; expected.len()];
             stream.read_exact(&mut request).await.unwrap();
             assert_eq!(String::from_utf8(request).unwrap(), expected);
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
             let (mut read, mut write) = stream.split();
             let _ = tokio::io::copy(&mut read, &mut write).await;
         });
@@ -135,12 +134,12 @@ mod tests {
 
     async fn dial(proxy: &str, url: &str) -> io::Result<Stream> {
         let proxies = Proxies::parse(proxy, proxy, "");
-        let network = Proxied { proxies, ..Proxied::default() };
+        let network = ProxyNetwork { proxies, ..ProxyNetwork::default() };
         network.dial_url(&url.parse().unwrap()).await
     }
 
     #[tokio::test]
-    async fn members_are_reached_through_the_proxy() {
+    async fn dials_through_proxy() {
         for url in ["https://m1.test:2380", "http://m1.test:2380"] {
             let address = proxy(REQUEST, "HTTP/1.1 200 OK\r\nVia: x\r\n\r\n").await;
             let mut stream = dial(&address, url).await.unwrap();
@@ -152,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_asks_is_told_as_the_url_has_it() {
+    async fn sends_credentials_from_proxy_url() {
         let request = "CONNECT m1.test:2380 HTTP/1.1\r\nHost: m1.test:2380\r\nUser-Agent: orrery\r\n\
                        Proxy-Authorization: Basic bTI6\r\n\r\n";
         let address = proxy(request, "HTTP/1.1 200 OK\r\n\r\n").await;
@@ -160,14 +159,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_refusal_by_the_member_is_one() {
+    async fn reports_refused_only_if_peer_refused() {
         #[track_caller]
-        fn check(error: io::Error, kind: io::ErrorKind, words: &str) {
+        fn check(error: io::Error, kind: io::ErrorKind, expected: &str) {
             assert_eq!(error.kind(), kind, "{error}");
-            assert!(error.to_string().contains(words), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
         }
         use io::ErrorKind::{ConnectionRefused, HostUnreachable, Unsupported};
-        for (answer, kind, words) in [
+        for (response, kind, expected) in [
             (
                 "HTTP/1.1 502 Bad Gateway\r\nproxy-status: x; error=connection_refused\r\n\r\n",
                 ConnectionRefused,
@@ -182,9 +181,9 @@ mod tests {
             ("HTTP/1.1 200 OK\r\n\r\nmore", HostUnreachable, "data after response"),
             ("SSH-2.0-x\r\n\r\n", HostUnreachable, "SSH-2.0-x"),
         ] {
-            let address = proxy(REQUEST, answer).await;
+            let address = proxy(REQUEST, response).await;
             let error = dial(&address, "https://m1.test:2380").await.map(|_| ()).unwrap_err();
-            check(error, kind, words);
+            check(error, kind, expected);
         }
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let error =
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn loopback_is_dialled_directly() {
+    async fn loopback_bypasses_proxy() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let (dialled, accepted) = tokio::join!(dial("http://p.test:1", &url), listener.accept());

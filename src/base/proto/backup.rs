@@ -3,27 +3,28 @@
 use std::fmt;
 
 use super::{
-    care::{BackupStatus, HistoryIdentity, JoinAsked, KeyVersion, history_identity::Origin},
+    care::{BackupStatus, HistoryIdentity, JoinRequest, KeyVersion, history_identity::Origin},
     command::Labels,
-    mark::time,
+    mark::format_time,
     region::{RegionMember, Role},
 };
 use crate::types::MemberId;
 
 /// Backup lag above which a problem is reported.
-const BEHIND_MAX_MS: u64 = 10_000;
+const LAG_MAX_MS: u64 = 10_000;
 
 impl BackupStatus {
     /// Returns the backup's current problems. Failures resolved by a retry are not included.
-    pub fn troubles(&self) -> Vec<String> {
-        let is_behind = self.behind_ms > BEHIND_MAX_MS;
+    pub fn problems(&self) -> Vec<String> {
+        let is_behind = self.behind_ms > LAG_MAX_MS;
         let behind = is_behind.then(|| format!("uploads are {} s behind", self.behind_ms / 1000));
-        let told = |about: &str, why: &String| (!why.is_empty()).then(|| format!("{about}{why}"));
+        let error =
+            |prefix: &str, msg: &String| (!msg.is_empty()).then(|| format!("{prefix}{msg}"));
         let all = [
             self.shipped.is_none().then(|| "nothing can be restored yet".to_owned()),
             behind,
-            told("", &self.trouble),
-            told("the last restore test failed: ", &self.trial_trouble),
+            error("", &self.trouble),
+            error("the last restore test failed: ", &self.trial_trouble),
         ];
         all.into_iter().flatten().chain(self.unfit.iter().cloned()).collect()
     }
@@ -41,7 +42,7 @@ impl HistoryIdentity {
     }
 
     /// Describes the history's origin, such as "restore of 3f…9c at revision 17".
-    pub fn beginning(&self) -> String {
+    pub fn describe_origin(&self) -> String {
         let mut text = self.origin().as_str_name().to_lowercase().replace('_', " ");
         if self.parent != 0 {
             text += &format!(" of {:016x}", self.parent);
@@ -59,7 +60,7 @@ impl fmt::Display for KeyVersion {
             self.kv.as_ref().map_or((0, 0), |kv| (kv.mod_revision, kv.version));
         write!(f, "revision {revision}")?;
         if self.unix_ms > 0 {
-            write!(f, " of {}", time(self.unix_ms))?;
+            write!(f, " of {}", format_time(self.unix_ms))?;
         }
         match version {
             0 => f.write_str(": deleted"),
@@ -71,12 +72,12 @@ impl fmt::Display for KeyVersion {
 
 impl RegionMember {
     /// Returns the member's name, or its id if it has not published a name yet.
-    pub fn shown_name(&self) -> String {
+    pub fn display_name(&self) -> String {
         if self.name.is_empty() { MemberId(self.id).to_string() } else { self.name.clone() }
     }
 
     /// Returns `leader`, `learner` or the name of the member's role.
-    pub fn standing(&self, leader: u64) -> &'static str {
+    pub fn role_name(&self, leader: u64) -> &'static str {
         match self.role() {
             _ if self.id == leader => "leader",
             Role::Voter | Role::Witness if self.is_learner => "learner",
@@ -87,9 +88,9 @@ impl RegionMember {
 
 impl Labels {
     /// Builds a join request with these labels, leaving the token unset.
-    pub fn to_join(&self, id: MemberId, name: &str, peer_urls: Vec<String>) -> JoinAsked {
+    pub fn join_request(&self, id: MemberId, name: &str, peer_urls: Vec<String>) -> JoinRequest {
         let Labels { region, zone, role } = self.clone();
-        JoinAsked {
+        JoinRequest {
             id: id.0,
             name: name.to_owned(),
             peer_urls,

@@ -13,7 +13,7 @@ use tonic_prost::ProstDecoder;
 /// Messages up to this size are encoded into a scratch buffer and then copied. tonic's buffer costs
 /// a call per varint byte, about 24 for a response header alone. Above this size the extra copy
 /// costs more.
-const SHORT_BYTES_MAX: usize = 2 << 10;
+const SCRATCH_BYTES_MAX: usize = 2 << 10;
 
 /// Encodes messages of type `T` and decodes messages of type `U`.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct Codec<T, U>(PhantomData<(T, U)>);
 /// Encodes the messages of one call.
 #[derive(Debug)]
 pub struct Encoder<T> {
-    short: Vec<u8>,
+    scratch: Vec<u8>,
     message: PhantomData<T>,
 }
 
@@ -39,7 +39,7 @@ impl<T: Message + 'static, U: Message + Default + 'static> codec::Codec for Code
     type Decoder = ProstDecoder<U>;
 
     fn encoder(&mut self) -> Encoder<T> {
-        Encoder { short: Vec::new(), message: PhantomData }
+        Encoder { scratch: Vec::new(), message: PhantomData }
     }
 
     fn decoder(&mut self) -> ProstDecoder<U> {
@@ -51,16 +51,16 @@ impl<T: Message> codec::Encoder for Encoder<T> {
     type Item = T;
     type Error = Status;
 
-    fn encode(&mut self, message: T, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let bytes = message.encoded_len();
-        if bytes > SHORT_BYTES_MAX {
-            into.reserve(bytes);
-            message.encode_raw(into);
+    fn encode(&mut self, message: T, dst: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        let len = message.encoded_len();
+        if len > SCRATCH_BYTES_MAX {
+            dst.reserve(len);
+            message.encode_raw(dst);
         } else {
-            self.short.clear();
-            self.short.reserve_exact(bytes);
-            message.encode_raw(&mut self.short);
-            into.put_slice(&self.short);
+            self.scratch.clear();
+            self.scratch.reserve_exact(len);
+            message.encode_raw(&mut self.scratch);
+            dst.put_slice(&self.scratch);
         }
         Ok(())
     }

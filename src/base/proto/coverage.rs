@@ -2,7 +2,7 @@
 
 use super::{
     care::{Coverage, Mark},
-    mark::time,
+    mark::format_time,
 };
 
 /// Maximum tolerated clock skew.
@@ -11,17 +11,17 @@ const TOLERANCE_MS: i64 = 1000;
 impl Coverage {
     /// Resolves `unix_ms` against `marks`, which are in log order. Each state lasts until the next
     /// mark. Gaps in the log must be represented by a [`Mark::untimed`].
-    pub fn of(marks: &[Mark], unix_ms: i64) -> Coverage {
+    pub fn resolve(marks: &[Mark], unix_ms: i64) -> Coverage {
         let (mut certain, mut bridged) = (Vec::new(), Vec::new());
-        for (at, mark) in marks.iter().enumerate().filter(|(_, mark)| mark.unix_ms <= unix_ms) {
-            let (earlier, later) = marks.split_at(at + 1);
+        for (i, mark) in marks.iter().enumerate().filter(|(_, mark)| mark.unix_ms <= unix_ms) {
+            let (earlier, later) = marks.split_at(i + 1);
             let next = later.first();
-            let is_replaced = next.is_some_and(|it| it.is_timed() && it.unix_ms == unix_ms);
+            let is_replaced = next.is_some_and(|m| m.is_timed() && m.unix_ms == unix_ms);
             match next.filter(|next| next.unix_ms > unix_ms) {
                 _ if mark.is_timed() && mark.unix_ms == unix_ms && !is_replaced => {
                     certain.push(*mark)
                 }
-                Some(next) if mark.has_clock_of(next) && next.is_timed() => certain.push(*mark),
+                Some(next) if mark.same_clock(next) && next.is_timed() => certain.push(*mark),
                 Some(_) if is_bridged(earlier, later) => bridged.push(*mark),
                 Some(_) | None => {}
             }
@@ -30,8 +30,8 @@ impl Coverage {
         Coverage {
             unix_ms,
             states: if certain.is_empty() { bridged } else { certain },
-            before: timed().filter(|it| it.unix_ms < unix_ms).max_by_key(|it| it.unix_ms),
-            after: timed().filter(|it| it.unix_ms > unix_ms).min_by_key(|it| it.unix_ms),
+            before: timed().filter(|m| m.unix_ms < unix_ms).max_by_key(|m| m.unix_ms),
+            after: timed().filter(|m| m.unix_ms > unix_ms).min_by_key(|m| m.unix_ms),
             first_index: marks.first().map_or(u64::MAX, |mark| mark.index),
         }
     }
@@ -41,8 +41,8 @@ impl Coverage {
         self.states.extend(other.states);
         self.states.sort_by_key(|mark| mark.index);
         self.states.dedup_by_key(|mark| mark.index);
-        self.before = self.before.into_iter().chain(other.before).max_by_key(|it| it.unix_ms);
-        self.after = self.after.into_iter().chain(other.after).min_by_key(|it| it.unix_ms);
+        self.before = self.before.into_iter().chain(other.before).max_by_key(|m| m.unix_ms);
+        self.after = self.after.into_iter().chain(other.after).min_by_key(|m| m.unix_ms);
     }
 
     /// Returns the state at the requested time. With `allow_earlier`, falls back to the nearest
@@ -51,13 +51,14 @@ impl Coverage {
     /// # Errors
     /// Fails if the time is ambiguous or not covered. The message lists the alternatives and names
     /// `source`, such as "the backup".
-    pub fn state(&self, allow_earlier: bool, record: &str) -> Result<Mark, String> {
-        let asked = time(self.unix_ms);
+    pub fn state(&self, allow_earlier: bool, source: &str) -> Result<Mark, String> {
+        let target = format_time(self.unix_ms);
         match (self.states.as_slice(), self.before) {
             ([only], _) => Ok(*only),
             ([], Some(before)) if allow_earlier => Ok(before),
             ([], before) => {
-                let nearest = match [before, self.after].map(|it| it.map(|it| time(it.unix_ms))) {
+                let nearest = match [before, self.after].map(|m| m.map(|m| format_time(m.unix_ms)))
+                {
                     [Some(before), Some(after)] => format!(
                         "; the nearest covered times are {before}, which --allow-earlier uses, and {after}"
                     ),
@@ -67,12 +68,12 @@ impl Coverage {
                     [None, Some(first)] => format!("; the first covered time is {first}"),
                     [None, None] => String::new(),
                 };
-                Err(format!("{asked} is not covered by {record}{nearest}"))
+                Err(format!("{target} is not covered by {source}{nearest}"))
             }
-            (several, _) => {
-                let revisions: Vec<_> = several.iter().map(|it| it.revision.to_string()).collect();
+            (states, _) => {
+                let revisions: Vec<_> = states.iter().map(|m| m.revision.to_string()).collect();
                 Err(format!(
-                    "a clock was set back, so {asked} occurs several times, near revisions {}; \
+                    "a clock was set back, so {target} occurs several times, near revisions {}; \
                      choose a revision",
                     revisions.join(" and ")
                 ))
@@ -85,16 +86,16 @@ impl Coverage {
 /// though its ends were not read from the same clock.
 fn is_bridged(earlier: &[Mark], later: &[Mark]) -> bool {
     let (Some(last), Some(next)) = (earlier.last(), later.first()) else { return false };
-    let is_ahead = |one: &Mark, of: &Mark| one.unix_ms.saturating_sub(of.unix_ms) > TOLERANCE_MS;
+    let is_ahead = |a: &Mark, b: &Mark| a.unix_ms.saturating_sub(b.unix_ms) > TOLERANCE_MS;
     let is_continuous = match (last.clock, next.clock) {
         // Accept a leader change or a restart, but not a clock step within one process.
-        (one, Some(other)) => one.is_none_or(|one| one.process != other.process),
+        (a, Some(b)) => a.is_none_or(|a| a.process != b.process),
         (_, None) if !is_ahead(next, last) => true,
         // Earlier releases recorded marks only while a running leader applied entries, and kept
         // repeating a timestamp that was too far ahead.
         (None, None) => {
             let is_frozen =
-                later.iter().any(|it| it.revision > next.revision && it.unix_ms == next.unix_ms);
+                later.iter().any(|m| m.revision > next.revision && m.unix_ms == next.unix_ms);
             !is_frozen && (last.term == next.term || last.revision == next.revision)
         }
         (Some(_), None) => false,
@@ -102,8 +103,8 @@ fn is_bridged(earlier: &[Mark], later: &[Mark]) -> bool {
     last.is_timed()
         && next.is_timed()
         && is_continuous
-        && !earlier.iter().any(|it| is_ahead(it, last))
-        && !later.iter().any(|it| is_ahead(next, it))
+        && !earlier.iter().any(|m| is_ahead(m, last))
+        && !later.iter().any(|m| is_ahead(next, m))
 }
 
 #[cfg(test)]
@@ -114,24 +115,24 @@ mod tests {
     /// Parses one token per entry: a process letter, the second, a `'` per clock step, and `?` for
     /// an unconfirmed clock. An uppercase letter is the term of an earlier release's mark.
     fn coverage(log: &str, second: i64) -> Coverage {
-        let mark = |(word, index): (&str, u64)| {
-            let (letter, steps) = (word.as_bytes()[0], word.matches('\'').count() as u32);
-            let is_confirmed = !word.contains('?');
+        let mark = |(token, index): (&str, u64)| {
+            let (letter, steps) = (token.as_bytes()[0], token.matches('\'').count() as u32);
+            let is_confirmed = !token.contains('?');
             let clock = Clock { process: letter.into(), steps, is_confirmed, term: 0 };
             Mark {
                 term: letter.into(),
                 node: 1,
                 index,
                 revision: index.cast_signed(),
-                unix_ms: word[1..].trim_end_matches(['\'', '?']).parse::<i64>().unwrap() * 1000,
+                unix_ms: token[1..].trim_end_matches(['\'', '?']).parse::<i64>().unwrap() * 1000,
                 clock: letter.is_ascii_lowercase().then_some(clock),
             }
         };
-        Coverage::of(&log.split(' ').zip(1..).map(mark).collect::<Vec<_>>(), second * 1000)
+        Coverage::resolve(&log.split(' ').zip(1..).map(mark).collect::<Vec<_>>(), second * 1000)
     }
 
     #[test]
-    fn a_time_is_covered_only_between_entries_whose_clocks_can_be_compared() {
+    fn covers_time_only_between_comparable_clocks() {
         for (log, second, expected) in [
             ("a10 a20 a20 a30", 9, &[][..]),
             ("a10 a20 a20 a30", 19, &[1]),
@@ -152,16 +153,16 @@ mod tests {
             ("A10 A900 A900", 15, &[]),
             ("A10 a20", 15, &[1]),
         ] {
-            let found: Vec<u64> = coverage(log, second).states.iter().map(|it| it.index).collect();
-            assert_eq!(found, expected, "second {second} of {log}");
+            let actual: Vec<u64> = coverage(log, second).states.iter().map(|m| m.index).collect();
+            assert_eq!(actual, expected, "second {second} of {log}");
         }
     }
 
     #[test]
-    fn a_refusal_names_the_nearest_covered_times() {
+    fn error_names_nearest_covered_times() {
         let gap = coverage("a10 b20? b30? c40", 25);
-        let refusal = gap.state(false, "it").unwrap_err();
-        assert!(refusal.contains("00:00:10.000Z, which") && refusal.ends_with("00:00:40.000Z"));
+        let err = gap.state(false, "it").unwrap_err();
+        assert!(err.contains("00:00:10.000Z, which") && err.ends_with("00:00:40.000Z"));
         assert_eq!(gap.state(true, "it").unwrap().index, 1);
         assert!(coverage("a10 a30 a20' a40'", 25).state(true, "it").is_err());
     }

@@ -9,7 +9,7 @@ use crate::types::LogId;
 
 impl Mark {
     /// Creates a mark with only a log id.
-    pub fn of(LogId { term, node, index }: LogId) -> Mark {
+    pub fn from_id(LogId { term, node, index }: LogId) -> Mark {
         Mark { term, node, index, ..Mark::default() }
     }
 
@@ -18,20 +18,20 @@ impl Mark {
     }
 
     /// Returns a mark with the same revision and time at another entry.
-    pub fn moved_to(self, LogId { term, node, index }: LogId) -> Mark {
+    pub fn with_id(self, LogId { term, node, index }: LogId) -> Mark {
         Mark { term, node, index, ..self }
     }
 
     /// Updates the time from the command's stamp. An unstamped command inherits the time of its
     /// batch, or is untimed if its leader ran an earlier release that writes no stamps.
-    pub fn stamped(self, stamp: Option<&Stamp>) -> Mark {
+    pub fn with_stamp(self, stamp: Option<&Stamp>) -> Mark {
         let Some(stamp) = stamp else {
             let is_in_batch = self.clock.is_some_and(|clock| clock.term == self.term);
             return if is_in_batch { self } else { self.untimed() };
         };
         let clock = Some(Clock { term: self.term, ..stamp.clock.unwrap_or_default() });
         let next = Mark { unix_ms: stamp.unix_ms, clock, ..self };
-        match self.has_clock_of(&next) {
+        match self.same_clock(&next) {
             // Concurrent batches may enter the log in either order.
             true => Mark { unix_ms: stamp.unix_ms.max(self.unix_ms), ..next },
             false => next,
@@ -49,26 +49,26 @@ impl Mark {
     }
 
     /// Returns true if both times were read from the same clock, with no step in between.
-    pub fn has_clock_of(&self, other: &Mark) -> bool {
-        let (one, other) = (self.clock.unwrap_or_default(), other.clock.unwrap_or_default());
-        one.process != 0 && (one.process, one.steps) == (other.process, other.steps)
+    pub fn same_clock(&self, other: &Mark) -> bool {
+        let (a, b) = (self.clock.unwrap_or_default(), other.clock.unwrap_or_default());
+        a.process != 0 && (a.process, a.steps) == (b.process, b.steps)
     }
 }
 
 impl fmt::Display for Mark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "revision {} of {}", self.revision, time(self.unix_ms))
+        write!(f, "revision {} of {}", self.revision, format_time(self.unix_ms))
     }
 }
 
 /// Returns the local wall clock as Unix milliseconds.
 pub fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+    let elapsed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Formats a time in the form accepted by `--to`: `2026-12-20T14:03:07.250Z`.
-pub fn time(unix_ms: i64) -> String {
+pub fn format_time(unix_ms: i64) -> String {
     let time = DateTime::from_timestamp_millis(unix_ms).unwrap_or_default();
     time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true)
 }

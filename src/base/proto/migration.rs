@@ -6,12 +6,12 @@ use super::command::{Source, Stage};
 
 impl Stage {
     /// Returns true if this cluster applies client writes locally.
-    pub fn takes_writes(self) -> bool {
+    pub fn accepts_writes(self) -> bool {
         matches!(self, Stage::Watched | Stage::Moved)
     }
 
     /// Returns true if the source is authoritative and this cluster copies from it.
-    pub fn follows(self) -> bool {
+    pub fn is_following(self) -> bool {
         matches!(self, Stage::Copying | Stage::Following | Stage::Fenced)
     }
 

@@ -92,7 +92,7 @@ mod tests {
     use crate::proto::mvccpb::{KeyValue, event::EventType};
 
     #[test]
-    fn it_travels_as_a_plain_event() {
+    fn encodes_like_plain_event() {
         let event = Event {
             r#type: EventType::Delete.into(),
             kv: Some(KeyValue { key: "k".into(), mod_revision: 7, ..Default::default() }),

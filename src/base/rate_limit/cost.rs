@@ -39,7 +39,7 @@ const KIB: u64 = 1024;
 
 /// The base cost of one operation, and the keys it touches.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item {
+pub struct OpCost {
     /// `None` for keyless operations, such as those on leases.
     pub keys: Option<KeyRange>,
     pub units: Units,
@@ -47,35 +47,42 @@ pub struct Item {
     pub deleted: u64,
 }
 
-impl Item {
+impl OpCost {
     /// Creates a cost for a key or range in wire notation.
-    pub fn new(key: &Bytes, range_end: &Bytes, units: Units) -> Item {
-        Item { keys: Some(KeyRange::from_wire(key.clone(), range_end.clone())), units, deleted: 0 }
+    pub fn new(key: &Bytes, range_end: &Bytes, units: Units) -> OpCost {
+        OpCost {
+            keys: Some(KeyRange::from_wire(key.clone(), range_end.clone())),
+            units,
+            deleted: 0,
+        }
     }
 
-    pub fn without_keys(units: Units) -> Item {
-        Item { keys: None, units, deleted: 0 }
+    pub fn without_keys(units: Units) -> OpCost {
+        OpCost { keys: None, units, deleted: 0 }
     }
 
-    pub fn of_range(request: &RangeRequest, response: Option<&RangeResponse>) -> Item {
-        Item::new(&request.key, &request.range_end, response.map_or(ONE, |it| range(request, it)))
+    pub fn for_range(request: &RangeRequest, response: Option<&RangeResponse>) -> OpCost {
+        OpCost::new(&request.key, &request.range_end, response.map_or(ONE, |r| range(request, r)))
     }
 
     /// See [`put`] for `compares`.
-    pub fn of_put(
+    pub fn for_put(
         request: &PutRequest,
-        compared: &[Compare],
+        compares: &[Compare],
         response: Option<&PutResponse>,
-    ) -> Item {
-        let returned = keys(true, response.map_or(&[], |it| it.prev_kv.as_slice()));
-        Item::new(&request.key, &Bytes::new(), put(request, compared) + returned)
+    ) -> OpCost {
+        let returned = keys(true, response.map_or(&[], |r| r.prev_kv.as_slice()));
+        OpCost::new(&request.key, &Bytes::new(), put(request, compares) + returned)
     }
 
-    pub fn of_delete(request: &DeleteRangeRequest, response: Option<&DeleteRangeResponse>) -> Item {
-        let deleted = response.map_or(0, |it| it.deleted.unsigned_abs());
-        let returned = keys(true, response.map_or(&[], |it| &it.prev_kvs));
+    pub fn for_delete(
+        request: &DeleteRangeRequest,
+        response: Option<&DeleteRangeResponse>,
+    ) -> OpCost {
+        let deleted = response.map_or(0, |r| r.deleted.unsigned_abs());
+        let returned = keys(true, response.map_or(&[], |r| &r.prev_kvs));
         let units = Units(REPLACE * deleted).max(ONE) + returned;
-        Item { deleted, ..Item::new(&request.key, &request.range_end, units) }
+        OpCost { deleted, ..OpCost::new(&request.key, &request.range_end, units) }
     }
 
     /// Returns true if the operation can touch more than one key.
@@ -85,14 +92,14 @@ impl Item {
 }
 
 /// Returns the cost of a read. Keys streamed after `resp` are charged separately by [`listed`].
-pub fn range(request: &RangeRequest, answer: &RangeResponse) -> Units {
-    let level = level(request.serializable);
+pub fn range(request: &RangeRequest, resp: &RangeResponse) -> Units {
+    let factor = read_factor(request.serializable);
     if request.range_end.is_empty() {
-        let bytes = answer.kvs.first().map_or(0, |kv| kv.key.len() + kv.value.len());
-        return Units(ONE.0 * size(bytes) * level);
+        let bytes = resp.kvs.first().map_or(0, |kv| kv.key.len() + kv.value.len());
+        return Units(ONE.0 * size_factor(bytes) * factor);
     }
-    let counted = if request.count_only { answer.count.unsigned_abs() } else { 0 };
-    Units((ONE.0 + COUNTED * counted) * level) + keys(request.serializable, &answer.kvs)
+    let counted = if request.count_only { resp.count.unsigned_abs() } else { 0 };
+    Units((ONE.0 + COUNTED * counted) * factor) + keys(request.serializable, &resp.kvs)
 }
 
 /// Returns the cost of returning `kvs` from a range.
@@ -102,11 +109,11 @@ pub fn keys(serializable: bool, kvs: &[KeyValue]) -> Units {
 
 /// Like [`keys`], given the key count and the encoded size.
 pub fn listed(serializable: bool, keys: usize, bytes: usize) -> Units {
-    Units((LISTED * keys as u64 + ONE.0 * bytes as u64 / KIB) * level(serializable))
+    Units((LISTED * keys as u64 + ONE.0 * bytes as u64 / KIB) * read_factor(serializable))
 }
 
 /// Returns the cost of a put. The transaction's `compares` may show that the key already exists.
-pub fn put(request: &PutRequest, compared: &[Compare]) -> Units {
+pub fn put(request: &PutRequest, compares: &[Compare]) -> Units {
     let exists = |compare: &Compare| {
         use TargetUnion::{CreateRevision, ModRevision, Version};
         compare.key == request.key
@@ -115,39 +122,39 @@ pub fn put(request: &PutRequest, compared: &[Compare]) -> Units {
                 Some(ModRevision(1..) | CreateRevision(1..) | Version(1..))
             )
     };
-    let each = if compared.iter().any(exists) { REPLACE } else { CREATE };
-    Units(each * size(request.key.len() + request.value.len()))
+    let per_kib = if compares.iter().any(exists) { REPLACE } else { CREATE };
+    Units(per_kib * size_factor(request.key.len() + request.value.len()))
 }
 
 /// Returns the costs of a transaction's comparisons and operations. Without a response, includes
 /// both branches at their minimum cost.
-pub fn txn(request: &TxnRequest, response: Option<&TxnResponse>) -> Vec<Item> {
-    let compared = &request.compare;
+pub fn txn(request: &TxnRequest, response: Option<&TxnResponse>) -> Vec<OpCost> {
+    let compares = &request.compare;
     let mut items: Vec<_> =
-        compared.iter().map(|it| Item::new(&it.key, &it.range_end, ONE)).collect();
+        compares.iter().map(|c| OpCost::new(&c.key, &c.range_end, ONE)).collect();
     let branches = [(&request.success, true), (&request.failure, false)];
     let taken =
-        branches.iter().filter(|(_, holds)| response.is_none_or(|it| it.succeeded == *holds));
-    for (at, operation) in taken.flat_map(|(operations, _)| operations.iter().enumerate()) {
+        branches.iter().filter(|(_, success)| response.is_none_or(|r| r.succeeded == *success));
+    for (i, operation) in taken.flat_map(|(operations, _)| operations.iter().enumerate()) {
         macro_rules! result {
             ($kind:ident) => {
-                match response.and_then(|it| it.responses.get(at)?.response.as_ref()) {
+                match response.and_then(|it| it.responses.get(i)?.response.as_ref()) {
                     Some(Response::$kind(result)) => Some(result),
                     _ => None,
                 }
             };
         }
         match &operation.request {
-            Some(Request::RequestRange(it)) => {
-                items.push(Item::of_range(it, result!(ResponseRange)))
+            Some(Request::RequestRange(req)) => {
+                items.push(OpCost::for_range(req, result!(ResponseRange)))
             }
-            Some(Request::RequestPut(it)) => {
-                items.push(Item::of_put(it, compared, result!(ResponsePut)))
+            Some(Request::RequestPut(req)) => {
+                items.push(OpCost::for_put(req, compares, result!(ResponsePut)))
             }
-            Some(Request::RequestDeleteRange(it)) => {
-                items.push(Item::of_delete(it, result!(ResponseDeleteRange)));
+            Some(Request::RequestDeleteRange(req)) => {
+                items.push(OpCost::for_delete(req, result!(ResponseDeleteRange)));
             }
-            Some(Request::RequestTxn(it)) => items.extend(txn(it, result!(ResponseTxn))),
+            Some(Request::RequestTxn(req)) => items.extend(txn(req, result!(ResponseTxn))),
             None => {}
         }
     }
@@ -160,11 +167,11 @@ pub fn events(bytes: usize) -> Units {
 }
 
 /// Returns the size in KiB, rounded up to a power of two.
-fn size(bytes: usize) -> u64 {
+fn size_factor(bytes: usize) -> u64 {
     (bytes as u64).div_ceil(KIB).next_power_of_two()
 }
 
-fn level(serializable: bool) -> u64 {
+fn read_factor(serializable: bool) -> u64 {
     if serializable { 1 } else { 2 }
 }
 
@@ -189,8 +196,8 @@ impl AddAssign for Units {
 }
 
 impl Sum for Units {
-    fn sum<I: Iterator<Item = Units>>(all: I) -> Units {
-        all.fold(Units::default(), Add::add)
+    fn sum<I: Iterator<Item = Units>>(iter: I) -> Units {
+        iter.fold(Units::default(), Add::add)
     }
 }
 
@@ -205,48 +212,48 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::RequestOp;
 
-    fn written(bytes: usize) -> PutRequest {
+    fn put_req(bytes: usize) -> PutRequest {
         PutRequest { key: "k".into(), value: vec![0; bytes - 1].into(), ..PutRequest::default() }
     }
 
     #[test]
-    fn a_write_costs_by_the_next_power_of_two() {
-        let prices = [1, 1024, 1025, 3000, 5000].map(|bytes| put(&written(bytes), &[]).to_string());
-        assert_eq!(prices, ["5.80", "5.80", "11.60", "23.20", "46.40"]);
+    fn put_cost_rounds_up_to_power_of_two() {
+        let costs = [1, 1024, 1025, 3000, 5000].map(|bytes| put(&put_req(bytes), &[]).to_string());
+        assert_eq!(costs, ["5.80", "5.80", "11.60", "23.20", "46.40"]);
     }
 
     #[test]
-    fn an_update_of_an_api_server_costs_more_than_its_creation() {
-        let price = |revision| {
+    fn kubernetes_update_costs_more_than_create() {
+        let cost = |revision| {
             let target_union = Some(TargetUnion::ModRevision(revision));
             let compare = vec![Compare { key: "k".into(), target_union, ..Compare::default() }];
-            let success = vec![RequestOp { request: Some(Request::RequestPut(written(500))) }];
+            let success = vec![RequestOp { request: Some(Request::RequestPut(put_req(500))) }];
             let request = TxnRequest { compare, success, failure: Vec::new() };
-            let total = |answer: Option<&TxnResponse>| {
-                txn(&request, answer).iter().map(|it| it.units).sum::<Units>()
+            let total = |resp: Option<&TxnResponse>| {
+                txn(&request, resp).iter().map(|op| op.units).sum::<Units>()
             };
-            [None, Some(&TxnResponse::default())].map(|answer| total(answer).to_string())
+            [None, Some(&TxnResponse::default())].map(|resp| total(resp).to_string())
         };
-        assert_eq!([price(0), price(7)], [["6.80", "1.00"], ["9.70", "1.00"]]);
+        assert_eq!([cost(0), cost(7)], [["6.80", "1.00"], ["9.70", "1.00"]]);
     }
 
     #[test]
-    fn a_read_costs_by_what_it_returns_and_twice_if_it_is_strong() {
+    fn read_cost_scales_with_size_and_consistency() {
         let kv = KeyValue { key: "k".into(), value: vec![0; 2039].into(), ..KeyValue::default() };
-        let price = |range_end: &'static str, serializable, keys: usize| {
+        let cost = |range_end: &'static str, serializable, keys: usize| {
             let (range_end, count_only) = (range_end.into(), keys == 0);
             let request =
                 RangeRequest { range_end, serializable, count_only, ..Default::default() };
-            let answer =
+            let resp =
                 RangeResponse { kvs: vec![kv.clone(); keys], count: 300, ..Default::default() };
-            range(&request, &answer).to_string()
+            range(&request, &resp).to_string()
         };
         assert_eq!(
-            [price("", true, 0), price("", true, 1), price("", false, 1)],
+            [cost("", true, 0), cost("", true, 1), cost("", false, 1)],
             ["1.00", "2.00", "4.00"]
         );
         assert_eq!(
-            [price("z", true, 0), price("z", true, 100), price("z", false, 100)],
+            [cost("z", true, 0), cost("z", true, 100), cost("z", false, 100)],
             ["4.00", "206.00", "412.00"]
         );
     }

@@ -6,7 +6,7 @@ use super::Rejection;
 
 /// The cluster's regions, their leadership order, and the failover rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Account {
+pub struct RegionPolicy {
     /// Incremented on each change, starting at 1.
     pub version: u64,
     /// Ordered by failover priority. Names are unique, and at least one location is online.
@@ -32,17 +32,17 @@ pub enum Failback {
     After(Duration),
 }
 
-impl Account {
+impl RegionPolicy {
     /// Creates a cluster's first policy from regions in priority order.
     ///
     /// # Errors
     /// Fails if `order` is empty.
-    pub fn new(order: Vec<String>) -> Result<Account, Rejection> {
+    pub fn new(order: Vec<String>) -> Result<RegionPolicy, Rejection> {
         if order.is_empty() {
             return Err(Rejection::NoLocations);
         }
         let online = |name| Location { name, offline: false };
-        Ok(Account {
+        Ok(RegionPolicy {
             version: 1,
             locations: order.into_iter().map(online).collect(),
             automatic_failover: true,
@@ -71,7 +71,7 @@ impl Account {
     ///
     /// # Errors
     /// Fails if `order` is empty or its first region is offline.
-    pub fn with_locations(&self, order: Vec<String>) -> Result<Account, Rejection> {
+    pub fn with_locations(&self, order: Vec<String>) -> Result<RegionPolicy, Rejection> {
         let offline = |name: &str| self.location(name).is_some_and(|location| location.offline);
         let locations = order.into_iter().map(|name| Location { offline: offline(&name), name });
         let locations: Vec<Location> = locations.collect();
@@ -86,12 +86,14 @@ impl Account {
     ///
     /// # Errors
     /// Fails if `order` lists a different set of regions, or its first region is offline.
-    pub fn with_priorities(&self, order: Vec<String>) -> Result<Account, Rejection> {
-        if let Some(other) = order.iter().find(|name| self.location(name).is_none()) {
-            return Err(Rejection::NotInAccount(other.clone()));
+    pub fn with_priorities(&self, order: Vec<String>) -> Result<RegionPolicy, Rejection> {
+        if let Some(unknown) = order.iter().find(|name| self.location(name).is_none()) {
+            return Err(Rejection::NotInPolicy(unknown.clone()));
         }
-        if let Some(left) = self.locations.iter().find(|location| !order.contains(&location.name)) {
-            return Err(Rejection::NotNamed(left.name.clone()));
+        if let Some(missing) =
+            self.locations.iter().find(|location| !order.contains(&location.name))
+        {
+            return Err(Rejection::MissingRegion(missing.name.clone()));
         }
         self.with_locations(order)
     }
@@ -100,7 +102,7 @@ impl Account {
     ///
     /// # Errors
     /// Fails if the region is unknown or offline.
-    pub fn with_write_region(&self, name: &str) -> Result<Account, Rejection> {
+    pub fn with_write_region(&self, name: &str) -> Result<RegionPolicy, Rejection> {
         let (mut locations, others) = self.split(name)?;
         if locations.iter().any(|location| location.offline) {
             return Err(Rejection::Offline(name.to_owned()));
@@ -113,7 +115,7 @@ impl Account {
     ///
     /// # Errors
     /// Fails if the region is unknown or no other region is online.
-    pub fn with_offline(&self, name: &str) -> Result<Account, Rejection> {
+    pub fn with_offline(&self, name: &str) -> Result<RegionPolicy, Rejection> {
         let (_, mut locations) = self.split(name)?;
         if locations.iter().all(|location| location.offline) {
             return Err(Rejection::LastOnline(name.to_owned()));
@@ -126,20 +128,20 @@ impl Account {
     ///
     /// # Errors
     /// Fails if the region is unknown.
-    pub fn with_online(&self, name: &str) -> Result<Account, Rejection> {
-        let (mut own, mut locations) = self.split(name)?;
-        if own.iter().any(|location| !location.offline) {
+    pub fn with_online(&self, name: &str) -> Result<RegionPolicy, Rejection> {
+        let (mut target, mut locations) = self.split(name)?;
+        if target.iter().any(|location| !location.offline) {
             return Ok(self.clone());
         }
-        own.iter_mut().for_each(|location| location.offline = false);
-        let behind = locations.iter().take_while(|location| !location.offline).count();
-        locations.splice(behind..behind, own);
+        target.iter_mut().for_each(|location| location.offline = false);
+        let pos = locations.iter().take_while(|location| !location.offline).count();
+        locations.splice(pos..pos, target);
         Ok(self.next(locations))
     }
 
     /// Updates the failover and failback rules. `None` keeps the current value.
-    pub fn with_rules(&self, automatic: Option<bool>, failback: Option<Failback>) -> Account {
-        Account {
+    pub fn with_rules(&self, automatic: Option<bool>, failback: Option<Failback>) -> RegionPolicy {
+        RegionPolicy {
             automatic_failover: automatic.unwrap_or(self.automatic_failover),
             failback: failback.unwrap_or(self.failback),
             ..self.next(self.locations.clone())
@@ -147,21 +149,21 @@ impl Account {
     }
 
     /// Returns true if the policies are equal, ignoring their versions.
-    pub fn says_the_same(&self, other: &Account) -> bool {
-        Account { version: other.version, ..self.clone() } == *other
+    pub fn is_equivalent(&self, other: &RegionPolicy) -> bool {
+        RegionPolicy { version: other.version, ..self.clone() } == *other
     }
 
     /// Partitions the locations into the one called `name` and the rest.
     fn split(&self, name: &str) -> Result<(Vec<Location>, Vec<Location>), Rejection> {
         let all = self.locations.iter().cloned();
-        let (own, others): (Vec<_>, _) = all.partition(|location| location.name == name);
-        match own.is_empty() {
-            true => Err(Rejection::NotInAccount(name.to_owned())),
-            false => Ok((own, others)),
+        let (target, others): (Vec<_>, _) = all.partition(|location| location.name == name);
+        match target.is_empty() {
+            true => Err(Rejection::NotInPolicy(name.to_owned())),
+            false => Ok((target, others)),
         }
     }
 
-    fn next(&self, locations: Vec<Location>) -> Account {
-        Account { version: self.version + 1, locations, ..self.clone() }
+    fn next(&self, locations: Vec<Location>) -> RegionPolicy {
+        RegionPolicy { version: self.version + 1, locations, ..self.clone() }
     }
 }

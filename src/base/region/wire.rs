@@ -2,26 +2,26 @@
 
 use std::time::Duration;
 
-use super::{Account, Failback, Location, Rejection, in_order};
+use super::{Failback, Location, RegionPolicy, Rejection, sort_by_priority};
 use crate::proto::region as wire;
 
-impl Account {
+impl RegionPolicy {
     /// # Errors
     /// Fails if the message is not a valid policy.
-    pub fn from_wire(message: &wire::Account) -> Result<Account, Rejection> {
+    pub fn from_wire(message: &wire::Account) -> Result<RegionPolicy, Rejection> {
         let priorities = message.locations.iter();
         let priorities = priorities.map(|location| {
             let name = location.location_name.as_str();
             (name, location.failover_priority)
         });
-        let order = in_order(priorities)?;
+        let order = sort_by_priority(priorities)?;
         let offline = |name: &str| {
-            message.locations.iter().any(|known| known.location_name == name && known.offline)
+            message.locations.iter().any(|loc| loc.location_name == name && loc.offline)
         };
         let locations = order.into_iter().map(|name| Location { offline: offline(&name), name });
         let locations: Vec<Location> = locations.collect();
         match locations.iter().find(|location| !location.offline) {
-            Some(_) => Ok(Account {
+            Some(_) => Ok(RegionPolicy {
                 version: message.version,
                 locations,
                 automatic_failover: message.enable_automatic_failover,

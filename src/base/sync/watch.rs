@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_between_two_nested_reads_does_not_deadlock() {
+    fn write_between_nested_reads_does_not_deadlock() {
         let (sender, receiver) = channel(1);
         let outer = receiver.borrow();
         sender.send_modify(|value| *value += 1);
@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_during_the_condition_is_not_missed() {
+    async fn wait_for_sees_change_during_condition() {
         let (sender, mut receiver) = channel(1);
-        let found = receiver.wait_for(|value| *value == 3 || *sender.send_replace(value + 1) == 0);
-        assert_eq!(*found.await.unwrap(), 3);
+        let wait = receiver.wait_for(|value| *value == 3 || *sender.send_replace(value + 1) == 0);
+        assert_eq!(*wait.await.unwrap(), 3);
     }
 
     #[tokio::test]
-    async fn the_last_value_is_checked_after_the_sender_is_dropped() {
+    async fn wait_for_checks_last_value_after_close() {
         let (sender, mut receiver) = channel(1);
         sender.send_replace(2);
         drop(sender);

@@ -27,7 +27,7 @@ use tokio::runtime::Runtime;
 use tracing::{Subscriber, info, level_filters::LevelFilter, warn};
 use tracing_subscriber::{Layer, filter::Targets, registry::LookupSpan};
 
-use super::traces::{TARGET, switch_on};
+use super::traces::{TARGET, enable};
 
 /// Maximum number of queued spans, as in etcd. Each takes a few hundred bytes.
 const QUEUE_MAX: usize = 2048;
@@ -36,14 +36,14 @@ const QUEUE_MAX: usize = 2048;
 const BATCH_MAX: usize = 512;
 
 /// Timeout of one export, including retries. New spans are queued meanwhile.
-const EXPORT_MAX: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for flushing the remaining spans at shutdown.
-const FLUSH_MAX: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The collector address and the resource attributes of exported traces.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Destination {
+pub struct ExportConfig {
     /// Host and port.
     pub address: String,
     pub service_name: String,
@@ -70,16 +70,16 @@ impl Exporter {
     ///
     /// # Errors
     /// Fails if the address is malformed.
-    pub fn new(to: Destination) -> Result<Exporter, ExportError> {
-        let sending = Sending::new(&to.address)?;
+    pub fn new(config: ExportConfig) -> Result<Exporter, ExportError> {
+        let exporter = SyncExporter::new(&config.address)?;
         let batches = BatchConfigBuilder::default()
             .with_max_queue_size(QUEUE_MAX)
             .with_max_export_batch_size(BATCH_MAX)
             .build();
-        let processor = BatchSpanProcessor::builder(sending).with_batch_config(batches).build();
+        let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches).build();
         let provider = SdkTracerProvider::builder()
             .with_span_processor(processor)
-            .with_resource(resource(to))
+            .with_resource(resource(config))
             // The sampling decision is made before the root span is created.
             .with_sampler(Sampler::AlwaysOn)
             .build();
@@ -91,7 +91,7 @@ impl Exporter {
     where
         S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
     {
-        switch_on();
+        enable();
         tracing_opentelemetry::layer()
             .with_tracer(self.0.tracer("orrery"))
             .with_location(false)
@@ -105,63 +105,65 @@ impl Exporter {
     /// Flushes queued spans, blocking for at most `FLUSH_TIMEOUT`. Later spans are dropped.
     pub fn stop(self) {
         // The process exits regardless of the result.
-        let _ = self.0.shutdown_with_timeout(FLUSH_MAX);
+        let _ = self.0.shutdown_with_timeout(FLUSH_TIMEOUT);
     }
 }
 
-fn resource(to: Destination) -> Resource {
-    let id = to.instance_id.map(|id| KeyValue::new("service.instance.id", id));
+fn resource(config: ExportConfig) -> Resource {
+    let id = config.instance_id.map(|id| KeyValue::new("service.instance.id", id));
     Resource::builder()
-        .with_service_name(to.service_name)
+        .with_service_name(config.service_name)
         .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
-        .with_attribute(KeyValue::new("member.name", to.member))
+        .with_attribute(KeyValue::new("member.name", config.member))
         .with_attributes(id)
         .build()
 }
 
 /// Exports on the calling thread. Logs only transitions between failure and success.
 #[derive(Debug)]
-struct Sending {
+struct SyncExporter {
     inner: SpanExporter,
     /// A dedicated runtime, which isolates the collector connection from the server.
     runtime: Arc<Runtime>,
     is_failing: AtomicBool,
 }
 
-impl Sending {
-    fn new(address: &str) -> Result<Sending, ExportError> {
+impl SyncExporter {
+    fn new(address: &str) -> Result<SyncExporter, ExportError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let entered = runtime.enter();
+        let guard = runtime.enter();
         let inner = SpanExporter::builder()
             .with_tonic()
             .with_endpoint(format!("http://{address}"))
-            .with_timeout(EXPORT_MAX)
+            .with_timeout(EXPORT_TIMEOUT)
             .with_retry_policy(RetryPolicy::recommended())
             .build()?;
-        drop(entered);
-        Ok(Sending { inner, runtime: Arc::new(runtime), is_failing: AtomicBool::new(false) })
+        drop(guard);
+        Ok(SyncExporter { inner, runtime: Arc::new(runtime), is_failing: AtomicBool::new(false) })
     }
 
-    fn tell(&self, outcome: &OTelSdkResult) {
+    fn log_transition(&self, outcome: &OTelSdkResult) {
         let failed = outcome.is_err();
         if self.is_failing.swap(failed, Ordering::Relaxed) == failed {
             return;
         }
         match outcome {
             Ok(()) => info!("trace export recovered"),
-            Err(error) => warn!(%error, "failed to export traces; dropping them until export recovers"),
+            Err(error) => {
+                warn!(%error, "failed to export traces; dropping them until export recovers")
+            }
         }
     }
 }
 
-impl sdk::SpanExporter for Sending {
+impl sdk::SpanExporter for SyncExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let sent = self.runtime.block_on(async {
-            let sent = tokio::time::timeout(EXPORT_MAX, self.inner.export(batch)).await;
-            sent.unwrap_or(Err(OTelSdkError::Timeout(EXPORT_MAX)))
+        let result = self.runtime.block_on(async {
+            let result = tokio::time::timeout(EXPORT_TIMEOUT, self.inner.export(batch)).await;
+            result.unwrap_or(Err(OTelSdkError::Timeout(EXPORT_TIMEOUT)))
         });
-        self.tell(&sent);
-        sent
+        self.log_transition(&result);
+        result
     }
 
     fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {

@@ -36,7 +36,7 @@ impl Histogram {
     }
 
     /// Creates `count` exponential buckets with factor 2, like nearly all of etcd's histograms.
-    pub fn doubling(first: f64, count: i32) -> Histogram {
+    pub fn exponential(first: f64, count: i32) -> Histogram {
         Histogram::new((0..count).map(|power| first * 2f64.powi(power)))
     }
 
@@ -57,9 +57,9 @@ impl Histogram {
         let bucket = bucket.min(inner.counts.len() - 1);
         inner.counts[bucket].fetch_add(times, Ordering::Relaxed);
         let total = value * times as f64;
-        let more = |bits: u64| Some((f64::from_bits(bits) + total).to_bits());
+        let add = |bits: u64| Some((f64::from_bits(bits) + total).to_bits());
         // Cannot fail: the closure always returns `Some`.
-        let _ = inner.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        let _ = inner.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     pub fn count(&self) -> u64 {
@@ -93,21 +93,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_in_the_bucket_whose_bound_it_does_not_pass() {
+    fn bucket_bounds_are_inclusive() {
         let mut registry = Registry::default();
-        let histogram = Histogram::doubling(0.5, 3);
+        let histogram = Histogram::exponential(0.5, 3);
         registry.register("h", "Help", histogram.clone());
         for value in [0.0, 0.5, 0.6, 2.0, 7.0] {
             histogram.add(value);
         }
         histogram.add_many(0.25, 2);
         histogram.observe(Duration::from_millis(900));
-        let mut page = String::new();
-        text::encode(&mut page, &registry).unwrap();
+        let mut output = String::new();
+        text::encode(&mut output, &registry).unwrap();
         let expected = "# HELP h Help.\n# TYPE h histogram\nh_sum 11.5\nh_count 8\n\
                         h_bucket{le=\"0.5\"} 4\nh_bucket{le=\"1.0\"} 6\nh_bucket{le=\"2.0\"} 7\n\
                         h_bucket{le=\"+Inf\"} 8\n# EOF\n";
-        assert_eq!(page, expected);
+        assert_eq!(output, expected);
         assert_eq!(histogram.count(), 8);
     }
 }

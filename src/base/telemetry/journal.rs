@@ -5,7 +5,7 @@ use std::{io, os::unix::net::UnixDatagram, path::Path};
 use serde_json::Value;
 
 /// The `SYSLOG_IDENTIFIER` of all messages.
-const PROGRAM: &str = "orrery";
+const IDENTIFIER: &str = "orrery";
 
 pub(super) struct Journal {
     socket: UnixDatagram,
@@ -24,17 +24,17 @@ impl Journal {
         socket.connect(path)?;
         // A stalled journal must not block the member.
         socket.set_nonblocking(true)?;
-        Ok(Journal { socket, identifier: PROGRAM.to_owned() })
+        Ok(Journal { socket, identifier: IDENTIFIER.to_owned() })
     }
 
     /// Sends a line. Fails if it exceeds the datagram size or the socket buffer is full.
     pub(super) fn send(&self, level: &str, line: &[u8]) -> io::Result<()> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let mut message = Vec::with_capacity(line.len() + 128);
-        field(&mut message, "PRIORITY", priority(level).as_bytes());
-        field(&mut message, "SYSLOG_IDENTIFIER", self.identifier.as_bytes());
-        field(&mut message, "PACKAGE", package(line).as_bytes());
-        field(&mut message, "MESSAGE", line);
+        put_field(&mut message, "PRIORITY", priority(level).as_bytes());
+        put_field(&mut message, "SYSLOG_IDENTIFIER", self.identifier.as_bytes());
+        put_field(&mut message, "PACKAGE", package(line).as_bytes());
+        put_field(&mut message, "MESSAGE", line);
         self.socket.send(&message).map(drop)
     }
 }
@@ -47,7 +47,7 @@ fn package(line: &[u8]) -> String {
 }
 
 /// Appends a field. Values that contain newlines are length-prefixed.
-fn field(message: &mut Vec<u8>, name: &str, value: &[u8]) {
+fn put_field(message: &mut Vec<u8>, name: &str, value: &[u8]) {
     message.extend(name.as_bytes());
     if value.contains(&b'\n') {
         message.push(b'\n');
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_a_message_with_its_priority() {
+    fn sends_line_with_priority() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let receiver = UnixDatagram::bind(&path).unwrap();
@@ -86,8 +86,8 @@ mod tests {
         let length = receiver.recv(&mut buffer).unwrap();
         let text = String::from_utf8_lossy(&buffer[..length]);
         let line = String::from_utf8_lossy(line);
-        let wanted =
+        let expected =
             format!("PRIORITY=4\nSYSLOG_IDENTIFIER=orrery\nPACKAGE=node\nMESSAGE={line}\n");
-        assert_eq!(text, wanted);
+        assert_eq!(text, expected);
     }
 }

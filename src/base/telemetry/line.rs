@@ -35,8 +35,8 @@ where
             let extensions = span.extensions();
             let formatted = extensions.get::<FormattedFields<N>>();
             let parsed = formatted.and_then(|text| serde_json::from_str(text).ok());
-            if let Some(Value::Object(of_span)) = parsed {
-                fields.others.extend(of_span);
+            if let Some(Value::Object(span_fields)) = parsed {
+                fields.extra.extend(span_fields);
             }
         }
         event.record(&mut fields);
@@ -46,12 +46,12 @@ where
             _ => metadata.target().to_owned(),
         };
         let level = level_name(*metadata.level());
-        writer.write_str(&line(self.0, level, &now(), &caller, &fields.message, &fields.others))
+        writer.write_str(&render(self.0, level, &now(), &caller, &fields.message, &fields.extra))
     }
 }
 
 /// Formats a log line, including the trailing newline.
-pub(super) fn line(
+pub(super) fn render(
     format: Format,
     level: &str,
     timestamp: &str,
@@ -85,11 +85,11 @@ pub(super) fn line(
 
 /// Returns the current time as a log timestamp.
 pub fn now() -> String {
-    written(Some(std::time::SystemTime::now()))
+    timestamp(Some(std::time::SystemTime::now()))
 }
 
 /// Formats a time in UTC with microseconds: `2026-01-02T15:04:05.999999Z`. `None` is 1970.
-pub(super) fn written(time: Option<std::time::SystemTime>) -> String {
+pub(super) fn timestamp(time: Option<std::time::SystemTime>) -> String {
     let time = time.unwrap_or(std::time::SystemTime::UNIX_EPOCH);
     DateTime::<Utc>::from(time).format("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
 }
@@ -99,11 +99,11 @@ pub(super) fn caller(file: &str, line: u32) -> String {
     let path = Path::new(file);
     let name =
         |path: Option<&std::ffi::OsStr>| path.unwrap_or_default().to_string_lossy().into_owned();
-    let folder = match name(path.parent().and_then(Path::file_name)) {
+    let dir = match name(path.parent().and_then(Path::file_name)) {
         root if root.is_empty() || root == "src" => "orrery".to_owned(),
-        folder => folder,
+        dir => dir,
     };
-    format!("{folder}/{}:{line}", name(path.file_name()))
+    format!("{dir}/{}:{line}", name(path.file_name()))
 }
 
 pub(super) fn level_name(level: Level) -> &'static str {
@@ -118,11 +118,11 @@ pub(super) fn level_name(level: Level) -> &'static str {
 #[derive(Default)]
 struct Fields {
     message: String,
-    others: Map<String, Value>,
+    extra: Map<String, Value>,
 }
 
 /// Keys used by the line itself. A field with such a name gets an underscore suffix.
-const OWN: [&str; 4] = ["level", "ts", "caller", "msg"];
+const RESERVED_KEYS: [&str; 4] = ["level", "ts", "caller", "msg"];
 
 impl Fields {
     fn put(&mut self, field: &Field, value: Value) {
@@ -133,12 +133,12 @@ impl Fields {
                     other => other.to_string(),
                 };
             }
-            name if OWN.contains(&name) => {
-                self.others.insert(format!("{name}_"), value);
+            name if RESERVED_KEYS.contains(&name) => {
+                self.extra.insert(format!("{name}_"), value);
             }
             // etcd's field names use dashes instead of underscores.
             name => {
-                self.others.insert(name.replace('_', "-"), value);
+                self.extra.insert(name.replace('_', "-"), value);
             }
         }
     }

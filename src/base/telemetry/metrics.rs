@@ -20,24 +20,24 @@ use prometheus_client::{
 };
 
 use self::{
-    backup::Care,
-    migration::Connected,
+    backup::Admin,
+    migration::Migration,
     operations::Operations,
     peers::{Peers, Snapshots},
-    rate_limit::Throughput,
+    rate_limit::RateLimit,
     reads::Reads,
     timing::Timing,
 };
-pub use self::{peers::Peer, rate_limit::TenantMeters};
+pub use self::{peers::PeerMetrics, rate_limit::TenantMetrics};
 use super::Histogram;
 
 /// The process-wide metrics.
-pub static METERS: LazyLock<Meters> = LazyLock::new(Meters::default);
+pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::default);
 
 type Labels = Vec<(&'static str, String)>;
 
 #[derive(Default)]
-pub struct Meters {
+pub struct Metrics {
     pub disk: Disk,
     pub keys: Keys,
     pub compaction: Compaction,
@@ -49,14 +49,14 @@ pub struct Meters {
     pub peers: Peers,
     pub snapshots: Snapshots,
     pub timing: Timing,
-    pub connected: Connected,
-    pub throughput: Throughput,
-    pub care: Care,
+    pub migration: Migration,
+    pub rate_limit: RateLimit,
+    pub admin: Admin,
 }
 
-impl Meters {
+impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
-        let Meters {
+        let Metrics {
             disk,
             keys,
             compaction,
@@ -68,9 +68,9 @@ impl Meters {
             peers,
             snapshots,
             timing,
-            connected,
-            throughput,
-            care,
+            migration,
+            rate_limit,
+            admin,
         } = self;
         disk.register(registry);
         keys.register(registry);
@@ -83,15 +83,15 @@ impl Meters {
         peers.register(registry);
         snapshots.register(registry);
         timing.register(registry);
-        connected.register(registry);
-        throughput.register(registry);
-        care.register(registry);
+        migration.register(registry);
+        rate_limit.register(registry);
+        admin.register(registry);
     }
 }
 
 /// Returns a latency histogram with buckets from 1 ms.
-fn from_1_ms() -> Histogram {
-    Histogram::doubling(0.001, 14)
+fn latency_histogram() -> Histogram {
+    Histogram::exponential(0.001, 14)
 }
 
 /// Metrics for Raft log I/O and for the backend write that ends each apply batch.
@@ -108,11 +108,11 @@ pub struct Disk {
 impl Default for Disk {
     fn default() -> Disk {
         Disk {
-            log_sync: from_1_ms(),
-            log_write: from_1_ms(),
+            log_sync: latency_histogram(),
+            log_write: latency_histogram(),
             log_bytes: Gauge::default(),
-            commit: from_1_ms(),
-            snapshot: Histogram::doubling(0.01, 17),
+            commit: latency_histogram(),
+            snapshot: Histogram::exponential(0.01, 17),
         }
     }
 }
@@ -154,8 +154,8 @@ impl Default for Keys {
             ranges: Counter::default(),
             txns: Counter::default(),
             put_bytes: Gauge::default(),
-            hash: Histogram::doubling(0.01, 15),
-            hash_kv: Histogram::doubling(0.01, 15),
+            hash: Histogram::exponential(0.01, 15),
+            hash_kv: Histogram::exponential(0.01, 15),
         }
     }
 }
@@ -191,8 +191,8 @@ impl Default for Compaction {
     fn default() -> Compaction {
         Compaction {
             keys: Counter::default(),
-            total: Histogram::doubling(100.0, 14),
-            step: Histogram::doubling(1.0, 13),
+            total: Histogram::exponential(100.0, 14),
+            step: Histogram::exponential(1.0, 13),
             last: Gauge::default(),
         }
     }
@@ -228,7 +228,7 @@ impl Default for Leases {
             revoked: Counter::default(),
             renewed: Counter::default(),
             expired: Counter::default(),
-            ttl: Histogram::doubling(1.0, 24),
+            ttl: Histogram::exponential(1.0, 24),
         }
     }
 }
@@ -260,7 +260,7 @@ pub struct Watch {
 
 /// The type of a watch response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Watched {
+pub enum WatchSendKind {
     Events(u32),
     /// A watcher was created or canceled.
     Control,
@@ -272,10 +272,10 @@ impl Default for Watch {
         Watch {
             events: Counter::default(),
             failures: Family::default(),
-            sent: from_1_ms(),
-            sent_event: from_1_ms(),
-            sent_control: from_1_ms(),
-            sent_progress: from_1_ms(),
+            sent: latency_histogram(),
+            sent_event: latency_histogram(),
+            sent_control: latency_histogram(),
+            sent_progress: latency_histogram(),
         }
     }
 }
@@ -288,14 +288,14 @@ impl Watch {
     }
 
     /// Records how long the connection took to accept a response.
-    pub fn sent(&self, what: Watched, took: Duration) {
-        match what {
-            Watched::Events(events) => {
+    pub fn observe_send(&self, kind: WatchSendKind, took: Duration) {
+        match kind {
+            WatchSendKind::Events(events) => {
                 self.sent.observe(took);
                 self.sent_event.observe(took / events.max(1));
             }
-            Watched::Control => self.sent_control.observe(took),
-            Watched::Progress => self.sent_progress.observe(took),
+            WatchSendKind::Control => self.sent_control.observe(took),
+            WatchSendKind::Progress => self.sent_progress.observe(took),
         }
     }
 
@@ -349,18 +349,18 @@ mod tests {
 
     /// Common metrics are covered by a separate test against a running cluster.
     #[test]
-    fn what_happens_seldom_is_counted_under_etcds_names() {
-        let meters = Meters::default();
+    fn rare_events_use_etcd_metric_names() {
+        let metrics = Metrics::default();
         let mut registry = Registry::default();
-        meters.register(&mut registry);
-        meters.watch.stream_failed("watch");
-        meters.raft.promotion_failed("refused");
-        drop(meters.snapshots.sent.begin("a"));
-        meters.snapshots.received.begin("b").succeeded();
-        let under_way = meters.snapshots.received.begin("b");
-        let mut page = String::new();
-        text::encode(&mut page, &registry).unwrap();
-        drop(under_way);
+        metrics.register(&mut registry);
+        metrics.watch.stream_failed("watch");
+        metrics.raft.promotion_failed("refused");
+        drop(metrics.snapshots.sent.begin("a"));
+        metrics.snapshots.received.begin("b").finish();
+        let inflight = metrics.snapshots.received.begin("b");
+        let mut output = String::new();
+        text::encode(&mut output, &registry).unwrap();
+        drop(inflight);
         for line in [
             r#"etcd_network_server_stream_failures_total{Type="receive",API="watch"} 1"#,
             r#"etcd_server_learner_promote_failures_total{Reason="refused"} 1"#,
@@ -371,7 +371,7 @@ mod tests {
             r#"etcd_network_snapshot_receive_total_duration_seconds_count{From="b"} 1"#,
             r#"etcd_network_snapshot_receive_total_duration_seconds_bucket{le="51.2",From="b"} 1"#,
         ] {
-            assert!(page.lines().any(|it| it == line), "{line}\n{page}");
+            assert!(output.lines().any(|l| l == line), "{line}\n{output}");
         }
     }
 }

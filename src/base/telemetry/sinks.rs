@@ -12,7 +12,7 @@ use tracing_subscriber::fmt::MakeWriter;
 
 use crate::permissions::open_log;
 
-use super::{Options, Output, journal::Journal, line, rotate::Rotated};
+use super::{Options, Output, journal::Journal, line, rotate::RotatingFile};
 
 /// The process's log outputs. Every line goes to all of them, even if some fail.
 pub(super) struct Sinks(Vec<Sink>);
@@ -23,7 +23,7 @@ enum Sink {
     Journal(Journal),
     /// Opened in append mode.
     File(File),
-    Rotated(Mutex<Rotated>),
+    Rotated(Mutex<RotatingFile>),
 }
 
 /// An error opening an output. The message matches zap's.
@@ -42,12 +42,12 @@ impl Sinks {
             Output::Stderr => Ok(Sink::Stderr),
             Output::Stdout => Ok(Sink::Stdout),
             Output::Journal => {
-                Journal::open().map(Sink::Journal).map_err(failed(Path::new(Journal::SOCKET)))
+                Journal::open().map(Sink::Journal).map_err(open_error(Path::new(Journal::SOCKET)))
             }
-            Output::File(path) => open_log(path).map(Sink::File).map_err(failed(path)),
+            Output::File(path) => open_log(path).map(Sink::File).map_err(open_error(path)),
             Output::Rotated(path, rotation) => {
-                let opened = Rotated::open(path, *rotation);
-                opened.map(|file| Sink::Rotated(Mutex::new(file))).map_err(failed(path))
+                let result = RotatingFile::open(path, *rotation);
+                result.map(|file| Sink::Rotated(Mutex::new(file))).map_err(open_error(path))
             }
         };
         options.outputs.iter().map(open).collect::<Result<_, _>>().map(Sinks)
@@ -77,17 +77,17 @@ impl Sinks {
     }
 }
 
-fn failed(path: &Path) -> impl Fn(io::Error) -> OpenError {
+fn open_error(path: &Path) -> impl Fn(io::Error) -> OpenError {
     |error| OpenError { path: path.to_owned(), error }
 }
 
 /// Writes lines at one level. The subscriber passes each line in a single call.
-pub(super) struct Leveled<'a> {
+pub(super) struct LevelWriter<'a> {
     sinks: &'a Sinks,
     level: &'static str,
 }
 
-impl Write for Leveled<'_> {
+impl Write for LevelWriter<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.sinks.write(self.level, line);
         Ok(line.len())
@@ -99,16 +99,16 @@ impl Write for Leveled<'_> {
 }
 
 /// Adapts [`Sinks`] to the subscriber's `MakeWriter`.
-pub(super) struct Shared(pub Arc<Sinks>);
+pub(super) struct SinkAdapter(pub Arc<Sinks>);
 
-impl<'a> MakeWriter<'a> for Shared {
-    type Writer = Leveled<'a>;
+impl<'a> MakeWriter<'a> for SinkAdapter {
+    type Writer = LevelWriter<'a>;
 
-    fn make_writer(&'a self) -> Leveled<'a> {
-        Leveled { sinks: &self.0, level: "info" }
+    fn make_writer(&'a self) -> LevelWriter<'a> {
+        LevelWriter { sinks: &self.0, level: "info" }
     }
 
-    fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> Leveled<'a> {
-        Leveled { sinks: &self.0, level: line::level_name(*metadata.level()) }
+    fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> LevelWriter<'a> {
+        LevelWriter { sinks: &self.0, level: line::level_name(*metadata.level()) }
     }
 }

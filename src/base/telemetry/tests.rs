@@ -21,7 +21,7 @@ impl std::io::Write for Lines {
 }
 
 /// Runs `log` at `level` and returns the lines it wrote.
-fn written(level: Level, log: impl FnOnce()) -> Vec<String> {
+fn capture(level: Level, log: impl FnOnce()) -> Vec<String> {
     let lines = Lines::default();
     let writer = lines.clone();
     tracing::subscriber::with_default(subscriber(level, Format::Json, move || writer.clone()), log);
@@ -30,10 +30,10 @@ fn written(level: Level, log: impl FnOnce()) -> Vec<String> {
 }
 
 #[test]
-fn a_line_has_the_shape_of_zaps() {
-    let lines = written(Level::Info, || {
+fn json_format_matches_zap() {
+    let lines = capture(Level::Info, || {
         let span = info_span!("member", member = "8e9e05c52164694d", term = 2);
-        let _inside = span.enter();
+        let _guard = span.enter();
         warn!(data_dir = "/a \"b\"", bytes = 7u64, secure = true, "slow\nline");
     });
     let [line] = lines.as_slice() else { panic!("{lines:?}") };
@@ -51,10 +51,10 @@ fn a_line_has_the_shape_of_zaps() {
 }
 
 #[test]
-fn a_console_gets_the_same_in_columns() {
+fn console_format_is_tab_separated() {
     let mut fields = Map::new();
     let line = |fields: &Map<String, Value>| {
-        line::line(Format::Console, "info", "now", "a/b.rs:1", "hello", fields)
+        line::render(Format::Console, "info", "now", "a/b.rs:1", "hello", fields)
     };
     assert_eq!(line(&fields), "now\tinfo\ta/b.rs:1\thello\n");
     fields.insert("a".to_owned(), 1.into());
@@ -63,7 +63,7 @@ fn a_console_gets_the_same_in_columns() {
 }
 
 #[test]
-fn levels_have_zaps_names() {
+fn parses_zap_level_names() {
     assert_eq!(Level::parse(""), Some(Level::Info));
     assert_eq!(Level::parse("WARN"), Some(Level::Warn));
     assert_eq!(Level::parse("panic"), Some(Level::Fatal));
@@ -71,7 +71,7 @@ fn levels_have_zaps_names() {
 }
 
 #[test]
-fn an_output_that_cannot_be_opened_is_named() {
+fn open_error_names_output() {
     let outputs = vec![Output::File("/no/such/file".into())];
     let options = Options { level: Level::Info, format: Format::Json, outputs };
     let error = Sinks::open(&options).err().unwrap().to_string();
@@ -82,15 +82,15 @@ fn an_output_that_cannot_be_opened_is_named() {
 }
 
 #[test]
-fn the_time_is_in_utc_with_microseconds() {
+fn timestamp_is_utc_with_microseconds() {
     let now = now();
     let shape: String = now.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
     assert_eq!(shape, "0000-00-00T00:00:00.000000Z", "{now}");
 }
 
 #[test]
-fn a_field_never_hides_a_part_of_the_line() {
-    let lines = written(Level::Info, || info!(level = 9, caller = "me", "hello"));
+fn fields_do_not_shadow_reserved_keys() {
+    let lines = capture(Level::Info, || info!(level = 9, caller = "me", "hello"));
     let value: Value = serde_json::from_str(&lines[0]).unwrap();
     assert_eq!(value["level"], "info");
     assert_eq!(value["level_"], 9);
@@ -98,7 +98,7 @@ fn a_field_never_hides_a_part_of_the_line() {
 }
 
 #[test]
-fn a_level_leaves_out_what_is_less_serious() {
+fn filters_by_level() {
     let logged = |level: Level| {
         let log = || {
             error!("e");
@@ -110,7 +110,7 @@ fn a_level_leaves_out_what_is_less_serious() {
             warn!(target: "openraft::replication", "a member is away");
             error!(target: "openraft::core", "raft");
         };
-        let levels = written(level, log).into_iter().map(|line| {
+        let levels = capture(level, log).into_iter().map(|line| {
             let value: Value = serde_json::from_str(&line).unwrap();
             format!("{}:{}", value["level"].as_str().unwrap(), value["msg"].as_str().unwrap())
         });
@@ -123,7 +123,7 @@ fn a_level_leaves_out_what_is_less_serious() {
 }
 
 #[test]
-fn callers_are_the_last_folder_and_the_file() {
+fn caller_is_dir_file_and_line() {
     assert_eq!(line::caller("src/server/raft/core.rs", 7), "raft/core.rs:7");
     assert_eq!(line::caller("src/main.rs", 7), "orrery/main.rs:7");
     assert_eq!(line::caller("/a/h2-0.4/src/codec/mod.rs", 7), "codec/mod.rs:7");
@@ -131,7 +131,7 @@ fn callers_are_the_last_folder_and_the_file() {
 
 /// Re-runs this test in a child process that panics on another thread.
 #[test]
-fn a_panic_anywhere_is_a_fatal_line_and_ends_the_process() {
+fn panic_logs_fatal_and_aborts() {
     const CHILD: &str = "ORRERY_TEST_PANICS";
     if std::env::var_os(CHILD).is_some() {
         let options =

@@ -23,16 +23,16 @@ use crate::types::TraceContext;
 pub(super) const TARGET: &str = "trace";
 
 /// Process-wide, like the subscriber.
-static IS_ON: AtomicBool = AtomicBool::new(false);
+static ENABLED: AtomicBool = AtomicBool::new(false);
 
-pub(super) fn switch_on() {
-    IS_ON.store(true, Ordering::Relaxed);
+pub(super) fn enable() {
+    ENABLED.store(true, Ordering::Relaxed);
 }
 
 /// Returns true if this process exports traces.
 #[inline]
-pub fn is_on() -> bool {
-    IS_ON.load(Ordering::Relaxed)
+pub fn is_enabled() -> bool {
+    ENABLED.load(Ordering::Relaxed)
 }
 
 /// The OpenTelemetry span kind.
@@ -45,13 +45,13 @@ pub enum Kind {
 
 /// Starts a request's span, or returns `None` if it is not sampled. A caller's trace is continued
 /// with its sampling decision; other requests are sampled at `rate` per million.
-pub fn request(name: &str, headers: &HeaderMap, rate: u32) -> Option<Span> {
-    let parent = caller(headers);
-    let is_recorded = match &parent {
+pub fn request_span(name: &str, headers: &HeaderMap, rate: u32) -> Option<Span> {
+    let parent = remote_parent(headers);
+    let is_sampled = match &parent {
         Some(parent) => parent.is_sampled(),
-        None => rate > 0 && rand::random_range(0..RATE_OF_ALL) < rate,
+        None => rate > 0 && rand::random_range(0..RATE_MAX) < rate,
     };
-    if !is_recorded {
+    if !is_sampled {
         return None;
     }
     let span = span!(
@@ -64,17 +64,17 @@ pub fn request(name: &str, headers: &HeaderMap, rate: u32) -> Option<Span> {
 }
 
 /// The sampling rate that records every trace.
-pub const RATE_OF_ALL: u32 = 1_000_000;
+pub const RATE_MAX: u32 = 1_000_000;
 
-fn caller(headers: &HeaderMap) -> Option<SpanContext> {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let (trace, span, flags) = traceparent(text("traceparent")?)?;
+fn remote_parent(headers: &HeaderMap) -> Option<SpanContext> {
+    let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let (trace, span, flags) = traceparent(header("traceparent")?)?;
     // An invalid `tracestate` does not invalidate `traceparent`.
-    let state = text("tracestate").and_then(|state| TraceState::from_str(state).ok());
+    let state = header("tracestate").and_then(|state| TraceState::from_str(state).ok());
     let (trace, span) = (TraceId::from_bytes(trace), SpanId::from_bytes(span));
     let flags = TraceFlags::new(flags) & TraceFlags::SAMPLED;
-    let caller = SpanContext::new(trace, span, flags, true, state.unwrap_or_default());
-    caller.is_valid().then_some(caller)
+    let parent = SpanContext::new(trace, span, flags, true, state.unwrap_or_default());
+    parent.is_valid().then_some(parent)
 }
 
 /// Parses a W3C `traceparent` into trace id, span id and flags. Later versions may add fields.
@@ -84,14 +84,14 @@ fn traceparent(text: &str) -> Option<([u8; 16], [u8; 8], u8)> {
     let (trace, span) = (hex(parts.next()?)?, hex(parts.next()?)?);
     let [flags] = hex(parts.next()?)?;
     match version {
-        0 if parts.next().is_none() && flags <= FLAGS_OF_VERSION_0 => Some((trace, span, flags)),
+        0 if parts.next().is_none() && flags <= V0_FLAGS => Some((trace, span, flags)),
         0 | u8::MAX => None,
         _ => Some((trace, span, flags)),
     }
 }
 
 /// The flags defined in version 0: sampled and random.
-const FLAGS_OF_VERSION_0: u8 = 3;
+const V0_FLAGS: u8 = 3;
 
 /// Decodes exactly `N` bytes of lowercase hex.
 fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
@@ -112,8 +112,8 @@ fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 /// Starts a child of the current span. Returns a disabled span if there is none.
-pub fn part(name: &'static str) -> Span {
-    if !is_on() || Span::current().is_none() {
+pub fn child(name: &'static str) -> Span {
+    if !is_enabled() || Span::current().is_none() {
         return Span::none();
     }
     span!(target: TARGET, Level::INFO, "part", otel.name = name, otel.kind = "internal")
@@ -121,12 +121,12 @@ pub fn part(name: &'static str) -> Span {
 
 /// Returns the current span's context if it is sampled.
 pub fn current() -> Option<TraceContext> {
-    if is_on() { context(&Span::current()) } else { None }
+    if is_enabled() { context(&Span::current()) } else { None }
 }
 
 /// Starts a span whose parent is in another task or process.
 pub fn follow(parent: TraceContext, name: &'static str, kind: Kind) -> Span {
-    if !is_on() {
+    if !is_enabled() {
         return Span::none();
     }
     let kind = match kind {
@@ -137,7 +137,7 @@ pub fn follow(parent: TraceContext, name: &'static str, kind: Kind) -> Span {
     let span = span!(
         target: TARGET, parent: None, Level::INFO, "follow", otel.name = name, otel.kind = kind
     );
-    set_parent(&span, to_open(parent));
+    set_parent(&span, to_otel(parent));
     span
 }
 
@@ -163,8 +163,8 @@ pub fn set(span: &Span, key: &'static str, value: impl Into<Value>) {
 }
 
 /// Sets a span's status to error.
-pub fn set_failed(span: &Span, why: &str) {
-    span.set_status(Status::error(why.to_owned()));
+pub fn set_failed(span: &Span, message: &str) {
+    span.set_status(Status::error(message.to_owned()));
 }
 
 /// Ends a span now, given its last reference. A span's end time is its last exit, which is too
@@ -173,7 +173,7 @@ pub fn end(span: Span) {
     span.in_scope(|| ());
 }
 
-fn to_open(context: TraceContext) -> SpanContext {
+fn to_otel(context: TraceContext) -> SpanContext {
     SpanContext::new(
         TraceId::from_bytes(context.trace),
         SpanId::from_bytes(context.span),
@@ -193,12 +193,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_caller_is_who_traceparent_names() {
+    fn parses_traceparent() {
         #[track_caller]
         fn check(traceparent: &'static str, expected: Option<bool>) {
             let mut headers = HeaderMap::new();
             headers.insert("traceparent", http::HeaderValue::from_static(traceparent));
-            assert_eq!(caller(&headers).map(|caller| caller.is_sampled()), expected);
+            assert_eq!(remote_parent(&headers).map(|ctx| ctx.is_sampled()), expected);
         }
         check("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", Some(true));
         check("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00", Some(false));
@@ -216,8 +216,8 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_begun_while_no_traces_are_sent() {
-        assert!(part("a part").is_none());
+    fn creates_no_spans_when_disabled() {
+        assert!(child("a part").is_none());
         assert_eq!(current(), None);
         let parent = TraceContext::decode(&[7; TraceContext::BYTES]).unwrap();
         assert!(follow(parent, "what follows", Kind::Internal).is_none());

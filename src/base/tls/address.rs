@@ -8,34 +8,34 @@ use super::certificate;
 
 /// An address verification failure. The mismatch messages match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Elsewhere {
+pub enum SanError {
     #[error("tls: failed to parse certificate")]
     Unreadable,
-    #[error("x509: certificate is valid for {valid}, not {from}")]
-    Address { valid: String, from: IpAddr },
-    #[error("tls: \"{from}\" does not match any of DNSNames {names:?}")]
-    Name { names: Vec<String>, from: IpAddr },
+    #[error("x509: certificate is valid for {valid}, not {remote}")]
+    Address { valid: String, remote: IpAddr },
+    #[error("tls: \"{remote}\" does not match any of DNSNames {names:?}")]
+    Name { names: Vec<String>, remote: IpAddr },
 }
 
 /// Forward and reverse DNS lookups.
 pub trait Resolver {
-    fn addresses(&self, name: &str) -> impl Future<Output = Vec<IpAddr>> + Send;
-    fn names(&self, address: IpAddr) -> impl Future<Output = Vec<String>> + Send;
+    fn lookup_host(&self, name: &str) -> impl Future<Output = Vec<IpAddr>> + Send;
+    fn lookup_addr(&self, address: IpAddr) -> impl Future<Output = Vec<String>> + Send;
 }
 
 /// The operating system's resolver.
-pub struct System;
+pub struct SystemResolver;
 
-impl Resolver for System {
-    async fn addresses(&self, name: &str) -> Vec<IpAddr> {
-        let found = tokio::net::lookup_host((name, 0)).await;
-        found.into_iter().flatten().map(|found| found.ip()).collect()
+impl Resolver for SystemResolver {
+    async fn lookup_host(&self, name: &str) -> Vec<IpAddr> {
+        let addrs = tokio::net::lookup_host((name, 0)).await;
+        addrs.into_iter().flatten().map(|addr| addr.ip()).collect()
     }
 
-    async fn names(&self, address: IpAddr) -> Vec<String> {
+    async fn lookup_addr(&self, address: IpAddr) -> Vec<String> {
         let lookup = move || dns_lookup::lookup_addr(&address);
-        let found = tokio::task::spawn_blocking(lookup).await;
-        found.into_iter().flatten().collect()
+        let result = tokio::task::spawn_blocking(lookup).await;
+        result.into_iter().flatten().collect()
     }
 }
 
@@ -45,41 +45,41 @@ impl Resolver for System {
 ///
 /// # Errors
 /// Fails if no SAN matches. The error lists the certificate's SANs.
-pub async fn check(certificate: &CertificateDer<'_>, from: IpAddr) -> Result<(), Elsewhere> {
-    check_with(&System, certificate, from).await
+pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> Result<(), SanError> {
+    check_with(&SystemResolver, certificate, remote).await
 }
 
 async fn check_with(
     resolver: &impl Resolver,
     certificate: &CertificateDer<'_>,
-    from: IpAddr,
-) -> Result<(), Elsewhere> {
-    let hosts = certificate::hosts(certificate).ok_or(Elsewhere::Unreadable)?;
-    let from = from.to_canonical();
-    if hosts.addresses.contains(&from) || hosts.addresses.is_empty() && hosts.names.is_empty() {
+    remote: IpAddr,
+) -> Result<(), SanError> {
+    let hosts = certificate::hosts(certificate).ok_or(SanError::Unreadable)?;
+    let remote = remote.to_canonical();
+    if hosts.addresses.contains(&remote) || hosts.addresses.is_empty() && hosts.names.is_empty() {
         return Ok(());
     }
     if hosts.names.is_empty() {
         let valid: Vec<String> = hosts.addresses.iter().map(IpAddr::to_string).collect();
-        return Err(Elsewhere::Address { valid: valid.join(", "), from });
+        return Err(SanError::Address { valid: valid.join(", "), remote });
     }
-    let is_of = |name: &str| {
+    let matches_san = |name: &str| {
         let name = name.strip_suffix('.').unwrap_or(name);
-        hosts.names.iter().any(|known| match known.strip_prefix('*') {
-            Some(ending) if ending.starts_with('.') => name.ends_with(ending),
-            _ => known == name,
+        hosts.names.iter().any(|san| match san.strip_prefix('*') {
+            Some(suffix) if suffix.starts_with('.') => name.ends_with(suffix),
+            _ => san == name,
         })
     };
-    if resolver.names(from).await.iter().any(|name| is_of(name)) {
+    if resolver.lookup_addr(remote).await.iter().any(|name| matches_san(name)) {
         return Ok(());
     }
     for name in hosts.names.iter().filter(|name| !name.starts_with("*.")) {
-        let addresses = resolver.addresses(name).await;
-        if addresses.iter().any(|address| address.to_canonical() == from) {
+        let addresses = resolver.lookup_host(name).await;
+        if addresses.iter().any(|address| address.to_canonical() == remote) {
             return Ok(());
         }
     }
-    Err(Elsewhere::Name { names: hosts.names, from })
+    Err(SanError::Name { names: hosts.names, remote })
 }
 
 #[cfg(test)]
@@ -87,17 +87,17 @@ mod tests {
     use super::*;
 
     /// Resolves `known.example` to 10.0.0.1, and 10.0.0.2 to `pod.deep.example`.
-    struct Few;
+    struct MockResolver;
 
-    impl Resolver for Few {
-        async fn addresses(&self, name: &str) -> Vec<IpAddr> {
-            let found = (name == "known.example").then(|| IpAddr::from([10, 0, 0, 1]));
-            found.into_iter().collect()
+    impl Resolver for MockResolver {
+        async fn lookup_host(&self, name: &str) -> Vec<IpAddr> {
+            let addr = (name == "known.example").then(|| IpAddr::from([10, 0, 0, 1]));
+            addr.into_iter().collect()
         }
 
-        async fn names(&self, address: IpAddr) -> Vec<String> {
-            let found = address == IpAddr::from([10, 0, 0, 2]);
-            found.then(|| "pod.deep.example.".to_owned()).into_iter().collect()
+        async fn lookup_addr(&self, address: IpAddr) -> Vec<String> {
+            let is_known = address == IpAddr::from([10, 0, 0, 2]);
+            is_known.then(|| "pod.deep.example.".to_owned()).into_iter().collect()
         }
     }
 
@@ -108,24 +108,24 @@ mod tests {
     }
 
     #[track_caller]
-    fn judged(hosts: &[&str], from: [u8; 4], refused: Option<&str>) {
+    fn assert_check(hosts: &[&str], remote: [u8; 4], expected: Option<&str>) {
         let certificate = certificate(hosts);
-        let check = check_with(&Few, &certificate, IpAddr::from(from));
+        let check = check_with(&MockResolver, &certificate, IpAddr::from(remote));
         let outcome = futures::executor::block_on(check);
-        assert_eq!(outcome.err().map(|it| it.to_string()).as_deref(), refused, "{hosts:?}");
+        assert_eq!(outcome.err().map(|e| e.to_string()).as_deref(), expected, "{hosts:?}");
     }
 
     #[test]
-    fn a_member_must_connect_from_where_its_certificate_says() {
-        judged(&[], [10, 9, 9, 9], None);
-        judged(&["10.0.0.1", "10.0.0.3"], [10, 0, 0, 3], None);
-        let words = "x509: certificate is valid for 10.0.0.1, not 10.0.0.3";
-        judged(&["10.0.0.1"], [10, 0, 0, 3], Some(words));
-        judged(&["10.0.0.9", "known.example"], [10, 0, 0, 1], None);
-        judged(&["*.deep.example"], [10, 0, 0, 2], None);
-        judged(&["pod.deep.example"], [10, 0, 0, 2], None);
-        let words =
+    fn verifies_remote_address_against_sans() {
+        assert_check(&[], [10, 9, 9, 9], None);
+        assert_check(&["10.0.0.1", "10.0.0.3"], [10, 0, 0, 3], None);
+        let msg = "x509: certificate is valid for 10.0.0.1, not 10.0.0.3";
+        assert_check(&["10.0.0.1"], [10, 0, 0, 3], Some(msg));
+        assert_check(&["10.0.0.9", "known.example"], [10, 0, 0, 1], None);
+        assert_check(&["*.deep.example"], [10, 0, 0, 2], None);
+        assert_check(&["pod.deep.example"], [10, 0, 0, 2], None);
+        let msg =
             r#"tls: "10.0.0.3" does not match any of DNSNames ["*.deep.example", "known.example"]"#;
-        judged(&["*.deep.example", "known.example"], [10, 0, 0, 3], Some(words));
+        assert_check(&["*.deep.example", "known.example"], [10, 0, 0, 3], Some(msg));
     }
 }

@@ -5,11 +5,11 @@ use rustls::{
     pki_types::{CertificateDer, ServerName},
 };
 
-use super::{verifier::is_for, x509};
+use super::{verifier::verify_host, x509};
 
 /// Restricts which certificates from a trusted CA are accepted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Allowed {
+pub enum AllowList {
     #[default]
     All,
     /// The common name must be in this list.
@@ -18,18 +18,18 @@ pub enum Allowed {
     Hosts(Vec<String>),
 }
 
-impl Allowed {
+impl AllowList {
     /// # Errors
     /// Fails if the certificate matches no entry.
     pub fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let is_allowed = match self {
-            Allowed::All => true,
-            Allowed::Names(names) => {
+            AllowList::All => true,
+            AllowList::Names(names) => {
                 x509::subject_name(certificate).is_some_and(|name| names.contains(&name))
             }
-            Allowed::Hosts(hosts) => hosts.iter().any(|host| {
+            AllowList::Hosts(hosts) => hosts.iter().any(|host| {
                 ServerName::try_from(host.as_str())
-                    .is_ok_and(|host| is_for(certificate, &host).is_ok())
+                    .is_ok_and(|host| verify_host(certificate, &host).is_ok())
             }),
         };
         if is_allowed {

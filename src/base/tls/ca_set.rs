@@ -13,7 +13,7 @@
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
-use super::{Authority, Error, generate::write, read};
+use super::{CertificateAuthority, Error, generate::write, read};
 
 /// The file for `--trusted-ca-file`.
 pub const CLIENT_CA_FILE: &str = "client-ca.crt";
@@ -25,8 +25,8 @@ const CA_FILE: &str = "ca.crt";
 
 /// Signs the certificates of one cluster.
 pub struct CaSet {
-    clients: Authority,
-    peers: Option<Authority>,
+    clients: CertificateAuthority,
+    peers: Option<CertificateAuthority>,
 }
 
 impl CaSet {
@@ -38,44 +38,44 @@ impl CaSet {
     ///
     /// # Errors
     /// Fails if a file is invalid or cannot be read or written.
-    pub fn open_or_make(dir: &Path, years: u32, separate: bool) -> Result<CaSet, Error> {
-        let clients = Authority::open_or_make(dir, years)?;
+    pub fn open_or_create(dir: &Path, years: u32, separate: bool) -> Result<CaSet, Error> {
+        let clients = CertificateAuthority::open_or_create(dir, years)?;
         let path = dir.join(PEER_CA_FILE);
-        let failed = |error| Error::Write { path: path.clone(), error };
+        let io_err = |error| Error::Write { path: path.clone(), error };
         // Copying the directory may have turned the symlink into a regular file.
         let is_shared = !dir.join("peer-ca.key").exists()
-            && (!path.exists() || share_a_ca(&path, &dir.join(CA_FILE)));
+            && (!path.exists() || have_common_ca(&path, &dir.join(CA_FILE)));
         let peers = if is_shared && !separate && !clients.is_new() {
             if !path.exists() {
-                symlink(CA_FILE, &path).map_err(failed)?;
+                symlink(CA_FILE, &path).map_err(io_err)?;
             }
             None
         } else {
             if is_shared && path.exists() {
-                fs::remove_file(&path).map_err(failed)?;
+                fs::remove_file(&path).map_err(io_err)?;
             }
-            Some(Authority::open_or_make_as(dir, "peer-ca", "orrery peer CA", years)?)
+            Some(CertificateAuthority::open_named(dir, "peer-ca", "orrery peer CA", years)?)
         };
-        let of_peers = peers.as_ref().map(Authority::certificate);
-        if let Some(of_peers) = of_peers.filter(|_| clients.is_new()) {
-            write(&dir.join(CA_FILE), &[clients.certificate(), of_peers].concat(), 0o644)?;
+        let peer_pem = peers.as_ref().map(CertificateAuthority::certificate);
+        if let Some(peer_pem) = peer_pem.filter(|_| clients.is_new()) {
+            write(&dir.join(CA_FILE), &[clients.certificate(), peer_pem].concat(), 0o644)?;
         }
         let all = clients.certificate();
-        let of_clients = of_peers.map(|it| all.replace(it, "")).filter(|it| !it.trim().is_empty());
-        let (of_clients, path) = (of_clients.as_deref().unwrap_or(all), dir.join(CLIENT_CA_FILE));
-        if fs::read_to_string(&path).ok().as_deref() != Some(of_clients) {
-            write(&path, of_clients, 0o644)?;
+        let client_pem = peer_pem.map(|s| all.replace(s, "")).filter(|s| !s.trim().is_empty());
+        let (client_pem, path) = (client_pem.as_deref().unwrap_or(all), dir.join(CLIENT_CA_FILE));
+        if fs::read_to_string(&path).ok().as_deref() != Some(client_pem) {
+            write(&path, client_pem, 0o644)?;
         }
         Ok(CaSet { clients, peers })
     }
 
     /// Returns the CA for server and client certificates.
-    pub fn clients(&self) -> &Authority {
+    pub fn clients(&self) -> &CertificateAuthority {
         &self.clients
     }
 
     /// Returns the CA for peer certificates.
-    pub fn peers(&self) -> &Authority {
+    pub fn peers(&self) -> &CertificateAuthority {
         self.peers.as_ref().unwrap_or(&self.clients)
     }
 
@@ -86,7 +86,7 @@ impl CaSet {
 }
 
 /// Returns true if two CA bundles have a CA in common; false if either is unreadable.
-pub fn share_a_ca(one: &Path, other: &Path) -> bool {
-    let [one, other] = [one, other].map(|path| read::authorities("", path).unwrap_or_default());
-    one.iter().any(|ca| other.iter().any(|other| other.der == ca.der))
+pub fn have_common_ca(a: &Path, b: &Path) -> bool {
+    let [a, b] = [a, b].map(|path| read::roots("", path).unwrap_or_default());
+    a.iter().any(|ca| b.iter().any(|other| other.der == ca.der))
 }

@@ -20,14 +20,14 @@ pub(super) fn hosts(certificate: &CertificateDer<'_>) -> Option<Hosts> {
     for name in &extension.value.general_names {
         match name {
             GeneralName::DNSName(name) => hosts.names.push((*name).to_owned()),
-            GeneralName::IPAddress(bytes) => hosts.addresses.extend(address(bytes)),
+            GeneralName::IPAddress(bytes) => hosts.addresses.extend(parse_ip(bytes)),
             _ => {}
         }
     }
     Some(hosts)
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }

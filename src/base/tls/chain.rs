@@ -14,8 +14,8 @@ use rustls::pki_types::{SignatureVerificationAlgorithm, UnixTime};
 use x509_parser::x509::X509Version;
 
 pub use certificate::Certificate;
-pub use crl::List;
-pub use signature::Signatures;
+pub use crl::Crl;
+pub use signature::SigVerifier;
 
 /// Maximum number of issuer candidates tried per verification, as in Go. The remote side controls
 /// the intermediates, so the search must be bounded.
@@ -30,13 +30,13 @@ pub enum Purpose {
 
 /// A verification failure. Messages match Go's, which etcd logs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum CertError {
     #[error("x509: malformed certificate")]
     Malformed,
     #[error("x509: unsupported kind of public key")]
-    Key,
+    UnsupportedKey,
     #[error("x509: unhandled critical extension")]
-    BeyondUs,
+    CriticalExtension,
     #[error(
         "x509: certificate has expired or is not yet valid: current time {now} is after {end}",
         now = time(*now),
@@ -52,141 +52,141 @@ pub enum Refusal {
     #[error("x509: certificate signed by unknown authority")]
     UnknownAuthority,
     #[error(
-        "x509: certificate signed by unknown authority (possibly because of {why:?} while trying \
+        "x509: certificate signed by unknown authority (possibly because of {hint:?} while trying \
          to verify candidate authority certificate {candidate:?})"
     )]
-    DoubtfulAuthority { why: String, candidate: String },
+    InvalidIssuer { hint: String, candidate: String },
     #[error("x509: certificate is not authorized to sign other certificates")]
-    NoAuthority,
+    NotCa,
     #[error("x509: too many intermediates for path length constraint")]
-    TooFar,
+    PathTooLong,
     #[error("x509: certificate specifies an incompatible key usage")]
-    Purpose,
+    KeyUsage,
     #[error(
         "x509: a root or intermediate certificate is not authorized to sign for this name: {0}"
     )]
-    Name(String),
+    NameConstraint(String),
     #[error("transport: certificate revoked")]
     Revoked,
     #[error("certificate revocation list is not signed by the CA it names")]
-    ForgedList,
+    BadCrlSignature,
     #[error("x509: signature check attempts limit reached while verifying certificate chain")]
-    TooMany,
+    TooManyAttempts,
 }
 
 /// Trusted roots and revocation lists.
 #[derive(Clone, Debug, Default)]
-pub struct Authorities {
-    pub certificates: Vec<Certificate>,
-    pub revoked: Vec<List>,
+pub struct TrustStore {
+    pub roots: Vec<Certificate>,
+    pub crls: Vec<Crl>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
-    Trusted,
+enum CertKind {
+    Root,
     /// Presented along with the leaf certificate.
-    Between,
+    Intermediate,
 }
 
 /// A depth-first search for a chain from a leaf certificate to a trusted root.
-struct Search<'a> {
-    trusted: &'a Authorities,
+struct ChainBuilder<'a> {
+    store: &'a TrustStore,
     /// The presented intermediates.
-    between: &'a [Certificate],
+    pool: &'a [Certificate],
     purpose: Purpose,
     now: i64,
     algorithms: &'a [&'a dyn SignatureVerificationAlgorithm],
     candidates_left: usize,
 }
 
-impl Authorities {
+impl TrustStore {
     /// Verifies the first of `certs` for `purpose` at `now`, using the rest as intermediates. Does
     /// not check the host name.
     ///
     /// # Errors
     /// Fails if no valid chain exists.
-    pub fn check(
+    pub fn verify(
         &self,
-        shown: &[Certificate],
+        certs: &[Certificate],
         purpose: Purpose,
         now: UnixTime,
         algorithms: &[&dyn SignatureVerificationAlgorithm],
-    ) -> Result<(), Refusal> {
-        let (leaf, between) = shown.split_first().ok_or(Refusal::Malformed)?;
+    ) -> Result<(), CertError> {
+        let (leaf, pool) = certs.split_first().ok_or(CertError::Malformed)?;
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        let (trusted, candidates_left) = (self, CANDIDATES_MAX);
-        let mut search = Search { trusted, between, purpose, now, algorithms, candidates_left };
+        let (store, candidates_left) = (self, CANDIDATES_MAX);
+        let mut builder = ChainBuilder { store, pool, purpose, now, algorithms, candidates_left };
         // An unsupported key would fail the handshake anyway.
-        if !algorithms.iter().any(|it| *it.public_key_alg_id() == *leaf.key.algorithm) {
-            return Err(Refusal::Key);
+        if !algorithms.iter().any(|alg| *alg.public_key_alg_id() == *leaf.key.algorithm) {
+            return Err(CertError::UnsupportedKey);
         }
-        leaf.check_itself(now)?;
-        if self.certificates.iter().any(|it| it.der == leaf.der) {
-            return search.judge(&[leaf]);
+        leaf.check_valid(now)?;
+        if self.roots.iter().any(|c| c.der == leaf.der) {
+            return builder.check_chain(&[leaf]);
         }
-        search.extend(&mut vec![leaf])
+        builder.extend(&mut vec![leaf])
     }
 }
 
-impl<'a> Search<'a> {
+impl<'a> ChainBuilder<'a> {
     /// Tries to extend `chain` from its last certificate to a root.
-    fn extend(&mut self, chain: &mut Vec<&'a Certificate>) -> Result<(), Refusal> {
-        let Some(&last) = chain.last() else { return Err(Refusal::Malformed) };
-        let (mut doubt, mut refusal) = (None, None);
-        let trusted = self.trusted.certificates.as_slice();
-        for (place, candidates) in [(Place::Trusted, trusted), (Place::Between, self.between)] {
-            for candidate in candidates.iter().filter(|it| it.subject == last.issuer) {
+    fn extend(&mut self, chain: &mut Vec<&'a Certificate>) -> Result<(), CertError> {
+        let Some(&last) = chain.last() else { return Err(CertError::Malformed) };
+        let (mut hint_err, mut last_err) = (None, None);
+        let roots = self.store.roots.as_slice();
+        for (kind, candidates) in [(CertKind::Root, roots), (CertKind::Intermediate, self.pool)] {
+            for candidate in candidates.iter().filter(|c| c.subject == last.issuer) {
                 if self.candidates_left == 0 {
-                    return Err(Refusal::TooMany);
+                    return Err(CertError::TooManyAttempts);
                 }
                 self.candidates_left -= 1;
-                if chain.iter().any(|it| it.is_same_holder(candidate)) {
+                if chain.iter().any(|c| c.is_same_entity(candidate)) {
                     continue;
                 }
-                if let Err(why) = candidate.check_issued(last, self.algorithms) {
-                    let (why, candidate) = (why.to_owned(), candidate.name());
-                    doubt.get_or_insert(Refusal::DoubtfulAuthority { why, candidate });
+                if let Err(hint) = candidate.check_issued(last, self.algorithms) {
+                    let (hint, candidate) = (hint.to_owned(), candidate.name());
+                    hint_err.get_or_insert(CertError::InvalidIssuer { hint, candidate });
                     continue;
                 }
-                let fits = candidate.check_place(place, chain.len() - 1, self.now);
+                let checked = candidate.check_as_issuer(kind, chain.len() - 1, self.now);
                 chain.push(candidate);
-                let found = fits.and_then(|()| match place {
-                    Place::Trusted => self.judge(chain),
-                    Place::Between => self.extend(chain),
+                let result = checked.and_then(|()| match kind {
+                    CertKind::Root => self.check_chain(chain),
+                    CertKind::Intermediate => self.extend(chain),
                 });
                 chain.pop();
-                match found {
+                match result {
                     Ok(()) => return Ok(()),
-                    Err(why) => refusal = Some(why),
+                    Err(err) => last_err = Some(err),
                 }
             }
         }
-        Err(refusal.or(doubt).unwrap_or(Refusal::UnknownAuthority))
+        Err(last_err.or(hint_err).unwrap_or(CertError::UnknownAuthority))
     }
 
     /// Checks key usage, name constraints and revocation on a complete chain, leaf first.
-    fn judge(&self, chain: &[&Certificate]) -> Result<(), Refusal> {
+    fn check_chain(&self, chain: &[&Certificate]) -> Result<(), CertError> {
         let allows = |certificate: &&Certificate| {
-            certificate.purposes.is_none_or(|named| match self.purpose {
-                Purpose::Client => named.client,
-                Purpose::Server => named.server,
+            certificate.purposes.is_none_or(|usage| match self.purpose {
+                Purpose::Client => usage.client,
+                Purpose::Server => usage.server,
             })
         };
         if !chain.iter().all(allows) {
-            return Err(Refusal::Purpose);
+            return Err(CertError::KeyUsage);
         }
-        for (at, authority) in chain.iter().enumerate() {
-            let Some(constraints) = &authority.constraints else { continue };
-            for below in &chain[..at] {
-                let names = below.names.as_ref().map_or(&[][..], |(_, names)| names);
-                constraints.check(names, &below.subject).map_err(Refusal::Name)?;
+        for (i, ca) in chain.iter().enumerate() {
+            let Some(constraints) = &ca.constraints else { continue };
+            for child in &chain[..i] {
+                let names = child.sans.as_ref().map_or(&[][..], |(_, names)| names);
+                constraints.check(names, &child.subject).map_err(CertError::NameConstraint)?;
             }
         }
         // The root is not checked for revocation, unless it is the leaf itself.
         let count = chain.len().saturating_sub(1).max(1);
-        for (at, certificate) in chain.iter().take(count).enumerate() {
-            for list in &self.trusted.revoked {
-                list.check(certificate, chain.get(at + 1).copied(), self.algorithms)?;
+        for (i, certificate) in chain.iter().take(count).enumerate() {
+            for crl in &self.store.crls {
+                crl.check(certificate, chain.get(i + 1).copied(), self.algorithms)?;
             }
         }
         Ok(())
@@ -200,13 +200,13 @@ impl Certificate {
     }
 
     /// Runs the checks that apply at every position in a chain.
-    fn check_itself(&self, now: i64) -> Result<(), Refusal> {
-        if self.is_beyond_us {
-            Err(Refusal::BeyondUs)
+    fn check_valid(&self, now: i64) -> Result<(), CertError> {
+        if self.has_unhandled {
+            Err(CertError::CriticalExtension)
         } else if now < *self.valid.start() {
-            Err(Refusal::NotYetValid { now, start: *self.valid.start() })
+            Err(CertError::NotYetValid { now, start: *self.valid.start() })
         } else if now > *self.valid.end() {
-            Err(Refusal::Expired { now, end: *self.valid.end() })
+            Err(CertError::Expired { now, end: *self.valid.end() })
         } else {
             Ok(())
         }
@@ -214,43 +214,43 @@ impl Certificate {
 
     /// Returns true if the certificate may sign others. Before v3 there is no CA flag to require.
     pub fn may_issue(&self) -> bool {
-        let is_authority = match &self.authority {
+        let is_ca = match &self.basic {
             Some(constraints) => constraints.ca,
             None => self.version != X509Version::V3,
         };
-        is_authority && self.may_sign
+        is_ca && self.may_sign
     }
 
     /// Checks that this certificate may sign others and has signed `child`.
     fn check_issued(
         &self,
-        issued: &Certificate,
+        child: &Certificate,
         algorithms: &[&dyn SignatureVerificationAlgorithm],
     ) -> Result<(), &'static str> {
         if !self.may_issue() {
             return Err("x509: invalid signature: parent certificate cannot sign this kind of \
                         certificate");
         }
-        self.key.check(&issued.signature, algorithms)
+        self.key.verify(&child.signature, algorithms)
     }
 
     /// Checks that this certificate can act as a `kind` issuer above `depth` intermediates.
-    fn check_place(&self, place: Place, between: usize, now: i64) -> Result<(), Refusal> {
-        self.check_itself(now)?;
-        let says_so = self.authority.as_ref().is_some_and(|constraints| constraints.ca);
-        if place == Place::Between && !says_so {
-            return Err(Refusal::NoAuthority);
+    fn check_as_issuer(&self, kind: CertKind, depth: usize, now: i64) -> Result<(), CertError> {
+        self.check_valid(now)?;
+        let is_ca = self.basic.as_ref().is_some_and(|constraints| constraints.ca);
+        if kind == CertKind::Intermediate && !is_ca {
+            return Err(CertError::NotCa);
         }
-        let most = self.authority.as_ref().and_then(|it| it.path_len_constraint);
-        if most.is_some_and(|most| between > usize::try_from(most).unwrap_or(usize::MAX)) {
-            return Err(Refusal::TooFar);
+        let max = self.basic.as_ref().and_then(|c| c.path_len_constraint);
+        if max.is_some_and(|max| depth > usize::try_from(max).unwrap_or(usize::MAX)) {
+            return Err(CertError::PathTooLong);
         }
         Ok(())
     }
 
     /// Compares subject, key and SANs, to detect cycles among cross-signed CAs.
-    fn is_same_holder(&self, other: &Certificate) -> bool {
-        let names = |it: &Certificate| it.names.as_ref().map(|(extension, _)| extension.clone());
+    fn is_same_entity(&self, other: &Certificate) -> bool {
+        let names = |c: &Certificate| c.sans.as_ref().map(|(extension, _)| extension.clone());
         self.subject == other.subject && self.key == other.key && names(self) == names(other)
     }
 }

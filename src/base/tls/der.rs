@@ -11,8 +11,8 @@ pub fn values(bytes: &[u8]) -> Option<Vec<Any<'_>>> {
 }
 
 /// Like [`values`], but returns each value's raw encoding, including its header.
-pub fn written(bytes: &[u8]) -> Option<Vec<&[u8]>> {
-    Some(split(bytes)?.into_iter().map(|(written, _)| written).collect())
+pub fn raw_values(bytes: &[u8]) -> Option<Vec<&[u8]>> {
+    Some(split(bytes)?.into_iter().map(|(raw, _)| raw).collect())
 }
 
 fn split(mut bytes: &[u8]) -> Option<Vec<(&[u8], Any<'_>)>> {
@@ -39,7 +39,7 @@ pub fn sequence(bytes: &[u8]) -> Option<Vec<Any<'_>>> {
 }
 
 /// Encodes `content` with `tag`.
-pub fn value(tag: u8, content: &[u8]) -> Vec<u8> {
+pub fn encode(tag: u8, content: &[u8]) -> Vec<u8> {
     let length = (content.len() as u64).to_be_bytes();
     let length = &length[length.iter().take_while(|byte| **byte == 0).count()..];
     let mut value = vec![tag];
@@ -60,13 +60,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn round_trip() {
         for length in [0, 1, 127, 128, 255, 256, 70_000] {
             let content = vec![7; length];
-            let octets = value(0x04, &content);
+            let octets = encode(0x04, &content);
             assert_eq!(values(&octets).unwrap()[0].data, content, "{length}");
-            assert_eq!(written(&octets).unwrap(), [octets.as_slice()]);
-            let both = value(SEQUENCE, &[octets.clone(), octets.clone()].concat());
+            assert_eq!(raw_values(&octets).unwrap(), [octets.as_slice()]);
+            let both = encode(SEQUENCE, &[octets.clone(), octets.clone()].concat());
             assert_eq!(sequence(&both).unwrap().len(), 2);
             assert_eq!(sequence(&[both.as_slice(), &[0]].concat()), None);
             assert_eq!(sequence(&both[..both.len() - 1]), None);

@@ -15,12 +15,14 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
 
-use super::{Error, Pair, chain::Certificate, der, provider, read, verifier::is_for, x509};
+use super::{
+    CertPair, Error, chain::Certificate, der, provider, read, verifier::verify_host, x509,
+};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Certificates are backdated so that machines with slow clocks accept them.
-const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
+const BACKDATE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The extended key usage of an issued certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +34,7 @@ pub enum Usage {
 }
 
 /// A CA that issues certificates for members and clients.
-pub struct Authority {
+pub struct CertificateAuthority {
     pem: String,
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
@@ -42,57 +44,59 @@ pub struct Authority {
     is_new: bool,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Opens `ca.crt` and `ca.key` in `dir`, which may come from another tool. Creates both if
     /// neither exists.
     ///
     /// # Errors
     /// Fails if a file is invalid or cannot be read or written.
-    pub fn open_or_make(dir: &Path, years: u32) -> Result<Authority, Error> {
-        Authority::open_or_make_as(dir, "ca", "orrery authority", years)
+    pub fn open_or_create(dir: &Path, years: u32) -> Result<CertificateAuthority, Error> {
+        CertificateAuthority::open_named(dir, "ca", "orrery authority", years)
     }
 
     /// Like [`Self::open_or_create`], for `NAME.crt` and `NAME.key`. A new CA gets `common_name`.
-    pub(super) fn open_or_make_as(
+    pub(super) fn open_named(
         dir: &Path,
         name: &str,
         common_name: &str,
         years: u32,
-    ) -> Result<Authority, Error> {
-        let files =
-            Pair { cert: dir.join(format!("{name}.crt")), key: dir.join(format!("{name}.key")) };
+    ) -> Result<CertificateAuthority, Error> {
+        let files = CertPair {
+            cert: dir.join(format!("{name}.crt")),
+            key: dir.join(format!("{name}.key")),
+        };
         let is_new = !files.cert.exists() && !files.key.exists();
         if is_new {
             let key_pair = KeyPair::generate()?;
-            let mut params = authority_params(years)?;
+            let mut params = ca_params(years)?;
             params.distinguished_name.push(DnType::CommonName, common_name);
             let certificate = params.self_signed(&key_pair)?;
             write(&files.key, &key_pair.serialize_pem(), 0o600)?;
             write(&files.cert, &certificate.pem(), 0o644)?;
         }
-        Authority::open(&files, years, is_new).map_err(|error| match error {
+        CertificateAuthority::open(&files, years, is_new).map_err(|error| match error {
             Error::Read { path, error, .. } => Error::Write { path, error },
-            Error::Content { path, what, .. } => Error::Authority { path, what },
-            Error::OtherKey { pair, .. } => {
-                let what = format!("is not the key of {}", pair.cert.display());
-                Error::Authority { path: pair.key, what }
+            Error::Content { path, reason, .. } => Error::InvalidCa { path, reason },
+            Error::KeyMismatch { pair, .. } => {
+                let reason = format!("is not the key of {}", pair.cert.display());
+                Error::InvalidCa { path: pair.key, reason }
             }
             error => error,
         })
     }
 
-    fn open(files: &Pair, years: u32, is_new: bool) -> Result<Authority, Error> {
-        let shown = read::pair("", "", files, &provider())?;
-        let refused = |what: &str| {
-            let (path, what) = (files.cert.clone(), what.to_owned());
-            Error::Authority { path, what }
+    fn open(files: &CertPair, years: u32, is_new: bool) -> Result<CertificateAuthority, Error> {
+        let certified = read::pair("", "", files, &provider())?;
+        let invalid = |reason: &str| {
+            let (path, reason) = (files.cert.clone(), reason.to_owned());
+            Error::InvalidCa { path, reason }
         };
-        let certificate = shown.cert.first().and_then(|first| Certificate::read(first));
-        let certificate = certificate.ok_or_else(|| refused("x509: malformed certificate"))?;
+        let certificate = certified.cert.first().and_then(|first| Certificate::parse(first));
+        let certificate = certificate.ok_or_else(|| invalid("x509: malformed certificate"))?;
         if !certificate.may_issue() {
-            return Err(refused("x509: certificate is not authorized to sign other certificates"));
+            return Err(invalid("x509: certificate is not authorized to sign other certificates"));
         }
-        let mut params = authority_params(years)?;
+        let mut params = ca_params(years)?;
         let key_identifier = x509::key_identifier(&certificate.der);
         let has_key_identifier = key_identifier.is_some();
         params.key_identifier_method =
@@ -101,7 +105,7 @@ impl Authority {
         let issuer = Issuer::new(params, key);
         let pem = std::fs::read_to_string(&files.cert)
             .map_err(|error| Error::Write { path: files.cert.clone(), error })?;
-        Ok(Authority { pem, certificate, issuer, has_key_identifier, years, is_new })
+        Ok(CertificateAuthority { pem, certificate, issuer, has_key_identifier, years, is_new })
     }
 
     /// Returns the CA certificate in PEM.
@@ -121,7 +125,7 @@ impl Authority {
         name: &str,
         hosts: &[String],
         usage: Usage,
-    ) -> Result<Pair, Error> {
+    ) -> Result<CertPair, Error> {
         self.issue_in_group(dir, name, hosts, usage, None)
     }
 
@@ -133,7 +137,7 @@ impl Authority {
         hosts: &[String],
         usage: Usage,
         group: Option<&str>,
-    ) -> Result<Pair, Error> {
+    ) -> Result<CertPair, Error> {
         let mut params = params(hosts, self.years, usage)?;
         if let Some(group) = group {
             params.distinguished_name.push(DnType::OrganizationName, group);
@@ -141,9 +145,11 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, name);
         params.use_authority_key_identifier_extension = self.has_key_identifier;
         let key = KeyPair::generate()?;
-        let certificate = self.in_its_name(params.signed_by(&key, &self.issuer)?.der())?;
-        let pair =
-            Pair { cert: dir.join(format!("{name}.crt")), key: dir.join(format!("{name}.key")) };
+        let certificate = self.fix_issuer(params.signed_by(&key, &self.issuer)?.der())?;
+        let pair = CertPair {
+            cert: dir.join(format!("{name}.crt")),
+            key: dir.join(format!("{name}.key")),
+        };
         write(&pair.key, &key.serialize_pem(), 0o600)?;
         write(&pair.cert, &pem(&certificate), 0o644)?;
         Ok(pair)
@@ -151,55 +157,55 @@ impl Authority {
 
     /// Returns true if this CA signed `cert` under the wrong issuer name, as earlier releases did
     /// with externally created CAs.
-    pub fn has_signed_as_another(&self, cert: &Path) -> bool {
+    pub fn has_wrong_issuer(&self, cert: &Path) -> bool {
         let certificate = CertificateDer::from_pem_file(cert).ok();
-        let certificate = certificate.and_then(|certificate| Certificate::read(&certificate));
+        let certificate = certificate.and_then(|certificate| Certificate::parse(&certificate));
         let algorithms = provider().signature_verification_algorithms.all;
         certificate.is_some_and(|certificate| {
             certificate.issuer != self.certificate.subject
-                && self.certificate.key.check(&certificate.signature, algorithms).is_ok()
+                && self.certificate.key.verify(&certificate.signature, algorithms).is_ok()
         })
     }
 
     /// Replaces the issuer with the CA's exact subject bytes and signs the certificate again. rcgen
     /// re-encodes names and drops the parts it cannot represent.
-    fn in_its_name(&self, certificate: &[u8]) -> Result<Vec<u8>, Error> {
+    fn fix_issuer(&self, certificate: &[u8]) -> Result<Vec<u8>, Error> {
         /// Index of the issuer field, after version, serial number and algorithm.
         const ISSUER: usize = 3;
-        let own = "generated certificate is valid DER";
-        let parts = der::content(certificate).and_then(der::written).expect(own);
-        let (signed, algorithm) = (parts[0], parts[1]);
-        let mut signed = der::content(signed).and_then(der::written).expect(own);
-        signed[ISSUER] = &self.certificate.subject;
-        let signed = der::value(der::SEQUENCE, &signed.concat());
-        let signature = self.issuer.key().sign(&signed)?;
+        let msg = "generated certificate is valid DER";
+        let parts = der::content(certificate).and_then(der::raw_values).expect(msg);
+        let (tbs, algorithm) = (parts[0], parts[1]);
+        let mut tbs = der::content(tbs).and_then(der::raw_values).expect(msg);
+        tbs[ISSUER] = &self.certificate.subject;
+        let tbs = der::encode(der::SEQUENCE, &tbs.concat());
+        let signature = self.issuer.key().sign(&tbs)?;
         // The leading 0 is the number of unused bits.
-        let signature = der::value(der::BIT_STRING, &[&[0], signature.as_slice()].concat());
-        Ok(der::value(der::SEQUENCE, &[&signed, algorithm, &signature].concat()))
+        let signature = der::encode(der::BIT_STRING, &[&[0], signature.as_slice()].concat());
+        Ok(der::encode(der::SEQUENCE, &[&tbs, algorithm, &signature].concat()))
     }
 }
 
 fn pem(certificate: &[u8]) -> String {
-    let lines = EncodeConfig::new().set_line_ending(LineEnding::LF);
-    pem::encode_config(&Pem::new("CERTIFICATE", certificate), lines)
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    pem::encode_config(&Pem::new("CERTIFICATE", certificate), config)
 }
 
 /// Returns true if the first certificate in a PEM file is currently valid for all `hosts`.
-pub fn covers(cert: &Path, hosts: &[String]) -> bool {
+pub fn covers_hosts(cert: &Path, hosts: &[String]) -> bool {
     let Ok(certificate) = CertificateDer::from_pem_file(cert) else { return false };
-    if !Certificate::read(&certificate).is_some_and(|it| it.is_valid_at(UnixTime::now())) {
+    if !Certificate::parse(&certificate).is_some_and(|c| c.is_valid_at(UnixTime::now())) {
         return false;
     }
     hosts.iter().all(|host| {
         // Test a wildcard host with an arbitrary name that it matches.
         ServerName::try_from(host.replacen("*.", "any.", 1))
-            .is_ok_and(|name| is_for(&certificate, &name).is_ok())
+            .is_ok_and(|name| verify_host(&certificate, &name).is_ok())
     })
 }
 
 /// Returns `cert.pem` and `key.pem` in `dir`, generating them unless both exist.
-pub(super) fn self_signed(dir: &Path, hosts: &[String], years: u32) -> Result<Pair, Error> {
-    let pair = Pair { cert: dir.join("cert.pem"), key: dir.join("key.pem") };
+pub(super) fn self_signed(dir: &Path, hosts: &[String], years: u32) -> Result<CertPair, Error> {
+    let pair = CertPair { cert: dir.join("cert.pem"), key: dir.join("key.pem") };
     if pair.cert.exists() && pair.key.exists() {
         return Ok(pair);
     }
@@ -220,7 +226,7 @@ pub(super) fn self_signed(dir: &Path, hosts: &[String], years: u32) -> Result<Pa
 fn params(hosts: &[String], years: u32, usage: Usage) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::new(hosts)?;
     let now = SystemTime::now();
-    params.not_before = (now - BACKDATED).into();
+    params.not_before = (now - BACKDATE).into();
     params.not_after = (now + YEAR * years).into();
     params.distinguished_name = DistinguishedName::new();
     params.is_ca = IsCa::ExplicitNoCa;
@@ -235,7 +241,7 @@ fn params(hosts: &[String], years: u32, usage: Usage) -> Result<CertificateParam
     Ok(params)
 }
 
-fn authority_params(years: u32) -> Result<CertificateParams, Error> {
+fn ca_params(years: u32) -> Result<CertificateParams, Error> {
     let mut params = params(&[], years, Usage::Both)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -245,15 +251,15 @@ fn authority_params(years: u32) -> Result<CertificateParams, Error> {
 
 /// Writes a file atomically, via a temporary file and a rename.
 pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
-    let beside = PathBuf::from(beside);
+    let mut tmp = path.as_os_str().to_owned();
+    tmp.push(".new");
+    let tmp = PathBuf::from(tmp);
     let write = || {
-        let _ = std::fs::remove_file(&beside);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
+        let _ = std::fs::remove_file(&tmp);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&tmp)?;
         file.write_all(content.as_bytes())?;
         file.sync_all()?;
-        std::fs::rename(&beside, path)
+        std::fs::rename(&tmp, path)
     };
     write().map_err(|error| Error::Write { path: path.to_owned(), error })
 }
@@ -263,18 +269,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_covers_its_hosts_until_it_expires() {
+    fn covers_hosts_until_expiry() {
         let dir = tempfile::tempdir().unwrap();
         let (file, hosts) = (dir.path().join("a.crt"), ["m1".to_owned()]);
         let key = KeyPair::generate().unwrap();
         let mut params = params(&hosts, 1, Usage::Both).unwrap();
         let covers = |params: &CertificateParams, hosts: &[String]| {
             write(&file, &params.self_signed(&key).unwrap().pem(), 0o644).unwrap();
-            covers(&file, hosts)
+            covers_hosts(&file, hosts)
         };
         assert!(covers(&params, &hosts) && covers(&params, &[]));
         assert!(!covers(&params, &["m2".to_owned()]));
-        params.not_after = (SystemTime::now() - BACKDATED / 2).into();
+        params.not_after = (SystemTime::now() - BACKDATE / 2).into();
         assert!(!covers(&params, &hosts) && !covers(&params, &[]));
     }
 }

@@ -7,22 +7,22 @@ use rustls::{
     pki_types::UnixTime,
 };
 
-use super::chain::Refusal;
+use super::chain::CertError;
 
 /// Returns Go's message for a TLS error, or the error's own message if there is no equivalent.
-pub fn words(error: &io::Error) -> String {
+pub fn go_error(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         return "EOF".to_owned();
     }
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-    inner.and_then(of_tls).unwrap_or_else(|| error.to_string())
+    inner.and_then(tls_message).unwrap_or_else(|| error.to_string())
 }
 
-fn of_tls(error: &Error) -> Option<String> {
+fn tls_message(error: &Error) -> Option<String> {
     Some(match error {
-        Error::AlertReceived(alert) => format!("remote error: tls: {}", of_alert(*alert)?),
+        Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_name(*alert)?),
         Error::InvalidCertificate(error) => {
-            format!("tls: failed to verify certificate: {}", of_certificate(error)?)
+            format!("tls: failed to verify certificate: {}", cert_message(error)?)
         }
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
@@ -34,25 +34,25 @@ fn of_tls(error: &Error) -> Option<String> {
         Error::PeerIncompatible(PeerIncompatible::NoSignatureSchemesInCommon) => {
             "tls: peer doesn't support any of the certificate's signature algorithms".to_owned()
         }
-        Error::General(words) => words.clone(),
+        Error::General(message) => message.clone(),
         _ => return None,
     })
 }
 
-fn of_certificate(error: &CertificateError) -> Option<String> {
+fn cert_message(error: &CertificateError) -> Option<String> {
     let seconds = |time: &UnixTime| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
-    let refusal = match error {
-        CertificateError::BadEncoding => Refusal::Malformed,
-        CertificateError::UnhandledCriticalExtension => Refusal::BeyondUs,
+    let err = match error {
+        CertificateError::BadEncoding => CertError::Malformed,
+        CertificateError::UnhandledCriticalExtension => CertError::CriticalExtension,
         CertificateError::ExpiredContext { time, not_after } => {
-            Refusal::Expired { now: seconds(time), end: seconds(not_after) }
+            CertError::Expired { now: seconds(time), end: seconds(not_after) }
         }
         CertificateError::NotValidYetContext { time, not_before } => {
-            Refusal::NotYetValid { now: seconds(time), start: seconds(not_before) }
+            CertError::NotYetValid { now: seconds(time), start: seconds(not_before) }
         }
-        CertificateError::UnknownIssuer => Refusal::UnknownAuthority,
-        CertificateError::InvalidPurpose => Refusal::Purpose,
-        CertificateError::Revoked => Refusal::Revoked,
+        CertificateError::UnknownIssuer => CertError::UnknownAuthority,
+        CertificateError::InvalidPurpose => CertError::KeyUsage,
+        CertificateError::Revoked => CertError::Revoked,
         CertificateError::Other(other) => return Some(other.to_string()),
         CertificateError::NotValidForNameContext { expected, presented } => {
             let names = presented.join(", ");
@@ -63,11 +63,11 @@ fn of_certificate(error: &CertificateError) -> Option<String> {
         }
         _ => return None,
     };
-    Some(refusal.to_string())
+    Some(err.to_string())
 }
 
 /// Returns an alert's name in Go's crypto/tls.
-fn of_alert(alert: AlertDescription) -> Option<&'static str> {
+fn alert_name(alert: AlertDescription) -> Option<&'static str> {
     Some(match alert {
         AlertDescription::CloseNotify => "close notify",
         AlertDescription::UnexpectedMessage => "unexpected message",
@@ -103,26 +103,26 @@ mod tests {
 
     #[track_caller]
     fn check(error: Error, expected: &str) {
-        assert_eq!(words(&io::Error::new(io::ErrorKind::InvalidData, error)), expected);
+        assert_eq!(go_error(&io::Error::new(io::ErrorKind::InvalidData, error)), expected);
     }
 
     #[test]
-    fn errors_have_the_words_that_people_search_for() {
+    fn messages_match_go() {
         let alert = Error::AlertReceived(AlertDescription::BadCertificate);
         check(alert, "remote error: tls: bad certificate");
-        let unknown = Error::from(Refusal::UnknownAuthority);
+        let unknown = Error::from(CertError::UnknownAuthority);
         let expected =
             "tls: failed to verify certificate: x509: certificate signed by unknown authority";
         check(unknown, expected);
-        let far = Error::from(Refusal::TooFar);
+        let too_long = Error::from(CertError::PathTooLong);
         let expected = "tls: failed to verify certificate: x509: too many intermediates for path length constraint";
-        check(far, expected);
-        let expired = Error::from(Refusal::Expired { now: 1_893_456_000, end: 1_893_455_999 });
+        check(too_long, expected);
+        let expired = Error::from(CertError::Expired { now: 1_893_456_000, end: 1_893_455_999 });
         let expected = "tls: failed to verify certificate: x509: certificate has expired or is not yet valid: \
             current time 2030-01-01T00:00:00Z is after 2029-12-31T23:59:59Z";
         check(expired, expected);
         check(Error::NoCertificatesPresented, "tls: client didn't provide a certificate");
         let reset = io::Error::new(io::ErrorKind::ConnectionReset, "connection reset by peer");
-        assert_eq!(words(&reset), "connection reset by peer");
+        assert_eq!(go_error(&reset), "connection reset by peer");
     }
 }

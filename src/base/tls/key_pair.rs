@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::UnixTime;
 
 use super::{
-    Allowed, Error, Pair, Usage,
-    chain::{Authorities, Purpose},
+    AllowList, CertPair, Error, Usage,
+    chain::{Purpose, TrustStore},
     provider, read,
     verifier::Verifier,
 };
@@ -17,40 +17,41 @@ pub enum Mismatch {
     #[error(transparent)]
     Unreadable(#[from] Error),
     #[error("{key} is not the key of {cert}", key = .0.key.display(), cert = .0.cert.display())]
-    Key(Pair),
+    Key(CertPair),
     #[error(
-        "{cert} does not verify against {authority}: {why}",
+        "{cert} does not verify against {authority}: {reason}",
         cert = pair.cert.display(),
         authority = authority.display()
     )]
-    Authority { pair: Pair, authority: PathBuf, why: String },
+    Ca { pair: CertPair, authority: PathBuf, reason: String },
 }
 
-impl Pair {
+impl CertPair {
     /// Verifies that the key matches the certificate, and that the certificate chains to
     /// `authority` and is currently valid for `usage`.
     ///
     /// # Errors
     /// Fails with the names of the files that do not match.
-    pub fn belongs_to(&self, authority: &Path, usage: Usage) -> Result<(), Mismatch> {
+    pub fn verify(&self, authority: &Path, usage: Usage) -> Result<(), Mismatch> {
         let provider = provider();
-        let shown = read::pair("cert", "key", self, &provider).map_err(|error| match error {
-            Error::OtherKey { .. } => Mismatch::Key(self.clone()),
-            error => Mismatch::Unreadable(error),
-        })?;
-        let certificates = read::authorities("cacert", authority)?;
-        let authorities = Authorities { certificates, revoked: Vec::new() };
-        let verifier = Verifier::new(authorities, Allowed::All, &provider);
+        let certified =
+            read::pair("cert", "key", self, &provider).map_err(|error| match error {
+                Error::KeyMismatch { .. } => Mismatch::Key(self.clone()),
+                error => Mismatch::Unreadable(error),
+            })?;
+        let certificates = read::roots("cacert", authority)?;
+        let store = TrustStore { roots: certificates, crls: Vec::new() };
+        let verifier = Verifier::new(store, AllowList::All, &provider);
         let purposes: &[Purpose] = match usage {
             Usage::Server => &[Purpose::Server],
             Usage::Client => &[Purpose::Client],
             Usage::Both => &[Purpose::Server, Purpose::Client],
         };
-        let Some((first, others)) = shown.cert.split_first() else { return Ok(()) };
+        let Some((leaf, chain)) = certified.cert.split_first() else { return Ok(()) };
         for purpose in purposes {
-            verifier.check(first, others, *purpose, UnixTime::now()).map_err(|error| {
+            verifier.verify(leaf, chain, *purpose, UnixTime::now()).map_err(|error| {
                 let (pair, authority) = (self.clone(), authority.to_owned());
-                Mismatch::Authority { pair, authority, why: error.to_string() }
+                Mismatch::Ca { pair, authority, reason: error.to_string() }
             })?;
         }
         Ok(())
@@ -62,28 +63,28 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::tls::Authority;
+    use crate::tls::CertificateAuthority;
 
     #[test]
-    fn files_that_were_not_made_together_are_found_out() {
+    fn detects_mismatched_files() {
         let (one, two) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        for folder in [&one, &two] {
-            let authority = Authority::open_or_make(folder.path(), 1).unwrap();
+        for dir in [&one, &two] {
+            let ca = CertificateAuthority::open_or_create(dir.path(), 1).unwrap();
             for (name, usage) in
                 [("server", Usage::Server), ("client", Usage::Client), ("both", Usage::Both)]
             {
-                authority.issue(folder.path(), name, &["m1".to_owned()], usage).unwrap();
+                ca.issue(dir.path(), name, &["m1".to_owned()], usage).unwrap();
             }
         }
-        let pair = |folder: &TempDir, cert: &str, key: &str| Pair {
-            cert: folder.path().join(format!("{cert}.crt")),
-            key: folder.path().join(format!("{key}.key")),
+        let pair = |dir: &TempDir, cert: &str, key: &str| CertPair {
+            cert: dir.path().join(format!("{cert}.crt")),
+            key: dir.path().join(format!("{key}.key")),
         };
         #[track_caller]
-        fn check(pair: &Pair, folder: &TempDir, usage: Usage, words: &str) {
-            let found = pair.belongs_to(&folder.path().join("ca.crt"), usage);
-            let found = found.err().map(|it| it.to_string()).unwrap_or_default();
-            assert!(found.contains(words) && found.is_empty() == words.is_empty(), "{found}");
+        fn check(pair: &CertPair, dir: &TempDir, usage: Usage, expected: &str) {
+            let err = pair.verify(&dir.path().join("ca.crt"), usage);
+            let err = err.err().map(|e| e.to_string()).unwrap_or_default();
+            assert!(err.contains(expected) && err.is_empty() == expected.is_empty(), "{err}");
         }
         for (name, usage) in
             [("server", Usage::Server), ("client", Usage::Client), ("both", Usage::Both)]

@@ -12,7 +12,7 @@ use super::Error;
 
 type Build<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
-pub(super) struct Reloading<T> {
+pub(super) struct Reloader<T> {
     paths: Vec<PathBuf>,
     build: Build<T>,
     state: Mutex<State<T>>,
@@ -21,7 +21,7 @@ pub(super) struct Reloading<T> {
 struct State<T> {
     /// File stamps at the last load attempt, whether or not it succeeded.
     stamps: Vec<Stamp>,
-    made: Arc<T>,
+    config: Arc<T>,
 }
 
 /// Identifies a version of a file by inode, size, mtime and ctime; `None` if it does not exist.
@@ -30,12 +30,12 @@ struct State<T> {
 /// rotated by switching a symlink.
 type Stamp = Option<(u64, u64, (i64, i64), (i64, i64))>;
 
-impl<T> Reloading<T> {
-    pub(super) fn new(paths: Vec<PathBuf>, build: Build<T>) -> Result<Reloading<T>, Error> {
+impl<T> Reloader<T> {
+    pub(super) fn new(paths: Vec<PathBuf>, build: Build<T>) -> Result<Reloader<T>, Error> {
         // Stamp before reading, so that a concurrent change triggers another reload.
         let stamps = stamps(&paths);
-        let made = Arc::new(build()?);
-        Ok(Reloading { paths, build, state: Mutex::new(State { stamps, made }) })
+        let config = Arc::new(build()?);
+        Ok(Reloader { paths, build, state: Mutex::new(State { stamps, config }) })
     }
 
     /// Returns the configuration, reloading it if the files changed. Keeps the previous one if they
@@ -47,22 +47,22 @@ impl<T> Reloading<T> {
         if stamps != state.stamps {
             state.stamps = stamps;
             match (self.build)() {
-                Ok(made) => {
-                    state.made = Arc::new(made);
+                Ok(config) => {
+                    state.config = Arc::new(config);
                     info!(paths = ?self.paths, "reloaded TLS files");
                 }
                 Err(error) => warn!(%error, "failed to reload TLS files; keeping old ones"),
             }
         }
-        Arc::clone(&state.made)
+        Arc::clone(&state.config)
     }
 }
 
 fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
     let stamp = |path: &PathBuf| {
-        let data = std::fs::metadata(path).ok()?;
-        let modified = (data.mtime(), data.mtime_nsec());
-        Some((data.ino(), data.size(), modified, (data.ctime(), data.ctime_nsec())))
+        let meta = std::fs::metadata(path).ok()?;
+        let modified = (meta.mtime(), meta.mtime_nsec());
+        Some((meta.ino(), meta.size(), modified, (meta.ctime(), meta.ctime_nsec())))
     };
     paths.iter().map(stamp).collect()
 }

@@ -7,19 +7,19 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 
-use super::chain::Signatures;
+use super::chain::SigVerifier;
 
 /// Skips chain and name verification, but still checks that the server holds the private key.
 #[derive(Debug)]
-pub(super) struct Accept(Signatures);
+pub(super) struct SkipVerifier(SigVerifier);
 
-impl Accept {
-    pub(super) fn new(provider: &CryptoProvider) -> Accept {
-        Accept(Signatures::of(provider))
+impl SkipVerifier {
+    pub(super) fn new(provider: &CryptoProvider) -> SkipVerifier {
+        SkipVerifier(SigVerifier::new(provider))
     }
 }
 
-impl ServerCertVerifier for Accept {
+impl ServerCertVerifier for SkipVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -37,7 +37,7 @@ impl ServerCertVerifier for Accept {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.check_tls12(message, certificate, signed)
+        self.0.verify_tls12(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -46,7 +46,7 @@ impl ServerCertVerifier for Accept {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.check_tls13(message, certificate, signed)
+        self.0.verify_tls13(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -46,8 +46,8 @@ impl Suites {
     /// Returns the first unsupported name.
     pub fn parse(names: &[String]) -> Result<Suites, String> {
         let suite = |name: &String| {
-            let known = NAMES.iter().find(|(known, _)| known == name);
-            known.map(|(_, suite)| *suite).ok_or_else(|| name.clone())
+            let entry = NAMES.iter().find(|(entry, _)| entry == name);
+            entry.map(|(_, suite)| *suite).ok_or_else(|| name.clone())
         };
         names.iter().map(suite).collect::<Result<_, _>>().map(Suites)
     }
@@ -57,11 +57,11 @@ impl Suites {
         if self.0.is_empty() {
             return ALL_CIPHER_SUITES.to_vec();
         }
-        let of_13 = ALL_CIPHER_SUITES.iter().filter(|suite| suite.tls13().is_some());
-        let named = self.0.iter().flat_map(|suite| {
-            ALL_CIPHER_SUITES.iter().filter(move |known| known.suite() == *suite)
+        let tls13 = ALL_CIPHER_SUITES.iter().filter(|suite| suite.tls13().is_some());
+        let configured = self.0.iter().flat_map(|suite| {
+            ALL_CIPHER_SUITES.iter().filter(move |entry| entry.suite() == *suite)
         });
-        let of_12 = named.filter(|suite| suite.tls13().is_none());
-        of_13.chain(of_12).copied().collect()
+        let tls12 = configured.filter(|suite| suite.tls13().is_none());
+        tls13.chain(tls12).copied().collect()
     }
 }

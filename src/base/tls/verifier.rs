@@ -17,45 +17,45 @@ use rustls::{
 };
 
 use super::{
-    Allowed,
-    chain::{Authorities, Certificate, Purpose, Refusal, Signatures},
+    AllowList,
+    chain::{CertError, Certificate, Purpose, SigVerifier, TrustStore},
 };
 
 /// Verifies client and server certificates against a trust store and an allow list.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    authorities: Authorities,
-    allowed: Allowed,
-    signatures: Signatures,
+    store: TrustStore,
+    allowed: AllowList,
+    signatures: SigVerifier,
     /// Subjects of the trusted CAs, which clients use to select a certificate.
     hints: Vec<DistinguishedName>,
 }
 
 impl Verifier {
     pub(super) fn new(
-        authorities: Authorities,
-        allowed: Allowed,
+        store: TrustStore,
+        allowed: AllowList,
         provider: &CryptoProvider,
     ) -> Verifier {
-        let names = authorities.certificates.iter().map(|it| it.subject.clone());
+        let names = store.roots.iter().map(|ca| ca.subject.clone());
         let hints = names.map(DistinguishedName::from).collect();
-        Verifier { authorities, allowed, signatures: Signatures::of(provider), hints }
+        Verifier { store, allowed, signatures: SigVerifier::new(provider), hints }
     }
 
     /// # Errors
     /// Fails if any presented certificate is malformed or no valid chain exists.
-    pub(super) fn check(
+    pub(super) fn verify(
         &self,
         certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
         purpose: Purpose,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let read = |certificate: &CertificateDer<'_>| Certificate::read(certificate);
-        let shown: Option<Vec<Certificate>> =
-            std::iter::once(certificate).chain(others).map(read).collect();
-        let shown = shown.ok_or(CertificateError::BadEncoding)?;
-        Ok(self.authorities.check(&shown, purpose, now, self.signatures.algorithms())?)
+        let read = |certificate: &CertificateDer<'_>| Certificate::parse(certificate);
+        let certs: Option<Vec<Certificate>> =
+            std::iter::once(certificate).chain(chain).map(read).collect();
+        let certs = certs.ok_or(CertificateError::BadEncoding)?;
+        Ok(self.store.verify(&certs, purpose, now, self.signatures.algorithms())?)
     }
 }
 
@@ -63,38 +63,41 @@ impl Verifier {
 ///
 /// # Errors
 /// Fails on a mismatch. The error lists the certificate's names.
-pub(super) fn is_for(certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
+pub(super) fn verify_host(
+    certificate: &CertificateDer<'_>,
+    host: &ServerName<'_>,
+) -> Result<(), Error> {
     // rustls cannot parse X.509 v1 certificates, but those have no SANs anyway.
     let parsed = ParsedCertificate::try_from(certificate);
     verify_server_name(&parsed.map_err(|_| CertificateError::NotValidForName)?, host)
 }
 
 /// The mapping determines which TLS alert the remote side receives.
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Error {
+impl From<CertError> for Error {
+    fn from(err: CertError) -> Error {
         let time = |seconds: i64| {
             let seconds = u64::try_from(seconds).unwrap_or_default();
             UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds))
         };
-        let error = match refusal {
-            Refusal::Malformed => CertificateError::BadEncoding,
-            Refusal::BeyondUs => CertificateError::UnhandledCriticalExtension,
-            Refusal::Expired { now, end } => {
+        let error = match err {
+            CertError::Malformed => CertificateError::BadEncoding,
+            CertError::CriticalExtension => CertificateError::UnhandledCriticalExtension,
+            CertError::Expired { now, end } => {
                 CertificateError::ExpiredContext { time: time(now), not_after: time(end) }
             }
-            Refusal::NotYetValid { now, start } => {
+            CertError::NotYetValid { now, start } => {
                 CertificateError::NotValidYetContext { time: time(now), not_before: time(start) }
             }
-            Refusal::UnknownAuthority => CertificateError::UnknownIssuer,
-            Refusal::Purpose => CertificateError::InvalidPurpose,
-            Refusal::Revoked => CertificateError::Revoked,
-            Refusal::DoubtfulAuthority { .. }
-            | Refusal::Key
-            | Refusal::NoAuthority
-            | Refusal::TooFar
-            | Refusal::Name(_)
-            | Refusal::ForgedList
-            | Refusal::TooMany => CertificateError::Other(OtherError(Arc::new(refusal))),
+            CertError::UnknownAuthority => CertificateError::UnknownIssuer,
+            CertError::KeyUsage => CertificateError::InvalidPurpose,
+            CertError::Revoked => CertificateError::Revoked,
+            CertError::InvalidIssuer { .. }
+            | CertError::UnsupportedKey
+            | CertError::NotCa
+            | CertError::PathTooLong
+            | CertError::NameConstraint(_)
+            | CertError::BadCrlSignature
+            | CertError::TooManyAttempts => CertificateError::Other(OtherError(Arc::new(err))),
         };
         Error::InvalidCertificate(error)
     }
@@ -108,10 +111,10 @@ impl ClientCertVerifier for Verifier {
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check(certificate, others, Purpose::Client, now)?;
+        self.verify(certificate, chain, Purpose::Client, now)?;
         self.allowed.check(certificate)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -122,7 +125,7 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signatures.check_tls12(message, certificate, signed)
+        self.signatures.verify_tls12(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -131,7 +134,7 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signatures.check_tls13(message, certificate, signed)
+        self.signatures.verify_tls13(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -143,13 +146,13 @@ impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check(certificate, others, Purpose::Server, now)?;
-        is_for(certificate, name)?;
+        self.verify(certificate, chain, Purpose::Server, now)?;
+        verify_host(certificate, name)?;
         self.allowed.check(certificate)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -160,7 +163,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signatures.check_tls12(message, certificate, signed)
+        self.signatures.verify_tls12(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -169,7 +172,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signatures.check_tls13(message, certificate, signed)
+        self.signatures.verify_tls13(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

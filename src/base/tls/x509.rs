@@ -36,13 +36,13 @@ pub fn subject_name(certificate: &[u8]) -> Option<String> {
 }
 
 /// Returns a certificate's expiry in Unix seconds.
-pub fn end(certificate: &[u8]) -> Option<i64> {
+pub fn expiry(certificate: &[u8]) -> Option<i64> {
     Some(X509Certificate::from_der(certificate).ok()?.1.validity().not_after.timestamp())
 }
 
 /// Returns the expiry of each certificate in a PEM file.
-pub fn ends(pem: &[u8]) -> impl Iterator<Item = i64> {
-    Pem::iter_from_buffer(pem).map_while(Result::ok).filter_map(|section| end(&section.contents))
+pub fn expiries(pem: &[u8]) -> impl Iterator<Item = i64> {
+    Pem::iter_from_buffer(pem).map_while(Result::ok).filter_map(|block| expiry(&block.contents))
 }
 
 /// Returns the subject key identifier, if present.
@@ -57,13 +57,13 @@ pub fn key_identifier(certificate: &[u8]) -> Option<Vec<u8>> {
 /// Returns the first public key in a PEM file: from a certificate, or in SPKI or PKCS #1 form.
 pub fn public_key(pem: &[u8]) -> Option<PublicKey> {
     let mut sections = Pem::iter_from_buffer(pem).flatten();
-    sections.find_map(|section| in_section(&section.label, &section.contents))
+    sections.find_map(|section| parse_section(&section.label, &section.contents))
 }
 
-fn in_section(label: &str, der: &[u8]) -> Option<PublicKey> {
+fn parse_section(label: &str, der: &[u8]) -> Option<PublicKey> {
     match label {
-        "CERTIFICATE" => of_info(X509Certificate::from_der(der).ok()?.1.public_key()),
-        "PUBLIC KEY" => of_info(&SubjectPublicKeyInfo::from_der(der).ok()?.1),
+        "CERTIFICATE" => from_spki(X509Certificate::from_der(der).ok()?.1.public_key()),
+        "PUBLIC KEY" => from_spki(&SubjectPublicKeyInfo::from_der(der).ok()?.1),
         "RSA PUBLIC KEY" => {
             RSAPublicKey::from_der(der).ok()?;
             Some(PublicKey { kind: KeyKind::Rsa, bits: der.to_vec() })
@@ -72,7 +72,7 @@ fn in_section(label: &str, der: &[u8]) -> Option<PublicKey> {
     }
 }
 
-fn of_info(info: &SubjectPublicKeyInfo<'_>) -> Option<PublicKey> {
+fn from_spki(info: &SubjectPublicKeyInfo<'_>) -> Option<PublicKey> {
     let kind = match info.algorithm.algorithm.to_id_string().as_str() {
         "1.2.840.113549.1.1.1" => KeyKind::Rsa,
         "1.2.840.10045.2.1" => KeyKind::Ecdsa,
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_common_name_is_the_users() {
+    fn last_common_name_wins() {
         for (names, expected) in [(&["u"][..], Some("u")), (&["u", "v"], Some("v")), (&[], None)] {
             let mut params = CertificateParams::default();
             params.distinguished_name = rcgen::DistinguishedName::new();
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_public_key_stands_bare_or_in_a_certificate() {
+    fn reads_bare_and_certificate_public_keys() {
         for (algorithm, kind) in
             [(&PKCS_ECDSA_P256_SHA256, KeyKind::Ecdsa), (&PKCS_ED25519, KeyKind::Ed25519)]
         {

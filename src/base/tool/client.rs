@@ -19,15 +19,15 @@ use crate::{
     proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
     secrets::redact_url,
     small_file,
-    tls::{Pair, accept_any_server},
+    tls::{CertPair, accept_any_server},
     tool::{
         failure::{Exit, Failure, failed},
-        password, plain,
+        io_message, password,
     },
 };
 
 /// etcd's default client endpoint.
-const ENDPOINT: &str = "127.0.0.1:2379";
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 /// HTTP/2 keepalive interval and timeout, so that a call to a hung member fails.
 const KEEPALIVE: Duration = Duration::from_secs(30);
@@ -115,15 +115,15 @@ pub fn interrupted(error: impl std::fmt::Display) -> Failure {
 }
 
 /// Formats an error with its causes. tonic's own message is just "transport error".
-fn because(error: &tonic::transport::Error) -> String {
-    let chain = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
-    let mut causes: Vec<String> = chain.map(ToString::to_string).collect();
-    causes.dedup();
-    causes.join(": ")
+fn causes(error: &tonic::transport::Error) -> String {
+    let chain = std::iter::successors(Some(error as &dyn std::error::Error), |e| e.source());
+    let mut messages: Vec<String> = chain.map(ToString::to_string).collect();
+    messages.dedup();
+    messages.join(": ")
 }
 
 /// Converts a gRPC status to a failure, formatted like etcd's clientv3.
-pub fn of_status(status: tonic::Status) -> Failure {
+pub fn rpc_failure(status: tonic::Status) -> Failure {
     let (code, text) = (status.code(), status.message());
     match text.starts_with("etcdserver:") {
         true => interrupted(text),
@@ -138,12 +138,12 @@ impl Connection {
     }
 
     /// Returns default options that ignore flags and environment variables.
-    pub fn plain() -> Connection {
+    pub fn with_defaults() -> Connection {
         Connection { dial_timeout: Duration::from_secs(5), ..Connection::default() }
     }
 
     pub fn endpoints(&self) -> Vec<&str> {
-        let endpoints = self.endpoints.as_deref().unwrap_or(ENDPOINT);
+        let endpoints = self.endpoints.as_deref().unwrap_or(DEFAULT_ENDPOINT);
         endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).collect()
     }
 
@@ -153,20 +153,19 @@ impl Connection {
     }
 
     /// Returns true if endpoints or a client certificate are configured.
-    pub fn names_a_cluster(&self) -> bool {
+    pub fn has_target(&self) -> bool {
         self.endpoints.is_some() || !self.cert.is_empty()
     }
 
     /// Sets the endpoints, the CA and the client certificate.
-    pub fn go_to(&mut self, urls: &[String], authority: &Path, client: &Pair) {
+    pub fn set_target(&mut self, urls: &[String], ca: &Path, client: &CertPair) {
         self.endpoints = Some(urls.join(","));
         let file = |path: &Path| path.display().to_string();
-        (self.cacert, self.cert, self.key) =
-            (file(authority), file(&client.cert), file(&client.key));
+        (self.cacert, self.cert, self.key) = (file(ca), file(&client.cert), file(&client.key));
     }
 
     /// Runs `command` under `--command-timeout`.
-    pub async fn within_limit<T>(
+    pub async fn with_timeout<T>(
         &self,
         command: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
@@ -175,7 +174,7 @@ impl Connection {
         match self.command_timeout {
             None => command.await,
             Some(limit) => match timeout(limit, command).await {
-                Ok(done) => done,
+                Ok(result) => result,
                 Err(_) => Err(interrupted(format!(
                     "context deadline exceeded ({})",
                     self.redacted_endpoints().join(", ")
@@ -193,7 +192,7 @@ impl Connection {
                 Ok(channel) => match self.has_leader(&channel).await {
                     Ok(true) => return Ok(channel),
                     Ok(false) => leaderless = leaderless.or(Some(channel)),
-                    Err(why) => failures.push(interrupted(redact_url(endpoint) + &why)),
+                    Err(msg) => failures.push(interrupted(redact_url(endpoint) + &msg)),
                 },
                 Err(failure) => failures.push(failure),
             }
@@ -210,16 +209,16 @@ impl Connection {
         let mut request = Request::new(HealthCheckRequest::default());
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let mut health = HealthClient::new(channel.clone());
-        let answer = timeout(self.dial_timeout, health.check(request)).await;
-        let Err(status) = answer.map_err(|_| " timed out")? else { return Ok(true) };
+        let resp = timeout(self.dial_timeout, health.check(request)).await;
+        let Err(status) = resp.map_err(|_| " timed out")? else { return Ok(true) };
         // Only transport errors have a source; a status sent by the member does not.
-        let broken = std::error::Error::source(&status).and_then(|it| it.downcast_ref());
-        broken.map_or(Ok(false), |error| Err(format!(": {}", because(error))))
+        let source = std::error::Error::source(&status).and_then(|e| e.downcast_ref());
+        source.map_or(Ok(false), |error| Err(format!(": {}", causes(error))))
     }
 
     pub async fn dial(&self, endpoint: &str) -> Result<Channel, Failure> {
         self.login()?;
-        let at = |why: String| interrupted(format!("{}: {why}", redact_url(endpoint)));
+        let fail = |msg: String| interrupted(format!("{}: {msg}", redact_url(endpoint)));
         let has_tls = [&self.cacert, &self.cert].iter().any(|file| !file.is_empty());
         let url = match endpoint.contains("://") {
             true => endpoint.to_owned(),
@@ -227,24 +226,24 @@ impl Connection {
             false => format!("http://{endpoint}"),
         };
         let is_secure = url.starts_with("https");
-        let endpoint = Endpoint::from_shared(url).map_err(|error| at(because(&error)))?;
+        let endpoint = Endpoint::from_shared(url).map_err(|error| fail(causes(&error)))?;
         let mut endpoint = endpoint
             .connect_timeout(self.dial_timeout)
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE);
         if is_secure {
-            let refused = |error| interrupted(format!("{}: {}", self.tls_files(), because(&error)));
+            let tls_err = |error| interrupted(format!("{}: {}", self.tls_files(), causes(&error)));
             endpoint = match self.verifies_server() {
                 true => endpoint.tls_config(self.tls()?),
                 false => endpoint.tls_config_with_verifier(self.tls()?, accept_any_server()),
             }
-            .map_err(refused)?;
+            .map_err(tls_err)?;
         }
         // `connect_timeout` covers only TCP, and a hung process still accepts connections.
         let connected = timeout(self.dial_timeout, endpoint.connect()).await;
-        let silent =
+        let timed_out =
             || interrupted(format!("{} timed out", redact_url(&endpoint.uri().to_string())));
-        connected.map_err(|_| silent())?.map_err(|error| at(because(&error)))
+        connected.map_err(|_| timed_out())?.map_err(|error| fail(causes(&error)))
     }
 
     fn verifies_server(&self) -> bool {
@@ -254,14 +253,14 @@ impl Connection {
     /// Formats the TLS file flags that are set, for error messages.
     fn tls_files(&self) -> String {
         let files = [("cacert", &self.cacert), ("cert", &self.cert), ("key", &self.key)];
-        let given = files.iter().filter(|(_, file)| !file.is_empty());
-        given.map(|(flag, file)| format!("--{flag}={file}")).collect::<Vec<_>>().join(" ")
+        let set = files.iter().filter(|(_, file)| !file.is_empty());
+        set.map(|(flag, file)| format!("--{flag}={file}")).collect::<Vec<_>>().join(" ")
     }
 
     fn tls(&self) -> Result<ClientTlsConfig, Failure> {
         let read = |path: &str| {
             small_file::read_pem(path)
-                .map_err(|error| failed(format!("open {path}: {}", plain(&error))))
+                .map_err(|error| failed(format!("open {path}: {}", io_message(&error))))
         };
         let mut config = ClientTlsConfig::new();
         if !self.cacert.is_empty() && self.verifies_server() {
@@ -296,9 +295,9 @@ impl Connection {
     pub async fn token(&self, channel: Channel) -> Result<Option<MetadataValue<Ascii>>, Failure> {
         let Some((name, password)) = self.login()? else { return Ok(None) };
         let request = AuthenticateRequest { name: name.into(), password: password.into() };
-        let token = authenticate(channel, request).await.map_err(of_status)?;
+        let token = authenticate(channel, request).await.map_err(rpc_failure)?;
         token
-            .map(|it| it.parse())
+            .map(|t| t.parse())
             .transpose()
             .map_err(|_| interrupted("the token is not valid ASCII"))
     }
@@ -307,8 +306,8 @@ impl Connection {
     ///
     /// # Errors
     /// See [`Connection::token`].
-    pub async fn as_user(&self, channel: Channel) -> Result<AsUser, Failure> {
-        self.token(channel).await.map(AsUser)
+    pub async fn interceptor(&self, channel: Channel) -> Result<TokenAuth, Failure> {
+        self.token(channel).await.map(TokenAuth)
     }
 }
 
@@ -322,15 +321,15 @@ pub async fn authenticate(
 ) -> Result<Option<String>, tonic::Status> {
     match AuthClient::new(channel).authenticate(request).await {
         Err(status) if status.message().ends_with("authentication is not enabled") => Ok(None),
-        answer => Ok(Some(answer?.into_inner().token)),
+        resp => Ok(Some(resp?.into_inner().token)),
     }
 }
 
 /// An interceptor that adds the auth token, if any, to each call.
 #[derive(Clone, Default)]
-pub struct AsUser(Option<MetadataValue<Ascii>>);
+pub struct TokenAuth(Option<MetadataValue<Ascii>>);
 
-impl tonic::service::Interceptor for AsUser {
+impl tonic::service::Interceptor for TokenAuth {
     fn call(
         &mut self,
         mut request: tonic::Request<()>,

@@ -31,7 +31,7 @@ pub fn failed(error: impl Display) -> Failure {
 }
 
 /// Prints a tool's output, or its error in etcdctl's format, and returns the exit code.
-pub fn end(outcome: Result<String, Failure>) -> anyhow::Result<ExitCode> {
+pub fn finish(outcome: Result<String, Failure>) -> anyhow::Result<ExitCode> {
     match outcome {
         Ok(text) => Ok(super::print(&text)),
         Err(Failure { exit, message }) => {

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     failure::{Failure, failed},
-    plain,
+    io_message,
 };
 use crate::small_file;
 
@@ -28,31 +28,31 @@ pub fn resolve(
         (Some(file), ..) if user.is_empty() => {
             return Err(failed(format!("{}: a password file needs a user", file.display())));
         }
-        (Some(file), ..) => of_file(file)?,
+        (Some(file), ..) => read_file(file)?,
         (None, None | Some(""), Some((name, password))) => {
             return Ok((name.into(), password.into()));
         }
-        (None, None, None) if !user.is_empty() => ask(user)
-            .map_err(|error| failed(format!("failed to read password: {}", plain(&error))))?,
+        (None, None, None) if !user.is_empty() => prompt(user)
+            .map_err(|error| failed(format!("failed to read password: {}", io_message(&error))))?,
         (None, password, _) => password.unwrap_or_default().to_owned(),
     };
     Ok((user.to_owned(), password))
 }
 
 /// Reads a password file. Strips only line endings, because a password may contain spaces.
-fn of_file(path: &Path) -> Result<String, Failure> {
-    let wrong = |why: &str| failed(format!("password file {}: {why}", path.display()));
-    let text = small_file::read_text(path).map_err(|error| wrong(&plain(&error)))?;
+fn read_file(path: &Path) -> Result<String, Failure> {
+    let invalid = |reason: &str| failed(format!("password file {}: {reason}", path.display()));
+    let text = small_file::read_text(path).map_err(|error| invalid(&io_message(&error)))?;
     let mut lines = text.split(['\r', '\n']).filter(|line| !line.trim().is_empty());
     match (lines.next(), lines.next()) {
         (Some(password), None) => Ok(password.to_owned()),
-        (None, _) => Err(wrong("file is empty")),
-        (Some(_), Some(_)) => Err(wrong("expected a single line")),
+        (None, _) => Err(invalid("file is empty")),
+        (Some(_), Some(_)) => Err(invalid("expected a single line")),
     }
 }
 
 /// Prompts for a password. Without a terminal, reads the next line of stdin, like etcdctl.
-fn ask(user: &str) -> io::Result<String> {
+fn prompt(user: &str) -> io::Result<String> {
     if io::stdin().is_terminal() {
         return rpassword::prompt_password(format!("Password for {user}: "));
     }
@@ -66,18 +66,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_colon_is_part_of_the_name_if_the_password_is_given_separately() {
+    fn splits_user_only_without_separate_password() {
         assert_eq!(resolve("a:b:c", None, None), Ok(("a".into(), "b:c".into())));
         assert_eq!(resolve("a:b", Some("c"), None), Ok(("a:b".into(), "c".into())));
         assert_eq!(resolve("a", Some(""), None), Ok(("a".into(), String::new())));
     }
 
     #[test]
-    fn a_password_file_has_one_line_in_any_encoding() {
+    fn reads_single_line_file_in_any_encoding() {
         let read = |content: &[u8]| {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, content).unwrap();
-            of_file(file.path()).map_err(|failure| failure.message)
+            read_file(file.path()).map_err(|failure| failure.message)
         };
         for content in [&b"a b"[..], b"\xef\xbb\xbfa b\r\n\r\n", b"\xff\xfea\0 \0b\0\r\0"] {
             assert_eq!(read(content).unwrap(), "a b");

@@ -2,17 +2,17 @@
 
 pub struct Column {
     heading: &'static str,
-    is_right: bool,
+    align_right: bool,
 }
 
 impl Column {
     pub fn left(heading: &'static str) -> Column {
-        Column { heading, is_right: false }
+        Column { heading, align_right: false }
     }
 
     /// Creates a right-aligned column, for numbers.
     pub fn right(heading: &'static str) -> Column {
-        Column { heading, is_right: true }
+        Column { heading, align_right: true }
     }
 }
 
@@ -23,16 +23,16 @@ pub fn table<const COLUMNS: usize>(
 ) -> String {
     let headings = columns.each_ref().map(|column| column.heading.to_owned());
     let lines: Vec<[String; COLUMNS]> = std::iter::once(headings).chain(rows).collect();
-    let widths: [usize; COLUMNS] = std::array::from_fn(|at| {
-        lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0)
+    let widths: [usize; COLUMNS] = std::array::from_fn(|i| {
+        lines.iter().map(|line| line[i].chars().count()).max().unwrap_or(0)
     });
     let mut text = String::new();
     for line in &lines {
         let mut padded = String::new();
-        for (at, cell) in line.iter().enumerate() {
+        for (i, cell) in line.iter().enumerate() {
             // `format!` panics on a width above 65,535.
-            let padding = " ".repeat(widths[at] - cell.chars().count());
-            match columns[at].is_right {
+            let padding = " ".repeat(widths[i] - cell.chars().count());
+            match columns[i].align_right {
                 true => padded.extend([&padding, cell, "  "]),
                 false => padded.extend([cell, &padding, "  "]),
             }
@@ -48,12 +48,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cell_may_have_any_width() {
+    fn handles_very_wide_cells() {
         assert_eq!(table([Column::right("A")], [["x".repeat(70_000)]]).len(), 2 * 70_001);
     }
 
     #[test]
-    fn columns_are_as_wide_as_they_need_to_be() {
+    fn columns_fit_contents() {
         let rows = [["a", "7"], ["longer", "123456"]].map(|row| row.map(str::to_owned));
         let text = table([Column::left("NAME"), Column::right("LAG")], rows);
         assert_eq!(text, "NAME       LAG\na            7\nlonger  123456\n");

@@ -9,16 +9,16 @@ pub const KINDS_MAX: usize = 200;
 /// Returns the key's first path segment including its slash, or for Kubernetes keys the prefix
 /// through the resource. Returns an empty slice if there is none.
 pub fn kind_of(key: &[u8]) -> &[u8] {
-    let part_from = |start: usize| {
+    let prefix_at = |start: usize| {
         let slash = key.get(start..)?.iter().position(|byte| *byte == b'/')?;
         Some(&key[..=start + slash])
     };
     if !key.starts_with(REGISTRY) {
-        return part_from(1).unwrap_or_default();
+        return prefix_at(1).unwrap_or_default();
     }
-    let first = part_from(REGISTRY.len()).unwrap_or_default();
+    let first = prefix_at(REGISTRY.len()).unwrap_or_default();
     // Custom resources are nested under their API group, whose name contains a dot.
-    if first.contains(&b'.') { part_from(first.len()).unwrap_or_default() } else { first }
+    if first.contains(&b'.') { prefix_at(first.len()).unwrap_or_default() } else { first }
 }
 
 #[cfg(test)]
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kind_is_a_resource_of_kubernetes_or_the_first_part_of_a_key() {
+    fn kind_is_resource_or_first_segment() {
         for (key, expected) in [
             ("/registry/pods/default/web", "/registry/pods/"),
             ("/registry/example.com/widgets/default/w", "/registry/example.com/widgets/"),

@@ -33,7 +33,7 @@ impl KeyRange {
 
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
-            KeyRange::One(one) => key == one,
+            KeyRange::One(single) => key == single,
             KeyRange::Between(start, end) => start.as_ref() <= key && key < end.as_ref(),
             KeyRange::From(start) => start.as_ref() <= key,
         }
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_read_as_etcd_reads_it() {
+    fn range_semantics_match_etcd() {
         check("b", "", &["b"], &["a", "ba", "c"]);
         check("b", "d", &["b", "ba", "c", "czz"], &["a", "d"]);
         check("b", "\0", &["b", "c", "zz"], &["a", ""]);

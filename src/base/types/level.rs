@@ -36,7 +36,7 @@ impl FromStr for Level {
 
     fn from_str(text: &str) -> Result<Level, String> {
         let names = Level::ALL.map(Level::name).join(", ");
-        let found = Level::ALL.into_iter().find(|level| level.name() == text);
-        found.ok_or_else(|| format!("invalid level {text:?}; expected one of: {names}"))
+        let level = Level::ALL.into_iter().find(|level| level.name() == text);
+        level.ok_or_else(|| format!("invalid level {text:?}; expected one of: {names}"))
     }
 }

@@ -40,14 +40,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_survives_its_encoding() {
+    fn round_trip() {
         let context = TraceContext { trace: [7; 16], span: [8; 8], is_remote: true };
         assert_eq!(TraceContext::decode(&context.encode()), Some(context));
         assert_eq!(TraceContext::decode(&context.as_local().encode()), Some(context));
     }
 
     #[test]
-    fn what_names_no_span_is_no_context() {
+    fn rejects_invalid_encoding() {
         #[track_caller]
         fn check(bytes: &[u8]) {
             assert_eq!(TraceContext::decode(bytes), None);

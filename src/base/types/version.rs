@@ -18,17 +18,17 @@ impl Version {
     /// Parses `major.minor`, or a semantic version such as `3.7.1-rc.0+build`, of which only major
     /// and minor are kept.
     pub fn parse(text: &str) -> Option<Version> {
-        Version::semantic(text).or_else(|| Version::semantic(&format!("{text}.0")))
+        Version::parse_semver(text).or_else(|| Version::parse_semver(&format!("{text}.0")))
     }
 
-    fn semantic(text: &str) -> Option<Version> {
+    fn parse_semver(text: &str) -> Option<Version> {
         let (text, metadata) = text.split_once('+').unwrap_or((text, ""));
         let (text, prerelease) = text.split_once('-').unwrap_or((text, ""));
-        let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
-        if !metadata.bytes().chain(prerelease.bytes()).all(fits) {
+        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
+        if !metadata.bytes().chain(prerelease.bytes()).all(is_valid) {
             return None;
         }
-        let mut numbers = text.split('.').map(number);
+        let mut numbers = text.split('.').map(parse_number);
         let (major, minor, _patch) = (numbers.next()??, numbers.next()??, numbers.next()??);
         numbers.next().is_none().then_some(Version { major, minor })
     }
@@ -51,7 +51,7 @@ impl fmt::Display for Version {
 }
 
 /// Parses digits only, rejecting forms such as `+3` and ` 3`.
-fn number(text: &str) -> Option<u32> {
+fn parse_number(text: &str) -> Option<u32> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
 }
 
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_read_as_etcd_reads_the_target_of_a_downgrade() {
+    fn parses_like_etcd_downgrade_target() {
         check("3.6", Some("3.6"));
         check("3.6.9", Some("3.6"));
         check("3.6.9-rc.1+b-2", Some("3.6"));
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_ordered_and_printed_as_etcds() {
+    fn orders_and_displays_like_etcd() {
         let (older, newer) = (Version::OLDEST, Version { major: 3, minor: 10 });
         assert!(older < newer && newer > Version { major: 3, minor: 9 });
         assert_eq!(newer.to_string(), "3.10.0");

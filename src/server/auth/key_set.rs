@@ -19,7 +19,7 @@ struct Interval {
 impl FromIterator<KeyRange> for KeySet {
     fn from_iter<T: IntoIterator<Item = KeyRange>>(ranges: T) -> KeySet {
         let mut intervals: Vec<Interval> = ranges.into_iter().map(Interval::from).collect();
-        intervals.sort_by(|one, other| one.start.cmp(&other.start));
+        intervals.sort_by(|a, b| a.start.cmp(&b.start));
         let mut merged: Vec<Interval> = Vec::with_capacity(intervals.len());
         for interval in intervals {
             match merged.last_mut() {
@@ -37,12 +37,12 @@ pub(super) type Gap = (Bytes, Option<Bytes>);
 impl KeySet {
     /// Returns the first gap at or after `from`, if any.
     pub(super) fn gap_from(&self, from: Bytes) -> Option<Gap> {
-        let behind = self.0.partition_point(|interval| interval.start <= from);
-        let start = match behind.checked_sub(1) {
-            Some(at) => self.0[at].end.clone()?.max(from),
+        let pos = self.0.partition_point(|interval| interval.start <= from);
+        let start = match pos.checked_sub(1) {
+            Some(i) => self.0[i].end.clone()?.max(from),
             None => from,
         };
-        Some((start, self.0.get(behind).map(|next| next.start.clone())))
+        Some((start, self.0.get(pos).map(|next| next.start.clone())))
     }
 
     /// Returns whether the set contains every key of `range`.
@@ -50,8 +50,8 @@ impl KeySet {
     /// An inverted range is empty, but as in etcd its start key must be in the set.
     pub(super) fn covers(&self, range: &KeyRange) -> bool {
         let start = range.start();
-        let behind = self.0.partition_point(|interval| interval.start <= *start);
-        let Some(interval) = behind.checked_sub(1).map(|at| &self.0[at]) else { return false };
+        let pos = self.0.partition_point(|interval| interval.start <= *start);
+        let Some(interval) = pos.checked_sub(1).map(|i| &self.0[i]) else { return false };
         let Some(end) = &interval.end else { return true };
         start < end
             && match range {
@@ -83,7 +83,7 @@ impl Interval {
 
     fn extend(&mut self, end: Option<Bytes>) {
         self.end = match (self.end.take(), end) {
-            (Some(one), Some(other)) => Some(one.max(other)),
+            (Some(a), Some(b)) => Some(a.max(b)),
             (None, _) | (_, None) => None,
         };
     }
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_covered_when_each_of_its_keys_is() {
+    fn covers_range_only_if_all_keys_are_covered() {
         check("", "", "a a-b a-");
         check("b", "b b-b\0", "a c ba b-c b-");
         check("b-d", "b c czz b-d c-d b-c", "a d a-c b-dd c- d-");
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_meet_are_one() {
+    fn merges_adjacent_ranges() {
         check("a-c c-e", "a-e b-d", "a-f");
         check("c-e a-d e", "a-e a-e\0", "a-f");
         check("a-b b- d-e", "a- d-z", "");
@@ -139,7 +139,7 @@ mod tests {
 
     /// Matches etcd's handling of empty ranges.
     #[test]
-    fn of_a_range_that_ends_before_it_begins_the_first_key_counts() {
+    fn inverted_range_checks_start_key() {
         check("b-d", "c-b c-c c-a", "d-b a-a e-c");
     }
 
@@ -147,8 +147,8 @@ mod tests {
         let key = || (0u8..6).prop_map(|key| Bytes::copy_from_slice(&[key]));
         prop_oneof![
             key().prop_map(KeyRange::One),
-            (key(), 1u8..3).prop_map(|(start, more)| {
-                let end = Bytes::copy_from_slice(&[start[0] + more]);
+            (key(), 1u8..3).prop_map(|(start, len)| {
+                let end = Bytes::copy_from_slice(&[start[0] + len]);
                 KeyRange::Between(start, end)
             }),
             key().prop_map(KeyRange::From),
@@ -157,15 +157,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_covers_what_its_ranges_contain(
+        fn covers_matches_model(
             ranges in prop::collection::vec(any_range(), 0..5),
-            asked in any_range(),
+            query in any_range(),
         ) {
             // Also probe keys between the one-byte keys and after the last one.
             let keys = (0..=9u8).flat_map(|key| [vec![key], vec![key, 0], vec![key, 7]]);
-            let mut inside = keys.filter(|key| asked.contains(key));
+            let mut inside = keys.filter(|key| query.contains(key));
             let expected = inside.all(|key| ranges.iter().any(|range| range.contains(&key)));
-            prop_assert_eq!(ranges.into_iter().collect::<KeySet>().covers(&asked), expected);
+            prop_assert_eq!(ranges.into_iter().collect::<KeySet>().covers(&query), expected);
         }
     }
 }

@@ -17,7 +17,7 @@ use base::{
 
 /// The identity attached to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asker<'a> {
+pub struct AuthInfo<'a> {
     /// Empty for an anonymous caller, and for a certificate without a name.
     pub user: &'a str,
     /// Auth revision at which the credentials were verified; 0 for an anonymous caller.
@@ -36,11 +36,11 @@ pub enum Access {
 pub struct Rules {
     state: State,
     /// Keyed by user name. Empty while authentication is disabled.
-    users: BTreeMap<Bytes, Rights>,
+    users: BTreeMap<Bytes, UserPerms>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Rights {
+struct UserPerms {
     is_root: bool,
     readable: KeySet,
     writable: KeySet,
@@ -54,7 +54,7 @@ impl Rules {
         }
         let roles = table::roles(rows)?.into_iter().map(|role| (role.name.clone(), role)).collect();
         let users = table::users(rows)?.into_iter();
-        let users = users.map(|user| (user.name.clone(), Rights::of(&user, &roles))).collect();
+        let users = users.map(|user| (user.name.clone(), UserPerms::new(&user, &roles))).collect();
         Ok(Rules { state, users })
     }
 
@@ -63,24 +63,24 @@ impl Rules {
     }
 
     /// Requires an authenticated caller.
-    pub fn check_user(&self, asker: Asker<'_>) -> Result<(), Rejection> {
-        if self.state.enabled && asker.auth_revision == 0 {
+    pub fn check_user(&self, caller: AuthInfo<'_>) -> Result<(), Rejection> {
+        if self.state.enabled && caller.auth_revision == 0 {
             return Err(Rejection::UserEmpty);
         }
         Ok(())
     }
 
     /// Requires the root role. As in etcd, an older auth revision is accepted.
-    pub fn check_root(&self, asker: Asker<'_>) -> Result<(), Rejection> {
+    pub fn check_root(&self, caller: AuthInfo<'_>) -> Result<(), Rejection> {
         if !self.state.enabled {
             return Ok(());
         }
-        if asker.user.is_empty() {
+        if caller.user.is_empty() {
             return Err(Rejection::UserEmpty);
         }
-        match self.users.get(asker.user.as_bytes()) {
+        match self.users.get(caller.user.as_bytes()) {
             None => Err(Rejection::UserNotFound),
-            Some(rights) if rights.is_root => Ok(()),
+            Some(perms) if perms.is_root => Ok(()),
             Some(_) => Err(Rejection::PermissionDenied),
         }
     }
@@ -88,58 +88,58 @@ impl Rules {
     /// Requires `access` to every key of `range`.
     pub fn check(
         &self,
-        asker: Asker<'_>,
+        caller: AuthInfo<'_>,
         access: Access,
         range: &KeyRange,
     ) -> Result<(), Rejection> {
         if !self.state.enabled {
             return Ok(());
         }
-        self.check_user(asker)?;
-        if asker.auth_revision != self.state.revision {
+        self.check_user(caller)?;
+        if caller.auth_revision != self.state.revision {
             return Err(Rejection::OldRevision);
         }
-        let rights = self.users.get(asker.user.as_bytes()).ok_or(Rejection::PermissionDenied)?;
+        let perms = self.users.get(caller.user.as_bytes()).ok_or(Rejection::PermissionDenied)?;
         let keys = match access {
-            Access::Read => &rights.readable,
-            Access::Write => &rights.writable,
+            Access::Read => &perms.readable,
+            Access::Write => &perms.writable,
         };
-        if rights.is_root || keys.covers(range) {
+        if perms.is_root || keys.covers(range) {
             return Ok(());
         }
         Err(Rejection::PermissionDenied)
     }
 
     /// Returns the first interval at or after `from` that [`Rules::check`] denies, if any.
-    pub fn refused_from(&self, asker: Asker<'_>, access: Access, from: Bytes) -> Option<Gap> {
+    pub fn next_denied(&self, caller: AuthInfo<'_>, access: Access, from: Bytes) -> Option<Gap> {
         if !self.state.enabled {
             return None;
         }
         let is_current =
-            self.check_user(asker).is_ok() && asker.auth_revision == self.state.revision;
-        match (self.users.get(asker.user.as_bytes()).filter(|_| is_current), access) {
+            self.check_user(caller).is_ok() && caller.auth_revision == self.state.revision;
+        match (self.users.get(caller.user.as_bytes()).filter(|_| is_current), access) {
             (None, _) => Some((from, None)),
-            (Some(rights), _) if rights.is_root => None,
-            (Some(rights), Access::Read) => rights.readable.gap_from(from),
-            (Some(rights), Access::Write) => rights.writable.gap_from(from),
+            (Some(perms), _) if perms.is_root => None,
+            (Some(perms), Access::Read) => perms.readable.gap_from(from),
+            (Some(perms), Access::Write) => perms.writable.gap_from(from),
         }
     }
 }
 
-impl Rights {
-    fn of(user: &User, roles: &BTreeMap<Bytes, Role>) -> Rights {
+impl UserPerms {
+    fn new(user: &User, roles: &BTreeMap<Bytes, Role>) -> UserPerms {
         let granted = || {
             let roles = user.roles.iter().filter_map(|name| roles.get(name.as_bytes()));
             roles.flat_map(|role| &role.key_permission)
         };
         let keys = |types: [Type; 2]| {
             // A permission of an unknown type grants nothing.
-            let is_one = |permission: &&Permission| {
+            let has_type = |permission: &&Permission| {
                 Type::try_from(permission.perm_type).is_ok_and(|kind| types.contains(&kind))
             };
-            granted().filter(is_one).map(range).collect()
+            granted().filter(has_type).map(range).collect()
         };
-        Rights {
+        UserPerms {
             is_root: user.roles.iter().any(|role| role == ROOT),
             readable: keys([Type::Read, Type::Readwrite]),
             writable: keys([Type::Write, Type::Readwrite]),
@@ -176,13 +176,13 @@ mod tests {
                 ],
             ),
         ]);
-        let user = |name: &'static str, roles_of: &[&str]| {
+        let user = |name: &'static str, role_names: &[&str]| {
             let user = User {
                 name: name.into(),
-                roles: roles_of.iter().map(|&role| role.to_owned()).collect(),
+                roles: role_names.iter().map(|&role| role.to_owned()).collect(),
                 ..User::default()
             };
-            (user.name.clone(), Rights::of(&user, &roles))
+            (user.name.clone(), UserPerms::new(&user, &roles))
         };
         let users = BTreeMap::from([
             user("root", &["root"]),
@@ -192,8 +192,8 @@ mod tests {
         Rules { state: State { enabled, revision: 7 }, users }
     }
 
-    fn asker(user: &str, auth_revision: u64) -> Asker<'_> {
-        Asker { user, auth_revision }
+    fn caller(user: &str, auth_revision: u64) -> AuthInfo<'_> {
+        AuthInfo { user, auth_revision }
     }
 
     #[track_caller]
@@ -205,12 +205,12 @@ mod tests {
         expected: Result<(), Rejection>,
     ) {
         let range = KeyRange::from_wire(keys[0].into(), keys[1].into());
-        assert_eq!(rules(true).check(asker(user, auth_revision), access, &range), expected);
-        assert_eq!(rules(false).check(asker(user, auth_revision), access, &range), Ok(()));
+        assert_eq!(rules(true).check(caller(user, auth_revision), access, &range), expected);
+        assert_eq!(rules(false).check(caller(user, auth_revision), access, &range), Ok(()));
     }
 
     #[test]
-    fn permissions_of_all_roles_come_together() {
+    fn merges_permissions_of_all_roles() {
         use Access::{Read, Write};
         let denied = Err(Rejection::PermissionDenied);
         check("u", 7, Read, ["a", "d"], Ok(()));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_must_have_come_in_by_the_rules_in_force() {
+    fn requires_current_auth_revision() {
         check("", 0, Access::Read, ["a", ""], Err(Rejection::UserEmpty));
         check("", 7, Access::Read, ["a", ""], Err(Rejection::PermissionDenied));
         check("u", 6, Access::Read, ["a", ""], Err(Rejection::OldRevision));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_root_role_makes_root() {
+    fn check_root_requires_root_role() {
         for (user, revision, expected) in [
             ("root", 7, Ok(())),
             ("root", 1, Ok(())),
@@ -243,11 +243,11 @@ mod tests {
             ("u", 7, Err(Rejection::PermissionDenied)),
             ("gone", 7, Err(Rejection::UserNotFound)),
         ] {
-            assert_eq!(rules(true).check_root(asker(user, revision)), expected, "{user}");
-            assert_eq!(rules(false).check_root(asker(user, revision)), Ok(()));
+            assert_eq!(rules(true).check_root(caller(user, revision)), expected, "{user}");
+            assert_eq!(rules(false).check_root(caller(user, revision)), Ok(()));
         }
-        assert_eq!(rules(true).check_user(asker("", 7)), Ok(()));
-        assert_eq!(rules(true).check_user(asker("", 0)), Err(Rejection::UserEmpty));
-        assert_eq!(rules(false).check_user(asker("", 0)), Ok(()));
+        assert_eq!(rules(true).check_user(caller("", 7)), Ok(()));
+        assert_eq!(rules(true).check_user(caller("", 0)), Err(Rejection::UserEmpty));
+        assert_eq!(rules(false).check_user(caller("", 0)), Ok(()));
     }
 }

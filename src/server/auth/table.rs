@@ -18,11 +18,11 @@ pub struct State {
 }
 
 impl State {
-    const UNTOUCHED: State = State { enabled: false, revision: 1 };
+    const INITIAL: State = State { enabled: false, revision: 1 };
 
     pub fn read(rows: &dyn Rows) -> Result<State, Error> {
         let Some(row) = rows.get(Table::Meta, &MetaKey::Auth.key())? else {
-            return Ok(State::UNTOUCHED);
+            return Ok(State::INITIAL);
         };
         State::decode(&row).ok_or_else(|| Table::Meta.corrupt("auth status"))
     }
@@ -91,12 +91,12 @@ fn get<M: Message + Default>(
 fn all<M: Message + Default>(rows: &dyn Rows, table: Table) -> Result<Vec<M>, Error> {
     let mut cursor = rows.cursor(table);
     cursor.seek(&[])?;
-    let mut found = Vec::new();
+    let mut items = Vec::new();
     while let Some((_, row)) = cursor.row() {
-        found.push(decode(table, Bytes::copy_from_slice(row))?);
+        items.push(decode(table, Bytes::copy_from_slice(row))?);
         cursor.step()?;
     }
-    Ok(found)
+    Ok(items)
 }
 
 fn decode<M: Message + Default>(table: Table, row: Bytes) -> Result<M, Error> {
@@ -108,8 +108,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_state_comes_back_as_it_was_written() {
-        for state in [State::UNTOUCHED, State { enabled: true, revision: u64::MAX }] {
+    fn state_round_trips() {
+        for state in [State::INITIAL, State { enabled: true, revision: u64::MAX }] {
             assert_eq!(State::decode(&state.encode()), Some(state));
         }
         for row in [&[][..], &[1], &[2, 0, 0, 0, 0, 0, 0, 0, 1], &[0; 10]] {

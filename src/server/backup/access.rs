@@ -15,7 +15,7 @@ use super::{Error, credentials_file::CredentialsFile};
 use base::{secrets::redact_url, small_file};
 
 /// Environment variable prefixes of the cloud providers.
-const CLOUDS: [&str; 3] = ["aws_", "azure_", "google_"];
+const ENV_PREFIXES: [&str; 3] = ["aws_", "azure_", "google_"];
 
 /// Any one of these sets is sufficient. Without one, `object_store` queries the metadata service.
 const S3_KEYS: &[&[&str]] = &[
@@ -38,11 +38,11 @@ const GOOGLE_KEYS: &[&[&str]] = &[
 const WARNINGS_MAX: usize = 20;
 
 /// Time limit for `object_store`'s internal retries of a request.
-const RETRYING: Duration = Duration::from_secs(2);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The location of a backup, with its credentials and encryption key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Access {
+pub struct StoreConfig {
     pub url: String,
     /// Without a key, only object names can be read.
     pub key_file: Option<PathBuf>,
@@ -50,34 +50,34 @@ pub struct Access {
     pub credentials_file: Option<PathBuf>,
     /// Whether credentials may be fetched from the cloud's metadata service.
     pub metadata_service: bool,
-    pub variables: Variables,
+    pub env: CloudEnv,
 }
 
 /// Cloud provider environment variables, keyed by lowercase name.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Variables(BTreeMap<String, String>);
+pub struct CloudEnv(BTreeMap<String, String>);
 
-impl Variables {
+impl CloudEnv {
     /// Keeps the non-empty cloud provider variables and trims their values.
-    pub fn of<T: AsRef<std::ffi::OsStr>>(all: impl IntoIterator<Item = (T, T)>) -> Variables {
-        let texts = all.into_iter().filter_map(|(name, value)| {
+    pub fn new<T: AsRef<std::ffi::OsStr>>(vars: impl IntoIterator<Item = (T, T)>) -> CloudEnv {
+        let pairs = vars.into_iter().filter_map(|(name, value)| {
             Some((
                 name.as_ref().to_str()?.to_lowercase(),
                 value.as_ref().to_str()?.trim().to_owned(),
             ))
         });
-        let counts = |(name, value): &(String, String)| {
-            !value.is_empty() && CLOUDS.iter().any(|cloud| name.starts_with(cloud))
+        let is_relevant = |(name, value): &(String, String)| {
+            !value.is_empty() && ENV_PREFIXES.iter().any(|cloud| name.starts_with(cloud))
         };
-        Variables(texts.filter(counts).collect())
+        CloudEnv(pairs.filter(is_relevant).collect())
     }
 
     /// Rejects values that are invalid in a URL or header, because `object_store` panics on them.
     /// Errors omit the values, which may be secret.
-    fn check<Key: std::str::FromStr>(self, cloud: &str) -> Result<Variables, Error> {
+    fn check<Key: std::str::FromStr>(self, cloud: &str) -> Result<CloudEnv, Error> {
         let is_used = |name: &str| name.starts_with(cloud) && name.parse::<Key>().is_ok();
         for (name, value) in self.0.iter().filter(|(name, _)| is_used(name)) {
-            let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
+            let has = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
             let is_url = has(&["endpoint", "base_url", "authority_host"]) && !has(&["_use_"]);
             let is_secret =
                 has(&["access_key", "account_key", "token"]) && !has(&["file", "google"]);
@@ -90,59 +90,63 @@ impl Variables {
             } else {
                 continue;
             };
-            return Err(Error::Setting(format!("{}: expected {expected}", name.to_uppercase())));
+            return Err(Error::Config(format!("{}: expected {expected}", name.to_uppercase())));
         }
         Ok(self)
     }
 
     /// Returns the variables that parse as config keys of one provider.
-    fn known<Key: std::str::FromStr>(&self, cloud: &str) -> impl Iterator<Item = (Key, &str)> {
-        let own = self.0.iter().filter(move |(name, _)| name.starts_with(cloud));
-        own.filter_map(|(name, value)| Some((name.parse().ok()?, value.as_str())))
+    fn config_keys<Key: std::str::FromStr>(
+        &self,
+        cloud: &str,
+    ) -> impl Iterator<Item = (Key, &str)> {
+        let matching = self.0.iter().filter(move |(name, _)| name.starts_with(cloud));
+        matching.filter_map(|(name, value)| Some((name.parse().ok()?, value.as_str())))
     }
 }
 
-impl fmt::Debug for Variables {
+impl fmt::Debug for CloudEnv {
     /// Omits the values, which are secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.0.keys()).finish()
     }
 }
 
-impl Access {
+impl StoreConfig {
     /// Builds the store and returns it with the backup's root path. Sends no requests.
     pub(super) fn store(&self) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
-        let wrong =
-            |why: &dyn fmt::Display| Error::Setting(format!("{}: {why}", redact_url(&self.url)));
+        let invalid = |reason: &dyn fmt::Display| {
+            Error::Config(format!("{}: {reason}", redact_url(&self.url)))
+        };
         let expected = "expected file:///DIRECTORY, s3://BUCKET, az://CONTAINER or gs://BUCKET";
-        let (scheme, rest) = self.url.split_once("://").ok_or_else(|| wrong(&expected))?;
+        let (scheme, rest) = self.url.split_once("://").ok_or_else(|| invalid(&expected))?;
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let path = Path::from_url_path(path).map_err(|error| wrong(&error))?;
+        let path = Path::from_url_path(path).map_err(|error| invalid(&error))?;
         let store = match (scheme.to_lowercase().as_str(), bucket) {
             ("file", "" | "localhost") if !path.is_root() => {
                 let files = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
                 Ok(Arc::new(files) as Arc<dyn ObjectStore>)
             }
-            (_, "") => return Err(wrong(&expected)),
+            (_, "") => return Err(invalid(&expected)),
             _ if !is_host_name(&bucket.replace([':', '$'], "")) => {
-                return Err(wrong(&"invalid bucket name"));
+                return Err(invalid(&"invalid bucket name"));
             }
             ("s3", _) => {
-                reached(s3, bucket, &self.variables(S3_KEYS)?.check::<AmazonS3ConfigKey>("aws_")?)
+                build(s3, bucket, &self.resolve_env(S3_KEYS)?.check::<AmazonS3ConfigKey>("aws_")?)
             }
-            ("az", _) => reached(
+            ("az", _) => build(
                 azure,
                 bucket,
-                &self.variables(AZURE_KEYS)?.check::<AzureConfigKey>("azure_")?,
+                &self.resolve_env(AZURE_KEYS)?.check::<AzureConfigKey>("azure_")?,
             ),
-            ("gs", _) => reached(
+            ("gs", _) => build(
                 google,
                 bucket,
-                &self.variables(GOOGLE_KEYS)?.check::<GoogleConfigKey>("google_")?,
+                &self.resolve_env(GOOGLE_KEYS)?.check::<GoogleConfigKey>("google_")?,
             ),
-            _ => return Err(wrong(&expected)),
+            _ => return Err(invalid(&expected)),
         };
-        Ok((store.map_err(|error| wrong(&error))?, path))
+        Ok((store.map_err(|error| invalid(&error))?, path))
     }
 
     /// Returns whether the backup is in a local directory.
@@ -152,44 +156,44 @@ impl Access {
 
     /// Returns the contents of all credential files, for change detection.
     pub(super) fn credential_files(&self) -> Vec<Vec<u8>> {
-        let variables = self.variables(&[&[]]).unwrap_or_default();
-        let named = GOOGLE_KEYS[..2].iter().filter_map(|set| variables.0.get(set[0]));
-        let files = named.map(PathBuf::from).chain(self.credentials_file.clone());
+        let env = self.resolve_env(&[&[]]).unwrap_or_default();
+        let paths = GOOGLE_KEYS[..2].iter().filter_map(|set| env.0.get(set[0]));
+        let files = paths.map(PathBuf::from).chain(self.credentials_file.clone());
         files.map(|file| small_file::read(file).unwrap_or_default()).collect()
     }
 
     /// Returns a warning for each ignored line of the credentials file.
     pub fn warnings(&self) -> Vec<String> {
-        let all = self.read_credentials().unwrap_or_default().warnings;
-        all.iter().take(WARNINGS_MAX).map(|why| self.about_credentials(why)).collect()
+        let lines = self.read_credentials().unwrap_or_default().warnings;
+        lines.iter().take(WARNINGS_MAX).map(|reason| self.file_message(reason)).collect()
     }
 
     fn read_credentials(&self) -> Result<CredentialsFile, Error> {
         let Some(path) = &self.credentials_file else { return Ok(CredentialsFile::default()) };
         let text = small_file::read_text(path).map_err(|error| error.to_string());
         let file = text.and_then(|text| CredentialsFile::parse(&text, is_setting));
-        file.map_err(|why| Error::Setting(self.about_credentials(&why)))
+        file.map_err(|reason| Error::Config(self.file_message(&reason)))
     }
 
-    fn about_credentials(&self, what: &str) -> String {
+    fn file_message(&self, message: &str) -> String {
         let path = self.credentials_file.clone().unwrap_or_default();
-        format!("--backup-credentials-file {}: {what}", path.display())
+        format!("--backup-credentials-file {}: {message}", path.display())
     }
 
     /// Merges the environment with the credentials file. Fails unless one of the sets in `keys` is
     /// complete or the metadata service is allowed.
-    fn variables(&self, keys: &[&[&str]]) -> Result<Variables, Error> {
-        let mut all = self.variables.clone();
-        all.0.extend(Variables::of(self.read_credentials()?.variables).0);
+    fn resolve_env(&self, keys: &[&[&str]]) -> Result<CloudEnv, Error> {
+        let mut env = self.env.clone();
+        env.0.extend(CloudEnv::new(self.read_credentials()?.variables).0);
         if self.metadata_service {
-            return Ok(all);
+            return Ok(env);
         }
         // This setting can select the metadata service even when keys are present.
-        all.0.retain(|name, _| !name.ends_with("credential_type"));
-        if keys.iter().any(|set| set.iter().all(|name| all.0.contains_key(*name))) {
-            return Ok(all);
+        env.0.retain(|name, _| !name.ends_with("credential_type"));
+        if keys.iter().any(|set| set.iter().all(|name| env.0.contains_key(*name))) {
+            return Ok(env);
         }
-        Err(Error::Setting(format!(
+        Err(Error::Config(format!(
             "{}: no credentials; set {}, in the environment or --backup-credentials-file, or \
              pass --backup-metadata-service",
             redact_url(&self.url),
@@ -222,40 +226,41 @@ fn is_host_name(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }
 
-type Built = object_store::Result<Arc<dyn ObjectStore>>;
+type StoreResult = object_store::Result<Arc<dyn ObjectStore>>;
 
-fn s3(bucket: &str, variables: &Variables, client: ClientOptions) -> Built {
-    let plain = AmazonS3Builder::new().with_client_options(client).with_retry(retry());
-    let set = variables.known("aws_").fold(plain, |all, (key, value)| all.with_config(key, value));
-    Ok(Arc::new(set.with_bucket_name(bucket).build()?))
+fn s3(bucket: &str, env: &CloudEnv, client: ClientOptions) -> StoreResult {
+    let base = AmazonS3Builder::new().with_client_options(client).with_retry(retry());
+    let builder = env.config_keys("aws_").fold(base, |b, (key, value)| b.with_config(key, value));
+    Ok(Arc::new(builder.with_bucket_name(bucket).build()?))
 }
 
-fn azure(container: &str, variables: &Variables, client: ClientOptions) -> Built {
-    let plain = MicrosoftAzureBuilder::new().with_client_options(client).with_retry(retry());
-    let set = variables.known("azure_").fold(plain, |all, (key, it)| all.with_config(key, it));
-    Ok(Arc::new(set.with_container_name(container).build()?))
+fn azure(container: &str, env: &CloudEnv, client: ClientOptions) -> StoreResult {
+    let base = MicrosoftAzureBuilder::new().with_client_options(client).with_retry(retry());
+    let builder = env.config_keys("azure_").fold(base, |b, (key, value)| b.with_config(key, value));
+    Ok(Arc::new(builder.with_container_name(container).build()?))
 }
 
-fn google(bucket: &str, variables: &Variables, client: ClientOptions) -> Built {
-    let plain = GoogleCloudStorageBuilder::new().with_client_options(client).with_retry(retry());
-    let set = variables.known("google_").fold(plain, |all, (key, it)| all.with_config(key, it));
-    Ok(Arc::new(set.with_bucket_name(bucket).build()?))
+fn google(bucket: &str, env: &CloudEnv, client: ClientOptions) -> StoreResult {
+    let base = GoogleCloudStorageBuilder::new().with_client_options(client).with_retry(retry());
+    let builder =
+        env.config_keys("google_").fold(base, |b, (key, value)| b.with_config(key, value));
+    Ok(Arc::new(builder.with_bucket_name(bucket).build()?))
 }
 
 /// Builds a store that allows plain HTTP, since such an endpoint is an explicit choice. It needs no
 /// CA either, but `object_store` fails on systems without CA certificates, so retry without them.
-fn reached(
-    cloud: fn(&str, &Variables, ClientOptions) -> Built,
+fn build(
+    cloud: fn(&str, &CloudEnv, ClientOptions) -> StoreResult,
     bucket: &str,
-    variables: &Variables,
-) -> Built {
+    env: &CloudEnv,
+) -> StoreResult {
     let client = ClientOptions::new().with_allow_http(true);
-    cloud(bucket, variables, client.clone())
-        .or_else(|_| cloud(bucket, variables, client.with_no_system_certificates(true)))
+    cloud(bucket, env, client.clone())
+        .or_else(|_| cloud(bucket, env, client.with_no_system_certificates(true)))
 }
 
 fn retry() -> RetryConfig {
-    RetryConfig { max_retries: 3, retry_timeout: RETRYING, ..RetryConfig::default() }
+    RetryConfig { max_retries: 3, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() }
 }
 
 #[cfg(test)]
@@ -263,25 +268,25 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn refuses(url: &str, variables: &[(&str, &str)], words: &str) {
-        let variables = Variables::of(variables.iter().copied());
-        let refused = Access { url: url.to_owned(), variables, ..Access::default() }.store();
-        let error = refused.map(drop).unwrap_err().to_string();
-        assert!(error.contains(words), "{error}");
+    fn rejects(url: &str, env: &[(&str, &str)], expected: &str) {
+        let env = CloudEnv::new(env.iter().copied());
+        let result = StoreConfig { url: url.to_owned(), env, ..StoreConfig::default() }.store();
+        let error = result.map(drop).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
     }
 
     #[test]
-    fn without_a_whole_set_of_keys_no_store_is_made_that_would_look_for_some() {
-        refuses("s3://b/p", &[("AWS_ROLE_ARN", "r")], "set AWS_ACCESS_KEY_ID and AWS_SECRET");
-        refuses("az://c", &[("AZURE_CLIENT_SECRET", "s")], "set AZURE_STORAGE_ACCOUNT_KEY");
-        refuses("gs://b", &[("GOOGLE_SERVICE_ACCOUNT", "")], "no credentials");
+    fn rejects_incomplete_credentials_and_bad_urls() {
+        rejects("s3://b/p", &[("AWS_ROLE_ARN", "r")], "set AWS_ACCESS_KEY_ID and AWS_SECRET");
+        rejects("az://c", &[("AZURE_CLIENT_SECRET", "s")], "set AZURE_STORAGE_ACCOUNT_KEY");
+        rejects("gs://b", &[("GOOGLE_SERVICE_ACCOUNT", "")], "no credentials");
         for url in ["/backup", "file://backup/x", "file:///", "s3:///x", "ftp://a/b"] {
-            refuses(url, &[], "expected file:///DIRECTORY");
+            rejects(url, &[], "expected file:///DIRECTORY");
         }
     }
 
     #[test]
-    fn a_setting_that_no_request_can_carry_is_named() {
+    fn names_invalid_setting() {
         let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
         for (name, value) in [
             ("AWS_ENDPOINT", "127.0.0.1:9000"),
@@ -290,9 +295,9 @@ mod tests {
             ("AWS_REGION", "eu west"),
             ("AWS_SESSION_TOKEN", "a\nb"),
         ] {
-            refuses("s3://b", &[keys[0], keys[1], (name, value)], &format!("{name}: expected"));
+            rejects("s3://b", &[keys[0], keys[1], (name, value)], &format!("{name}: expected"));
         }
-        refuses("s3://my bucket", &keys, "invalid bucket name");
-        assert_eq!(Variables::of([("AWS_REGION", " here\n")]).0["aws_region"], "here");
+        rejects("s3://my bucket", &keys, "invalid bucket name");
+        assert_eq!(CloudEnv::new([("AWS_REGION", " here\n")]).0["aws_region"], "here");
     }
 }

@@ -13,23 +13,23 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode, path::Path};
 use tokio::{sync::Mutex, time::Instant};
 use tracing::{info, warn};
 
-use super::{Access, Error};
+use super::{Error, StoreConfig};
 use crate::storage::off_thread;
 
 /// Minimum interval between reads of the credential files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Client {
-    pub(super) access: Access,
+    pub(super) config: StoreConfig,
     /// The backup's root path within the store.
     pub(super) root: Path,
-    current: Mutex<Current>,
+    current: Mutex<CachedStore>,
     /// Whether writes use put-if-absent. Names are random, so this is only a precaution, but some
     /// bucket policies require it.
     is_conditional: AtomicBool,
 }
 
-struct Current {
+struct CachedStore {
     store: Arc<dyn ObjectStore>,
     files: Vec<Vec<u8>>,
     read_at: Instant,
@@ -38,23 +38,23 @@ struct Current {
 impl Client {
     /// # Errors
     /// Fails with [`Error::Config`] if the configuration is invalid.
-    pub(super) fn new(access: &Access) -> Result<Client, Error> {
-        let files = access.credential_files();
-        let (store, root) = access.store()?;
-        let current = Mutex::new(Current { store, files, read_at: Instant::now() });
+    pub(super) fn new(config: &StoreConfig) -> Result<Client, Error> {
+        let files = config.credential_files();
+        let (store, root) = config.store()?;
+        let current = Mutex::new(CachedStore { store, files, read_at: Instant::now() });
         // On a local file system, a conditional write would need hard link support.
-        let is_conditional = AtomicBool::new(!access.is_local());
-        Ok(Client { access: access.clone(), root, current, is_conditional })
+        let is_conditional = AtomicBool::new(!config.is_local());
+        Ok(Client { config: config.clone(), root, current, is_conditional })
     }
 
     /// Returns the store built from the latest well-formed credentials.
     pub(super) async fn store(&self) -> Arc<dyn ObjectStore> {
         let mut current = self.current.lock().await;
         if !current.files.is_empty() && current.read_at.elapsed() >= RELOAD_INTERVAL {
-            let (access, before) = (self.access.clone(), current.files.clone());
+            let (config, prev) = (self.config.clone(), current.files.clone());
             let reload = move || {
-                let files = access.credential_files();
-                ((files != before).then(|| access.store()), files)
+                let files = config.credential_files();
+                ((files != prev).then(|| config.store()), files)
             };
             let (reloaded, files) = off_thread(reload).await;
             (current.files, current.read_at) = (files, Instant::now());

@@ -18,17 +18,17 @@ impl CredentialsFile {
     /// # Errors
     /// Fails on a malformed value, giving its line number and name.
     pub(super) fn parse(text: &str, is_known: fn(&str) -> bool) -> Result<CredentialsFile, String> {
-        let (mut file, mut counts) = (CredentialsFile::default(), true);
+        let (mut file, mut active) = (CredentialsFile::default(), true);
         for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r'])) {
             let line = line.trim();
-            let mut warn = |why: &str| file.warnings.push(format!("line {number} {why}"));
+            let mut warn = |reason: &str| file.warnings.push(format!("line {number} {reason}"));
             if let Some(profile) = line.strip_prefix('[') {
-                counts = profile.split(']').next().is_some_and(|name| name.trim() == "default");
-                if !counts {
+                active = profile.split(']').next().is_some_and(|name| name.trim() == "default");
+                if !active {
                     warn("begins a profile that is ignored: only [default] is read");
                 }
             }
-            if !counts || line.is_empty() || line.starts_with(['#', ';', '[']) {
+            if !active || line.is_empty() || line.starts_with(['#', ';', '[']) {
                 continue;
             }
             let Some((name, value)) = line.split_once('=') else {
@@ -40,14 +40,13 @@ impl CredentialsFile {
                 warn("is ignored: unknown object store setting");
                 continue;
             }
-            let shown = name.to_uppercase();
-            let value =
-                unquoted(value).ok_or(format!("line {number}: {shown}: unmatched quote"))?;
+            let upper = name.to_uppercase();
+            let value = unquote(value).ok_or(format!("line {number}: {upper}: unmatched quote"))?;
             if value.is_empty() {
-                warn(&format!("is ignored: {shown} is empty"));
+                warn(&format!("is ignored: {upper} is empty"));
             } else if file.variables.insert(name, value.to_owned()).is_some_and(|old| old != value)
             {
-                warn(&format!("replaces an earlier {shown}"));
+                warn(&format!("replaces an earlier {upper}"));
             }
         }
         Ok(file)
@@ -55,16 +54,17 @@ impl CredentialsFile {
 }
 
 /// Strips quotes and any trailing comment. As in a shell, a comment must follow whitespace.
-fn unquoted(value: &str) -> Option<&str> {
-    let Some(quote) = value.trim().chars().next().filter(|it| ['"', '\''].contains(it)) else {
+fn unquote(value: &str) -> Option<&str> {
+    let Some(quote) = value.trim().chars().next().filter(|c| ['"', '\''].contains(c)) else {
         let comment =
             value.match_indices(['#', ';']).find(|(at, _)| value[..*at].ends_with([' ', '\t']));
         return Some(value[..comment.map_or(value.len(), |(at, _)| at)].trim());
     };
     // Google keys are JSON and contain quotes themselves.
     let rest = &value.trim()[1..];
-    let ends = |at: &usize| matches!(rest[at + 1..].trim().chars().next(), None | Some('#' | ';'));
-    rest.match_indices(quote).map(|(at, _)| at).find(ends).map(|end| &rest[..end])
+    let is_end =
+        |at: &usize| matches!(rest[at + 1..].trim().chars().next(), None | Some('#' | ';'));
+    rest.match_indices(quote).map(|(at, _)| at).find(is_end).map(|end| &rest[..end])
 }
 
 #[cfg(test)]
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_people_write_it() {
+    fn accepts_common_syntaxes() {
         for text in [
             "ID=a\r\nKEY=b#=\r\n",
             "ID=a\rKEY=b#=\r",
@@ -90,9 +90,9 @@ mod tests {
     }
 
     #[test]
-    fn each_line_without_effect_is_named_and_not_quoted() {
+    fn reports_ignored_lines_without_quoting_them() {
         let file = parse("KEY: secret\nKYE=secret\nID=\nKEY=a\nKEY=secret\n[x]\nKEY=b").unwrap();
-        let lines: Vec<_> = file.warnings.iter().map(|it| &it[5..6]).collect();
+        let lines: Vec<_> = file.warnings.iter().map(|warning| &warning[5..6]).collect();
         assert_eq!(lines, ["1", "2", "3", "5", "6"]);
         assert!(!file.warnings.concat().contains("secret"));
         assert_eq!(parse("\nKEY='secret").err().unwrap(), "line 2: KEY: unmatched quote");

@@ -35,51 +35,56 @@ pub(super) struct Key {
 impl Key {
     /// Reads a key file, ignoring a byte order mark and surrounding whitespace added by editors.
     pub(super) fn read(path: &Path) -> Result<Key, Error> {
-        let wrong = |why| Error::Setting(format!("--backup-key-file {}: {why}", path.display()));
-        let file = base::small_file::read(path).map_err(|error| wrong(error.to_string()))?;
-        let secret = base::text_encoding::secret(&file);
+        let invalid =
+            |reason| Error::Config(format!("--backup-key-file {}: {reason}", path.display()));
+        let file = base::small_file::read(path).map_err(|error| invalid(error.to_string()))?;
+        let secret = base::text_encoding::trim_secret(&file);
         if secret.len() < KEY_BYTES_MIN {
-            return Err(wrong("too short; generate one with `openssl rand -hex 32`".to_owned()));
+            return Err(invalid("too short; generate one with `openssl rand -hex 32`".to_owned()));
         }
         let digest = Sha256::new().chain_update(b"id of ").chain_update(&secret).finalize();
         Ok(Key { secret, id: *digest.first_chunk().expect("digest is 32 bytes") })
     }
 
-    pub(super) fn seal(&self, name: &str, content: &impl Message) -> Bytes {
+    pub(super) fn encrypt(&self, name: &str, content: &impl Message) -> Bytes {
         let salt: [u8; SALT_BYTES] = rand::random();
         let mut object =
             Vec::with_capacity(HEADER_BYTES + content.encoded_len() + AES_256_GCM.tag_len());
         object.extend([MAGIC, &[FORMAT], &self.id, &salt].concat());
         content.encode_raw(&mut object);
         let (header, content) = object.split_at_mut(HEADER_BYTES);
-        let (key, nonce, aad) = self.of(name, header);
+        let (key, nonce, aad) = self.derive(name, header);
         let tag = key.seal_in_place_separate_tag(nonce, aad, content);
         object.extend(tag.expect("object is within the AES-GCM size limit").as_ref());
         object.into()
     }
 
-    pub(super) fn open<M: Message + Default>(&self, name: &str, object: Bytes) -> Result<M, Error> {
-        let (mut object, damaged) = (Vec::from(object), || Error::Damaged(name.to_owned()));
-        let (header, content) = object.split_at_mut_checked(HEADER_BYTES).ok_or_else(damaged)?;
+    pub(super) fn decrypt<M: Message + Default>(
+        &self,
+        name: &str,
+        object: Bytes,
+    ) -> Result<M, Error> {
+        let (mut object, corrupt) = (Vec::from(object), || Error::Corrupt(name.to_owned()));
+        let (header, content) = object.split_at_mut_checked(HEADER_BYTES).ok_or_else(corrupt)?;
         let (format, id) = (header[MAGIC.len()], &header[MAGIC.len() + 1..][..ID_BYTES]);
         // Corruption rarely changes the whole ID, and a different key rarely matches 3 of its
         // bytes.
-        let right = id.iter().zip(self.id).filter(|(found, own)| **found == *own).count();
+        let matching = id.iter().zip(self.id).filter(|(a, b)| **a == *b).count();
         match header.starts_with(MAGIC) {
-            true if right < ID_BYTES - 1 => return Err(Error::OtherKey(name.to_owned())),
-            true if format > FORMAT => return Err(Error::Newer(name.to_owned())),
+            true if matching < ID_BYTES - 1 => return Err(Error::WrongKey(name.to_owned())),
+            true if format > FORMAT => return Err(Error::NewerFormat(name.to_owned())),
             true | false => {}
         }
-        let (key, nonce, aad) = self.of(name, header);
-        let length = key.open_in_place(nonce, aad, content).map_err(|_| damaged())?.len();
+        let (key, nonce, aad) = self.derive(name, header);
+        let length = key.open_in_place(nonce, aad, content).map_err(|_| corrupt())?.len();
         M::decode(Bytes::from(object).slice(HEADER_BYTES..HEADER_BYTES + length))
-            .map_err(|_| damaged())
+            .map_err(|_| corrupt())
     }
 
-    fn of(&self, name: &str, header: &[u8]) -> (LessSafeKey, Nonce, Aad<Vec<u8>>) {
-        let extracted = Salt::new(HKDF_SHA256, &header[HEADER_BYTES - SALT_BYTES..]);
-        let extracted = extracted.extract(&self.secret);
-        let key = extracted.expand(&[MAGIC], &AES_256_GCM).expect("valid HKDF output length");
+    fn derive(&self, name: &str, header: &[u8]) -> (LessSafeKey, Nonce, Aad<Vec<u8>>) {
+        let salt = Salt::new(HKDF_SHA256, &header[HEADER_BYTES - SALT_BYTES..]);
+        let prk = salt.extract(&self.secret);
+        let key = prk.expand(&[MAGIC], &AES_256_GCM).expect("valid HKDF output length");
         // A fixed nonce is safe because each key is used once.
         let nonce = Nonce::assume_unique_for_key(Default::default());
         (

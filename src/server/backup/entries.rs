@@ -6,56 +6,56 @@ use prost::Message;
 use base::{
     log::{Entry, EntryKind},
     proto::{
-        care::{BackupEntry, BackupPiece, CommandOutline, Mark},
+        care::{BackupChunk, BackupEntry, CommandHeader, Mark},
         command::{Command, command::Operation},
     },
     types::LogId,
 };
 
 /// Returns the mark for `entry`, given the previous mark. The revision is carried over unchanged.
-pub fn advance(before: Mark, entry: &Entry) -> Mark {
-    let mark = before.moved_to(entry.id);
-    outline(entry).map_or(mark, |command| mark.stamped(command.stamp.as_ref()))
+pub fn advance(prev: Mark, entry: &Entry) -> Mark {
+    let mark = prev.with_id(entry.id);
+    outline(entry).map_or(mark, |command| mark.with_stamp(command.stamp.as_ref()))
 }
 
 /// Converts an entry for upload.
 pub fn for_backup(entry: &Entry) -> BackupEntry {
     let LogId { term, node, .. } = entry.id;
-    let payload = redacted(entry).unwrap_or_else(|| entry.payload.clone());
+    let payload = redact(entry).unwrap_or_else(|| entry.payload.clone());
     BackupEntry { term, node, kind: entry.kind as u32, payload }
 }
 
 /// Returns the entries of a log chunk, stripping any credentials uploaded by earlier releases.
-pub(super) fn of_piece(piece: &BackupPiece) -> impl Iterator<Item = Entry> {
-    let indexes = (piece.after.unwrap_or_default().index..u64::MAX).skip(1);
-    piece.entries.iter().zip(indexes).map(|(stored, index)| {
+pub(super) fn from_chunk(chunk: &BackupChunk) -> impl Iterator<Item = Entry> {
+    let indexes = (chunk.after.unwrap_or_default().index..u64::MAX).skip(1);
+    chunk.entries.iter().zip(indexes).map(|(stored, index)| {
         let kinds = [EntryKind::Blank, EntryKind::Membership];
         let kind = kinds.into_iter().find(|kind| *kind as u32 == stored.kind);
         let id = LogId { term: stored.term, node: stored.node, index };
         let entry =
             Entry { id, kind: kind.unwrap_or(EntryKind::Command), payload: stored.payload.clone() };
-        Entry { payload: redacted(&entry).unwrap_or(entry.payload), ..entry }
+        Entry { payload: redact(&entry).unwrap_or(entry.payload), ..entry }
     })
 }
 
 /// Returns the marks of a log chunk, starting with that of the preceding entry.
-pub(super) fn marks(piece: &BackupPiece) -> Vec<Mark> {
-    let mut marks = vec![piece.after.unwrap_or_default()];
-    match piece.durable_index {
-        Some(_) => of_piece(piece).for_each(|it| marks.push(advance(marks[marks.len() - 1], &it))),
-        None => marks.extend(&piece.marks),
+pub(super) fn marks(chunk: &BackupChunk) -> Vec<Mark> {
+    let mut marks = vec![chunk.after.unwrap_or_default()];
+    match chunk.durable_index {
+        Some(_) => from_chunk(chunk).for_each(|e| marks.push(advance(marks[marks.len() - 1], &e))),
+        None => marks.extend(&chunk.marks),
     }
     marks
 }
 
-fn outline(entry: &Entry) -> Option<CommandOutline> {
-    let decode = || CommandOutline::decode(entry.payload.clone()).unwrap_or_default();
+fn outline(entry: &Entry) -> Option<CommandHeader> {
+    let decode = || CommandHeader::decode(entry.payload.clone()).unwrap_or_default();
     (entry.kind == EntryKind::Command).then(decode)
 }
 
 /// Returns the payload without source credentials, or `None` if it has none. Applying the command
 /// does not depend on them.
-fn redacted(entry: &Entry) -> Option<Bytes> {
+fn redact(entry: &Entry) -> Option<Bytes> {
     outline(entry)?.connection_set?;
     let mut command = Command::decode(entry.payload.clone()).ok()?;
     let Some(Operation::ConnectionSet(set)) = &mut command.operation else { return None };

@@ -2,74 +2,72 @@
 //! are intact.
 
 use super::{
-    Error, Line, Name,
-    timeline::{HISTORY, PARTS, TRIALS, reach},
+    BackupTimeline, Error, ObjectName,
+    timeline::{HISTORY, PARTS, RESTORE_TESTS, last_contiguous},
 };
 
 /// A range of consecutive states with no missing objects.
-pub struct Span {
+pub struct RestorableRange {
     /// Sorted; never empty.
-    pub checkpoints: Vec<Name>,
-    pub newest: Name,
+    pub checkpoints: Vec<ObjectName>,
+    pub newest: ObjectName,
 }
 
-impl Line {
+impl BackupTimeline {
     /// Returns the restorable ranges in order, and a message for each gap. Needs no encryption key.
-    pub async fn spans(&self) -> Result<(Vec<Span>, Vec<String>), Error> {
+    pub async fn ranges(&self) -> Result<(Vec<RestorableRange>, Vec<String>), Error> {
         let (checkpoints, parts) = (self.checkpoints().await?, self.names(PARTS).await?);
-        let (mut spans, mut missing) = (Vec::<Span>::new(), Vec::new());
-        let pieces =
-            self.pieces_from(checkpoints.first().map_or(0, |it| it.last), |_| true).await?;
+        let (mut ranges, mut missing) = (Vec::<RestorableRange>::new(), Vec::new());
+        let chunks =
+            self.chunks_from(checkpoints.first().map_or(0, |cp| cp.last), |_| true).await?;
         for checkpoint in checkpoints {
-            let bytes = match parts.iter().find(|of| of.mark() == checkpoint.mark()) {
-                Some(of) => self.target.size(&self.path(PARTS, of)).await?,
+            let bytes = match parts.iter().find(|dir| dir.mark() == checkpoint.mark()) {
+                Some(dir) => self.store.size(&self.path(PARTS, dir)).await?,
                 None => 0,
             };
             if bytes < checkpoint.bytes.max(1) {
                 missing.push(format!("parts of the checkpoint at {}", checkpoint.mark()));
-            } else if let Some(span) =
-                spans.last_mut().filter(|it| it.newest.last >= checkpoint.last)
+            } else if let Some(range) =
+                ranges.last_mut().filter(|r| r.newest.last >= checkpoint.last)
             {
-                span.checkpoints.push(checkpoint);
+                range.checkpoints.push(checkpoint);
             } else {
                 let mut newest =
-                    reach(checkpoint.last, &pieces).map_or(checkpoint, |(name, _)| *name);
+                    last_contiguous(checkpoint.last, &chunks).map_or(checkpoint, |(name, _)| *name);
                 newest.revision = newest.revision.max(checkpoint.revision);
-                if pieces.last().is_some_and(|(name, _)| name.last > newest.last) {
+                if chunks.last().is_some_and(|(name, _)| name.last > newest.last) {
                     missing.push(format!("the log has a gap after {}", newest.mark()));
                 }
-                spans.push(Span { checkpoints: vec![checkpoint], newest });
+                ranges.push(RestorableRange { checkpoints: vec![checkpoint], newest });
             }
         }
         // An entry adds at most one revision, unless it completes a standby's copy or bumps the
         // revision.
-        let known =
-            spans.iter().take(1).map(|it| &it.checkpoints[0]).chain(pieces.iter().map(|it| &it.0));
-        let known: Vec<&Name> = known.filter(|name| name.index != 0).collect();
-        let skips = |pair: &&[&Name]| {
+        let names =
+            ranges.iter().take(1).map(|x| &x.checkpoints[0]).chain(chunks.iter().map(|x| &x.0));
+        let names: Vec<&ObjectName> = names.filter(|name| name.index != 0).collect();
+        let is_jump = |pair: &&[&ObjectName]| {
             pair[1].revision.abs_diff(pair[0].revision) > pair[1].index.abs_diff(pair[0].index)
         };
-        let mut skipping = known.windows(2).filter(skips);
-        if let Some(first) = skipping.next() {
-            let (from, to) = (first[0].revision, skipping.next_back().unwrap_or(first)[1].revision);
+        let mut jumps = names.windows(2).filter(is_jump);
+        if let Some(first) = jumps.next() {
+            let (from, to) = (first[0].revision, jumps.next_back().unwrap_or(first)[1].revision);
             missing.push(format!("revisions between {from} and {to} that the cluster has skipped"));
         }
-        Ok((spans, missing))
+        Ok((ranges, missing))
     }
 
     /// Reads the objects that a restore never touches, and returns any errors.
-    pub async fn read_unused(&self) -> Result<Vec<Error>, Error> {
+    pub async fn verify_unused(&self) -> Result<Vec<Error>, Error> {
         let first = self.checkpoints().await?.first().map_or(u64::MAX, |name| name.last);
-        let mut pieces = self.pieces_from(0, |folder| folder.last < first).await?;
-        pieces.retain(|(name, _)| name.last <= first);
-        let (mut paths, mut errors) =
-            (Vec::from_iter(pieces.into_iter().map(|it| it.1)), Vec::new());
-        for folder in [HISTORY, TRIALS].map(|folder| format!("{}/{folder}", self.name())) {
-            paths
-                .extend(self.target.list(&folder).await?.iter().map(|it| format!("{folder}/{it}")));
+        let mut chunks = self.chunks_from(0, |dir| dir.last < first).await?;
+        chunks.retain(|(name, _)| name.last <= first);
+        let (mut paths, mut errors) = (Vec::from_iter(chunks.into_iter().map(|c| c.1)), Vec::new());
+        for dir in [HISTORY, RESTORE_TESTS].map(|dir| format!("{}/{dir}", self.name())) {
+            paths.extend(self.store.list(&dir).await?.iter().map(|name| format!("{dir}/{name}")));
         }
         for path in paths {
-            match self.target.get::<()>(&path).await {
+            match self.store.get::<()>(&path).await {
                 // The object may have been pruned concurrently.
                 Ok(()) | Err(Error::Missing(_)) => {}
                 Err(error) => errors.push(error),
@@ -80,10 +78,10 @@ impl Line {
 
     /// Checks that all parts of a checkpoint exist.
     pub(super) async fn check_parts(&self, paths: &[String]) -> Result<(), Error> {
-        let Some((folder, _)) = paths.first().and_then(|it| it.rsplit_once('/')) else {
+        let Some((dir, _)) = paths.first().and_then(|path| path.rsplit_once('/')) else {
             return Ok(());
         };
-        let listed = self.target.list(folder).await?;
+        let listed = self.store.list(dir).await?;
         let missing = paths.iter().find(|path| !listed.iter().any(|name| path.ends_with(name)));
         missing.map_or(Ok(()), |path| Err(Error::Missing(path.clone())))
     }
@@ -92,10 +90,11 @@ impl Line {
     ///
     /// # Errors
     /// Fails with an error that satisfies [`Error::is_object_lost`] if any is missing.
-    pub async fn check(&self, checkpoint: &Name, last: u64) -> Result<(), Error> {
+    pub async fn check(&self, checkpoint: &ObjectName, last: u64) -> Result<(), Error> {
         self.check_parts(&self.checkpoint(checkpoint).await?.parts).await?;
-        let pieces = self.pieces_from(checkpoint.last, |_| true).await?;
-        let reached = reach(checkpoint.last, &pieces).map_or(checkpoint, |(name, _)| name);
+        let chunks = self.chunks_from(checkpoint.last, |_| true).await?;
+        let reached =
+            last_contiguous(checkpoint.last, &chunks).map_or(checkpoint, |(name, _)| name);
         if reached.last < last {
             return Err(Error::Missing(format!("the log after revision {}", reached.revision)));
         }

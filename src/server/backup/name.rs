@@ -6,7 +6,7 @@ use base::proto::care::{HistoryIdentity, Mark};
 
 /// The name of a log chunk, chunk directory, checkpoint or restore test. Sorts by log index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Name {
+pub struct ObjectName {
     /// Index range of a chunk. For other objects the range is empty and starts after their mark.
     pub first: u64,
     pub last: u64,
@@ -21,17 +21,17 @@ pub struct Name {
     random: u32,
 }
 
-impl Name {
+impl ObjectName {
     /// Returns a unique name for an object at `mark`.
-    pub fn at(mark: &Mark, term: u64) -> Name {
+    pub fn at(mark: &Mark, term: u64) -> ObjectName {
         let Mark { index, revision, unix_ms, .. } = *mark;
         let (first, last, random) = (index + 1, index, rand::random());
-        Name { first, last, term, index, revision, unix_ms, bytes: 0, random }
+        ObjectName { first, last, term, index, revision, unix_ms, bytes: 0, random }
     }
 
     /// Returns a new unique name with the given index range and size.
-    pub fn with(self, (first, last): (u64, u64), bytes: u64) -> Name {
-        Name { first, last, bytes, random: rand::random(), ..self }
+    pub fn with_range(self, (first, last): (u64, u64), bytes: u64) -> ObjectName {
+        ObjectName { first, last, bytes, random: rand::random(), ..self }
     }
 
     /// Returns the encoded mark, which lacks the entry's term and leader.
@@ -45,10 +45,10 @@ impl Name {
     }
 
     /// Returns `None` for foreign objects.
-    pub(super) fn parse(text: &str) -> Option<Name> {
+    pub(super) fn parse(text: &str) -> Option<ObjectName> {
         let mut parts = text.split('-');
-        let mut next = |letter: &str| parts.next()?.strip_prefix(letter)?.parse::<u64>().ok();
-        let name = Name {
+        let mut next = |prefix: &str| parts.next()?.strip_prefix(prefix)?.parse::<u64>().ok();
+        let name = ObjectName {
             first: next("")?,
             last: next("")?,
             term: next("t")?,
@@ -65,15 +65,15 @@ impl Name {
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for ObjectName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Name { first, last, term, index, revision, unix_ms, bytes, random } = self;
+        let ObjectName { first, last, term, index, revision, unix_ms, bytes, random } = self;
         write!(f, "{first:020}-{last}-t{term}-i{index}-r{revision}-m{unix_ms}-b{bytes}-{random}")
     }
 }
 
 /// Encodes an identity as a unique name, so that histories can be listed without the key.
-pub(super) fn of_history(history: &HistoryIdentity) -> String {
+pub(super) fn for_history(history: &HistoryIdentity) -> String {
     let HistoryIdentity { id, origin, parent, revision, index } = history;
     format!("{id:016x}-o{origin}-p{parent:016x}-r{revision}-i{index}-{}", rand::random::<u32>())
 }
@@ -81,7 +81,7 @@ pub(super) fn of_history(history: &HistoryIdentity) -> String {
 /// Returns `None` for foreign objects.
 pub(super) fn parse_history(text: &str) -> Option<HistoryIdentity> {
     let mut parts = text.split('-');
-    let mut next = |letter: &str| parts.next()?.strip_prefix(letter);
+    let mut next = |prefix: &str| parts.next()?.strip_prefix(prefix);
     Some(HistoryIdentity {
         id: u64::from_str_radix(next("")?, 16).ok()?,
         origin: next("o")?.parse().ok()?,
@@ -96,16 +96,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_an_index_that_no_log_reaches_is_ignored() {
-        let valid = Name { first: 3, last: 4, index: 4, ..Name::default() };
-        assert_eq!(Name::parse(&valid.to_string()), Some(valid));
-        let most = u64::MAX;
+    fn ignores_out_of_range_index() {
+        let valid = ObjectName { first: 3, last: 4, index: 4, ..ObjectName::default() };
+        assert_eq!(ObjectName::parse(&valid.to_string()), Some(valid));
+        let max = u64::MAX;
         for name in [
-            Name { first: most, ..valid },
-            Name { last: most, ..valid },
-            Name { index: most, ..valid },
+            ObjectName { first: max, ..valid },
+            ObjectName { last: max, ..valid },
+            ObjectName { index: max, ..valid },
         ] {
-            assert_eq!(Name::parse(&name.to_string()), None, "{name}");
+            assert_eq!(ObjectName::parse(&name.to_string()), None, "{name}");
         }
     }
 }

@@ -4,24 +4,24 @@ use futures::{Stream, StreamExt, stream};
 use prost::Message;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Error, Goal, Plan, Stretch, Target, entries};
+use super::{BackupStore, Error, ReplayRange, RestorePlan, RestoreTarget, entries};
 use crate::{
-    raft::{Formats, decode_logged},
-    state_machine::{Applied, Position, StateMachine},
+    raft::{Formats, decode_entry},
+    state_machine::{ApplyResult, Position, StateMachine},
     storage::{Scope, Storage, off_thread},
 };
 use base::{
     log::Entry,
     panics::contain,
-    proto::care::{BackupPart, BackupPiece, Mark},
+    proto::care::{BackupChunk, BackupPart, Mark},
 };
 
 /// Number of objects to prefetch. Parts are 8 MiB; log chunks are at most 4 MiB and usually tiny.
-const PARTS_AHEAD: usize = 4;
-const PIECES_AHEAD: usize = 32;
+const PREFETCH_PARTS: usize = 4;
+const PREFETCH_CHUNKS: usize = 32;
 
 /// A store that holds a state restored from the backup.
-pub struct Restoration {
+pub struct Restore {
     storage: Storage,
     /// The position restored so far.
     pub reached: Mark,
@@ -31,39 +31,44 @@ pub struct Restoration {
     pub skipped: Vec<Error>,
 }
 
-impl Restoration {
+impl Restore {
     /// Executes `plan`, replacing all contents of `storage`. If a checkpoint is corrupt, falls back
     /// to an earlier one, which yields the same state. Calls `progress` with the size of each
     /// completed object.
     ///
     /// # Errors
     /// Fails if a required object cannot be read or `storage` cannot be written.
-    pub async fn of(
-        plan: &Plan,
+    pub async fn run(
+        plan: &RestorePlan,
         storage: Storage,
         progress: &mut (dyn FnMut(u64) + Send),
-    ) -> Result<Restoration, Error> {
-        let goal = match plan.stretch.goal {
-            goal @ Goal::Revision(_) => goal,
-            Goal::Newest | Goal::Index(_) => Goal::Index(plan.stretch.end.index),
+    ) -> Result<Restore, Error> {
+        let target = match plan.range.target {
+            target @ RestoreTarget::Revision(_) => target,
+            RestoreTarget::Latest | RestoreTarget::Index(_) => {
+                RestoreTarget::Index(plan.range.end.index)
+            }
         };
         let (mut earlier, mut skipped) = (None, plan.skipped.clone());
         loop {
-            let tried = earlier.as_ref().unwrap_or(plan);
-            let lost = match Restoration::import(tried, storage.clone(), progress).await {
-                Ok(mut made) => {
-                    made.missing = [plan, tried].map(|it| it.stretch.missing.clone()).concat();
-                    made.missing.sort();
-                    made.missing.dedup();
-                    made.replay(&tried.stretch, progress, &mut |_, _| ()).await?;
-                    return Ok(Restoration { skipped, ..made });
+            let attempt = earlier.as_ref().unwrap_or(plan);
+            let lost = match Restore::import(attempt, storage.clone(), progress).await {
+                Ok(mut restore) => {
+                    restore.missing = [plan, attempt].map(|p| p.range.missing.clone()).concat();
+                    restore.missing.sort();
+                    restore.missing.dedup();
+                    restore.replay(&attempt.range, progress, &mut |_, _| ()).await?;
+                    return Ok(Restore { skipped, ..restore });
                 }
-                Err(error) if error.is_loss() => error,
+                Err(error) if error.is_object_lost() => error,
                 Err(error) => return Err(error),
             };
             skipped.push(lost.clone());
-            earlier =
-                Some(Plan::within(plan.line(), goal, tried.checkpoint.index).await?.ok_or(lost)?);
+            earlier = Some(
+                RestorePlan::find(plan.timeline(), target, attempt.checkpoint.index)
+                    .await?
+                    .ok_or(lost)?,
+            );
         }
     }
 
@@ -73,29 +78,31 @@ impl Restoration {
 
     /// Imports the checkpoint without replaying the log.
     pub async fn import(
-        plan: &Plan,
+        plan: &RestorePlan,
         storage: Storage,
         progress: &mut (dyn FnMut(u64) + Send),
-    ) -> Result<Restoration, Error> {
+    ) -> Result<Restore, Error> {
         // Earlier releases uploaded the credentials of source clusters.
-        let storage = storage.limited_to(Scope::Backup);
-        let (content, mut import) = (&plan.content, storage.begin_import()?);
+        let storage = storage.with_scope(Scope::Backup);
+        let (manifest, mut import) = (&plan.manifest, storage.begin_import()?);
         let mut parts =
-            fetched::<BackupPart>(&plan.line().target, content.parts.clone(), PARTS_AHEAD);
+            prefetch::<BackupPart>(&plan.timeline().store, manifest.parts.clone(), PREFETCH_PARTS);
         while let Some(part) = parts.next().await {
             let chunks = part?.chunks;
             progress(chunks.iter().map(|chunk| chunk.len() as u64).sum());
-            let store =
-                move || chunks.into_iter().try_for_each(|it| import.chunk(it)).map(|()| import);
-            import = off_thread(store).await?;
+            let write =
+                move || chunks.into_iter().try_for_each(|c| import.chunk(c)).map(|()| import);
+            import = off_thread(write).await?;
         }
         let position = Position {
-            applied: content.mark.map(|mark| mark.id()),
-            membership: content.membership_from.map(|from| (from.id(), content.membership.clone())),
+            applied: manifest.mark.map(|mark| mark.id()),
+            membership: manifest
+                .membership_from
+                .map(|from| (from.id(), manifest.membership.clone())),
         };
         off_thread(move || import.finish(&position)).await?;
-        let reached = content.mark.unwrap_or_default();
-        Ok(Restoration { storage, reached, missing: Vec::new(), skipped: Vec::new() })
+        let reached = manifest.mark.unwrap_or_default();
+        Ok(Restore { storage, reached, missing: Vec::new(), skipped: Vec::new() })
     }
 
     /// Replays `range`. Calls `on_apply` with the result and timestamp of each entry.
@@ -104,25 +111,26 @@ impl Restoration {
     /// Fails with [`Error::NotFound`], naming the last state reached, if the replay falls short.
     pub async fn replay(
         &mut self,
-        stretch: &Stretch,
+        range: &ReplayRange,
         progress: &mut (dyn FnMut(u64) + Send),
-        seen: &mut (dyn FnMut(&Applied, i64) + Send),
+        on_apply: &mut (dyn FnMut(&ApplyResult, i64) + Send),
     ) -> Result<(), Error> {
         let (mut machine, mut lost) = (StateMachine::open(self.storage.clone())?, None);
-        let limit = if let Goal::Revision(revision) = stretch.goal { revision } else { i64::MAX };
-        let paths = stretch.pieces.iter().map(|(_, path)| path.clone()).collect();
-        let mut pieces = fetched::<BackupPiece>(&stretch.line.target, paths, PIECES_AHEAD);
-        let mut end = stretch.end.index;
-        for (name, path) in &stretch.pieces {
-            let piece = match pieces.next().await {
-                Some(Err(error)) if error.is_loss() => {
+        let limit =
+            if let RestoreTarget::Revision(revision) = range.target { revision } else { i64::MAX };
+        let paths = range.chunks.iter().map(|(_, path)| path.clone()).collect();
+        let mut chunks = prefetch::<BackupChunk>(&range.timeline.store, paths, PREFETCH_CHUNKS);
+        let mut end = range.end.index;
+        for (name, path) in &range.chunks {
+            let chunk = match chunks.next().await {
+                Some(Err(error)) if error.is_object_lost() => {
                     lost = lost.or(Some(error));
                     continue;
                 }
-                Some(piece) if self.reached.index < end => piece?,
+                Some(chunk) if self.reached.index < end => chunk?,
                 Some(_) | None => break,
             };
-            let (marks, entries) = (entries::marks(&piece), self.following(&piece, end));
+            let (marks, entries) = (entries::marks(&chunk), self.unapplied(&chunk, end));
             let (path, count) = (path.clone(), entries.len());
             let applied;
             (applied, machine) =
@@ -132,66 +140,66 @@ impl Restoration {
                 let index = self.reached.index + 1;
                 let mark = marks.get(marks.partition_point(|mark| mark.index < index));
                 let (revision, unix_ms) =
-                    (entry.revision.get(), mark.map_or(name.unix_ms, |it| it.unix_ms));
+                    (entry.revision.get(), mark.map_or(name.unix_ms, |m| m.unix_ms));
                 (self.reached, lost) = (Mark { index, revision, unix_ms, ..self.reached }, None);
-                seen(entry, unix_ms);
+                on_apply(entry, unix_ms);
             }
             self.reached =
-                machine.position().applied.map_or(self.reached, |id| self.reached.moved_to(id));
+                machine.position().applied.map_or(self.reached, |id| self.reached.with_id(id));
             if applied.len() < count {
                 end = self.reached.index;
             }
             progress(name.bytes);
         }
-        let why = || lost.map_or("the log has a gap".to_owned(), |lost| lost.to_string());
-        self.conclude(stretch.goal, (self.reached.index < end).then(why))
+        let reason = || lost.map_or("the log has a gap".to_owned(), |lost| lost.to_string());
+        self.finish(range.target, (self.reached.index < end).then(reason))
     }
 
     /// Checks that `target` was reached. `gap` is the reason that replay stopped early, if it did.
-    fn conclude(&mut self, goal: Goal, gap: Option<String>) -> Result<(), Error> {
+    fn finish(&mut self, target: RestoreTarget, gap: Option<String>) -> Result<(), Error> {
         let (reached, revision) = (self.reached, self.reached.revision);
-        let why = match (goal, gap) {
-            (Goal::Revision(wanted), gap) if wanted == revision => {
+        let reason = match (target, gap) {
+            (RestoreTarget::Revision(wanted), gap) if wanted == revision => {
                 self.missing.extend(gap);
                 return Ok(());
             }
             (_, Some(gap)) => gap,
             // A standby's copy and a forced recovery both skip revisions.
-            (Goal::Revision(_), None) => format!("{goal} is not in the backup"),
-            (Goal::Newest | Goal::Index(_), None) => return Ok(()),
+            (RestoreTarget::Revision(_), None) => format!("{target} is not in the backup"),
+            (RestoreTarget::Latest | RestoreTarget::Index(_), None) => return Ok(()),
         };
-        Err(Error::Lacks(format!(
-            "{why}; {reached} is the last before that, and can be restored with --to {revision}"
+        Err(Error::NotFound(format!(
+            "{reason}; {reached} is the last before that, and can be restored with --to {revision}"
         )))
     }
 
     /// Returns the entries of `chunk` after the last applied one, up to `end`. Returns none if the
     /// chunk does not connect to that entry.
-    fn following(&self, piece: &BackupPiece, end: u64) -> Vec<Entry> {
-        let entries = entries::of_piece(piece).take_while(|entry| entry.id.index <= end);
+    fn unapplied(&self, chunk: &BackupChunk, end: u64) -> Vec<Entry> {
+        let entries = entries::from_chunk(chunk).take_while(|entry| entry.id.index <= end);
         match self.reached.id() {
-            last if last == piece.after.unwrap_or_default().id() => entries.collect(),
+            last if last == chunk.after.unwrap_or_default().id() => entries.collect(),
             last => entries.skip_while(|entry| entry.id != last).skip(1).collect(),
         }
     }
 }
 
 /// Yields objects in order. Each download is a task, so it overlaps with storing earlier objects.
-fn fetched<M: Message + Default + 'static>(
-    target: &Target,
+fn prefetch<M: Message + Default + 'static>(
+    store: &BackupStore,
     paths: Vec<String>,
-    ahead: usize,
+    depth: usize,
 ) -> impl Stream<Item = Result<M, Error>> + Unpin + use<M> {
-    let target = target.clone();
+    let store = store.clone();
     let fetch = move |path: String| {
-        let target = target.clone();
+        let store = store.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
-            let read = contain(target.get(&path)).await;
+            let read = contain(store.get(&path)).await;
             read.unwrap_or_else(|panic| Err(Error::Unreachable(panic.to_string())))
         }))
     };
-    let ended = |error: tokio::task::JoinError| Err(Error::Unreachable(error.to_string()));
-    stream::iter(paths).map(fetch).buffered(ahead).map(move |done| done.unwrap_or_else(ended))
+    let join_err = |error: tokio::task::JoinError| Err(Error::Unreachable(error.to_string()));
+    stream::iter(paths).map(fetch).buffered(depth).map(move |done| done.unwrap_or_else(join_err))
 }
 
 /// Applies entries of the chunk at `path`, stopping before the revision exceeds `limit`.
@@ -200,10 +208,11 @@ fn apply(
     entries: &[Entry],
     limit: i64,
     path: &str,
-) -> Result<Vec<Applied>, Error> {
+) -> Result<Vec<ApplyResult>, Error> {
     let formats = Formats::default();
-    let decoded = entries.iter().map(|entry| decode_logged(entry.clone(), &formats));
-    let decoded = decoded.collect::<Result<_, _>>().map_err(|_| Error::Newer(path.to_owned()))?;
+    let decoded = entries.iter().map(|entry| decode_entry(entry.clone(), &formats));
+    let decoded =
+        decoded.collect::<Result<_, _>>().map_err(|_| Error::NewerFormat(path.to_owned()))?;
     machine
         .apply_up_to(decoded, limit)?
         .or_else(|count| apply(machine, &entries[..count], limit, path))

@@ -6,83 +6,84 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Error, Line, Name, entries, timeline::LOG};
-use base::proto::care::{BackupPiece, Coverage, Mark};
+use super::{BackupTimeline, Error, ObjectName, entries, timeline::LOG};
+use base::proto::care::{BackupChunk, Coverage, Mark};
 
 /// Number of directories whose first chunk is read to find the nearest covered times.
-const NEAR_FOLDERS: usize = 16;
+const NEAREST_DIRS: usize = 16;
 
 /// The marks of a timeline collected so far, by log index.
 #[derive(Default)]
-struct Outline {
+struct MarkIndex {
     marks: BTreeMap<u64, Mark>,
     /// Indexes whose state is known to last until the next mark.
-    followed: BTreeSet<u64>,
+    contiguous: BTreeSet<u64>,
     /// Indexes whose time appears in an object name.
     named: BTreeSet<u64>,
 }
 
-impl Line {
+impl BackupTimeline {
     /// Returns this timeline's coverage of `unix_ms`, starting at its oldest checkpoint.
     pub(super) async fn coverage(&self, unix_ms: i64) -> Result<Coverage, Error> {
         let Some(oldest) = self.checkpoints().await?.first().copied() else {
-            return Ok(Coverage::of(&[], unix_ms));
+            return Ok(Coverage::resolve(&[], unix_ms));
         };
-        let (mut folders, mut outline) = (self.names(LOG).await?, Outline::default());
-        let passes = |from: &Name, to: &Name| (from.unix_ms..=to.unix_ms).contains(&unix_ms);
-        for (at, folder) in folders.iter().enumerate() {
-            outline.add_name(folder);
-            if folders.get(at + 1).is_some_and(|next| !passes(folder, next)) {
+        let (mut dirs, mut marks) = (self.names(LOG).await?, MarkIndex::default());
+        let crosses =
+            |from: &ObjectName, to: &ObjectName| (from.unix_ms..=to.unix_ms).contains(&unix_ms);
+        for (i, dir) in dirs.iter().enumerate() {
+            marks.add_name(dir);
+            if dirs.get(i + 1).is_some_and(|next| !crosses(dir, next)) {
                 continue;
             }
-            let (pieces, mut before) = (self.pieces(folder).await?, *folder);
-            for (at, (name, path)) in pieces.iter().enumerate() {
-                outline.add_name(name);
-                if passes(&before, name) || at + 1 == pieces.len() {
+            let (chunks, mut prev) = (self.chunks(dir).await?, *dir);
+            for (i, (name, path)) in chunks.iter().enumerate() {
+                marks.add_name(name);
+                if crosses(&prev, name) || i + 1 == chunks.len() {
                     // Two leaders uploaded the same entries, each with its own marks.
-                    if at > 0 && name.first <= before.last {
-                        outline.add_piece(self.target.get(&pieces[at - 1].1).await)?;
+                    if i > 0 && name.first <= prev.last {
+                        marks.add_chunk(self.store.get(&chunks[i - 1].1).await)?;
                     }
-                    outline.add_piece(self.target.get(path).await)?;
+                    marks.add_chunk(self.store.get(path).await)?;
                 }
-                before = *name;
+                prev = *name;
             }
         }
-        let coverage = outline.coverage(oldest.last, unix_ms);
+        let coverage = marks.coverage(oldest.last, unix_ms);
         if !coverage.states.is_empty() {
             return Ok(coverage);
         }
-        folders.sort_by_key(|folder| folder.unix_ms.abs_diff(unix_ms));
-        for folder in folders.iter().take(NEAR_FOLDERS) {
-            if let Some((_, path)) = self.pieces(folder).await?.first() {
-                outline.add_piece(self.target.get(path).await)?;
+        dirs.sort_by_key(|dir| dir.unix_ms.abs_diff(unix_ms));
+        for dir in dirs.iter().take(NEAREST_DIRS) {
+            if let Some((_, path)) = self.chunks(dir).await?.first() {
+                marks.add_chunk(self.store.get(path).await)?;
             }
         }
-        let mut coverage = outline.coverage(oldest.last, unix_ms);
-        if let Some(checkpoint) = unless_lost(self.checkpoint(&oldest).await)? {
-            coverage.merge(Coverage::of(checkpoint.mark.as_slice(), unix_ms));
+        let mut coverage = marks.coverage(oldest.last, unix_ms);
+        if let Some(checkpoint) = ignore_lost(self.checkpoint(&oldest).await)? {
+            coverage.merge(Coverage::resolve(checkpoint.mark.as_slice(), unix_ms));
         }
         Ok(coverage)
     }
 }
 
-impl Outline {
-    fn add_name(&mut self, name: &Name) {
+impl MarkIndex {
+    fn add_name(&mut self, name: &ObjectName) {
         self.named.insert(name.index);
         self.marks.entry(name.last).or_insert(Mark { index: name.last, ..name.mark() }.untimed());
     }
 
-    fn add_piece(&mut self, read: Result<BackupPiece, Error>) -> Result<(), Error> {
-        let Some(piece) = unless_lost(read)? else { return Ok(()) };
-        let mut marks = entries::marks(&piece);
+    fn add_chunk(&mut self, read: Result<BackupChunk, Error>) -> Result<(), Error> {
+        let Some(chunk) = ignore_lost(read)? else { return Ok(()) };
+        let mut marks = entries::marks(&chunk);
         let span = marks[0].index..marks[marks.len() - 1].index;
         // Earlier releases may have carried over the time of a previous entry.
-        if piece.durable_index.is_none() && !self.named.contains(&marks[0].index) {
+        if chunk.durable_index.is_none() && !self.named.contains(&marks[0].index) {
             marks.remove(0);
         }
         self.marks.extend(marks.into_iter().map(|mark| (mark.index, mark)));
         let from_start = self.marks.range(span.start..).map(|(index, _)| index);
-        self.followed.extend(from_start.take_while(|index| span.contains(index)));
+        self.contiguous.extend(from_start.take_while(|index| span.contains(index)));
         Ok(())
     }
 
@@ -90,12 +91,12 @@ impl Outline {
         let mut marks = Vec::new();
         for (index, mark) in self.marks.range(from..) {
             marks.push(*mark);
-            marks.extend((!self.followed.contains(index)).then(|| mark.untimed()));
+            marks.extend((!self.contiguous.contains(index)).then(|| mark.untimed()));
         }
-        Coverage::of(&marks, unix_ms)
+        Coverage::resolve(&marks, unix_ms)
     }
 }
 
-fn unless_lost<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
-    read.map(Some).or_else(|error| if error.is_loss() { Ok(None) } else { Err(error) })
+fn ignore_lost<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+    read.map(Some).or_else(|error| if error.is_object_lost() { Ok(None) } else { Err(error) })
 }

@@ -6,28 +6,28 @@ use chrono::DateTime;
 use clap::{Args, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::backup::{Access, Choice, Goal, History, Target, Variables};
+use crate::backup::{BackupStore, CloudEnv, History, HistoryFilter, RestoreTarget, StoreConfig};
 use base::{
     proto::{
         care::{Coverage, Mark},
-        mark::{now_ms, time},
+        mark::{format_time, now_ms},
     },
     tool::{
-        self, Parsed,
+        self, Invocation,
         client::{duration, interrupted},
         failure::{self, Failure, failed},
     },
     types::ClusterId,
 };
 
-pub(super) const WORDS: [&str; 5] = ["backup", "history", "diff", "undo", "upgrade"];
+pub(super) const COMMANDS: [&str; 5] = ["backup", "history", "diff", "undo", "upgrade"];
 
 #[derive(Debug, Parser)]
 #[command(name = "orrery", no_binary_name = true, disable_help_subcommand = true)]
 enum Command {
     /// Inspect the continuous backup, and restore a cluster to a point in time.
     #[command(subcommand, disable_help_subcommand = true)]
-    Backup(Backups),
+    Backup(BackupCommand),
     /// Show the change history of a key.
     History(crate::cli::history::Arguments),
     /// Show the changes between two revisions or points in time.
@@ -37,11 +37,11 @@ enum Command {
     Undo(crate::cli::history::undo::Arguments),
     /// Prepare a rolling upgrade to the version of this binary.
     #[command(subcommand, disable_help_subcommand = true)]
-    Upgrade(Upgrades),
+    Upgrade(UpgradeCommand),
 }
 
 #[derive(Debug, Subcommand)]
-enum Backups {
+enum BackupCommand {
     /// List the restorable time and revision ranges. Needs neither the encryption key nor a running
     /// cluster.
     List(crate::cli::backup::List),
@@ -57,7 +57,7 @@ enum Backups {
 }
 
 #[derive(Debug, Subcommand)]
-enum Upgrades {
+enum UpgradeCommand {
     /// Check that a running cluster can be upgraded, and show the restart order and how to roll
     /// back. Exits with status 1 if the upgrade is blocked.
     Check(crate::cli::upgrade::Arguments),
@@ -66,7 +66,7 @@ enum Upgrades {
 /// Flags that locate a backup. They read the same environment variables as the server.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Backup options")]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     /// URL of the backup store, as in the members' --backup-to.
     #[arg(long, value_name = "URL", env = "ETCD_BACKUP_TO", alias = "backup-to")]
     #[arg(hide_env_values = true)]
@@ -93,7 +93,7 @@ pub(crate) struct Backup {
     pub(super) cluster: Option<ClusterId>,
 
     /// History ID to use if several histories share a cluster ID; see `orrery backup list`.
-    #[arg(long, value_name = "ID", value_parser = hexadecimal)]
+    #[arg(long, value_name = "ID", value_parser = parse_hex)]
     pub(super) history: Option<u64>,
 }
 
@@ -108,7 +108,7 @@ pub(crate) struct Fallback {
 
 /// A revision or time given on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Moment {
+pub(crate) enum PointInTime {
     Revision(i64),
     /// Unix time in milliseconds by the local clock, and the age in milliseconds if the time was
     /// relative.
@@ -117,9 +117,9 @@ pub(crate) enum Moment {
 
 /// Runs a command. `arguments` must start with one of [`COMMANDS`].
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::end(tool::parse::<Command>(arguments).and_then(|parsed| match parsed {
-        Parsed::Print(text) => Ok(text),
-        Parsed::Run(command) => {
+    failure::finish(tool::parse::<Command>(arguments).and_then(|parsed| match parsed {
+        Invocation::Print(text) => Ok(text),
+        Invocation::Run(command) => {
             // Reads FAILPOINTS; a no-op except in test builds.
             let _failures = fail::FailScenario::setup();
             tokio::runtime::Runtime::new().map_err(failed)?.block_on(command.run_until_signal())
@@ -136,7 +136,7 @@ impl Command {
         let hangup = std::io::stderr().is_terminal().then(|| signal(SignalKind::hangup()));
         let mut hangup = hangup.transpose().map_err(failed)?;
         tokio::select! {
-            done = Box::pin(self.run()) => return done,
+            result = Box::pin(self.run()) => return result,
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
             Some(()) = async { hangup.as_mut()?.recv().await } => {}
@@ -147,86 +147,92 @@ impl Command {
     /// Runs the command and returns its remaining output.
     async fn run(self) -> Result<String, Failure> {
         match self {
-            Command::Backup(Backups::List(it)) => it.run().await,
-            Command::Backup(Backups::Status(it)) => it.run().await,
-            Command::Backup(Backups::Restore(it)) => Box::pin(it.run()).await,
-            Command::Backup(Backups::Verify(it)) => Box::pin(it.run()).await,
-            Command::History(it) => Box::pin(it.run()).await,
-            Command::Diff(it) => Box::pin(it.run()).await,
-            Command::Undo(it) => Box::pin(it.run()).await,
-            Command::Upgrade(Upgrades::Check(it)) => it.run().await,
+            Command::Backup(BackupCommand::List(cmd)) => cmd.run().await,
+            Command::Backup(BackupCommand::Status(cmd)) => cmd.run().await,
+            Command::Backup(BackupCommand::Restore(cmd)) => Box::pin(cmd.run()).await,
+            Command::Backup(BackupCommand::Verify(cmd)) => Box::pin(cmd.run()).await,
+            Command::History(cmd) => Box::pin(cmd.run()).await,
+            Command::Diff(cmd) => Box::pin(cmd.run()).await,
+            Command::Undo(cmd) => Box::pin(cmd.run()).await,
+            Command::Upgrade(UpgradeCommand::Check(cmd)) => cmd.run().await,
         }
     }
 }
 
 impl Fallback {
     /// Resolves `point` to a restore target in `history`.
-    pub(super) async fn goal(self, history: &History, moment: Moment) -> Result<Goal, Failure> {
-        match moment {
-            Moment::Revision(revision) => Ok(Goal::Revision(revision)),
-            Moment::Time(unix_ms, _) => {
+    pub(super) async fn resolve(
+        self,
+        history: &History,
+        point: PointInTime,
+    ) -> Result<RestoreTarget, Failure> {
+        match point {
+            PointInTime::Revision(revision) => Ok(RestoreTarget::Revision(revision)),
+            PointInTime::Time(unix_ms, _) => {
                 let coverage = history.coverage(unix_ms).await.map_err(failed)?;
-                Ok(Goal::Index(self.state(&coverage, "the backup")?.index))
+                Ok(RestoreTarget::Index(self.state(&coverage, "the backup")?.index))
             }
         }
     }
 
     /// Like [`Coverage::state`], but warns when falling back to an earlier state.
-    pub(super) fn state(self, coverage: &Coverage, record: &str) -> Result<Mark, Failure> {
-        let mark = coverage.state(self.allow_earlier, record).map_err(failed)?;
+    pub(super) fn state(self, coverage: &Coverage, source: &str) -> Result<Mark, Failure> {
+        let mark = coverage.state(self.allow_earlier, source).map_err(failed)?;
         if coverage.states.is_empty() {
-            let (asked, taken) = (time(coverage.unix_ms), time(mark.unix_ms));
-            eprintln!("Warning: {asked} is not covered by {record}; using {taken}.");
+            let (requested, actual) = (format_time(coverage.unix_ms), format_time(mark.unix_ms));
+            eprintln!("Warning: {requested} is not covered by {source}; using {actual}.");
         }
         Ok(mark)
     }
 }
 
-impl Backup {
-    pub(super) fn choice(&self) -> Choice {
-        Choice { cluster: self.cluster, id: self.history, owner: None }
+impl BackupArgs {
+    pub(super) fn selector(&self) -> HistoryFilter {
+        HistoryFilter { cluster: self.cluster, id: self.history, owner: None }
     }
 
     /// Opens the backup store. `reason` starts the error message if `--backup` is not set.
-    pub(super) fn open(&self, why: &str) -> Result<Target, Failure> {
-        let url =
-            self.backup.clone().ok_or_else(|| failed(format!("{why}; specify a backup with --backup")))?;
-        let access = Access {
+    pub(super) fn open(&self, reason: &str) -> Result<BackupStore, Failure> {
+        let url = self
+            .backup
+            .clone()
+            .ok_or_else(|| failed(format!("{reason}; specify a backup with --backup")))?;
+        let access = StoreConfig {
             url,
             key_file: self.backup_key_file.clone(),
             credentials_file: self.backup_credentials_file.clone(),
             metadata_service: self.backup_metadata_service,
-            variables: Variables::of(tool::variables()),
+            env: CloudEnv::new(tool::env_vars()),
         };
         access.warnings().iter().for_each(|warning| eprintln!("Warning: {warning}."));
-        let target = Target::open(&access).map_err(failed)?;
-        Ok(target.waiting(self.backup_timeout, |error| eprintln!("Waiting for {error}")))
+        let store = BackupStore::open(&access).map_err(failed)?;
+        Ok(store.with_retry(self.backup_timeout, |error| eprintln!("Waiting for {error}")))
     }
 }
 
 fn cluster_id(text: &str) -> Result<ClusterId, String> {
-    hexadecimal(text).map(ClusterId)
+    parse_hex(text).map(ClusterId)
 }
 
-fn hexadecimal(text: &str) -> Result<u64, String> {
+fn parse_hex(text: &str) -> Result<u64, String> {
     u64::from_str_radix(text, 16).map_err(|_| "expected hexadecimal digits".to_owned())
 }
 
 /// Parses a revision, an RFC 3339 time, or a duration before now.
-pub(super) fn moment(text: &str) -> Result<Moment, String> {
+pub(super) fn parse_point(text: &str) -> Result<PointInTime, String> {
     if let Ok(revision @ 1..) = text.parse() {
-        return Ok(Moment::Revision(revision));
+        return Ok(PointInTime::Revision(revision));
     }
     // Go accepts the duration `0` without a unit, but here a plain number is a revision.
     if text.parse::<i64>().is_err()
         && let Ok(ago) = duration(text.trim_end_matches(" ago"))
     {
         let ago_ms = ago.as_millis().try_into().unwrap_or(i64::MAX);
-        return Ok(Moment::Time(now_ms().saturating_sub(ago_ms), Some(ago_ms)));
+        return Ok(PointInTime::Time(now_ms().saturating_sub(ago_ms), Some(ago_ms)));
     }
     let expected = "expected a revision, a time with its zone such as 2026-12-20T14:03:07Z, or an age such as 10m";
     let time = DateTime::parse_from_rfc3339(text).map_err(|_| expected)?;
-    Ok(Moment::Time(time.timestamp_millis(), None))
+    Ok(PointInTime::Time(time.timestamp_millis(), None))
 }
 
 #[cfg(test)]
@@ -234,27 +240,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_arguments_of_a_command_have_one_name() {
+    fn argument_names_are_unique() {
         <Command as clap::CommandFactory>::command().debug_assert();
     }
 
     #[test]
-    fn a_moment_is_a_revision_or_a_time_that_is_the_same_everywhere() {
-        assert_eq!(moment("17"), Ok(Moment::Revision(17)));
+    fn parses_revisions_zoned_times_and_ages() {
+        assert_eq!(parse_point("17"), Ok(PointInTime::Revision(17)));
         for text in
             ["1970-01-01T00:01:00Z", "1970-01-01 02:01:00+02:00", "1970-01-01t00:01:00.000z"]
         {
-            assert_eq!(moment(text), Ok(Moment::Time(60_000, None)), "{text}");
+            assert_eq!(parse_point(text), Ok(PointInTime::Time(60_000, None)), "{text}");
         }
         let before = now_ms() - 600_000;
         assert!(
-            matches!(moment("10m ago"), Ok(Moment::Time(it, Some(600_000))) if (before..=now_ms() - 600_000).contains(&it))
+            matches!(parse_point("10m ago"), Ok(PointInTime::Time(it, Some(600_000))) if (before..=now_ms() - 600_000).contains(&it))
         );
         for (text, seconds) in [("1h30m", 5400), ("1m30s", 90), ("2d", 172_800)] {
-            assert!(matches!(moment(text), Ok(Moment::Time(_, Some(it))) if it == seconds * 1000));
+            assert!(
+                matches!(parse_point(text), Ok(PointInTime::Time(_, Some(it))) if it == seconds * 1000)
+            );
         }
         for text in ["0", "-5", "1h30", "1h-5m", "1970-01-01T00:01:00", "yesterday", ""] {
-            assert!(moment(text).is_err(), "{text}");
+            assert!(parse_point(text).is_err(), "{text}");
         }
     }
 }

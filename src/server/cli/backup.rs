@@ -7,12 +7,12 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::{admin::Backup, history::reader::Cluster};
-use crate::backup::{History, Span};
+use super::{admin::BackupArgs, history::reader::Cluster};
+use crate::backup::{History, RestorableRange};
 use base::{
     proto::{
         care::{BackupStatus, CareStatusRequest, Mark},
-        mark::time,
+        mark::format_time,
     },
     tool::{
         Format, Output,
@@ -28,7 +28,7 @@ pub(crate) struct List {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    backup: Backup,
+    backup: BackupArgs,
 }
 
 #[derive(Debug, Args)]
@@ -41,19 +41,19 @@ pub(crate) struct Status {
 
 impl List {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let target = self.backup.open("nothing to list")?;
-        let histories = History::all(&target, &self.backup.choice()).await.map_err(failed)?;
+        let store = self.backup.open("nothing to list")?;
+        let histories = History::list(&store, &self.backup.selector()).await.map_err(failed)?;
         let mut rows = Vec::new();
         for history in &histories {
-            for line in &history.lines {
-                let (spans, missing) = line.spans().await.map_err(failed)?;
+            for timeline in &history.timelines {
+                let (spans, missing) = timeline.ranges().await.map_err(failed)?;
                 let name = history.identity.name();
-                missing.iter().for_each(|what| eprintln!("Missing in history {name}: {what}."));
+                missing.iter().for_each(|gap| eprintln!("Missing in history {name}: {gap}."));
                 rows.extend(spans.into_iter().map(|span| Row { history, span }));
             }
         }
         if rows.is_empty() {
-            return Err(failed(format!("{} has nothing that can be restored", target.url())));
+            return Err(failed(format!("{} has nothing that can be restored", store.url())));
         }
         rows.sort_by_key(|row| row.span.newest.unix_ms);
         let columns =
@@ -68,7 +68,7 @@ impl List {
 /// One restorable range.
 struct Row<'a> {
     history: &'a History,
-    span: Span,
+    span: RestorableRange,
 }
 
 impl Row<'_> {
@@ -80,12 +80,12 @@ impl Row<'_> {
         let Row { history: History { cluster, identity, .. }, span } = self;
         json!({
             "cluster": cluster.to_string(),
-            "from": as_json(Some(span.checkpoints[0].mark())),
-            "to": as_json(Some(span.newest.mark())),
+            "from": mark_json(Some(span.checkpoints[0].mark())),
+            "to": mark_json(Some(span.newest.mark())),
             "checkpoints": span.checkpoints.len(),
             "bytes": self.bytes(),
             "history": identity.name(),
-            "origin": identity.beginning(),
+            "origin": identity.describe_origin(),
         })
     }
 
@@ -93,20 +93,20 @@ impl Row<'_> {
         let (from, to) = (self.span.checkpoints[0], self.span.newest);
         [
             self.history.cluster.to_string(),
-            time(from.unix_ms),
-            time(to.unix_ms),
+            format_time(from.unix_ms),
+            format_time(to.unix_ms),
             format!("{} to {}", from.revision, to.revision),
             self.span.checkpoints.len().to_string(),
             HumanBytes(self.bytes()).to_string(),
             self.history.identity.name(),
-            self.history.identity.beginning(),
+            self.history.identity.describe_origin(),
         ]
     }
 }
 
 impl Status {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let members = Cluster::reach(&self.connection)
+        let members = Cluster::connect(&self.connection)
             .await?
             .status(CareStatusRequest { check_backup: true })
             .await?;
@@ -120,44 +120,46 @@ impl Status {
                 false => "backup is not configured: no member has --backup-to",
             }));
         };
-        let BackupStatus { shipped, behind_ms, checkpoint, checkpoint_bytes, trial, .. } = *status;
-        let (to, behind, troubles) = (&leader.backup_to, behind_ms as f64 / 1e3, status.troubles());
+        let BackupStatus {
+            shipped: uploaded, behind_ms, checkpoint, checkpoint_bytes, trial, ..
+        } = *status;
+        let (url, behind, errors) = (&leader.backup_to, behind_ms as f64 / 1e3, status.problems());
         print(&match self.output.format {
             Format::Json => format!(
                 "{:#}\n",
                 json!({
-                    "target": to, "leader": leader.name, "restorable": as_json(shipped), "behindSeconds": behind,
-                    "checkpoint": as_json(checkpoint), "trial": as_json(trial), "troubles": troubles,
+                    "target": url, "leader": leader.name, "restorable": mark_json(uploaded), "behindSeconds": behind,
+                    "checkpoint": mark_json(checkpoint), "trial": mark_json(trial), "troubles": errors,
                     "history": status.history.map(|history| history.name()),
                 })
             ),
             Format::Table => format!(
-                "Target:      {to}, written by {}\nRestorable:  {}\nBehind:      {behind:.1} s\n\
+                "Target:      {url}, written by {}\nRestorable:  {}\nBehind:      {behind:.1} s\n\
                  Checkpoint:  {} ({})\nLast trial:  {}\n",
                 leader.name,
-                words(shipped),
-                words(checkpoint),
+                format_mark(uploaded),
+                format_mark(checkpoint),
                 HumanBytes(checkpoint_bytes),
-                words(trial)
+                format_mark(trial)
             ),
         });
         if let Some(history) = status.history.filter(|_| self.output.format == Format::Table) {
-            print(&format!("History:     {} ({})\n", history.name(), history.beginning()));
+            print(&format!("History:     {} ({})\n", history.name(), history.describe_origin()));
         }
         if !status.is_checked {
             eprintln!("Warning: the leader's release does not check that backup objects exist.");
         }
-        if troubles.is_empty() { Ok(String::new()) } else { Err(failed(troubles.join("; "))) }
+        if errors.is_empty() { Ok(String::new()) } else { Err(failed(errors.join("; "))) }
     }
 }
 
-fn words(mark: Option<Mark>) -> String {
+fn format_mark(mark: Option<Mark>) -> String {
     mark.map_or("none yet".to_owned(), |mark| mark.to_string())
 }
 
-pub(crate) fn as_json(mark: Option<Mark>) -> Value {
+pub(crate) fn mark_json(mark: Option<Mark>) -> Value {
     mark.map_or(
         Value::Null,
-        |mark| json!({ "revision": mark.revision, "time": time(mark.unix_ms) }),
+        |mark| json!({ "revision": mark.revision, "time": format_time(mark.unix_ms) }),
     )
 }

@@ -9,7 +9,7 @@ use crate::{etcd_format, grpc::version};
 use base::{
     data_dir::DataDir,
     tool::{
-        Parsed,
+        Invocation,
         failure::{self, Exit, Failure, failed},
         parse,
     },
@@ -72,9 +72,9 @@ enum Command {
 /// Runs an etcdutl command. `arguments` exclude the binary name.
 pub fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments = [vec!["etcdutl".into()], arguments].concat();
-    failure::end(parse(arguments).and_then(|parsed| match parsed {
-        Parsed::Print(text) => Ok(text),
-        Parsed::Run(arguments) => execute(arguments),
+    failure::finish(parse(arguments).and_then(|parsed| match parsed {
+        Invocation::Print(text) => Ok(text),
+        Invocation::Run(arguments) => execute(arguments),
     }))
 }
 
@@ -91,7 +91,7 @@ fn execute(arguments: Arguments) -> Result<String, Failure> {
             Ok(format!("etcdutl version: {}\nAPI version: {api}\n", version::SERVER))
         }
         Command::Defrag { data_dir } => {
-            ours("defrag", &data_dir)?;
+            check_data_dir("defrag", &data_dir)?;
             Ok(format!(
                 "{data_dir} needs no defragmentation: a running member reclaims space \
                  automatically, or immediately on `etcdctl defrag`\n"
@@ -107,7 +107,7 @@ fn migrate(data_dir: &str, target: &str) -> Result<String, Failure> {
     if target.is_empty() {
         return Err(failed("required flag(s) \"target-version\" not set"));
     }
-    ours("migrate", data_dir)?;
+    check_data_dir("migrate", data_dir)?;
     match version::SERVER.starts_with(target) {
         true => Ok(format!("{data_dir} needs no migration: storage version up-to-date\n")),
         false => Err(failed(format!(
@@ -118,7 +118,7 @@ fn migrate(data_dir: &str, target: &str) -> Result<String, Failure> {
 }
 
 /// Fails unless `data_dir` is an Orrery data directory.
-fn ours(command: &str, data_dir: &str) -> Result<(), Failure> {
+fn check_data_dir(command: &str, data_dir: &str) -> Result<(), Failure> {
     if data_dir.is_empty() {
         return Err(Failure::new(Exit::Error, "required flag(s) \"data-dir\" not set"));
     }

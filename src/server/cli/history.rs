@@ -13,28 +13,28 @@ use clap::Args;
 use serde_json::json;
 use tonic::Code;
 
-use super::admin::{Backup, Fallback, Moment, moment};
+use super::admin::{BackupArgs, Fallback, PointInTime, parse_point};
 use crate::{
-    backup::{self, Goal, Stretch},
-    state_machine::Applied,
+    backup::{self, ReplayRange, RestoreTarget},
+    state_machine::ApplyResult,
 };
 use base::{
     kubernetes,
     proto::{
         care::{HistoryRequest, KeyVersion},
         etcdserverpb::RangeRequest,
-        mark::time,
+        mark::format_time,
     },
     tool::{
         Output,
-        client::{Connection, of_status},
+        client::{Connection, rpc_failure},
         failure::{Failure, failed},
         print,
         report::Report,
     },
 };
-use diff::{difference, indented};
-use reader::{Cluster, Past, Restored, State};
+use diff::{diff_fields, indent};
+use reader::{Cluster, RestoredState, State, StateResolver};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -48,8 +48,8 @@ pub(crate) struct Arguments {
 
     /// Show versions since a revision, a time such as 2026-12-20T14:03:07Z, or an age such as 10m.
     /// Compacted versions are read from the backup [default: all versions in the cluster].
-    #[arg(long, value_name = "MOMENT", value_parser = moment)]
-    since: Option<Moment>,
+    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    since: Option<PointInTime>,
 
     #[command(flatten)]
     fallback: Fallback,
@@ -58,7 +58,7 @@ pub(crate) struct Arguments {
     connection: Connection,
 
     #[command(flatten)]
-    backup: Backup,
+    backup: BackupArgs,
 }
 
 /// Versions of a key, by revision.
@@ -67,66 +67,68 @@ type Versions = BTreeMap<i64, KeyVersion>;
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
         let (cluster, key) =
-            (Cluster::reach(&self.connection).await?, Bytes::from(self.key.clone()));
-        let (mut versions, floor) = here(&cluster, &key).await?;
+            (Cluster::connect(&self.connection).await?, Bytes::from(self.key.clone()));
+        let (mut versions, compact_rev) = fetch_versions(&cluster, &key).await?;
         let mut text = String::new();
-        if let Some(then) = self.start(&cluster, floor).await? {
-            let current = then
+        if let Some(start) = self.start_state(&cluster, compact_rev).await? {
+            let current = start
                 .range(RangeRequest { key: key.clone(), ..Default::default() })
                 .await?
                 .kvs
                 .pop();
-            let first = current.as_ref().map_or(then.revision() + 1, |kv| kv.mod_revision);
+            let first = current.as_ref().map_or(start.revision() + 1, |kv| kv.mod_revision);
             versions = versions.split_off(&first);
             versions.extend(
                 current
                     .filter(|_| !versions.contains_key(&first))
                     .map(|kv| (first, KeyVersion { kv: Some(kv), unix_ms: 0 })),
             );
-            if let State::Restored(mut restored) = then {
-                versions.extend(replayed(&mut restored, &key, floor).await.map_err(failed)?);
+            if let State::Restored(mut restored) = start {
+                versions.extend(
+                    replay_versions(&mut restored, &key, compact_rev).await.map_err(failed)?,
+                );
             }
-        } else if floor > 0 {
+        } else if compact_rev > 0 {
             text = format!(
-                "History before revision {floor} is compacted; use --since to read it from a backup.\n"
+                "History before revision {compact_rev} is compacted; use --since to read it from a backup.\n"
             );
         }
         let (key, mut report) = (kubernetes::key(&key), Report::new(self.output.format));
         if versions.is_empty() {
             text += &format!("{key} has no versions.\n");
         }
-        print(&report.fields(text, &json!({ "key": key, "compactRevision": floor })));
+        print(&report.fields(text, &json!({ "key": key, "compactRevision": compact_rev })));
         print(&report.list("versions"));
-        let mut before = None;
+        let mut prev = None;
         for (revision, version) in &versions {
             let kv = version.kv.as_ref().filter(|kv| kv.version > 0);
-            let lines = kv.map(|_| difference(before, kv)).unwrap_or_default();
+            let lines = kv.map(|_| diff_fields(prev, kv)).unwrap_or_default();
             let json = || {
                 json!({
                     "revision": revision,
-                    "time": (version.unix_ms > 0).then(|| time(version.unix_ms)),
+                    "time": (version.unix_ms > 0).then(|| format_time(version.unix_ms)),
                     "version": kv.map_or(0, |kv| kv.version),
                     "deleted": kv.is_none(),
                     "difference": lines,
                 })
             };
-            print(&report.item(format!("{version}\n{}", indented(&lines)), json));
-            before = kv;
+            print(&report.item(format!("{version}\n{}", indent(&lines)), json));
+            prev = kv;
         }
         Ok(String::new())
     }
 
     /// Resolves `--since`. `None` means all versions in the cluster.
-    async fn start<'a>(
+    async fn start_state<'a>(
         &'a self,
         cluster: &'a Cluster,
-        floor: i64,
+        compact_rev: i64,
     ) -> Result<Option<State<'a>>, Failure> {
         let Some(since) = self.since else { return Ok(None) };
-        let past = Past::of(cluster, &self.key, &self.backup, self.fallback).await?;
-        match past.state(Some(since)).await {
+        let resolver = StateResolver::new(cluster, &self.key, &self.backup, self.fallback).await?;
+        match resolver.state(Some(since)).await {
             // Nothing is compacted, so no version can be missing.
-            Err(_) if floor == 0 && past.is_before_memory(since).await => {
+            Err(_) if compact_rev == 0 && resolver.predates_time_index(since).await => {
                 eprintln!(
                     "Warning: that time predates the cluster's time index; showing all versions."
                 );
@@ -138,16 +140,16 @@ impl Arguments {
 }
 
 /// Returns the key's versions in the cluster, and the compact revision.
-async fn here(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure> {
+async fn fetch_versions(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure> {
     let mut versions = Versions::new();
     loop {
         let before = versions.first_key_value().map_or(0, |(revision, _)| *revision);
-        let page = cluster.care().history(HistoryRequest { key: key.clone(), before }).await;
+        let page = cluster.admin().history(HistoryRequest { key: key.clone(), before }).await;
         let page = page.map_err(|status| match status.code() {
             Code::Unimplemented => {
                 failed("--endpoints must point to an Orrery release that supports key history")
             }
-            _ => of_status(status),
+            _ => rpc_failure(status),
         })?;
         let page = page.into_inner();
         if page.versions.is_empty() {
@@ -159,20 +161,22 @@ async fn here(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure
 }
 
 /// Replays the backup from a restored state to the compact revision and returns the key's versions.
-async fn replayed(
-    restored: &mut Restored,
+async fn replay_versions(
+    restored: &mut RestoredState,
     key: &Bytes,
-    floor: i64,
+    compact_rev: i64,
 ) -> Result<Versions, backup::Error> {
-    let (line, mut versions) = (&restored.line, Versions::new());
+    let (timeline, mut versions) = (&restored.timeline, Versions::new());
     let from = restored.restoration.reached;
-    let stretch = Stretch::find(line, from, Goal::Revision(floor.max(from.revision))).await?;
-    let mut seen = |applied: &Applied, unix_ms| {
+    let range =
+        ReplayRange::find(timeline, from, RestoreTarget::Revision(compact_rev.max(from.revision)))
+            .await?;
+    let mut on_apply = |applied: &ApplyResult, unix_ms| {
         let changed = applied.events.iter().filter_map(|event| event.kv.as_ref());
         for kv in changed.filter(|kv| kv.key == key) {
             versions.insert(kv.mod_revision, KeyVersion { kv: Some(kv.clone()), unix_ms });
         }
     };
-    restored.restoration.replay(&stretch, &mut |_| (), &mut seen).await?;
+    restored.restoration.replay(&range, &mut |_| (), &mut on_apply).await?;
     Ok(versions)
 }

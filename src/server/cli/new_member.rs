@@ -4,10 +4,10 @@ use std::{path::PathBuf, time::UNIX_EPOCH};
 
 use clap::Args;
 
-use super::serve::identity::founders;
+use super::serve::identity::initial_members;
 use crate::{
-    config::{ClusterState, Founding, Url},
-    etcd_format::{Origin, Restored},
+    config::{ClusterState, InitialCluster, Url},
+    etcd_format::{ClusterSpec, Origin},
     membership::ids,
     raft,
 };
@@ -48,26 +48,26 @@ impl NewMember {
     }
 
     /// Returns the member's identity and its cluster, with the IDs that etcd would compute.
-    pub(super) fn cluster(&self) -> Result<(Identity, Restored), Failure> {
+    pub(super) fn cluster(&self) -> Result<(Identity, ClusterSpec), Failure> {
         let token = self.initial_cluster_token.clone();
-        let founding = Founding::parse(&self.initial_cluster, ClusterState::New, token);
-        let founding = founding.map_err(failed)?;
+        let initial = InitialCluster::parse(&self.initial_cluster, ClusterState::New, token);
+        let initial = initial.map_err(failed)?;
         let advertised = self.initial_advertise_peer_urls.split(',');
         let mut advertised: Vec<Url> = advertised
             .map(Url::parse_advertised)
             .collect::<Result<_, _>>()
             .map_err(|error| failed(format!("--initial-advertise-peer-urls: {error}")))?;
         advertised.sort();
-        founding.check(&self.name, &advertised).map_err(failed)?;
-        let members = founders(&founding);
+        initial.check(&self.name, &advertised).map_err(failed)?;
+        let members = initial_members(&initial);
         let own = members.iter().find(|member| member.name == self.name);
         let own = own.ok_or_else(|| failed("--name is not in --initial-cluster"))?;
         let voters = || members.iter().map(|member| MemberId(member.id));
         let cluster = ids::cluster_id(voters());
         let identity = Identity { cluster, member: MemberId(own.id) };
-        let membership = raft::founding_membership(voters());
+        let membership = raft::initial_membership(voters());
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let origin = Origin::Restore { unix_ms: u64::try_from(now.as_millis()).unwrap_or(0) };
-        Ok((identity, Restored { cluster, members: members.clone(), membership, origin }))
+        Ok((identity, ClusterSpec { cluster, members: members.clone(), membership, origin }))
     }
 }

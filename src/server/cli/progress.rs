@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// Delay before the bar appears, so that quick operations show none.
-const SHOWN_AFTER: Duration = Duration::from_secs(2);
+const SHOW_DELAY: Duration = Duration::from_secs(2);
 
 /// Minimum progress between updates, to limit clock reads.
 const STEP_BYTES: u64 = 1 << 20;
@@ -13,7 +13,7 @@ const STEP_BYTES: u64 = 1 << 20;
 pub(crate) struct Progress {
     bar: ProgressBar,
     start: Instant,
-    is_shown: bool,
+    visible: bool,
     next: u64,
     step: u64,
     /// Running total of [`Progress::add`].
@@ -22,30 +22,30 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Creates a bar that counts bytes.
-    pub(super) fn new(what: &'static str) -> Progress {
+    pub(super) fn new(label: &'static str) -> Progress {
         let style = "{msg} [{bar:40}] {bytes}/{total_bytes} {bytes_per_sec}, {eta} left";
-        Progress::styled(what, style, STEP_BYTES)
+        Progress::styled(label, style, STEP_BYTES)
     }
 
     /// Creates a bar that counts keys.
-    pub(super) fn of_keys(what: &'static str) -> Progress {
-        Progress::styled(what, "{msg} [{bar:40}] {human_pos}/{human_len} keys, {eta} left", 1)
+    pub(super) fn for_keys(label: &'static str) -> Progress {
+        Progress::styled(label, "{msg} [{bar:40}] {human_pos}/{human_len} keys, {eta} left", 1)
     }
 
-    fn styled(what: &'static str, style: &str, step: u64) -> Progress {
+    fn styled(label: &'static str, style: &str, step: u64) -> Progress {
         let style = ProgressStyle::with_template(style);
-        let bar =
-            ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::hidden()).with_message(what);
+        let bar = ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::hidden())
+            .with_message(label);
         if let Ok(style) = style {
             bar.set_style(style.progress_chars("=> "));
         }
-        Progress { bar, start: Instant::now(), is_shown: false, next: 0, step, done: 0 }
+        Progress { bar, start: Instant::now(), visible: false, next: 0, step, done: 0 }
     }
 
     /// Advances the position by `delta`.
-    pub(super) fn add(&mut self, more: u64, of: u64) {
-        self.done += more;
-        self.at(self.done, of);
+    pub(super) fn add(&mut self, delta: u64, total: u64) {
+        self.done += delta;
+        self.set(self.done, total);
     }
 
     /// Prints to standard output, above the bar.
@@ -54,17 +54,17 @@ impl Progress {
     }
 
     /// Sets the position. Cheap to call often: small advances are skipped.
-    pub(super) fn at(&mut self, done: u64, of: u64) {
+    pub(super) fn set(&mut self, done: u64, total: u64) {
         if done < self.next {
             return;
         }
         self.next = done + self.step;
-        if !self.is_shown && self.start.elapsed() >= SHOWN_AFTER {
+        if !self.visible && self.start.elapsed() >= SHOW_DELAY {
             // Draws nothing if stderr is not a terminal.
             self.bar.set_draw_target(ProgressDrawTarget::stderr());
-            self.is_shown = true;
+            self.visible = true;
         }
-        self.bar.set_length(of.max(done));
+        self.bar.set_length(total.max(done));
         self.bar.set_position(done);
     }
 }

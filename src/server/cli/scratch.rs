@@ -7,13 +7,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::storage::{Place, Storage};
+use crate::storage::{Location, Storage};
 use base::tool::failure::{Failure, failed};
 
 const PREFIX: &str = "orrery-decrypted-";
 
 /// Removal is retried because threads of an interrupted restore may still be creating files.
-const REMOVALS: usize = 100;
+const REMOVE_ATTEMPTS: usize = 100;
 
 /// A temporary directory that only its owner can read, removed on drop. If the process is killed,
 /// the directory is removed when the next one is created in the same parent.
@@ -44,7 +44,7 @@ impl Scratch {
 
     /// Opens an empty store in the directory.
     pub(crate) fn storage(&self) -> Result<Storage, Failure> {
-        Storage::open(Place::Directory(&self.path)).map_err(failed)
+        Storage::open(Location::Directory(&self.path)).map_err(failed)
     }
 
     fn remove_abandoned(&self) -> io::Result<()> {
@@ -66,7 +66,9 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if !(0..REMOVALS).any(|_| fs::remove_dir_all(&self.path).is_ok() || !self.path.exists()) {
+        if !(0..REMOVE_ATTEMPTS)
+            .any(|_| fs::remove_dir_all(&self.path).is_ok() || !self.path.exists())
+        {
             eprintln!("Warning: failed to remove {}, which is not encrypted.", self.path.display());
         }
     }
@@ -77,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_killed_process_has_left_is_removed() {
+    fn removes_only_abandoned_directories() {
         let parent = tempfile::tempdir().unwrap();
         let running = Scratch::new(Some(parent.path())).unwrap();
         let dirs = [

@@ -28,9 +28,9 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use auto_rejoin::Look;
-use exit::{Then, next, refuse_diverged};
-use member::{PeerTls, Serving, Tls};
+use auto_rejoin::CheckDepth;
+use exit::{ExitAction, handle_stop, reject_diverged};
+use member::{PeerTls, Server, Tls};
 
 use crate::{
     config::{self, Address, Config, ListenUrl, Listeners, Url, Warning},
@@ -45,7 +45,7 @@ use crate::{
 use base::{
     data_dir::{DataDir, Token},
     network,
-    telemetry::{self, Destination, Exporter},
+    telemetry::{self, ExportConfig, Exporter},
     tls::{self, CLIENT_PROTOCOLS, ClientTls, ServerTls},
 };
 
@@ -55,7 +55,7 @@ const PEER_PROTOCOLS: &[&[u8]] = &[];
 
 /// Runs the server. An error is logged as the last line and gives exit status 1.
 pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
-    let traces = traces(&config);
+    let traces = trace_exporter(&config);
     let exporter = traces.as_ref().ok().and_then(Option::as_ref);
     let outcome = match telemetry::start(&config.log, exporter) {
         Ok(()) => traces.and_then(|traces| start(config, warnings, traces)),
@@ -65,8 +65,8 @@ pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
         let mut fields = Map::new();
         // `{:#}` includes the chain of causes.
         fields.insert("error".to_owned(), format!("{error:#}").into());
-        if let Some(about) = about(&error) {
-            fields.insert("about".to_owned(), about.into());
+        if let Some(setting) = offending_setting(&error) {
+            fields.insert("about".to_owned(), setting.into());
         }
         telemetry::fatal("failed to start", fields);
         ExitCode::FAILURE
@@ -74,11 +74,11 @@ pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
 }
 
 /// Returns the offending setting, for errors whose etcd message does not name it.
-fn about(error: &anyhow::Error) -> Option<String> {
-    let of_tls = || error.downcast_ref::<tls::Error>()?.about();
-    let of_tokens = || error.downcast_ref::<JwtError>()?.about();
-    let of_flags = || error.downcast_ref::<config::Error>()?.about();
-    of_tls().or_else(of_tokens).or_else(of_flags)
+fn offending_setting(error: &anyhow::Error) -> Option<String> {
+    let from_tls = || error.downcast_ref::<tls::Error>()?.flag();
+    let from_jwt = || error.downcast_ref::<JwtError>()?.detail();
+    let from_config = || error.downcast_ref::<config::Error>()?.setting();
+    from_tls().or_else(from_jwt).or_else(from_config)
 }
 
 fn start(
@@ -88,44 +88,49 @@ fn start(
 ) -> anyhow::Result<ExitCode> {
     for warning in warnings {
         if warning.level() == telemetry::Level::Info {
-            info!(about = warning.about(), "{warning}");
+            info!(about = warning.setting(), "{warning}");
         } else {
-            warn!(about = warning.about(), "{warning}");
+            warn!(about = warning.setting(), "{warning}");
         }
     }
     // Validate everything before writing anything.
     let dir = &config.data_dir;
-    let is_of_etcd = config.settings.adopt_etcd_data && etcd_format::find(dir).is_some();
-    if !DataDir::holds_member(dir) && !is_of_etcd && !adopt::is_adopted(dir) && !config.care.joins()
+    let has_etcd_data = config.settings.adopt_etcd_data && etcd_format::find(dir).is_some();
+    if !DataDir::holds_member(dir)
+        && !has_etcd_data
+        && !adopt::is_adopted(dir)
+        && !config.admin.joins()
     {
-        config.discovery.check(config.founding.state)?;
-        config.founding.check(&config.name, &config.peers.advertise)?;
-        config.founding.check_role(config.labels.role(), &config.discovery)?;
+        config.discovery.check(config.initial.state)?;
+        config.initial.check(&config.name, &config.peers.advertise)?;
+        config.initial.check_role(config.labels.role(), &config.discovery)?;
     }
     check_files(&config)?;
     let credentials = credentials::load(&config)?;
     auto_rejoin::options(&config)?;
     check_ports(&config)?;
-    adopt::set_aside(&config)?;
+    adopt::preserve_etcd_files(&config)?;
     // Reads FAILPOINTS; a no-op except in test builds.
     let _failures = fail::FailScenario::setup();
-    for (name, what) in fail::list() {
-        warn!(name, what, "failpoint enabled by FAILPOINTS");
+    for (name, action) in fail::list() {
+        warn!(name, what = action, "failpoint enabled by FAILPOINTS");
     }
     loop {
-        auto_rejoin::mend(&config, Look::Glance)?;
-        let then = live(&config, credentials.clone(), traces.is_some());
-        let has_failed =
-            then.as_ref().ok().is_none_or(|then| *then == Then::End(ExitCode::FAILURE));
-        if has_failed && auto_rejoin::mend(&config, Look::Thorough)? {
+        auto_rejoin::quarantine_if_corrupt(&config, CheckDepth::Quick)?;
+        let action = run_member(&config, credentials.clone(), traces.is_some());
+        let has_failed = action
+            .as_ref()
+            .ok()
+            .is_none_or(|action| *action == ExitAction::Exit(ExitCode::FAILURE));
+        if has_failed && auto_rejoin::quarantine_if_corrupt(&config, CheckDepth::Full)? {
             continue;
         }
-        match then? {
-            Then::Damaged if config.care.joins() => {
-                auto_rejoin::set_aside(&config, "the member reported its data as unusable")?
+        match action? {
+            ExitAction::Corrupt if config.admin.joins() => {
+                auto_rejoin::quarantine(&config, "the member reported its data as unusable")?
             }
-            Then::Damaged | Then::EndAtOnce => return Ok(ExitCode::FAILURE),
-            Then::End(code) => {
+            ExitAction::Corrupt | ExitAction::ExitNow => return Ok(ExitCode::FAILURE),
+            ExitAction::Exit(code) => {
                 // All threads have exited, so writes that were in flight at shutdown have emitted
                 // their spans.
                 if let Some(traces) = traces {
@@ -133,18 +138,22 @@ fn start(
                 }
                 return Ok(code);
             }
-            Then::StartAgain => info!("restarting as a single-member cluster"),
+            ExitAction::Restart => info!("restarting as a single-member cluster"),
         }
     }
 }
 
 /// Runs a member once, from opening its data directory to joining its last thread, so that all
 /// resources are free for a restart.
-fn live(config: &Config, credentials: Credentials, is_traced: bool) -> anyhow::Result<Then> {
-    let token = Token { value: &config.founding.token, is_set: config.token_is_set };
+fn run_member(
+    config: &Config,
+    credentials: Credentials,
+    is_traced: bool,
+) -> anyhow::Result<ExitAction> {
+    let token = Token { value: &config.initial.token, is_set: config.token_is_set };
     let mut data_dir = DataDir::open(&config.data_dir, token)?;
-    refuse_diverged(config, &data_dir)?;
-    data_dir.hold(config.labels.role())?;
+    reject_diverged(config, &data_dir)?;
+    data_dir.bind_role(config.labels.role())?;
     wal_dir::prepare(&data_dir, adopt::wal_dir(config).as_deref())?;
     if let Err((path, error)) = data_dir.make_private() {
         warn!(path = %path.display(), %error, "cannot restrict access to the member's data");
@@ -156,35 +165,35 @@ fn live(config: &Config, credentials: Credentials, is_traced: bool) -> anyhow::R
     if config.settings.memory_mlock {
         lock_memory().context("--memory-mlock")?;
     }
-    base::tool::allow_files();
-    warn_of_danger(config);
+    base::tool::raise_fd_limit();
+    warn_unsafe_flags(config);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
     let threads = Threads::default();
-    let serving = serve(
+    let server = serve(
         config.clone(),
         data_dir,
         (tls, credentials, auto_rejoin::options(config)?),
         threads.clone(),
     );
-    let then = runtime.block_on(serving);
+    let action = runtime.block_on(server);
     drop(runtime);
     threads.join();
-    then
+    action
 }
 
 /// Creates the trace exporter, if tracing is enabled.
-fn traces(config: &Config) -> anyhow::Result<Option<Exporter>> {
+fn trace_exporter(config: &Config) -> anyhow::Result<Option<Exporter>> {
     let Some(tracing) = &config.tracing else { return Ok(None) };
-    let to = Destination {
+    let destination = ExportConfig {
         address: tracing.address.clone(),
         service_name: tracing.service_name.clone(),
         instance_id: tracing.instance_id.clone(),
         member: config.name.clone(),
     };
-    let exporter = Exporter::new(to).with_context(|| {
+    let exporter = Exporter::new(destination).with_context(|| {
         format!("--distributed-tracing-address={}: invalid collector address", tracing.address)
     })?;
     Ok(Some(exporter))
@@ -197,7 +206,7 @@ fn lock_memory() -> nix::Result<()> {
 }
 
 /// Warns about unsafe flags that must not be left in a unit file.
-fn warn_of_danger(config: &Config) {
+fn warn_unsafe_flags(config: &Config) {
     if config.settings.unsafe_no_fsync {
         warn!(
             "UNSAFE: --unsafe-no-fsync is set: writes are acknowledged before they are on disk \
@@ -217,37 +226,37 @@ async fn serve(
     data_dir: DataDir,
     secrets: (Tls, Credentials, admin::Options),
     threads: Threads,
-) -> anyhow::Result<Then> {
-    let mut signals = listen_to_signals().context("failed to install signal handlers")?;
-    tell_start(&config, &data_dir);
-    let serving = tokio::select! {
-        serving = member::start(config, data_dir, secrets, threads) => serving?,
+) -> anyhow::Result<ExitAction> {
+    let mut signals = signal_channel().context("failed to install signal handlers")?;
+    log_config(&config, &data_dir);
+    let server = tokio::select! {
+        server = member::start(config, data_dir, secrets, threads) => server?,
         Some(signal) = signals.recv() => {
             info!(signal, "received signal while starting");
-            return Ok(Then::End(ExitCode::SUCCESS));
+            return Ok(ExitAction::Exit(ExitCode::SUCCESS));
         }
     };
-    let then = until_stopped(
+    let action = wait_for_shutdown(
         signals,
         async {
-            let then = watch(&serving).await;
-            let _ = tokio::time::timeout(LAST_ANSWERS, serving.close()).await;
-            then
+            let action = supervise(&server).await;
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, server.close()).await;
+            action
         },
-        || serving.stop(),
+        || server.stop(),
     )
     .await;
     info!("member stopped");
-    Ok(then)
+    Ok(action)
 }
 
 /// Logs the configuration with etcd's field names, which operators expect at the top of the log.
-fn tell_start(config: &Config, data_dir: &DataDir) {
+fn log_config(config: &Config, data_dir: &DataDir) {
     let urls = |urls: &[Url]| urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
     let listen = |urls: &[ListenUrl]| {
         urls.iter().map(|listen| listen.url.as_str()).collect::<Vec<_>>().join(",")
     };
-    let (settings, timing) = (&config.settings, config.timing.first(None));
+    let (settings, timing) = (&config.settings, config.timing.initial(None));
     info!(
         name = config.name,
         region = config.labels.region,
@@ -267,8 +276,8 @@ fn tell_start(config: &Config, data_dir: &DataDir) {
         advertise_client_urls = urls(&config.clients.advertise),
         listen_client_urls = listen(&config.clients.listen),
         listen_metrics_urls = listen(&config.metrics_listen),
-        initial_cluster = %config.founding,
-        initial_cluster_token = config.founding.token,
+        initial_cluster = %config.initial,
+        initial_cluster_token = config.initial.token,
         quota_backend_bytes = settings.quota_backend_bytes,
         max_request_bytes = settings.max_request_bytes,
         max_concurrent_streams = settings.max_concurrent_streams,
@@ -279,20 +288,20 @@ fn tell_start(config: &Config, data_dir: &DataDir) {
 }
 
 /// Reports readiness, then waits until the member stops on its own.
-async fn watch(serving: &Serving) -> Then {
+async fn supervise(server: &Server) -> ExitAction {
     let ready = async {
-        serving.ready().await;
+        server.ready().await;
         info!("ready to serve client requests");
         notify(&[NotifyState::Ready]);
         std::future::pending::<Infallible>().await
     };
-    let ended = tokio::select! {
+    let cause = tokio::select! {
         // A member that was removed from its cluster must not be reported ready.
         biased;
-        ended = serving.ended() => ended,
+        cause = server.wait_stopped() => cause,
         never = ready => match never {},
     };
-    next(ended, serving)
+    handle_stop(cause, server)
 }
 
 /// Loads the TLS files before anything is written, so that a wrong path leaves no data directory
@@ -333,13 +342,13 @@ fn check_ports(config: &Config) -> anyhow::Result<()> {
 
 fn tls(config: &Config, data_dir: &DataDir) -> Result<Tls, tls::Error> {
     let fixtures = data_dir.path().join("fixtures");
-    let files = |listeners: &Listeners, folder: &str, flags: tls::FlagNames| {
+    let files = |listeners: &Listeners, subdir: &str, flags: tls::FlagNames| {
         Ok::<_, tls::Error>(match &listeners.tls {
             tls::Source::None => None,
             tls::Source::Files(files) => Some(files.as_ref().clone()),
             tls::Source::Automatic { years, protocol } => {
-                let (dir, hosts) = (fixtures.join(folder), hosts(listeners));
-                Some(tls::Files::automatic(&dir, &hosts, *years, protocol.clone(), flags)?)
+                let (dir, hosts) = (fixtures.join(subdir), hosts(listeners));
+                Some(tls::TlsInfo::automatic(&dir, &hosts, *years, protocol.clone(), flags)?)
             }
         })
     };
@@ -360,15 +369,15 @@ fn tls(config: &Config, data_dir: &DataDir) -> Result<Tls, tls::Error> {
 /// Returns the SANs for an auto-generated certificate: the listen addresses, the advertised hosts
 /// and localhost.
 fn hosts(listeners: &Listeners) -> Vec<String> {
-    let listened = listeners.listen.iter().filter_map(|listen| match &listen.address {
+    let ips = listeners.listen.iter().filter_map(|listen| match &listen.address {
         Address::Tcp(address) => Some(address.ip()),
         Address::Unix(_) => None,
     });
     let mut hosts: Vec<String> =
-        listened.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string()).collect();
-    hosts.extend(listeners.advertise.iter().filter_map(|url| match &url.place {
-        crate::config::Place::Tcp { host, .. } => Some(host.clone()),
-        crate::config::Place::Unix(_) => None,
+        ips.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string()).collect();
+    hosts.extend(listeners.advertise.iter().filter_map(|url| match &url.location {
+        crate::config::Location::Tcp { host, .. } => Some(host.clone()),
+        crate::config::Location::Unix(_) => None,
     }));
     hosts.extend(["localhost".to_owned(), IpAddr::from([127, 0, 0, 1]).to_string()]);
     hosts.sort();
@@ -377,7 +386,7 @@ fn hosts(listeners: &Listeners) -> Vec<String> {
 }
 
 /// Returns a channel that receives every SIGTERM and SIGINT.
-fn listen_to_signals() -> std::io::Result<mpsc::Receiver<&'static str>> {
+fn signal_channel() -> std::io::Result<mpsc::Receiver<&'static str>> {
     // The first signal stops the member and the second exits the process, so a capacity of 2 is
     // enough.
     let (sender, receiver) = mpsc::channel(2);
@@ -388,16 +397,16 @@ fn listen_to_signals() -> std::io::Result<mpsc::Receiver<&'static str>> {
     Ok(receiver)
 }
 
-async fn forward(mut signal: Signal, name: &'static str, to: mpsc::Sender<&'static str>) {
+async fn forward(mut signal: Signal, name: &'static str, tx: mpsc::Sender<&'static str>) {
     while signal.recv().await.is_some() {
-        if to.send(name).await.is_err() {
+        if tx.send(name).await.is_err() {
             return;
         }
     }
 }
 
 /// Time allowed for closing connections gracefully after the member has stopped on its own.
-const LAST_ANSWERS: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Notifies systemd, if the process runs as a `Type=notify` service.
 fn notify(state: &[NotifyState<'_>]) {
@@ -408,35 +417,35 @@ fn notify(state: &[NotifyState<'_>]) {
 
 /// Signals within this window count as one, because `timeout` and terminals signal both a process
 /// and its group.
-const SAME_SIGNAL: Duration = Duration::from_secs(1);
+const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// Waits for a signal, then shuts down gracefully. A second signal after [`SIGNAL_DEBOUNCE`] exits
 /// immediately.
-async fn until_stopped<S: Future<Output = ()>>(
+async fn wait_for_shutdown<S: Future<Output = ()>>(
     mut signals: mpsc::Receiver<&'static str>,
-    ended: impl Future<Output = Then>,
+    stopped: impl Future<Output = ExitAction>,
     stop: impl FnOnce() -> S,
-) -> Then {
+) -> ExitAction {
     tokio::select! {
         Some(signal) = signals.recv() => info!(signal, "received signal; stopping"),
-        then = ended => return then,
+        action = stopped => return action,
     }
     notify(&[NotifyState::Stopping]);
     let first = Instant::now();
     let second = async {
         loop {
             match signals.recv().await {
-                Some(signal) if first.elapsed() >= SAME_SIGNAL => break signal,
+                Some(signal) if first.elapsed() >= SIGNAL_DEBOUNCE => break signal,
                 Some(_) => (),
                 None => std::future::pending().await,
             }
         }
     };
     tokio::select! {
-        () = stop() => Then::End(ExitCode::SUCCESS),
+        () = stop() => ExitAction::Exit(ExitCode::SUCCESS),
         signal = second => {
             warn!(signal, "received a second signal; exiting immediately");
-            Then::EndAtOnce
+            ExitAction::ExitNow
         }
     }
 }
@@ -447,11 +456,11 @@ mod tests {
 
     use super::*;
 
-    const SUCCESS: Then = Then::End(ExitCode::SUCCESS);
-    const FAILURE: Then = Then::End(ExitCode::FAILURE);
+    const SUCCESS: ExitAction = ExitAction::Exit(ExitCode::SUCCESS);
+    const FAILURE: ExitAction = ExitAction::Exit(ExitCode::FAILURE);
 
     /// Sends `signals` signals, 2 s apart, to a fake member and returns the exit action.
-    async fn ended(signals: usize, stops: bool, fails: bool) -> Then {
+    async fn exit_action(signals: usize, stops: bool, fails: bool) -> ExitAction {
         let (sender, receiver) = mpsc::channel(2);
         tokio::spawn(async move {
             for _ in 0..signals {
@@ -460,24 +469,24 @@ mod tests {
             }
             pending::<()>().await;
         });
-        let trouble = async move { if fails { ready(FAILURE).await } else { pending().await } };
+        let failure = async move { if fails { ready(FAILURE).await } else { pending().await } };
         let stop = || async move { if stops { ready(()).await } else { pending().await } };
-        until_stopped(receiver, trouble, stop).await
+        wait_for_shutdown(receiver, failure, stop).await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn signals_that_come_together_are_one() {
+    async fn simultaneous_signals_count_as_one() {
         let (sender, receiver) = mpsc::channel(2);
         sender.send("SIGTERM").await.unwrap();
         sender.send("SIGTERM").await.unwrap();
         let stop = || tokio::time::sleep(Duration::from_secs(5));
-        assert_eq!(until_stopped(receiver, pending(), stop).await, SUCCESS);
+        assert_eq!(wait_for_shutdown(receiver, pending(), stop).await, SUCCESS);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_signal_stops_a_second_one_ends_and_trouble_is_a_failure() {
-        assert_eq!(ended(1, true, false).await, SUCCESS);
-        assert_eq!(ended(2, false, false).await, Then::EndAtOnce);
-        assert_eq!(ended(0, true, true).await, FAILURE);
+    async fn exit_action_reflects_signals_and_failure() {
+        assert_eq!(exit_action(1, true, false).await, SUCCESS);
+        assert_eq!(exit_action(2, false, false).await, ExitAction::ExitNow);
+        assert_eq!(exit_action(0, true, true).await, FAILURE);
     }
 }

@@ -12,12 +12,12 @@ use http::{HeaderValue, Request, Response};
 use tonic::{Status, body::Body, transport::Channel};
 use tower::{BoxError, Service, ServiceExt};
 
-use crate::source_client::LOGGED_OUT;
+use crate::source_client::REAUTH_ERRORS;
 use base::{
     proto::etcdserverpb::AuthenticateRequest,
     sync::watch,
     tool::{
-        client::{authenticate, of_status},
+        client::{authenticate, rpc_failure},
         failure::{Failure, failed},
     },
 };
@@ -44,7 +44,7 @@ impl Session {
             Arc::new(AuthenticateRequest { name: name.into(), password: password.into() })
         });
         let session = Session { channel, login, token: watch::Sender::new(None) };
-        let failure = |error: BoxError| error.downcast().map_or_else(failed, |it| of_status(*it));
+        let failure = |error: BoxError| error.downcast().map_or_else(failed, |it| rpc_failure(*it));
         session.log_in().await.map_err(failure)?;
         Ok(session)
     }
@@ -64,14 +64,14 @@ impl Session {
         Ok(self.channel.clone().oneshot(request).await?)
     }
 
-    async fn send_as_user(self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+    async fn send_with_reauth(self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let (head, body) = request.into_parts();
         let body = axum::body::to_bytes(axum::body::Body::new(body), usize::MAX).await?;
         let request = Request::from_parts(head, body);
         let response = self.send(request.clone()).await?;
         // Safe to retry: a request rejected for its token had no effect.
         let is_stale = Status::from_header_map(response.headers())
-            .is_some_and(|status| LOGGED_OUT.iter().any(|it| status.message().ends_with(it)));
+            .is_some_and(|status| REAUTH_ERRORS.iter().any(|it| status.message().ends_with(it)));
         if !is_stale || self.login.is_none() {
             return Ok(response);
         }
@@ -90,6 +90,6 @@ impl Service<Request<Body>> for Session {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        Box::pin(self.clone().send_as_user(request))
+        Box::pin(self.clone().send_with_reauth(request))
     }
 }

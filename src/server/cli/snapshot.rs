@@ -18,9 +18,9 @@ use crate::etcd_format;
 use base::{
     bbolt::Database,
     tool::{
-        Parsed,
+        Invocation,
         failure::{self, Exit, Failure, failed},
-        parse, plain,
+        io_message, parse,
     },
 };
 
@@ -66,10 +66,12 @@ pub(super) enum Offline {
 
 /// Runs the command. `arguments` must start with `snapshot`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::end(parse(arguments).and_then(|parsed| match parsed {
-        Parsed::Print(text) => Ok(text),
-        Parsed::Run(Arguments { command: Command::Save(arguments), .. }) => save::run(arguments),
-        Parsed::Run(Arguments { command: Command::Offline(offline), output }) => {
+    failure::finish(parse(arguments).and_then(|parsed| match parsed {
+        Invocation::Print(text) => Ok(text),
+        Invocation::Run(Arguments { command: Command::Save(arguments), .. }) => {
+            save::run(arguments)
+        }
+        Invocation::Run(Arguments { command: Command::Offline(offline), output }) => {
             offline.run(&output)
         }
     }))
@@ -87,16 +89,16 @@ impl Offline {
 
 fn status(files: &[String], output: &Output) -> Result<String, Failure> {
     let [file] = files else {
-        let what = "snapshot status requires exactly one argument";
-        return Err(Failure::new(Exit::BadArguments, what));
+        let message = "snapshot status requires exactly one argument";
+        return Err(Failure::new(Exit::BadArguments, message));
     };
     if let Err(error) = std::fs::metadata(file) {
-        return Err(failed(format!("stat {file}: {}", plain(&error))));
+        return Err(failed(format!("stat {file}: {}", io_message(&error))));
     }
     let format = show::Format::parse(&output.write_out)?;
     let database = open(file)?;
     let mut progress = Progress::new("reading");
-    let status = etcd_format::status(&database, &mut |done, of| progress.at(done, of));
+    let status = etcd_format::status(&database, &mut |done, total| progress.set(done, total));
     drop(progress);
     let status = status.map_err(|error| match error {
         etcd_format::Error::Database(error) => {
@@ -111,7 +113,7 @@ fn status(files: &[String], output: &Output) -> Result<String, Failure> {
 pub(super) fn hash_kv(file: &str, revision: i64, output: &Output) -> Result<String, Failure> {
     let format = show::Format::parse(&output.write_out)?;
     if let Err(error) = std::fs::metadata(file) {
-        return Err(failed(format!("stat {file}: {}", plain(&error))));
+        return Err(failed(format!("stat {file}: {}", io_message(&error))));
     }
     let hash = etcd_format::hash_kv(&open(file)?, revision).map_err(|error| match error {
         etcd_format::Error::Mvcc(crate::mvcc::Error::Compacted(_)) => {
@@ -126,8 +128,8 @@ pub(super) fn hash_kv(file: &str, revision: i64, output: &Output) -> Result<Stri
 }
 
 fn open(file: &str) -> Result<Database, Failure> {
-    diagnose::refuse(file)?;
-    let opened = File::open(Path::new(file));
-    let opened = opened.map_err(|error| failed(format!("open {file}: {}", plain(&error))))?;
-    Database::open(opened).map_err(failed)
+    diagnose::check_file(file)?;
+    let handle = File::open(Path::new(file));
+    let handle = handle.map_err(|error| failed(format!("open {file}: {}", io_message(&error))))?;
+    Database::open(handle).map_err(failed)
 }

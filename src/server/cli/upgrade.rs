@@ -5,7 +5,7 @@ use serde_json::json;
 use tonic::Code;
 
 use super::history::reader::Cluster;
-use crate::{cli::version, config, raft::CAUGHT_UP_WITHIN, storage};
+use crate::{cli::version, config, raft::PROMOTE_LAG_MAX, storage};
 use base::{
     proto::{
         care::MemberCare,
@@ -16,7 +16,7 @@ use base::{
     },
     tool::{
         Output,
-        client::{Connection, of_status},
+        client::{Connection, rpc_failure},
         failure::{Failure, failed},
         print,
         report::Report,
@@ -35,120 +35,139 @@ pub(crate) struct Arguments {
 }
 
 /// The status reported by a cluster.
-struct Found {
-    shown: RegionsShowResponse,
+struct UpgradeCheck {
+    regions: RegionsShowResponse,
     /// Members running 0.1.0 neither report their status nor relay that of others.
-    told: Vec<MemberCare>,
+    statuses: Vec<MemberCare>,
     alarms: Vec<String>,
 }
 
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let cluster = Cluster::reach(&self.connection).await?;
-        let shown = RegionsClient::new(cluster.wire.clone()).show(RegionsShowRequest {}).await;
-        let shown = shown.map_err(|status| match status.code() {
+        let cluster = Cluster::connect(&self.connection).await?;
+        let regions = RegionsClient::new(cluster.session.clone()).show(RegionsShowRequest {}).await;
+        let regions = regions.map_err(|status| match status.code() {
             Code::Unimplemented => {
                 failed("not an Orrery cluster; use `orrery cluster connect` to migrate from etcd")
             }
-            _ => of_status(status),
+            _ => rpc_failure(status),
         })?;
-        let told = cluster.status(Default::default()).await?.unwrap_or_default();
-        let found = Found { shown: shown.into_inner(), told, alarms: cluster.was.errors };
-        let hindrances = found.hindrances();
+        let statuses = cluster.status(Default::default()).await?.unwrap_or_default();
+        let check = UpgradeCheck {
+            regions: regions.into_inner(),
+            statuses,
+            alarms: cluster.initial_status.errors,
+        };
+        let blockers = check.blockers();
         let mut report = Report::new(self.output.format);
-        print(&report.fields(found.report(&hindrances), &found.json(&hindrances)));
-        match hindrances.len() {
+        print(&report.fields(check.report(&blockers), &check.json(&blockers)));
+        match blockers.len() {
             0 => Ok(String::new()),
             _ => Err(failed("the cluster is not ready for an upgrade")),
         }
     }
 }
 
-impl Found {
-    fn told(&self, member: &RegionMember) -> Option<&MemberCare> {
-        self.told.iter().find(|told| told.id == member.id)
+impl UpgradeCheck {
+    fn status(&self, member: &RegionMember) -> Option<&MemberCare> {
+        self.statuses.iter().find(|status| status.id == member.id)
     }
 
-    fn hindrances(&self) -> Vec<String> {
-        let mut found = self.alarms.clone();
-        if !self.shown.leader_answered {
-            found.push("no leader is responding".to_owned());
+    fn blockers(&self) -> Vec<String> {
+        let mut blockers = self.alarms.clone();
+        if !self.regions.leader_answered {
+            blockers.push("no leader is responding".to_owned());
         }
-        for member in self.shown.members.iter().filter(|_| self.shown.leader_answered) {
-            let name = member.shown_name();
+        for member in self.regions.members.iter().filter(|_| self.regions.leader_answered) {
+            let name = member.display_name();
             if !member.connected {
-                found.push(format!("{name} is not connected to the leader"));
-            } else if member.lag > CAUGHT_UP_WITHIN {
-                found.push(format!("{name} is {} entries behind", member.lag));
+                blockers.push(format!("{name} is not connected to the leader"));
+            } else if member.lag > PROMOTE_LAG_MAX {
+                blockers.push(format!("{name} is {} entries behind", member.lag));
             }
         }
-        for MemberCare { name, noted_format, store_format, flags, damage, backup, .. } in &self.told
+        for MemberCare {
+            name,
+            noted_format,
+            store_format,
+            flags,
+            damage: corruption,
+            backup,
+            ..
+        } in &self.statuses
         {
             if Format::from_wire(*noted_format) > Format::NEWEST
-                || storage::Format::of((*store_format).into()).is_none()
+                || storage::Format::from_number((*store_format).into()).is_none()
             {
-                found.push(format!(
+                blockers.push(format!(
                     "this binary cannot open the data of {name}: written by a newer release"
                 ));
             }
             let unknown = flags.iter().filter(|flag| !config::is_flag(flag));
-            found.extend(
-                unknown
-                    .map(|flag| format!("{name} has --{flag}, which this binary does not support")),
+            blockers
+                .extend(unknown.map(|flag| {
+                    format!("{name} has --{flag}, which this binary does not support")
+                }));
+            blockers.extend(
+                (!corruption.is_empty()).then(|| format!("{name} is corrupt: {corruption}")),
             );
-            found.extend((!damage.is_empty()).then(|| format!("{name} is corrupt: {damage}")));
-            found.extend(
-                backup.iter().flat_map(|it| it.troubles()).map(|why| format!("backup: {why}")),
+            blockers.extend(
+                backup.iter().flat_map(|it| it.problems()).map(|err| format!("backup: {err}")),
             );
         }
-        found
+        blockers
     }
 
     fn advice(&self) -> Vec<String> {
-        let mut found = Vec::new();
-        for member in &self.shown.members {
-            let name = member.shown_name();
-            let Some(told) = self.told(member) else {
-                found.push(format!("{name} does not report its flags; all 0.1.0 flags are valid"));
+        let mut notes = Vec::new();
+        for member in &self.regions.members {
+            let name = member.display_name();
+            let Some(status) = self.status(member) else {
+                notes.push(format!("{name} does not report its flags; all 0.1.0 flags are valid"));
                 continue;
             };
-            found.extend(
-                told.flags
+            notes.extend(
+                status
+                    .flags
                     .iter()
                     .filter_map(|flag| config::advice(flag))
                     .map(|it| format!("{name}: {it}")),
             );
         }
-        if self.shown.members.iter().filter(|member| !member.is_learner).count() < 3 {
-            found.push("with fewer than three voters, writes stop while one restarts".to_owned());
+        if self.regions.members.iter().filter(|member| !member.is_learner).count() < 3 {
+            notes.push("with fewer than three voters, writes stop while one restarts".to_owned());
         }
-        if self.told.iter().all(|told| told.backup.is_none()) {
-            found.push("no backup is running; save a snapshot first".to_owned());
+        if self.statuses.iter().all(|status| status.backup.is_none()) {
+            notes.push("no backup is running; save a snapshot first".to_owned());
         }
-        found
+        notes
     }
 
     /// Returns the restart order: learners, witnesses, other followers, then the leader. Members
     /// that matter least to the quorum go first.
-    fn order(&self) -> Vec<&RegionMember> {
-        let mut members: Vec<_> = self.shown.members.iter().collect();
+    fn restart_order(&self) -> Vec<&RegionMember> {
+        let mut members: Vec<_> = self.regions.members.iter().collect();
         members.sort_by_key(|it| {
-            (it.id == self.shown.leader, !it.is_learner, it.role() != Role::Witness, &it.name)
+            (it.id == self.regions.leader, !it.is_learner, it.role() != Role::Witness, &it.name)
         });
         members
     }
 
-    fn way_back(&self) -> String {
+    fn rollback_advice(&self) -> String {
         let store = storage::Format::NEWEST as u32;
         let converts =
-            |it: &&RegionMember| self.told(it).is_none_or(|told| told.store_format < store);
-        let converted: Vec<_> =
-            self.order().into_iter().filter(converts).map(RegionMember::shown_name).collect();
-        let known = self
-            .shown
+            |it: &&RegionMember| self.status(it).is_none_or(|status| status.store_format < store);
+        let converted: Vec<_> = self
+            .restart_order()
+            .into_iter()
+            .filter(converts)
+            .map(RegionMember::display_name)
+            .collect();
+        let formats = self
+            .regions
             .members
             .iter()
-            .map(|it| self.told(it).map_or(Format::FIRST, |it| Format::from_wire(it.format)));
+            .map(|it| self.status(it).map_or(Format::FIRST, |it| Format::from_wire(it.format)));
         let mut text = "To roll back, do the same with the old binary.\n".to_owned();
         if !converted.is_empty() {
             text += &format!(
@@ -157,13 +176,13 @@ impl Found {
                 converted.join(", ")
             );
         }
-        if let Some(known) = known.min().filter(|known| *known < Format::NEWEST) {
+        if let Some(oldest) = formats.min().filter(|oldest| *oldest < Format::NEWEST) {
             text += &format!(
-                "  Rollback is impossible once a command format above {known} is needed: by \
+                "  Rollback is impossible once a command format above {oldest} is needed: by \
                  `orrery cluster connect`\n  or `orrery throughput set`. Backups, --join and the \
                  web UI do not need one.\n"
             );
-            if known == Format::BUDGETS {
+            if oldest == Format::BUDGETS {
                 text +=
                     "  With storage limits set, that happens once all members run this binary.\n";
             }
@@ -172,39 +191,39 @@ impl Found {
     }
 
     /// Returns the report as JSON, with the members in restart order.
-    fn json(&self, hindrances: &[String]) -> serde_json::Value {
+    fn json(&self, blockers: &[String]) -> serde_json::Value {
         let member = |member: &RegionMember| {
-            let told = self.told(member);
+            let status = self.status(member);
             json!({
-                "name": member.shown_name(),
-                "role": member.standing(self.shown.leader),
-                "version": told.map(|it| &it.release),
-                "commandFormat": told.map(|it| it.format),
-                "commandFormatInUse": told.map(|it| it.noted_format),
-                "storeFormat": told.map(|it| it.store_format),
+                "name": member.display_name(),
+                "role": member.role_name(self.regions.leader),
+                "version": status.map(|it| &it.release),
+                "commandFormat": status.map(|it| it.format),
+                "commandFormatInUse": status.map(|it| it.noted_format),
+                "storeFormat": status.map(|it| it.store_format),
             })
         };
         json!({
-            "ready": hindrances.is_empty(),
+            "ready": blockers.is_empty(),
             "program": version::json(),
-            "members": self.order().into_iter().map(member).collect::<Vec<_>>(),
-            "problems": hindrances,
+            "members": self.restart_order().into_iter().map(member).collect::<Vec<_>>(),
+            "problems": blockers,
             "advice": self.advice(),
-            "downgrade": self.way_back(),
+            "downgrade": self.rollback_advice(),
         })
     }
 
-    fn report(&self, hindrances: &[String]) -> String {
+    fn report(&self, blockers: &[String]) -> String {
         let row = |member: &RegionMember| {
-            let told = |show: fn(&MemberCare) -> String| {
-                self.told(member).map_or("unknown".to_owned(), show)
+            let cell = |show: fn(&MemberCare) -> String| {
+                self.status(member).map_or("unknown".to_owned(), show)
             };
             [
-                member.shown_name(),
-                member.standing(self.shown.leader).to_owned(),
-                told(|it| it.release.clone()),
-                told(|it| format!("{} of {}", it.noted_format, it.format)),
-                told(|it| it.store_format.to_string()),
+                member.display_name(),
+                member.role_name(self.regions.leader).to_owned(),
+                cell(|it| it.release.clone()),
+                cell(|it| format!("{} of {}", it.noted_format, it.format)),
+                cell(|it| it.store_format.to_string()),
             ]
         };
         let list = |title: &str, lines: &[String]| match lines {
@@ -214,22 +233,23 @@ impl Found {
                 lines.iter().map(|line| format!("  {line}\n")).collect::<String>()
             ),
         };
-        let order: Vec<_> = self.order().into_iter().map(RegionMember::shown_name).collect();
+        let order: Vec<_> =
+            self.restart_order().into_iter().map(RegionMember::display_name).collect();
         format!(
             "{}\nThis binary: release {}, commands up to format {}, store format \
              {}.\n{}{}Restart the members with it, one at a time: {}. Run this check again after \
              each.\n{}",
             table(
                 ["MEMBER", "ROLE", "RELEASE", "COMMANDS", "STORE"].map(Column::left),
-                self.order().into_iter().map(row)
+                self.restart_order().into_iter().map(row)
             ),
             env!("CARGO_PKG_VERSION"),
             Format::NEWEST,
             storage::Format::NEWEST as u32,
-            list("Blockers", hindrances),
+            list("Blockers", blockers),
             list("Notes", &self.advice()),
             order.join(", "),
-            self.way_back()
+            self.rollback_advice()
         )
     }
 }
@@ -239,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_newer_release_has_set_or_written_is_in_the_way_and_an_older_one_needs_a_way_back() {
+    fn reports_blockers_restart_order_and_rollback() {
         let member = |id, name: &str| RegionMember {
             id,
             name: name.into(),
@@ -248,7 +268,7 @@ mod tests {
         };
         let members =
             vec![member(1, "a"), member(2, "b"), RegionMember { lag: 5000, ..member(3, "c") }];
-        let shown =
+        let regions =
             RegionsShowResponse { members, leader: 1, leader_answered: true, ..Default::default() };
         let flags = ["name", "warp-drive", "enable-v2"].map(str::to_owned).into();
         let newer = MemberCare {
@@ -260,9 +280,9 @@ mod tests {
             flags,
             ..Default::default()
         };
-        let found = Found { shown, told: vec![newer], alarms: Vec::new() };
-        let report = found.report(&found.hindrances());
-        for words in [
+        let check = UpgradeCheck { regions, statuses: vec![newer], alarms: Vec::new() };
+        let report = check.report(&check.blockers());
+        for expected in [
             "c is 5000 entries behind",
             "cannot open the data of a",
             "a has --warp-drive, which",
@@ -271,7 +291,7 @@ mod tests {
             "the stores of b, c are converted",
             "command format above 2",
         ] {
-            assert!(report.contains(words), "{words}\n{report}");
+            assert!(report.contains(expected), "{expected}\n{report}");
         }
     }
 }

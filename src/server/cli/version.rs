@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::{config, grpc, storage};
 use base::{
-    tool::{Format, Output, Parsed, failure, parse},
+    tool::{Format, Invocation, Output, failure, parse},
     types,
 };
 
@@ -21,10 +21,12 @@ struct Arguments {
 
 /// Runs the command. `arguments` must start with `version`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::end(parse(arguments).map(|parsed| match parsed {
-        Parsed::Print(text) => text,
-        Parsed::Run(Arguments { output }) if output.format == Format::Table => config::version(),
-        Parsed::Run(_) => format!("{:#}\n", json()),
+    failure::finish(parse(arguments).map(|parsed| match parsed {
+        Invocation::Print(text) => text,
+        Invocation::Run(Arguments { output }) if output.format == Format::Table => {
+            config::version()
+        }
+        Invocation::Run(_) => format!("{:#}\n", json()),
     }))
 }
 

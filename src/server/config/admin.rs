@@ -6,36 +6,36 @@ use super::{
     Error, Url,
     flags::{self, Effect},
     raw::RawConfig,
-    removed::{self, Becomes},
+    removed::{self, Successor},
     validate,
 };
-use crate::backup::Access;
+use crate::backup::StoreConfig;
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Care {
-    pub backup: Option<Access>,
+pub struct AdminConfig {
+    pub backup: Option<StoreConfig>,
     /// Peer URLs of the cluster that a member without data joins.
     pub join: Vec<Url>,
     pub join_token_file: Option<PathBuf>,
     pub rebuild_source_with: Option<PathBuf>,
     /// The names of all flags that were set.
-    pub given: Vec<String>,
+    pub set_flags: Vec<String>,
 }
 
-impl Care {
+impl AdminConfig {
     pub fn joins(&self) -> bool {
         !self.join.is_empty()
     }
 }
 
-pub(super) fn check(raw: &RawConfig) -> Result<Care, Error> {
+pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
     let file = |flag| Some(raw.text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let backup = Some(raw.text("backup-to")).filter(|url| !url.is_empty()).map(|url| Access {
+    let backup = Some(raw.text("backup-to")).filter(|url| !url.is_empty()).map(|url| StoreConfig {
         url: url.to_owned(),
         key_file: file("backup-key-file"),
         credentials_file: file("backup-credentials-file"),
         metadata_service: raw.settings().backup_metadata_service,
-        ..Access::default()
+        ..StoreConfig::default()
     });
     if backup.as_ref().is_some_and(|backup| backup.key_file.is_none()) {
         return Err(Error::NoBackupKey);
@@ -46,12 +46,12 @@ pub(super) fn check(raw: &RawConfig) -> Result<Care, Error> {
     }
     // Prefix `./` so that the executable is never looked up in PATH.
     let rebuild_source_with = file("rebuild-source-with").map(|it| Path::new(".").join(it));
-    Ok(Care {
+    Ok(AdminConfig {
         backup,
         join,
         join_token_file: file("join-token-file"),
         rebuild_source_with,
-        given: raw.given(),
+        set_flags: raw.set_flags(),
     })
 }
 
@@ -62,10 +62,10 @@ pub fn is_flag(name: &str) -> bool {
 
 /// Returns advice for a flag that is accepted but renamed, removed from etcd, or without effect.
 pub fn advice(name: &str) -> Option<String> {
-    Some(match removed::find(name).map(|removed| removed.becomes) {
-        Some(Becomes::Nothing) => format!("--{name} is no longer in etcd, and is ignored"),
-        Some(Becomes::Flag(flag)) => format!("--{name} is now --{flag}"),
-        Some(Becomes::Gate(gate)) => format!("--{name} is now --feature-gates {}", gate.name()),
+    Some(match removed::find(name).map(|removed| removed.successor) {
+        Some(Successor::Nothing) => format!("--{name} is no longer in etcd, and is ignored"),
+        Some(Successor::Flag(flag)) => format!("--{name} is now --{flag}"),
+        Some(Successor::Gate(gate)) => format!("--{name} is now --feature-gates {}", gate.name()),
         None if flags::find(name)?.effect == Effect::Inert => format!("--{name} has no effect"),
         None => return None,
     })

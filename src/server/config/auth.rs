@@ -35,10 +35,10 @@ const JWT_TTL_DEFAULT: Duration = Duration::from_mins(5);
 const JWT_OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
 pub(super) fn check(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Auth, Error> {
-    let given = raw.settings().bcrypt_cost;
-    let cost = u32::try_from(given).ok().filter(|cost| COSTS.contains(cost));
+    let requested = raw.settings().bcrypt_cost;
+    let cost = u32::try_from(requested).ok().filter(|cost| COSTS.contains(cost));
     if cost.is_none() {
-        warnings.push(Warning::BcryptCost(given));
+        warnings.push(Warning::BcryptCost(requested));
     }
     let bcrypt_cost = cost.unwrap_or_else(|| auth::Options::default().bcrypt_cost);
     Ok(Auth { token: token(raw, warnings)?, bcrypt_cost })

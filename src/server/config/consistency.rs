@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{Error, ListenUrl, Url, Warning, raw::RawConfig};
 use crate::{
-    node::{Bound, Consistency},
-    settings::number::count,
+    node::{Consistency, StalenessBound},
+    settings::number::uint,
 };
 
 const MEMBER: &str = "default-consistency";
@@ -25,8 +25,8 @@ pub struct Defaults {
 
 impl Defaults {
     /// Returns the listener's default, or `None` if the member's default applies.
-    pub fn of_listener(&self, url: &Url) -> Option<Consistency> {
-        self.listeners.iter().find(|(named, _)| named == url).map(|(_, default)| *default)
+    pub fn for_listener(&self, url: &Url) -> Option<Consistency> {
+        self.listeners.iter().find(|(listen, _)| listen == url).map(|(_, default)| *default)
     }
 }
 
@@ -36,39 +36,39 @@ pub(crate) fn defaults(
     listeners: [&Vec<ListenUrl>; 2],
     warnings: &mut Vec<Warning>,
 ) -> Result<Defaults, Error> {
-    let wrong = |flag: &'static str| {
+    let invalid = |flag: &'static str| {
         let value = raw.text(flag).to_owned();
-        move |why: String| Error::BadConsistency { flag, value: value.clone(), why }
+        move |reason: String| Error::BadConsistency { flag, value: value.clone(), reason }
     };
-    let member = levels(raw.text(MEMBER)).map_err(wrong(MEMBER))?;
+    let member = parse_levels(raw.text(MEMBER)).map_err(invalid(MEMBER))?;
     let member = match member.as_slice() {
         [(None, consistency)] => *consistency,
-        _ => return Err(wrong(MEMBER)("expected one level".to_owned())),
+        _ => return Err(invalid(MEMBER)("expected one level".to_owned())),
     };
     let mut defaults = Defaults { member, ..Defaults::default() };
-    for (url, default) in named(raw.text(LISTENERS)).map_err(wrong(LISTENERS))? {
-        let url = Url::parse(&url).map_err(|error| wrong(LISTENERS)(error.to_string()))?;
+    for (url, default) in parse_named(raw.text(LISTENERS)).map_err(invalid(LISTENERS))? {
+        let url = Url::parse(&url).map_err(|error| invalid(LISTENERS)(error.to_string()))?;
         if !listeners.into_iter().flatten().any(|listener| listener.url == url) {
-            let why = format!("{url} is not among --listen-client-urls");
-            return Err(wrong(LISTENERS)(why));
+            let reason = format!("{url} is not among --listen-client-urls");
+            return Err(invalid(LISTENERS)(reason));
         }
-        if defaults.of_listener(&url).is_some() {
-            return Err(wrong(LISTENERS)(format!("{url} is listed twice")));
+        if defaults.for_listener(&url).is_some() {
+            return Err(invalid(LISTENERS)(format!("{url} is listed twice")));
         }
         defaults.listeners.push((url, default));
     }
-    for (name, default) in named(raw.text(IDENTITIES)).map_err(wrong(IDENTITIES))? {
+    for (name, default) in parse_named(raw.text(IDENTITIES)).map_err(invalid(IDENTITIES))? {
         if defaults.identities.contains_key(&name) {
-            return Err(wrong(IDENTITIES)(format!("{name} is listed twice")));
+            return Err(invalid(IDENTITIES)(format!("{name} is listed twice")));
         }
         defaults.identities.insert(name, default);
     }
-    warnings.extend(weakened(&defaults).map(Warning::WeakReads));
+    warnings.extend(weak_defaults(&defaults).map(Warning::WeakReads));
     Ok(defaults)
 }
 
 /// Returns the defaults weaker than `strong`, in flag syntax.
-fn weakened(defaults: &Defaults) -> impl Iterator<Item = String> {
+fn weak_defaults(defaults: &Defaults) -> impl Iterator<Item = String> {
     let is_weak = |default: &Consistency| *default != Consistency::Strong;
     let member = Some(defaults.member).filter(is_weak);
     let member = member.map(|default| format!("--{MEMBER} {default}"));
@@ -80,8 +80,8 @@ fn weakened(defaults: &Defaults) -> impl Iterator<Item = String> {
 }
 
 /// Parses a list in which every level must have a name.
-fn named(text: &str) -> Result<Vec<(String, Consistency)>, String> {
-    let levels = levels(text)?.into_iter().map(|(name, consistency)| match name {
+fn parse_named(text: &str) -> Result<Vec<(String, Consistency)>, String> {
+    let levels = parse_levels(text)?.into_iter().map(|(name, consistency)| match name {
         Some(name) => Ok((name, consistency)),
         None => Err(format!("expected NAME=LEVEL, got {consistency}")),
     });
@@ -89,32 +89,34 @@ fn named(text: &str) -> Result<Vec<(String, Consistency)>, String> {
 }
 
 /// Parses a comma-separated list of `LEVEL` or `NAME=LEVEL`, each followed by its staleness bounds.
-fn levels(text: &str) -> Result<Vec<(Option<String>, Consistency)>, String> {
-    let mut found: Vec<(Option<String>, Consistency)> = Vec::new();
-    for word in text.split(',').map(str::trim).filter(|_| !text.is_empty()) {
+fn parse_levels(text: &str) -> Result<Vec<(Option<String>, Consistency)>, String> {
+    let mut levels: Vec<(Option<String>, Consistency)> = Vec::new();
+    for item in text.split(',').map(str::trim).filter(|_| !text.is_empty()) {
         // Split at the last `=`, because a name may contain one.
-        let (name, level) = match word.rsplit_once('=') {
+        let (name, level) = match item.rsplit_once('=') {
             Some((name @ (STALENESS_MS | STALENESS_REVISIONS), number)) => {
-                let last = found.last_mut().map(|(_, consistency)| consistency);
+                let last = levels.last_mut().map(|(_, consistency)| consistency);
                 add_bound(last, name, number)?;
                 continue;
             }
-            Some(("", _)) => return Err(format!("expected NAME=LEVEL, got {word:?}")),
+            Some(("", _)) => return Err(format!("expected NAME=LEVEL, got {item:?}")),
             Some((name, level)) => (Some(name.to_owned()), level),
-            None => (None, word),
+            None => (None, item),
         };
-        found.push((name, consistency(level)?));
+        levels.push((name, parse_level(level)?));
     }
-    match found.iter().find(|(_, it)| *it == Consistency::Bounded(Bound::default())) {
-        Some(_) => Err(format!("bounded must be followed by {STALENESS_MS} or {STALENESS_REVISIONS}")),
-        None => Ok(found),
+    match levels.iter().find(|(_, it)| *it == Consistency::Bounded(StalenessBound::default())) {
+        Some(_) => {
+            Err(format!("bounded must be followed by {STALENESS_MS} or {STALENESS_REVISIONS}"))
+        }
+        None => Ok(levels),
     }
 }
 
-fn consistency(level: &str) -> Result<Consistency, String> {
+fn parse_level(level: &str) -> Result<Consistency, String> {
     match level {
         "strong" => Ok(Consistency::Strong),
-        "bounded" => Ok(Consistency::Bounded(Bound::default())),
+        "bounded" => Ok(Consistency::Bounded(StalenessBound::default())),
         "session" => Ok(Consistency::Session),
         "prefix" => Ok(Consistency::Prefix),
         "eventual" => Ok(Consistency::Eventual),
@@ -126,7 +128,7 @@ fn add_bound(last: Option<&mut Consistency>, name: &str, number: &str) -> Result
     let Some(Consistency::Bounded(bound)) = last else {
         return Err(format!("{name} must follow bounded"));
     };
-    let number = count(number).map_err(|wrong| format!("{name}={number}: {wrong}"))?;
+    let number = uint(number).map_err(|err| format!("{name}={number}: {err}"))?;
     let is_first = match name {
         STALENESS_MS => bound.time.replace(Duration::from_millis(number)).is_none(),
         _ => bound.revisions.replace(number).is_none(),
@@ -137,18 +139,18 @@ fn add_bound(last: Option<&mut Consistency>, name: &str, number: &str) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Asked, Config};
+    use crate::config::{Action, Config};
 
     fn read(arguments: &str) -> Result<(Defaults, Vec<Warning>), Error> {
         let arguments = arguments.split_whitespace().map(std::ffi::OsString::from);
         match Config::read(arguments, [])? {
-            Asked::Serve(config, warnings) => Ok((config.consistency, warnings)),
-            Asked::Print(text) => panic!("{text}"),
+            Action::Serve(config, warnings) => Ok((config.consistency, warnings)),
+            Action::Print(text) => panic!("{text}"),
         }
     }
 
     fn bounded(ms: Option<u64>, revisions: Option<u64>) -> Consistency {
-        Consistency::Bounded(Bound { time: ms.map(Duration::from_millis), revisions })
+        Consistency::Bounded(StalenessBound { time: ms.map(Duration::from_millis), revisions })
     }
 
     #[test]
@@ -158,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_default_has_a_level_and_its_bounds() {
+    fn parses_level_and_bounds() {
         for (value, expected) in [
             ("bounded,max-staleness-ms=5000", bounded(Some(5000), None)),
             ("bounded,max-staleness-revisions=100", bounded(None, Some(100))),
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn listeners_and_identities_have_their_own() {
+    fn parses_listener_and_identity_defaults() {
         let urls = "--listen-client-urls=http://127.0.0.1:1,http://127.0.0.1:2 \
                     --advertise-client-urls=http://127.0.0.1:1";
         let (defaults, warnings) = read(&format!(
@@ -187,10 +189,10 @@ mod tests {
              system:node:a=prefix,CN=b=bounded,max-staleness-revisions=7,max-staleness-ms=0"
         ))
         .unwrap();
-        let of = |url: &str| defaults.of_listener(&Url::parse(url).unwrap());
-        assert_eq!(of("http://127.0.0.1:1"), Some(Consistency::Strong));
-        assert_eq!(of("http://127.0.0.1:2"), Some(bounded(Some(5), None)));
-        assert_eq!(of("http://127.0.0.1:3"), None);
+        let level = |url: &str| defaults.for_listener(&Url::parse(url).unwrap());
+        assert_eq!(level("http://127.0.0.1:1"), Some(Consistency::Strong));
+        assert_eq!(level("http://127.0.0.1:2"), Some(bounded(Some(5), None)));
+        assert_eq!(level("http://127.0.0.1:3"), None);
         let identities = [
             ("CN=b".to_owned(), bounded(Some(0), Some(7))),
             ("system:node:a".to_owned(), Consistency::Prefix),
@@ -200,8 +202,8 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_with_the_flag_and_its_value() {
-        for (flag, value, why) in [
+    fn errors_name_flag_and_value() {
+        for (flag, value, reason) in [
             (MEMBER, "", "expected one level"),
             (MEMBER, "strong,prefix", "expected one level"),
             (MEMBER, "a=strong", "expected one level"),
@@ -239,8 +241,8 @@ mod tests {
             (IDENTITIES, "a=prefix,a=strong", "a is listed twice"),
             (IDENTITIES, "a", "\"a\" is not a level: strong, bounded, session, prefix or eventual"),
         ] {
-            let refused = read(&format!("--{flag}={value}")).unwrap_err().to_string();
-            assert_eq!(refused, format!("invalid value {value:?} for --{flag}: {why}"));
+            let err = read(&format!("--{flag}={value}")).unwrap_err().to_string();
+            assert_eq!(err, format!("invalid value {value:?} for --{flag}: {reason}"));
         }
     }
 }

@@ -34,7 +34,7 @@ pub struct Registry {
     pub keepalive_time: Duration,
     pub keepalive_timeout: Duration,
     /// Applies to the endpoints that use TLS.
-    pub tls: tls::Dialling,
+    pub tls: tls::DialTls,
     pub user: Option<User>,
 }
 
@@ -64,14 +64,14 @@ impl Discovery {
     /// Parses the discovery flags, with etcd's checks in etcd's order.
     pub(crate) fn parse(raw: &RawConfig) -> Result<Discovery, Error> {
         let (domain, token) = (raw.text("discovery-srv"), raw.text("discovery-token"));
-        let endpoints: BTreeSet<String> = raw.words("discovery-endpoints").into_iter().collect();
-        let listed = raw.is_set("initial-cluster") && !raw.text("initial-cluster").is_empty();
-        let ways = [listed, !domain.is_empty(), !endpoints.is_empty()];
-        if ways.into_iter().filter(|way| *way).count() > 1 {
-            return Err(Error::ManyWaysToFound);
+        let endpoints: BTreeSet<String> = raw.list("discovery-endpoints").into_iter().collect();
+        let is_static = raw.is_set("initial-cluster") && !raw.text("initial-cluster").is_empty();
+        let methods = [is_static, !domain.is_empty(), !endpoints.is_empty()];
+        if methods.into_iter().filter(|used| *used).count() > 1 {
+            return Err(Error::ConflictingBootstrap);
         }
         if token.is_empty() != endpoints.is_empty() {
-            return Err(Error::HalfADiscovery);
+            return Err(Error::IncompleteDiscovery);
         }
         if !domain.is_empty() {
             let service_name = raw.text("discovery-srv-name").to_owned();
@@ -97,11 +97,11 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
     let settings = raw.settings();
     let secure = !settings.discovery_insecure_transport;
     let file = |flag| Some(PathBuf::from(raw.text(flag))).filter(|path| path.as_os_str() != "");
-    let shown = match (file("discovery-cert"), file("discovery-key")) {
-        (Some(cert), Some(key)) => Some(tls::Pair { cert, key }),
+    let pair = match (file("discovery-cert"), file("discovery-key")) {
+        (Some(cert), Some(key)) => Some(tls::CertPair { cert, key }),
         (None, None) => None,
         (Some(_), None) | (None, Some(_)) => {
-            return Err(Error::HalfACertificate {
+            return Err(Error::IncompleteKeyPair {
                 cert_flag: "discovery-cert",
                 key_flag: "discovery-key",
                 cert: raw.text("discovery-cert").to_owned(),
@@ -109,11 +109,11 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
             });
         }
     };
-    let authority = file("discovery-cacert");
+    let ca = file("discovery-cacert");
     // As in etcd's client, the flags determine whether an endpoint without a scheme uses TLS.
-    let tls = secure || shown.is_some() || authority.is_some();
-    let trust = match authority {
-        _ if settings.discovery_insecure_skip_tls_verify => tls::Trust::Anybody,
+    let tls = secure || pair.is_some() || ca.is_some();
+    let trust = match ca {
+        _ if settings.discovery_insecure_skip_tls_verify => tls::Trust::SkipVerify,
         Some(path) => tls::Trust::File(path),
         None => tls::Trust::System,
     };
@@ -129,7 +129,7 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
         request_timeout: settings.discovery_request_timeout,
         keepalive_time: settings.discovery_keepalive_time,
         keepalive_timeout: settings.discovery_keepalive_timeout,
-        tls: tls::Dialling { shown, trust, flags: FLAGS },
+        tls: tls::DialTls { cert: pair, trust, flags: FLAGS },
         user: (!name.is_empty()).then(|| User {
             name: name.to_owned(),
             password: raw.text("discovery-password").to_owned(),
@@ -137,11 +137,8 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
     })
 }
 
-const FLAGS: tls::DiallingFlags = tls::DiallingFlags {
-    cert: "discovery-cert",
-    key: "discovery-key",
-    trusted_ca: "discovery-cacert",
-};
+const FLAGS: tls::DialFlags =
+    tls::DialFlags { cert: "discovery-cert", key: "discovery-key", trusted_ca: "discovery-cacert" };
 
 /// Parses `http://host:port`, `https://host:port` or `host:port`.
 fn endpoint(text: &str, tls: bool) -> Result<Endpoint, Error> {
@@ -151,16 +148,16 @@ fn endpoint(text: &str, tls: bool) -> Result<Endpoint, Error> {
         false if tls => format!("https://{text}"),
         false => format!("http://{text}"),
     };
-    let bad = |why: String| Error::BadValue {
+    let invalid = |reason: String| Error::BadValue {
         setting: "--discovery-endpoints".to_owned(),
         value: text.to_owned(),
-        why,
+        reason,
     };
-    let url =
-        Url::parse_advertised(url.trim_end_matches('/')).map_err(|error| bad(error.to_string()))?;
-    match url.place {
-        super::Place::Tcp { host, port } => Ok(Endpoint { host, port, tls: url.tls }),
-        super::Place::Unix(_) => Err(bad("expected a host and a port".to_owned())),
+    let url = Url::parse_advertised(url.trim_end_matches('/'))
+        .map_err(|error| invalid(error.to_string()))?;
+    match url.location {
+        super::Location::Tcp { host, port } => Ok(Endpoint { host, port, tls: url.tls }),
+        super::Location::Unix(_) => Err(invalid("expected a host and a port".to_owned())),
     }
 }
 
@@ -171,38 +168,40 @@ mod tests {
     fn discovery(arguments: &str) -> Result<Discovery, Error> {
         let arguments = arguments.split_whitespace().map(Into::into);
         match raw::read(arguments, []).unwrap() {
-            raw::Asked::Serve(raw) => Discovery::parse(&raw),
-            raw::Asked::Help | raw::Asked::Version => panic!("{arguments:?}", arguments = "no config"),
+            raw::Action::Serve(raw) => Discovery::parse(&raw),
+            raw::Action::Help | raw::Action::Version => {
+                panic!("{arguments:?}", arguments = "no config")
+            }
         }
     }
 
     #[track_caller]
-    fn refuses(arguments: &str, message: &str) {
+    fn rejects(arguments: &str, message: &str) {
         assert_eq!(discovery(arguments).unwrap_err().to_string(), message, "{arguments}");
     }
 
     /// Asserts that the flags select v3 discovery with these (host, port, TLS) endpoints.
     #[track_caller]
-    fn meets(arguments: &str, endpoints: &[(&str, u16, bool)]) -> Registry {
+    fn check_endpoints(arguments: &str, endpoints: &[(&str, u16, bool)]) -> Registry {
         let Ok(Discovery::Registry(registry)) = discovery(arguments) else { panic!("{arguments}") };
-        let found = registry.endpoints.iter();
-        let found: Vec<_> = found.map(|it| (it.host.as_str(), it.port, it.tls)).collect();
-        assert_eq!(found, endpoints, "{arguments}");
+        let actual = registry.endpoints.iter();
+        let actual: Vec<_> = actual.map(|it| (it.host.as_str(), it.port, it.tls)).collect();
+        assert_eq!(actual, endpoints, "{arguments}");
         *registry
     }
 
     #[test]
-    fn combinations_that_make_no_sense_are_refused_in_etcds_words() {
+    fn rejects_conflicting_flags_like_etcd() {
         let many = "multiple discovery or bootstrap flags are set. Choose one of \
                     \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"";
-        refuses("--discovery-srv=x --initial-cluster=a=http://h:1", many);
-        refuses("--discovery-srv=x --discovery-endpoints=y --discovery-token=t", many);
-        refuses("--initial-cluster=a=http://h:1 --discovery-endpoints=y", many);
+        rejects("--discovery-srv=x --initial-cluster=a=http://h:1", many);
+        rejects("--discovery-srv=x --discovery-endpoints=y --discovery-token=t", many);
+        rejects("--initial-cluster=a=http://h:1 --discovery-endpoints=y", many);
         let half = "both --discovery-token and --discovery-endpoints must be set";
-        refuses("--discovery-endpoints=y:1", half);
-        refuses("--discovery-token=t", half);
+        rejects("--discovery-endpoints=y:1", half);
+        rejects("--discovery-token=t", half);
         let empty = "--discovery-endpoints must not contain empty endpoints";
-        refuses("--discovery-token=t --discovery-endpoints=y:1,,z:1", empty);
+        rejects("--discovery-token=t --discovery-endpoints=y:1,,z:1", empty);
         let joining = "discovery URL should not be set when joining existing initial cluster";
         let registry = discovery("--discovery-token=t --discovery-endpoints=y:1").unwrap();
         let error = registry.check(ClusterState::Existing).unwrap_err();
@@ -211,37 +210,40 @@ mod tests {
     }
 
     #[test]
-    fn without_flags_there_is_nothing_to_discover() {
+    fn selects_static_or_srv_bootstrap() {
         assert_eq!(discovery("--initial-cluster=a=http://h:1"), Ok(Discovery::None));
         assert_eq!(discovery("--initial-cluster= --discovery-srv-name=x"), Ok(Discovery::None));
         let domain = Domain { name: "example.com".to_owned(), service_name: "two".to_owned() };
-        let found = discovery("--discovery-srv=example.com --discovery-srv-name=two");
-        assert_eq!(found, Ok(Discovery::Srv(domain)));
+        let actual = discovery("--discovery-srv=example.com --discovery-srv-name=two");
+        assert_eq!(actual, Ok(Discovery::Srv(domain)));
     }
 
     #[test]
-    fn an_endpoint_is_reached_as_its_scheme_says_or_as_the_flags_do() {
+    fn endpoint_tls_follows_scheme_then_flags() {
         let token = "--discovery-token=t --discovery-endpoints";
-        let registry = meets(
+        let registry = check_endpoints(
             &format!("{token}=https://b:2,http://a:1,a:1,[::1]:3"),
             &[("::1", 3, false), ("a", 1, false), ("a", 1, false), ("b", 2, true)],
         );
         assert_eq!(registry.tls.trust, tls::Trust::System);
         assert_eq!(registry.user, None);
-        meets(&format!("{token}=a:1 --discovery-insecure-transport=false"), &[("a", 1, true)]);
-        meets(&format!("{token}=http://a:1 --discovery-cacert=c"), &[("a", 1, false)]);
-        let registry = meets(
+        check_endpoints(
+            &format!("{token}=a:1 --discovery-insecure-transport=false"),
+            &[("a", 1, true)],
+        );
+        check_endpoints(&format!("{token}=http://a:1 --discovery-cacert=c"), &[("a", 1, false)]);
+        let registry = check_endpoints(
             &format!(
                 "{token}=a:1 --discovery-cert=c --discovery-key=k --discovery-user=u \
                  --discovery-password=secret --discovery-insecure-skip-tls-verify"
             ),
             &[("a", 1, true)],
         );
-        assert_eq!(registry.tls.trust, tls::Trust::Anybody);
+        assert_eq!(registry.tls.trust, tls::Trust::SkipVerify);
         assert!(!format!("{registry:?}").contains("secret"));
         let half = "KeyFile and CertFile must both be present[key: , cert: c]";
-        refuses(&format!("{token}=a:1 --discovery-cert=c"), half);
-        refuses(
+        rejects(&format!("{token}=a:1 --discovery-cert=c"), half);
+        rejects(
             &format!("{token}=a"),
             "invalid value \"a\" for --discovery-endpoints: URL address does not have the form \
              \"host:port\": http://a",

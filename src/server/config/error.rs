@@ -11,25 +11,25 @@ pub enum Error {
     BadSyntax(String),
     #[error("flag needs an argument: -{0}")]
     NoValue(String),
-    #[error("invalid boolean value {value:?} for -{flag}: {why}")]
-    BadBool { flag: &'static str, value: String, why: String },
-    #[error("invalid value {value:?} for flag -{flag}: {why}")]
-    BadFlag { flag: &'static str, value: String, why: String },
+    #[error("invalid boolean value {value:?} for -{flag}: {reason}")]
+    BadBool { flag: &'static str, value: String, reason: String },
+    #[error("invalid value {value:?} for flag -{flag}: {reason}")]
+    BadFlag { flag: &'static str, value: String, reason: String },
 
     #[error("{0:?} is not a valid flag")]
     NotAFlag(String),
     #[error("an argument is not valid UTF-8: {0}")]
-    NotText(String),
-    #[error("invalid value {value:?} for {variable}: {why}")]
-    BadVariable { variable: String, value: String, why: String },
+    NotUtf8(String),
+    #[error("invalid value {value:?} for {variable}: {reason}")]
+    BadEnvVar { variable: String, value: String, reason: String },
     #[error(
         "conflicting environment variable is shadowed by corresponding command-line flag (either \
          unset environment variable or disable flag))"
     )]
     Shadowed(String),
 
-    #[error("{did} {path}: {why}")]
-    ReadFile { did: &'static str, path: String, why: String },
+    #[error("{op} {path}: {reason}")]
+    ReadFile { op: &'static str, path: String, reason: String },
     #[error("error converting YAML to JSON: yaml: {0}")]
     NotYaml(String),
     #[error("error converting YAML to JSON: {0}")]
@@ -38,27 +38,27 @@ pub enum Error {
     UnknownTlsKey { section: &'static str, key: String, known: String },
     #[error("error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {0}")]
     WrongType(String),
-    #[error("{why}")]
-    BadInFile { key: &'static str, why: String },
-    #[error("unexpected error setting up {key}: {why}")]
-    BadUrlsInFile { key: &'static str, why: String },
+    #[error("{reason}")]
+    BadInFile { key: &'static str, reason: String },
+    #[error("unexpected error setting up {key}: {reason}")]
+    BadUrlsInFile { key: &'static str, reason: String },
     #[error("auth: invalid auth options")]
     BadAuthToken(&'static str),
-    #[error("invalid value {value:?} for {setting}: {why}")]
-    BadValue { setting: String, value: String, why: String },
-    #[error("{why}")]
-    BadUrls { flag: &'static str, why: url::Error },
-    #[error("--initial-advertise-peer-urls {value:?} must be \"host:port\" ({why})")]
-    BadPeerUrls { value: String, why: url::Error },
+    #[error("invalid value {value:?} for {setting}: {reason}")]
+    BadValue { setting: String, value: String, reason: String },
+    #[error("{reason}")]
+    BadUrls { flag: &'static str, reason: url::Error },
+    #[error("--initial-advertise-peer-urls {value:?} must be \"host:port\" ({reason})")]
+    BadPeerUrls { value: String, reason: url::Error },
     #[error(
         "--advertise-client-urls {value:?} must be in the format \"host:port\", \
-         \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" ({why})"
+         \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" ({reason})"
     )]
-    BadClientUrls { value: String, why: url::Error },
+    BadClientUrls { value: String, reason: url::Error },
     #[error(
         "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {0}"
     )]
-    BothListeners(String),
+    ListenerConflict(String),
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     NoAdvertiseClientUrls,
     #[error("--{0} must be >0 (set to 0ms)")]
@@ -75,10 +75,10 @@ pub enum Error {
         max = super::timing::ELECTION_MS_MAX
     )]
     ElectionTooLong(u64),
-    #[error("invalid value {value:?} for --{flag}: {why}")]
-    BadConsistency { flag: &'static str, value: String, why: String },
-    #[error("--{flag} {value} is out of range: {why}")]
-    OutOfRange { flag: &'static str, value: String, why: &'static str },
+    #[error("invalid value {value:?} for --{flag}: {reason}")]
+    BadConsistency { flag: &'static str, value: String, reason: String },
+    #[error("--{flag} {value} is out of range: {reason}")]
+    OutOfRange { flag: &'static str, value: String, reason: &'static str },
     #[error(
         "--backup-to needs --backup-key-file; generate a key with `openssl rand -hex 32` and keep a copy elsewhere"
     )]
@@ -101,7 +101,7 @@ pub enum Error {
         "--role=read: initial members must vote; add this member with `etcdctl member add \
          --learner` and start it with --initial-cluster-state=existing"
     )]
-    ReaderFounds,
+    ReaderBootstrap,
     #[error("--role=witness: a witness holds no keys, and --initial-cluster has no other member")]
     WitnessAlone,
     #[error("--force-new-cluster with --role=witness: a witness holds no keys to recover")]
@@ -118,9 +118,9 @@ pub enum Error {
     NameNotInCluster { name: String, cluster: String },
     #[error(
         "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={set} \
-         ({differ})"
+         ({diff})"
     )]
-    NotAdvertised { missing: String, set: String, differ: String },
+    NotAdvertised { missing: String, set: String, diff: String },
     #[error("--initial-advertise-peer-urls has {missing} but missing from --initial-cluster={set}")]
     NotInCluster { missing: String, set: String },
     #[error("initial cluster {0} has duplicate url")]
@@ -129,9 +129,9 @@ pub enum Error {
         "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
          \"discovery-endpoints\" or \"discovery-srv\""
     )]
-    ManyWaysToFound,
+    ConflictingBootstrap,
     #[error("both --discovery-token and --discovery-endpoints must be set")]
-    HalfADiscovery,
+    IncompleteDiscovery,
     #[error("discovery URL should not be set when joining existing initial cluster")]
     DiscoveryWhenJoining,
     #[error("--discovery-endpoints must not contain empty endpoints")]
@@ -143,15 +143,15 @@ pub enum Error {
         "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url"
     )]
     NoMetricsCertificate,
-    #[error("TLS key/cert ({flags}) must be provided for {what} {url} with HTTPS scheme")]
-    NoCertificate { what: &'static str, url: String, flags: String },
+    #[error("TLS key/cert ({flags}) must be provided for {kind} {url} with HTTPS scheme")]
+    NoCertificate { kind: &'static str, url: String, flags: String },
     #[error("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")]
-    HalfACertificate { cert_flag: &'static str, key_flag: &'static str, cert: String, key: String },
+    IncompleteKeyPair { cert_flag: &'static str, key_flag: &'static str, cert: String, key: String },
     #[error(
         "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, cert: \
          {cert}]"
     )]
-    HalfAClientCertificate {
+    IncompleteClientKeyPair {
         cert_flag: &'static str,
         key_flag: &'static str,
         cert: String,
@@ -160,7 +160,7 @@ pub enum Error {
     #[error(
         "AllowedCNs and AllowedHostnames are mutually exclusive (cns={names}, hostnames={hosts})"
     )]
-    AllowedTwice { names: String, hosts: String },
+    AllowListConflict { names: String, hosts: String },
     #[error("selfSignedCertValidity is invalid,it should be greater than 0")]
     NoValidity,
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]
@@ -217,7 +217,7 @@ impl Error {
     }
 
     /// Returns the offending setting, if etcd's message does not name it.
-    pub fn about(&self) -> Option<String> {
+    pub fn setting(&self) -> Option<String> {
         if let Error::Shadowed(variable) = self {
             return Some(variable.clone());
         }
@@ -230,11 +230,11 @@ impl Error {
         if let Error::NameNotInCluster { cluster, .. } = self {
             return Some(format!("--initial-cluster={cluster}"));
         }
-        if let Error::BadAuthToken(why) = self {
-            return Some(format!("--auth-token: {why}"));
+        if let Error::BadAuthToken(reason) = self {
+            return Some(format!("--auth-token: {reason}"));
         }
-        if let Error::HalfACertificate { cert_flag, key_flag, .. }
-        | Error::HalfAClientCertificate { cert_flag, key_flag, .. } = self
+        if let Error::IncompleteKeyPair { cert_flag, key_flag, .. }
+        | Error::IncompleteClientKeyPair { cert_flag, key_flag, .. } = self
         {
             return Some(format!("--{cert_flag}, --{key_flag}"));
         }

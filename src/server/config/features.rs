@@ -102,7 +102,7 @@ impl Gate {
     /// Returns whether the gate affects Orrery. Most do not: remaining lease TTLs are always
     /// replicated and persisted, renewals do not wait for the applied index, overload does not
     /// reject requests, defragmentation does not block requests, and there is no bbolt.
-    pub(crate) fn acts(self) -> bool {
+    pub(crate) fn has_effect(self) -> bool {
         match self {
             Gate::CompactHashCheck | Gate::InitialCorruptCheck | Gate::SetMemberLocalAddr => true,
             Gate::FastLeaseKeepAlive
@@ -126,7 +126,7 @@ impl Features {
     /// Parses `Name=true,Name=false`. `AllAlpha` and `AllBeta` apply to the gates of their stage
     /// that are not listed explicitly, regardless of order.
     pub(crate) fn parse(text: &str) -> Result<Features, Error> {
-        let mut given = Vec::new();
+        let mut pairs = Vec::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (name, value) = match part.split_once('=') {
                 Some((name, value)) => (name.trim(), value.trim()),
@@ -136,15 +136,15 @@ impl Features {
                 name: name.to_owned(),
                 value: value.to_owned(),
             })?;
-            given.push((name, on));
+            pairs.push((name, on));
         }
         let mut features = Features::default();
         for (stage, all) in [(Stage::Alpha, "AllAlpha"), (Stage::Beta, "AllBeta")] {
-            let Some((_, on)) = given.iter().rev().find(|(name, _)| *name == all) else { continue };
-            let of_stage = Gate::ALL.iter().filter(|gate| gate.stage() == stage);
-            of_stage.for_each(|gate| features.set(*gate, *on));
+            let Some((_, on)) = pairs.iter().rev().find(|(name, _)| *name == all) else { continue };
+            let gates = Gate::ALL.iter().filter(|gate| gate.stage() == stage);
+            gates.for_each(|gate| features.set(*gate, *on));
         }
-        for (name, on) in given {
+        for (name, on) in pairs {
             match Gate::ALL.iter().find(|gate| gate.name() == name) {
                 Some(gate) => features.set(*gate, on),
                 None if name == "AllAlpha" || name == "AllBeta" => {}
@@ -189,19 +189,19 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn on(text: &str, names: &[&str]) {
+    fn enables(text: &str, names: &[&str]) {
         let features = Features::parse(text).unwrap();
         let on = Gate::ALL.iter().filter(|gate| features.is_on(**gate)).map(|gate| gate.name());
         assert_eq!(on.collect::<Vec<_>>(), names, "{text:?}");
     }
 
     #[track_caller]
-    fn refuses(text: &str, words: &str) {
-        assert_eq!(Features::parse(text).unwrap_err().to_string(), words);
+    fn rejects(text: &str, expected: &str) {
+        assert_eq!(Features::parse(text).unwrap_err().to_string(), expected);
     }
 
     #[test]
-    fn gates_have_etcds_names_and_defaults() {
+    fn names_and_defaults_match_etcd() {
         let lines = Features::help();
         assert_eq!(
             lines,
@@ -222,22 +222,22 @@ mod tests {
     }
 
     #[test]
-    fn gates_are_switched_one_by_one_or_by_their_stage() {
+    fn sets_gates_by_name_or_stage() {
         let beta = ["FastLeaseKeepAlive", "TxnModeWriteWithSharedBuffer"];
-        on("", &beta);
-        on("FastLeaseKeepAlive=false", &["TxnModeWriteWithSharedBuffer"]);
-        on(" InitialCorruptCheck = T ,AllBeta=0", &["InitialCorruptCheck"]);
-        on("FastLeaseKeepAlive=true,AllBeta=false", &["FastLeaseKeepAlive"]);
-        on("AllBeta=false,FastLeaseKeepAlive=true", &["FastLeaseKeepAlive"]);
+        enables("", &beta);
+        enables("FastLeaseKeepAlive=false", &["TxnModeWriteWithSharedBuffer"]);
+        enables(" InitialCorruptCheck = T ,AllBeta=0", &["InitialCorruptCheck"]);
+        enables("FastLeaseKeepAlive=true,AllBeta=false", &["FastLeaseKeepAlive"]);
+        enables("AllBeta=false,FastLeaseKeepAlive=true", &["FastLeaseKeepAlive"]);
         let all = Features::parse("AllAlpha=true").unwrap();
         assert!(Gate::ALL.iter().all(|gate| all.is_on(*gate)));
     }
 
     #[test]
-    fn wrong_gates_are_refused_in_etcds_words() {
-        refuses("Foo=true", "unrecognized feature gate: Foo");
-        refuses("InitialCorruptCheck", "missing bool value for InitialCorruptCheck");
-        refuses(
+    fn rejects_invalid_gates_like_etcd() {
+        rejects("Foo=true", "unrecognized feature gate: Foo");
+        rejects("InitialCorruptCheck", "missing bool value for InitialCorruptCheck");
+        rejects(
             "InitialCorruptCheck=x",
             "invalid value of InitialCorruptCheck=x, err: strconv.ParseBool: parsing \"x\": \
              invalid syntax",

@@ -10,23 +10,23 @@
 use super::{
     Error, Warning,
     flags::{self, Effect, Flag, Kind},
-    raw::{Means, RawConfig},
-    removed::{self, Becomes},
+    raw::{Origin, RawConfig},
+    removed::{self, Successor},
     yaml::{self, Map, Value},
 };
 
 /// A section's name, and the mapping of its keys.
-type Section = (&'static str, &'static [(&'static str, Meaning)]);
+type Section = (&'static str, &'static [(&'static str, Mapping)]);
 
 #[derive(Clone, Copy)]
-enum Meaning {
+enum Mapping {
     Flag(&'static str),
     Section(&'static Section),
     /// A boolean that etcd accepts but that has no effect.
     Ignored,
 }
 
-use Meaning::{Flag as F, Ignored, Section as S};
+use Mapping::{Flag as F, Ignored, Section as S};
 
 const CLIENTS: Section = (
     "client-transport-security",
@@ -103,7 +103,7 @@ const DISCOVERY_AUTH: Section =
 const SECTIONS: [&Section; 4] = [&CLIENTS, &PEERS, &SOCKETS, &DISCOVERY];
 
 /// Flags that have no key in etcd's file, either at the top level or in a section.
-const NO_KEYS: [&str; 3] = ["raft-read-timeout", "raft-write-timeout", "discovery-fallback"];
+const FLAG_ONLY: [&str; 3] = ["raft-read-timeout", "raft-write-timeout", "discovery-fallback"];
 
 /// Reads the config file at `path`.
 ///
@@ -112,15 +112,15 @@ const NO_KEYS: [&str; 3] = ["raft-read-timeout", "raft-write-timeout", "discover
 /// those of etcd, which converts the YAML to JSON first.
 pub(crate) fn read(path: &str) -> Result<RawConfig, Error> {
     let bytes = base::small_file::read(path).map_err(|error| Error::ReadFile {
-        did: doing(&error),
+        op: go_op(&error),
         path: path.into(),
-        why: words(&error),
+        reason: go_message(&error),
     })?;
     parse(path, &bytes)
 }
 
 /// Returns the operation that Go would report: opening a directory succeeds, but reading it fails.
-fn doing(error: &std::io::Error) -> &'static str {
+fn go_op(error: &std::io::Error) -> &'static str {
     match error.kind() {
         std::io::ErrorKind::IsADirectory => "read",
         _ => "open",
@@ -128,7 +128,7 @@ fn doing(error: &std::io::Error) -> &'static str {
 }
 
 /// Returns Go's message for an I/O error.
-fn words(error: &std::io::Error) -> String {
+fn go_message(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         std::io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
@@ -139,13 +139,13 @@ fn words(error: &std::io::Error) -> String {
 
 fn parse(path: &str, bytes: &[u8]) -> Result<RawConfig, Error> {
     let document = yaml::read(bytes)?;
-    let mut raw = RawConfig::of_file(path);
+    let mut raw = RawConfig::for_file(path);
     match document.value() {
         Value::Null => {}
         Value::Map(settings) => read_top(&mut raw, settings)?,
         other => {
-            let what = format!("{} into Go value of type embed.configYAML", json_name(other));
-            return Err(Error::WrongType(what));
+            let detail = format!("{} into Go value of type embed.configYAML", json_name(other));
+            return Err(Error::WrongType(detail));
         }
     }
     Ok(raw)
@@ -153,22 +153,22 @@ fn parse(path: &str, bytes: &[u8]) -> Result<RawConfig, Error> {
 
 /// Returns the non-null entries in alphabetical order, so that the first error is the one etcd
 /// would report.
-fn set(settings: Map<'_>) -> impl Iterator<Item = (String, Value<'_>)> {
-    settings.settings().into_iter().filter(|(_, value)| !matches!(value, Value::Null))
+fn entries(settings: Map<'_>) -> impl Iterator<Item = (String, Value<'_>)> {
+    settings.entries().into_iter().filter(|(_, value)| !matches!(value, Value::Null))
 }
 
 fn read_top(raw: &mut RawConfig, settings: Map<'_>) -> Result<(), Error> {
-    for (key, value) in set(settings) {
+    for (key, value) in entries(settings) {
         let section = SECTIONS.iter().find(|(name, _)| name.eq_ignore_ascii_case(&key));
-        let known = flags::find(&key.to_ascii_lowercase());
-        match (section, known) {
-            (Some(section), _) => read_section(raw, section, owner(section.0), value)?,
+        let flag = flags::find(&key.to_ascii_lowercase());
+        match (section, flag) {
+            (Some(section), _) => read_section(raw, section, go_struct(section.0), value)?,
             // etcd no longer knows these keys, so any value is accepted.
-            (None, Some(flag)) if means_nothing(flag) => {
+            (None, Some(flag)) if is_obsolete(flag) => {
                 raw.warnings.push(Warning::Obsolete(flag.name));
             }
-            (None, Some(flag)) if is_at_top(flag) => {
-                let path = format!("{}.{}", owner(flag.name), flag.name);
+            (None, Some(flag)) if is_top_level(flag) => {
+                let path = format!("{}.{}", go_struct(flag.name), flag.name);
                 read_value(raw, flag, &path, value)?;
             }
             (None, Some(_) | None) => raw.warnings.push(Warning::UnknownKey(key)),
@@ -177,26 +177,26 @@ fn read_top(raw: &mut RawConfig, settings: Map<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn means_nothing(flag: &Flag) -> bool {
-    removed::find(flag.name).is_some_and(|removed| removed.becomes == Becomes::Nothing)
+fn is_obsolete(flag: &Flag) -> bool {
+    removed::find(flag.name).is_some_and(|removed| removed.successor == Successor::Nothing)
 }
 
 /// Returns whether the flag's name is a top-level key.
-fn is_at_top(flag: &Flag) -> bool {
-    let in_section = SECTIONS.iter().any(|section| holds(section, flag.name));
-    flag.effect != Effect::FileOnly && !in_section && !NO_KEYS.contains(&flag.name)
+fn is_top_level(flag: &Flag) -> bool {
+    let in_section = SECTIONS.iter().any(|section| contains(section, flag.name));
+    flag.effect != Effect::FileOnly && !in_section && !FLAG_ONLY.contains(&flag.name)
 }
 
-fn holds((_, keys): &Section, flag: &str) -> bool {
-    keys.iter().any(|(_, meaning)| match meaning {
+fn contains((_, keys): &Section, flag: &str) -> bool {
+    keys.iter().any(|(_, mapping)| match mapping {
         F(name) => *name == flag,
-        S(section) => holds(section, flag),
+        S(section) => contains(section, flag),
         Ignored => false,
     })
 }
 
 /// Returns the Go struct that holds `key` in etcd, for error messages.
-fn owner(key: &str) -> &'static str {
+fn go_struct(key: &str) -> &'static str {
     match key {
         "listen-peer-urls"
         | "listen-client-urls"
@@ -213,7 +213,7 @@ fn owner(key: &str) -> &'static str {
 }
 
 /// Returns the Go type of a section in etcd.
-fn type_of(section: &str) -> &'static str {
+fn section_type(section: &str) -> &'static str {
     match section {
         "socket-options" => "transport.SocketOpts",
         "discovery-config" => "v3discovery.DiscoveryConfig",
@@ -231,14 +231,14 @@ fn read_section(
     value: Value<'_>,
 ) -> Result<(), Error> {
     let Value::Map(settings) = value else {
-        return Err(wrong_type(value, &format!("{owner}.{name}"), type_of(name)));
+        return Err(wrong_type(value, &format!("{owner}.{name}"), section_type(name)));
     };
     // Inside a section, etcd's messages have the section's type followed by the field path without
     // the root type.
-    let inner = type_of(name).rsplit('.').next().unwrap_or_default();
-    let way = owner.split_once('.').map_or(owner, |(_, way)| way);
-    let owner = format!("{inner}.{way}.{name}");
-    for (key, value) in set(settings) {
+    let inner = section_type(name).rsplit('.').next().unwrap_or_default();
+    let path = owner.split_once('.').map_or(owner, |(_, path)| path);
+    let owner = format!("{inner}.{path}.{name}");
+    for (key, value) in entries(settings) {
         match keys.iter().find(|(known, _)| known.eq_ignore_ascii_case(&key)) {
             Some((key, F(flag))) => {
                 let flag = flags::find(flag).expect("section flags are checked by a test");
@@ -249,7 +249,7 @@ fn read_section(
             Some((key, Ignored)) => {
                 return Err(wrong_type(value, &format!("{owner}.{key}"), "bool"));
             }
-            None if !is_about_tls(name) => {
+            None if !is_tls_section(name) => {
                 raw.warnings.push(Warning::UnknownKey(format!("{name}.{key}")));
             }
             // Old sample files have unknown keys with empty values.
@@ -263,7 +263,7 @@ fn read_section(
     Ok(())
 }
 
-fn is_about_tls(section: &str) -> bool {
+fn is_tls_section(section: &str) -> bool {
     section == CLIENTS.0 || section == PEERS.0
 }
 
@@ -273,18 +273,18 @@ fn read_value(
     path: &str,
     value: Value<'_>,
 ) -> Result<(), Error> {
-    let wrong = || wrong_type(value, path, go_type(flag));
+    let type_error = || wrong_type(value, path, go_type(flag));
     let text = match (flag.kind, value) {
-        (Kind::List, Value::List(words)) => {
-            let word = |word: Value<'_>| match word {
+        (Kind::List, Value::List(items)) => {
+            let item = |item: Value<'_>| match item {
                 Value::Null => Ok(String::new()),
-                word => text(word).ok_or_else(|| wrong_type(word, path, "string")),
+                item => text(item).ok_or_else(|| wrong_type(item, path, "string")),
             };
-            let words = words.items().map(word).collect::<Result<Vec<String>, Error>>()?;
-            return raw.set_words(flag, &words);
+            let items = items.items().map(item).collect::<Result<Vec<String>, Error>>()?;
+            return raw.set_list(flag, &items);
         }
-        (Kind::Bool, Value::Bool(choice)) => choice.to_string(),
-        (Kind::Count | Kind::Count32 | Kind::Number, Value::Number { json, .. })
+        (Kind::Bool, Value::Bool(enabled)) => enabled.to_string(),
+        (Kind::Uint | Kind::Uint32 | Kind::Int, Value::Number { json, .. })
             if super::value::check(flag.kind, json).is_ok() =>
         {
             json.to_owned()
@@ -298,16 +298,15 @@ fn read_value(
         }
         (_, Value::Text(text)) if super::value::in_bytes(flag, text).is_some() => text.to_owned(),
         // A string setting that holds a count. Helm renders 1000000 as `1e+06`.
-        (Kind::Text, Value::Number { json, written })
-            if flag.name == "auto-compaction-retention" && written.parse::<u64>().is_err() =>
+        (Kind::Text, Value::Number { json, literal })
+            if flag.name == "auto-compaction-retention" && literal.parse::<u64>().is_err() =>
         {
             json.to_owned()
         }
-        (Kind::Anything, _) => return Ok(()),
-        (
-            Kind::List | Kind::Bool | Kind::Count | Kind::Count32 | Kind::Number | Kind::Duration,
-            _,
-        ) => return Err(wrong()),
+        (Kind::Any, _) => return Ok(()),
+        (Kind::List | Kind::Bool | Kind::Uint | Kind::Uint32 | Kind::Int | Kind::Duration, _) => {
+            return Err(type_error());
+        }
         (
             Kind::Text
             | Kind::Urls
@@ -318,27 +317,27 @@ fn read_value(
             | Kind::Role
             | Kind::Gates,
             _,
-        ) => text(value).ok_or_else(wrong)?,
+        ) => text(value).ok_or_else(type_error)?,
     };
-    raw.set(flag, text, &Means::File)
+    raw.set(flag, text, &Origin::File)
 }
 
 /// Returns a scalar as a string. Numbers keep their spelling, so `007` does not become `7`.
 fn text(value: Value<'_>) -> Option<String> {
     match value {
-        Value::Text(text) | Value::Number { written: text, .. } => Some(text.to_owned()),
+        Value::Text(text) | Value::Number { literal: text, .. } => Some(text.to_owned()),
         Value::Null | Value::Bool(_) | Value::List(_) | Value::Map(_) => None,
     }
 }
 
 /// Builds etcd's type error from the actual type, the field path and the expected type.
-fn wrong_type(value: Value<'_>, path: &str, wanted: &str) -> Error {
-    let there = match value {
+fn wrong_type(value: Value<'_>, path: &str, expected: &str) -> Error {
+    let actual = match value {
         // Go includes the number only if it does not fit a numeric type.
-        Value::Number { json, .. } if is_number(wanted) => format!("number {json}"),
+        Value::Number { json, .. } if is_number(expected) => format!("number {json}"),
         other => json_name(other).to_owned(),
     };
-    Error::WrongType(format!("{there} into Go struct field {path} of type {wanted}"))
+    Error::WrongType(format!("{actual} into Go struct field {path} of type {expected}"))
 }
 
 fn is_number(go_type: &str) -> bool {
@@ -360,11 +359,11 @@ fn json_name(value: Value<'_>) -> &'static str {
 fn go_type(flag: &Flag) -> &'static str {
     match (flag.kind, flag.name) {
         (Kind::Bool, _) => "bool",
-        (Kind::Count, "snapshot-count" | "snapshot-catchup-entries") => "uint64",
-        (Kind::Count, _) => "uint",
-        (Kind::Count32, _) => "uint32",
-        (Kind::Number, "quota-backend-bytes") => "int64",
-        (Kind::Number, _) => "int",
+        (Kind::Uint, "snapshot-count" | "snapshot-catchup-entries") => "uint64",
+        (Kind::Uint, _) => "uint",
+        (Kind::Uint32, _) => "uint32",
+        (Kind::Int, "quota-backend-bytes") => "int64",
+        (Kind::Int, _) => "int",
         (Kind::Duration, _) => "time.Duration",
         (Kind::List, _) => "[]string",
         (
@@ -376,7 +375,7 @@ fn go_type(flag: &Flag) -> &'static str {
             | Kind::Gates
             | Kind::Label
             | Kind::Role
-            | Kind::Anything,
+            | Kind::Any,
             _,
         ) => "string",
     }

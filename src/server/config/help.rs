@@ -71,7 +71,7 @@ const SECTIONS: [(Section, &str); 10] = [
     (Section::Logging, "Logging"),
     (Section::Tracing, "Distributed tracing"),
     (Section::Features, "Features"),
-    (Section::Care, "Backup and recovery"),
+    (Section::Recovery, "Backup and recovery"),
     (Section::Unsafe, "Unsafe feature"),
 ];
 
@@ -81,7 +81,7 @@ pub(crate) fn help() -> String {
         let _ = write!(help, "\n{heading}:\n");
         for flag in flags::all().filter(|flag| flag.section == section) {
             let note = match flag.effect {
-                Effect::Acts | Effect::Removed | Effect::FileOnly => "",
+                Effect::Active | Effect::Removed | Effect::FileOnly => "",
                 Effect::Inert => " (accepted, without effect here)",
             };
             let (name, default, text) = (flag.name, flag.default, flag.help);

@@ -7,7 +7,7 @@ use super::{
     raw::RawConfig,
     validate::{extra_listeners, urls},
 };
-use crate::grpc::Extent;
+use crate::grpc::MetricsLevel;
 
 /// HTTP configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,16 +19,17 @@ pub struct Http {
     pub cors: BTreeSet<String>,
     /// Allowed `Host` headers of plaintext requests; `*` or an empty list allows all.
     pub host_whitelist: BTreeSet<String>,
-    pub profiles: bool,
-    pub metrics: Extent,
+    pub pprof: bool,
+    pub metrics: MetricsLevel,
 }
 
 pub(super) fn http(raw: &RawConfig, clients: &Listeners) -> Result<Http, Error> {
     let listen = extra_listeners(raw, "listen-client-http-urls", clients)?;
-    let taken = |listen: &&ListenUrl| clients.listen.iter().any(|it| it.address == listen.address);
+    let conflicts =
+        |listen: &&ListenUrl| clients.listen.iter().any(|it| it.address == listen.address);
     // Port 0 never conflicts.
-    if let Some(listen) = listen.iter().find(taken).filter(|listen| !listen.any_port()) {
-        return Err(Error::BothListeners(listen.url.to_string()));
+    if let Some(listen) = listen.iter().find(conflicts).filter(|listen| !listen.is_ephemeral()) {
+        return Err(Error::ListenerConflict(listen.url.to_string()));
     }
     let origin = |text: &str| match text.trim() {
         "*" => Ok("*".to_owned()),
@@ -39,11 +40,11 @@ pub(super) fn http(raw: &RawConfig, clients: &Listeners) -> Result<Http, Error> 
         gateway: raw.settings().enable_grpc_gateway,
         cors: urls(raw, "cors", origin, String::clone)?.into_iter().collect(),
         host_whitelist: names(raw.text("host-whitelist")),
-        profiles: raw.settings().enable_pprof,
+        pprof: raw.settings().enable_pprof,
         // As in etcd, any other value means basic.
         metrics: match raw.text("metrics") {
-            "extensive" => Extent::Extensive,
-            _ => Extent::Basic,
+            "extensive" => MetricsLevel::Extensive,
+            _ => MetricsLevel::Basic,
         },
     })
 }
@@ -56,18 +57,18 @@ fn names(list: &str) -> BTreeSet<String> {
 mod tests {
     use std::ffi::OsString;
 
-    use super::super::{Asked, Config};
+    use super::super::{Action, Config};
     use super::*;
 
     fn read(arguments: &str) -> Result<Config, Error> {
         match Config::read(arguments.split_whitespace().map(OsString::from), [])? {
-            Asked::Serve(config, _) => Ok(*config),
-            Asked::Print(text) => panic!("{arguments}: {text}"),
+            Action::Serve(config, _) => Ok(*config),
+            Action::Print(text) => panic!("{arguments}: {text}"),
         }
     }
 
     #[test]
-    fn by_default_everybody_may_ask_for_etcds_usual_pages() {
+    fn defaults_allow_all_origins_and_hosts() {
         let http = read("").unwrap().http;
         let all = || BTreeSet::from(["*".to_owned()]);
         let (cors, host_whitelist) = (all(), all());
@@ -76,14 +77,14 @@ mod tests {
             gateway: true,
             cors,
             host_whitelist,
-            profiles: false,
-            metrics: Extent::Basic,
+            pprof: false,
+            metrics: MetricsLevel::Basic,
         };
         assert_eq!(http, expected);
     }
 
     #[test]
-    fn the_flags_are_read() {
+    fn parses_http_flags() {
         let http = read(
             "--listen-client-http-urls=http://127.0.0.1:2381 --enable-grpc-gateway=false \
              --cors=http://a:80,https://b:443 --host-whitelist=x,y --enable-pprof \
@@ -92,29 +93,29 @@ mod tests {
         .unwrap()
         .http;
         assert_eq!(http.listen[0].url.as_str(), "http://127.0.0.1:2381");
-        assert!(!http.gateway && http.profiles);
+        assert!(!http.gateway && http.pprof);
         assert_eq!(http.cors.into_iter().collect::<Vec<_>>(), ["http://a:80", "https://b:443"]);
         assert_eq!(http.host_whitelist.into_iter().collect::<Vec<_>>(), ["x", "y"]);
-        assert_eq!(http.metrics, Extent::Extensive);
+        assert_eq!(http.metrics, MetricsLevel::Extensive);
     }
 
     #[track_caller]
-    fn refuses(arguments: &str, message: &str) {
+    fn rejects(arguments: &str, message: &str) {
         assert_eq!(read(arguments).unwrap_err().to_string(), message, "{arguments}");
     }
 
     #[test]
-    fn what_cannot_be_served_is_refused() {
-        refuses(
+    fn rejects_invalid_http_flags() {
+        rejects(
             "--cors=example.com",
             r#"invalid value "example.com" for flag -cors: URL scheme must be http, https, unix, or unixs: example.com"#,
         );
-        refuses(
+        rejects(
             "--listen-client-http-urls=https://127.0.0.1:2381",
             "TLS key/cert (--cert-file, --key-file) must be provided for \
              client url https://127.0.0.1:2381 with HTTPS scheme",
         );
-        refuses(
+        rejects(
             "--listen-client-http-urls=http://127.0.0.1:2379",
             "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
              http://127.0.0.1:2379",

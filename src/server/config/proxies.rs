@@ -9,15 +9,15 @@ use base::network::Proxies;
 /// value counts as unset. The variables are not flags, so they apply with a config file too.
 /// `REQUEST_METHOD`, which makes Go distrust `HTTP_PROXY`, is ignored because a member never runs
 /// under CGI.
-pub(super) fn of_environment(environment: &[(OsString, OsString)]) -> Proxies {
+pub(super) fn from_env(environment: &[(OsString, OsString)]) -> Proxies {
     let value = |name: &str| {
-        let mut named = environment.iter().filter(|(found, _)| found == name);
-        named.next().and_then(|(_, value)| value.to_str()).filter(|value| !value.is_empty())
+        let mut matching = environment.iter().filter(|(key, _)| key == name);
+        matching.next().and_then(|(_, value)| value.to_str()).filter(|value| !value.is_empty())
     };
-    let either = |name: &str| value(name).or_else(|| value(&name.to_lowercase()));
-    let [https, http, exempt] =
-        ["HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY"].map(|name| either(name).unwrap_or_default());
-    Proxies::parse(https, http, exempt)
+    let lookup = |name: &str| value(name).or_else(|| value(&name.to_lowercase()));
+    let [https, http, no_proxy] =
+        ["HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY"].map(|name| lookup(name).unwrap_or_default());
+    Proxies::parse(https, http, no_proxy)
 }
 
 #[cfg(test)]
@@ -25,14 +25,14 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(environment: &[(&str, &str)], https: &str, http: &str, exempt: &str) {
+    fn check(environment: &[(&str, &str)], https: &str, http: &str, no_proxy: &str) {
         let pairs = environment.iter().map(|(name, value)| (name.into(), value.into()));
-        let found = of_environment(&pairs.collect::<Vec<_>>());
-        assert_eq!(found, Proxies::parse(https, http, exempt), "{environment:?}");
+        let actual = from_env(&pairs.collect::<Vec<_>>());
+        assert_eq!(actual, Proxies::parse(https, http, no_proxy), "{environment:?}");
     }
 
     #[test]
-    fn capitals_come_first_and_what_is_empty_is_not_set() {
+    fn prefers_upper_case_and_ignores_empty() {
         check(&[], "", "", "");
         check(&[("HTTPS_PROXY", "a:1"), ("https_proxy", "b:2")], "a:1", "", "");
         check(&[("HTTPS_PROXY", ""), ("https_proxy", "b:2")], "b:2", "", "");

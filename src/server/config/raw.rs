@@ -6,14 +6,14 @@ use std::{collections::BTreeMap, ffi::OsString, path::PathBuf};
 use super::{
     Error, Features, Warning, file,
     flags::{self, Effect, Flag, Kind},
-    removed::{self, Becomes, REMOVED},
+    removed::{self, REMOVED, Successor},
     value,
 };
 use crate::settings::{Settings, number};
 
 /// The action requested by the command line.
 #[derive(Debug)]
-pub(crate) enum Asked {
+pub(crate) enum Action {
     Help,
     Version,
     Serve(RawConfig),
@@ -21,9 +21,9 @@ pub(crate) enum Asked {
 
 /// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Means {
+pub(crate) enum Origin {
     Flag,
-    Variable(String),
+    Env(String),
     File,
 }
 
@@ -38,18 +38,18 @@ pub(crate) struct RawConfig {
 
 /// Terminates each item of a list from a config file, where an item may be empty or contain a
 /// comma.
-const WORDS: &str = "\u{1f}";
+const LIST_TERMINATOR: &str = "\u{1f}";
 
 /// Parses the arguments after the binary name in the forms that Go's `flag` package accepts:
 /// `--flag value`, `--flag=value`, either with a single dash, and `--flag` for a boolean.
 pub(crate) fn read(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Asked, Error> {
+) -> Result<Action, Error> {
     let mut raw = RawConfig::default();
     let (mut version, mut file) = (false, String::new());
     let mut arguments = arguments.into_iter().map(|argument| {
-        argument.into_string().map_err(|lost| Error::NotText(lost.to_string_lossy().into_owned()))
+        argument.into_string().map_err(|arg| Error::NotUtf8(arg.to_string_lossy().into_owned()))
     });
     let mut rest = None;
     while let Some(argument) = arguments.next() {
@@ -72,30 +72,30 @@ pub(crate) fn read(
             None => arguments.next().ok_or_else(|| Error::NoValue(name.to_owned()))?,
         };
         match name {
-            "help" | "h" => return Ok(Asked::Help),
-            "version" => version = yes_or_no("version", value.as_deref().unwrap_or("true"))?,
+            "help" | "h" => return Ok(Action::Help),
+            "version" => version = parse_bool("version", value.as_deref().unwrap_or("true"))?,
             "config-file" => file = value_of(name)?,
             _ => {
                 let flag = flags::find(name).filter(|flag| flag.effect != Effect::FileOnly);
                 let flag = flag.ok_or_else(|| Error::UnknownFlag(name.to_owned()))?;
                 let value = match value {
-                    None if flag.kind.needs_no_value() => "true".to_owned(),
+                    None if flag.kind.is_boolean() => "true".to_owned(),
                     Some(_) | None => value_of(name)?,
                 };
-                raw.set(flag, value, &Means::Flag)?;
+                raw.set(flag, value, &Origin::Flag)?;
             }
         }
     }
     match rest.map_or_else(|| arguments.next().transpose(), |rest| Ok(Some(rest)))? {
         Some(rest) => Err(Error::NotAFlag(rest)),
-        None if version => Ok(Asked::Version),
-        None => raw.complete(file, environment).map(Asked::Serve),
+        None if version => Ok(Action::Version),
+        None => raw.complete(file, environment).map(Action::Serve),
     }
 }
 
 impl RawConfig {
     /// Creates an empty configuration to be filled from the file at `path`.
-    pub(crate) fn of_file(path: &str) -> RawConfig {
+    pub(crate) fn for_file(path: &str) -> RawConfig {
         RawConfig {
             file: Some(path.into()),
             warnings: vec![Warning::FileLoaded(path.to_owned())],
@@ -107,26 +107,26 @@ impl RawConfig {
         &mut self,
         flag: &'static Flag,
         value: String,
-        means: &Means,
+        origin: &Origin,
     ) -> Result<(), Error> {
         let value = value::in_bytes(flag, &value).unwrap_or(value);
         // Enumerated values from a file are validated where they are used, because etcd has
         // different messages for them.
-        let judged_later = matches!(flag.kind, Kind::Choice(_) | Kind::Choices(_));
-        let is_judged = *means != Means::File || !judged_later;
-        if is_judged && let Err(why) = value::check(flag.kind, &value) {
-            return Err(match means {
-                Means::Flag if flag.kind == Kind::Bool => {
-                    Error::BadBool { flag: flag.name, value, why }
+        let deferred = matches!(flag.kind, Kind::Choice(_) | Kind::Choices(_));
+        let check_now = *origin != Origin::File || !deferred;
+        if check_now && let Err(reason) = value::check(flag.kind, &value) {
+            return Err(match origin {
+                Origin::Flag if flag.kind == Kind::Bool => {
+                    Error::BadBool { flag: flag.name, value, reason }
                 }
-                Means::Flag => Error::BadFlag { flag: flag.name, value, why },
-                Means::Variable(variable) => {
-                    Error::BadVariable { variable: variable.clone(), value, why }
+                Origin::Flag => Error::BadFlag { flag: flag.name, value, reason },
+                Origin::Env(variable) => {
+                    Error::BadEnvVar { variable: variable.clone(), value, reason }
                 }
-                Means::File if flag.kind == Kind::Urls => {
-                    Error::BadUrlsInFile { key: flag.name, why }
+                Origin::File if flag.kind == Kind::Urls => {
+                    Error::BadUrlsInFile { key: flag.name, reason }
                 }
-                Means::File => Error::BadInFile { key: flag.name, why },
+                Origin::File => Error::BadInFile { key: flag.name, reason },
             });
         }
         self.set.insert(flag.name, value);
@@ -134,8 +134,12 @@ impl RawConfig {
     }
 
     /// Sets a list flag from a YAML sequence.
-    pub(crate) fn set_words(&mut self, flag: &'static Flag, words: &[String]) -> Result<(), Error> {
-        self.set(flag, words.iter().flat_map(|word| [word.as_str(), WORDS]).collect(), &Means::File)
+    pub(crate) fn set_list(&mut self, flag: &'static Flag, items: &[String]) -> Result<(), Error> {
+        self.set(
+            flag,
+            items.iter().flat_map(|item| [item.as_str(), LIST_TERMINATOR]).collect(),
+            &Origin::File,
+        )
     }
 
     /// Merges in the environment, or replaces all settings with the config file if one is given.
@@ -144,55 +148,55 @@ impl RawConfig {
         file: String,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<RawConfig, Error> {
-        let variables = variables(environment)?;
-        let named = variables.get(CONFIG_FILE).filter(|_| file.is_empty());
-        let path = named.cloned().unwrap_or(file);
+        let variables = etcd_env(environment)?;
+        let env_path = variables.get(CONFIG_FILE).filter(|_| file.is_empty());
+        let path = env_path.cloned().unwrap_or(file);
         if path.is_empty() {
-            self.read_variables(variables)?;
+            self.read_env(variables)?;
         } else {
             self = file::read(&path)?;
         }
-        self.pass_on_removed()?;
-        self.note_what_has_no_effect();
+        self.map_removed_flags()?;
+        self.warn_ineffective_flags();
         Ok(self)
     }
 
     /// Applies `ETCD_*` environment variables. As in etcd, setting both a flag and its variable is
     /// an error, and an unknown variable is only a warning.
-    fn read_variables(&mut self, variables: BTreeMap<String, String>) -> Result<(), Error> {
+    fn read_env(&mut self, variables: BTreeMap<String, String>) -> Result<(), Error> {
         let flags = flags::all().chain(REMOVED.iter().map(|removed| &removed.flag));
         let by_variable: BTreeMap<String, &'static Flag> =
-            flags.map(|flag| (flag.variable(), flag)).collect();
+            flags.map(|flag| (flag.env_var(), flag)).collect();
         for (name, value) in variables {
             match by_variable.get(&name) {
                 Some(flag) if self.set.contains_key(flag.name) => {
                     return Err(Error::Shadowed(name));
                 }
                 Some(_) if value.is_empty() => {}
-                Some(flag) => self.set(flag, value, &Means::Variable(name))?,
+                Some(flag) => self.set(flag, value, &Origin::Env(name))?,
                 None if name == CONFIG_FILE => {}
-                None => self.warnings.push(Warning::UnknownVariable(name)),
+                None => self.warnings.push(Warning::UnknownEnvVar(name)),
             }
         }
         Ok(())
     }
 
     /// Copies the value of each removed flag to its successor, unless the successor is set.
-    fn pass_on_removed(&mut self) -> Result<(), Error> {
+    fn map_removed_flags(&mut self) -> Result<(), Error> {
         let mut gates = Vec::new();
         for removed in REMOVED {
             let Some(value) = self.set.get(removed.flag.name).cloned() else { continue };
-            match removed.becomes {
-                Becomes::Nothing => {}
-                Becomes::Flag(name) => {
+            match removed.successor {
+                Successor::Nothing => {}
+                Successor::Flag(name) => {
                     let to = format!("--{name}");
                     self.warnings.push(Warning::Renamed { from: removed.flag.name, to });
                     let successor = flags::find(name).expect("successors are checked by a test");
                     if !self.is_set(name) {
-                        self.set(successor, value, &Means::Flag)?;
+                        self.set(successor, value, &Origin::Flag)?;
                     }
                 }
-                Becomes::Gate(gate) => {
+                Successor::Gate(gate) => {
                     let on = number::bool(&value).expect(CHECKED);
                     let gate = format!("{}={on}", gate.name());
                     let to = format!("--feature-gates={gate}");
@@ -209,23 +213,23 @@ impl RawConfig {
         Ok(())
     }
 
-    fn note_what_has_no_effect(&mut self) {
+    fn warn_ineffective_flags(&mut self) {
         for (name, value) in &self.set {
-            let flag = flags::find(name).expect(NAMED);
-            let is_default = || value::same(flag.kind, value, flag.default);
-            if let Some(words) = removed::deprecation(name) {
-                self.warnings.push(Warning::Deprecated { flag: flag.name, words });
+            let flag = flags::find(name).expect(IN_TABLE);
+            let is_default = || value::equal(flag.kind, value, flag.default);
+            if let Some(message) = removed::deprecation(name) {
+                self.warnings.push(Warning::Deprecated { flag: flag.name, message });
                 continue;
             }
             match flag.effect {
                 Effect::Inert if !is_default() => self.warnings.push(Warning::NoEffect(flag.name)),
                 Effect::Removed => {
                     let removed = removed::find(name).expect("flag is in REMOVED");
-                    if removed.becomes == Becomes::Nothing {
+                    if removed.successor == Successor::Nothing {
                         self.warnings.push(Warning::Obsolete(flag.name));
                     }
                 }
-                Effect::Inert | Effect::Acts | Effect::FileOnly => {}
+                Effect::Inert | Effect::Active | Effect::FileOnly => {}
             }
         }
     }
@@ -235,7 +239,7 @@ impl RawConfig {
     }
 
     /// Returns the names of all flags that were set.
-    pub(crate) fn given(&self) -> Vec<String> {
+    pub(crate) fn set_flags(&self) -> Vec<String> {
         let removed = self.warnings.iter().filter_map(Warning::removed_flag);
         self.set.keys().copied().chain(removed).map(str::to_owned).collect()
     }
@@ -244,15 +248,15 @@ impl RawConfig {
     pub(crate) fn text(&self, name: &str) -> &str {
         match self.set.get(name) {
             Some(value) => value,
-            None => flags::find(name).expect(NAMED).default,
+            None => flags::find(name).expect(IN_TABLE).default,
         }
     }
 
     /// Returns the items of a list flag. An empty value has none.
-    pub(crate) fn words(&self, name: &str) -> Vec<String> {
+    pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let text = self.text(name);
         match self.file.is_some() && self.is_set(name) {
-            true => text.split_terminator(WORDS).map(str::to_owned).collect(),
+            true => text.split_terminator(LIST_TERMINATOR).map(str::to_owned).collect(),
             false if text.is_empty() => Vec::new(),
             false => text.split(',').map(str::to_owned).collect(),
         }
@@ -272,30 +276,30 @@ impl RawConfig {
 }
 
 const CHECKED: &str = "values are checked when they are set, defaults by a test";
-const NAMED: &str = "flag is in the flag table";
+const IN_TABLE: &str = "flag is in the flag table";
 
 const CONFIG_FILE: &str = "ETCD_CONFIG_FILE";
 
 /// Collects the `ETCD_*` environment variables.
-fn variables(
+fn etcd_env(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<BTreeMap<String, String>, Error> {
-    let mut found = BTreeMap::new();
+    let mut vars = BTreeMap::new();
     for (name, value) in environment {
         let Ok(name) = name.into_string() else { continue };
         if name.starts_with("ETCD_") {
-            let value = value.into_string().map_err(|_| Error::NotText(name.clone()))?;
-            found.insert(name, value);
+            let value = value.into_string().map_err(|_| Error::NotUtf8(name.clone()))?;
+            vars.insert(name, value);
         }
     }
-    Ok(found)
+    Ok(vars)
 }
 
-fn yes_or_no(flag: &'static str, value: &str) -> Result<bool, Error> {
+fn parse_bool(flag: &'static str, value: &str) -> Result<bool, Error> {
     number::bool(value).ok_or_else(|| Error::BadBool {
         flag,
         value: value.to_owned(),
-        why: "parse error".to_owned(),
+        reason: "parse error".to_owned(),
     })
 }
 

@@ -1,8 +1,8 @@
 //! Flags that etcd has removed but that deployments still pass, with their successors, and flags
 //! that etcd has deprecated.
 
-use Becomes::{Flag, Gate, Nothing};
-use Kind::{Anything, Bool, Count, Duration, Number, Text};
+use Kind::{Any, Bool, Duration, Int, Text, Uint};
+use Successor::{Flag, Gate, Nothing};
 use features::Gate::{
     CompactHashCheck, InitialCorruptCheck, LeaseCheckpoint, LeaseCheckpointPersist,
     SetMemberLocalAddr, StopGRPCServiceOnDefrag, TxnModeWriteWithSharedBuffer,
@@ -15,7 +15,7 @@ use super::{
 
 /// The replacement of a removed flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Becomes {
+pub(crate) enum Successor {
     Nothing,
     /// The value applies to this flag.
     Flag(&'static str),
@@ -23,9 +23,9 @@ pub(crate) enum Becomes {
     Gate(features::Gate),
 }
 
-pub(crate) struct Removed {
+pub(crate) struct RemovedFlag {
     pub(crate) flag: flags::Flag,
-    pub(crate) becomes: Becomes,
+    pub(crate) successor: Successor,
 }
 
 /// Flags that etcd warns about whenever they are set, with its messages.
@@ -39,29 +39,32 @@ const DEPRECATED: &[(&str, &str)] = &[
 ];
 
 pub(crate) fn deprecation(name: &str) -> Option<&'static str> {
-    DEPRECATED.iter().find(|(flag, _)| *flag == name).map(|(_, words)| *words)
+    DEPRECATED.iter().find(|(flag, _)| *flag == name).map(|(_, message)| *message)
 }
 
-pub(crate) fn find(name: &str) -> Option<&'static Removed> {
+pub(crate) fn find(name: &str) -> Option<&'static RemovedFlag> {
     REMOVED.iter().find(|removed| removed.flag.name == name)
 }
 
-const fn removed(name: &'static str, kind: Kind, becomes: Becomes) -> Removed {
+const fn removed(name: &'static str, kind: Kind, successor: Successor) -> RemovedFlag {
     let (section, effect) = (Section::Unsafe, Effect::Removed);
-    Removed { flag: flags::Flag { name, section, kind, default: "", effect, help: "" }, becomes }
+    RemovedFlag {
+        flag: flags::Flag { name, section, kind, default: "", effect, help: "" },
+        successor,
+    }
 }
 
 #[rustfmt::skip] // table layout
-pub(crate) const REMOVED: &[Removed] = &[
+pub(crate) const REMOVED: &[RemovedFlag] = &[
     removed("discovery-proxy", Text, Nothing),
     removed("enable-v2", Bool, Nothing),
     removed("experimental-enable-v2v3", Text, Nothing),
     removed("proxy", Text, Nothing),
-    removed("proxy-failure-wait", Count, Nothing),
-    removed("proxy-refresh-interval", Count, Nothing),
-    removed("proxy-dial-timeout", Count, Nothing),
-    removed("proxy-write-timeout", Count, Nothing),
-    removed("proxy-read-timeout", Count, Nothing),
+    removed("proxy-failure-wait", Uint, Nothing),
+    removed("proxy-refresh-interval", Uint, Nothing),
+    removed("proxy-dial-timeout", Uint, Nothing),
+    removed("proxy-write-timeout", Uint, Nothing),
+    removed("proxy-read-timeout", Uint, Nothing),
     removed("debug", Bool, Nothing),
     removed("log-package-levels", Text, Nothing),
     removed("experimental-initial-corrupt-check", Bool, Gate(InitialCorruptCheck)),
@@ -73,16 +76,16 @@ pub(crate) const REMOVED: &[Removed] = &[
     removed("experimental-warning-unary-request-duration", Duration, Flag("warning-unary-request-duration")),
     removed("experimental-peer-skip-client-san-verification", Bool, Flag("peer-skip-client-san-verification")),
     removed("experimental-memory-mlock", Bool, Flag("memory-mlock")),
-    removed("experimental-max-learners", Number, Flag("max-learners")),
-    removed("experimental-snapshot-catchup-entries", Count, Flag("snapshot-catchup-entries")),
-    removed("experimental-compaction-batch-limit", Number, Flag("compaction-batch-limit")),
+    removed("experimental-max-learners", Int, Flag("max-learners")),
+    removed("experimental-snapshot-catchup-entries", Uint, Flag("snapshot-catchup-entries")),
+    removed("experimental-compaction-batch-limit", Int, Flag("compaction-batch-limit")),
     removed("experimental-compaction-sleep-interval", Duration, Flag("compaction-sleep-interval")),
-    removed("experimental-bootstrap-defrag-threshold-megabytes", Count, Flag("bootstrap-defrag-threshold-megabytes")),
+    removed("experimental-bootstrap-defrag-threshold-megabytes", Uint, Flag("bootstrap-defrag-threshold-megabytes")),
     removed("experimental-enable-distributed-tracing", Bool, Flag("enable-distributed-tracing")),
     removed("experimental-distributed-tracing-address", Text, Flag("distributed-tracing-address")),
     removed("experimental-distributed-tracing-service-name", Text, Flag("distributed-tracing-service-name")),
     removed("experimental-distributed-tracing-instance-id", Text, Flag("distributed-tracing-instance-id")),
-    removed("experimental-distributed-tracing-sampling-rate", Number, Flag("distributed-tracing-sampling-rate")),
+    removed("experimental-distributed-tracing-sampling-rate", Int, Flag("distributed-tracing-sampling-rate")),
     removed("experimental-downgrade-check-time", Duration, Flag("downgrade-check-time")),
     removed("experimental-enable-lease-checkpoint", Bool, Gate(LeaseCheckpoint)),
     removed("experimental-enable-lease-checkpoint-persist", Bool, Gate(LeaseCheckpointPersist)),
@@ -91,17 +94,17 @@ pub(crate) const REMOVED: &[Removed] = &[
     removed("experimental-set-member-localaddr", Bool, Gate(SetMemberLocalAddr)),
     removed("experimental-wait-cluster-ready-timeout", Duration, Nothing),
     removed("experimental-backend-bbolt-freelist-type", Text, Flag("backend-bbolt-freelist-type")),
-    removed("cluster-active-size", Anything, Nothing),
-    removed("cluster-remove-delay", Anything, Nothing),
-    removed("cluster-sync-interval", Anything, Nothing),
-    removed("config", Anything, Nothing),
-    removed("force", Anything, Nothing),
-    removed("max-result-buffer", Anything, Nothing),
-    removed("max-retry-attempts", Anything, Nothing),
-    removed("peer-heartbeat-interval", Anything, Nothing),
-    removed("peer-election-timeout", Anything, Nothing),
-    removed("retry-interval", Anything, Nothing),
-    removed("snapshot", Anything, Nothing),
-    removed("v", Anything, Nothing),
-    removed("vv", Anything, Nothing),
+    removed("cluster-active-size", Any, Nothing),
+    removed("cluster-remove-delay", Any, Nothing),
+    removed("cluster-sync-interval", Any, Nothing),
+    removed("config", Any, Nothing),
+    removed("force", Any, Nothing),
+    removed("max-result-buffer", Any, Nothing),
+    removed("max-retry-attempts", Any, Nothing),
+    removed("peer-heartbeat-interval", Any, Nothing),
+    removed("peer-election-timeout", Any, Nothing),
+    removed("retry-interval", Any, Nothing),
+    removed("snapshot", Any, Nothing),
+    removed("v", Any, Nothing),
+    removed("vv", Any, Nothing),
 ];

@@ -1,18 +1,18 @@
 //! Settings for corruption checks and distributed tracing.
 
 use super::{Error, raw::RawConfig};
-use crate::node::CorruptionRules;
+use crate::node::CorruptionConfig;
 
 const SAMPLING_RATE_MAX: i64 = 1_000_000;
 
-pub(crate) fn corruption_checks(raw: &RawConfig) -> Result<CorruptionRules, Error> {
+pub(crate) fn corruption_checks(raw: &RawConfig) -> Result<CorruptionConfig, Error> {
     let features = raw.features();
     let period = raw.settings().corrupt_check_time;
     let compaction_period = raw.settings().compact_hash_check_time;
     if compaction_period.is_zero() {
         return Err(Error::ZeroHashCheckTime);
     }
-    Ok(CorruptionRules {
+    Ok(CorruptionConfig {
         at_start: features.initial_corrupt_check,
         period: (!period.is_zero()).then_some(period),
         compaction_period: features.compact_hash_check.then_some(compaction_period),

@@ -8,8 +8,8 @@ use std::{ffi::OsString, time::Duration};
 
 fn read(arguments: &str) -> Result<(Config, Vec<Warning>), Error> {
     match Config::read(arguments.split_whitespace().map(OsString::from), [])? {
-        Asked::Serve(config, warnings) => Ok((*config, warnings)),
-        Asked::Print(text) => panic!("{arguments}: {text}"),
+        Action::Serve(config, warnings) => Ok((*config, warnings)),
+        Action::Print(text) => panic!("{arguments}: {text}"),
     }
 }
 
@@ -18,29 +18,29 @@ fn config(arguments: &str) -> Config {
 }
 
 #[track_caller]
-fn refuses(arguments: &str, message: &str) {
+fn rejects(arguments: &str, message: &str) {
     assert_eq!(read(arguments).unwrap_err().to_string(), message, "{arguments}");
 }
 
 #[test]
-fn without_flags_there_is_one_member_on_loopback() {
+fn defaults_to_single_loopback_member() {
     let config = config("");
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir, PathBuf::from("default.orrery"));
-    let at: Vec<_> = config.clients.listen.iter().map(|listen| listen.address.clone()).collect();
-    assert_eq!(at, [Address::Tcp("127.0.0.1:2379".parse().unwrap())]);
+    let addrs: Vec<_> = config.clients.listen.iter().map(|listen| listen.address.clone()).collect();
+    assert_eq!(addrs, [Address::Tcp("127.0.0.1:2379".parse().unwrap())]);
     assert_eq!(config.peers.advertise[0].as_str(), "http://localhost:2380");
-    assert_eq!(config.founding.to_string(), "default=http://localhost:2380");
-    assert_eq!(config.founding.state, ClusterState::New);
-    assert_eq!(config.timing, TimingRules::Measured);
+    assert_eq!(config.initial.to_string(), "default=http://localhost:2380");
+    assert_eq!(config.initial.state, ClusterState::New);
+    assert_eq!(config.timing, TimingPolicy::Measured);
     assert_eq!(config.settings, Settings::default());
     assert_eq!(config.auto_compaction, None);
     assert!(!config.token_is_set);
-    assert_eq!(config.founding.check(&config.name, &config.peers.advertise), Ok(()));
+    assert_eq!(config.initial.check(&config.name, &config.peers.advertise), Ok(()));
 }
 
 #[test]
-fn tokens_and_the_cost_of_passwords_are_taken_from_their_flags() {
+fn parses_auth_token_and_bcrypt_cost() {
     let simple = |secs| AuthToken::Simple { ttl: Duration::from_secs(secs) };
     for (arguments, token, bcrypt_cost) in [
         ("", simple(300), 10),
@@ -70,7 +70,7 @@ fn tokens_and_the_cost_of_passwords_are_taken_from_their_flags() {
     ] {
         assert_eq!(config(arguments).auth, Auth { token, bcrypt_cost }, "{arguments}");
     }
-    for (value, why) in [
+    for (value, reason) in [
         ("opaque", "expected simple or jwt"),
         ("jwt", "sign-method is missing"),
         ("jwt,sign-method", "expected options as NAME=VALUE"),
@@ -80,7 +80,7 @@ fn tokens_and_the_cost_of_passwords_are_taken_from_their_flags() {
     ] {
         let error = read(&format!("--auth-token={value}")).unwrap_err();
         assert_eq!(error.to_string(), "auth: invalid auth options");
-        assert_eq!(error.about(), Some(format!("--auth-token: {why}")));
+        assert_eq!(error.setting(), Some(format!("--auth-token: {reason}")));
     }
     let (config, warnings) =
         read("--bcrypt-cost 99 --auth-token jwt,sign-method=RS256,x=y").unwrap();
@@ -90,14 +90,14 @@ fn tokens_and_the_cost_of_passwords_are_taken_from_their_flags() {
 }
 
 #[test]
-fn a_name_alone_gives_the_directory_and_the_cluster() {
+fn name_determines_data_dir_and_cluster() {
     let config = config("--name m1 --initial-advertise-peer-urls http://m1:2380");
     assert_eq!(config.data_dir, PathBuf::from("m1.orrery"));
-    assert_eq!(config.founding.to_string(), "m1=http://m1:2380");
+    assert_eq!(config.initial.to_string(), "m1=http://m1:2380");
 }
 
 #[test]
-fn a_static_pod_as_kubeadm_writes_it_is_understood() {
+fn parses_kubeadm_static_pod() {
     let (config, warnings) = read(
         "--advertise-client-urls=https://10.0.0.1:2379 --cert-file=/pki/server.crt \
          --client-cert-auth=true --data-dir=/var/lib/etcd \
@@ -127,7 +127,7 @@ fn a_static_pod_as_kubeadm_writes_it_is_understood() {
 }
 
 #[test]
-fn urls_are_sorted_and_each_is_there_once() {
+fn sorts_and_dedups_urls() {
     let config = config(
         "--listen-client-urls http://127.0.0.1:2,http://127.0.0.1:1,http://127.0.0.1:2 \
          --advertise-client-urls http://b:1,http://a:1",
@@ -138,24 +138,24 @@ fn urls_are_sorted_and_each_is_there_once() {
 }
 
 #[test]
-fn urls_that_cannot_be_are_refused() {
-    refuses(
+fn rejects_invalid_urls() {
+    rejects(
         "--listen-client-urls http://127.0.0.1:0",
         "--advertise-client-urls is required when --listen-client-urls is set explicitly",
     );
-    refuses(
+    rejects(
         "--listen-peer-urls http://example.com:1",
         "expected IP in URL for binding (http://example.com:1)",
     );
-    refuses(
+    rejects(
         "--listen-metrics-urls http://example.com:1",
         "expected IP in URL for binding (http://example.com:1)",
     );
-    refuses(
+    rejects(
         "--initial-advertise-peer-urls http://:1",
         r#"--initial-advertise-peer-urls "http://:1" must be "host:port" (unexpected empty host (http://:1))"#,
     );
-    refuses(
+    rejects(
         "--advertise-client-urls http://:1",
         r#"--advertise-client-urls "http://:1" must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket" (unexpected empty host (http://:1))"#,
     );
@@ -165,7 +165,7 @@ fn urls_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn a_default_does_not_say_where_the_member_is() {
+fn default_peer_urls_count_as_unset() {
     let are_set = |arguments: &str| config(arguments).peer_urls_are_set;
     assert!(are_set("--initial-advertise-peer-urls=http://m1:2380"));
     assert!(!are_set("--initial-advertise-peer-urls="));
@@ -173,41 +173,41 @@ fn a_default_does_not_say_where_the_member_is() {
 }
 
 #[test]
-fn https_needs_a_certificate() {
+fn https_requires_certificate() {
     let https = "--listen-client-urls https://127.0.0.1:0 --advertise-client-urls https://h:1";
-    refuses(
+    rejects(
         https,
         "TLS key/cert (--cert-file, --key-file) must be provided for client url \
          https://127.0.0.1:0 with HTTPS scheme",
     );
-    refuses(
+    rejects(
         "--listen-peer-urls https://127.0.0.1:0",
         "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url \
          https://127.0.0.1:0 with HTTPS scheme",
     );
-    refuses(
+    rejects(
         "--listen-metrics-urls https://127.0.0.1:0",
         "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
     );
-    refuses(
+    rejects(
         &format!("{https} --cert-file a.crt"),
         "KeyFile and CertFile must both be present[key: , cert: a.crt]",
     );
-    refuses(
+    rejects(
         "--peer-client-key-file a.key",
         "ClientKeyFile and ClientCertFile must both be present or both absent: key: a.key, cert: ]",
     );
     let automatic = config(&format!("{https} --auto-tls --self-signed-cert-validity 3"));
     let protocol = tls::Protocol::default();
     assert_eq!(automatic.clients.tls, tls::Source::Automatic { years: 3, protocol });
-    refuses(
+    rejects(
         &format!("{https} --auto-tls --self-signed-cert-validity 0"),
         "selfSignedCertValidity is invalid,it should be greater than 0",
     );
 }
 
 #[test]
-fn files_for_tls_are_of_no_concern_where_no_client_is_encrypted() {
+fn ignores_tls_files_without_https_listener() {
     let (config, warnings) = read("--cert-file a").unwrap();
     assert_eq!(config.clients.tls, tls::Source::None);
     let plain = Warning::TlsUnused("--listen-client-urls http://localhost:2379".to_owned());
@@ -220,22 +220,22 @@ fn files_for_tls_are_of_no_concern_where_no_client_is_encrypted() {
 }
 
 #[test]
-fn versions_and_suites_of_tls_are_told_apart() {
-    refuses(
+fn validates_tls_versions_and_suites() {
+    rejects(
         "--tls-min-version TLS1.3 --tls-max-version TLS1.2",
         "min version (TLS1.3) is greater than max version (TLS1.2)",
     );
-    let words = r#"unexpected TLS version "TLS1.1" (must be one of: TLS1.2, TLS1.3)"#;
-    refuses("--tls-min-version TLS1.1", words);
-    let words = r#"unexpected TLS version "1.3" (must be one of: TLS1.2, TLS1.3)"#;
-    refuses("--tls-max-version 1.3", words);
+    let expected = r#"unexpected TLS version "TLS1.1" (must be one of: TLS1.2, TLS1.3)"#;
+    rejects("--tls-min-version TLS1.1", expected);
+    let expected = r#"unexpected TLS version "1.3" (must be one of: TLS1.2, TLS1.3)"#;
+    rejects("--tls-max-version 1.3", expected);
     let suite = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
-    refuses(
+    rejects(
         &format!("--tls-min-version TLS1.3 --cipher-suites {suite}"),
         "cipher suites cannot be configured when only TLS1.3 is enabled",
     );
-    refuses("--cipher-suites foo", r#"unexpected TLS cipher suite "foo""#);
-    refuses(
+    rejects("--cipher-suites foo", r#"unexpected TLS cipher suite "foo""#);
+    rejects(
         &format!("--cipher-suites {suite},TLS_RSA_WITH_RC4_128_SHA"),
         r#"unexpected TLS cipher suite "TLS_RSA_WITH_RC4_128_SHA""#,
     );
@@ -243,67 +243,67 @@ fn versions_and_suites_of_tls_are_told_apart() {
 }
 
 #[test]
-fn names_and_hosts_of_certificates_exclude_each_other() {
+fn allowed_cn_and_hostname_conflict() {
     let files = "--peer-cert-file a --peer-key-file b";
-    refuses(
+    rejects(
         &format!("{files} --peer-cert-allowed-cn c,d --peer-cert-allowed-hostname e"),
         r#"AllowedCNs and AllowedHostnames are mutually exclusive (cns=["c" "d"], hostnames=["e"])"#,
     );
     let peers = config(&format!("{files} --peer-cert-allowed-cn c,d")).peers;
     let tls::Source::Files(files) = peers.tls else { panic!("{:?}", peers.tls) };
-    assert_eq!(files.allowed, tls::Allowed::Names(vec!["c".to_owned(), "d".to_owned()]));
+    assert_eq!(files.allowed, tls::AllowList::Names(vec!["c".to_owned(), "d".to_owned()]));
     assert!(files.check_address);
 }
 
 #[test]
-fn timing_that_cannot_work_is_refused_in_etcds_words() {
-    refuses("--heartbeat-interval 0", "--heartbeat-interval must be >0 (set to 0ms)");
-    refuses("--election-timeout 0", "--election-timeout must be >0 (set to 0ms)");
-    refuses(
+fn timing_errors_match_etcd() {
+    rejects("--heartbeat-interval 0", "--heartbeat-interval must be >0 (set to 0ms)");
+    rejects("--election-timeout 0", "--election-timeout must be >0 (set to 0ms)");
+    rejects(
         "--heartbeat-interval 100 --election-timeout 499",
         "--election-timeout[499ms] should be at least as 5 times as --heartbeat-interval[100ms]",
     );
-    refuses(
+    rejects(
         "--heartbeat-interval 18446744073709551615",
         "--election-timeout[1000ms] should be at least as 5 times as \
          --heartbeat-interval[18446744073709551615ms]",
     );
-    refuses(
+    rejects(
         "--election-timeout 50001",
         "--election-timeout[50001ms] is too long, and should be set less than 50000ms",
     );
     let [heartbeat, election] = [100, 500].map(Duration::from_millis);
-    let shortest = TimingRules::Fixed(Timing { heartbeat, election });
+    let shortest = TimingPolicy::Fixed(Timing { heartbeat, election });
     assert_eq!(config("--election-timeout 500").timing, shortest);
 }
 
 #[test]
-fn timing_is_measured_or_named_and_etcds_flags_win() {
+fn etcd_timing_flags_override_preset() {
     #[track_caller]
-    fn check(arguments: &str, rules: fn(Timing) -> TimingRules, times_ms: [u64; 2]) {
+    fn check(arguments: &str, rules: fn(Timing) -> TimingPolicy, times_ms: [u64; 2]) {
         let [heartbeat, election] = times_ms.map(Duration::from_millis);
         assert_eq!(config(arguments).timing, rules(Timing { heartbeat, election }), "{arguments}");
     }
-    assert_eq!(config("--timing=auto").timing, TimingRules::Measured);
-    check("--timing lan", TimingRules::Wanted, [50, 500]);
-    check("--timing regional", TimingRules::Wanted, [100, 1000]);
-    check("--timing global", TimingRules::Wanted, [250, 2500]);
-    check("--heartbeat-interval 20", TimingRules::Fixed, [20, 1000]);
-    check("--election-timeout 1000", TimingRules::Fixed, [100, 1000]);
-    check("--timing global --election-timeout 1500", TimingRules::Fixed, [100, 1500]);
-    refuses("--timing fast", r#"invalid value "fast" for flag -timing: invalid value"#);
+    assert_eq!(config("--timing=auto").timing, TimingPolicy::Measured);
+    check("--timing lan", TimingPolicy::Preferred, [50, 500]);
+    check("--timing regional", TimingPolicy::Preferred, [100, 1000]);
+    check("--timing global", TimingPolicy::Preferred, [250, 2500]);
+    check("--heartbeat-interval 20", TimingPolicy::Fixed, [20, 1000]);
+    check("--election-timeout 1000", TimingPolicy::Fixed, [100, 1000]);
+    check("--timing global --election-timeout 1500", TimingPolicy::Fixed, [100, 1500]);
+    rejects("--timing fast", r#"invalid value "fast" for flag -timing: invalid value"#);
 }
 
 #[test]
-fn limits_have_bounds() {
-    refuses("--max-request-bytes 0", "--max-request-bytes 0 is out of range: expected 1 or more");
-    refuses(
+fn checks_limit_bounds() {
+    rejects("--max-request-bytes 0", "--max-request-bytes 0 is out of range: expected 1 or more");
+    rejects(
         "--max-request-bytes 1073741825",
         "--max-request-bytes 1073741825 is out of range: expected at most 1073741824 (1 GiB)",
     );
-    refuses("--store-format 3", "--store-format 3 is out of range: expected 1 or 2");
-    refuses("--max-txn-ops 0", "--max-txn-ops 0 is out of range: expected 1 or more");
-    refuses(
+    rejects("--store-format 3", "--store-format 3 is out of range: expected 1 or 2");
+    rejects("--max-txn-ops 0", "--max-txn-ops 0 is out of range: expected 1 or more");
+    rejects(
         "--max-txn-ops 4294967296",
         "--max-txn-ops 4294967296 is out of range: expected at most 4294967295",
     );
@@ -313,7 +313,7 @@ fn limits_have_bounds() {
 }
 
 #[test]
-fn automatic_compaction_is_by_time_or_by_revisions() {
+fn parses_auto_compaction_modes() {
     let compaction = |arguments: &str| config(arguments).auto_compaction;
     let hours = |hours| Some(Retention::Period(Duration::from_hours(hours)));
     assert_eq!(compaction("--auto-compaction-retention 8"), hours(8));
@@ -321,69 +321,69 @@ fn automatic_compaction_is_by_time_or_by_revisions() {
     let mode = "--auto-compaction-mode revision --auto-compaction-retention";
     assert_eq!(compaction(&format!("{mode} 1000")), Some(Retention::Revisions(1000)));
     assert_eq!(compaction(&format!("{mode} 0")), None);
-    refuses(
+    rejects(
         &format!("{mode} 5m"),
         r#"error parsing CompactionRetention: time: invalid duration "5m""#,
     );
-    refuses("--auto-compaction-mode daily", r#"unknown auto-compaction-mode "daily""#);
-    refuses("--auto-compaction-mode=", "undefined auto-compaction-mode");
+    rejects("--auto-compaction-mode daily", r#"unknown auto-compaction-mode "daily""#);
+    rejects("--auto-compaction-mode=", "undefined auto-compaction-mode");
 }
 
 /// The expected messages are those of etcd 3.7.3.
 #[test]
-fn what_does_not_fit_together_is_refused_in_etcds_words() {
-    refuses("--logger=capnslog", "--logger=capnslog is removed in v3.5");
-    refuses("--logger=foo", r#"unknown logger option "foo""#);
-    refuses("--log-level=loud", r#"unrecognized level: "loud""#);
-    refuses("--log-format=x", "unknown log format: x, supported values json, console");
-    let words = r#"multi logoutput for "default" is not supported yet"#;
-    refuses("--log-outputs=default,stdout", words);
-    refuses(
+fn conflict_errors_match_etcd() {
+    rejects("--logger=capnslog", "--logger=capnslog is removed in v3.5");
+    rejects("--logger=foo", r#"unknown logger option "foo""#);
+    rejects("--log-level=loud", r#"unrecognized level: "loud""#);
+    rejects("--log-format=x", "unknown log format: x, supported values json, console");
+    let expected = r#"multi logoutput for "default" is not supported yet"#;
+    rejects("--log-outputs=default,stdout", expected);
+    rejects(
         "--log-outputs=systemd/journal,stdout",
         r#"running with systemd/journal but other '--log-outputs' values (["stdout" "systemd/journal"]) are configured with 'default'; override 'default' value with something else"#,
     );
-    let words =
+    let expected =
         "--log-outputs requires a single file path when --log-rotate-config-json is defined";
-    refuses("--enable-log-rotation", words);
-    refuses("--enable-log-rotation --log-outputs=/tmp/a,/tmp/b", words);
+    rejects("--enable-log-rotation", expected);
+    rejects("--enable-log-rotation --log-outputs=/tmp/a,/tmp/b", expected);
     let rotation = "--enable-log-rotation --log-outputs=/tmp/a --log-rotation-config-json=";
-    refuses(
+    rejects(
         &format!(r#"{rotation}{{"maxsize":1"#),
         "improperly formatted log rotation config: unexpected end of JSON input",
     );
-    refuses(
+    rejects(
         &format!(r#"{rotation}{{"maxsize":"x"}}"#),
         "invalid log rotation config: json: cannot unmarshal string into Go struct field \
          logRotationConfig.Logger.maxsize of type int",
     );
-    refuses(
+    rejects(
         "--feature-gates=LeaseCheckpointPersist=true",
         "enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
          LeaseCheckpoint",
     );
-    refuses("--compact-hash-check-time=0s", "--compact-hash-check-time must be >0 (set to 0s)");
-    refuses(
+    rejects("--compact-hash-check-time=0s", "--compact-hash-check-time must be >0 (set to 0s)");
+    rejects(
         "--enable-distributed-tracing --distributed-tracing-sampling-rate=-1",
         "distributed tracing configurition is not valid: (tracing sampling rate must be positive)",
     );
-    refuses(
+    rejects(
         "--discovery-fallback=proxy",
         r#"v2 proxy is deprecated, and --discovery-fallback can't be configured as "proxy""#,
     );
-    let words = "both --discovery-token and --discovery-endpoints must be set";
-    refuses("--discovery-token=x", words);
-    refuses("--discovery-endpoints=,", words);
-    refuses(
+    let expected = "both --discovery-token and --discovery-endpoints must be set";
+    rejects("--discovery-token=x", expected);
+    rejects("--discovery-endpoints=,", expected);
+    rejects(
         "--discovery-endpoints=x --initial-cluster=a=http://a:1",
         "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
          \"discovery-endpoints\" or \"discovery-srv\"",
     );
-    refuses("--auth-token=foo", "auth: invalid auth options");
-    refuses("--auth-token=jwt,a", "auth: invalid auth options");
+    rejects("--auth-token=foo", "auth: invalid auth options");
+    rejects("--auth-token=jwt,a", "auth: invalid auth options");
 }
 
 #[test]
-fn settings_have_their_types() {
+fn parses_typed_settings() {
     use base::telemetry::{Format, Level, Options, Output, Rotation};
     let config = config(
         "--corrupt-check-time 1m --enable-log-rotation \
@@ -408,17 +408,17 @@ fn settings_have_their_types() {
 }
 
 #[test]
-fn help_lists_every_flag_and_version_begins_as_tools_expect() {
-    let printed = |flag: &str| match Config::read([OsString::from(flag)], []).unwrap() {
-        Asked::Print(text) => text,
-        Asked::Serve(..) => panic!("{flag}"),
+fn help_lists_all_flags_and_version_matches_etcd() {
+    let output = |flag: &str| match Config::read([OsString::from(flag)], []).unwrap() {
+        Action::Print(text) => text,
+        Action::Serve(..) => panic!("{flag}"),
     };
-    let help = printed("--help");
+    let help = output("--help");
     for flag in flags::all() {
         assert!(help.contains(&format!("\n  --{} '", flag.name)), "--{}", flag.name);
     }
     assert!(help.lines().all(|line| line.len() <= 120), "{help}");
-    let version = printed("--version");
+    let version = output("--version");
     let lines: Vec<&str> = version.lines().collect();
     assert_eq!(lines[0], "etcd Version: 3.7.0");
     let names: Vec<&str> =
@@ -427,13 +427,13 @@ fn help_lists_every_flag_and_version_begins_as_tools_expect() {
 }
 
 #[test]
-fn corruption_checks_are_switched_by_gates_and_by_the_flags_of_old() {
+fn gates_and_legacy_flags_enable_corruption_checks() {
     #[track_caller]
     fn check(arguments: &str, at_start: bool, period: Option<u64>, compaction: Option<u64>) {
         let checks = config(arguments).corruption;
         let secs = |time: Option<Duration>| time.map(|time| time.as_secs());
-        let found = (checks.at_start, secs(checks.period), secs(checks.compaction_period));
-        assert_eq!(found, (at_start, period, compaction), "{arguments}");
+        let actual = (checks.at_start, secs(checks.period), secs(checks.compaction_period));
+        assert_eq!(actual, (at_start, period, compaction), "{arguments}");
     }
     check("", false, None, None);
     check("--feature-gates InitialCorruptCheck=true", true, None, None);
@@ -447,7 +447,7 @@ fn corruption_checks_are_switched_by_gates_and_by_the_flags_of_old() {
 }
 
 #[test]
-fn traces_are_sent_when_that_is_enabled() {
+fn parses_tracing_flags_when_enabled() {
     let tracing = |arguments: &str| config(arguments).tracing;
     // Tracing flags are not validated while tracing is disabled.
     assert_eq!(tracing("--distributed-tracing-sampling-rate=-1"), None);
@@ -468,11 +468,11 @@ fn traces_are_sent_when_that_is_enabled() {
     let flags = "--distributed-tracing-address=collector:1 --distributed-tracing-service-name=store \
                  --distributed-tracing-instance-id=one --distributed-tracing-sampling-rate=1000000";
     assert_eq!(tracing(&format!("{on} {flags}")), Some(all));
-    for (rate, why) in [("-1", "must be positive"), ("1000001", "must be less than 1000000")] {
-        refuses(
+    for (rate, reason) in [("-1", "must be positive"), ("1000001", "must be less than 1000000")] {
+        rejects(
             &format!("{on} --distributed-tracing-sampling-rate={rate}"),
             &format!(
-                "distributed tracing configurition is not valid: (tracing sampling rate {why})"
+                "distributed tracing configurition is not valid: (tracing sampling rate {reason})"
             ),
         );
     }

@@ -4,48 +4,48 @@
 use std::time::Duration;
 
 use super::{Error, Warning, raw::RawConfig};
-use crate::node::TimingRules;
+use crate::node::TimingPolicy;
 use base::types::Timing;
 
 /// etcd's maximum `--election-timeout`, in milliseconds.
 pub(super) const ELECTION_MS_MAX: u64 = 50_000;
 
 /// Valid values of `--timing`.
-pub(crate) const WORDS: &[&str] = &["auto", "lan", "regional", "global"];
+pub(crate) const PRESETS: &[&str] = &["auto", "lan", "regional", "global"];
 
 const HEARTBEAT: &str = "heartbeat-interval";
 const ELECTION: &str = "election-timeout";
 
-pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<TimingRules, Error> {
-    let flags = of_flags(raw)?;
-    let word = raw.text("timing");
-    let named = |heartbeat_ms| {
+pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<TimingPolicy, Error> {
+    let flags = from_flags(raw)?;
+    let name = raw.text("timing");
+    let preset = |heartbeat_ms| {
         let heartbeat = Duration::from_millis(heartbeat_ms);
-        TimingRules::Wanted(Timing { heartbeat, election: heartbeat * 10 })
+        TimingPolicy::Preferred(Timing { heartbeat, election: heartbeat * 10 })
     };
     // A value from a config file has not been validated yet.
-    let by_word = match word {
-        "auto" => TimingRules::Measured,
-        "lan" => named(50),
-        "regional" => named(100),
-        "global" => named(250),
+    let rules = match name {
+        "auto" => TimingPolicy::Measured,
+        "lan" => preset(50),
+        "regional" => preset(100),
+        "global" => preset(250),
         other => {
             let (setting, value) = ("timing".to_owned(), other.to_owned());
-            let why = format!("expected one of {}", WORDS.join(", "));
-            return Err(Error::BadValue { setting, value, why });
+            let reason = format!("expected one of {}", PRESETS.join(", "));
+            return Err(Error::BadValue { setting, value, reason });
         }
     };
     if !raw.is_set(HEARTBEAT) && !raw.is_set(ELECTION) {
-        return Ok(by_word);
+        return Ok(rules);
     }
     if raw.is_set("timing") {
-        warnings.push(Warning::TimingUnused(word.to_owned()));
+        warnings.push(Warning::TimingUnused(name.to_owned()));
     }
-    Ok(TimingRules::Fixed(flags))
+    Ok(TimingPolicy::Fixed(flags))
 }
 
 /// Validates etcd's timing flags. The election timeout must be at least 5 heartbeat intervals.
-fn of_flags(raw: &RawConfig) -> Result<Timing, Error> {
+fn from_flags(raw: &RawConfig) -> Result<Timing, Error> {
     let settings = raw.settings();
     let (heartbeat_ms, election_ms) = (settings.heartbeat_interval, settings.election_timeout);
     if heartbeat_ms == 0 {

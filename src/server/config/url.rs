@@ -13,12 +13,12 @@ use std::{
 pub struct Url {
     text: String,
     pub tls: bool,
-    pub place: Place,
+    pub location: Location,
 }
 
 /// The host and port, or the socket path, of a URL.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Place {
+pub enum Location {
     /// `host` is a name or an IP address, without brackets.
     Tcp {
         host: String,
@@ -52,8 +52,8 @@ pub enum Error {
     #[error("URL has no socket path: {0}")]
     NoSocket(String),
     /// An error of Go's URL parser, with its message.
-    #[error("parse {text:?}: {why}")]
-    Malformed { text: String, why: String },
+    #[error("parse {text:?}: {reason}")]
+    Malformed { text: String, reason: String },
     #[error("listen tcp: address {0}: invalid port")]
     Port(String),
     #[error("expected IP in URL for binding ({0})")]
@@ -67,24 +67,24 @@ impl Url {
         let text = text.trim();
         let (scheme, rest) = split_scheme(text)?;
         let rest = rest.strip_prefix("//").unwrap_or(rest);
-        let (tls, place) = match scheme.as_str() {
+        let (tls, location) = match scheme.as_str() {
             "http" => (false, tcp(text, rest)?),
             "https" => (true, tcp(text, rest)?),
             "unix" | "unixs" if rest.is_empty() => return Err(Error::NoSocket(text.to_owned())),
-            "unix" => (false, Place::Unix(PathBuf::from(rest))),
-            "unixs" => (true, Place::Unix(PathBuf::from(rest))),
+            "unix" => (false, Location::Unix(PathBuf::from(rest))),
+            "unixs" => (true, Location::Unix(PathBuf::from(rest))),
             _ => return Err(Error::Scheme(text.to_owned())),
         };
         let text = format!("{scheme}://{rest}");
-        Ok(Url { text, tls, place })
+        Ok(Url { text, tls, location })
     }
 
     /// Parses a URL to advertise, which must have a host.
     pub fn parse_advertised(text: &str) -> Result<Url, Error> {
         let url = Url::parse(text)?;
-        match &url.place {
-            Place::Tcp { host, .. } if host.is_empty() => Err(Error::NoHost(url.text)),
-            Place::Tcp { .. } | Place::Unix(_) => Ok(url),
+        match &url.location {
+            Location::Tcp { host, .. } if host.is_empty() => Err(Error::NoHost(url.text)),
+            Location::Tcp { .. } | Location::Unix(_) => Ok(url),
         }
     }
 
@@ -103,9 +103,9 @@ impl ListenUrl {
     /// Parses a listen URL. The host must be an IP address, or `localhost` for 127.0.0.1.
     pub fn parse(text: &str) -> Result<ListenUrl, Error> {
         let url = Url::parse(text)?;
-        let address = match &url.place {
-            Place::Unix(path) => Address::Unix(path.clone()),
-            Place::Tcp { host, port } => {
+        let address = match &url.location {
+            Location::Unix(path) => Address::Unix(path.clone()),
+            Location::Tcp { host, port } => {
                 let ip = match host.as_str() {
                     "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
                     host => host.parse().map_err(|_| Error::NotAnAddress(url.text.clone()))?,
@@ -117,19 +117,20 @@ impl ListenUrl {
     }
 
     /// Returns whether the address is `0.0.0.0` or `[::]`.
-    pub fn is_for_all(&self) -> bool {
+    pub fn is_wildcard(&self) -> bool {
         matches!(self.address, Address::Tcp(address) if address.ip().is_unspecified())
     }
 
     /// Returns whether the system chooses the port.
-    pub fn any_port(&self) -> bool {
+    pub fn is_ephemeral(&self) -> bool {
         matches!(self.address, Address::Tcp(address) if address.port() == 0)
     }
 }
 
 /// Splits a URL as Go does, into the lower-cased scheme and the part after the colon.
 fn split_scheme(text: &str) -> Result<(String, &str), Error> {
-    let malformed = |why: &str| Error::Malformed { text: text.to_owned(), why: why.to_owned() };
+    let malformed =
+        |reason: &str| Error::Malformed { text: text.to_owned(), reason: reason.to_owned() };
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '-' | '.'));
     match end {
         Some(0) if text.starts_with(':') => Err(malformed("missing protocol scheme")),
@@ -144,8 +145,8 @@ fn split_scheme(text: &str) -> Result<(String, &str), Error> {
 }
 
 /// Parses `host:port`. An IPv6 address must be in brackets, and nothing may follow the port.
-fn tcp(text: &str, rest: &str) -> Result<Place, Error> {
-    let malformed = |why: String| Error::Malformed { text: text.to_owned(), why };
+fn tcp(text: &str, rest: &str) -> Result<Location, Error> {
+    let malformed = |reason: String| Error::Malformed { text: text.to_owned(), reason };
     let no_host_and_port = || Error::HostPort(text.to_owned());
     let authority = rest.split('/').next().unwrap_or_default();
     let bracket = authority.rfind(']');
@@ -153,7 +154,7 @@ fn tcp(text: &str, rest: &str) -> Result<Place, Error> {
         return Err(malformed("missing ']' in host".to_owned()));
     }
     // Without brackets, the port begins at the first colon.
-    let end = authority[bracket.unwrap_or(0)..].find(':').map(|at| at + bracket.unwrap_or(0));
+    let end = authority[bracket.unwrap_or(0)..].find(':').map(|i| i + bracket.unwrap_or(0));
     let (host, port) = authority.split_at(end.ok_or_else(no_host_and_port)?);
     let port = &port[1..];
     if !port.bytes().all(|digit| digit.is_ascii_digit()) {
@@ -166,16 +167,16 @@ fn tcp(text: &str, rest: &str) -> Result<Place, Error> {
     if authority.len() < rest.len() {
         return Err(Error::Path(text.to_owned()));
     }
-    let is_plain = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%');
-    if let Some(odd) = host.chars().find(|c| !is_plain(*c)) {
-        let odd = format!("invalid character {:?} in host name", odd.to_string());
-        return Err(malformed(odd));
+    let is_valid = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%');
+    if let Some(invalid) = host.chars().find(|c| !is_valid(*c)) {
+        let invalid = format!("invalid character {:?} in host name", invalid.to_string());
+        return Err(malformed(invalid));
     }
     let port = match port {
         "" => 0,
         port => port.parse().map_err(|_| Error::Port(port.to_owned()))?,
     };
-    Ok(Place::Tcp { host: host.to_owned(), port })
+    Ok(Location::Tcp { host: host.to_owned(), port })
 }
 
 #[cfg(test)]
@@ -183,21 +184,21 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn listens(text: &str, at: &str) {
+    fn listens(text: &str, expected: &str) {
         let address = match ListenUrl::parse(text).expect(text).address {
             Address::Tcp(address) => address.to_string(),
             Address::Unix(path) => path.display().to_string(),
         };
-        assert_eq!(address, at, "{text}");
+        assert_eq!(address, expected, "{text}");
     }
 
     #[track_caller]
-    fn refuses(text: &str, message: &str) {
+    fn rejects(text: &str, message: &str) {
         assert_eq!(ListenUrl::parse(text).unwrap_err().to_string(), message);
     }
 
     #[test]
-    fn listeners_bind_to_addresses_and_sockets() {
+    fn parses_tcp_and_unix_listen_urls() {
         listens("http://127.0.0.1:2379", "127.0.0.1:2379");
         listens("https://0.0.0.0:0", "0.0.0.0:0");
         listens("http://localhost:2380", "127.0.0.1:2380");
@@ -208,35 +209,35 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_bound_is_refused_in_etcds_words() {
-        refuses(
+    fn listen_url_errors_match_etcd() {
+        rejects(
             "127.0.0.1:2379",
             r#"parse "127.0.0.1:2379": first path segment in URL cannot contain colon"#,
         );
-        refuses(":2379", r#"parse ":2379": missing protocol scheme"#);
-        refuses("h:2379", "URL scheme must be http, https, unix, or unixs: h:2379");
-        refuses(
+        rejects(":2379", r#"parse ":2379": missing protocol scheme"#);
+        rejects("h:2379", "URL scheme must be http, https, unix, or unixs: h:2379");
+        rejects(
             "ftp://1.2.3.4:1",
             "URL scheme must be http, https, unix, or unixs: ftp://1.2.3.4:1",
         );
-        refuses("", "URL scheme must be http, https, unix, or unixs: ");
-        refuses(
+        rejects("", "URL scheme must be http, https, unix, or unixs: ");
+        rejects(
             "http://1.2.3.4",
             r#"URL address does not have the form "host:port": http://1.2.3.4"#,
         );
-        refuses("http://::1:80", r#"parse "http://::1:80": invalid port "::1:80" after host"#);
-        refuses("http://a@b:80", r#"parse "http://a@b:80": invalid character "@" in host name"#);
-        refuses("http://[::1:80", r#"parse "http://[::1:80": missing ']' in host"#);
-        refuses("http://1.2.3.4:80/x", "URL must not contain a path: http://1.2.3.4:80/x");
-        refuses("http://1.2.3.4:65536", "listen tcp: address 65536: invalid port");
-        refuses("http://1.2.3.4:+1", r#"parse "http://1.2.3.4:+1": invalid port ":+1" after host"#);
-        refuses("http://example.com:80", "expected IP in URL for binding (http://example.com:80)");
-        refuses("http://:80", "expected IP in URL for binding (http://:80)");
-        refuses("unix://", "URL has no socket path: unix://");
+        rejects("http://::1:80", r#"parse "http://::1:80": invalid port "::1:80" after host"#);
+        rejects("http://a@b:80", r#"parse "http://a@b:80": invalid character "@" in host name"#);
+        rejects("http://[::1:80", r#"parse "http://[::1:80": missing ']' in host"#);
+        rejects("http://1.2.3.4:80/x", "URL must not contain a path: http://1.2.3.4:80/x");
+        rejects("http://1.2.3.4:65536", "listen tcp: address 65536: invalid port");
+        rejects("http://1.2.3.4:+1", r#"parse "http://1.2.3.4:+1": invalid port ":+1" after host"#);
+        rejects("http://example.com:80", "expected IP in URL for binding (http://example.com:80)");
+        rejects("http://:80", "expected IP in URL for binding (http://:80)");
+        rejects("unix://", "URL has no socket path: unix://");
     }
 
     #[test]
-    fn an_advertised_url_may_have_a_host_name_but_must_have_a_host() {
+    fn advertised_url_requires_host() {
         let url = Url::parse_advertised("https://m1.example.com:2380").unwrap();
         assert!(url.tls);
         assert_eq!(url.to_string(), "https://m1.example.com:2380");

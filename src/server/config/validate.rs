@@ -5,11 +5,11 @@ mod security;
 
 use std::time::Duration;
 
-use security::{CLIENTS, Names, PEERS};
+use security::{CLIENTS, ListenerFlags, PEERS};
 
 use super::{
-    ClusterState, Config, Discovery, Error, Features, Founding, ListenUrl, Listeners, Url, Warning,
-    admin, auth, consistency, http, raw::RawConfig, services, timing, url,
+    ClusterState, Config, Discovery, Error, Features, InitialCluster, ListenUrl, Listeners, Url,
+    Warning, admin, auth, consistency, http, raw::RawConfig, services, timing, url,
 };
 use crate::{
     membership::{Labels, Role},
@@ -46,7 +46,7 @@ pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
     }
     let discovery = Discovery::parse(&raw)?;
     let config = Config {
-        founding: founding(&raw, &name, &peers.advertise, &discovery)?,
+        initial: initial_cluster(&raw, &name, &peers.advertise, &discovery)?,
         data_dir: data_dir(&raw, &name).into(),
         wal_dir: Some(raw.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Into::into),
         name,
@@ -62,7 +62,7 @@ pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
         settings: settings(&raw)?,
         auto_compaction: auto_compaction(&raw)?,
         corruption: services::corruption_checks(&raw)?,
-        care: admin::check(&raw)?,
+        admin: admin::check(&raw)?,
         features: features(&raw, &mut warnings)?,
         auth: auth::check(&raw, &mut warnings)?,
         consistency: consistency::defaults(&raw, [&clients.listen, &http.listen], &mut warnings)?,
@@ -95,7 +95,7 @@ fn labels(raw: &RawConfig) -> Result<Labels, Error> {
 
 fn data_dir(raw: &RawConfig, name: &str) -> String {
     match raw.text("data-dir") {
-        given if raw.is_set("data-dir") && !given.is_empty() => given.to_owned(),
+        dir if raw.is_set("data-dir") && !dir.is_empty() => dir.to_owned(),
         default => {
             let default = if default.is_empty() { "${name}.orrery" } else { default };
             default.replace("${name}", name)
@@ -110,7 +110,7 @@ pub(super) fn urls<T>(
     parse: impl Fn(&str) -> Result<T, url::Error>,
     text: impl Fn(&T) -> String,
 ) -> Result<Vec<T>, Error> {
-    parse_urls(raw, flag, parse, text).map_err(|why| Error::BadUrls { flag, why })
+    parse_urls(raw, flag, parse, text).map_err(|reason| Error::BadUrls { flag, reason })
 }
 
 fn parse_urls<T>(
@@ -142,16 +142,16 @@ const METRICS: &str = "listen-metrics-urls";
 
 fn listeners(
     raw: &RawConfig,
-    names: &Names,
+    names: &ListenerFlags,
     warnings: &mut Vec<Warning>,
 ) -> Result<Listeners, Error> {
     let listen = listen_urls(raw, names.listen)?;
     let advertise = parse_urls(raw, names.advertise, Url::parse_advertised, Url::to_string);
-    let advertise = advertise.map_err(|why| {
+    let advertise = advertise.map_err(|reason| {
         let value = raw.text(names.advertise).to_owned();
         match names.advertise == PEERS.advertise {
-            true => Error::BadPeerUrls { value, why },
-            false => Error::BadClientUrls { value, why },
+            true => Error::BadPeerUrls { value, reason },
+            false => Error::BadClientUrls { value, reason },
         }
     })?;
     // Peer TLS is always loaded, because dialing may need it even if the listeners are plaintext.
@@ -162,7 +162,7 @@ fn listeners(
         if url.tls && tls == tls::Source::None {
             return Err(no_certificate(names, url));
         }
-        if !url.tls && security::is_asked_for(raw, names) {
+        if !url.tls && security::is_requested(raw, names) {
             warnings.push(Warning::TlsUnused(format!("--{} {url}", names.listen)));
         }
     }
@@ -178,10 +178,10 @@ fn clients_need_tls(raw: &RawConfig) -> Result<bool, Error> {
     Ok(false)
 }
 
-fn no_certificate(names: &Names, url: &Url) -> Error {
-    let what = if names.listen == PEERS.listen { "peer url" } else { "client url" };
+fn no_certificate(names: &ListenerFlags, url: &Url) -> Error {
+    let kind = if names.listen == PEERS.listen { "peer url" } else { "client url" };
     let flags = format!("--{}, --{}", names.tls.cert, names.tls.key);
-    Error::NoCertificate { what, url: url.to_string(), flags }
+    Error::NoCertificate { kind, url: url.to_string(), flags }
 }
 
 /// Parses additional listeners that share the client-facing server certificate.
@@ -202,12 +202,12 @@ pub(super) fn extra_listeners(
     }
 }
 
-fn founding(
+fn initial_cluster(
     raw: &RawConfig,
     name: &str,
     advertise: &[Url],
     discovery: &Discovery,
-) -> Result<Founding, Error> {
+) -> Result<InitialCluster, Error> {
     let state = match raw.text("initial-cluster-state") {
         "new" => ClusterState::New,
         "existing" => ClusterState::Existing,
@@ -215,32 +215,32 @@ fn founding(
         other => return Err(Error::UnknownClusterState(other.to_owned())),
     };
     // By default the cluster consists of this member alone, whatever its name and URLs.
-    let own = |name: &str| vec![(name.to_owned(), advertise.to_vec())];
+    let only_self = |name: &str| vec![(name.to_owned(), advertise.to_vec())];
     let token = raw.text("initial-cluster-token").to_owned();
     match discovery {
         // A placeholder until discovery completes. Member IDs derive from the discovery token.
         Discovery::Registry(registry) => {
-            Ok(Founding { state, token: registry.token.clone(), members: own(name) })
+            Ok(InitialCluster { state, token: registry.token.clone(), members: only_self(name) })
         }
-        Discovery::Srv(_) => Ok(Founding { state, token, members: own(name) }),
+        Discovery::Srv(_) => Ok(InitialCluster { state, token, members: only_self(name) }),
         Discovery::None if raw.is_set("initial-cluster") => {
-            Founding::parse(raw.text("initial-cluster"), state, token)
+            InitialCluster::parse(raw.text("initial-cluster"), state, token)
         }
         Discovery::None => {
             let name = if name.is_empty() { NAME_DEFAULT } else { name };
-            Ok(Founding { state, token, members: own(name) })
+            Ok(InitialCluster { state, token, members: only_self(name) })
         }
     }
 }
 
-fn out_of_range(raw: &RawConfig, flag: &'static str, why: &'static str) -> Error {
-    Error::OutOfRange { flag, value: raw.text(flag).to_owned(), why }
+fn out_of_range(raw: &RawConfig, flag: &'static str, reason: &'static str) -> Error {
+    Error::OutOfRange { flag, value: raw.text(flag).to_owned(), reason }
 }
 
 /// Returns the numeric and boolean settings after checking their bounds.
 fn settings(raw: &RawConfig) -> Result<Settings, Error> {
     let settings = raw.settings();
-    for (flag, value, most, why) in [
+    for (flag, value, max, reason) in [
         (
             "max-request-bytes",
             settings.max_request_bytes,
@@ -252,11 +252,11 @@ fn settings(raw: &RawConfig) -> Result<Settings, Error> {
         if value == 0 {
             return Err(out_of_range(raw, flag, "expected 1 or more"));
         }
-        if value > most {
-            return Err(out_of_range(raw, flag, why));
+        if value > max {
+            return Err(out_of_range(raw, flag, reason));
         }
     }
-    if storage::Format::of(settings.store_format).is_none() {
+    if storage::Format::from_number(settings.store_format).is_none() {
         return Err(out_of_range(raw, "store-format", "expected 1 or 2"));
     }
     if settings.max_learners < 0 {
@@ -270,21 +270,21 @@ fn auto_compaction(raw: &RawConfig) -> Result<Option<Retention>, Error> {
         "" => "0",
         retention => retention,
     };
-    let whole = retention.parse::<u64>().ok();
-    let bad = || Error::BadRetention(duration::refusal(retention));
+    let number = retention.parse::<u64>().ok();
+    let invalid = || Error::BadRetention(duration::error_message(retention));
     match raw.text("auto-compaction-mode") {
         "periodic" => {
             // A bare number means hours.
-            let period = match whole {
+            let period = match number {
                 Some(hours) => hours.checked_mul(3_600).map(Duration::from_secs),
                 None => duration::parse(retention),
             };
-            match period.ok_or_else(bad)? {
+            match period.ok_or_else(invalid)? {
                 Duration::ZERO => Ok(None),
                 period => Ok(Some(Retention::Period(period))),
             }
         }
-        "revision" => match whole.ok_or_else(bad)? {
+        "revision" => match number.ok_or_else(invalid)? {
             0 => Ok(None),
             revisions => Ok(Some(Retention::Revisions(revisions))),
         },
@@ -298,6 +298,7 @@ fn features(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Features, Er
     if features.lease_checkpoint_persist && !features.lease_checkpoint {
         return Err(Error::CheckpointPersist);
     }
-    warnings.extend(features.changed().filter(|gate| !gate.acts()).map(Warning::GateNoEffect));
+    warnings
+        .extend(features.changed().filter(|gate| !gate.has_effect()).map(Warning::GateNoEffect));
     Ok(features)
 }

@@ -5,7 +5,7 @@ use crate::{
     membership::Role,
     settings::{
         Flag, Kind,
-        number::{SYNTAX, Wrong, bool, count, number},
+        number::{ParseError, SYNTAX, bool, int, uint},
     },
 };
 use base::{duration, region, size};
@@ -13,11 +13,11 @@ use base::{duration, region, size};
 /// Checks that `value` is valid for `kind`. The error is the reason.
 pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
     match kind {
-        Kind::Text | Kind::List | Kind::Anything => Ok(()),
+        Kind::Text | Kind::List | Kind::Any => Ok(()),
         Kind::Bool => bool(value).map(drop).ok_or_else(|| SYNTAX.to_owned()),
-        Kind::Count => count(value).map(drop).map_err(|wrong| wrong.to_string()),
-        Kind::Count32 => check_32(value),
-        Kind::Number => number(value).map(drop).map_err(|wrong| wrong.to_string()),
+        Kind::Uint => uint(value).map(drop).map_err(|err| err.to_string()),
+        Kind::Uint32 => check_u32(value),
+        Kind::Int => int(value).map(drop).map_err(|err| err.to_string()),
         Kind::Duration => duration::parse(value).map(drop).ok_or_else(|| SYNTAX.to_owned()),
         Kind::Urls if value.is_empty() => Ok(()),
         // An out-of-range port is syntactically valid; etcd reports it only when listening.
@@ -27,14 +27,14 @@ pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
         },
         Kind::Origins if value.is_empty() || value == "*" => Ok(()),
         Kind::Origins => urls(value).map(drop).map_err(|error| error.to_string()),
-        Kind::Choice(words) if words.contains(&value) => Ok(()),
+        Kind::Choice(choices) if choices.contains(&value) => Ok(()),
         Kind::Choice(_) => Err("invalid value".to_owned()),
-        Kind::Choices(words) => match value.split(',').find(|word| !words.contains(word)) {
-            Some(word) => Err(format!("invalid value {word:?}")),
+        Kind::Choices(choices) => match value.split(',').find(|item| !choices.contains(item)) {
+            Some(item) => Err(format!("invalid value {item:?}")),
             None => Ok(()),
         },
         Kind::Gates => Features::parse(value).map(drop).map_err(|error| error.to_string()),
-        Kind::Label if value.is_empty() || region::is_name(value) => Ok(()),
+        Kind::Label if value.is_empty() || region::is_valid_name(value) => Ok(()),
         Kind::Label => Err(region::NAME_RULE.to_owned()),
         Kind::Role => match Role::parse(value) {
             Some(_) => Ok(()),
@@ -50,13 +50,13 @@ pub(crate) fn in_bytes(flag: &Flag, value: &str) -> Option<String> {
 }
 
 /// Returns whether two strings parse to the same value.
-pub(crate) fn same(kind: Kind, one: &str, other: &str) -> bool {
+pub(crate) fn equal(kind: Kind, a: &str, b: &str) -> bool {
     match kind {
-        Kind::Bool => bool(one) == bool(other),
-        Kind::Count | Kind::Count32 => count(one).ok() == count(other).ok(),
-        Kind::Number => number(one).ok() == number(other).ok(),
-        Kind::Duration => duration::parse(one) == duration::parse(other),
-        Kind::Gates => Features::parse(one).ok() == Features::parse(other).ok(),
+        Kind::Bool => bool(a) == bool(b),
+        Kind::Uint | Kind::Uint32 => uint(a).ok() == uint(b).ok(),
+        Kind::Int => int(a).ok() == int(b).ok(),
+        Kind::Duration => duration::parse(a) == duration::parse(b),
+        Kind::Gates => Features::parse(a).ok() == Features::parse(b).ok(),
         Kind::Text
         | Kind::Urls
         | Kind::Origins
@@ -65,7 +65,7 @@ pub(crate) fn same(kind: Kind, one: &str, other: &str) -> bool {
         | Kind::Choices(_)
         | Kind::Label
         | Kind::Role
-        | Kind::Anything => one == other,
+        | Kind::Any => a == b,
     }
 }
 
@@ -73,13 +73,13 @@ pub(crate) fn urls(text: &str) -> Result<Vec<url::Url>, url::Error> {
     text.split(',').map(url::Url::parse).collect()
 }
 
-fn check_32(text: &str) -> Result<(), String> {
-    let wrong = match count(text) {
+fn check_u32(text: &str) -> Result<(), String> {
+    let err = match uint(text) {
         Ok(number) if u32::try_from(number).is_ok() => return Ok(()),
-        Ok(_) | Err(Wrong::Range) => "value out of range",
-        Err(Wrong::Syntax) => "invalid syntax",
+        Ok(_) | Err(ParseError::Range) => "value out of range",
+        Err(ParseError::Syntax) => "invalid syntax",
     };
-    Err(format!("strconv.ParseUint: parsing {text:?}: {wrong}"))
+    Err(format!("strconv.ParseUint: parsing {text:?}: {err}"))
 }
 
 #[cfg(test)]
@@ -87,26 +87,26 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn refuses(kind: Kind, value: &str, why: &str) {
-        assert_eq!(check(kind, value).unwrap_err(), why, "{kind:?} {value:?}");
+    fn rejects(kind: Kind, value: &str, reason: &str) {
+        assert_eq!(check(kind, value).unwrap_err(), reason, "{kind:?} {value:?}");
     }
 
     #[test]
-    fn what_is_no_value_is_refused_in_gos_words() {
-        refuses(Kind::Bool, "yes", "parse error");
-        refuses(Kind::Count, "fast", "parse error");
-        refuses(Kind::Count, "18446744073709551616", "value out of range");
-        refuses(Kind::Number, "1e9", "parse error");
-        refuses(Kind::Duration, "5", "parse error");
-        let words = r#"strconv.ParseUint: parsing "99999999999": value out of range"#;
-        refuses(Kind::Count32, "99999999999", words);
-        let words = r#"strconv.ParseUint: parsing "x": invalid syntax"#;
-        refuses(Kind::Count32, "x", words);
-        refuses(Kind::Choice(&["new", "existing"]), "old", "invalid value");
-        refuses(Kind::Choices(&["gone"]), "gone,foo", r#"invalid value "foo""#);
-        refuses(Kind::Label, "East US", "expected 1 to 63 of a-z, 0-9 and -");
-        refuses(Kind::Role, "Voter", "expected voter, read or witness");
-        refuses(Kind::Urls, "x", "URL scheme must be http, https, unix, or unixs: x");
-        refuses(Kind::Origins, "http://a:1,*", "URL scheme must be http, https, unix, or unixs: *");
+    fn errors_match_go() {
+        rejects(Kind::Bool, "yes", "parse error");
+        rejects(Kind::Uint, "fast", "parse error");
+        rejects(Kind::Uint, "18446744073709551616", "value out of range");
+        rejects(Kind::Int, "1e9", "parse error");
+        rejects(Kind::Duration, "5", "parse error");
+        let expected = r#"strconv.ParseUint: parsing "99999999999": value out of range"#;
+        rejects(Kind::Uint32, "99999999999", expected);
+        let expected = r#"strconv.ParseUint: parsing "x": invalid syntax"#;
+        rejects(Kind::Uint32, "x", expected);
+        rejects(Kind::Choice(&["new", "existing"]), "old", "invalid value");
+        rejects(Kind::Choices(&["gone"]), "gone,foo", r#"invalid value "foo""#);
+        rejects(Kind::Label, "East US", "expected 1 to 63 of a-z, 0-9 and -");
+        rejects(Kind::Role, "Voter", "expected voter, read or witness");
+        rejects(Kind::Urls, "x", "URL scheme must be http, https, unix, or unixs: x");
+        rejects(Kind::Origins, "http://a:1,*", "URL scheme must be http, https, unix, or unixs: *");
     }
 }

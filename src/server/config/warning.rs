@@ -14,13 +14,13 @@ pub enum Warning {
     /// A flag that has no effect in Orrery.
     NoEffect(&'static str),
     /// A flag that etcd has deprecated, with etcd's message.
-    Deprecated { flag: &'static str, words: &'static str },
+    Deprecated { flag: &'static str, message: &'static str },
     /// A removed etcd flag without a successor.
     Obsolete(&'static str),
     /// A removed etcd flag and its successor.
     Renamed { from: &'static str, to: String },
     /// An `ETCD_*` environment variable that matches no flag.
-    UnknownVariable(String),
+    UnknownEnvVar(String),
     /// TLS is configured, but this listen URL is plaintext.
     TlsUnused(String),
     /// Auto TLS is ignored because certificate files are set.
@@ -52,18 +52,18 @@ impl Warning {
     }
 
     /// Returns the flag, environment variable, key or URL that the warning refers to.
-    pub fn about(&self) -> String {
+    pub fn setting(&self) -> String {
         match self {
             Warning::FileLoaded(path) => path.clone(),
-            Warning::UnknownKey(what) | Warning::UnknownVariable(what) => what.clone(),
-            Warning::TlsUnused(what) | Warning::WeakReads(what) => what.clone(),
+            Warning::UnknownKey(name) | Warning::UnknownEnvVar(name) => name.clone(),
+            Warning::TlsUnused(name) | Warning::WeakReads(name) => name.clone(),
             Warning::NoEffect(flag) | Warning::Obsolete(flag) | Warning::AutoTlsUnused(flag) => {
                 format!("--{flag}")
             }
             Warning::Renamed { from: flag, .. } | Warning::Deprecated { flag, .. } => {
                 format!("--{flag}")
             }
-            Warning::TimingUnused(word) => format!("--timing {word}"),
+            Warning::TimingUnused(preset) => format!("--timing {preset}"),
             Warning::GateNoEffect(gate) => format!("--feature-gates {}", gate.name()),
             Warning::BcryptCost(cost) => format!("--bcrypt-cost {cost}"),
             Warning::UnknownTokenOptions(options) => format!("--auth-token {}", options.join(" ")),
@@ -80,12 +80,12 @@ impl fmt::Display for Warning {
             ),
             Warning::UnknownKey(_) => f.write_str("unrecognized key in the configuration file"),
             Warning::NoEffect(_) => f.write_str("flag has no effect here"),
-            Warning::Deprecated { words, .. } => f.write_str(words),
+            Warning::Deprecated { message, .. } => f.write_str(message),
             Warning::Obsolete(_) => f.write_str("flag is no longer supported - ignoring"),
             Warning::Renamed { from, to } => {
                 write!(f, "--{from} was removed from etcd; treating it as {to}")
             }
-            Warning::UnknownVariable(_) => f.write_str("unrecognized environment variable"),
+            Warning::UnknownEnvVar(_) => f.write_str("unrecognized environment variable"),
             Warning::TlsUnused(_) => f.write_str(
                 "the scheme of a URL is HTTP while TLS is configured; the URL is served without TLS",
             ),

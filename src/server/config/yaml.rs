@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 use super::Error;
 use base::text_encoding;
-use scalar::{Meaning, Scalar};
+use scalar::{Scalar, ScalarKind};
 
 /// A parsed document. Nodes live in a flat arena and refer to each other by index, so no operation
 /// recurses, whatever the depth.
@@ -51,7 +51,7 @@ pub(super) enum Value<'a> {
     /// A number in its JSON form and as spelled in the file.
     Number {
         json: &'a str,
-        written: &'a str,
+        literal: &'a str,
     },
     Text(&'a str),
     List(List<'a>),
@@ -75,7 +75,7 @@ pub(super) struct Map<'a> {
 /// # Errors
 /// Fails, with etcd's message, if the input is not YAML or cannot be expressed in JSON.
 pub(super) fn read(bytes: &[u8]) -> Result<Document, Error> {
-    let text = text_encoding::decode(bytes).map_err(|why| Error::NotYaml(why.to_owned()))?;
+    let text = text_encoding::decode(bytes).map_err(|reason| Error::NotYaml(reason.to_owned()))?;
     let document = Document { nodes: parse::nodes(&text).map_err(Error::NotYaml)? };
     walk::check(&document)?;
     Ok(document)
@@ -83,16 +83,16 @@ pub(super) fn read(bytes: &[u8]) -> Result<Document, Error> {
 
 impl Document {
     pub(super) fn value(&self) -> Value<'_> {
-        self.at(0)
+        self.get(0)
     }
 
-    fn at(&self, place: usize) -> Value<'_> {
-        match &self.nodes[self.target(place)] {
-            Node::Scalar(Scalar { meaning, text }) => match meaning {
-                Meaning::Null => Value::Null,
-                Meaning::Bool(choice) => Value::Bool(*choice),
-                Meaning::Number(json) => Value::Number { json, written: text },
-                Meaning::Text | Meaning::Merge => Value::Text(text),
+    fn get(&self, index: usize) -> Value<'_> {
+        match &self.nodes[self.target(index)] {
+            Node::Scalar(Scalar { kind, text }) => match kind {
+                ScalarKind::Null => Value::Null,
+                ScalarKind::Bool(value) => Value::Bool(*value),
+                ScalarKind::Number(json) => Value::Number { json, literal: text },
+                ScalarKind::Text | ScalarKind::Merge => Value::Text(text),
             },
             Node::List(items) => Value::List(List { document: self, items }),
             Node::Map(pairs) => Value::Map(Map { document: self, pairs }),
@@ -101,16 +101,16 @@ impl Document {
     }
 
     /// Resolves an alias. Any other node resolves to itself.
-    fn target(&self, place: usize) -> usize {
-        match &self.nodes[place] {
+    fn target(&self, index: usize) -> usize {
+        match &self.nodes[index] {
             Node::Alias { target, .. } => *target,
-            Node::Scalar(_) | Node::List(_) | Node::Map(_) => place,
+            Node::Scalar(_) | Node::List(_) | Node::Map(_) => index,
         }
     }
 
     /// Returns whether the node is a merge key.
     fn is_merge(&self, key: usize) -> bool {
-        matches!(&self.nodes[key], Node::Scalar(Scalar { meaning: Meaning::Merge, .. }))
+        matches!(&self.nodes[key], Node::Scalar(Scalar { kind: ScalarKind::Merge, .. }))
     }
 
     /// Returns the maps that a merge key refers to, in the order in which they apply: the first map
@@ -120,14 +120,14 @@ impl Document {
             Node::List(items) => items.iter().rev().copied().collect(),
             Node::Scalar(_) | Node::Map(_) | Node::Alias { .. } => vec![value],
         };
-        let is_map = |place: &usize| matches!(&self.nodes[self.target(*place)], Node::Map(_));
+        let is_map = |index: &usize| matches!(&self.nodes[self.target(*index)], Node::Map(_));
         maps.iter().all(is_map).then_some(maps)
     }
 
     /// Converts a key to a string, as JSON requires.
-    fn key(&self, place: usize) -> String {
-        match self.at(place) {
-            Value::Bool(choice) => choice.to_string(),
+    fn key(&self, index: usize) -> String {
+        match self.get(index) {
+            Value::Bool(value) => value.to_string(),
             Value::Number { json, .. } => json.to_owned(),
             Value::Text(text) => text.to_owned(),
             // Already rejected by validation.
@@ -138,29 +138,29 @@ impl Document {
 
 impl<'a> List<'a> {
     pub(super) fn items(self) -> impl Iterator<Item = Value<'a>> {
-        self.items.iter().map(move |place| self.document.at(*place))
+        self.items.iter().map(move |index| self.document.get(*index))
     }
 }
 
 impl<'a> Map<'a> {
     /// Returns the entries with merge keys and duplicates resolved.
-    pub(super) fn settings(self) -> BTreeMap<String, Value<'a>> {
+    pub(super) fn entries(self) -> BTreeMap<String, Value<'a>> {
         let document = self.document;
-        let mut settings = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         // Stack of the remaining pairs.
-        let mut ahead: Vec<Pair> = self.pairs.iter().rev().copied().collect();
-        while let Some(Pair { key, value }) = ahead.pop() {
+        let mut stack: Vec<Pair> = self.pairs.iter().rev().copied().collect();
+        while let Some(Pair { key, value }) = stack.pop() {
             if !document.is_merge(key) {
-                settings.insert(document.key(key), document.at(value));
+                entries.insert(document.key(key), document.get(value));
                 continue;
             }
             for map in document.merged(value).unwrap_or_default().into_iter().rev() {
                 if let Node::Map(pairs) = &document.nodes[document.target(map)] {
-                    ahead.extend(pairs.iter().rev());
+                    stack.extend(pairs.iter().rev());
                 }
             }
         }
-        settings
+        entries
     }
 }
 

@@ -6,12 +6,12 @@ use std::{
 };
 
 use super::{Error, load, names, replay, scratch_dir, wal};
-use crate::storage::{Place, Storage};
+use crate::storage::{Location, Storage};
 use base::bbolt::Database;
 
 /// Paths of an etcd data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeftBehind {
+pub struct EtcdDataDir {
     /// `member/snap`.
     pub snap: PathBuf,
     /// `member/wal`, unless etcd ran with `--wal-dir`.
@@ -19,14 +19,14 @@ pub struct LeftBehind {
 }
 
 /// Returns the etcd data directory at `path`, or `None` if there is none.
-pub fn find(path: &Path) -> Option<LeftBehind> {
+pub fn find(path: &Path) -> Option<EtcdDataDir> {
     let member = path.join("member");
-    let found = LeftBehind { snap: member.join("snap"), wal: member.join("wal") };
-    found.snap.join("db").is_file().then_some(found)
+    let dir = EtcdDataDir { snap: member.join("snap"), wal: member.join("wal") };
+    dir.snap.join("db").is_file().then_some(dir)
 }
 
 /// A data directory opened read-only.
-pub(super) struct Opened {
+pub(super) struct OpenDataDir {
     pub(super) database: Database,
     /// Index of the last entry applied to the bbolt file.
     pub(super) applied: u64,
@@ -36,61 +36,61 @@ pub(super) struct Opened {
     pub(super) wal: wal::Wal,
 }
 
-impl LeftBehind {
+impl EtcdDataDir {
     /// Checks that an import would succeed, without modifying etcd's files. Some WALs need a trial
     /// import, which runs in a temporary directory under `scratch`.
     pub fn check(&self, scratch: &Path) -> Result<(), Error> {
-        let Opened { database, wal, .. } = self.open()?;
+        let OpenDataDir { database, wal, .. } = self.open()?;
         load::check(&database)?;
         if replay::depends_on_state(&wal.entries)? {
             let trial = scratch_dir(scratch)?;
-            let storage = Storage::open(Place::Directory(trial.path()))?;
-            load::fill(&database, &wal.entries, &storage, &mut |_, _| ())?;
+            let storage = Storage::open(Location::Directory(trial.path()))?;
+            load::import(&database, &wal.entries, &storage, &mut |_, _| ())?;
         }
         Ok(())
     }
 
-    pub(super) fn open(&self) -> Result<Opened, Error> {
+    pub(super) fn open(&self) -> Result<OpenDataDir, Error> {
         let database = open(&self.snap.join("db"))?;
         let applied = consistent_index(&database)?;
         // Prefer a snapshot that etcd had received from the leader but not yet installed.
-        let mut received = self.received(applied)?;
-        while let Some((index, path)) = received.pop() {
+        let mut pending = self.pending_snapshots(applied)?;
+        while let Some((index, path)) = pending.pop() {
             let wal = wal::read(&self.wal, index)?;
             if wal.snapshots.contains(&index) && index <= wal.commit {
-                return Ok(Opened { database: open(&path)?, applied: index, wal });
+                return Ok(OpenDataDir { database: open(&path)?, applied: index, wal });
             }
         }
-        Ok(Opened { database, applied, wal: wal::read(&self.wal, applied)? })
+        Ok(OpenDataDir { database, applied, wal: wal::read(&self.wal, applied)? })
     }
 
     /// Returns the received snapshot files with an index above `after`, in ascending order.
-    fn received(&self, than: u64) -> Result<Vec<(u64, PathBuf)>, Error> {
-        let failed = |error| Error::File { path: self.snap.clone(), error };
-        let mut found = Vec::new();
-        for entry in fs::read_dir(&self.snap).map_err(failed)? {
-            let path = entry.map_err(failed)?.path();
+    fn pending_snapshots(&self, after: u64) -> Result<Vec<(u64, PathBuf)>, Error> {
+        let io_error = |error| Error::File { path: self.snap.clone(), error };
+        let mut files = Vec::new();
+        for entry in fs::read_dir(&self.snap).map_err(io_error)? {
+            let path = entry.map_err(io_error)?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let index = name.strip_suffix(".snap.db");
             if let Some(index) = index.and_then(|index| u64::from_str_radix(index, 16).ok())
-                && index > than
+                && index > after
             {
-                found.push((index, path));
+                files.push((index, path));
             }
         }
-        found.sort();
-        Ok(found)
+        files.sort();
+        Ok(files)
     }
 }
 
 /// Opens a bbolt file. Fails if etcd is running, because it holds a lock on the file.
 fn open(path: &Path) -> Result<Database, Error> {
-    let failed = |error| Error::File { path: path.to_owned(), error };
-    let file = File::open(path).map_err(failed)?;
+    let io_error = |error| Error::File { path: path.to_owned(), error };
+    let file = File::open(path).map_err(io_error)?;
     match file.try_lock_shared() {
         Ok(()) => Ok(Database::open(file)?),
         Err(TryLockError::WouldBlock) => Err(Error::InUse(path.to_owned())),
-        Err(TryLockError::Error(error)) => Err(failed(error)),
+        Err(TryLockError::Error(error)) => Err(io_error(error)),
     }
 }
 

@@ -8,7 +8,7 @@ use crate::{
     auth, lease,
     mvcc::{
         Head,
-        transfer::{Kept, etcd_key},
+        transfer::{VersionIter, etcd_key},
     },
     storage::Snapshot,
 };
@@ -33,12 +33,12 @@ pub(super) fn digest(snapshot: &Snapshot, revision: Revision) -> Result<u64, Err
         digest.update((bytes.len() as u64).to_be_bytes());
         digest.update(bytes);
     };
-    let floor = Head::read(snapshot)?.floor.map_or(0, Revision::get);
-    add(b'h', &[revision.get(), floor].map(i64::to_be_bytes).concat());
-    let mut kept = Kept::of(snapshot)?;
-    while let Some(stored) = kept.step()? {
-        add(b'k', &etcd_key(stored.at, stored.tombstone));
-        add(b'v', stored.message);
+    let compact_rev = Head::read(snapshot)?.compact_rev.map_or(0, Revision::get);
+    add(b'h', &[revision.get(), compact_rev].map(i64::to_be_bytes).concat());
+    let mut rows = VersionIter::new(snapshot)?;
+    while let Some(row) = rows.step()? {
+        add(b'k', &etcd_key(row.rev, row.tombstone));
+        add(b'v', row.message);
     }
     for lease in lease::table::all(snapshot)? {
         add(b'l', &[lease.id.get(), lease.ttl_secs].map(i64::to_be_bytes).concat());

@@ -3,13 +3,13 @@
 
 use bytes::Bytes;
 
-use super::{Error, digest::digest, load::row, names};
+use super::{Error, digest::digest, load::row_error, names};
 use crate::{
     alarm::{Alarm, Alarms},
-    membership::{Row, history, table},
+    membership::{MemberRow, history, table},
     mvcc::{
         Head,
-        transfer::{self, Stored},
+        transfer::{self, RawVersion},
     },
     storage::{
         Batch, Rows, Storage,
@@ -26,12 +26,12 @@ use base::{
 
 /// Tables and meta keys that belong to the old cluster: its members, cluster-wide settings and
 /// migrations.
-const OF_OLD_CLUSTER: ([Table; 4], [MetaKey; 7]) = (
+const CLUSTER_STATE: ([Table; 4], [MetaKey; 7]) = (
     [Table::Members, Table::RemovedMembers, Table::MemberLabels, Table::Connections],
     [
         MetaKey::ClusterVersion,
         MetaKey::Downgrade,
-        MetaKey::Account,
+        MetaKey::RegionPolicy,
         MetaKey::Timing,
         MetaKey::CommandFormat,
         MetaKey::FormerClusters,
@@ -46,7 +46,7 @@ pub struct Bump(pub u64);
 
 /// The cluster that a restored state belongs to.
 #[derive(Clone, Debug)]
-pub struct Restored {
+pub struct ClusterSpec {
     pub cluster: ClusterId,
     pub members: Vec<Member>,
     /// The same members, encoded by the Raft layer.
@@ -73,13 +73,13 @@ pub enum Origin {
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settled {
+pub struct RestoreResult {
     pub revision: Revision,
     /// Alarms that were active in the source and were not restored.
     pub dropped: Vec<Alarm>,
 }
 
-impl Settled {
+impl RestoreResult {
     /// Returns a warning for each dropped alarm.
     pub fn warnings(&self) -> impl Iterator<Item = String> + '_ {
         self.dropped.iter().map(|alarm| {
@@ -91,14 +91,14 @@ impl Settled {
 
 /// Turns another cluster's store into the initial state of a new cluster. Client data, users and
 /// rate limits are kept.
-pub fn rehouse(
+pub fn reset_cluster(
     storage: &Storage,
     bump: Option<Bump>,
-    restored: &Restored,
-) -> Result<Settled, Error> {
+    spec: &ClusterSpec,
+) -> Result<RestoreResult, Error> {
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
-    for table in OF_OLD_CLUSTER.0 {
+    for table in CLUSTER_STATE.0 {
         let mut rows = snapshot.cursor(table);
         rows.seek(&[])?;
         while let Some((key, _)) = rows.row() {
@@ -106,42 +106,42 @@ pub fn rehouse(
             rows.step()?;
         }
     }
-    OF_OLD_CLUSTER.1.iter().for_each(|row| batch.delete(Table::Meta, &row.key()));
+    CLUSTER_STATE.1.iter().for_each(|row| batch.delete(Table::Meta, &row.key()));
     batch.write()?;
     let term = snapshot.position()?.applied.map_or(0, |id| id.term);
-    settle(storage, term.max(table::least_term(&snapshot)?), bump, restored)
+    finalize(storage, term.max(table::min_term(&snapshot)?), bump, spec)
 }
 
 /// Writes the cluster metadata to a store whose source had reached `term`, and flushes it.
-pub(super) fn settle(
+pub(super) fn finalize(
     storage: &Storage,
     term: u64,
     bump: Option<Bump>,
-    restored: &Restored,
-) -> Result<Settled, Error> {
+    spec: &ClusterSpec,
+) -> Result<RestoreResult, Error> {
     let snapshot = storage.snapshot();
     let (mut batch, mut revision) = (snapshot.batch(), Head::read(&snapshot)?.revision);
-    let mut begun = HistoryIdentity { revision: revision.get(), ..Default::default() };
-    begun.set_origin(match restored.origin {
+    let mut identity = HistoryIdentity { revision: revision.get(), ..Default::default() };
+    identity.set_origin(match spec.origin {
         Origin::Restore { .. } => history_identity::Origin::Restore,
         Origin::Adoption { .. } => history_identity::Origin::Adoption,
     });
-    history::branch(&mut batch, begun)?;
+    history::branch(&mut batch, identity)?;
     if let Some(bump) = bump {
-        revision = raise(&mut batch, revision, bump)?;
+        revision = bump_revision(&mut batch, revision, bump)?;
     }
-    table::put_cluster(&mut batch, restored.cluster);
-    for member in &restored.members {
-        table::put(&mut batch, &Row { member: member.clone(), incarnation: None });
+    table::put_cluster_id(&mut batch, spec.cluster);
+    for member in &spec.members {
+        table::put(&mut batch, &MemberRow { member: member.clone(), incarnation: None });
     }
     let mut alarms = Alarms::read(&snapshot)?;
     let mut dropped: Vec<Alarm> = alarms.iter().collect();
-    let (node, term) = match &restored.origin {
+    let (node, term) = match &spec.origin {
         Origin::Restore { unix_ms } => (digest(&snapshot, revision)?, term.max(*unix_ms)),
         Origin::Adoption { removed } => {
             for id in removed {
                 let member = Member { id: *id, ..Member::default() };
-                table::remove(&mut batch, &Row { member, incarnation: None });
+                table::remove(&mut batch, &MemberRow { member, incarnation: None });
             }
             dropped.clear();
             (0, term)
@@ -150,26 +150,27 @@ pub(super) fn settle(
     for alarm in &dropped {
         alarms.deactivate(&mut batch, *alarm);
     }
-    table::put_least_term(&mut batch, term);
+    table::put_min_term(&mut batch, term);
     // All members start at this position and no log holds the entry, so a member added later
     // receives a snapshot. `node` is the state digest, so members with different data reject each
     // other; 0 matches any. The term is excluded because it may differ between members.
     let position = LogId { term: 0, node, index: 1 };
     batch.put_applied(position);
-    batch.put_membership(position, &restored.membership);
+    batch.put_membership(position, &spec.membership);
     batch.write()?;
     storage.flush()?;
-    Ok(Settled { revision, dropped })
+    Ok(RestoreResult { revision, dropped })
 }
 
 /// Bumps the revision by writing an empty row, as etcd does, so that HashKV matches.
-fn raise(batch: &mut Batch<'_>, latest: Revision, bump: Bump) -> Result<Revision, Error> {
-    let raised = i64::try_from(bump.0).ok().and_then(|by| latest.get().checked_add(by));
-    let raised = raised.filter(|raised| *raised < i64::MAX).and_then(Revision::from_wire);
-    let raised = raised.ok_or_else(|| row(names::KEY, "the revision is too large".to_owned()))?;
-    let at = SubRevision { main: raised, sub: 0 };
-    transfer::put(batch, Stored { at, tombstone: false, message: &[] })
+fn bump_revision(batch: &mut Batch<'_>, latest: Revision, bump: Bump) -> Result<Revision, Error> {
+    let bumped = i64::try_from(bump.0).ok().and_then(|by| latest.get().checked_add(by));
+    let bumped = bumped.filter(|bumped| *bumped < i64::MAX).and_then(Revision::from_wire);
+    let bumped =
+        bumped.ok_or_else(|| row_error(names::KEY, "the revision is too large".to_owned()))?;
+    let rev = SubRevision { main: bumped, sub: 0 };
+    transfer::put(batch, RawVersion { rev, tombstone: false, message: &[] })
         .expect("an empty message decodes");
-    transfer::put_head(batch, Head { revision: raised, floor: Some(raised) }, false);
-    Ok(raised)
+    transfer::put_head(batch, Head { revision: bumped, compact_rev: Some(bumped) }, false);
+    Ok(bumped)
 }

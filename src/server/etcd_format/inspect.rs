@@ -43,8 +43,8 @@ pub fn status(database: &Database, progress: &mut dyn FnMut(u64, u64)) -> Result
             if !is_keys {
                 continue;
             }
-            let (at, tombstone, kv) = version(key, value)?;
-            status.revision = at.main.get();
+            let (rev, tombstone, kv) = decode_row(key, value)?;
+            status.revision = rev.main.get();
             match tombstone {
                 false => keys.insert(kv.key.to_vec()),
                 true => keys.remove(kv.key.as_ref()),
@@ -52,7 +52,7 @@ pub fn status(database: &Database, progress: &mut dyn FnMut(u64, u64)) -> Result
         }
     }
     status.total_keys = keys.len();
-    let meta = database.small_bucket(names::META)?;
+    let meta = database.load_bucket(names::META)?;
     if let Some(version) = meta.get(names::STORAGE_VERSION.as_bytes()) {
         status.version = String::from_utf8_lossy(version).into_owned();
     }
@@ -65,40 +65,41 @@ pub fn status(database: &Database, progress: &mut dyn FnMut(u64, u64)) -> Result
 /// Fails if the revision is compacted or in the future.
 pub fn hash_kv(database: &Database, revision: i64) -> Result<HashKv, Error> {
     use crate::mvcc::Error::{Compacted, FutureRevision};
-    let (floor, _) = super::load::floor(database)?;
-    let newest = newest(database)?.into_iter().chain(floor).fold(Revision::EMPTY_STORE, Ord::max);
-    let at = Revision::from_wire(revision).unwrap_or(newest);
-    if at > newest {
+    let (compacted, _) = super::load::compact_revision(database)?;
+    let newest =
+        last_revision(database)?.into_iter().chain(compacted).fold(Revision::EMPTY_STORE, Ord::max);
+    let rev = Revision::from_wire(revision).unwrap_or(newest);
+    if rev > newest {
         return Err(FutureRevision(newest).into());
     }
-    if let Some(floor) = floor.filter(|floor| at < *floor) {
-        return Err(Compacted(floor).into());
+    if let Some(compacted) = compacted.filter(|compacted| rev < *compacted) {
+        return Err(Compacted(compacted).into());
     }
-    let current = current(database, at)?;
+    let live = live_versions(database, rev)?;
     let mut hash = crc32c::crc32c(names::KEY.as_bytes());
     let Some(mut rows) = database.bucket(names::KEY.as_bytes())? else {
-        return Ok(HashKv { hash, compact_revision: floor, hash_revision: at.get() });
+        return Ok(HashKv { hash, compact_revision: compacted, hash_revision: rev.get() });
     };
     while let Some((key, value)) = rows.next_row()? {
-        let (found, tombstone) = parse(key)?;
-        if found.main > at {
+        let (row_rev, tombstone) = parse(key)?;
+        if row_rev.main > rev {
             break;
         }
         // At or below the compact revision, only live versions are hashed, or all remaining rows if
         // none is live. A tombstone exactly at the compact revision is skipped, because older etcd
         // releases removed it.
-        let is_below = floor.is_some_and(|floor| found.main <= floor);
-        let is_dropped = is_below && !current.is_empty() && !current.contains(&found);
-        let is_deletion_at_floor = tombstone && Some(found.main) == floor;
-        if !is_dropped && !is_deletion_at_floor {
+        let is_below = compacted.is_some_and(|compacted| row_rev.main <= compacted);
+        let is_dropped = is_below && !live.is_empty() && !live.contains(&row_rev);
+        let is_edge_tombstone = tombstone && Some(row_rev.main) == compacted;
+        if !is_dropped && !is_edge_tombstone {
             hash = crc32c::crc32c_append(hash, key);
             hash = crc32c::crc32c_append(hash, value);
         }
     }
-    Ok(HashKv { hash, compact_revision: floor, hash_revision: at.get() })
+    Ok(HashKv { hash, compact_revision: compacted, hash_revision: rev.get() })
 }
 
-fn newest(database: &Database) -> Result<Option<Revision>, Error> {
+fn last_revision(database: &Database) -> Result<Option<Revision>, Error> {
     let mut newest = None;
     if let Some(mut rows) = database.bucket(names::KEY.as_bytes())? {
         while let Some((key, _)) = rows.next_row()? {
@@ -109,16 +110,16 @@ fn newest(database: &Database) -> Result<Option<Revision>, Error> {
 }
 
 /// Returns the version of every key that exists at `rev`.
-fn current(database: &Database, at: Revision) -> Result<HashSet<SubRevision>, Error> {
+fn live_versions(database: &Database, rev: Revision) -> Result<HashSet<SubRevision>, Error> {
     let mut versions: HashMap<Vec<u8>, SubRevision> = HashMap::new();
     if let Some(mut rows) = database.bucket(names::KEY.as_bytes())? {
         while let Some((key, value)) = rows.next_row()? {
-            let (found, tombstone, kv) = version(key, value)?;
-            if found.main > at {
+            let (row_rev, tombstone, kv) = decode_row(key, value)?;
+            if row_rev.main > rev {
                 break;
             }
             match tombstone {
-                false => versions.insert(kv.key.to_vec(), found),
+                false => versions.insert(kv.key.to_vec(), row_rev),
                 true => versions.remove(kv.key.as_ref()),
             };
         }
@@ -126,14 +127,14 @@ fn current(database: &Database, at: Revision) -> Result<HashSet<SubRevision>, Er
     Ok(versions.into_values().collect())
 }
 
-fn version(key: &[u8], value: &[u8]) -> Result<(SubRevision, bool, KeyValue), Error> {
-    let (at, tombstone) = parse(key)?;
+fn decode_row(key: &[u8], value: &[u8]) -> Result<(SubRevision, bool, KeyValue), Error> {
+    let (rev, tombstone) = parse(key)?;
     let kv = KeyValue::decode(value)
-        .map_err(|error| Error::Row { bucket: names::KEY, what: error.to_string() })?;
-    Ok((at, tombstone, kv))
+        .map_err(|error| Error::Row { bucket: names::KEY, reason: error.to_string() })?;
+    Ok((rev, tombstone, kv))
 }
 
 fn parse(key: &[u8]) -> Result<(SubRevision, bool), Error> {
-    let no_revision = || Error::Row { bucket: names::KEY, what: "no revision".to_owned() };
+    let no_revision = || Error::Row { bucket: names::KEY, reason: "no revision".to_owned() };
     parse_etcd_key(key).ok_or_else(no_revision)
 }

@@ -4,17 +4,19 @@ use std::{collections::BTreeSet, fs::File, path::Path};
 
 use prost::Message;
 
-use super::{Bump, Error, LeftBehind, Restored, Settled, finalize::settle, names, replay};
+use super::{
+    Bump, ClusterSpec, Error, EtcdDataDir, RestoreResult, finalize::finalize, names, replay,
+};
 use crate::{
     alarm::{Alarm, Alarms, Kind},
     auth,
     lease::{self, Lease},
     mvcc::{
-        Head, Live,
-        transfer::{self, Stored, parse_etcd_key},
+        Head, LiveKeys,
+        transfer::{self, RawVersion, parse_etcd_key},
     },
     state_machine::StateMachine,
-    storage::{Batch, Place, Storage, tables::Table},
+    storage::{Batch, Location, Storage, tables::Table},
 };
 use base::{
     bbolt::Database,
@@ -34,7 +36,7 @@ pub enum Source<'a> {
     /// A snapshot file.
     File(&'a Path),
     /// An etcd data directory.
-    DataDir(&'a LeftBehind),
+    DataDir(&'a EtcdDataDir),
 }
 
 /// Restores `source` into an empty store. `progress` receives the bytes read and the total.
@@ -42,28 +44,28 @@ pub fn restore(
     source: Source<'_>,
     storage: &Storage,
     bump: Option<Bump>,
-    restored: &Restored,
+    spec: &ClusterSpec,
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<Settled, Error> {
+) -> Result<RestoreResult, Error> {
     let (database, entries, term) = match source {
         Source::File(path) => {
-            let failed = |error| Error::File { path: path.to_owned(), error };
-            let database = Database::open(File::open(path).map_err(failed)?)?;
+            let io_error = |error| Error::File { path: path.to_owned(), error };
+            let database = Database::open(File::open(path).map_err(io_error)?)?;
             let term = meta_number(&database, names::TERM)?;
             (database, Vec::new(), term)
         }
-        Source::DataDir(left) => {
-            let opened = left.open()?;
+        Source::DataDir(etcd) => {
+            let opened = etcd.open()?;
             (opened.database, opened.wal.entries, opened.wal.term)
         }
     };
-    fill(&database, &entries, storage, progress)?;
+    import(&database, &entries, storage, progress)?;
     drop(database);
-    settle(storage, term, bump, restored)
+    finalize(storage, term, bump, spec)
 }
 
 /// Loads a file into an empty store, and applies the entries that follow it.
-pub(super) fn fill(
+pub(super) fn import(
     database: &Database,
     entries: &[etcddisk::Entry],
     storage: &Storage,
@@ -75,23 +77,25 @@ pub(super) fn fill(
 
 /// Validates everything that [`import`] would read from the file, without storing it.
 pub(super) fn check(database: &Database) -> Result<(), Error> {
-    floor(database)?;
+    compact_revision(database)?;
     if let Some(mut rows) = database.bucket(names::KEY.as_bytes())? {
         while let Some((key, message)) = rows.next_row()? {
-            let bad = |what: &str| row(names::KEY, format!("{}: {what}", hex(key)));
+            let bad = |reason: &str| row_error(names::KEY, format!("{}: {reason}", hex(key)));
             parse_etcd_key(key).ok_or_else(|| bad("no revision"))?;
             KeyValue::decode(message).map_err(|error| bad(&error.to_string()))?;
         }
     }
-    let storage = Storage::open(Place::Memory)?;
-    small_buckets(database, &mut storage.snapshot().batch()).map(drop)
+    let storage = Storage::open(Location::Memory)?;
+    load_small_buckets(database, &mut storage.snapshot().batch()).map(drop)
 }
 
 /// Reads an integer from the `meta` bucket; 0 if it is absent.
 pub(super) fn meta_number(database: &Database, name: &str) -> Result<u64, Error> {
-    let meta = database.small_bucket(names::META)?;
+    let meta = database.load_bucket(names::META)?;
     let bytes = meta.get(name.as_bytes()).map_or(&[0; 8][..], Vec::as_slice).try_into();
-    bytes.map(u64::from_be_bytes).map_err(|_| row(names::META, format!("{name} is not a number")))
+    bytes
+        .map(u64::from_be_bytes)
+        .map_err(|_| row_error(names::META, format!("{name} is not a number")))
 }
 
 /// Loads everything except the old cluster's identity and membership.
@@ -100,50 +104,53 @@ fn load(
     storage: &Storage,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(), Error> {
-    let (floor, is_compacted) = floor(database)?;
-    let newest = keys(database, storage, progress)?;
-    let revision = newest.into_iter().chain(floor).fold(Revision::EMPTY_STORE, Ord::max);
-    let head = Head { revision, floor };
+    let (compacted, is_compacted) = compact_revision(database)?;
+    let newest = load_keys(database, storage, progress)?;
+    let revision = newest.into_iter().chain(compacted).fold(Revision::EMPTY_STORE, Ord::max);
+    let head = Head { revision, compact_rev: compacted };
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
     transfer::put_head(&mut batch, head, is_compacted);
-    let leases = small_buckets(database, &mut batch)?;
+    let leases = load_small_buckets(database, &mut batch)?;
     batch.write()?;
     attach(storage, head, &leases)
 }
 
 /// Loads leases, alarms, users and roles. Returns the lease IDs.
-fn small_buckets(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<LeaseId>, Error> {
-    let leases = leases(database, batch)?;
+fn load_small_buckets(
+    database: &Database,
+    batch: &mut Batch<'_>,
+) -> Result<BTreeSet<LeaseId>, Error> {
+    let leases = load_leases(database, batch)?;
     // A restore drops the alarms later, but they determine which WAL entries are rejected.
-    alarms(database, batch)?;
+    load_alarms(database, batch)?;
     if let Some(state) = auth_state(database)? {
         state.put(batch);
     }
-    same_rows(database, batch, names::AUTH_USERS, Table::Users)?;
-    same_rows(database, batch, names::AUTH_ROLES, Table::Roles)?;
+    copy_bucket(database, batch, names::AUTH_USERS, Table::Users)?;
+    copy_bucket(database, batch, names::AUTH_ROLES, Table::Roles)?;
     Ok(leases)
 }
 
 /// Returns the compact revision, and whether etcd had finished that compaction.
-pub(super) fn floor(database: &Database) -> Result<(Option<Revision>, bool), Error> {
-    let meta = database.small_bucket(names::META)?;
+pub(super) fn compact_revision(database: &Database) -> Result<(Option<Revision>, bool), Error> {
+    let meta = database.load_bucket(names::META)?;
     let revision = |name: &str| match meta.get(name.as_bytes()) {
         None => Ok(None),
         // 0 is not a valid revision, but it is a valid compact revision.
-        Some(key) if key.starts_with(&[0; 8]) => Ok(Some(Revision::BEFORE_ALL)),
+        Some(key) if key.starts_with(&[0; 8]) => Ok(Some(Revision::ZERO)),
         Some(key) => match parse_etcd_key(key) {
-            Some((at, _)) => Ok(Some(at.main)),
-            None => Err(row(names::META, format!("{name} is not a revision"))),
+            Some((rev, _)) => Ok(Some(rev.main)),
+            None => Err(row_error(names::META, format!("{name} is not a revision"))),
         },
     };
     let finished = revision(names::FINISHED_COMPACTION)?;
-    let floor = finished.max(revision(names::SCHEDULED_COMPACTION)?);
-    Ok((floor, floor == finished))
+    let compacted = finished.max(revision(names::SCHEDULED_COMPACTION)?);
+    Ok((compacted, compacted == finished))
 }
 
 /// Loads the `key` bucket and returns its highest revision.
-fn keys(
+fn load_keys(
     database: &Database,
     storage: &Storage,
     progress: &mut dyn FnMut(u64, u64),
@@ -157,11 +164,11 @@ fn keys(
             && let Some((key, message)) = rows.next_row()?
         {
             bytes += key.len() + message.len();
-            let bad = |what: &str| row(names::KEY, format!("{}: {what}", hex(key)));
-            let (at, tombstone) = parse_etcd_key(key).ok_or_else(|| bad("no revision"))?;
-            transfer::put(&mut batch, Stored { at, tombstone, message })
+            let bad = |reason: &str| row_error(names::KEY, format!("{}: {reason}", hex(key)));
+            let (rev, tombstone) = parse_etcd_key(key).ok_or_else(|| bad("no revision"))?;
+            transfer::put(&mut batch, RawVersion { rev, tombstone, message })
                 .map_err(|error| bad(&error.to_string()))?;
-            newest = Some(at.main);
+            newest = Some(rev.main);
         }
         batch.write()?;
         if bytes == 0 {
@@ -172,11 +179,11 @@ fn keys(
     }
 }
 
-fn leases(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<LeaseId>, Error> {
+fn load_leases(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<LeaseId>, Error> {
     let mut ids = BTreeSet::new();
     let Some(mut rows) = database.bucket(names::LEASE.as_bytes())? else { return Ok(ids) };
     while let Some((key, message)) = rows.next_row()? {
-        let bad = |what: String| row(names::LEASE, format!("{}: {what}", hex(key)));
+        let bad = |reason: String| row_error(names::LEASE, format!("{}: {reason}", hex(key)));
         let message = etcddisk::Lease::decode(message).map_err(|error| bad(error.to_string()))?;
         let id = LeaseId::from_wire(message.id).ok_or_else(|| bad("no id".to_owned()))?;
         let remaining_secs = (message.remaining_ttl > 0).then_some(message.remaining_ttl);
@@ -189,7 +196,7 @@ fn leases(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<LeaseId
 /// Rebuilds the lease attachments from the live keys.
 fn attach(storage: &Storage, head: Head, leases: &BTreeSet<LeaseId>) -> Result<(), Error> {
     let snapshot = storage.snapshot();
-    let mut live = Live::over_all(&snapshot, head.revision)?;
+    let mut live = LiveKeys::full_scan(&snapshot, head.revision)?;
     let (mut batch, mut count) = (snapshot.batch(), 0);
     while let Some(version) = live.step()? {
         let Some(id) = version.lease.filter(|id| leases.contains(id)) else { continue };
@@ -202,11 +209,11 @@ fn attach(storage: &Storage, head: Head, leases: &BTreeSet<LeaseId>) -> Result<(
     Ok(batch.write()?)
 }
 
-fn alarms(database: &Database, batch: &mut Batch<'_>) -> Result<(), Error> {
+fn load_alarms(database: &Database, batch: &mut Batch<'_>) -> Result<(), Error> {
     let mut alarms = Alarms::default();
-    for key in database.small_bucket(names::ALARM)?.into_keys() {
+    for key in database.load_bucket(names::ALARM)?.into_keys() {
         let alarm = AlarmMember::decode(key.as_slice())
-            .map_err(|error| row(names::ALARM, error.to_string()))?;
+            .map_err(|error| row_error(names::ALARM, error.to_string()))?;
         if let Some(kind) = Kind::from_wire(alarm.alarm) {
             alarms.activate(batch, Alarm { kind, member: MemberId(alarm.member_id) });
         }
@@ -216,17 +223,17 @@ fn alarms(database: &Database, batch: &mut Batch<'_>) -> Result<(), Error> {
 
 /// Returns the auth state, or `None` if the file has none.
 pub(super) fn auth_state(database: &Database) -> Result<Option<auth::table::State>, Error> {
-    let rows = database.small_bucket(names::AUTH)?;
+    let rows = database.load_bucket(names::AUTH)?;
     let Some(revision) = rows.get(names::AUTH_REVISION.as_bytes()) else { return Ok(None) };
     let revision = revision.as_slice().try_into().map(u64::from_be_bytes);
     let revision = revision
-        .map_err(|_| row(names::AUTH, format!("{} is not a number", names::AUTH_REVISION)))?;
+        .map_err(|_| row_error(names::AUTH, format!("{} is not a number", names::AUTH_REVISION)))?;
     let enabled = rows.get(names::AUTH_ENABLED.as_bytes()).is_some_and(|row| row == &[1]);
     Ok(Some(auth::table::State { enabled, revision }))
 }
 
 /// Copies a bucket whose row format is the same as the table's.
-fn same_rows(
+fn copy_bucket(
     database: &Database,
     batch: &mut Batch<'_>,
     bucket: &'static str,
@@ -239,8 +246,8 @@ fn same_rows(
     Ok(())
 }
 
-pub(super) fn row(bucket: &'static str, what: String) -> Error {
-    Error::Row { bucket, what }
+pub(super) fn row_error(bucket: &'static str, reason: String) -> Error {
+    Error::Row { bucket, reason }
 }
 
 fn hex(key: &[u8]) -> String {

@@ -18,10 +18,10 @@ use prost::Message;
 
 use self::list::{Change, List};
 use super::{
-    Error, LeftBehind, names,
-    raft_snapshot::{self, Start},
+    Error, EtcdDataDir, names,
+    raft_snapshot::{self, RaftState},
     replay::NORMAL,
-    save::CHOOSY,
+    save::STRICT_VERSION,
 };
 use base::{
     bbolt::Database,
@@ -33,7 +33,7 @@ use base::{
 };
 
 /// The first release that loads its members from the bucket and allows more than one learner.
-const BY_BUCKET: Version = Version { major: 3, minor: 6 };
+const BUCKET_SINCE: Version = Version { major: 3, minor: 6 };
 
 /// The cluster membership recorded in an etcd data directory.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,7 +51,7 @@ pub struct Membership {
     pub has_v2_keys: bool,
 }
 
-impl LeftBehind {
+impl EtcdDataDir {
     /// Reads the membership. This reads all of the required WAL, so it also detects corruption
     /// there. `max_learners` is etcd's `--max-learners`.
     ///
@@ -60,29 +60,34 @@ impl LeftBehind {
     /// ambiguous.
     pub fn membership(&self, max_learners: u64) -> Result<Membership, Error> {
         let opened = self.open()?;
-        let gap = |what: &str| Error::Gap { path: self.wal.clone(), what: what.to_owned() };
+        let gap = |reason: &str| Error::Gap { path: self.wal.clone(), reason: reason.to_owned() };
         let ids = Metadata::decode(opened.wal.metadata).ok().filter(|ids| ids.member_id != 0);
         let ids = ids.ok_or_else(|| gap("has no member ID"))?;
-        let cluster = opened.database.small_bucket(names::CLUSTER)?;
+        let cluster = opened.database.load_bucket(names::CLUSTER)?;
         let version = cluster.get(names::CLUSTER_VERSION.as_bytes());
         let version = version.and_then(|it| Version::parse(str::from_utf8(it).ok()?));
-        let is_old = version.is_some_and(|version| version < BY_BUCKET);
+        let is_old = version.is_some_and(|version| version < BUCKET_SINCE);
 
-        let (start, bucket) = (raft_snapshot::start(self)?, bucket(&opened.database)?);
-        let known = bucket.members.keys().chain(&bucket.removed).copied().collect();
+        let (snapshot, bucket) = (raft_snapshot::load(self)?, read_bucket(&opened.database)?);
+        let bucket_ids = bucket.members.keys().chain(&bucket.removed).copied().collect();
         // Right after a restore the bucket and the version may still be the former cluster's.
-        let (mut list, entries) = if version >= Some(BY_BUCKET) && start.index < opened.applied {
-            (bucket, &opened.wal.entries)
+        let (mut list, entries) =
+            if version >= Some(BUCKET_SINCE) && snapshot.index < opened.applied {
+                (bucket, &opened.wal.entries)
+            } else {
+                let unreadable =
+                    |reason| gap(&format!("follows a snapshot that cannot be read: {reason}"));
+                (v2_store::read(&snapshot.store).map_err(unreadable)?, &snapshot.entries)
+            };
+        let rules = if is_old {
+            list::Rules::Old { bucket_ids }
         } else {
-            let unreadable = |what| gap(&format!("follows a snapshot that cannot be read: {what}"));
-            (v2_store::read(&start.store).map_err(unreadable)?, &start.entries)
+            list::Rules::New { max_learners }
         };
-        let rules =
-            if is_old { list::Rules::Old { known } } else { list::Rules::New { max_learners } };
         for entry in entries {
             list.apply(entry, &rules)?;
         }
-        list.reconcile(&start.voters, &possible_voters(&start)?)?;
+        list.reconcile(&snapshot.voters, &possible_voters(&snapshot)?)?;
         if !list.members.contains_key(&ids.member_id) {
             return Err(gap("belongs to a member that is not in its cluster"));
         }
@@ -94,31 +99,32 @@ impl LeftBehind {
             members: list.members.into_values().collect(),
             removed: list.removed.into_iter().collect(),
             last: opened.wal.last,
-            needs_downgrade: version == Some(CHOOSY),
+            needs_downgrade: version == Some(STRICT_VERSION),
             has_v2_keys: list.has_v2_keys,
         })
     }
 }
 
 /// Reads the member list from the bbolt file.
-fn bucket(database: &Database) -> Result<List, Error> {
+fn read_bucket(database: &Database) -> Result<List, Error> {
     let mut list = List::default();
-    for row in database.small_bucket(names::MEMBERS)?.values() {
-        let unreadable = |what: String| Error::Row { bucket: names::MEMBERS, what };
-        let member = list::member(row).map_err(|error| unreadable(error.to_string()))?;
+    for row in database.load_bucket(names::MEMBERS)?.values() {
+        let unreadable = |reason: String| Error::Row { bucket: names::MEMBERS, reason };
+        let member = list::parse_member(row).map_err(|error| unreadable(error.to_string()))?;
         list.members.insert(member.id, member);
     }
-    let removed = database.small_bucket(names::MEMBERS_REMOVED)?;
-    list.removed = removed.keys().filter_map(|id| list::id(str::from_utf8(id).ok()?)).collect();
+    let removed = database.load_bucket(names::MEMBERS_REMOVED)?;
+    list.removed =
+        removed.keys().filter_map(|id| list::parse_id(str::from_utf8(id).ok()?)).collect();
     Ok(list)
 }
 
 /// Returns every member that Raft may count as a voter: those of the snapshot, and those proposed
 /// in the WAL.
-fn possible_voters(start: &Start) -> Result<BTreeSet<u64>, Error> {
-    let mut voters: BTreeSet<u64> = start.voters.iter().copied().collect();
-    for entry in start.entries.iter().filter(|entry| entry.r#type != NORMAL) {
-        let change = Change::of(entry)?;
+fn possible_voters(snapshot: &RaftState) -> Result<BTreeSet<u64>, Error> {
+    let mut voters: BTreeSet<u64> = snapshot.voters.iter().copied().collect();
+    for entry in snapshot.entries.iter().filter(|entry| entry.r#type != NORMAL) {
+        let change = Change::decode(entry)?;
         voters.extend((change.kind == Type::Add).then_some(change.member.id));
     }
     Ok(voters)

@@ -7,13 +7,13 @@ use std::{fs, path::Path};
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Error, LeftBehind, wal};
+use super::{Error, EtcdDataDir, wal};
 use base::proto::etcddisk::{Entry, RaftSnapshot, SnapshotFile};
 
 /// A Raft snapshot and the entries after it. Without a snapshot, `entries` is the whole WAL and the
 /// other fields are empty.
 #[derive(Debug, Default)]
-pub(super) struct Start {
+pub(super) struct RaftState {
     /// Index of the last entry included in the snapshot.
     pub(super) index: u64,
     pub(super) voters: Vec<u64>,
@@ -23,31 +23,31 @@ pub(super) struct Start {
 }
 
 /// Loads the newest intact snapshot that the WAL records as committed, as etcd does.
-pub(super) fn start(left: &LeftBehind) -> Result<Start, Error> {
-    let failed = |error| Error::File { path: left.snap.clone(), error };
+pub(super) fn load(etcd: &EtcdDataDir) -> Result<RaftState, Error> {
+    let io_error = |error| Error::File { path: etcd.snap.clone(), error };
     let mut paths = Vec::new();
-    for entry in fs::read_dir(&left.snap).map_err(failed)? {
-        paths.push(entry.map_err(failed)?.path());
+    for entry in fs::read_dir(&etcd.snap).map_err(io_error)? {
+        paths.push(entry.map_err(io_error)?.path());
     }
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "snap"));
     paths.sort();
     for path in paths.iter().rev() {
-        let Some(start) = read(path)? else { continue };
-        let wal = wal::read(&left.wal, start.index)?;
-        if wal.snapshots.contains(&start.index) && start.index <= wal.commit {
-            return Ok(Start { entries: wal.entries, ..start });
+        let Some(state) = read(path)? else { continue };
+        let wal = wal::read(&etcd.wal, state.index)?;
+        if wal.snapshots.contains(&state.index) && state.index <= wal.commit {
+            return Ok(RaftState { entries: wal.entries, ..state });
         }
     }
-    Ok(Start { entries: wal::read(&left.wal, 0)?.entries, ..Start::default() })
+    Ok(RaftState { entries: wal::read(&etcd.wal, 0)?.entries, ..RaftState::default() })
 }
 
 /// Reads a snapshot file. Returns `None` if it is corrupt.
-fn read(path: &Path) -> Result<Option<Start>, Error> {
+fn read(path: &Path) -> Result<Option<RaftState>, Error> {
     let bytes = fs::read(path).map_err(|error| Error::File { path: path.to_owned(), error })?;
     Ok(decode(bytes.into()))
 }
 
-fn decode(bytes: Bytes) -> Option<Start> {
+fn decode(bytes: Bytes) -> Option<RaftState> {
     let file = SnapshotFile::decode(bytes).ok()?;
     if crc32c::crc32c(&file.data) != file.crc {
         return None;
@@ -55,5 +55,5 @@ fn decode(bytes: Bytes) -> Option<Start> {
     let RaftSnapshot { data: store, metadata } = RaftSnapshot::decode(file.data).ok()?;
     let metadata = metadata?;
     let voters = metadata.conf_state.unwrap_or_default().voters;
-    Some(Start { index: metadata.index, voters, store, entries: Vec::new() })
+    Some(RaftState { index: metadata.index, voters, store, entries: Vec::new() })
 }

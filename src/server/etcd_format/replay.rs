@@ -23,7 +23,7 @@ use base::{
 const TTL_MIN_SECS: i64 = 2;
 
 /// Entries applied per batch.
-const ENTRIES_AT_ONCE: usize = 100;
+const BATCH_ENTRIES: usize = 100;
 
 /// etcd's default `--bcrypt-cost`.
 const BCRYPT_COST: u32 = 10;
@@ -33,13 +33,13 @@ pub(super) const NORMAL: i32 = 0;
 
 /// Applies etcd WAL entries. Requests that etcd rejected are rejected here too, and have no effect.
 pub(super) fn replay(machine: &mut StateMachine, entries: &[Entry]) -> Result<(), Error> {
-    for entries in entries.chunks(ENTRIES_AT_ONCE) {
+    for entries in entries.chunks(BATCH_ENTRIES) {
         let decoded = entries.iter().map(decode).collect::<Result<_, Error>>()?;
         for (entry, applied) in entries.iter().zip(machine.apply(decoded)?) {
             // etcd's validation misses some transactions that modify a key twice, and it applies
             // them anyway. Skipping one would produce a different state, so fail instead.
-            if let Err(Rejection::Malformed(what)) = applied.reply {
-                return Err(Error::Entry { index: entry.index, what: what.to_owned() });
+            if let Err(Rejection::Malformed(reason)) = applied.reply {
+                return Err(Error::Entry { index: entry.index, reason: reason.to_owned() });
             }
         }
     }
@@ -82,7 +82,7 @@ fn hash_password(command: &mut Command, entry: &Entry) -> Result<(), Error> {
         let digest = Sha256::digest(request.header.unwrap_or_default().id.to_be_bytes());
         let salt = *digest.first_chunk().expect("a SHA-256 digest has 32 bytes");
         let hash = bcrypt::hash_with_salt(std::mem::take(password), BCRYPT_COST, salt)
-            .map_err(|error| Error::Entry { index: entry.index, what: error.to_string() })?;
+            .map_err(|error| Error::Entry { index: entry.index, reason: error.to_string() })?;
         *hashed = STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA));
     }
     Ok(())
@@ -106,16 +106,16 @@ fn command(entry: &Entry) -> Result<Option<Command>, Error> {
     let request = match InternalRaftRequest::decode(entry.data.clone()) {
         Ok(request) => request,
         // A v2 request, which etcd 3.5 and older use for member attributes.
-        Err(_) if is_version_2(&entry.data) => return Ok(None),
+        Err(_) if is_v2_request(&entry.data) => return Ok(None),
         Err(error) => {
-            return Err(Error::Entry { index: entry.index, what: error.to_string() });
+            return Err(Error::Entry { index: entry.index, reason: error.to_string() });
         }
     };
     let RequestHeader { username, auth_revision, .. } = request.header.clone().unwrap_or_default();
     let command = |operation| Command {
         user: username,
         auth_revision,
-        by_member: is_judged_before(&operation),
+        by_member: is_preauthorized(&operation),
         operation: Some(operation),
         ..Command::default()
     };
@@ -123,10 +123,10 @@ fn command(entry: &Entry) -> Result<Option<Command>, Error> {
 }
 
 /// Recognizes a v2 request by its first fields: an ID, a method, and a path that starts with `/`.
-fn is_version_2(mut data: &[u8]) -> bool {
+fn is_v2_request(mut data: &[u8]) -> bool {
     const METHOD: u8 = 2 << 3 | 2;
     const PATH: u8 = 3 << 3 | 2;
-    let mut skip = || {
+    let mut next_field = || {
         let tag = prost::encoding::decode_varint(&mut data).ok()?;
         let number = prost::encoding::decode_varint(&mut data).ok()?;
         let text = match tag & 7 {
@@ -135,11 +135,11 @@ fn is_version_2(mut data: &[u8]) -> bool {
         };
         Some((tag, text))
     };
-    let fields = [skip(), skip(), skip()];
-    let is = |field: u8, test: fn(&[u8]) -> bool| {
+    let fields = [next_field(), next_field(), next_field()];
+    let has = |field: u8, test: fn(&[u8]) -> bool| {
         fields.iter().flatten().any(|(tag, text)| *tag == u64::from(field) && test(text))
     };
-    is(METHOD, |method| method.is_ascii()) && is(PATH, |path| path.starts_with(b"/"))
+    has(METHOD, |method| method.is_ascii()) && has(PATH, |path| path.starts_with(b"/"))
 }
 
 /// Extracts the operation, testing the fields in the same order as etcd.
@@ -168,7 +168,7 @@ fn operation(request: InternalRaftRequest) -> Option<Operation> {
         return request.compaction.map(Operation::Compact);
     }
     if lease_grant.is_some() {
-        return request.lease_grant.map(raised).map(Operation::LeaseGrant);
+        return request.lease_grant.map(clamp_ttl).map(Operation::LeaseGrant);
     }
     if lease_revoke.is_some() {
         // No lease has ID 0, so revoking it is a no-op in etcd.
@@ -178,17 +178,17 @@ fn operation(request: InternalRaftRequest) -> Option<Operation> {
         return request.lease_checkpoint.map(Operation::LeaseCheckpoint);
     }
     match alarm {
-        Some(alarm) => of_alarm(alarm),
-        None => of_auth(request),
+        Some(alarm) => alarm_op(alarm),
+        None => auth_op(request),
     }
 }
 
-fn raised(request: LeaseGrantRequest) -> LeaseGrantRequest {
+fn clamp_ttl(request: LeaseGrantRequest) -> LeaseGrantRequest {
     LeaseGrantRequest { ttl: request.ttl.max(TTL_MIN_SECS), ..request }
 }
 
 /// Converts an alarm request. `GET` does not modify the state.
-fn of_alarm(request: &AlarmRequest) -> Option<Operation> {
+fn alarm_op(request: &AlarmRequest) -> Option<Operation> {
     match AlarmAction::try_from(request.action) {
         Ok(AlarmAction::Activate | AlarmAction::Deactivate) => Some(Operation::Alarm(*request)),
         Ok(AlarmAction::Get) | Err(_) => None,
@@ -197,7 +197,7 @@ fn of_alarm(request: &AlarmRequest) -> Option<Operation> {
 
 /// Converts changes to users, roles and the auth switch. Reads, logins, and cluster version and
 /// member requests do not modify the state.
-fn of_auth(request: InternalRaftRequest) -> Option<Operation> {
+fn auth_op(request: InternalRaftRequest) -> Option<Operation> {
     let changes = [
         request.auth_enable.map(Operation::AuthEnable),
         request.auth_disable.map(Operation::AuthDisable),
@@ -215,6 +215,6 @@ fn of_auth(request: InternalRaftRequest) -> Option<Operation> {
 }
 
 /// Returns whether etcd authorizes the operation only before proposing it, and not at apply time.
-fn is_judged_before(operation: &Operation) -> bool {
+fn is_preauthorized(operation: &Operation) -> bool {
     matches!(operation, Operation::Compact(_) | Operation::LeaseGrant(_))
 }

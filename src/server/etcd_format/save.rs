@@ -13,10 +13,10 @@ use super::{Error, names};
 use crate::{
     alarm::Alarms,
     lease,
-    membership::{Members, Row, Versions, table},
+    membership::{MemberRow, Members, Versions, table},
     mvcc::{
         Head,
-        transfer::{Kept, etcd_key},
+        transfer::{VersionIter, etcd_key},
     },
     storage::{
         Rows, Snapshot,
@@ -30,10 +30,10 @@ use base::{
 };
 
 /// The rows of a small bucket.
-type Small = Vec<(Vec<u8>, Vec<u8>)>;
+type BucketRows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// etcd 3.6 rejects snapshots of a later version; earlier releases do not check.
-pub(super) const CHOOSY: Version = Version { major: 3, minor: 6 };
+pub(super) const STRICT_VERSION: Version = Version { major: 3, minor: 6 };
 
 /// Writes the state as an etcd bbolt file to the empty `out`. Returns `out` and the file size.
 pub fn save<W: Write + Seek>(snapshot: &Snapshot, out: W) -> Result<(W, u64), Error> {
@@ -42,13 +42,13 @@ pub fn save<W: Write + Seek>(snapshot: &Snapshot, out: W) -> Result<(W, u64), Er
 
 /// Writes a snapshot with a trailing digest that any etcd from 3.4 on can restore. `out` must be
 /// empty and write to `file`.
-pub fn save_for_any(
+pub fn save_portable(
     snapshot: &Snapshot,
     out: impl Write + Seek,
     mut file: &File,
 ) -> Result<(), Error> {
     let mut members = Members::read(snapshot)?;
-    members.versions.cluster = members.versions.cluster.map(|version| version.min(CHOOSY));
+    members.versions.cluster = members.versions.cluster.map(|version| version.min(STRICT_VERSION));
     write(snapshot, members, BufWriter::new(out))?.0.flush()?;
     let mut digest = Sha256::new();
     file.rewind()?;
@@ -80,7 +80,7 @@ fn write<W: Write + Seek>(
 fn put_small<W: Write + Seek>(
     writer: &mut Writer<W>,
     name: &str,
-    mut rows: Small,
+    mut rows: BucketRows,
 ) -> Result<(), Error> {
     rows.sort();
     let mut bucket = writer.bucket(name);
@@ -110,14 +110,14 @@ fn put_table<W: Write + Seek>(
 /// Writes the rows that etcd would hold after finishing the compaction, so that HashKV matches.
 fn put_keys<W: Write + Seek>(writer: &mut Writer<W>, rows: &Snapshot) -> Result<(), Error> {
     let mut bucket = writer.bucket(names::KEY);
-    let mut kept = Kept::of(rows)?;
-    while let Some(stored) = kept.step()? {
-        bucket.put(&etcd_key(stored.at, stored.tombstone), stored.message)?;
+    let mut retained = VersionIter::new(rows)?;
+    while let Some(row) = retained.step()? {
+        bucket.put(&etcd_key(row.rev, row.tombstone), row.message)?;
     }
     Ok(bucket.finish()?)
 }
 
-fn leases(rows: &dyn Rows) -> Result<Small, Error> {
+fn leases(rows: &dyn Rows) -> Result<BucketRows, Error> {
     let row = |lease: lease::Lease| {
         let message = etcddisk::Lease {
             id: lease.id.get(),
@@ -130,14 +130,16 @@ fn leases(rows: &dyn Rows) -> Result<Small, Error> {
 }
 
 /// etcd encodes an alarm in the key and leaves the value empty.
-fn alarms(rows: &dyn Rows) -> Result<Small, Error> {
+fn alarms(rows: &dyn Rows) -> Result<BucketRows, Error> {
     let alarms = Alarms::read(rows)?.list(None);
     Ok(alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect())
 }
 
 /// Returns no rows if auth was never configured; etcd fills in the defaults.
-fn auth(rows: &dyn Rows) -> Result<Small, Error> {
-    let Some(row) = rows.get(Table::Meta, &MetaKey::Auth.key())? else { return Ok(Small::new()) };
+fn auth(rows: &dyn Rows) -> Result<BucketRows, Error> {
+    let Some(row) = rows.get(Table::Meta, &MetaKey::Auth.key())? else {
+        return Ok(BucketRows::new());
+    };
     let (enabled, revision) = row.split_first().ok_or_else(|| Table::Meta.corrupt("auth"))?;
     Ok(vec![
         (names::AUTH_ENABLED.into(), vec![*enabled]),
@@ -146,36 +148,36 @@ fn auth(rows: &dyn Rows) -> Result<Small, Error> {
 }
 
 /// Omits any downgrade in progress, because a restore creates a new cluster.
-fn cluster(versions: Versions) -> Small {
+fn cluster(versions: Versions) -> BucketRows {
     let row = |version: Version| (names::CLUSTER_VERSION.into(), version.to_string().into());
     versions.cluster.map(row).into_iter().collect()
 }
 
-fn member_rows(members: &Members) -> Small {
-    let row = |row: &Row| (member_key(row), MemberJson::encode(&row.member));
+fn member_rows(members: &Members) -> BucketRows {
+    let row = |row: &MemberRow| (member_key(row), MemberJson::encode(&row.member));
     members.rows.iter().map(row).collect()
 }
 
-fn removed(members: &Members) -> Small {
+fn removed(members: &Members) -> BucketRows {
     members.removed.iter().map(|row| (member_key(row), b"removed".to_vec())).collect()
 }
 
-fn member_key(row: &Row) -> Vec<u8> {
+fn member_key(row: &MemberRow) -> Vec<u8> {
     format!("{:x}", row.member.id).into_bytes()
 }
 
-fn meta(rows: &Snapshot, members: &Members) -> Result<Small, Error> {
-    let mut meta: Small = vec![(names::CONF_STATE.into(), ConfState::encode(members))];
+fn meta(rows: &Snapshot, members: &Members) -> Result<BucketRows, Error> {
+    let mut meta: BucketRows = vec![(names::CONF_STATE.into(), ConfState::encode(members))];
     if let Some(version) = members.versions.storage() {
         meta.push((names::STORAGE_VERSION.into(), version.to_string().into()));
     }
     if let Some(applied) = rows.position()?.applied {
         meta.push((names::CONSISTENT_INDEX.into(), applied.index.to_be_bytes().into()));
-        let term = applied.term.max(table::least_term(rows)?);
+        let term = applied.term.max(table::min_term(rows)?);
         meta.push((names::TERM.into(), term.to_be_bytes().into()));
     }
-    if let Some(floor) = Head::read(rows)?.floor {
-        let key = etcd_key(SubRevision { main: floor, sub: 0 }, false);
+    if let Some(compact_rev) = Head::read(rows)?.compact_rev {
+        let key = etcd_key(SubRevision { main: compact_rev, sub: 0 }, false);
         meta.push((names::FINISHED_COMPACTION.into(), key.clone()));
         meta.push((names::SCHEDULED_COMPACTION.into(), key));
     }

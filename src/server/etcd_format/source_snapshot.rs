@@ -16,8 +16,8 @@ pub use overlap::Overlap;
 use super::{Error, load, names};
 use crate::{
     mvcc::{
-        Live,
-        transfer::{Stored, parse_etcd_key},
+        LiveKeys,
+        transfer::{RawVersion, parse_etcd_key},
     },
     storage::Snapshot,
 };
@@ -39,26 +39,26 @@ const PART_BYTES: usize = 1 << 20;
 const ATTEMPT_SHIFT: u32 = 28;
 
 /// A snapshot file received from the source cluster.
-pub struct Received {
+pub struct SourceSnapshot {
     database: Database,
     /// The source's compact revision; 0 if it has never compacted.
-    pub floor: i64,
+    pub compact_rev: i64,
     /// Prefix of the keys to copy.
     prefix: String,
 }
 
 /// Buffers rows and emits full parts.
-struct Parts<'a> {
+struct PartWriter<'a> {
     next: CopyPart,
     bytes: usize,
     send: &'a mut dyn FnMut(CopyPart) -> bool,
 }
 
-impl Received {
-    pub fn open(file: File, prefix: String) -> Result<Received, Error> {
+impl SourceSnapshot {
+    pub fn open(file: File, prefix: String) -> Result<SourceSnapshot, Error> {
         let database = Database::open(file)?;
-        let floor = load::floor(&database)?.0.map_or(0, Revision::get);
-        Ok(Received { database, floor, prefix })
+        let compact_rev = load::compact_revision(&database)?.0.map_or(0, Revision::get);
+        Ok(SourceSnapshot { database, compact_rev, prefix })
     }
 
     pub fn leases(&self) -> Result<Vec<MirroredLease>, Error> {
@@ -83,37 +83,37 @@ impl Received {
     /// Passes to `send` the rows missing from a store that has all revisions up to `complete`.
     /// Sends at least one part, and stops reading once `send` returns false. Returns the snapshot's
     /// revision.
-    pub fn parts(
+    pub fn send_parts(
         &self,
-        (ours, complete): (&Snapshot, Revision),
+        (local, complete): (&Snapshot, Revision),
         attempt: u64,
         send: &mut dyn FnMut(CopyPart) -> bool,
     ) -> Result<i64, Error> {
         let next = CopyPart {
             attempt,
-            floor: self.floor,
+            floor: self.compact_rev,
             complete: complete.get(),
             ..CopyPart::default()
         };
-        let mut parts = Parts { next, bytes: 0, send };
+        let mut writer = PartWriter { next, bytes: 0, send };
         let mut subs = (attempt << ATTEMPT_SHIFT).cast_signed()..;
-        let mut is_wanted =
-            self.gone(ours, complete)?.into_iter().zip(&mut subs).all(|(key, sub)| {
+        let mut more =
+            self.deleted_keys(local, complete)?.into_iter().zip(&mut subs).all(|(key, sub)| {
                 let message = KeyValue { key, ..KeyValue::default() }.encode_to_vec().into();
-                parts.add(CopiedRow { main: complete.next().get(), sub, tombstone: true, message })
+                writer.add(CopiedRow { main: complete.next().get(), sub, tombstone: true, message })
             });
-        let mut revision = self.floor.max(Revision::EMPTY_STORE.get());
-        self.each_row(|Stored { at, tombstone, message }| {
-            let (main, sub) = (at.main.get(), at.sub);
+        let mut revision = self.compact_rev.max(Revision::EMPTY_STORE.get());
+        self.for_each_row(|RawVersion { rev, tombstone, message }| {
+            let (main, sub) = (rev.main.get(), rev.sub);
             revision = revision.max(main);
-            if is_wanted && at.main > complete && self.has_prefix(message)? {
-                parts.next.complete = main - 1;
+            if more && rev.main > complete && self.has_prefix(message)? {
+                writer.next.complete = main - 1;
                 let message = Bytes::copy_from_slice(message);
-                is_wanted = parts.add(CopiedRow { main, sub, tombstone, message });
+                more = writer.add(CopiedRow { main, sub, tombstone, message });
             }
-            Ok(is_wanted)
+            Ok(more)
         })?;
-        parts.send();
+        writer.send();
         Ok(revision)
     }
 
@@ -123,36 +123,36 @@ impl Received {
     }
 
     /// Returns the local keys whose tombstones the source has compacted away.
-    fn gone(&self, ours: &Snapshot, complete: Revision) -> Result<BTreeSet<Bytes>, Error> {
+    fn deleted_keys(&self, local: &Snapshot, complete: Revision) -> Result<BTreeSet<Bytes>, Error> {
         let mut keys = BTreeSet::new();
-        if self.floor <= complete.get() {
+        if self.compact_rev <= complete.get() {
             return Ok(keys);
         }
         // An earlier attempt may have stored part of the next revision.
-        let mut live = Live::over_all(ours, complete.next())?;
+        let mut live = LiveKeys::full_scan(local, complete.next())?;
         while live.step()?.is_some() {
             keys.insert(live.key()?);
         }
-        self.each_row(|stored| {
-            let goes_on = !keys.is_empty() && stored.at.main.get() <= self.floor;
-            if goes_on {
-                keys.remove(&decode::<KeyValue>(names::KEY, stored.message)?.key);
+        self.for_each_row(|row| {
+            let more = !keys.is_empty() && row.rev.main.get() <= self.compact_rev;
+            if more {
+                keys.remove(&decode::<KeyValue>(names::KEY, row.message)?.key);
             }
-            Ok(goes_on)
+            Ok(more)
         })?;
         Ok(keys)
     }
 
     /// Visits the rows in revision order until `visit` returns false.
-    fn each_row(
+    fn for_each_row(
         &self,
-        mut visit: impl FnMut(Stored<'_>) -> Result<bool, Error>,
+        mut visit: impl FnMut(RawVersion<'_>) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         let Some(mut rows) = self.database.bucket(names::KEY.as_bytes())? else { return Ok(()) };
         while let Some((key, message)) = rows.next_row()? {
-            let unreadable = || Error::Row { bucket: names::KEY, what: "no revision".to_owned() };
-            let (at, tombstone) = parse_etcd_key(key).ok_or_else(unreadable)?;
-            if !visit(Stored { at, tombstone, message })? {
+            let unreadable = || Error::Row { bucket: names::KEY, reason: "no revision".to_owned() };
+            let (rev, tombstone) = parse_etcd_key(key).ok_or_else(unreadable)?;
+            if !visit(RawVersion { rev, tombstone, message })? {
                 break;
             }
         }
@@ -160,11 +160,11 @@ impl Received {
     }
 
     fn messages<M: Message + Default>(&self, bucket: &'static str) -> Result<Vec<M>, Error> {
-        self.database.small_bucket(bucket)?.values().map(|row| decode(bucket, row)).collect()
+        self.database.load_bucket(bucket)?.values().map(|row| decode(bucket, row)).collect()
     }
 }
 
-impl Parts<'_> {
+impl PartWriter<'_> {
     /// Adds a row and returns whether to continue.
     fn add(&mut self, row: CopiedRow) -> bool {
         self.bytes += row.encoded_len();
@@ -180,5 +180,5 @@ impl Parts<'_> {
 }
 
 fn decode<M: Message + Default>(bucket: &'static str, row: &[u8]) -> Result<M, Error> {
-    M::decode(row).map_err(|error| Error::Row { bucket, what: error.to_string() })
+    M::decode(row).map_err(|error| Error::Row { bucket, reason: error.to_string() })
 }

@@ -21,7 +21,7 @@ use crate::{
     mvcc::{View, compaction},
     state_machine::{Entry, Payload, StateMachine},
     storage::{
-        Place, Rows, Snapshot, Storage,
+        Location, Rows, Snapshot, Storage,
         tables::{MetaKey, Table},
     },
 };
@@ -58,7 +58,7 @@ fn grant(id: i64, ttl: i64) -> Operation {
 
 /// Returns a store with `operations` applied.
 fn store(operations: impl IntoIterator<Item = Operation>) -> Storage {
-    let storage = Storage::open(Place::Memory).unwrap();
+    let storage = Storage::open(Location::Memory).unwrap();
     let mut machine = StateMachine::open(storage.clone()).unwrap();
     let entry = |(index, operation): (usize, Operation)| {
         let id = LogId { term: 3, node: 1, index: index as u64 };
@@ -86,16 +86,21 @@ fn history() -> Vec<Operation> {
     ]
 }
 
-fn saved(storage: &Storage) -> Vec<u8> {
+fn export(storage: &Storage) -> Vec<u8> {
     let (out, size) = save(&storage.snapshot(), Cursor::new(Vec::new())).unwrap();
     assert_eq!(out.get_ref().len() as u64, size);
     out.into_inner()
 }
 
-fn cluster() -> Restored {
+fn cluster() -> ClusterSpec {
     let member = Member { id: 5, name: "new".into(), ..Member::default() };
     let origin = Origin::Restore { unix_ms: 0 };
-    Restored { cluster: ClusterId(4), members: vec![member], membership: "voters".into(), origin }
+    ClusterSpec {
+        cluster: ClusterId(4),
+        members: vec![member],
+        membership: "voters".into(),
+        origin,
+    }
 }
 
 fn database(bytes: &[u8]) -> Database {
@@ -104,21 +109,21 @@ fn database(bytes: &[u8]) -> Database {
     Database::open(file).unwrap()
 }
 
-fn file(folder: &TempDir, bytes: &[u8]) -> PathBuf {
-    let path = folder.path().join("saved.db");
+fn file(dir: &TempDir, bytes: &[u8]) -> PathBuf {
+    let path = dir.path().join("saved.db");
     fs::write(&path, bytes).unwrap();
     path
 }
 
-fn restored(source: Source<'_>, bump: Option<Bump>) -> Result<Storage, Error> {
-    let storage = Storage::open(Place::Memory).unwrap();
+fn import(source: Source<'_>, bump: Option<Bump>) -> Result<Storage, Error> {
+    let storage = Storage::open(Location::Memory).unwrap();
     restore(source, &storage, bump, &cluster(), &mut |_, _| ())?;
     Ok(storage)
 }
 
 fn from_bytes(bytes: &[u8], bump: Option<Bump>) -> Result<Storage, Error> {
-    let folder = TempDir::new().unwrap();
-    restored(Source::File(&file(&folder, bytes)), bump)
+    let dir = TempDir::new().unwrap();
+    import(Source::File(&file(&dir, bytes)), bump)
 }
 
 fn rows(snapshot: &Snapshot, table: Table) -> Vec<(Vec<u8>, Vec<u8>)> {
@@ -132,7 +137,7 @@ fn rows(snapshot: &Snapshot, table: Table) -> Vec<(Vec<u8>, Vec<u8>)> {
     rows
 }
 
-const CARRIED: [Table; 6] = [
+const EXPORTED_TABLES: [Table; 6] = [
     Table::Revisions,
     Table::Versions,
     Table::Leases,
@@ -142,65 +147,65 @@ const CARRIED: [Table; 6] = [
 ];
 
 #[track_caller]
-fn expect_same(one: &Storage, other: &Storage) {
-    for table in CARRIED {
-        assert_eq!(rows(&one.snapshot(), table), rows(&other.snapshot(), table), "{table:?}");
+fn assert_same(a: &Storage, b: &Storage) {
+    for table in EXPORTED_TABLES {
+        assert_eq!(rows(&a.snapshot(), table), rows(&b.snapshot(), table), "{table:?}");
     }
-    let (one, other) = (View::new(one.snapshot()).unwrap(), View::new(other.snapshot()).unwrap());
-    assert_eq!((one.revision(), one.floor()), (other.revision(), other.floor()));
-    let floor = one.floor().map_or(1, Revision::get);
-    for revision in floor..=one.revision().get() {
-        let hash = one.hash_kv(revision).unwrap();
-        assert_eq!(other.hash_kv(revision).unwrap(), hash);
+    let (a, b) = (View::new(a.snapshot()).unwrap(), View::new(b.snapshot()).unwrap());
+    assert_eq!((a.revision(), a.compact_rev()), (b.revision(), b.compact_rev()));
+    let compacted = a.compact_rev().map_or(1, Revision::get);
+    for revision in compacted..=a.revision().get() {
+        let hash = a.hash_kv(revision).unwrap();
+        assert_eq!(b.hash_kv(revision).unwrap(), hash);
     }
 }
 
 #[test]
-fn what_was_saved_is_restored() {
+fn snapshot_round_trips() {
     let storage = store(history());
-    let bytes = saved(&storage);
-    let again = from_bytes(&bytes, None).unwrap();
-    expect_same(&storage, &again);
-    let view = View::new(again.snapshot()).unwrap();
+    let bytes = export(&storage);
+    let copy = from_bytes(&bytes, None).unwrap();
+    assert_same(&storage, &copy);
+    let view = View::new(copy.snapshot()).unwrap();
     for revision in 2..=view.revision().get() {
-        let found = hash_kv(&database(&bytes), revision).unwrap();
-        assert_eq!(found, view.hash_kv(revision).unwrap());
+        let actual = hash_kv(&database(&bytes), revision).unwrap();
+        assert_eq!(actual, view.hash_kv(revision).unwrap());
     }
     let empty = store([]);
-    expect_same(&empty, &from_bytes(&saved(&empty), None).unwrap());
+    assert_same(&empty, &from_bytes(&export(&empty), None).unwrap());
 }
 
 /// The snapshot is the same however far the compaction has progressed.
 #[test]
-fn a_compacted_history_is_saved_as_the_compaction_leaves_it() {
-    for floor in [2, 5, 7, 9] {
-        let begun = store(history().into_iter().chain([compact(floor)]));
-        let done = store(history().into_iter().chain([compact(floor)]));
+fn snapshot_omits_compacted_rows() {
+    for compacted in [2, 5, 7, 9] {
+        let pending = store(history().into_iter().chain([compact(compacted)]));
+        let done = store(history().into_iter().chain([compact(compacted)]));
         compaction::finish(&done).unwrap();
-        let bytes = saved(&begun);
-        assert_eq!(bytes, saved(&done));
-        let again = from_bytes(&bytes, None).unwrap();
-        expect_same(&done, &again);
-        assert_eq!(compaction::finish(&again).unwrap(), 0);
+        let bytes = export(&pending);
+        assert_eq!(bytes, export(&done));
+        let copy = from_bytes(&bytes, None).unwrap();
+        assert_same(&done, &copy);
+        assert_eq!(compaction::finish(&copy).unwrap(), 0);
         let view = View::new(done.snapshot()).unwrap();
-        for revision in floor..=view.revision().get() {
-            let found = hash_kv(&database(&bytes), revision).unwrap();
-            assert_eq!(found, view.hash_kv(revision).unwrap(), "at {revision} above {floor}");
+        for revision in compacted..=view.revision().get() {
+            let actual = hash_kv(&database(&bytes), revision).unwrap();
+            assert_eq!(actual, view.hash_kv(revision).unwrap(), "at {revision} above {compacted}");
         }
-        hash_kv(&database(&bytes), floor - 1).unwrap_err();
+        hash_kv(&database(&bytes), compacted - 1).unwrap_err();
     }
 }
 
 #[test]
-fn the_restored_state_belongs_to_the_new_cluster() {
+fn restore_creates_new_cluster() {
     let old = store(history());
     let snapshot = old.snapshot();
     let mut batch = snapshot.batch();
     let member = Member { id: 9, name: "old".into(), ..Member::default() };
-    membership::table::put_cluster(&mut batch, ClusterId(8));
-    membership::table::put(&mut batch, &membership::Row { member, incarnation: Some(1) });
+    membership::table::put_cluster_id(&mut batch, ClusterId(8));
+    membership::table::put(&mut batch, &membership::MemberRow { member, incarnation: Some(1) });
     batch.write().unwrap();
-    let snapshot = from_bytes(&saved(&old), None).unwrap().snapshot();
+    let snapshot = from_bytes(&export(&old), None).unwrap().snapshot();
     let members = Members::read(&snapshot).unwrap();
     assert_eq!(members.cluster, Some(ClusterId(4)));
     assert_eq!((members.list(), members.removed), (cluster().members, vec![]));
@@ -212,7 +217,7 @@ fn the_restored_state_belongs_to_the_new_cluster() {
 }
 
 #[test]
-fn users_and_roles_come_along_as_they_are() {
+fn preserves_users_and_roles() {
     let storage = store(history());
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
@@ -223,24 +228,24 @@ fn users_and_roles_come_along_as_they_are() {
     batch.put(Table::Roles, b"root", role.encode_to_vec());
     batch.put(Table::Meta, &MetaKey::Auth.key(), &[1, 0, 0, 0, 0, 0, 0, 0, 12][..]);
     batch.write().unwrap();
-    let bytes = saved(&storage);
-    let users = database(&bytes).small_bucket(names::AUTH_USERS).unwrap();
+    let bytes = export(&storage);
+    let users = database(&bytes).load_bucket(names::AUTH_USERS).unwrap();
     assert_eq!(users[&b"root"[..]], user("root"));
-    let again = from_bytes(&bytes, None).unwrap();
-    expect_same(&storage, &again);
-    let row = again.snapshot().get(Table::Meta, &MetaKey::Auth.key()).unwrap();
+    let copy = from_bytes(&bytes, None).unwrap();
+    assert_same(&storage, &copy);
+    let row = copy.snapshot().get(Table::Meta, &MetaKey::Auth.key()).unwrap();
     assert_eq!(row.as_deref(), Some(&[1, 0, 0, 0, 0, 0, 0, 0, 12][..]));
 }
 
-fn settled(bytes: &[u8], origin: Origin) -> (Settled, Snapshot) {
-    let (folder, storage) = (TempDir::new().unwrap(), Storage::open(Place::Memory).unwrap());
-    let (file, cluster) = (file(&folder, bytes), Restored { origin, ..cluster() });
-    let settled = restore(Source::File(&file), &storage, None, &cluster, &mut |_, _| ());
-    (settled.unwrap(), storage.snapshot())
+fn import_as(bytes: &[u8], origin: Origin) -> (RestoreResult, Snapshot) {
+    let (dir, storage) = (TempDir::new().unwrap(), Storage::open(Location::Memory).unwrap());
+    let (file, cluster) = (file(&dir, bytes), ClusterSpec { origin, ..cluster() });
+    let result = restore(Source::File(&file), &storage, None, &cluster, &mut |_, _| ());
+    (result.unwrap(), storage.snapshot())
 }
 
 #[test]
-fn a_restore_drops_alarms_and_says_so_and_an_adoption_keeps_them() {
+fn restore_drops_alarms_and_adoption_keeps_them() {
     let storage = store(history());
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
@@ -249,81 +254,81 @@ fn a_restore_drops_alarms_and_says_so_and_an_adoption_keeps_them() {
     batch.write().unwrap();
     let active = |snapshot| Alarms::read(&snapshot).unwrap().iter().collect::<Vec<_>>();
 
-    let (said, state) = settled(&saved(&storage), Origin::Restore { unix_ms: 0 });
-    assert_eq!((said.dropped, active(state)), (alarms.to_vec(), vec![]));
-    let (said, state) = settled(&saved(&storage), Origin::Adoption { removed: vec![6] });
+    let (result, state) = import_as(&export(&storage), Origin::Restore { unix_ms: 0 });
+    assert_eq!((result.dropped, active(state)), (alarms.to_vec(), vec![]));
+    let (result, state) = import_as(&export(&storage), Origin::Adoption { removed: vec![6] });
     assert!(Members::read(&state).unwrap().is_removed(MemberId(6)));
-    assert_eq!((said.dropped, active(state)), (vec![], alarms.to_vec()));
-    let said = rehouse(&storage, None, &cluster()).unwrap();
-    assert_eq!((said.dropped, active(storage.snapshot())), (alarms.to_vec(), vec![]));
+    assert_eq!((result.dropped, active(state)), (vec![], alarms.to_vec()));
+    let result = reset_cluster(&storage, None, &cluster()).unwrap();
+    assert_eq!((result.dropped, active(storage.snapshot())), (alarms.to_vec(), vec![]));
 }
 
 #[test]
-fn the_term_starts_at_that_of_the_source_or_at_the_time_of_a_restore() {
+fn term_is_max_of_source_term_and_restore_time() {
     let term =
-        |bytes: &[u8], origin| membership::table::least_term(&settled(bytes, origin).1).unwrap();
-    let bytes = saved(&store(history()));
+        |bytes: &[u8], origin| membership::table::min_term(&import_as(bytes, origin).1).unwrap();
+    let bytes = export(&store(history()));
     assert_eq!(term(&bytes, Origin::Adoption { removed: vec![] }), 3);
     assert_eq!(term(&bytes, Origin::Restore { unix_ms: 2 }), 3);
     assert_eq!(term(&bytes, Origin::Restore { unix_ms: 900 }), 900);
     // This also holds if the restored cluster is saved before its first election.
-    let again = saved(&from_bytes(&bytes, None).unwrap());
-    assert_eq!(term(&again, Origin::Restore { unix_ms: 2 }), 3);
+    let copy = export(&from_bytes(&bytes, None).unwrap());
+    assert_eq!(term(&copy, Origin::Restore { unix_ms: 2 }), 3);
 }
 
 #[test]
-fn only_members_with_the_same_data_have_the_same_position() {
+fn log_position_identifies_data() {
     let position = |storage: &Storage| storage.snapshot().position().unwrap().applied.unwrap();
-    let of = |last: Vec<Operation>, bump| {
-        position(&from_bytes(&saved(&store(history().into_iter().chain(last))), bump).unwrap())
+    let after = |last: Vec<Operation>, bump| {
+        position(&from_bytes(&export(&store(history().into_iter().chain(last))), bump).unwrap())
     };
     let role = Operation::RoleAdd(AuthRoleAddRequest { name: "role".into() });
-    let different = [
-        of(vec![], None),
-        of(vec![], Some(Bump(1))),
-        of(vec![], Some(Bump(2))),
-        of(vec![put("e", "1", 0)], None),
-        of(vec![put("e", "2", 0)], None),
-        of(vec![grant(8, 100)], None),
-        of(vec![role], None),
-        of(vec![compact(5)], None),
+    let positions = [
+        after(vec![], None),
+        after(vec![], Some(Bump(1))),
+        after(vec![], Some(Bump(2))),
+        after(vec![put("e", "1", 0)], None),
+        after(vec![put("e", "2", 0)], None),
+        after(vec![grant(8, 100)], None),
+        after(vec![role], None),
+        after(vec![compact(5)], None),
     ];
-    assert_eq!(BTreeSet::from(different).len(), different.len());
-    let later = settled(&saved(&store(history())), Origin::Restore { unix_ms: 900 }).1;
-    assert_eq!(later.position().unwrap().applied, Some(different[0]));
+    assert_eq!(BTreeSet::from(positions).len(), positions.len());
+    let later = import_as(&export(&store(history())), Origin::Restore { unix_ms: 900 }).1;
+    assert_eq!(later.position().unwrap().applied, Some(positions[0]));
     // This store still has its rows below the compact revision.
     let compacting = store(history().into_iter().chain([compact(5)]));
-    rehouse(&compacting, None, &cluster()).unwrap();
-    assert_eq!(position(&compacting), different[7]);
+    reset_cluster(&compacting, None, &cluster()).unwrap();
+    assert_eq!(position(&compacting), positions[7]);
 }
 
 #[test]
-fn a_raised_revision_is_the_floor_and_no_key() {
+fn bump_sets_revision_and_compact_revision() {
     let storage = store(history());
-    let again = from_bytes(&saved(&storage), Some(Bump(1000))).unwrap();
-    let view = View::new(again.snapshot()).unwrap();
-    let raised = Revision::from_wire(9 + 1000);
-    assert_eq!((Some(view.revision()), view.floor()), (raised, raised));
-    compaction::finish(&again).unwrap();
+    let copy = from_bytes(&export(&storage), Some(Bump(1000))).unwrap();
+    let view = View::new(copy.snapshot()).unwrap();
+    let bumped = Revision::from_wire(9 + 1000);
+    assert_eq!((Some(view.revision()), view.compact_rev()), (bumped, bumped));
+    compaction::finish(&copy).unwrap();
     // The bumped revision survives another round trip.
-    expect_same(&again, &from_bytes(&saved(&again), None).unwrap());
-    let too_far = from_bytes(&saved(&storage), Some(Bump(u64::MAX))).unwrap_err();
-    assert_eq!(too_far.to_string(), "bucket key: the revision is too large");
+    assert_same(&copy, &from_bytes(&export(&copy), None).unwrap());
+    let err = from_bytes(&export(&storage), Some(Bump(u64::MAX))).unwrap_err();
+    assert_eq!(err.to_string(), "bucket key: the revision is too large");
 }
 
 #[test]
-fn the_status_counts_keys_that_exist() {
-    let decided = ClusterVersionSet { from: String::new(), to: "3.7.0".to_owned() };
-    let decided = Operation::ClusterVersionSet(decided);
-    let storage = store(history().into_iter().chain([decided]).collect::<Vec<_>>());
-    let bytes = saved(&storage);
+fn status_counts_live_keys() {
+    let version = ClusterVersionSet { from: String::new(), to: "3.7.0".to_owned() };
+    let version = Operation::ClusterVersionSet(version);
+    let storage = store(history().into_iter().chain([version]).collect::<Vec<_>>());
+    let bytes = export(&storage);
     let status = status(&database(&bytes), &mut |_, _| ()).unwrap();
     assert_eq!((status.revision, status.total_keys), (9, 3));
     assert_eq!((status.total_bytes, status.version.as_str()), (bytes.len() as u64, "3.7.0"));
 }
 
 #[test]
-fn rows_that_make_no_sense_are_refused() {
+fn rejects_malformed_rows() {
     let file = |bucket: &str, key: &[u8], value: &[u8]| {
         let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
         let mut rows = writer.bucket(bucket);
@@ -332,7 +337,7 @@ fn rows_that_make_no_sense_are_refused() {
         writer.finish().unwrap().0.into_inner()
     };
     let revision = b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0";
-    for (bucket, key, value, words) in [
+    for (bucket, key, value, expected) in [
         ("key", &b"k"[..], &b""[..], "bucket key: 6b: no revision"),
         ("key", revision, b"\xFF", "bucket key: 00000000000000025f0000000000000000: "),
         ("lease", b"k", b"", "bucket lease: 6b: no id"),
@@ -342,12 +347,12 @@ fn rows_that_make_no_sense_are_refused() {
         ("meta", b"finishedCompactRev", b"1", "bucket meta: finishedCompactRev is not a revision"),
     ] {
         let error = from_bytes(&file(bucket, key, value), None).unwrap_err().to_string();
-        assert!(error.starts_with(words), "{error}");
+        assert!(error.starts_with(expected), "{error}");
     }
 }
 
 #[test]
-fn leases_are_carried_with_what_is_left_of_them() {
+fn preserves_remaining_lease_ttl() {
     let storage = store(history());
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
@@ -355,9 +360,9 @@ fn leases_are_carried_with_what_is_left_of_them() {
     let lease = lease::Lease { id, ttl_secs: 100, remaining_secs: Some(30) };
     lease::table::put(&mut batch, &lease);
     batch.write().unwrap();
-    let again = from_bytes(&saved(&storage), None).unwrap().snapshot();
-    assert_eq!(lease::table::get(&again, id).unwrap(), Some(lease));
-    assert_eq!(lease::table::keys(&again, id).unwrap(), ["c"]);
+    let copy = from_bytes(&export(&storage), None).unwrap().snapshot();
+    assert_eq!(lease::table::get(&copy, id).unwrap(), Some(lease));
+    assert_eq!(lease::table::keys(&copy, id).unwrap(), ["c"]);
     let negative = LeaseId::from_wire(-7).unwrap();
-    assert_eq!(lease::table::keys(&again, negative).unwrap(), ["d"]);
+    assert_eq!(lease::table::keys(&copy, negative).unwrap(), ["d"]);
 }

@@ -49,28 +49,28 @@ mod kind {
 
 /// Reads the WAL in `dir`, keeping the entries after index `after`.
 pub(super) fn read(dir: &Path, after: u64) -> Result<Wal, Error> {
-    let files = files(dir)?;
-    let gap = |what: String| Error::Gap { path: dir.to_owned(), what };
+    let files = list_files(dir)?;
+    let gap = |reason: String| Error::Gap { path: dir.to_owned(), reason };
     // Skip the files before the one that holds entry `after`. Read that file even if the entry is
     // its last, because the next file may be empty and would not show where the log ends.
-    let begins_by = |index: u64| files.iter().rposition(|file| file.index <= index);
-    let Some(first) = begins_by(after).or_else(|| begins_by(after.saturating_add(1))) else {
+    let file_with = |index: u64| files.iter().rposition(|file| file.index <= index);
+    let Some(first) = file_with(after).or_else(|| file_with(after.saturating_add(1))) else {
         return Err(gap(format!("does not reach back to entry {}", after.saturating_add(1))));
     };
     let files = &files[first..];
-    let has_gap = |pair: &&[LogFile]| pair[0].number.checked_add(1) != Some(pair[1].number);
+    let has_gap = |pair: &&[WalFile]| pair[0].seq.checked_add(1) != Some(pair[1].seq);
     if let Some(pair) = files.windows(2).find(has_gap) {
         return Err(gap(format!("is missing a file before {}", pair[1].path.display())));
     }
     let mut wal = Wal::default();
     let mut checksum = 0;
-    for (number, file) in files.iter().enumerate() {
-        let is_last = number + 1 == files.len();
-        let mut records = Records::open(&file.path, checksum, is_last)?;
-        while let Some(record) = records.next()? {
-            wal.take(record, after, &records, dir)?;
+    for (i, file) in files.iter().enumerate() {
+        let is_last = i + 1 == files.len();
+        let mut decoder = Decoder::open(&file.path, checksum, is_last)?;
+        while let Some(record) = decoder.next()? {
+            wal.apply(record, after, &decoder, dir)?;
         }
-        checksum = records.checksum;
+        checksum = decoder.checksum;
     }
     wal.term = wal.term.max(wal.last.0);
     let last = after.saturating_add(wal.entries.len() as u64);
@@ -81,30 +81,30 @@ pub(super) fn read(dir: &Path, after: u64) -> Result<Wal, Error> {
 }
 
 impl Wal {
-    fn take(
+    fn apply(
         &mut self,
         record: Record,
         after: u64,
-        records: &Records,
+        decoder: &Decoder,
         dir: &Path,
     ) -> Result<(), Error> {
-        let bad = |error: prost::DecodeError| records.damaged(error.to_string());
+        let bad = |error: prost::DecodeError| decoder.corrupt(error.to_string());
         match record.r#type {
             kind::ENTRY => {
                 let entry = Entry::decode(record.data).map_err(bad)?;
                 self.last = (entry.term, entry.index);
-                let Some(place) = entry.index.checked_sub(after.saturating_add(1)) else {
+                let Some(pos) = entry.index.checked_sub(after.saturating_add(1)) else {
                     // This entry overwrites all later entries of an earlier leader.
                     self.entries.clear();
                     return Ok(());
                 };
-                let place = usize::try_from(place).unwrap_or(usize::MAX);
-                if place > self.entries.len() {
-                    let what = format!("has no entry before {}", entry.index);
-                    return Err(Error::Gap { path: dir.to_owned(), what });
+                let pos = usize::try_from(pos).unwrap_or(usize::MAX);
+                if pos > self.entries.len() {
+                    let reason = format!("has no entry before {}", entry.index);
+                    return Err(Error::Gap { path: dir.to_owned(), reason });
                 }
                 // A later leader may have overwritten the log from this index on.
-                self.entries.truncate(place);
+                self.entries.truncate(pos);
                 self.entries.push(entry);
             }
             kind::STATE => {
@@ -126,39 +126,39 @@ impl Wal {
             }
             kind::METADATA => self.metadata = record.data,
             kind::CRC => {}
-            other => return Err(records.damaged(format!("unknown record type {other}"))),
+            other => return Err(decoder.corrupt(format!("unknown record type {other}"))),
         }
         Ok(())
     }
 }
 
-struct LogFile {
+struct WalFile {
     path: PathBuf,
-    number: u64,
+    seq: u64,
     /// Index of the first entry.
     index: u64,
 }
 
 /// Lists the WAL files in sequence order. Other files are ignored, as in etcd.
-fn files(dir: &Path) -> Result<Vec<LogFile>, Error> {
-    let failed = |error| Error::File { path: dir.to_owned(), error };
+fn list_files(dir: &Path) -> Result<Vec<WalFile>, Error> {
+    let io_error = |error| Error::File { path: dir.to_owned(), error };
     let mut files = Vec::new();
-    for entry in fs::read_dir(dir).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
+    for entry in fs::read_dir(dir).map_err(io_error)? {
+        let path = entry.map_err(io_error)?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let numbers = name.strip_suffix(".wal").and_then(|name| name.split_once('-'));
-        let Some((number, index)) = numbers else { continue };
+        let Some((seq, index)) = numbers else { continue };
         let hex = |text| u64::from_str_radix(text, 16).ok();
-        if let (Some(number), Some(index)) = (hex(number), hex(index)) {
-            files.push(LogFile { path, number, index });
+        if let (Some(seq), Some(index)) = (hex(seq), hex(index)) {
+            files.push(WalFile { path, seq, index });
         }
     }
-    files.sort_by_key(|file| file.number);
+    files.sort_by_key(|file| file.seq);
     Ok(files)
 }
 
 /// Reads the records of one file.
-struct Records {
+struct Decoder {
     path: PathBuf,
     file: BufReader<File>,
     bytes: u64,
@@ -168,13 +168,13 @@ struct Records {
     is_last: bool,
 }
 
-impl Records {
-    fn open(path: &Path, checksum: u32, is_last: bool) -> Result<Records, Error> {
-        let failed = |error| Error::File { path: path.to_owned(), error };
-        let file = File::open(path).map_err(failed)?;
-        let bytes = file.metadata().map_err(failed)?.len();
+impl Decoder {
+    fn open(path: &Path, checksum: u32, is_last: bool) -> Result<Decoder, Error> {
+        let io_error = |error| Error::File { path: path.to_owned(), error };
+        let file = File::open(path).map_err(io_error)?;
+        let bytes = file.metadata().map_err(io_error)?.len();
         let (path, file) = (path.to_owned(), BufReader::with_capacity(1 << 20, file));
-        Ok(Records { path, file, bytes, offset: 0, checksum, is_last })
+        Ok(Decoder { path, file, bytes, offset: 0, checksum, is_last })
     }
 
     fn next(&mut self) -> Result<Option<Record>, Error> {
@@ -182,38 +182,42 @@ impl Records {
         if self.bytes - self.offset < length.len() as u64 {
             return Ok(None);
         }
-        self.fill(&mut length)?;
+        self.read_exact(&mut length)?;
         let length = i64::from_le_bytes(length).cast_unsigned();
-        let (bytes, filler) = (length & ((1 << 56) - 1), length >> 56 & 7);
-        let filler = if length >> 63 == 1 { filler } else { 0 };
+        let (bytes, padding) = (length & ((1 << 56) - 1), length >> 56 & 7);
+        let padding = if length >> 63 == 1 { padding } else { 0 };
         if bytes == 0 {
             return Ok(None);
         }
-        let left = self.bytes - self.offset - 8;
-        if bytes + filler > left {
+        let remaining = self.bytes - self.offset - 8;
+        if bytes + padding > remaining {
             return self.torn("a record is longer than the file");
         }
-        let mut data = vec![0; usize::try_from(bytes + filler).unwrap_or(usize::MAX)];
-        self.fill(&mut data)?;
+        let mut data = vec![0; usize::try_from(bytes + padding).unwrap_or(usize::MAX)];
+        self.read_exact(&mut data)?;
         let is_torn = self.has_empty_sector(&data);
         data.truncate(usize::try_from(bytes).unwrap_or(usize::MAX));
         let Ok(record) = Record::decode(data.as_slice()) else {
-            return if is_torn { self.torn("torn") } else { Err(self.damaged("bad record".into())) };
+            return if is_torn {
+                self.torn("torn")
+            } else {
+                Err(self.corrupt("bad record".into()))
+            };
         };
         if !self.verify(&record) {
-            let what = "checksum mismatch";
-            return if is_torn { self.torn(what) } else { Err(self.damaged(what.into())) };
+            let reason = "checksum mismatch";
+            return if is_torn { self.torn(reason) } else { Err(self.corrupt(reason.into())) };
         }
-        self.offset += 8 + bytes + filler;
+        self.offset += 8 + bytes + padding;
         Ok(Some(record))
     }
 
     /// Advances the checksum and compares it with the record's.
     fn verify(&mut self, record: &Record) -> bool {
         if record.r#type == kind::CRC {
-            let goes_on = self.checksum == 0 || record.crc == self.checksum;
+            let matches = self.checksum == 0 || record.crc == self.checksum;
             self.checksum = record.crc;
-            return goes_on;
+            return matches;
         }
         self.checksum = crc32c::crc32c_append(self.checksum, &record.data);
         record.crc == self.checksum
@@ -223,32 +227,32 @@ impl Records {
     /// was acknowledged.
     fn has_empty_sector(&self, data: &[u8]) -> bool {
         let mut rest = data;
-        let mut place = self.offset + 8;
+        let mut pos = self.offset + 8;
         while !rest.is_empty() {
-            let length = (SECTOR_BYTES - place % SECTOR_BYTES).min(rest.len() as u64);
-            let (sector, behind) = rest.split_at(length as usize);
+            let length = (SECTOR_BYTES - pos % SECTOR_BYTES).min(rest.len() as u64);
+            let (sector, tail) = rest.split_at(length as usize);
             if sector.iter().all(|byte| *byte == 0) {
                 return true;
             }
-            rest = behind;
-            place += length;
+            rest = tail;
+            pos += length;
         }
         false
     }
 
-    fn torn(&self, what: &str) -> Result<Option<Record>, Error> {
+    fn torn(&self, reason: &str) -> Result<Option<Record>, Error> {
         match self.is_last {
             true => Ok(None),
-            false => Err(self.damaged(what.to_owned())),
+            false => Err(self.corrupt(reason.to_owned())),
         }
     }
 
-    fn fill(&mut self, bytes: &mut [u8]) -> Result<(), Error> {
-        let failed = |error| Error::File { path: self.path.clone(), error };
-        self.file.read_exact(bytes).map_err(failed)
+    fn read_exact(&mut self, bytes: &mut [u8]) -> Result<(), Error> {
+        let io_error = |error| Error::File { path: self.path.clone(), error };
+        self.file.read_exact(bytes).map_err(io_error)
     }
 
-    fn damaged(&self, what: String) -> Error {
-        Error::Log { path: self.path.clone(), offset: self.offset, what }
+    fn corrupt(&self, reason: String) -> Error {
+        Error::Log { path: self.path.clone(), offset: self.offset, reason }
     }
 }

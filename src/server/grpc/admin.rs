@@ -12,27 +12,27 @@ use base::proto::care::{
     care_server::{self, CareServer},
 };
 
-pub(crate) struct Care {
-    care: node::Care,
+pub(crate) struct AdminService {
+    admin: node::Admin,
     header: Header,
 }
 
-pub(crate) fn service(node: &Node, header: &Header) -> CareServer<Care> {
-    let service = Care { care: node.care.clone(), header: header.clone() };
+pub(crate) fn service(node: &Node, header: &Header) -> CareServer<AdminService> {
+    let service = AdminService { admin: node.admin.clone(), header: header.clone() };
     CareServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
 }
 
 #[async_trait]
-impl care_server::Care for Care {
+impl care_server::Care for AdminService {
     async fn status(
         &self,
         request: Request<CareStatusRequest>,
     ) -> Result<Response<CareStatusResponse>, Status> {
         let members = match request.get_ref().check_backup {
-            true => self.care.checked_status().await?,
-            false => self.care.status().await,
+            true => self.admin.checked_status().await?,
+            false => self.admin.status().await,
         };
-        let header = self.header.now().await?;
+        let header = self.header.latest().await?;
         Ok(Response::new(CareStatusResponse { header, members }))
     }
 
@@ -40,17 +40,17 @@ impl care_server::Care for Care {
         &self,
         request: Request<ResolveRequest>,
     ) -> Result<Response<Coverage>, Status> {
-        Ok(Response::new(self.care.resolve(request.into_inner()).await?))
+        Ok(Response::new(self.admin.resolve(request.into_inner()).await?))
     }
 
     async fn moment(&self, request: Request<MomentRequest>) -> Result<Response<Mark>, Status> {
-        Ok(Response::new(self.care.moment(request.get_ref().unix_ms).await.unwrap_or_default()))
+        Ok(Response::new(self.admin.mark_at(request.get_ref().unix_ms).await.unwrap_or_default()))
     }
 
     async fn history(
         &self,
         request: Request<HistoryRequest>,
     ) -> Result<Response<HistoryResponse>, Status> {
-        Ok(Response::new(self.care.history(request.into_inner(), Freshness::Linearizable).await?))
+        Ok(Response::new(self.admin.history(request.into_inner(), Freshness::Linearizable).await?))
     }
 }

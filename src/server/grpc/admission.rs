@@ -7,10 +7,10 @@ use crate::{
     grpc::{credentials, validate::Invalid},
     node::{Admissible, Admission, Error, Permit},
 };
-use base::rate_limit::cost::{Item, Units};
+use base::rate_limit::cost::{OpCost, Units};
 
 /// The response header for the cost, named as in Cosmos DB.
-const CHARGE: &str = "x-ms-request-charge";
+const CHARGE_HEADER: &str = "x-ms-request-charge";
 
 /// Admission control for gRPC handlers.
 #[derive(Clone)]
@@ -31,21 +31,21 @@ impl CallAdmission {
         validity: Result<(), Invalid>,
     ) -> Result<Permit, Status> {
         if validity.is_ok()
-            && let Some(permit) = self.admission.admit_unpriced_read(request.get_ref())
+            && let Some(permit) = self.admission.admit_read_fast(request.get_ref())
         {
             return Ok(permit);
         }
-        let (who, message) = (credentials::of(request), request.get_ref());
+        let (creds, message) = (credentials::extract(request), request.get_ref());
         if let Err(invalid) = validity {
-            Box::pin(self.admission.check_invalid(&who, message)).await?;
+            Box::pin(self.admission.check_invalid(&creds, message)).await?;
             return Err(invalid.into());
         }
-        if !self.admission.has_budgets() {
-            return Ok(self.admission.admit(&who, message).await?);
+        if !self.admission.has_rate_limits() {
+            return Ok(self.admission.admit(&creds, message).await?);
         }
         tokio::select! {
             biased;
-            permit = self.admission.admit(&who, message) => Ok(permit?),
+            permit = self.admission.admit(&creds, message) => Ok(permit?),
             () = self.stopping.cancelled() => Err(Error::Stopped.into()),
         }
     }
@@ -54,22 +54,22 @@ impl CallAdmission {
 /// Runs an admitted RPC, and charges for it if rate limiting is enabled. `items` computes the
 /// nominal cost of a success. The cost is added to the response metadata, and as [`Units`] to its
 /// extensions.
-pub(crate) async fn charged<A, F: Future<Output = Result<Response<A>, Status>>>(
+pub(crate) async fn run_charged<A, F: Future<Output = Result<Response<A>, Status>>>(
     mut permit: Permit,
     call: impl FnOnce(Permit) -> F,
-    items: impl FnOnce(&Response<A>) -> Vec<Item>,
+    items: impl FnOnce(&Response<A>) -> Vec<OpCost>,
 ) -> Result<Response<A>, Status> {
     let Some(mut charge) = permit.charge.take() else { return call(permit).await };
-    let mut outcome = charge.meter().around(Box::pin(call(permit))).await;
-    let price = charge.pay(&outcome.as_ref().map(items).unwrap_or_default());
-    tell(price, outcome.as_mut().map_or_else(Status::metadata_mut, Response::metadata_mut));
+    let mut outcome = charge.meter().scope(Box::pin(call(permit))).await;
+    let cost = charge.pay(&outcome.as_ref().map(items).unwrap_or_default());
+    set_cost(cost, outcome.as_mut().map_or_else(Status::metadata_mut, Response::metadata_mut));
     if let Ok(response) = &mut outcome {
-        response.extensions_mut().insert(price);
+        response.extensions_mut().insert(cost);
     }
     outcome
 }
 
 /// Adds the cost header to `metadata`.
-pub(crate) fn tell(price: Units, metadata: &mut MetadataMap) {
-    metadata.insert(CHARGE, price.to_string().parse().expect("a number is valid metadata"));
+pub(crate) fn set_cost(cost: Units, metadata: &mut MetadataMap) {
+    metadata.insert(CHARGE_HEADER, cost.to_string().parse().expect("a number is valid metadata"));
 }

@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status, async_trait};
 use crate::{
     auth::Rejection,
     grpc::{credentials, header::Header, metrics::Proposals},
-    node::{Admission, Credentials, Error, Freshness, Operation, Reader, Who},
+    node::{Admission, Authenticator, Error, Freshness, Operation, PresentedCredentials, Reader},
     state_machine::View,
 };
 use base::{
@@ -38,7 +38,7 @@ const ROOT: &str = "root";
 pub(crate) struct Auth {
     pub(crate) proposals: Proposals,
     pub(crate) reader: Reader,
-    pub(crate) credentials: Credentials,
+    pub(crate) auth: Authenticator,
     pub(crate) admission: Admission,
     pub(crate) header: Header,
 }
@@ -121,10 +121,10 @@ impl auth_server::Auth for Auth {
         &self,
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
-        self.root_only(&request).await?;
-        let (who, add) = (credentials::of(&request), request.into_inner());
-        let add = self.credentials.hash_new(add).await?;
-        let header = self.change_as(&who, add).await?;
+        self.require_root(&request).await?;
+        let (creds, add) = (credentials::extract(&request), request.into_inner());
+        let add = self.auth.hash_user_add(add).await?;
+        let header = self.change_as(&creds, add).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
@@ -132,10 +132,10 @@ impl auth_server::Auth for Auth {
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        self.root_only(&request).await?;
-        let (who, change) = (credentials::of(&request), request.into_inner());
-        let change = self.credentials.hash_changed(change).await?;
-        let header = self.change_as(&who, change).await?;
+        self.require_root(&request).await?;
+        let (creds, change) = (credentials::extract(&request), request.into_inner());
+        let change = self.auth.hash_password_change(change).await?;
+        let header = self.change_as(&creds, change).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
 
@@ -144,7 +144,7 @@ impl auth_server::Auth for Auth {
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let AuthenticateRequest { name, password } = request.into_inner();
-        let (token, revision) = self.credentials.authenticate(&name, &password).await?;
+        let (token, revision) = self.auth.authenticate(&name, &password).await?;
         Ok(Response::new(AuthenticateResponse { header: self.header.at(revision), token }))
     }
 
@@ -165,9 +165,10 @@ impl auth_server::Auth for Auth {
         &self,
         request: Request<AuthUserGetRequest>,
     ) -> Result<Response<AuthUserGetResponse>, Status> {
-        let (who, AuthUserGetRequest { name }) = (credentials::of(&request), request.into_inner());
+        let (creds, AuthUserGetRequest { name }) =
+            (credentials::extract(&request), request.into_inner());
         let view = self.view().await?;
-        self.admission.check(&who, &view, |judge| judge.of_user(&name)).await?;
+        self.admission.check(&creds, &view, |authz| authz.self_or_root(&name)).await?;
         let user = view.user(&name).map_err(Error::from)?;
         let user = user.ok_or_else(|| Error::from(Rejection::UserNotFound))?;
         let header = self.header_of(&view);
@@ -179,9 +180,9 @@ impl auth_server::Auth for Auth {
         request: Request<AuthUserListRequest>,
     ) -> Result<Response<AuthUserListResponse>, Status> {
         let view = self.view().await?;
-        self.admission.check(&credentials::of(&request), &view, |judge| judge.root()).await?;
+        self.admission.check(&credentials::extract(&request), &view, |authz| authz.root()).await?;
         let users = view.users().map_err(Error::from)?.into_iter();
-        let users = users.map(|user| text(&user.name)).collect();
+        let users = users.map(|user| lossy_string(&user.name)).collect();
         Ok(Response::new(AuthUserListResponse { header: self.header_of(&view), users }))
     }
 
@@ -189,13 +190,13 @@ impl auth_server::Auth for Auth {
         &self,
         request: Request<AuthRoleGetRequest>,
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
-        let (who, AuthRoleGetRequest { role: name }) =
-            (credentials::of(&request), request.into_inner());
+        let (creds, AuthRoleGetRequest { role: name }) =
+            (credentials::extract(&request), request.into_inner());
         let view = self.view().await?;
-        self.admission.check(&who, &view, |judge| judge.of_role(&name)).await?;
+        self.admission.check(&creds, &view, |authz| authz.role_or_root(&name)).await?;
         let role = view.role(&name).map_err(Error::from)?;
         let role = role.ok_or_else(|| Error::from(Rejection::RoleNotFound))?;
-        let perm = if name == ROOT { vec![everything()] } else { role.key_permission };
+        let perm = if name == ROOT { vec![root_permission()] } else { role.key_permission };
         Ok(Response::new(AuthRoleGetResponse { header: self.header_of(&view), perm }))
     }
 
@@ -204,9 +205,9 @@ impl auth_server::Auth for Auth {
         request: Request<AuthRoleListRequest>,
     ) -> Result<Response<AuthRoleListResponse>, Status> {
         let view = self.view().await?;
-        self.admission.check(&credentials::of(&request), &view, |judge| judge.root()).await?;
+        self.admission.check(&credentials::extract(&request), &view, |authz| authz.root()).await?;
         let roles = view.roles().map_err(Error::from)?.into_iter();
-        let roles = roles.map(|role| text(&role.name)).collect();
+        let roles = roles.map(|role| lossy_string(&role.name)).collect();
         Ok(Response::new(AuthRoleListResponse { header: self.header_of(&view), roles }))
     }
 }
@@ -216,27 +217,31 @@ impl Auth {
     where
         O: Operation<Reply = Revision>,
     {
-        let who = credentials::of(&request);
-        self.change_as(&who, request.into_inner()).await
+        let creds = credentials::extract(&request);
+        self.change_as(&creds, request.into_inner()).await
     }
 
-    async fn change_as<O>(&self, who: &Who, change: O) -> Result<Option<ResponseHeader>, Error>
+    async fn change_as<O>(
+        &self,
+        creds: &PresentedCredentials,
+        change: O,
+    ) -> Result<Option<ResponseHeader>, Error>
     where
         O: Operation<Reply = Revision>,
     {
-        let permit = self.admission.admit_root(who).await?;
+        let permit = self.admission.admit_root(creds).await?;
         Ok(self.header.at(self.proposals.propose(&permit, change).await?))
     }
 
     /// Authorizes the caller before a password is hashed, so that only root can trigger that CPU
     /// cost.
-    async fn root_only<T>(&self, request: &Request<T>) -> Result<(), Error> {
-        if !self.credentials.is_enabled()? {
+    async fn require_root<T>(&self, request: &Request<T>) -> Result<(), Error> {
+        if !self.auth.is_enabled()? {
             return Ok(());
         }
-        let who = credentials::of(request);
+        let creds = credentials::extract(request);
         let view = self.reader.view(Freshness::Linearizable).await?;
-        self.admission.check(&who, &view, |judge| judge.root()).await
+        self.admission.check(&creds, &view, |authz| authz.root()).await
     }
 
     async fn view(&self) -> Result<View, Error> {
@@ -248,12 +253,12 @@ impl Auth {
     }
 }
 
-fn text(name: &[u8]) -> String {
+fn lossy_string(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
 /// Returns the permission reported for the root role.
-fn everything() -> Permission {
+fn root_permission() -> Permission {
     Permission {
         perm_type: Type::Readwrite.into(),
         key: Bytes::new(),

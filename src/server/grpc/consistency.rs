@@ -18,18 +18,18 @@ use http::HeaderMap;
 use tonic::{Request, Status, metadata::MetadataMap};
 
 use self::{
-    metadata::{Said, Word},
+    metadata::{ConsistencyHeaders, LevelName},
     token::Token,
 };
 use crate::{
     grpc::credentials,
-    node::{Admission, Consistency, Error, Fresh, Freshness, Node, Reader, StatusHandle},
+    node::{Admission, Consistency, Error, Freshness, Node, ReadView, Reader, StatusHandle},
 };
 use base::types::{Identity, Level, Revision};
 
 /// Default levels for reads that request none. Unless configured, this is [`Consistency::Strong`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Defaults {
+pub struct ReadDefaults {
     pub member: Consistency,
     /// Whether requests may carry a [`ListenerDefault`].
     pub by_listener: bool,
@@ -37,8 +37,8 @@ pub struct Defaults {
     pub identities: BTreeMap<String, Consistency>,
 }
 
-impl Defaults {
-    fn are_any(&self) -> bool {
+impl ReadDefaults {
+    fn any_set(&self) -> bool {
         self.member != Consistency::Strong || self.by_listener || !self.identities.is_empty()
     }
 }
@@ -49,35 +49,35 @@ pub struct ListenerDefault(pub Consistency);
 
 /// An invalid consistency request. Clients match these messages, so they must not change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Wrong {
+pub(crate) enum ConsistencyError {
     #[error("{0} is not text")]
     NotText(&'static str),
     #[error(
         "{header}: {value:?} is not a level (strong, bounded, session, prefix, eventual or \
          latest-committed)"
     )]
-    NotALevel { header: &'static str, value: String },
+    BadLevel { header: &'static str, value: String },
     #[error("{header}: {value:?} is not a whole number from 0 on")]
-    NotANumber { header: &'static str, value: String },
+    BadNumber { header: &'static str, value: String },
     #[error(
         "{header}: {value:?} is neither a revision nor a session token \
          (cluster:epoch:revision)"
     )]
-    NotAToken { header: &'static str, value: String },
+    BadToken { header: &'static str, value: String },
     #[error("{0} is there more than once, or under two names, with different values")]
-    SaidTwice(&'static str),
+    Conflict(&'static str),
     #[error(
         "x-consistency: bounded says nothing without x-max-staleness-ms or \
          x-max-staleness-revisions"
     )]
     NoBound,
     #[error("x-max-staleness-ms and x-max-staleness-revisions are for bounded reads, not {0} ones")]
-    BoundOf(&'static str),
+    StrayBound(&'static str),
     #[error(
-        "the request asks for {asked}, which is stronger than what this client gets here \
+        "the request asks for {requested}, which is stronger than what this client gets here \
          ({default}); a request may only ask for less, or for latest-committed"
     )]
-    Exceeds { asked: Consistency, default: Consistency },
+    Exceeds { requested: Consistency, default: Consistency },
     #[error("the session token is of another cluster")]
     OtherCluster,
     #[error("the session token is of another epoch: the cluster has lost what the session saw")]
@@ -86,100 +86,100 @@ pub(crate) enum Wrong {
 
 /// The resolved freshness requirement of one read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct ReadRequirement {
     pub(crate) level: Level,
     pub(crate) freshness: Freshness,
     /// The read must also see this revision.
-    floor: Option<Revision>,
+    min_rev: Option<Revision>,
     /// Derived from the client's deadline, if it has one.
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
     /// Whether the response includes freshness metadata.
-    is_told: bool,
+    report: bool,
 }
 
-impl Asked {
+impl ReadRequirement {
     /// Returns the requirement of an unmodified etcd client.
-    fn plainly(serializable: bool) -> Asked {
+    fn plain(serializable: bool) -> ReadRequirement {
         let (level, freshness) = match serializable {
             true => (Level::Prefix, Freshness::Any),
             false => (Level::Strong, Freshness::Linearizable),
         };
-        Asked { level, freshness, floor: None, patience: None, is_told: false }
+        ReadRequirement { level, freshness, min_rev: None, timeout: None, report: false }
     }
 
     /// Returns whether any member, including a learner, can serve the read.
     pub(crate) fn is_local(&self) -> bool {
-        self.freshness == Freshness::Any && self.floor.is_none()
+        self.freshness == Freshness::Any && self.min_rev.is_none()
     }
 
     /// Waits until this member meets the requirement.
     ///
     /// # Errors
     /// Fails on timeout.
-    pub(crate) async fn reach(&self, reader: &Reader) -> Result<(), Error> {
-        let patience = self.reach_floor(reader).await?;
-        reader.reach(self.freshness, patience).await
+    pub(crate) async fn wait(&self, reader: &Reader) -> Result<(), Error> {
+        let timeout = self.wait_min_rev(reader).await?;
+        reader.wait_fresh(self.freshness, timeout).await
     }
 
     /// Waits for `min_rev` to be applied, and returns the remaining timeout.
-    async fn reach_floor(&self, reader: &Reader) -> Result<Option<Duration>, Error> {
-        let Some(floor) = self.floor else { return Ok(self.patience) };
-        let begun = Instant::now();
-        reader.reach(Freshness::AtLeast(floor), self.patience).await?;
-        Ok(self.patience.map(|patience| patience.saturating_sub(begun.elapsed())))
+    async fn wait_min_rev(&self, reader: &Reader) -> Result<Option<Duration>, Error> {
+        let Some(min_rev) = self.min_rev else { return Ok(self.timeout) };
+        let start = Instant::now();
+        reader.wait_fresh(Freshness::AtLeast(min_rev), self.timeout).await?;
+        Ok(self.timeout.map(|timeout| timeout.saturating_sub(start.elapsed())))
     }
 
     /// Opens a view that meets the requirement, with its staleness if that is to be reported.
     ///
     /// # Errors
     /// Fails on timeout, or if the store cannot be read.
-    pub(crate) async fn view(&self, reader: &Reader) -> Result<Fresh, Error> {
-        if !self.is_told {
+    pub(crate) async fn view(&self, reader: &Reader) -> Result<ReadView, Error> {
+        if !self.report {
             let view = reader.view(self.freshness).await?;
-            return Ok(Fresh { view, staleness: None });
+            return Ok(ReadView { view, staleness: None });
         }
-        Box::pin(async { reader.fresh_view(self.freshness, self.reach_floor(reader).await?).await })
+        Box::pin(async { reader.read_view(self.freshness, self.wait_min_rev(reader).await?).await })
             .await
     }
 }
 
 /// The freshness information that is reported with a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct ReadMetadata {
     pub(crate) revision: Revision,
     pub(crate) staleness: Option<Duration>,
 }
 
 /// Resolves the freshness requirements of reads. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Levels(Arc<Shared>);
+pub(crate) struct ReadPolicy(Arc<Inner>);
 
-struct Shared {
-    defaults: Defaults,
+struct Inner {
+    defaults: ReadDefaults,
     /// False for in-process reads, which carry the metadata of the RPC that they serve.
-    listens: bool,
+    use_headers: bool,
     identity: Identity,
     status: StatusHandle,
     admission: Admission,
 }
 
-impl Levels {
-    pub(crate) fn new(node: &Node, defaults: Defaults) -> Levels {
+impl ReadPolicy {
+    pub(crate) fn new(node: &Node, defaults: ReadDefaults) -> ReadPolicy {
         for default in std::iter::once(&defaults.member).chain(defaults.identities.values()) {
             node.reader.prepare_for(*default);
         }
-        Levels::made(node, defaults, true)
+        ReadPolicy::build(node, defaults, true)
     }
 
     /// Creates the policy for locks and elections, which are correct only with linearizable reads.
-    pub(crate) fn always_strong(node: &Node) -> Levels {
-        Levels::made(node, Defaults::default(), false)
+    pub(crate) fn always_strong(node: &Node) -> ReadPolicy {
+        ReadPolicy::build(node, ReadDefaults::default(), false)
     }
 
-    fn made(node: &Node, defaults: Defaults, listens: bool) -> Levels {
-        Levels(Arc::new(Shared {
+    fn build(node: &Node, defaults: ReadDefaults, use_headers: bool) -> ReadPolicy {
+        ReadPolicy(Arc::new(Inner {
             defaults,
-            listens,
+            use_headers,
             identity: node.identity,
             status: node.status.clone(),
             admission: node.admission.clone(),
@@ -190,23 +190,23 @@ impl Levels {
     ///
     /// # Errors
     /// Fails if the metadata is invalid or requests a level above the default.
-    pub(crate) async fn of<T>(
+    pub(crate) async fn for_read<T>(
         &self,
         request: &Request<T>,
         serializable: bool,
-    ) -> Result<Asked, Status> {
-        let Shared { defaults, listens, .. } = &*self.0;
+    ) -> Result<ReadRequirement, Status> {
+        let Inner { defaults, use_headers, .. } = &*self.0;
         let headers = request.metadata().as_ref();
-        let says_something = *listens && metadata::says_something(headers);
-        if !says_something && !defaults.are_any() {
-            return Ok(Asked::plainly(serializable));
+        let has_headers = *use_headers && metadata::has_headers(headers);
+        if !has_headers && !defaults.any_set() {
+            return Ok(ReadRequirement::plain(serializable));
         }
-        let default = self.default(request).await?;
-        let said = if says_something { self.said(headers)? } else { Said::default() };
-        if said == Said::default() && default == Consistency::Strong {
-            return Ok(Asked::plainly(serializable));
+        let default = self.default_for(request).await?;
+        let parsed = if has_headers { self.parse(headers)? } else { ConsistencyHeaders::default() };
+        if parsed == ConsistencyHeaders::default() && default == Consistency::Strong {
+            return Ok(ReadRequirement::plain(serializable));
         }
-        Ok(asked(&said, default, serializable, metadata::patience(headers))?)
+        Ok(resolve(&parsed, default, serializable, metadata::timeout(headers))?)
     }
 
     /// Resolves the requirement for opening a watch stream. There is none unless the client sets
@@ -214,36 +214,40 @@ impl Levels {
     ///
     /// # Errors
     /// Fails if the metadata is invalid or requests a level above the default.
-    pub(crate) async fn of_stream<T>(&self, request: &Request<T>) -> Result<Asked, Status> {
+    pub(crate) async fn for_watch<T>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<ReadRequirement, Status> {
         let headers = request.metadata().as_ref();
-        if !metadata::says_something(headers) {
-            return Ok(Asked::plainly(true));
+        if !metadata::has_headers(headers) {
+            return Ok(ReadRequirement::plain(true));
         }
-        let said = self.said(headers)?;
-        if said == Said::default() {
-            return Ok(Asked::plainly(true));
+        let parsed = self.parse(headers)?;
+        if parsed == ConsistencyHeaders::default() {
+            return Ok(ReadRequirement::plain(true));
         }
-        let default = self.default(request).await?;
-        Ok(asked(&said, default, true, metadata::patience(headers))?)
+        let default = self.default_for(request).await?;
+        Ok(resolve(&parsed, default, true, metadata::timeout(headers))?)
     }
 
-    fn said(&self, headers: &HeaderMap) -> Result<Said, Wrong> {
-        let said = Said::read(headers)?;
-        if let Some(token) = said.token {
-            let Shared { identity, status, .. } = &*self.0;
-            token.check(identity.cluster, status.epoch(), |cluster| status.was(cluster))?;
+    fn parse(&self, headers: &HeaderMap) -> Result<ConsistencyHeaders, ConsistencyError> {
+        let parsed = ConsistencyHeaders::parse(headers)?;
+        if let Some(token) = parsed.token {
+            let Inner { identity, status, .. } = &*self.0;
+            token
+                .check(identity.cluster, status.epoch(), |cluster| status.is_former_id(cluster))?;
         }
-        Ok(said)
+        Ok(parsed)
     }
 
     /// Returns the identity's default, else the listener's, else the member's.
-    async fn default<T>(&self, request: &Request<T>) -> Result<Consistency, Error> {
-        let Shared { defaults, admission, .. } = &*self.0;
+    async fn default_for<T>(&self, request: &Request<T>) -> Result<Consistency, Error> {
+        let Inner { defaults, admission, .. } = &*self.0;
         if !defaults.identities.is_empty() {
-            let who = credentials::of(request);
-            let caller = admission.authenticate(&who).await?;
+            let creds = credentials::extract(request);
+            let caller = admission.authenticate(&creds).await?;
             let name = match caller.user.as_str() {
-                "" => who.common_name.as_deref().unwrap_or_default(),
+                "" => creds.common_name.as_deref().unwrap_or_default(),
                 user => user,
             };
             if let Some(default) = defaults.identities.get(name) {
@@ -255,21 +259,26 @@ impl Levels {
     }
 
     /// Adds the freshness headers to `metadata`, if the requirement calls for them.
-    pub(crate) fn tell(&self, asked: &Asked, facts: Facts, metadata: &mut MetadataMap) {
-        if !asked.is_told {
+    pub(crate) fn set_headers(
+        &self,
+        req: &ReadRequirement,
+        read: ReadMetadata,
+        metadata: &mut MetadataMap,
+    ) {
+        if !req.report {
             return;
         }
-        let Shared { identity, status, .. } = &*self.0;
+        let Inner { identity, status, .. } = &*self.0;
         let region = |member| status.labels(member).region;
         let leader = *status.leader().borrow();
         let token = Token {
             cluster: Some(identity.cluster),
             epoch: status.epoch(),
-            revision: Some(facts.revision),
+            revision: Some(read.revision),
         };
-        let staleness = facts.staleness.map(|age| age.as_nanos().div_ceil(1_000_000).to_string());
+        let staleness = read.staleness.map(|age| age.as_nanos().div_ceil(1_000_000).to_string());
         for (name, value) in [
-            ("x-applied-revision", Some(facts.revision.to_string())),
+            ("x-applied-revision", Some(read.revision.to_string())),
             ("x-staleness-ms", staleness),
             ("x-region", Some(region(identity.member))),
             ("x-leader-region", leader.map(region)),
@@ -284,64 +293,70 @@ impl Levels {
     }
 }
 
-fn asked(
-    said: &Said,
+fn resolve(
+    parsed: &ConsistencyHeaders,
     default: Consistency,
     serializable: bool,
-    patience: Option<Duration>,
-) -> Result<Asked, Wrong> {
-    let floor = said.token.and_then(|token| token.revision);
-    let wanted = wanted(said, default, floor.is_some())?;
-    let (freshness, level) = match wanted {
-        Some(Wanted::LatestCommitted) => (Freshness::Linearizable, Level::Strong),
-        Some(Wanted::Level(asked)) if asked.exceeds(default) => {
-            return Err(Wrong::Exceeds { asked, default });
+    timeout: Option<Duration>,
+) -> Result<ReadRequirement, ConsistencyError> {
+    let min_rev = parsed.token.and_then(|token| token.revision);
+    let explicit = explicit(parsed, default, min_rev.is_some())?;
+    let (freshness, level) = match explicit {
+        Some(Explicit::LatestCommitted) => (Freshness::Linearizable, Level::Strong),
+        Some(Explicit::Level(requested)) if requested.exceeds(default) => {
+            return Err(ConsistencyError::Exceeds { requested, default });
         }
-        Some(Wanted::Level(asked)) => (freshness(asked, floor), asked.level()),
+        Some(Explicit::Level(requested)) => (freshness(requested, min_rev), requested.level()),
         // `serializable` never strengthens a weaker default.
         None if serializable => (Freshness::Any, default.level().min(Level::Prefix)),
-        None => (freshness(default, floor), default.level()),
+        None => (freshness(default, min_rev), default.level()),
     };
-    let floor = floor.filter(|_| !matches!(freshness, Freshness::AtLeast(_)));
-    Ok(Asked { level, freshness, floor, patience, is_told: true })
+    let min_rev = min_rev.filter(|_| !matches!(freshness, Freshness::AtLeast(_)));
+    Ok(ReadRequirement { level, freshness, min_rev, timeout, report: true })
 }
 
-fn freshness(consistency: Consistency, floor: Option<Revision>) -> Freshness {
+fn freshness(consistency: Consistency, min_rev: Option<Revision>) -> Freshness {
     match consistency {
         Consistency::Strong => Freshness::Linearizable,
         Consistency::Bounded(bound) => Freshness::Within(bound),
         // The first read of a session has no minimum revision.
-        Consistency::Session => floor.map_or(Freshness::Any, Freshness::AtLeast),
+        Consistency::Session => min_rev.map_or(Freshness::Any, Freshness::AtLeast),
         Consistency::Prefix | Consistency::Eventual => Freshness::Any,
     }
 }
 
 /// The consistency that a request names explicitly.
-enum Wanted {
+enum Explicit {
     Level(Consistency),
     /// A linearizable read, allowed regardless of the default.
     LatestCommitted,
 }
 
-fn wanted(said: &Said, default: Consistency, has_session: bool) -> Result<Option<Wanted>, Wrong> {
-    let bound = said.bound;
-    let level = match said.word {
-        Some(Word::Level(level)) => level,
-        Some(Word::LatestCommitted) if bound.is_some() => return Err(Wrong::BoundOf("committed")),
-        Some(Word::LatestCommitted) => return Ok(Some(Wanted::LatestCommitted)),
+fn explicit(
+    parsed: &ConsistencyHeaders,
+    default: Consistency,
+    has_session: bool,
+) -> Result<Option<Explicit>, ConsistencyError> {
+    let bound = parsed.bound;
+    let level = match parsed.level {
+        Some(LevelName::Level(level)) => level,
+        Some(LevelName::LatestCommitted) if bound.is_some() => {
+            return Err(ConsistencyError::StrayBound("committed"));
+        }
+        Some(LevelName::LatestCommitted) => return Ok(Some(Explicit::LatestCommitted)),
         None if bound.is_some() => Level::Bounded,
         None if has_session => Level::Session,
         None => return Ok(None),
     };
     if bound.is_some() && level != Level::Bounded {
-        return Err(Wrong::BoundOf(level.name()));
+        return Err(ConsistencyError::StrayBound(level.name()));
     }
     let consistency = match level {
         Level::Strong => Consistency::Strong,
         Level::Bounded => match (bound, default) {
             (Some(bound), _) => Consistency::Bounded(bound),
             (None, Consistency::Bounded(_)) => default,
-            (None, _) => return Err(Wrong::NoBound),
+            (None, _) => return Err(ConsistencyError::NoBound),
         },
         Level::Session => Consistency::Session,
         // A session token implies at least session consistency.
@@ -349,7 +364,7 @@ fn wanted(said: &Said, default: Consistency, has_session: bool) -> Result<Option
         Level::Prefix => Consistency::Prefix,
         Level::Eventual => Consistency::Eventual,
     };
-    Ok(Some(Wanted::Level(consistency)))
+    Ok(Some(Explicit::Level(consistency)))
 }
 
 #[cfg(test)]

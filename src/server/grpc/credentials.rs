@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc};
 use axum::extract::ConnectInfo;
 use http::{Extensions, HeaderMap};
 
-use crate::{grpc::http_header, node::Who};
+use crate::{grpc::http_header, node::PresentedCredentials};
 
 /// Request extension with the common name of the connection's verified client certificate.
 #[derive(Clone, Debug)]
@@ -23,16 +23,16 @@ const TOKEN: [&str; 2] = ["token", "authorization"];
 const GATEWAY: &str = "grpcgateway-accept";
 
 /// Returns the credentials of an HTTP request.
-pub(crate) fn of_call(headers: &HeaderMap, extensions: &Extensions) -> Who {
+pub(crate) fn from_http(headers: &HeaderMap, extensions: &Extensions) -> PresentedCredentials {
     let token = TOKEN.into_iter().find_map(|name| http_header::find(headers, name));
     let token = token.map(|value| String::from_utf8_lossy(value.as_bytes()));
     let token = token.map(|text| text.strip_prefix("Bearer ").unwrap_or(&text).to_owned());
     let by_gateway = http_header::find(headers, GATEWAY).is_some();
-    let name = extensions.get::<CommonName>().map(|it| &it.0);
-    Who {
+    let name = extensions.get::<CommonName>().map(|cn| &cn.0);
+    PresentedCredentials {
         token,
         common_name: name.filter(|_| !by_gateway).cloned(),
-        certificate: name.or_else(|| extensions.get::<GatewayName>().map(|it| &it.0)).cloned(),
+        certificate: name.or_else(|| extensions.get::<GatewayName>().map(|cn| &cn.0)).cloned(),
         address: remote(extensions),
     }
 }
@@ -44,19 +44,19 @@ pub(crate) fn remote(extensions: &Extensions) -> Option<SocketAddr> {
 
 /// Returns the connection extensions that the JSON gateway forwards.
 pub(crate) fn for_gateway(received: &Extensions) -> Extensions {
-    let mut passed = Extensions::new();
+    let mut forwarded = Extensions::new();
     if let Some(CommonName(name)) = received.get() {
-        passed.insert(GatewayName(Arc::clone(name)));
+        forwarded.insert(GatewayName(Arc::clone(name)));
     }
     if let Some(address) = received.get::<ConnectInfo<SocketAddr>>() {
-        passed.insert(*address);
+        forwarded.insert(*address);
     }
-    passed
+    forwarded
 }
 
 /// Returns the credentials of a tonic request.
-pub(crate) fn of<T>(request: &tonic::Request<T>) -> Who {
-    of_call(request.metadata().as_ref(), request.extensions())
+pub(crate) fn extract<T>(request: &tonic::Request<T>) -> PresentedCredentials {
+    from_http(request.metadata().as_ref(), request.extensions())
 }
 
 #[cfg(test)]
@@ -70,26 +70,32 @@ mod tests {
             .map(|(name, value)| (http::HeaderName::from_static(name), value.parse().unwrap()));
         let mut extensions = Extensions::new();
         extensions.insert(CommonName("client".into()));
-        let who = of_call(&headers.collect(), &extensions);
-        let expected = Who {
+        let creds = from_http(&headers.collect(), &extensions);
+        let expected = PresentedCredentials {
             token: token.map(str::to_owned),
             common_name: name.map(|name| name.into()),
             certificate: Some("client".into()),
             address: None,
         };
-        assert_eq!(who, expected);
+        assert_eq!(creds, expected);
     }
 
     #[test]
-    fn at_the_gateway_a_certificate_selects_a_tenant_but_no_user() {
+    fn gateway_certificate_selects_tenant_but_not_user() {
         let mut extensions = Extensions::new();
         extensions.insert(CommonName("root".into()));
-        let who = of_call(&HeaderMap::new(), &for_gateway(&extensions));
-        assert_eq!(who, Who { certificate: Some("root".into()), ..Who::default() });
+        let creds = from_http(&HeaderMap::new(), &for_gateway(&extensions));
+        assert_eq!(
+            creds,
+            PresentedCredentials {
+                certificate: Some("root".into()),
+                ..PresentedCredentials::default()
+            }
+        );
     }
 
     #[test]
-    fn a_token_stands_in_the_metadata_and_a_name_in_the_certificate() {
+    fn extracts_token_and_common_name() {
         check(&[], None, Some("client"));
         check(&[("token", "abc.7")], Some("abc.7"), Some("client"));
         check(&[("authorization", "abc.7")], Some("abc.7"), Some("client"));

@@ -17,20 +17,20 @@ pub(crate) async fn downgrade(
     downgrades: &Downgrades,
     request: &DowngradeRequest,
 ) -> Result<String, Status> {
-    let answer = match DowngradeAction::try_from(request.action) {
+    let version = match DowngradeAction::try_from(request.action) {
         Ok(DowngradeAction::Validate) => {
             downgrades.validate(validate::downgrade_target(&request.version)?).await?
         }
         Ok(DowngradeAction::Enable) => {
-            let enabled = enable(downgrades, &request.version).await;
-            enabled.inspect_err(|status| {
+            let result = enable(downgrades, &request.version).await;
+            result.inspect_err(|status| {
                 warn!(error = status.message(), "reject downgrade request");
             })?
         }
         Ok(DowngradeAction::Cancel) => downgrades.cancel().await?,
         Err(_) => return Err(Invalid::UnknownMethod.into()),
     };
-    Ok(answer.short())
+    Ok(version.short())
 }
 
 async fn enable(downgrades: &Downgrades, target: &str) -> Result<Version, Status> {

@@ -7,9 +7,9 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::grpc::{
-    error::Refused,
+    error::LockError,
     local_client::{Client, Services},
-    queue::{self, Queue, created_at, found, get, only, put},
+    queue::{self, Queue, created_at, first_kv, get, put, single_key},
     status,
 };
 use base::proto::{
@@ -31,8 +31,8 @@ impl election_server::Election for Election {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         let client = self.services.client(&request);
-        let won = campaign(&client, request.into_inner()).await.map_err(status::from_within)?;
-        Ok(client.answer(won))
+        let resp = campaign(&client, request.into_inner()).await.map_err(status::strip_code)?;
+        Ok(client.respond(resp))
     }
 
     async fn proclaim(
@@ -41,9 +41,9 @@ impl election_server::Election for Election {
     ) -> Result<Response<ProclaimResponse>, Status> {
         let client = self.services.client(&request);
         let ProclaimRequest { leader, value } = request.into_inner();
-        let leader = resumed(&client, leader).await.map_err(status::from_within)?;
-        let done = proclaim(&client, &leader, value).await.map_err(status::from_within)?;
-        Ok(client.answer(ProclaimResponse { header: done.header }))
+        let leader = resume(&client, leader).await.map_err(status::strip_code)?;
+        let resp = proclaim(&client, &leader, value).await.map_err(status::strip_code)?;
+        Ok(client.respond(ProclaimResponse { header: resp.header }))
     }
 
     async fn leader(
@@ -52,9 +52,9 @@ impl election_server::Election for Election {
     ) -> Result<Response<LeaderResponse>, Status> {
         let client = self.services.client(&request);
         let oldest = Queue::new(&client, &request.into_inner().name).oldest();
-        let range = client.range(oldest).await.map_err(status::from_within)?;
-        let leader = range.kvs.into_iter().next().ok_or(Refused::NoLeader)?;
-        Ok(client.answer(LeaderResponse { header: range.header, kv: Some(leader) }))
+        let range = client.range(oldest).await.map_err(status::strip_code)?;
+        let leader = range.kvs.into_iter().next().ok_or(LockError::NoLeader)?;
+        Ok(client.respond(LeaderResponse { header: range.header, kv: Some(leader) }))
     }
 
     type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
@@ -74,9 +74,9 @@ impl election_server::Election for Election {
     ) -> Result<Response<ResignResponse>, Status> {
         let client = self.services.client(&request);
         let leader = request.into_inner().leader;
-        let leader = resumed(&client, leader).await.map_err(status::from_within)?;
-        let done = queue::leave(client.clone(), leader.key, leader.rev).await;
-        Ok(client.answer(ResignResponse { header: done.map_err(status::from_within)?.header }))
+        let leader = resume(&client, leader).await.map_err(status::strip_code)?;
+        let resp = queue::leave(client.clone(), leader.key, leader.rev).await;
+        Ok(client.respond(ResignResponse { header: resp.map_err(status::strip_code)?.header }))
     }
 }
 
@@ -90,20 +90,20 @@ async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignR
     let txn = TxnRequest {
         compare: vec![created_at(&key, 0)],
         success: vec![put(&key, value.clone(), lease)],
-        failure: vec![get(only(&key))],
+        failure: vec![get(single_key(&key))],
     };
-    let (joined, mut place) = queue.join(key.clone(), txn).await?;
-    let created = place.created();
+    let (joined, mut waiter) = queue.join(key.clone(), txn).await?;
+    let created = waiter.created();
     let leader = LeaderKey { name, key: key.clone(), rev: created, lease };
-    if found(&joined, 0).is_some_and(|own| own.value != value)
+    if first_kv(&joined, 0).is_some_and(|kv| kv.value != value)
         && let Err(status) = proclaim(client, &leader, value).await
     {
         // Best effort: the proclaim error is returned either way.
         let _ = queue::leave(client.clone(), key, created).await;
         return Err(status);
     }
-    place.turn().await?;
-    place.keep();
+    waiter.wait().await?;
+    waiter.keep();
     Ok(CampaignResponse { header: joined.header, leader: Some(leader) })
 }
 
@@ -112,19 +112,19 @@ async fn proclaim(
     leader: &LeaderKey,
     value: Bytes,
 ) -> Result<TxnResponse, Status> {
-    let done = client
+    let resp = client
         .txn(TxnRequest {
             compare: vec![created_at(&leader.key, leader.rev)],
             success: vec![put(&leader.key, value, leader.lease)],
             failure: Vec::new(),
         })
         .await?;
-    if done.succeeded { Ok(done) } else { Err(Refused::NotLeader.into()) }
+    if resp.succeeded { Ok(resp) } else { Err(LockError::NotLeader.into()) }
 }
 
 /// Returns the request's leader key. Grants a lease if the key names none, even if it goes unused.
-async fn resumed(client: &Client, leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
-    let leader = leader.ok_or(Refused::LeaderMissing)?;
+async fn resume(client: &Client, leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
+    let leader = leader.ok_or(LockError::LeaderMissing)?;
     let lease = queue::session(client, leader.lease).await?;
     Ok(LeaderKey { lease, ..leader })
 }

@@ -2,7 +2,7 @@
 
 /// An error that rejects or aborts an RPC regardless of its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum RpcError {
     NoLeader,
     NotSupportedForLearner,
     /// This member is a witness and holds no keys.
@@ -16,13 +16,13 @@ pub(crate) enum Refusal {
         limit: usize,
     },
     /// The client's `grpc-timeout` has expired.
-    TooLate,
+    DeadlineExceeded,
     /// The `grpc-encoding` is not supported.
     UnknownEncoding(String),
-    UnpackedTooLarge {
+    DecompressedTooLarge {
         limit: usize,
     },
-    NotUnpacked(String),
+    Decompress(String),
     UnknownMethod {
         service: String,
         /// `None` if the service is unknown, too.
@@ -32,7 +32,7 @@ pub(crate) enum Refusal {
 
 /// An error of the Lock or Election service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
+pub(crate) enum LockError {
     /// The caller's key was deleted, or its lease expired, while it waited.
     SessionExpired,
     NotLeader,

@@ -22,33 +22,33 @@ impl Header {
     /// Completes `header`, keeping its revision.
     pub(crate) fn fill(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
-        *header = Some(filled(self.identity, self.status.terms().newest(), revision));
+        *header = Some(build(self.identity, self.status.terms().latest(), revision));
     }
 
     /// Like [`Self::fill`], but uses the term of the view that served a local read. The member may
     /// have applied later terms since the view was opened.
     pub(crate) fn fill_read(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
-        *header = Some(filled(self.identity, self.status.terms().at(revision), revision));
+        *header = Some(build(self.identity, self.status.terms().at(revision), revision));
     }
 
     pub(crate) fn at(&self, revision: Revision) -> Option<ResponseHeader> {
-        Some(filled(self.identity, self.status.terms().newest(), revision.get()))
+        Some(build(self.identity, self.status.terms().latest(), revision.get()))
     }
 
     /// Returns a header with the latest locally applied revision.
-    pub(crate) async fn now(&self) -> Result<Option<ResponseHeader>, Error> {
+    pub(crate) async fn latest(&self) -> Result<Option<ResponseHeader>, Error> {
         let view = self.reader.view(Freshness::Any).await?;
         Ok(self.at(view.keys().revision()))
     }
 
     /// Returns a header for a response that does not concern the key space.
     pub(crate) fn without_revision(&self) -> Option<ResponseHeader> {
-        Some(filled(self.identity, self.status.terms().newest(), 0))
+        Some(build(self.identity, self.status.terms().latest(), 0))
     }
 }
 
-fn filled(identity: Identity, raft_term: u64, revision: i64) -> ResponseHeader {
+fn build(identity: Identity, raft_term: u64, revision: i64) -> ResponseHeader {
     ResponseHeader {
         cluster_id: identity.cluster.0,
         member_id: identity.member.0,

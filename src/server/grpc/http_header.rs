@@ -6,5 +6,5 @@ use http::{HeaderMap, HeaderValue};
 /// so a linear scan is several times faster than parsing and hashing `name`.
 #[inline]
 pub(crate) fn find<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a HeaderValue> {
-    headers.iter().find(|(it, _)| it.as_str() == name).map(|(_, value)| value)
+    headers.iter().find(|(key, _)| key.as_str() == name).map(|(_, value)| value)
 }

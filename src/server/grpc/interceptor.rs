@@ -22,136 +22,145 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::compression::Encoding;
-pub use self::fast_path::ShortWay;
+pub use self::fast_path::FastPath;
 use crate::{
     grpc::{
         Metrics, credentials,
         deadline::timeout,
-        error::Refusal,
+        error::RpcError,
         method::{self, Access, Method},
         readiness::Readiness,
         require_leader, stats,
     },
-    node::{self, Standing, Who},
+    node::{self, PresentedCredentials, RequiredRole},
     settings::Settings,
 };
 
 /// Rejects a caller that lacks the role that an RPC requires.
-pub(crate) type LetIn =
-    Arc<dyn Fn(Who, Standing) -> BoxFuture<'static, Result<(), node::Error>> + Send + Sync>;
+pub(crate) type AuthorizeFn = Arc<
+    dyn Fn(PresentedCredentials, RequiredRole) -> BoxFuture<'static, Result<(), node::Error>>
+        + Send
+        + Sync,
+>;
 
 /// Resolves with the reason when an RPC must be aborted.
-type EndOfCall = Pin<Box<dyn Future<Output = Refusal> + Send>>;
+type AbortSignal = Pin<Box<dyn Future<Output = RpcError> + Send>>;
 
-pub(crate) struct Gate {
+pub(crate) struct Interceptor {
     pub(crate) readiness: Readiness,
     pub(crate) settings: Settings,
     pub(crate) metrics: Metrics,
-    pub(crate) let_in: LetIn,
+    pub(crate) authorize: AuthorizeFn,
     /// Aborts long-lived RPCs, which would otherwise block shutdown forever.
     pub(crate) stopping: CancellationToken,
 }
 
 /// The axum middleware function.
-pub(crate) async fn pass(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
+pub(crate) async fn intercept(
+    State(this): State<Arc<Interceptor>>,
+    request: Request,
+    next: Next,
+) -> Response {
     if !is_grpc(&request) {
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     }
-    match method::position(request.uri().path()) {
-        Some(position) => gate.call(position, request, next).await,
-        None => Status::from(unknown(request.uri().path())).into_http(),
+    match method::index_of(request.uri().path()) {
+        Some(index) => this.call(index, request, next).await,
+        None => Status::from(unknown_method(request.uri().path())).into_http(),
     }
 }
 
-impl Gate {
-    async fn call(self: Arc<Self>, position: usize, request: Request, next: Next) -> Response {
-        let method = &method::ALL[position];
-        let call = response::Call::start(self.clone(), position, request.headers());
-        if let Err(refusal) = self.readiness.check(method, request.headers()) {
-            return call.answer(Status::from(refusal).into_http(), None);
+impl Interceptor {
+    async fn call(self: Arc<Self>, index: usize, request: Request, next: Next) -> Response {
+        let method = &method::ALL[index];
+        let call = response::Call::start(self.clone(), index, request.headers());
+        if let Err(err) = self.readiness.check(method, request.headers()) {
+            return call.respond(Status::from(err).into_http(), None);
         }
-        if let Access::Needs(standing) = method.access {
-            let who = credentials::of_call(request.headers(), request.extensions());
-            if let Err(refusal) = (self.let_in)(who, standing).await {
-                return call.answer(Status::from(refusal).into_http(), None);
+        if let Access::Needs(role) = method.access {
+            let creds = credentials::from_http(request.headers(), request.extensions());
+            if let Err(err) = (self.authorize)(creds, role).await {
+                return call.respond(Status::from(err).into_http(), None);
             }
         }
-        let encoding = match Encoding::of(request.headers()) {
+        let encoding = match Encoding::from_headers(request.headers()) {
             Ok(encoding) => encoding,
-            Err(refusal) => return call.answer(Status::from(refusal).into_http(), None),
+            Err(err) => return call.respond(Status::from(err).into_http(), None),
         };
-        let mut end = self.end_of_call(method, request.headers());
-        let answered =
-            async { encoding.packed(self.serve(position, encoding, request, next).await) };
-        let response = until(&mut end, answered).await;
+        let mut abort = self.abort_signal(method, request.headers());
+        let handler = async { encoding.compress(self.serve(index, encoding, request, next).await) };
+        let response = or_abort(&mut abort, handler).await;
         // A unary response is never aborted once it has started.
-        call.answer(response, end.filter(|_| method.kind.is_stream()))
+        call.respond(response, abort.filter(|_| method.kind.is_stream()))
     }
 
     /// Wraps the request body in its limits and runs the handler.
     async fn serve(
         &self,
-        position: usize,
+        index: usize,
         encoding: Encoding,
         request: Request,
         next: Next,
     ) -> Response {
-        let method = &method::ALL[position];
+        let method = &method::ALL[index];
         let limit = self.settings.message_bytes_max();
         let request = request.map(|mut body| {
             if method.kind == method::Kind::BidiStream {
                 body = axum::body::Body::new(read_ahead::ReadAhead::new(body));
             }
-            axum::body::Body::new(request::Limited::new(body, limit, &self.metrics, position))
+            axum::body::Body::new(request::LimitedBody::new(body, limit, &self.metrics, index))
         });
-        let mut request = encoding.unpacked(request, limit);
+        let mut request = encoding.decompress(request, limit);
         if method.is_txn() {
-            request = match operations::bounded(request, &self.settings).await {
+            request = match operations::check_request(request, &self.settings).await {
                 Ok(request) => request,
                 Err(status) => return status.into_http(),
             };
         }
         // The KV service logs its own RPCs, with request details.
-        if method.is_endless() || method.service == stats::KV {
+        if method.is_long_lived() || method.service == stats::KV {
             return next.run(request).await;
         }
         let remote = credentials::remote(request.extensions());
-        let told = stats::Call::start((method.service, method.name), remote);
+        let log = stats::RequestLog::start((method.service, method.name), remote);
         let response = next.run(request).await;
-        told.end(self.settings.warning_unary_request_duration);
+        log.end(self.settings.warning_unary_request_duration);
         response
     }
 
     /// Returns the abort signal, or `None` for a short-lived RPC without a deadline.
-    fn end_of_call(&self, method: &Method, headers: &HeaderMap) -> Option<EndOfCall> {
+    fn abort_signal(&self, method: &Method, headers: &HeaderMap) -> Option<AbortSignal> {
         let timeout = timeout(headers);
-        if timeout.is_none() && !method.is_endless() {
+        if timeout.is_none() && !method.is_long_lived() {
             return None;
         }
-        let stopped = method.is_endless().then(|| self.stopping.clone().cancelled_owned());
-        let needs_leader = method.kind.is_stream() && require_leader::is_asked(headers);
+        let stopped = method.is_long_lived().then(|| self.stopping.clone().cancelled_owned());
+        let needs_leader = method.kind.is_stream() && require_leader::is_required(headers);
         let lost_leader = needs_leader.then(|| self.readiness.leadership.lost_leader());
         Some(Box::pin(async move {
             tokio::select! {
-                () = if_any(stopped) => Refusal::Stopped,
-                () = if_any(lost_leader) => Refusal::NoLeader,
+                () = or_pending(stopped) => RpcError::Stopped,
+                () = or_pending(lost_leader) => RpcError::NoLeader,
                 // Enforce the deadline here too, since the client may have vanished silently.
-                () = if_any(timeout.map(sleep)) => Refusal::TooLate,
+                () = or_pending(timeout.map(sleep)) => RpcError::DeadlineExceeded,
             }
         }))
     }
 }
 
 /// Awaits `handler`, or returns an error response if `abort` fires first.
-async fn until(end: &mut Option<EndOfCall>, answered: impl Future<Output = Response>) -> Response {
+async fn or_abort(
+    abort: &mut Option<AbortSignal>,
+    handler: impl Future<Output = Response>,
+) -> Response {
     tokio::select! {
         biased;
-        response = answered => response,
-        Some(refusal) = OptionFuture::from(end.as_mut()) => Status::from(refusal).into_http(),
+        response = handler => response,
+        Some(err) = OptionFuture::from(abort.as_mut()) => Status::from(err).into_http(),
     }
 }
 
-async fn if_any(future: Option<impl Future<Output = ()>>) {
+async fn or_pending(future: Option<impl Future<Output = ()>>) {
     match future {
         Some(future) => future.await,
         None => pending().await,
@@ -162,13 +171,13 @@ async fn if_any(future: Option<impl Future<Output = ()>>) {
 pub(crate) fn is_grpc<B>(request: &http::Request<B>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     request.version() == Version::HTTP_2
-        && content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+        && content_type.is_some_and(|v| v.as_bytes().starts_with(b"application/grpc"))
 }
 
-fn unknown(path: &str) -> Refusal {
-    let (service, name) = method::names(path).unwrap_or((path, ""));
+fn unknown_method(path: &str) -> RpcError {
+    let (service, name) = method::split_path(path).unwrap_or((path, ""));
     let method = method::is_service(service).then(|| name.to_owned());
-    Refusal::UnknownMethod { service: service.to_owned(), method }
+    RpcError::UnknownMethod { service: service.to_owned(), method }
 }
 
 #[cfg(test)]

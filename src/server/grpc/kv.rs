@@ -12,22 +12,25 @@ use tonic::{Request, Response, Status};
 use tracing::Instrument;
 
 use self::{
-    large_response::{Read, Views},
+    large_response::{OpenView, PagedRead},
     range_stream::Chunks,
 };
 use crate::{
     grpc::{
-        consistency::{Asked, Facts, Levels},
+        consistency::{ReadMetadata, ReadPolicy, ReadRequirement},
         credentials,
         header::Header,
         metrics::Proposals,
-        offload::{self, aside},
+        offload::{self, offload},
         readiness::Readiness,
         validate,
     },
     migration::Side,
     mvcc::{self, txn::is_serializable},
-    node::{Admission, Error, Fresh, Freshness, Passage, Permit, Reader, Who, spans},
+    node::{
+        Admission, Error, Freshness, Permit, PresentedCredentials, ReadView, Reader, RequestRouter,
+        spans,
+    },
     settings::Settings,
     state_machine::View,
 };
@@ -36,21 +39,21 @@ use base::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
         PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
     },
-    telemetry::METERS,
+    telemetry::METRICS,
     types::{RequestKind, Revision},
 };
 
-pub(crate) use range_stream::Messages;
+pub(crate) use range_stream::RangeStream;
 
 #[derive(Clone)]
 pub(crate) struct Kv {
     pub(crate) proposals: Proposals,
     pub(crate) reader: Reader,
-    pub(crate) passage: Passage,
+    pub(crate) router: RequestRouter,
     pub(crate) admission: Admission,
     pub(crate) readiness: Readiness,
     pub(crate) header: Header,
-    pub(crate) levels: Levels,
+    pub(crate) policy: ReadPolicy,
     pub(crate) settings: Settings,
 }
 
@@ -61,44 +64,44 @@ impl Kv {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
-        let asked = self.levels.of(&request, request.get_ref().serializable).await?;
-        let (who, range) = (credentials::of(&request), request.into_inner());
-        if !asked.is_local() {
-            self.readiness.voter_only()?;
+        let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
+        let (creds, range) = (credentials::extract(&request), request.into_inner());
+        if !required.is_local() {
+            self.readiness.require_full_service()?;
         }
         validate::range(&range)?;
-        if self.passage.side(&range)? == Side::There {
+        if self.router.side(&range)? == Side::Source {
             // Boxed, here and below, because the future is large and rarely needed.
-            return Box::pin(self.range_there(&who, range)).await;
+            return Box::pin(self.source_range(&creds, range)).await;
         }
-        let span = spans::of_range("range", &range);
-        let read = pin!(self.read(&who, range, &asked, large_response::read_range));
-        let (mut read, facts) = read.instrument(span).await?;
+        let span = spans::for_range("range", &range);
+        let read = pin!(self.read(&creds, range, &required, large_response::read_range));
+        let (mut read, meta) = read.instrument(span).await?;
         self.header.fill_read(&mut read.response.header);
-        let mut answer = read.answer(|| self.views())?;
-        self.levels.tell(&asked, facts, answer.metadata_mut());
-        Ok(answer)
+        let mut response = read.into_response(|| self.views())?;
+        self.policy.set_headers(&required, meta, response.metadata_mut());
+        Ok(response)
     }
 
     pub(crate) async fn range_stream(
         &self,
         request: Request<RangeRequest>,
-    ) -> Result<Response<Messages>, Status> {
-        let asked = self.levels.of(&request, request.get_ref().serializable).await?;
-        let (who, range) = (credentials::of(&request), request.into_inner());
+    ) -> Result<Response<RangeStream>, Status> {
+        let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
+        let (creds, range) = (credentials::extract(&request), request.into_inner());
         validate::range_stream(&range)?;
-        if self.passage.side(&range)? == Side::There {
-            return Box::pin(self.range_stream_there(&who, range)).await;
+        if self.router.side(&range)? == Side::Source {
+            return Box::pin(self.source_range_stream(&creds, range)).await;
         }
-        let span = spans::of_range("range_streaming", &range);
-        let read = self.read(&who, range, &asked, Chunks::begin).instrument(span);
-        let (chunks, facts) = read.await?;
+        let span = spans::for_range("range_streaming", &range);
+        let read = self.read(&creds, range, &required, Chunks::begin).instrument(span);
+        let (chunks, meta) = read.await?;
         let mut header = chunks.header();
         self.header.fill_read(&mut header);
-        let messages = chunks.messages(header, self.views(), self.settings.max_request_bytes);
-        let mut answer = Response::new(messages);
-        self.levels.tell(&asked, facts, answer.metadata_mut());
-        Ok(answer)
+        let messages = chunks.into_stream(header, self.views(), self.settings.max_request_bytes);
+        let mut response = Response::new(messages);
+        self.policy.set_headers(&required, meta, response.metadata_mut());
+        Ok(response)
     }
 
     pub(crate) async fn put(
@@ -129,26 +132,26 @@ impl Kv {
         request: Request<TxnRequest>,
     ) -> Result<Response<TxnResponse>, Status> {
         // A transaction that may write goes through the log, so consistency levels do not apply.
-        let asked = match is_serializable(request.get_ref()) {
-            Some(serializable) => Some(self.levels.of(&request, serializable).await?),
+        let required = match is_serializable(request.get_ref()) {
+            Some(serializable) => Some(self.policy.for_read(&request, serializable).await?),
             None => None,
         };
-        let Some(asked) = asked else {
+        let Some(required) = required else {
             let txn = request.into_inner();
             let mut response = self.proposals.propose(permit, txn).await?;
             self.header.fill(&mut response.header);
-            return Ok(offload::answer(response));
+            return Ok(offload::respond(response));
         };
-        let (who, txn) = (credentials::of(&request), request.into_inner());
-        if self.passage.side(&txn)? == Side::There {
-            return Box::pin(self.txn_there(&who, txn)).await;
+        let (creds, txn) = (credentials::extract(&request), request.into_inner());
+        if self.router.side(&txn)? == Side::Source {
+            return Box::pin(self.source_txn(&creds, txn)).await;
         }
-        let span = spans::of_reading_txn(&txn);
-        let (mut read, facts) = self.read_txn(&who, txn, &asked).instrument(span).await?;
+        let span = spans::for_read_only_txn(&txn);
+        let (mut read, meta) = self.read_txn(&creds, txn, &required).instrument(span).await?;
         self.header.fill_read(&mut read.response.header);
-        let mut answer = read.answer(|| self.views())?;
-        self.levels.tell(&asked, facts, answer.metadata_mut());
-        Ok(answer)
+        let mut response = read.into_response(|| self.views())?;
+        self.policy.set_headers(&required, meta, response.metadata_mut());
+        Ok(response)
     }
 
     pub(crate) async fn compact(
@@ -158,14 +161,14 @@ impl Kv {
     ) -> Result<Response<CompactionResponse>, Status> {
         let compact = request.into_inner();
         let revision = self.proposals.propose(permit, compact).await?;
-        if compact.physical && !self.passage.has_prefix() {
-            let floor = Revision::from_wire(compact.revision).unwrap_or(Revision::BEFORE_ALL);
-            self.reader.compacted(floor).await?;
+        if compact.physical && !self.router.has_prefix() {
+            let rev = Revision::from_wire(compact.revision).unwrap_or(Revision::ZERO);
+            self.reader.wait_compacted(rev).await?;
         }
         Ok(Response::new(CompactionResponse { header: self.header.at(revision) }))
     }
 
-    fn views(&self) -> Views {
+    fn views(&self) -> OpenView {
         let reader = self.reader.clone();
         Arc::new(move || {
             let reader = reader.clone();
@@ -173,92 +176,92 @@ impl Kv {
         })
     }
 
-    async fn view(&self, asked: &Asked) -> Result<Fresh, Error> {
-        self.passage.freshen(asked.view(&self.reader).await?, asked.freshness).await
+    async fn view(&self, required: &ReadRequirement) -> Result<ReadView, Error> {
+        self.router.refresh(required.view(&self.reader).await?, required.freshness).await
     }
 
     /// Runs `read` on a view that meets `required`, and records the request metrics.
     async fn read<T: Send + 'static>(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         range: RangeRequest,
-        asked: &Asked,
+        required: &ReadRequirement,
         read: fn(View, &RangeRequest) -> Result<T, mvcc::Error>,
-    ) -> Result<(T, Facts), Status> {
-        let begun = Instant::now();
-        let read = self.read_fresh(who, range, asked, read).await;
-        METERS.reads.done(asked.level, read.is_ok());
-        METERS.operations.requested(RequestKind::Range, read.is_ok(), begun.elapsed());
+    ) -> Result<(T, ReadMetadata), Status> {
+        let start = Instant::now();
+        let read = self.read_fresh(creds, range, required, read).await;
+        METRICS.reads.record(required.level, read.is_ok());
+        METRICS.operations.observe_request(RequestKind::Range, read.is_ok(), start.elapsed());
         read
     }
 
     async fn read_fresh<T: Send + 'static>(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         range: RangeRequest,
-        asked: &Asked,
+        required: &ReadRequirement,
         read: fn(View, &RangeRequest) -> Result<T, mvcc::Error>,
-    ) -> Result<(T, Facts), Status> {
-        let Fresh { view, staleness } = self.view(asked).await?;
-        let facts = Facts { revision: view.keys().revision(), staleness };
+    ) -> Result<(T, ReadMetadata), Status> {
+        let ReadView { view, staleness } = self.view(required).await?;
+        let meta = ReadMetadata { revision: view.keys().revision(), staleness };
         // Check again: catching up may have revealed a prefix migration.
-        self.passage.check_here(&range)?;
-        self.admission.check(who, &view, |judge| judge.range(&range)).await?;
-        let turn = large_response::turn(large_response::needs_all(&range)).await;
-        let begun = Instant::now();
+        self.router.check_local(&range)?;
+        self.admission.check(creds, &view, |authz| authz.range(&range)).await?;
+        let permit = large_response::sort_permit(large_response::sorts_by_value(&range)).await;
+        let start = Instant::now();
         let read = if range.range_end.is_empty() {
             read(view, &range).map_err(|error| Error::from(error).into())
         } else {
-            let _wanted = view.keys().snapshot().while_wanted();
-            aside(move || {
-                let _turn = turn;
+            let _guard = view.keys().snapshot().cancel_on_drop();
+            offload(move || {
+                let _permit = permit;
                 read(view, &range)
             })
             .await
         };
-        METERS.keys.ranges.inc();
-        METERS.operations.read(read.is_ok(), begun.elapsed());
-        read.map(|read| (read, facts))
+        METRICS.keys.ranges.inc();
+        METRICS.operations.observe_range(read.is_ok(), start.elapsed());
+        read.map(|read| (read, meta))
     }
 
     async fn read_txn(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         txn: TxnRequest,
-        asked: &Asked,
-    ) -> Result<(Read<TxnResponse>, Facts), Status> {
-        let begun = Instant::now();
-        let read = self.read_txn_fresh(who, txn, asked).await;
-        METERS.reads.done(asked.level, read.is_ok());
-        METERS.operations.requested(RequestKind::ReadonlyTxn, read.is_ok(), begun.elapsed());
+        required: &ReadRequirement,
+    ) -> Result<(PagedRead<TxnResponse>, ReadMetadata), Status> {
+        let start = Instant::now();
+        let read = self.read_txn_fresh(creds, txn, required).await;
+        METRICS.reads.record(required.level, read.is_ok());
+        METRICS.operations.observe_request(RequestKind::ReadonlyTxn, read.is_ok(), start.elapsed());
         let ranges = read.as_ref().map_or(0, |(read, _)| read.response.responses.len() as u64);
-        METERS.keys.ranges.inc_by(ranges);
+        METRICS.keys.ranges.inc_by(ranges);
         read
     }
 
     async fn read_txn_fresh(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         txn: TxnRequest,
-        asked: &Asked,
-    ) -> Result<(Read<TxnResponse>, Facts), Status> {
-        let Fresh { view, staleness } = self.view(asked).await?;
-        let facts = Facts { revision: view.keys().revision(), staleness };
-        self.passage.check_here(&txn)?;
-        self.admission.check(who, &view, |judge| judge.txn(&txn)).await?;
-        let needs_all = read_only::ranges(&txn).any(large_response::needs_all);
-        let turn = large_response::turn(needs_all).await;
+        required: &ReadRequirement,
+    ) -> Result<(PagedRead<TxnResponse>, ReadMetadata), Status> {
+        let ReadView { view, staleness } = self.view(required).await?;
+        let meta = ReadMetadata { revision: view.keys().revision(), staleness };
+        self.router.check_local(&txn)?;
+        self.admission.check(creds, &view, |authz| authz.txn(&txn)).await?;
+        let sorts_by_value = read_only::ranges(&txn).any(large_response::sorts_by_value);
+        let permit = large_response::sort_permit(sorts_by_value).await;
         let read = if read_only::is_short(&txn) {
             large_response::read_txn(view, &txn).map_err(|error| Error::from(error).into())
         } else {
-            let _wanted = view.keys().snapshot().while_wanted();
-            aside(move || {
-                let _turn = turn;
+            let _guard = view.keys().snapshot().cancel_on_drop();
+            offload(move || {
+                let _permit = permit;
                 large_response::read_txn(view, &txn)
             })
             .await
         };
-        read.map(|read| (read, facts))
+        read.map(|read| (read, meta))
     }
 }
 

@@ -10,14 +10,14 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use crate::{
     auth::Access,
     grpc::{
-        admission::{CallAdmission, charged},
+        admission::{CallAdmission, run_charged},
         credentials,
         header::Header,
         metrics::Proposals,
         validate,
     },
-    node::{Error, Freshness, Node, Passage, Reader, Who},
-    state_machine::Judge,
+    node::{Error, Freshness, Node, PresentedCredentials, Reader, RequestRouter},
+    state_machine::Authorizer,
 };
 use base::{
     proto::etcdserverpb::{
@@ -25,15 +25,15 @@ use base::{
         LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
         LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, lease_server,
     },
-    rate_limit::cost::{self, Item},
-    telemetry::METERS,
+    rate_limit::cost::{self, OpCost},
+    telemetry::METRICS,
     types::LeaseId,
 };
 
 #[derive(Clone)]
 pub(crate) struct Lease {
     proposals: Proposals,
-    passage: Passage,
+    router: RequestRouter,
     reader: Reader,
     calls: CallAdmission,
     header: Header,
@@ -53,7 +53,7 @@ impl lease_server::Lease for Lease {
             self.header.fill(&mut response.header);
             Ok(Response::new(response))
         };
-        charged(permit, call, |_| Vec::new()).await
+        run_charged(permit, call, |_| Vec::new()).await
     }
 
     async fn lease_revoke(
@@ -65,7 +65,7 @@ impl lease_server::Lease for Lease {
             let revision = self.proposals.propose(&permit, request.into_inner()).await?;
             Ok(Response::new(LeaseRevokeResponse { header: self.header.at(revision) }))
         };
-        charged(permit, call, |_| Vec::new()).await
+        run_charged(permit, call, |_| Vec::new()).await
     }
 
     type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
@@ -74,13 +74,13 @@ impl lease_server::Lease for Lease {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let (service, who) = (self.clone(), credentials::of(&request));
-        let failed = |_: &Status| METERS.watch.stream_failed("lease-keepalive");
+        let (service, creds) = (self.clone(), credentials::extract(&request));
+        let on_error = |_: &Status| METRICS.watch.stream_failed("lease-keepalive");
         let renew = move |id| {
-            let (service, who) = (service.clone(), who.clone());
-            async move { service.renew(&who, id).await }
+            let (service, creds) = (service.clone(), creds.clone());
+            async move { service.renew(&creds, id).await }
         };
-        let requests = request.into_inner().inspect_err(failed);
+        let requests = request.into_inner().inspect_err(on_error);
         Ok(Response::new(keep_alive::responses(requests, renew).boxed()))
     }
 
@@ -89,8 +89,12 @@ impl lease_server::Lease for Lease {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let permit = self.calls.admit(&request, Ok(())).await?;
-        charged(permit, |_| self.time_to_live(request), |it| listed(it, it.get_ref().keys.len()))
-            .await
+        run_charged(
+            permit,
+            |_| self.time_to_live(request),
+            |r| list_cost(r, r.get_ref().keys.len()),
+        )
+        .await
     }
 
     async fn lease_leases(
@@ -98,13 +102,14 @@ impl lease_server::Lease for Lease {
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let permit = self.calls.admit(&request, Ok(())).await?;
-        charged(permit, |_| self.list(request), |it| listed(it, it.get_ref().leases.len())).await
+        run_charged(permit, |_| self.list(request), |r| list_cost(r, r.get_ref().leases.len()))
+            .await
     }
 }
 
 /// Returns the cost of a response that lists keys or leases.
-fn listed(response: &Response<impl Message>, count: usize) -> Vec<Item> {
-    vec![Item::without_keys(cost::listed(false, count, response.get_ref().encoded_len()))]
+fn list_cost(response: &Response<impl Message>, count: usize) -> Vec<OpCost> {
+    vec![OpCost::without_keys(cost::listed(false, count, response.get_ref().encoded_len()))]
 }
 
 impl Lease {
@@ -114,30 +119,30 @@ impl Lease {
         header: Header,
         calls: CallAdmission,
     ) -> Lease {
-        let (passage, reader) = (node.passage.clone(), node.reader.clone());
-        Lease { proposals, passage, reader, calls, header }
+        let (router, reader) = (node.router.clone(), node.reader.clone());
+        Lease { proposals, router, reader, calls, header }
     }
 
     async fn time_to_live(
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let (who, ask) = (credentials::of(&request), request.into_inner());
-        let LeaseTimeToLiveRequest { id, keys: with_keys } = ask;
-        let (left, keys) = match LeaseId::from_wire(id) {
+        let (creds, req) = (credentials::extract(&request), request.into_inner());
+        let LeaseTimeToLiveRequest { id, keys: with_keys } = req;
+        let (ttl, keys) = match LeaseId::from_wire(id) {
             Some(id) => {
-                let left = self.passage.time_to_live(id).await?;
-                (left, if with_keys { self.keys(&who, id).await? } else { Vec::new() })
+                let ttl = self.router.time_to_live(id).await?;
+                (ttl, if with_keys { self.keys(&creds, id).await? } else { Vec::new() })
             }
             None => (None, Vec::new()),
         };
-        let header = self.header.now().await?;
-        let response = match left {
-            Some(left) => LeaseTimeToLiveResponse {
+        let header = self.header.latest().await?;
+        let response = match ttl {
+            Some(ttl) => LeaseTimeToLiveResponse {
                 header,
                 id,
-                ttl: left.remaining_secs,
-                granted_ttl: left.granted_secs,
+                ttl: ttl.remaining_secs,
+                granted_ttl: ttl.granted_secs,
                 keys,
             },
             None => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
@@ -149,38 +154,42 @@ impl Lease {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let who = credentials::of(&request);
-        let (view, ids) = self.passage.leases().await?;
-        let may = |judge: Judge<'_>| {
-            judge.user()?;
-            ids.iter().try_for_each(|id| judge.lease_keys(id.get(), Access::Read))
+        let creds = credentials::extract(&request);
+        let (view, ids) = self.router.leases().await?;
+        let check = |authz: Authorizer<'_>| {
+            authz.user()?;
+            ids.iter().try_for_each(|id| authz.lease_keys(id.get(), Access::Read))
         };
-        self.calls.admission.check(&who, &view, may).await?;
+        self.calls.admission.check(&creds, &view, check).await?;
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.get() }).collect();
-        let header = self.header.now().await?;
+        let header = self.header.latest().await?;
         Ok(Response::new(LeaseLeasesResponse { header, leases }))
     }
 
     /// Returns the keys attached to a lease, if the caller may read all of them.
-    async fn keys(&self, who: &Who, id: LeaseId) -> Result<Vec<Bytes>, Error> {
+    async fn keys(&self, creds: &PresentedCredentials, id: LeaseId) -> Result<Vec<Bytes>, Error> {
         let view = self.reader.view(Freshness::Linearizable).await?;
-        let may = |judge: Judge<'_>| judge.lease_keys(id.get(), Access::Read);
-        self.calls.admission.check(who, &view, may).await?;
+        let check = |authz: Authorizer<'_>| authz.lease_keys(id.get(), Access::Read);
+        self.calls.admission.check(creds, &view, check).await?;
         Ok(view.lease_keys(id)?)
     }
 
     /// Renews one lease. A missing lease yields a TTL of 0, not an error, so the stream stays open.
-    async fn renew(&self, who: &Who, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+    async fn renew(
+        &self,
+        creds: &PresentedCredentials,
+        id: i64,
+    ) -> Result<LeaseKeepAliveResponse, Status> {
         // Read the header first, or the renewal could appear to succeed after the lease's
         // revocation.
-        let header = self.header.now().await?;
+        let header = self.header.latest().await?;
         let (admission, renewal) = (&self.calls.admission, LeaseKeepAliveRequest { id });
-        admission.check_renewal(who, &renewal).await?;
-        if let Some(mut charge) = admission.admit(who, &renewal).await?.charge {
+        admission.check_renewal(creds, &renewal).await?;
+        if let Some(mut charge) = admission.admit(creds, &renewal).await?.charge {
             charge.pay(&[]);
         }
         let ttl = match LeaseId::from_wire(id) {
-            Some(id) => self.passage.keep_alive(id).await?,
+            Some(id) => self.router.keep_alive(id).await?,
             None => None,
         };
         Ok(LeaseKeepAliveResponse { header, id, ttl: ttl.unwrap_or(0) })

@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
 use crate::{
-    grpc::{admission::tell, admitted_kv::AdmittedKv, kv::Kv, lease::Lease},
+    grpc::{admission::set_cost, admitted_kv::AdmittedKv, kv::Kv, lease::Lease},
     node::{Node, Permit, WatchHub, WatchSession},
 };
 use base::{
@@ -27,19 +27,19 @@ type AdmittedTxn = (Permit, Request<TxnRequest>);
 
 /// The services available to in-process clients. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Services(Arc<Shared>);
+pub(crate) struct Services(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     kv: AdmittedKv,
     lease: Lease,
     hub: WatchHub,
-    last: TaskTracker,
+    cleanup: TaskTracker,
 }
 
 impl Services {
     /// Shutdown waits for the tasks in `cleanup`.
-    pub(crate) fn new(kv: AdmittedKv, lease: Lease, node: &Node, last: TaskTracker) -> Services {
-        Services(Arc::new(Shared { kv, lease, hub: node.watch.clone(), last }))
+    pub(crate) fn new(kv: AdmittedKv, lease: Lease, node: &Node, cleanup: TaskTracker) -> Services {
+        Services(Arc::new(Inner { kv, lease, hub: node.watch.clone(), cleanup }))
     }
 
     /// Returns a client with the credentials of `request`.
@@ -66,14 +66,14 @@ pub(crate) struct Client {
 
 impl Client {
     /// Spawns cleanup work that outlives the RPC. Shutdown waits for it.
-    pub(crate) fn finish(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.services.0.last.spawn(work);
+    pub(crate) fn spawn_cleanup(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.services.0.cleanup.spawn(work);
     }
 
     pub(crate) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
         // This client's watches are local, so the keys must be local too.
-        self.kv().passage.check_here(&range)?;
-        Ok(self.received(self.services.0.kv.range(self.request(range)).await?))
+        self.kv().router.check_local(&range)?;
+        Ok(self.record(self.services.0.kv.range(self.request(range)).await?))
     }
 
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
@@ -82,25 +82,25 @@ impl Client {
 
     /// The admission phase of [`Client::txn`]. Cancelling it has no effect.
     pub(crate) async fn admit(&self, txn: TxnRequest) -> Result<AdmittedTxn, Status> {
-        self.kv().passage.check_here(&txn)?;
+        self.kv().router.check_local(&txn)?;
         let request = self.request(txn);
         Ok((self.services.0.kv.admit_txn(&request).await?, request))
     }
 
     /// The execution phase of [`Client::txn`].
     pub(crate) async fn run(&self, (permit, request): AdmittedTxn) -> Result<TxnResponse, Status> {
-        Ok(self.received(Box::pin(self.services.0.kv.run_txn(permit, request)).await?))
+        Ok(self.record(Box::pin(self.services.0.kv.run_txn(permit, request)).await?))
     }
 
     pub(crate) async fn delete(&self, key: Bytes) -> Result<DeleteRangeResponse, Status> {
         let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-        Ok(self.received(self.services.0.kv.delete_range(self.request(delete)).await?))
+        Ok(self.record(self.services.0.kv.delete_range(self.request(delete)).await?))
     }
 
     /// Grants a lease and returns its id.
     pub(crate) async fn grant(&self, ttl_secs: i64) -> Result<i64, Status> {
         let grant = LeaseGrantRequest { ttl: ttl_secs, id: 0 };
-        Ok(self.received(self.services.0.lease.lease_grant(self.request(grant)).await?).id)
+        Ok(self.record(self.services.0.lease.lease_grant(self.request(grant)).await?).id)
     }
 
     pub(crate) fn watch(&self, create: WatchCreateRequest) -> WatchSession {
@@ -108,28 +108,28 @@ impl Client {
     }
 
     /// Fills in a header, except for its revision.
-    pub(crate) fn fill(&self, header: &mut Option<ResponseHeader>) {
+    pub(crate) fn fill_header(&self, header: &mut Option<ResponseHeader>) {
         self.kv().header.fill(header);
     }
 
     /// Builds the caller's response, including the total cost if rate limiting is enabled.
-    pub(crate) fn answer<A>(&self, message: A) -> Response<A> {
-        let mut answer = Response::new(message);
-        if self.services.0.kv.calls.admission.has_budgets() {
-            tell(Units(self.spent.load(Ordering::Relaxed)), answer.metadata_mut());
+    pub(crate) fn respond<A>(&self, message: A) -> Response<A> {
+        let mut response = Response::new(message);
+        if self.services.0.kv.calls.admission.has_rate_limits() {
+            set_cost(Units(self.spent.load(Ordering::Relaxed)), response.metadata_mut());
         }
-        answer
+        response
     }
 
     /// Adds the cost of `response` to the total, and unwraps it.
-    fn received<A>(&self, response: Response<A>) -> A {
-        let price = response.extensions().get::<Units>().copied().unwrap_or_default();
-        self.spent.fetch_add(price.0, Ordering::Relaxed);
+    fn record<A>(&self, response: Response<A>) -> A {
+        let cost = response.extensions().get::<Units>().copied().unwrap_or_default();
+        self.spent.fetch_add(cost.0, Ordering::Relaxed);
         response.into_inner()
     }
 
     fn kv(&self) -> &Kv {
-        &self.services.0.kv.kv.kv
+        &self.services.0.kv.inner.kv
     }
 
     fn request<T>(&self, message: T) -> Request<T> {

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::grpc::{
-    error::Refused,
+    error::LockError,
     local_client::{Client, Services},
-    queue::{self, Queue, created_at, found, get, only, put},
+    queue::{self, Queue, created_at, first_kv, get, put, single_key},
     status,
 };
 use base::proto::{
@@ -23,8 +23,8 @@ impl lock_server::Lock for Lock {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let client = self.services.client(&request);
         let LockRequest { name, lease } = request.into_inner();
-        let locked = lock(&client, &name, lease).await.map_err(status::from_within)?;
-        Ok(client.answer(locked))
+        let locked = lock(&client, &name, lease).await.map_err(status::strip_code)?;
+        Ok(client.respond(locked))
     }
 
     /// Deletes the given key, whether or not it belongs to a lock.
@@ -33,8 +33,8 @@ impl lock_server::Lock for Lock {
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
         let client = self.services.client(&request);
-        let deleted = client.delete(request.into_inner().key).await.map_err(status::from_within)?;
-        Ok(client.answer(UnlockResponse { header: deleted.header }))
+        let deleted = client.delete(request.into_inner().key).await.map_err(status::strip_code)?;
+        Ok(client.respond(UnlockResponse { header: deleted.header }))
     }
 }
 
@@ -45,20 +45,20 @@ async fn lock(client: &Client, name: &[u8], lease: i64) -> Result<LockResponse, 
     let txn = TxnRequest {
         compare: vec![created_at(&key, 0)],
         success: vec![put(&key, Bytes::new(), lease), get(queue.oldest())],
-        failure: vec![get(only(&key)), get(queue.oldest())],
+        failure: vec![get(single_key(&key)), get(queue.oldest())],
     };
     let entry = queue.entry(&key);
-    let (joined, mut place) = queue.join(key.clone(), txn).await?;
-    if found(&joined, 1).is_none_or(|holder| holder.create_revision == place.created()) {
-        place.keep();
+    let (joined, mut waiter) = queue.join(key.clone(), txn).await?;
+    if first_kv(&joined, 1).is_none_or(|holder| holder.create_revision == waiter.created()) {
+        waiter.keep();
         return Ok(LockResponse { header: joined.header, key });
     }
-    place.turn().await?;
+    waiter.wait().await?;
     // The caller's lease may have expired while it waited, passing the lock to the next waiter.
-    let own = client.range(entry).await?;
-    place.keep();
-    if own.kvs.is_empty() {
-        return Err(Refused::SessionExpired.into());
+    let current = client.range(entry).await?;
+    waiter.keep();
+    if current.kvs.is_empty() {
+        return Err(LockError::SessionExpired.into());
     }
-    Ok(LockResponse { header: own.header, key })
+    Ok(LockResponse { header: current.header, key })
 }

@@ -10,12 +10,12 @@ use tracing::{info, warn};
 use crate::{
     alarm::{Alarm, Kind},
     grpc::{
-        credentials, downgrade::downgrade, header::Header, metrics::Proposals, offload::aside,
+        credentials, downgrade::downgrade, header::Header, metrics::Proposals, offload::offload,
         snapshot, version,
     },
     node::{
-        self, Admission, Downgrades, Error, Freshness, Membership, Node, Reader, Saver, Space,
-        Standing, StatusHandle,
+        self, Admission, Downgrades, Error, Freshness, Membership, Node, Quota, Reader,
+        RequiredRole, SnapshotExporter, StatusHandle,
     },
 };
 use base::{
@@ -25,7 +25,7 @@ use base::{
         HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse,
         StatusRequest, StatusResponse, alarm_request::AlarmAction, maintenance_server,
     },
-    telemetry::METERS,
+    telemetry::METRICS,
     types::{MemberId, Revision, Version},
 };
 
@@ -38,9 +38,9 @@ pub(crate) struct Maintenance {
     membership: Membership,
     downgrades: Downgrades,
     proposals: Proposals,
-    space: Space,
-    saver: Saver,
-    passage: node::Passage,
+    quota: Quota,
+    exporter: SnapshotExporter,
+    router: node::RequestRouter,
     admission: Admission,
     header: Header,
 }
@@ -53,9 +53,9 @@ impl Maintenance {
             membership: node.membership.clone(),
             downgrades: node.downgrades.clone(),
             proposals,
-            space: node.space.clone(),
-            saver: node.saver.clone(),
-            passage: node.passage.clone(),
+            quota: node.quota.clone(),
+            exporter: node.exporter.clone(),
+            router: node.router.clone(),
             admission: node.admission.clone(),
             header,
         }
@@ -65,22 +65,22 @@ impl Maintenance {
 #[async_trait]
 impl maintenance_server::Maintenance for Maintenance {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let header = self.header.now().await?;
-        Ok(Response::new(StatusResponse { header, ..status_response(&self.status.now()) }))
+        let header = self.header.latest().await?;
+        Ok(Response::new(StatusResponse { header, ..status_response(&self.status.current()) }))
     }
 
     async fn hash_kv(
         &self,
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
-        let (found, now) = self.reader.hash_kv(request.into_inner().revision).await?;
-        let header = self.header.at(now);
+        let (result, rev) = self.reader.hash_kv(request.into_inner().revision).await?;
+        let header = self.header.at(rev);
         Ok(Response::new(HashKvResponse {
             header,
-            hash: found.hash,
+            hash: result.hash,
             // etcd reports -1 before the first compaction.
-            compact_revision: found.compact_revision.map_or(-1, Revision::get),
-            hash_revision: found.hash_revision,
+            compact_revision: result.compact_revision.map_or(-1, Revision::get),
+            hash_revision: result.hash_revision,
         }))
     }
 
@@ -98,13 +98,15 @@ impl maintenance_server::Maintenance for Maintenance {
         &self,
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
-        let (who, request) = (credentials::of(&request), request.into_inner());
+        let (creds, request) = (credentials::extract(&request), request.into_inner());
         let action = AlarmAction::try_from(request.action);
-        let standing = match action {
-            Ok(AlarmAction::Get) => Standing::User,
-            Ok(AlarmAction::Activate | AlarmAction::Deactivate) | Err(_) => Standing::CurrentRoot,
+        let role = match action {
+            Ok(AlarmAction::Get) => RequiredRole::User,
+            Ok(AlarmAction::Activate | AlarmAction::Deactivate) | Err(_) => {
+                RequiredRole::LinearizableRoot
+            }
         };
-        self.admission.require(&who, standing).await?;
+        self.admission.require(&creds, role).await?;
         let mut response = match action {
             Ok(AlarmAction::Get) => {
                 let view = self.reader.view(Freshness::Linearizable).await?;
@@ -113,10 +115,10 @@ impl maintenance_server::Maintenance for Maintenance {
                 AlarmResponse { header: self.header.at(view.keys().revision()), alarms }
             }
             Ok(AlarmAction::Activate | AlarmAction::Deactivate) => {
-                let permit = self.admission.admit_root(&who).await?;
+                let permit = self.admission.admit_root(&creds).await?;
                 self.proposals.propose(&permit, request).await?
             }
-            Err(_) => AlarmResponse { header: self.header.now().await?, alarms: Vec::new() },
+            Err(_) => AlarmResponse { header: self.header.latest().await?, alarms: Vec::new() },
         };
         self.header.fill(&mut response.header);
         Ok(Response::new(response))
@@ -128,7 +130,7 @@ impl maintenance_server::Maintenance for Maintenance {
         _: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
         info!("starting defragment");
-        self.space.defragment().await.inspect_err(|error| warn!(%error, "failed to defragment"))?;
+        self.quota.defragment().await.inspect_err(|error| warn!(%error, "failed to defragment"))?;
         info!("finished defragment");
         Ok(Response::new(DefragmentResponse { header: None }))
     }
@@ -137,9 +139,9 @@ impl maintenance_server::Maintenance for Maintenance {
     async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         let view = self.reader.view(Freshness::Any).await?;
         let header = self.header.at(view.keys().revision());
-        let begun = Instant::now();
-        let hash = aside(move || Ok(view.checksum()?)).await?;
-        METERS.keys.hash.observe(begun.elapsed());
+        let start = Instant::now();
+        let hash = offload(move || Ok(view.checksum()?)).await?;
+        METRICS.keys.hash.observe(start.elapsed());
         Ok(Response::new(HashResponse { header, hash }))
     }
 
@@ -150,9 +152,9 @@ impl maintenance_server::Maintenance for Maintenance {
         _: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         // Best effort: a snapshot is needed most when there is no quorum.
-        let _ = timeout(CATCH_UP_MAX, self.reader.reach(Freshness::Linearizable, None)).await;
-        self.passage.check_readable()?;
-        Ok(Response::new(snapshot::stream(self.saver.save().await?)))
+        let _ = timeout(CATCH_UP_MAX, self.reader.wait_fresh(Freshness::Linearizable, None)).await;
+        self.router.check_readable()?;
+        Ok(Response::new(snapshot::stream(self.exporter.save().await?)))
     }
 
     async fn downgrade(
@@ -160,7 +162,7 @@ impl maintenance_server::Maintenance for Maintenance {
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
         let version = downgrade(&self.downgrades, request.get_ref()).await?;
-        let header = self.header.now().await?;
+        let header = self.header.latest().await?;
         Ok(Response::new(DowngradeResponse { header, version }))
     }
 }
@@ -169,40 +171,40 @@ impl maintenance_server::Maintenance for Maintenance {
 fn status_response(status: &node::Status) -> StatusResponse {
     let no_leader = || Status::from(Error::NoLeader).message().to_owned();
     let no_leader = status.leader.is_none().then(no_leader);
-    let alarms = status.alarms.iter().map(in_text_format);
+    let alarms = status.alarms.iter().map(format_alarm);
     StatusResponse {
         header: None,
         version: version::SERVER.to_owned(),
-        db_size: wire(status.sizes.on_disk),
+        db_size: to_i64(status.sizes.on_disk),
         leader: status.leader.map_or(0, |leader| leader.0),
         raft_index: status.committed_index,
         raft_term: status.term,
         raft_applied_index: status.applied_index,
         errors: no_leader.into_iter().chain(alarms).collect(),
-        db_size_in_use: wire(status.sizes.in_use),
+        db_size_in_use: to_i64(status.sizes.in_use),
         is_learner: status.is_learner,
-        storage_version: text(status.versions.storage()),
+        storage_version: version_string(status.versions.storage()),
         db_size_quota: status.quota_bytes,
         downgrade_info: Some(DowngradeInfo {
             enabled: status.versions.downgrade.is_some(),
-            target_version: text(status.versions.downgrade),
+            target_version: version_string(status.versions.downgrade),
         }),
     }
 }
 
 /// Formats `version`, or returns an empty string.
-fn text(version: Option<Version>) -> String {
+fn version_string(version: Option<Version>) -> String {
     version.map(|version| version.to_string()).unwrap_or_default()
 }
 
 /// Formats an alarm as Go's protobuf text format does, omitting a zero member id.
-fn in_text_format(Alarm { member, kind }: Alarm) -> String {
+fn format_alarm(Alarm { member, kind }: Alarm) -> String {
     let member = (member.0 != 0).then(|| format!("memberID:{}", member.0));
     let kind = format!("alarm:{}", kind.name());
     member.into_iter().chain([kind]).collect::<Vec<_>>().join(" ")
 }
 
-fn wire(bytes: u64) -> i64 {
+fn to_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
@@ -214,7 +216,7 @@ mod tests {
     use crate::{membership::Versions, storage::Sizes};
 
     #[test]
-    fn status_says_what_the_member_knows_and_that_it_has_no_leader() {
+    fn status_reports_member_state_and_missing_leader() {
         let status = node::Status {
             leader: None,
             term: 7,
@@ -242,15 +244,17 @@ mod tests {
             downgrade_info: Some(DowngradeInfo::default()),
         };
         assert_eq!(status_response(&status), expected);
-        let led = node::Status { leader: Some(MemberId(9)), ..status };
+        let with_leader = node::Status { leader: Some(MemberId(9)), ..status };
         let expected = StatusResponse { leader: 9, errors: Vec::new(), ..expected };
-        assert_eq!(status_response(&led), expected);
+        assert_eq!(status_response(&with_leader), expected);
         let target = Version::parse("3.6");
-        let going_back =
-            node::Status { versions: Versions { cluster: target, downgrade: target }, ..led };
+        let downgrading = node::Status {
+            versions: Versions { cluster: target, downgrade: target },
+            ..with_leader
+        };
         let info = DowngradeInfo { enabled: true, target_version: "3.6.0".to_owned() };
         let storage_version = "3.6.0".to_owned();
         let expected = StatusResponse { storage_version, downgrade_info: Some(info), ..expected };
-        assert_eq!(status_response(&going_back), expected);
+        assert_eq!(status_response(&downgrading), expected);
     }
 }

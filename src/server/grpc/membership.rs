@@ -4,7 +4,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::{
     grpc::{credentials, header::Header, validate},
-    node::{Admission, Membership, Standing},
+    node::{Admission, Membership, RequiredRole},
 };
 use base::{
     proto::etcdserverpb::{
@@ -65,10 +65,10 @@ impl cluster_server::Cluster for Cluster {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        let who = credentials::of(&request);
+        let creds = credentials::extract(&request);
         let members = self.membership.list(request.into_inner().linearizable).await?;
         // Check after the read, which may have applied an `AuthEnable`.
-        self.admission.require(&who, Standing::User).await?;
+        self.admission.require(&creds, RequiredRole::User).await?;
         let header = self.header.without_revision();
         Ok(Response::new(MemberListResponse { header, members }))
     }

@@ -1,6 +1,6 @@
 //! The table of gRPC methods: name, streaming kind, learner support and required access.
 
-use crate::node::Standing;
+use crate::node::RequiredRole;
 
 /// The streaming kind of a method, as in the `grpc_type` metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,10 +30,10 @@ impl Kind {
 /// Learner support for a method. A learner serves only methods that need no consensus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Learner {
-    Serves,
+    Allowed,
     /// Depends on the request, so the handler checks `Readiness` itself.
-    Depends,
-    Refuses,
+    PerRequest,
+    Denied,
 }
 
 /// The access that a method requires while authentication is enabled.
@@ -41,9 +41,9 @@ pub(crate) enum Learner {
 pub(crate) enum Access {
     /// Any caller, even with an invalid token: the method issues a new token or ignores it.
     Open,
-    Needs(Standing),
+    Needs(RequiredRole),
     /// Depends on the request. Checked by the handler against its view, or at apply time.
-    Judged,
+    Dynamic,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -61,14 +61,14 @@ impl Method {
     }
 
     /// Returns whether the method may use the fast path, which performs no access check.
-    pub(crate) fn is_frequent(&self) -> bool {
-        self.service == KV && self.kind == Kind::Unary && self.access == Access::Judged
+    pub(crate) fn has_fast_path(&self) -> bool {
+        self.service == KV && self.kind == Kind::Unary && self.access == Access::Dynamic
     }
 
     /// Returns whether a witness serves the method: status and membership only.
-    pub(crate) fn is_about_the_cluster(&self) -> bool {
-        let asked = (self.service, self.name);
-        matches!(asked, (MAINTENANCE, "Status") | (CLUSTER, "MemberList") | (REGIONS, "Show"))
+    pub(crate) fn is_cluster_status(&self) -> bool {
+        let id = (self.service, self.name);
+        matches!(id, (MAINTENANCE, "Status") | (CLUSTER, "MemberList") | (REGIONS, "Show"))
     }
 
     /// Returns whether the method returns data from this member's keys or leases.
@@ -78,19 +78,19 @@ impl Method {
     }
 
     /// Returns whether an RPC may block indefinitely, so that shutdown must abort it.
-    pub(crate) fn is_endless(&self) -> bool {
-        let waits = matches!((self.service, self.name), (LOCK, "Lock") | (ELECTION, "Campaign"));
-        waits || self.kind.is_stream()
+    pub(crate) fn is_long_lived(&self) -> bool {
+        let blocks = matches!((self.service, self.name), (LOCK, "Lock") | (ELECTION, "Campaign"));
+        blocks || self.kind.is_stream()
     }
 }
 
 const fn method(service: &'static str, name: &'static str, kind: Kind, access: Access) -> Method {
-    Method { service, name, kind, learner: Learner::Refuses, access }
+    Method { service, name, kind, learner: Learner::Denied, access }
 }
 
-const USER: Access = Access::Needs(Standing::User);
-const ROOT: Access = Access::Needs(Standing::Root);
-const CURRENT_ROOT: Access = Access::Needs(Standing::CurrentRoot);
+const USER: Access = Access::Needs(RequiredRole::User);
+const ROOT: Access = Access::Needs(RequiredRole::Root);
+const CURRENT_ROOT: Access = Access::Needs(RequiredRole::LinearizableRoot);
 
 const KV: &str = "etcdserverpb.KV";
 const WATCH: &str = "etcdserverpb.Watch";
@@ -107,67 +107,67 @@ const CARE: &str = "orrery.Care";
 const HEALTH: &str = "grpc.health.v1.Health";
 
 pub(crate) const ALL: &[Method] = &[
-    Method { learner: Learner::Depends, ..method(KV, "Range", Kind::Unary, Access::Judged) },
-    method(KV, "RangeStream", Kind::ServerStream, Access::Judged),
-    method(KV, "Put", Kind::Unary, Access::Judged),
-    method(KV, "DeleteRange", Kind::Unary, Access::Judged),
-    method(KV, "Txn", Kind::Unary, Access::Judged),
+    Method { learner: Learner::PerRequest, ..method(KV, "Range", Kind::Unary, Access::Dynamic) },
+    method(KV, "RangeStream", Kind::ServerStream, Access::Dynamic),
+    method(KV, "Put", Kind::Unary, Access::Dynamic),
+    method(KV, "DeleteRange", Kind::Unary, Access::Dynamic),
+    method(KV, "Txn", Kind::Unary, Access::Dynamic),
     method(KV, "Compact", Kind::Unary, ROOT),
-    method(WATCH, "Watch", Kind::BidiStream, Access::Judged),
+    method(WATCH, "Watch", Kind::BidiStream, Access::Dynamic),
     method(LEASE, "LeaseGrant", Kind::Unary, USER),
     method(LEASE, "LeaseRevoke", Kind::Unary, USER),
-    method(LEASE, "LeaseKeepAlive", Kind::BidiStream, Access::Judged),
+    method(LEASE, "LeaseKeepAlive", Kind::BidiStream, Access::Dynamic),
     method(LEASE, "LeaseTimeToLive", Kind::Unary, USER),
-    method(LEASE, "LeaseLeases", Kind::Unary, Access::Judged),
+    method(LEASE, "LeaseLeases", Kind::Unary, Access::Dynamic),
     method(CLUSTER, "MemberAdd", Kind::Unary, CURRENT_ROOT),
     method(CLUSTER, "MemberRemove", Kind::Unary, CURRENT_ROOT),
     method(CLUSTER, "MemberUpdate", Kind::Unary, CURRENT_ROOT),
-    method(CLUSTER, "MemberList", Kind::Unary, Access::Judged),
+    method(CLUSTER, "MemberList", Kind::Unary, Access::Dynamic),
     method(CLUSTER, "MemberPromote", Kind::Unary, CURRENT_ROOT),
-    method(MAINTENANCE, "Alarm", Kind::Unary, Access::Judged),
-    Method { learner: Learner::Serves, ..method(MAINTENANCE, "Status", Kind::Unary, USER) },
-    Method { learner: Learner::Serves, ..method(MAINTENANCE, "Defragment", Kind::Unary, ROOT) },
+    method(MAINTENANCE, "Alarm", Kind::Unary, Access::Dynamic),
+    Method { learner: Learner::Allowed, ..method(MAINTENANCE, "Status", Kind::Unary, USER) },
+    Method { learner: Learner::Allowed, ..method(MAINTENANCE, "Defragment", Kind::Unary, ROOT) },
     method(MAINTENANCE, "Hash", Kind::Unary, ROOT),
     method(MAINTENANCE, "HashKV", Kind::Unary, ROOT),
     Method {
-        learner: Learner::Serves,
+        learner: Learner::Allowed,
         ..method(MAINTENANCE, "Snapshot", Kind::ServerStream, ROOT)
     },
     method(MAINTENANCE, "MoveLeader", Kind::Unary, ROOT),
     method(MAINTENANCE, "Downgrade", Kind::Unary, CURRENT_ROOT),
-    method(AUTH, "AuthEnable", Kind::Unary, Access::Judged),
-    method(AUTH, "AuthDisable", Kind::Unary, Access::Judged),
-    method(AUTH, "AuthStatus", Kind::Unary, Access::Needs(Standing::Anybody)),
+    method(AUTH, "AuthEnable", Kind::Unary, Access::Dynamic),
+    method(AUTH, "AuthDisable", Kind::Unary, Access::Dynamic),
+    method(AUTH, "AuthStatus", Kind::Unary, Access::Needs(RequiredRole::Any)),
     method(AUTH, "Authenticate", Kind::Unary, Access::Open),
-    method(AUTH, "UserAdd", Kind::Unary, Access::Judged),
-    method(AUTH, "UserGet", Kind::Unary, Access::Judged),
-    method(AUTH, "UserList", Kind::Unary, Access::Judged),
-    method(AUTH, "UserDelete", Kind::Unary, Access::Judged),
-    method(AUTH, "UserChangePassword", Kind::Unary, Access::Judged),
-    method(AUTH, "UserGrantRole", Kind::Unary, Access::Judged),
-    method(AUTH, "UserRevokeRole", Kind::Unary, Access::Judged),
-    method(AUTH, "RoleAdd", Kind::Unary, Access::Judged),
-    method(AUTH, "RoleGet", Kind::Unary, Access::Judged),
-    method(AUTH, "RoleList", Kind::Unary, Access::Judged),
-    method(AUTH, "RoleDelete", Kind::Unary, Access::Judged),
-    method(AUTH, "RoleGrantPermission", Kind::Unary, Access::Judged),
-    method(AUTH, "RoleRevokePermission", Kind::Unary, Access::Judged),
-    method(LOCK, "Lock", Kind::Unary, Access::Judged),
-    method(LOCK, "Unlock", Kind::Unary, Access::Judged),
-    method(ELECTION, "Campaign", Kind::Unary, Access::Judged),
-    method(ELECTION, "Proclaim", Kind::Unary, Access::Judged),
-    method(ELECTION, "Leader", Kind::Unary, Access::Judged),
-    method(ELECTION, "Observe", Kind::ServerStream, Access::Judged),
-    method(ELECTION, "Resign", Kind::Unary, Access::Judged),
-    Method { learner: Learner::Serves, ..method(REGIONS, "Show", Kind::Unary, USER) },
-    method(REGIONS, "SetPriorities", Kind::Unary, Access::Judged),
-    method(REGIONS, "Failover", Kind::Unary, Access::Judged),
-    method(REGIONS, "Offline", Kind::Unary, Access::Judged),
-    method(REGIONS, "Online", Kind::Unary, Access::Judged),
-    method(REGIONS, "Configure", Kind::Unary, Access::Judged),
+    method(AUTH, "UserAdd", Kind::Unary, Access::Dynamic),
+    method(AUTH, "UserGet", Kind::Unary, Access::Dynamic),
+    method(AUTH, "UserList", Kind::Unary, Access::Dynamic),
+    method(AUTH, "UserDelete", Kind::Unary, Access::Dynamic),
+    method(AUTH, "UserChangePassword", Kind::Unary, Access::Dynamic),
+    method(AUTH, "UserGrantRole", Kind::Unary, Access::Dynamic),
+    method(AUTH, "UserRevokeRole", Kind::Unary, Access::Dynamic),
+    method(AUTH, "RoleAdd", Kind::Unary, Access::Dynamic),
+    method(AUTH, "RoleGet", Kind::Unary, Access::Dynamic),
+    method(AUTH, "RoleList", Kind::Unary, Access::Dynamic),
+    method(AUTH, "RoleDelete", Kind::Unary, Access::Dynamic),
+    method(AUTH, "RoleGrantPermission", Kind::Unary, Access::Dynamic),
+    method(AUTH, "RoleRevokePermission", Kind::Unary, Access::Dynamic),
+    method(LOCK, "Lock", Kind::Unary, Access::Dynamic),
+    method(LOCK, "Unlock", Kind::Unary, Access::Dynamic),
+    method(ELECTION, "Campaign", Kind::Unary, Access::Dynamic),
+    method(ELECTION, "Proclaim", Kind::Unary, Access::Dynamic),
+    method(ELECTION, "Leader", Kind::Unary, Access::Dynamic),
+    method(ELECTION, "Observe", Kind::ServerStream, Access::Dynamic),
+    method(ELECTION, "Resign", Kind::Unary, Access::Dynamic),
+    Method { learner: Learner::Allowed, ..method(REGIONS, "Show", Kind::Unary, USER) },
+    method(REGIONS, "SetPriorities", Kind::Unary, Access::Dynamic),
+    method(REGIONS, "Failover", Kind::Unary, Access::Dynamic),
+    method(REGIONS, "Offline", Kind::Unary, Access::Dynamic),
+    method(REGIONS, "Online", Kind::Unary, Access::Dynamic),
+    method(REGIONS, "Configure", Kind::Unary, Access::Dynamic),
     Method {
-        learner: Learner::Serves,
-        ..method(REGIONS, "ForceRecover", Kind::Unary, Access::Judged)
+        learner: Learner::Allowed,
+        ..method(REGIONS, "ForceRecover", Kind::Unary, Access::Dynamic)
     },
     method(CLUSTERS, "Add", Kind::Unary, CURRENT_ROOT),
     method(CLUSTERS, "List", Kind::Unary, CURRENT_ROOT),
@@ -180,21 +180,21 @@ pub(crate) const ALL: &[Method] = &[
     method(CARE, "Resolve", Kind::Unary, ROOT),
     method(CARE, "Moment", Kind::Unary, ROOT),
     method(CARE, "History", Kind::Unary, CURRENT_ROOT),
-    Method { learner: Learner::Serves, ..method(HEALTH, "Check", Kind::Unary, Access::Open) },
+    Method { learner: Learner::Allowed, ..method(HEALTH, "Check", Kind::Unary, Access::Open) },
     Method {
-        learner: Learner::Serves,
+        learner: Learner::Allowed,
         ..method(HEALTH, "Watch", Kind::ServerStream, Access::Open)
     },
 ];
 
 /// Splits a `/service/method` path. Returns `None` for any other form.
-pub(crate) fn names(path: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_path(path: &str) -> Option<(&str, &str)> {
     path.strip_prefix('/')?.split_once('/')
 }
 
 /// Returns the index in [`ALL`] of the method at `path`.
-pub(crate) fn position(path: &str) -> Option<usize> {
-    let (service, name) = names(path)?;
+pub(crate) fn index_of(path: &str) -> Option<usize> {
+    let (service, name) = split_path(path)?;
     // About 30 short comparisons on average, most of which stop at the length.
     ALL.iter().position(|method| method.name == name && method.service == service)
 }
@@ -209,26 +209,26 @@ mod tests {
 
     /// Lists every method by access level, so that a new method forces an explicit decision.
     #[test]
-    fn who_may_call_a_method_is_settled_for_each() {
-        let of = |access: Access| {
+    fn every_method_has_expected_access() {
+        let with = |access: Access| {
             let methods = ALL.iter().filter(|method| method.access == access);
             methods.map(|method| method.name).collect::<Vec<_>>()
         };
-        assert_eq!(of(Access::Open), ["Authenticate", "Check", "Watch"]);
-        assert_eq!(of(Access::Needs(Standing::Anybody)), ["AuthStatus"]);
-        assert_eq!(of(USER), ["LeaseGrant", "LeaseRevoke", "LeaseTimeToLive", "Status", "Show"]);
+        assert_eq!(with(Access::Open), ["Authenticate", "Check", "Watch"]);
+        assert_eq!(with(Access::Needs(RequiredRole::Any)), ["AuthStatus"]);
+        assert_eq!(with(USER), ["LeaseGrant", "LeaseRevoke", "LeaseTimeToLive", "Status", "Show"]);
         // MoveLeader runs only on the leader, whose auth state is up to date.
-        let by_itself = ["Compact", "Defragment", "Hash", "HashKV", "Snapshot", "MoveLeader"];
-        assert_eq!(of(ROOT), [&by_itself[..], &["Status", "Resolve", "Moment"]].concat());
-        let by_quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
-        let of_clusters = ["Add", "List", "Cutover", "Rollback", "Delete"];
+        let local = ["Compact", "Defragment", "Hash", "HashKV", "Snapshot", "MoveLeader"];
+        assert_eq!(with(ROOT), [&local[..], &["Status", "Resolve", "Moment"]].concat());
+        let quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
+        let migration = ["Add", "List", "Cutover", "Rollback", "Delete"];
         assert_eq!(
-            of(CURRENT_ROOT),
-            [&by_quorum[..], &of_clusters, &["Show", "Set", "History"]].concat()
+            with(CURRENT_ROOT),
+            [&quorum[..], &migration, &["Show", "Set", "History"]].concat()
         );
-        let of_keys = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch"];
-        let of_leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm"];
-        let of_auth = [
+        let kv = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch"];
+        let leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm"];
+        let auth = [
             "AuthEnable",
             "AuthDisable",
             "UserAdd",
@@ -245,21 +245,21 @@ mod tests {
             "RoleGrantPermission",
             "RoleRevokePermission",
         ];
-        let of_queues = ["Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"];
+        let locks = ["Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"];
         // Root only. Root may also authenticate with a password in the request.
-        let of_regions =
+        let regions =
             ["SetPriorities", "Failover", "Offline", "Online", "Configure", "ForceRecover"];
-        let judged = [&of_keys[..], &of_leases, &of_auth, &of_queues, &of_regions].concat();
-        assert_eq!(of(Access::Judged), judged);
+        let dynamic = [&kv[..], &leases, &auth, &locks, &regions].concat();
+        assert_eq!(with(Access::Dynamic), dynamic);
     }
 
     #[test]
-    fn a_method_is_found_by_its_path() {
-        for (at, method) in ALL.iter().enumerate() {
-            assert_eq!(position(&format!("/{}/{}", method.service, method.name)), Some(at));
+    fn finds_method_by_path() {
+        for (i, method) in ALL.iter().enumerate() {
+            assert_eq!(index_of(&format!("/{}/{}", method.service, method.name)), Some(i));
         }
         for path in ["", "/", "/etcdserverpb.KV", "/etcdserverpb.KV/range", "/KV/Range"] {
-            assert_eq!(position(path), None, "{path}");
+            assert_eq!(index_of(path), None, "{path}");
         }
     }
 }

@@ -12,11 +12,11 @@ use tonic::Code;
 
 use crate::{
     grpc::method,
-    node::{Error, Node, Operation, Passage, Permit},
+    node::{Error, Node, Operation, Permit, RequestRouter},
     source_client,
 };
 use base::telemetry::Histogram;
-pub(crate) use clients::Clients;
+pub(crate) use clients::ClientVersions;
 
 /// The `grpc_code` label values, in numeric order.
 const CODES: [&str; 17] = [
@@ -50,14 +50,14 @@ pub struct Metrics {
     methods: Arc<[MethodCounters]>,
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
-    pub(crate) clients: Clients,
+    pub(crate) clients: ClientVersions,
     proposals_pending: Gauge,
     proposals_failed: Counter,
 }
 
 /// The value of `--metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Extent {
+pub enum MetricsLevel {
     Basic,
     /// Adds RPC latency histograms.
     Extensive,
@@ -87,15 +87,15 @@ impl MethodCounters {
         self.handling.is_some().then(Instant::now)
     }
 
-    pub(crate) fn end(&self, begun: Option<Instant>) {
-        if let (Some(handling), Some(begun)) = (&self.handling, begun) {
-            handling.observe(begun.elapsed());
+    pub(crate) fn end(&self, start: Option<Instant>) {
+        if let (Some(handling), Some(start)) = (&self.handling, start) {
+            handling.observe(start.elapsed());
         }
     }
 }
 
 impl Metrics {
-    pub fn register(registry: &mut Registry, extent: Extent) -> Metrics {
+    pub fn register(registry: &mut Registry, level: MetricsLevel) -> Metrics {
         let started = family(registry, "grpc_server_started", "RPCs started on the server");
         let handled = family(
             registry,
@@ -108,11 +108,11 @@ impl Metrics {
         let handling = Family::<Labels, Histogram, fn() -> Histogram>::new_with_constructor(|| {
             Histogram::new(HANDLING_SECS)
         });
-        if extent == Extent::Extensive {
+        if level == MetricsLevel::Extensive {
             let help = "Calls from their beginning to the end of their answer";
             registry.register("grpc_server_handling_seconds", help, handling.clone());
         }
-        let of_method = |method: &method::Method| {
+        let for_method = |method: &method::Method| {
             let labels = vec![
                 ("grpc_type", method.kind.name()),
                 ("grpc_service", method.service),
@@ -127,17 +127,17 @@ impl Metrics {
                 messages_received: messages_received.get_or_create_owned(&labels),
                 messages_sent: messages_sent.get_or_create_owned(&labels),
                 handled: CODES.into_iter().map(with_code).collect(),
-                handling: match extent {
-                    Extent::Basic => None,
-                    Extent::Extensive => Some(handling.get_or_create_owned(&labels)),
+                handling: match level {
+                    MetricsLevel::Basic => None,
+                    MetricsLevel::Extensive => Some(handling.get_or_create_owned(&labels)),
                 },
             }
         };
         let metrics = Metrics {
-            methods: method::ALL.iter().map(of_method).collect(),
+            methods: method::ALL.iter().map(for_method).collect(),
             received_bytes: Counter::default(),
             sent_bytes: Counter::default(),
-            clients: Clients::register(registry),
+            clients: ClientVersions::register(registry),
             proposals_pending: Gauge::default(),
             proposals_failed: Counter::default(),
         };
@@ -169,8 +169,8 @@ impl Metrics {
     }
 
     /// Returns the counters of the method at `index` in [`method::ALL`].
-    pub(crate) fn method(&self, position: usize) -> &MethodCounters {
-        &self.methods[position]
+    pub(crate) fn method(&self, index: usize) -> &MethodCounters {
+        &self.methods[index]
     }
 }
 
@@ -183,13 +183,13 @@ fn family(registry: &mut Registry, name: &str, help: &str) -> Family<Labels, Cou
 /// Wraps a [`RequestRouter`] with the pending and failed proposal metrics.
 #[derive(Clone)]
 pub(crate) struct Proposals {
-    passage: Passage,
+    router: RequestRouter,
     metrics: Metrics,
 }
 
 impl Proposals {
     pub(crate) fn new(node: &Node, metrics: Metrics) -> Proposals {
-        Proposals { passage: node.passage.clone(), metrics }
+        Proposals { router: node.router.clone(), metrics }
     }
 
     pub(crate) async fn propose<O: Operation>(
@@ -197,12 +197,12 @@ impl Proposals {
         permit: &Permit,
         operation: O,
     ) -> Result<O::Reply, Error> {
-        let _pending = Pending::start(&self.metrics.proposals_pending);
-        let outcome = self.passage.propose(permit.caller(), operation).await;
+        let _pending = PendingGuard::start(&self.metrics.proposals_pending);
+        let outcome = self.router.propose(permit.caller(), operation).await;
         match &outcome {
             // A rejection is a definite outcome, not a failed proposal.
             Ok(_)
-            | Err(Error::Rejected(_) | Error::Source(source_client::Error::Refused { .. })) => {}
+            | Err(Error::Rejected(_) | Error::Source(source_client::Error::Rejected { .. })) => {}
             Err(_) => {
                 self.metrics.proposals_failed.inc();
             }
@@ -212,16 +212,16 @@ impl Proposals {
 }
 
 /// Counts a proposal as pending until dropped, which also covers cancellation.
-struct Pending<'a>(&'a Gauge);
+struct PendingGuard<'a>(&'a Gauge);
 
-impl Pending<'_> {
-    fn start(pending: &Gauge) -> Pending<'_> {
+impl PendingGuard<'_> {
+    fn start(pending: &Gauge) -> PendingGuard<'_> {
         pending.inc();
-        Pending(pending)
+        PendingGuard(pending)
     }
 }
 
-impl Drop for Pending<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -232,9 +232,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_counter_of_every_method_is_there_from_the_start() {
+    fn initializes_all_counters() {
         let mut registry = Registry::default();
-        Metrics::register(&mut registry, Extent::Extensive)
+        Metrics::register(&mut registry, MetricsLevel::Extensive)
             .method(0)
             .handled(Code::OutOfRange)
             .inc();
@@ -256,12 +256,12 @@ mod tests {
             "etcd_server_proposals_failed_total 0",
             "etcd_server_proposals_pending 0",
         ] {
-            assert!(text.lines().any(|it| it == line), "{line}\n{text}");
+            assert!(text.lines().any(|l| l == line), "{line}\n{text}");
         }
     }
 
     #[test]
-    fn codes_stand_in_the_order_of_their_numbers() {
+    fn codes_are_in_numeric_order() {
         for (number, name) in CODES.iter().enumerate() {
             let code = Code::from(i32::try_from(number).unwrap());
             let name = if *name == "Canceled" { "Cancelled" } else { name };

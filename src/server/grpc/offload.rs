@@ -20,7 +20,7 @@ use tonic::{Response, Status};
 use crate::{
     grpc::status,
     mvcc,
-    node::{self, Meter, measure, yield_cpu},
+    node::{self, Meter, measure, yielding},
 };
 
 /// Response size above which encoding costs more than a thread handoff.
@@ -28,21 +28,21 @@ const LARGE_BYTES: usize = 256 << 10;
 
 /// Maximum time for which a page read holds its permit. A slower read is waiting for the disk or
 /// skipping many rows, and must not delay other lists.
-const TURN_MAX: Duration = Duration::from_millis(5);
+const PERMIT_HOLD_MAX: Duration = Duration::from_millis(5);
 
 /// Permits for page reads, one per core.
-static TURNS: LazyLock<Semaphore> =
+static PAGE_PERMITS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(thread::available_parallelism().map_or(1, usize::from)));
 
 /// Runs `read` on the blocking pool.
 ///
 /// The handoff costs about 10 µs, so single-key reads run inline instead. Reads queue once tokio's
 /// thread limit is reached.
-pub(crate) async fn aside<T: Send + 'static>(
+pub(crate) async fn offload<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
     let read = metered(read);
-    match tokio::task::spawn_blocking(|| yield_cpu(read)).await {
+    match tokio::task::spawn_blocking(|| yielding(read)).await {
         Ok(outcome) => Ok(outcome.map_err(node::Error::from)?),
         Err(_) => Err(status::read_panicked()),
     }
@@ -55,17 +55,17 @@ pub(crate) async fn next_page<T: Send + 'static>(
 ) -> Result<T, Status> {
     let read = metered(read);
     // Spawn a task: the caller is polled only while its client reads, so it could pin the permit.
-    let reading = tokio::spawn(async {
-        let turn = TURNS.acquire().await;
-        let mut reading = pin!(aside(read));
-        let in_turn = timeout(TURN_MAX, &mut reading).await;
-        drop(turn);
-        match in_turn {
+    let task = tokio::spawn(async {
+        let permit = PAGE_PERMITS.acquire().await;
+        let mut pending = pin!(offload(read));
+        let result = timeout(PERMIT_HOLD_MAX, &mut pending).await;
+        drop(permit);
+        match result {
             Ok(page) => page,
-            Err(_) => reading.await,
+            Err(_) => pending.await,
         }
     });
-    AbortOnDropHandle::new(reading).await.map_err(|_| status::read_panicked())?
+    AbortOnDropHandle::new(task).await.map_err(|_| status::read_panicked())?
 }
 
 /// Attributes the work of `read` to the current request, whichever thread runs it.
@@ -76,14 +76,14 @@ fn metered<T>(read: impl FnOnce() -> T) -> impl FnOnce() -> T {
 
 /// Response extension that selects a response for [`encode_large`].
 #[derive(Clone, Copy)]
-struct Large;
+struct LargeResponse;
 
 /// Wraps `message` in a response, which is marked if it is large.
-pub(crate) fn answer<T: Message>(message: T) -> Response<T> {
+pub(crate) fn respond<T: Message>(message: T) -> Response<T> {
     let is_large = message.encoded_len() > LARGE_BYTES;
     let mut response = Response::new(message);
     if is_large {
-        response.extensions_mut().insert(Large);
+        response.extensions_mut().insert(LargeResponse);
     }
     response
 }
@@ -91,8 +91,8 @@ pub(crate) fn answer<T: Message>(message: T) -> Response<T> {
 /// Encodes the body on the blocking pool if the response is marked as large.
 ///
 /// All RPCs of a connection share one task, which encoding a 50 MB response would stall.
-pub(crate) fn encoded(response: axum::response::Response) -> axum::response::Response {
-    if response.extensions().get::<Large>().is_none() {
+pub(crate) fn encode_large(response: axum::response::Response) -> axum::response::Response {
+    if response.extensions().get::<LargeResponse>().is_none() {
         return response;
     }
     response.map(|mut body| {
@@ -106,20 +106,20 @@ pub(crate) fn encoded(response: axum::response::Response) -> axum::response::Res
             }
             frames
         });
-        Body::new(Encoded { coming: Some(frames), frames: Frames::new().into_iter() })
+        Body::new(EncodedBody { task: Some(frames), frames: Frames::new().into_iter() })
     })
 }
 
 type Frames = Vec<Result<Frame<Bytes>, axum::Error>>;
 
 /// A body whose frames are all produced by one blocking task.
-struct Encoded {
+struct EncodedBody {
     /// `None` once the task has finished.
-    coming: Option<JoinHandle<Frames>>,
+    task: Option<JoinHandle<Frames>>,
     frames: <Frames as IntoIterator>::IntoIter,
 }
 
-impl HttpBody for Encoded {
+impl HttpBody for EncodedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -127,16 +127,16 @@ impl HttpBody for Encoded {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        if let Some(coming) = &mut self.coming {
-            let frames = ready!(Pin::new(coming).poll(context));
-            self.coming = None;
+        if let Some(task) = &mut self.task {
+            let frames = ready!(Pin::new(task).poll(context));
+            self.task = None;
             self.frames = frames.map_err(axum::Error::new)?.into_iter();
         }
         Poll::Ready(self.frames.next())
     }
 
     fn is_end_stream(&self) -> bool {
-        self.coming.is_none() && self.frames.len() == 0
+        self.task.is_none() && self.frames.len() == 0
     }
 }
 
@@ -146,7 +146,7 @@ mod tests {
 
     async fn frames(response: axum::response::Response) -> Vec<Bytes> {
         let (mut body, mut frames) = (response.into_body(), Vec::new());
-        while let Some(frame) = std::future::poll_fn(|it| Pin::new(&mut body).poll_frame(it)).await
+        while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
         {
             frames.extend(frame.unwrap().into_data().ok());
         }
@@ -155,27 +155,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_that_hang_or_are_not_taken_hold_up_no_other() {
+    async fn stuck_page_reads_do_not_block_others() {
         let (mut held, cores) = (Vec::new(), thread::available_parallelism().unwrap());
         for _ in 0..cores.get() {
-            let (holding, until_dropped) = std::sync::mpsc::channel::<()>();
-            let mut page = Box::pin(next_page(move || Ok(until_dropped.recv())));
+            let (tx, rx) = std::sync::mpsc::channel::<()>();
+            let mut page = Box::pin(next_page(move || Ok(rx.recv())));
             assert!(futures::poll!(&mut page).is_pending());
-            held.push((holding, page));
+            held.push((tx, page));
         }
         let other = timeout(Duration::from_mins(1), next_page(|| Ok(7))).await;
         assert_eq!(other.unwrap().unwrap(), 7);
     }
 
     #[tokio::test]
-    async fn an_answer_is_the_same_however_it_is_encoded() {
+    async fn offloaded_encoding_preserves_body() {
         let text = "x".repeat(LARGE_BYTES + 1);
         for (text, is_large) in [("short", false), (text.as_str(), true)] {
-            let marked = answer(text.to_owned());
-            assert_eq!(marked.extensions().get::<Large>().is_some(), is_large);
+            let marked = respond(text.to_owned());
+            assert_eq!(marked.extensions().get::<LargeResponse>().is_some(), is_large);
             let mut response = axum::response::Response::new(Body::from(text.to_owned()));
             *response.extensions_mut() = marked.extensions().clone();
-            assert_eq!(frames(encoded(response)).await.concat(), text.as_bytes());
+            assert_eq!(frames(encode_large(response)).await.concat(), text.as_bytes());
         }
     }
 }

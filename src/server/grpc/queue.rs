@@ -30,7 +30,7 @@ use base::proto::{
 const SESSION_TTL_SECS: i64 = 60;
 
 /// Timeout for removing a cancelled waiter's key. Shutdown waits for the removal.
-const LEAVING: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Queue {
     client: Client,
@@ -49,12 +49,12 @@ impl Queue {
 
     /// Returns the key of the contender with `lease`.
     pub(crate) fn key(&self, lease: i64) -> Bytes {
-        [&self.prefix, name(lease).as_bytes()].concat().into()
+        [&self.prefix, lease_suffix(lease).as_bytes()].concat().into()
     }
 
     /// Builds the request for the oldest key, which is the lock owner or leader.
     pub(crate) fn oldest(&self) -> RangeRequest {
-        self.one_by_creation(SortOrder::Ascend)
+        self.first_by_create_rev(SortOrder::Ascend)
     }
 
     /// Builds the request for one key, in the shape that the rate limiter classifies as a lock.
@@ -67,7 +67,7 @@ impl Queue {
     pub(crate) fn watch(&self, revision: i64) -> WatchSession {
         self.client.watch(WatchCreateRequest {
             key: self.prefix.clone(),
-            range_end: self.end(),
+            range_end: self.range_end(),
             start_revision: revision,
             ..WatchCreateRequest::default()
         })
@@ -79,40 +79,40 @@ impl Queue {
         self,
         key: Bytes,
         txn: TxnRequest,
-    ) -> Result<(TxnResponse, Place), Status> {
+    ) -> Result<(TxnResponse, Waiter), Status> {
         let admitted = self.client.admit(txn).await?;
         node::uncancelled(async move {
             let joined = self.client.run(admitted).await?;
             let on_drop = if joined.succeeded { OnDrop::LeaveUnlessFirst } else { OnDrop::Keep };
-            let place = Place { queue: self, key, created: joined_at(&joined), on_drop };
-            Ok((joined, place))
+            let waiter = Waiter { queue: self, key, created: create_rev(&joined), on_drop };
+            Ok((joined, waiter))
         })
         .await
     }
 
     /// Waits until all keys older than `created` are deleted. Watches the direct predecessor, so
     /// that each deletion wakes only one waiter.
-    async fn turn_of(&self, created: i64) -> Result<(), Status> {
+    async fn wait_predecessors(&self, created: i64) -> Result<(), Status> {
         loop {
             // A local read suffices: this member has applied `created`, and so all older keys.
-            let before = self
+            let older = self
                 .client
                 .range(RangeRequest {
                     max_create_revision: created - 1,
                     serializable: true,
-                    ..self.one_by_creation(SortOrder::Descend)
+                    ..self.first_by_create_rev(SortOrder::Descend)
                 })
                 .await?;
-            let Some(last) = before.kvs.into_iter().next() else { return Ok(()) };
-            let revision = before.header.map_or(0, |header| header.revision);
-            until_gone(self.client.watch(deletion(last.key, revision + 1))).await?;
+            let Some(last) = older.kvs.into_iter().next() else { return Ok(()) };
+            let revision = older.header.map_or(0, |header| header.revision);
+            wait_delete(self.client.watch(delete_watch(last.key, revision + 1))).await?;
         }
     }
 
-    fn one_by_creation(&self, order: SortOrder) -> RangeRequest {
+    fn first_by_create_rev(&self, order: SortOrder) -> RangeRequest {
         RangeRequest {
             key: self.prefix.clone(),
-            range_end: self.end(),
+            range_end: self.range_end(),
             sort_order: order.into(),
             sort_target: SortTarget::Create.into(),
             limit: 1,
@@ -121,19 +121,19 @@ impl Queue {
     }
 
     /// Returns the range end of the prefix.
-    fn end(&self) -> Bytes {
+    fn range_end(&self) -> Bytes {
         let (_, name) = self.prefix.split_last().expect("prefix ends with a slash");
         [name, &[b'/' + 1]].concat().into()
     }
 }
 
 /// Formats a lease id for a key: signed hexadecimal, since ids may be negative.
-fn name(lease: i64) -> String {
+fn lease_suffix(lease: i64) -> String {
     let sign = if lease < 0 { "-" } else { "" };
     format!("{sign}{:x}", lease.unsigned_abs())
 }
 
-fn deletion(key: Bytes, from: i64) -> WatchCreateRequest {
+fn delete_watch(key: Bytes, from: i64) -> WatchCreateRequest {
     WatchCreateRequest {
         key,
         start_revision: from,
@@ -144,7 +144,7 @@ fn deletion(key: Bytes, from: i64) -> WatchCreateRequest {
 
 /// Waits until a [`delete_watch`] fires or is cancelled by compaction. Either way, the caller must
 /// read the queue again.
-async fn until_gone(mut session: WatchSession) -> Result<(), Status> {
+async fn wait_delete(mut session: WatchSession) -> Result<(), Status> {
     loop {
         let response = session.next_response().await.map_err(node::Error::from)?;
         if response.canceled || !response.events.is_empty() {
@@ -155,7 +155,7 @@ async fn until_gone(mut session: WatchSession) -> Result<(), Status> {
 
 /// A caller's key in the queue. Dropping it deletes the key unless [`Waiter::keep`] was called, so
 /// that later waiters need not wait for the lease of a disconnected client.
-pub(crate) struct Place {
+pub(crate) struct Waiter {
     queue: Queue,
     key: Bytes,
     created: i64,
@@ -171,16 +171,16 @@ enum OnDrop {
     Leave,
 }
 
-impl Place {
+impl Waiter {
     /// Returns the create revision of the key.
     pub(crate) fn created(&self) -> i64 {
         self.created
     }
 
     /// Waits until all older keys are deleted.
-    pub(crate) async fn turn(&mut self) -> Result<(), Status> {
+    pub(crate) async fn wait(&mut self) -> Result<(), Status> {
         self.on_drop = OnDrop::Leave;
-        self.queue.turn_of(self.created).await
+        self.queue.wait_predecessors(self.created).await
     }
 
     pub(crate) fn keep(mut self) {
@@ -188,7 +188,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Waiter {
     fn drop(&mut self) {
         // No runtime means the process is exiting. The key then expires with its lease, as it does
         // if the deletion fails.
@@ -197,7 +197,7 @@ impl Drop for Place {
         }
         let (client, key, created) = (self.queue.client.clone(), self.key.clone(), self.created);
         let oldest = (self.on_drop == OnDrop::LeaveUnlessFirst).then(|| self.queue.oldest());
-        let leaving = async move {
+        let cleanup = async move {
             if let Some(oldest) = oldest
                 && client.range(oldest).await?.kvs.first().is_some_and(|first| first.key == key)
             {
@@ -205,7 +205,7 @@ impl Drop for Place {
             }
             leave(client, key, created).await.map(drop)
         };
-        self.queue.client.finish(async { drop(timeout(LEAVING, leaving).await) });
+        self.queue.client.spawn_cleanup(async { drop(timeout(LEAVE_TIMEOUT, cleanup).await) });
     }
 }
 
@@ -242,12 +242,12 @@ pub(crate) fn get(range: RangeRequest) -> RequestOp {
     RequestOp { request: Some(Request::RequestRange(range)) }
 }
 
-pub(crate) fn only(key: &Bytes) -> RangeRequest {
+pub(crate) fn single_key(key: &Bytes) -> RangeRequest {
     RangeRequest { key: key.clone(), ..RangeRequest::default() }
 }
 
 /// Returns the first key read by the `nth` operation of a transaction.
-pub(crate) fn found(txn: &TxnResponse, nth: usize) -> Option<&KeyValue> {
+pub(crate) fn first_kv(txn: &TxnResponse, nth: usize) -> Option<&KeyValue> {
     match txn.responses.get(nth)?.response.as_ref()? {
         Response::ResponseRange(range) => range.kvs.first(),
         Response::ResponsePut(_) | Response::ResponseDeleteRange(_) | Response::ResponseTxn(_) => {
@@ -257,9 +257,9 @@ pub(crate) fn found(txn: &TxnResponse, nth: usize) -> Option<&KeyValue> {
 }
 
 /// Returns the create revision of the caller's key, whether `txn` created or found it.
-fn joined_at(txn: &TxnResponse) -> i64 {
-    let now = txn.header.as_ref().map_or(0, |header| header.revision);
-    if txn.succeeded { now } else { found(txn, 0).map_or(now, |own| own.create_revision) }
+fn create_rev(txn: &TxnResponse) -> i64 {
+    let rev = txn.header.as_ref().map_or(0, |header| header.revision);
+    if txn.succeeded { rev } else { first_kv(txn, 0).map_or(rev, |kv| kv.create_revision) }
 }
 
 pub(crate) fn is_put(event: &SharedEvent) -> bool {
@@ -271,11 +271,11 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::watch::memory::Memory;
+    use crate::watch::memory::MemStore;
     use base::types::Revision;
 
     #[test]
-    fn keys_are_called_by_their_leases_in_hexadecimal() {
+    fn formats_lease_as_signed_hex() {
         for (lease, expected) in [
             (1, "1"),
             (0x0694_d7ab_c0ff_ee00, "694d7abc0ffee00"),
@@ -283,19 +283,19 @@ mod tests {
             (-1, "-1"),
             (i64::MIN, "-8000000000000000"),
         ] {
-            assert_eq!(name(lease), expected);
+            assert_eq!(lease_suffix(lease), expected);
         }
     }
 
     #[test]
-    fn a_wait_ends_with_the_deletion_and_with_nothing_else() {
-        let memory = Memory::default();
+    fn wait_ends_only_on_delete() {
+        let memory = MemStore::default();
         let hub = memory.hub();
         let write = |operations: &[(&str, Option<&str>)]| {
             hub.publish(memory.write(operations).into_iter().collect());
         };
         write(&[("q/1", Some("")), ("q/2", Some(""))]);
-        let mut wait = Box::pin(until_gone(hub.watch(deletion("q/1".into(), 3))));
+        let mut wait = Box::pin(wait_delete(hub.watch(delete_watch("q/1".into(), 3))));
         assert!(wait.as_mut().now_or_never().is_none());
         write(&[("q/1", Some("proclaimed"))]);
         write(&[("q/2", None), ("q/11", Some("")), ("q/", Some(""))]);
@@ -305,13 +305,13 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_before_the_wait_began_is_found() {
-        let memory = Memory::default();
+    fn wait_sees_earlier_delete() {
+        let memory = MemStore::default();
         let hub = memory.hub();
         for value in [Some(""), None, Some("again")] {
             hub.publish(memory.write(&[("q/1", value)]).into_iter().collect());
         }
-        let wait = |from| until_gone(hub.watch(deletion("q/1".into(), from)));
+        let wait = |from| wait_delete(hub.watch(delete_watch("q/1".into(), from)));
         assert!(wait(3).now_or_never().unwrap().is_ok());
         assert!(wait(4).now_or_never().is_none());
         // A compacted start revision ends the wait, and the caller rereads the store.

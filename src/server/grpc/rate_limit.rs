@@ -11,27 +11,27 @@ use base::proto::throughput::{
     throughput_server::{self, ThroughputServer},
 };
 
-pub(crate) struct Throughput {
-    throughput: node::Throughput,
+pub(crate) struct RateLimitService {
+    limiter: node::RateLimiter,
     header: Header,
 }
 
-pub(crate) fn service(node: &Node, header: &Header) -> ThroughputServer<Throughput> {
-    let service = Throughput { throughput: node.throughput.clone(), header: header.clone() };
+pub(crate) fn service(node: &Node, header: &Header) -> ThroughputServer<RateLimitService> {
+    let service = RateLimitService { limiter: node.rate_limiter.clone(), header: header.clone() };
     ThroughputServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
 }
 
-type Shown = Result<Response<ThroughputResponse>, Status>;
+type RpcResult = Result<Response<ThroughputResponse>, Status>;
 
 #[async_trait]
-impl throughput_server::Throughput for Throughput {
-    async fn show(&self, _: Request<ThroughputShowRequest>) -> Shown {
-        let shown = self.throughput.show(node::Freshness::Linearizable).await?;
-        Ok(Response::new(ThroughputResponse { header: self.header.without_revision(), ..shown }))
+impl throughput_server::Throughput for RateLimitService {
+    async fn show(&self, _: Request<ThroughputShowRequest>) -> RpcResult {
+        let resp = self.limiter.show(node::Freshness::Linearizable).await?;
+        Ok(Response::new(ThroughputResponse { header: self.header.without_revision(), ..resp }))
     }
 
-    async fn set(&self, request: Request<BudgetsSet>) -> Shown {
-        self.throughput.set(request.into_inner()).await?;
+    async fn set(&self, request: Request<BudgetsSet>) -> RpcResult {
+        self.limiter.set(request.into_inner()).await?;
         self.show(Request::new(ThroughputShowRequest {})).await
     }
 }

@@ -6,49 +6,49 @@ use http::HeaderMap;
 
 use crate::{
     grpc::{
-        error::Refusal,
+        error::RpcError,
         http_header,
         method::{Learner, Method},
-        require_leader::{self, Leadership},
+        require_leader::{self, LeaderMonitor},
     },
-    node::Serves,
+    node::ServingMode,
 };
 
 /// Checks RPCs against the member's serving mode and leader state.
 #[derive(Clone)]
 pub(crate) struct Readiness {
-    pub(crate) leadership: Leadership,
-    pub(crate) serves: Arc<dyn Fn() -> Serves + Send + Sync>,
+    pub(crate) leadership: LeaderMonitor,
+    pub(crate) mode: Arc<dyn Fn() -> ServingMode + Send + Sync>,
 }
 
 impl Readiness {
-    pub(crate) fn check(&self, method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
-        let is_served = match (self.serves)() {
-            Serves::Everybody => true,
-            Serves::AsLearner => method.learner != Learner::Refuses,
-            Serves::Nobody => method.is_about_the_cluster(),
-            Serves::Diverged => !method.serves_data(),
+    pub(crate) fn check(&self, method: &Method, headers: &HeaderMap) -> Result<(), RpcError> {
+        let is_served = match (self.mode)() {
+            ServingMode::Full => true,
+            ServingMode::Learner => method.learner != Learner::Denied,
+            ServingMode::Witness => method.is_cluster_status(),
+            ServingMode::Diverged => !method.serves_data(),
         };
         if !is_served {
-            self.voter_only()?;
+            self.require_full_service()?;
         }
         let version = http_header::find(headers, "client-api-version");
         if version.is_some_and(|version| std::str::from_utf8(version.as_bytes()).is_err()) {
-            return Err(Refusal::ClientApiVersion);
+            return Err(RpcError::ClientApiVersion);
         }
-        if require_leader::is_asked(headers) && !self.leadership.has_leader() {
-            return Err(Refusal::NoLeader);
+        if require_leader::is_required(headers) && !self.leadership.has_leader() {
+            return Err(RpcError::NoLeader);
         }
         Ok(())
     }
 
     /// Fails unless this member serves all RPCs. For requests that a learner must not serve.
-    pub(crate) fn voter_only(&self) -> Result<(), Refusal> {
-        match (self.serves)() {
-            Serves::Everybody => Ok(()),
-            Serves::AsLearner => Err(Refusal::NotSupportedForLearner),
-            Serves::Nobody => Err(Refusal::Witness),
-            Serves::Diverged => Err(Refusal::Diverged),
+    pub(crate) fn require_full_service(&self) -> Result<(), RpcError> {
+        match (self.mode)() {
+            ServingMode::Full => Ok(()),
+            ServingMode::Learner => Err(RpcError::NotSupportedForLearner),
+            ServingMode::Witness => Err(RpcError::Witness),
+            ServingMode::Diverged => Err(RpcError::Diverged),
         }
     }
 }

@@ -4,7 +4,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::{
     grpc::{credentials, header::Header},
-    node::{self, Admission, Node, Survivors},
+    node::{self, Admission, Node, QuorumRecovery},
 };
 use base::proto::region::{
     Account, RegionsChangeResponse, RegionsConfigureRequest, RegionsFailoverRequest,
@@ -15,23 +15,23 @@ use base::proto::region::{
 
 pub(crate) struct Regions {
     regions: node::Regions,
-    survivors: Survivors,
+    recovery: QuorumRecovery,
     admission: Admission,
     header: Header,
 }
 
 /// Builds the service. `max_len` is the request size limit in bytes.
-pub(crate) fn service(node: &Node, header: &Header, largest: usize) -> RegionsServer<Regions> {
+pub(crate) fn service(node: &Node, header: &Header, max_len: usize) -> RegionsServer<Regions> {
     let regions = Regions {
         regions: node.regions.clone(),
-        survivors: node.survivors.clone(),
+        recovery: node.recovery.clone(),
         admission: node.admission.clone(),
         header: header.clone(),
     };
-    RegionsServer::new(regions).max_decoding_message_size(largest)
+    RegionsServer::new(regions).max_decoding_message_size(max_len)
 }
 
-type Changed = Result<Response<RegionsChangeResponse>, Status>;
+type ChangeResult = Result<Response<RegionsChangeResponse>, Status>;
 
 #[async_trait]
 impl regions_server::Regions for Regions {
@@ -39,51 +39,51 @@ impl regions_server::Regions for Regions {
         &self,
         _: Request<RegionsShowRequest>,
     ) -> Result<Response<RegionsShowResponse>, Status> {
-        let shown = self.regions.show().await?;
-        Ok(Response::new(RegionsShowResponse { header: self.header.without_revision(), ..shown }))
+        let resp = self.regions.show().await?;
+        Ok(Response::new(RegionsShowResponse { header: self.header.without_revision(), ..resp }))
     }
 
-    async fn set_priorities(&self, request: Request<RegionsSetPrioritiesRequest>) -> Changed {
-        let (who, request) = (credentials::of(&request), request.into_inner());
-        self.changed(self.regions.set_priorities(&who, &request).await)
+    async fn set_priorities(&self, request: Request<RegionsSetPrioritiesRequest>) -> ChangeResult {
+        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        self.respond(self.regions.set_priorities(&creds, &request).await)
     }
 
-    async fn failover(&self, request: Request<RegionsFailoverRequest>) -> Changed {
-        let (who, request) = (credentials::of(&request), request.into_inner());
-        self.changed(self.regions.failover(&who, &request).await)
+    async fn failover(&self, request: Request<RegionsFailoverRequest>) -> ChangeResult {
+        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        self.respond(self.regions.failover(&creds, &request).await)
     }
 
-    async fn offline(&self, request: Request<RegionsOfflineRequest>) -> Changed {
-        let (who, request) = (credentials::of(&request), request.into_inner());
-        self.changed(self.regions.offline(&who, &request).await)
+    async fn offline(&self, request: Request<RegionsOfflineRequest>) -> ChangeResult {
+        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        self.respond(self.regions.offline(&creds, &request).await)
     }
 
-    async fn online(&self, request: Request<RegionsOnlineRequest>) -> Changed {
-        let (who, request) = (credentials::of(&request), request.into_inner());
-        self.changed(self.regions.online(&who, &request).await)
+    async fn online(&self, request: Request<RegionsOnlineRequest>) -> ChangeResult {
+        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        self.respond(self.regions.online(&creds, &request).await)
     }
 
-    async fn configure(&self, request: Request<RegionsConfigureRequest>) -> Changed {
-        let (who, request) = (credentials::of(&request), request.into_inner());
-        self.changed(self.regions.configure(&who, &request).await)
+    async fn configure(&self, request: Request<RegionsConfigureRequest>) -> ChangeResult {
+        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        self.respond(self.regions.configure(&creds, &request).await)
     }
 
     async fn force_recover(
         &self,
         request: Request<RegionsForceRecoverRequest>,
     ) -> Result<Response<RegionsForceRecoverResponse>, Status> {
-        let (who, request) = (credentials::of(&request), request.into_inner());
-        self.admission.require_root(&who, &request.user, &request.password).await?;
-        let left = self.survivors.recover(request.accept_data_loss).await?;
+        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        self.admission.require_root(&creds, &request.user, &request.password).await?;
+        let report = self.recovery.recover(request.accept_data_loss).await?;
         let header = self.header.without_revision();
-        Ok(Response::new(RegionsForceRecoverResponse { header, ..left }))
+        Ok(Response::new(RegionsForceRecoverResponse { header, ..report }))
     }
 }
 
 impl Regions {
-    fn changed(&self, account: Result<Account, node::Error>) -> Changed {
-        let account = Some(account?);
+    fn respond(&self, policy: Result<Account, node::Error>) -> ChangeResult {
+        let policy = Some(policy?);
         let header = self.header.without_revision();
-        Ok(Response::new(RegionsChangeResponse { header, account }))
+        Ok(Response::new(RegionsChangeResponse { header, account: policy }))
     }
 }

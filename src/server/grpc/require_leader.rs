@@ -12,22 +12,22 @@ use base::{sync::watch, types::MemberId};
 
 /// Election timeouts for which a stream survives without a leader. An election takes about 1, and
 /// reopening the stream costs more than waiting.
-const STREAM_PATIENCE: u32 = 3;
+const GRACE_ELECTIONS: u32 = 3;
 
 /// Tracks whether this member has a leader.
 #[derive(Clone)]
-pub(crate) struct Leadership {
+pub(crate) struct LeaderMonitor {
     leader: watch::Receiver<Option<MemberId>>,
     /// Returns the active election timeout.
     election_timeout: Arc<dyn Fn() -> Duration + Send + Sync>,
 }
 
-impl Leadership {
+impl LeaderMonitor {
     pub(crate) fn new(
         leader: watch::Receiver<Option<MemberId>>,
         election_timeout: impl Fn() -> Duration + Send + Sync + 'static,
-    ) -> Leadership {
-        Leadership { leader, election_timeout: Arc::new(election_timeout) }
+    ) -> LeaderMonitor {
+        LeaderMonitor { leader, election_timeout: Arc::new(election_timeout) }
     }
 
     pub(crate) fn has_leader(&self) -> bool {
@@ -40,9 +40,9 @@ impl Leadership {
         let election_timeout = self.election_timeout.clone();
         async move {
             while leader.wait_for(Option::is_none).await.is_ok() {
-                let patience = election_timeout() * STREAM_PATIENCE;
-                let found = timeout(patience, leader.wait_for(Option::is_some)).await;
-                if !matches!(found, Ok(Ok(_))) {
+                let grace = election_timeout() * GRACE_ELECTIONS;
+                let elected = timeout(grace, leader.wait_for(Option::is_some)).await;
+                if !matches!(elected, Ok(Ok(_))) {
                     return;
                 }
             }
@@ -52,7 +52,7 @@ impl Leadership {
 }
 
 /// Returns whether the request requires a leader.
-pub(crate) fn is_asked(headers: &HeaderMap) -> bool {
+pub(crate) fn is_required(headers: &HeaderMap) -> bool {
     http_header::find(headers, "hasleader").is_some_and(|value| value == "true")
 }
 
@@ -66,15 +66,15 @@ mod tests {
 
     const ELECTION: Duration = Duration::from_secs(1);
 
-    fn leadership(leader: Option<u64>) -> (watch::Sender<Option<MemberId>>, Leadership) {
+    fn monitor(leader: Option<u64>) -> (watch::Sender<Option<MemberId>>, LeaderMonitor) {
         let (sender, receiver) = watch::channel(leader.map(MemberId));
-        (sender, Leadership::new(receiver, || ELECTION))
+        (sender, LeaderMonitor::new(receiver, || ELECTION))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_outlives_a_short_absence_of_the_leader() {
-        let (sender, leadership) = leadership(Some(1));
-        let lost = tokio::spawn(leadership.lost_leader());
+    async fn stream_survives_brief_leader_loss() {
+        let (sender, monitor) = monitor(Some(1));
+        let lost = tokio::spawn(monitor.lost_leader());
         sender.send_replace(None);
         tokio::time::sleep(ELECTION * 2).await;
         sender.send_replace(Some(MemberId(2)));
@@ -87,21 +87,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_is_gone_has_no_leader() {
-        let (sender, leadership) = leadership(Some(1));
+    async fn stopped_node_has_no_leader() {
+        let (sender, monitor) = monitor(Some(1));
         drop(sender);
-        leadership.lost_leader().await;
+        monitor.lost_leader().await;
     }
 
     #[test]
-    fn only_the_word_true_asks() {
-        for (value, asked) in [("true", true), ("1", false), ("True", false)] {
+    fn header_must_be_exactly_true() {
+        for (value, required) in [("true", true), ("1", false), ("True", false)] {
             let headers = HeaderMap::from_iter([(
                 http::HeaderName::from_static("hasleader"),
                 http::HeaderValue::from_static(value),
             )]);
-            assert_eq!(is_asked(&headers), asked, "{value}");
+            assert_eq!(is_required(&headers), required, "{value}");
         }
-        assert!(!is_asked(&HeaderMap::new()));
+        assert!(!is_required(&HeaderMap::new()));
     }
 }

@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-const KEPT: usize = 10;
+const CAPACITY: usize = 10;
 
 /// Maximum characters retained per request.
 const CONTENT_MAX: usize = 160;
 
-static LAST: Mutex<VecDeque<SlowCall>> = Mutex::new(VecDeque::new());
+static RECENT: Mutex<VecDeque<SlowCall>> = Mutex::new(VecDeque::new());
 
 #[derive(Clone)]
 pub(crate) struct SlowCall {
@@ -22,15 +22,15 @@ pub(crate) struct SlowCall {
     pub(crate) content: String,
 }
 
-pub(super) fn note(method: &'static str, took: Duration, content: &str) {
+pub(super) fn record(method: &'static str, took: Duration, content: &str) {
     let (unix_ms, content) =
         (base::proto::mark::now_ms(), content.chars().take(CONTENT_MAX).collect());
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    last.push_front(SlowCall { unix_ms, method, took, content });
-    last.truncate(KEPT);
+    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    recent.push_front(SlowCall { unix_ms, method, took, content });
+    recent.truncate(CAPACITY);
 }
 
 /// Returns the recent slow RPCs, newest first.
 pub(crate) fn slow_calls() -> Vec<SlowCall> {
-    LAST.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+    RECENT.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
 }

@@ -7,22 +7,22 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tracing::info;
 
-use crate::node::Saved;
+use crate::node::SnapshotFile;
 use base::proto::etcdserverpb::SnapshotResponse;
 
 /// Chunks to read ahead: enough to overlap disk and network I/O.
 const CHUNKS_AHEAD: usize = 32;
 
 /// Returns the response stream of Maintenance.Snapshot. Reading stops when the client disconnects.
-pub(crate) fn stream(mut saved: Saved) -> ReceiverStream<Result<SnapshotResponse, Status>> {
+pub(crate) fn stream(mut file: SnapshotFile) -> ReceiverStream<Result<SnapshotResponse, Status>> {
     let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
     tokio::task::spawn_blocking(move || {
-        let (start, total_bytes) = (Instant::now(), saved.size());
-        let version = saved.storage_version();
+        let (start, total_bytes) = (Instant::now(), file.size());
+        let version = file.storage_version();
         let storage_version = version.map(|version| version.to_string()).unwrap_or_default();
         info!(total_bytes, storage_version, "sending database snapshot to client");
         loop {
-            let message = match saved.next_chunk() {
+            let message = match file.next_chunk() {
                 Ok(Some(chunk)) => Ok(SnapshotResponse {
                     header: None,
                     remaining_bytes: chunk.remaining,

@@ -32,7 +32,7 @@ use base::{
 pub(crate) const KV: &str = "etcdserverpb.KV";
 
 /// Times one RPC for the request log.
-pub(crate) struct Call {
+pub(crate) struct RequestLog {
     start: Instant,
     remote: Option<SocketAddr>,
     service: &'static str,
@@ -56,32 +56,32 @@ const UNCOUNTED: Stats = Stats {
     content: String::new(),
 };
 
-impl Call {
+impl RequestLog {
     pub(crate) fn start(
         (service, method): (&'static str, &'static str),
         remote: Option<SocketAddr>,
-    ) -> Call {
-        Call { start: Instant::now(), remote, service, method }
+    ) -> RequestLog {
+        RequestLog { start: Instant::now(), remote, service, method }
     }
 
-    fn of<T>(method: &'static str, request: &Request<T>) -> Call {
-        Call::start((KV, method), remote(request.extensions()))
+    fn for_kv<T>(method: &'static str, request: &Request<T>) -> RequestLog {
+        RequestLog::start((KV, method), remote(request.extensions()))
     }
 
     /// Logs an RPC that has no request or response statistics.
     pub(crate) fn end(self, slow: Duration) {
-        self.tell(slow, || UNCOUNTED);
+        self.log(slow, || UNCOUNTED);
     }
 
-    fn tell(&self, slow: Duration, stats: impl FnOnce() -> Stats) {
+    fn log(&self, slow: Duration, stats: impl FnOnce() -> Stats) {
         let took = self.start.elapsed();
-        let (is_told, is_slow) = (tracing::enabled!(tracing::Level::DEBUG), took > slow);
-        if !is_told && !is_slow {
+        let (is_debug, is_slow) = (tracing::enabled!(tracing::Level::DEBUG), took > slow);
+        if !is_debug && !is_slow {
             return;
         }
         let stats = stats();
         if is_slow {
-            super::slow_log::note(self.method, took, &stats.content);
+            super::slow_log::record(self.method, took, &stats.content);
         }
         let path = format!("/{}/{}", self.service, self.method);
         let start_time = telemetry::time_before(took);
@@ -106,7 +106,7 @@ impl Call {
             };
         }
         // As in etcd, even a slow RPC is logged at debug level if that is enabled.
-        if is_told {
+        if is_debug {
             line!(debug);
         } else {
             line!(warn);
@@ -114,7 +114,7 @@ impl Call {
     }
 
     /// Logs a local read that took longer than `slow`.
-    fn tell_slow_read(
+    fn log_slow_read(
         &self,
         slow: Duration,
         prefix: &str,
@@ -143,33 +143,33 @@ impl Call {
 
 /// The KV service with request logging.
 #[derive(Clone)]
-pub(crate) struct Told {
+pub(crate) struct LoggedKv {
     pub(crate) kv: Kv,
     pub(crate) settings: Settings,
 }
 
-impl Told {
+impl LoggedKv {
     pub(crate) async fn range(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
-        let call = Call::of("Range", &request);
-        let asked = request.get_ref().clone();
-        let answer = self.kv.range(request).await;
-        call.tell_slow_read(
+        let call = RequestLog::for_kv("Range", &request);
+        let req = request.get_ref().clone();
+        let resp = self.kv.range(request).await;
+        call.log_slow_read(
             self.settings.warning_apply_duration,
             "read-only range ",
-            || range_text(&asked),
-            || told(&answer, range_answer),
+            || range_text(&req),
+            || describe(&resp, range_summary),
         );
-        call.tell(self.settings.warning_unary_request_duration, || Stats {
+        call.log(self.settings.warning_unary_request_duration, || Stats {
             request_count: 0,
-            request_size: size(&asked),
-            response_count: answer.as_ref().map_or(0, |it| it.get_ref().count),
-            response_size: answer_size(&answer),
-            content: range_text(&asked),
+            request_size: size(&req),
+            response_count: resp.as_ref().map_or(0, |r| r.get_ref().count),
+            response_size: response_size(&resp),
+            content: range_text(&req),
         });
-        answer
+        resp
     }
 
     pub(crate) async fn put(
@@ -177,17 +177,17 @@ impl Told {
         permit: &Permit,
         request: Request<PutRequest>,
     ) -> Result<Response<PutResponse>, Status> {
-        let call = Call::of("Put", &request);
-        let asked = request.get_ref().clone();
-        let answer = self.kv.put(permit, request).await;
-        call.tell(self.settings.warning_unary_request_duration, || Stats {
+        let call = RequestLog::for_kv("Put", &request);
+        let req = request.get_ref().clone();
+        let resp = self.kv.put(permit, request).await;
+        call.log(self.settings.warning_unary_request_duration, || Stats {
             request_count: 1,
-            request_size: size(&asked),
+            request_size: size(&req),
             response_count: 0,
-            response_size: answer_size(&answer),
-            content: put_text(&asked),
+            response_size: response_size(&resp),
+            content: put_text(&req),
         });
-        answer
+        resp
     }
 
     pub(crate) async fn delete_range(
@@ -195,17 +195,17 @@ impl Told {
         permit: &Permit,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let call = Call::of("DeleteRange", &request);
-        let asked = request.get_ref().clone();
-        let answer = self.kv.delete_range(permit, request).await;
-        call.tell(self.settings.warning_unary_request_duration, || Stats {
+        let call = RequestLog::for_kv("DeleteRange", &request);
+        let req = request.get_ref().clone();
+        let resp = self.kv.delete_range(permit, request).await;
+        call.log(self.settings.warning_unary_request_duration, || Stats {
             request_count: 0,
-            request_size: size(&asked),
-            response_count: answer.as_ref().map_or(0, |it| it.get_ref().deleted),
-            response_size: answer_size(&answer),
-            content: delete_text(&asked),
+            request_size: size(&req),
+            response_count: resp.as_ref().map_or(0, |r| r.get_ref().deleted),
+            response_size: response_size(&resp),
+            content: delete_text(&req),
         });
-        answer
+        resp
     }
 
     pub(crate) async fn txn(
@@ -213,31 +213,31 @@ impl Told {
         permit: &Permit,
         request: Request<TxnRequest>,
     ) -> Result<Response<TxnResponse>, Status> {
-        let call = Call::of("Txn", &request);
-        let asked = request.get_ref().clone();
-        let answer = self.kv.txn(permit, request).await;
-        if is_read_only(&asked) {
-            call.tell_slow_read(
+        let call = RequestLog::for_kv("Txn", &request);
+        let req = request.get_ref().clone();
+        let resp = self.kv.txn(permit, request).await;
+        if is_read_only(&req) {
+            call.log_slow_read(
                 self.settings.warning_apply_duration,
                 "read-only txn ",
-                || txn_text(&asked),
-                || told(&answer, txn_answer),
+                || txn_text(&req),
+                || describe(&resp, txn_summary),
             );
         }
-        call.tell(self.settings.warning_unary_request_duration, || {
-            let branch = answer.as_ref().ok().map(|answer| match answer.get_ref().succeeded {
-                true => &asked.success,
-                false => &asked.failure,
+        call.log(self.settings.warning_unary_request_duration, || {
+            let branch = resp.as_ref().ok().map(|resp| match resp.get_ref().succeeded {
+                true => &req.success,
+                false => &req.failure,
             });
             Stats {
                 request_count: branch.map_or(0, |branch| branch.len() as i64),
                 request_size: branch.into_iter().flatten().map(size).sum(),
                 response_count: 0,
-                response_size: answer_size(&answer),
-                content: txn_text(&asked),
+                response_size: response_size(&resp),
+                content: txn_text(&req),
             }
         });
-        answer
+        resp
     }
 
     pub(crate) async fn compact(
@@ -245,10 +245,10 @@ impl Told {
         permit: &Permit,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        let call = Call::of("Compact", &request);
-        let answer = self.kv.compact(permit, request).await;
+        let call = RequestLog::for_kv("Compact", &request);
+        let resp = self.kv.compact(permit, request).await;
         call.end(self.settings.warning_unary_request_duration);
-        answer
+        resp
     }
 }
 
@@ -256,31 +256,31 @@ fn size(message: &impl Message) -> i64 {
     message.encoded_len() as i64
 }
 
-fn answer_size<T: Message>(answer: &Result<Response<T>, Status>) -> i64 {
-    answer.as_ref().map_or(0, |answer| large_response::bytes(answer) as i64)
+fn response_size<T: Message>(resp: &Result<Response<T>, Status>) -> i64 {
+    resp.as_ref().map_or(0, |resp| large_response::encoded_len(resp) as i64)
 }
 
-fn told<T>(
-    answer: &Result<Response<T>, Status>,
+fn describe<T>(
+    resp: &Result<Response<T>, Status>,
     text: impl Fn(&Response<T>) -> String,
 ) -> Result<String, String> {
-    match answer {
-        Ok(answer) => Ok(text(answer)),
+    match resp {
+        Ok(resp) => Ok(text(resp)),
         Err(status) => Err(status.message().to_owned()),
     }
 }
 
-fn range_answer(answer: &Response<RangeResponse>) -> String {
-    let keys = answer.get_ref().kvs.len() + large_response::missing(answer, 0);
-    format!("range_response_count:{keys} size:{}", large_response::bytes(answer))
+fn range_summary(resp: &Response<RangeResponse>) -> String {
+    let keys = resp.get_ref().kvs.len() + large_response::deferred_keys(resp, 0);
+    format!("range_response_count:{keys} size:{}", large_response::encoded_len(resp))
 }
 
-fn txn_answer(answer: &Response<TxnResponse>) -> String {
-    let responses = answer.get_ref().responses.iter().enumerate();
+fn txn_summary(resp: &Response<TxnResponse>) -> String {
+    let responses = resp.get_ref().responses.iter().enumerate();
     let counts: Vec<String> = responses
         .filter_map(|(number, response)| match response.response.as_ref()? {
             response_op::Response::ResponseRange(range) => {
-                let keys = range.kvs.len() + large_response::missing(answer, number);
+                let keys = range.kvs.len() + large_response::deferred_keys(resp, number);
                 Some(format!("range_response_count:{keys}"))
             }
             response_op::Response::ResponsePut(_)
@@ -288,29 +288,29 @@ fn txn_answer(answer: &Response<TxnResponse>) -> String {
             | response_op::Response::ResponseTxn(_) => None,
         })
         .collect();
-    format!("responses:<{}> size:{}", counts.join(" "), large_response::bytes(answer))
+    format!("responses:<{}> size:{}", counts.join(" "), large_response::encoded_len(resp))
 }
 
 /// Writes non-default fields in protobuf text format.
 #[derive(Default)]
-struct Text(String);
+struct ProtoText(String);
 
-impl Text {
-    fn bytes(mut self, name: &str, bytes: &[u8]) -> Text {
+impl ProtoText {
+    fn bytes(mut self, name: &str, bytes: &[u8]) -> ProtoText {
         if !bytes.is_empty() {
             let _ = write!(self.0, "{name}:\"{}\" ", bytes.escape_ascii());
         }
         self
     }
 
-    fn number(mut self, name: &str, number: i64) -> Text {
+    fn number(mut self, name: &str, number: i64) -> ProtoText {
         if number != 0 {
             let _ = write!(self.0, "{name}:{number} ");
         }
         self
     }
 
-    fn flag(mut self, name: &str, flag: bool) -> Text {
+    fn flag(mut self, name: &str, flag: bool) -> ProtoText {
         if flag {
             let _ = write!(self.0, "{name}:true ");
         }
@@ -319,7 +319,7 @@ impl Text {
 }
 
 fn range_text(range: &RangeRequest) -> String {
-    let text = Text::default()
+    let text = ProtoText::default()
         .bytes("key", &range.key)
         .bytes("range_end", &range.range_end)
         .number("limit", range.limit)
@@ -338,7 +338,7 @@ fn range_text(range: &RangeRequest) -> String {
 
 /// Formats a put without its value, which may be sensitive.
 fn put_text(put: &PutRequest) -> String {
-    let text = Text::default()
+    let text = ProtoText::default()
         .bytes("key", &put.key)
         .number("value_size", put.value.len() as i64)
         .number("lease", put.lease)
@@ -349,7 +349,7 @@ fn put_text(put: &PutRequest) -> String {
 }
 
 fn delete_text(delete: &DeleteRangeRequest) -> String {
-    let text = Text::default()
+    let text = ProtoText::default()
         .bytes("key", &delete.key)
         .bytes("range_end", &delete.range_end)
         .flag("prev_kv", delete.prev_kv);
@@ -360,7 +360,7 @@ fn txn_text(txn: &TxnRequest) -> String {
     let mut compares = String::new();
     for compare in &txn.compare {
         let (result, target) = (compare.result.into(), compare.target.into());
-        let text = Text::default()
+        let text = ProtoText::default()
             .number("result", result)
             .number("target", target)
             .bytes("key", &compare.key)

@@ -14,8 +14,8 @@ use tonic::{Code, Status, metadata::MetadataMap};
 
 use crate::{
     grpc::{
-        consistency::Wrong,
-        error::{Refusal, Refused},
+        consistency::ConsistencyError,
+        error::{LockError, RpcError},
         validate::Invalid,
     },
     membership, mvcc, node,
@@ -24,7 +24,7 @@ use crate::{
 use base::types::Revision;
 
 /// Returns an OK status that ends a stream with `trailers`.
-pub(crate) fn done(trailers: MetadataMap) -> Status {
+pub(crate) fn ok_with(trailers: MetadataMap) -> Status {
     Status::with_metadata(Code::Ok, "", trailers)
 }
 
@@ -32,8 +32,8 @@ impl From<node::Error> for Status {
     fn from(error: node::Error) -> Status {
         use node::Error;
         let (code, text) = match error {
-            Error::Rejected(rejection) => return of_rejection(&rejection),
-            Error::Mvcc(error) => of_mvcc(&error),
+            Error::Rejected(rejection) => return from_rejection(&rejection),
+            Error::Mvcc(error) => from_mvcc(&error),
             Error::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
             Error::LeaderChanged => (Code::Unavailable, "etcdserver: leader changed"),
             Error::Timeout => (Code::Unavailable, "etcdserver: request timed out"),
@@ -49,7 +49,7 @@ impl From<node::Error> for Status {
                 "etcdserver: request timed out, possibly due to connection lost",
             ),
             // etcd has no equivalent.
-            Error::UnknownToSome => (
+            Error::UnsupportedByPeers => (
                 Code::FailedPrecondition,
                 "etcdserver: request is not supported by all members; upgrade those on an older release",
             ),
@@ -57,7 +57,9 @@ impl From<node::Error> for Status {
             Error::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
             Error::RequestTooLarge => REQUEST_TOO_LARGE,
             Error::TooStale(age) => return too_stale(age),
-            Error::SessionNotAvailable { asked, newest } => return no_session(asked, newest),
+            Error::SessionNotAvailable { requested, current: newest } => {
+                return session_unavailable(requested, newest);
+            }
             Error::Stopped => STOPPED,
             Error::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
             Error::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
@@ -71,24 +73,24 @@ impl From<node::Error> for Status {
                 "etcdserver: can only promote a learner member which is in sync with leader",
             ),
             // etcd passes on the error of the failed system call.
-            Error::NoRoomToDefragment => (Code::Unknown, "no space left on device"),
+            Error::NoSpaceToDefragment => (Code::Unknown, "no space left on device"),
             Error::InvalidToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
             // etcd maps these two errors to no status.
             Error::PasswordTooLong => (Code::Unknown, "bcrypt: password length exceeds 72 bytes"),
             Error::VerifyOnly => {
                 (Code::Unknown, "auth: token signing attempted with verify-only key")
             }
-            Error::Storage(error) => of_storage(&error),
-            Error::NoRoomToSave => {
+            Error::Storage(error) => from_storage(&error),
+            Error::NoSpaceToSave => {
                 (Code::ResourceExhausted, "etcdserver: not enough disk space to save a snapshot")
             }
-            Error::Save(error) => of_storage(&error),
+            Error::Save(error) => from_storage(&error),
             // etcd has no equivalent.
-            Error::NotRecovered(why) => {
-                return Status::new(Code::FailedPrecondition, why.to_string());
+            Error::NotRecovered(reason) => {
+                return Status::new(Code::FailedPrecondition, reason.to_string());
             }
-            Error::Refused(why) => return Status::new(Code::FailedPrecondition, why),
-            Error::Source(error) => return made(migration::of_source(error)),
+            Error::Refused(reason) => return Status::new(Code::FailedPrecondition, reason),
+            Error::Source(error) => return from_pair(migration::from_source(error)),
         };
         Status::new(code, text)
     }
@@ -108,26 +110,26 @@ const FUTURE_REVISION: (Code, &str) =
 
 /// Unavailable, so that the client retries on another member, which may be fresher.
 fn too_stale(age: Option<Duration>) -> Status {
-    let why = match age {
+    let reason = match age {
         Some(age) => format!("this member's state may be {} ms old", age.as_millis()),
         None => "this member does not know how old its state is".to_owned(),
     };
-    Status::new(Code::Unavailable, format!("etcdserver: bounded read not available: {why}"))
+    Status::new(Code::Unavailable, format!("etcdserver: bounded read not available: {reason}"))
 }
 
-fn made((code, text): (Code, String)) -> Status {
+fn from_pair((code, text): (Code, String)) -> Status {
     Status::new(code, text)
 }
 
-fn no_session(asked: Revision, newest: Revision) -> Status {
+fn session_unavailable(requested: Revision, newest: Revision) -> Status {
     let text = format!(
-        "etcdserver: read session not available: revision {asked} was asked for, and this member \
+        "etcdserver: read session not available: revision {requested} was asked for, and this member \
          is at {newest}"
     );
     Status::new(Code::Unavailable, text)
 }
 
-fn of_rejection(rejection: &Rejection) -> Status {
+fn from_rejection(rejection: &Rejection) -> Status {
     let (code, text) = match rejection {
         Rejection::KeyNotFound => KEY_NOT_FOUND,
         Rejection::Compacted(_) => COMPACTED,
@@ -135,10 +137,10 @@ fn of_rejection(rejection: &Rejection) -> Status {
         Rejection::LeaseNotFound(_) => LEASE_NOT_FOUND,
         Rejection::LeaseExists(_) => (Code::FailedPrecondition, "etcdserver: lease already exists"),
         Rejection::LeaseTtlTooLarge(_) => LEASE_TTL_TOO_LARGE,
-        Rejection::Cluster(rejection) => of_cluster(rejection),
+        Rejection::Cluster(rejection) => from_cluster(rejection),
         Rejection::NoSpace => NO_SPACE,
         Rejection::Corrupt => (Code::DataLoss, "etcdserver: corrupt cluster"),
-        Rejection::Auth(rejection) => auth::of_rejection(*rejection),
+        Rejection::Auth(rejection) => auth::from_rejection(*rejection),
         Rejection::Region(rejection) => {
             return Status::new(region::code(rejection), rejection.to_string());
         }
@@ -151,16 +153,16 @@ fn of_rejection(rejection: &Rejection) -> Status {
         Rejection::BudgetsChanged => {
             (Code::Aborted, "etcdserver: the budgets have changed meanwhile")
         }
-        Rejection::Connection(rejection) => return made(migration::of_rejection(rejection)),
-        Rejection::Malformed(what) => {
-            tracing::error!(what, "malformed command passed validation");
+        Rejection::Connection(rejection) => return from_pair(migration::from_rejection(rejection)),
+        Rejection::Malformed(detail) => {
+            tracing::error!(what = detail, "malformed command passed validation");
             (Code::Internal, "etcdserver: malformed command")
         }
     };
     Status::new(code, text)
 }
 
-fn of_cluster(rejection: &membership::Rejection) -> (Code, &'static str) {
+fn from_cluster(rejection: &membership::Rejection) -> (Code, &'static str) {
     use membership::Rejection;
     match rejection {
         Rejection::NotFound(_) => (Code::NotFound, "etcdserver: member not found"),
@@ -178,19 +180,19 @@ fn of_cluster(rejection: &membership::Rejection) -> (Code, &'static str) {
         Rejection::NotLearner(_) => {
             (Code::FailedPrecondition, "etcdserver: can only promote a learner member")
         }
-        Rejection::NeverVotes(_) => (
+        Rejection::NotPromotable(_) => (
             Code::FailedPrecondition,
             "etcdserver: a member with --role=read never votes; start it with --role=voter to promote \
              it",
         ),
-        Rejection::NobodyHoldsKeys => (
+        Rejection::NoDataVoter => (
             Code::FailedPrecondition,
             "etcdserver: no other voter holds keys, only witnesses; add one that does, and wait until \
              it has started",
         ),
         // Only members' own proposals get these. etcd has no equivalents.
-        Rejection::Votes(_) => (Code::FailedPrecondition, "etcdserver: member is a voter"),
-        Rejection::OtherIncarnation(_) => {
+        Rejection::AlreadyVoter(_) => (Code::FailedPrecondition, "etcdserver: member is a voter"),
+        Rejection::WrongIncarnation(_) => {
             (Code::FailedPrecondition, "etcdserver: member has a different data directory")
         }
         // Only the leader's own proposals get these.
@@ -200,7 +202,7 @@ fn of_cluster(rejection: &membership::Rejection) -> (Code, &'static str) {
         Rejection::TimingChanged => {
             (Code::FailedPrecondition, "etcdserver: the election timing has changed")
         }
-        Rejection::FormatUnasked => {
+        Rejection::FormatUnconfirmed => {
             (Code::FailedPrecondition, "etcdserver: format not confirmed by all members")
         }
         Rejection::VersionUnknown => {
@@ -218,16 +220,16 @@ fn of_cluster(rejection: &membership::Rejection) -> (Code, &'static str) {
     }
 }
 
-fn of_mvcc(error: &mvcc::Error) -> (Code, &'static str) {
+fn from_mvcc(error: &mvcc::Error) -> (Code, &'static str) {
     match error {
         mvcc::Error::Compacted(_) => COMPACTED,
         mvcc::Error::FutureRevision(_) => FUTURE_REVISION,
-        mvcc::Error::Storage(error) => of_storage(error),
+        mvcc::Error::Storage(error) => from_storage(error),
     }
 }
 
 /// Not retryable, since other members may have the same failure. The details are only logged.
-fn of_storage(error: &dyn std::fmt::Display) -> (Code, &'static str) {
+fn from_storage(error: &dyn std::fmt::Display) -> (Code, &'static str) {
     tracing::error!(%error, "request failed with a storage error");
     (Code::Internal, "etcdserver: storage failure")
 }
@@ -267,48 +269,48 @@ impl From<Invalid> for Status {
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Status {
-        let (code, text) = match refusal {
-            Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
-            Refusal::NotSupportedForLearner => {
+impl From<RpcError> for Status {
+    fn from(error: RpcError) -> Status {
+        let (code, text) = match error {
+            RpcError::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
+            RpcError::NotSupportedForLearner => {
                 (Code::FailedPrecondition, "etcdserver: rpc not supported for learner")
             }
-            Refusal::Witness => (
+            RpcError::Witness => (
                 Code::Unavailable,
                 "etcdserver: this member is a witness, which holds no keys; ask another one",
             ),
-            Refusal::Diverged => (
+            RpcError::Diverged => (
                 Code::Unavailable,
                 "etcdserver: the data of this member differs from the cluster's; ask another one",
             ),
-            Refusal::ClientApiVersion => {
+            RpcError::ClientApiVersion => {
                 (Code::InvalidArgument, "etcdserver: invalid client api version")
             }
-            Refusal::Stopped => STOPPED,
-            Refusal::MessageTooLarge { size, limit } => {
+            RpcError::Stopped => STOPPED,
+            RpcError::MessageTooLarge { size, limit } => {
                 let text = format!("grpc: received message larger than max ({size} vs. {limit})");
                 return Status::new(Code::ResourceExhausted, text);
             }
-            Refusal::TooLate => (Code::DeadlineExceeded, "context deadline exceeded"),
-            Refusal::UnknownEncoding(name) => {
+            RpcError::DeadlineExceeded => (Code::DeadlineExceeded, "context deadline exceeded"),
+            RpcError::UnknownEncoding(name) => {
                 let text =
                     format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
                 return Status::new(Code::Unimplemented, text);
             }
-            Refusal::UnpackedTooLarge { limit } => {
+            RpcError::DecompressedTooLarge { limit } => {
                 let text =
                     format!("grpc: received message after decompression larger than max {limit}");
                 return Status::new(Code::ResourceExhausted, text);
             }
-            Refusal::NotUnpacked(why) => {
-                let text = format!("grpc: failed to read decompressed data: {why}");
+            RpcError::Decompress(reason) => {
+                let text = format!("grpc: failed to read decompressed data: {reason}");
                 return Status::new(Code::Internal, text);
             }
-            Refusal::UnknownMethod { service, method: None } => {
+            RpcError::UnknownMethod { service, method: None } => {
                 return Status::new(Code::Unimplemented, format!("unknown service {service}"));
             }
-            Refusal::UnknownMethod { service, method: Some(method) } => {
+            RpcError::UnknownMethod { service, method: Some(method) } => {
                 let text = format!("unknown method {method} for service {service}");
                 return Status::new(Code::Unimplemented, text);
             }
@@ -318,31 +320,33 @@ impl From<Refusal> for Status {
 }
 
 /// etcd has no consistency headers, and so no equivalent errors.
-impl From<Wrong> for Status {
-    fn from(wrong: Wrong) -> Status {
-        let code = match wrong {
-            Wrong::NotText(_)
-            | Wrong::NotALevel { .. }
-            | Wrong::NotANumber { .. }
-            | Wrong::NotAToken { .. }
-            | Wrong::SaidTwice(_)
-            | Wrong::NoBound
-            | Wrong::BoundOf(_)
-            | Wrong::Exceeds { .. } => Code::InvalidArgument,
-            Wrong::OtherCluster | Wrong::OtherEpoch => Code::FailedPrecondition,
+impl From<ConsistencyError> for Status {
+    fn from(error: ConsistencyError) -> Status {
+        let code = match error {
+            ConsistencyError::NotText(_)
+            | ConsistencyError::BadLevel { .. }
+            | ConsistencyError::BadNumber { .. }
+            | ConsistencyError::BadToken { .. }
+            | ConsistencyError::Conflict(_)
+            | ConsistencyError::NoBound
+            | ConsistencyError::StrayBound(_)
+            | ConsistencyError::Exceeds { .. } => Code::InvalidArgument,
+            ConsistencyError::OtherCluster | ConsistencyError::OtherEpoch => {
+                Code::FailedPrecondition
+            }
         };
-        Status::new(code, format!("etcdserver: {wrong}"))
+        Status::new(code, format!("etcdserver: {error}"))
     }
 }
 
 /// etcd maps these errors to no status, so they are sent as Unknown.
-impl From<Refused> for Status {
-    fn from(refused: Refused) -> Status {
-        let text = match refused {
-            Refused::SessionExpired => "mutex: session is expired",
-            Refused::NotLeader => "election: not leader",
-            Refused::NoLeader => "election: no leader",
-            Refused::LeaderMissing => "\"leader\" field must be provided",
+impl From<LockError> for Status {
+    fn from(error: LockError) -> Status {
+        let text = match error {
+            LockError::SessionExpired => "mutex: session is expired",
+            LockError::NotLeader => "election: not leader",
+            LockError::NoLeader => "election: no leader",
+            LockError::LeaderMissing => "\"leader\" field must be provided",
         };
         Status::new(Code::Unknown, text)
     }
@@ -350,12 +354,12 @@ impl From<Refused> for Status {
 
 /// Converts an error that Lock or Election got from another service. etcd calls those through an
 /// in-process client, which keeps the message but loses the code.
-pub(crate) fn from_within(status: Status) -> Status {
+pub(crate) fn strip_code(status: Status) -> Status {
     Status::new(Code::Unknown, status.message())
 }
 
 /// Formats `status` as a watch's `cancel_reason`. As in etcd, it includes the code.
-pub(crate) fn as_reason(status: &Status) -> String {
+pub(crate) fn cancel_reason(status: &Status) -> String {
     let code = match status.code() {
         Code::InvalidArgument => "InvalidArgument",
         Code::Unauthenticated => "Unauthenticated",
@@ -366,12 +370,12 @@ pub(crate) fn as_reason(status: &Status) -> String {
 }
 
 /// Converts a request body error: a rejection by the interceptor, or a connection error.
-pub(crate) fn of_body(error: axum::Error) -> Status {
+pub(crate) fn from_body(error: axum::Error) -> Status {
     Status::from_error(error.into_inner())
 }
 
 /// Returns the error for a response that exceeds gRPC's maximum message size. Matches tonic's.
-pub(crate) fn answer_too_large(bytes: usize) -> Status {
+pub(crate) fn response_too_large(bytes: usize) -> Status {
     let text = format!("Cannot return body with more than 4GB of data but got {bytes} bytes");
     Status::new(Code::ResourceExhausted, text)
 }

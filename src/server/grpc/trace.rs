@@ -24,35 +24,35 @@ use base::telemetry::traces;
 /// Adds the tracing layer; see [`super::GrpcRoutes::traced`]. With tracing disabled, the layer is
 /// not installed at all.
 pub(super) fn traced(services: Router, rate: u32) -> Router {
-    services.layer(from_fn_with_state(rate, pass))
+    services.layer(from_fn_with_state(rate, trace_rpc))
 }
 
-async fn pass(State(rate): State<u32>, request: Request, next: Next) -> Response {
-    let Some(span) = begin(&request, rate) else { return next.run(request).await };
+async fn trace_rpc(State(rate): State<u32>, request: Request, next: Next) -> Response {
+    let Some(span) = start_span(&request, rate) else { return next.run(request).await };
     let response = next.run(request).instrument(span.clone()).await;
     // A trailers-only response has its status in the headers.
     if let Some(status) = Status::from_header_map(response.headers()) {
-        note(&span, &status);
+        record_status(&span, &status);
         traces::end(span);
         return response;
     }
-    let answer = span.in_scope(|| traces::part("answer"));
-    response.map(|body| Body::new(Answer { body, call: Some(span), answer }))
+    let send = span.in_scope(|| traces::child("answer"));
+    response.map(|body| Body::new(TracedBody { body, call: Some(span), send }))
 }
 
-fn begin(request: &Request, rate: u32) -> Option<Span> {
+fn start_span(request: &Request, rate: u32) -> Option<Span> {
     let path = request.uri().path();
-    method::position(path)?;
+    method::index_of(path)?;
     let name = path.strip_prefix('/').unwrap_or(path);
-    let span = traces::request(name, request.headers(), rate)?;
+    let span = traces::request_span(name, request.headers(), rate)?;
     traces::set(&span, "rpc.system.name", "grpc");
     traces::set(&span, "rpc.method", name.to_owned());
     Some(span)
 }
 
 /// Records the RPC's status. By the conventions, client errors do not mark the span as failed.
-fn note(call: &Span, status: &Status) {
-    traces::set(call, "rpc.response.status_code", name(status.code()));
+fn record_status(call: &Span, status: &Status) {
+    traces::set(call, "rpc.response.status_code", code_name(status.code()));
     match status.code() {
         Code::Unknown
         | Code::DeadlineExceeded
@@ -74,7 +74,7 @@ fn note(call: &Span, status: &Status) {
     }
 }
 
-fn name(code: Code) -> &'static str {
+fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
         Code::Cancelled => "CANCELLED",
@@ -97,41 +97,41 @@ fn name(code: Code) -> &'static str {
 }
 
 /// A response body that ends the RPC's span when it completes or is dropped.
-struct Answer {
+struct TracedBody {
     body: Body,
     /// `None` once the outcome is known.
     call: Option<Span>,
     /// The child span for sending the response.
-    answer: Span,
+    send: Span,
 }
 
-impl Answer {
-    fn look_at(&mut self, trailers: &HeaderMap) {
+impl TracedBody {
+    fn on_trailers(&mut self, trailers: &HeaderMap) {
         if let Some(status) = Status::from_header_map(trailers)
             && let Some(call) = self.call.take()
         {
-            note(&call, &status);
+            record_status(&call, &status);
             self.end(call);
         }
     }
 
     fn end(&mut self, call: Span) {
         // Child spans must end before their parent.
-        traces::end(std::mem::replace(&mut self.answer, Span::none()));
+        traces::end(std::mem::replace(&mut self.send, Span::none()));
         traces::end(call);
     }
 }
 
-impl Drop for Answer {
+impl Drop for TracedBody {
     fn drop(&mut self) {
         if let Some(call) = self.call.take() {
-            traces::set(&call, "rpc.response.status_code", name(Code::Cancelled));
+            traces::set(&call, "rpc.response.status_code", code_name(Code::Cancelled));
             self.end(call);
         }
     }
 }
 
-impl HttpBody for Answer {
+impl HttpBody for TracedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -143,7 +143,7 @@ impl HttpBody for Answer {
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(trailers) = frame.trailers_ref()
         {
-            self.look_at(trailers);
+            self.on_trailers(trailers);
         }
         polled
     }

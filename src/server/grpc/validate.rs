@@ -147,7 +147,7 @@ fn is_member_url(url: &str) -> bool {
     match scheme {
         "http" | "https" => {
             !rest.contains(['/', '?', '#', '@'])
-                && rest.parse::<http::uri::Authority>().is_ok_and(|it| it.port_u16().is_some())
+                && rest.parse::<http::uri::Authority>().is_ok_and(|a| a.port_u16().is_some())
         }
         "unix" | "unixs" => !rest.is_empty(),
         _ => false,
@@ -173,10 +173,10 @@ fn delete_range_fields(request: &DeleteRangeRequest) -> Result<(), Invalid> {
 
 /// `max_ops` limits the operations at this level; a nested transaction gets the remainder. `depth`
 /// is the remaining nesting allowed.
-fn txn_fields(request: &TxnRequest, allowance: usize, depth: usize) -> Result<(), Invalid> {
+fn txn_fields(request: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), Invalid> {
     let TxnRequest { compare, success, failure } = request;
     let used = compare.len().max(success.len()).max(failure.len());
-    let left = allowance.checked_sub(used).ok_or(Invalid::TooManyOperations)?;
+    let left = max_ops.checked_sub(used).ok_or(Invalid::TooManyOperations)?;
     if compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(Invalid::EmptyKey);
     }
@@ -184,14 +184,14 @@ fn txn_fields(request: &TxnRequest, allowance: usize, depth: usize) -> Result<()
     operations.try_for_each(|operation| operation_fields(operation, left, depth))
 }
 
-fn operation_fields(operation: &RequestOp, allowance: usize, depth: usize) -> Result<(), Invalid> {
+fn operation_fields(operation: &RequestOp, max_ops: usize, depth: usize) -> Result<(), Invalid> {
     match &operation.request {
         Some(Request::RequestRange(request)) => range(request),
         Some(Request::RequestPut(request)) => put_fields(request),
         Some(Request::RequestDeleteRange(request)) => delete_range_fields(request),
         Some(Request::RequestTxn(request)) => {
             let depth = depth.checked_sub(1).ok_or(Invalid::TooManyOperations)?;
-            txn_fields(request, allowance, depth)
+            txn_fields(request, max_ops, depth)
         }
         None => Err(Invalid::EmptyOperation),
     }

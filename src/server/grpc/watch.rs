@@ -23,11 +23,13 @@ use futures::{
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use self::split_stream::Sides;
+use self::split_stream::SplitStream;
 use crate::{
-    grpc::{consistency::Levels, credentials, header::Header, status},
+    grpc::{consistency::ReadPolicy, credentials, header::Header, status},
     migration::Side,
-    node::{self, Admission, Node, Passage, Reader, WatchHub, WatchSession, Who},
+    node::{
+        self, Admission, Node, PresentedCredentials, Reader, RequestRouter, WatchHub, WatchSession,
+    },
 };
 use base::{
     proto::etcdserverpb::{
@@ -35,7 +37,7 @@ use base::{
         watch_request::RequestUnion,
         watch_server::{self, WatchServer},
     },
-    telemetry::{METERS, Watched},
+    telemetry::{METRICS, WatchSendKind},
     types::KeyRange,
 };
 
@@ -44,15 +46,15 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Number of jitter steps, which lengthen the interval by up to 10% so that streams opened together
 /// do not all notify at once.
-const PROGRESS_SPREAD: u32 = 16;
+const JITTER_STEPS: u32 = 16;
 
 #[derive(Clone)]
 pub(crate) struct Watch {
     hub: WatchHub,
     reader: Reader,
-    passage: Passage,
+    router: RequestRouter,
     header: Header,
-    levels: Levels,
+    policy: ReadPolicy,
     admission: Admission,
     /// Maximum response size for watchers that accept fragments.
     response_bytes_max: usize,
@@ -61,20 +63,20 @@ pub(crate) struct Watch {
     opened: Arc<AtomicU32>,
 }
 
-pub(crate) fn service(node: &Node, (header, levels): (&Header, &Levels)) -> WatchServer<Watch> {
-    let largest = node.settings.message_bytes_max();
+pub(crate) fn service(node: &Node, (header, policy): (&Header, &ReadPolicy)) -> WatchServer<Watch> {
+    let max_len = node.settings.message_bytes_max();
     let watch = Watch {
         hub: node.watch.clone(),
         reader: node.reader.clone(),
-        passage: node.passage.clone(),
+        router: node.router.clone(),
         header: header.clone(),
-        levels: levels.clone(),
+        policy: policy.clone(),
         admission: node.admission.clone(),
-        response_bytes_max: largest,
+        response_bytes_max: max_len,
         progress_interval: node.settings.watch_progress_notify_interval.max(PROGRESS_INTERVAL_MIN),
         opened: Arc::default(),
     };
-    WatchServer::new(watch).max_decoding_message_size(largest)
+    WatchServer::new(watch).max_decoding_message_size(max_len)
 }
 
 #[async_trait]
@@ -85,41 +87,41 @@ impl watch_server::Watch for Watch {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        self.passage.check_readable()?;
+        self.router.check_readable()?;
         // A watch from the current revision must start from a state as fresh as the client
         // requires.
-        self.levels.of_stream(&request).await?.reach(&self.reader).await?;
+        self.policy.for_watch(&request).await?.wait(&self.reader).await?;
         let session = self.hub.open(self.response_bytes_max);
         let opened = self.opened.fetch_add(1, Ordering::Relaxed);
         let interval = interval(self.progress_interval, opened);
         let header = self.header.clone();
         let fill = move |response: &mut Option<ResponseHeader>| header.fill(response);
-        let (admission, who) = (self.admission.clone(), credentials::of(&request));
-        let (passage, sides) = (self.passage.clone(), Sides::of(&self.passage));
-        let session = session.metered(admission.payer(&who).await);
-        let has_sides = sides.is_some();
-        let judge = async move |create: &WatchCreateRequest| {
-            judge(&admission, &who, create).await?;
+        let (admission, creds) = (self.admission.clone(), credentials::extract(&request));
+        let (router, split) = (self.router.clone(), SplitStream::new(&self.router));
+        let session = session.metered(admission.payer(&creds).await);
+        let is_split = split.is_some();
+        let admit = async move |create: &WatchCreateRequest| {
+            admit_watcher(&admission, &creds, create).await?;
             // A prefix migration may have been applied since the stream was opened.
-            if has_sides { Ok(()) } else { Ok(passage.check_here(create)?) }
+            if is_split { Ok(()) } else { Ok(router.check_local(create)?) }
         };
-        let responses = responses((session, sides), request.into_inner(), interval, fill, judge);
+        let responses = responses((session, split), request.into_inner(), interval, fill, admit);
         Ok(Response::new(responses.boxed()))
     }
 }
 
 /// Returns the jittered progress notification timer of the `nth` stream.
 fn interval(period: Duration, nth: u32) -> Interval {
-    let period = period + period / 10 * (nth % PROGRESS_SPREAD) / PROGRESS_SPREAD;
+    let period = period + period / 10 * (nth % JITTER_STEPS) / JITTER_STEPS;
     let mut interval = time::interval_at(Instant::now() + period, period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     interval
 }
 
 /// Runs admission for a new watcher.
-async fn judge(
+async fn admit_watcher(
     admission: &Admission,
-    who: &Who,
+    creds: &PresentedCredentials,
     create: &WatchCreateRequest,
 ) -> Result<(), Status> {
     // The hub rejects a negative revision, and that error takes precedence.
@@ -129,63 +131,63 @@ async fn judge(
     // An empty key means the smallest key.
     let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
     let range = KeyRange::from_wire(key, create.range_end.clone());
-    Ok(admission.admit_watcher(who, create, &range).await?)
+    Ok(admission.admit_watcher(creds, create, &range).await?)
 }
 
 /// The state of one watch stream.
-struct Serving<R, J> {
+struct StreamState<R, J> {
     session: WatchSession,
-    sides: Option<Box<Sides>>,
+    split: Option<Box<SplitStream>>,
     /// `None` once the client has half-closed the stream; it still receives responses.
     requests: Option<R>,
     interval: Interval,
-    judge: J,
+    admit: J,
 }
 
 /// Returns the response stream, which runs until it fails or is dropped.
 fn responses<R, F, J>(
-    (session, sides): (WatchSession, Option<Box<Sides>>),
+    (session, split): (WatchSession, Option<Box<SplitStream>>),
     requests: R,
     interval: Interval,
     fill: F,
-    judge: J,
+    admit: J,
 ) -> impl Stream<Item = Result<WatchResponse, Status>>
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
     F: Fn(&mut Option<ResponseHeader>),
     J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
 {
-    let serving = Serving { session, sides, requests: Some(requests), interval, judge };
+    let state = StreamState { session, split, requests: Some(requests), interval, admit };
     // Boxed because the state is moved several times per batch.
-    let mut rounds = Box::pin(stream::unfold(Some(Box::new(serving)), async |serving| {
-        let mut serving = serving?;
-        let round = serving.next_responses().await;
-        let rest = round.is_ok().then_some(serving);
-        Some((round, rest))
+    let mut batches = Box::pin(stream::unfold(Some(Box::new(state)), async |state| {
+        let mut state = state?;
+        let batch = state.next_responses().await;
+        let rest = batch.is_ok().then_some(state);
+        Some((batch, rest))
     }));
-    let mut round = VecDeque::new();
+    let mut batch = VecDeque::new();
     // The last response yielded, and when. The connection polls again once it has capacity, which
     // gives the send time.
-    let mut given: Option<(Watched, Instant)> = None;
+    let mut last: Option<(WatchSendKind, Instant)> = None;
     stream::poll_fn(move |context| {
         let mut now = Instant::now();
-        if let Some((what, since)) = given.take() {
-            METERS.watch.sent(what, now - since);
+        if let Some((kind, since)) = last.take() {
+            METRICS.watch.observe_send(kind, now - since);
         }
         loop {
-            if let Some(mut response) = round.pop_front() {
+            if let Some(mut response) = batch.pop_front() {
                 let WatchResponse { header, events, .. } = &mut response;
                 fill(header);
-                METERS.watch.events.inc_by(events.len() as u64);
-                given = Some((content(&response), now));
+                METRICS.watch.events.inc_by(events.len() as u64);
+                last = Some((classify(&response), now));
                 return Poll::Ready(Some(Ok(response)));
             }
             // Free the buffer, so that an idle stream holds no memory.
-            round = VecDeque::new();
+            batch = VecDeque::new();
             // Requests are read only here, so a client that does not read responses gets
             // backpressure.
-            match ready!(rounds.poll_next_unpin(context)) {
-                Some(Ok(next)) => (round, now) = (next, Instant::now()),
+            match ready!(batches.poll_next_unpin(context)) {
+                Some(Ok(next)) => (batch, now) = (next, Instant::now()),
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),
                 None => return Poll::Ready(None),
             }
@@ -193,7 +195,7 @@ where
     })
 }
 
-impl<R, J> Serving<R, J>
+impl<R, J> StreamState<R, J>
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
     J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
@@ -203,22 +205,22 @@ where
         loop {
             let ready = self.session.ready_responses();
             if !ready.is_empty() {
-                return Ok(self.pass(Side::Here, ready));
+                return Ok(self.translate(Side::Local, ready));
             }
-            let takes_requests = !self.sides.as_ref().is_some_and(|it| it.is_creating_there);
+            let takes_requests = !self.split.as_ref().is_some_and(|s| s.create_pending);
             tokio::select! {
                 first = self.session.next_response() => {
                     let mut all = self.session.ready_responses();
                     all.push_front(first.map_err(node::Error::from)?);
-                    return Ok(self.pass(Side::Here, all));
+                    return Ok(self.translate(Side::Local, all));
                 }
-                response = next_there(&mut self.sides) => {
-                    return Ok(self.pass(Side::There, [response?].into()));
+                response = next_from_source(&mut self.split) => {
+                    return Ok(self.translate(Side::Source, [response?].into()));
                 }
                 request = next(&mut self.requests), if takes_requests => match request {
                     Some(request) => {
-                        let failed = |_: &Status| METERS.watch.stream_failed("watch");
-                        self.request(request.inspect_err(failed)?).await?;
+                        let on_error = |_: &Status| METRICS.watch.stream_failed("watch");
+                        self.request(request.inspect_err(on_error)?).await?;
                     }
                     None => self.requests = None,
                 },
@@ -227,23 +229,27 @@ where
         }
     }
 
-    fn pass(&mut self, side: Side, responses: VecDeque<WatchResponse>) -> VecDeque<WatchResponse> {
-        match &mut self.sides {
-            Some(sides) => sides.pass(side, responses),
+    fn translate(
+        &mut self,
+        side: Side,
+        responses: VecDeque<WatchResponse>,
+    ) -> VecDeque<WatchResponse> {
+        match &mut self.split {
+            Some(split) => split.translate(side, responses),
             None => responses,
         }
     }
 
     async fn request(&mut self, request: WatchRequest) -> Result<(), node::Error> {
-        let refused = match &request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => (self.judge)(create).await.err(),
+        let denied = match &request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => (self.admit)(create).await.err(),
             Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => None,
         };
-        match (refused, &mut self.sides, request.request_union) {
-            (Some(status), ..) => self.session.refuse(status::as_reason(&status)),
+        match (denied, &mut self.split, request.request_union) {
+            (Some(status), ..) => self.session.reject(status::cancel_reason(&status)),
             // Boxed because the future is large and rarely needed.
-            (None, Some(sides), Some(asked)) => {
-                Box::pin(sides.request(asked, &mut self.session)).await?
+            (None, Some(split), Some(req)) => {
+                Box::pin(split.request(req, &mut self.session)).await?
             }
             (None, _, request_union) => self.session.request(WatchRequest { request_union }),
         }
@@ -252,19 +258,21 @@ where
 }
 
 /// Returns the next response from the source cluster. Never resolves if the stream is not split.
-async fn next_there(sides: &mut Option<Box<Sides>>) -> Result<WatchResponse, node::Error> {
-    match sides {
-        Some(sides) => Box::pin(sides.next_there()).await,
+async fn next_from_source(
+    split: &mut Option<Box<SplitStream>>,
+) -> Result<WatchResponse, node::Error> {
+    match split {
+        Some(split) => Box::pin(split.next_from_source()).await,
         None => std::future::pending().await,
     }
 }
 
-fn content(response: &WatchResponse) -> Watched {
+fn classify(response: &WatchResponse) -> WatchSendKind {
     match u32::try_from(response.events.len()) {
-        Ok(0) if response.created || response.canceled => Watched::Control,
-        Ok(0) => Watched::Progress,
-        Ok(events) => Watched::Events(events),
-        Err(_) => Watched::Events(u32::MAX),
+        Ok(0) if response.created || response.canceled => WatchSendKind::Control,
+        Ok(0) => WatchSendKind::Progress,
+        Ok(events) => WatchSendKind::Events(events),
+        Err(_) => WatchSendKind::Events(u32::MAX),
     }
 }
 
@@ -281,7 +289,7 @@ mod tests {
     use futures::{SinkExt, channel::mpsc};
 
     use super::*;
-    use crate::watch::memory::Memory;
+    use crate::watch::memory::MemStore;
 
     type Requests = mpsc::Sender<Result<WatchRequest, Status>>;
 
@@ -291,11 +299,11 @@ mod tests {
         let fill = |header: &mut Option<ResponseHeader>| {
             header.as_mut().unwrap().member_id = 7;
         };
-        let judge = async |create: &WatchCreateRequest| match create.key.as_ref() {
+        let admit = async |create: &WatchCreateRequest| match create.key.as_ref() {
             b"secret" => Err(node::Error::InvalidToken.into()),
             _ => Ok(()),
         };
-        (requests, responses((hub.open(1 << 20), None), received, interval, fill, judge).boxed())
+        (requests, responses((hub.open(1 << 20), None), received, interval, fill, admit).boxed())
     }
 
     fn create(key: &'static str, progress_notify: bool) -> Result<WatchRequest, Status> {
@@ -307,13 +315,13 @@ mod tests {
         Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
     }
 
-    fn put(memory: &Memory, hub: &WatchHub, key: &str) {
+    fn put(memory: &MemStore, hub: &WatchHub, key: &str) {
         hub.publish(memory.write(&[(key, Some("value"))]).into_iter().collect());
     }
 
     #[tokio::test]
-    async fn a_client_that_has_no_more_to_say_still_hears() {
-        let memory = Memory::default();
+    async fn half_closed_stream_still_receives_events() {
+        let memory = MemStore::default();
         let hub = memory.hub();
         let (mut requests, mut responses) = open(&hub);
         requests.send(create("k", false)).await.unwrap();
@@ -327,57 +335,57 @@ mod tests {
             assert_eq!(response.events[0].kv.as_ref().unwrap().mod_revision, revision);
         }
         drop(responses);
-        assert_eq!((hub.counts().streams, hub.counts().watchers), (0, 0));
+        assert_eq!((hub.stats().streams, hub.stats().watchers), (0, 0));
     }
 
     #[tokio::test]
-    async fn a_request_that_can_not_be_read_ends_the_stream() {
-        let hub = Memory::default().hub();
+    async fn request_error_closes_stream() {
+        let hub = MemStore::default().hub();
         let (mut requests, mut responses) = open(&hub);
         requests.send(Err(node::Error::Stopped.into())).await.unwrap();
         assert!(responses.next().await.unwrap().is_err());
         assert!(responses.next().await.is_none());
-        assert_eq!(hub.counts().streams, 0);
+        assert_eq!(hub.stats().streams, 0);
     }
 
     #[tokio::test]
-    async fn who_may_not_watch_is_told_so_and_may_watch_something_else() {
-        let hub = Memory::default().hub();
+    async fn denied_watch_keeps_stream_open() {
+        let hub = MemStore::default().hub();
         let (mut requests, mut responses) = open(&hub);
         for (key, watch_id) in [("secret", -1), ("k", 0)] {
             requests.send(create(key, false)).await.unwrap();
             let response = responses.next().await.unwrap().unwrap();
-            let refused = watch_id == -1;
-            assert_eq!((response.created, response.canceled), (true, refused));
+            let denied = watch_id == -1;
+            assert_eq!((response.created, response.canceled), (true, denied));
             assert_eq!(response.watch_id, watch_id);
             let reason = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
-            assert_eq!(response.cancel_reason, if refused { reason } else { "" });
+            assert_eq!(response.cancel_reason, if denied { reason } else { "" });
         }
-        assert_eq!(hub.counts().watchers, 1);
+        assert_eq!(hub.stats().watchers, 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_watchers_hear_of_their_progress_after_each_interval() {
-        let memory = Memory::default();
+    async fn idle_watcher_gets_progress_each_interval() {
+        let memory = MemStore::default();
         let hub = memory.hub();
         let (mut requests, mut responses) = open(&hub);
         requests.send(create("k", true)).await.unwrap();
-        let begin = Instant::now();
+        let start = Instant::now();
         assert!(responses.next().await.unwrap().unwrap().created);
         put(&memory, &hub, "other");
         for minutes in [10, 20] {
             let progress = responses.next().await.unwrap().unwrap();
             assert_eq!((progress.watch_id, progress.events.len()), (0, 0));
             assert_eq!(progress.header.unwrap().revision, 2);
-            assert_eq!(begin.elapsed(), Duration::from_secs(minutes * 60));
+            assert_eq!(start.elapsed(), Duration::from_secs(minutes * 60));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn streams_opened_together_end_their_intervals_apart_by_at_most_a_tenth() {
+    async fn progress_jitter_is_below_10_percent() {
         let period = Duration::from_secs(600);
         let periods: Vec<Duration> = (0..16).map(|nth| interval(period, nth).period()).collect();
-        assert!(periods.is_sorted_by(|one, next| one < next));
+        assert!(periods.is_sorted_by(|prev, next| prev < next));
         assert!(periods[15] < period * 11 / 10);
         assert_eq!(interval(period, 16).period(), period);
     }

@@ -15,23 +15,27 @@ use crate::{grpc::CommonName, http::text};
 
 /// A set of allowed names, or a wildcard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Allowed {
+pub enum AllowList {
     #[default]
     Any,
     Only(BTreeSet<String>),
 }
 
-impl Allowed {
+impl AllowList {
     /// Builds the set from a flag's values. `*` or an empty list allows every name.
-    pub fn of(names: impl IntoIterator<Item = String>) -> Allowed {
+    pub fn new(names: impl IntoIterator<Item = String>) -> AllowList {
         let names: BTreeSet<String> = names.into_iter().collect();
-        if names.is_empty() || names.contains("*") { Allowed::Any } else { Allowed::Only(names) }
+        if names.is_empty() || names.contains("*") {
+            AllowList::Any
+        } else {
+            AllowList::Only(names)
+        }
     }
 
     fn allows(&self, name: &str) -> bool {
         match self {
-            Allowed::Any => true,
-            Allowed::Only(names) => names.contains(name),
+            AllowList::Any => true,
+            AllowList::Only(names) => names.contains(name),
         }
     }
 }
@@ -40,29 +44,29 @@ impl Allowed {
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     /// `--cors`: the origins that may read responses in a browser.
-    pub origins: Allowed,
+    pub origins: AllowList,
     /// `--host-whitelist`: the host names accepted without TLS. Defends against DNS rebinding,
     /// where the request names the attacker's host.
-    pub hosts: Allowed,
+    pub hosts: AllowList,
 }
 
 impl Access {
     /// Disables the host check, for TLS listeners, where the certificate authenticates the name.
     #[must_use]
     pub fn with_any_host(self) -> Access {
-        Access { hosts: Allowed::Any, ..self }
+        Access { hosts: AllowList::Any, ..self }
     }
 
     /// Wraps `routes` in the checks. `auth_enabled` is called only for clients with a common name.
-    pub(super) fn guard(self, pages: Router, refuses_names: RefusesNames) -> Router {
-        let guarded = Guarded { access: self, pages, refuses_names };
-        Router::new().fallback(pass).with_state(Arc::new(guarded))
+    pub(super) fn guard(self, routes: Router, auth_enabled: AuthEnabledFn) -> Router {
+        let guard = Guard { access: self, routes, auth_enabled };
+        Router::new().fallback(check_access).with_state(Arc::new(guard))
     }
 
     fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         match &self.origins {
-            Allowed::Any => Some(HeaderValue::from_static("*")),
-            Allowed::Only(_) => {
+            AllowList::Any => Some(HeaderValue::from_static("*")),
+            AllowList::Only(_) => {
                 let origin = headers.get(header::ORIGIN)?;
                 self.origins.allows(origin.to_str().ok()?).then(|| origin.clone())
             }
@@ -72,17 +76,17 @@ impl Access {
 
 /// Returns whether authentication is enabled. If so, the gateway rejects clients that present a
 /// common name, because it uses only tokens and they might expect otherwise.
-pub(super) type RefusesNames = Arc<dyn Fn() -> bool + Send + Sync>;
+pub(super) type AuthEnabledFn = Arc<dyn Fn() -> bool + Send + Sync>;
 
-struct Guarded {
+struct Guard {
     access: Access,
-    pages: Router,
-    refuses_names: RefusesNames,
+    routes: Router,
+    auth_enabled: AuthEnabledFn,
 }
 
-async fn pass(State(guarded): State<Arc<Guarded>>, mut request: Request) -> Response {
-    let Guarded { access, pages, refuses_names } = guarded.as_ref();
-    if let Some(uri) = without_beta(request.uri()) {
+async fn check_access(State(guard): State<Arc<Guard>>, mut request: Request) -> Response {
+    let Guard { access, routes, auth_enabled } = guard.as_ref();
+    if let Some(uri) = rewrite_v3beta(request.uri()) {
         *request.uri_mut() = uri;
     }
     let host = host(&request);
@@ -90,17 +94,17 @@ async fn pass(State(guarded): State<Arc<Guarded>>, mut request: Request) -> Resp
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
         return text(StatusCode::MISDIRECTED_REQUEST, unknown_host(host));
     }
-    let is_named = request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
-    if is_named && request.uri().path().starts_with("/v3/") && refuses_names() {
-        return text(StatusCode::BAD_REQUEST, NAMED.to_owned());
+    let has_cn = request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
+    if has_cn && request.uri().path().starts_with("/v3/") && auth_enabled() {
+        return text(StatusCode::BAD_REQUEST, CN_IGNORED.to_owned());
     }
     let origin = access.origin(request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         StatusCode::OK.into_response()
-    } else if let Some(path) = cleaned(request.uri().path()) {
-        moved(request.uri(), &path)
+    } else if let Some(path) = clean_path(request.uri().path()) {
+        redirect(request.uri(), &path)
     } else {
-        match pages.clone().oneshot(request).await {
+        match routes.clone().oneshot(request).await {
             Ok(response) => response,
             Err(never) => match never {},
         }
@@ -115,27 +119,27 @@ async fn pass(State(guarded): State<Arc<Guarded>>, mut request: Request) -> Resp
 }
 
 /// Identical to etcd's message.
-const NAMED: &str = "CommonName of client sending a request against gateway will be ignored and not \
+const CN_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored and not \
                      used as expected\n";
 
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
 
 /// Rewrites the legacy `/v3beta/` prefix to `/v3/`.
-fn without_beta(uri: &Uri) -> Option<Uri> {
+fn rewrite_v3beta(uri: &Uri) -> Option<Uri> {
     let rest = uri.path_and_query()?.as_str().strip_prefix("/v3beta/")?;
     format!("/v3/{rest}").parse().ok()
 }
 
 /// Returns the request's host name, without the port.
 fn host(request: &Request) -> &str {
-    let named = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let value = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     let authority = || request.uri().authority().map(|authority| authority.as_str());
-    let named = named.or_else(authority).unwrap_or_default();
-    match named.rsplit_once(':') {
+    let value = value.or_else(authority).unwrap_or_default();
+    match value.rsplit_once(':') {
         Some((host, _)) if host.starts_with('[') && host.ends_with(']') => &host[1..host.len() - 1],
         Some((host, _)) if !host.contains([':', '[', ']']) => host,
-        Some(_) | None => named,
+        Some(_) | None => value,
     }
 }
 
@@ -153,7 +157,7 @@ fn unknown_host(host: &str) -> String {
 }
 
 /// Removes empty, `.` and `..` segments. Returns `None` if the path is already clean.
-fn cleaned(path: &str) -> Option<String> {
+fn clean_path(path: &str) -> Option<String> {
     if path == "*" {
         return None;
     }
@@ -172,11 +176,13 @@ fn cleaned(path: &str) -> Option<String> {
     (clean != path).then_some(clean)
 }
 
-fn moved(uri: &Uri, path: &str) -> Response {
+fn redirect(uri: &Uri, path: &str) -> Response {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    let place = HeaderValue::try_from(format!("{path}{query}"));
-    match place {
-        Ok(place) => (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, place)]).into_response(),
+    let target = HeaderValue::try_from(format!("{path}{query}"));
+    match target {
+        Ok(target) => {
+            (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, target)]).into_response()
+        }
         Err(_) => StatusCode::BAD_REQUEST.into_response(),
     }
 }
@@ -187,19 +193,19 @@ mod tests {
 
     use super::*;
 
-    fn only(names: &[&str]) -> Allowed {
-        Allowed::of(names.iter().map(|name| (*name).to_owned()))
+    fn only(names: &[&str]) -> AllowList {
+        AllowList::new(names.iter().map(|name| (*name).to_owned()))
     }
 
-    async fn ask(access: Access, method: &str, path: &str, headers: &[(&str, &str)]) -> Response {
-        let page = any(|request: Request| async move { request.uri().to_string() });
-        let pages = Router::new().route("/{*path}", page);
+    async fn send(access: Access, method: &str, path: &str, headers: &[(&str, &str)]) -> Response {
+        let handler = any(|request: Request| async move { request.uri().to_string() });
+        let routes = Router::new().route("/{*path}", handler);
         let mut request = Request::builder().method(method).uri(path);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let request = request.body(Body::empty()).unwrap();
-        access.guard(pages, Arc::new(|| true)).oneshot(request).await.unwrap()
+        access.guard(routes, Arc::new(|| true)).oneshot(request).await.unwrap()
     }
 
     async fn body(response: Response) -> String {
@@ -208,69 +214,69 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hosts_that_are_not_listed_are_told_how_they_could_be() {
+    async fn rejects_unlisted_hosts() {
         let access = Access { hosts: only(&["here", "::1"]), ..Access::default() };
         for host in ["here", "here:2379", "[::1]:2379"] {
-            let response = ask(access.clone(), "GET", "/x", &[("host", host)]).await;
+            let response = send(access.clone(), "GET", "/x", &[("host", host)]).await;
             assert_eq!(response.status(), StatusCode::OK, "{host}");
         }
         for host in ["there", "there:2379", "here:1:2", "HERE"] {
-            let response = ask(access.clone(), "GET", "/x", &[("host", host)]).await;
+            let response = send(access.clone(), "GET", "/x", &[("host", host)]).await;
             assert_eq!(response.status(), StatusCode::MISDIRECTED_REQUEST, "{host}");
             assert!(body(response).await.contains("etcd --host-whitelist \""), "{host}");
             let response =
-                ask(access.clone().with_any_host(), "GET", "/x", &[("host", host)]).await;
+                send(access.clone().with_any_host(), "GET", "/x", &[("host", host)]).await;
             assert_eq!(response.status(), StatusCode::OK, "{host}");
         }
     }
 
     #[tokio::test]
-    async fn whoever_has_a_name_is_told_that_the_gateway_does_not_look_at_it() {
-        for (name, path, is_on, status) in [
+    async fn gateway_rejects_common_name_when_auth_is_enabled() {
+        for (name, path, auth, status) in [
             ("ann", "/v3/kv/range", true, StatusCode::BAD_REQUEST),
             ("ann", "/v3beta/kv/range", true, StatusCode::BAD_REQUEST),
             ("ann", "/v3/kv/range", false, StatusCode::OK),
             ("ann", "/health", true, StatusCode::OK),
             ("", "/v3/kv/range", true, StatusCode::OK),
         ] {
-            let pages = Router::new().route("/{*path}", any(async || "page"));
+            let routes = Router::new().route("/{*path}", any(async || "page"));
             let mut request = Request::builder().uri(path).body(Body::empty()).unwrap();
             request.extensions_mut().insert(CommonName(name.into()));
-            let guarded = Access::default().guard(pages, Arc::new(move || is_on));
-            let response = guarded.oneshot(request).await.unwrap();
-            assert_eq!(response.status(), status, "{name:?} {path} {is_on}");
+            let guard = Access::default().guard(routes, Arc::new(move || auth));
+            let response = guard.oneshot(request).await.unwrap();
+            assert_eq!(response.status(), status, "{name:?} {path} {auth}");
         }
     }
 
     #[tokio::test]
-    async fn origins_that_are_listed_may_read_the_answers() {
-        let allowed = async |origins: Allowed, origin: &str| {
+    async fn cors_allows_listed_origins() {
+        let allowed = async |origins: AllowList, origin: &str| {
             let access = Access { origins, ..Access::default() };
-            let response = ask(access, "OPTIONS", "/x", &[("origin", origin)]).await;
+            let response = send(access, "OPTIONS", "/x", &[("origin", origin)]).await;
             assert_eq!(response.status(), StatusCode::OK);
             let allowed = response.headers().get("access-control-allow-origin").cloned();
             allowed.map(|value| value.to_str().unwrap().to_owned())
         };
-        assert_eq!(allowed(Allowed::Any, "http://a").await.as_deref(), Some("*"));
+        assert_eq!(allowed(AllowList::Any, "http://a").await.as_deref(), Some("*"));
         let listed = only(&["http://a", "http://b"]);
         assert_eq!(allowed(listed.clone(), "http://a").await.as_deref(), Some("http://a"));
         assert_eq!(allowed(listed, "http://c").await, None);
-        assert_eq!(only(&["*", "http://a"]), Allowed::Any);
-        assert_eq!(only(&[]), Allowed::Any);
+        assert_eq!(only(&["*", "http://a"]), AllowList::Any);
+        assert_eq!(only(&[]), AllowList::Any);
     }
 
     #[tokio::test]
-    async fn old_paths_are_read_as_new_ones_and_odd_ones_are_sent_elsewhere() {
-        let response = ask(Access::default(), "POST", "/v3beta/kv/range?a=b", &[]).await;
+    async fn rewrites_v3beta_and_redirects_unclean_paths() {
+        let response = send(Access::default(), "POST", "/v3beta/kv/range?a=b", &[]).await;
         assert_eq!(body(response).await, "/v3/kv/range?a=b");
-        for (odd, place) in [
+        for (path, target) in [
             ("//v3///kv/range?a=b", "/v3/kv/range?a=b"),
             ("/v3/./x/../kv/", "/v3/kv/"),
             ("/..", "/"),
         ] {
-            let response = ask(Access::default(), "POST", odd, &[]).await;
-            assert_eq!(response.status(), StatusCode::TEMPORARY_REDIRECT, "{odd}");
-            assert_eq!(response.headers()["location"], place, "{odd}");
+            let response = send(Access::default(), "POST", path, &[]).await;
+            assert_eq!(response.status(), StatusCode::TEMPORARY_REDIRECT, "{path}");
+            assert_eq!(response.headers()["location"], target, "{path}");
         }
     }
 }

@@ -44,7 +44,7 @@ const PRIORITY_BYTES: usize = 5;
 
 /// Filters the bytes that a client sends. The output does not depend on how the input is split.
 #[derive(Default)]
-pub(super) struct Requests {
+pub(super) struct AuthorityFilter {
     scanner: Scanner,
     /// Input that begins with an incomplete frame.
     input: BytesMut,
@@ -54,7 +54,7 @@ pub(super) struct Requests {
     output: BytesMut,
 }
 
-impl Requests {
+impl AuthorityFilter {
     /// Filters the next bytes of the connection. Returns the length of the prefix that the caller
     /// can pass on unchanged; the output for the rest comes from [`AuthorityFilter::read`].
     pub(super) fn filter(&mut self, bytes: &[u8]) -> usize {
@@ -115,7 +115,7 @@ impl Requests {
             return false;
         };
         let block = match self.block.take() {
-            Some(block) => Some(block.continued(head, payload)),
+            Some(block) => Some(block.append(head, payload)),
             None => Block::begin(head, payload),
         };
         let Some(block) = block else { return self.fail("a HEADERS frame is too short") };
@@ -275,7 +275,7 @@ impl Block {
         Some(Block { head, priority: priority.to_vec(), fields: fields.to_vec(), frame_bytes })
     }
 
-    fn continued(mut self, head: Head, payload: &[u8]) -> Block {
+    fn append(mut self, head: Head, payload: &[u8]) -> Block {
         self.fields.extend_from_slice(payload);
         self.frame_bytes += head.frame_bytes();
         self

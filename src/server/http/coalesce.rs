@@ -18,38 +18,44 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::go_away::LastWrite;
 
 /// Buffer limit: the most that the kernel handles as one packet.
-const GATHERED_BYTES_MAX: usize = 64 << 10;
+const BUFFER_BYTES_MAX: usize = 64 << 10;
 
 /// A socket wrapper that coalesces HTTP/2 writes. HTTP/1.1 passes through unchanged.
-pub(super) struct Gathered<S> {
+pub(super) struct CoalescingWriter<S> {
     socket: S,
     /// Unallocated while there is nothing to write.
-    kept: BytesMut,
+    buf: BytesMut,
     /// `None` before the first write.
     is_http2: Option<bool>,
     /// The last write was a DATA frame, and no flush has followed it yet.
-    may_go_on: bool,
+    defer_flush: bool,
     last_write: LastWrite,
 }
 
-impl<S: AsyncWrite + Unpin> Gathered<S> {
-    pub(super) fn new(socket: S, client: Option<SocketAddr>) -> Gathered<S> {
+impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
+    pub(super) fn new(socket: S, client: Option<SocketAddr>) -> CoalescingWriter<S> {
         let last_write = LastWrite::new(client);
-        Gathered { socket, kept: BytesMut::new(), is_http2: None, may_go_on: false, last_write }
+        CoalescingWriter {
+            socket,
+            buf: BytesMut::new(),
+            is_http2: None,
+            defer_flush: false,
+            last_write,
+        }
     }
 
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.kept.is_empty() {
-            match ready!(Pin::new(&mut self.socket).poll_write(context, &self.kept))? {
+        while !self.buf.is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(context, &self.buf))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.kept.advance(written),
+                written => self.buf.advance(written),
             }
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -60,19 +66,19 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
         let first = || parts.iter().find_map(|part| part.first()).map(|byte| *byte == 0);
         this.is_http2 = this.is_http2.or_else(first);
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
-        if this.kept.len() + bytes > GATHERED_BYTES_MAX {
+        if this.buf.len() + bytes > BUFFER_BYTES_MAX {
             ready!(this.poll_drain(context))?;
         }
         let is_data = this.is_http2 == Some(true) && parts.len() > 1;
         if let ([frames], Some(true)) = (parts, this.is_http2) {
             this.last_write.set(frames);
         }
-        this.may_go_on = is_data && bytes <= GATHERED_BYTES_MAX;
-        if this.kept.is_empty() && !this.may_go_on {
+        this.defer_flush = is_data && bytes <= BUFFER_BYTES_MAX;
+        if this.buf.is_empty() && !this.defer_flush {
             return Pin::new(&mut this.socket).poll_write_vectored(context, parts);
         }
-        this.kept.reserve(bytes);
-        parts.iter().for_each(|part| this.kept.extend_from_slice(part));
+        this.buf.reserve(bytes);
+        parts.iter().for_each(|part| this.buf.extend_from_slice(part));
         Poll::Ready(Ok(bytes))
     }
 
@@ -89,12 +95,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if std::mem::take(&mut self.may_go_on) {
+        if std::mem::take(&mut self.defer_flush) {
             context.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
         ready!(self.poll_drain(context))?;
-        self.kept = BytesMut::new();
+        self.buf = BytesMut::new();
         Pin::new(&mut self.socket).poll_flush(context)
     }
 
@@ -105,7 +111,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Gathered<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CoalescingWriter<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -123,42 +129,42 @@ mod tests {
     use super::*;
 
     /// Writes and flushes a DATA frame as h2 does.
-    async fn data(socket: &mut Gathered<DuplexStream>, header: &[u8], bytes: usize) {
+    async fn write_data(socket: &mut CoalescingWriter<DuplexStream>, header: &[u8], bytes: usize) {
         let data = vec![7; bytes];
         socket.write_all_buf(&mut Buf::chain(header, &data[..])).await.unwrap();
         socket.flush().await.unwrap();
     }
 
-    fn arrived(client: &mut DuplexStream) -> usize {
+    fn received(client: &mut DuplexStream) -> usize {
         client.read(&mut vec![0; 1 << 20]).now_or_never().map_or(0, Result::unwrap)
     }
 
     #[tokio::test]
-    async fn data_waits_for_the_next_flush_or_other_frame_and_is_bounded() {
+    async fn buffers_data_until_flush_other_frame_or_limit() {
         let (socket, mut client) = duplex(1 << 20);
-        let mut socket = Gathered::new(socket, None);
-        data(&mut socket, &[0], 99).await;
-        data(&mut socket, &[0], 99).await;
-        assert_eq!(arrived(&mut client), 0);
+        let mut socket = CoalescingWriter::new(socket, None);
+        write_data(&mut socket, &[0], 99).await;
+        write_data(&mut socket, &[0], 99).await;
+        assert_eq!(received(&mut client), 0);
         socket.flush().await.unwrap();
-        assert_eq!((arrived(&mut client), socket.kept.capacity()), (200, 0));
+        assert_eq!((received(&mut client), socket.buf.capacity()), (200, 0));
 
-        data(&mut socket, &[0], 99).await;
+        write_data(&mut socket, &[0], 99).await;
         socket.write_all(b"trailers").await.unwrap();
         socket.flush().await.unwrap();
-        assert_eq!(arrived(&mut client), 108);
+        assert_eq!(received(&mut client), 108);
 
-        data(&mut socket, &[0], GATHERED_BYTES_MAX - 1).await;
-        data(&mut socket, &[0], 99).await;
-        assert_eq!(arrived(&mut client), GATHERED_BYTES_MAX);
+        write_data(&mut socket, &[0], BUFFER_BYTES_MAX - 1).await;
+        write_data(&mut socket, &[0], 99).await;
+        assert_eq!(received(&mut client), BUFFER_BYTES_MAX);
         socket.shutdown().await.unwrap();
-        assert_eq!(arrived(&mut client), 100);
+        assert_eq!(received(&mut client), 100);
     }
 
     #[tokio::test]
-    async fn http1_is_written_at_once() {
+    async fn http1_is_not_buffered() {
         let (socket, mut client) = duplex(1 << 20);
-        data(&mut Gathered::new(socket, None), b"HTTP", 96).await;
-        assert_eq!(arrived(&mut client), 100);
+        write_data(&mut CoalescingWriter::new(socket, None), b"HTTP", 96).await;
+        assert_eq!(received(&mut client), 100);
     }
 }

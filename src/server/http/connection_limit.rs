@@ -24,74 +24,74 @@ use tokio::{
 };
 
 /// 1/16 of the slots is reserved for connections that make no RPCs.
-const KEPT_PART: usize = 16;
-const KEPT_MIN: usize = 16;
+const RESERVED_DIVISOR: usize = 16;
+const RESERVED_MIN: usize = 16;
 
 /// A new connection is safe from eviction this long, as it may be about to make an RPC.
-const PATIENCE: Duration = Duration::from_secs(1);
+const GRACE: Duration = Duration::from_secs(1);
 
 /// Time after which another connection is evicted if no slot has been freed.
-const NEXT_AFTER: Duration = Duration::from_millis(100);
+const EVICT_RETRY: Duration = Duration::from_millis(100);
 
 /// Delay between accepts that required an eviction. Evicted clients may reconnect immediately, and
 /// each TLS handshake takes 0.5 ms.
-const PACE: Duration = Duration::from_millis(2);
+const ACCEPT_DELAY: Duration = Duration::from_millis(2);
 
 /// Minimum interval between warnings about the limit.
-const TOLD_EVERY: Duration = Duration::from_mins(1);
+const WARN_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Limits the total connections of a member's listeners. Cheap to clone.
 #[derive(Clone)]
-pub struct Places(Arc<Shared>);
+pub struct ConnectionLimiter(Arc<Inner>);
 
-struct Shared {
-    most: usize,
+struct Inner {
+    limit: usize,
     /// One permit for each connection that may be open.
     free: Arc<Semaphore>,
     /// One permit for each connection that may make RPCs.
-    free_for_calls: Arc<Semaphore>,
+    rpc_permits: Arc<Semaphore>,
     /// Number of listeners waiting for a slot.
     waiting: AtomicUsize,
     /// Evicts the connection that has been evictable the longest.
-    wanted: Notify,
-    told: Mutex<Option<Instant>>,
+    evict: Notify,
+    last_warned: Mutex<Option<Instant>>,
     open: Gauge,
     waits: Counter,
 }
 
 /// The slot of one connection, released on drop.
-pub(super) struct Place {
-    places: Places,
-    _taken: OwnedSemaphorePermit,
+pub(super) struct Slot {
+    limiter: ConnectionLimiter,
+    _permit: OwnedSemaphorePermit,
     /// Set once the connection is allowed to make RPCs.
-    for_calls: OnceLock<OwnedSemaphorePermit>,
-    calls_begun: Notify,
-    calls_waiting: AtomicUsize,
+    rpc_permit: OnceLock<OwnedSemaphorePermit>,
+    rpc_started: Notify,
+    queued_rpcs: AtomicUsize,
     /// Notified when an RPC has to wait for a permit.
-    call_queued: Notify,
+    rpc_queued: Notify,
 }
 
-impl Places {
+impl ConnectionLimiter {
     /// Allows `limit` connections, including those reserved for connections without RPCs.
-    pub fn new(most: usize) -> Places {
-        let most = most.clamp(2, Semaphore::MAX_PERMITS);
-        let kept = (most / KEPT_PART).max(KEPT_MIN).min(most / 2);
-        Places(Arc::new(Shared {
-            most,
-            free: Arc::new(Semaphore::new(most)),
-            free_for_calls: Arc::new(Semaphore::new(most - kept)),
+    pub fn new(limit: usize) -> ConnectionLimiter {
+        let limit = limit.clamp(2, Semaphore::MAX_PERMITS);
+        let reserved = (limit / RESERVED_DIVISOR).max(RESERVED_MIN).min(limit / 2);
+        ConnectionLimiter(Arc::new(Inner {
+            limit,
+            free: Arc::new(Semaphore::new(limit)),
+            rpc_permits: Arc::new(Semaphore::new(limit - reserved)),
             waiting: AtomicUsize::new(0),
-            wanted: Notify::new(),
-            told: Mutex::default(),
+            evict: Notify::new(),
+            last_warned: Mutex::default(),
             open: Gauge::default(),
             waits: Counter::default(),
         }))
     }
 
     pub fn register(&self, registry: &mut Registry) {
-        let Shared { most, open, waits, .. } = &*self.0;
+        let Inner { limit, open, waits, .. } = &*self.0;
         let max = Gauge::<i64>::default();
-        max.set(i64::try_from(*most).unwrap_or(i64::MAX));
+        max.set(i64::try_from(*limit).unwrap_or(i64::MAX));
         registry.register("orrery_client_connections", "Open client connections", open.clone());
         registry.register(
             "orrery_client_connections_max",
@@ -106,45 +106,45 @@ impl Places {
     }
 
     /// Waits until one more connection may be accepted.
-    pub(super) async fn take(&self) -> Place {
-        let taken = match self.0.free.clone().try_acquire_owned() {
-            Ok(taken) => taken,
-            Err(_) => self.next_free().await,
+    pub(super) async fn acquire(&self) -> Slot {
+        let permit = match self.0.free.clone().try_acquire_owned() {
+            Ok(permit) => permit,
+            Err(_) => self.evict_and_acquire().await,
         };
         self.0.open.inc();
-        Place {
-            places: self.clone(),
-            _taken: taken,
-            for_calls: OnceLock::new(),
-            calls_begun: Notify::new(),
-            calls_waiting: AtomicUsize::new(0),
-            call_queued: Notify::new(),
+        Slot {
+            limiter: self.clone(),
+            _permit: permit,
+            rpc_permit: OnceLock::new(),
+            rpc_started: Notify::new(),
+            queued_rpcs: AtomicUsize::new(0),
+            rpc_queued: Notify::new(),
         }
     }
 
-    async fn next_free(&self) -> OwnedSemaphorePermit {
-        let shared = &*self.0;
-        self.tell_of_wait();
-        let _waiting = Counted::among(&shared.waiting);
-        let mut free = pin!(shared.free.clone().acquire_owned());
-        let taken = loop {
-            shared.wanted.notify_one();
-            if let Ok(taken) = timeout(NEXT_AFTER, &mut free).await {
-                break taken.expect(OPEN);
+    async fn evict_and_acquire(&self) -> OwnedSemaphorePermit {
+        let inner = &*self.0;
+        self.report_wait();
+        let _waiting = CountGuard::new(&inner.waiting);
+        let mut free = pin!(inner.free.clone().acquire_owned());
+        let permit = loop {
+            inner.evict.notify_one();
+            if let Ok(permit) = timeout(EVICT_RETRY, &mut free).await {
+                break permit.expect(NEVER_CLOSED);
             }
         };
-        sleep(PACE).await;
-        taken
+        sleep(ACCEPT_DELAY).await;
+        permit
     }
 
-    fn tell_of_wait(&self) {
-        let Shared { most, told, waits, .. } = &*self.0;
+    fn report_wait(&self) {
+        let Inner { limit, last_warned, waits, .. } = &*self.0;
         waits.inc();
-        let mut told = told.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.is_none_or(|last| last.elapsed() >= TOLD_EVERY) {
-            *told = Some(Instant::now());
+        let mut last_warned = last_warned.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_warned.is_none_or(|last| last.elapsed() >= WARN_INTERVAL) {
+            *last_warned = Some(Instant::now());
             tracing::warn!(
-                limit = most,
+                limit = limit,
                 "too many client connections for the limit of open files; new connections must \
                  wait"
             );
@@ -152,19 +152,19 @@ impl Places {
     }
 }
 
-const OPEN: &str = "semaphore is never closed";
+const NEVER_CLOSED: &str = "semaphore is never closed";
 
-impl Place {
+impl Slot {
     /// Returns whether the connection holds an RPC permit.
-    pub(super) fn makes_calls(&self) -> bool {
-        self.for_calls.get().is_some()
+    pub(super) fn has_permit(&self) -> bool {
+        self.rpc_permit.get().is_some()
     }
 
     /// Tries to acquire an RPC permit without waiting.
-    pub(super) fn may_call(&self) -> bool {
-        match self.places.0.free_for_calls.clone().try_acquire_owned() {
-            Ok(place) => {
-                self.keep(place);
+    pub(super) fn try_acquire(&self) -> bool {
+        match self.limiter.0.rpc_permits.clone().try_acquire_owned() {
+            Ok(permit) => {
+                self.set_permit(permit);
                 true
             }
             Err(_) => false,
@@ -172,36 +172,36 @@ impl Place {
     }
 
     /// Waits for an RPC permit.
-    pub(super) async fn until_it_may_call(&self) {
-        self.places.tell_of_wait();
-        let _waiting = Counted::among(&self.calls_waiting);
-        self.call_queued.notify_one();
-        let place = self.places.0.free_for_calls.clone().acquire_owned().await;
-        self.keep(place.expect(OPEN));
+    pub(super) async fn acquire(&self) {
+        self.limiter.report_wait();
+        let _waiting = CountGuard::new(&self.queued_rpcs);
+        self.rpc_queued.notify_one();
+        let permit = self.limiter.0.rpc_permits.clone().acquire_owned().await;
+        self.set_permit(permit.expect(NEVER_CLOSED));
     }
 
     /// Stores the permit. Concurrent first RPCs each acquire one, and the extras are released.
-    fn keep(&self, place: OwnedSemaphorePermit) {
-        if self.for_calls.set(place).is_ok() {
-            self.calls_begun.notify_one();
+    fn set_permit(&self, permit: OwnedSemaphorePermit) {
+        if self.rpc_permit.set(permit).is_ok() {
+            self.rpc_started.notify_one();
         }
     }
 
     /// Returns whether any RPC is waiting for a permit, and so has not started.
-    pub(super) fn has_calls_waiting(&self) -> bool {
-        self.calls_waiting.load(Ordering::Relaxed) > 0
+    pub(super) fn has_queued_rpcs(&self) -> bool {
+        self.queued_rpcs.load(Ordering::Relaxed) > 0
     }
 
     /// Resolves when the connection must close to free its slot. Never resolves for a connection
     /// that holds an RPC permit.
-    pub(super) async fn is_wanted(&self) {
-        let Shared { wanted, waiting, .. } = &*self.places.0;
-        let asked = async {
+    pub(super) async fn evicted(&self) {
+        let Inner { evict, waiting, .. } = &*self.limiter.0;
+        let eviction = async {
             // A queued RPC shows that this is not a probe, and ends the grace period. Waiting it
             // out for hundreds of such connections would exceed a probe's timeout.
-            let _ = timeout(PATIENCE, self.call_queued.notified()).await;
+            let _ = timeout(GRACE, self.rpc_queued.notified()).await;
             loop {
-                wanted.notified().await;
+                evict.notified().await;
                 // The notification may be stale, with no listener waiting any more.
                 if waiting.load(Ordering::Relaxed) > 0 {
                     return;
@@ -210,29 +210,29 @@ impl Place {
         };
         tokio::select! {
             biased;
-            () = self.calls_begun.notified() => std::future::pending().await,
-            () = asked => (),
+            () = self.rpc_started.notified() => std::future::pending().await,
+            () = eviction => (),
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
-        self.places.0.open.dec();
+        self.limiter.0.open.dec();
     }
 }
 
 /// Increments a counter until dropped.
-struct Counted<'a>(&'a AtomicUsize);
+struct CountGuard<'a>(&'a AtomicUsize);
 
-impl Counted<'_> {
-    fn among(count: &AtomicUsize) -> Counted<'_> {
+impl CountGuard<'_> {
+    fn new(count: &AtomicUsize) -> CountGuard<'_> {
         count.fetch_add(1, Ordering::Relaxed);
-        Counted(count)
+        CountGuard(count)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -245,84 +245,84 @@ mod tests {
     use super::*;
 
     /// Spawns a connection that makes no RPCs and closes when evicted.
-    fn stranger(place: Place) -> tokio::task::JoinHandle<()> {
-        tokio::spawn(async move { place.is_wanted().await })
+    fn spawn_idle(slot: Slot) -> tokio::task::JoinHandle<()> {
+        tokio::spawn(async move { slot.evicted().await })
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_makes_no_calls_goes_when_others_come() {
-        let places = Places::new(40);
-        let begun = Instant::now();
-        let oldest = stranger(places.take().await);
-        sleep(PACE).await;
+    async fn evicts_oldest_idle_connection() {
+        let limiter = ConnectionLimiter::new(40);
+        let start = Instant::now();
+        let oldest = spawn_idle(limiter.acquire().await);
+        sleep(ACCEPT_DELAY).await;
         for _ in 1..40 {
-            stranger(places.take().await);
+            spawn_idle(limiter.acquire().await);
         }
-        assert!(begun.elapsed() < PATIENCE, "slots are free");
-        sleep(10 * PATIENCE).await;
+        assert!(start.elapsed() < GRACE, "slots are free");
+        sleep(10 * GRACE).await;
         assert!(!oldest.is_finished(), "evicted without need");
-        let _newcomer = places.take().await;
+        let _slot = limiter.acquire().await;
         assert!(oldest.await.is_ok());
-        assert_eq!((places.0.open.get(), places.0.waits.get()), (40, 1));
+        assert_eq!((limiter.0.open.get(), limiter.0.waits.get()), (40, 1));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_has_just_come_may_stay_for_a_moment() {
-        let places = Places::new(2);
-        let begun = Instant::now();
-        stranger(places.take().await);
-        stranger(places.take().await);
-        places.take().await;
-        assert!(begun.elapsed() >= PATIENCE);
+    async fn new_connection_has_grace_period() {
+        let limiter = ConnectionLimiter::new(2);
+        let start = Instant::now();
+        spawn_idle(limiter.acquire().await);
+        spawn_idle(limiter.acquire().await);
+        limiter.acquire().await;
+        assert!(start.elapsed() >= GRACE);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_probe_gets_past_hundreds_of_callers_without_a_place() {
-        let places = Places::new(40);
-        let callers = join_all((0..24).map(|_| places.take())).await;
-        assert!(callers.iter().all(Place::may_call));
-        let begun = Instant::now();
+    async fn probe_is_not_starved_by_queued_rpcs() {
+        let limiter = ConnectionLimiter::new(40);
+        let callers = join_all((0..24).map(|_| limiter.acquire())).await;
+        assert!(callers.iter().all(Slot::try_acquire));
+        let start = Instant::now();
         for _ in 0..300 {
-            let place = places.take().await;
+            let slot = limiter.acquire().await;
             tokio::spawn(async move {
                 tokio::select! {
-                    () = place.until_it_may_call() => (),
-                    () = place.is_wanted() => (),
+                    () = slot.acquire() => (),
+                    () = slot.evicted() => (),
                 }
             });
         }
-        places.take().await;
-        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+        limiter.acquire().await;
+        assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_makes_calls_stays_and_leaves_some_places_to_others() {
-        let places = Places::new(40);
+    async fn rpc_connections_stay_but_cannot_use_reserve() {
+        let limiter = ConnectionLimiter::new(40);
         let mut callers = Vec::new();
         for _ in 0..24 {
-            callers.push(places.take().await);
+            callers.push(limiter.acquire().await);
         }
-        assert!(callers.iter().all(Place::may_call));
-        let asked = join_all(callers.iter().map(Place::is_wanted));
-        let one_more = places.take().await;
-        assert!(!one_more.may_call());
+        assert!(callers.iter().all(Slot::try_acquire));
+        let eviction = join_all(callers.iter().map(Slot::evicted));
+        let extra = limiter.acquire().await;
+        assert!(!extra.try_acquire());
         for _ in 25..40 {
-            stranger(places.take().await);
+            spawn_idle(limiter.acquire().await);
         }
-        let passing = async {
+        let churn = async {
             for _ in 0..100 {
-                stranger(places.take().await);
+                spawn_idle(limiter.acquire().await);
             }
         };
         tokio::select! {
-            _ = asked => panic!("evicted a connection with RPCs"),
-            () = passing => (),
+            _ = eviction => panic!("evicted a connection with RPCs"),
+            () = churn => (),
         }
-        let mut wait = Box::pin(one_more.until_it_may_call());
+        let mut wait = Box::pin(extra.acquire());
         assert!(wait.as_mut().now_or_never().is_none());
-        assert!(one_more.has_calls_waiting());
+        assert!(extra.has_queued_rpcs());
         callers.pop();
         wait.await;
-        assert!(one_more.makes_calls() && !one_more.has_calls_waiting());
+        assert!(extra.has_permit() && !extra.has_queued_rpcs());
     }
 }

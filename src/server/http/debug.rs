@@ -15,43 +15,43 @@ use axum::{
 use serde_json::{Map, json};
 
 use crate::{
-    http::{pages, process, text},
+    http::{get_only, process, text},
     node::Node,
 };
 
 /// The debug endpoints that are served in addition to `/debug/vars`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Debug {
+pub enum DebugRoutes {
     Off,
     /// `--enable-pprof`.
     Profiles,
     /// `--log-level=debug`, which implies `--enable-pprof`.
-    Everything,
+    All,
 }
 
-pub(super) fn router(node: &Node, debug: Debug) -> Router {
+pub(super) fn router(node: &Node, debug: DebugRoutes) -> Router {
     let variables = Router::new().route("/debug/vars", any(variables)).with_state(node.clone());
-    let router = pages(variables);
+    let router = get_only(variables);
     match debug {
-        Debug::Off => router,
-        Debug::Profiles => router.merge(profiles()),
-        Debug::Everything => router.merge(profiles()).merge(traces()),
+        DebugRoutes::Off => router,
+        DebugRoutes::Profiles => router.merge(profiles()),
+        DebugRoutes::All => router.merge(profiles()).merge(traces()),
     }
 }
 
 /// Serves etcd's expvars in the same order, without `memstats`.
 async fn variables(State(node): State<Node>) -> Response {
-    let status = node.status.now();
-    let own = node.identity.member;
+    let status = node.status.current();
+    let id = node.identity.member;
     let leader = status.leader.map(|leader| leader.to_string());
     let raft = json!({
-        "id": own.to_string(),
+        "id": id.to_string(),
         "term": status.term,
         "commit": status.committed_index,
         "lead": leader.unwrap_or_else(|| "0".to_owned()),
         "raftState": match status.leader {
             _ if status.is_learner => "StateLearner",
-            Some(leader) if leader == own => "StateLeader",
+            Some(leader) if leader == id => "StateLeader",
             Some(_) | None => "StateFollower",
         },
         "applied": status.applied_index,
@@ -85,13 +85,13 @@ tables, so that the kernel's profiler shows where it spends its time:
 ";
 
 fn profiles() -> Router {
-    let refused = || async {
+    let unsupported = || async {
         text(StatusCode::NOT_IMPLEMENTED, "Go profiles are not supported\n".to_owned())
     };
     ["profile", "symbol", "trace", "heap", "goroutine", "block", "mutex", "allocs"]
         .into_iter()
         .fold(Router::new(), |router, name| {
-            router.route(&format!("/debug/pprof/{name}"), any(refused))
+            router.route(&format!("/debug/pprof/{name}"), any(unsupported))
         })
         .route("/debug/pprof/", any(|| async { text(StatusCode::OK, INDEX.to_owned()) }))
         .route("/debug/pprof/cmdline", any(cmdline))

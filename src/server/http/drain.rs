@@ -14,19 +14,19 @@ use tokio::{runtime::Handle, time::timeout};
 /// Maximum bytes to drain. No real client sends this much to an endpoint that ignores the body.
 const BYTES_MAX: usize = 64 << 20;
 
-const TIME_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A body that is drained when dropped. HTTP/2 resets a stream whose body is unread, and the client
 /// then misses the response.
-pub(super) struct ReadToEnd<B: Body<Data = Bytes> + Send + Unpin + 'static>(Option<B>);
+pub(super) struct DrainOnDrop<B: Body<Data = Bytes> + Send + Unpin + 'static>(Option<B>);
 
-impl<B: Body<Data = Bytes> + Send + Unpin + 'static> ReadToEnd<B> {
-    pub(super) fn new(body: B) -> ReadToEnd<B> {
-        ReadToEnd(Some(body))
+impl<B: Body<Data = Bytes> + Send + Unpin + 'static> DrainOnDrop<B> {
+    pub(super) fn new(body: B) -> DrainOnDrop<B> {
+        DrainOnDrop(Some(body))
     }
 }
 
-impl<B: Body<Data = Bytes> + Send + Unpin + 'static> Body for ReadToEnd<B> {
+impl<B: Body<Data = Bytes> + Send + Unpin + 'static> Body for DrainOnDrop<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -46,22 +46,22 @@ impl<B: Body<Data = Bytes> + Send + Unpin + 'static> Body for ReadToEnd<B> {
     }
 }
 
-impl<B: Body<Data = Bytes> + Send + Unpin + 'static> Drop for ReadToEnd<B> {
+impl<B: Body<Data = Bytes> + Send + Unpin + 'static> Drop for DrainOnDrop<B> {
     fn drop(&mut self) {
         let unread = self.0.take().filter(|body| !body.is_end_stream());
         // No runtime means that the process is exiting.
         if let (Some(body), Ok(runtime)) = (unread, Handle::try_current()) {
-            runtime.spawn(timeout(TIME_MAX, read(body)));
+            runtime.spawn(timeout(DRAIN_TIMEOUT, drain(body)));
         }
     }
 }
 
-async fn read<B: Body<Data = Bytes> + Unpin>(mut body: B) {
-    let mut left = BYTES_MAX;
+async fn drain<B: Body<Data = Bytes> + Unpin>(mut body: B) {
+    let mut remaining = BYTES_MAX;
     while let Some(Ok(frame)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let bytes = frame.data_ref().map_or(0, Buf::remaining);
-        let Some(rest) = left.checked_sub(bytes) else { return };
-        left = rest;
+        let Some(rest) = remaining.checked_sub(bytes) else { return };
+        remaining = rest;
     }
 }
 
@@ -78,9 +78,9 @@ mod tests {
     use super::*;
 
     /// A body with a fixed number of chunks, and a counter of the chunks read.
-    struct Parts(usize, Arc<AtomicUsize>);
+    struct ChunkedBody(usize, Arc<AtomicUsize>);
 
-    impl Body for Parts {
+    impl Body for ChunkedBody {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -97,10 +97,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_page_has_not_read_is_read_up_to_a_bound() {
-        for (parts, expected) in [(0, 0), (3, 3), (100, 65)] {
+    async fn drains_unread_body_up_to_limit() {
+        for (chunks, expected) in [(0, 0), (3, 3), (100, 65)] {
             let read = Arc::new(AtomicUsize::new(0));
-            drop(ReadToEnd::new(Parts(parts, read.clone())));
+            drop(DrainOnDrop::new(ChunkedBody(chunks, read.clone())));
             for _ in 0..10 {
                 tokio::task::yield_now().await;
             }

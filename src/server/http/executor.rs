@@ -17,45 +17,45 @@ use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered}
 use hyper::rt::Executor;
 
 /// Time slice for running RPCs before their responses are written.
-const TURN: Duration = Duration::from_millis(1);
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// The hyper executor, which queues the RPCs that a connection starts.
 #[derive(Clone, Default)]
-pub(super) struct Started(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+pub(super) struct Spawner(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Started {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Spawner {
     fn execute(&self, call: F) {
         // Confine a panic to this RPC, as a task would. The panic hook has already reported it.
         let call = AssertUnwindSafe(call).catch_unwind().map(drop);
-        self.0.lock().expect(UNPOISONED).push(call.boxed());
+        self.0.lock().expect(POISONED).push(call.boxed());
     }
 }
 
-const UNPOISONED: &str = "lock poisoned";
+const POISONED: &str = "lock poisoned";
 
 /// The in-flight RPCs of a connection, which are dropped with it.
-pub(super) struct Calls {
-    started: Started,
-    under_way: FuturesUnordered<BoxFuture<'static, ()>>,
+pub(super) struct InlineExecutor {
+    spawner: Spawner,
+    in_flight: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
-impl Calls {
-    pub(super) fn new(started: Started) -> Calls {
-        Calls { started, under_way: FuturesUnordered::new() }
+impl InlineExecutor {
+    pub(super) fn new(spawner: Spawner) -> InlineExecutor {
+        InlineExecutor { spawner, in_flight: FuturesUnordered::new() }
     }
 
     /// Drives the connection and its RPCs until the connection closes.
     ///
     /// RPCs are polled first, because a connection with much to write exhausts tokio's cooperative
     /// budget for the task.
-    pub(super) async fn with<C: Future>(&mut self, mut connection: Pin<&mut C>) -> C::Output {
+    pub(super) async fn run<C: Future>(&mut self, mut connection: Pin<&mut C>) -> C::Output {
         std::future::poll_fn(|context| {
             loop {
-                let some_wait = self.turn(context);
+                let preempted = self.poll_slice(context);
                 if let Poll::Ready(outcome) = connection.as_mut().poll(context) {
                     return Poll::Ready(outcome);
                 }
-                if !self.take_started() && !some_wait {
+                if !self.take_started() && !preempted {
                     return Poll::Pending;
                 }
             }
@@ -65,17 +65,17 @@ impl Calls {
 
     /// Moves newly started RPCs into the in-flight set. Returns whether there were any.
     fn take_started(&mut self) -> bool {
-        let mut started = self.started.0.lock().expect(UNPOISONED);
-        let are_some = !started.is_empty();
-        self.under_way.extend(started.drain(..));
-        are_some
+        let mut queue = self.spawner.0.lock().expect(POISONED);
+        let any = !queue.is_empty();
+        self.in_flight.extend(queue.drain(..));
+        any
     }
 
     /// Polls the ready RPCs for one time slice. Returns whether the slice ran out.
-    fn turn(&mut self, context: &mut Context<'_>) -> bool {
-        let began = Instant::now();
-        while let Poll::Ready(Some(())) = self.under_way.poll_next_unpin(context) {
-            if began.elapsed() > TURN {
+    fn poll_slice(&mut self, context: &mut Context<'_>) -> bool {
+        let start = Instant::now();
+        while let Poll::Ready(Some(())) = self.in_flight.poll_next_unpin(context) {
+            if start.elapsed() > TIME_SLICE {
                 return true;
             }
         }
@@ -94,13 +94,13 @@ mod tests {
 
     /// A mock connection that counts its polls, and starts `calls` on the first.
     fn connection<F: Future<Output = ()> + Send + 'static>(
-        started: &Started,
+        spawner: &Spawner,
         mut calls: Vec<F>,
         polled: &AtomicUsize,
     ) -> impl Future<Output = ()> {
         std::future::poll_fn(move |_| {
             polled.fetch_add(1, Ordering::Relaxed);
-            calls.drain(..).for_each(|call| started.execute(call));
+            calls.drain(..).for_each(|call| spawner.execute(call));
             Poll::Pending
         })
     }
@@ -110,52 +110,52 @@ mod tests {
     }
 
     #[test]
-    fn what_is_answered_at_once_is_written_at_once() {
-        let (started, polled) = (Started::default(), AtomicUsize::new(0));
+    fn ready_responses_share_one_poll() {
+        let (spawner, polled) = (Spawner::default(), AtomicUsize::new(0));
         let (applied, _) = broadcast::channel::<()>(1);
         let calls = (0..16).map(|_| applied.subscribe()).map(|mut applied| async move {
             applied.recv().await.unwrap();
         });
-        let connection = connection(&started, calls.collect(), &polled);
-        let mut calls = Calls::new(started.clone());
+        let connection = connection(&spawner, calls.collect(), &polled);
+        let mut calls = InlineExecutor::new(spawner.clone());
         {
             let connection = std::pin::pin!(connection);
-            let mut both = std::pin::pin!(calls.with(connection));
-            assert!(!poll(both.as_mut()));
+            let mut running = std::pin::pin!(calls.run(connection));
+            assert!(!poll(running.as_mut()));
             assert_eq!(polled.load(Ordering::Relaxed), 2, "no response is ready");
             applied.send(()).unwrap();
-            assert!(!poll(both.as_mut()));
+            assert!(!poll(running.as_mut()));
         }
-        assert!(calls.under_way.is_empty());
+        assert!(calls.in_flight.is_empty());
         assert_eq!(polled.load(Ordering::Relaxed), 3, "one poll for 16 responses");
     }
 
     #[test]
-    fn a_call_that_panics_ends_alone() {
-        let (started, polled) = (Started::default(), AtomicUsize::new(0));
-        let ended = Arc::new(AtomicUsize::new(0));
+    fn panic_affects_only_one_rpc() {
+        let (spawner, polled) = (Spawner::default(), AtomicUsize::new(0));
+        let done = Arc::new(AtomicUsize::new(0));
         let calls = (0..3).map(|number| {
-            let ended = ended.clone();
+            let done = done.clone();
             async move {
                 assert_ne!(number, 1, "intentional panic");
-                ended.fetch_add(1, Ordering::Relaxed);
+                done.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let connection = connection(&started, calls.collect(), &polled);
-        let mut calls = Calls::new(started.clone());
+        let connection = connection(&spawner, calls.collect(), &polled);
+        let mut calls = InlineExecutor::new(spawner.clone());
         let connection = std::pin::pin!(connection);
-        assert!(!poll(std::pin::pin!(calls.with(connection))));
-        assert_eq!(ended.load(Ordering::Relaxed), 2);
+        assert!(!poll(std::pin::pin!(calls.run(connection))));
+        assert_eq!(done.load(Ordering::Relaxed), 2);
     }
 
     #[test]
-    fn answers_are_not_kept_back_by_calls_that_take_long() {
-        let (started, polled) = (Started::default(), AtomicUsize::new(0));
-        let calls = (0..3).map(|_| async { std::thread::sleep(2 * TURN) });
-        let connection = connection(&started, calls.collect(), &polled);
-        let mut calls = Calls::new(started.clone());
+    fn slow_rpcs_do_not_delay_writes() {
+        let (spawner, polled) = (Spawner::default(), AtomicUsize::new(0));
+        let calls = (0..3).map(|_| async { std::thread::sleep(2 * TIME_SLICE) });
+        let connection = connection(&spawner, calls.collect(), &polled);
+        let mut calls = InlineExecutor::new(spawner.clone());
         let connection = std::pin::pin!(connection);
-        assert!(!poll(std::pin::pin!(calls.with(connection))));
+        assert!(!poll(std::pin::pin!(calls.run(connection))));
         assert!(polled.load(Ordering::Relaxed) >= 4, "polled after each RPC");
     }
 }

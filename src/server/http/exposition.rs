@@ -26,7 +26,7 @@ pub(super) enum Format {
 
 impl Format {
     /// Chooses the format from the `Accept` header.
-    pub(super) fn accepted(accept: &str) -> Format {
+    pub(super) fn negotiate(accept: &str) -> Format {
         match accept.contains("application/openmetrics-text") {
             true => Format::OpenMetrics,
             false => Format::Classic,
@@ -43,23 +43,23 @@ impl Format {
     }
 
     /// Converts the output of `prometheus_client` to this format.
-    pub(super) fn page(self, written: &str) -> String {
+    pub(super) fn render(self, encoded: &str) -> String {
         let is_counter = |line: &str| line.starts_with("# TYPE ") && line.ends_with(" counter");
-        let counters: HashSet<&str> = written
+        let counters: HashSet<&str> = encoded
             .lines()
             .filter(|line| is_counter(line))
             .filter_map(|line| line.split(' ').nth(2))
             .collect();
-        let mut page = String::with_capacity(written.len() + counters.len() * 2 * "_total".len());
-        for line in written.lines() {
+        let mut page = String::with_capacity(encoded.len() + counters.len() * 2 * "_total".len());
+        for line in encoded.lines() {
             if line == "# EOF" && self == Format::Classic {
                 continue;
             }
             let mut words = line.splitn(4, ' ');
             match (words.next(), words.next(), words.next(), words.next()) {
-                (Some("#"), Some(what), Some(name), Some(rest)) if counters.contains(name) => {
+                (Some("#"), Some(keyword), Some(name), Some(rest)) if counters.contains(name) => {
                     let (name, rest) = self.counter(name, rest);
-                    page += &format!("# {what} {name} {rest}");
+                    page += &format!("# {keyword} {name} {rest}");
                 }
                 (Some("#"), ..) => page += line,
                 _ => page += &sample(line),
@@ -91,14 +91,14 @@ fn sample(line: &str) -> String {
     let bound = rest.split_once('"').and_then(|(bound, after)| Some((bound.parse().ok()?, after)));
     match bound {
         Some((bound, after)) if f64::is_finite(bound) => {
-            format!("{before}le=\"{}\"{after}", in_go(bound))
+            format!("{before}le=\"{}\"{after}", go_float(bound))
         }
         Some(_) | None => line.to_owned(),
     }
 }
 
 /// Formats a float as Go does, because queries match buckets by the text of their `le` label.
-fn in_go(number: f64) -> String {
+fn go_float(number: f64) -> String {
     let shortest = format!("{number:e}");
     let (digits, exponent) = shortest.split_once('e').unwrap_or((&shortest, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_are_written_as_go_writes_them() {
+    fn formats_bounds_like_go() {
         for (number, text) in [
             (1.0, "1"),
             (0.0001, "0.0001"),
@@ -128,32 +128,32 @@ mod tests {
             (1_000_000.0, "1e+06"),
             (819_200.0, "819200"),
         ] {
-            assert_eq!(in_go(number), text);
+            assert_eq!(go_float(number), text);
         }
     }
 
-    const WRITTEN: &str = "# HELP a_b Help.\n# TYPE a_b counter\na_b_total{x=\"y z\"} 1\n\
+    const ENCODED: &str = "# HELP a_b Help.\n# TYPE a_b counter\na_b_total{x=\"y z\"} 1\n\
         # HELP etcd_server_health_success H.\n# TYPE etcd_server_health_success counter\n\
         etcd_server_health_success_total 2\n# HELP h H.\n# TYPE h histogram\n\
         h_bucket{le=\"1.0\",op=\"Put\"} 3\nh_bucket{le=\"+Inf\"} 4\n# EOF\n";
 
     #[test]
-    fn the_older_format_has_whole_names() {
+    fn classic_format_uses_full_names() {
         let expected = "# HELP a_b_total Help.\n# TYPE a_b_total counter\na_b_total{x=\"y z\"} 1\n\
             # HELP etcd_server_health_success H.\n# TYPE etcd_server_health_success counter\n\
             etcd_server_health_success 2\n# HELP h H.\n# TYPE h histogram\n\
             h_bucket{le=\"1\",op=\"Put\"} 3\nh_bucket{le=\"+Inf\"} 4\n";
-        assert_eq!(Format::Classic.page(WRITTEN), expected);
+        assert_eq!(Format::Classic.render(ENCODED), expected);
     }
 
     #[test]
-    fn openmetrics_has_the_same_samples() {
+    fn openmetrics_has_same_samples() {
         let samples = |page: String| -> Vec<String> {
             page.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
         };
-        let page = Format::OpenMetrics.page(WRITTEN);
+        let page = Format::OpenMetrics.render(ENCODED);
         assert!(page.contains("# TYPE etcd_server_health_success unknown\n"), "{page}");
         assert!(page.contains("# TYPE a_b counter\n") && page.ends_with("# EOF\n"), "{page}");
-        assert_eq!(samples(page), samples(Format::Classic.page(WRITTEN)));
+        assert_eq!(samples(page), samples(Format::Classic.render(ENCODED)));
     }
 }

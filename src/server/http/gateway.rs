@@ -24,21 +24,21 @@ use axum::{
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use tonic::{Code, codegen::http::uri::PathAndQuery};
 
-use self::{call::Call, error::Failure, paths::PATHS};
+use self::{call::Call, error::GatewayError, paths::PATHS};
 use base::proto::CLIENT_API;
 
 /// Approximate upper bound on the size of JSON relative to protobuf: base64 adds a third, numbers
 /// grow slightly, and field names are added.
-const JSON_TIMES: usize = 3;
+const JSON_EXPANSION: usize = 3;
 
 /// Builds the gateway's routes on top of `grpc`, whose message limit is `message_bytes_max`.
 pub(super) fn router(grpc: Router, message_bytes_max: usize) -> Router {
     let gateway = Arc::new(Gateway {
         grpc,
         methods: methods(),
-        json_bytes_max: message_bytes_max.saturating_mul(JSON_TIMES),
+        json_bytes_max: message_bytes_max.saturating_mul(JSON_EXPANSION),
     });
-    Router::new().route("/v3/", any(answer)).route("/v3/{*path}", any(answer)).with_state(gateway)
+    Router::new().route("/v3/", any(handle)).route("/v3/{*path}", any(handle)).with_state(gateway)
 }
 
 struct Gateway {
@@ -54,20 +54,20 @@ struct Method {
     path: PathAndQuery,
     request: MessageDescriptor,
     response: MessageDescriptor,
-    takes: Messages,
-    gives: Messages,
+    input: Arity,
+    output: Arity,
 }
 
 /// The number of messages in one direction of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Messages {
+enum Arity {
     One,
     Stream,
 }
 
-impl Messages {
-    fn streaming(is_streaming: bool) -> Messages {
-        if is_streaming { Messages::Stream } else { Messages::One }
+impl Arity {
+    fn streaming(is_streaming: bool) -> Arity {
+        if is_streaming { Arity::Stream } else { Arity::One }
     }
 }
 
@@ -80,8 +80,8 @@ fn methods() -> HashMap<&'static str, Arc<Method>> {
             path: format!("/{}/{name}", service.full_name()).parse().ok()?,
             request: method.input(),
             response: method.output(),
-            takes: Messages::streaming(method.is_client_streaming()),
-            gives: Messages::streaming(method.is_server_streaming()),
+            input: Arity::streaming(method.is_client_streaming()),
+            output: Arity::streaming(method.is_server_streaming()),
         })
     };
     let method_at = |(path, service, name): &(&'static str, &str, &str)| {
@@ -91,34 +91,34 @@ fn methods() -> HashMap<&'static str, Arc<Method>> {
     PATHS.iter().map(method_at).collect()
 }
 
-async fn answer(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
-    if websocket::is_asked(request.headers()) {
-        return websocket::answer(gateway, request).await;
+async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
+    if websocket::is_upgrade(request.headers()) {
+        return websocket::handle(gateway, request).await;
     }
-    gateway.answer(request).await
+    gateway.handle(request).await
 }
 
 impl Gateway {
-    async fn answer(&self, request: Request) -> Response {
-        let found = self.method(&request).and_then(|method| Ok((method, Call::of(&request)?)));
-        let (method, call) = match found {
-            Ok(found) => found,
-            Err(failure) => return failure.page(),
+    async fn handle(&self, request: Request) -> Response {
+        let route = self.method(&request).and_then(|method| Ok((method, Call::new(&request)?)));
+        let (method, call) = match route {
+            Ok(route) => route,
+            Err(err) => return err.response(),
         };
         let body = request.into_body();
-        match (method.takes, method.gives) {
-            (Messages::One, Messages::One) => call.unary(self, &method, body).await,
-            (Messages::One, Messages::Stream) => call.server_stream(self, &method, body).await,
-            (Messages::Stream, _) => call.both_ways(self, method, body).await,
+        match (method.input, method.output) {
+            (Arity::One, Arity::One) => call.unary(self, &method, body).await,
+            (Arity::One, Arity::Stream) => call.server_stream(self, &method, body).await,
+            (Arity::Stream, _) => call.bidi_stream(self, method, body).await,
         }
-        .unwrap_or_else(|failure| failure.page())
+        .unwrap_or_else(|err| err.response())
     }
 
-    fn method(&self, request: &Request) -> Result<Arc<Method>, Failure> {
+    fn method(&self, request: &Request) -> Result<Arc<Method>, GatewayError> {
         let method = self.methods.get(request.uri().path());
-        let method = method.ok_or_else(|| Failure::new(Code::NotFound, "Not Found"))?;
+        let method = method.ok_or_else(|| GatewayError::new(Code::NotFound, "Not Found"))?;
         if request.method() != Verb::POST || is_overridden(request) {
-            return Err(Failure::new(Code::Unimplemented, "Method Not Allowed"));
+            return Err(GatewayError::new(Code::Unimplemented, "Method Not Allowed"));
         }
         Ok(Arc::clone(method))
     }
@@ -133,7 +133,7 @@ fn is_overridden(request: &Request) -> bool {
 }
 
 /// Builds a response with the JSON content type.
-fn page(json: impl IntoResponse) -> Response {
+fn json_response(json: impl IntoResponse) -> Response {
     let content_type = HeaderValue::from_static("application/json");
     ([(header::CONTENT_TYPE, content_type)], json).into_response()
 }
@@ -159,12 +159,12 @@ mod tests {
     use base::proto::etcdserverpb::{PutRequest, PutResponse, ResponseHeader};
 
     #[test]
-    fn every_path_is_a_method_that_the_gate_knows_or_will() {
+    fn every_path_has_descriptor() {
         let methods = methods();
         assert_eq!(methods.len(), PATHS.len());
         let streams = PATHS.iter().filter(|(path, ..)| {
             let method = &methods[path];
-            (method.takes, method.gives) != (Messages::One, Messages::One)
+            (method.input, method.output) != (Arity::One, Arity::One)
         });
         let streams: Vec<&str> = streams.map(|(path, ..)| *path).collect();
         let expected = [
@@ -209,7 +209,7 @@ mod tests {
         }
     }
 
-    async fn answered(body: &str, bytes_max: usize) -> (StatusCode, HeaderMap, String) {
+    async fn post(body: &str, bytes_max: usize) -> (StatusCode, HeaderMap, String) {
         let request = Request::post("/v3/kv/put").header("grpc-metadata-token", "a.7");
         let request = request.body(Body::from(body.to_owned())).unwrap();
         let response = router(services(), bytes_max).oneshot(request).await.unwrap();
@@ -219,16 +219,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_of_json_becomes_a_call_and_its_answer_json() {
-        let (status, headers, body) = answered(r#"{"key":"Zm9v"}"#, 1000).await;
+    async fn translates_json_to_rpc_and_back() {
+        let (status, headers, body) = post(r#"{"key":"Zm9v"}"#, 1000).await;
         assert_eq!((status, body.as_str()), (StatusCode::OK, r#"{"header":{"revision":"3"}}"#));
         assert_eq!(headers["content-type"], "application/json");
         assert_eq!(headers["grpc-metadata-x-region"], "here");
     }
 
     #[tokio::test]
-    async fn a_body_without_end_is_not_read_to_the_end() {
-        let (status, _, body) = answered(&" ".repeat(31), 10).await;
+    async fn rejects_oversized_body() {
+        let (status, _, body) = post(&" ".repeat(31), 10).await;
         assert_eq!(status, StatusCode::TOO_MANY_REQUESTS, "{body}");
     }
 }

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_final_goaway_for_a_limit_names_one() {
+    fn extracts_limit_only_from_final_goaway() {
         let frame = |code: u8| {
             [&[0, 0, 11, 7, 0, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, code][..], b"max"].concat()
         };

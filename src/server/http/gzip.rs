@@ -11,14 +11,14 @@ use flate2::{Compression, write::GzEncoder};
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 
 /// Builds a response, compressed if the request `headers` accept gzip.
-pub(super) fn page(page: String, asked: &HeaderMap) -> Response {
-    let accepted = asked.get_all(header::ACCEPT_ENCODING).iter();
+pub(super) fn page(page: String, headers: &HeaderMap) -> Response {
+    let accepted = headers.get_all(header::ACCEPT_ENCODING).iter();
     if !accepted.filter_map(|value| value.to_str().ok()).any(has_gzip) {
         return page.into_response();
     }
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let packed = encoder.write_all(page.as_bytes()).and_then(|()| encoder.finish());
-    ([(header::CONTENT_ENCODING, GZIP)], packed.expect("writing to a Vec cannot fail"))
+    let gzipped = encoder.write_all(page.as_bytes()).and_then(|()| encoder.finish());
+    ([(header::CONTENT_ENCODING, GZIP)], gzipped.expect("writing to a Vec cannot fail"))
         .into_response()
 }
 
@@ -26,7 +26,7 @@ pub(super) fn page(page: String, asked: &HeaderMap) -> Response {
 fn has_gzip(accepted: &str) -> bool {
     accepted.split(',').any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
-        let weight = weight.trim().strip_prefix("q=").and_then(|it| it.parse::<f32>().ok());
+        let weight = weight.trim().strip_prefix("q=").and_then(|s| s.parse::<f32>().ok());
         name.trim().eq_ignore_ascii_case("gzip") && weight != Some(0.0)
     })
 }
@@ -38,21 +38,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_page_is_compressed_for_whoever_asks_for_it() {
-        for (accepted, is_packed) in [
+    async fn compresses_only_when_accepted() {
+        for (accepted, is_gzipped) in [
             (None, false),
             (Some("gzip"), true),
             (Some("deflate, GZIP;q=0.5, br"), true),
             (Some("identity, gzip; q=0.0"), false),
             (Some("x-gzip"), false),
         ] {
-            let accepted = accepted.map(|it| (header::ACCEPT_ENCODING, it.parse().unwrap()));
+            let accepted = accepted.map(|s| (header::ACCEPT_ENCODING, s.parse().unwrap()));
             let response = page("a page".to_owned(), &accepted.into_iter().collect());
             let coding = response.headers().get(header::CONTENT_ENCODING).cloned();
-            assert_eq!(coding, is_packed.then_some(GZIP));
+            assert_eq!(coding, is_gzipped.then_some(GZIP));
             let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
             let mut text = String::new();
-            match is_packed {
+            match is_gzipped {
                 true => flate2::read::GzDecoder::new(&body[..]).read_to_string(&mut text).unwrap(),
                 false => (&body[..]).read_to_string(&mut text).unwrap(),
             };

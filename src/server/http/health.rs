@@ -19,7 +19,7 @@ use tracing::warn;
 use crate::{
     alarm::{Alarm, Kind},
     http::{self, text},
-    node::{Error, Fresh, Freshness, Node, Serves},
+    node::{Error, Freshness, Node, ReadView, ServingMode},
 };
 
 /// A health check.
@@ -27,7 +27,7 @@ use crate::{
 pub(super) enum Check {
     /// No alarm is active, other than the excluded types.
     Alarms {
-        overlooked: Vec<String>,
+        excluded: Vec<String>,
     },
     Leader,
     DataCorruption,
@@ -64,22 +64,22 @@ pub(super) fn checker(node: &Node) -> Checker {
     let node = node.clone();
     Arc::new(move |check| {
         let node = node.clone();
-        Box::pin(async move { make(check, &node).await })
+        Box::pin(async move { run_check(check, &node).await })
     })
 }
 
-async fn make(check: Check, node: &Node) -> Result<(), String> {
+async fn run_check(check: Check, node: &Node) -> Result<(), String> {
     match check {
-        Check::DataCorruption | Check::Alarms { .. } if node.care.is_outvoted() => {
+        Check::DataCorruption | Check::Alarms { .. } if node.admin.is_diverged() => {
             Err("the data of this member differs from the cluster's".to_owned())
         }
         Check::Leader => {
             node.status.leader().borrow().map(drop).ok_or_else(|| "RAFT NO LEADER".to_owned())
         }
-        Check::Alarms { overlooked } => {
+        Check::Alarms { excluded } => {
             let alarms = node.status.alarms();
             let mut alarms = alarms.iter();
-            match alarms.find(|alarm| !overlooked.contains(&alarm.kind.name())) {
+            match alarms.find(|alarm| !excluded.contains(&alarm.kind.name())) {
                 None => Ok(()),
                 Some(alarm) => Err(reason(alarm)),
             }
@@ -90,10 +90,10 @@ async fn make(check: Check, node: &Node) -> Result<(), String> {
         Check::DataCorruption => Ok(()),
         Check::SerializableRead => read(node, Freshness::Any).await,
         Check::LinearizableRead => read(node, Freshness::Linearizable).await,
-        Check::NonLearner if node.status.serves() == Serves::AsLearner => {
+        Check::NonLearner if node.status.serving_mode() == ServingMode::Learner => {
             Err("not supported for learner".to_owned())
         }
-        Check::NonLearner if node.status.serves() == Serves::Nobody => {
+        Check::NonLearner if node.status.serving_mode() == ServingMode::Witness => {
             Err("a witness serves no clients".to_owned())
         }
         Check::NonLearner => Ok(()),
@@ -108,32 +108,32 @@ fn reason(alarm: Alarm) -> String {
 }
 
 async fn read(node: &Node, freshness: Freshness) -> Result<(), String> {
-    let view = node.reader.view(freshness).await.map_err(in_etcds_words)?;
+    let view = node.reader.view(freshness).await.map_err(status_message)?;
     // Only readiness depends on a standby's source cluster, since a restart would not help.
     if matches!(freshness, Freshness::Linearizable) {
-        let fresh = node.passage.freshen(Fresh { view, staleness: None }, freshness).await;
-        fresh.map_err(in_etcds_words)?;
+        let fresh = node.router.refresh(ReadView { view, staleness: None }, freshness).await;
+        fresh.map_err(status_message)?;
     }
     Ok(())
 }
 
-fn in_etcds_words(error: Error) -> String {
+fn status_message(error: Error) -> String {
     tonic::Status::from(error).message().to_owned()
 }
 
 /// Health check metrics, under etcd's names. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct Counts {
+pub(super) struct HealthMetrics {
     success: Counter,
     failures: Counter,
     last: Family<[(&'static str, &'static str); 2], Gauge>,
-    made: Family<[(&'static str, &'static str); 3], Counter>,
+    total: Family<[(&'static str, &'static str); 3], Counter>,
 }
 
-impl Counts {
-    pub(super) fn register(registry: &mut Registry) -> Counts {
-        let counts = Counts::default();
-        let Counts { success, failures, last, made } = counts.clone();
+impl HealthMetrics {
+    pub(super) fn register(registry: &mut Registry) -> HealthMetrics {
+        let metrics = HealthMetrics::default();
+        let HealthMetrics { success, failures, last, total } = metrics.clone();
         registry.register("etcd_server_health_success", "Times that /health was well", success);
         registry.register("etcd_server_health_failures", "Times that /health was not", failures);
         registry.register(
@@ -141,15 +141,15 @@ impl Counts {
             "What the last check of each kind found: 1 when all was well, 0 when not",
             last,
         );
-        registry.register("etcd_server_healthchecks", "Checks made of each kind", made);
-        counts
+        registry.register("etcd_server_healthchecks", "Checks made of each kind", total);
+        metrics
     }
 
-    fn note(&self, page: &'static str, check: &Check, is_well: bool) {
-        let (kind, name) = (("type", page), ("name", check.name()));
-        let status = if is_well { "success" } else { "error" };
-        self.last.get_or_create_owned(&[kind, name]).set(i64::from(is_well));
-        self.made.get_or_create_owned(&[kind, name, ("status", status)]).inc();
+    fn record(&self, endpoint: &'static str, check: &Check, is_ok: bool) {
+        let (kind, name) = (("type", endpoint), ("name", check.name()));
+        let status = if is_ok { "success" } else { "error" };
+        self.last.get_or_create_owned(&[kind, name]).set(i64::from(is_ok));
+        self.total.get_or_create_owned(&[kind, name, ("status", status)]).inc();
     }
 }
 
@@ -157,39 +157,39 @@ impl Counts {
 #[derive(Clone)]
 struct Probes {
     checker: Checker,
-    counts: Counts,
+    metrics: HealthMetrics,
 }
 
 /// Builds the probe routes.
-pub(super) fn pages(checker: Checker, counts: Counts) -> Router {
+pub(super) fn router(checker: Checker, metrics: HealthMetrics) -> Router {
     let router = Router::new()
         .route("/health", any(health))
-        .merge(checks_at("livez", LIVE))
-        .merge(checks_at("readyz", READY));
-    http::pages(router.with_state(Probes { checker, counts }))
+        .merge(check_routes("livez", LIVE))
+        .merge(check_routes("readyz", READY));
+    http::get_only(router.with_state(Probes { checker, metrics }))
 }
 
 /// Builds `/{endpoint}`, which runs all `checks`, and `/{endpoint}/{name}` for each one.
-fn checks_at(page: &'static str, checks: &'static [Check]) -> Router<Probes> {
-    let all = move |State(probes): State<Probes>, Query(asked): Query<Asked>| async move {
-        let excluded = |check: &&Check| asked.has("exclude", check.name());
-        let wanted: Vec<&Check> = checks.iter().filter(|it| !excluded(it)).collect();
-        asked.warn_about_strangers(checks);
-        report(&probes, page, &wanted, asked.is_verbose()).await
+fn check_routes(endpoint: &'static str, checks: &'static [Check]) -> Router<Probes> {
+    let all = move |State(probes): State<Probes>, Query(query): Query<Params>| async move {
+        let excluded = |check: &&Check| query.has("exclude", check.name());
+        let selected: Vec<&Check> = checks.iter().filter(|c| !excluded(c)).collect();
+        query.warn_unknown(checks);
+        report(&probes, endpoint, &selected, query.is_verbose()).await
     };
-    let router = Router::new().route(&format!("/{page}"), any(all));
+    let router = Router::new().route(&format!("/{endpoint}"), any(all));
     checks.iter().fold(router, |router, check| {
-        let one = move |State(probes): State<Probes>, Query(asked): Query<Asked>| async move {
-            report(&probes, page, &[check], asked.is_verbose()).await
+        let one = move |State(probes): State<Probes>, Query(query): Query<Params>| async move {
+            report(&probes, endpoint, &[check], query.is_verbose()).await
         };
-        router.route(&format!("/{page}/{}", check.name()), any(one))
+        router.route(&format!("/{endpoint}/{}", check.name()), any(one))
     })
 }
 
 /// Runs `checks`. The response lists the results if any check fails or `is_verbose` is set.
 async fn report(
     probes: &Probes,
-    page: &'static str,
+    endpoint: &'static str,
     checks: &[&Check],
     is_verbose: bool,
 ) -> Response {
@@ -197,9 +197,9 @@ async fn report(
     let mut status = StatusCode::OK;
     for check in checks {
         let name = check.name();
-        let found = (probes.checker)((*check).clone()).await;
-        probes.counts.note(page, check, found.is_ok());
-        match found {
+        let result = (probes.checker)((*check).clone()).await;
+        probes.metrics.record(endpoint, check, result.is_ok());
+        match result {
             Ok(()) => lines += &format!("[+]{name} ok\n"),
             Err(reason) => {
                 lines += &format!("[-]{name} failed: {reason}\n");
@@ -216,25 +216,25 @@ async fn report(
 }
 
 /// Serves `/health`. `serializable=true` checks only this member; `exclude` names alarms to ignore.
-async fn health(State(probes): State<Probes>, Query(asked): Query<Asked>) -> Response {
-    match health_of(&probes.checker, &asked).await {
+async fn health(State(probes): State<Probes>, Query(query): Query<Params>) -> Response {
+    match check_health(&probes.checker, &query).await {
         Ok(()) => {
-            probes.counts.success.inc();
+            probes.metrics.success.inc();
             // etcd lets Go detect the content type.
             let kind = HeaderValue::from_static("text/plain; charset=utf-8");
             ([(header::CONTENT_TYPE, kind)], health_line("true", "")).into_response()
         }
         Err(reason) => {
-            probes.counts.failures.inc();
+            probes.metrics.failures.inc();
             warn!(reason, "serving /health false");
             text(StatusCode::SERVICE_UNAVAILABLE, health_line("false", &reason) + "\n")
         }
     }
 }
 
-async fn health_of(checker: &Checker, asked: &Asked) -> Result<(), String> {
-    checker(Check::Alarms { overlooked: asked.all("exclude") }).await?;
-    let is_local = asked.first("serializable") == Some("true");
+async fn check_health(checker: &Checker, query: &Params) -> Result<(), String> {
+    checker(Check::Alarms { excluded: query.all("exclude") }).await?;
+    let is_local = query.first("serializable") == Some("true");
     let read = if is_local { Check::SerializableRead } else { Check::LinearizableRead };
     if !is_local {
         checker(Check::Leader).await?;
@@ -251,29 +251,29 @@ fn health_line(health: &str, reason: &str) -> String {
 /// The query parameters; a name may occur more than once.
 #[derive(serde::Deserialize)]
 #[serde(transparent)]
-struct Asked(Vec<(String, String)>);
+struct Params(Vec<(String, String)>);
 
-impl Asked {
+impl Params {
     fn has(&self, name: &str, value: &str) -> bool {
-        self.0.iter().any(|(its_name, its_value)| its_name == name && its_value == value)
+        self.0.iter().any(|(k, v)| k == name && v == value)
     }
 
     fn first(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(its_name, _)| its_name == name).map(|(_, value)| value.as_str())
+        self.0.iter().find(|(k, _)| k == name).map(|(_, value)| value.as_str())
     }
 
     fn all(&self, name: &str) -> Vec<String> {
-        let named = self.0.iter().filter(|(its_name, _)| its_name == name);
+        let named = self.0.iter().filter(|(k, _)| k == name);
         named.map(|(_, value)| value.clone()).collect()
     }
 
     /// Excluding an unknown check only warns, because probe configurations outlive server versions.
-    fn warn_about_strangers(&self, checks: &[Check]) {
+    fn warn_unknown(&self, checks: &[Check]) {
         let is_known = |name: &String| checks.iter().any(|check| check.name() == name);
-        let strangers: Vec<String> =
-            self.all("exclude").into_iter().filter(|it| !it.is_empty() && !is_known(it)).collect();
-        if !strangers.is_empty() {
-            warn!(checks = ?strangers, "some health checks cannot be excluded");
+        let unknown: Vec<String> =
+            self.all("exclude").into_iter().filter(|c| !c.is_empty() && !is_known(c)).collect();
+        if !unknown.is_empty() {
+            warn!(checks = ?unknown, "some health checks cannot be excluded");
         }
     }
 

@@ -21,12 +21,14 @@ use prometheus_client::{
 use crate::{
     alarm::{Alarm, Alarms},
     grpc::version,
-    http::{exposition::Format, gzip, health::Counts, process::Process, zero_metrics},
-    node::{Freshness, Node, Space, Status, WatchCounts},
+    http::{
+        exposition::Format, gzip, health::HealthMetrics, process::ProcessCollector, zero_metrics,
+    },
+    node::{Freshness, Node, Quota, Status, WatchCounts},
 };
 use base::{
     sync::watch,
-    telemetry::{Histogram, METERS},
+    telemetry::{Histogram, METRICS},
     types::{Identity, MemberId, Revision, Version},
 };
 
@@ -35,14 +37,14 @@ pub struct Metrics {
     registry: Registry,
     gauges: Gauges,
     leader_changes: Counter,
-    health: Counts,
+    health: HealthMetrics,
     defragmentation_seconds: Histogram,
 }
 
 impl Metrics {
     /// `registry` must already hold the metrics of all other components.
     pub fn new(identity: Identity, features: &[Feature], mut registry: Registry) -> Metrics {
-        show_features(features, &mut registry);
+        register_features(features, &mut registry);
         let gauges = Gauges::register(&mut registry, identity);
         let leader_changes = Counter::default();
         registry.register(
@@ -50,17 +52,17 @@ impl Metrics {
             "Leader changes seen",
             leader_changes.clone(),
         );
-        registry.register_collector(Box::new(Process));
-        METERS.register(&mut registry);
+        registry.register_collector(Box::new(ProcessCollector));
+        METRICS.register(&mut registry);
         // Unlike in etcd, a backend commit consists only of the write.
         registry.register(
             "etcd_debugging_disk_backend_commit_write_duration_seconds",
             "Writing what a batch of entries changed",
-            METERS.disk.commit.clone(),
+            METRICS.disk.commit.clone(),
         );
         zero_metrics::register(&mut registry);
-        let health = Counts::register(&mut registry);
-        let defragmentation_seconds = Histogram::doubling(0.1, 13);
+        let health = HealthMetrics::register(&mut registry);
+        let defragmentation_seconds = Histogram::exponential(0.1, 13);
         registry.register(
             "etcd_disk_backend_defrag_duration_seconds",
             "How long defragmentations took",
@@ -69,14 +71,14 @@ impl Metrics {
         Metrics { registry, gauges, leader_changes, health, defragmentation_seconds }
     }
 
-    pub(super) fn health(&self) -> Counts {
+    pub(super) fn health(&self) -> HealthMetrics {
         self.health.clone()
     }
 
     /// Starts recording the duration of defragmentations.
-    pub fn count_defragmentations(&self, space: &Space) {
+    pub fn observe_defrags(&self, quota: &Quota) {
         let seconds = self.defragmentation_seconds.clone();
-        space.count_defragmentations(move |took| seconds.observe(took));
+        quota.observe_defrags(move |took| seconds.observe(took));
     }
 
     /// Counts leader changes until the node stops.
@@ -96,21 +98,21 @@ impl Metrics {
     }
 
     /// Renders the metrics in the format and encoding that the request `headers` accept.
-    fn render(&self, facts: &Facts, asked: &HeaderMap) -> Response {
-        self.gauges.set(facts);
+    fn render(&self, sample: &Sample, headers: &HeaderMap) -> Response {
+        self.gauges.set(sample);
         let mut page = String::new();
         // Writing to a string fails only if a metric cannot be encoded.
         if let Err(error) = text::encode(&mut page, &self.registry) {
             tracing::error!(%error, "failed to encode metrics");
         }
-        let accept = asked.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
-        let format = Format::accepted(accept.unwrap_or_default());
-        let page = gzip::page(format.page(&page), asked);
+        let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
+        let format = Format::negotiate(accept.unwrap_or_default());
+        let page = gzip::page(format.render(&page), headers);
         ([(header::CONTENT_TYPE, format.content_type())], page).into_response()
     }
 }
 
-pub(super) fn page(node: &Node, metrics: Arc<Metrics>) -> Router {
+pub(super) fn router(node: &Node, metrics: Arc<Metrics>) -> Router {
     let state = (node.clone(), metrics);
     // Any HTTP method is accepted, as in etcd.
     Router::new().route("/metrics", any(scrape)).with_state(state)
@@ -120,41 +122,41 @@ async fn scrape(
     State((node, metrics)): State<(Node, Arc<Metrics>)>,
     headers: HeaderMap,
 ) -> Response {
-    metrics.render(&Facts::of(&node).await, &headers)
+    metrics.render(&Sample::collect(&node).await, &headers)
 }
 
 /// The gauge values of one scrape.
-struct Facts {
+struct Sample {
     status: Status,
     defragmentations: i64,
     is_leader: bool,
     /// `None` when the store cannot be read.
     revision: Option<Revision>,
-    floor: Option<Revision>,
+    compact_rev: Option<Revision>,
     auth_revision: Option<u64>,
-    watched: WatchCounts,
+    watches: WatchCounts,
     open_views: u64,
 }
 
-impl Facts {
-    async fn of(node: &Node) -> Facts {
-        let status = node.status.now();
+impl Sample {
+    async fn collect(node: &Node) -> Sample {
+        let status = node.status.current();
         let is_leader = status.leader == Some(node.identity.member);
         let view = node.reader.view(Freshness::Any).await.ok();
         let revision = view.as_ref().map(|view| view.keys().revision());
-        let floor = view.as_ref().and_then(|view| view.keys().floor());
+        let compact_rev = view.as_ref().and_then(|view| view.keys().compact_rev());
         let auth_revision = view.and_then(|view| view.auth().ok()).map(|auth| auth.revision);
-        let defragmentations = node.space.defragmentations();
+        let defragmentations = node.quota.defragmentations();
         // Read after this scrape's own view is closed, so that it is not counted.
-        let (watched, open_views) = (node.watch.counts(), node.status.open_views());
-        Facts {
+        let (watches, open_views) = (node.watch.stats(), node.status.open_views());
+        Sample {
             status,
             defragmentations,
             is_leader,
             revision,
-            floor,
+            compact_rev,
             auth_revision,
-            watched,
+            watches,
             open_views,
         }
     }
@@ -169,7 +171,7 @@ pub struct Feature {
     pub enabled: bool,
 }
 
-fn show_identity(identity: Identity, registry: &mut Registry) {
+fn register_identity(identity: Identity, registry: &mut Registry) {
     let member = identity.member.to_string();
     for (name, help, label, value) in [
         ("etcd_server_version", "The version that runs", "server_version", version::SERVER),
@@ -181,7 +183,7 @@ fn show_identity(identity: Identity, registry: &mut Registry) {
     }
 }
 
-fn show_features(features: &[Feature], registry: &mut Registry) {
+fn register_features(features: &[Feature], registry: &mut Registry) {
     let family = Family::<[(&'static str, &'static str); 2], Gauge>::default();
     for Feature { name, stage, enabled } in features {
         let labels = [("name", *name), ("stage", *stage)];
@@ -195,7 +197,7 @@ type ClusterVersions = Family<[(&'static str, String); 1], Gauge>;
 
 struct Gauges {
     cluster_version: ClusterVersions,
-    shown_version: Mutex<Option<Version>>,
+    last_version: Mutex<Option<Version>>,
     has_leader: Gauge,
     is_leader: Gauge,
     is_learner: Gauge,
@@ -205,7 +207,7 @@ struct Gauges {
     size_bytes: Gauge,
     used_bytes: Gauge,
     revision: Gauge,
-    floor: Gauge,
+    compact_rev: Gauge,
     watch_streams: Gauge,
     watchers: Gauge,
     slow_watchers: Gauge,
@@ -220,7 +222,7 @@ struct Gauges {
 
 impl Gauges {
     fn register(registry: &mut Registry, identity: Identity) -> Gauges {
-        show_identity(identity, registry);
+        register_identity(identity, registry);
         let cluster_version = ClusterVersions::default();
         registry.register("etcd_cluster_version", "Everybody's version", cluster_version.clone());
         let alarms = Family::default();
@@ -236,7 +238,7 @@ impl Gauges {
         };
         Gauges {
             cluster_version,
-            shown_version: Mutex::default(),
+            last_version: Mutex::default(),
             has_leader: gauge("etcd_server_has_leader", "1 when there is a leader, 0 when not"),
             is_leader: gauge("etcd_server_is_leader", "1 when this member leads, 0 when not"),
             is_learner: gauge("etcd_server_is_learner", "1 when this member learns, 0 when not"),
@@ -262,7 +264,7 @@ impl Gauges {
                 "Bytes of the store that hold live data",
             ),
             revision: gauge("etcd_debugging_mvcc_current_revision", "The newest revision"),
-            floor: gauge(
+            compact_rev: gauge(
                 "etcd_debugging_mvcc_compact_revision",
                 "The revision of the last compaction, -1 before the first",
             ),
@@ -287,34 +289,34 @@ impl Gauges {
         }
     }
 
-    fn show_cluster_version(&self, version: Version) {
+    fn set_cluster_version(&self, version: Version) {
         let label = |version: Version| [("cluster_version", version.short())];
-        let mut shown = self.shown_version.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(before) = shown.replace(version) {
-            self.cluster_version.get_or_create_owned(&label(before)).set(0);
+        let mut last = self.last_version.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(prev) = last.replace(version) {
+            self.cluster_version.get_or_create_owned(&label(prev)).set(0);
         }
         self.cluster_version.get_or_create_owned(&label(version)).set(1);
     }
 
-    fn set(&self, facts: &Facts) {
-        let Facts {
+    fn set(&self, sample: &Sample) {
+        let Sample {
             status,
             defragmentations,
             is_leader,
             revision,
-            floor,
+            compact_rev,
             auth_revision,
-            watched,
+            watches,
             open_views,
-        } = facts;
+        } = sample;
         if let Some(version) = status.versions.cluster {
-            self.show_cluster_version(version);
+            self.set_cluster_version(version);
         }
-        let wire = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        self.watch_streams.set(wire(watched.streams));
-        self.watchers.set(wire(watched.watchers));
-        self.slow_watchers.set(wire(watched.catching_up));
-        self.pending_events.set(wire(watched.pending_events));
+        let to_i64 = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        self.watch_streams.set(to_i64(watches.streams));
+        self.watchers.set(to_i64(watches.watchers));
+        self.slow_watchers.set(to_i64(watches.unsynced));
+        self.pending_events.set(to_i64(watches.pending_events));
         self.open_views.set(open_views.cast_signed());
         self.has_leader.set(i64::from(status.leader.is_some()));
         self.is_leader.set(i64::from(*is_leader));
@@ -328,7 +330,7 @@ impl Gauges {
         self.set_alarms(&status.alarms);
         if let Some(revision) = revision {
             self.revision.set(revision.get());
-            self.floor.set(floor.map_or(-1, Revision::get));
+            self.compact_rev.set(compact_rev.map_or(-1, Revision::get));
         }
         if let Some(revision) = auth_revision {
             self.auth_revision.set(revision.cast_signed());

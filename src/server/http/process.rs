@@ -13,9 +13,9 @@ const TICKS_PER_SEC: f64 = 100.0;
 
 /// Reads `/proc/self` at each scrape; values that cannot be read are left out.
 #[derive(Debug)]
-pub(super) struct Process;
+pub(super) struct ProcessCollector;
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), std::fmt::Error> {
         if let Some(cpu_secs) = cpu_secs() {
             let help = "User and system CPU time spent, in seconds";
@@ -77,7 +77,7 @@ fn start_secs() -> Option<f64> {
 
 fn status_bytes(name: &str) -> Option<f64> {
     let text = fs::read_to_string("/proc/self/status").ok()?;
-    let lines: HashMap<&str, &str> = text.lines().filter_map(|it| it.split_once(':')).collect();
+    let lines: HashMap<&str, &str> = text.lines().filter_map(|l| l.split_once(':')).collect();
     let kibibytes: f64 = lines.get(name)?.trim().strip_suffix(" kB")?.parse().ok()?;
     Some(kibibytes * 1024.0)
 }
@@ -109,8 +109,8 @@ fn network_bytes(field: &str) -> Option<f64> {
     let text = fs::read_to_string("/proc/self/net/netstat").ok()?;
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt: "));
     let (names, values) = (lines.next()?, lines.next()?);
-    let at = names.split(' ').position(|name| name == field)?;
-    values.split(' ').nth(at)?.parse().ok()
+    let pos = names.split(' ').position(|name| name == field)?;
+    values.split(' ').nth(pos)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_knows_this_process() {
+    fn reads_plausible_values() {
         assert!(cpu_secs().unwrap() < 1e6);
         assert!(status_bytes("VmRSS").unwrap() > 1e5);
         assert!(status_bytes("VmSize").unwrap() >= status_bytes("VmRSS").unwrap());

@@ -34,25 +34,25 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    coalesce::Gathered,
-    connection_limit::{Place, Places},
-    drain::ReadToEnd,
-    executor::{Calls, Started},
+    coalesce::CoalescingWriter,
+    connection_limit::{ConnectionLimiter, Slot},
+    drain::DrainOnDrop,
+    executor::{InlineExecutor, Spawner},
     go_away::LIMIT_EXCEEDED,
-    socket::Held,
+    socket::AcceptedSocket,
 };
 use crate::{
-    grpc::{CommonName, Ways, is_grpc},
+    grpc::{CommonName, GrpcRoutes, is_grpc},
     settings::Settings,
 };
 use base::tls;
 
 /// TLS handshake timeout. Each handshake runs in its own task, so a slow one delays no other.
-const TLS_HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time for in-flight requests to finish on shutdown before their connections are closed. Equals
 /// etcd's request timeout: 5 s plus two election timeouts.
-const FINISH_MAX: Duration = Duration::from_secs(7);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Delay after a failed accept, usually caused by running out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -60,24 +60,24 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Per-connection limits and keepalive settings. Unlike etcd, hyper cannot reject clients that ping
 /// too often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Connections {
+pub struct HttpConfig {
     /// Maximum concurrent HTTP/2 streams; `None` for no limit.
     pub streams_max: Option<u32>,
     /// Idle time before a keepalive ping; `None` disables pings.
     pub ping_after: Option<Duration>,
-    pub ping_patience: Duration,
+    pub ping_timeout: Duration,
 }
 
-impl From<&Settings> for Connections {
-    fn from(settings: &Settings) -> Connections {
+impl From<&Settings> for HttpConfig {
+    fn from(settings: &Settings) -> HttpConfig {
         let (interval, timeout) =
             (settings.grpc_keepalive_interval, settings.grpc_keepalive_timeout);
         // As in etcd, 0 for either setting disables pings.
         let pings = !interval.is_zero() && !timeout.is_zero();
-        Connections {
-            streams_max: Some(settings.max_concurrent_streams).filter(|most| *most < u32::MAX),
+        HttpConfig {
+            streams_max: Some(settings.max_concurrent_streams).filter(|max| *max < u32::MAX),
             ping_after: pings.then_some(interval),
-            ping_patience: timeout,
+            ping_timeout: timeout,
         }
     }
 }
@@ -116,36 +116,36 @@ pub enum Listener {
 
 /// The services of a listener: gRPC, and HTTP routes for all other requests.
 #[derive(Clone)]
-pub struct Front {
-    pub grpc: Ways,
-    pub pages: Router,
+pub struct ListenerServices {
+    pub grpc: GrpcRoutes,
+    pub http: Router,
 }
 
-impl From<Router> for Front {
+impl From<Router> for ListenerServices {
     /// Serves both from one router.
-    fn from(router: Router) -> Front {
-        Front { grpc: router.clone().into(), pages: router }
+    fn from(router: Router) -> ListenerServices {
+        ListenerServices { grpc: router.clone().into(), http: router }
     }
 }
 
 /// The response future of a router or of the fast path.
-type Answering = Either<RouteFuture<Infallible>, Map<BoxFuture<'static, Response>, Sure>>;
-type Sure = fn(Response) -> Result<Response, Infallible>;
+type ResponseFuture = Either<RouteFuture<Infallible>, Map<BoxFuture<'static, Response>, WrapOk>>;
+type WrapOk = fn(Response) -> Result<Response, Infallible>;
 
-impl Front {
-    fn call(&self, request: Request<Incoming>) -> Answering {
+impl ListenerServices {
+    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
         // `Service::call` needs a mutable router. Cloning one only copies a pointer.
         if !is_grpc(&request) {
-            let request = request.map(ReadToEnd::new);
-            return Either::Left(tower::Service::call(&mut self.pages.clone(), request));
+            let request = request.map(DrainOnDrop::new);
+            return Either::Left(tower::Service::call(&mut self.http.clone(), request));
         }
-        let taken = match &self.grpc.short {
-            Some(short) => short.take(request),
+        let attempt = match &self.grpc.fast_path {
+            Some(fast_path) => fast_path.try_serve(request),
             None => Err(request.map(Body::new)),
         };
-        match taken {
-            Ok(answering) => Either::Right(answering.map(Ok as Sure)),
-            Err(it) => Either::Left(tower::Service::call(&mut self.grpc.router.clone(), it)),
+        match attempt {
+            Ok(future) => Either::Right(future.map(Ok as WrapOk)),
+            Err(req) => Either::Left(tower::Service::call(&mut self.grpc.router.clone(), req)),
         }
     }
 }
@@ -153,15 +153,15 @@ impl Front {
 /// The plaintext and TLS services of a listener. If both are set, the first byte of a connection
 /// selects one, as in etcd.
 #[derive(Clone, Default)]
-pub struct Fronts {
-    pub plain: Option<Front>,
-    pub secure: Option<(TlsSource, Front)>,
+pub struct ServiceSet {
+    pub plain: Option<ListenerServices>,
+    pub secure: Option<(TlsSource, ListenerServices)>,
 }
 
-impl From<Router> for Fronts {
+impl From<Router> for ServiceSet {
     /// Serves everything from one router, without TLS.
-    fn from(router: Router) -> Fronts {
-        Fronts { plain: Some(router.into()), secure: None }
+    fn from(router: Router) -> ServiceSet {
+        ServiceSet { plain: Some(router.into()), secure: None }
     }
 }
 
@@ -169,18 +169,18 @@ impl From<Router> for Fronts {
 /// been closed.
 pub async fn serve(
     listener: Listener,
-    fronts: Fronts,
-    settings: Connections,
-    places: Places,
+    services: ServiceSet,
+    settings: HttpConfig,
+    limiter: ConnectionLimiter,
     shutdown: CancellationToken,
 ) {
     let connections = TaskTracker::new();
-    let cut = CancellationToken::new();
-    let server = Server { fronts, settings, shutdown: shutdown.clone(), cut: cut.clone() };
-    while let Some(accepted) = shutdown.run_until_cancelled(listener.next(&places)).await {
+    let abort = CancellationToken::new();
+    let server = Server { services, settings, shutdown: shutdown.clone(), abort: abort.clone() };
+    while let Some(accepted) = shutdown.run_until_cancelled(listener.next(&limiter)).await {
         match accepted {
-            Ok((socket, place)) => {
-                connections.spawn(server.clone().connection(socket, place));
+            Ok((socket, slot)) => {
+                connections.spawn(server.clone().connection(socket, slot));
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept connection");
@@ -190,9 +190,9 @@ pub async fn serve(
     }
     listener.close();
     connections.close();
-    if timeout(FINISH_MAX, connections.wait()).await.is_err() {
+    if timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
         tracing::warn!(connections = connections.len(), "timed out draining connections");
-        cut.cancel();
+        abort.cancel();
         connections.wait().await;
     }
 }
@@ -214,23 +214,23 @@ impl Listener {
 
     /// Accepts a connection, then acquires its slot. This order avoids evicting a connection when
     /// no client is waiting.
-    async fn next(&self, places: &Places) -> io::Result<(Socket, Place)> {
+    async fn next(&self, limiter: &ConnectionLimiter) -> io::Result<(Socket, Slot)> {
         let socket = self.accept().await?;
-        Ok((socket, places.take().await))
+        Ok((socket, limiter.acquire().await))
     }
 
     async fn accept(&self) -> io::Result<Socket> {
         match self {
             Listener::Tcp(listener) => {
-                let (socket, from) = listener.accept().await?;
+                let (socket, addr) = listener.accept().await?;
                 // If the peer has disconnected, the first read reports it.
                 let _ = socket.set_nodelay(true);
                 // Unwrap IPv4-mapped addresses from a dual-stack socket.
-                let from = match from.ip().to_canonical() {
-                    IpAddr::V4(ip) => SocketAddr::from((ip, from.port())),
-                    IpAddr::V6(_) => from,
+                let addr = match addr.ip().to_canonical() {
+                    IpAddr::V4(ip) => SocketAddr::from((ip, addr.port())),
+                    IpAddr::V6(_) => addr,
                 };
-                Ok(Socket::Tcp(socket, from))
+                Ok(Socket::Tcp(socket, addr))
             }
             Listener::Unix(listener) => Ok(Socket::Unix(listener.accept().await?.0)),
         }
@@ -250,36 +250,38 @@ impl Listener {
 /// Shared by all connections of a listener.
 #[derive(Clone)]
 struct Server {
-    fronts: Fronts,
-    settings: Connections,
+    services: ServiceSet,
+    settings: HttpConfig,
     shutdown: CancellationToken,
-    cut: CancellationToken,
+    abort: CancellationToken,
 }
 
 /// The TLS handshake record type. Starts every TLS connection and no plaintext one.
 const TLS_HANDSHAKE: u8 = 22;
 
 impl Server {
-    async fn connection(self, socket: Socket, place: Place) {
-        let place = Arc::new(place);
+    async fn connection(self, socket: Socket, slot: Slot) {
+        let slot = Arc::new(slot);
         match socket {
-            Socket::Tcp(socket, from) => self.open(Held::new(socket, place), Some(from)).await,
-            Socket::Unix(socket) => self.open(Held::new(socket, place), None).await,
+            Socket::Tcp(socket, addr) => {
+                self.open(AcceptedSocket::new(socket, slot), Some(addr)).await
+            }
+            Socket::Unix(socket) => self.open(AcceptedSocket::new(socket, slot), None).await,
         }
     }
 
     async fn open(
         self,
-        mut socket: Held<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
-        from: Option<SocketAddr>,
+        mut socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
+        addr: Option<SocketAddr>,
     ) {
-        let Fronts { plain, secure } = self.fronts.clone();
+        let ServiceSet { plain, secure } = self.services.clone();
         let is_secure = match (&plain, &secure) {
             (Some(_), Some(_)) => {
-                let place = socket.place().clone();
+                let slot = socket.slot().clone();
                 let first = tokio::select! {
-                    first = socket.first() => first,
-                    () = place.is_wanted() => return,
+                    first = socket.peek_byte() => first,
+                    () = slot.evicted() => return,
                     () = self.shutdown.cancelled() => return,
                 };
                 matches!(first, Ok(Some(TLS_HANDSHAKE)))
@@ -287,20 +289,20 @@ impl Server {
             (_, secure) => secure.is_some(),
         };
         match (plain, secure) {
-            (_, Some((tls, front))) if is_secure => self.secured(socket, tls, front, from).await,
-            (Some(front), _) => self.talk(socket, front, from, None).await,
+            (_, Some((tls, svc))) if is_secure => self.serve_tls(socket, tls, svc, addr).await,
+            (Some(svc), _) => self.serve_http(socket, svc, addr, None).await,
             (None, _) => {}
         }
     }
 
-    async fn secured(
+    async fn serve_tls(
         self,
-        socket: Held<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
+        socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
         tls: TlsSource,
-        front: Front,
-        from: Option<SocketAddr>,
+        svc: ListenerServices,
+        addr: Option<SocketAddr>,
     ) {
-        let place = socket.place().clone();
+        let slot = socket.slot().clone();
         let mut server_name = String::new();
         let handshake = async {
             let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
@@ -308,66 +310,66 @@ impl Server {
             start.into_stream(tls()).await
         };
         let handshake = tokio::select! {
-            handshake = timeout(TLS_HANDSHAKE_MAX, handshake) => handshake,
-            () = place.is_wanted() => return,
+            handshake = timeout(HANDSHAKE_TIMEOUT, handshake) => handshake,
+            () = slot.evicted() => return,
             () = self.shutdown.cancelled() => return,
         };
         let error = match handshake {
             Ok(Ok(socket)) => {
                 let name = tls::common_name(socket.get_ref().1);
                 let client = name.map(|name| CommonName(name.into()));
-                return self.talk(Held::new(socket, place), front, from, client).await;
+                return self.serve_http(AcceptedSocket::new(socket, slot), svc, addr, client).await;
             }
             Ok(Err(error)) => error,
             Err(_) => io::Error::new(io::ErrorKind::TimedOut, "i/o timeout"),
         };
-        let remote_addr = from.map(|from| from.to_string()).unwrap_or_default();
-        let words = tls::words(&error);
+        let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
+        let message = tls::go_error(&error);
         // Load balancers probe a port by connecting and closing.
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            tracing::debug!(remote_addr, server_name, error = words, "{REJECTED}");
+            tracing::debug!(remote_addr, server_name, error = message, "{REJECTED}");
         } else {
-            tracing::warn!(remote_addr, server_name, error = words, "{REJECTED}");
+            tracing::warn!(remote_addr, server_name, error = message, "{REJECTED}");
         }
     }
 
-    async fn talk(
+    async fn serve_http(
         self,
-        socket: Held<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
-        front: Front,
-        from: Option<SocketAddr>,
+        socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
+        svc: ListenerServices,
+        addr: Option<SocketAddr>,
         client: Option<CommonName>,
     ) {
-        let place = socket.place().clone();
-        let visitor = Visitor { front, from, client, place: place.clone() };
-        let started = Started::default();
-        let builder = protocols(self.settings, started.clone());
-        let mut calls = Calls::new(started);
-        let socket = TokioIo::new(Gathered::new(socket.with_authorities(), from));
-        let connection = builder.serve_connection_with_upgrades(socket, visitor);
+        let slot = socket.slot().clone();
+        let service = ConnService { svc, addr, client, slot: slot.clone() };
+        let spawner = Spawner::default();
+        let builder = builder(self.settings, spawner.clone());
+        let mut rpcs = InlineExecutor::new(spawner);
+        let socket = TokioIo::new(CoalescingWriter::new(socket.with_authority_filter(), addr));
+        let connection = builder.serve_connection_with_upgrades(socket, service);
         let mut connection = std::pin::pin!(connection);
         let outcome = tokio::select! {
-            outcome = calls.with(connection.as_mut()) => outcome,
+            outcome = rpcs.run(connection.as_mut()) => outcome,
             () = self.shutdown.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
-                    outcome = calls.with(connection.as_mut()) => outcome,
-                    () = self.cut.cancelled() => return,
+                    outcome = rpcs.run(connection.as_mut()) => outcome,
+                    () = self.abort.cancelled() => return,
                 }
             }
             // Queued RPCs have not started, so the client can safely retry them elsewhere.
-            () = place.is_wanted() => {
-                if place.has_calls_waiting() {
+            () = slot.evicted() => {
+                if slot.has_queued_rpcs() {
                     return;
                 }
                 connection.as_mut().graceful_shutdown();
-                let finished = timeout(FINISH_MAX, calls.with(connection.as_mut())).await;
+                let finished = timeout(DRAIN_TIMEOUT, rpcs.run(connection.as_mut())).await;
                 finished.unwrap_or(Ok(()))
             }
         };
         let Err(error) = outcome else { return };
         if error.downcast_ref().is_some_and(hyper::Error::is_parse_too_large) {
-            let remote_addr = from.map(|from| from.to_string()).unwrap_or_default();
+            let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
             tracing::warn!(remote_addr, limit = "header_too_large", "{LIMIT_EXCEEDED}");
         } else {
             tracing::debug!(error, "connection closed with error");
@@ -377,32 +379,32 @@ impl Server {
 
 /// The hyper service of one connection. Adds the client's address and certificate name, if any, to
 /// each request.
-struct Visitor {
-    front: Front,
-    from: Option<SocketAddr>,
+struct ConnService {
+    svc: ListenerServices,
+    addr: Option<SocketAddr>,
     client: Option<CommonName>,
-    place: Arc<Place>,
+    slot: Arc<Slot>,
 }
 
-impl Service<Request<Incoming>> for Visitor {
+impl Service<Request<Incoming>> for ConnService {
     type Response = Response;
     type Error = Infallible;
-    type Future = Either<Answering, BoxFuture<'static, Result<Response, Infallible>>>;
+    type Future = Either<ResponseFuture, BoxFuture<'static, Result<Response, Infallible>>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        if let Some(from) = self.from {
-            request.extensions_mut().insert(ConnectInfo(from));
+        if let Some(addr) = self.addr {
+            request.extensions_mut().insert(ConnectInfo(addr));
         }
         if let Some(client) = &self.client {
             request.extensions_mut().insert(client.clone());
         }
-        if self.place.makes_calls() || is_probe(&request) || self.place.may_call() {
-            return Either::Left(self.front.call(request));
+        if self.slot.has_permit() || is_probe(&request) || self.slot.try_acquire() {
+            return Either::Left(self.svc.call(request));
         }
-        let (front, place) = (self.front.clone(), self.place.clone());
+        let (svc, slot) = (self.svc.clone(), self.slot.clone());
         Either::Right(Box::pin(async move {
-            place.until_it_may_call().await;
-            front.call(request).await
+            slot.acquire().await;
+            svc.call(request).await
         }))
     }
 }
@@ -417,8 +419,8 @@ fn is_probe(request: &Request<Incoming>) -> bool {
 const REJECTED: &str = "rejected connection on client endpoint";
 
 /// Configures a server that detects HTTP/2 or HTTP/1.1 from the client's first bytes.
-fn protocols(settings: Connections, calls: Started) -> Builder<Started> {
-    let mut builder = Builder::new(calls);
+fn builder(settings: HttpConfig, spawner: Spawner) -> Builder<Spawner> {
+    let mut builder = Builder::new(spawner);
     // As in etcd, idle connections do not time out.
     builder
         .http1()
@@ -437,7 +439,7 @@ fn protocols(settings: Connections, calls: Started) -> Builder<Started> {
         .initial_stream_window_size(HTTP2_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(HTTP2_CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(settings.ping_after)
-        .keep_alive_timeout(settings.ping_patience);
+        .keep_alive_timeout(settings.ping_timeout);
     builder
 }
 

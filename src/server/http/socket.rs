@@ -9,70 +9,70 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::{authority::Requests, connection_limit::Place};
+use super::{authority::AuthorityFilter, connection_limit::Slot};
 
 /// The socket owns its slot because a connection upgraded to a WebSocket outlives the task that
 /// accepted it.
-pub(super) struct Held<S> {
+pub(super) struct AcceptedSocket<S> {
     socket: S,
-    ahead: Ahead,
-    place: Arc<Place>,
+    ahead: ReadAhead,
+    slot: Arc<Slot>,
 }
 
 /// Bytes read from the socket but not yet returned to the reader.
-enum Ahead {
-    Nothing,
+enum ReadAhead {
+    Empty,
     /// A peeked byte.
     Byte(u8),
-    Requests(Box<Requests>),
+    Requests(Box<AuthorityFilter>),
 }
 
-impl<S: AsyncRead + Unpin> Held<S> {
-    pub(super) fn new(socket: S, place: Arc<Place>) -> Held<S> {
-        Held { socket, ahead: Ahead::Nothing, place }
+impl<S: AsyncRead + Unpin> AcceptedSocket<S> {
+    pub(super) fn new(socket: S, slot: Arc<Slot>) -> AcceptedSocket<S> {
+        AcceptedSocket { socket, ahead: ReadAhead::Empty, slot }
     }
 
-    pub(super) fn place(&self) -> &Arc<Place> {
-        &self.place
+    pub(super) fn slot(&self) -> &Arc<Slot> {
+        &self.slot
     }
 
     /// Returns the first byte without consuming it, or `None` if the client closes the connection
     /// before sending anything.
-    pub(super) async fn first(&mut self) -> io::Result<Option<u8>> {
+    pub(super) async fn peek_byte(&mut self) -> io::Result<Option<u8>> {
         let mut byte = [0];
         if self.socket.read(&mut byte).await? == 0 {
             return Ok(None);
         }
-        self.ahead = Ahead::Byte(byte[0]);
+        self.ahead = ReadAhead::Byte(byte[0]);
         Ok(Some(byte[0]))
     }
 
     /// Strips invalid `:authority` headers from incoming requests. See [`Requests`].
-    pub(super) fn with_authorities(mut self) -> Held<S> {
-        let mut requests = Box::new(Requests::default());
-        if let Ahead::Byte(byte) = self.ahead {
+    pub(super) fn with_authority_filter(mut self) -> AcceptedSocket<S> {
+        let mut requests = Box::new(AuthorityFilter::default());
+        if let ReadAhead::Byte(byte) = self.ahead {
             requests.push(&[byte]);
         }
-        self.ahead = Ahead::Requests(requests);
+        self.ahead = ReadAhead::Requests(requests);
         self
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Held<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AcceptedSocket<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Held { socket, ahead, .. } = self.get_mut();
+        let AcceptedSocket { socket, ahead, .. } = self.get_mut();
         let mut socket = Pin::new(socket);
         match ahead {
-            Ahead::Byte(byte) if buffer.remaining() > 0 => {
+            ReadAhead::Byte(byte) if buffer.remaining() > 0 => {
                 buffer.put_slice(&[*byte]);
-                *ahead = Ahead::Nothing;
+                *ahead = ReadAhead::Empty;
                 return Poll::Ready(Ok(()));
             }
-            Ahead::Requests(requests) => {
+            ReadAhead::Requests(requests) => {
                 let start = buffer.filled().len();
                 requests.read(buffer);
                 while buffer.filled().len() == start {
@@ -85,17 +85,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for Held<S> {
                     requests.read(buffer);
                 }
                 if requests.is_finished() {
-                    *ahead = Ahead::Nothing;
+                    *ahead = ReadAhead::Empty;
                 }
                 return Poll::Ready(Ok(()));
             }
-            Ahead::Nothing | Ahead::Byte(_) => {}
+            ReadAhead::Empty | ReadAhead::Byte(_) => {}
         }
         socket.poll_read(context, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Held<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AcceptedSocket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -107,9 +107,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Held<S> {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
+        bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(context, parts)
+        Pin::new(&mut self.socket).poll_write_vectored(context, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -6,12 +6,12 @@ use axum::body::Body;
 use tower::ServiceExt;
 
 use super::{
-    health::{Check, Checker, Counts},
+    health::{Check, Checker, HealthMetrics},
     *,
 };
 
 /// Returns the router of a member on which the given checks fail.
-fn pages_failing(failures: &[(Check, &str)]) -> Router {
+fn router_failing(failures: &[(Check, &str)]) -> Router {
     let failures: BTreeMap<String, String> = failures
         .iter()
         .map(|(check, reason)| {
@@ -22,14 +22,18 @@ fn pages_failing(failures: &[(Check, &str)]) -> Router {
         .collect();
     let checker: Checker = Arc::new(move |check| {
         let name = match &check {
-            Check::Alarms { overlooked } if overlooked.contains(&"NOSPACE".to_owned()) => "".into(),
+            Check::Alarms { excluded: overlooked }
+                if overlooked.contains(&"NOSPACE".to_owned()) =>
+            {
+                "".into()
+            }
             Check::Alarms { .. } => "Alarms".to_owned(),
             other => format!("{other:?}"),
         };
         let outcome = failures.get(&name).cloned().map_or(Ok(()), Err);
         Box::pin(async move { outcome })
     });
-    health::pages(checker, Counts::default()).merge(version_page(Versions::default))
+    health::router(checker, HealthMetrics::default()).merge(version_router(Versions::default))
 }
 
 async fn send(router: &Router, method: &str, path: &str) -> Response {
@@ -47,39 +51,39 @@ fn check(
     failures: &[(Check, &str)],
     path: &'static str,
     status: u16,
-    page: &'static str,
+    expected: &'static str,
 ) -> impl Future<Output = ()> {
-    let router = pages_failing(failures);
+    let router = router_failing(failures);
     async move {
         let response = send(&router, "GET", path).await;
         assert_eq!(response.status().as_u16(), status, "{path}");
-        assert_eq!(body(response).await, page, "{path}");
+        assert_eq!(body(response).await, expected, "{path}");
     }
 }
 
-const READABLE: &str = "{\"health\":\"true\",\"reason\":\"\"}";
+const HEALTHY: &str = "{\"health\":\"true\",\"reason\":\"\"}";
 
 #[tokio::test]
-async fn health_is_told_in_etcds_words() {
-    check(&[], "/health", 200, READABLE).await;
-    check(&[], "/health?exclude=NOSPACE&exclude=CORRUPT", 200, READABLE).await;
+async fn health_matches_etcd() {
+    check(&[], "/health", 200, HEALTHY).await;
+    check(&[], "/health?exclude=NOSPACE&exclude=CORRUPT", 200, HEALTHY).await;
     let leaderless = [(Check::Leader, "RAFT NO LEADER"), (Check::LinearizableRead, "x")];
-    let page = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n";
-    check(&leaderless, "/health", 503, page).await;
-    check(&leaderless, "/health?serializable=true", 200, READABLE).await;
-    let alarmed = [(Check::Alarms { overlooked: Vec::new() }, "ALARM NOSPACE")];
-    let page = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
-    check(&alarmed, "/health", 503, page).await;
-    check(&alarmed, "/health?serializable=true", 503, page).await;
-    check(&alarmed, "/health?exclude=CORRUPT", 503, page).await;
-    check(&alarmed, "/health?exclude=NOSPACE", 200, READABLE).await;
-    let unread = [(Check::SerializableRead, "bad \"disk\"")];
-    let page = "{\"health\":\"false\",\"reason\":\"RANGE ERROR:bad \\\"disk\\\"\"}\n";
-    check(&unread, "/health?serializable=true", 503, page).await;
+    let expected = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n";
+    check(&leaderless, "/health", 503, expected).await;
+    check(&leaderless, "/health?serializable=true", 200, HEALTHY).await;
+    let alarmed = [(Check::Alarms { excluded: Vec::new() }, "ALARM NOSPACE")];
+    let expected = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
+    check(&alarmed, "/health", 503, expected).await;
+    check(&alarmed, "/health?serializable=true", 503, expected).await;
+    check(&alarmed, "/health?exclude=CORRUPT", 503, expected).await;
+    check(&alarmed, "/health?exclude=NOSPACE", 200, HEALTHY).await;
+    let unreadable = [(Check::SerializableRead, "bad \"disk\"")];
+    let expected = "{\"health\":\"false\",\"reason\":\"RANGE ERROR:bad \\\"disk\\\"\"}\n";
+    check(&unreadable, "/health?serializable=true", 503, expected).await;
 }
 
 #[tokio::test]
-async fn probes_say_ok_or_what_failed() {
+async fn passing_probes_return_ok() {
     check(&[], "/livez", 200, "ok\n").await;
     check(&[], "/livez?verbose", 200, "[+]serializable_read ok\nok\n").await;
     check(&[], "/readyz/linearizable_read", 200, "ok\n").await;
@@ -91,50 +95,55 @@ async fn probes_say_ok_or_what_failed() {
 }
 
 #[tokio::test]
-async fn one_failed_check_fails_the_probe_unless_it_is_excluded() {
+async fn failed_check_fails_probe_unless_excluded() {
     let failing = [(Check::LinearizableRead, "etcdserver: no leader")];
     check(&failing, "/livez", 200, "ok\n").await;
-    let page = "[-]linearizable_read failed: etcdserver: no leader\n\n";
-    check(&failing, "/readyz/linearizable_read", 503, page).await;
-    let page = "[+]data_corruption ok\n[+]serializable_read ok\n\
+    let expected = "[-]linearizable_read failed: etcdserver: no leader\n\n";
+    check(&failing, "/readyz/linearizable_read", 503, expected).await;
+    let expected = "[+]data_corruption ok\n[+]serializable_read ok\n\
                 [-]linearizable_read failed: etcdserver: no leader\n[+]non_learner ok\n\n";
-    check(&failing, "/readyz", 503, page).await;
+    check(&failing, "/readyz", 503, expected).await;
     check(&failing, "/readyz?exclude=linearizable_read&exclude=nonsense", 200, "ok\n").await;
     check(&failing, "/readyz/serializable_read", 200, "ok\n").await;
 }
 
 #[tokio::test]
-async fn excluded_checks_are_not_made() {
-    let made = Arc::new(Mutex::new(Vec::new()));
+async fn skips_excluded_checks() {
+    let executed = Arc::new(Mutex::new(Vec::new()));
     let checker: Checker = Arc::new({
-        let made = Arc::clone(&made);
+        let executed = Arc::clone(&executed);
         move |check| {
-            made.lock().unwrap().push(check);
+            executed.lock().unwrap().push(check);
             Box::pin(async { Ok(()) })
         }
     });
-    send(&health::pages(checker, Counts::default()), "GET", "/readyz?exclude=linearizable_read")
-        .await;
+    send(
+        &health::router(checker, HealthMetrics::default()),
+        "GET",
+        "/readyz?exclude=linearizable_read",
+    )
+    .await;
     let expected = [Check::DataCorruption, Check::SerializableRead, Check::NonLearner];
-    assert_eq!(*made.lock().unwrap(), expected);
+    assert_eq!(*executed.lock().unwrap(), expected);
 }
 
 #[tokio::test]
-async fn the_version_is_told_in_etcds_order() {
-    let page = "{\"etcdserver\":\"3.7.0\",\"etcdcluster\":\"not_decided\",\"storage\":\"unknown\"}";
-    check(&[], "/version", 200, page).await;
+async fn version_fields_follow_etcd_order() {
+    let expected =
+        "{\"etcdserver\":\"3.7.0\",\"etcdcluster\":\"not_decided\",\"storage\":\"unknown\"}";
+    check(&[], "/version", 200, expected).await;
 }
 
 #[tokio::test]
-async fn pages_answer_get_alone() {
-    let router = pages_failing(&[]);
+async fn allows_only_get() {
+    let router = router_failing(&[]);
     for path in ["/version", "/health", "/livez", "/readyz/non_learner"] {
         for method in ["POST", "HEAD", "DELETE"] {
             let response = send(&router, method, path).await;
             assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED, "{method} {path}");
             assert_eq!(response.headers()[header::ALLOW], "GET");
-            let page = if method == "HEAD" { "" } else { "Method Not Allowed\n" };
-            assert_eq!(body(response).await, page);
+            let expected = if method == "HEAD" { "" } else { "Method Not Allowed\n" };
+            assert_eq!(body(response).await, expected);
         }
     }
     assert_eq!(send(&router, "POST", "/nonsense").await.status(), StatusCode::NOT_FOUND);

@@ -19,44 +19,42 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Deserialize;
 
 use crate::{
-    grpc::who_calls,
-    http::{pages, text},
+    grpc::request_credentials,
+    http::{get_only, text},
     node::{Error, Freshness, Node},
 };
 use base::proto::care::HistoryRequest;
 
 /// Allows only the inline stylesheet, so that keys and values cannot inject active content.
-const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; form-action 'self'; frame-ancestors 'none'";
+const CSP: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; form-action 'self'; frame-ancestors 'none'";
 
 pub(super) fn router(node: &Node) -> Router {
     let router = Router::new()
         .route("/ui", any(overview))
         .route("/ui/", any(async || Redirect::permanent("/ui")))
         .route("/ui/history", any(history))
-        .route_layer(middleware::from_fn_with_state(node.clone(), for_root));
-    pages(router.with_state(node.clone()))
+        .route_layer(middleware::from_fn_with_state(node.clone(), require_root));
+    get_only(router.with_state(node.clone()))
 }
 
 /// Authenticates by client certificate or token, as for gRPC, or by HTTP Basic authentication.
-async fn for_root(State(node): State<Node>, request: Request, next: Next) -> Response {
-    let who = who_calls(request.headers(), request.extensions());
+async fn require_root(State(node): State<Node>, request: Request, next: Next) -> Response {
+    let creds = request_credentials(request.headers(), request.extensions());
     let basic =
-        who.token.as_deref().and_then(|it| STANDARD.decode(it.strip_prefix("Basic ")?).ok());
+        creds.token.as_deref().and_then(|it| STANDARD.decode(it.strip_prefix("Basic ")?).ok());
     let login = String::from_utf8(basic.unwrap_or_default()).unwrap_or_default();
     let (name, password) = login.split_once(':').unwrap_or_default();
-    let mut response = match node.admission.require_root(&who, name, password).await {
+    let mut response = match node.admission.require_root(&creds, name, password).await {
         Ok(()) => next.run(request).await,
         Err(_) => {
-            let refusal = text(
-                StatusCode::UNAUTHORIZED,
-                "This page requires the root role.\n".to_owned(),
-            );
-            ([(header::WWW_AUTHENTICATE, r#"Basic realm="Orrery", charset="UTF-8""#)], refusal)
+            let denied =
+                text(StatusCode::UNAUTHORIZED, "This page requires the root role.\n".to_owned());
+            ([(header::WWW_AUTHENTICATE, r#"Basic realm="Orrery", charset="UTF-8""#)], denied)
                 .into_response()
         }
     };
     for (name, value) in
-        [(header::CONTENT_SECURITY_POLICY, POLICY), (header::CACHE_CONTROL, "no-store")]
+        [(header::CONTENT_SECURITY_POLICY, CSP), (header::CACHE_CONTROL, "no-store")]
     {
         response.headers_mut().insert(name, header::HeaderValue::from_static(value));
     }
@@ -64,31 +62,31 @@ async fn for_root(State(node): State<Node>, request: Request, next: Next) -> Res
 }
 
 async fn overview(State(node): State<Node>) -> Response {
-    let found = tokio::try_join!(
+    let result = tokio::try_join!(
         node.regions.show(),
-        node.care.overview(),
-        node.throughput.show(Freshness::Any)
+        node.admin.overview(),
+        node.rate_limiter.show(Freshness::Any)
     );
-    answer(found.map(|(regions, care, throughput)| {
-        overview::page(&overview::Found {
-            status: node.status.now(),
+    respond(result.map(|(regions, admin, throughput)| {
+        overview::page(&overview::PageData {
+            status: node.status.current(),
             identity: node.identity,
             regions,
-            care,
+            admin,
             throughput,
         })
     }))
 }
 
 #[derive(Deserialize)]
-struct Asked {
+struct HistoryQuery {
     #[serde(default)]
     before: i64,
 }
 
 async fn history(
     State(node): State<Node>,
-    Query(Asked { before }): Query<Asked>,
+    Query(HistoryQuery { before }): Query<HistoryQuery>,
     RawQuery(query): RawQuery,
 ) -> Response {
     // Parsed by hand because `Query` would coerce a binary key to UTF-8.
@@ -96,14 +94,14 @@ async fn history(
     let key = query.split('&').find_map(|pair| pair.strip_prefix("key=")).unwrap_or_default();
     let key: Vec<u8> = percent_encoding::percent_decode_str(key).collect();
     if key.is_empty() {
-        return answer(Ok(history::page(&key, None)));
+        return respond(Ok(history::page(&key, None)));
     }
-    let asked = HistoryRequest { key: key.clone().into(), before };
-    let found = node.care.history(asked, Freshness::Any).await;
-    answer(found.map(|found| history::page(&key, Some(&found))))
+    let req = HistoryRequest { key: key.clone().into(), before };
+    let resp = node.admin.history(req, Freshness::Any).await;
+    respond(resp.map(|resp| history::page(&key, Some(&resp))))
 }
 
-fn answer(page: Result<String, Error>) -> Response {
+fn respond(page: Result<String, Error>) -> Response {
     match page {
         Ok(page) => Html(page).into_response(),
         Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),

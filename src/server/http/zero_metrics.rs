@@ -43,6 +43,6 @@ pub(super) fn register(registry: &mut Registry) {
         registry.register(*name, HELP, Gauge::<i64>::default());
     }
     for (name, first, count) in HISTOGRAMS {
-        registry.register(*name, HELP, Histogram::doubling(*first, *count));
+        registry.register(*name, HELP, Histogram::exponential(*first, *count));
     }
 }

@@ -13,10 +13,10 @@ use base::types::LeaseId;
 const EXPIRIES_PER_SECOND: usize = 750;
 
 /// Minimum TTL drift worth a checkpoint; the table stores whole seconds.
-const UNTOLD_MIN: Duration = Duration::from_secs(1);
+const DRIFT_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum time an unrenewed lease can gain from a leader change, regardless of its TTL.
-const UNTOLD_MAX: Duration = Duration::from_secs(30);
+const DRIFT_MAX: Duration = Duration::from_secs(30);
 
 /// The leader's lease deadlines.
 ///
@@ -35,18 +35,18 @@ struct Timer {
     /// A revoke may be in the log, so the lease can no longer be renewed.
     revoking: bool,
     /// An unapplied checkpoint may be in the log.
-    telling: bool,
+    in_flight: bool,
     /// Not renewed since this leader started its timers.
     idle: bool,
 }
 
 /// Controls how eagerly remaining TTLs are checkpointed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
+pub enum Cadence {
     /// Normal operation: a lease that is renewed on time never causes a write.
     Steady,
     /// The leader is about to stop; its successor only sees what is checkpointed now.
-    Last,
+    Final,
 }
 
 /// The outcome of a renewal.
@@ -58,7 +58,7 @@ pub enum Renewal {
     },
     /// The lease has expired and cannot be renewed. The caller should wait for the pending revoke.
     Expired,
-    Unknown,
+    NotFound,
 }
 
 impl ExpiryQueue {
@@ -67,7 +67,7 @@ impl ExpiryQueue {
     pub fn promote(&mut self, leases: &[Lease], now: Instant, extension: Duration) {
         self.clear();
         let mut by_time: Vec<_> =
-            leases.iter().map(|lease| (now + time_left(lease) + extension, lease)).collect();
+            leases.iter().map(|lease| (now + recorded_ttl(lease) + extension, lease)).collect();
         by_time.sort_by_key(|(deadline, lease)| (*deadline, lease.id));
         // Spread out leases that would expire together, to stay within the revoke rate.
         let mut window = now;
@@ -91,20 +91,20 @@ impl ExpiryQueue {
         let leases: Vec<Lease> =
             timers.values().filter(|timer| !timer.revoking).map(|timer| timer.lease).collect();
         self.promote(&leases, now, extension);
-        for (id, before) in timers {
-            if before.revoking {
-                self.set(before.lease, now);
-                self.revoking(id);
+        for (id, old) in timers {
+            if old.revoking {
+                self.set(old.lease, now);
+                self.begin_revoke(id);
             }
             if let Some(timer) = self.timers.get_mut(&id) {
-                timer.telling = before.telling;
+                timer.in_flight = old.in_flight;
             }
         }
     }
 
     /// Records that a revoke is about to be proposed. It may commit at any later time, even after
     /// this leader temporarily loses quorum.
-    pub fn revoking(&mut self, id: LeaseId) {
+    pub fn begin_revoke(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
             timer.revoking = true;
         }
@@ -112,7 +112,7 @@ impl ExpiryQueue {
 
     /// Records that the revoke was rejected and is in no log, so a client that was unable to renew
     /// during the quorum loss can still do so.
-    pub fn spared(&mut self, id: LeaseId) {
+    pub fn abort_revoke(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
             timer.revoking = false;
         }
@@ -126,61 +126,61 @@ impl ExpiryQueue {
 
     /// Starts the timer of a lease that was just granted.
     pub fn grant(&mut self, lease: Lease, now: Instant) {
-        self.set(lease, now + time_left(&lease));
+        self.set(lease, now + recorded_ttl(&lease));
     }
 
     /// Resets a lease to its full TTL. The renewal must not be acknowledged while the next leader
     /// would allow less; see [`ExpiryQueue::has_checkpoint`].
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Renewal {
-        let Some(timer) = self.timers.get(&id) else { return Renewal::Unknown };
+        let Some(timer) = self.timers.get(&id) else { return Renewal::NotFound };
         if timer.revoking || timer.deadline <= now {
             return Renewal::Expired;
         }
-        let (lease, telling) = (timer.lease, timer.telling);
+        let (lease, in_flight) = (timer.lease, timer.in_flight);
         self.set(lease, now + seconds(lease.ttl_secs));
         if let Some(timer) = self.timers.get_mut(&id) {
-            timer.telling = telling;
+            timer.in_flight = in_flight;
         }
         Renewal::Renewed { ttl_secs: lease.ttl_secs }
     }
 
     /// Records an applied checkpoint. The deadline is unchanged.
-    pub fn checkpointed(&mut self, lease: Lease) {
+    pub fn on_checkpoint(&mut self, lease: Lease) {
         if let Some(timer) = self.timers.get_mut(&lease.id) {
-            (timer.lease, timer.telling) = (lease, false);
+            (timer.lease, timer.in_flight) = (lease, false);
         }
     }
 
     /// Records that a checkpoint restoring the full TTL has committed, with no later one proposed.
-    pub fn full_time_committed(&mut self, id: LeaseId) {
+    pub fn clear_checkpoint(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
-            (timer.lease.remaining_secs, timer.telling) = (None, false);
+            (timer.lease.remaining_secs, timer.in_flight) = (None, false);
         }
     }
 
     /// Returns whether an applied or in-flight checkpoint may give the lease less than its full TTL
     /// on other members. A later checkpoint can reset it.
-    pub fn is_short(&self, id: LeaseId) -> bool {
-        let short = |timer: &Timer| timer.telling || timer.lease.remaining_secs.is_some();
-        self.timers.get(&id).is_some_and(short)
+    pub fn has_checkpoint(&self, id: LeaseId) -> bool {
+        let reduced = |timer: &Timer| timer.in_flight || timer.lease.remaining_secs.is_some();
+        self.timers.get(&id).is_some_and(reduced)
     }
 
     /// Records that a checkpoint is about to be proposed.
-    pub fn telling(&mut self, id: LeaseId) {
+    pub fn begin_checkpoint(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
-            timer.telling = true;
+            timer.in_flight = true;
         }
     }
 
     /// Records that the checkpoint was rejected and is in no log.
-    pub fn untold(&mut self, id: LeaseId) {
+    pub fn abort_checkpoint(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
-            timer.telling = false;
+            timer.in_flight = false;
         }
     }
 
     /// Removes the timer of a lease.
-    pub fn forget(&mut self, id: LeaseId) {
+    pub fn remove(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.remove(&id) {
             self.deadlines.remove(&(timer.deadline, id));
         }
@@ -226,48 +226,48 @@ impl ExpiryQueue {
     pub fn checkpoints(
         &self,
         now: Instant,
-        (pace, extension): (Pace, Duration),
+        (cadence, extension): (Cadence, Duration),
     ) -> impl Iterator<Item = (LeaseId, i64)> + '_ {
         self.timers.values().filter_map(move |timer| {
             let left = timer.deadline.saturating_duration_since(now);
-            let known = time_left(&timer.lease);
-            let untold = match (pace, timer.idle) {
-                (Pace::Last, true) => UNTOLD_MIN,
-                (Pace::Last, false) => known / 3,
-                (Pace::Steady, true) => (known / 10).clamp(UNTOLD_MIN, UNTOLD_MAX),
-                (Pace::Steady, false) => known / 2,
+            let recorded = recorded_ttl(&timer.lease);
+            let max_drift = match (cadence, timer.idle) {
+                (Cadence::Final, true) => DRIFT_MIN,
+                (Cadence::Final, false) => recorded / 3,
+                (Cadence::Steady, true) => (recorded / 10).clamp(DRIFT_MIN, DRIFT_MAX),
+                (Cadence::Steady, false) => recorded / 2,
             };
-            let left_secs = seconds_begun(left.saturating_sub(extension)).max(1);
-            let worth_telling = known.saturating_sub(left) > untold
+            let left_secs = ceil_secs(left.saturating_sub(extension)).max(1);
+            let is_due = recorded.saturating_sub(left) > max_drift
                 && !left.is_zero()
-                && seconds(left_secs) < known
-                && !timer.telling
+                && seconds(left_secs) < recorded
+                && !timer.in_flight
                 && !timer.revoking;
-            worth_telling.then_some((timer.lease.id, left_secs))
+            is_due.then_some((timer.lease.id, left_secs))
         })
     }
 
     /// Returns whether any checkpoint is due or in flight.
-    pub fn has_news(&self, now: Instant, pace: (Pace, Duration)) -> bool {
-        let telling = self.timers.values().any(|timer| timer.telling);
-        telling || self.checkpoints(now, pace).next().is_some()
+    pub fn checkpoints_pending(&self, now: Instant, cadence: (Cadence, Duration)) -> bool {
+        let in_flight = self.timers.values().any(|timer| timer.in_flight);
+        in_flight || self.checkpoints(now, cadence).next().is_some()
     }
 
     fn set(&mut self, lease: Lease, deadline: Instant) {
-        self.forget(lease.id);
+        self.remove(lease.id);
         self.deadlines.insert((deadline, lease.id));
-        let timer = Timer { lease, deadline, revoking: false, telling: false, idle: false };
+        let timer = Timer { lease, deadline, revoking: false, in_flight: false, idle: false };
         self.timers.insert(lease.id, timer);
     }
 }
 
 /// Returns the remaining TTL recorded in the replicated table.
-fn time_left(lease: &Lease) -> Duration {
+fn recorded_ttl(lease: &Lease) -> Duration {
     seconds(lease.remaining_secs.unwrap_or(lease.ttl_secs))
 }
 
 /// Rounds up to whole seconds.
-fn seconds_begun(time: Duration) -> i64 {
+fn ceil_secs(time: Duration) -> i64 {
     let whole = time.as_secs() + u64::from(time.subsec_nanos() > 0);
     i64::try_from(whole).unwrap_or(i64::MAX)
 }

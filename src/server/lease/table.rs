@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Lease;
 use crate::storage::{
-    Batch, End, Error, Rows,
+    Batch, Error, Rows, UpperBound,
     tables::{LeaseRow, Table, lease_key, parse_lease_key},
 };
 use base::types::LeaseId;
@@ -43,12 +43,13 @@ pub fn first_attached(rows: &dyn Rows, limit: usize) -> Result<Vec<Bytes>, Error
 
 /// Returns the sorted keys attached to a lease.
 pub fn keys(rows: &dyn Rows, id: LeaseId) -> Result<Vec<Bytes>, Error> {
-    let mut cursor = rows.cursor_to(Table::LeaseKeys, End::OfPrefix(&lease_key(id)));
+    let mut cursor = rows.cursor_to(Table::LeaseKeys, UpperBound::Prefix(&lease_key(id)));
     cursor.seek(&lease_key(id))?;
     let mut keys = Vec::new();
     while let Some((row_key, _)) = cursor.row() {
-        let (of, key) = parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
-        if of != id {
+        let (owner, key) =
+            parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
+        if owner != id {
             break;
         }
         keys.push(Bytes::copy_from_slice(key));
@@ -65,12 +66,12 @@ pub fn first_key(
     before: Option<&[u8]>,
 ) -> Result<Option<Bytes>, Error> {
     let (prefix, before) = (lease_key(id), before.map(|key| attachment(id, key)));
-    let end = before.as_deref().map_or(End::OfPrefix(&prefix), End::Before);
+    let end = before.as_deref().map_or(UpperBound::Prefix(&prefix), UpperBound::Before);
     let mut cursor = rows.cursor_to(Table::LeaseKeys, end);
     cursor.seek(&attachment(id, from))?;
     let Some((row_key, _)) = cursor.row() else { return Ok(None) };
-    let (of, key) = parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
-    Ok((of == id).then(|| Bytes::copy_from_slice(key)))
+    let (owner, key) = parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
+    Ok((owner == id).then(|| Bytes::copy_from_slice(key)))
 }
 
 pub fn put(batch: &mut Batch<'_>, lease: &Lease) {

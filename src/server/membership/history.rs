@@ -32,15 +32,15 @@ pub fn branch(batch: &mut Batch<'_>, child: HistoryIdentity) -> Result<(), Error
 
 /// Assigns the history id when the first member starts after a bootstrap or restore. That member's
 /// incarnation is the first random number that all members agree on.
-pub fn member_started(
+pub fn on_member_start(
     batch: &mut Batch<'_>,
     before: &Members,
     incarnation: u64,
 ) -> Result<(), Error> {
     if incarnations(before).next().is_none() {
         let history = match read(batch)? {
-            none if none == HistoryIdentity::default() => {
-                HistoryIdentity { origin: Origin::Bootstrap.into(), ..none }
+            empty if empty == HistoryIdentity::default() => {
+                HistoryIdentity { origin: Origin::Bootstrap.into(), ..empty }
             }
             pending @ HistoryIdentity { id: 0, .. } => pending,
             // Restored by an older release, or force-recovered before its first start.

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     /// 23 December 1984, 15:04:05 UTC.
-    const LATER: Option<u64> = Some(472_662_245);
+    const ADDED_AT: Option<u64> = Some(472_662_245);
 
     #[track_caller]
     fn check(peer_urls: &[&str], token: &str, unix_secs: Option<u64>, expected: u64) {
@@ -43,27 +43,27 @@ mod tests {
 
     /// Expected values are from etcd's TestMemberTime.
     #[test]
-    fn member_ids_are_etcds() {
+    fn member_ids_match_etcd() {
         let (one, two) = ("http://10.0.0.1:2379", "http://10.0.0.2:2379");
         let eight = "http://10.0.0.8:2379";
         check(&[eight], "", None, 14544069596553697298);
-        check(&[eight], "", LATER, 2448790162483548276);
-        check(&[eight], "etcd", LATER, 6973882743191604649);
-        check(&[one], "", LATER, 1466075294948436910);
+        check(&[eight], "", ADDED_AT, 2448790162483548276);
+        check(&[eight], "etcd", ADDED_AT, 6973882743191604649);
+        check(&[one], "", ADDED_AT, 1466075294948436910);
         check(&[one, two], "", None, 16552244735972308939);
         check(&[two, one], "", None, 16552244735972308939);
     }
 
     /// Expected values are from etcd's documentation, for `--name default` with no other flags.
     #[test]
-    fn the_default_member_and_cluster_have_the_ids_that_people_know() {
+    fn default_ids_match_etcd() {
         let member = member_id(&["http://localhost:2380".into()], "etcd-cluster", None);
         assert_eq!(member.to_string(), "8e9e05c52164694d");
         assert_eq!(cluster_id([member]).to_string(), "cdf818194e3a8c32");
     }
 
     #[test]
-    fn the_cluster_id_does_not_depend_on_the_order_of_its_members() {
+    fn cluster_id_ignores_member_order() {
         let [a, b] = [MemberId(1), MemberId(2)];
         assert_eq!(cluster_id([a, b]), cluster_id([b, a]));
         assert_ne!(cluster_id([a, b]), cluster_id([a]));

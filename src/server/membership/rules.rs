@@ -1,7 +1,7 @@
 //! Validation of membership changes. Runs at apply time; the API layer may also run it to reject a
 //! request early.
 
-use super::{Members, Rejection, Role, Row};
+use super::{MemberRow, Members, Rejection, Role};
 use base::{proto::etcdserverpb::Member, types::MemberId};
 
 impl Members {
@@ -22,44 +22,48 @@ impl Members {
         }
         self.check_peer_urls(id, &member.peer_ur_ls)?;
         // Read-only learners never affect quorum, so they do not count towards the limit.
-        let is_to_vote = |row: &&Row| self.role(MemberId(row.member.id)) != Role::Read;
-        let learners = self.rows.iter().filter(|row| row.member.is_learner).filter(is_to_vote);
+        let promotable = |row: &&MemberRow| self.role(MemberId(row.member.id)) != Role::Read;
+        let learners = self.rows.iter().filter(|row| row.member.is_learner).filter(promotable);
         if member.is_learner && learners.count() as u64 >= max_learners {
             return Err(Rejection::TooManyLearners);
         }
         Ok(())
     }
 
-    pub fn check_remove(&self, id: MemberId) -> Result<&Row, Rejection> {
+    pub fn check_remove(&self, id: MemberId) -> Result<&MemberRow, Rejection> {
         let row = self.get(id).ok_or(Rejection::NotFound(id))?;
         if !row.member.is_learner && self.voters().count() == 1 {
             return Err(Rejection::NotEnoughStarted);
         }
         let others = || self.rows.iter().filter(|other| other.member.id != id.0);
-        let is_witness = |other: &Row| self.role(MemberId(other.member.id)) == Role::Witness;
+        let is_witness = |other: &MemberRow| self.role(MemberId(other.member.id)) == Role::Witness;
         // A member that has never started may turn out to be a witness as well.
-        let keeps = |other: &Row| {
-            other.incarnation.is_some() && self.is_voter_with_keys(MemberId(other.member.id))
+        let has_data = |other: &MemberRow| {
+            other.incarnation.is_some() && self.is_data_voter(MemberId(other.member.id))
         };
-        if self.is_voter_with_keys(id) && others().any(is_witness) && !others().any(keeps) {
-            return Err(Rejection::NobodyHoldsKeys);
+        if self.is_data_voter(id) && others().any(is_witness) && !others().any(has_data) {
+            return Err(Rejection::NoDataVoter);
         }
         Ok(row)
     }
 
-    pub fn check_update(&self, id: MemberId, peer_urls: &[String]) -> Result<&Row, Rejection> {
+    pub fn check_update(
+        &self,
+        id: MemberId,
+        peer_urls: &[String],
+    ) -> Result<&MemberRow, Rejection> {
         let row = self.get(id).ok_or(Rejection::NotFound(id))?;
         self.check_peer_urls(id, peer_urls)?;
         Ok(row)
     }
 
-    pub fn check_promote(&self, id: MemberId) -> Result<&Row, Rejection> {
+    pub fn check_promote(&self, id: MemberId) -> Result<&MemberRow, Rejection> {
         let row = self.get(id).ok_or(Rejection::NotFound(id))?;
         if !row.member.is_learner {
             return Err(Rejection::NotLearner(id));
         }
         if self.role(id) == Role::Read {
-            return Err(Rejection::NeverVotes(id));
+            return Err(Rejection::NotPromotable(id));
         }
         Ok(row)
     }
@@ -70,16 +74,16 @@ impl Members {
         id: MemberId,
         incarnation: u64,
         role: Role,
-    ) -> Result<&Row, Rejection> {
+    ) -> Result<&MemberRow, Rejection> {
         let row = self.get(id).ok_or(Rejection::NotFound(id))?;
-        if row.incarnation.is_some_and(|known| known != incarnation) {
-            return Err(Rejection::OtherIncarnation(id));
+        if row.incarnation.is_some_and(|stored| stored != incarnation) {
+            return Err(Rejection::WrongIncarnation(id));
         }
         let mut others = self.rows.iter().map(|row| MemberId(row.member.id)).filter(|it| *it != id);
         match role {
-            Role::Read if !row.member.is_learner => Err(Rejection::Votes(id)),
-            Role::Witness if !others.any(|other| self.is_voter_with_keys(other)) => {
-                Err(Rejection::NobodyHoldsKeys)
+            Role::Read if !row.member.is_learner => Err(Rejection::AlreadyVoter(id)),
+            Role::Witness if !others.any(|other| self.is_data_voter(other)) => {
+                Err(Rejection::NoDataVoter)
             }
             Role::Voter | Role::Read | Role::Witness => Ok(row),
         }
@@ -112,15 +116,15 @@ impl Members {
     }
 
     /// Counts the voters that have started, that is, published a name.
-    fn started_voters(&self, without: Option<MemberId>) -> usize {
-        let counts = |voter: &&Member| {
-            !voter.name.is_empty() && without.is_none_or(|without| voter.id != without.0)
+    fn started_voters(&self, except: Option<MemberId>) -> usize {
+        let is_started = |voter: &&Member| {
+            !voter.name.is_empty() && except.is_none_or(|except| voter.id != except.0)
         };
-        self.voters().filter(counts).count()
+        self.voters().filter(is_started).count()
     }
 
-    fn check_peer_urls(&self, of: MemberId, peer_urls: &[String]) -> Result<(), Rejection> {
-        let others = self.rows.iter().filter(|row| row.member.id != of.0);
+    fn check_peer_urls(&self, id: MemberId, peer_urls: &[String]) -> Result<(), Rejection> {
+        let others = self.rows.iter().filter(|row| row.member.id != id.0);
         let mut taken = others.flat_map(|row| &row.member.peer_ur_ls);
         if taken.any(|url| peer_urls.contains(url)) {
             return Err(Rejection::PeerUrlExists);
@@ -140,9 +144,9 @@ mod tests {
 
     /// Parses one member per word: `1` is started, `2?` unstarted, `3l` a learner, `4x` removed,
     /// `5r` read-only and `6w` a witness.
-    fn members(words: &str) -> Members {
+    fn members(spec: &str) -> Members {
         let mut members = Members::default();
-        for word in words.split(' ') {
+        for word in spec.split(' ') {
             let id = word[..1].parse().unwrap();
             let member = Member {
                 id,
@@ -157,7 +161,7 @@ mod tests {
                 _ => Role::Voter.into(),
             };
             members.labels.insert(MemberId(id), Labels { role, ..Labels::default() });
-            let row = Row { member, incarnation: (id == 1).then_some(11) };
+            let row = MemberRow { member, incarnation: (id == 1).then_some(11) };
             match word.ends_with('x') {
                 true => members.removed.push(row),
                 false => members.rows.push(row),
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_needs_a_new_id_new_urls_and_room() {
+    fn add_checks_id_urls_and_learner_limit() {
         let list = members("1 2 3l 4x");
         let add = |id, url, learner, max| list.check_add(&new(id, url, learner), max, false);
         assert_eq!(add(5, "http://5", false, 0), Ok(()));
@@ -186,7 +190,7 @@ mod tests {
 
     /// Condensed from etcd's TestIsReadyToAddVotingMember and TestIsReadyToRemoveVotingMember.
     #[test]
-    fn changes_of_the_voters_leave_a_quorum_that_has_started() {
+    fn voter_changes_require_started_quorum() {
         let add = |list| members(list).is_ready_to_add_voter();
         assert_eq!([add("1"), add("1 2"), add("1 2?"), add("1 2 3?")], [true, true, false, false]);
         assert_eq!([add("1 2 3"), add("1 2 3 4?"), add("1 3l")], [true, true, true]);
@@ -205,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn only_members_can_be_changed_and_only_learners_promoted() {
+    fn validates_remove_update_and_promote() {
         let list = members("1 2 3l 4r");
         let unknown = MemberId(9);
         assert_eq!(list.check_remove(unknown), Err(Rejection::NotFound(unknown)));
@@ -213,7 +217,7 @@ mod tests {
         assert_eq!(list.check_promote(unknown), Err(Rejection::NotFound(unknown)));
         assert_eq!(list.check_promote(MemberId(1)), Err(Rejection::NotLearner(MemberId(1))));
         assert!(list.check_promote(MemberId(3)).is_ok());
-        assert_eq!(list.check_promote(MemberId(4)), Err(Rejection::NeverVotes(MemberId(4))));
+        assert_eq!(list.check_promote(MemberId(4)), Err(Rejection::NotPromotable(MemberId(4))));
         assert_eq!(members("1 3l").check_remove(MemberId(1)), Err(Rejection::NotEnoughStarted));
         let url = |id| vec![format!("http://{id}")];
         assert!(list.check_update(MemberId(1), &url(1)).is_ok());
@@ -221,36 +225,36 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_comes_back_with_another_data_directory_is_refused() {
+    fn publish_rejects_different_incarnation() {
         let list = members("1 2?");
         assert!(list.check_publish(MemberId(1), 11, Role::Voter).is_ok());
-        let other = Rejection::OtherIncarnation(MemberId(1));
+        let other = Rejection::WrongIncarnation(MemberId(1));
         assert_eq!(list.check_publish(MemberId(1), 12, Role::Voter), Err(other));
         assert!(list.check_publish(MemberId(2), 12, Role::Voter).is_ok());
     }
 
     #[test]
-    fn only_a_learner_can_become_one_that_never_votes_and_it_can_change_its_mind() {
+    fn only_learners_can_toggle_read_role() {
         let list = members("1 2l 3r");
         let publish = |id, role| list.check_publish(MemberId(id), 11, role).map(drop);
-        assert_eq!(publish(1, Role::Read), Err(Rejection::Votes(MemberId(1))));
+        assert_eq!(publish(1, Role::Read), Err(Rejection::AlreadyVoter(MemberId(1))));
         assert_eq!([publish(2, Role::Read), publish(3, Role::Voter)], [Ok(()), Ok(())]);
     }
 
     /// Only member 1 has published an incarnation in these lists.
     #[test]
-    fn somebody_always_holds_what_is_written() {
+    fn requires_at_least_one_data_voter() {
         let publish =
             |list, id| members(list).check_publish(MemberId(id), 11, Role::Witness).map(drop);
         assert_eq!(publish("1 2 3", 3), Ok(()));
         assert_eq!(publish("1 2w 3w", 3), Ok(()));
         for list in ["1", "1 2w", "1 2l 3r"] {
-            assert_eq!(publish(list, 1), Err(Rejection::NobodyHoldsKeys), "{list}");
+            assert_eq!(publish(list, 1), Err(Rejection::NoDataVoter), "{list}");
         }
         let remove = |list, id| members(list).check_remove(MemberId(id)).map(drop);
         assert_eq!([remove("1 2 3w", 2), remove("1 2 3w", 3), remove("1 2w", 2)], [Ok(()); 3]);
         for (list, id) in [("1 2w", 1), ("1 2w 3l", 1), ("1 2? 3w", 1)] {
-            assert_eq!(remove(list, id), Err(Rejection::NobodyHoldsKeys), "{list}");
+            assert_eq!(remove(list, id), Err(Rejection::NoDataVoter), "{list}");
         }
         assert_eq!(remove("1 2?", 1), Ok(()), "must match etcd without witnesses");
     }

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::{Agreed, Labels, Members, Row, Versions};
+use super::{ClusterTiming, Labels, MemberRow, Members, Versions};
 use crate::storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table, member_key, parse_member_key},
@@ -24,8 +24,9 @@ pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
         cluster: version(rows, MetaKey::ClusterVersion)?,
         downgrade: version(rows, MetaKey::Downgrade)?,
     };
-    let (former, timing, format) = (former(rows)?, timing(rows)?, format(rows)?);
-    let mut members = Members { cluster, former, versions, timing, format, ..Members::default() };
+    let (former_ids, timing, format) = (former_ids(rows)?, timing(rows)?, format(rows)?);
+    let mut members =
+        Members { cluster, former_ids, versions, timing, format, ..Members::default() };
     let mut cursor = rows.cursor(Table::Members);
     cursor.seek(&[])?;
     while let Some((_, row)) = cursor.row() {
@@ -49,7 +50,7 @@ pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
     Ok(members)
 }
 
-fn former(rows: &dyn Rows) -> Result<Vec<ClusterId>, Error> {
+fn former_ids(rows: &dyn Rows) -> Result<Vec<ClusterId>, Error> {
     let row = rows.get(Table::Meta, &MetaKey::FormerClusters.key())?.unwrap_or_default();
     let (ids, []) = row.as_chunks() else {
         return Err(Table::Meta.corrupt("former cluster ids"));
@@ -63,10 +64,10 @@ fn version(rows: &dyn Rows, key: MetaKey) -> Result<Option<Version>, Error> {
     version.map(Some).ok_or_else(|| Table::Meta.corrupt("version"))
 }
 
-fn timing(rows: &dyn Rows) -> Result<Option<Agreed>, Error> {
+fn timing(rows: &dyn Rows) -> Result<Option<ClusterTiming>, Error> {
     let Some(row) = rows.get(Table::Meta, &MetaKey::Timing.key())? else { return Ok(None) };
-    let agreed = Timing::decode(row.as_ref()).ok().and_then(|row| Agreed::from_wire(&row));
-    agreed.map(Some).ok_or_else(|| Table::Meta.corrupt("election timing"))
+    let timing = Timing::decode(row.as_ref()).ok().and_then(|row| ClusterTiming::from_wire(&row));
+    timing.map(Some).ok_or_else(|| Table::Meta.corrupt("election timing"))
 }
 
 fn format(rows: &dyn Rows) -> Result<Format, Error> {
@@ -79,22 +80,22 @@ fn format(rows: &dyn Rows) -> Result<Format, Error> {
 
 /// Returns the lower bound for response header terms and elections: 0 unless the state was restored
 /// or adopted. Separately restored members have different values.
-pub fn least_term(rows: &dyn Rows) -> Result<u64, Error> {
-    let Some(row) = rows.get(Table::Meta, &MetaKey::LeastTerm.key())? else { return Ok(0) };
+pub fn min_term(rows: &dyn Rows) -> Result<u64, Error> {
+    let Some(row) = rows.get(Table::Meta, &MetaKey::MinTerm.key())? else { return Ok(0) };
     let row = row.as_ref().try_into().map_err(|_| Table::Meta.corrupt("minimum term"))?;
     Ok(u64::from_be_bytes(row))
 }
 
-pub fn put_least_term(batch: &mut Batch<'_>, term: u64) {
-    batch.put(Table::Meta, &MetaKey::LeastTerm.key(), term.to_be_bytes().to_vec());
+pub fn put_min_term(batch: &mut Batch<'_>, term: u64) {
+    batch.put(Table::Meta, &MetaKey::MinTerm.key(), term.to_be_bytes().to_vec());
 }
 
 pub fn put_format(batch: &mut Batch<'_>, format: Format) {
     batch.put(Table::Meta, &MetaKey::CommandFormat.key(), format.0.to_be_bytes().to_vec());
 }
 
-pub fn put_timing(batch: &mut Batch<'_>, agreed: Agreed) {
-    batch.put(Table::Meta, &MetaKey::Timing.key(), agreed.to_wire().encode_to_vec());
+pub fn put_timing(batch: &mut Batch<'_>, timing: ClusterTiming) {
+    batch.put(Table::Meta, &MetaKey::Timing.key(), timing.to_wire().encode_to_vec());
 }
 
 pub fn put_version(batch: &mut Batch<'_>, version: Version) {
@@ -110,19 +111,19 @@ pub fn put_downgrade(batch: &mut Batch<'_>, target: Option<Version>) {
     }
 }
 
-pub fn put_cluster(batch: &mut Batch<'_>, id: ClusterId) {
+pub fn put_cluster_id(batch: &mut Batch<'_>, id: ClusterId) {
     batch.put(Table::Meta, &MetaKey::ClusterId.key(), id.0.to_be_bytes().to_vec());
 }
 
 /// Assigns a new cluster id, and appends the current id in `members` to the former ids.
-pub fn replace_cluster(batch: &mut Batch<'_>, members: &Members, id: ClusterId) {
-    let former = members.former.iter().chain(&members.cluster);
+pub fn replace_cluster_id(batch: &mut Batch<'_>, members: &Members, id: ClusterId) {
+    let former = members.former_ids.iter().chain(&members.cluster);
     let row: Vec<u8> = former.flat_map(|former| former.0.to_be_bytes()).collect();
     batch.put(Table::Meta, &MetaKey::FormerClusters.key(), row);
-    put_cluster(batch, id);
+    put_cluster_id(batch, id);
 }
 
-pub fn put(batch: &mut Batch<'_>, row: &Row) {
+pub fn put(batch: &mut Batch<'_>, row: &MemberRow) {
     batch.put(Table::Members, &member_key(MemberId(row.member.id)), encode(row));
 }
 
@@ -135,20 +136,20 @@ pub fn put_labels(batch: &mut Batch<'_>, id: MemberId, labels: &Labels) {
 }
 
 /// Reinstates a removed member.
-pub fn readmit(batch: &mut Batch<'_>, row: &Row) {
+pub fn readmit(batch: &mut Batch<'_>, row: &MemberRow) {
     batch.delete(Table::RemovedMembers, &member_key(MemberId(row.member.id)));
     put(batch, row);
 }
 
 /// Moves a member to the table of removed members.
-pub fn remove(batch: &mut Batch<'_>, row: &Row) {
+pub fn remove(batch: &mut Batch<'_>, row: &MemberRow) {
     let key = member_key(MemberId(row.member.id));
     batch.delete(Table::Members, &key);
     batch.delete(Table::MemberLabels, &key);
     batch.put(Table::RemovedMembers, &key, encode(row));
 }
 
-fn encode(row: &Row) -> Vec<u8> {
+fn encode(row: &MemberRow) -> Vec<u8> {
     let mut value = match row.incarnation {
         None => vec![0],
         Some(incarnation) => [&[1], &incarnation.to_be_bytes()[..]].concat(),
@@ -157,7 +158,7 @@ fn encode(row: &Row) -> Vec<u8> {
     value
 }
 
-fn decode(row: &[u8]) -> Result<Row, Error> {
+fn decode(row: &[u8]) -> Result<MemberRow, Error> {
     let corrupt = || Table::Members.corrupt("member");
     let (incarnation, message) = match row.split_first().ok_or_else(corrupt)? {
         (0, message) => (None, message),
@@ -168,5 +169,5 @@ fn decode(row: &[u8]) -> Result<Row, Error> {
         _ => return Err(corrupt()),
     };
     let member = Member::decode(message).map_err(|_| corrupt())?;
-    Ok(Row { member, incarnation })
+    Ok(MemberRow { member, incarnation })
 }

@@ -74,16 +74,16 @@ mod tests {
     /// `spec` is the cluster version, the downgrade target and the lowest server version; `-` means
     /// none.
     #[track_caller]
-    fn check(words: &str, decided: &str) {
-        let [cluster, downgrade, servers] = words.split(' ').collect::<Vec<_>>()[..] else {
-            panic!("{words}")
+    fn check(spec: &str, expected: &str) {
+        let [cluster, downgrade, servers] = spec.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("{spec}")
         };
         let decision = versions(cluster, downgrade).decide(version(servers));
-        assert_eq!(decision, version(decided), "{words}");
+        assert_eq!(decision, version(expected), "{spec}");
     }
 
     #[test]
-    fn the_cluster_version_follows_the_oldest_server() {
+    fn cluster_version_tracks_oldest_server() {
         check("- - 3.7", "3.7");
         check("- - -", "3.0");
         check("3.0 - -", "-");
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_downgrade_lowers_the_cluster_version_by_one_and_keeps_it_there() {
+    fn downgrade_lowers_and_pins_cluster_version() {
         check("3.7 3.6 3.7", "3.6");
         check("3.7 3.6 -", "-");
         check("3.6 3.6 3.7", "-");
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_downgrade_is_complete_when_every_server_is_of_the_target() {
+    fn downgrade_completes_when_all_servers_match_target() {
         let done = |cluster, downgrade, servers: &[&str]| {
             versions(cluster, downgrade).is_downgraded(servers.iter().map(|text| version(text)))
         };
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_step_back_is_allowed_and_only_once_at_a_time() {
+    fn allows_one_downgrade_of_one_minor_version() {
         let target = |text| Version::parse(text).unwrap();
         let check =
             |cluster, downgrade, to| versions(cluster, downgrade).check_downgrade(target(to));
@@ -137,14 +137,14 @@ mod tests {
     }
 
     #[test]
-    fn of_two_decisions_on_top_of_one_version_one_counts() {
+    fn rejects_stale_version_update() {
         assert_eq!(versions("3.0", "-").check_set(version("3.0")), Ok(()));
         let late = versions("3.7", "-").check_set(version("3.0"));
         assert_eq!(late, Err(Rejection::VersionChanged));
     }
 
     #[test]
-    fn the_storage_version_is_unknown_until_a_real_version_is_decided() {
+    fn storage_version_is_none_until_cluster_version_is_set() {
         assert_eq!(versions("-", "-").storage(), None);
         assert_eq!(versions("3.0", "-").storage(), None);
         assert_eq!(versions("3.6", "3.6").storage(), version("3.6"));

@@ -18,15 +18,15 @@ use base::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     /// This cluster: the key has the migrated prefix, or no prefix is set.
-    Here,
+    Local,
     /// Only the source cluster.
-    There,
+    Source,
 }
 
 /// A request that may access keys.
-pub trait NamesKeys {
+pub trait KeyedRequest {
     /// Calls `visit` with each `key` and `range_end`, in wire form.
-    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes));
+    fn visit_ranges(&self, visit: &mut dyn FnMut(&Bytes, &Bytes));
 
     /// Returns the owner of the request's keys, or [`Side::Local`] if it has none.
     ///
@@ -34,33 +34,33 @@ pub trait NamesKeys {
     /// Fails if the request has keys on both sides.
     fn side(&self, prefix: &str) -> Result<Side, Rejection> {
         if prefix.is_empty() {
-            return Ok(Side::Here);
+            return Ok(Side::Local);
         }
         let (start, end) = bounds(prefix);
-        let (mut is_here, mut is_there) = (false, false);
-        self.each_range(&mut |key, range_end| {
+        let (mut has_local, mut has_source) = (false, false);
+        self.visit_ranges(&mut |key, range_end| {
             let is_inside = key.starts_with(&start);
-            let (goes_in, goes_out) = match KeyRange::from_wire(key.clone(), range_end.clone()) {
+            let (enters, exits) = match KeyRange::from_wire(key.clone(), range_end.clone()) {
                 KeyRange::One(_) => (false, false),
                 KeyRange::Between(_, until) => (until > start, until > end),
                 KeyRange::From(_) => (true, true),
             };
-            is_here |= is_inside || *key < start && goes_in;
-            is_there |= !is_inside || goes_out;
+            has_local |= is_inside || *key < start && enters;
+            has_source |= !is_inside || exits;
         });
-        match (is_here, is_there) {
-            (true, true) => Err(Rejection::BothSides(prefix.to_owned())),
-            (false, true) => Ok(Side::There),
-            (_, false) => Ok(Side::Here),
+        match (has_local, has_source) {
+            (true, true) => Err(Rejection::CrossesPrefix(prefix.to_owned())),
+            (false, true) => Ok(Side::Source),
+            (_, false) => Ok(Side::Local),
         }
     }
 
     /// # Errors
     /// Fails if the request has a key that this cluster does not own.
-    fn check_here(&self, prefix: &str) -> Result<(), Rejection> {
+    fn check_local(&self, prefix: &str) -> Result<(), Rejection> {
         match self.side(prefix)? {
-            Side::Here => Ok(()),
-            Side::There => Err(Rejection::Outside(prefix.to_owned())),
+            Side::Local => Ok(()),
+            Side::Source => Err(Rejection::OutsidePrefix(prefix.to_owned())),
         }
     }
 }
@@ -75,49 +75,49 @@ pub fn bounds(prefix: &str) -> (Bytes, Bytes) {
     (Bytes::copy_from_slice(prefix.as_bytes()), end.into())
 }
 
-macro_rules! name_one_range {
+macro_rules! impl_single_range {
     ($($request:ty),*) => {$(
-        impl NamesKeys for $request {
-            fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
+        impl KeyedRequest for $request {
+            fn visit_ranges(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
                 visit(&self.key, &self.range_end);
             }
         }
     )*};
 }
 
-name_one_range!(RangeRequest, DeleteRangeRequest, WatchCreateRequest);
+impl_single_range!(RangeRequest, DeleteRangeRequest, WatchCreateRequest);
 
-impl NamesKeys for PutRequest {
-    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
+impl KeyedRequest for PutRequest {
+    fn visit_ranges(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
         visit(&self.key, &Bytes::new());
     }
 }
 
-impl NamesKeys for CompactionRequest {
-    fn each_range(&self, _: &mut dyn FnMut(&Bytes, &Bytes)) {}
+impl KeyedRequest for CompactionRequest {
+    fn visit_ranges(&self, _: &mut dyn FnMut(&Bytes, &Bytes)) {}
 }
 
-impl NamesKeys for TxnRequest {
-    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
+impl KeyedRequest for TxnRequest {
+    fn visit_ranges(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
         self.compare.iter().for_each(|compare| visit(&compare.key, &compare.range_end));
         for operation in self.success.iter().chain(&self.failure) {
             match &operation.request {
-                Some(Request::RequestRange(range)) => range.each_range(visit),
-                Some(Request::RequestPut(put)) => put.each_range(visit),
-                Some(Request::RequestDeleteRange(delete)) => delete.each_range(visit),
-                Some(Request::RequestTxn(nested)) => nested.each_range(visit),
+                Some(Request::RequestRange(range)) => range.visit_ranges(visit),
+                Some(Request::RequestPut(put)) => put.visit_ranges(visit),
+                Some(Request::RequestDeleteRange(delete)) => delete.visit_ranges(visit),
+                Some(Request::RequestTxn(nested)) => nested.visit_ranges(visit),
                 None => {}
             }
         }
     }
 }
 
-impl NamesKeys for Operation {
-    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
+impl KeyedRequest for Operation {
+    fn visit_ranges(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
         match self {
-            Operation::Put(put) => put.each_range(visit),
-            Operation::DeleteRange(delete) => delete.each_range(visit),
-            Operation::Txn(txn) => txn.each_range(visit),
+            Operation::Put(put) => put.visit_ranges(visit),
+            Operation::DeleteRange(delete) => delete.visit_ranges(visit),
+            Operation::Txn(txn) => txn.visit_ranges(visit),
             _ => {}
         }
     }
@@ -133,17 +133,17 @@ mod tests {
         let range =
             RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
         assert_eq!(range.side("/m").ok(), expected);
-        assert_eq!(range.side(""), Ok(Side::Here));
+        assert_eq!(range.side(""), Ok(Side::Local));
     }
 
     #[test]
-    fn a_range_lies_on_one_side_or_is_refused() {
-        check("/m", "", Some(Side::Here));
-        check("/m", "/n", Some(Side::Here));
-        check("/m/a", "/m/b", Some(Side::Here));
-        check("/", "", Some(Side::There));
-        check("/a", "/m", Some(Side::There));
-        check("/n", "\0", Some(Side::There));
+    fn rejects_range_crossing_prefix() {
+        check("/m", "", Some(Side::Local));
+        check("/m", "/n", Some(Side::Local));
+        check("/m/a", "/m/b", Some(Side::Local));
+        check("/", "", Some(Side::Source));
+        check("/a", "/m", Some(Side::Source));
+        check("/n", "\0", Some(Side::Source));
         check("/a", "/m\0", None);
         check("/m", "/n\0", None);
         check("/m/a", "\0", None);
@@ -151,15 +151,15 @@ mod tests {
     }
 
     #[test]
-    fn all_parts_of_a_transaction_count() {
-        let within = |request| vec![RequestOp { request: Some(request) }];
+    fn txn_side_includes_compares_and_nested_ops() {
+        let ops = |request| vec![RequestOp { request: Some(request) }];
         let put = Request::RequestPut(PutRequest { key: "/m/a".into(), ..PutRequest::default() });
-        let nested = TxnRequest { success: within(put), ..TxnRequest::default() };
+        let nested = TxnRequest { success: ops(put), ..TxnRequest::default() };
         let mut txn =
-            TxnRequest { failure: within(Request::RequestTxn(nested)), ..Default::default() };
-        assert_eq!(txn.side("/m"), Ok(Side::Here));
-        assert_eq!(txn.side("/a"), Ok(Side::There));
+            TxnRequest { failure: ops(Request::RequestTxn(nested)), ..Default::default() };
+        assert_eq!(txn.side("/m"), Ok(Side::Local));
+        assert_eq!(txn.side("/a"), Ok(Side::Source));
         txn.compare.push(Compare { key: "/a".into(), ..Compare::default() });
-        assert_eq!(txn.side("/m"), Err(Rejection::BothSides("/m".to_owned())));
+        assert_eq!(txn.side("/m"), Err(Rejection::CrossesPrefix("/m".to_owned())));
     }
 }

@@ -55,8 +55,8 @@ pub struct Compactor {
 
 /// Runs compaction to completion and returns the number of versions removed.
 pub fn finish(storage: &Storage) -> Result<u64, Error> {
-    let Some(floor) = Head::read(&storage.snapshot())?.floor else { return Ok(0) };
-    Ok(Compactor::default().step(storage, floor, usize::MAX)?.removed)
+    let Some(target) = Head::read(&storage.snapshot())?.compact_rev else { return Ok(0) };
+    Ok(Compactor::default().step(storage, target, usize::MAX)?.removed)
 }
 
 impl Compactor {
@@ -65,14 +65,14 @@ impl Compactor {
     pub fn step(
         &mut self,
         storage: &Storage,
-        floor: Revision,
+        target: Revision,
         revisions: usize,
     ) -> Result<Step, Error> {
         let (mut step, mut left) = (Step { more: true, removed: 0 }, revisions);
         while step.more && left > 0 {
-            let part = left.min(ROWS_PER_WRITE);
-            let Step { more, removed } = self.write(&storage.snapshot(), floor, part)?;
-            (step, left) = (Step { more, removed: step.removed + removed }, left - part);
+            let count = left.min(ROWS_PER_WRITE);
+            let Step { more, removed } = self.write(&storage.snapshot(), target, count)?;
+            (step, left) = (Step { more, removed: step.removed + removed }, left - count);
         }
         Ok(step)
     }
@@ -81,55 +81,55 @@ impl Compactor {
     fn write(
         &mut self,
         snapshot: &Snapshot,
-        floor: Revision,
+        target: Revision,
         revisions: usize,
     ) -> Result<Step, Error> {
         // Restored only after a successful write, so that it is never ahead of the store.
         let sweep = self.sweep.take();
-        let Some(mut round) = begin(snapshot, floor)? else {
+        let Some(mut round) = current_round(snapshot, target)? else {
             return Ok(Step { more: false, removed: 0 });
         };
-        let sweep = sweep.filter(|sweep| sweep.is_of(snapshot, &round));
+        let sweep = sweep.filter(|sweep| sweep.matches(snapshot, &round));
         let mut sweep = sweep.unwrap_or_else(|| Sweep::new(snapshot, round));
         let mut batch = snapshot.batch();
         let removed = match sweep.kept() {
             Some(kept) => remove(snapshot, &mut batch, (&mut round, kept), revisions)?,
-            None => sweep.go_on(snapshot, &mut batch, revisions * SWEPT_PER_REVISION)?,
+            None => sweep.advance(snapshot, &mut batch, revisions * SWEPT_PER_REVISION)?,
         };
         batch.put(Table::Meta, &MetaKey::Compaction.key(), round.encode());
         batch.write()?;
         self.sweep = (round.next.main <= round.target).then_some(sweep);
-        Ok(Step { more: self.sweep.is_some() || round.target < floor, removed })
+        Ok(Step { more: self.sweep.is_some() || round.target < target, removed })
     }
 }
 
 /// Returns whether physical compaction up to `target` is complete.
-pub(super) fn is_done(rows: &dyn Rows, floor: Revision) -> Result<bool, Error> {
-    Ok(begin(rows, floor)?.is_none())
+pub(super) fn is_done(rows: &dyn Rows, target: Revision) -> Result<bool, Error> {
+    Ok(current_round(rows, target)?.is_none())
 }
 
 /// Marks compaction up to `target` as complete, for a store loaded with already compacted data.
-pub(super) fn put_done(batch: &mut Batch<'_>, floor: Revision) {
-    if floor < Revision::EMPTY_STORE {
+pub(super) fn mark_done(batch: &mut Batch<'_>, target: Revision) {
+    if target < Revision::EMPTY_STORE {
         return;
     }
-    let round = next_round(floor, floor);
+    let round = next_round(target, target);
     let round = CompactionRow { next: round.end(), ..round };
     batch.put(Table::Meta, &MetaKey::Compaction.key(), round.encode());
 }
 
 /// Returns the round to run, or `None` if compaction up to `target` is complete.
-fn begin(rows: &dyn Rows, floor: Revision) -> Result<Option<CompactionRow>, Error> {
+fn current_round(rows: &dyn Rows, target: Revision) -> Result<Option<CompactionRow>, Error> {
     let round = match rows.get(Table::Meta, &MetaKey::Compaction.key())? {
         Some(row) => {
             CompactionRow::decode(&row).ok_or_else(|| Table::Meta.corrupt("compaction"))?
         }
-        None => next_round(Revision::EMPTY_STORE, floor),
+        None => next_round(Revision::EMPTY_STORE, target),
     };
     if round.next.main <= round.target {
         Ok(Some(round))
-    } else if round.target < floor {
-        Ok(Some(next_round(round.target, floor)))
+    } else if round.target < target {
+        Ok(Some(next_round(round.target, target)))
     } else {
         Ok(None)
     }
@@ -149,23 +149,23 @@ fn remove(
     revisions: usize,
 ) -> Result<u64, Error> {
     let mut removed = 0;
-    let mut kept = kept[kept.partition_point(|at| *at < round.next)..].iter().peekable();
-    let mut cursor = snapshot.cursor_over_all(Table::Revisions);
+    let mut kept = kept[kept.partition_point(|rev| *rev < round.next)..].iter().peekable();
+    let mut cursor = snapshot.uncached_cursor(Table::Revisions);
     cursor.seek(&tables::revision_key(round.next))?;
-    for looked_at in 0.. {
-        let at = cursor.key().map(history::parse_key).transpose()?;
-        round.next = at.filter(|at| at.main <= round.target).unwrap_or(round.end());
-        let (at, Some((row_key, row))) = (round.next, cursor.row()) else { break };
-        if at == round.end() || looked_at == revisions {
+    for scanned in 0.. {
+        let rev = cursor.key().map(history::parse_key).transpose()?;
+        round.next = rev.filter(|rev| rev.main <= round.target).unwrap_or(round.end());
+        let (rev, Some((row_key, row))) = (round.next, cursor.row()) else { break };
+        if rev == round.end() || scanned == revisions {
             break;
         }
-        let is_newest = kept.next_if_eq(&&at).is_some();
-        let is_forgotten = is_newest && history::split(row)?.0 && at.main < round.target;
-        if is_forgotten {
-            let key = tables::escaped(&history::key(row)?);
-            batch.delete(Table::Versions, &tables::version_key(&key, at.main));
+        let is_latest = kept.next_if_eq(&&rev).is_some();
+        let is_dead = is_latest && history::split(row)?.0 && rev.main < round.target;
+        if is_dead {
+            let key = tables::escape(&history::key(row)?);
+            batch.delete(Table::Versions, &tables::version_key(&key, rev.main));
         }
-        if is_forgotten || !is_newest {
+        if is_dead || !is_latest {
             batch.delete(Table::Revisions, row_key);
             removed += 1;
         }
@@ -173,8 +173,8 @@ fn remove(
     }
     // A missing revision stops all later entries of `kept` from matching, so this batch must not be
     // written.
-    match kept.next_if(|at| **at < round.next) {
-        Some(at) => Err(Table::Revisions.corrupt(format!("{at:?} is missing"))),
+    match kept.next_if(|rev| **rev < round.next) {
+        Some(rev) => Err(Table::Revisions.corrupt(format!("{rev:?} is missing"))),
         None => Ok(removed),
     }
 }

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Error, Live, View, history, index};
+use super::{Error, LiveKeys, View, history, index};
 use crate::storage::tables::{self, Table};
 use base::{
-    proto::care::KindSum,
+    proto::care::KindDigest,
     types::{KINDS_MAX, Revision, SubRevision, kind_of},
 };
 
@@ -19,42 +19,46 @@ use base::{
 const BATCH_KEYS: usize = 1 << 19;
 
 #[derive(Default)]
-struct Sums(BTreeMap<Bytes, KindSum>);
+struct Sums(BTreeMap<Bytes, KindDigest>);
 
 impl View {
     /// Digests the stored changes with revisions in `(after, upto]`.
     ///
     /// # Errors
     /// Returns [`Error::Compacted`] if any of them may have been compacted.
-    pub fn digest_of_changes(&self, after: i64, upto: i64) -> Result<Vec<KindSum>, Error> {
-        let after = Revision::from_wire(after).unwrap_or(Revision::BEFORE_ALL);
-        if let Some(floor) = self.floor().filter(|floor| *floor > after) {
-            return Err(Error::Compacted(floor));
+    pub fn digest_changes(&self, after: i64, upto: i64) -> Result<Vec<KindDigest>, Error> {
+        let after = Revision::from_wire(after).unwrap_or(Revision::ZERO);
+        if let Some(oldest) = self.compact_rev().filter(|oldest| *oldest > after) {
+            return Err(Error::Compacted(oldest));
         }
         let (mut sums, mut cursor) =
-            (Sums::default(), self.snapshot.cursor_over_all(Table::Revisions));
+            (Sums::default(), self.snapshot.uncached_cursor(Table::Revisions));
         cursor.seek(&tables::revision_key(SubRevision { main: after.next(), sub: 0 }))?;
-        while let Some((at, row)) = cursor.row() {
-            if history::parse_key(at)?.main.get() > upto {
+        while let Some((rev, row)) = cursor.row() {
+            if history::parse_key(rev)?.main.get() > upto {
                 break;
             }
-            let key = history::leading_key(history::split(row)?.1).unwrap_or_default();
-            sums.add(key, row.len(), crc32c::crc32c_append(crc32c::crc32c(at), row));
+            let key = history::peek_key(history::split(row)?.1).unwrap_or_default();
+            sums.add(key, row.len(), crc32c::crc32c_append(crc32c::crc32c(rev), row));
             cursor.step()?;
         }
-        Ok(sums.list())
+        Ok(sums.into_vec())
     }
 
     /// Digests the keys that are live at `revision`. Reads all their values.
     ///
     /// # Errors
     /// Fails if the revision is not readable.
-    pub fn digest_of_keys(&self, revision: i64) -> Result<Vec<KindSum>, Error> {
+    pub fn digest_keys(&self, revision: i64) -> Result<Vec<KindDigest>, Error> {
         self.digest_in_batches(revision, BATCH_KEYS)
     }
 
-    fn digest_in_batches(&self, revision: i64, batch_keys: usize) -> Result<Vec<KindSum>, Error> {
-        let mut live = Live::over_all(&self.snapshot, self.head.readable(revision)?)?;
+    fn digest_in_batches(
+        &self,
+        revision: i64,
+        batch_keys: usize,
+    ) -> Result<Vec<KindDigest>, Error> {
+        let mut live = LiveKeys::full_scan(&self.snapshot, self.head.resolve(revision)?)?;
         let (mut sums, mut batch) = (Sums::default(), Vec::new());
         loop {
             while batch.len() < batch_keys
@@ -62,7 +66,7 @@ impl View {
             {
                 // All releases must report the same kinds: the first ones in key order.
                 sums.update(&live.key()?, |_| ());
-                batch.push(version.at);
+                batch.push(version.rev);
             }
             batch.sort_unstable();
             for kv in index::read_sorted(&batch, &self.snapshot) {
@@ -74,7 +78,7 @@ impl View {
                 );
             }
             if batch.len() < batch_keys {
-                return Ok(sums.list());
+                return Ok(sums.into_vec());
             }
             batch.clear();
         }
@@ -90,7 +94,7 @@ impl Sums {
     }
 
     /// Updates the sum for the kind of `key`, creating it if necessary.
-    fn update(&mut self, key: &[u8], change: impl FnOnce(&mut KindSum)) {
+    fn update(&mut self, key: &[u8], change: impl FnOnce(&mut KindDigest)) {
         let kind = Some(kind_of(key))
             .filter(|kind| self.0.len() < KINDS_MAX || self.0.contains_key(*kind));
         let kind = kind.unwrap_or_default();
@@ -101,33 +105,33 @@ impl Sums {
         change(sum);
     }
 
-    fn list(self) -> Vec<KindSum> {
-        self.0.into_iter().map(|(prefix, sum)| KindSum { prefix, ..sum }).collect()
+    fn into_vec(self) -> Vec<KindDigest> {
+        self.0.into_iter().map(|(prefix, sum)| KindDigest { prefix, ..sum }).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::tests::{Store, everything};
+    use crate::mvcc::tests::{Store, range_all};
     use base::proto::etcdserverpb::RangeRequest;
 
     #[test]
-    fn digest_of_keys_equals_the_sums_in_key_order_for_any_batch_size() {
-        let (mut store, kinds) = (Store::of("plain=1 gone/a=1 -gone/a"), KINDS_MAX + 50);
+    fn key_digest_is_independent_of_batch_size() {
+        let (mut store, kinds) = (Store::parse("plain=1 gone/a=1 -gone/a"), KINDS_MAX + 50);
         for n in 0..3 * kinds {
             store.write(&format!("{0:03}/a={n},{0:03}/{n}=", n * 101 % kinds));
             (0..n % 9).for_each(|version| store.write(&format!("hot/a={version}")));
         }
         let view = store.view();
         for revision in [view.revision().get() / 2, view.revision().get()] {
-            let all = RangeRequest { revision, ..everything() };
+            let all = RangeRequest { revision, ..range_all() };
             let mut sums = Sums::default();
             for kv in view.range(&all).unwrap().kvs {
                 let checksum = crc32c::crc32c(&kv.encode_to_vec());
                 sums.add(&kv.key, kv.key.len() + kv.value.len(), checksum);
             }
-            let expected = sums.list();
+            let expected = sums.into_vec();
             assert_eq!(expected.len(), KINDS_MAX + 1);
             for batch_keys in [1, 300, BATCH_KEYS] {
                 assert_eq!(view.digest_in_batches(revision, batch_keys).unwrap(), expected);

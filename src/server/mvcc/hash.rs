@@ -2,9 +2,9 @@
 //!
 //! The result never depends on the progress of this member's physical compaction.
 
-use super::{Error, HashKv, Head, history, index::Live, transfer::etcd_key};
+use super::{Error, HashKv, Head, history, index::LiveKeys, transfer::etcd_key};
 use crate::storage::{
-    self, End, Rows, Snapshot,
+    self, Rows, Snapshot, UpperBound,
     tables::{self, Table},
 };
 use base::types::{Revision, SubRevision};
@@ -15,35 +15,35 @@ const BUCKET: &[u8] = b"key";
 pub(super) fn hash_kv(snapshot: &Snapshot, head: Head, revision: i64) -> Result<HashKv, Error> {
     if revision < 0 {
         let hash = crc32c::crc32c(BUCKET);
-        return Ok(HashKv { hash, compact_revision: head.floor, hash_revision: revision });
+        return Ok(HashKv { hash, compact_revision: head.compact_rev, hash_revision: revision });
     }
-    hash_at(snapshot, head.floor, head.readable(revision)?, false)
+    hash_at(snapshot, head.compact_rev, head.resolve(revision)?, false)
 }
 
 /// Returns the hash recorded by a compaction at `rev`, given the previous compact revision.
-pub(super) fn hash_before(
+pub(super) fn compaction_hash(
     snapshot: &Snapshot,
-    floor: Option<Revision>,
-    at: Revision,
+    compacted: Option<Revision>,
+    rev: Revision,
 ) -> Result<HashKv, Error> {
     // etcd's compaction also treats tombstones at its own revision as live.
-    let deletes = deletes_at(snapshot, at)?;
-    hash_at(snapshot, floor, at, deletes)
+    let deletes = has_tombstone(snapshot, rev)?;
+    hash_at(snapshot, compacted, rev, deletes)
 }
 
 /// Returns the hash of a store with the same history but compact revision `compacted`, or `None` if
 /// this store lacks data that such a store has up to `revision`.
-pub(super) fn hash_as_if(
+pub(super) fn hash_compacted(
     snapshot: &Snapshot,
     head: Head,
-    floor: Option<Revision>,
+    compacted: Option<Revision>,
     revision: i64,
 ) -> Result<Option<u32>, Error> {
     // A compaction at revision 0 removes nothing.
-    let has_all = head.floor.filter(|ours| *ours > Revision::BEFORE_ALL) <= floor;
-    match head.readable(revision) {
-        Ok(at) if has_all && floor <= Some(at) => {
-            Ok(Some(hash_at(snapshot, floor, at, false)?.hash))
+    let has_all = head.compact_rev.filter(|local| *local > Revision::ZERO) <= compacted;
+    match head.resolve(revision) {
+        Ok(rev) if has_all && compacted <= Some(rev) => {
+            Ok(Some(hash_at(snapshot, compacted, rev, false)?.hash))
         }
         Ok(_) | Err(_) => Ok(None),
     }
@@ -53,16 +53,16 @@ pub(super) fn hash_as_if(
 /// etcd treats as live.
 fn hash_at(
     snapshot: &Snapshot,
-    floor: Option<Revision>,
-    at: Revision,
+    compacted: Option<Revision>,
+    rev: Revision,
     deletes: bool,
 ) -> Result<HashKv, Error> {
-    let kept = match floor {
-        Some(floor) => kept_below(snapshot, floor, at, deletes)?,
+    let kept = match compacted {
+        Some(compacted) => kept_below(snapshot, compacted, rev, deletes)?,
         None => Vec::new(),
     };
-    let hash = hash(snapshot, floor, at, &kept)?;
-    Ok(HashKv { hash, compact_revision: floor, hash_revision: at.get() })
+    let hash = hash(snapshot, compacted, rev, &kept)?;
+    Ok(HashKv { hash, compact_revision: compacted, hash_revision: rev.get() })
 }
 
 /// Returns the sorted revisions at or below `compacted` that are hashed: those live at `rev`.
@@ -71,13 +71,13 @@ fn hash_at(
 /// live at `compacted`.
 fn kept_below(
     snapshot: &Snapshot,
-    floor: Revision,
-    at: Revision,
+    compacted: Revision,
+    rev: Revision,
     deletes: bool,
 ) -> Result<Vec<SubRevision>, storage::Error> {
-    let (mut kept, any) = current(snapshot, floor, at)?;
+    let (mut kept, any) = live_revs(snapshot, compacted, rev)?;
     if !any && !deletes {
-        kept = current(snapshot, floor, floor)?.0;
+        kept = live_revs(snapshot, compacted, compacted)?.0;
     }
     kept.sort_unstable();
     Ok(kept)
@@ -85,27 +85,27 @@ fn kept_below(
 
 /// Returns the revisions at or below `compacted` that are live at `rev`, and whether any key is
 /// live at `rev`.
-fn current(
+fn live_revs(
     snapshot: &Snapshot,
-    floor: Revision,
-    at: Revision,
+    compacted: Revision,
+    rev: Revision,
 ) -> Result<(Vec<SubRevision>, bool), storage::Error> {
-    let mut live = Live::over_all(snapshot, at)?;
+    let mut live = LiveKeys::full_scan(snapshot, rev)?;
     let (mut kept, mut any) = (Vec::new(), false);
     while let Some(version) = live.step()? {
         any = true;
-        if version.at.main <= floor {
-            kept.push(version.at);
+        if version.rev.main <= compacted {
+            kept.push(version.rev);
         }
     }
     Ok((kept, any))
 }
 
 /// Returns whether revision `rev` deleted a key.
-fn deletes_at(snapshot: &Snapshot, at: Revision) -> Result<bool, storage::Error> {
-    let end = tables::revision_key(SubRevision { main: at.next(), sub: 0 });
-    let mut cursor = snapshot.cursor_to(Table::Revisions, End::Before(&end));
-    cursor.seek(&tables::revision_key(SubRevision { main: at, sub: 0 }))?;
+fn has_tombstone(snapshot: &Snapshot, rev: Revision) -> Result<bool, storage::Error> {
+    let end = tables::revision_key(SubRevision { main: rev.next(), sub: 0 });
+    let mut cursor = snapshot.cursor_to(Table::Revisions, UpperBound::Before(&end));
+    cursor.seek(&tables::revision_key(SubRevision { main: rev, sub: 0 }))?;
     while let Some((_, row)) = cursor.row() {
         if history::split(row)?.0 {
             return Ok(true);
@@ -117,20 +117,21 @@ fn deletes_at(snapshot: &Snapshot, at: Revision) -> Result<bool, storage::Error>
 
 fn hash(
     snapshot: &Snapshot,
-    floor: Option<Revision>,
-    at: Revision,
+    compacted: Option<Revision>,
+    rev: Revision,
     kept: &[SubRevision],
 ) -> Result<u32, storage::Error> {
     let mut hash = crc32c::crc32c(BUCKET);
     let mut kept = kept.iter().peekable();
-    let mut cursor = snapshot.cursor_over_all(Table::Revisions);
+    let mut cursor = snapshot.uncached_cursor(Table::Revisions);
     cursor.seek(&[])?;
     while let Some((key, row)) = cursor.row() {
         let revision = history::parse_key(key)?;
-        if revision.main > at {
+        if revision.main > rev {
             break;
         }
-        if floor.is_none_or(|floor| revision.main > floor) || kept.next_if_eq(&&revision).is_some()
+        if compacted.is_none_or(|compacted| revision.main > compacted)
+            || kept.next_if_eq(&&revision).is_some()
         {
             let (tombstone, message) = history::split(row)?;
             hash = crc32c::crc32c_append(hash, &etcd_key(revision, tombstone));

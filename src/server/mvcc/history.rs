@@ -22,7 +22,7 @@ const VERSIONS_MAX: usize = 50;
 const VERSIONS_BYTES: usize = 4 << 20;
 
 /// A row of the revisions table.
-pub(super) struct Stored {
+pub(super) struct RevisionRow {
     pub(super) tombstone: bool,
     /// For a tombstone, only the key is set.
     pub(super) kv: KeyValue,
@@ -44,7 +44,7 @@ fn encode(kind: u8, kv: &KeyValue) -> Vec<u8> {
 }
 
 /// Builds a row from an already encoded `KeyValue`.
-pub(super) fn encoded(tombstone: bool, message: &[u8]) -> Vec<u8> {
+pub(super) fn encode_raw(tombstone: bool, message: &[u8]) -> Vec<u8> {
     let kind = if tombstone { TOMBSTONE } else { PUT };
     [&[kind], message].concat()
 }
@@ -58,16 +58,16 @@ pub(super) fn split(row: &[u8]) -> Result<(bool, &[u8]), storage::Error> {
     }
 }
 
-pub(super) fn decode(row: Bytes) -> Result<Stored, storage::Error> {
+pub(super) fn decode(row: Bytes) -> Result<RevisionRow, storage::Error> {
     let (tombstone, kv) = split(&row)?;
     let kv = KeyValue::decode(row.slice_ref(kv))
         .map_err(|error| Table::Revisions.corrupt(error.to_string()))?;
-    Ok(Stored { tombstone, kv })
+    Ok(RevisionRow { tombstone, kv })
 }
 
 /// Extracts the user key from a row.
 pub(super) fn key(row: &[u8]) -> Result<Bytes, storage::Error> {
-    match leading_key(split(row)?.1) {
+    match peek_key(split(row)?.1) {
         Some(key) => Ok(Bytes::copy_from_slice(key)),
         None => Ok(decode(Bytes::copy_from_slice(row))?.kv.key),
     }
@@ -81,8 +81,8 @@ pub(super) fn put_event(kv: KeyValue) -> Event {
     Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv: None }
 }
 
-pub(super) fn delete_event(key: Bytes, at: Revision) -> Event {
-    let kv = KeyValue { key, mod_revision: at.get(), ..KeyValue::default() };
+pub(super) fn delete_event(key: Bytes, rev: Revision) -> Event {
+    let kv = KeyValue { key, mod_revision: rev.get(), ..KeyValue::default() };
     Event { r#type: EventType::Delete.into(), kv: Some(kv), prev_kv: None }
 }
 
@@ -94,34 +94,34 @@ pub fn history(
     from: Revision,
     max_bytes: usize,
 ) -> Result<(Vec<Change>, Revision), Error> {
-    if let Some(floor) = head.floor
-        && from < floor
+    if let Some(compact_rev) = head.compact_rev
+        && from < compact_rev
     {
-        return Err(Error::Compacted(floor));
+        return Err(Error::Compacted(compact_rev));
     }
     let mut changes: Vec<Change> = Vec::new();
     let mut bytes = 0;
-    let mut newest = from;
+    let mut last = from;
     let mut cursor = rows.cursor(Table::Revisions);
     cursor.seek(&tables::revision_key(SubRevision { main: from, sub: 0 }))?;
     while let Some((key, row)) = cursor.row() {
-        let at = parse_key(key)?;
+        let rev = parse_key(key)?;
         // Rows beyond the head belong to an unfinished migration copy.
-        if at.main > head.revision {
+        if rev.main > head.revision {
             break;
         }
-        if at.main > newest && bytes >= max_bytes {
-            return Ok((changes, at.main));
+        if rev.main > last && bytes >= max_bytes {
+            return Ok((changes, rev.main));
         }
-        newest = at.main;
+        last = rev.main;
         bytes += key.len() + row.len();
         // Scanned rows are charged to the reader, regardless of which tenant owns the key.
-        metering::note(&[], Work::row(row.len()));
-        if let Some(event) = event_in(ranges, at.main, row)? {
+        metering::record(&[], Work::row(row.len()));
+        if let Some(event) = matching_event(ranges, rev.main, row)? {
             match changes.last_mut() {
-                Some(change) if change.revision == at.main => change.events.push(event),
+                Some(change) if change.revision == rev.main => change.events.push(event),
                 Some(_) | None => {
-                    changes.push(Change { revision: at.main, events: vec![event] });
+                    changes.push(Change { revision: rev.main, events: vec![event] });
                 }
             }
         }
@@ -136,38 +136,38 @@ pub(super) fn versions(
     key: &Bytes,
     before: Option<Revision>,
 ) -> Result<Vec<KeyValue>, Error> {
-    let (mut found, mut bytes) = (Vec::new(), 0);
-    let mut at = before.map_or(Some(head.revision), Revision::previous).min(Some(head.revision));
-    while found.len() < VERSIONS_MAX
+    let (mut kvs, mut bytes) = (Vec::new(), 0);
+    let mut rev = before.map_or(Some(head.revision), Revision::previous).min(Some(head.revision));
+    while kvs.len() < VERSIONS_MAX
         && bytes < VERSIONS_BYTES
-        && let Some(readable) = at.filter(|at| Some(*at) >= head.floor)
-        && let Some((main, row)) = index::newest(rows, key, readable)?
+        && let Some(readable) = rev.filter(|rev| Some(*rev) >= head.compact_rev)
+        && let Some((main, row)) = index::latest(rows, key, readable)?
     {
         let kv = match Version::new(main, row) {
             Some(version) => version.read(rows)?,
             // Other members may already have compacted this tombstone.
-            None if Some(main) < head.floor => break,
+            None if Some(main) < head.compact_rev => break,
             None => KeyValue { key: key.clone(), mod_revision: main.get(), ..KeyValue::default() },
         };
-        (bytes, at) = (bytes + kv.value.len(), main.previous());
-        found.push(kv);
+        (bytes, rev) = (bytes + kv.value.len(), main.previous());
+        kvs.push(kv);
     }
-    Ok(found)
+    Ok(kvs)
 }
 
 /// Decodes the row into an event if its key is in one of `ranges`.
-fn event_in(
+fn matching_event(
     ranges: &[KeyRange],
     main: Revision,
     row: &[u8],
 ) -> Result<Option<Event>, storage::Error> {
     let (_, message) = split(row)?;
-    if let Some(key) = leading_key(message)
+    if let Some(key) = peek_key(message)
         && !ranges.iter().any(|range| range.contains(key))
     {
         return Ok(None);
     }
-    let Stored { tombstone, kv } = decode(Bytes::copy_from_slice(row))?;
+    let RevisionRow { tombstone, kv } = decode(Bytes::copy_from_slice(row))?;
     if !ranges.iter().any(|range| range.contains(&kv.key)) {
         return Ok(None);
     }
@@ -176,7 +176,7 @@ fn event_in(
 
 /// Extracts the key of an encoded `KeyValue` without a full decode. The key is always encoded as
 /// the first field.
-pub(super) fn leading_key(mut message: &[u8]) -> Option<&[u8]> {
+pub(super) fn peek_key(mut message: &[u8]) -> Option<&[u8]> {
     const KEY_FIELD: u8 = 1 << 3 | 2;
     message = message.strip_prefix(&[KEY_FIELD])?;
     let length = prost::encoding::decode_varint(&mut message).ok()?;

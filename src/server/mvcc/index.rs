@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::history;
 use crate::storage::{
-    Caching, Cursor, End, Error, Neighbours, Rows, Snapshot,
+    Caching, Cursor, Error, Locality, Rows, Snapshot, UpperBound,
     metering::{self, Work},
     tables::{self, Table, VersionRow},
 };
@@ -18,15 +18,15 @@ use base::{
 };
 
 /// Iterator steps to try before falling back to a seek, which costs about this many steps.
-const NEAR: usize = 8;
+const STEPS_BEFORE_SEEK: usize = 8;
 
 /// Maximum distance at which two rows of the revisions table count as neighbours.
-const NEAR_CHANGES: i64 = 6;
+const NEAR_ROWS: i64 = 6;
 
 /// Metadata of a non-tombstone version of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
-    pub at: SubRevision,
+    pub rev: SubRevision,
     pub create_revision: Revision,
     /// 1 for the first version since the key was created.
     pub version: i64,
@@ -37,7 +37,7 @@ impl Version {
     pub(super) fn new(main: Revision, row: VersionRow) -> Option<Version> {
         match row {
             VersionRow::Put { sub, create_revision, version, lease } => {
-                Some(Version { at: SubRevision { main, sub }, create_revision, version, lease })
+                Some(Version { rev: SubRevision { main, sub }, create_revision, version, lease })
             }
             VersionRow::Tombstone { .. } => None,
         }
@@ -45,7 +45,7 @@ impl Version {
 
     /// Reads the full key-value pair.
     pub fn read(&self, rows: &dyn Rows) -> Result<KeyValue, Error> {
-        decode_change(self.at, rows.get(Table::Revisions, &tables::revision_key(self.at))?)
+        decode_kv(self.rev, rows.get(Table::Revisions, &tables::revision_key(self.rev))?)
     }
 
     /// Builds the result for a keys-only Range from the index alone.
@@ -53,7 +53,7 @@ impl Version {
         KeyValue {
             key,
             create_revision: self.create_revision.get(),
-            mod_revision: self.at.main.get(),
+            mod_revision: self.rev.main.get(),
             version: self.version,
             value: Bytes::new(),
             lease: self.lease.map_or(0, LeaseId::get),
@@ -63,41 +63,41 @@ impl Version {
 
 /// Reads the key-value pairs written at `revs`, in the order given.
 pub fn read_all(
-    changes: &[SubRevision],
+    revs: &[SubRevision],
     rows: &dyn Rows,
     caching: Caching,
 ) -> Result<Vec<KeyValue>, Error> {
-    Ok(read_within(changes, rows, caching, usize::MAX)?.expect("size limit is unreachable"))
+    Ok(read_bounded(revs, rows, caching, usize::MAX)?.expect("size limit is unreachable"))
 }
 
 /// Like [`read_all`], but returns `None` once more than `max_bytes` have been read and rows remain.
 /// A single revision always succeeds.
-pub(super) fn read_within(
-    changes: &[SubRevision],
+pub(super) fn read_bounded(
+    revs: &[SubRevision],
     rows: &dyn Rows,
     caching: Caching,
-    bytes_max: usize,
+    max_bytes: usize,
 ) -> Result<Option<Vec<KeyValue>>, Error> {
-    let mut order: Vec<(SubRevision, usize)> = changes.iter().copied().zip(0..).collect();
+    let mut order: Vec<(SubRevision, usize)> = revs.iter().copied().zip(0..).collect();
     order.sort_unstable();
-    let mut kvs = vec![KeyValue::default(); changes.len()];
+    let mut kvs = vec![KeyValue::default(); revs.len()];
     let mut lookups = rows.lookups(Table::Revisions, caching);
     let (mut bytes, mut is_preceded) = (0, false);
-    for (place, (at, number)) in order.iter().enumerate() {
-        if bytes > bytes_max {
+    for (i, (rev, slot)) in order.iter().enumerate() {
+        if bytes > max_bytes {
             return Ok(None);
         }
-        let next = order.get(place + 1).map(|(next, _)| rows_apart(*at, *next));
-        let is_followed = next.is_some_and(|rows| rows <= NEAR_CHANGES);
+        let next = order.get(i + 1).map(|(next, _)| rows_apart(*rev, *next));
+        let is_followed = next.is_some_and(|rows| rows <= NEAR_ROWS);
         let neighbours = match (is_preceded, is_followed) {
-            (true, _) => Neighbours::Precede,
-            (false, true) => Neighbours::Follow,
-            (false, false) => Neighbours::None,
+            (true, _) => Locality::NearPrevious,
+            (false, true) => Locality::NearNext,
+            (false, false) => Locality::None,
         };
         is_preceded = is_followed;
-        let row = lookups.get(&tables::revision_key(*at), neighbours)?;
+        let row = lookups.get(&tables::revision_key(*rev), neighbours)?;
         bytes += row.as_ref().map_or(0, Bytes::len);
-        kvs[*number] = decode_change(*at, row)?;
+        kvs[*slot] = decode_kv(*rev, row)?;
     }
     Ok(Some(kvs))
 }
@@ -105,14 +105,14 @@ pub(super) fn read_within(
 /// Lazily reads sorted revisions without filling the block cache. Uses one iterator, so each block
 /// is read once.
 pub(super) fn read_sorted(
-    changes: &[SubRevision],
+    revs: &[SubRevision],
     rows: &dyn Rows,
 ) -> impl Iterator<Item = Result<KeyValue, Error>> {
-    let (mut lookups, mut last) = (rows.lookups(Table::Revisions, Caching::Spare), None);
-    changes.iter().map(move |&at| {
-        let is_near = last.replace(at).is_some_and(|last| rows_apart(last, at) <= NEAR_CHANGES);
-        let neighbours = if is_near { Neighbours::Precede } else { Neighbours::Follow };
-        decode_change(at, lookups.get(&tables::revision_key(at), neighbours)?)
+    let (mut lookups, mut last) = (rows.lookups(Table::Revisions, Caching::Bypass), None);
+    revs.iter().map(move |&rev| {
+        let is_near = last.replace(rev).is_some_and(|last| rows_apart(last, rev) <= NEAR_ROWS);
+        let neighbours = if is_near { Locality::NearPrevious } else { Locality::NearNext };
+        decode_kv(rev, lookups.get(&tables::revision_key(rev), neighbours)?)
     })
 }
 
@@ -124,76 +124,76 @@ fn rows_apart(earlier: SubRevision, later: SubRevision) -> i64 {
     }
 }
 
-fn decode_change(at: SubRevision, row: Option<Bytes>) -> Result<KeyValue, Error> {
-    let missing = || Table::Revisions.corrupt(format!("{at:?} is missing"));
+fn decode_kv(rev: SubRevision, row: Option<Bytes>) -> Result<KeyValue, Error> {
+    let missing = || Table::Revisions.corrupt(format!("{rev:?} is missing"));
     let kv = history::decode(row.ok_or_else(missing)?)?.kv;
-    metering::note(&kv.key, Work::seek(kv.key.len() + kv.value.len()));
+    metering::record(&kv.key, Work::seek(kv.key.len() + kv.value.len()));
     Ok(kv)
 }
 
 /// Returns the version of `key` live at `rev`, or `None` if the key did not exist.
-pub fn live(rows: &dyn Rows, key: &[u8], at: Revision) -> Result<Option<Version>, Error> {
-    Ok(newest(rows, key, at)?.and_then(|(main, row)| Version::new(main, row)))
+pub fn live(rows: &dyn Rows, key: &[u8], rev: Revision) -> Result<Option<Version>, Error> {
+    Ok(latest(rows, key, rev)?.and_then(|(main, row)| Version::new(main, row)))
 }
 
 /// Returns the latest version of `key` at or before `rev`, including tombstones.
-pub(super) fn newest(
+pub(super) fn latest(
     rows: &dyn Rows,
     key: &[u8],
-    at: Revision,
+    rev: Revision,
 ) -> Result<Option<(Revision, VersionRow)>, Error> {
-    metering::note(key, Work::seek(key.len()));
-    let key = tables::escaped(key);
-    let Some((main, row)) = rows.newest_version(&key, at)? else { return Ok(None) };
+    metering::record(key, Work::seek(key.len()));
+    let key = tables::escape(key);
+    let Some((main, row)) = rows.newest_version(&key, rev)? else { return Ok(None) };
     Ok(Some((main, decode(&row)?)))
 }
 
 /// Iterates in key order over the keys of a range that are live at one revision.
-pub struct Live<'a>(Source<'a>);
+pub struct LiveKeys<'a>(Source<'a>);
 
 enum Source<'a> {
     One { key: Bytes, version: Option<Version> },
-    Many(Box<Walk<'a>>),
+    Many(Box<Scan<'a>>),
 }
 
-struct Walk<'a> {
+struct Scan<'a> {
     /// Bounded by the end of the range.
     cursor: Cursor<'a>,
-    at: Revision,
+    rev: Revision,
     /// The last key found, escaped.
     key: Vec<u8>,
 }
 
-impl<'a> Live<'a> {
-    pub fn over(rows: &'a dyn Rows, range: &KeyRange, at: Revision) -> Result<Live<'a>, Error> {
+impl<'a> LiveKeys<'a> {
+    pub fn new(rows: &'a dyn Rows, range: &KeyRange, rev: Revision) -> Result<LiveKeys<'a>, Error> {
         let (start, mut cursor) = match range {
             KeyRange::One(key) => {
-                let version = live(rows, key, at)?;
-                return Ok(Live(Source::One { key: key.clone(), version }));
+                let version = live(rows, key, rev)?;
+                return Ok(LiveKeys(Source::One { key: key.clone(), version }));
             }
             KeyRange::Between(start, end) => {
-                (start, rows.cursor_to(Table::Versions, End::Before(&tables::escaped(end))))
+                (start, rows.cursor_to(Table::Versions, UpperBound::Before(&tables::escape(end))))
             }
             KeyRange::From(start) => (start, rows.cursor(Table::Versions)),
         };
-        metering::note(start, Work { scans: 1, ..Work::default() });
-        cursor.seek(&tables::escaped(start))?;
-        Ok(Live(Source::Many(Box::new(Walk { cursor, at, key: Vec::new() }))))
+        metering::record(start, Work { scans: 1, ..Work::default() });
+        cursor.seek(&tables::escape(start))?;
+        Ok(LiveKeys(Source::Many(Box::new(Scan { cursor, rev, key: Vec::new() }))))
     }
 
     /// Iterates over all keys without filling the block cache, so that a full scan does not evict
     /// hot blocks.
-    pub fn over_all(snapshot: &'a Snapshot, at: Revision) -> Result<Live<'a>, Error> {
-        let mut cursor = snapshot.cursor_over_all(Table::Versions);
+    pub fn full_scan(snapshot: &'a Snapshot, rev: Revision) -> Result<LiveKeys<'a>, Error> {
+        let mut cursor = snapshot.uncached_cursor(Table::Versions);
         cursor.seek(&[])?;
-        Ok(Live(Source::Many(Box::new(Walk { cursor, at, key: Vec::new() }))))
+        Ok(LiveKeys(Source::Many(Box::new(Scan { cursor, rev, key: Vec::new() }))))
     }
 
     /// Advances to the next key and returns its version. See also [`LiveKeys::key`].
     pub fn step(&mut self) -> Result<Option<Version>, Error> {
         match &mut self.0 {
             Source::One { version, .. } => Ok(version.take()),
-            Source::Many(walk) => walk.step(),
+            Source::Many(scan) => scan.step(),
         }
     }
 
@@ -201,21 +201,21 @@ impl<'a> Live<'a> {
     pub fn key(&self) -> Result<Bytes, Error> {
         match &self.0 {
             Source::One { key, .. } => Ok(key.clone()),
-            Source::Many(walk) => tables::unescaped(&walk.key)
+            Source::Many(scan) => tables::unescape(&scan.key)
                 .map(Bytes::from)
                 .ok_or_else(|| Table::Versions.corrupt("key")),
         }
     }
 }
 
-impl Walk<'_> {
+impl Scan<'_> {
     fn step(&mut self) -> Result<Option<Version>, Error> {
         while let Some((row_key, row)) = self.cursor.row() {
             let (key, main, row) = parse(row_key, row)?;
             self.key.clear();
             self.key.extend_from_slice(key);
-            if main > self.at {
-                self.skip_to(&tables::version_key(&self.key, self.at))?;
+            if main > self.rev {
+                self.skip_to(&tables::version_key(&self.key, self.rev))?;
                 continue;
             }
             let version = Version::new(main, row);
@@ -239,7 +239,7 @@ impl Walk<'_> {
     fn skip_key(&mut self) -> Result<(), Error> {
         // No escaped key is the prefix of another.
         if !step_past(&mut self.cursor, &self.key, |row| row.starts_with(&self.key))? {
-            self.cursor.seek(&tables::behind(&self.key))?;
+            self.cursor.seek(&tables::versions_end(&self.key))?;
         }
         Ok(())
     }
@@ -250,12 +250,12 @@ impl Walk<'_> {
 fn step_past(
     cursor: &mut Cursor<'_>,
     key: &[u8],
-    is_unwanted: impl Fn(&[u8]) -> bool,
+    should_skip: impl Fn(&[u8]) -> bool,
 ) -> Result<bool, Error> {
-    for _ in 0..NEAR {
+    for _ in 0..STEPS_BEFORE_SEEK {
         cursor.step()?;
-        metering::note_escaped(key, Work::row(key.len()));
-        if !cursor.key().is_some_and(&is_unwanted) {
+        metering::record_escaped(key, Work::row(key.len()));
+        if !cursor.key().is_some_and(&should_skip) {
             return Ok(true);
         }
     }

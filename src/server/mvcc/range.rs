@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{
     Error, Head,
     count::count,
-    index::{self, Live, Version},
+    index::{self, LiveKeys, Version},
 };
 use crate::storage::{self, Caching, Rows};
 use base::{
@@ -30,28 +30,28 @@ const PAGE_BYTES: usize = 256 << 10;
 const READ_BYTES_MAX: usize = 2 * PAGE_BYTES;
 
 /// Initial and maximum keys per batched read. Adjacent rows are cheaper to read together.
-const FIRST_READ: usize = 32;
+const READ_KEYS_INITIAL: usize = 32;
 const READ_KEYS_MAX: usize = 1024;
 
 /// A Range stops filling the block cache after reading this much, about 1/30 of the cache.
-const LONG_BYTES: usize = 8 << 20;
+const CACHE_MAX: usize = 8 << 20;
 
 /// A Range that is read page by page at a fixed revision. Between pages it holds only its position,
 /// plus 16 bytes per key if the result needs sorting.
 #[derive(Clone, Debug)]
-pub struct Pages {
+pub struct Pager {
     request: RangeRequest,
-    newest: Revision,
-    at: Revision,
+    head_rev: Revision,
+    rev: Revision,
     /// Keys that are counted but whose values are not read yet. They precede `rest`.
-    found: Vec<SubRevision>,
+    pending: Vec<SubRevision>,
     rest: Rest,
     /// Keys remaining under the request's limit.
-    left: usize,
+    remaining: usize,
     more: bool,
     count: i64,
     /// Keys per batched read: enough to fill a page at the value size seen last.
-    read_at_once: usize,
+    batch_size: usize,
     read_bytes: usize,
 }
 
@@ -60,8 +60,8 @@ enum Rest {
     /// The keys of a range, in key order.
     Range(KeyRange),
     /// Keys in another sort order, and the offset to resume from.
-    Chosen(Arc<[SubRevision]>, usize),
-    Nothing,
+    Sorted(Arc<[SubRevision]>, usize),
+    Done,
 }
 
 #[derive(Default)]
@@ -72,114 +72,114 @@ struct Page {
 
 /// Executes a Range. Sets `header.revision` to `head.revision`.
 pub fn range(rows: &dyn Rows, head: Head, request: &RangeRequest) -> Result<RangeResponse, Error> {
-    let mut pages = Pages::new(rows, head, request)?;
-    let mut kvs = pages.next(rows)?;
-    while !pages.are_done() {
-        kvs.append(&mut pages.next(rows)?);
+    let mut pager = Pager::new(rows, head, request)?;
+    let mut kvs = pager.next(rows)?;
+    while !pager.is_done() {
+        kvs.append(&mut pager.next(rows)?);
     }
-    Ok(RangeResponse { kvs, ..pages.end() })
+    Ok(RangeResponse { kvs, ..pager.summary() })
 }
 
-impl Pages {
-    pub(super) fn new(rows: &dyn Rows, head: Head, request: &RangeRequest) -> Result<Pages, Error> {
-        let mut pages = Pages {
+impl Pager {
+    pub(super) fn new(rows: &dyn Rows, head: Head, request: &RangeRequest) -> Result<Pager, Error> {
+        let mut pager = Pager {
             request: request.clone(),
-            newest: head.revision,
-            at: head.readable(request.revision)?,
-            found: Vec::new(),
-            rest: Rest::Range(of(request)),
-            left: limit(request).unwrap_or(usize::MAX),
+            head_rev: head.revision,
+            rev: head.resolve(request.revision)?,
+            pending: Vec::new(),
+            rest: Rest::Range(key_range(request)),
+            remaining: limit(request).unwrap_or(usize::MAX),
             more: false,
             count: 0,
-            read_at_once: FIRST_READ,
+            batch_size: READ_KEYS_INITIAL,
             read_bytes: 0,
         };
         let in_order =
             request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
         if request.count_only {
-            pages.count = count(rows, &of(request), pages.at, pages.newest)?;
-            pages.rest = Rest::Nothing;
+            pager.count = count(rows, &key_range(request), pager.rev, pager.head_rev)?;
+            pager.rest = Rest::Done;
         } else if !in_order {
-            pages.rest = Rest::Chosen(pages.choose(rows)?, 0);
+            pager.rest = Rest::Sorted(pager.scan_sorted(rows)?, 0);
         }
-        Ok(pages)
+        Ok(pager)
     }
 
     /// Returns the next page, which is empty only at the end.
     pub(super) fn next(&mut self, rows: &dyn Rows) -> Result<Vec<KeyValue>, Error> {
         let mut page = Page::default();
-        self.read_found(rows, &mut page)?;
+        self.read_pending(rows, &mut page)?;
         if page.is_full() {
             return Ok(page.kvs);
         }
-        self.rest = match std::mem::replace(&mut self.rest, Rest::Nothing) {
-            Rest::Range(range) => self.walk(rows, &range, &mut page)?,
-            Rest::Chosen(chosen, from) => {
-                let from = from + self.read(rows, &chosen[from..], &mut page)?;
-                if from < chosen.len() { Rest::Chosen(chosen, from) } else { Rest::Nothing }
+        self.rest = match std::mem::replace(&mut self.rest, Rest::Done) {
+            Rest::Range(range) => self.scan(rows, &range, &mut page)?,
+            Rest::Sorted(sorted, from) => {
+                let from = from + self.read(rows, &sorted[from..], &mut page)?;
+                if from < sorted.len() { Rest::Sorted(sorted, from) } else { Rest::Done }
             }
-            Rest::Nothing => Rest::Nothing,
+            Rest::Done => Rest::Done,
         };
         Ok(page.kvs)
     }
 
     /// Returns the revision being read.
-    pub(super) fn at(&self) -> Revision {
-        self.at
+    pub(super) fn rev(&self) -> Revision {
+        self.rev
     }
 
     /// Returns whether all keys have been read.
-    pub fn are_done(&self) -> bool {
-        self.found.is_empty() && matches!(self.rest, Rest::Nothing)
+    pub fn is_done(&self) -> bool {
+        self.pending.is_empty() && matches!(self.rest, Rest::Done)
     }
 
     /// Returns the response without `kvs`. Valid once all pages have been read.
-    pub fn end(&self) -> RangeResponse {
-        let header = ResponseHeader { revision: self.newest.get(), ..Default::default() };
+    pub fn summary(&self) -> RangeResponse {
+        let header = ResponseHeader { revision: self.head_rev.get(), ..Default::default() };
         let (more, count) = (self.more, self.count);
         RangeResponse { header: Some(header), kvs: Vec::new(), more, count }
     }
 
     /// Fills `page` from `range` and returns the unscanned remainder.
-    fn walk(&mut self, rows: &dyn Rows, range: &KeyRange, page: &mut Page) -> Result<Rest, Error> {
-        let mut live = Live::over(rows, range, self.at)?;
+    fn scan(&mut self, rows: &dyn Rows, range: &KeyRange, page: &mut Page) -> Result<Rest, Error> {
+        let mut live = LiveKeys::new(rows, range, self.rev)?;
         let range_end = self.request.range_end.clone();
         while let Some(version) = live.step()? {
             let rest = || live.key().map(|key| KeyRange::from_wire(key, range_end.clone()));
-            if page.is_full() && self.left > 0 {
+            if page.is_full() && self.remaining > 0 {
                 return Ok(Rest::Range(rest()?));
             }
-            let is_wanted = passes(&self.request, &version);
+            let is_match = matches_filters(&self.request, &version);
             // Keys beyond the limit still count.
-            if is_wanted && self.left == 0 {
+            if is_match && self.remaining == 0 {
                 self.more = true;
-                self.count += count(rows, &rest()?, self.at, self.newest)?;
+                self.count += count(rows, &rest()?, self.rev, self.head_rev)?;
                 break;
             }
             self.count += 1;
-            if !is_wanted {
+            if !is_match {
                 continue;
             }
-            self.left -= 1;
+            self.remaining -= 1;
             if self.request.keys_only {
                 page.add(version.key_only(live.key()?));
                 continue;
             }
-            self.found.push(version.at);
-            if self.found.len() >= self.read_at_once {
-                self.read_found(rows, page)?;
+            self.pending.push(version.rev);
+            if self.pending.len() >= self.batch_size {
+                self.read_pending(rows, page)?;
             }
         }
-        self.read_found(rows, page)?;
-        Ok(Rest::Nothing)
+        self.read_pending(rows, page)?;
+        Ok(Rest::Done)
     }
 
     /// Reads the pending keys into `page`. Keys stay pending only if the page is full.
-    fn read_found(&mut self, rows: &dyn Rows, page: &mut Page) -> Result<(), storage::Error> {
-        let mut found = std::mem::take(&mut self.found);
-        let read = self.read(rows, &found, page)?;
-        found.drain(..read);
-        self.found = found;
+    fn read_pending(&mut self, rows: &dyn Rows, page: &mut Page) -> Result<(), storage::Error> {
+        let mut pending = std::mem::take(&mut self.pending);
+        let read = self.read(rows, &pending, page)?;
+        pending.drain(..read);
+        self.pending = pending;
         Ok(())
     }
 
@@ -187,15 +187,15 @@ impl Pages {
     fn read(
         &mut self,
         rows: &dyn Rows,
-        changes: &[SubRevision],
+        revs: &[SubRevision],
         page: &mut Page,
     ) -> Result<usize, storage::Error> {
         let mut done = 0;
-        while done < changes.len() && !page.is_full() {
-            let part = &changes[done..changes.len().min(done + self.read_at_once)];
-            let caching = if self.read_bytes < LONG_BYTES { Caching::Fill } else { Caching::Spare };
-            let Some(kvs) = index::read_within(part, rows, caching, READ_BYTES_MAX)? else {
-                self.read_at_once = 1;
+        while done < revs.len() && !page.is_full() {
+            let part = &revs[done..revs.len().min(done + self.batch_size)];
+            let caching = if self.read_bytes < CACHE_MAX { Caching::Fill } else { Caching::Bypass };
+            let Some(kvs) = index::read_bounded(part, rows, caching, READ_BYTES_MAX)? else {
+                self.batch_size = 1;
                 continue;
             };
             let bytes: usize = kvs.iter().map(size).sum();
@@ -205,38 +205,38 @@ impl Pages {
             done += part.len();
             self.read_bytes += bytes;
             // At most double the batch, so that one small value among large ones wastes little.
-            let most = READ_KEYS_MAX.min(2 * self.read_at_once);
-            self.read_at_once = most.min(PAGE_BYTES * part.len() / bytes + 1);
+            let max = READ_KEYS_MAX.min(2 * self.batch_size);
+            self.batch_size = max.min(PAGE_BYTES * part.len() / bytes + 1);
         }
         Ok(done)
     }
 
     /// Scans the whole range, sorts it as requested and applies the limit.
-    fn choose(&mut self, rows: &dyn Rows) -> Result<Arc<[SubRevision]>, Error> {
+    fn scan_sorted(&mut self, rows: &dyn Rows) -> Result<Arc<[SubRevision]>, Error> {
         let request = &self.request;
         let limit = limit(request);
         // As in etcd, with `SortOrder::None` the limit is applied before sorting, for any sort
         // target. One extra key determines `more`.
-        let cut = match limit {
+        let scan_limit = match limit {
             Some(limit) if request.sort_order() == SortOrder::None && !is_filtered(request) => {
                 limit.saturating_add(1)
             }
             Some(_) | None => usize::MAX,
         };
-        let mut live = Live::over(rows, &of(request), self.at)?;
-        let mut found = Vec::new();
+        let mut live = LiveKeys::new(rows, &key_range(request), self.rev)?;
+        let mut hits = Vec::new();
         while let Some(version) = live.step()? {
             self.count += 1;
-            if found.len() < cut && passes(request, &version) {
-                found.push(version);
+            if hits.len() < scan_limit && matches_filters(request, &version) {
+                hits.push(version);
             }
         }
-        sort(request, rows, &mut found)?;
+        sort(request, rows, &mut hits)?;
         if let Some(limit) = limit {
-            self.more = found.len() > limit;
-            found.truncate(limit);
+            self.more = hits.len() > limit;
+            hits.truncate(limit);
         }
-        Ok(found.into_iter().map(|version| version.at).collect())
+        Ok(hits.into_iter().map(|version| version.rev).collect())
     }
 }
 
@@ -266,7 +266,7 @@ fn limit(request: &RangeRequest) -> Option<usize> {
     usize::try_from(request.limit).ok().filter(|limit| *limit > 0)
 }
 
-fn of(request: &RangeRequest) -> KeyRange {
+fn key_range(request: &RangeRequest) -> KeyRange {
     KeyRange::from_wire(request.key.clone(), request.range_end.clone())
 }
 
@@ -277,12 +277,12 @@ fn is_filtered(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-fn passes(request: &RangeRequest, version: &Version) -> bool {
+fn matches_filters(request: &RangeRequest, version: &Version) -> bool {
     let within = |number: i64, min: i64, max: i64| {
         (min == 0 || number >= min) && (max == 0 || number <= max)
     };
-    let (changed, created) = (version.at.main.get(), version.create_revision.get());
-    within(changed, request.min_mod_revision, request.max_mod_revision)
+    let (modified, created) = (version.rev.main.get(), version.create_revision.get());
+    within(modified, request.min_mod_revision, request.max_mod_revision)
         && within(created, request.min_create_revision, request.max_create_revision)
 }
 
@@ -290,30 +290,30 @@ fn passes(request: &RangeRequest, version: &Version) -> bool {
 fn sort(
     request: &RangeRequest,
     rows: &dyn Rows,
-    found: &mut Vec<Version>,
+    hits: &mut Vec<Version>,
 ) -> Result<(), storage::Error> {
-    let descends = request.sort_order() == SortOrder::Descend;
-    let directed = |order: Ordering| if descends { order.reverse() } else { order };
+    let descending = request.sort_order() == SortOrder::Descend;
+    let directed = |order: Ordering| if descending { order.reverse() } else { order };
     match request.sort_target() {
         // Already in ascending key order.
-        SortTarget::Key if descends => found.reverse(),
+        SortTarget::Key if descending => hits.reverse(),
         SortTarget::Key => {}
         SortTarget::Version => {
-            found.sort_by(|one, other| directed(one.version.cmp(&other.version)));
+            hits.sort_by(|a, b| directed(a.version.cmp(&b.version)));
         }
         SortTarget::Create => {
-            found.sort_by(|one, other| directed(one.create_revision.cmp(&other.create_revision)));
+            hits.sort_by(|a, b| directed(a.create_revision.cmp(&b.create_revision)));
         }
         SortTarget::Mod => {
-            found.sort_by(|one, other| directed(one.at.main.cmp(&other.at.main)));
+            hits.sort_by(|a, b| directed(a.rev.main.cmp(&b.rev.main)));
         }
         SortTarget::Value => {
-            let changes: Vec<SubRevision> = found.iter().map(|version| version.at).collect();
-            let kvs = index::read_all(&changes, rows, Caching::Spare)?;
-            let mut both: Vec<_> =
-                kvs.into_iter().map(|kv| kv.value).zip(found.drain(..)).collect();
-            both.sort_by(|(one, _), (other, _)| directed(one.cmp(other)));
-            found.extend(both.into_iter().map(|(_, version)| version));
+            let revs: Vec<SubRevision> = hits.iter().map(|version| version.rev).collect();
+            let kvs = index::read_all(&revs, rows, Caching::Bypass)?;
+            let mut pairs: Vec<_> =
+                kvs.into_iter().map(|kv| kv.value).zip(hits.drain(..)).collect();
+            pairs.sort_by(|(a, _), (b, _)| directed(a.cmp(b)));
+            hits.extend(pairs.into_iter().map(|(_, version)| version));
         }
     }
     Ok(())

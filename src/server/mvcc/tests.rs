@@ -6,8 +6,8 @@ mod pages;
 
 use bytes::Bytes;
 
-use super::{Edit, Error, Head, View, compaction};
-use crate::storage::{Place, Rows, Storage, tables::Table, tests::tombstones::passed_over};
+use super::{Error, Head, View, WriteTxn, compaction};
+use crate::storage::{Location, Rows, Storage, tables::Table, tests::tombstones::count_skipped};
 use base::{
     proto::{
         etcdserverpb::{
@@ -27,22 +27,22 @@ pub(crate) struct Store {
 
 impl Store {
     fn new() -> Store {
-        Store { storage: Storage::open(Place::Memory).unwrap(), head: Head::EMPTY_STORE }
+        Store { storage: Storage::open(Location::Memory).unwrap(), head: Head::EMPTY_STORE }
     }
 
     /// Writes one revision per word: `a=1` puts, `a=` puts an empty value, `-a` deletes, and
     /// `a=1,-b` does both in one revision.
-    pub(crate) fn of(history: &str) -> Store {
+    pub(crate) fn parse(history: &str) -> Store {
         let mut store = Store::new();
-        history.split_whitespace().for_each(|word| store.write(word));
+        history.split_whitespace().for_each(|txn| store.write(txn));
         store
     }
 
-    pub(crate) fn write(&mut self, word: &str) {
+    pub(crate) fn write(&mut self, txn: &str) {
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
-        let mut edit = Edit::new(&mut batch, self.head);
-        for change in word.split(',') {
+        let mut edit = WriteTxn::new(&mut batch, self.head);
+        for change in txn.split(',') {
             match (change.strip_prefix('-'), change.split_once('=')) {
                 (Some(key), _) => edit.delete(Bytes::copy_from_slice(key.as_bytes())),
                 (None, Some((key, value))) => {
@@ -56,16 +56,16 @@ impl Store {
         batch.write().unwrap();
     }
 
-    pub(crate) fn compact(&mut self, floor: i64) {
-        self.head.check_compact(floor).unwrap();
-        self.head.floor = Some(self.head.check_compact(floor).unwrap());
+    pub(crate) fn compact(&mut self, compact_rev: i64) {
+        self.head.check_compact(compact_rev).unwrap();
+        self.head.compact_rev = Some(self.head.check_compact(compact_rev).unwrap());
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
         self.head.put(&mut batch);
         batch.write().unwrap();
     }
 
-    fn clean(&self) {
+    fn purge(&self) {
         compaction::finish(&self.storage).unwrap();
     }
 
@@ -74,7 +74,7 @@ impl Store {
     }
 
     /// Returns all stored revisions. Asserts that the index has the same number of rows.
-    pub(crate) fn stored(&self) -> Vec<i64> {
+    pub(crate) fn revisions(&self) -> Vec<i64> {
         let snapshot = self.storage.snapshot();
         let count = |table| {
             let mut cursor = snapshot.cursor(table);
@@ -93,19 +93,19 @@ impl Store {
     }
 
     /// Returns all keys at `revision`, formatted as `a=1 b=2`.
-    fn all(&self, revision: i64) -> Result<String, Error> {
-        let request = RangeRequest { revision, ..everything() };
+    fn dump(&self, revision: i64) -> Result<String, Error> {
+        let request = RangeRequest { revision, ..range_all() };
         let response = self.view().range(&request)?;
         assert_eq!(response.count, response.kvs.len() as i64);
-        Ok(shown(&response.kvs))
+        Ok(format_kvs(&response.kvs))
     }
 }
 
-pub(super) fn everything() -> RangeRequest {
+pub(super) fn range_all() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
-fn shown(kvs: &[base::proto::mvccpb::KeyValue]) -> String {
+fn format_kvs(kvs: &[base::proto::mvccpb::KeyValue]) -> String {
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
     let words: Vec<_> =
         kvs.iter().map(|kv| format!("{}={}", text(&kv.key), text(&kv.value))).collect();
@@ -117,9 +117,9 @@ fn revision(raw: i64) -> Revision {
 }
 
 #[test]
-fn a_read_sees_what_was_current_at_its_revision() {
-    let store = Store::of("a=1 b=2 a=3 -a,c=4 a=5 -c");
-    let check = |at, expected: &str| assert_eq!(store.all(at).unwrap(), expected, "at {at}");
+fn reads_at_past_revisions() {
+    let store = Store::parse("a=1 b=2 a=3 -a,c=4 a=5 -c");
+    let check = |rev, expected: &str| assert_eq!(store.dump(rev).unwrap(), expected, "at {rev}");
     check(1, "");
     check(2, "a=1");
     check(3, "a=1 b=2");
@@ -129,16 +129,16 @@ fn a_read_sees_what_was_current_at_its_revision() {
     check(7, "a=5 b=2");
     check(0, "a=5 b=2");
     check(-3, "a=5 b=2");
-    assert_eq!(store.all(8), Err(Error::FutureRevision(revision(7))));
+    assert_eq!(store.dump(8), Err(Error::FutureRevision(revision(7))));
 }
 
 #[test]
-fn generations_and_versions_are_counted() {
-    let store = Store::of("a=1 a=2 -a a=3 a=4");
-    let check = |at: i64, expected: (i64, i64, i64)| {
-        let request = RangeRequest { key: "a".into(), revision: at, ..Default::default() };
+fn tracks_create_revision_and_version() {
+    let store = Store::parse("a=1 a=2 -a a=3 a=4");
+    let check = |rev: i64, expected: (i64, i64, i64)| {
+        let request = RangeRequest { key: "a".into(), revision: rev, ..Default::default() };
         let kv = store.view().range(&request).unwrap().kvs.remove(0);
-        assert_eq!((kv.create_revision, kv.mod_revision, kv.version), expected, "at {at}");
+        assert_eq!((kv.create_revision, kv.mod_revision, kv.version), expected, "at {rev}");
     };
     check(2, (2, 2, 1));
     check(3, (2, 3, 2));
@@ -147,24 +147,24 @@ fn generations_and_versions_are_counted() {
 }
 
 #[test]
-fn keys_with_many_versions_and_keys_that_begin_others_are_told_apart() {
+fn distinguishes_prefix_keys_with_many_versions() {
     let many = "a=x ".repeat(50) + "ab=1 " + &"aa=y ".repeat(50) + "b=2";
-    let store = Store::of(&many);
-    assert_eq!(store.all(2).unwrap(), "a=x");
-    assert_eq!(store.all(52).unwrap(), "a=x ab=1");
-    assert_eq!(store.all(60).unwrap(), "a=x aa=y ab=1");
-    assert_eq!(store.all(0).unwrap(), "a=x aa=y ab=1 b=2");
+    let store = Store::parse(&many);
+    assert_eq!(store.dump(2).unwrap(), "a=x");
+    assert_eq!(store.dump(52).unwrap(), "a=x ab=1");
+    assert_eq!(store.dump(60).unwrap(), "a=x aa=y ab=1");
+    assert_eq!(store.dump(0).unwrap(), "a=x aa=y ab=1 b=2");
 }
 
 /// Ranges over `a=3 b=1 c=2`, where b was written last and c first; a was written twice.
 #[test]
-fn a_range_has_all_of_etcds_options() {
-    let store = Store::of("c=2 a=0 a=3 b=1");
+fn range_supports_all_etcd_options() {
+    let store = Store::parse("c=2 a=0 a=3 b=1");
     let check = |change: &dyn Fn(&mut RangeRequest), expected: &str, count: i64, more: bool| {
-        let mut request = everything();
+        let mut request = range_all();
         change(&mut request);
         let response = store.view().range(&request).unwrap();
-        assert_eq!(shown(&response.kvs), expected, "{request:?}");
+        assert_eq!(format_kvs(&response.kvs), expected, "{request:?}");
         assert_eq!((response.count, response.more), (count, more), "{request:?}");
         assert_eq!(response.header.unwrap().revision, 5);
     };
@@ -202,16 +202,16 @@ fn a_range_has_all_of_etcds_options() {
 }
 
 #[test]
-fn compaction_keeps_what_a_read_at_the_floor_sees_and_a_tombstone_at_it() {
-    let check = |history: &str, floors: &[i64], expected: &[i64]| {
-        let mut store = Store::of(history);
-        let before = store.all(*floors.last().unwrap()).unwrap();
-        for floor in floors {
-            store.compact(*floor);
-            store.clean();
+fn compaction_keeps_live_versions_and_tombstone_at_target() {
+    let check = |history: &str, targets: &[i64], expected: &[i64]| {
+        let mut store = Store::parse(history);
+        let before = store.dump(*targets.last().unwrap()).unwrap();
+        for compact_rev in targets {
+            store.compact(*compact_rev);
+            store.purge();
         }
-        assert_eq!(store.stored(), expected, "{history} at {floors:?}");
-        assert_eq!(store.all(*floors.last().unwrap()).unwrap(), before);
+        assert_eq!(store.revisions(), expected, "{history} at {targets:?}");
+        assert_eq!(store.dump(*targets.last().unwrap()).unwrap(), before);
         assert_eq!(compaction::finish(&store.storage), Ok(0));
     };
     //     2   3   4   5  6   7   8
@@ -224,26 +224,25 @@ fn compaction_keeps_what_a_read_at_the_floor_sees_and_a_tombstone_at_it() {
     check(history, &[4, 7], &[6, 7, 8]);
     check(history, &[8], &[6, 8]);
     check(history, &[2, 3, 4, 5, 6, 7, 8], &[6, 8]);
-    let cleaned = history.to_owned() + " c=1";
-    check(&cleaned, &[8, 9], &[6, 9]);
+    let extended = history.to_owned() + " c=1";
+    check(&extended, &[8, 9], &[6, 9]);
     check("a=1,b=1,c=1 -a,b=2 c=2", &[4], &[3, 4]);
 }
 
 #[test]
-fn a_read_among_keys_that_are_gone_passes_over_those_that_it_asks_for() {
+fn range_skips_only_tombstones_within_bounds() {
     let all = |sign: &str, value: &str| {
         let changes: Vec<_> = (100..600).map(|number| format!("{sign}k{number}{value}")).collect();
         changes.join(",")
     };
-    let mut store = Store::of(&format!("{} {} z=1", all("", "=1"), all("-", "")));
+    let mut store = Store::parse(&format!("{} {} z=1", all("", "=1"), all("-", "")));
     store.compact(4);
-    store.clean();
-    let check = |key: &'static str, range_end: &'static str, most: u64| {
+    store.purge();
+    let check = |key: &'static str, range_end: &'static str, max: u64| {
         let request =
             RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
-        let passed_over =
-            passed_over(|| assert_eq!(store.view().range(&request).unwrap().count, 0));
-        assert!(passed_over <= most, "{key} to {range_end}: {passed_over}");
+        let skipped = count_skipped(|| assert_eq!(store.view().range(&request).unwrap().count, 0));
+        assert!(skipped <= max, "{key} to {range_end}: {skipped}");
     };
     // A compacted deleted key leaves two RocksDB tombstones: for its put and for its delete.
     check("k100", "", 2);
@@ -252,11 +251,11 @@ fn a_read_among_keys_that_are_gone_passes_over_those_that_it_asks_for() {
 }
 
 #[test]
-fn reads_below_the_floor_are_refused() {
-    let mut store = Store::of("a=1 a=2 a=3");
+fn rejects_compacted_revisions() {
+    let mut store = Store::parse("a=1 a=2 a=3");
     store.compact(3);
-    assert_eq!(store.all(2), Err(Error::Compacted(revision(3))));
-    assert_eq!(store.all(3).unwrap(), "a=2");
+    assert_eq!(store.dump(2), Err(Error::Compacted(revision(3))));
+    assert_eq!(store.dump(3).unwrap(), "a=2");
     let history = |from| store.view().history(&[], revision(from), 0).map(|(_, next)| next);
     assert_eq!(history(2), Err(Error::Compacted(revision(3))));
     assert_eq!(history(3).unwrap(), revision(4));
@@ -265,10 +264,10 @@ fn reads_below_the_floor_are_refused() {
 }
 
 #[test]
-fn history_tells_what_happened_in_whole_revisions() {
-    let store = Store::of("a=1 b=1,c=1 -a c=2");
+fn history_returns_whole_revisions() {
+    let store = Store::parse("a=1 b=1,c=1 -a c=2");
     let all = [KeyRange::From(Bytes::new())];
-    let told = |ranges: &[KeyRange], from: i64, max_bytes| {
+    let events = |ranges: &[KeyRange], from: i64, max_bytes| {
         let (changes, next) = store.view().history(ranges, revision(from), max_bytes).unwrap();
         let mut words = Vec::new();
         for change in changes {
@@ -276,13 +275,13 @@ fn history_tells_what_happened_in_whole_revisions() {
                 let kv = event.kv.unwrap();
                 assert_eq!(kv.mod_revision, change.revision.get());
                 let sign = if event.r#type == EventType::Delete as i32 { "-" } else { "" };
-                words.push(format!("{}{sign}{}", change.revision, shown(&[kv])));
+                words.push(format!("{}{sign}{}", change.revision, format_kvs(&[kv])));
             }
         }
         (words.join(" "), next.get())
     };
     let check = |ranges: &[KeyRange], from, bytes, expected: &str, next| {
-        assert_eq!(told(ranges, from, bytes), (expected.to_owned(), next));
+        assert_eq!(events(ranges, from, bytes), (expected.to_owned(), next));
     };
     check(&all, 1, usize::MAX, "2a=1 3b=1 3c=1 4-a= 5c=2", 6);
     check(&all, 3, usize::MAX, "3b=1 3c=1 4-a= 5c=2", 6);
@@ -302,13 +301,13 @@ fn history_tells_what_happened_in_whole_revisions() {
 }
 
 #[test]
-fn the_version_before_a_change_is_known_unless_it_is_compacted() {
-    let mut store = Store::of("a=1 a=2 -a a=3");
-    let before = |store: &Store, at| {
-        let kv = store.view().before(b"a", revision(at)).unwrap();
+fn returns_prev_kv_unless_compacted() {
+    let mut store = Store::parse("a=1 a=2 -a a=3");
+    let before = |store: &Store, rev| {
+        let kv = store.view().prev_kv(b"a", revision(rev)).unwrap();
         kv.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
     };
-    let seen = |store: &Store| (1..=6).map(|at| before(store, at)).collect::<Vec<_>>();
+    let seen = |store: &Store| (1..=6).map(|rev| before(store, rev)).collect::<Vec<_>>();
     let some = |text: &str| Some(text.to_owned());
     assert_eq!(seen(&store), [None, None, some("1"), some("2"), None, some("3")]);
     store.compact(3);
@@ -316,7 +315,7 @@ fn the_version_before_a_change_is_known_unless_it_is_compacted() {
 }
 
 /// Hash, compact revision (-1 for none) and hash revision, hashed in the middle of each round.
-const IN_THE_MIDDLE: [(u32, i64, i64); 19] = [
+const MID_ROUND_HASHES: [(u32, i64, i64); 19] = [
     (4082599214, -1, 35),
     (2279933401, 35, 106),
     (3284231217, 106, 177),
@@ -339,7 +338,7 @@ const IN_THE_MIDDLE: [(u32, i64, i64); 19] = [
 ];
 
 /// As above, but hashed at the end of each round.
-const AT_THE_END: [(u32, i64, i64); 19] = [
+const END_ROUND_HASHES: [(u32, i64, i64); 19] = [
     (1913897190, -1, 73),
     (224860069, 73, 145),
     (1565167519, 145, 217),
@@ -363,35 +362,35 @@ const AT_THE_END: [(u32, i64, i64); 19] = [
 
 /// Expected values are from etcd's TestHashByRevValue and TestHashByRevValueLastRevision.
 #[test]
-fn hash_kv_is_what_etcd_computes() {
+fn hash_kv_matches_etcd() {
     #[track_caller]
-    fn check(at: impl Fn(i64) -> i64, clean: bool, expected: [(u32, i64, i64); 19]) {
+    fn check(rev: impl Fn(i64) -> i64, purge: bool, expected: [(u32, i64, i64); 19]) {
         const CYCLE: i64 = 71;
         const TOTAL: i64 = 1210;
         let mut store = Store::new();
         let mut got = Vec::new();
-        let mut hash = |store: &mut Store, at: i64| {
-            let hash = store.view().hash_kv(at).unwrap();
+        let mut hash = |store: &mut Store, rev: i64| {
+            let hash = store.view().hash_kv(rev).unwrap();
             let compacted = hash.compact_revision.map_or(-1, Revision::get);
             got.push((hash.hash, compacted, hash.hash_revision));
             store.compact(hash.hash_revision);
-            if clean {
-                store.clean();
+            if purge {
+                store.purge();
             }
         };
         let mut start = 0;
         while start < TOTAL {
-            (start..=start + CYCLE).for_each(|i| store.write(&format!("{}={i}", picked(i))));
-            hash(&mut store, at(start + CYCLE / 2));
+            (start..=start + CYCLE).for_each(|i| store.write(&format!("{}={i}", pick_key(i))));
+            hash(&mut store, rev(start + CYCLE / 2));
             start += CYCLE;
         }
-        (start..=start + TOTAL).for_each(|i| store.write(&format!("{}={i}", picked(i))));
-        hash(&mut store, at(start + TOTAL / 2));
+        (start..=start + TOTAL).for_each(|i| store.write(&format!("{}={i}", pick_key(i))));
+        hash(&mut store, rev(start + TOTAL / 2));
         assert_eq!(got, expected);
     }
 
     /// Returns the key of the i-th put in etcd's tests.
-    fn picked(i: i64) -> &'static str {
+    fn pick_key(i: i64) -> &'static str {
         match (i % 142, i % 71) {
             (30, _) => "zenek",
             (_, 30) => "xavery",
@@ -399,28 +398,30 @@ fn hash_kv_is_what_etcd_computes() {
         }
     }
 
-    for clean in [true, false] {
-        check(|at| at, clean, IN_THE_MIDDLE);
-        check(|_| 0, clean, AT_THE_END);
+    for purge in [true, false] {
+        check(|rev| rev, purge, MID_ROUND_HASHES);
+        check(|_| 0, purge, END_ROUND_HASHES);
     }
 }
 
 #[test]
-fn hash_kv_does_not_depend_on_how_far_compaction_has_come() {
+fn hash_kv_is_independent_of_compaction_progress() {
     for history in
         ["a=1 b=1 a=2 -b a=3 c=1", "a=1 a=2 b=1 -b -a c=1 -c", "a=1 a=2 -a b=1,c=1 -b,-c"]
     {
-        let mut store = Store::of(history);
+        let mut store = Store::parse(history);
         let newest = store.head.revision.get();
-        for floor in 2..=newest {
-            store.compact(floor);
+        for compact_rev in 2..=newest {
+            store.compact(compact_rev);
             let hashes = |store: &Store| {
                 let view = store.view();
-                (floor..=newest).map(|at| view.hash_kv(at).unwrap().hash).collect::<Vec<_>>()
+                (compact_rev..=newest)
+                    .map(|rev| view.hash_kv(rev).unwrap().hash)
+                    .collect::<Vec<_>>()
             };
             let before = hashes(&store);
-            store.clean();
-            assert_eq!(hashes(&store), before, "{history} at {floor}");
+            store.purge();
+            assert_eq!(hashes(&store), before, "{history} at {compact_rev}");
         }
     }
 }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use super::{
     Error, Head,
-    index::{Live, Version},
+    index::{LiveKeys, Version},
 };
 use crate::storage::{self, Rows};
 use base::{
@@ -21,29 +21,29 @@ use base::{
 /// The branch taken by a transaction and by each transaction nested in that branch. All compares
 /// see the state before the outermost transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Path {
+pub struct TxnPath {
     pub succeeded: bool,
     /// One entry per nested transaction, in order.
-    pub nested: Vec<Path>,
+    pub nested: Vec<TxnPath>,
 }
 
-impl Path {
-    pub fn choose(
+impl TxnPath {
+    pub fn evaluate(
         rows: &dyn Rows,
         head: Head,
         request: &TxnRequest,
-    ) -> Result<Path, storage::Error> {
+    ) -> Result<TxnPath, storage::Error> {
         let mut succeeded = true;
         for compare in &request.compare {
-            if !holds(rows, head, compare)? {
+            if !eval_compare(rows, head, compare)? {
                 succeeded = false;
                 break;
             }
         }
-        let mut path = Path { succeeded, nested: Vec::new() };
-        for operation in path.branch(request) {
-            if let Some(Request::RequestTxn(nested)) = &operation.request {
-                path.nested.push(Path::choose(rows, head, nested)?);
+        let mut path = TxnPath { succeeded, nested: Vec::new() };
+        for op in path.branch(request) {
+            if let Some(Request::RequestTxn(nested)) = &op.request {
+                path.nested.push(TxnPath::evaluate(rows, head, nested)?);
             }
         }
         Ok(path)
@@ -65,7 +65,7 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 /// read-only. As in etcd, this holds if all its ranges are serializable, including when it has only
 /// compares.
 pub fn is_serializable(request: &TxnRequest) -> Option<bool> {
-    request.success.iter().chain(&request.failure).try_fold(true, |all, it| match &it.request {
+    request.success.iter().chain(&request.failure).try_fold(true, |all, op| match &op.request {
         Some(Request::RequestRange(range)) => Some(all && range.serializable),
         Some(_) | None => None,
     })
@@ -75,11 +75,11 @@ pub fn is_serializable(request: &TxnRequest) -> Option<bool> {
 pub fn check_range(head: Head, request: &RangeRequest) -> Result<(), Error> {
     // A negative revision normally means the current one, but inside a transaction etcd compares it
     // with the compact revision.
-    let floor = head.floor.map_or(-1, Revision::get);
-    if request.revision < 0 && request.revision < floor {
-        return Err(Error::Compacted(head.floor.unwrap_or(Revision::EMPTY_STORE)));
+    let compact_rev = head.compact_rev.map_or(-1, Revision::get);
+    if request.revision < 0 && request.revision < compact_rev {
+        return Err(Error::Compacted(head.compact_rev.unwrap_or(Revision::EMPTY_STORE)));
     }
-    head.readable(request.revision).map(|_| ())
+    head.resolve(request.revision).map(|_| ())
 }
 
 /// Executes a read-only transaction. Write operations get an empty response.
@@ -89,17 +89,17 @@ pub(super) fn read(
     request: &TxnRequest,
     range: &mut dyn FnMut(&RangeRequest) -> Result<RangeResponse, Error>,
 ) -> Result<TxnResponse, Error> {
-    let path = Path::choose(rows, head, request)?;
+    let path = TxnPath::evaluate(rows, head, request)?;
     check(head, request, &path)?;
-    let mut response = answer(request, &path, range)?;
+    let mut response = execute(request, &path, range)?;
     response.header = Some(ResponseHeader { revision: head.revision.get(), ..Default::default() });
     Ok(response)
 }
 
-fn check(head: Head, request: &TxnRequest, path: &Path) -> Result<(), Error> {
+fn check(head: Head, request: &TxnRequest, path: &TxnPath) -> Result<(), Error> {
     let mut nested = path.nested.iter();
-    for operation in path.branch(request) {
-        match &operation.request {
+    for op in path.branch(request) {
+        match &op.request {
             Some(Request::RequestRange(range)) => check_range(head, range)?,
             Some(Request::RequestTxn(txn)) => {
                 let path = nested.next().expect("path has one entry per nested txn");
@@ -111,19 +111,19 @@ fn check(head: Head, request: &TxnRequest, path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-fn answer(
+fn execute(
     request: &TxnRequest,
-    path: &Path,
+    path: &TxnPath,
     range: &mut dyn FnMut(&RangeRequest) -> Result<RangeResponse, Error>,
 ) -> Result<TxnResponse, Error> {
     let mut nested = path.nested.iter();
     let mut responses = Vec::new();
-    for operation in path.branch(request) {
-        let response = match &operation.request {
+    for op in path.branch(request) {
+        let response = match &op.request {
             Some(Request::RequestRange(request)) => Some(Response::ResponseRange(range(request)?)),
             Some(Request::RequestTxn(txn)) => {
                 let path = nested.next().expect("path has one entry per nested txn");
-                Some(Response::ResponseTxn(answer(txn, path, range)?))
+                Some(Response::ResponseTxn(execute(txn, path, range)?))
             }
             Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => None,
         };
@@ -135,9 +135,9 @@ fn answer(
 
 /// Returns whether `compare` holds for every key in its range. An empty range compares as one
 /// missing key: numeric targets are 0, and every value compare fails.
-fn holds(rows: &dyn Rows, head: Head, compare: &Compare) -> Result<bool, storage::Error> {
+fn eval_compare(rows: &dyn Rows, head: Head, compare: &Compare) -> Result<bool, storage::Error> {
     let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
-    let mut live = Live::over(rows, &range, head.revision)?;
+    let mut live = LiveKeys::new(rows, &range, head.revision)?;
     let Some(mut version) = live.step()? else {
         let by_value = matches!(CompareTarget::try_from(compare.target), Ok(CompareTarget::Value));
         return Ok(!by_value && accepts(compare, order(rows, compare, None)?));
@@ -161,8 +161,8 @@ fn order(
     version: Option<Version>,
 ) -> Result<Ordering, storage::Error> {
     let union = &compare.target_union;
-    let number = |of: &dyn Fn(&Version) -> i64| version.as_ref().map_or(0, of);
-    let (stored, named) = match CompareTarget::try_from(compare.target) {
+    let number = |field: &dyn Fn(&Version) -> i64| version.as_ref().map_or(0, field);
+    let (stored, operand) = match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Version) => (
             number(&|version| version.version),
             match union {
@@ -178,7 +178,7 @@ fn order(
             },
         ),
         Ok(CompareTarget::Mod) => (
-            number(&|version| version.at.main.get()),
+            number(&|version| version.rev.main.get()),
             match union {
                 Some(TargetUnion::ModRevision(number)) => *number,
                 _ => 0,
@@ -203,7 +203,7 @@ fn order(
         }
         Err(_) => return Ok(Ordering::Equal),
     };
-    Ok(stored.cmp(&named))
+    Ok(stored.cmp(&operand))
 }
 
 fn accepts(compare: &Compare, order: Ordering) -> bool {

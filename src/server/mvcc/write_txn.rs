@@ -18,26 +18,26 @@ use base::{
 
 /// Stages the changes of one revision in a write batch. The revision advances only if there is at
 /// least one change.
-pub struct Edit<'edit, 'batch> {
+pub struct WriteTxn<'edit, 'batch> {
     batch: &'edit mut Batch<'batch>,
-    before: Head,
+    base: Head,
     events: Vec<Event>,
 }
 
-impl<'edit, 'batch> Edit<'edit, 'batch> {
-    pub fn new(batch: &'edit mut Batch<'batch>, before: Head) -> Edit<'edit, 'batch> {
-        Edit { batch, before, events: Vec::new() }
+impl<'edit, 'batch> WriteTxn<'edit, 'batch> {
+    pub fn new(batch: &'edit mut Batch<'batch>, base: Head) -> WriteTxn<'edit, 'batch> {
+        WriteTxn { batch, base, events: Vec::new() }
     }
 
     /// Returns the head including the changes staged so far.
     pub fn head(&self) -> Head {
-        let revision = if self.events.is_empty() { self.before.revision } else { self.revision() };
-        Head { revision, ..self.before }
+        let revision = if self.events.is_empty() { self.base.revision } else { self.revision() };
+        Head { revision, ..self.base }
     }
 
     /// Returns the revision being written.
     pub fn revision(&self) -> Revision {
-        self.before.revision.next()
+        self.base.revision.next()
     }
 
     pub fn rows(&self) -> &dyn Rows {
@@ -67,60 +67,63 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
             None => (self.revision().get(), 1),
         };
         let lease = lease.map_or(0, LeaseId::get);
-        self.put_as(
+        self.put_kv(
             KeyValue { key, create_revision, mod_revision: 0, version, value, lease },
             previous,
         );
     }
 
     /// Like [`WriteTxn::put`], but takes the create revision and version from `kv`.
-    pub fn put_as(&mut self, mut kv: KeyValue, previous: Option<Version>) {
-        let at = self.next();
-        kv.value = stored(kv.value);
-        metering::note(&kv.key, Work { bytes_written: kv.value.len() as u64, ..Work::default() });
+    pub fn put_kv(&mut self, mut kv: KeyValue, previous: Option<Version>) {
+        let rev = self.next_rev();
+        kv.value = maybe_corrupt(kv.value);
+        metering::record(&kv.key, Work { bytes_written: kv.value.len() as u64, ..Work::default() });
         if previous.is_none() {
-            self.batch.count(KeyChange { revision: at.main, key: kv.key.clone(), by: 1 });
+            self.batch.count_key(KeyChange { revision: rev.main, key: kv.key.clone(), delta: 1 });
         }
-        let create_revision = Revision::from_wire(kv.create_revision).unwrap_or(at.main);
+        let create_revision = Revision::from_wire(kv.create_revision).unwrap_or(rev.main);
         let (version, lease) = (kv.version, LeaseId::from_wire(kv.lease));
-        self.put_version(&kv.key, VersionRow::Put { sub: at.sub, create_revision, version, lease });
-        kv.mod_revision = at.main.get();
-        self.batch.put(Table::Revisions, &tables::revision_key(at), history::encode_put(&kv));
+        self.put_version(
+            &kv.key,
+            VersionRow::Put { sub: rev.sub, create_revision, version, lease },
+        );
+        kv.mod_revision = rev.main.get();
+        self.batch.put(Table::Revisions, &tables::revision_key(rev), history::encode_put(&kv));
         self.events.push(history::put_event(kv));
     }
 
     /// Deletes a key, which must exist.
     pub fn delete(&mut self, key: Bytes) {
-        let at = self.next();
-        metering::note(&key, Work { keys_deleted: 1, ..Work::default() });
-        self.batch.count(KeyChange { revision: at.main, key: key.clone(), by: -1 });
-        self.put_version(&key, VersionRow::Tombstone { sub: at.sub });
+        let rev = self.next_rev();
+        metering::record(&key, Work { keys_deleted: 1, ..Work::default() });
+        self.batch.count_key(KeyChange { revision: rev.main, key: key.clone(), delta: -1 });
+        self.put_version(&key, VersionRow::Tombstone { sub: rev.sub });
         let row = history::encode_tombstone(key.clone());
-        self.batch.put(Table::Revisions, &tables::revision_key(at), row);
-        self.events.push(history::delete_event(key, at.main));
+        self.batch.put(Table::Revisions, &tables::revision_key(rev), row);
+        self.events.push(history::delete_event(key, rev.main));
     }
 
     /// Stages the new head and returns it with the events.
     pub fn finish(self) -> (Head, Vec<Event>) {
         let head = self.head();
-        if head != self.before {
+        if head != self.base {
             head.put(self.batch);
         }
         (head, self.events)
     }
 
-    fn next(&self) -> SubRevision {
+    fn next_rev(&self) -> SubRevision {
         let sub = i64::try_from(self.events.len()).expect("event count fits in i64");
         SubRevision { main: self.revision(), sub }
     }
 
     fn put_version(&mut self, key: &[u8], row: VersionRow) {
-        self.batch.put_newest(&tables::escaped(key), self.revision(), row.encode().into());
+        self.batch.put_newest(&tables::escape(key), self.revision(), row.encode().into());
     }
 }
 
 /// Failpoint hook; returns `value` unchanged in release builds.
-fn stored(value: Bytes) -> Bytes {
+fn maybe_corrupt(value: Bytes) -> Bytes {
     fail::fail_point!("value-changed", value == "to be changed", |_| Bytes::from("changed"));
     value
 }

@@ -17,40 +17,40 @@ use futures::{
 };
 use tokio::sync::Mutex;
 
-pub use crate::node::membership::join::{Admits, ask_to_join};
-pub use overview::{Overview, Survey};
+pub use crate::node::membership::join::{JoinPolicy, request_join};
+pub use overview::{KeyspaceStats, Overview};
 
 use crate::{
-    backup::Target,
+    backup::BackupStore,
     membership::{Labels, Members, history},
     migration,
-    node::{Ended, Error, Freshness, peer_rpc::request, proposal::Proposer, read::Reader},
+    node::{Error, ExitReason, Freshness, peer_rpc::request, proposal::Proposer, read::Reader},
     raft::{Formats, Raft},
     settings::Settings,
     storage::{Storage, off_thread},
 };
 use base::{
     proto::care::{
-        CareAnswer, CareAsked, CareStatusRequest, HistoryRequest, HistoryResponse, KeyVersion,
-        Mark, MemberCare, ResolveRequest, care_asked::Question,
+        AdminPeerReply, AdminPeerRequest, CareStatusRequest, HistoryRequest, HistoryResponse,
+        KeyVersion, Mark, MemberCare, ResolveRequest, admin_peer_request::Query,
     },
     sync::watch,
     types::{Identity, MemberId, Revision},
 };
 
 /// Timeout for peer requests that are served from memory.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Configuration for backup, integrity checks and joining.
 #[derive(Clone, Default)]
 pub struct Options {
-    pub backup: Option<Target>,
+    pub backup: Option<BackupStore>,
     /// Whether the member can request to join. If so, it gets itself promoted, and rejoins if its
     /// data is corrupt.
-    pub joins: bool,
-    pub admits: Admits,
+    pub can_join: bool,
+    pub join_policy: JoinPolicy,
     /// Whether `--auto-compaction-retention` is set.
-    pub compacts: bool,
+    pub auto_compacts: bool,
     /// Names of the explicitly set flags.
     pub flags: Vec<String>,
     /// Checks that the data directory still exists.
@@ -65,21 +65,21 @@ pub struct Options {
 
 /// Handle for admin operations. Cheap to clone.
 #[derive(Clone)]
-pub struct Care(pub(super) Arc<Shared>);
+pub struct Admin(pub(super) Arc<Inner>);
 
-pub(super) struct Shared {
-    parts: Parts,
+pub(super) struct Inner {
+    deps: AdminDeps,
     /// Whether other members' clocks disagree with the local clock and no quorum confirms it.
     pub(super) clock_drifts: watch::Sender<bool>,
     pub(super) backup: watch::Sender<crate::node::backup::Progress>,
-    pub(super) damage: watch::Sender<Option<crate::node::integrity::scrub::Damage>>,
+    pub(super) corruption: watch::Sender<Option<crate::node::integrity::scrub::Corruption>>,
     /// Describes how the local keys differ from the voter majority's, if they do.
-    pub(super) outvoted: watch::Sender<Option<String>>,
-    pub(super) admissions: Mutex<crate::node::membership::join::Memory>,
-    survey: overview::Surveyor,
+    pub(super) divergence: watch::Sender<Option<String>>,
+    pub(super) joins: Mutex<crate::node::membership::join::JoinState>,
+    stats: overview::StatsCollector,
 }
 
-pub(crate) struct Parts {
+pub(crate) struct AdminDeps {
     pub(crate) options: Options,
     pub(crate) identity: Identity,
     pub(crate) incarnation: u64,
@@ -87,76 +87,81 @@ pub(crate) struct Parts {
     pub(crate) labels: Labels,
     pub(crate) settings: Settings,
     /// The data and log directories.
-    pub(crate) places: Vec<PathBuf>,
+    pub(crate) dirs: Vec<PathBuf>,
     pub(crate) raft: Raft,
     pub(crate) storage: Storage,
     pub(crate) reader: Reader,
     pub(crate) proposer: Proposer,
     pub(crate) formats: Formats,
     pub(crate) members: watch::Receiver<Arc<Members>>,
-    pub(crate) end: watch::Sender<Option<Ended>>,
+    pub(crate) exit: watch::Sender<Option<ExitReason>>,
 }
 
 /// Handles admin RPCs from peers. Holds a weak reference to avoid a cycle with [`Admin`].
 #[derive(Clone, Default)]
-pub(crate) struct Reception(Arc<OnceLock<Weak<Shared>>>);
+pub(crate) struct AdminRpcHandler(Arc<OnceLock<Weak<Inner>>>);
 
 /// The reason an admin RPC to a member failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unanswered {
+pub(super) enum AdminRpcError {
     /// Peers match on this message, so it must not change.
     #[error("its release does not know this")]
-    Older,
+    Unsupported,
     #[error("no response")]
-    Silent,
+    NoResponse,
     #[error("{0}")]
-    Trouble(String),
+    Failed(String),
 }
 
-impl Reception {
-    pub(crate) async fn answer(&self, from: MemberId, asked: CareAsked) -> CareAnswer {
-        let answer = match (self.care(), asked.question) {
-            (Some(care), Some(question)) => care.answer(from, question).await,
+impl AdminRpcHandler {
+    pub(crate) async fn handle(&self, from: MemberId, req: AdminPeerRequest) -> AdminPeerReply {
+        let resp = match (self.admin(), req.query) {
+            (Some(admin), Some(request)) => admin.handle(from, request).await,
             (None, _) => Err(Error::Stopped),
-            (_, None) => Err(Error::Refused(Unanswered::Older.to_string())),
+            (_, None) => Err(Error::Refused(AdminRpcError::Unsupported.to_string())),
         };
-        answer
-            .unwrap_or_else(|error| CareAnswer { trouble: error.to_string(), ..Default::default() })
+        resp.unwrap_or_else(|error| AdminPeerReply {
+            error: error.to_string(),
+            ..Default::default()
+        })
     }
 
-    pub(super) fn care(&self) -> Option<Care> {
-        self.0.get()?.upgrade().map(Care)
+    pub(super) fn admin(&self) -> Option<Admin> {
+        self.0.get()?.upgrade().map(Admin)
     }
 }
 
-impl Care {
+impl Admin {
     /// Returns the handle and the future that runs its background tasks.
-    pub(crate) fn new(parts: Parts, reception: &Reception) -> (Care, BoxFuture<'static, ()>) {
-        let (clock_drifts, backup, damage, outvoted, admissions, survey) = Default::default();
-        let shared = Shared { parts, clock_drifts, backup, damage, outvoted, admissions, survey };
-        let care = Care(Arc::new(shared));
+    pub(crate) fn new(
+        deps: AdminDeps,
+        handler: &AdminRpcHandler,
+    ) -> (Admin, BoxFuture<'static, ()>) {
+        let (clock_drifts, backup, corruption, divergence, joins, stats) = Default::default();
+        let inner = Inner { deps, clock_drifts, backup, corruption, divergence, joins, stats };
+        let admin = Admin(Arc::new(inner));
         // Cannot fail: this is the only writer.
-        let _ = reception.0.set(Arc::downgrade(&care.0));
-        let own = care.clone();
-        let work = async move {
+        let _ = handler.0.set(Arc::downgrade(&admin.0));
+        let this = admin.clone();
+        let tasks = async move {
             join_all([
-                own.keep_confirming_clock().boxed(),
-                own.keep_backup().boxed(),
-                own.keep_comparing().boxed(),
-                own.keep_sound().boxed(),
-                own.become_voter().boxed(),
-                own.remove_dead_learners().boxed(),
+                this.run_clock_check().boxed(),
+                this.run_backup().boxed(),
+                this.run_consistency_check().boxed(),
+                this.run_integrity().boxed(),
+                this.finish_join().boxed(),
+                this.remove_dead_learners().boxed(),
             ])
             .await;
         };
-        (care, work.boxed())
+        (admin, tasks.boxed())
     }
 
     /// Returns the status of each member that responds.
     pub async fn status(&self) -> Vec<MemberCare> {
-        let answers =
-            self.ask_all(Question::Status(CareStatusRequest::default()), ANSWER_TIMEOUT).await;
-        answers.into_iter().filter_map(|(_, answer)| answer.ok()?.status).collect()
+        let responses =
+            self.broadcast(Query::Status(CareStatusRequest::default()), RPC_TIMEOUT).await;
+        responses.into_iter().filter_map(|(_, resp)| resp.ok()?.status).collect()
     }
 
     /// Like `status`, but the leader first checks that its backup objects exist.
@@ -164,18 +169,18 @@ impl Care {
     /// # Errors
     /// Fails if the leader does not respond to the check.
     pub async fn checked_status(&self) -> Result<Vec<MemberCare>, Error> {
-        let mut all = self.status().await;
-        for leader in all.iter_mut().filter(|member| member.backup.is_some()) {
-            let asked = Question::Status(CareStatusRequest { check_backup: true });
-            let answer =
-                self.ask(MemberId(leader.id), asked, crate::node::backup::CHECK_TIMEOUT * 2).await;
-            *leader = answer.ok().and_then(|answer| answer.status).ok_or(Error::Timeout)?;
+        let mut statuses = self.status().await;
+        for leader in statuses.iter_mut().filter(|member| member.backup.is_some()) {
+            let req = Query::Status(CareStatusRequest { check_backup: true });
+            let resp =
+                self.call(MemberId(leader.id), req, crate::node::backup::CHECK_TIMEOUT * 2).await;
+            *leader = resp.ok().and_then(|resp| resp.status).ok_or(Error::Timeout)?;
         }
-        Ok(all)
+        Ok(statuses)
     }
 
     /// Resolves a point in time to a mark, for clients of earlier releases.
-    pub async fn moment(&self, unix_ms: i64) -> Option<Mark> {
+    pub async fn mark_at(&self, unix_ms: i64) -> Option<Mark> {
         let coverage = self.resolve(ResolveRequest { unix_ms, ago_ms: None }).await.ok()?;
         coverage.state(false, "").ok()
     }
@@ -186,30 +191,30 @@ impl Care {
     /// Fails if the member does not reach `freshness` in time or the store cannot be read.
     pub async fn history(
         &self,
-        asked: HistoryRequest,
+        req: HistoryRequest,
         freshness: Freshness,
     ) -> Result<HistoryResponse, Error> {
-        let view = self.parts().reader.view(freshness).await?;
-        let compact_revision = view.keys().floor().map_or(0, Revision::get);
-        let before = Revision::from_wire(asked.before);
-        let found = off_thread(move || view.keys().versions(&asked.key, before)).await?;
-        let versions = found.into_iter().map(|kv| KeyVersion {
-            unix_ms: self.parts().raft.applied().timeline().time_of(kv.mod_revision).unwrap_or(0),
+        let view = self.deps().reader.view(freshness).await?;
+        let compact_revision = view.keys().compact_rev().map_or(0, Revision::get);
+        let before = Revision::from_wire(req.before);
+        let kvs = off_thread(move || view.keys().versions(&req.key, before)).await?;
+        let versions = kvs.into_iter().map(|kv| KeyVersion {
+            unix_ms: self.deps().raft.applied().time_index().time_of(kv.mod_revision).unwrap_or(0),
             kv: Some(kv),
         });
         Ok(HistoryResponse { versions: versions.collect(), compact_revision })
     }
 
-    pub(super) fn parts(&self) -> &Parts {
-        &self.0.parts
+    pub(super) fn deps(&self) -> &AdminDeps {
+        &self.0.deps
     }
 
     pub(super) fn members(&self) -> Arc<Members> {
-        self.parts().members.borrow().clone()
+        self.deps().members.borrow().clone()
     }
 
     pub(super) fn is_connected(&self, id: MemberId) -> bool {
-        let raft = &self.parts().raft;
+        let raft = &self.deps().raft;
         id == raft.id() || raft.connected_for(id, Duration::ZERO)
     }
 
@@ -218,20 +223,26 @@ impl Care {
         self.members().name(id)
     }
 
-    fn own_status(&self) -> MemberCare {
-        let Parts { identity, name, formats, settings, options, .. } = self.parts();
-        let snapshot = self.parts().storage.snapshot();
-        let standby = migration::standby(&snapshot).ok().filter(|it| !it.name.is_empty());
+    fn local_status(&self) -> MemberCare {
+        let AdminDeps { identity, name, formats, settings, options, .. } = self.deps();
+        let snapshot = self.deps().storage.snapshot();
+        let standby = migration::standby(&snapshot).ok().filter(|s| !s.name.is_empty());
         MemberCare {
             id: identity.member.0,
             name: name.clone(),
             release: env!("CARGO_PKG_VERSION").to_owned(),
             format: formats.newest().to_wire(),
-            noted_format: formats.noted().to_wire(),
+            noted_format: formats.persisted().to_wire(),
             store_format: u32::try_from(settings.store_format).unwrap_or_default(),
             flags: options.flags.clone(),
-            damage: self.0.damage.borrow().as_ref().map(|it| it.what.clone()).unwrap_or_default(),
-            backup_to: options.backup.as_ref().map_or("", Target::url).to_owned(),
+            damage: self
+                .0
+                .corruption
+                .borrow()
+                .as_ref()
+                .map(|c| c.detail.clone())
+                .unwrap_or_default(),
+            backup_to: options.backup.as_ref().map_or("", BackupStore::url).to_owned(),
             backup: self.backup_status(),
             owner: history::owner(&snapshot).ok(),
             standby_prefix: standby.map(|standby| standby.prefix),
@@ -239,66 +250,66 @@ impl Care {
     }
 
     /// Boxed because some handlers send requests themselves, which makes this recursive.
-    fn answer(
+    fn handle(
         &self,
         from: MemberId,
-        question: Question,
-    ) -> BoxFuture<'_, Result<CareAnswer, Error>> {
+        request: Query,
+    ) -> BoxFuture<'_, Result<AdminPeerReply, Error>> {
         Box::pin(async move {
-            let mut answer = CareAnswer::default();
-            match question {
-                Question::Status(CareStatusRequest { check_backup: true }) => {
+            let mut resp = AdminPeerReply::default();
+            match request {
+                Query::Status(CareStatusRequest { check_backup: true }) => {
                     let backup = self.checked_backup_status().await;
-                    answer.status = Some(MemberCare { backup, ..self.own_status() });
+                    resp.status = Some(MemberCare { backup, ..self.local_status() });
                 }
-                Question::Status(_) => answer.status = Some(self.own_status()),
-                Question::Moment(asked) => answer.moment = self.moment(asked.unix_ms).await,
-                Question::Clock(_) => answer.now = Some(self.parts().raft.clock().now()),
-                Question::Coverage(asked) => answer.coverage = Some(self.coverage(asked).await?),
-                Question::Read(name) => self.read_backup(&name).await?,
-                Question::Digest(asked) => answer.digest = self.digest(asked).await?,
-                Question::Differs(differs) => self.differs(&differs),
-                Question::Join(asked) => answer.join = Some(self.admit(&asked).await?),
-                Question::Leave(_) => self.let_leave(from).await?,
+                Query::Status(_) => resp.status = Some(self.local_status()),
+                Query::Moment(req) => resp.moment = self.mark_at(req.unix_ms).await,
+                Query::Clock(_) => resp.now = Some(self.deps().raft.clock().now()),
+                Query::Coverage(req) => resp.coverage = Some(self.coverage(req).await?),
+                Query::Read(name) => self.read_backup(&name).await?,
+                Query::Digest(req) => resp.digest = self.digest(req).await?,
+                Query::Mismatch(differs) => self.on_mismatch(&differs),
+                Query::Join(req) => resp.join = Some(self.join_step(&req).await?),
+                Query::Leave(_) => self.approve_leave(from).await?,
             }
-            Ok(answer)
+            Ok(resp)
         })
     }
 
     /// Sends a request to `member`, which may be the local member.
-    pub(super) async fn ask(
+    pub(super) async fn call(
         &self,
         member: MemberId,
-        question: Question,
+        request: Query,
         timeout: Duration,
-    ) -> Result<CareAnswer, Unanswered> {
-        let raft = &self.parts().raft;
+    ) -> Result<AdminPeerReply, AdminRpcError> {
+        let raft = &self.deps().raft;
         if member == raft.id() {
-            let answer = tokio::time::timeout(timeout, self.answer(member, question)).await;
-            let answer = answer.map_err(|_| Unanswered::Silent)?;
-            return answer.map_err(|error| Unanswered::Trouble(error.to_string()));
+            let resp = tokio::time::timeout(timeout, self.handle(member, request)).await;
+            let resp = resp.map_err(|_| AdminRpcError::NoResponse)?;
+            return resp.map_err(|error| AdminRpcError::Failed(error.to_string()));
         }
-        let asked = Box::new(CareAsked { question: Some(question) });
-        match request::ask(raft.peers(), member, asked, timeout).await {
-            Ok(answer) if answer.trouble.is_empty() => Ok(*answer),
-            Ok(answer) if answer.trouble.ends_with(&Unanswered::Older.to_string()) => {
-                Err(Unanswered::Older)
+        let req = Box::new(AdminPeerRequest { query: Some(request) });
+        match request::call(raft.peers(), member, req, timeout).await {
+            Ok(resp) if resp.error.is_empty() => Ok(*resp),
+            Ok(resp) if resp.error.ends_with(&AdminRpcError::Unsupported.to_string()) => {
+                Err(AdminRpcError::Unsupported)
             }
-            Ok(answer) => Err(Unanswered::Trouble(answer.trouble)),
-            Err(error) if request::is_unknown(&error) => Err(Unanswered::Older),
-            Err(_) => Err(Unanswered::Silent),
+            Ok(resp) => Err(AdminRpcError::Failed(resp.error)),
+            Err(error) if request::is_unsupported(&error) => Err(AdminRpcError::Unsupported),
+            Err(_) => Err(AdminRpcError::NoResponse),
         }
     }
 
     /// Sends a request to all connected members.
-    pub(super) async fn ask_all(
+    pub(super) async fn broadcast(
         &self,
-        question: Question,
+        request: Query,
         timeout: Duration,
-    ) -> Vec<(MemberId, Result<CareAnswer, Unanswered>)> {
+    ) -> Vec<(MemberId, Result<AdminPeerReply, AdminRpcError>)> {
         let ids = self.members().ids().filter(|id| self.is_connected(*id)).collect::<Vec<_>>();
-        let question = &question;
-        let ask = |id| async move { (id, self.ask(id, question.clone(), timeout).await) };
-        join_all(ids.into_iter().map(ask)).await
+        let request = &request;
+        let call = |id| async move { (id, self.call(id, request.clone(), timeout).await) };
+        join_all(ids.into_iter().map(call)).await
     }
 }

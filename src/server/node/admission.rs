@@ -18,21 +18,21 @@ pub use requests::Admissible;
 
 use crate::{
     node::{
-        Caller, Charge, Credentials, Error, Freshness, Passage, Payer, Reader, Space, Standing,
-        Throughput, Who,
+        Authenticator, Caller, Charge, Error, Freshness, Payer, PresentedCredentials, Quota,
+        RateLimiter, Reader, RequestRouter, RequiredRole,
     },
-    state_machine::{Denied, Judge, Rejection, View},
+    state_machine::{Authorizer, AuthzError, Rejection, View},
 };
-use base::{proto::etcdserverpb::WatchCreateRequest, telemetry::METERS, types::KeyRange};
+use base::{proto::etcdserverpb::WatchCreateRequest, telemetry::METRICS, types::KeyRange};
 
 /// Runs the admission steps. Cheap to clone.
 #[derive(Clone)]
 pub struct Admission {
-    credentials: Credentials,
+    auth: Authenticator,
     reader: Reader,
-    space: Space,
-    passage: Passage,
-    throughput: Throughput,
+    quota: Quota,
+    router: RequestRouter,
+    limiter: RateLimiter,
 }
 
 /// Proof that a request has been admitted.
@@ -51,48 +51,52 @@ impl Permit {
 
 impl Admission {
     pub(super) fn new(
-        credentials: &Credentials,
+        auth: &Authenticator,
         reader: &Reader,
-        space: &Space,
-        passage: &Passage,
-        throughput: &Throughput,
+        quota: &Quota,
+        router: &RequestRouter,
+        limiter: &RateLimiter,
     ) -> Admission {
         Admission {
-            credentials: credentials.clone(),
+            auth: auth.clone(),
             reader: reader.clone(),
-            space: space.clone(),
-            passage: passage.clone(),
-            throughput: throughput.clone(),
+            quota: quota.clone(),
+            router: router.clone(),
+            limiter: limiter.clone(),
         }
     }
 
     /// Returns whether rate limiting is enabled, in which case admission may block.
-    pub fn has_budgets(&self) -> bool {
-        self.throughput.is_on()
+    pub fn has_rate_limits(&self) -> bool {
+        self.limiter.is_enabled()
     }
 
     /// Runs all 4 steps for a validated key or lease request.
     ///
     /// # Errors
     /// Fails with the first step's rejection. The request has then had no effect.
-    pub async fn admit(&self, who: &Who, request: &impl Admissible) -> Result<Permit, Error> {
-        if let Some(permit) = self.admit_unpriced_read(request) {
+    pub async fn admit(
+        &self,
+        creds: &PresentedCredentials,
+        request: &impl Admissible,
+    ) -> Result<Permit, Error> {
+        if let Some(permit) = self.admit_read_fast(request) {
             return Ok(permit);
         }
-        let bytes = request.space();
-        let caller = self.admit_to_store(who, request, bytes).await?;
-        self.space.check_alarm(bytes).await?;
-        match self.has_budgets() {
+        let bytes = request.quota_bytes();
+        let caller = self.admit_to_store(creds, request, bytes).await?;
+        self.quota.check_alarm(bytes).await?;
+        match self.has_rate_limits() {
             // Boxed to keep the future small when rate limiting is off.
-            true => Box::pin(self.admit_to_tenants(who, caller, request)).await,
+            true => Box::pin(self.admit_to_tenants(creds, caller, request)).await,
             false => Ok(Permit { caller, charge: None }),
         }
     }
 
     /// Fast path for reads while rate limiting is off. Steps 3 and 4 do not apply, so the
     /// permission check in the read's view is early enough.
-    pub fn admit_unpriced_read(&self, request: &impl Admissible) -> Option<Permit> {
-        (request.checked_in_view().is_some() && !self.has_budgets())
+    pub fn admit_read_fast(&self, request: &impl Admissible) -> Option<Permit> {
+        (request.checked_in_view().is_some() && !self.has_rate_limits())
             .then(|| Permit { caller: Caller::default(), charge: None })
     }
 
@@ -102,12 +106,16 @@ impl Admission {
     ///
     /// # Errors
     /// Fails if the request exceeds the storage quota.
-    pub async fn check_invalid(&self, who: &Who, request: &impl Admissible) -> Result<(), Error> {
-        let bytes = request.space();
+    pub async fn check_invalid(
+        &self,
+        creds: &PresentedCredentials,
+        request: &impl Admissible,
+    ) -> Result<(), Error> {
+        let bytes = request.quota_bytes();
         if bytes == 0 {
             return Ok(());
         }
-        match self.admit_to_store(who, request, bytes).await {
+        match self.admit_to_store(creds, request, bytes).await {
             Err(full @ Error::Rejected(Rejection::NoSpace)) => Err(full),
             Ok(_) | Err(_) => Ok(()),
         }
@@ -115,38 +123,37 @@ impl Admission {
 
     async fn admit_to_store(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         request: &impl Admissible,
         bytes: u64,
     ) -> Result<Caller, Error> {
         let freshness = request.checked_in_view().unwrap_or(Freshness::Linearizable);
-        let caller = self.authorise(who, freshness, |judge| request.authorise(judge)).await?;
-        self.space.admit(bytes).await?;
+        let caller = self.authorize(creds, freshness, |authz| request.authorize(authz)).await?;
+        self.quota.admit(bytes).await?;
         Ok(caller)
     }
 
     async fn admit_to_tenants(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         caller: Caller,
         request: &impl Admissible,
     ) -> Result<Permit, Error> {
         // Dry-running a large transaction is work that has not been charged yet.
         if let Some(write) = request.write().filter(|_| request.is_short()) {
-            self.throughput.check_limits(write).await?;
+            self.limiter.check_quotas(write).await?;
         }
         let charge =
-            self.throughput.acquire(&self.throughput.payer(who, &caller.user), request).await?;
+            self.limiter.acquire(&self.limiter.payer(creds, &caller.user), request).await?;
         // Apply does not recheck on a standby, or while a member runs an earlier release.
-        let is_last =
-            || !self.throughput.are_limits_exact() || !self.passage.stage().takes_writes();
-        if let Some((write, charge)) = request.write().zip(charge.as_ref()).filter(|_| is_last()) {
-            charge.meter().around(self.throughput.check_limits(write)).await?;
+        let is_final = || !self.limiter.are_quotas_exact() || !self.router.stage().accepts_writes();
+        if let Some((write, charge)) = request.write().zip(charge.as_ref()).filter(|_| is_final()) {
+            charge.meter().scope(self.limiter.check_quotas(write)).await?;
         }
         // Apply rejects a command if any user or role changed after its caller was authenticated.
-        let caller = match self.credentials.is_current(&caller)? {
+        let caller = match self.auth.is_current(&caller)? {
             true => caller,
-            false => self.authenticate(who).await?,
+            false => self.authenticate(creds).await?,
         };
         Ok(Permit { caller, charge: charge.map(Box::new) })
     }
@@ -155,8 +162,8 @@ impl Admission {
     ///
     /// # Errors
     /// Fails if the caller is not root.
-    pub async fn admit_root(&self, who: &Who) -> Result<Permit, Error> {
-        let caller = self.authorise(who, Freshness::Linearizable, |judge| judge.root()).await?;
+    pub async fn admit_root(&self, creds: &PresentedCredentials) -> Result<Permit, Error> {
+        let caller = self.authorize(creds, Freshness::Linearizable, |authz| authz.root()).await?;
         Ok(Permit { caller, charge: None })
     }
 
@@ -167,14 +174,14 @@ impl Admission {
     /// Fails if the caller may not read the range or the tenant's queue is full.
     pub async fn admit_watcher(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         create: &WatchCreateRequest,
         range: &KeyRange,
     ) -> Result<(), Error> {
-        decided(self.credentials.may_watch(who, range).await)?;
-        if self.has_budgets() {
-            let payer = self.payer(who).await;
-            if let Some(mut charge) = Box::pin(self.throughput.acquire(&payer, create)).await? {
+        count_denial(self.auth.check_watch(creds, range).await)?;
+        if self.has_rate_limits() {
+            let payer = self.payer(creds).await;
+            if let Some(mut charge) = Box::pin(self.limiter.acquire(&payer, create)).await? {
                 charge.pay(&[]);
             }
         }
@@ -183,37 +190,41 @@ impl Admission {
 
     /// Returns the payer for a watch stream's events. An invalid token is ignored here, since it
     /// cannot create a watch.
-    pub async fn payer(&self, who: &Who) -> Payer {
-        self.throughput.payer(who, &self.credentials.caller(who).await.unwrap_or_default().user)
+    pub async fn payer(&self, creds: &PresentedCredentials) -> Payer {
+        self.limiter.payer(creds, &self.auth.caller(creds).await.unwrap_or_default().user)
     }
 
     /// Runs step 1 only. The caller is anonymous while auth is disabled.
     ///
     /// # Errors
     /// Fails if the token is invalid.
-    pub async fn authenticate(&self, who: &Who) -> Result<Caller, Error> {
-        decided(self.credentials.caller(who).await)
+    pub async fn authenticate(&self, creds: &PresentedCredentials) -> Result<Caller, Error> {
+        count_denial(self.auth.caller(creds).await)
     }
 
     /// Runs steps 1 and 2. A denial is confirmed against a view with `freshness`, because an entry
     /// that is not yet applied locally may grant the permission.
-    async fn authorise(
+    async fn authorize(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         freshness: Freshness,
-        may: impl Fn(Judge<'_>) -> Result<(), Denied>,
+        check: impl Fn(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<Caller, Error> {
-        if !self.credentials.is_enabled()? {
+        if !self.auth.is_enabled()? {
             return Ok(Caller::default());
         }
-        fail::fail_point!("admitted-unauthorised", who.token.is_none(), |_| Ok(Caller::default()));
-        let caller = self.authenticate(who).await?;
-        if self.credentials.allows_now(&caller, &may)? {
+        fail::fail_point!(
+            "admitted-unauthorised",
+            creds.token.is_none(),
+            |_| Ok(Caller::default())
+        );
+        let caller = self.authenticate(creds).await?;
+        if self.auth.allows_locally(&caller, &check)? {
             return Ok(caller);
         }
         Box::pin(async {
-            self.check(who, &self.reader.view(freshness).await?, &may).await?;
-            self.authenticate(who).await
+            self.check(creds, &self.reader.view(freshness).await?, &check).await?;
+            self.authenticate(creds).await
         })
         .await
     }
@@ -224,11 +235,11 @@ impl Admission {
     /// Fails if the caller is denied or the store cannot be read.
     pub async fn check(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         view: &View,
-        may: impl FnOnce(Judge<'_>) -> Result<(), Denied>,
+        check: impl FnOnce(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<(), Error> {
-        decided(self.credentials.check(who, view, may).await)
+        count_denial(self.auth.check(creds, view, check).await)
     }
 
     /// Runs steps 1 and 2 for a lease renewal. As in etcd, a member whose apply loop is stalled
@@ -236,52 +247,65 @@ impl Admission {
     ///
     /// # Errors
     /// Fails if the caller is denied or no leader responds.
-    pub async fn check_renewal(&self, who: &Who, renewal: &impl Admissible) -> Result<(), Error> {
-        if !self.credentials.is_enabled()? {
+    pub async fn check_renewal(
+        &self,
+        creds: &PresentedCredentials,
+        renewal: &impl Admissible,
+    ) -> Result<(), Error> {
+        if !self.auth.is_enabled()? {
             return Ok(());
         }
         let view = self.reader.view_unless_stalled().await?;
-        if self.credentials.check(who, &view, |judge| renewal.authorise(judge)).await.is_ok() {
+        if self.auth.check(creds, &view, |authz| renewal.authorize(authz)).await.is_ok() {
             return Ok(());
         }
         let view = self.reader.view(Freshness::Linearizable).await?;
-        self.check(who, &view, |judge| renewal.authorise(judge)).await
+        self.check(creds, &view, |authz| renewal.authorize(authz)).await
     }
 
     /// Runs steps 1 and 2 for a request that involves no keys.
     ///
     /// # Errors
     /// Fails if the caller lacks `role`.
-    pub async fn require(&self, who: &Who, standing: Standing) -> Result<(), Error> {
-        decided(self.credentials.require(who, standing).await)
+    pub async fn require(
+        &self,
+        creds: &PresentedCredentials,
+        role: RequiredRole,
+    ) -> Result<(), Error> {
+        count_denial(self.auth.require(creds, role).await)
     }
 
     /// Requires root, which may present a name and password instead of a token. Needs no leader.
     ///
     /// # Errors
     /// Fails if the caller is not root.
-    pub async fn require_root(&self, who: &Who, name: &str, password: &str) -> Result<(), Error> {
-        decided(self.credentials.require_root(who, name, password).await)
+    pub async fn require_root(
+        &self,
+        creds: &PresentedCredentials,
+        name: &str,
+        password: &str,
+    ) -> Result<(), Error> {
+        count_denial(self.auth.require_root(creds, name, password).await)
     }
 
     /// Like `require_root`, but uses quorum-confirmed permissions if there is a leader.
     ///
     /// # Errors
     /// Fails if the caller is not root.
-    pub async fn require_to_force(
+    pub async fn require_root_to_force(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         name: &str,
         password: &str,
     ) -> Result<(), Error> {
-        decided(self.credentials.require_to_force(who, name, password).await)
+        count_denial(self.auth.require_root_to_force(creds, name, password).await)
     }
 }
 
 /// Updates the denial metric. Every auth decision passes through here.
-fn decided<T>(decision: Result<T, Error>) -> Result<T, Error> {
+fn count_denial<T>(decision: Result<T, Error>) -> Result<T, Error> {
     if let Err(Error::InvalidToken | Error::Rejected(Rejection::Auth(_))) = &decision {
-        METERS.throughput.denied.inc();
+        METRICS.rate_limit.denied.inc();
     }
     decision
 }

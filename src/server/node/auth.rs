@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 pub use self::jwt::{Error as JwtError, Files as JwtFiles, Jwt};
 pub use self::options::{Options, TokenKind};
 pub(crate) use self::simple::Tokens;
-use self::{password::Passwords, simple::Token};
+use self::{password::PasswordHasher, simple::Token};
 use crate::{
-    auth::{self, Access, Asker, Rejection},
+    auth::{self, Access, AuthInfo, Rejection},
     membership::Members,
     node::{
         Caller, Error,
@@ -27,7 +27,7 @@ use crate::{
         read::{Freshness, Reader},
     },
     raft::Raft,
-    state_machine::{Denied, InForce, Judge, Reply, View},
+    state_machine::{AuthCache, Authorizer, AuthzError, Reply, View},
     storage::Storage,
 };
 use base::{
@@ -44,7 +44,7 @@ const TOKEN_POLL: Duration = Duration::from_millis(5);
 
 /// The credentials presented with a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Who {
+pub struct PresentedCredentials {
     pub token: Option<String>,
     /// Common name of the verified client certificate; empty if it has none.
     pub common_name: Option<Arc<str>>,
@@ -57,30 +57,30 @@ pub struct Who {
 
 /// The role required for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum RequiredRole {
     /// Any caller, but a token must be valid if present.
-    Anybody,
+    Any,
     User,
     /// Root according to the local auth state.
     Root,
     /// Root according to a linearizable read, for requests that are not rechecked on apply.
-    CurrentRoot,
+    LinearizableRoot,
 }
 
 /// Authenticates callers. Cheap to clone.
 #[derive(Clone)]
-pub struct Credentials(Arc<Shared>);
+pub struct Authenticator(Arc<Inner>);
 
-struct Shared {
-    parts: Parts,
-    passwords: Passwords,
+struct Inner {
+    deps: AuthDeps,
+    passwords: PasswordHasher,
 }
 
 /// Dependencies of [`Authenticator`].
-pub(crate) struct Parts {
+pub(crate) struct AuthDeps {
     pub(crate) options: Options,
     pub(crate) tokens: Tokens,
-    pub(crate) in_force: InForce,
+    pub(crate) cache: AuthCache,
     pub(crate) storage: Storage,
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,
@@ -88,94 +88,104 @@ pub(crate) struct Parts {
     pub(crate) timeout: Duration,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     /// The local member's ID and incarnation.
-    pub(crate) own: (MemberId, u64),
+    pub(crate) member: (MemberId, u64),
 }
 
 /// An authenticated user.
-struct Known {
+struct UserInfo {
     user: String,
     /// The auth revision in the token; `None` if the current revision applies.
     auth_revision: Option<u64>,
 }
 
-impl Credentials {
-    pub(crate) fn new(parts: Parts) -> Credentials {
-        let passwords = Passwords::new(parts.options.bcrypt_cost);
-        Credentials(Arc::new(Shared { parts, passwords }))
+impl Authenticator {
+    pub(crate) fn new(deps: AuthDeps) -> Authenticator {
+        let passwords = PasswordHasher::new(deps.options.bcrypt_cost);
+        Authenticator(Arc::new(Inner { deps, passwords }))
     }
 
-    fn parts(&self) -> &Parts {
-        &self.0.parts
+    fn deps(&self) -> &AuthDeps {
+        &self.0.deps
     }
 
     /// Returns the user on whose behalf a command is proposed; anonymous while auth is disabled.
     ///
     /// # Errors
     /// Fails if the token is invalid or the store cannot be read.
-    pub(super) async fn caller(&self, who: &Who) -> Result<Caller, Error> {
-        let Parts { in_force, storage, .. } = self.parts();
-        if !in_force.now(storage)?.state().enabled {
+    pub(super) async fn caller(&self, creds: &PresentedCredentials) -> Result<Caller, Error> {
+        let AuthDeps { cache, storage, .. } = self.deps();
+        if !cache.current(storage)?.state().enabled {
             return Ok(Caller::default());
         }
-        let Some(known) = self.known(who).await? else { return Ok(Caller::default()) };
+        let Some(info) = self.identify(creds).await? else { return Ok(Caller::default()) };
         // Read again, because token validation may have waited for more entries to be applied.
-        let now = in_force.now(storage)?.state().revision;
-        Ok(Caller { auth_revision: known.auth_revision.unwrap_or(now), user: known.user })
+        let current = cache.current(storage)?.state().revision;
+        Ok(Caller { auth_revision: info.auth_revision.unwrap_or(current), user: info.user })
     }
 
     /// Checks that the caller has `role`, for requests that involve no keys.
     ///
     /// # Errors
     /// Fails if the caller is denied, the token is invalid or the store cannot be read.
-    pub(super) async fn require(&self, who: &Who, standing: Standing) -> Result<(), Error> {
-        match standing {
-            Standing::Anybody | Standing::User => {}
-            Standing::Root => self.introduced_in_time().await?,
-            Standing::CurrentRoot => self.until_current().await?,
+    pub(super) async fn require(
+        &self,
+        creds: &PresentedCredentials,
+        role: RequiredRole,
+    ) -> Result<(), Error> {
+        match role {
+            RequiredRole::Any | RequiredRole::User => {}
+            RequiredRole::Root => self.wait_ready().await?,
+            RequiredRole::LinearizableRoot => self.catch_up().await?,
         }
-        self.judge(who, standing).await
+        self.check_role(creds, role).await
     }
 
     /// Like `require`, without waiting for the local auth state to catch up.
-    async fn judge(&self, who: &Who, standing: Standing) -> Result<(), Error> {
-        let Parts { in_force, storage, .. } = self.parts();
-        if !in_force.now(storage)?.state().enabled {
+    async fn check_role(
+        &self,
+        creds: &PresentedCredentials,
+        role: RequiredRole,
+    ) -> Result<(), Error> {
+        let AuthDeps { cache, storage, .. } = self.deps();
+        if !cache.current(storage)?.state().enabled {
             return Ok(());
         }
-        let caller = self.caller(who).await?;
-        let rules = in_force.now(storage)?;
-        match standing {
-            Standing::Anybody => Ok(()),
-            Standing::User => Ok(rules.check_user(caller.asker())?),
-            Standing::Root | Standing::CurrentRoot => Ok(rules.check_root(caller.asker())?),
+        let caller = self.caller(creds).await?;
+        let rules = cache.current(storage)?;
+        match role {
+            RequiredRole::Any => Ok(()),
+            RequiredRole::User => Ok(rules.check_user(caller.principal())?),
+            RequiredRole::Root | RequiredRole::LinearizableRoot => {
+                Ok(rules.check_root(caller.principal())?)
+            }
         }
     }
 
     /// Waits until this member has applied its own published attributes. A new member has no users
     /// at first, even if the cluster does, and that entry follows all earlier auth changes in the
     /// log.
-    async fn until_introduced(&self) -> Result<(), Error> {
-        let Parts { members, own: (id, incarnation), .. } = self.parts();
+    async fn wait_published(&self) -> Result<(), Error> {
+        let AuthDeps { members, member: (id, incarnation), .. } = self.deps();
         let mut members = members.clone();
         // A removed member that is still running has the auth state too.
-        let knows = |members: &Members| {
+        let is_published = |members: &Members| {
             let removed = members.removed(*id).and_then(|row| row.incarnation);
-            members.knows(*id, *incarnation) || removed == Some(*incarnation)
+            members.has_incarnation(*id, *incarnation) || removed == Some(*incarnation)
         };
-        let introduced = members.wait_for(|members| knows(members));
-        introduced.await.map(drop).map_err(|_| Error::Stopped)
+        let wait = members.wait_for(|members| is_published(members));
+        wait.await.map(drop).map_err(|_| Error::Stopped)
     }
 
     /// Like `wait_published`, bounded by the request timeout.
-    async fn introduced_in_time(&self) -> Result<(), Error> {
-        let introduced = tokio::time::timeout(self.parts().timeout, self.until_introduced());
-        introduced.await.map_err(|_| Error::Timeout)?
+    async fn wait_ready(&self) -> Result<(), Error> {
+        let wait = tokio::time::timeout(self.deps().timeout, self.wait_published());
+        wait.await.map_err(|_| Error::Timeout)?
     }
 
     /// Catches up with the leader. A lagging member may miss new users or a revoked root role.
-    async fn until_current(&self) -> Result<(), Error> {
-        self.introduced_in_time().await?;
-        self.parts().reader.reach(Freshness::Linearizable, None).await
+    async fn catch_up(&self) -> Result<(), Error> {
+        self.wait_ready().await?;
+        self.deps().reader.wait_fresh(Freshness::Linearizable, None).await
     }
 
     /// Requires root for a forced change, using a linearizable auth state or, without a leader, the
@@ -183,22 +193,22 @@ impl Credentials {
     ///
     /// # Errors
     /// See [`Authenticator::require_root`].
-    pub(super) async fn require_to_force(
+    pub(super) async fn require_root_to_force(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         name: &str,
         password: &str,
     ) -> Result<(), Error> {
-        let has_leader = || self.parts().raft.leader().borrow().is_some();
+        let has_leader = || self.deps().raft.leader().borrow().is_some();
         if has_leader() {
-            match self.until_current().await {
+            match self.catch_up().await {
                 // The leader was lost meanwhile.
                 Err(_) if !has_leader() => {}
                 outcome => outcome?,
             }
         }
-        self.introduced_in_time().await?;
-        self.require_root(who, name, password).await
+        self.wait_ready().await?;
+        self.require_root(creds, name, password).await
     }
 
     /// Requires root, as in [`Authenticator::require`] or, if `name` is set, by checking its
@@ -208,33 +218,37 @@ impl Credentials {
     /// Fails if the caller is not root, the password is wrong or the store cannot be read.
     pub(super) async fn require_root(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         name: &str,
         password: &str,
     ) -> Result<(), Error> {
-        let Parts { in_force, storage, reader, .. } = self.parts();
-        if name.is_empty() || !in_force.now(storage)?.state().enabled {
+        let AuthDeps { cache, storage, reader, .. } = self.deps();
+        if name.is_empty() || !cache.current(storage)?.state().enabled {
             // Without a quorum, the local auth state is the best available.
-            return self.judge(who, Standing::Root).await;
+            return self.check_role(creds, RequiredRole::Root).await;
         }
         self.check_password(reader.view(Freshness::Any).await?, name, password).await?;
-        let rules = in_force.now(storage)?;
-        Ok(rules.check_root(Asker { user: name, auth_revision: rules.state().revision })?)
+        let rules = cache.current(storage)?;
+        Ok(rules.check_root(AuthInfo { user: name, auth_revision: rules.state().revision })?)
     }
 
     /// Checks that the caller may watch `range`.
     ///
     /// # Errors
     /// Fails if the caller is denied, the token is invalid or the store cannot be read.
-    pub(super) async fn may_watch(&self, who: &Who, range: &KeyRange) -> Result<(), Error> {
+    pub(super) async fn check_watch(
+        &self,
+        creds: &PresentedCredentials,
+        range: &KeyRange,
+    ) -> Result<(), Error> {
         // Wait for the auth state, since the permission is not rechecked during the watch.
-        self.until_introduced().await?;
-        let Parts { in_force, storage, .. } = self.parts();
-        if !in_force.now(storage)?.state().enabled {
+        self.wait_published().await?;
+        let AuthDeps { cache, storage, .. } = self.deps();
+        if !cache.current(storage)?.state().enabled {
             return Ok(());
         }
-        let caller = self.caller(who).await?;
-        Ok(in_force.now(storage)?.check(caller.asker(), Access::Read, range)?)
+        let caller = self.caller(creds).await?;
+        Ok(cache.current(storage)?.check(caller.principal(), Access::Read, range)?)
     }
 
     /// Authorizes a read from `view` against the auth state in that same view.
@@ -243,37 +257,42 @@ impl Credentials {
     /// Fails if the caller is denied, the token is invalid or the store cannot be read.
     pub(super) async fn check(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         view: &View,
-        may: impl FnOnce(Judge<'_>) -> Result<(), Denied>,
+        check: impl FnOnce(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<(), Error> {
-        let Some(rules) = self.parts().in_force.of(view)? else { return Ok(()) };
+        let Some(rules) = self.deps().cache.for_view(view)? else { return Ok(()) };
         let state = rules.state();
         if !state.enabled {
             return Ok(());
         }
-        let caller = match self.known(who).await? {
+        let caller = match self.identify(creds).await? {
             None => Caller::default(),
-            Some(Known { user, auth_revision }) => {
+            Some(UserInfo { user, auth_revision }) => {
                 Caller { user, auth_revision: auth_revision.unwrap_or(state.revision) }
             }
         };
-        Ok(may(view.judge(&rules, caller.asker()))?)
+        Ok(check(view.authorizer(&rules, caller.principal()))?)
     }
 
     /// Returns whether `check` passes against the current local permissions.
-    pub(super) fn allows_now(
+    pub(super) fn allows_locally(
         &self,
         caller: &Caller,
-        may: impl FnOnce(Judge<'_>) -> Result<(), Denied>,
+        check: impl FnOnce(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<bool, Error> {
-        let Parts { in_force, storage, .. } = self.parts();
-        Ok(may(Judge::new(&*in_force.now(storage)?, caller.asker(), &storage.snapshot())).is_ok())
+        let AuthDeps { cache, storage, .. } = self.deps();
+        Ok(check(Authorizer::new(
+            &*cache.current(storage)?,
+            caller.principal(),
+            &storage.snapshot(),
+        ))
+        .is_ok())
     }
 
     /// Returns whether users and roles are unchanged since the caller was authenticated.
     pub(super) fn is_current(&self, caller: &Caller) -> Result<bool, Error> {
-        let state = self.parts().in_force.now(&self.parts().storage)?.state();
+        let state = self.deps().cache.current(&self.deps().storage)?.state();
         Ok(!state.enabled || state.revision == caller.auth_revision)
     }
 
@@ -285,8 +304,10 @@ impl Credentials {
         view: &View,
         operation: &Operation,
     ) -> Result<(), Error> {
-        let rules = self.parts().in_force.of(view)?.filter(|rules| rules.state().enabled);
-        Ok(rules.map_or(Ok(()), |rules| view.judge(&rules, caller.asker()).command(operation))?)
+        let rules = self.deps().cache.for_view(view)?.filter(|rules| rules.state().enabled);
+        Ok(rules.map_or(Ok(()), |rules| {
+            view.authorizer(&rules, caller.principal()).command(operation)
+        })?)
     }
 
     /// Returns whether auth is enabled in the local state.
@@ -294,44 +315,44 @@ impl Credentials {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn is_enabled(&self) -> Result<bool, Error> {
-        Ok(self.parts().in_force.now(&self.parts().storage)?.state().enabled)
+        Ok(self.deps().cache.current(&self.deps().storage)?.state().enabled)
     }
 
     /// Returns the caller's identity, or `None` without credentials. Auth must be enabled.
-    async fn known(&self, who: &Who) -> Result<Option<Known>, Error> {
-        if let Some(token) = &who.token {
-            return self.by_token(token).await.map(Some);
+    async fn identify(&self, creds: &PresentedCredentials) -> Result<Option<UserInfo>, Error> {
+        if let Some(token) = &creds.token {
+            return self.verify_token(token).await.map(Some);
         }
-        let name = who.common_name.as_ref().filter(|_| self.parts().options.by_common_name);
-        Ok(name.map(|name| Known { user: name.as_ref().to_owned(), auth_revision: None }))
+        let name = creds.common_name.as_ref().filter(|_| self.deps().options.by_common_name);
+        Ok(name.map(|name| UserInfo { user: name.as_ref().to_owned(), auth_revision: None }))
     }
 
-    async fn by_token(&self, token: &str) -> Result<Known, Error> {
-        match &self.parts().options.tokens {
+    async fn verify_token(&self, token: &str) -> Result<UserInfo, Error> {
+        match &self.deps().options.tokens {
             TokenKind::None => Err(Error::InvalidToken),
             TokenKind::Jwt(jwt) => {
                 let (user, auth_revision) = jwt.verify(token).ok_or(Error::InvalidToken)?;
-                Ok(Known { user, auth_revision: Some(auth_revision) })
+                Ok(UserInfo { user, auth_revision: Some(auth_revision) })
             }
             TokenKind::Simple { .. } => {
                 let token = Token::parse(token).ok_or(Error::InvalidToken)?;
-                self.applied(token.index).await?;
-                let user = self.parts().tokens.user(&token, Instant::now());
-                Ok(Known { user: user.ok_or(Error::InvalidToken)?, auth_revision: None })
+                self.wait_applied(token.index).await?;
+                let user = self.deps().tokens.user(&token, Instant::now());
+                Ok(UserInfo { user: user.ok_or(Error::InvalidToken)?, auth_revision: None })
             }
         }
     }
 
     fn timeout(&self) -> Duration {
-        self.parts().raft.with_elections(self.parts().timeout)
+        self.deps().raft.plus_failover(self.deps().timeout)
     }
 
     /// Waits until the entry that issued a token is applied, so that a new token is immediately
     /// valid on every member.
-    async fn applied(&self, index: u64) -> Result<(), Error> {
+    async fn wait_applied(&self, index: u64) -> Result<(), Error> {
         let deadline = Instant::now() + self.timeout();
         // Poll rather than register a waiter, which would leak for a forged index.
-        while self.parts().raft.applied().index() < index {
+        while self.deps().raft.applied().index() < index {
             if Instant::now() >= deadline {
                 return Err(Error::InvalidToken);
             }
@@ -351,8 +372,8 @@ impl Credentials {
     ) -> Result<(String, Revision), Error> {
         let deadline = Instant::now() + self.timeout();
         loop {
-            let trying = self.try_to_authenticate(name, password);
-            let token = timeout_at(deadline, trying).await.map_err(|_| Error::Timeout)?;
+            let attempt = self.try_authenticate(name, password);
+            let token = timeout_at(deadline, attempt).await.map_err(|_| Error::Timeout)?;
             let stale = Error::Rejected(Rejection::OldRevision.into());
             match token {
                 // The auth state changed during the password check, so retry.
@@ -362,25 +383,25 @@ impl Credentials {
         }
     }
 
-    async fn try_to_authenticate(
+    async fn try_authenticate(
         &self,
         name: &str,
         password: &str,
     ) -> Result<(String, Revision), Error> {
-        let view = self.parts().reader.view(Freshness::Linearizable).await?;
+        let view = self.deps().reader.view(Freshness::Linearizable).await?;
         let state = view.auth()?;
         if !state.enabled {
             return Err(Rejection::NotEnabled.into());
         }
         let revision = view.keys().revision();
         self.check_password(view, name, password).await?;
-        match &self.parts().options.tokens {
+        match &self.deps().options.tokens {
             TokenKind::None => Err(Rejection::AuthenticationFailed.into()),
             TokenKind::Jwt(jwt) => {
                 let token = jwt.sign(name, state.revision).ok_or(Error::VerifyOnly)?;
                 Ok((token, revision))
             }
-            TokenKind::Simple { .. } => self.give_token(name, state.revision).await,
+            TokenKind::Simple { .. } => self.issue_token(name, state.revision).await,
         }
     }
 
@@ -390,22 +411,22 @@ impl Credentials {
         if user.as_ref().is_some_and(auth::has_no_password) {
             return Err(Rejection::NoPasswordUser.into());
         }
-        match self.0.passwords.is_right(password, user.map(|user| user.password)).await? {
+        match self.0.passwords.verify(password, user.map(|user| user.password)).await? {
             true => Ok(()),
             false => Err(Rejection::AuthenticationFailed.into()),
         }
     }
 
-    async fn give_token(
+    async fn issue_token(
         &self,
         name: &str,
         auth_revision: u64,
     ) -> Result<(String, Revision), Error> {
         let secret = simple::secret();
         let secret_digest = Bytes::copy_from_slice(&simple::digest(&secret));
-        let give = Authenticate { name: name.to_owned(), secret_digest, auth_revision };
-        match self.parts().proposer.command(Operation::Authenticate(give)).await? {
-            (Reply::TokenGiven { index }, revision) => Ok((format!("{secret}.{index}"), revision)),
+        let cmd = Authenticate { name: name.to_owned(), secret_digest, auth_revision };
+        match self.deps().proposer.command(Operation::Authenticate(cmd)).await? {
+            (Reply::TokenIssued { index }, revision) => Ok((format!("{secret}.{index}"), revision)),
             _ => Err(Error::Stopped),
         }
     }
@@ -414,7 +435,7 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if the password is too long.
-    pub async fn hash_new(
+    pub async fn hash_user_add(
         &self,
         mut request: AuthUserAddRequest,
     ) -> Result<AuthUserAddRequest, Error> {
@@ -430,7 +451,7 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if the password is too long.
-    pub async fn hash_changed(
+    pub async fn hash_password_change(
         &self,
         mut request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordRequest, Error> {
@@ -447,8 +468,8 @@ impl Credentials {
 }
 
 impl Caller {
-    fn asker(&self) -> Asker<'_> {
-        Asker { user: &self.user, auth_revision: self.auth_revision }
+    fn principal(&self) -> AuthInfo<'_> {
+        AuthInfo { user: &self.user, auth_revision: self.auth_revision }
     }
 }
 
@@ -458,11 +479,11 @@ impl From<Rejection> for Error {
     }
 }
 
-impl From<Denied> for Error {
-    fn from(denied: Denied) -> Error {
+impl From<AuthzError> for Error {
+    fn from(denied: AuthzError) -> Error {
         match denied {
-            Denied::Rejected(rejection) => Error::Rejected(rejection),
-            Denied::Storage(error) => Error::Storage(error),
+            AuthzError::Rejected(rejection) => Error::Rejected(rejection),
+            AuthzError::Storage(error) => Error::Storage(error),
         }
     }
 }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::{
-    node::{Error, Node, leadership::while_leading},
+    node::{Error, Node, leadership::leader_ticker},
     state_machine::Rejection,
 };
 use base::proto::etcdserverpb::CompactionRequest;
@@ -24,7 +24,7 @@ pub enum Retention {
 const INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Revision samples per compaction interval. Determines the precision of the retention period.
-const LOOKS: u32 = 10;
+const SAMPLES: u32 = 10;
 
 /// Compaction interval in revision mode, as in etcd.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -32,26 +32,26 @@ const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Runs auto-compaction. Proposes only while this member is the leader.
 pub async fn run(node: Node, retention: Retention) {
     match retention {
-        Retention::Period(period) => by_time(node, period).await,
-        Retention::Revisions(count) => by_revisions(node, count).await,
+        Retention::Period(period) => run_periodic(node, period).await,
+        Retention::Revisions(count) => run_revision(node, count).await,
     }
 }
 
-async fn by_time(node: Node, period: Duration) {
+async fn run_periodic(node: Node, period: Duration) {
     let mut history = History::new(period, Instant::now());
     loop {
-        tokio::time::sleep(history.pause()).await;
-        let Some(revision) = history.look(current(&node), Instant::now()) else { continue };
+        tokio::time::sleep(history.sample_interval()).await;
+        let Some(revision) = history.sample(current_rev(&node), Instant::now()) else { continue };
         // Followers sample too, in case they become leader. A standby compacts when its source
         // cluster does.
-        if !node.membership.raft.leads() || !node.passage.stage().takes_writes() {
+        if !node.membership.raft.is_leader() || !node.router.stage().accepts_writes() {
             continue;
         }
         let start = Instant::now();
         info!(revision, compact_period = ?period, "starting auto periodic compaction");
         match compact(&node, revision).await {
             Ok(()) => {
-                history.compacted(revision, Instant::now());
+                history.mark_compacted(revision, Instant::now());
                 let took = start.elapsed();
                 info!(
                     revision,
@@ -64,7 +64,7 @@ async fn by_time(node: Node, period: Duration) {
                 warn!(
                     revision,
                     compact_period = ?period,
-                    retry_interval = ?history.pause(),
+                    retry_interval = ?history.sample_interval(),
                     %error,
                     "failed auto periodic compaction"
                 );
@@ -73,20 +73,20 @@ async fn by_time(node: Node, period: Duration) {
     }
 }
 
-async fn by_revisions(node: Node, count: u64) {
+async fn run_revision(node: Node, count: u64) {
     let count = i64::try_from(count).unwrap_or(i64::MAX);
-    let mut done = 0;
-    let mut turns = while_leading(&node.membership.raft);
-    while let Some(()) = turns.after(REVISIONS_INTERVAL).await {
-        let revision = current(&node).saturating_sub(count);
-        if revision <= 0 || revision == done || !node.passage.stage().takes_writes() {
+    let mut last_rev = 0;
+    let mut ticker = leader_ticker(&node.membership.raft);
+    while let Some(()) = ticker.after(REVISIONS_INTERVAL).await {
+        let revision = current_rev(&node).saturating_sub(count);
+        if revision <= 0 || revision == last_rev || !node.router.stage().accepts_writes() {
             continue;
         }
         let start = Instant::now();
         info!(revision, revision_compaction_retention = count, "starting auto revision compaction");
         match compact(&node, revision).await {
             Ok(()) => {
-                done = revision;
+                last_rev = revision;
                 info!(
                     revision,
                     revision_compaction_retention = count,
@@ -113,46 +113,46 @@ struct History {
     last: Instant,
     /// Time to the next compaction: the whole period before the first one.
     interval: Duration,
-    done: i64,
+    last_rev: i64,
 }
 
 impl History {
     fn new(period: Duration, now: Instant) -> History {
-        History { period, revisions: VecDeque::new(), last: now, interval: period, done: 0 }
+        History { period, revisions: VecDeque::new(), last: now, interval: period, last_rev: 0 }
     }
 
-    fn pause(&self) -> Duration {
+    fn sample_interval(&self) -> Duration {
         // Never zero, however short the period.
-        (self.period.min(INTERVAL_MAX) / LOOKS).max(Duration::from_millis(1))
+        (self.period.min(INTERVAL_MAX) / SAMPLES).max(Duration::from_millis(1))
     }
 
     /// Records `revision`. If a compaction is due, returns the revision of one period ago.
-    fn look(&mut self, revision: i64, now: Instant) -> Option<i64> {
-        let looks = self.period.as_nanos() / self.pause().as_nanos() + 1;
+    fn sample(&mut self, revision: i64, now: Instant) -> Option<i64> {
+        let samples = self.period.as_nanos() / self.sample_interval().as_nanos() + 1;
         self.revisions.push_back(revision);
-        while self.revisions.len() as u128 > looks {
+        while self.revisions.len() as u128 > samples {
             self.revisions.pop_front();
         }
         let oldest = self.revisions.front().copied()?;
         let is_due = now.duration_since(self.last) >= self.interval;
-        (is_due && oldest != self.done).then_some(oldest)
+        (is_due && oldest != self.last_rev).then_some(oldest)
     }
 
-    fn compacted(&mut self, revision: i64, now: Instant) {
-        self.done = revision;
+    fn mark_compacted(&mut self, revision: i64, now: Instant) {
+        self.last_rev = revision;
         self.last = now;
         self.interval = self.period.min(INTERVAL_MAX);
     }
 }
 
-fn current(node: &Node) -> i64 {
+fn current_rev(node: &Node) -> i64 {
     node.watch.head().get()
 }
 
 /// Compacts at `revision`. An already compacted revision counts as success.
 async fn compact(node: &Node, revision: i64) -> Result<(), Error> {
     let request = CompactionRequest { revision, physical: false };
-    match node.passage.compact_here(request).await {
+    match node.router.compact_local(request).await {
         Ok(_) => Ok(()),
         Err(Error::Rejected(Rejection::Compacted(_))) => Ok(()),
         Err(error) => Err(error),
@@ -165,22 +165,22 @@ mod tests {
 
     /// Takes `samples` samples of a revision that grows by 1 each time. Returns the sample number
     /// and revision of each compaction.
-    fn compactions(period: Duration, looks: u32) -> Vec<(u32, i64)> {
+    fn compactions(period: Duration, samples: u32) -> Vec<(u32, i64)> {
         let start = Instant::now();
         let mut history = History::new(period, start);
-        let mut found = Vec::new();
-        for look in 1..=looks {
-            let now = start + history.pause() * look;
-            if let Some(revision) = history.look(i64::from(look), now) {
-                history.compacted(revision, now);
-                found.push((look, revision));
+        let mut result = Vec::new();
+        for sample in 1..=samples {
+            let now = start + history.sample_interval() * sample;
+            if let Some(revision) = history.sample(i64::from(sample), now) {
+                history.mark_compacted(revision, now);
+                result.push((sample, revision));
             }
         }
-        found
+        result
     }
 
     #[test]
-    fn what_is_older_than_the_period_goes() {
+    fn compacts_revisions_older_than_period() {
         let minutes = |minutes: u64| Duration::from_secs(minutes * 60);
         // A period of up to 1 h has 10 samples, and each compaction keeps the last 10.
         let short = [(10, 1), (20, 10), (30, 20)];
@@ -191,11 +191,11 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_change_is_not_compacted_again() {
+    fn skips_unchanged_revision() {
         let start = Instant::now();
         let mut history = History::new(Duration::from_secs(600), start);
-        assert_eq!(history.look(7, start + Duration::from_secs(600)), Some(7));
-        history.compacted(7, start + Duration::from_secs(600));
-        assert_eq!(history.look(7, start + Duration::from_secs(1200)), None);
+        assert_eq!(history.sample(7, start + Duration::from_secs(600)), Some(7));
+        history.mark_compacted(7, start + Duration::from_secs(600));
+        assert_eq!(history.sample(7, start + Duration::from_secs(1200)), None);
     }
 }

@@ -9,14 +9,16 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::admin::{ANSWER_TIMEOUT, Care, Unanswered};
+use super::admin::{Admin, AdminRpcError, RPC_TIMEOUT};
 use crate::{
     membership::Role,
     node::{Error, Freshness},
 };
 use base::{
     proto::{
-        care::{ClockAsked, Coverage, CoverageAsked, ResolveRequest, care_asked::Question},
+        care::{
+            ClockRequest, Coverage, CoverageRequest, ResolveRequest, admin_peer_request::Query,
+        },
         mark::now_ms,
     },
     types::MemberId,
@@ -31,18 +33,19 @@ const STEP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between comparisons of a confirmed clock.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
-impl Care {
+impl Admin {
     /// Periodically compares the local clock with the voters' clocks until Raft stops.
-    pub(crate) async fn keep_confirming_clock(&self) {
-        let (raft, mut confirmed) = (&self.parts().raft, None::<(Instant, u32)>);
+    pub(crate) async fn run_clock_check(&self) {
+        let (raft, mut confirmed) = (&self.deps().raft, None::<(Instant, u32)>);
         while !raft.is_stopped() {
             let reading = raft.clock().now();
             let steps = reading.clock.unwrap_or_default().steps;
-            if confirmed.is_none_or(|(at, then)| then != steps || at.elapsed() >= COMPARE_INTERVAL)
+            if confirmed.is_none_or(|(at, prev)| prev != steps || at.elapsed() >= COMPARE_INTERVAL)
             {
-                let votes = join_all(raft.voters().into_iter().map(|id| self.agrees(id))).await;
+                let votes =
+                    join_all(raft.voters().into_iter().map(|id| self.clock_agrees(id))).await;
                 let is_majority =
-                    |vote| votes.iter().filter(|it| **it == Some(vote)).count() * 2 > votes.len();
+                    |vote| votes.iter().filter(|v| **v == Some(vote)).count() * 2 > votes.len();
                 // Without a majority either way, a confirmation stands until the clock steps.
                 let was_confirmed = reading.clock.is_some_and(|clock| clock.is_confirmed);
                 let is_confirmed = is_majority(true) || was_confirmed && !is_majority(false);
@@ -63,17 +66,17 @@ impl Care {
 
     /// Returns whether `member`'s clock agrees with the local one, or `None` without a response.
     /// Earlier releases lack this RPC and count as agreeing.
-    async fn agrees(&self, member: MemberId) -> Option<bool> {
+    async fn clock_agrees(&self, member: MemberId) -> Option<bool> {
         if !self.is_connected(member) {
             return None;
         }
         let sent = now_ms();
-        match self.ask(member, Question::Clock(ClockAsked {}), ANSWER_TIMEOUT).await {
-            Ok(answer) => {
-                Some((sent - DRIFT_MAX_MS..=now_ms() + DRIFT_MAX_MS).contains(&answer.now?.unix_ms))
+        match self.call(member, Query::Clock(ClockRequest {}), RPC_TIMEOUT).await {
+            Ok(resp) => {
+                Some((sent - DRIFT_MAX_MS..=now_ms() + DRIFT_MAX_MS).contains(&resp.now?.unix_ms))
             }
-            Err(Unanswered::Older) => Some(true),
-            Err(Unanswered::Silent | Unanswered::Trouble(_)) => None,
+            Err(AdminRpcError::Unsupported) => Some(true),
+            Err(AdminRpcError::NoResponse | AdminRpcError::Failed(_)) => None,
         }
     }
 
@@ -81,39 +84,38 @@ impl Care {
     ///
     /// # Errors
     /// Fails if no leader responds.
-    pub async fn resolve(&self, asked: ResolveRequest) -> Result<Coverage, Error> {
-        let parts = self.parts();
-        parts.reader.reach(Freshness::Linearizable, None).await?;
-        let leader = (*parts.raft.leader().borrow()).ok_or(Error::Timeout)?;
-        let now = match self.ask(leader, Question::Clock(ClockAsked {}), ANSWER_TIMEOUT * 3).await {
-            Ok(answer) => answer.now,
-            Err(Unanswered::Older) => None,
+    pub async fn resolve(&self, req: ResolveRequest) -> Result<Coverage, Error> {
+        let deps = self.deps();
+        deps.reader.wait_fresh(Freshness::Linearizable, None).await?;
+        let leader = (*deps.raft.leader().borrow()).ok_or(Error::Timeout)?;
+        let now = match self.call(leader, Query::Clock(ClockRequest {}), RPC_TIMEOUT * 3).await {
+            Ok(resp) => resp.now,
+            Err(AdminRpcError::Unsupported) => None,
             Err(_) => return Err(Error::Timeout),
         };
-        parts.reader.reach(Freshness::Linearizable, None).await?;
-        let unix_ms =
-            match (asked.ago_ms, now.filter(|it| it.clock.is_some_and(|it| it.is_confirmed))) {
-                (Some(ago), Some(now)) => now.unix_ms.saturating_sub(ago),
-                _ => asked.unix_ms,
-            };
-        let asked = CoverageAsked { unix_ms, now, index: parts.raft.applied().index() };
-        let answers = self.ask_all(Question::Coverage(asked), ANSWER_TIMEOUT).await;
-        let answers = answers.into_iter().filter_map(|(_, answer)| answer.ok()?.coverage);
+        deps.reader.wait_fresh(Freshness::Linearizable, None).await?;
+        let unix_ms = match (req.ago_ms, now.filter(|c| c.clock.is_some_and(|c| c.is_confirmed))) {
+            (Some(ago), Some(now)) => now.unix_ms.saturating_sub(ago),
+            _ => req.unix_ms,
+        };
+        let req = CoverageRequest { unix_ms, now, index: deps.raft.applied().index() };
+        let responses = self.broadcast(Query::Coverage(req), RPC_TIMEOUT).await;
+        let responses = responses.into_iter().filter_map(|(_, resp)| resp.ok()?.coverage);
         // A member that installed a snapshot may cover fewer times, but never disagrees.
-        let best = answers.max_by_key(|it| (it.states.len(), std::cmp::Reverse(it.first_index)));
+        let best = responses.max_by_key(|c| (c.states.len(), std::cmp::Reverse(c.first_index)));
         best.ok_or(Error::Timeout)
     }
 
     /// Returns the local coverage for `req`.
-    pub(crate) async fn coverage(&self, asked: CoverageAsked) -> Result<Coverage, Error> {
-        let applied = self.parts().raft.applied();
-        if self.parts().labels.role() == Role::Witness {
+    pub(crate) async fn coverage(&self, req: CoverageRequest) -> Result<Coverage, Error> {
+        let applied = self.deps().raft.applied();
+        if self.deps().labels.role() == Role::Witness {
             return Err(Error::Refused("a witness holds no keys".to_owned()));
         }
-        let reached = tokio::time::timeout(ANSWER_TIMEOUT, applied.wait(asked.index)).await;
-        reached.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
-        let mut marks = applied.timeline().marks();
-        marks.extend(marks.last().zip(asked.now).map(|(last, now)| last.stamped(Some(&now))));
-        Ok(Coverage::of(&marks, asked.unix_ms))
+        let result = tokio::time::timeout(RPC_TIMEOUT, applied.wait(req.index)).await;
+        result.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
+        let mut marks = applied.time_index().marks();
+        marks.extend(marks.last().zip(req.now).map(|(last, now)| last.with_stamp(Some(&now))));
+        Ok(Coverage::resolve(&marks, req.unix_ms))
     }
 }

@@ -22,25 +22,25 @@ use crate::{
     mvcc::{self, HashKv, compaction::Compactor},
     raft::Raft,
     settings::Settings,
-    state_machine::Compacted,
-    storage::{Storage, ahead_if, off_thread},
+    state_machine::Compaction,
+    storage::{Storage, no_yield_if, off_thread},
 };
-use base::{sync::watch, telemetry::METERS, types::Revision};
+use base::{sync::watch, telemetry::METRICS, types::Revision};
 
 /// Revisions per batch if `--compaction-batch-limit` is not positive, as in etcd.
-const BATCH: usize = 1000;
+const DEFAULT_BATCH: usize = 1000;
 
 /// Batches per step when compaction is behind. The task yields to the runtime after each step.
-const BATCHES_BEHIND: usize = 64;
+const CATCH_UP_BATCHES: usize = 64;
 
 /// Number of cached compaction hashes, as in etcd.
 const HASHES_MAX: usize = 10;
 
 /// Schedules the physical work of applied compactions and tracks its progress. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Compactions(Arc<Shared>);
+pub(crate) struct Compactions(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     wake: Notify,
     state: Mutex<State>,
     /// The revision up to which physical compaction is complete.
@@ -51,33 +51,33 @@ struct Shared {
 #[derive(Default)]
 struct State {
     /// The compact revision being removed up to, if any. No compaction up to it awaits hashing.
-    floor: Option<Revision>,
+    target: Option<Revision>,
     /// Compactions not yet hashed, oldest first. At most [`HASHES_MAX`].
-    due: VecDeque<Compacted>,
+    unhashed: VecDeque<Compaction>,
     hashes: VecDeque<HashKv>,
     /// The revision and start time of the latest unfinished compaction.
-    begun: Option<(Revision, Instant)>,
+    start: Option<(Revision, Instant)>,
 }
 
 impl Compactions {
     /// `target` is the store's compact revision at startup.
-    pub(crate) fn new(floor: Option<Revision>, settings: Settings) -> Compactions {
+    pub(crate) fn new(target: Option<Revision>, settings: Settings) -> Compactions {
         let (done, _) = watch::channel(None);
-        let state = Mutex::new(State { floor, ..State::default() });
-        Compactions(Arc::new(Shared { wake: Notify::new(), state, done, settings }))
+        let state = Mutex::new(State { target, ..State::default() });
+        Compactions(Arc::new(Inner { wake: Notify::new(), state, done, settings }))
     }
 
     /// Schedules a compaction that has been applied.
-    pub(crate) fn add(&self, compacted: Compacted) {
+    pub(crate) fn add(&self, compacted: Compaction) {
         let mut state = self.lock();
-        state.begun = Some((compacted.to, Instant::now()));
-        push(&mut state.due, compacted);
+        state.start = Some((compacted.to, Instant::now()));
+        push_bounded(&mut state.unhashed, compacted);
         self.0.wake.notify_one();
     }
 
     /// Resets the state after the store was replaced by one with compact revision `target`.
-    pub(crate) fn replaced(&self, floor: Option<Revision>) {
-        *self.lock() = State { floor, ..State::default() };
+    pub(crate) fn reset(&self, target: Option<Revision>) {
+        *self.lock() = State { target, ..State::default() };
         self.0.wake.notify_one();
     }
 
@@ -120,35 +120,35 @@ impl Compactions {
         storage: &Storage,
         compactor: &mut Compactor,
     ) -> Result<bool, mvcc::Error> {
-        match self.work() {
-            (Some(floor), _) => self.remove(storage.clone(), compactor, floor).await?,
+        match self.pending_work() {
+            (Some(target), _) => self.remove(storage.clone(), compactor, target).await?,
             (None, Some(compacted)) => self.hash(storage.clone(), compacted).await?,
             (None, None) => {}
         }
-        Ok(self.work() != (None, None))
+        Ok(self.pending_work() != (None, None))
     }
 
-    fn work(&self) -> (Option<Revision>, Option<Compacted>) {
+    fn pending_work(&self) -> (Option<Revision>, Option<Compaction>) {
         let state = self.lock();
-        (state.floor, state.due.front().copied())
+        (state.target, state.unhashed.front().copied())
     }
 
     /// Returns whether more than one compaction is queued or in progress.
     fn is_behind(&self) -> bool {
         let state = self.lock();
-        usize::from(state.floor.is_some()) + state.due.len() > 1
+        usize::from(state.target.is_some()) + state.unhashed.len() > 1
     }
 
-    async fn hash(&self, storage: Storage, compacted: Compacted) -> Result<(), mvcc::Error> {
-        let (Compacted { from, to }, is_behind) = (compacted, self.is_behind());
-        let hash = move || mvcc::View::new(storage.snapshot())?.hash_before(from, to);
-        let hash = off_thread(move || ahead_if(is_behind, hash)).await?;
+    async fn hash(&self, storage: Storage, compacted: Compaction) -> Result<(), mvcc::Error> {
+        let (Compaction { from, to }, is_behind) = (compacted, self.is_behind());
+        let hash = move || mvcc::View::new(storage.snapshot())?.compaction_hash(from, to);
+        let hash = off_thread(move || no_yield_if(is_behind, hash)).await?;
         let mut state = self.lock();
-        state.floor = state.floor.max(Some(to));
+        state.target = state.target.max(Some(to));
         // The entry is gone if the store was replaced or the queue overflowed meanwhile.
-        if state.due.front() == Some(&compacted) {
-            state.due.pop_front();
-            push(&mut state.hashes, hash);
+        if state.unhashed.front() == Some(&compacted) {
+            state.unhashed.pop_front();
+            push_bounded(&mut state.hashes, hash);
         }
         Ok(())
     }
@@ -157,38 +157,40 @@ impl Compactions {
         &self,
         storage: Storage,
         compactor: &mut Compactor,
-        floor: Revision,
+        target: Revision,
     ) -> Result<(), mvcc::Error> {
-        let (begun, is_behind, mut lent) = (Instant::now(), self.is_behind(), mem::take(compactor));
+        let (start, is_behind, mut owned) =
+            (Instant::now(), self.is_behind(), mem::take(compactor));
         let limit = self.0.settings.compaction_batch_limit;
-        let revisions = usize::try_from(limit).ok().filter(|it| *it > 0).unwrap_or(BATCH);
-        let revisions = revisions.saturating_mul(if is_behind { BATCHES_BEHIND } else { 1 });
-        let work = move || (ahead_if(is_behind, || lent.step(&storage, floor, revisions)), lent);
+        let revisions = usize::try_from(limit).ok().filter(|n| *n > 0).unwrap_or(DEFAULT_BATCH);
+        let revisions = revisions.saturating_mul(if is_behind { CATCH_UP_BATCHES } else { 1 });
+        let work =
+            move || (no_yield_if(is_behind, || owned.step(&storage, target, revisions)), owned);
         let step;
         (step, *compactor) = off_thread(work).await;
         let step = step?;
-        METERS.compaction.step.add(begun.elapsed().as_secs_f64() * 1e3);
-        METERS.compaction.keys.inc_by(step.removed);
+        METRICS.compaction.step.add(start.elapsed().as_secs_f64() * 1e3);
+        METRICS.compaction.keys.inc_by(step.removed);
         if !step.more {
-            self.lock().floor.take_if(|it| *it == floor);
-            self.0.done.send_replace(Some(floor));
-            self.tell_finished(floor);
+            self.lock().target.take_if(|rev| *rev == target);
+            self.0.done.send_replace(Some(target));
+            self.report_finished(target);
         }
         Ok(())
     }
 
     /// Updates the metrics and emits etcd's log line, once per compaction.
-    fn tell_finished(&self, floor: Revision) {
-        let (begun, hash) = {
+    fn report_finished(&self, target: Revision) {
+        let (start, hash) = {
             let mut state = self.lock();
             let hash = state.hashes.back().map(|hash| hash.hash);
-            (state.begun.take_if(|(to, _)| *to == floor), hash)
+            (state.start.take_if(|(to, _)| *to == target), hash)
         };
-        if let Some((_, begun)) = begun {
-            let (compact_revision, took) = (floor.get(), begun.elapsed());
+        if let Some((_, start)) = start {
+            let (compact_revision, took) = (target.get(), start.elapsed());
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-            METERS.compaction.total.add(took.as_secs_f64() * 1e3);
-            METERS.compaction.last.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+            METRICS.compaction.total.add(took.as_secs_f64() * 1e3);
+            METRICS.compaction.last.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
             info!(compact_revision, ?took, hash, "finished scheduled compaction");
         }
     }
@@ -198,7 +200,7 @@ impl Compactions {
     }
 }
 
-fn push<T>(queue: &mut VecDeque<T>, item: T) {
+fn push_bounded<T>(queue: &mut VecDeque<T>, item: T) {
     if queue.len() == HASHES_MAX {
         queue.pop_front();
     }
@@ -211,21 +213,21 @@ mod tests {
     use crate::mvcc::tests::Store;
 
     #[tokio::test]
-    async fn history_shrinks_although_a_hash_is_always_due() {
-        let (mut store, mut compactor) = (Store::of("a=1"), Compactor::default());
+    async fn hashing_does_not_starve_removal() {
+        let (mut store, mut compactor) = (Store::parse("a=1"), Compactor::default());
         let compactions = Compactions::new(None, Settings::default());
         for round in 0..100 {
             store.write("a=1");
-            let (from, to) = (store.head.floor, store.head.revision);
+            let (from, to) = (store.head.compact_rev, store.head.revision);
             store.compact(to.get());
-            compactions.add(Compacted { from, to });
+            compactions.add(Compaction { from, to });
             assert_eq!(compactions.is_behind(), round > 0);
             compactions.step(&store.storage, &mut compactor).await.unwrap();
-            assert!(store.stored().len() <= HASHES_MAX + 3, "in round {round}");
+            assert!(store.revisions().len() <= HASHES_MAX + 3, "in round {round}");
         }
         while compactions.step(&store.storage, &mut compactor).await.unwrap() {}
-        assert_eq!(store.stored(), [102]);
-        assert_eq!(*compactions.done().borrow(), store.head.floor);
+        assert_eq!(store.revisions(), [102]);
+        assert_eq!(*compactions.done().borrow(), store.head.compact_rev);
         assert!(compactions.hash_at(102).is_some() && !compactions.is_behind());
     }
 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::{mvcc, node::recovery::NotRecovered, source_client, state_machine::Rejection, storage};
+use crate::{
+    mvcc, node::recovery::RecoveryError, source_client, state_machine::Rejection, storage,
+};
 use base::types::Revision;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +31,7 @@ pub enum Error {
     TimeoutConnectionLost,
     /// Some members do not support this command yet.
     #[error("not all members run a release that supports this")]
-    UnknownToSome,
+    UnsupportedByPeers,
     /// The applied index lags too far behind the commit index, or too many bytes are in flight.
     #[error("too many requests")]
     TooManyRequests,
@@ -40,8 +42,8 @@ pub enum Error {
     #[error("the state may be too old: {0:?}")]
     TooStale(Option<Duration>),
     /// This member has not reached the revision that the caller has seen elsewhere.
-    #[error("requested revision {asked}, but this member is at {newest}")]
-    SessionNotAvailable { asked: Revision, newest: Revision },
+    #[error("requested revision {requested}, but this member is at {current}")]
+    SessionNotAvailable { requested: Revision, current: Revision },
     #[error("the member is stopping")]
     Stopped,
     /// Too few members are connected for a membership change.
@@ -56,7 +58,7 @@ pub enum Error {
     #[error("the learner is not in sync with the leader")]
     LearnerNotReady,
     #[error("not enough disk space to defragment")]
-    NoRoomToDefragment,
+    NoSpaceToDefragment,
     /// The token is unknown or has expired.
     #[error("invalid token")]
     InvalidToken,
@@ -69,11 +71,11 @@ pub enum Error {
     #[error("{0}")]
     Storage(#[from] storage::Error),
     #[error("not enough disk space to save a snapshot")]
-    NoRoomToSave,
+    NoSpaceToSave,
     #[error("cannot save a snapshot: {0}")]
     Save(String),
     #[error("{0}")]
-    NotRecovered(#[from] NotRecovered),
+    NotRecovered(#[from] RecoveryError),
     /// A request that a standby forwarded to the source failed.
     #[error("the source: {0}")]
     Source(#[from] source_client::Error),

@@ -9,55 +9,55 @@ use base::{sync::watch, types::MemberId};
 
 /// Ticks a job while this member is the leader, and holds its state. The state is reset whenever
 /// the member is found not to be the leader.
-pub(crate) struct Turns<Memory> {
+pub(crate) struct LeaderTicker<State> {
     id: MemberId,
     leadership: watch::Receiver<Leadership>,
-    memory: Memory,
+    state: State,
 }
 
 /// Returns a ticker for `while let Some(state) = ticker.after(INTERVAL).await`, which exits when
 /// Raft stops. Losing leadership does not interrupt a tick in progress.
-pub(crate) fn while_leading<Memory: Default>(raft: &Raft) -> Turns<Memory> {
-    Turns::new(raft.id(), raft.leadership())
+pub(crate) fn leader_ticker<State: Default>(raft: &Raft) -> LeaderTicker<State> {
+    LeaderTicker::new(raft.id(), raft.leadership())
 }
 
-impl<Memory: Default> Turns<Memory> {
-    fn new(id: MemberId, mut leadership: watch::Receiver<Leadership>) -> Turns<Memory> {
+impl<State: Default> LeaderTicker<State> {
+    fn new(id: MemberId, mut leadership: watch::Receiver<Leadership>) -> LeaderTicker<State> {
         // This member may already be the leader.
         leadership.mark_changed();
-        Turns { id, leadership, memory: Memory::default() }
+        LeaderTicker { id, leadership, state: State::default() }
     }
 
     /// Waits for the next tick: the end of an `interval` at which this member is the leader.
-    pub(crate) async fn after(&mut self, pause: Duration) -> Option<&mut Memory> {
+    pub(crate) async fn after(&mut self, interval: Duration) -> Option<&mut State> {
         loop {
-            sleep(pause).await;
-            if self.leads()? {
-                return Some(&mut self.memory);
+            sleep(interval).await;
+            if self.is_leader()? {
+                return Some(&mut self.state);
             }
         }
     }
 
     /// Waits for the next tick: when `due` completes, or as soon as this member becomes the leader.
-    pub(crate) async fn when(&mut self, due: impl Future<Output = ()>) -> Option<&mut Memory> {
+    pub(crate) async fn when(&mut self, due: impl Future<Output = ()>) -> Option<&mut State> {
         tokio::select! {
             () = due => (),
             _ = self.leadership.changed() => (),
         }
-        while !self.leads()? {
+        while !self.is_leader()? {
             self.leadership.changed().await.ok()?;
         }
-        Some(&mut self.memory)
+        Some(&mut self.state)
     }
 
     /// Returns `None` once Raft has stopped.
-    fn leads(&mut self) -> Option<bool> {
+    fn is_leader(&mut self) -> Option<bool> {
         self.leadership.has_changed().ok()?;
-        let leads = self.leadership.borrow_and_update().leader == Some(self.id);
-        if !leads {
-            self.memory = Memory::default();
+        let is_leader = self.leadership.borrow_and_update().leader == Some(self.id);
+        if !is_leader {
+            self.state = State::default();
         }
-        Some(leads)
+        Some(is_leader)
     }
 }
 
@@ -67,38 +67,38 @@ mod tests {
 
     use super::*;
 
-    const PAUSE: Duration = Duration::from_secs(10);
+    const INTERVAL: Duration = Duration::from_secs(10);
 
     /// Member 1 leads from second 0 to 25, and from 42 until Raft stops at 65.
-    fn turns() -> Turns<u32> {
+    fn ticker() -> LeaderTicker<u32> {
         let led_by = |id| Leadership { leader: Some(MemberId(id)), term: 1 };
-        let (leadership, seen) = watch::channel(led_by(1));
+        let (leadership, rx) = watch::channel(led_by(1));
         tokio::spawn(async move {
             for (seconds, next) in [(25, 2), (17, 1), (23, 1)] {
                 sleep(Duration::from_secs(seconds)).await;
                 leadership.send_replace(led_by(next));
             }
         });
-        Turns::new(MemberId(1), seen)
+        LeaderTicker::new(MemberId(1), rx)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_has_turns_only_while_leading_and_forgets_in_between() {
-        let (mut turns, begun, mut had) = (turns(), Instant::now(), Vec::new());
-        while let Some(count) = turns.after(PAUSE).await {
+    async fn ticks_only_as_leader_and_resets_state() {
+        let (mut ticker, start, mut ticks) = (ticker(), Instant::now(), Vec::new());
+        while let Some(count) = ticker.after(INTERVAL).await {
             *count += 1;
-            had.push((begun.elapsed().as_secs(), *count));
+            ticks.push((start.elapsed().as_secs(), *count));
         }
-        assert_eq!(had, [(10, 1), (20, 2), (50, 1), (60, 2)]);
+        assert_eq!(ticks, [(10, 1), (20, 2), (50, 1), (60, 2)]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_may_have_its_first_turn_as_soon_as_the_member_leads() {
-        let (mut turns, begun, mut had) = (turns(), Instant::now(), Vec::new());
-        while let Some(count) = turns.when(sleep(PAUSE)).await {
+    async fn ticks_immediately_on_becoming_leader() {
+        let (mut ticker, start, mut ticks) = (ticker(), Instant::now(), Vec::new());
+        while let Some(count) = ticker.when(sleep(INTERVAL)).await {
             *count += 1;
-            had.push((begun.elapsed().as_secs(), *count));
+            ticks.push((start.elapsed().as_secs(), *count));
         }
-        assert_eq!(had, [(0, 1), (10, 2), (20, 3), (42, 1), (52, 2), (62, 3)]);
+        assert_eq!(ticks, [(0, 1), (10, 2), (20, 3), (42, 1), (52, 2), (62, 3)]);
     }
 }

@@ -13,8 +13,8 @@ use crate::{
     node::{
         Error,
         peer_rpc::{
-            leader_client::{Again, AskError, Leader},
-            request::Question,
+            leader_client::{LeaderClient, LeaderError, LeaderRetry},
+            request::PeerRequest,
         },
         read::{Freshness, Reader, coalesce},
     },
@@ -28,7 +28,7 @@ use base::{
 
 /// Sentinel TTL in a batch response: the lease cannot be renewed until the reset of its remaining
 /// TTL has been replicated.
-pub(crate) const NOT_YET: i64 = -1;
+pub(crate) const TTL_DEFERRED: i64 = -1;
 
 /// Maximum number of renewals queued for the next batch. Further callers block.
 const QUEUE_MAX: usize = 4096;
@@ -38,7 +38,7 @@ const QUEUE_MAX: usize = 4096;
 const SINGLE_RENEWALS_MAX: usize = 1024;
 
 /// A queued renewal. Dropping the sender makes the caller fall back to an unbatched renewal.
-type Waiting = (LeaseId, oneshot::Sender<i64>);
+type PendingRenewal = (LeaseId, oneshot::Sender<i64>);
 
 /// The remaining and granted TTL of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,9 +52,9 @@ pub struct TimeToLive {
 #[derive(Clone)]
 pub struct Leases {
     raft: Raft,
-    leader: Leader,
+    leader: LeaderClient,
     reader: Reader,
-    rounds: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<PendingRenewal>,
     single_renewals: Arc<Semaphore>,
     timeout: Duration,
 }
@@ -63,16 +63,16 @@ impl Leases {
     /// Returns the handle and the renewal batching task, which runs until all handles are dropped.
     pub(crate) fn new(
         raft: Raft,
-        leader: Leader,
+        leader: LeaderClient,
         reader: Reader,
         timeout: Duration,
     ) -> (Leases, impl Future<Output = ()> + Send + 'static) {
-        let (rounds, inbox) = mpsc::channel(QUEUE_MAX);
+        let (queue, rx) = mpsc::channel(QUEUE_MAX);
         let single_renewals = Arc::new(Semaphore::new(SINGLE_RENEWALS_MAX));
         let leases =
-            Leases { raft, leader: leader.clone(), reader, rounds, single_renewals, timeout };
-        let round = move |waiting| renew_together(leader.clone(), waiting, timeout);
-        (leases, coalesce::share(inbox, QUEUE_MAX, round))
+            Leases { raft, leader: leader.clone(), reader, queue, single_renewals, timeout };
+        let round = move |batch| renew_batch(leader.clone(), batch, timeout);
+        (leases, coalesce::run(rx, QUEUE_MAX, round))
     }
 
     /// Renews a lease through the leader. Returns its granted TTL in seconds, or `None` if it does
@@ -81,15 +81,15 @@ impl Leases {
     /// # Errors
     /// Fails if no leader responds in time.
     pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
-        let (deadline, (sender, answer)) = (self.deadline(), oneshot::channel());
-        let shared = async {
-            self.rounds.send((id, sender)).await.ok()?;
-            answer.await.ok()
+        let (deadline, (tx, rx)) = (self.deadline(), oneshot::channel());
+        let batched = async {
+            self.queue.send((id, tx)).await.ok()?;
+            rx.await.ok()
         };
-        let ttl = match timeout_at(deadline, shared).await.map_err(|_| Error::Timeout)? {
+        let ttl = match timeout_at(deadline, batched).await.map_err(|_| Error::Timeout)? {
             Some(ttl) => ttl,
             // Boxed because the future is large and rarely needed.
-            None => Box::pin(self.renew_alone(id, deadline)).await?,
+            None => Box::pin(self.renew_single(id, deadline)).await?,
         };
         Ok((ttl > 0).then_some(ttl))
     }
@@ -99,7 +99,7 @@ impl Leases {
     /// # Errors
     /// Fails if no leader responds in time.
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<TimeToLive>, Error> {
-        let reply = self.ask(LeaseTimeToLive { id: id.get() }, self.deadline()).await?;
+        let reply = self.call(LeaseTimeToLive { id: id.get() }, self.deadline()).await?;
         if reply.gone {
             return Ok(None);
         }
@@ -112,40 +112,40 @@ impl Leases {
     /// # Errors
     /// Fails if no leader responds in time or the store cannot be read.
     pub async fn list(&self) -> Result<(View, Vec<LeaseId>), Error> {
-        let order = self.ask(LeaseOrder {}, self.deadline()).await?;
-        let places: HashMap<i64, usize> = order.ids.into_iter().zip(0..).collect();
+        let order = self.call(LeaseOrder {}, self.deadline()).await?;
+        let ranks: HashMap<i64, usize> = order.ids.into_iter().zip(0..).collect();
         // Take only the order from the leader, which may have been deposed since.
         let view = self.reader.view(Freshness::Linearizable).await?;
         let mut ids: Vec<LeaseId> = view.leases()?.into_iter().map(|lease| lease.id).collect();
-        ids.sort_by_key(|id| places.get(&id.get()).copied().unwrap_or(usize::MAX));
+        ids.sort_by_key(|id| ranks.get(&id.get()).copied().unwrap_or(usize::MAX));
         Ok((view, ids))
     }
 
     /// Renews one lease outside a batch. Returns the granted TTL, or 0 if it does not exist.
-    async fn renew_alone(&self, id: LeaseId, deadline: Instant) -> Result<i64, Error> {
+    async fn renew_single(&self, id: LeaseId, deadline: Instant) -> Result<i64, Error> {
         let slot = timeout_at(deadline, self.single_renewals.acquire()).await;
         let _slot = slot.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
-        Ok(self.ask(LeaseRenew { id: id.get() }, deadline).await?.ttl)
+        Ok(self.call(LeaseRenew { id: id.get() }, deadline).await?.ttl)
     }
 
     fn deadline(&self) -> Instant {
-        Instant::now() + self.raft.with_elections(self.timeout)
+        Instant::now() + self.raft.plus_failover(self.timeout)
     }
 
     /// Retries `request` until a leader responds. Lease requests are idempotent, so this is safe.
-    async fn ask<Q: Question + Clone>(
+    async fn call<Q: PeerRequest + Clone>(
         &self,
-        question: Q,
+        request: Q,
         deadline: Instant,
-    ) -> Result<Q::Answer, Error> {
-        let mut again = Again::until(deadline, &self.raft);
+    ) -> Result<Q::Response, Error> {
+        let mut retry = LeaderRetry::until(deadline, &self.raft);
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.leader.ask_while_it_leads(question.clone(), left).await {
-                Ok(answer) => return Ok(answer),
-                Err(AskError::Timeout) => return Err(Error::Timeout),
-                Err(AskError::NoLeader | AskError::ConnectionLost) => {
-                    again.wait().await?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.leader.call_idempotent(request.clone(), remaining).await {
+                Ok(response) => return Ok(response),
+                Err(LeaderError::Timeout) => return Err(Error::Timeout),
+                Err(LeaderError::NoLeader | LeaderError::ConnectionLost) => {
+                    retry.wait().await?;
                 }
             }
         }
@@ -154,12 +154,12 @@ impl Leases {
 
 /// Renews a batch of leases with one request. Any lease that is not renewed falls back to an
 /// unbatched renewal, the only kind that a 0.1.0 leader supports.
-async fn renew_together(leader: Leader, waiting: Vec<Waiting>, timeout: Duration) {
-    let ids = waiting.iter().map(|(id, _)| id.get()).collect();
-    let asked = leader.ask_while_it_leads(LeasesRenew { ids }, leader.with_elections(timeout));
-    let ttls = asked.await.map(|reply| reply.ttls).unwrap_or_default();
-    for ((_, answer), ttl) in waiting.into_iter().zip(ttls).filter(|(_, ttl)| *ttl != NOT_YET) {
+async fn renew_batch(leader: LeaderClient, batch: Vec<PendingRenewal>, timeout: Duration) {
+    let ids = batch.iter().map(|(id, _)| id.get()).collect();
+    let call = leader.call_idempotent(LeasesRenew { ids }, leader.with_elections(timeout));
+    let ttls = call.await.map(|reply| reply.ttls).unwrap_or_default();
+    for ((_, tx), ttl) in batch.into_iter().zip(ttls).filter(|(_, ttl)| *ttl != TTL_DEFERRED) {
         // The client may have cancelled.
-        let _ = answer.send(ttl);
+        let _ = tx.send(ttl);
     }
 }

@@ -3,15 +3,15 @@
 use std::{path::PathBuf, time::Duration};
 
 use crate::{
-    node::Space,
+    node::Quota,
     raft::Raft,
     settings::Settings,
-    storage::{Storage, Unit, free_bytes, off_thread, share_of_disk},
+    storage::{SizeUnit, Storage, free_bytes, off_thread, share_of_disk},
 };
-use base::log::Meter;
+use base::log::LogReader;
 
 /// Default interval between flush checks.
-const TURN: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Assumed maximum log growth in bytes per second. On a small disk, checks are frequent enough that
 /// the log cannot grow by more than its disk share between two checks.
@@ -22,36 +22,36 @@ const GROWTH_MAX: f64 = (512 << 20) as f64;
 const FLUSH_BYTES: u64 = 16 << 20;
 
 /// The default `--snapshot-count`, also used by kubeadm. Only a lower value shortens the log.
-const USUAL_ENTRIES: u64 = 10_000;
+const DEFAULT_ENTRIES: u64 = 10_000;
 
 /// Maximum log size on disk, excluding the newest segments. A returning member can catch up this
 /// far from the log; much beyond it, a snapshot is faster.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 
 /// On a small disk, a non-witness's log takes at most the disk size divided by this.
-const DISK_SHARE: u64 = 8;
+const DISK_DIVISOR: u64 = 8;
 
 /// While a member catches up, the log may grow by the free space divided by this.
-const FREE_SHARE: u64 = 2;
+const FREE_DIVISOR: u64 = 2;
 
 /// Schedules store flushes and log purges.
-pub(crate) struct Retainer {
+pub(crate) struct LogRetention {
     pub(crate) raft: Raft,
     pub(crate) storage: Storage,
-    pub(crate) log: Meter,
+    pub(crate) log: LogReader,
     /// `None` if the log is not on disk.
     pub(crate) log_dir: Option<PathBuf>,
     pub(crate) settings: Settings,
     pub(crate) bytes_max: u64,
     /// `None` for a witness, which may hold the only copy of an entry.
-    pub(crate) space: Option<Space>,
+    pub(crate) quota: Option<Quota>,
 }
 
-impl Retainer {
+impl LogRetention {
     /// Flushes once enough entries are applied, then purges unless a member is catching up. Always
     /// purges a log that is too large.
     pub(crate) async fn run(self) {
-        let Retainer { raft, storage, settings, .. } = &self;
+        let LogRetention { raft, storage, settings, .. } = &self;
         // Entries replayed at startup are not durable yet, so they count as unflushed.
         let mut flushed = storage.durable().map_or(0, |id| id.index);
         // openraft purges only as far as its last snapshot.
@@ -60,14 +60,15 @@ impl Retainer {
         let interval = check_interval(log_bytes_max(self.log_dir.as_ref()));
         while !raft.is_stopped() {
             tokio::time::sleep(interval).await;
-            let is_awaited = raft.is_log_awaited(settings.snapshot_catchup_entries, &mut lagging);
+            let is_needed = raft.is_log_needed(settings.snapshot_catchup_entries, &mut lagging);
             let entries = raft.applied().index().saturating_sub(flushed);
-            let due = is_enough(entries, self.log.bytes_after(flushed), settings.snapshot_count);
-            let excess = self.log.excess(self.bytes_max(is_awaited)).max(self.excess_if_tight());
+            let due = should_flush(entries, self.log.bytes_after(flushed), settings.snapshot_count);
+            let excess =
+                self.log.purge_target(self.bytes_max(is_needed)).max(self.low_disk_excess());
             let is_full = excess.is_some_and(|upto| upto > purgeable);
             if due || is_full {
                 flushed = raft.applied().index();
-                if is_awaited && !is_full {
+                if is_needed && !is_full {
                     let storage = storage.clone();
                     // Safe to ignore: the next write would fail too, which is fatal.
                     let _ = off_thread(move || storage.flush()).await;
@@ -84,22 +85,22 @@ impl Retainer {
 
     /// If a disk is nearly full, returns the index to purge up to: everything but the newest
     /// segment, except entries that a connected follower needs.
-    fn excess_if_tight(&self) -> Option<u64> {
+    fn low_disk_excess(&self) -> Option<u64> {
         let dir = self
             .log_dir
             .as_deref()
-            .filter(|_| self.space.as_ref().is_some_and(Space::is_disk_nearly_full));
-        let excess = self.log.excess(Unit::of(dir?).times(2))?;
+            .filter(|_| self.quota.as_ref().is_some_and(Quota::is_disk_nearly_full));
+        let excess = self.log.purge_target(SizeUnit::for_dir(dir?).times(2))?;
         let followers = self.raft.followers().unwrap_or_default();
-        let lag = followers.values().filter(|it| it.connected).map(|it| it.lag).max();
+        let lag = followers.values().filter(|f| f.connected).map(|f| f.lag).max();
         Some(excess.min(self.raft.applied().index().saturating_sub(lag.unwrap_or(0))))
     }
 
     /// Returns the current log size limit. A member that receives a snapshot needs the entries
     /// written during the transfer, and then those written while it catches up. If its link is
     /// faster than the write rate, these never exceed the size of the state.
-    fn bytes_max(&self, is_awaited: bool) -> u64 {
-        if !is_awaited {
+    fn bytes_max(&self, is_needed: bool) -> u64 {
+        if !is_needed {
             return self.bytes_max;
         }
         let free = self.log_dir.as_deref().and_then(|dir| free_bytes(dir).ok());
@@ -109,24 +110,24 @@ impl Retainer {
 
 /// Returns the log size limit of a non-witness whose log is in `dir`.
 pub(crate) fn log_bytes_max(dir: Option<&PathBuf>) -> u64 {
-    dir.map_or(LOG_BYTES_MAX, |dir| share_of_disk(dir, DISK_SHARE, LOG_BYTES_MAX))
+    dir.map_or(LOG_BYTES_MAX, |dir| share_of_disk(dir, DISK_DIVISOR, LOG_BYTES_MAX))
 }
 
 /// Returns the check interval for a log that may take `share` bytes of its disk.
 fn check_interval(share: u64) -> Duration {
-    Duration::from_secs_f64(share as f64 / GROWTH_MAX).clamp(TURN / 20, TURN)
+    Duration::from_secs_f64(share as f64 / GROWTH_MAX).clamp(CHECK_INTERVAL / 20, CHECK_INTERVAL)
 }
 
 /// Returns whether the `entries` and `bytes` logged since the last flush warrant another.
-fn is_enough(entries: u64, bytes: u64, snapshot_count: u64) -> bool {
-    let is_short_log_full = snapshot_count < USUAL_ENTRIES && entries >= snapshot_count;
+fn should_flush(entries: u64, bytes: u64, snapshot_count: u64) -> bool {
+    let is_short_log_full = snapshot_count < DEFAULT_ENTRIES && entries >= snapshot_count;
     (entries > 0 && bytes >= FLUSH_BYTES) || is_short_log_full
 }
 
 /// Returns `min` plus the state size, limited by the disk space available to the log.
-fn bytes_max(least: u64, state: u64, log: u64, free: Option<u64>) -> u64 {
-    let room = free.map_or(u64::MAX, |free| log + free / FREE_SHARE);
-    least.saturating_add(state).min(room).max(least)
+fn bytes_max(min: u64, state: u64, log: u64, free: Option<u64>) -> u64 {
+    let available = free.map_or(u64::MAX, |free| log + free / FREE_DIVISOR);
+    min.saturating_add(state).min(available).max(min)
 }
 
 #[cfg(test)]
@@ -134,16 +135,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_decide_unless_a_short_log_is_asked_for() {
-        let usual = Settings::default().snapshot_count;
-        assert!(!is_enough(3 * usual, FLUSH_BYTES - 1, usual));
-        assert!(is_enough(1, FLUSH_BYTES, usual));
-        assert!(!is_enough(0, FLUSH_BYTES, usual), "no entry has been applied");
-        assert!(is_enough(usual - 1, 1, usual - 1));
+    fn flushes_by_bytes_unless_snapshot_count_is_low() {
+        let count = Settings::default().snapshot_count;
+        assert!(!should_flush(3 * count, FLUSH_BYTES - 1, count));
+        assert!(should_flush(1, FLUSH_BYTES, count));
+        assert!(!should_flush(0, FLUSH_BYTES, count), "no entry has been applied");
+        assert!(should_flush(count - 1, 1, count - 1));
     }
 
     #[test]
-    fn the_log_grows_for_others_by_the_state_and_never_fills_the_disk() {
+    fn catch_up_limit_is_bounded_by_state_and_free_space() {
         assert_eq!(bytes_max(10, 25, 0, None), 35);
         assert_eq!(bytes_max(10, 25, 20, Some(100)), 35);
         assert_eq!(bytes_max(10, 25, 20, Some(10)), 25);

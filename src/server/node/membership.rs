@@ -16,8 +16,8 @@ use std::time::{Duration, SystemTime};
 use crate::{
     membership::{self, Members, Role},
     node::{
-        Ended, Error,
-        peer_rpc::leader_client::Leader,
+        Error, ExitReason,
+        peer_rpc::leader_client::LeaderClient,
         proposal::Proposer,
         read::{Freshness, Reader},
     },
@@ -33,7 +33,7 @@ use base::{
         peer::MemberPromote,
     },
     sync::watch,
-    telemetry::METERS,
+    telemetry::METRICS,
     types::{Identity, MemberId},
 };
 
@@ -42,13 +42,13 @@ use base::{
 pub struct Membership {
     pub(crate) identity: Identity,
     pub(crate) raft: Raft,
-    pub(crate) leader: Leader,
+    pub(crate) leader: LeaderClient,
     pub(crate) proposer: Proposer,
     pub(crate) reader: Reader,
     pub(crate) settings: Settings,
     pub(crate) timeout: Duration,
     /// The reason this member must exit, once a peer has reported one.
-    pub(crate) ended: watch::Receiver<Option<Ended>>,
+    pub(crate) exit: watch::Receiver<Option<ExitReason>>,
 }
 
 /// How long a voter must have been connected to count as healthy, as in etcd.
@@ -75,8 +75,8 @@ impl Membership {
         learner: bool,
     ) -> Result<(Member, Vec<Member>), Error> {
         let members = self.members().await?;
-        self.may_add(&members, learner)?;
-        refuse_taken(&members, None, &peer_urls)?;
+        self.check_add(&members, learner)?;
+        check_urls_unused(&members, None, &peer_urls)?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         // etcd uses no cluster token here: the timestamp makes the id unique.
         let id = membership::ids::member_id(&peer_urls, "", now.ok().map(|now| now.as_secs()));
@@ -95,7 +95,7 @@ impl Membership {
     /// # Errors
     /// Fails if the change is rejected or its outcome is unknown.
     pub async fn remove(&self, id: MemberId) -> Result<Vec<Member>, Error> {
-        self.may_remove(id).await?;
+        self.check_remove(id).await?;
         match id == self.identity.member {
             true => self.leave().await,
             false => self.propose_removal(id).await,
@@ -108,22 +108,22 @@ impl Membership {
         let id = self.identity.member;
         let mut others = self.list(false).await?;
         others.retain(|member| member.id != id.0);
-        let mut ended = self.ended.clone();
-        let is_removed = |ended: &Option<Ended>| *ended == Some(Ended::Removed);
-        let refused = async { ended.wait_for(is_removed).await.is_ok() };
-        let removed = tokio::select! {
-            true = refused => return Ok(others),
-            removed = self.propose_removal(id) => removed,
+        let mut exit = self.exit.clone();
+        let is_removed = |exit: &Option<ExitReason>| *exit == Some(ExitReason::Removed);
+        let evicted = async { exit.wait_for(is_removed).await.is_ok() };
+        let result = tokio::select! {
+            true = evicted => return Ok(others),
+            result = self.propose_removal(id) => result,
         };
         // The peer's rejection also stops this member, which may fail the proposal first.
-        removed
-            .or_else(|error| if is_removed(&self.ended.borrow()) { Ok(others) } else { Err(error) })
+        result
+            .or_else(|error| if is_removed(&self.exit.borrow()) { Ok(others) } else { Err(error) })
     }
 
     async fn propose_removal(&self, id: MemberId) -> Result<Vec<Member>, Error> {
         let remove = Operation::MemberRemove(MemberRemoveRequest { id: id.0 });
         let (_, members) = self.change(remove).await?;
-        self.until_voter(id, false).await?;
+        self.wait_for_voter(id, false).await?;
         Ok(members)
     }
 
@@ -141,7 +141,7 @@ impl Membership {
     /// # Errors
     /// Fails if the change is rejected or its outcome is unknown.
     pub async fn update(&self, id: MemberId, peer_urls: Vec<String>) -> Result<Vec<Member>, Error> {
-        refuse_taken(&self.members().await?, Some(id), &peer_urls)?;
+        check_urls_unused(&self.members().await?, Some(id), &peer_urls)?;
         self.set_urls(id, peer_urls).await
     }
 
@@ -167,12 +167,12 @@ impl Membership {
         if members.get(id).is_none_or(|row| row.member.peer_ur_ls != from) {
             return Ok(false);
         }
-        let spelled = |url: &String| match owner(&members, Some(id), url) {
+        let respell = |url: &String| match owner(&members, Some(id), url) {
             None => Ok(url.clone()),
-            Some(owner) if self.raft.found_at(owner).is_some() => Ok(provisional(url)),
+            Some(owner) if self.raft.discovered_url(owner).is_some() => Ok(provisional(url)),
             Some(_) => Err(rejected(membership::Rejection::PeerUrlExists)),
         };
-        let urls = to.iter().map(spelled).collect::<Result<Vec<String>, Error>>()?;
+        let urls = to.iter().map(respell).collect::<Result<Vec<String>, Error>>()?;
         if urls != from {
             self.set_urls(id, urls).await?;
         }
@@ -184,16 +184,16 @@ impl Membership {
     /// # Errors
     /// Fails if the learner is not in sync, the change is rejected, or its outcome is unknown.
     pub async fn promote(&self, id: MemberId) -> Result<Vec<Member>, Error> {
-        let promoted = self.promote_if_ready(id).await;
-        match &promoted {
+        let result = self.promote_if_ready(id).await;
+        match &result {
             Ok(_) => {
-                METERS.raft.promotions.inc();
+                METRICS.raft.promotions.inc();
             }
             // A rejection message contains a member id, so it is unsuitable as a metric label.
-            Err(Error::Rejected(_)) => METERS.raft.promotion_failed("refused"),
-            Err(error) => METERS.raft.promotion_failed(&error.to_string()),
+            Err(Error::Rejected(_)) => METRICS.raft.promotion_failed("refused"),
+            Err(error) => METRICS.raft.promotion_failed(&error.to_string()),
         }
-        promoted
+        result
     }
 
     async fn promote_if_ready(&self, id: MemberId) -> Result<Vec<Member>, Error> {
@@ -205,11 +205,11 @@ impl Membership {
                 return Err(rejected(membership::Rejection::NotLearner(id)));
             }
             Some(_) if members.role(id) == Role::Read => {
-                return Err(rejected(membership::Rejection::NeverVotes(id)));
+                return Err(rejected(membership::Rejection::NotPromotable(id)));
             }
             Some(_) => (),
         }
-        if !self.leader.ask(MemberPromote { id: id.0 }, self.timeout()).await?.ready {
+        if !self.leader.call(MemberPromote { id: id.0 }, self.timeout()).await?.ready {
             return Err(Error::LearnerNotReady);
         }
         if self.settings.strict_reconfig_check && !members.is_ready_to_promote() {
@@ -217,15 +217,16 @@ impl Membership {
         }
         let promote = Operation::MemberPromote(MemberPromoteRequest { id: id.0 });
         let (_, members) = self.change(promote).await?;
-        self.until_voter(id, true).await?;
+        self.wait_for_voter(id, true).await?;
         Ok(members)
     }
 
     /// Waits until the Raft configuration matches the list. After a promotion or removal returns,
     /// the caller may rely on the new quorum and stop another member.
-    async fn until_voter(&self, id: MemberId, votes: bool) -> Result<(), Error> {
-        let settled = tokio::time::timeout(self.timeout(), self.raft.until_voter(id, votes)).await;
-        settled.map_err(|_| Error::Timeout)?.ok_or(Error::Stopped)
+    async fn wait_for_voter(&self, id: MemberId, votes: bool) -> Result<(), Error> {
+        let result =
+            tokio::time::timeout(self.timeout(), self.raft.wait_voter_status(id, votes)).await;
+        result.map_err(|_| Error::Timeout)?.ok_or(Error::Stopped)
     }
 
     /// Transfers leadership to another voter. Must be called on the leader.
@@ -247,7 +248,7 @@ impl Membership {
     }
 
     pub(crate) fn timeout(&self) -> Duration {
-        self.raft.with_elections(self.timeout)
+        self.raft.plus_failover(self.timeout)
     }
 
     /// Returns the membership list by a linearizable read.
@@ -264,7 +265,7 @@ impl Membership {
 
     /// Rejects an addition that would lose quorum if the new member never started, as etcd does. A
     /// single-member cluster can always grow.
-    fn may_add(&self, members: &Members, learner: bool) -> Result<(), Error> {
+    fn check_add(&self, members: &Members, learner: bool) -> Result<(), Error> {
         if !self.settings.strict_reconfig_check {
             return Ok(());
         }
@@ -272,12 +273,12 @@ impl Membership {
             return Err(rejected(membership::Rejection::NotEnoughStarted));
         }
         let (healthy, voters) = self.healthy_voters(members);
-        let with_another = voters + 1;
-        if voters == 1 || healthy > with_another / 2 { Ok(()) } else { Err(Error::Unhealthy) }
+        let voters_after = voters + 1;
+        if voters == 1 || healthy > voters_after / 2 { Ok(()) } else { Err(Error::Unhealthy) }
     }
 
     /// Rejects the removal of a voter that is needed for quorum, as etcd does.
-    async fn may_remove(&self, id: MemberId) -> Result<(), Error> {
+    async fn check_remove(&self, id: MemberId) -> Result<(), Error> {
         if !self.settings.strict_reconfig_check {
             return Ok(());
         }
@@ -292,8 +293,8 @@ impl Membership {
             return Ok(()); // not part of the active quorum
         }
         let (healthy, voters) = self.healthy_voters(&members);
-        let quorum_of_the_others = (voters - 1) / 2 + 1;
-        if healthy > quorum_of_the_others { Ok(()) } else { Err(Error::Unhealthy) }
+        let quorum_after = (voters - 1) / 2 + 1;
+        if healthy > quorum_after { Ok(()) } else { Err(Error::Unhealthy) }
     }
 
     /// Returns the number of voters connected for at least [`HEALTHY_AFTER`], and the total.
@@ -311,11 +312,15 @@ impl Membership {
 
 /// Rejects URLs that another member uses, in any spelling. The check at apply time compares plain
 /// strings, and must stay the same in every release.
-fn refuse_taken(members: &Members, of: Option<MemberId>, urls: &[String]) -> Result<(), Error> {
-    if let Some(id) = of.filter(|id| members.get(*id).is_none()) {
+fn check_urls_unused(
+    members: &Members,
+    member: Option<MemberId>,
+    urls: &[String],
+) -> Result<(), Error> {
+    if let Some(id) = member.filter(|id| members.get(*id).is_none()) {
         return Err(rejected(membership::Rejection::NotFound(id)));
     }
-    match urls.iter().any(|url| owner(members, of, url).is_some()) {
+    match urls.iter().any(|url| owner(members, member, url).is_some()) {
         true => Err(rejected(membership::Rejection::PeerUrlExists)),
         false => Ok(()),
     }
@@ -323,10 +328,10 @@ fn refuse_taken(members: &Members, of: Option<MemberId>, urls: &[String]) -> Res
 
 /// Returns the member other than `except` that is listed at `url`, in any spelling.
 fn owner(members: &Members, except: Option<MemberId>, url: &str) -> Option<MemberId> {
-    let wanted: PeerUrl = url.parse().ok()?;
-    let is_wanted = |url: &String| url.parse().is_ok_and(|url: PeerUrl| url == wanted);
-    let there = members.rows.iter().filter(|row| row.member.peer_ur_ls.iter().any(is_wanted));
-    there.map(|row| MemberId(row.member.id)).find(|id| Some(*id) != except)
+    let target: PeerUrl = url.parse().ok()?;
+    let is_target = |url: &String| url.parse().is_ok_and(|url: PeerUrl| url == target);
+    let owners = members.rows.iter().filter(|row| row.member.peer_ur_ls.iter().any(is_target));
+    owners.map(|row| MemberId(row.member.id)).find(|id| Some(*id) != except)
 }
 
 /// Returns `url` with an upper-case scheme. Every release accepts it alongside the usual spelling,

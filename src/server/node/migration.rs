@@ -33,22 +33,22 @@ use tokio::{
     time::Instant,
 };
 
-pub(crate) use rebuild::Rebuild;
-pub(crate) use router::Parts as PassageParts;
-pub use router::Passage;
+pub(crate) use rebuild::RebuildConfig;
+pub use router::RequestRouter;
+pub(crate) use router::RouterDeps;
 
-use self::supervisor::Posts;
+use self::supervisor::MigrationSupervisor;
 use crate::{
     membership::Members,
     migration::Connections,
     node::{
         Error,
-        peer_rpc::leader_client::{Again, AskError, Leader},
+        peer_rpc::leader_client::{LeaderClient, LeaderError, LeaderRetry},
         proposal::Proposer,
-        quota::Space,
+        quota::Quota,
         read::Reader,
-        snapshot::Saver,
-        version::format_upgrade::FormatKeeper,
+        snapshot::SnapshotExporter,
+        version::format_upgrade::FormatUpgrader,
     },
     raft::Raft,
     settings::Settings,
@@ -56,7 +56,7 @@ use crate::{
 };
 use base::{
     proto::{
-        connect::{ClustersAsked, ClustersResponse, clusters_asked::Order},
+        connect::{ClustersResponse, MigrationRequest, migration_request::Action},
         peer::{NotLeader, reply::Reply, request::Request},
     },
     sync::watch,
@@ -64,113 +64,113 @@ use base::{
 };
 
 /// Long enough for a cutover of a large store, including its comparisons.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(600);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Time that an admin request waits for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Maximum number of queued requests, and of requests handled concurrently.
-const QUESTIONS_MAX: usize = 64;
+const REQUESTS_MAX: usize = 64;
 
 /// Dependencies of the migration tasks.
-pub(crate) struct Parts {
+pub(crate) struct MigrationDeps {
     pub(crate) identity: Identity,
     /// Uniquely identifies this process.
-    pub(crate) run: u64,
+    pub(crate) run_id: u64,
     pub(crate) settings: Settings,
     /// Directory for downloaded snapshots; `None` if the state is in memory.
     pub(crate) dir: Option<PathBuf>,
-    pub(crate) rebuild: Option<Rebuild>,
+    pub(crate) rebuild: Option<RebuildConfig>,
     /// Whether `--auto-compaction-retention` is set on this member.
-    pub(crate) compacts: bool,
-    pub(crate) saver: Saver,
+    pub(crate) auto_compacts: bool,
+    pub(crate) exporter: SnapshotExporter,
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,
     pub(crate) reader: Reader,
     pub(crate) hub: WatchHub,
-    pub(crate) space: Space,
-    pub(crate) formats: FormatKeeper,
-    pub(crate) passage: Passage,
+    pub(crate) quota: Quota,
+    pub(crate) formats: FormatUpgrader,
+    pub(crate) router: RequestRouter,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     pub(crate) connections: watch::Receiver<Arc<Connections>>,
 }
 
 /// Forwards migration admin requests to the leader. Cheap to clone.
 #[derive(Clone)]
-pub struct Clusters {
+pub struct Migrations {
     pub(crate) raft: Raft,
-    pub(crate) leader: Leader,
+    pub(crate) leader: LeaderClient,
 }
 
 /// Queues migration requests from peers. Holds only a channel, because the components that handle
 /// the requests own this sender and would otherwise form a cycle.
 #[derive(Clone)]
-pub(crate) struct Desk(mpsc::Sender<Question>);
+pub(crate) struct MigrationSender(mpsc::Sender<QueuedRequest>);
 
 /// Receiving end of a [`MigrationSender`].
-pub(crate) struct Inbox(mpsc::Receiver<Question>);
+pub(crate) struct MigrationReceiver(mpsc::Receiver<QueuedRequest>);
 
-type Question = (Request, oneshot::Sender<Reply>);
+type QueuedRequest = (Request, oneshot::Sender<Reply>);
 
-impl Clusters {
+impl Migrations {
     /// Executes an admin request on the leader.
     ///
     /// # Errors
     /// Fails with [`Error::Refused`] if the request was rejected. After any other error the outcome
     /// is unknown, and the request may be retried.
-    pub async fn order(&self, order: Order) -> Result<ClustersResponse, Error> {
-        let asked = Box::new(ClustersAsked { order: Some(order) });
-        let mut again = Again::until(Instant::now() + LEADER_TIMEOUT, &self.raft);
-        let answer = loop {
-            match self.leader.ask_while_it_leads(asked.clone(), ORDER_TIMEOUT).await {
-                Err(AskError::NoLeader | AskError::ConnectionLost) => again.wait().await?,
-                answer => break answer?.ok_or(Error::UnknownToSome)?,
+    pub async fn request(&self, request: Action) -> Result<ClustersResponse, Error> {
+        let req = Box::new(MigrationRequest { action: Some(request) });
+        let mut retry = LeaderRetry::until(Instant::now() + LEADER_TIMEOUT, &self.raft);
+        let resp = loop {
+            match self.leader.call_idempotent(req.clone(), ADMIN_TIMEOUT).await {
+                Err(LeaderError::NoLeader | LeaderError::ConnectionLost) => retry.wait().await?,
+                resp => break resp?.ok_or(Error::UnsupportedByPeers)?,
             }
         };
-        answer.response.ok_or(Error::Refused(answer.refusal))
+        resp.response.ok_or(Error::Refused(resp.refusal))
     }
 }
 
-impl Desk {
-    pub(crate) fn new() -> (Desk, Inbox) {
-        let (desk, inbox) = mpsc::channel(QUESTIONS_MAX);
-        (Desk(desk), Inbox(inbox))
+impl MigrationSender {
+    pub(crate) fn new() -> (MigrationSender, MigrationReceiver) {
+        let (tx, rx) = mpsc::channel(REQUESTS_MAX);
+        (MigrationSender(tx), MigrationReceiver(rx))
     }
 
-    pub(crate) async fn answer(&self, request: Request) -> Reply {
-        let (sender, answer) = oneshot::channel();
+    pub(crate) async fn call(&self, request: Request) -> Reply {
+        let (tx, rx) = oneshot::channel();
         // On failure the reply sender is dropped, which is handled below.
-        let _ = self.0.send((request, sender)).await;
-        answer.await.unwrap_or(Reply::NotLeader(NotLeader {}))
+        let _ = self.0.send((request, tx)).await;
+        rx.await.unwrap_or(Reply::NotLeader(NotLeader {}))
     }
 }
 
 /// Runs the migration tasks while this member is the leader, and handles queued requests. An admin
 /// request runs to completion even if its caller disconnects.
-pub(crate) async fn run(parts: Parts, Inbox(mut inbox): Inbox) {
-    let posts = Posts::new(parts);
-    let answering = async {
-        let mut answers = FuturesUnordered::new();
+pub(crate) async fn run(deps: MigrationDeps, MigrationReceiver(mut rx): MigrationReceiver) {
+    let supervisor = MigrationSupervisor::new(deps);
+    let serve = async {
+        let mut handlers = FuturesUnordered::new();
         loop {
             tokio::select! {
                 biased;
-                Some(()) = answers.next() => {}
-                question = inbox.recv(), if answers.len() < QUESTIONS_MAX => match question {
-                    Some(question) => answers.push(answer(&posts, question)),
+                Some(()) = handlers.next() => {}
+                req = rx.recv(), if handlers.len() < REQUESTS_MAX => match req {
+                    Some(req) => handlers.push(handle(&supervisor, req)),
                     None => return,
                 },
             }
         }
     };
-    tokio::join!(answering, posts.keep());
+    tokio::join!(serve, supervisor.run());
 }
 
-async fn answer(posts: &Posts, (request, sender): Question) {
+async fn handle(supervisor: &MigrationSupervisor, (request, tx): QueuedRequest) {
     let reply = match request {
-        Request::Clusters(asked) => Box::pin(posts.answer(*asked)).await.map(Reply::Clusters),
-        Request::Passed(asked) => posts.parts.passage.passed(asked).await.map(Reply::Passed),
+        Request::Clusters(req) => Box::pin(supervisor.handle(*req)).await.map(Reply::Clusters),
+        Request::Forwarded(req) => supervisor.deps.router.drain(req).await.map(Reply::Forwarded),
         _ => None,
     };
     // The caller may be gone.
-    let _ = sender.send(reply.unwrap_or(Reply::NotLeader(NotLeader {})));
+    let _ = tx.send(reply.unwrap_or(Reply::NotLeader(NotLeader {})));
 }

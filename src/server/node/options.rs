@@ -5,8 +5,8 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use crate::{
     membership::Labels,
     node::{
-        admin, auth, election::timing::TimingRules, integrity::corruption::CorruptionRules,
-        membership::peer_address::Advertised,
+        admin, auth, election::timing::TimingPolicy, integrity::corruption::CorruptionConfig,
+        membership::peer_address::AdvertisedUrls,
     },
     raft::{Formats, Workers},
     settings::Settings,
@@ -30,20 +30,20 @@ pub struct Options {
     /// The member's region, zone and role.
     pub labels: Labels,
     /// The initial members, including this one. Empty when joining an existing cluster.
-    pub founders: Vec<Member>,
+    pub initial_members: Vec<Member>,
     pub settings: Settings,
-    pub timing: TimingRules,
+    pub timing: TimingPolicy,
     /// Base request timeout, measured from arrival (5 s, as in etcd). Two election timeouts are
     /// added to it.
     pub request_timeout: Duration,
     /// The data and log directories, whose disks are monitored for free space.
-    pub places: Vec<PathBuf>,
-    pub corruption: CorruptionRules,
+    pub disk_paths: Vec<PathBuf>,
+    pub corruption: CorruptionConfig,
     pub credentials: auth::Options,
-    pub care: admin::Options,
+    pub admin: admin::Options,
     /// Location and I/O options of the Raft log.
     pub log: log::Options,
-    pub files: Arc<dyn log::Files>,
+    pub files: Arc<dyn log::FileSystem>,
     /// `None` keeps the state in memory, for tests.
     pub state_dir: Option<PathBuf>,
     pub workers: Workers,
@@ -57,7 +57,7 @@ pub struct Options {
     /// The formats that this binary supports and that its data directory may contain.
     pub formats: Formats,
     /// Member addresses as given by the flags.
-    pub advertised: Advertised,
+    pub advertised: AdvertisedUrls,
     /// Turns this member into a single-member cluster, if it has data.
     pub force_new_cluster: Option<ForceNewCluster>,
     /// Seed for all non-cryptographic randomness.

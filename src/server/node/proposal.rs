@@ -24,20 +24,20 @@ use tracing::Instrument;
 use super::queue::enqueue;
 use crate::{
     membership::Members,
-    node::{Caller, Error, peer_rpc::leader_client::Leader, spans},
+    node::{Caller, Error, peer_rpc::leader_client::LeaderClient, spans},
     settings::Settings,
-    state_machine::{Applied, Reply, about},
+    state_machine::{ApplyResult, Reply, command_info},
     storage::metering,
 };
 use base::{
     proto::command::{Command, command},
     sync::watch,
-    telemetry::{METERS, traces},
+    telemetry::{METRICS, traces},
     types::{Format, MemberId, Revision, Timing},
 };
 use forward::{Proposal, dispatch};
 use operation::Operation;
-use pending::{Doubt, Fate, Replies};
+use pending::{PendingProposals, ProposalOutcome, UncertainReason};
 
 /// Maximum number of proposals waiting to be batched. The queue only absorbs bursts; backpressure
 /// comes from [`BYTES_IN_FLIGHT_MAX`].
@@ -52,12 +52,12 @@ const LEADER_RETRY: Duration = Duration::from_millis(20);
 
 /// Proposes operations and waits for their replies. Cheap to clone.
 #[derive(Clone)]
-pub struct Proposer(Arc<Shared>);
+pub struct Proposer(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     queue: mpsc::Sender<Proposal>,
-    replies: Replies,
-    leader: Leader,
+    pending: PendingProposals,
+    leader: LeaderClient,
     raft: crate::raft::Raft,
     bytes: Semaphore,
     settings: Settings,
@@ -72,18 +72,17 @@ impl Proposer {
     /// `timeout` is the request timeout; `seed` seeds the generation of lease ids.
     pub(crate) fn new(
         raft: crate::raft::Raft,
-        leader: Leader,
-        replies: Replies,
+        leader: LeaderClient,
+        pending: PendingProposals,
         members: watch::Receiver<Arc<Members>>,
         (settings, timeout, seed): (Settings, Duration, u64),
     ) -> (Proposer, impl Future<Output = ()> + Send + 'static) {
-        let (queue, inbox) = mpsc::channel(QUEUE_MAX);
-        let task = dispatch(inbox, queue.downgrade(), leader.clone(), replies.clone(), timeout);
+        let (queue, rx) = mpsc::channel(QUEUE_MAX);
+        let task = dispatch(rx, queue.downgrade(), leader.clone(), pending.clone(), timeout);
         let bytes = Semaphore::new(BYTES_IN_FLIGHT_MAX);
         let ids = Mutex::new(StdRng::seed_from_u64(seed));
-        let shared =
-            Shared { queue, replies, leader, raft, bytes, settings, timeout, ids, members };
-        (Proposer(Arc::new(shared)), task)
+        let inner = Inner { queue, pending, leader, raft, bytes, settings, timeout, ids, members };
+        (Proposer(Arc::new(inner)), task)
     }
 
     /// Proposes `operation` and waits until it is applied locally, so that the caller can read its
@@ -97,7 +96,7 @@ impl Proposer {
         operation: O,
     ) -> Result<O::Reply, Error> {
         let operation = operation.into_operation();
-        let span = spans::of_proposal(&operation);
+        let span = spans::for_proposal(&operation);
         let command = Command {
             user: caller.user.clone(),
             auth_revision: caller.auth_revision,
@@ -105,8 +104,8 @@ impl Proposer {
             ..Default::default()
         };
         let applied = pin!(self.apply(command)).instrument(span).await?;
-        for (key, done) in &applied.work {
-            metering::note(key, done.replicated(self.0.members.borrow().rows.len() as u64));
+        for (key, usage) in &applied.work {
+            metering::record(key, usage.replicated(self.0.members.borrow().rows.len() as u64));
         }
         let reply = applied.reply.map_err(Error::Rejected)?;
         O::reply(reply, applied.revision).ok_or(Error::Stopped)
@@ -125,23 +124,22 @@ impl Proposer {
 
     /// Returns the number of pending proposals.
     pub fn pending(&self) -> usize {
-        self.0.replies.len()
+        self.0.pending.len()
     }
 
-    async fn apply(&self, command: Command) -> Result<Applied, Error> {
-        let begun = Instant::now();
-        let kind = command.operation.as_ref().and_then(|operation| about(operation).kind);
-        let outcome =
-            self.settle(command, begun + self.0.raft.with_elections(self.0.timeout)).await;
+    async fn apply(&self, command: Command) -> Result<ApplyResult, Error> {
+        let start = Instant::now();
+        let kind = command.operation.as_ref().and_then(|operation| command_info(operation).kind);
+        let outcome = self.submit(command, start + self.0.raft.plus_failover(self.0.timeout)).await;
         if let Some(kind) = kind {
-            METERS.operations.requested(kind, outcome.is_ok(), begun.elapsed());
+            METRICS.operations.observe_request(kind, outcome.is_ok(), start.elapsed());
         }
         outcome
     }
 
-    async fn settle(&self, mut command: Command, deadline: Instant) -> Result<Applied, Error> {
-        self.decide(&mut command)?;
-        let id = self.0.replies.stamp(&mut command);
+    async fn submit(&self, mut command: Command, deadline: Instant) -> Result<ApplyResult, Error> {
+        self.prepare(&mut command)?;
+        let id = self.0.pending.stamp(&mut command);
         let encoded = Bytes::from(command.encode_to_vec());
         // Writes that a source cluster has accepted are exempt from the size limit.
         let is_limited = !matches!(command.operation, Some(command::Operation::Mirror(_)));
@@ -151,20 +149,19 @@ impl Proposer {
         // A command above the in-flight limit takes all permits, and so runs alone.
         let cost = encoded.len().min(BYTES_IN_FLIGHT_MAX);
         let cost = u32::try_from(cost).map_err(|_| Error::RequestTooLarge)?;
-        let admitted = timeout_at(deadline, self.0.bytes.acquire_many(cost)).await;
-        let _admitted =
-            admitted.map_err(|_| Error::TooManyRequests)?.map_err(|_| Error::Stopped)?;
-        self.until_settled(id, encoded, deadline).await
+        let permit = timeout_at(deadline, self.0.bytes.acquire_many(cost)).await;
+        let _permit = permit.map_err(|_| Error::TooManyRequests)?.map_err(|_| Error::Stopped)?;
+        self.propose_with_retry(id, encoded, deadline).await
     }
 
     /// Fills in the non-deterministic fields: format, minimum lease TTL and lease id.
-    fn decide(&self, command: &mut Command) -> Result<(), Error> {
-        let format = command.operation.as_ref().map_or(Format::FIRST, |it| about(it).format);
+    fn prepare(&self, command: &mut Command) -> Result<(), Error> {
+        let format = command.operation.as_ref().map_or(Format::FIRST, |op| command_info(op).format);
         if format > Format::FIRST {
             // `FormatSet` activates its format, so it cannot require that format to be active.
-            let is_first = matches!(command.operation, Some(command::Operation::FormatSet(_)));
-            if !is_first && format > self.0.members.borrow().format {
-                return Err(Error::UnknownToSome);
+            let sets_format = matches!(command.operation, Some(command::Operation::FormatSet(_)));
+            if !sets_format && format > self.0.members.borrow().format {
+                return Err(Error::UnsupportedByPeers);
             }
             command.format = format.to_wire();
         }
@@ -180,29 +177,33 @@ impl Proposer {
 
     /// Proposes `command` and waits for its outcome. Retries only when the previous attempt is
     /// certain never to be applied.
-    async fn until_settled(
+    async fn propose_with_retry(
         &self,
         id: u64,
         command: Bytes,
         deadline: Instant,
-    ) -> Result<Applied, Error> {
+    ) -> Result<ApplyResult, Error> {
         let trace = traces::current();
         loop {
-            let mut waiter = self.0.replies.wait(id);
+            let mut waiter = self.0.pending.register(id);
             let proposal = Proposal { id, command: command.clone(), trace };
-            let leader = self.0.leader.now();
+            let leader = self.0.leader.current();
             enqueue(&self.0.queue, proposal, deadline).await?;
-            match timeout_at(deadline, waiter.fate()).await {
-                Ok(Fate::Applied(applied)) => return Ok(*applied),
-                Ok(Fate::Unknown) => return Err(Error::TimeoutLeaderFail),
-                Ok(Fate::Overloaded) => return Err(Error::TooManyRequests),
-                Ok(Fate::ConnectionLost) => return Err(Error::TimeoutConnectionLost),
-                Ok(Fate::NotProposed) if self.0.raft.is_stopped() => return Err(Error::Stopped),
-                Ok(Fate::NotProposed) => Box::pin(self.leader_other_than(leader, deadline)).await?,
+            match timeout_at(deadline, waiter.outcome()).await {
+                Ok(ProposalOutcome::Applied(applied)) => return Ok(*applied),
+                Ok(ProposalOutcome::Unknown) => return Err(Error::TimeoutLeaderFail),
+                Ok(ProposalOutcome::Overloaded) => return Err(Error::TooManyRequests),
+                Ok(ProposalOutcome::ConnectionLost) => return Err(Error::TimeoutConnectionLost),
+                Ok(ProposalOutcome::NotProposed) if self.0.raft.is_stopped() => {
+                    return Err(Error::Stopped);
+                }
+                Ok(ProposalOutcome::NotProposed) => {
+                    Box::pin(self.wait_for_leader(leader, deadline)).await?
+                }
                 Err(_) => {
-                    return Err(match waiter.doubt() {
-                        Some(Doubt::LeaderDeposed) => Error::TimeoutLeaderFail,
-                        Some(Doubt::ConnectionLost) => Error::TimeoutConnectionLost,
+                    return Err(match waiter.uncertain_reason() {
+                        Some(UncertainReason::LeaderDeposed) => Error::TimeoutLeaderFail,
+                        Some(UncertainReason::ConnectionLost) => Error::TimeoutConnectionLost,
                         None => Error::Timeout,
                     });
                 }
@@ -211,7 +212,7 @@ impl Proposer {
     }
 
     /// Waits until there is a leader, preferably one other than `tried`.
-    async fn leader_other_than(
+    async fn wait_for_leader(
         &self,
         tried: Option<MemberId>,
         deadline: Instant,
@@ -222,8 +223,8 @@ impl Proposer {
             None => deadline,
         };
         let changed = leadership.wait_for(|now| now.leader.is_some() && now.leader != tried);
-        let waited = timeout_at(retry, changed).await;
-        match waited {
+        let result = timeout_at(retry, changed).await;
+        match result {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(Error::Stopped),
             Err(_) if Instant::now() >= deadline => Err(Error::NotProposed),

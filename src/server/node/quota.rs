@@ -17,7 +17,7 @@ use std::{
 use tokio::{sync::Semaphore, time::Instant};
 use tracing::{info, warn};
 
-use self::disk::{Disk, Room};
+use self::disk::{Disk, DiskSpace};
 use crate::{
     alarm::{Alarm, Alarms, Kind},
     node::{
@@ -40,20 +40,20 @@ use base::{
 };
 
 /// Lifetime of a size sample. Matches the batch interval at which etcd's size grows.
-const SIZE_FRESH_FOR: Duration = Duration::from_millis(100);
+const SAMPLE_TTL: Duration = Duration::from_millis(100);
 
 /// Interval of the background space check.
-const TURN: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An alarm is disarmed automatically only once 1/20 of the quota is free. With less, it would be
 /// raised again immediately.
-const MARGIN: u64 = 20;
+const DISARM_MARGIN: u64 = 20;
 
 /// Enforces a member's backend quota and disk reserve. Cheap to clone.
 #[derive(Clone)]
-pub struct Space(Arc<Shared>);
+pub struct Quota(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     identity: Identity,
     storage: Storage,
     proposer: Proposer,
@@ -61,62 +61,63 @@ struct Shared {
     alarms: watch::Receiver<Arc<Alarms>>,
     settings: Settings,
     /// The data and log directories.
-    places: Vec<PathBuf>,
+    disk_paths: Vec<PathBuf>,
     estimate: Mutex<Estimate>,
     /// Disk state as of the last check.
     disks: Mutex<Vec<Disk>>,
     /// A single permit, held while the alarm is being proposed. Cancellation releases it.
-    raising: Semaphore,
+    alarm_lock: Semaphore,
     /// A single permit, held while the space of compacted revisions is reclaimed.
-    reclaiming: Semaphore,
+    reclaim_lock: Semaphore,
     /// The compact revision up to which space was last reclaimed.
-    reclaimed: Mutex<Option<Revision>>,
+    reclaimed_rev: Mutex<Option<Revision>>,
     /// A single permit: concurrent defragmentations would need twice the free space.
-    rewriting: Semaphore,
+    defrag_lock: Semaphore,
     defragmentations: AtomicI64,
-    defragmented: Mutex<Option<Told>>,
+    defrag_observer: Mutex<Option<DefragObserver>>,
 }
 
 /// Called with the duration of each defragmentation.
-type Told = Box<dyn Fn(Duration) + Send + Sync>;
+type DefragObserver = Box<dyn Fn(Duration) + Send + Sync>;
 
 /// The last size sample, and the bytes admitted since.
 struct Estimate {
     on_disk: u64,
     /// Free bytes above the reserve on the fullest disk.
     usable: u64,
-    at: Instant,
+    sampled_at: Instant,
     admitted: u64,
 }
 
-impl Space {
+impl Quota {
     pub(crate) fn new(
         identity: Identity,
         storage: Storage,
         proposer: Proposer,
         reader: Reader,
         alarms: watch::Receiver<Arc<Alarms>>,
-        (settings, places): (Settings, Vec<PathBuf>),
-    ) -> Space {
+        (settings, disk_paths): (Settings, Vec<PathBuf>),
+    ) -> Quota {
         log_quota(settings.quota_backend_bytes);
-        let estimate = Estimate { on_disk: 0, usable: 0, at: Instant::now(), admitted: u64::MAX };
-        let disks = Mutex::new(Disk::all(&places, settings.disk_reserve_bytes));
-        Space(Arc::new(Shared {
+        let estimate =
+            Estimate { on_disk: 0, usable: 0, sampled_at: Instant::now(), admitted: u64::MAX };
+        let disks = Mutex::new(Disk::all(&disk_paths, settings.disk_reserve_bytes));
+        Quota(Arc::new(Inner {
             identity,
             storage,
             proposer,
             reader,
             alarms,
             settings,
-            places,
+            disk_paths,
             estimate: Mutex::new(estimate),
             disks,
-            raising: Semaphore::new(1),
-            reclaiming: Semaphore::new(1),
-            reclaimed: Mutex::new(None),
-            rewriting: Semaphore::new(1),
+            alarm_lock: Semaphore::new(1),
+            reclaim_lock: Semaphore::new(1),
+            reclaimed_rev: Mutex::new(None),
+            defrag_lock: Semaphore::new(1),
             defragmentations: AtomicI64::new(0),
-            defragmented: Mutex::new(None),
+            defrag_observer: Mutex::new(None),
         }))
     }
 
@@ -126,10 +127,11 @@ impl Space {
     /// # Errors
     /// Fails with [`Rejection::NoSpace`], the same error that applying the request would return.
     pub async fn admit(&self, cost: u64) -> Result<(), Error> {
-        if cost == 0 || self.has_room(cost) {
+        if cost == 0 || self.try_reserve(cost) {
             return Ok(());
         }
-        if !self.is_alarmed() && Box::pin(self.reclaim_compacted()).await && self.has_room(cost) {
+        if !self.is_alarmed() && Box::pin(self.reclaim_compacted()).await && self.try_reserve(cost)
+        {
             return Ok(());
         }
         Box::pin(self.raise()).await;
@@ -142,11 +144,11 @@ impl Space {
     /// # Errors
     /// Fails if a linearizable read confirms that a NOSPACE alarm is active.
     pub async fn check_alarm(&self, cost: u64) -> Result<(), Error> {
-        let refused = cost > 0 && {
+        let alarmed = cost > 0 && {
             let alarms = self.0.alarms.borrow();
             alarms.has(Kind::NO_SPACE) && !alarms.has(Kind::CORRUPT)
         };
-        if !refused {
+        if !alarmed {
             return Ok(());
         }
         match Box::pin(self.0.reader.view(Freshness::Linearizable)).await {
@@ -158,25 +160,25 @@ impl Space {
     }
 
     /// Monitors the quota and disks until Raft stops.
-    pub(crate) async fn watch(self, raft: Raft) {
+    pub(crate) async fn run(self, raft: Raft) {
         let mut before = self.0.storage.sizes();
-        let mut room = self.check_disks(Room::Enough).await;
+        let mut space = self.check_disks(DiskSpace::Enough).await;
         while !raft.is_stopped() {
-            tokio::time::sleep(TURN).await;
-            room = self.check_disks(room).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            space = self.check_disks(space).await;
             let now = self.0.storage.sizes();
             let is_full = self.quota().is_some_and(|quota| now.on_disk >= quota);
             // As in etcd, do not raise a disarmed alarm again unless the store has grown.
-            let lacks_room = room == Room::Low || is_full && now.on_disk > before.on_disk;
+            let out_of_space = space == DiskSpace::Low || is_full && now.on_disk > before.on_disk;
             before = now;
             self.disarm_removed(&raft).await;
             if !self.is_alarmed() {
-                if lacks_room {
+                if out_of_space {
                     // Raises the alarm unless space can be reclaimed.
                     let _ = self.admit(1).await;
                 }
             } else if self.0.settings.auto_disarm_nospace {
-                self.disarm(room).await;
+                self.disarm(space).await;
             }
         }
     }
@@ -187,25 +189,25 @@ impl Space {
     }
 
     /// Returns the space level of the fullest disk, logging any change from `before`.
-    async fn check_disks(&self, before: Room) -> Room {
+    async fn check_disks(&self, before: DiskSpace) -> DiskSpace {
         let (mut disks, storage) = (self.disks().clone(), self.0.storage.clone());
-        let (disks, room) = off_thread(move || {
+        let (disks, space) = off_thread(move || {
             for disk in &mut disks {
-                disk.set_rows(storage.rows());
-                disk.look();
+                disk.set_rows(storage.row_count());
+                disk.refresh();
             }
-            let fullest = disks.iter().min_by_key(|disk| disk.room());
-            let room = fullest.map_or(Room::Enough, |disk| log_room(disk, before));
+            let fullest = disks.iter().min_by_key(|disk| disk.space());
+            let space = fullest.map_or(DiskSpace::Enough, |disk| log_disk_space(disk, before));
             // RocksDB compaction needs temporary space. Set this on every check, because installing
             // a snapshot replaces the store.
-            if let Err(error) = storage.let_compact(room != Room::Low) {
+            if let Err(error) = storage.set_auto_compaction(space != DiskSpace::Low) {
                 warn!(%error, "failed to toggle RocksDB compactions");
             }
-            (disks, room)
+            (disks, space)
         })
         .await;
         *self.disks() = disks;
-        room
+        space
     }
 
     /// Raises this member's alarm, unless it is active or being raised.
@@ -213,7 +215,7 @@ impl Space {
         if self.is_alarmed() {
             return;
         }
-        let Ok(_raising) = self.0.raising.try_acquire() else { return };
+        let Ok(_permit) = self.0.alarm_lock.try_acquire() else { return };
         let sizes = self.0.storage.sizes();
         warn!(
             "quota-size-bytes" = self.0.settings.quota_backend_bytes,
@@ -227,9 +229,11 @@ impl Space {
     }
 
     /// Deactivates this member's alarm if there is enough space; otherwise tries to reclaim some.
-    async fn disarm(&self, room: Room) {
+    async fn disarm(&self, space: DiskSpace) {
         let quota = self.quota().unwrap_or(u64::MAX);
-        if room != Room::Enough || self.0.storage.sizes().on_disk >= quota - quota / MARGIN {
+        if space != DiskSpace::Enough
+            || self.0.storage.sizes().on_disk >= quota - quota / DISARM_MARGIN
+        {
             // The next check sees the result.
             self.reclaim_compacted().await;
             return;
@@ -256,13 +260,13 @@ impl Space {
     }
 
     /// Reserves `cost` bytes if they fit on top of the last sample and the costs admitted since.
-    fn has_room(&self, cost: u64) -> bool {
+    fn try_reserve(&self, cost: u64) -> bool {
         let quota = self.quota().unwrap_or(u64::MAX);
         let mut estimate = self.estimate();
-        if !estimate.fits(cost, quota) || estimate.at.elapsed() >= SIZE_FRESH_FOR {
+        if !estimate.fits(cost, quota) || estimate.sampled_at.elapsed() >= SAMPLE_TTL {
             let on_disk = self.0.storage.sizes().on_disk;
             let usable = self.usable_bytes().unwrap_or(u64::MAX);
-            *estimate = Estimate { on_disk, usable, at: Instant::now(), admitted: 0 };
+            *estimate = Estimate { on_disk, usable, sampled_at: Instant::now(), admitted: 0 };
         }
         let fits = estimate.fits(cost, quota);
         if fits {
@@ -282,28 +286,28 @@ impl Space {
     }
 
     fn estimate(&self) -> MutexGuard<'_, Estimate> {
-        self.0.estimate.lock().expect(UNPOISONED)
+        self.0.estimate.lock().expect(POISONED)
     }
 
     fn disks(&self) -> MutexGuard<'_, Vec<Disk>> {
-        self.0.disks.lock().expect(UNPOISONED)
+        self.0.disks.lock().expect(POISONED)
     }
 }
 
 /// Logs when `disk` becomes nearly full or recovers, and returns its space level.
-fn log_room(disk: &Disk, before: Room) -> Room {
+fn log_disk_space(disk: &Disk, before: DiskSpace) -> DiskSpace {
     let (path, free_bytes) = (disk.dir().display(), disk.free());
-    match (before == Room::Low, disk.room() == Room::Low) {
+    match (before == DiskSpace::Low, disk.space() == DiskSpace::Low) {
         (false, true) => {
             warn!(%path, free_bytes, reserve_bytes = disk.reserve(), "disk is nearly full");
         }
         (true, false) => info!(free_bytes, "disk is no longer nearly full"),
         (false, false) | (true, true) => {}
     }
-    disk.room()
+    disk.space()
 }
 
-const UNPOISONED: &str = "lock poisoned";
+const POISONED: &str = "lock poisoned";
 
 impl Estimate {
     fn fits(&self, cost: u64, quota: u64) -> bool {

@@ -51,20 +51,20 @@ use crate::{
     node::{
         Error,
         compaction::{Compactions, hashes::Hashes},
-        peer_rpc::leader_client::{Again, AskError, Leader},
+        peer_rpc::leader_client::{LeaderClient, LeaderError, LeaderRetry},
     },
-    raft::{Held, Raft},
+    raft::{Raft, VoteReport},
     state_machine::View,
     storage::Storage,
     watch::WatchHub,
 };
 use base::{
     proto::peer::{HeldVote, ReadIndex},
-    telemetry::{METERS, traces},
+    telemetry::{METRICS, traces},
     types::{Revision, TraceContext},
 };
 use consistency::Consistency;
-use staleness::{Beacon, Bound};
+use staleness::{StalenessBound, StalenessTracker};
 
 /// The freshness that a read requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub enum Freshness {
     /// Sees every write acknowledged before the request began. Costs a quorum round trip.
     Linearizable,
     /// Lags by at most the bound. Costs a round trip only if the last read index is too old.
-    Within(Bound),
+    Within(StalenessBound),
     /// Sees at least this revision, waiting for it to be applied locally.
     AtLeast(Revision),
     /// Reads the local state without waiting.
@@ -80,7 +80,7 @@ pub enum Freshness {
 }
 
 /// A view and an upper bound on its staleness.
-pub struct Fresh {
+pub struct ReadView {
     pub view: View,
     /// The view includes every write acknowledged at least this long before the request arrived.
     /// `None` if unknown.
@@ -96,8 +96,8 @@ pub struct Reader {
     raft: Raft,
     storage: Storage,
     hub: WatchHub,
-    rounds: mpsc::Sender<Waiting>,
-    beacon: Beacon,
+    queue: mpsc::Sender<PendingRead>,
+    tracker: StalenessTracker,
     compactions: Compactions,
     hashes: Hashes,
     timeout: Duration,
@@ -107,16 +107,17 @@ impl Reader {
     /// Returns the handle and the batching task, which runs until all handles are dropped.
     pub(crate) fn new(
         raft: Raft,
-        leader: Leader,
+        leader: LeaderClient,
         (storage, hub): (Storage, WatchHub),
         (compactions, hashes): (Compactions, Hashes),
         timeout: Duration,
     ) -> (Reader, impl Future<Output = ()> + Send + 'static) {
-        let (rounds, inbox) = mpsc::channel(QUEUE_MAX);
-        let beacon = Beacon::default();
-        let maker = Maker { raft: raft.clone(), leader, beacon: beacon.clone(), timeout };
-        let reader = Reader { raft, storage, hub, rounds, beacon, compactions, hashes, timeout };
-        (reader, maker.run(inbox))
+        let (queue, rx) = mpsc::channel(QUEUE_MAX);
+        let tracker = StalenessTracker::default();
+        let batcher =
+            ReadIndexBatcher { raft: raft.clone(), leader, tracker: tracker.clone(), timeout };
+        let reader = Reader { raft, storage, hub, queue, tracker, compactions, hashes, timeout };
+        (reader, batcher.run(rx))
     }
 
     /// Opens a view that satisfies `freshness`.
@@ -124,7 +125,7 @@ impl Reader {
     /// # Errors
     /// Fails if no leader responds in time or the store cannot be read.
     pub async fn view(&self, freshness: Freshness) -> Result<View, Error> {
-        self.reach(freshness, None).await?;
+        self.wait_fresh(freshness, None).await?;
         Ok(View::new(self.storage.snapshot())?)
     }
 
@@ -133,7 +134,7 @@ impl Reader {
     /// # Errors
     /// Fails if no leader responds in time or the store cannot be read.
     pub async fn view_unless_stalled(&self) -> Result<View, Error> {
-        let deadline = Instant::now() + self.raft.with_elections(self.timeout);
+        let deadline = Instant::now() + self.raft.plus_failover(self.timeout);
         let index = self.read_index(deadline).await?;
         self.raft.applied().wait_unless_stalled(index).await.map_err(|_| Error::Stopped)?;
         Ok(View::new(self.storage.snapshot())?)
@@ -144,30 +145,30 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if this member does not catch up in time or the store cannot be read.
-    pub async fn fresh_view(
+    pub async fn read_view(
         &self,
         freshness: Freshness,
-        patience: Option<Duration>,
-    ) -> Result<Fresh, Error> {
+        max_wait: Option<Duration>,
+    ) -> Result<ReadView, Error> {
         let arrived = Instant::now();
-        self.reach(freshness, patience).await?;
+        self.wait_fresh(freshness, max_wait).await?;
         // Measure before opening the view: entries applied in between only make it fresher.
-        let staleness = self.beacon.staleness(self.raft.applied().index(), arrived);
-        Ok(Fresh { view: View::new(self.storage.snapshot())?, staleness })
+        let staleness = self.tracker.staleness(self.raft.applied().index(), arrived);
+        Ok(ReadView { view: View::new(self.storage.snapshot())?, staleness })
     }
 
     /// Waits until the local state satisfies `freshness`.
     ///
     /// # Errors
     /// Fails if this member does not catch up in time.
-    pub async fn reach(
+    pub async fn wait_fresh(
         &self,
         freshness: Freshness,
-        patience: Option<Duration>,
+        max_wait: Option<Duration>,
     ) -> Result<(), Error> {
         let timeout = || {
-            let most = self.raft.with_elections(self.timeout);
-            most.min(patience.unwrap_or(most))
+            let max = self.raft.plus_failover(self.timeout);
+            max.min(max_wait.unwrap_or(max))
         };
         match freshness {
             Freshness::Linearizable => self.catch_up(Instant::now() + timeout()).await,
@@ -182,8 +183,10 @@ impl Reader {
     /// Starts a permanent background refresh if that lets reads at `consistency` avoid waiting.
     pub fn prepare_for(&self, consistency: Consistency) {
         match consistency {
-            Consistency::Bounded(Bound { time: Some(time), .. }) => self.beacon.always_want(time),
-            Consistency::Bounded(Bound { time: None, .. })
+            Consistency::Bounded(StalenessBound { time: Some(time), .. }) => {
+                self.tracker.always_refresh(time)
+            }
+            Consistency::Bounded(StalenessBound { time: None, .. })
             | Consistency::Strong
             | Consistency::Session
             | Consistency::Prefix
@@ -192,9 +195,9 @@ impl Reader {
     }
 
     /// Waits until the versions dropped by a compaction at `rev` are physically removed.
-    pub async fn compacted(&self, floor: Revision) -> Result<(), Error> {
+    pub async fn wait_compacted(&self, rev: Revision) -> Result<(), Error> {
         let mut compacted = self.compactions.done();
-        let reached = compacted.wait_for(|done| done.is_some_and(|done| done >= floor));
+        let reached = compacted.wait_for(|done| done.is_some_and(|done| done >= rev));
         tokio::select! {
             reached = reached => reached.map(drop).map_err(|_| Error::Stopped),
             _ = self.raft.stopped() => Err(Error::Stopped),
@@ -212,9 +215,9 @@ impl Reader {
 
     /// Waits until every write acknowledged before the call is applied locally.
     async fn catch_up(&self, deadline: Instant) -> Result<(), Error> {
-        let index = pin!(self.read_index(deadline)).instrument(traces::part("read_index")).await?;
+        let index = pin!(self.read_index(deadline)).instrument(traces::child("read_index")).await?;
         pin!(timeout_at(deadline, self.raft.applied().wait(index)))
-            .instrument(traces::part("wait_applied"))
+            .instrument(traces::child("wait_applied"))
             .await
             .map_err(|_| Error::Timeout)?
             .map_err(|_| Error::Stopped)
@@ -222,19 +225,19 @@ impl Reader {
 
     /// Waits until the local state is known to meet `bound`. Returns immediately if it already
     /// does; otherwise races a new round against those in flight.
-    async fn catch_up_within(&self, bound: Bound, timeout: Duration) -> Result<(), Error> {
+    async fn catch_up_within(&self, bound: StalenessBound, timeout: Duration) -> Result<(), Error> {
         let arrived = Instant::now();
         if let Some(time) = bound.time {
-            self.beacon.want(time);
+            self.tracker.request_refresh(time);
         }
         let caught_up = tokio::select! {
             biased;
-            proven = self.until_proven(bound, arrived) => proven,
+            result = self.wait_for_bound(bound, arrived) => result,
             caught_up = self.catch_up(arrived + timeout) => caught_up,
         };
         caught_up.map_err(|error| match error {
             Error::Timeout => {
-                let staleness = self.beacon.staleness(self.raft.applied().index(), arrived);
+                let staleness = self.tracker.staleness(self.raft.applied().index(), arrived);
                 Error::TooStale(staleness.map(|staleness| staleness + arrived.elapsed()))
             }
             error => error,
@@ -242,14 +245,14 @@ impl Reader {
     }
 
     /// Waits until other rounds prove that `bound` is met. Starts no round itself.
-    async fn until_proven(&self, bound: Bound, arrived: Instant) -> Result<(), Error> {
-        let mut answered = self.beacon.answered();
+    async fn wait_for_bound(&self, bound: StalenessBound, arrived: Instant) -> Result<(), Error> {
+        let mut completed = self.tracker.subscribe();
         loop {
-            answered.borrow_and_update();
-            if let Some(index) = self.beacon.target(bound, arrived) {
+            completed.borrow_and_update();
+            if let Some(index) = self.tracker.target(bound, arrived) {
                 return self.raft.applied().wait(index).await.map_err(|_| Error::Stopped);
             }
-            answered.changed().await.map_err(|_| Error::Stopped)?;
+            completed.changed().await.map_err(|_| Error::Stopped)?;
         }
     }
 
@@ -264,98 +267,101 @@ impl Reader {
             }
             timeout_at(deadline, self.raft.applied().wait(applied + 1))
                 .await
-                .map_err(|_| Error::SessionNotAvailable { asked: revision, newest })?
+                .map_err(|_| Error::SessionNotAvailable { requested: revision, current: newest })?
                 .map_err(|_| Error::Stopped)?;
         }
     }
 
     /// Fetches a read index, retrying until `deadline`. Reads are always safe to retry.
     async fn read_index(&self, deadline: Instant) -> Result<u64, Error> {
-        let mut again = Again::until(deadline, &self.raft);
+        let mut retry = LeaderRetry::until(deadline, &self.raft);
         loop {
-            let (sender, answer) = oneshot::channel();
-            let waiting = Waiting { answer: sender, trace: traces::current() };
-            enqueue(&self.rounds, waiting, deadline).await?;
-            match timeout_at(deadline, answer).await {
+            let (tx, rx) = oneshot::channel();
+            let read = PendingRead { tx, trace: traces::current() };
+            enqueue(&self.queue, read, deadline).await?;
+            match timeout_at(deadline, rx).await {
                 Err(_) => return Err(Error::Timeout),
                 Ok(Err(_)) => return Err(Error::Stopped),
                 Ok(Ok(Ok(index))) => return Ok(index),
-                Ok(Ok(Err(_))) => Box::pin(again.wait()).await?,
+                Ok(Ok(Err(_))) => Box::pin(retry.wait()).await?,
             }
         }
     }
 }
 
 /// A read queued for the next round.
-struct Waiting {
-    answer: oneshot::Sender<Result<u64, AskError>>,
+struct PendingRead {
+    tx: oneshot::Sender<Result<u64, LeaderError>>,
     trace: Option<TraceContext>,
 }
 
 /// Sends read index requests, one per batch of reads.
-struct Maker {
+struct ReadIndexBatcher {
     raft: Raft,
-    leader: Leader,
-    beacon: Beacon,
+    leader: LeaderClient,
+    tracker: StalenessTracker,
     timeout: Duration,
 }
 
-impl Maker {
+impl ReadIndexBatcher {
     /// Runs until every [`Reader`] is dropped.
-    async fn run(self, inbox: mpsc::Receiver<Waiting>) {
+    async fn run(self, rx: mpsc::Receiver<PendingRead>) {
         tokio::select! {
-            () = self.serve(inbox) => {}
-            () = self.shine() => {}
+            () = self.serve(rx) => {}
+            () = self.refresh_loop() => {}
         }
     }
 
     /// Runs the background rounds for bounded reads. Never returns.
-    async fn shine(&self) {
+    async fn refresh_loop(&self) {
         loop {
-            self.beacon.until_due().await;
-            METERS.reads.beacon_rounds.inc();
+            self.tracker.wait_until_due().await;
+            METRICS.reads.refresh_rounds.inc();
             // The tracker schedules a retry on failure.
             let _ = self.round(Vec::new()).await;
         }
     }
 
-    async fn serve(&self, inbox: mpsc::Receiver<Waiting>) {
-        coalesce::share(inbox, QUEUE_MAX, |waiting| self.answer(waiting)).await;
+    async fn serve(&self, rx: mpsc::Receiver<PendingRead>) {
+        coalesce::run(rx, QUEUE_MAX, |batch| self.serve_batch(batch)).await;
     }
 
     /// Runs one round and sends its result to every read in `batch`.
-    async fn answer(&self, waiting: Vec<Waiting>) {
-        let traces = waiting.iter().filter_map(|waiting| waiting.trace);
+    async fn serve_batch(&self, batch: Vec<PendingRead>) {
+        let traces = batch.iter().filter_map(|read| read.trace);
         let traces = traces.map(|trace| Bytes::copy_from_slice(&trace.encode())).collect();
         let index = self.round(traces).await;
         match &index {
             Ok(_) => {}
-            Err(AskError::Timeout) => {
-                METERS.reads.slow_rounds.inc();
+            Err(LeaderError::Timeout) => {
+                METRICS.reads.slow_rounds.inc();
             }
-            Err(AskError::NoLeader | AskError::ConnectionLost) => {
-                METERS.reads.failed_rounds.inc();
+            Err(LeaderError::NoLeader | LeaderError::ConnectionLost) => {
+                METRICS.reads.failed_rounds.inc();
             }
         }
-        for waiter in waiting {
+        for waiter in batch {
             // The reader may have cancelled.
-            let _ = waiter.answer.send(index);
+            let _ = waiter.tx.send(index);
         }
     }
 
-    async fn round(&self, traces: Vec<Bytes>) -> Result<u64, AskError> {
-        let sent = self.beacon.begin();
+    async fn round(&self, traces: Vec<Bytes>) -> Result<u64, LeaderError> {
+        let sent = self.tracker.begin();
         // A follower attaches its vote; the leader knows its own. If the vote is not available
         // within a heartbeat interval, the leader requests it if needed.
-        let held = match self.leader.is_here() {
+        let held = match self.leader.is_local() {
             true => None,
-            false => timeout(self.raft.timing().heartbeat, self.raft.held()).await.ok().flatten(),
+            false => {
+                timeout(self.raft.timing().heartbeat, self.raft.current_vote()).await.ok().flatten()
+            }
         };
-        let held = held.map(|Held { by, term, node }| HeldVote { member: by.0, term, node });
-        let timeout = self.raft.with_elections(self.timeout);
-        let asked = self.leader.ask_while_it_leads(ReadIndex { traces, held }, timeout).await;
-        let index = asked.map(|reply| reply.index);
-        self.beacon.end(sent, index.ok(), self.raft.applied().index());
+        let held =
+            held.map(|VoteReport { voter: by, term, node }| HeldVote { member: by.0, term, node });
+        let timeout = self.raft.plus_failover(self.timeout);
+        let result = self.leader.call_idempotent(ReadIndex { traces, held }, timeout).await;
+        let index = result.map(|reply| reply.index);
+        self.tracker.end(sent, index.ok(), self.raft.applied().index());
         index
     }
 }

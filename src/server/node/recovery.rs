@@ -18,7 +18,7 @@ use tracing::info;
 use crate::{
     membership::{Members, Role},
     mvcc::Head,
-    node::{Ended, Error, Options, peer_rpc::request},
+    node::{Error, ExitReason, Options, peer_rpc::request},
     raft::{self, PeerError, Raft, StartError},
     storage::Storage,
 };
@@ -26,7 +26,7 @@ use base::{
     proto::{
         command::ForceNewCluster,
         etcdserverpb::Member,
-        peer::LogAsked,
+        peer::LogRequest,
         region::{MemberLeft, MemberLog, Recovery, RegionsForceRecoverResponse},
     },
     sync::watch,
@@ -36,22 +36,22 @@ use base::{
 /// Amount added to the survivor's revision, to exceed any revision that clients of the lost
 /// majority can have seen. etcd's documentation recommends this value, for a week of 1,500 writes
 /// per second.
-const REVISIONS_SKIPPED: i64 = 1_000_000_000;
+const REVISION_BUMP: i64 = 1_000_000_000;
 
 /// Timeout for a peer's response: several intercontinental round trips.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason a forced recovery was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotRecovered {
+pub enum RecoveryError {
     #[error("member {0} is the leader: there is nothing to recover")]
-    Led(String),
+    HasLeader(String),
     #[error(
         "a majority of voters is reachable ({0}): there is nothing to recover; if there is no \
          leader because the write region is lost, `orrery region failover --to REGION --force` \
          elects one elsewhere"
     )]
-    MajorityAnswers(String),
+    HasQuorum(String),
     #[error("member {0} has a more recent log: recover from that member")]
     Behind(String),
     #[error("cannot recover: only witnesses are left, which hold no keys")]
@@ -60,32 +60,32 @@ pub enum NotRecovered {
         "member {0} runs with --role=read, and the only member of a cluster must vote: start it \
          with --role=voter first"
     )]
-    Reads(String),
+    ReadReplica(String),
     #[error("revision {0} is too large to bump")]
     RevisionTooLarge(i64),
 }
 
 /// Recovers a cluster that has lost a majority of its members. Cheap to clone.
 #[derive(Clone)]
-pub struct Survivors {
+pub struct QuorumRecovery {
     raft: Raft,
     storage: Storage,
     members: watch::Receiver<Arc<Members>>,
     role: Role,
     /// Signals the process to stop this member, with the reason.
-    end: watch::Sender<Option<Ended>>,
+    exit: watch::Sender<Option<ExitReason>>,
 }
 
-impl Survivors {
+impl QuorumRecovery {
     pub(crate) fn new(
         raft: &Raft,
         storage: &Storage,
         members: &watch::Receiver<Arc<Members>>,
         role: Role,
-        end: watch::Sender<Option<Ended>>,
-    ) -> Survivors {
+        exit: watch::Sender<Option<ExitReason>>,
+    ) -> QuorumRecovery {
         let (raft, storage, members) = (raft.clone(), storage.clone(), members.clone());
-        Survivors { raft, storage, members, role, end }
+        QuorumRecovery { raft, storage, members, role, exit }
     }
 
     /// Returns the state of the local log.
@@ -107,7 +107,7 @@ impl Survivors {
     }
 
     /// Reports the surviving members. With `accept_data_loss`, this member also exits with
-    /// [`Ended::Recovering`] and restarts as a single-member cluster. The caller fills in the
+    /// [`ExitReason::Recovering`] and restarts as a single-member cluster. The caller fills in the
     /// header.
     ///
     /// # Errors
@@ -118,12 +118,12 @@ impl Survivors {
     ) -> Result<RegionsForceRecoverResponse, Error> {
         let members = self.members.borrow().clone();
         let logs = self.logs(&members).await?;
-        self.check_lost(&members, &logs)?;
-        let own = self.raft.id();
+        self.check_quorum_lost(&members, &logs)?;
+        let local = self.raft.id();
         let with_keys = logs.iter().filter(|(id, _)| members.role(**id) != Role::Witness);
         let with_keys = with_keys.map(|(id, log)| (*id, *log)).collect();
-        let newest = newest(&with_keys, own).ok_or(NotRecovered::NoKeys)?;
-        let rows = members.rows.iter().map(|row| left(&members, &row.member, &logs));
+        let newest = newest(&with_keys, local).ok_or(RecoveryError::NoKeys)?;
+        let rows = members.rows.iter().map(|row| member_report(&members, &row.member, &logs));
         let report = RegionsForceRecoverResponse {
             members: rows.collect(),
             newest: newest.0,
@@ -132,21 +132,21 @@ impl Survivors {
         if !accept_data_loss {
             return Ok(report);
         }
-        if newest != own {
-            return Err(NotRecovered::Behind(name(&members, newest)).into());
+        if newest != local {
+            return Err(RecoveryError::Behind(name(&members, newest)).into());
         }
         // Use the role from the flags: the membership list cannot be updated without a leader.
         if self.role == Role::Read {
-            return Err(NotRecovered::Reads(name(&members, own)).into());
+            return Err(RecoveryError::ReadReplica(name(&members, local)).into());
         }
-        let log = logs.get(&own).copied().unwrap_or_default();
-        let recovery = decide(&log)?;
-        let is_told = self.end.send_if_modified(|end| {
-            let goes_on = end.is_none();
-            end.get_or_insert(Ended::Recovering(recovery));
-            goes_on
+        let log = logs.get(&local).copied().unwrap_or_default();
+        let recovery = plan_recovery(&log)?;
+        let signalled = self.exit.send_if_modified(|exit| {
+            let was_running = exit.is_none();
+            exit.get_or_insert(ExitReason::Recovering(recovery));
+            was_running
         });
-        if !is_told {
+        if !signalled {
             return Err(Error::Stopped);
         }
         Ok(RegionsForceRecoverResponse {
@@ -159,18 +159,18 @@ impl Survivors {
 
     /// Collects the log state of every reachable member, including this one.
     async fn logs(&self, members: &Members) -> Result<BTreeMap<MemberId, MemberLog>, Error> {
-        let own = self.raft.id();
+        let local = self.raft.id();
         let listed = members.rows.iter().map(|row| MemberId(row.member.id));
         let mut others: BTreeSet<MemberId> = listed.chain(self.raft.voters()).collect();
-        others.remove(&own);
-        let asked = others.into_iter().map(async |id| Some((id, self.ask(id).await?)));
-        let mut logs: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
-        logs.insert(own, self.log()?);
+        others.remove(&local);
+        let requests = others.into_iter().map(async |id| Some((id, self.fetch_log(id).await?)));
+        let mut logs: BTreeMap<_, _> = join_all(requests).await.into_iter().flatten().collect();
+        logs.insert(local, self.log()?);
         Ok(logs)
     }
 
-    async fn ask(&self, member: MemberId) -> Option<MemberLog> {
-        match request::ask(self.raft.peers(), member, LogAsked {}, ANSWER_TIMEOUT).await {
+    async fn fetch_log(&self, member: MemberId) -> Option<MemberLog> {
+        match request::call(self.raft.peers(), member, LogRequest {}, PEER_TIMEOUT).await {
             Ok(log) => Some(log),
             // The peer runs a release that does not support this request.
             Err(PeerError::Failed(_)) => Some(MemberLog::default()),
@@ -178,18 +178,18 @@ impl Survivors {
         }
     }
 
-    fn check_lost(
+    fn check_quorum_lost(
         &self,
         members: &Members,
         logs: &BTreeMap<MemberId, MemberLog>,
-    ) -> Result<(), NotRecovered> {
+    ) -> Result<(), RecoveryError> {
         if let Some(leader) = self.raft.leadership().borrow().leader {
-            return Err(NotRecovered::Led(name(members, leader)));
+            return Err(RecoveryError::HasLeader(name(members, leader)));
         }
-        let answer: BTreeSet<MemberId> = logs.keys().copied().collect();
-        if self.raft.is_quorum(&answer) {
-            let names: Vec<String> = answer.iter().map(|id| name(members, *id)).collect();
-            return Err(NotRecovered::MajorityAnswers(names.join(", ")));
+        let reachable: BTreeSet<MemberId> = logs.keys().copied().collect();
+        if self.raft.is_quorum(&reachable) {
+            let names: Vec<String> = reachable.iter().map(|id| name(members, *id)).collect();
+            return Err(RecoveryError::HasQuorum(names.join(", ")));
         }
         Ok(())
     }
@@ -197,26 +197,30 @@ impl Survivors {
 
 /// Returns the member with the most up-to-date log by Raft's election rule. It has every committed
 /// entry that any of them has. Ties go to this member, then to the lowest id.
-fn newest(logs: &BTreeMap<MemberId, MemberLog>, own: MemberId) -> Option<MemberId> {
+fn newest(logs: &BTreeMap<MemberId, MemberLog>, local: MemberId) -> Option<MemberId> {
     let rank = |(id, log): &(&MemberId, &MemberLog)| {
         let (term, node, index) = (log.last_term, log.last_leader, log.last_index);
-        (LogId { term, node, index }, **id == own, Reverse(**id))
+        (LogId { term, node, index }, **id == local, Reverse(**id))
     };
     logs.iter().max_by_key(rank).map(|(id, _)| *id)
 }
 
 /// Chooses the cluster id and revision of the recovered cluster.
-fn decide(log: &MemberLog) -> Result<Recovery, NotRecovered> {
+fn plan_recovery(log: &MemberLog) -> Result<Recovery, RecoveryError> {
     // Each unapplied entry creates at most one revision.
     let unapplied = i64::try_from(log.last_index.saturating_sub(log.applied)).unwrap_or(i64::MAX);
     let revision = log.revision.checked_add(unapplied);
-    let revision = revision.and_then(|revision| revision.checked_add(REVISIONS_SKIPPED));
-    let revision = revision.ok_or(NotRecovered::RevisionTooLarge(log.revision))?;
+    let revision = revision.and_then(|revision| revision.checked_add(REVISION_BUMP));
+    let revision = revision.ok_or(RecoveryError::RevisionTooLarge(log.revision))?;
     // The id is random so that two partitioned survivors cannot become the same cluster.
     Ok(Recovery { cluster_id: rand::random::<u64>().max(1), revision })
 }
 
-fn left(members: &Members, member: &Member, logs: &BTreeMap<MemberId, MemberLog>) -> MemberLeft {
+fn member_report(
+    members: &Members,
+    member: &Member,
+    logs: &BTreeMap<MemberId, MemberLog>,
+) -> MemberLeft {
     let id = MemberId(member.id);
     let labels = members.labels(id);
     MemberLeft {
@@ -241,14 +245,14 @@ fn name(members: &Members, id: MemberId) -> String {
 }
 
 /// Rewrites the log and state into those of a single-member cluster. Runs before startup.
-pub(crate) fn force(
+pub(crate) fn force_new_cluster(
     options: &Options,
     storage: &Storage,
     request: &ForceNewCluster,
 ) -> Result<(), StartError> {
     let (files, log) = (options.files.clone(), options.log.clone());
     let forced = raft::force_new_cluster(files, log, storage, request.clone())?;
-    if let Some(raft::Forced { committed_before, committed }) = forced {
+    if let Some(raft::ForceResult { committed_before, committed }) = forced {
         let identity = options.identity;
         info!(
             cluster_id = %identity.cluster, local_member_id = %identity.member,
@@ -264,7 +268,7 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(own: u64, logs: &[(u64, (u64, u64, u64))], expected: u64) {
+    fn check(local: u64, logs: &[(u64, (u64, u64, u64))], expected: u64) {
         let log = |(last_term, last_leader, last_index)| MemberLog {
             last_term,
             last_leader,
@@ -272,11 +276,11 @@ mod tests {
             ..MemberLog::default()
         };
         let logs = logs.iter().map(|(id, last)| (MemberId(*id), log(*last))).collect();
-        assert_eq!(newest(&logs, MemberId(own)), Some(MemberId(expected)));
+        assert_eq!(newest(&logs, MemberId(local)), Some(MemberId(expected)));
     }
 
     #[test]
-    fn the_newest_log_is_the_one_that_could_win_an_election() {
+    fn newest_log_follows_election_rule() {
         check(1, &[(1, (3, 1, 9))], 1);
         check(1, &[(1, (3, 1, 9)), (2, (3, 1, 10))], 2);
         // A longer log from a superseded leader loses.
@@ -287,12 +291,12 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_jumps_over_all_that_the_log_may_hold() {
+    fn revision_bump_covers_unapplied_entries() {
         let log = MemberLog { last_index: 25, applied: 20, revision: 17, ..MemberLog::default() };
-        let (one, other) = (decide(&log).unwrap(), decide(&log).unwrap());
-        assert_eq!(one.revision, 17 + 5 + REVISIONS_SKIPPED);
-        assert_ne!(one.cluster_id, other.cluster_id);
+        let (first, second) = (plan_recovery(&log).unwrap(), plan_recovery(&log).unwrap());
+        assert_eq!(first.revision, 17 + 5 + REVISION_BUMP);
+        assert_ne!(first.cluster_id, second.cluster_id);
         let log = MemberLog { revision: i64::MAX - 3, ..log };
-        assert_eq!(decide(&log), Err(NotRecovered::RevisionTooLarge(i64::MAX - 3)));
+        assert_eq!(plan_recovery(&log), Err(RecoveryError::RevisionTooLarge(i64::MAX - 3)));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::{
     node::{
-        Admission, Error, Labels, Standing, Who,
+        Admission, Error, Labels, PresentedCredentials, RequiredRole,
         election::{placement::Placement, timing::wire_timing},
         membership::Membership,
         peer_rpc::request,
@@ -21,7 +21,7 @@ use base::{
     proto::{
         command::{AccountSet, command::Operation},
         peer::{
-            Campaign, MemberSeen, MembersSeen, MembersSeenReply, RegionLead,
+            Campaign, FollowerStatus, MemberHealth, MemberHealthReply, RegionLead,
             region_lead_reply::Outcome,
         },
         region::{
@@ -30,18 +30,18 @@ use base::{
             RegionsShowResponse, RegionsTiming,
         },
     },
-    region::{Account, Failback, Rejection, in_order},
+    region::{Failback, RegionPolicy, Rejection, sort_by_priority},
     types::MemberId,
 };
 
 /// Maximum attempts at a change that conflicts with concurrent policy changes.
-const ATTEMPTS: usize = 5;
+const ATTEMPTS_MAX: usize = 5;
 
 /// Timeout for fetching the leader's view of the members in [`Regions::show`].
-const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time allowed for the leader's response, in addition to the operation's own timeout.
-const ANSWER_TIME: Duration = Duration::from_secs(1);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
 /// Reads and changes the region policy. Cheap to clone.
 #[derive(Clone)]
@@ -53,9 +53,9 @@ pub struct Regions {
 
 /// The leadership transfer that must precede a policy change.
 #[derive(Clone, PartialEq, Eq)]
-enum Move {
+enum Transfer {
     /// No transfer: leader placement catches up automatically.
-    Nothing,
+    None,
     /// Transfer to the policy's write region, if that changes.
     ToWriteRegion,
     /// Transfer out of this region.
@@ -82,41 +82,41 @@ impl Regions {
     /// Fails if the store cannot be read.
     pub async fn show(&self) -> Result<RegionsShowResponse, Error> {
         let view = self.membership.reader.view(Freshness::Any).await?;
-        let (account, members) = (view.account()?, view.members()?);
+        let (policy, members) = (view.region_policy()?, view.members()?);
         drop(view);
         let leader = self.membership.raft.leadership().borrow().leader;
-        let seen = self.membership.leader.ask_while_it_leads(MembersSeen {}, LOOK_TIMEOUT);
-        let seen = seen.await.ok();
-        let timing = self.timing(seen.as_ref());
-        let seen = seen.map(|seen| seen.members);
+        let status = self.membership.leader.call_idempotent(MemberHealth {}, STATUS_TIMEOUT);
+        let status = status.await.ok();
+        let timing = self.timing(status.as_ref());
+        let status = status.map(|status| status.members);
         let rows = members.rows.iter().map(|row| {
             let id = MemberId(row.member.id);
             let Labels { region, zone, role } = members.labels(id).clone();
-            let of_leader = seen.iter().flatten().find(|seen| seen.id == id.0);
-            let itself = MemberSeen { id: id.0, connected: leader == Some(id), lag: 0 };
-            let MemberSeen { connected, lag, .. } = of_leader.copied().unwrap_or(itself);
+            let reported = status.iter().flatten().find(|status| status.id == id.0);
+            let fallback = FollowerStatus { id: id.0, connected: leader == Some(id), lag: 0 };
+            let FollowerStatus { connected, lag, .. } = reported.copied().unwrap_or(fallback);
             let (name, is_learner) = (row.member.name.clone(), row.member.is_learner);
             RegionMember { id: id.0, name, region, zone, role, is_learner, connected, lag }
         });
         Ok(RegionsShowResponse {
             header: None,
-            account: account.map(|account| account.to_wire()),
+            account: policy.map(|policy| policy.to_wire()),
             members: rows.collect(),
             leader: leader.map_or(0, |leader| leader.0),
             leader_region: leader.map_or("", |id| &members.labels(id).region).to_owned(),
-            leader_answered: seen.is_some(),
+            leader_answered: status.is_some(),
             timing: Some(timing),
         })
     }
 
     /// Returns the leader's timing, or the local timing if the leader did not respond.
-    fn timing(&self, seen: Option<&MembersSeenReply>) -> RegionsTiming {
-        let own = || wire_timing(self.membership.raft.timing());
-        let timing = seen.and_then(|seen| seen.timing).unwrap_or_else(own);
+    fn timing(&self, status: Option<&MemberHealthReply>) -> RegionsTiming {
+        let local = || wire_timing(self.membership.raft.timing());
+        let timing = status.and_then(|status| status.timing).unwrap_or_else(local);
         RegionsTiming {
             heartbeat_ms: timing.heartbeat_ms,
             election_ms: timing.election_ms,
-            round_trip_us: seen.map_or(0, |seen| seen.round_trip_us),
+            round_trip_us: status.map_or(0, |status| status.round_trip_us),
         }
     }
 
@@ -126,12 +126,13 @@ impl Regions {
     /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn set_priorities(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         request: &RegionsSetPrioritiesRequest,
     ) -> Result<wire::Account, Error> {
         let order = order(&request.locations)?;
-        let change = |account: Option<&Account>| existing(account)?.with_priorities(order.clone());
-        self.change((who, request.force.as_ref()), Move::ToWriteRegion, change).await
+        let change =
+            |policy: Option<&RegionPolicy>| existing(policy)?.with_priorities(order.clone());
+        self.change((creds, request.force.as_ref()), Transfer::ToWriteRegion, change).await
     }
 
     /// Changes the write region. Returns the new policy once the leader is in that region.
@@ -140,12 +141,12 @@ impl Regions {
     /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn failover(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         request: &RegionsFailoverRequest,
     ) -> Result<wire::Account, Error> {
         let name = &request.location_name;
-        let change = |account: Option<&Account>| existing(account)?.with_write_region(name);
-        self.change((who, request.force.as_ref()), Move::ToWriteRegion, change).await
+        let change = |policy: Option<&RegionPolicy>| existing(policy)?.with_write_region(name);
+        self.change((creds, request.force.as_ref()), Transfer::ToWriteRegion, change).await
     }
 
     /// Takes a region offline. Returns the new policy once the leader is outside that region.
@@ -154,12 +155,12 @@ impl Regions {
     /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn offline(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         request: &RegionsOfflineRequest,
     ) -> Result<wire::Account, Error> {
         let name = &request.location_name;
-        let change = |account: Option<&Account>| existing(account)?.with_offline(name);
-        self.change((who, request.force.as_ref()), Move::OutOf(name.clone()), change).await
+        let change = |policy: Option<&RegionPolicy>| existing(policy)?.with_offline(name);
+        self.change((creds, request.force.as_ref()), Transfer::OutOf(name.clone()), change).await
     }
 
     /// Brings a region online, ranked last among the online regions. Returns the new policy.
@@ -168,12 +169,12 @@ impl Regions {
     /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn online(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         request: &RegionsOnlineRequest,
     ) -> Result<wire::Account, Error> {
         let change =
-            |account: Option<&Account>| existing(account)?.with_online(&request.location_name);
-        self.change((who, request.force.as_ref()), Move::Nothing, change).await
+            |policy: Option<&RegionPolicy>| existing(policy)?.with_online(&request.location_name);
+        self.change((creds, request.force.as_ref()), Transfer::None, change).await
     }
 
     /// Creates or updates the policy and returns it. Leadership moves asynchronously.
@@ -182,7 +183,7 @@ impl Regions {
     /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn configure(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         request: &RegionsConfigureRequest,
     ) -> Result<wire::Account, Error> {
         let order = match request.locations.is_empty() {
@@ -191,107 +192,116 @@ impl Regions {
         };
         let automatic = request.enable_automatic_failover;
         let failback = request.failback.as_ref().map(Failback::from_wire);
-        let change = |account: Option<&Account>| match (account, order.clone()) {
-            (None, None) => Err(Rejection::NoAccount),
+        let change = |policy: Option<&RegionPolicy>| match (policy, order.clone()) {
+            (None, None) => Err(Rejection::NoPolicy),
             (None, Some(order)) => {
-                let first = Account::new(order)?;
-                Ok(Account { version: 1, ..first.with_rules(automatic, failback) })
+                let first = RegionPolicy::new(order)?;
+                Ok(RegionPolicy { version: 1, ..first.with_rules(automatic, failback) })
             }
-            (Some(account), None) => Ok(account.with_rules(automatic, failback)),
-            (Some(account), Some(order)) => {
-                let moved = account.with_locations(order)?.with_rules(automatic, failback);
-                Ok(Account { version: account.version + 1, ..moved })
+            (Some(policy), None) => Ok(policy.with_rules(automatic, failback)),
+            (Some(policy), Some(order)) => {
+                let updated = policy.with_locations(order)?.with_rules(automatic, failback);
+                Ok(RegionPolicy { version: policy.version + 1, ..updated })
             }
         };
-        self.change((who, None), Move::Nothing, change).await
+        self.change((creds, None), Transfer::None, change).await
     }
 
     /// Computes and commits a policy change. With `force` and no leader, a member of the new write
     /// region campaigns first.
     async fn change(
         &self,
-        (who, force): (&Who, Option<&Force>),
-        moves: Move,
-        change: impl Fn(Option<&Account>) -> Result<Account, Rejection>,
+        (creds, force): (&PresentedCredentials, Option<&Force>),
+        transfer: Transfer,
+        change: impl Fn(Option<&RegionPolicy>) -> Result<RegionPolicy, Rejection>,
     ) -> Result<wire::Account, Error> {
-        self.require_root(who, force).await?;
+        self.require_root(creds, force).await?;
         if force.is_some() {
-            if self.membership.leader.now().is_none() {
-                let known = self.account(Freshness::Any).await?;
-                let after = change(known.as_ref()).map_err(rejected)?;
+            if self.membership.leader.current().is_none() {
+                let current = self.policy(Freshness::Any).await?;
+                let after = change(current.as_ref()).map_err(rejected)?;
                 self.force_leader(after.write_region()).await?;
             }
             // The first check may have used stale auth state. Repeat it now that there is a leader.
-            self.account(Freshness::Linearizable).await?;
-            self.require_root(who, force).await?;
+            self.policy(Freshness::Linearizable).await?;
+            self.require_root(creds, force).await?;
         }
-        for _ in 0..ATTEMPTS {
-            let before = self.account(Freshness::Linearizable).await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let before = self.policy(Freshness::Linearizable).await?;
             let after = change(before.as_ref()).map_err(rejected)?;
-            if let Some(before) = before.as_ref().filter(|before| before.says_the_same(&after)) {
+            if let Some(before) = before.as_ref().filter(|before| before.is_equivalent(&after)) {
                 return Ok(before.to_wire());
             }
-            let (own, moves, changed) = (self.clone(), moves.clone(), after.to_wire());
+            let (this, transfer, changed) = (self.clone(), transfer.clone(), after.to_wire());
             // Cancellation must not separate the leadership transfer from the policy change.
             let set = uncancelled(async move {
                 if let Some(before) = &before {
-                    own.make_way(before, &after, moves).await?;
+                    this.transfer_leader(before, &after, transfer).await?;
                 }
                 let set = AccountSet { account: Some(after.to_wire()) };
-                own.membership.proposer.command(Operation::AccountSet(set)).await
+                this.membership.proposer.command(Operation::AccountSet(set)).await
             });
             match set.await {
                 Ok(_) => return Ok(changed),
-                Err(error) if error == rejected(Rejection::Changed) => (),
+                Err(error) if error == rejected(Rejection::Conflict) => (),
                 Err(error) => return Err(error),
             }
         }
-        Err(rejected(Rejection::Changed))
+        Err(rejected(Rejection::Conflict))
     }
 
-    async fn require_root(&self, who: &Who, force: Option<&Force>) -> Result<(), Error> {
+    async fn require_root(
+        &self,
+        creds: &PresentedCredentials,
+        force: Option<&Force>,
+    ) -> Result<(), Error> {
         match force {
-            None => self.admission.require(who, Standing::CurrentRoot).await,
+            None => self.admission.require(creds, RequiredRole::LinearizableRoot).await,
             Some(Force { user, password }) => {
-                self.admission.require_to_force(who, user, password).await
+                self.admission.require_root_to_force(creds, user, password).await
             }
         }
     }
 
-    async fn make_way(&self, before: &Account, after: &Account, moves: Move) -> Result<(), Error> {
-        match moves {
-            Move::Nothing => Ok(()),
-            Move::ToWriteRegion if before.write_region() == after.write_region() => Ok(()),
-            Move::ToWriteRegion => self.lead_from(after.write_region()).await,
-            Move::OutOf(region) => {
+    async fn transfer_leader(
+        &self,
+        before: &RegionPolicy,
+        after: &RegionPolicy,
+        transfer: Transfer,
+    ) -> Result<(), Error> {
+        match transfer {
+            Transfer::None => Ok(()),
+            Transfer::ToWriteRegion if before.write_region() == after.write_region() => Ok(()),
+            Transfer::ToWriteRegion => self.transfer_to(after.write_region()).await,
+            Transfer::OutOf(region) => {
                 let view = self.membership.reader.view(Freshness::Any).await?;
-                let leader = self.membership.leader.now().ok_or(Error::NoLeader)?;
+                let leader = self.membership.leader.current().ok_or(Error::NoLeader)?;
                 if view.members()?.labels(leader).region != region {
                     return Ok(());
                 }
                 drop(view);
-                let mut refused = rejected(Rejection::LastOnline(region));
+                let mut last_error = rejected(Rejection::LastOnline(region));
                 for location in after.locations.iter().filter(|location| !location.offline) {
-                    match self.lead_from(&location.name).await {
+                    match self.transfer_to(&location.name).await {
                         Ok(()) => return Ok(()),
-                        Err(error @ Error::Rejected(_)) => refused = error,
+                        Err(error @ Error::Rejected(_)) => last_error = error,
                         Err(error) => return Err(error),
                     }
                 }
-                Err(refused)
+                Err(last_error)
             }
         }
     }
 
     /// Requests a leadership transfer to `region`, unless the leader is already there.
-    async fn lead_from(&self, region: &str) -> Result<(), Error> {
-        let ask = RegionLead { region: region.to_owned() };
-        let limit = self.membership.timeout() + ANSWER_TIME;
-        let outcome = self.membership.leader.ask(ask, limit).await?.outcome();
+    async fn transfer_to(&self, region: &str) -> Result<(), Error> {
+        let request = RegionLead { region: region.to_owned() };
+        let timeout = self.membership.timeout() + RESPONSE_MARGIN;
+        let outcome = self.membership.leader.call(request, timeout).await?.outcome();
         match outcome {
             Outcome::Done => Ok(()),
-            Outcome::NobodyReady => Err(rejected(Rejection::NobodyReady(region.to_owned()))),
-            Outcome::NotTaken => Err(rejected(Rejection::NotTaken(region.to_owned()))),
+            Outcome::NoCandidate => Err(rejected(Rejection::NoReadyVoter(region.to_owned()))),
+            Outcome::TransferFailed => Err(rejected(Rejection::TransferTimeout(region.to_owned()))),
         }
     }
 
@@ -302,42 +312,43 @@ impl Regions {
     async fn force_leader(&self, region: &str) -> Result<(), Error> {
         let Membership { raft, leader, reader, .. } = &self.membership;
         let members = reader.view(Freshness::Any).await?.members()?;
-        let is_reached =
+        let is_reachable =
             |id: &MemberId| *id == raft.id() || raft.connected_for(*id, Duration::ZERO);
         let ids = members.rows.iter().map(|row| MemberId(row.member.id));
-        let leaders = ids.filter(|id| members.is_voter_with_keys(*id));
-        let mut ids: Vec<MemberId> = leaders.filter(is_reached).collect();
+        let candidates = ids.filter(|id| members.is_data_voter(*id));
+        let mut ids: Vec<MemberId> = candidates.filter(is_reachable).collect();
         ids.sort_by_key(|id| members.labels(*id).region != region);
         for id in ids {
-            if self.leads_when_told(id).await || leader.now().is_some() {
+            if self.campaign_on(id).await || leader.current().is_some() {
                 return Ok(());
             }
         }
         Err(Error::NoLeader)
     }
 
-    async fn leads_when_told(&self, member: MemberId) -> bool {
+    async fn campaign_on(&self, member: MemberId) -> bool {
         if member == self.membership.raft.id() {
             return self.placement.campaign().await;
         }
-        let limit = self.membership.timeout() + ANSWER_TIME;
-        let asked = request::ask(self.membership.raft.peers(), member, Campaign {}, limit).await;
-        asked.is_ok_and(|reply| reply.leads)
+        let timeout = self.membership.timeout() + RESPONSE_MARGIN;
+        let result =
+            request::call(self.membership.raft.peers(), member, Campaign {}, timeout).await;
+        result.is_ok_and(|reply| reply.leads)
     }
 
-    async fn account(&self, freshness: Freshness) -> Result<Option<Account>, Error> {
-        Ok(self.membership.reader.view(freshness).await?.account()?)
+    async fn policy(&self, freshness: Freshness) -> Result<Option<RegionPolicy>, Error> {
+        Ok(self.membership.reader.view(freshness).await?.region_policy()?)
     }
 }
 
-fn existing(account: Option<&Account>) -> Result<&Account, Rejection> {
-    account.ok_or(Rejection::NoAccount)
+fn existing(policy: Option<&RegionPolicy>) -> Result<&RegionPolicy, Rejection> {
+    policy.ok_or(Rejection::NoPolicy)
 }
 
 fn order(locations: &[wire::Location]) -> Result<Vec<String>, Error> {
     let priority = |location: &'_ wire::Location| location.failover_priority;
-    let named = locations.iter().map(|it| (it.location_name.as_str(), priority(it)));
-    in_order(named).map_err(rejected)
+    let priorities = locations.iter().map(|loc| (loc.location_name.as_str(), priority(loc)));
+    sort_by_priority(priorities).map_err(rejected)
 }
 
 fn rejected(rejection: Rejection) -> Error {

@@ -18,13 +18,13 @@ use crate::{
     node::Error,
     storage::{self, Storage, off_thread},
 };
-use base::{telemetry::METERS, types::Version};
+use base::{telemetry::METRICS, types::Version};
 
 /// Maximum number of concurrent export files, each as large as the state. Further requests wait.
-const SAVED_MAX: usize = 4;
+const EXPORTS_MAX: usize = 4;
 
 /// Bytes written between free space checks.
-const ROOM_CHECK_BYTES: u64 = 16 << 20;
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
 /// Size of the read and write buffers.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -34,7 +34,7 @@ const CHUNK_BYTES: u64 = 32 << 10;
 
 /// Writes snapshot files. Cheap to clone; the concurrency limit is shared.
 #[derive(Clone)]
-pub struct Saver {
+pub struct SnapshotExporter {
     storage: Storage,
     /// Directory for the temporary files. `None` if the store is in memory.
     dir: Option<PathBuf>,
@@ -42,13 +42,13 @@ pub struct Saver {
 }
 
 /// A complete snapshot in an unlinked file, which is deleted on drop.
-pub struct Saved {
+pub struct SnapshotFile {
     file: BufReader<File>,
     size: u64,
     sent: u64,
     digest: Option<Sha256>,
     storage_version: Option<Version>,
-    begun: Instant,
+    start: Instant,
     _slot: OwnedSemaphorePermit,
 }
 
@@ -60,19 +60,19 @@ pub struct Chunk {
     pub remaining: u64,
 }
 
-impl Saver {
-    pub(crate) fn new(storage: Storage, dir: Option<PathBuf>) -> Saver {
-        Saver { storage, dir, slots: Arc::new(Semaphore::new(SAVED_MAX)) }
+impl SnapshotExporter {
+    pub(crate) fn new(storage: Storage, dir: Option<PathBuf>) -> SnapshotExporter {
+        SnapshotExporter { storage, dir, slots: Arc::new(Semaphore::new(EXPORTS_MAX)) }
     }
 
     /// Writes a consistent snapshot of the applied state. Takes seconds per GiB, and blocks only
     /// the caller.
-    pub async fn save(&self) -> Result<Saved, Error> {
+    pub async fn save(&self) -> Result<SnapshotFile, Error> {
         let slot = self.slots.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
-        let (begun, storage, dir) = (Instant::now(), self.storage.clone(), self.dir.clone());
-        let written = off_thread(move || {
+        let (start, storage, dir) = (Instant::now(), self.storage.clone(), self.dir.clone());
+        let task = off_thread(move || {
             let dir = dir.ok_or(io::ErrorKind::Unsupported).map_err(io::Error::from)?;
-            let file = Guarded::new(tempfile::tempfile_in(dir)?)?;
+            let file = GuardedFile::new(tempfile::tempfile_in(dir)?)?;
             let out = BufWriter::with_capacity(BUFFER_BYTES, file);
             let snapshot = storage.snapshot();
             let version = Members::read(&snapshot)?.versions.storage();
@@ -82,36 +82,36 @@ impl Saver {
             // Hold the slot for as long as the file exists, even if the caller is cancelled.
             Ok((file, size, version, slot))
         });
-        let (file, size, storage_version, slot) = written.await.map_err(unsaved)?;
+        let (file, size, storage_version, slot) = task.await.map_err(export_error)?;
         let file = BufReader::with_capacity(BUFFER_BYTES, file);
         let digest = Some(Sha256::new());
-        Ok(Saved { file, size, sent: 0, digest, storage_version, begun, _slot: slot })
+        Ok(SnapshotFile { file, size, sent: 0, digest, storage_version, start, _slot: slot })
     }
 
     /// Writes a snapshot that any etcd version can read to `path`, with mode 0600. Overwrites an
     /// existing file.
     pub(crate) async fn save_as(&self, path: PathBuf) -> Result<(), Error> {
         let snapshot = self.storage.snapshot();
-        let written = off_thread(move || {
+        let task = off_thread(move || {
             let mut options = File::options();
             let file = options.read(true).write(true).create(true).truncate(true).mode(0o600);
             let file = file.open(path)?;
-            etcd_format::save_for_any(&snapshot, Guarded::new(file.try_clone()?)?, &file)
+            etcd_format::save_portable(&snapshot, GuardedFile::new(file.try_clone()?)?, &file)
         });
-        written.await.map_err(unsaved)
+        task.await.map_err(export_error)
     }
 }
 
-fn unsaved(error: etcd_format::Error) -> Error {
+fn export_error(error: etcd_format::Error) -> Error {
     match error {
         etcd_format::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
-            Error::NoRoomToSave
+            Error::NoSpaceToSave
         }
         error => Error::Save(error.to_string()),
     }
 }
 
-impl Saved {
+impl SnapshotFile {
     /// Returns the oldest etcd version that can read the file, if the cluster has decided it.
     pub fn storage_version(&self) -> Option<Version> {
         self.storage_version
@@ -139,32 +139,32 @@ impl Saved {
     }
 }
 
-impl Drop for Saved {
+impl Drop for SnapshotFile {
     fn drop(&mut self) {
-        METERS.disk.snapshot.observe(self.begun.elapsed());
+        METRICS.disk.snapshot.observe(self.start.elapsed());
     }
 }
 
 /// A file whose writes fail when the disk runs low on space.
-struct Guarded {
+struct GuardedFile {
     file: File,
     unchecked: u64,
 }
 
-impl Guarded {
-    fn new(file: File) -> io::Result<Guarded> {
-        storage::check_room(&file)?;
-        Ok(Guarded { file, unchecked: 0 })
+impl GuardedFile {
+    fn new(file: File) -> io::Result<GuardedFile> {
+        storage::check_free_space(&file)?;
+        Ok(GuardedFile { file, unchecked: 0 })
     }
 }
 
-impl Write for Guarded {
+impl Write for GuardedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
         self.unchecked += written as u64;
-        if self.unchecked >= ROOM_CHECK_BYTES {
+        if self.unchecked >= SPACE_CHECK_BYTES {
             self.unchecked = 0;
-            storage::check_room(&self.file)?;
+            storage::check_free_space(&self.file)?;
         }
         Ok(written)
     }
@@ -174,7 +174,7 @@ impl Write for Guarded {
     }
 }
 
-impl Seek for Guarded {
+impl Seek for GuardedFile {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.file.seek(to)
     }
@@ -188,21 +188,24 @@ mod tests {
     use tokio::runtime::Builder;
 
     use super::*;
-    use crate::storage::Place;
+    use crate::storage::Location;
 
     #[test]
-    fn a_cancelled_save_keeps_its_slot_until_its_file_is_written() {
+    fn cancelled_save_holds_slot_until_written() {
         let runtime = Builder::new_multi_thread().max_blocking_threads(1).build().unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let saver = Saver::new(Storage::open(Place::Memory).unwrap(), Some(dir.path().to_owned()));
+        let exporter = SnapshotExporter::new(
+            Storage::open(Location::Memory).unwrap(),
+            Some(dir.path().to_owned()),
+        );
         // The only blocking thread is busy, so the file is not written yet.
         let (release, released) = mpsc::channel::<()>();
         runtime.spawn_blocking(move || released.recv());
         runtime.block_on(async {
-            assert!(saver.save().now_or_never().is_none());
-            assert_eq!(saver.slots.available_permits(), SAVED_MAX - 1);
+            assert!(exporter.save().now_or_never().is_none());
+            assert_eq!(exporter.slots.available_permits(), EXPORTS_MAX - 1);
             drop(release);
-            drop(saver.slots.acquire_many(SAVED_MAX.try_into().unwrap()).await.unwrap());
+            drop(exporter.slots.acquire_many(EXPORTS_MAX.try_into().unwrap()).await.unwrap());
         });
     }
 }

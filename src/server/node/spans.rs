@@ -4,7 +4,7 @@ use bytes::Bytes;
 use opentelemetry::Value;
 use tracing::Span;
 
-use crate::state_machine::name_of;
+use crate::state_machine::command_name;
 use base::{
     proto::{
         command::command::Operation,
@@ -16,11 +16,11 @@ use base::{
 };
 
 /// Creates the span of a local range read. The span is disabled if the request is not traced.
-pub(crate) fn of_range(name: &'static str, range: &RangeRequest) -> Span {
-    let span = traces::part(name);
+pub(crate) fn for_range(name: &'static str, range: &RangeRequest) -> Span {
+    let span = traces::child(name);
     if !span.is_none() {
-        traces::set(&span, "range_begin", text(&range.key));
-        traces::set(&span, "range_end", text(&range.range_end));
+        traces::set(&span, "range_begin", key_attr(&range.key));
+        traces::set(&span, "range_end", key_attr(&range.range_end));
         traces::set(&span, "rev", range.revision);
         traces::set(&span, "limit", range.limit);
         traces::set(&span, "count_only", range.count_only);
@@ -30,8 +30,8 @@ pub(crate) fn of_range(name: &'static str, range: &RangeRequest) -> Span {
 }
 
 /// Creates the span of a read-only transaction.
-pub(crate) fn of_reading_txn(txn: &TxnRequest) -> Span {
-    let span = traces::part("txn");
+pub(crate) fn for_read_only_txn(txn: &TxnRequest) -> Span {
+    let span = traces::child("txn");
     if !span.is_none() {
         describe_txn(&span, txn);
         traces::set(&span, "read_only", true);
@@ -40,8 +40,8 @@ pub(crate) fn of_reading_txn(txn: &TxnRequest) -> Span {
 }
 
 /// Creates the span of a proposal, which lasts until the proposing member has the reply.
-pub(crate) fn of_proposal(operation: &Operation) -> Span {
-    let span = traces::part(name_of(operation));
+pub(crate) fn for_proposal(operation: &Operation) -> Span {
+    let span = traces::child(command_name(operation));
     if !span.is_none() {
         describe(&span, operation);
     }
@@ -51,10 +51,10 @@ pub(crate) fn of_proposal(operation: &Operation) -> Span {
 /// Sets the attributes that etcd sets. Other operations get none, as their content is private.
 fn describe(span: &Span, operation: &Operation) {
     if let Operation::Put(put) = operation {
-        traces::set(span, "key", text(&put.key));
+        traces::set(span, "key", key_attr(&put.key));
     } else if let Operation::DeleteRange(delete) = operation {
-        traces::set(span, "range_begin", text(&delete.key));
-        traces::set(span, "range_end", text(&delete.range_end));
+        traces::set(span, "range_begin", key_attr(&delete.key));
+        traces::set(span, "range_end", key_attr(&delete.range_end));
     } else if let Operation::Txn(txn) = operation {
         describe_txn(span, txn);
         traces::set(span, "read_only", false);
@@ -70,9 +70,9 @@ fn describe(span: &Span, operation: &Operation) {
 }
 
 fn describe_txn(span: &Span, txn: &TxnRequest) {
-    let compared = txn.compare.first().map(|compare: &Compare| text(&compare.key));
-    let (key, kind, lease) = txn.success.first().map_or_else(nothing, of_operation);
-    traces::set(span, "compare_first_key", compared.unwrap_or_else(|| "".into()));
+    let compare_key = txn.compare.first().map(|compare: &Compare| key_attr(&compare.key));
+    let (key, kind, lease) = txn.success.first().map_or_else(empty_attributes, op_attributes);
+    traces::set(span, "compare_first_key", compare_key.unwrap_or_else(|| "".into()));
     traces::set(span, "success_first_key", key);
     traces::set(span, "success_first_type", kind);
     traces::set(span, "success_first_lease", lease);
@@ -86,35 +86,35 @@ fn describe_txn(span: &Span, txn: &TxnRequest) {
 }
 
 /// Returns the key, type and lease of a transaction operation.
-fn of_operation(operation: &RequestOp) -> (Value, &'static str, i64) {
+fn op_attributes(operation: &RequestOp) -> (Value, &'static str, i64) {
     use request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
     match &operation.request {
-        Some(RequestRange(range)) => (text(&range.key), "range", 0),
-        Some(RequestPut(put)) => (text(&put.key), "put", put.lease),
-        Some(RequestDeleteRange(delete)) => (text(&delete.key), "delete_range", 0),
+        Some(RequestRange(range)) => (key_attr(&range.key), "range", 0),
+        Some(RequestPut(put)) => (key_attr(&put.key), "put", put.lease),
+        Some(RequestDeleteRange(delete)) => (key_attr(&delete.key), "delete_range", 0),
         Some(RequestTxn(_)) => ("".into(), "txn", 0),
-        None => nothing(),
+        None => empty_attributes(),
     }
 }
 
-fn nothing() -> (Value, &'static str, i64) {
+fn empty_attributes() -> (Value, &'static str, i64) {
     ("".into(), "", 0)
 }
 
 /// Converts a key, which need not be UTF-8, to a string attribute.
-fn text(key: &Bytes) -> Value {
+fn key_attr(key: &Bytes) -> Value {
     String::from_utf8_lossy(key).into_owned().into()
 }
 
 /// The trace contexts of the traced proposals in a batch, by position.
 #[derive(Default)]
-pub(crate) struct Traced(Vec<(u32, TraceContext)>);
+pub(crate) struct BatchTraces(Vec<(u32, TraceContext)>);
 
-impl Traced {
+impl BatchTraces {
     /// Does not allocate if no proposal is traced.
-    pub(crate) fn new(batch: impl Iterator<Item = Option<TraceContext>>) -> Traced {
-        let traced = (0..).zip(batch).filter_map(|(at, context)| Some((at, context?)));
-        Traced(traced.collect())
+    pub(crate) fn new(batch: impl Iterator<Item = Option<TraceContext>>) -> BatchTraces {
+        let traced = (0..).zip(batch).filter_map(|(pos, context)| Some((pos, context?)));
+        BatchTraces(traced.collect())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -141,18 +141,18 @@ impl Traced {
 }
 
 /// Starts the spans for handling a peer request, and replaces the request's contexts with theirs.
-pub(crate) fn of_answer(request: &mut Request) -> Vec<Span> {
-    if !traces::is_on() {
+pub(crate) fn for_peer_request(request: &mut Request) -> Vec<Span> {
+    if !traces::is_enabled() {
         return Vec::new();
     }
     match request {
         Request::Propose(propose)
         | Request::ProposeOnce(ProposeOnce { propose: Some(propose), .. }) => {
             let contexts = propose.traces.iter_mut().map(|trace| &mut trace.context);
-            contexts.filter_map(|context| answering("propose", context)).collect()
+            contexts.filter_map(|context| child_span("propose", context)).collect()
         }
-        Request::ReadIndex(ask) => {
-            ask.traces.iter_mut().filter_map(|context| answering("read_index", context)).collect()
+        Request::ReadIndex(req) => {
+            req.traces.iter_mut().filter_map(|context| child_span("read_index", context)).collect()
         }
         Request::ProposeOnce(_)
         | Request::LeaseRenew(_)
@@ -161,24 +161,24 @@ pub(crate) fn of_answer(request: &mut Request) -> Vec<Span> {
         | Request::MemberPromote(_)
         | Request::LeaseOrder(_)
         | Request::Versions(_)
-        | Request::Arrived(_)
+        | Request::Announce(_)
         | Request::History(_)
         | Request::Addresses(_)
         | Request::Log(_)
         | Request::HashKv(_)
         | Request::RegionLead(_)
-        | Request::MembersSeen(_)
+        | Request::MemberHealth(_)
         | Request::Campaign(_)
         | Request::LogShared(_)
         | Request::Clusters(_)
-        | Request::Passed(_)
+        | Request::Forwarded(_)
         | Request::Usage(_)
         | Request::Care(_)
         | Request::Timing(_) => Vec::new(),
     }
 }
 
-fn answering(name: &'static str, context: &mut Bytes) -> Option<Span> {
+fn child_span(name: &'static str, context: &mut Bytes) -> Option<Span> {
     let span = traces::follow(TraceContext::decode(context)?, name, Kind::Internal);
     *context = Bytes::copy_from_slice(&traces::context(&span)?.encode());
     Some(span)

@@ -6,7 +6,7 @@ use crate::{
     alarm::Alarms,
     membership::{Labels, Members, Role, Versions},
     node::Options,
-    raft::{Leadership, Raft, Terms},
+    raft::{Leadership, Raft, TermIndex},
     storage::{Sizes, Storage},
 };
 use base::{
@@ -32,12 +32,12 @@ pub struct Status {
 
 /// The set of client RPCs that a member serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Serves {
-    Everybody,
+pub enum ServingMode {
+    Full,
     /// A future voter: serves the same RPCs as an etcd learner.
-    AsLearner,
+    Learner,
     /// Serves only cluster status.
-    Nobody,
+    Witness,
     /// The local keys differ from the majority's. Serves neither keys nor leases until replaced.
     Diverged,
 }
@@ -66,7 +66,7 @@ impl StatusHandle {
         StatusHandle { raft, storage, identity, role, members, alarms, quota_bytes }
     }
 
-    pub fn now(&self) -> Status {
+    pub fn current(&self) -> Status {
         let Leadership { leader, term } = *self.raft.leadership().borrow();
         Status {
             leader,
@@ -92,8 +92,8 @@ impl StatusHandle {
     }
 
     /// Returns whether the cluster had this id in an earlier epoch.
-    pub fn was(&self, cluster: ClusterId) -> bool {
-        self.members.borrow().former.contains(&cluster)
+    pub fn is_former_id(&self, cluster: ClusterId) -> bool {
+        self.members.borrow().former_ids.contains(&cluster)
     }
 
     /// Returns the cluster versions from the locally applied state.
@@ -102,8 +102,8 @@ impl StatusHandle {
     }
 
     /// Returns a member's region, zone and role from the locally applied state.
-    pub fn labels(&self, of: MemberId) -> Labels {
-        self.members.borrow().labels(of).clone()
+    pub fn labels(&self, member: MemberId) -> Labels {
+        self.members.borrow().labels(member).clone()
     }
 
     /// Returns the active alarms from the locally applied state.
@@ -112,7 +112,7 @@ impl StatusHandle {
     }
 
     /// Returns the terms of the applied state, for response headers.
-    pub fn terms(&self) -> &Terms {
+    pub fn terms(&self) -> &TermIndex {
         self.raft.applied().terms()
     }
 
@@ -123,11 +123,11 @@ impl StatusHandle {
 
     /// Returns the serving mode according to the membership list, so a new voter serves clients
     /// while it is still catching up in Raft. Called for every RPC, so it must stay cheap.
-    pub fn serves(&self) -> Serves {
+    pub fn serving_mode(&self) -> ServingMode {
         match self.role {
-            Role::Voter if self.is_learner() => Serves::AsLearner,
-            Role::Voter | Role::Read => Serves::Everybody,
-            Role::Witness => Serves::Nobody,
+            Role::Voter if self.is_learner() => ServingMode::Learner,
+            Role::Voter | Role::Read => ServingMode::Full,
+            Role::Witness => ServingMode::Witness,
         }
     }
 

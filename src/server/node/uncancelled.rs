@@ -6,12 +6,12 @@
 
 use tracing::Instrument;
 
-use crate::storage::joined;
+use crate::storage::join_task;
 
 /// Spawns `work` on the first poll and returns its result. Nothing cancels the task, so `work` must
 /// terminate on its own.
 pub(crate) async fn uncancelled<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> T {
-    joined(tokio::spawn(work.in_current_span())).await
+    join_task(tokio::spawn(work.in_current_span())).await
 }

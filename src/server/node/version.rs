@@ -14,43 +14,43 @@ use tracing::{debug, info, warn};
 
 use crate::{
     membership::{Members, Versions},
-    node::{leadership::while_leading, peer_rpc::versions::Programs, proposal::Proposer},
+    node::{leadership::leader_ticker, peer_rpc::versions::PeerVersions, proposal::Proposer},
     raft::Raft,
     settings::Settings,
 };
 use base::{
     proto::{
         command::{ClusterVersionSet, DowngradeSet, command::Operation},
-        peer::VersionsAsked,
+        peer::VersionsRequest,
     },
     sync::watch,
     types::{Identity, Version},
 };
 
 /// Interval between checks of the members' versions, as in etcd.
-const TURN: Duration = Duration::from_secs(4);
+const TICK: Duration = Duration::from_secs(4);
 
 /// Shorter interval while the cluster version is unset or provisional, since the remaining members
 /// are about to start.
-const FIRST_TURN: Duration = Duration::from_millis(200);
+const INITIAL_TICK: Duration = Duration::from_millis(200);
 
 /// Ticks to wait for all members of a new cluster before setting its version without them.
-const FIRST_TURNS: u32 = 5;
+const INITIAL_TICKS: u32 = 5;
 
 /// Body of `/version`, with etcd's placeholders for unknown values.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct VersionPage {
+pub struct VersionInfo {
     etcdserver: String,
     etcdcluster: String,
     storage: String,
 }
 
-impl VersionPage {
-    pub fn new(server: &str, versions: Versions) -> VersionPage {
+impl VersionInfo {
+    pub fn new(server: &str, versions: Versions) -> VersionInfo {
         let text = |version: Option<Version>, unknown: &str| {
             version.map_or_else(|| unknown.to_owned(), |version| version.to_string())
         };
-        VersionPage {
+        VersionInfo {
             etcdserver: server.to_owned(),
             etcdcluster: text(versions.cluster, "not_decided"),
             storage: text(versions.storage(), "unknown"),
@@ -63,38 +63,38 @@ impl VersionPage {
 }
 
 /// Returns the command that cancels or completes a downgrade.
-pub(crate) fn cancel() -> Operation {
+pub(crate) fn cancel_downgrade() -> Operation {
     Operation::DowngradeSet(DowngradeSet { target: String::new() })
 }
 
 /// Maintains the cluster version in the background.
-pub(crate) struct VersionKeeper {
+pub(crate) struct VersionMonitor {
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     pub(crate) identity: Identity,
-    pub(crate) programs: Programs,
+    pub(crate) versions: PeerVersions,
     /// The etcd version that this binary is compatible with, including the patch number.
     pub(crate) server: String,
     pub(crate) settings: Settings,
 }
 
-impl VersionKeeper {
+impl VersionMonitor {
     pub(crate) async fn run(self) {
-        tokio::join!(self.keep_decided(), self.end_downgrades(), self.tell());
+        tokio::join!(self.monitor_version(), self.monitor_downgrade(), self.log_changes());
     }
 
     /// Updates the cluster version as needed while this member is the leader.
-    async fn keep_decided(&self) {
-        let (mut members, mut turns) = (self.members.clone(), while_leading::<u32>(&self.raft));
-        while let Some(tries) = turns.when(decision_due(&mut members)).await {
-            let now = members.borrow_and_update().clone();
-            if now.cluster.is_none() {
+    async fn monitor_version(&self) {
+        let (mut members, mut ticker) = (self.members.clone(), leader_ticker::<u32>(&self.raft));
+        while let Some(tries) = ticker.when(next_check(&mut members)).await {
+            let cur = members.borrow_and_update().clone();
+            if cur.cluster.is_none() {
                 continue;
             }
             *tries += 1;
-            let (versions, servers) = (now.versions, self.oldest_server().await);
-            let wait = versions.cluster.is_none() && servers.is_none() && *tries <= FIRST_TURNS;
+            let (versions, servers) = (cur.versions, self.min_version().await);
+            let wait = versions.cluster.is_none() && servers.is_none() && *tries <= INITIAL_TICKS;
             if let Some(to) = versions.decide(servers).filter(|_| !wait) {
                 self.set(versions.cluster, to).await;
             }
@@ -120,34 +120,34 @@ impl VersionKeeper {
     }
 
     /// Completes a downgrade once every member runs the target version. Acts only on the leader.
-    async fn end_downgrades(&self) {
+    async fn monitor_downgrade(&self) {
         let period = self.settings.downgrade_check_time;
         if period.is_zero() {
             return;
         }
-        let mut turns = while_leading(&self.raft);
-        while let Some(()) = turns.after(period).await {
+        let mut ticker = leader_ticker(&self.raft);
+        while let Some(()) = ticker.after(period).await {
             let versions = self.members.borrow().versions;
             let Some(target) = versions.downgrade else { continue };
-            if !versions.is_downgraded(self.servers().await.into_iter()) {
+            if !versions.is_downgraded(self.member_versions().await.into_iter()) {
                 debug!(target_version = %target, "not all members run the downgrade target");
                 continue;
             }
             info!(cluster_version = %target, "the cluster has been downgraded");
-            if let Err(error) = self.proposer.command(cancel()).await {
+            if let Err(error) = self.proposer.command(cancel_downgrade()).await {
                 warn!(%error, "failed to cancel downgrade");
             }
         }
     }
 
     /// Logs version changes as they are applied locally.
-    async fn tell(&self) {
+    async fn log_changes(&self) {
         let mut members = self.members.clone();
-        let mut told = members.borrow_and_update().versions;
+        let mut prev = members.borrow_and_update().versions;
         while members.changed().await.is_ok() {
-            let now = members.borrow_and_update().versions;
+            let cur = members.borrow_and_update().versions;
             let Identity { cluster, member } = self.identity;
-            match (told.cluster, now.cluster) {
+            match (prev.cluster, cur.cluster) {
                 (None, Some(version)) => info!(
                     cluster_id = %cluster, local_member_id = %member,
                     cluster_version = version.short(),
@@ -160,38 +160,43 @@ impl VersionKeeper {
                 ),
                 (Some(_) | None, Some(_) | None) => (),
             }
-            if let Some(storage) = now.storage().filter(|_| told.storage() != now.storage()) {
+            if let Some(storage) = cur.storage().filter(|_| prev.storage() != cur.storage()) {
                 info!(new_storage_version = %storage, "updated storage version");
-                if now.downgrade == Some(storage) {
+                if cur.downgrade == Some(storage) {
                     info!(
                         target_version = %storage, server_version = self.server,
                         "The server is ready to downgrade"
                     );
                 }
             }
-            told = now;
+            prev = cur;
         }
     }
 
     /// Returns the lowest member version, or `None` if any member does not respond.
-    async fn oldest_server(&self) -> Option<Version> {
-        self.servers().await.into_iter().collect::<Option<Vec<Version>>>()?.into_iter().min()
+    async fn min_version(&self) -> Option<Version> {
+        self.member_versions()
+            .await
+            .into_iter()
+            .collect::<Option<Vec<Version>>>()?
+            .into_iter()
+            .min()
     }
 
     /// Returns each member's version; `None` if it does not respond.
-    async fn servers(&self) -> Vec<Option<Version>> {
+    async fn member_versions(&self) -> Vec<Option<Version>> {
         let members = self.members.borrow().clone();
-        let answers = self.programs.ask_all(&members, VersionsAsked::default()).await;
-        answers.into_iter().map(|answer| Version::parse(&answer?.server)).collect()
+        let responses = self.versions.query_all(&members, VersionsRequest::default()).await;
+        responses.into_iter().map(|resp| Version::parse(&resp?.server)).collect()
     }
 }
 
 /// Waits until the next cluster version check is due.
-async fn decision_due(members: &mut watch::Receiver<Arc<Members>>) {
+async fn next_check(members: &mut watch::Receiver<Arc<Members>>) {
     let is_first = members.borrow().versions.storage().is_none();
     // As in etcd, a downgrade takes effect only on the next tick, so that it can be cancelled.
     tokio::select! {
-        () = tokio::time::sleep(if is_first { FIRST_TURN } else { TURN }) => (),
+        () = tokio::time::sleep(if is_first { INITIAL_TICK } else { TICK }) => (),
         Ok(()) = members.changed(), if is_first => (),
     }
 }
@@ -201,19 +206,19 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(cluster: Option<&str>, page: &str) {
+    fn check(cluster: Option<&str>, json: &str) {
         let cluster = cluster.map(|text| Version::parse(text).unwrap());
         let versions = Versions { cluster, downgrade: None };
-        assert_eq!(VersionPage::new("3.7.0", versions).json(), page);
+        assert_eq!(VersionInfo::new("3.7.0", versions).json(), json);
     }
 
     #[test]
-    fn what_is_not_known_yet_has_etcds_words() {
-        let page = r#"{"etcdserver":"3.7.0","etcdcluster":"not_decided","storage":"unknown"}"#;
-        check(None, page);
-        let page = r#"{"etcdserver":"3.7.0","etcdcluster":"3.0.0","storage":"unknown"}"#;
-        check(Some("3.0"), page);
-        let page = r#"{"etcdserver":"3.7.0","etcdcluster":"3.6.0","storage":"3.6.0"}"#;
-        check(Some("3.6"), page);
+    fn uses_etcd_placeholders_for_unknown_versions() {
+        let json = r#"{"etcdserver":"3.7.0","etcdcluster":"not_decided","storage":"unknown"}"#;
+        check(None, json);
+        let json = r#"{"etcdserver":"3.7.0","etcdcluster":"3.0.0","storage":"unknown"}"#;
+        check(Some("3.0"), json);
+        let json = r#"{"etcdserver":"3.7.0","etcdcluster":"3.6.0","storage":"3.6.0"}"#;
+        check(Some("3.6"), json);
     }
 }

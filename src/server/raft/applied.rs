@@ -8,20 +8,20 @@ use std::{
 
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{terms::Terms, time_index::Timeline};
+use super::{terms::TermIndex, time_index::RevisionTimeIndex};
 
 /// Wait time after which the apply loop counts as stalled. Far below the minimum lease TTL, and far
 /// above the duration of a normal batch.
-const STALL_MIN: Duration = Duration::from_millis(50);
+const STALL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// This member's applied index and its waiters.
 ///
 /// Separate from openraft's metrics, which wake every waiter on every change.
 #[derive(Clone, Default)]
-pub struct Applied(Arc<(Mutex<Progress>, Terms, Timeline)>);
+pub struct ApplyProgress(Arc<(Mutex<Inner>, TermIndex, RevisionTimeIndex)>);
 
 #[derive(Default)]
-struct Progress {
+struct Inner {
     /// The applied index; `None` before the first entry.
     index: Option<u64>,
     /// Nothing more will be applied.
@@ -30,19 +30,19 @@ struct Progress {
     waiters: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
 }
 
-impl Applied {
+impl ApplyProgress {
     /// Returns the applied index, or 0 if nothing has been applied.
     pub fn index(&self) -> u64 {
         self.lock().index.unwrap_or(0)
     }
 
     /// Returns the terms of the applied entries.
-    pub fn terms(&self) -> &Terms {
+    pub fn terms(&self) -> &TermIndex {
         &self.0.1
     }
 
     /// Returns the timestamps of the applied entries.
-    pub fn timeline(&self) -> &Timeline {
+    pub fn time_index(&self) -> &RevisionTimeIndex {
         &self.0.2
     }
 
@@ -52,14 +52,14 @@ impl Applied {
     /// Fails if the member is stopping.
     pub async fn wait(&self, index: u64) -> Result<(), oneshot::error::RecvError> {
         let waiter = {
-            let mut progress = self.lock();
-            if progress.index.is_some_and(|applied| applied >= index) {
+            let mut inner = self.lock();
+            if inner.index.is_some_and(|applied| applied >= index) {
                 return Ok(());
             }
             let (sender, waiter) = oneshot::channel();
             // If closed, dropping the sender fails the wait immediately.
-            if !progress.closed {
-                let waiters = progress.waiters.entry(index).or_default();
+            if !inner.closed {
+                let waiters = inner.waiters.entry(index).or_default();
                 // Prune cancelled waiters, which pile up during a stall. Amortised by doubling.
                 if waiters.len() == waiters.capacity() {
                     waiters.retain(|waiter| !waiter.is_closed());
@@ -78,7 +78,7 @@ impl Applied {
     /// # Errors
     /// Fails if the member is stopping.
     pub async fn wait_unless_stalled(&self, index: u64) -> Result<bool, oneshot::error::RecvError> {
-        match timeout(STALL_MIN, self.wait(index)).await {
+        match timeout(STALL_TIMEOUT, self.wait(index)).await {
             Ok(applied) => applied.map(|()| true),
             Err(_) => Ok(false),
         }
@@ -86,10 +86,10 @@ impl Applied {
 
     pub(crate) fn advance(&self, index: u64) {
         let ready = {
-            let mut progress = self.lock();
-            progress.index = Some(index);
-            let later = progress.waiters.split_off(&(index + 1));
-            std::mem::replace(&mut progress.waiters, later)
+            let mut inner = self.lock();
+            inner.index = Some(index);
+            let later = inner.waiters.split_off(&(index + 1));
+            std::mem::replace(&mut inner.waiters, later)
         };
         for waiter in ready.into_values().flatten() {
             // The waiter may have been cancelled.
@@ -99,12 +99,12 @@ impl Applied {
 
     /// Fails all current and future waits for unapplied entries.
     pub(crate) fn close(&self) {
-        let mut progress = self.lock();
-        progress.closed = true;
-        progress.waiters.clear();
+        let mut inner = self.lock();
+        inner.closed = true;
+        inner.waiters.clear();
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Progress> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
         self.0.0.lock().expect("progress lock poisoned")
     }
 }
@@ -116,8 +116,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_ends_when_its_entry_is_applied() {
-        let applied = Applied::default();
+    fn wait_completes_when_index_is_applied() {
+        let applied = ApplyProgress::default();
         let (mut third, mut fifth) = (Box::pin(applied.wait(3)), Box::pin(applied.wait(5)));
         assert!(third.as_mut().now_or_never().is_none());
         assert!(fifth.as_mut().now_or_never().is_none());
@@ -126,8 +126,8 @@ mod tests {
         assert!(fifth.as_mut().now_or_never().is_none());
         assert_eq!(applied.wait(4).now_or_never(), Some(Ok(())));
         applied.close();
-        assert!(fifth.as_mut().now_or_never().is_some_and(|ended| ended.is_err()));
-        assert!(applied.wait(6).now_or_never().is_some_and(|ended| ended.is_err()));
+        assert!(fifth.as_mut().now_or_never().is_some_and(|result| result.is_err()));
+        assert!(applied.wait(6).now_or_never().is_some_and(|result| result.is_err()));
         assert_eq!(applied.wait(4).now_or_never(), Some(Ok(())));
     }
 }

@@ -43,22 +43,23 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, info, warn};
 
-pub(crate) use handle::{ApplyHandle, SnapshotData, open_position};
+pub(crate) use handle::{ApplyHandle, SnapshotData, position_to_open};
 
 use super::{
-    applied::Applied, formats::Formats, metrics::Metered, time_index::Timed, traces::Traced,
+    applied::ApplyProgress, formats::Formats, metrics::ApplyTimer, time_index::EntryTime,
+    traces::EntryTraces,
 };
 use crate::{
     membership,
     settings::Settings,
-    state_machine::{self, InForce, Payload, StateMachine},
+    state_machine::{self, AuthCache, Payload, StateMachine},
     storage::{self, Position, Storage},
     watch::{Batch, WatchHub},
 };
 use base::{
     log::Log,
     proto::{SharedEvent, command::Command},
-    telemetry::METERS,
+    telemetry::METRICS,
     types::{Format, LogId, MemberId, Revision},
 };
 
@@ -69,23 +70,23 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 #[derive(Debug)]
 pub struct Outcome {
     pub id: LogId,
-    pub content: Content,
-    pub applied: state_machine::Applied,
+    pub kind: EntryType,
+    pub applied: state_machine::ApplyResult,
 }
 
 /// The type of an applied entry.
 #[derive(Debug)]
-pub enum Content {
+pub enum EntryType {
     /// The empty entry that a new leader appends.
     Blank,
     Membership,
     /// A command, with the identity of its proposal.
-    Command(Origin),
+    Command(ProposalId),
 }
 
 /// Identifies a proposal: the proposing member, its process epoch, and a number within that epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct ProposalId {
     pub proposer: MemberId,
     pub epoch: u64,
     pub proposal: u64,
@@ -93,37 +94,37 @@ pub struct Origin {
 
 /// A notification to the layer above, delivered in log order.
 #[derive(Debug)]
-pub enum Notice {
+pub enum ApplyEvent {
     Applied(Vec<Outcome>),
     /// A snapshot at this entry replaced the state. The entries it covers produce no outcomes.
-    Replaced(LogId),
+    SnapshotInstalled(LogId),
 }
 
 /// Receives events on the apply thread. Must not block.
-pub type Outlet = Box<dyn FnMut(Notice) + Send>;
+pub type ApplyListener = Box<dyn FnMut(ApplyEvent) + Send>;
 
 /// Owns the state machine and runs the apply pipeline.
 pub(crate) struct Applier {
     pub(crate) machine: StateMachine,
     pub(crate) storage: Storage,
     pub(crate) hub: WatchHub,
-    pub(crate) applied: Applied,
-    pub(crate) outlet: Outlet,
-    pub(crate) in_force: InForce,
-    pub(crate) gaps: Gaps,
-    pub(crate) traced: Traced,
+    pub(crate) applied: ApplyProgress,
+    pub(crate) listener: ApplyListener,
+    pub(crate) auth_cache: AuthCache,
+    pub(crate) gaps: GapPolicy,
+    pub(crate) tracer: EntryTraces,
     pub(crate) formats: Formats,
     pub(crate) settings: Settings,
 }
 
 /// The handling of non-consecutive log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gaps {
+pub(crate) enum GapPolicy {
     /// A gap is fatal.
-    Refused,
+    Reject,
     /// For openraft's test suite, which applies isolated entries.
     #[cfg(test)]
-    Allowed,
+    Allow,
 }
 
 enum Job {
@@ -138,14 +139,14 @@ impl Applier {
     ///
     /// # Errors
     /// Fails if the entries cannot be read, decoded or applied.
-    pub(crate) fn catch_up(&mut self, log: &Log) -> io::Result<()> {
+    pub(crate) fn replay(&mut self, log: &Log) -> io::Result<()> {
         let Some(committed) = log.state().committed else { return Ok(()) };
         let mut next = self.machine.position().applied.map_or(0, |id| id.index + 1);
         while next <= committed.index {
             let entries = log.entries(next..committed.index + 1, BATCH_BYTES_MAX)?;
             let Some(last) = entries.last() else { break };
             next = last.id.index + 1;
-            let entries = entries.into_iter().map(|entry| decode_logged(entry, &self.formats));
+            let entries = entries.into_iter().map(|entry| decode_entry(entry, &self.formats));
             let entries = entries.collect::<io::Result<_>>()?;
             self.apply(entries)?;
         }
@@ -156,16 +157,16 @@ impl Applier {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub(crate) fn read_terms(&self) -> Result<(), storage::Error> {
+    pub(crate) fn load_terms(&self) -> Result<(), storage::Error> {
         let terms = self.applied.terms();
-        terms.raise_least(membership::table::least_term(&self.storage.snapshot())?);
+        terms.raise_min(membership::table::min_term(&self.storage.snapshot())?);
         let term = self.machine.position().applied.map_or(0, |id| id.term);
-        terms.applied(term, self.machine.revision());
+        terms.record(term, self.machine.revision());
         Ok(())
     }
 
-    async fn run(mut self, mut inbox: mpsc::Receiver<Job>) {
-        while let Some(job) = inbox.recv().await {
+    async fn run(mut self, mut jobs: mpsc::Receiver<Job>) {
+        while let Some(job) = jobs.recv().await {
             // Send errors only mean that the caller is gone.
             match job {
                 Job::Apply(entries, done) => {
@@ -174,8 +175,8 @@ impl Applier {
                 Job::Install(import, position, done) => {
                     let _ = done.send(self.install(import, &position));
                 }
-                Job::Position(answer) => {
-                    let _ = answer.send(self.machine.position().clone());
+                Job::Position(tx) => {
+                    let _ = tx.send(self.machine.position().clone());
                 }
             }
         }
@@ -184,31 +185,33 @@ impl Applier {
 
     fn apply(&mut self, mut entries: Vec<state_machine::Entry>) -> io::Result<()> {
         let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(()) };
-        if self.gaps == Gaps::Refused {
-            check_continues(self.machine.position().applied, &entries)?;
+        if self.gaps == GapPolicy::Reject {
+            check_contiguous(self.machine.position().applied, &entries)?;
         }
-        stall_on_purpose(&entries);
-        let spans = self.traced.apply(entries.iter().map(|entry| entry.id));
-        let contents = entries.iter().map(|entry| (entry.id, content(entry)));
-        let contents: Vec<(LogId, Content)> = contents.collect();
-        let times: Vec<Timed> = entries.iter_mut().map(take_time).collect();
-        let (start, metered) = (Instant::now(), Metered::begin(&entries));
+        maybe_stall(&entries);
+        let spans = self.tracer.apply(entries.iter().map(|entry| entry.id));
+        let kinds = entries.iter().map(|entry| (entry.id, entry_type(entry)));
+        let kinds: Vec<(LogId, EntryType)> = kinds.collect();
+        let times: Vec<EntryTime> = entries.iter_mut().map(take_time).collect();
+        let (start, timer) = (Instant::now(), ApplyTimer::begin(&entries));
         let mut applied = self.machine.apply(entries).map_err(io::Error::other)?;
-        metered.end(&applied, self.settings.warning_apply_duration);
-        self.tell_slow(start.elapsed(), &contents);
-        for ((id, _), applied) in contents.iter().zip(&applied) {
-            self.applied.terms().applied(id.term, applied.revision);
+        timer.end(&applied, self.settings.warning_apply_duration);
+        self.warn_if_slow(start.elapsed(), &kinds);
+        for ((id, _), applied) in kinds.iter().zip(&applied) {
+            self.applied.terms().record(id.term, applied.revision);
         }
-        let timed = contents.iter().zip(times).zip(&applied);
-        self.applied.timeline().extend(timed.map(|(((id, _), time), it)| (*id, time, it.revision)));
-        self.tell_watchers(&mut applied);
+        let timed = kinds.iter().zip(times).zip(&applied);
+        self.applied
+            .time_index()
+            .extend(timed.map(|(((id, _), time), it)| (*id, time, it.revision)));
+        self.publish_events(&mut applied);
         drop(spans);
-        let outcomes = contents
+        let outcomes = kinds
             .into_iter()
             .zip(applied)
-            .map(|((id, content), applied)| Outcome { id, content, applied })
+            .map(|((id, kind), applied)| Outcome { id, kind, applied })
             .collect();
-        (self.outlet)(Notice::Applied(outcomes));
+        (self.listener)(ApplyEvent::Applied(outcomes));
         // Must come last (invariant 5).
         self.applied.advance(last.index);
         Ok(())
@@ -217,7 +220,7 @@ impl Applier {
     /// Publishes the events of each revision. If the revision advanced without events, as in a
     /// forced recovery, resets the hub so that watchers consult the store and detect any
     /// compaction.
-    fn tell_watchers(&self, applied: &mut [state_machine::Applied]) {
+    fn publish_events(&self, applied: &mut [state_machine::ApplyResult]) {
         let mut batches = Vec::new();
         let mut head = self.hub.head();
         for applied in applied {
@@ -239,14 +242,14 @@ impl Applier {
     }
 
     /// Logs etcd's slow apply warning, for a whole batch since its entries are written together.
-    fn tell_slow(&self, took: Duration, contents: &[(LogId, Content)]) {
-        let (Some((first, _)), Some((last, _))) = (contents.first(), contents.last()) else {
+    fn warn_if_slow(&self, took: Duration, kinds: &[(LogId, EntryType)]) {
+        let (Some((first, _)), Some((last, _))) = (kinds.first(), kinds.last()) else {
             return;
         };
-        let slow = self.settings.warning_apply_duration;
-        if took > slow {
+        let threshold = self.settings.warning_apply_duration;
+        if took > threshold {
             let request = format!("entries {} to {}", first.index, last.index);
-            let (expected_duration, prefix, response) = (slow, "", "");
+            let (expected_duration, prefix, response) = (threshold, "", "");
             warn!(
                 ?took,
                 ?expected_duration,
@@ -262,19 +265,20 @@ impl Applier {
         let Some(id) = position.applied else {
             return Err(io::Error::other("snapshot has no last log id"));
         };
-        METERS.snapshots.applying.inc();
-        self.in_force.withdraw();
-        let begun = Instant::now();
+        METRICS.snapshots.applying.inc();
+        self.auth_cache.invalidate();
+        let start = Instant::now();
         import.finish(position).map_err(io::Error::other)?;
-        METERS.snapshots.synced.observe(begun.elapsed());
-        let (storage, in_force) = (self.storage.clone(), self.in_force.clone());
-        self.machine = StateMachine::open_telling(storage, in_force).map_err(io::Error::other)?;
-        self.read_terms().map_err(io::Error::other)?;
+        METRICS.snapshots.sync_time.observe(start.elapsed());
+        let (storage, auth_cache) = (self.storage.clone(), self.auth_cache.clone());
+        self.machine =
+            StateMachine::open_with_cache(storage, auth_cache).map_err(io::Error::other)?;
+        self.load_terms().map_err(io::Error::other)?;
         self.hub.reset(self.machine.revision());
-        self.applied.timeline().extend([(id, Timed::Unknown, self.machine.revision())]);
-        (self.outlet)(Notice::Replaced(id));
+        self.applied.time_index().extend([(id, EntryTime::Unknown, self.machine.revision())]);
+        (self.listener)(ApplyEvent::SnapshotInstalled(id));
         self.applied.advance(id.index);
-        METERS.snapshots.applying.dec();
+        METRICS.snapshots.applying.dec();
         info!(
             incoming_leader_snapshot_index = id.index,
             incoming_leader_snapshot_term = id.term,
@@ -286,7 +290,7 @@ impl Applier {
 
 /// Failpoint hook. In test builds, `FAILPOINTS=apply-stalled=sleep(MS)` delays each batch that puts
 /// the key `stall-apply`.
-fn stall_on_purpose(_entries: &[state_machine::Entry]) {
+fn maybe_stall(_entries: &[state_machine::Entry]) {
     fail::fail_point!(
         "apply-stalled",
         _entries.iter().any(|entry| {
@@ -299,30 +303,30 @@ fn stall_on_purpose(_entries: &[state_machine::Entry]) {
 }
 
 /// Fails unless `entries` are consecutive and directly follow `applied` (invariant 1).
-fn check_continues(applied: Option<LogId>, entries: &[state_machine::Entry]) -> io::Result<()> {
-    let mut before = applied.map(|id| id.index);
+fn check_contiguous(applied: Option<LogId>, entries: &[state_machine::Entry]) -> io::Result<()> {
+    let mut prev = applied.map(|id| id.index);
     for entry in entries {
-        if before.is_some_and(|before| entry.id.index != before + 1) {
-            let text = format!("log gap: entry {} follows {before:?}", entry.id.index);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        if prev.is_some_and(|prev| entry.id.index != prev + 1) {
+            let message = format!("log gap: entry {} follows {prev:?}", entry.id.index);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        before = Some(entry.id.index);
+        prev = Some(entry.id.index);
     }
     Ok(())
 }
 
-fn take_time(entry: &mut state_machine::Entry) -> Timed {
+fn take_time(entry: &mut state_machine::Entry) -> EntryTime {
     match &mut entry.payload {
-        Payload::Command(command) => Timed::Command(command.stamp.take()),
-        Payload::Blank | Payload::Membership(_) => Timed::Internal,
+        Payload::Command(command) => EntryTime::Command(command.stamp.take()),
+        Payload::Blank | Payload::Membership(_) => EntryTime::Internal,
     }
 }
 
-fn content(entry: &state_machine::Entry) -> Content {
+fn entry_type(entry: &state_machine::Entry) -> EntryType {
     match &entry.payload {
-        Payload::Blank => Content::Blank,
-        Payload::Membership(_) => Content::Membership,
-        Payload::Command(command) => Content::Command(Origin {
+        Payload::Blank => EntryType::Blank,
+        Payload::Membership(_) => EntryType::Membership,
+        Payload::Command(command) => EntryType::Command(ProposalId {
             proposer: MemberId(command.proposer),
             epoch: command.proposer_epoch,
             proposal: command.proposal,
@@ -331,7 +335,7 @@ fn content(entry: &state_machine::Entry) -> Content {
 }
 
 /// Moves the events of an applied entry into a watch batch, if there are any.
-fn watch_batch(applied: &mut state_machine::Applied) -> Option<Batch> {
+fn watch_batch(applied: &mut state_machine::ApplyResult) -> Option<Batch> {
     if applied.events.is_empty() {
         return None;
     }
@@ -340,7 +344,7 @@ fn watch_batch(applied: &mut state_machine::Applied) -> Option<Batch> {
     Some(Batch { revision, events: events.into_iter().map(SharedEvent::new).collect() })
 }
 
-pub(crate) fn decode_logged(
+pub(crate) fn decode_entry(
     entry: base::log::Entry,
     formats: &Formats,
 ) -> io::Result<state_machine::Entry> {
@@ -356,14 +360,14 @@ pub(crate) fn decode_logged(
 /// Decodes a command. An unknown operation or format is an error: other members apply the command,
 /// so it must not be skipped.
 fn decode_command(encoded: bytes::Bytes, formats: &Formats) -> io::Result<Command> {
-    let failed = |error: String| {
+    let invalid = |error: String| {
         io::Error::new(io::ErrorKind::InvalidData, format!("cannot decode command: {error}"))
     };
-    let command = Command::decode(encoded).map_err(|error| failed(error.to_string()))?;
-    formats.check(Format::from_wire(command.format)).map_err(|error| failed(error.to_string()))?;
+    let command = Command::decode(encoded).map_err(|error| invalid(error.to_string()))?;
+    formats.check(Format::from_wire(command.format)).map_err(|error| invalid(error.to_string()))?;
     match command.operation {
         Some(_) => Ok(command),
-        None => Err(failed("unknown to this release; start the newer one again".into())),
+        None => Err(invalid("unknown to this release; start the newer one again".into())),
     }
 }
 

@@ -44,8 +44,8 @@ impl WallClock {
             unix_ms: wall,
             clock: Some(Clock { is_confirmed: true, ..state.clock })
         });
-        let (least, most) = std::mem::replace(&mut state.offset_ms, (wall - after, wall - before));
-        if wall - after - STEP_MIN_MS > most || wall - before + STEP_MIN_MS < least {
+        let (min, max) = std::mem::replace(&mut state.offset_ms, (wall - after, wall - before));
+        if wall - after - STEP_MIN_MS > max || wall - before + STEP_MIN_MS < min {
             state.clock.steps = state.clock.steps.wrapping_add(1);
             state.clock.is_confirmed = false;
         }

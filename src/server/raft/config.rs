@@ -66,11 +66,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_comes_back_waits_little_for_entries_however_long_it_was_away() {
+    fn replication_backoff_is_constant() {
         let timing =
             Timing { heartbeat: Duration::from_millis(100), election: Duration::from_secs(1) };
         let config = openraft_config(timing, &Settings::default()).unwrap();
-        let pauses: Vec<Duration> = config.build_backoff().take(100).collect();
-        assert!(pauses.iter().all(|pause| *pause == Duration::from_millis(50)), "{pauses:?}");
+        let delays: Vec<Duration> = config.build_backoff().take(100).collect();
+        assert!(delays.iter().all(|delay| *delay == Duration::from_millis(50)), "{delays:?}");
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Raft, transport::Link};
+use super::{Raft, transport::LinkState};
 use base::{network::PeerUrl, types::MemberId};
 
 impl Raft {
@@ -19,20 +19,20 @@ impl Raft {
     }
 
     /// Returns how long dials to the peer have been failing.
-    pub(crate) fn silent_for(&self, id: MemberId) -> Duration {
+    pub(crate) fn unreachable_for(&self, id: MemberId) -> Duration {
         match self.0.peers.link(id).map(|link| link.borrow().clone()) {
-            Some(Link::Down { since, .. }) => since.elapsed(),
-            Some(Link::Dialling | Link::Up { .. }) | None => Duration::ZERO,
+            Some(LinkState::Down { since, .. }) => since.elapsed(),
+            Some(LinkState::Dialling | LinkState::Up { .. }) | None => Duration::ZERO,
         }
     }
 
     /// Sets extra URLs to try while the peer is unreachable at its listed URLs.
-    pub(crate) fn seek_at(&self, id: MemberId, urls: Vec<PeerUrl>) {
-        self.0.peers.set_other_addresses(id, urls);
+    pub(crate) fn set_fallback_urls(&self, id: MemberId, urls: Vec<PeerUrl>) {
+        self.0.peers.set_fallback_addresses(id, urls);
     }
 
     /// Returns the URL at which the peer was last reached, if it is not a listed one.
-    pub(crate) fn found_at(&self, id: MemberId) -> Option<PeerUrl> {
-        self.0.peers.found_at(id)
+    pub(crate) fn discovered_url(&self, id: MemberId) -> Option<PeerUrl> {
+        self.0.peers.discovered_address(id)
     }
 }

@@ -23,12 +23,12 @@ pub enum Divergence {
         "another process runs as this member, or has run since this copy of the data directory \
          was made, according to member {by}: this copy lacks the votes and entries of that process"
     )]
-    EarlierCopy { by: MemberId },
+    StaleCopy { by: MemberId },
     #[error(
         "this member was restored from a snapshot, and the leader {leader} from a different \
          snapshot or from none: restore all members from the same snapshot"
     )]
-    OtherSnapshot { leader: MemberId },
+    SnapshotMismatch { leader: MemberId },
     #[error(
         "the log of the leader {leader} conflicts with entry {index}, which this member knows to \
          be committed: another member was reverted to an earlier copy, and this data directory may \
@@ -44,10 +44,8 @@ fn is_restored(id: LogId) -> bool {
 }
 
 /// Returns whether two positions may come from the same restored snapshot.
-fn is_same_snapshot(one: LogId, other: LogId) -> bool {
-    is_restored(one)
-        && is_restored(other)
-        && (one.node == other.node || one.node == 0 || other.node == 0)
+fn is_same_snapshot(a: LogId, b: LogId) -> bool {
+    is_restored(a) && is_restored(b) && (a.node == b.node || a.node == 0 || b.node == 0)
 }
 
 /// Checks a leader's entries against the last locally committed entry.
@@ -55,13 +53,13 @@ fn is_same_snapshot(one: LogId, other: LogId) -> bool {
 /// `vote` is this member's vote. Only a leader with at least that vote is guaranteed to have all
 /// locally committed entries. Leader ids (term, node) never decrease along a log, so an entry at or
 /// before the commit index cannot have a higher leader id than the committed entry.
-pub(super) fn of_leader(
-    (held, committed): (Option<Vote>, Option<LogId>),
+pub(super) fn check_leader(
+    (vote, committed): (Option<Vote>, Option<LogId>),
     leader: Vote,
     entries: impl IntoIterator<Item = LogId>,
 ) -> Option<Divergence> {
     let committed = committed?;
-    let is_stale = held.is_some_and(|held| (leader.term, leader.node) < (held.term, held.node));
+    let is_stale = vote.is_some_and(|vote| (leader.term, leader.node) < (vote.term, vote.node));
     let conflicts = |id: LogId| match id.index == committed.index {
         true => id != committed && !is_same_snapshot(id, committed),
         false => (id.term, id.node) > (committed.term, committed.node),
@@ -70,7 +68,7 @@ pub(super) fn of_leader(
     let leader = MemberId(leader.node);
     match is_restored(committed) {
         // Every leader has the restored state, regardless of its term.
-        true => covered.any(conflicts).then_some(Divergence::OtherSnapshot { leader }),
+        true => covered.any(conflicts).then_some(Divergence::SnapshotMismatch { leader }),
         false => (!is_stale && covered.any(conflicts))
             .then_some(Divergence::ConflictingCommit { leader, index: committed.index }),
     }
@@ -95,13 +93,13 @@ mod tests {
     #[track_caller]
     fn check(committed: (u64, u64, u64), term: u64, entries: &[(u64, u64, u64)], diverges: bool) {
         let vote = |term, node| Vote { term, node, committed: true };
-        let own = (Some(vote(5, 1)), Some(id(committed)));
-        let found = of_leader(own, vote(term, 2), entries.iter().copied().map(id));
-        assert_eq!(found.is_some(), diverges, "{found:?}");
+        let local = (Some(vote(5, 1)), Some(id(committed)));
+        let result = check_leader(local, vote(term, 2), entries.iter().copied().map(id));
+        assert_eq!(result.is_some(), diverges, "{result:?}");
     }
 
     #[test]
-    fn a_current_leader_must_have_what_is_committed() {
+    fn current_leader_must_have_committed_entries() {
         check((5, 1, 90), 6, &[(4, 3, 80), (5, 1, 81)], false);
         check((5, 1, 90), 6, &[(5, 1, 90), (6, 2, 91)], false);
         check((5, 1, 90), 6, &[(6, 2, 95)], false);
@@ -112,12 +110,12 @@ mod tests {
     }
 
     #[test]
-    fn a_deposed_leader_may_have_other_entries() {
+    fn ignores_conflicts_from_stale_leader() {
         check((3, 1, 90), 4, &[(4, 2, 89), (4, 2, 90)], false);
     }
 
     #[test]
-    fn a_restored_member_follows_only_a_leader_from_the_same_snapshot() {
+    fn restored_member_rejects_leader_from_other_snapshot() {
         check((0, 77, 1), 1, &[(0, 77, 1), (1, 2, 2)], false);
         check((0, 77, 1), 1, &[(0, 78, 1), (1, 2, 2)], true);
         check((0, 77, 1), 1, &[(0, 2, 0), (1, 2, 1)], true);
@@ -127,14 +125,14 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_member_votes_only_for_a_candidate_from_the_same_snapshot() {
-        let other = |own, last: Option<_>| has_other_origin(Some(id(own)), last.map(id));
-        assert!(!other((0, 77, 1), Some((0, 77, 1))));
-        assert!(!other((0, 77, 1), Some((0, 0, 1))));
-        assert!(!other((0, 77, 1), Some((3, 2, 40))));
-        assert!(!other((3, 2, 40), Some((0, 78, 1))));
-        assert!(other((0, 77, 1), Some((0, 78, 1))));
-        assert!(other((0, 77, 1), Some((0, 2, 0))));
-        assert!(other((0, 77, 1), None));
+    fn restored_member_rejects_candidate_from_other_snapshot() {
+        let differs = |local, last: Option<_>| has_other_origin(Some(id(local)), last.map(id));
+        assert!(!differs((0, 77, 1), Some((0, 77, 1))));
+        assert!(!differs((0, 77, 1), Some((0, 0, 1))));
+        assert!(!differs((0, 77, 1), Some((3, 2, 40))));
+        assert!(!differs((3, 2, 40), Some((0, 78, 1))));
+        assert!(differs((0, 77, 1), Some((0, 78, 1))));
+        assert!(differs((0, 77, 1), Some((0, 2, 0))));
+        assert!(differs((0, 77, 1), None));
     }
 }

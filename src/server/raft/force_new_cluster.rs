@@ -24,7 +24,7 @@ use base::{
 
 /// The result of [`force_new_cluster`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Forced {
+pub struct ForceResult {
     /// The previously known commit index, or 0.
     pub committed_before: u64,
     /// The new commit index, which is also the last index.
@@ -40,26 +40,26 @@ pub const FORCED_ENTRIES: u64 = 2;
 /// # Errors
 /// Fails if the log cannot be read or written.
 pub fn force_new_cluster(
-    files: Arc<dyn log::Files>,
+    files: Arc<dyn log::FileSystem>,
     options: log::Options,
     storage: &Storage,
     request: ForceNewCluster,
-) -> Result<Option<Forced>, StartError> {
+) -> Result<Option<ForceResult>, StartError> {
     let applied = storage.snapshot().position()?.applied;
     let (log, writer) = Log::open(files, options)?;
     let Some(last) = newest(log.state().last, applied) else { return Ok(None) };
     let work = async move {
-        let forced = append(&log, last, applied, request).await;
+        let result = append(&log, last, applied, request).await;
         // The writer exits when the last handle is dropped.
         drop(log);
-        forced
+        result
     };
-    let (forced, ()) = futures::executor::block_on(futures::future::join(work, writer.run()));
-    Ok(Some(forced?))
+    let (result, ()) = futures::executor::block_on(futures::future::join(work, writer.run()));
+    Ok(Some(result?))
 }
 
-fn newest(one: Option<LogId>, other: Option<LogId>) -> Option<LogId> {
-    one.into_iter().chain(other).max_by_key(|id| id.index)
+fn newest(a: Option<LogId>, b: Option<LogId>) -> Option<LogId> {
+    a.into_iter().chain(b).max_by_key(|id| id.index)
 }
 
 async fn append(
@@ -67,7 +67,7 @@ async fn append(
     last: LogId,
     applied: Option<LogId>,
     request: ForceNewCluster,
-) -> io::Result<Forced> {
+) -> io::Result<ForceResult> {
     let state = log.state();
     // The log ends before an installed snapshot.
     if let Some(applied) = applied
@@ -77,28 +77,28 @@ async fn append(
     }
     let member = MemberId(request.member.as_ref().map_or(0, |member| member.id));
     let term = state.vote.map_or(0, |vote| vote.term).max(last.term) + 1;
-    let id = |after: u64| LogId { term, node: member.0, index: last.index + after };
+    let id = |offset: u64| LogId { term, node: member.0, index: last.index + offset };
     // Save the vote first: its term must never be lower than the last entry's.
     log.save_vote(Vote { term, node: member.0, committed: false }).await?;
 
     let operation = Some(Operation::ForceNewCluster(request));
     let command = Command { operation, ..Command::default() }.encode_to_vec();
-    let alone = OpenMembership::new_with_defaults(vec![BTreeSet::from([member.0])], []);
+    let solo = OpenMembership::new_with_defaults(vec![BTreeSet::from([member.0])], []);
     let entries = vec![
         Entry { id: id(1), kind: EntryKind::Command, payload: Bytes::from(command) },
         Entry {
             id: id(FORCED_ENTRIES),
             kind: EntryKind::Membership,
-            payload: encode_membership(&alone),
+            payload: encode_membership(&solo),
         },
     ];
-    let (flushed, done) = oneshot::channel();
+    let (tx, rx) = oneshot::channel();
     // The send cannot fail: the receiver is awaited below.
-    log.append(entries, Box::new(move |result| drop(flushed.send(result))));
+    log.append(entries, Box::new(move |result| drop(tx.send(result))));
     log.save_committed(Some(id(FORCED_ENTRIES)));
-    done.await.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))?;
+    rx.await.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))?;
     let committed_before = newest(state.committed, applied).map_or(0, |id| id.index);
-    Ok(Forced { committed_before, committed: id(FORCED_ENTRIES).index })
+    Ok(ForceResult { committed_before, committed: id(FORCED_ENTRIES).index })
 }
 
 #[cfg(test)]
@@ -106,9 +106,9 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::{raft::type_config::decode_membership, storage::Place};
+    use crate::{raft::type_config::decode_membership, storage::Location};
     use base::{
-        log::{FaultyFiles, State},
+        log::{FaultyFs, State},
         proto::etcdserverpb::Member,
     };
 
@@ -117,14 +117,14 @@ mod tests {
         log::Options { dir, group: 0, segment_bytes: 4096, cache_bytes: 0 }
     }
 
-    fn force(files: &FaultyFiles, storage: &Storage) -> Option<Forced> {
+    fn force(files: &FaultyFs, storage: &Storage) -> Option<ForceResult> {
         let member = Some(Member { id: 7, ..Member::default() });
         let request = ForceNewCluster { member, cluster_id: 5, recovery: None, history_id: 7 };
         force_new_cluster(Arc::new(files.clone()), options(), storage, request).unwrap()
     }
 
     /// Writes a log of `entries` entries with commit index `committed`.
-    fn written(files: &FaultyFiles, entries: u64, committed: u64) {
+    fn write_log(files: &FaultyFs, entries: u64, committed: u64) {
         let (log, writer) = Log::open(Arc::new(files.clone()), options()).unwrap();
         let id = |index| LogId { term: 4, node: 3, index };
         let blank = |index| Entry { id: id(index), kind: EntryKind::Blank, payload: Bytes::new() };
@@ -134,35 +134,35 @@ mod tests {
         futures::executor::block_on(writer.run());
     }
 
-    fn read(files: &FaultyFiles) -> (State, Vec<Entry>) {
+    fn read(files: &FaultyFs) -> (State, Vec<Entry>) {
         let (log, _) = Log::open(Arc::new(files.clone()), options()).unwrap();
         (log.state(), log.entries(0..u64::MAX, usize::MAX).unwrap())
     }
 
     #[test]
-    fn the_whole_log_is_committed_with_the_member_alone_at_its_end() {
-        let (files, storage) = (FaultyFiles::new(1), Storage::open(Place::Memory).unwrap());
-        written(&files, 9, 6);
-        let forced = force(&files, &storage).unwrap();
-        assert_eq!(forced, Forced { committed_before: 6, committed: 11 });
+    fn commits_whole_log_with_single_member_config() {
+        let (files, storage) = (FaultyFs::new(1), Storage::open(Location::Memory).unwrap());
+        write_log(&files, 9, 6);
+        let result = force(&files, &storage).unwrap();
+        assert_eq!(result, ForceResult { committed_before: 6, committed: 11 });
         let (state, entries) = read(&files);
         let last = LogId { term: 5, node: 7, index: 11 };
         assert_eq!((state.last, state.committed), (Some(last), Some(last)));
         assert_eq!(state.vote, Some(Vote { term: 5, node: 7, committed: false }));
         assert_eq!(entries.len(), 11);
-        let alone = decode_membership(entries[10].payload.clone()).unwrap();
-        assert_eq!(alone, OpenMembership::new_with_defaults(vec![BTreeSet::from([7])], []));
+        let solo = decode_membership(entries[10].payload.clone()).unwrap();
+        assert_eq!(solo, OpenMembership::new_with_defaults(vec![BTreeSet::from([7])], []));
 
         // Force again, then lose power.
-        let forced = force(&files, &storage).unwrap();
+        let result = force(&files, &storage).unwrap();
         files.lose_power();
-        assert_eq!(forced, Forced { committed_before: 11, committed: 13 });
+        assert_eq!(result, ForceResult { committed_before: 11, committed: 13 });
         assert_eq!(read(&files).0.committed, Some(LogId { term: 6, node: 7, index: 13 }));
     }
 
     #[test]
-    fn a_member_that_has_never_run_is_left_alone() {
-        let (files, storage) = (FaultyFiles::new(1), Storage::open(Place::Memory).unwrap());
+    fn skips_member_that_never_ran() {
+        let (files, storage) = (FaultyFs::new(1), Storage::open(Location::Memory).unwrap());
         assert_eq!(force(&files, &storage), None);
         assert_eq!(read(&files), (State::default(), Vec::new()));
     }

@@ -13,20 +13,20 @@ use base::types::Format;
 
 /// Durably records that the data directory may contain data of a format, so that binaries without
 /// that format refuse to open it.
-pub type Note = Arc<dyn Fn(Format) -> io::Result<()> + Send + Sync>;
+pub type PersistFormat = Arc<dyn Fn(Format) -> io::Result<()> + Send + Sync>;
 
 /// The format state of one member. Cheap to clone.
 #[derive(Clone)]
 pub struct Formats {
     newest: Format,
-    noted: Arc<AtomicU16>,
-    note: Note,
+    persisted: Arc<AtomicU16>,
+    persist: PersistFormat,
 }
 
 impl Formats {
     /// Creates the state for a binary that supports up to `newest`, with `persisted` on disk.
-    pub fn new(newest: Format, noted: Format, note: Note) -> Formats {
-        Formats { newest, noted: Arc::new(AtomicU16::new(noted.0)), note }
+    pub fn new(newest: Format, persisted: Format, persist: PersistFormat) -> Formats {
+        Formats { newest, persisted: Arc::new(AtomicU16::new(persisted.0)), persist }
     }
 
     /// Returns the newest format that this binary supports.
@@ -35,22 +35,22 @@ impl Formats {
     }
 
     /// Returns the format recorded on disk: the newest that peers may have sent or may send.
-    pub fn noted(&self) -> Format {
-        Format(self.noted.load(Ordering::Acquire))
+    pub fn persisted(&self) -> Format {
+        Format(self.persisted.load(Ordering::Acquire))
     }
 
     /// Durably records that data of `format` may arrive.
     ///
     /// # Errors
     /// Fails if the format is unsupported or the write fails.
-    pub async fn expect(&self, format: Format) -> io::Result<()> {
-        if format <= self.noted() {
+    pub async fn prepare(&self, format: Format) -> io::Result<()> {
+        if format <= self.persisted() {
             return Ok(());
         }
         self.check(format)?;
-        let note = self.note.clone();
-        off_thread(move || note(format)).await?;
-        self.noted.fetch_max(format.0, Ordering::AcqRel);
+        let persist = self.persist.clone();
+        off_thread(move || persist(format)).await?;
+        self.persisted.fetch_max(format.0, Ordering::AcqRel);
         Ok(())
     }
 
@@ -60,11 +60,11 @@ impl Formats {
         if format <= self.newest {
             return Ok(());
         }
-        let text = format!(
+        let message = format!(
             "format {format} is from a newer release; this release supports up to {}",
             self.newest
         );
-        Err(io::Error::new(io::ErrorKind::InvalidData, text))
+        Err(io::Error::new(io::ErrorKind::InvalidData, message))
     }
 }
 
@@ -77,7 +77,7 @@ impl Default for Formats {
 
 impl fmt::Debug for Formats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "formats up to {}, {} persisted", self.newest, self.noted())
+        write!(f, "formats up to {}, {} persisted", self.newest, self.persisted())
     }
 }
 
@@ -88,9 +88,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_format_is_noted_once_and_before_anybody_hears_of_it() {
+    async fn format_is_persisted_once_before_use() {
         let written: Arc<Mutex<Vec<Format>>> = Arc::default();
-        let note = {
+        let persist = {
             let written = written.clone();
             move |format| {
                 if written.lock().unwrap().len() == 1 {
@@ -100,19 +100,19 @@ mod tests {
                 Ok(())
             }
         };
-        let formats = Formats::new(Format(5), Format(3), Arc::new(note));
-        formats.expect(Format(3)).await.unwrap();
+        let formats = Formats::new(Format(5), Format(3), Arc::new(persist));
+        formats.prepare(Format(3)).await.unwrap();
         assert_eq!(*written.lock().unwrap(), []);
         for _ in 0..2 {
-            formats.expect(Format(4)).await.unwrap();
+            formats.prepare(Format(4)).await.unwrap();
         }
         assert_eq!(
-            (formats.noted(), written.lock().unwrap().clone()),
+            (formats.persisted(), written.lock().unwrap().clone()),
             (Format(4), vec![Format(4)])
         );
-        formats.expect(Format(5)).await.unwrap_err();
-        assert_eq!(formats.noted(), Format(4), "the write failed");
-        let error = formats.expect(Format(6)).await.unwrap_err().to_string();
+        formats.prepare(Format(5)).await.unwrap_err();
+        assert_eq!(formats.persisted(), Format(4), "the write failed");
+        let error = formats.prepare(Format(6)).await.unwrap_err().to_string();
         assert_eq!(error, "format 6 is from a newer release; this release supports up to 5");
     }
 }

@@ -29,9 +29,9 @@ const READ_BYTES: usize = 64 << 10;
 const READ_BYTES_MIN: usize = 8 << 10;
 
 /// Offset of the checksum in the header.
-const CRC_AT: usize = 4;
+const CRC_OFFSET: usize = 4;
 /// Offset of the first field after the checksum.
-const GROUP_AT: usize = 8;
+const GROUP_OFFSET: usize = 8;
 
 /// A received frame. The payload is a slice of the receive buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,11 +66,11 @@ pub fn encode(
     out.put_u64_le(id);
     write_payload(out);
     let frame = &mut out[start..];
-    let length = u32::try_from(frame.len() - HEADER_BYTES)
-        .expect("sender checked the message size");
-    frame[..CRC_AT].copy_from_slice(&length.to_le_bytes());
+    let length =
+        u32::try_from(frame.len() - HEADER_BYTES).expect("sender checked the message size");
+    frame[..CRC_OFFSET].copy_from_slice(&length.to_le_bytes());
     let crc = checksum(frame);
-    frame[CRC_AT..GROUP_AT].copy_from_slice(&crc.to_le_bytes());
+    frame[CRC_OFFSET..GROUP_OFFSET].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Splits a byte stream into frames. Allocation follows the bytes received, plus space for one
@@ -101,20 +101,20 @@ impl Decoder {
     /// Returns the next complete frame, or `None` if more bytes are needed. Errors are permanent:
     /// all later calls return the same error.
     pub fn decode(&mut self) -> Result<Option<Frame>, Error> {
-        let Some(length) = self.received.first_chunk::<CRC_AT>() else { return Ok(None) };
+        let Some(length) = self.received.first_chunk::<CRC_OFFSET>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
         if length > self.payload_bytes_max {
             return Err(Error::TooLong { length, maximum: self.payload_bytes_max });
         }
-        if self.received.len() - CRC_AT < HEADER_BYTES - CRC_AT + length {
+        if self.received.len() - CRC_OFFSET < HEADER_BYTES - CRC_OFFSET + length {
             return Ok(None);
         }
-        let found = (&self.received[CRC_AT..]).get_u32_le();
-        if found != checksum(&self.received[..HEADER_BYTES + length]) {
+        let crc = (&self.received[CRC_OFFSET..]).get_u32_le();
+        if crc != checksum(&self.received[..HEADER_BYTES + length]) {
             return Err(Error::Checksum);
         }
         let mut frame = self.received.split_to(HEADER_BYTES + length).freeze();
-        frame.advance(GROUP_AT);
+        frame.advance(GROUP_OFFSET);
         Ok(Some(Frame {
             group: frame.get_u32_le(),
             kind: frame.get_u8(),
@@ -126,7 +126,7 @@ impl Decoder {
 
 /// Computes the CRC32C of a frame, excluding the checksum field.
 fn checksum(frame: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&frame[..CRC_AT]), &frame[GROUP_AT..])
+    crc32c::crc32c_append(crc32c::crc32c(&frame[..CRC_OFFSET]), &frame[GROUP_OFFSET..])
 }
 
 #[cfg(test)]
@@ -155,11 +155,11 @@ mod tests {
 
     /// Feeds `bytes` to a decoder in chunks of the given size. Returns the frames decoded before
     /// the end or the first error.
-    fn decoded(bytes: &[u8], piece: usize) -> (Vec<Frame>, Result<usize, Error>) {
+    fn decoded(bytes: &[u8], chunk: usize) -> (Vec<Frame>, Result<usize, Error>) {
         let mut decoder = Decoder::new(BytesMut::new(), MAXIMUM);
         let mut frames = Vec::new();
-        for piece in bytes.chunks(piece) {
-            decoder.space().put_slice(piece);
+        for chunk in bytes.chunks(chunk) {
+            decoder.space().put_slice(chunk);
             loop {
                 match decoder.decode() {
                     Ok(Some(frame)) => frames.push(frame),
@@ -176,48 +176,48 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_out_as_they_went_in(frames in vec(frame(), 0..6), piece in 1..3000usize) {
-            let (found, rest) = decoded(&encoded(&frames), piece);
-            prop_assert_eq!(found, frames);
+        fn frames_round_trip(frames in vec(frame(), 0..6), chunk in 1..3000usize) {
+            let (actual, rest) = decoded(&encoded(&frames), chunk);
+            prop_assert_eq!(actual, frames);
             prop_assert_eq!(rest, Ok(0));
         }
 
         #[test]
-        fn a_flipped_bit_is_never_taken_for_a_frame(
+        fn detects_bit_flip(
             frame in frame(),
             bit in any::<prop::sample::Index>(),
         ) {
             let mut bytes = encoded(std::slice::from_ref(&frame));
             let bit = bit.index(bytes.len() * 8);
             bytes[bit / 8] ^= 1 << (bit % 8);
-            let (found, _) = decoded(&bytes, usize::MAX);
-            prop_assert_eq!(found, vec![]);
+            let (actual, _) = decoded(&bytes, usize::MAX);
+            prop_assert_eq!(actual, vec![]);
         }
 
         #[test]
-        fn a_truncated_frame_is_waited_for(frame in frame(), cut in any::<prop::sample::Index>()) {
+        fn waits_for_rest_of_truncated_frame(frame in frame(), cut in any::<prop::sample::Index>()) {
             let bytes = encoded(std::slice::from_ref(&frame));
             let cut = cut.index(bytes.len());
             prop_assert_eq!(decoded(&bytes[..cut], usize::MAX), (vec![], Ok(cut)));
         }
 
         #[test]
-        fn random_bytes_do_no_harm(bytes in vec(any::<u8>(), 0..4000), piece in 1..500usize) {
-            let (found, _) = decoded(&bytes, piece);
-            prop_assert_eq!(found, vec![]); // one in 2^32 would pass the checksum
+        fn rejects_random_bytes(bytes in vec(any::<u8>(), 0..4000), chunk in 1..500usize) {
+            let (actual, _) = decoded(&bytes, chunk);
+            prop_assert_eq!(actual, vec![]); // one in 2^32 would pass the checksum
         }
     }
 
     #[test]
-    fn a_length_beyond_the_maximum_is_refused_at_once() {
+    fn rejects_oversized_length_immediately() {
         let mut decoder = Decoder::new(BytesMut::new(), MAXIMUM);
         decoder.space().put_u32_le(MAXIMUM as u32 + 1);
-        let refused = Error::TooLong { length: MAXIMUM + 1, maximum: MAXIMUM };
-        assert_eq!(decoder.decode(), Err(refused));
+        let error = Error::TooLong { length: MAXIMUM + 1, maximum: MAXIMUM };
+        assert_eq!(decoder.decode(), Err(error));
     }
 
     #[test]
-    fn a_length_is_no_reason_to_allocate() {
+    fn length_field_does_not_drive_allocation() {
         let mut decoder = Decoder::new(BytesMut::new(), PAYLOAD_BYTES_MAX);
         decoder.space().put_u32_le(PAYLOAD_BYTES_MAX as u32);
         assert_eq!(decoder.decode(), Ok(None));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn kept_payloads_hold_little_more_than_was_received() {
+    fn retained_payloads_waste_little_memory() {
         let bytes = encoded(&[Frame { group: 0, kind: 1, id: 2, payload: vec![7; 500].into() }]);
         let mut decoder = Decoder::new(BytesMut::new(), MAXIMUM);
         let (mut kept, mut allocated) = (Vec::new(), 0);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_shares_the_receive_buffer() {
+    fn payload_is_zero_copy() {
         let bytes = encoded(&[Frame { group: 0, kind: 1, id: 2, payload: vec![7; 500].into() }]);
         let begin = bytes.as_ptr() as usize;
         let end = begin + bytes.len();

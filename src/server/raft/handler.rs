@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture, stream::BoxStream};
 
 use super::{
-    Incoming,
-    message::{AppendReply, Failed, Reply, Request, SnapshotReply},
-    transport::{AppendRequests, Arriving, Handler},
+    RaftService,
+    message::{AppendReply, RemoteError, Reply, Request, SnapshotReply},
+    transport::{AppendRequests, Handler, IncomingSnapshot},
 };
 use crate::membership::{Members, Versions};
 use base::{
@@ -19,27 +19,31 @@ use base::{
 };
 
 /// Handles an encoded non-Raft request.
-pub(crate) type Call =
-    Box<dyn Fn(MemberId, Bytes) -> BoxFuture<'static, Result<Bytes, Failed>> + Send + Sync>;
+pub(crate) type CallHandler =
+    Box<dyn Fn(MemberId, Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>> + Send + Sync>;
 
 /// The [`Handler`] of a running member.
-pub(crate) struct Answering {
-    pub(crate) incoming: Incoming,
-    pub(crate) call: Call,
+pub(crate) struct RaftHandler {
+    pub(crate) incoming: RaftService,
+    pub(crate) call: CallHandler,
     pub(crate) join: Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     /// The JSON body of `GET /version`.
     pub(crate) version: Box<dyn Fn(Versions) -> String + Send + Sync>,
 }
 
-impl Handler for Answering {
-    fn answer(&self, from: MemberId, request: Request) -> BoxFuture<'_, Result<Reply, Failed>> {
+impl Handler for RaftHandler {
+    fn handle(
+        &self,
+        from: MemberId,
+        request: Request,
+    ) -> BoxFuture<'_, Result<Reply, RemoteError>> {
         async move {
             Ok(match request {
                 Request::Append(append) => Reply::Append(self.incoming.append(append).await?),
                 Request::Vote(vote) => Reply::Vote(self.incoming.vote(vote).await?),
-                Request::Transfer(order) => Reply::Transfer(self.incoming.transfer(order).await?),
-                Request::Vacancy(vacancy) => Reply::Vacancy(self.incoming.vacancy(vacancy).await),
+                Request::Transfer(req) => Reply::Transfer(self.incoming.transfer(req).await?),
+                Request::LeaderLost(req) => Reply::LeaderLost(self.incoming.leader_lost(req).await),
                 Request::Confirm(confirm) => Reply::Confirm(self.incoming.confirm(confirm).await),
                 Request::Call(call) => Reply::Call((self.call)(from, call).await?),
             })
@@ -51,16 +55,16 @@ impl Handler for Answering {
         &self,
         _: MemberId,
         requests: AppendRequests,
-    ) -> BoxStream<'_, Result<AppendReply, Failed>> {
+    ) -> BoxStream<'_, Result<AppendReply, RemoteError>> {
         self.incoming.append_stream(requests)
     }
 
     fn snapshot(
         &self,
         from: MemberId,
-        arriving: Arriving,
-    ) -> BoxFuture<'_, Result<SnapshotReply, Failed>> {
-        self.incoming.snapshot(from, arriving).boxed()
+        transfer: IncomingSnapshot,
+    ) -> BoxFuture<'_, Result<SnapshotReply, RemoteError>> {
+        self.incoming.snapshot(from, transfer).boxed()
     }
 
     fn version(&self) -> String {
@@ -71,8 +75,8 @@ impl Handler for Answering {
         self.members.borrow().list()
     }
 
-    fn join(&self, asked: Bytes) -> Option<BoxFuture<'static, Bytes>> {
-        Some((self.join)(asked))
+    fn join(&self, request: Bytes) -> Option<BoxFuture<'static, Bytes>> {
+        Some((self.join)(request))
     }
 
     fn started(&self) -> Vec<MemberId> {
@@ -81,7 +85,7 @@ impl Handler for Answering {
         rows.map(|row| MemberId(row.member.id)).collect()
     }
 
-    fn former(&self) -> Vec<ClusterId> {
-        self.members.borrow().former.clone()
+    fn former_ids(&self) -> Vec<ClusterId> {
+        self.members.borrow().former_ids.clone()
     }
 }

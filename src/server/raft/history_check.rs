@@ -22,12 +22,12 @@ use tokio::time::{Instant, sleep};
 use tracing::error;
 
 use super::{
-    Applied, PeerError, Peers,
+    ApplyProgress, PeerError, Peers,
     divergence::{self, Divergence},
-    message::{AppendRequest, Failed},
+    message::{AppendRequest, RemoteError},
 };
 use base::{
-    log::Meter,
+    log::LogReader,
     proto::peer::{History, ProcessStart, Reply, Request, reply, request},
     sync::watch,
     types::{LogId, MemberId, Vote},
@@ -37,87 +37,87 @@ use base::{
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before a failed exchange is retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The divergence detector of one member. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct HistoryCheck(Arc<Shared>);
+pub(crate) struct HistoryCheck(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     start: ProcessStart,
     /// The applied position at process start, which may be ahead of the log's commit index.
     applied_at_start: Option<LogId>,
-    applied: Applied,
-    log: Meter,
+    applied: ApplyProgress,
+    log: LogReader,
     peers: Peers,
     /// One entry per member that this process has been connected to.
-    seen: Mutex<BTreeMap<MemberId, Seen>>,
+    records: Mutex<BTreeMap<MemberId, PeerRecord>>,
     divergence: watch::Sender<Option<Divergence>>,
     has_logged_other_origin: AtomicBool,
 }
 
 /// This process's evidence about a peer.
 #[derive(Clone, Copy, Default)]
-struct Seen {
+struct PeerRecord {
     /// The peer's highest-numbered process start.
     start: Option<ProcessStart>,
     /// The last term in which this member was the leader, and the highest committed index that the
     /// peer acknowledged in it.
-    acknowledged: (u64, u64),
+    acked: (u64, u64),
     /// The peer has accepted this process, so a copy started later must not displace it.
     has_accepted: bool,
     /// Start time of the connection on which this member last initiated an exchange.
-    asked_on: Option<Instant>,
+    exchanged_on: Option<Instant>,
 }
 
 impl HistoryCheck {
     pub(super) fn new(
         start: ProcessStart,
-        (applied_at_start, applied): (Option<LogId>, Applied),
-        log: Meter,
+        (applied_at_start, applied): (Option<LogId>, ApplyProgress),
+        log: LogReader,
         peers: Peers,
     ) -> HistoryCheck {
-        let (seen, divergence, has_logged_other_origin) = Default::default();
-        HistoryCheck(Arc::new(Shared {
+        let (records, divergence, has_logged_other_origin) = Default::default();
+        HistoryCheck(Arc::new(Inner {
             start,
             applied_at_start,
             applied,
             log,
             peers,
-            seen,
+            records,
             divergence,
             has_logged_other_origin,
         }))
     }
 
     /// Waits until a divergence is detected.
-    pub(super) async fn divergence(&self) -> Divergence {
-        let mut found = self.0.divergence.subscribe();
-        let found = found.wait_for(Option::is_some).await.ok().and_then(|found| *found);
-        found.expect("self holds the sender")
+    pub(super) async fn wait_diverged(&self) -> Divergence {
+        let mut rx = self.0.divergence.subscribe();
+        let divergence = rx.wait_for(Option::is_some).await.ok().and_then(|divergence| *divergence);
+        divergence.expect("self holds the sender")
     }
 
     /// Checks an append request or heartbeat before it is passed to openraft.
     ///
     /// # Errors
     /// Fails if this member has diverged.
-    pub(super) fn append(&self, request: &AppendRequest) -> Result<(), Failed> {
+    pub(super) fn check_append(&self, request: &AppendRequest) -> Result<(), RemoteError> {
         let entries = request.entries.iter().map(|entry| entry.id);
-        self.leader(request.vote, request.prev.into_iter().chain(entries))
+        self.check_leader(request.vote, request.prev.into_iter().chain(entries))
     }
 
     /// Like [`HistoryCheck::check_append`], for any ascending log ids from a leader's log.
-    pub(super) fn leader(
+    pub(super) fn check_leader(
         &self,
         vote: Vote,
         entries: impl IntoIterator<Item = LogId>,
-    ) -> Result<(), Failed> {
-        self.report(divergence::of_leader(self.vote_and_commit(), vote, entries))
+    ) -> Result<(), RemoteError> {
+        self.report(divergence::check_leader(self.vote_and_commit(), vote, entries))
     }
 
     /// Reports a heartbeat that conflicts with the log. A heartbeat carries the last entry that
     /// this member acknowledged to that leader, which only a later leader could have truncated.
-    pub(super) fn heartbeat_conflicted(&self, leader: Vote, missing: LogId) {
+    pub(super) fn on_heartbeat_conflict(&self, leader: Vote, missing: LogId) {
         let lost = Divergence::LostEntries { to: MemberId(leader.node), index: missing.index };
         // Ignore the error: the leader gets the conflict as the response.
         let _ = self.report(Some(lost));
@@ -127,31 +127,34 @@ impl HistoryCheck {
     ///
     /// # Errors
     /// Fails if this member has diverged, or the candidate was restored from a different snapshot.
-    pub(super) fn candidate(&self, vote: Vote, last: Option<LogId>) -> Result<(), Failed> {
+    pub(super) fn check_candidate(
+        &self,
+        vote: Vote,
+        last: Option<LogId>,
+    ) -> Result<(), RemoteError> {
         const OTHER_ORIGIN: &str = "refused to vote: this member was restored from a snapshot, and \
             the candidate from a different snapshot or from none";
         self.report(None)?;
-        let (held, committed) = self.vote_and_commit();
+        let (local, committed) = self.vote_and_commit();
         if !divergence::has_other_origin(committed, last) {
             return Ok(());
         }
         // An elected leader sends a vote request to find the end of the log before it replicates.
-        if held == Some(Vote { committed: true, ..vote }) {
-            return self.report(Some(Divergence::OtherSnapshot { leader: MemberId(vote.node) }));
+        if local == Some(Vote { committed: true, ..vote }) {
+            return self.report(Some(Divergence::SnapshotMismatch { leader: MemberId(vote.node) }));
         }
         if !self.0.has_logged_other_origin.swap(true, Ordering::Relaxed) {
             error!(candidate = %MemberId(vote.node), "{OTHER_ORIGIN}");
         }
-        Err(Failed(OTHER_ORIGIN.to_owned()))
+        Err(RemoteError(OTHER_ORIGIN.to_owned()))
     }
 
     /// Records the follower's match index from a heartbeat that this leader sends.
-    pub(super) fn heartbeat_sent(&self, to: MemberId, heartbeat: &AppendRequest) {
+    pub(super) fn on_heartbeat_sent(&self, to: MemberId, heartbeat: &AppendRequest) {
         if let (Some(matching), Some(commit)) = (heartbeat.prev, heartbeat.commit) {
-            let mut seen = self.seen();
-            let acknowledged = &mut seen.entry(to).or_default().acknowledged;
-            *acknowledged =
-                (heartbeat.vote.term, matching.index.min(commit.index)).max(*acknowledged);
+            let mut records = self.records();
+            let acked = &mut records.entry(to).or_default().acked;
+            *acked = (heartbeat.vote.term, matching.index.min(commit.index)).max(*acked);
         }
     }
 
@@ -159,28 +162,32 @@ impl HistoryCheck {
     ///
     /// # Errors
     /// Fails if the peer does not respond, or this member has diverged.
-    pub(super) async fn exchange(&self, with: MemberId, limit: Duration) -> Result<(), PeerError> {
-        let connection = self.0.peers.connected(with);
-        let asked_on = self.seen().get(&with).and_then(|seen| seen.asked_on);
-        if connection.is_none() || asked_on != connection {
-            let request = Request { request: Some(request::Request::History(self.evidence(with))) };
-            match self.0.peers.call(with, request.encode_to_vec().into(), limit).await {
-                Ok(answer) => match Reply::decode(answer).ok().and_then(|answer| answer.reply) {
-                    Some(reply::Reply::History(history)) => self.receive(with, history),
+    pub(super) async fn exchange(
+        &self,
+        peer: MemberId,
+        timeout: Duration,
+    ) -> Result<(), PeerError> {
+        let connection = self.0.peers.connected(peer);
+        let exchanged_on = self.records().get(&peer).and_then(|record| record.exchanged_on);
+        if connection.is_none() || exchanged_on != connection {
+            let request = Request { request: Some(request::Request::History(self.evidence(peer))) };
+            match self.0.peers.call(peer, request.encode_to_vec().into(), timeout).await {
+                Ok(resp) => match Reply::decode(resp).ok().and_then(|resp| resp.reply) {
+                    Some(reply::Reply::History(history)) => self.receive(peer, history),
                     _ => return Err(PeerError::WrongReply),
                 },
                 // The peer runs an older release without this request.
                 Err(PeerError::Failed(_)) => (),
                 Err(error) => return Err(error),
             }
-            let connection = connection.or_else(|| self.0.peers.connected(with));
-            self.seen().entry(with).or_default().asked_on = connection;
+            let connection = connection.or_else(|| self.0.peers.connected(peer));
+            self.records().entry(peer).or_default().exchanged_on = connection;
         }
         self.report(None).map_err(PeerError::Failed)
     }
 
     /// The receiving side of [`HistoryCheck::exchange`].
-    pub(crate) fn answer(&self, from: MemberId, history: History) -> History {
+    pub(crate) fn respond(&self, from: MemberId, history: History) -> History {
         let evidence = self.evidence(from);
         self.receive(from, history);
         evidence
@@ -193,29 +200,29 @@ impl HistoryCheck {
             let exchanges = join_all(connected.map(|id| self.exchange(id, EXCHANGE_TIMEOUT))).await;
             match exchanges.iter().all(Result::is_ok) {
                 true => self.0.peers.next_connection().await,
-                false => sleep(RETRY_PAUSE).await,
+                false => sleep(RETRY_DELAY).await,
             }
         }
     }
 
     /// Builds the message that identifies this process and carries its evidence about `peer`.
-    fn evidence(&self, about: MemberId) -> History {
-        let seen = self.seen().get(&about).copied().unwrap_or_default();
-        let vote = self.0.log.state().vote.filter(|vote| vote.node == about.0);
+    fn evidence(&self, peer: MemberId) -> History {
+        let record = self.records().get(&peer).copied().unwrap_or_default();
+        let vote = self.0.log.state().vote.filter(|vote| vote.node == peer.0);
         History {
             start: Some(self.0.start),
-            your_start: seen.start,
+            your_start: record.start,
             your_term: vote.map_or(0, |vote| vote.term),
-            your_index: seen.acknowledged.1,
-            index_term: seen.acknowledged.0,
+            your_index: record.acked.1,
+            index_term: record.acked.0,
         }
     }
 
     fn receive(&self, from: MemberId, history: History) {
         let log = self.0.log.state();
         let last_index = log.last.map_or(0, |last| last.index).max(self.0.applied.index());
-        let mut seen = self.seen();
-        let seen = seen.entry(from).or_default();
+        let mut records = self.records();
+        let record = records.entry(from).or_default();
         let (own, index, term) = (self.0.start, history.your_index, history.your_term);
         let is_later = |start: ProcessStart| {
             own.number > 0 && start.number >= own.number && start.run != own.run
@@ -223,18 +230,18 @@ impl HistoryCheck {
         // A later leader may have truncated the log for a snapshot that is not installed yet.
         let has_later_leader =
             log.vote.is_some_and(|vote| (vote.term, vote.node) > (history.index_term, from.0));
-        let found = if index > last_index && !has_later_leader {
+        let divergence = if index > last_index && !has_later_leader {
             Some(Divergence::LostEntries { to: from, index })
         } else if term > log.vote.map_or(0, |vote| vote.term) {
             // A candidate persists its own vote before it requests votes.
             Some(Divergence::LostVote { by: from, term })
         } else {
-            let is_copy = !seen.has_accepted && history.your_start.is_some_and(is_later);
-            is_copy.then_some(Divergence::EarlierCopy { by: from })
+            let is_copy = !record.has_accepted && history.your_start.is_some_and(is_later);
+            is_copy.then_some(Divergence::StaleCopy { by: from })
         };
-        seen.has_accepted = self.report(found).is_ok();
-        let highest = seen.start.map_or(0, |start| start.number);
-        seen.start = history.start.filter(|start| start.number > highest).or(seen.start);
+        record.has_accepted = self.report(divergence).is_ok();
+        let highest = record.start.map_or(0, |start| start.number);
+        record.start = history.start.filter(|start| start.number > highest).or(record.start);
     }
 
     /// Returns this member's vote and the last entry known to be committed.
@@ -245,15 +252,15 @@ impl HistoryCheck {
     }
 
     /// Latches the first divergence, and returns it as an error from then on.
-    fn report(&self, found: Option<Divergence>) -> Result<(), Failed> {
-        if let Some(found) = found {
-            self.0.divergence.send_modify(|known| *known = known.or(Some(found)));
+    fn report(&self, divergence: Option<Divergence>) -> Result<(), RemoteError> {
+        if let Some(divergence) = divergence {
+            self.0.divergence.send_modify(|first| *first = first.or(Some(divergence)));
         }
-        let known = *self.0.divergence.borrow();
-        known.map_or(Ok(()), |known| Err(Failed(known.to_string())))
+        let first = *self.0.divergence.borrow();
+        first.map_or(Ok(()), |first| Err(RemoteError(first.to_string())))
     }
 
-    fn seen(&self) -> MutexGuard<'_, BTreeMap<MemberId, Seen>> {
-        self.0.seen.lock().expect("evidence lock poisoned")
+    fn records(&self) -> MutexGuard<'_, BTreeMap<MemberId, PeerRecord>> {
+        self.0.records.lock().expect("evidence lock poisoned")
     }
 }

@@ -14,12 +14,12 @@ use tracing::info;
 
 use super::{
     Raft,
-    apply::{SnapshotData, open_position},
-    leadership::Heard,
+    apply::{SnapshotData, position_to_open},
+    leadership::LeaderContact,
     log_store::LogStore,
-    message::{self, AppendReply, Failed, TransferReply},
-    snapshot::receiver::Arrivals,
-    transport::Arriving,
+    message::{self, AppendReply, RemoteError, TransferReply},
+    snapshot::receiver::SnapshotReceiver,
+    transport::IncomingSnapshot,
     type_config::{
         TypeConfig, decode_stored_membership, entry_to_open, log_id_from_open, log_id_to_open,
         vote_from_open, vote_to_open,
@@ -27,43 +27,48 @@ use super::{
 };
 use crate::storage::{Position, Storage};
 use base::{
-    telemetry::METERS,
+    telemetry::METRICS,
     types::{MemberId, Vote},
 };
 
 /// Handles incoming Raft messages. Cheap to clone.
 #[derive(Clone)]
-pub struct Incoming {
-    heard: Heard,
-    arrivals: Arrivals,
+pub struct RaftService {
+    contact: LeaderContact,
+    receiver: SnapshotReceiver,
     log: LogStore,
     raft: Raft,
 }
 
-impl Incoming {
-    pub(crate) fn new(raft: Raft, heard: Heard, storage: Storage, log: LogStore) -> Incoming {
-        let arrivals = Arrivals::new(storage, heard.clone());
-        Incoming { heard, arrivals, log, raft }
+impl RaftService {
+    pub(crate) fn new(
+        raft: Raft,
+        contact: LeaderContact,
+        storage: Storage,
+        log: LogStore,
+    ) -> RaftService {
+        let receiver = SnapshotReceiver::new(storage, contact.clone());
+        RaftService { contact, receiver, log, raft }
     }
 
     pub(crate) async fn vote(
         &self,
         request: message::VoteRequest,
-    ) -> Result<message::VoteReply, Failed> {
-        self.raft.history().candidate(request.vote, request.last)?;
-        let open = VoteRequest {
+    ) -> Result<message::VoteReply, RemoteError> {
+        self.raft.history().check_candidate(request.vote, request.last)?;
+        let req = VoteRequest {
             vote: vote_to_open(request.vote),
             last_log_id: request.last.map(log_id_to_open),
             leadership_transfer: request.leadership_transfer,
         };
-        let raft = self.raft.open().await;
-        let answered = match request.pre_vote {
-            true => raft.pre_vote(open).await,
-            false => raft.vote(open).await,
+        let raft = self.raft.acquire().await;
+        let result = match request.pre_vote {
+            true => raft.pre_vote(req).await,
+            false => raft.vote(req).await,
         };
-        let reply = answered.map_err(failed)?;
+        let reply = result.map_err(failed)?;
         if !reply.vote_granted {
-            self.raft.note_refusal(request.last);
+            self.raft.record_rejected_vote(request.last);
         }
         Ok(message::VoteReply {
             vote: vote_from_open(&reply.vote),
@@ -76,17 +81,17 @@ impl Incoming {
     pub(crate) async fn append(
         &self,
         request: message::AppendRequest,
-    ) -> Result<AppendReply, Failed> {
-        self.raft.history().append(&request)?;
-        self.raft.hear(request.vote);
+    ) -> Result<AppendReply, RemoteError> {
+        self.raft.history().check_append(&request)?;
+        self.raft.record_contact(request.vote);
         let (leader, prev) = (request.vote, request.prev);
         let last = request.entries.last().map(|entry| entry.id).or(prev);
         let is_heartbeat = request.entries.is_empty();
-        let request = open_append(request)?;
-        let open = self.raft.open().await;
+        let request = append_to_open(request)?;
+        let raft = self.raft.acquire().await;
         let reply = tokio::select! {
             biased;
-            reply = open.append_entries(request) => reply.map_err(failed)?,
+            reply = raft.append_entries(request) => reply.map_err(failed)?,
             true = self.still_follows(leader), if is_heartbeat => AppendEntriesResponse::Success,
         };
         let reply = match reply {
@@ -99,13 +104,13 @@ impl Incoming {
             }
             AppendEntriesResponse::Conflict => match prev {
                 Some(prev) => {
-                    self.raft.history().heartbeat_conflicted(leader, prev);
+                    self.raft.history().on_heartbeat_conflict(leader, prev);
                     AppendReply::Conflict(prev)
                 }
-                None => return Err(Failed("conflict without a previous log id".into())),
+                None => return Err(RemoteError("conflict without a previous log id".into())),
             },
         };
-        self.note(&reply);
+        self.record_contact(&reply);
         Ok(reply)
     }
 
@@ -119,32 +124,32 @@ impl Incoming {
     async fn still_follows(&self, leader: Vote) -> bool {
         // A third of the leader's heartbeat timeout; see `config.rs`.
         tokio::time::sleep(self.raft.timing().election / 10).await;
-        self.raft.confirm(message::ConfirmRequest { vote: leader }).await.held
+        self.raft.confirm(message::ConfirmRequest { vote: leader }).await.confirmed
     }
 
     /// Handles pipelined appends and replies in order. The stream ends at the first rejection.
     pub(crate) fn append_stream(
         &self,
         requests: impl Stream<Item = message::AppendRequest> + Send + 'static,
-    ) -> BoxStream<'static, Result<AppendReply, Failed>> {
+    ) -> BoxStream<'static, Result<AppendReply, RemoteError>> {
         // An undecodable request ends the stream, and the sender sees the connection close.
         let (raft, history) = (self.raft.clone(), self.raft.history().clone());
         let requests = requests
-            .take_while(move |request| std::future::ready(history.append(request).is_ok()))
-            .inspect(move |request| raft.hear(request.vote))
-            .map(open_append)
+            .take_while(move |request| std::future::ready(history.check_append(request).is_ok()))
+            .inspect(move |request| raft.record_contact(request.vote))
+            .map(append_to_open)
             .take_while(|request| std::future::ready(request.is_ok()))
             .filter_map(|request| std::future::ready(request.ok()));
         let this = self.clone();
         let replies = async move {
-            let open = this.raft.open().await;
+            let raft = this.raft.acquire().await;
             // An instance being replaced finishes its pending requests; the leader opens a new
             // stream.
-            let replies = open.stream_append(requests.take_until(open.replaced())).boxed();
+            let replies = raft.stream_append(requests.take_until(raft.replaced())).boxed();
             replies.map(move |reply| {
-                let _asked = &open;
+                let _guard = &raft;
                 let reply = append_reply(reply.map_err(failed)?);
-                this.note(&reply);
+                this.record_contact(&reply);
                 Ok(reply)
             })
         };
@@ -152,9 +157,9 @@ impl Incoming {
     }
 
     /// Records leader contact, unless the sender's vote was stale.
-    fn note(&self, reply: &AppendReply) {
+    fn record_contact(&self, reply: &AppendReply) {
         match reply {
-            AppendReply::Accepted(_) | AppendReply::Conflict(_) => self.heard.now(),
+            AppendReply::Accepted(_) | AppendReply::Conflict(_) => self.contact.record(),
             AppendReply::HigherVote(_) => (),
         }
     }
@@ -162,18 +167,21 @@ impl Incoming {
     pub(crate) async fn transfer(
         &self,
         request: message::TransferRequest,
-    ) -> Result<TransferReply, Failed> {
+    ) -> Result<TransferReply, RemoteError> {
         let last = request.last.map(log_id_to_open);
-        let open = TransferLeaderRequest::new(vote_to_open(request.from), request.to.0, last);
-        let answered = self.raft.open().await.handle_transfer_leader(open).await;
-        Ok(match answered.map_err(failed)? {
+        let req = TransferLeaderRequest::new(vote_to_open(request.from), request.to.0, last);
+        let result = self.raft.acquire().await.handle_transfer_leader(req).await;
+        Ok(match result.map_err(failed)? {
             Ok(()) => TransferReply::Accepted,
-            Err(refused) => TransferReply::Refused(refused.to_string()),
+            Err(reason) => TransferReply::Rejected(reason.to_string()),
         })
     }
 
-    pub(crate) async fn vacancy(&self, request: message::VacancyRequest) -> message::VacancyReply {
-        self.raft.confirm_vacancy(request).await
+    pub(crate) async fn leader_lost(
+        &self,
+        request: message::LeaderLostRequest,
+    ) -> message::LeaderLostReply {
+        self.raft.confirm_leader_lost(request).await
     }
 
     pub(crate) async fn confirm(&self, request: message::ConfirmRequest) -> message::ConfirmReply {
@@ -184,40 +192,40 @@ impl Incoming {
     pub(crate) async fn snapshot(
         &self,
         from: MemberId,
-        arriving: Arriving,
-    ) -> Result<message::SnapshotReply, Failed> {
-        self.heard.now();
-        let _under_way = self.raft.0.snapshots_received.token();
-        let metered = METERS.snapshots.received.begin(from);
-        let start = arriving.start.clone();
-        self.raft.history().leader(start.vote, start.last)?;
+        transfer: IncomingSnapshot,
+    ) -> Result<message::SnapshotReply, RemoteError> {
+        self.contact.record();
+        let _token = self.raft.0.snapshot_tasks.token();
+        let timer = METRICS.snapshots.received.begin(from);
+        let start = transfer.start.clone();
+        self.raft.history().check_leader(start.vote, start.last)?;
         let membership = decode_stored_membership(start.meta).map_err(failed)?;
         let position = Position { applied: start.last, membership };
-        let import = self.arrivals.take_in(from, arriving).await.map_err(Failed)?;
-        let (last_log_id, last_membership) = open_position(position).map_err(failed)?;
+        let import = self.receiver.receive(from, transfer).await.map_err(RemoteError)?;
+        let (last_log_id, last_membership) = position_to_open(position).map_err(failed)?;
         let snapshot = SnapshotOf::<TypeConfig, SnapshotData> {
             meta: SnapshotMetaOf::<TypeConfig> { last_log_id, last_membership },
             snapshot: SnapshotData::Incoming(import),
         };
-        let open = self.raft.open().await;
-        let installed = open.install_full_snapshot(vote_to_open(start.vote), snapshot).await;
-        let reply = installed.map_err(failed)?;
+        let raft = self.raft.acquire().await;
+        let result = raft.install_full_snapshot(vote_to_open(start.vote), snapshot).await;
+        let reply = result.map_err(failed)?;
         // openraft does not wait for the disk if the log already covers the snapshot, but the
         // leader treats the reply as an acknowledgement.
         self.log.flushed().await.map_err(failed)?;
-        METERS.snapshots.saved.observe(metered.succeeded());
+        METRICS.snapshots.save_time.observe(timer.finish());
         info!(%from, index = start.last.map_or(0, |last| last.index), "installed a snapshot");
         Ok(message::SnapshotReply { vote: vote_from_open(&reply.vote) })
     }
 }
 
-fn open_append(
+fn append_to_open(
     request: message::AppendRequest,
-) -> Result<AppendEntriesRequest<TypeConfig>, Failed> {
+) -> Result<AppendEntriesRequest<TypeConfig>, RemoteError> {
     let entries = request.entries.into_iter().map(entry_to_open);
     let mut entries = entries.collect::<Result<Vec<_>, _>>().map_err(failed)?;
     for (position, trace) in request.traces {
-        let entry = usize::try_from(position).ok().and_then(|at| entries.get_mut(at));
+        let entry = usize::try_from(position).ok().and_then(|i| entries.get_mut(i));
         if let Some(EntryPayload::Normal(command)) = entry.map(|entry| &mut entry.payload) {
             command.trace = Some(Box::new(trace));
         }
@@ -238,6 +246,6 @@ fn append_reply(result: StreamAppendResult<TypeConfig>) -> AppendReply {
     }
 }
 
-fn failed(error: impl ToString) -> Failed {
-    Failed(error.to_string())
+fn failed(error: impl ToString) -> RemoteError {
+    RemoteError(error.to_string())
 }

@@ -13,7 +13,7 @@ use std::{
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
-use super::{OpenMetrics, participants::Participants, supervisor::Runs};
+use super::{OpenMetrics, participants::Participants, supervisor::RaftSupervisor};
 use base::{sync::watch, types::MemberId};
 
 /// The leader and the term.
@@ -26,141 +26,146 @@ pub struct Leadership {
 
 /// Tracks when this member last had contact with a leader.
 #[derive(Clone)]
-pub(crate) struct Heard(Arc<Times>);
+pub(crate) struct LeaderContact(Arc<Inner>);
 
-struct Times {
+struct Inner {
     /// When entries or a heartbeat were last accepted from a leader.
-    heard: watch::Sender<Option<Instant>>,
+    last_contact: watch::Sender<Option<Instant>>,
     /// When a leader, possibly this member, was last known. Initially the start time.
-    led: Mutex<Instant>,
+    last_leader: Mutex<Instant>,
 }
 
-impl Default for Heard {
-    fn default() -> Heard {
-        let (heard, led) = (watch::Sender::default(), Mutex::new(Instant::now()));
-        Heard(Arc::new(Times { heard, led }))
+impl Default for LeaderContact {
+    fn default() -> LeaderContact {
+        let (last_contact, last_leader) = (watch::Sender::default(), Mutex::new(Instant::now()));
+        LeaderContact(Arc::new(Inner { last_contact, last_leader }))
     }
 }
 
-impl Heard {
-    pub(crate) fn now(&self) {
-        self.0.heard.send_replace(Some(Instant::now()));
+impl LeaderContact {
+    pub(crate) fn record(&self) {
+        self.0.last_contact.send_replace(Some(Instant::now()));
     }
 
     pub(crate) fn last(&self) -> Option<Instant> {
-        *self.0.heard.borrow()
+        *self.0.last_contact.borrow()
     }
 
     /// Subscribes to leader contact events.
-    pub(crate) fn announced(&self) -> watch::Receiver<Option<Instant>> {
-        self.0.heard.subscribe()
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Instant>> {
+        self.0.last_contact.subscribe()
     }
 
-    fn note(&self, leadership: Leadership) {
+    fn observe(&self, leadership: Leadership) {
         if leadership.leader.is_some() {
-            *self.led() = Instant::now();
+            *self.last_leader() = Instant::now();
         }
     }
 
     /// Returns how long this member has been without a leader.
     pub(crate) fn leaderless_for(&self) -> Duration {
-        self.led().elapsed()
+        self.last_leader().elapsed()
     }
 
-    fn led(&self) -> MutexGuard<'_, Instant> {
-        self.0.led.lock().expect("contact lock poisoned")
+    fn last_leader(&self) -> MutexGuard<'_, Instant> {
+        self.0.last_leader.lock().expect("contact lock poisoned")
     }
 }
 
 /// The inputs to [`evaluate`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Evidence {
+pub(crate) struct Observation {
     pub(crate) id: MemberId,
     pub(crate) term: u64,
     /// The leader according to openraft.
     pub(crate) leader: Option<MemberId>,
     /// This member is the only voter.
-    pub(crate) alone: bool,
+    pub(crate) sole_voter: bool,
     /// When a quorum last acknowledged this member as leader.
     pub(crate) quorum_acked: Option<Instant>,
-    pub(crate) heard: Option<Instant>,
+    pub(crate) last_contact: Option<Instant>,
 }
 
-pub(crate) fn judge(evidence: Evidence, now: Instant, election: Duration) -> Leadership {
+pub(crate) fn evaluate(input: Observation, now: Instant, election: Duration) -> Leadership {
     let fresh = |at: Option<Instant>| at.is_some_and(|at| now.duration_since(at) < election);
-    let leader = evidence.leader.filter(|leader| {
-        if *leader == evidence.id {
-            evidence.alone || fresh(evidence.quorum_acked)
+    let leader = input.leader.filter(|leader| {
+        if *leader == input.id {
+            input.sole_voter || fresh(input.quorum_acked)
         } else {
-            fresh(evidence.heard)
+            fresh(input.last_contact)
         }
     });
-    Leadership { leader, term: evidence.term }
+    Leadership { leader, term: input.term }
 }
 
 /// The channels that publish leadership to the rest of the server.
-pub(super) struct Shown {
+pub(super) struct Publishers {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) leader: watch::Sender<Option<MemberId>>,
     pub(super) participants: Participants,
 }
 
-impl Shown {
+impl Publishers {
     /// Also returns a leadership receiver, which starts without a leader.
     pub(super) fn new(
         leader: watch::Sender<Option<MemberId>>,
         participants: Participants,
-    ) -> (Shown, watch::Receiver<Leadership>) {
+    ) -> (Publishers, watch::Receiver<Leadership>) {
         let (leadership, receiver) = watch::channel(Leadership::default());
-        (Shown { leadership, leader, participants }, receiver)
+        (Publishers { leadership, leader, participants }, receiver)
     }
 }
 
 /// Publishes the leader and the participants on every change and once per heartbeat interval, until
 /// Raft stops.
-pub(super) async fn watch(id: MemberId, runs: Runs, heard: Heard, mut shown: Shown) {
-    let mut run = runs.now();
-    let mut heard_now = heard.announced();
+pub(super) async fn run(
+    id: MemberId,
+    supervisor: RaftSupervisor,
+    contact: LeaderContact,
+    mut out: Publishers,
+) {
+    let mut instance = supervisor.current();
+    let mut contact_rx = contact.subscribe();
     loop {
-        let mut metrics = run.metrics.clone();
+        let mut metrics = instance.metrics.clone();
         loop {
-            heard_now.mark_unchanged();
-            let evidence = {
+            contact_rx.mark_unchanged();
+            let input = {
                 let metrics = metrics.borrow_and_update();
-                shown.participants.see(&metrics);
-                evidence(id, &metrics, &heard)
+                out.participants.observe(&metrics);
+                observe(id, &metrics, &contact)
             };
-            let now = judge(evidence, Instant::now(), run.timing.election);
-            heard.note(now);
-            shown.leadership.send_if_modified(|shown| std::mem::replace(shown, now) != now);
-            let leader = now.leader;
-            shown.leader.send_if_modified(|shown| std::mem::replace(shown, leader) != leader);
+            let state = evaluate(input, Instant::now(), instance.timing.election);
+            contact.observe(state);
+            out.leadership.send_if_modified(|old| std::mem::replace(old, state) != state);
+            let leader = state.leader;
+            out.leader.send_if_modified(|old| std::mem::replace(old, leader) != leader);
             tokio::select! {
                 biased;
                 changed = metrics.changed() => if changed.is_err() {
                     break;
                 },
                 // A new leader appears in the metrics before its first message arrives.
-                _ = heard_now.changed(), if leader.is_none() => (),
-                () = sleep(run.timing.heartbeat) => (),
+                _ = contact_rx.changed(), if leader.is_none() => (),
+                () = sleep(instance.timing.heartbeat) => (),
             }
         }
-        let Some(next) = runs.after(&run).await else { return };
-        run = next;
+        let Some(next) = supervisor.successor(&instance).await else { return };
+        instance = next;
     }
 }
 
-fn evidence(id: MemberId, metrics: &OpenMetrics, heard: &Heard) -> Evidence {
+fn observe(id: MemberId, metrics: &OpenMetrics, contact: &LeaderContact) -> Observation {
     let mut voters = metrics.membership_config.voter_ids();
-    Evidence {
+    Observation {
         id,
         term: metrics.current_term,
         leader: metrics.current_leader.map(MemberId),
-        alone: voters.next() == Some(id.0) && voters.next().is_none(),
+        sole_voter: voters.next() == Some(id.0) && voters.next().is_none(),
         quorum_acked: metrics
             .last_quorum_acked
             .and_then(|at| Instant::now().checked_sub(openraft::Instant::elapsed(&*at))),
-        heard: heard.last(),
+        last_contact: contact.last(),
     }
 }
 
@@ -171,30 +176,30 @@ mod tests {
     const ELECTION: Duration = Duration::from_secs(1);
 
     #[track_caller]
-    fn check(leader: u64, alone: bool, acked_ms: u64, heard_ms: u64, expected: Option<u64>) {
+    fn check(leader: u64, sole_voter: bool, acked_ms: u64, contact_ms: u64, expected: Option<u64>) {
         let start = Instant::now();
         let at = |ms| Some(start + Duration::from_millis(ms));
-        let evidence = Evidence {
+        let input = Observation {
             id: MemberId(1),
             term: 3,
             leader: Some(MemberId(leader)),
-            alone,
+            sole_voter,
             quorum_acked: at(acked_ms),
-            heard: at(heard_ms),
+            last_contact: at(contact_ms),
         };
-        let judged = judge(evidence, start + Duration::from_secs(5), ELECTION);
-        assert_eq!(judged, Leadership { leader: expected.map(MemberId), term: 3 });
+        let actual = evaluate(input, start + Duration::from_secs(5), ELECTION);
+        assert_eq!(actual, Leadership { leader: expected.map(MemberId), term: 3 });
     }
 
     #[test]
-    fn a_leader_counts_while_its_quorum_answers() {
+    fn leader_requires_recent_quorum_ack() {
         check(1, false, 4500, 0, Some(1));
         check(1, false, 3900, 4900, None);
         check(1, true, 0, 0, Some(1));
     }
 
     #[test]
-    fn a_followers_leader_counts_while_it_is_heard() {
+    fn follower_requires_recent_leader_contact() {
         check(2, false, 0, 4500, Some(2));
         check(2, false, 4900, 3900, None);
     }

@@ -13,7 +13,7 @@ use openraft::{
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use super::{
-    traces::Traced,
+    traces::EntryTraces,
     type_config::{
         OpenEntry, TypeConfig, entry_from_open, entry_to_open, log_id_from_open, log_id_to_open,
         vote_from_open, vote_to_open,
@@ -29,36 +29,36 @@ use base::{log::Log, types::LogId};
 const READ_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the last entry whose effects are durable in the state machine.
-type Durable = Arc<dyn Fn() -> Option<LogId> + Send + Sync>;
+type DurableFn = Arc<dyn Fn() -> Option<LogId> + Send + Sync>;
 
 /// If set, the backup still needs all entries after this one. Index 0 retains the whole log.
-pub(super) type Kept = Arc<ArcSwapOption<LogId>>;
+pub(super) type BackupRetentionPoint = Arc<ArcSwapOption<LogId>>;
 
 /// The Raft log store. Never purges entries that are not yet durable in the state machine.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     log: Log,
-    durable: Durable,
-    pub(super) kept: Kept,
-    traced: Traced,
+    durable: DurableFn,
+    pub(super) retention: BackupRetentionPoint,
+    tracer: EntryTraces,
     /// Held for as long as an openraft instance can use this store.
-    _hand: Option<TaskTrackerToken>,
+    _token: Option<TaskTrackerToken>,
 }
 
 impl LogStore {
-    pub(crate) fn new(log: Log, durable: Durable, traced: Traced) -> LogStore {
-        LogStore { log, durable, kept: Kept::default(), traced, _hand: None }
+    pub(crate) fn new(log: Log, durable: DurableFn, tracer: EntryTraces) -> LogStore {
+        LogStore { log, durable, retention: BackupRetentionPoint::default(), tracer, _token: None }
     }
 
     /// Returns a store for one openraft instance. `tracker` counts it for as long as any task of
     /// that instance can read the log.
-    pub(crate) fn in_hand(&self, hands: &TaskTracker) -> LogStore {
-        LogStore { _hand: Some(hands.token()), ..self.clone() }
+    pub(crate) fn tracked(&self, tracker: &TaskTracker) -> LogStore {
+        LogStore { _token: Some(tracker.token()), ..self.clone() }
     }
 
     /// Waits until all earlier writes are durable.
     pub(crate) async fn flushed(&self) -> io::Result<()> {
-        self.log.flushed().await
+        self.log.flush().await
     }
 
     async fn read(&self, start: u64, end: u64) -> io::Result<Vec<OpenEntry>> {
@@ -80,10 +80,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let (mut start, end) = bounds(&range);
         let mut entries = Vec::new();
         while start < end {
-            let part = self.read(start, end).await?;
-            let Some(last) = part.last() else { break };
+            let chunk = self.read(start, end).await?;
+            let Some(last) = chunk.last() else { break };
             start = last.index() + 1;
-            entries.extend(part);
+            entries.extend(chunk);
         }
         Ok(entries)
     }
@@ -113,9 +113,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
             if start >= end {
                 return Ok(None);
             }
-            let part = store.read(start, end).await?;
-            let next = part.last().map_or(end, |entry| entry.index() + 1);
-            Ok::<_, io::Error>(Some((stream::iter(part.into_iter().map(Ok)), (store, next))))
+            let chunk = store.read(start, end).await?;
+            let next = chunk.last().map_or(end, |entry| entry.index() + 1);
+            Ok::<_, io::Error>(Some((stream::iter(chunk.into_iter().map(Ok)), (store, next))))
         });
         Box::pin(futures::TryStreamExt::try_flatten(chunks))
     }
@@ -172,15 +172,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: Send,
     {
         let mut spans = Vec::new();
-        let begin = |mut entry: OpenEntry| {
+        let convert = |mut entry: OpenEntry| {
             if let EntryPayload::Normal(command) = &mut entry.payload
                 && let Some(trace) = command.trace.take()
             {
-                spans.push(self.traced.append(log_id_from_open(&entry.log_id), *trace));
+                spans.push(self.tracer.append(log_id_from_open(&entry.log_id), *trace));
             }
             entry_from_open(entry)
         };
-        let entries: Vec<_> = entries.into_iter().map(begin).collect();
+        let entries: Vec<_> = entries.into_iter().map(convert).collect();
         let _stalls = fail::has_failpoints() && entries.iter().any(stalls_sync);
         let flushed = move |result| {
             fail::fail_point!("sync-stalled", _stalls, |_| ());
@@ -203,9 +203,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // A purge past the end means that a snapshot replaced the log. Retaining entries would then
         // leave a gap.
         let is_within = self.log.state().last.is_some_and(|last| upto.index <= last.index);
-        match self.kept.load().as_deref().filter(|_| is_within) {
+        match self.retention.load().as_deref().filter(|_| is_within) {
             Some(LogId { index: 0, .. }) => return Ok(()),
-            Some(kept) => upto = oldest(upto, *kept),
+            Some(point) => upto = oldest(upto, *point),
             None => {}
         }
         let allowed = (self.durable)().map(|durable| oldest(upto, durable));
@@ -224,8 +224,8 @@ fn stalls_sync(entry: &base::log::Entry) -> bool {
     entry.payload.len() < 128 && String::from_utf8_lossy(&entry.payload).contains("stall-sync")
 }
 
-fn oldest(one: LogId, other: LogId) -> LogId {
-    if one.index <= other.index { one } else { other }
+fn oldest(a: LogId, b: LogId) -> LogId {
+    if a.index <= b.index { a } else { b }
 }
 
 #[cfg(test)]

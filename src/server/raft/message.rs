@@ -9,7 +9,7 @@ mod fields;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use fields::Fields;
+use fields::Reader;
 
 use base::{
     log::Entry,
@@ -33,7 +33,7 @@ pub enum Request {
     Append(AppendRequest),
     Vote(VoteRequest),
     Transfer(TransferRequest),
-    Vacancy(VacancyRequest),
+    LeaderLost(LeaderLostRequest),
     Confirm(ConfirmRequest),
     /// Opaque payload for the layer above.
     Call(Bytes),
@@ -44,11 +44,11 @@ pub enum Reply {
     Append(AppendReply),
     Vote(VoteReply),
     Transfer(TransferReply),
-    Vacancy(VacancyReply),
+    LeaderLost(LeaderLostReply),
     Confirm(ConfirmReply),
     Call(Bytes),
     Snapshot(SnapshotReply),
-    Failed(Failed),
+    Failed(RemoteError),
 }
 
 /// A snapshot transfer: `Start`, any number of chunks, then `End`. The frame id of `Start` is the
@@ -56,7 +56,7 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotPart {
     Start(SnapshotStart),
-    Held(SnapshotHeld),
+    Progress(SnapshotProgress),
     Chunk(Bytes),
     End(SnapshotEnd),
 }
@@ -64,7 +64,7 @@ pub enum SnapshotPart {
 /// The peer received the request but failed to handle it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Failed(pub String);
+pub struct RemoteError(pub String);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendRequest {
@@ -118,18 +118,18 @@ pub struct TransferRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransferReply {
     Accepted,
-    Refused(String),
+    Rejected(String),
 }
 
 /// Queries whether the peer also considers the process of the leader with this vote to be gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VacancyRequest {
+pub struct LeaderLostRequest {
     pub vote: Vote,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VacancyReply {
-    pub vacant: bool,
+pub struct LeaderLostReply {
+    pub lost: bool,
     /// The responder's last log id.
     pub last: Option<LogId>,
 }
@@ -142,7 +142,7 @@ pub struct ConfirmRequest {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfirmReply {
-    pub held: bool,
+    pub confirmed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -156,7 +156,7 @@ pub struct SnapshotStart {
 
 /// The receiver's progress from an earlier transfer attempt; empty if there is none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SnapshotHeld {
+pub struct SnapshotProgress {
     /// CRC32C of the rows received.
     pub checksum: u32,
     /// Key of the last row received.
@@ -188,13 +188,13 @@ pub struct SnapshotReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("unknown message kind {0}")]
-    Kind(u8),
+    UnknownKind(u8),
     #[error("truncated message")]
-    Short,
+    Truncated,
     #[error("trailing bytes after message")]
-    Long,
+    TrailingBytes,
     #[error("invalid field value")]
-    Value,
+    InvalidValue,
 }
 
 /// Wire values: never change or reuse them.
@@ -214,14 +214,14 @@ mod kind {
     pub(super) const SNAPSHOT_END: u8 = 13;
     pub(super) const SNAPSHOT_REPLY: u8 = 14;
     pub(super) const FAILED: u8 = 15;
-    pub(super) const VACANCY: u8 = 16;
-    pub(super) const VACANCY_REPLY: u8 = 17;
+    pub(super) const LEADER_LOST: u8 = 16;
+    pub(super) const LEADER_LOST_REPLY: u8 = 17;
     pub(super) const CONFIRM: u8 = 18;
     pub(super) const CONFIRM_REPLY: u8 = 19;
     /// Since format 2.
     pub(super) const APPEND_TRACED: u8 = 20;
     /// Sent only if the snapshot's sender requests it.
-    pub(super) const SNAPSHOT_HELD: u8 = 21;
+    pub(super) const SNAPSHOT_PROGRESS: u8 = 21;
 }
 
 /// Encoded size of an entry with an empty payload: log id, kind, length.
@@ -245,9 +245,10 @@ impl Request {
     pub fn bytes(&self) -> usize {
         match self {
             Request::Append(request) => request.bytes(),
-            Request::Vote(_) | Request::Transfer(_) | Request::Vacancy(_) | Request::Confirm(_) => {
-                FIXED_BYTES_MAX
-            }
+            Request::Vote(_)
+            | Request::Transfer(_)
+            | Request::LeaderLost(_)
+            | Request::Confirm(_) => FIXED_BYTES_MAX,
             Request::Call(call) => call.len(),
         }
     }
@@ -259,13 +260,13 @@ impl Reply {
         match self {
             Reply::Append(_)
             | Reply::Vote(_)
-            | Reply::Vacancy(_)
+            | Reply::LeaderLost(_)
             | Reply::Confirm(_)
             | Reply::Snapshot(_) => FIXED_BYTES_MAX,
             Reply::Transfer(TransferReply::Accepted) => FIXED_BYTES_MAX,
-            Reply::Transfer(TransferReply::Refused(reason)) => FIXED_BYTES_MAX + reason.len(),
-            Reply::Call(answer) => answer.len(),
-            Reply::Failed(Failed(reason)) => reason.len(),
+            Reply::Transfer(TransferReply::Rejected(reason)) => FIXED_BYTES_MAX + reason.len(),
+            Reply::Call(body) => body.len(),
+            Reply::Failed(RemoteError(reason)) => reason.len(),
         }
     }
 }
@@ -280,19 +281,19 @@ impl Message {
             Message::Request(Request::Append(_)) => kind::APPEND_TRACED,
             Message::Request(Request::Vote(_)) => kind::VOTE,
             Message::Request(Request::Transfer(_)) => kind::TRANSFER,
-            Message::Request(Request::Vacancy(_)) => kind::VACANCY,
+            Message::Request(Request::LeaderLost(_)) => kind::LEADER_LOST,
             Message::Request(Request::Confirm(_)) => kind::CONFIRM,
             Message::Request(Request::Call(_)) => kind::CALL,
             Message::Reply(Reply::Append(_)) => kind::APPEND_REPLY,
             Message::Reply(Reply::Vote(_)) => kind::VOTE_REPLY,
             Message::Reply(Reply::Transfer(_)) => kind::TRANSFER_REPLY,
-            Message::Reply(Reply::Vacancy(_)) => kind::VACANCY_REPLY,
+            Message::Reply(Reply::LeaderLost(_)) => kind::LEADER_LOST_REPLY,
             Message::Reply(Reply::Confirm(_)) => kind::CONFIRM_REPLY,
             Message::Reply(Reply::Call(_)) => kind::CALL_REPLY,
             Message::Reply(Reply::Snapshot(_)) => kind::SNAPSHOT_REPLY,
             Message::Reply(Reply::Failed(_)) => kind::FAILED,
             Message::Snapshot(SnapshotPart::Start(_)) => kind::SNAPSHOT_START,
-            Message::Snapshot(SnapshotPart::Held(_)) => kind::SNAPSHOT_HELD,
+            Message::Snapshot(SnapshotPart::Progress(_)) => kind::SNAPSHOT_PROGRESS,
             Message::Snapshot(SnapshotPart::Chunk(_)) => kind::SNAPSHOT_CHUNK,
             Message::Snapshot(SnapshotPart::End(_)) => kind::SNAPSHOT_END,
         }
@@ -305,7 +306,7 @@ impl Message {
             Message::Request(request) => request.bytes(),
             Message::Reply(reply) => reply.bytes(),
             Message::Snapshot(SnapshotPart::Start(start)) => FIXED_BYTES_MAX + start.meta.len(),
-            Message::Snapshot(SnapshotPart::Held(held)) => FIXED_BYTES_MAX + held.last_key.len(),
+            Message::Snapshot(SnapshotPart::Progress(p)) => FIXED_BYTES_MAX + p.last_key.len(),
             Message::Snapshot(SnapshotPart::Chunk(chunk)) => chunk.len(),
             Message::Snapshot(SnapshotPart::End(_)) => FIXED_BYTES_MAX,
         }
@@ -322,9 +323,9 @@ impl Message {
                 put_optional_log_id(out, start.last);
                 out.put_slice(&start.meta);
             }
-            Message::Snapshot(SnapshotPart::Held(held)) => {
-                out.put_u32_le(held.checksum);
-                out.put_slice(&held.last_key);
+            Message::Snapshot(SnapshotPart::Progress(progress)) => {
+                out.put_u32_le(progress.checksum);
+                out.put_slice(&progress.last_key);
             }
             Message::Snapshot(SnapshotPart::Chunk(chunk)) => out.put_slice(chunk),
             Message::Snapshot(SnapshotPart::End(end)) => {
@@ -336,9 +337,9 @@ impl Message {
 
     /// Decodes a message of `kind`, which must consume the whole payload.
     pub fn decode(kind: u8, payload: Bytes) -> Result<Message, Error> {
-        let mut fields = Fields(payload);
+        let mut fields = Reader(payload);
         let message = fields.message(kind)?;
-        if fields.0.has_remaining() { Err(Error::Long) } else { Ok(message) }
+        if fields.0.has_remaining() { Err(Error::TrailingBytes) } else { Ok(message) }
     }
 }
 
@@ -368,7 +369,8 @@ fn encode_request(request: &Request, out: &mut BytesMut) {
             out.put_u64_le(transfer.to.0);
             put_optional_log_id(out, transfer.last);
         }
-        Request::Vacancy(VacancyRequest { vote }) | Request::Confirm(ConfirmRequest { vote }) => {
+        Request::LeaderLost(LeaderLostRequest { vote })
+        | Request::Confirm(ConfirmRequest { vote }) => {
             put_vote(out, *vote);
         }
         Request::Call(call) => out.put_slice(call),
@@ -395,18 +397,18 @@ fn encode_reply(reply: &Reply, out: &mut BytesMut) {
             put_optional_log_id(out, reply.last);
         }
         Reply::Transfer(TransferReply::Accepted) => out.put_u8(0),
-        Reply::Transfer(TransferReply::Refused(reason)) => {
+        Reply::Transfer(TransferReply::Rejected(reason)) => {
             out.put_u8(1);
             out.put_slice(reason.as_bytes());
         }
-        Reply::Vacancy(reply) => {
-            put_bool(out, reply.vacant);
+        Reply::LeaderLost(reply) => {
+            put_bool(out, reply.lost);
             put_optional_log_id(out, reply.last);
         }
-        Reply::Confirm(reply) => put_bool(out, reply.held),
-        Reply::Call(answer) => out.put_slice(answer),
+        Reply::Confirm(reply) => put_bool(out, reply.confirmed),
+        Reply::Call(body) => out.put_slice(body),
         Reply::Snapshot(reply) => put_vote(out, reply.vote),
-        Reply::Failed(Failed(reason)) => out.put_slice(reason.as_bytes()),
+        Reply::Failed(RemoteError(reason)) => out.put_slice(reason.as_bytes()),
     }
 }
 

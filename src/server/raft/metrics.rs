@@ -4,51 +4,53 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 
-use crate::state_machine::{Applied, Entry, Payload, Reply, about};
+use crate::state_machine::{ApplyResult, Entry, Payload, Reply, command_info};
 use base::{
     proto::{
         etcdserverpb::{ResponseOp, response_op::Response},
         mvccpb::event::EventType,
     },
-    telemetry::METERS,
+    telemetry::METRICS,
     types::RequestKind,
 };
 
 /// Times a batch while it is applied.
-pub(super) struct Metered {
-    begun: Instant,
+pub(super) struct ApplyTimer {
+    start: Instant,
     /// The request kind of each entry.
     kinds: Vec<Option<RequestKind>>,
 }
 
-impl Metered {
-    pub(super) fn begin(entries: &[Entry]) -> Metered {
+impl ApplyTimer {
+    pub(super) fn begin(entries: &[Entry]) -> ApplyTimer {
         let kinds = entries.iter().map(|entry| match &entry.payload {
-            Payload::Command(command) => command.operation.as_ref().and_then(|it| about(it).kind),
+            Payload::Command(command) => {
+                command.operation.as_ref().and_then(|op| command_info(op).kind)
+            }
             Payload::Blank | Payload::Membership(_) => None,
         });
-        Metered { kinds: kinds.collect(), begun: Instant::now() }
+        ApplyTimer { kinds: kinds.collect(), start: Instant::now() }
     }
 
     /// Records the metrics. Entries are written together, so each is attributed an equal share of
     /// the batch's duration.
-    pub(super) fn end(self, applied: &[Applied], slow: Duration) {
+    pub(super) fn end(self, applied: &[ApplyResult], threshold: Duration) {
         let entries = u32::try_from(applied.len()).unwrap_or(u32::MAX).max(1);
-        let took = self.begun.elapsed() / entries;
+        let took = self.start.elapsed() / entries;
         for (kind, applied) in self.kinds.into_iter().zip(applied) {
-            count(kind, applied, took);
+            record(kind, applied, took);
         }
-        if took > slow {
-            METERS.operations.slow(entries);
+        if took > threshold {
+            METRICS.operations.count_slow(entries);
         }
     }
 }
 
-fn count(kind: Option<RequestKind>, applied: &Applied, took: Duration) {
+fn record(kind: Option<RequestKind>, applied: &ApplyResult, took: Duration) {
     if let Some(kind) = kind {
-        METERS.operations.applied(kind, applied.reply.is_ok(), took);
+        METRICS.operations.observe_apply(kind, applied.reply.is_ok(), took);
     }
-    let keys = &METERS.keys;
+    let keys = &METRICS.keys;
     let (mut puts, mut deletes, mut bytes) = (0, 0, 0);
     for event in &applied.events {
         match event.r#type() {
@@ -60,7 +62,7 @@ fn count(kind: Option<RequestKind>, applied: &Applied, took: Duration) {
         }
     }
     let ranges = match &applied.reply {
-        Ok(Reply::Txn(txn)) => ranges(&txn.responses),
+        Ok(Reply::Txn(txn)) => count_ranges(&txn.responses),
         Ok(_) | Err(_) => 0,
     };
     if puts > 0 {
@@ -78,11 +80,11 @@ fn count(kind: Option<RequestKind>, applied: &Applied, took: Duration) {
     }
 }
 
-fn ranges(responses: &[ResponseOp]) -> u64 {
-    let each = responses.iter().filter_map(|operation| operation.response.as_ref());
-    each.map(|response| match response {
+fn count_ranges(responses: &[ResponseOp]) -> u64 {
+    let ops = responses.iter().filter_map(|operation| operation.response.as_ref());
+    ops.map(|response| match response {
         Response::ResponseRange(_) => 1,
-        Response::ResponseTxn(txn) => ranges(&txn.responses),
+        Response::ResponseTxn(txn) => count_ranges(&txn.responses),
         Response::ResponsePut(_) | Response::ResponseDeleteRange(_) => 0,
     })
     .sum()

@@ -21,14 +21,14 @@ use openraft::{
     },
 };
 
-use self::log_match::{Ballot, Search, is_same};
+use self::log_match::{Ballot, Search, same_leader};
 use super::{
     HistoryCheck,
     message::{
         self, AppendReply, ConfirmReply, ConfirmRequest, Reply, Request, TransferReply, VoteReply,
     },
-    snapshot::outgoing::Pictures,
-    traces::{Traced, Unanswered},
+    snapshot::outgoing::OutgoingSnapshots,
+    traces::{EntryTraces, InflightSpans},
     transport::{PeerError, Peers},
     type_config::{
         TypeConfig, entry_from_open, log_id_from_open, log_id_to_open, vote_from_open, vote_to_open,
@@ -36,7 +36,7 @@ use super::{
 };
 use base::{
     sync::watch,
-    telemetry::{METERS, traces},
+    telemetry::{METRICS, traces},
     types::{MemberId, Vote},
 };
 
@@ -45,20 +45,20 @@ type Replies<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, OpenErro
 
 /// Creates openraft's clients for other members.
 #[derive(Clone)]
-pub(crate) struct Outgoing {
+pub(crate) struct NetworkFactory {
     peers: Peers,
     /// The leader as reported by [`leadership`](super::leadership).
     leader: watch::Receiver<Option<MemberId>>,
     timeout: Duration,
-    pictures: Pictures,
-    traced: Traced,
+    snapshots: OutgoingSnapshots,
+    tracer: EntryTraces,
     ballot: Ballot,
     history: HistoryCheck,
 }
 
 /// A client for one peer. Lives for as long as this member is a leader or candidate.
-pub(crate) struct Way {
-    shared: Outgoing,
+pub(crate) struct PeerClient {
+    network: NetworkFactory,
     to: MemberId,
     lane: Lane,
     search: Search,
@@ -69,55 +69,55 @@ enum Lane {
     /// Pipelined, ordered log entries.
     Replication,
     /// Heartbeats and votes, which must not queue behind entries.
-    Urgent,
+    Control,
 }
 
-impl Outgoing {
+impl NetworkFactory {
     /// `timeout` applies to unary requests such as votes.
     pub(crate) fn new(
         peers: Peers,
         leader: watch::Receiver<Option<MemberId>>,
         timeout: Duration,
-        (pictures, traced, history): (&Pictures, &Traced, &HistoryCheck),
-    ) -> Outgoing {
-        let (pictures, traced) = (pictures.clone(), traced.clone());
+        (snapshots, tracer, history): (&OutgoingSnapshots, &EntryTraces, &HistoryCheck),
+    ) -> NetworkFactory {
+        let (snapshots, tracer) = (snapshots.clone(), tracer.clone());
         let (ballot, history) = (Ballot::default(), history.clone());
-        Outgoing { peers, leader, timeout, pictures, traced, ballot, history }
+        NetworkFactory { peers, leader, timeout, snapshots, tracer, ballot, history }
     }
 
-    fn way(&self, to: u64, lane: Lane) -> Way {
-        Way { shared: self.clone(), to: MemberId(to), lane, search: Search::default() }
-    }
-}
-
-impl RaftNetworkFactory<TypeConfig> for Outgoing {
-    type Network = Way;
-
-    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Way {
-        self.way(target, Lane::Replication)
-    }
-
-    async fn new_heartbeat_client(&mut self, target: u64, _: &EmptyNode) -> Way {
-        self.way(target, Lane::Urgent)
-    }
-
-    async fn new_snapshot_client(&mut self, target: u64, _: &EmptyNode) -> Way {
-        self.way(target, Lane::Replication)
+    fn client(&self, to: u64, lane: Lane) -> PeerClient {
+        PeerClient { network: self.clone(), to: MemberId(to), lane, search: Search::default() }
     }
 }
 
-impl Way {
-    async fn ask(&self, request: Request) -> Result<Reply, OpenError> {
-        let Outgoing { peers, timeout, .. } = &self.shared;
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
+    type Network = PeerClient;
+
+    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> PeerClient {
+        self.client(target, Lane::Replication)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, _: &EmptyNode) -> PeerClient {
+        self.client(target, Lane::Control)
+    }
+
+    async fn new_snapshot_client(&mut self, target: u64, _: &EmptyNode) -> PeerClient {
+        self.client(target, Lane::Replication)
+    }
+}
+
+impl PeerClient {
+    async fn call(&self, request: Request) -> Result<Reply, OpenError> {
+        let NetworkFactory { peers, timeout, .. } = &self.network;
         peers.request(self.to, request, *timeout).await.map_err(open_error)
     }
 
-    async fn ask_vote(&self, request: message::VoteRequest) -> Result<VoteReply, OpenError> {
-        let Outgoing { history, timeout, .. } = &self.shared;
+    async fn request_vote(&self, request: message::VoteRequest) -> Result<VoteReply, OpenError> {
+        let NetworkFactory { history, timeout, .. } = &self.network;
         history.exchange(self.to, *timeout).await.map_err(open_error)?;
-        match self.ask(Request::Vote(request)).await? {
+        match self.call(Request::Vote(request)).await? {
             Reply::Vote(reply) => {
-                self.shared.ballot.answered(self.to, &reply);
+                self.network.ballot.record(self.to, &reply);
                 Ok(reply)
             }
             other => Err(unexpected(&other)),
@@ -128,18 +128,18 @@ impl Way {
     /// without a recorded vote response (it was late, down or a learner) is queried for its last
     /// log id.
     async fn begin_search(&self, leader: Vote) -> Result<Search, OpenError> {
-        let ballot = &self.shared.ballot;
-        if ballot.common(leader, self.to).is_none()
-            && let Some(question) = ballot.question(leader)
-            && !is_same(self.ask_vote(question.clone()).await?.vote, leader)
+        let ballot = &self.network.ballot;
+        if ballot.match_point(leader, self.to).is_none()
+            && let Some(probe) = ballot.probe(leader)
+            && !same_leader(self.request_vote(probe.clone()).await?.vote, leader)
         {
             // The peer does not know this leader yet. A heartbeat makes it follow.
             let (prev, entries, commit, traces) = (None, Vec::new(), None, Vec::new());
             let heartbeat = message::AppendRequest { vote: leader, prev, entries, commit, traces };
-            self.ask(Request::Append(heartbeat)).await?;
-            self.ask_vote(question).await?;
+            self.call(Request::Append(heartbeat)).await?;
+            self.request_vote(probe).await?;
         }
-        Ok(ballot.common(leader, self.to).map_or(Search::Over, Search::Answered))
+        Ok(ballot.match_point(leader, self.to).map_or(Search::Remote, Search::Local))
     }
 }
 
@@ -160,21 +160,21 @@ fn vote_response(reply: VoteReply) -> VoteResponse<TypeConfig> {
     }
 }
 
-impl NetBackoff<TypeConfig> for Way {
+impl NetBackoff<TypeConfig> for PeerClient {
     fn backoff(&self) -> Option<Backoff> {
         None
     }
 }
 
-impl NetVote<TypeConfig> for Way {
+impl NetVote<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, OpenError> {
         let request = vote_request(&request, false);
-        self.shared.ballot.open(&request);
-        self.ask_vote(request).await.map(vote_response)
+        self.network.ballot.begin(&request);
+        self.request_vote(request).await.map(vote_response)
     }
 
     async fn pre_vote(
@@ -182,11 +182,11 @@ impl NetVote<TypeConfig> for Way {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, OpenError> {
-        self.ask_vote(vote_request(&request, true)).await.map(vote_response)
+        self.request_vote(vote_request(&request, true)).await.map(vote_response)
     }
 }
 
-impl NetTransferLeader<TypeConfig> for Way {
+impl NetTransferLeader<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
@@ -197,16 +197,16 @@ impl NetTransferLeader<TypeConfig> for Way {
             to: MemberId(*request.to_node_id()),
             last: request.last_log_id().map(log_id_from_open),
         };
-        match self.ask(Request::Transfer(request)).await? {
+        match self.call(Request::Transfer(request)).await? {
             Reply::Transfer(TransferReply::Accepted) => Ok(Ok(())),
             // The reason is only for logs; openraft just needs an error.
-            Reply::Transfer(TransferReply::Refused(reason)) => Err(unreachable(&reason)),
+            Reply::Transfer(TransferReply::Rejected(reason)) => Err(unreachable(&reason)),
             other => Err(unexpected(&other)),
         }
     }
 }
 
-impl NetStreamAppend<TypeConfig> for Way {
+impl NetStreamAppend<TypeConfig> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -216,13 +216,13 @@ impl NetStreamAppend<TypeConfig> for Way {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         match self.lane {
-            Lane::Urgent => ready(Ok(self.append_each(input))).boxed(),
+            Lane::Control => ready(Ok(self.append_each(input))).boxed(),
             Lane::Replication => ready(Ok(self.append_pipelined(input))).boxed(),
         }
     }
 }
 
-impl Way {
+impl PeerClient {
     /// Sends requests one at a time. The output ends with the input, because openraft drains a
     /// heartbeat's response stream.
     fn append_each<'s>(
@@ -231,9 +231,9 @@ impl Way {
     ) -> Replies<'s> {
         input
             .then(move |request| async move {
-                let answered = self.beat(append_request(request)).await;
-                answered.inspect_err(|_| {
-                    METERS.raft.heartbeat_failures.inc();
+                let result = self.heartbeat(append_request(request)).await;
+                result.inspect_err(|_| {
+                    METRICS.raft.heartbeat_failures.inc();
                 })
             })
             .boxed()
@@ -242,17 +242,19 @@ impl Way {
     /// Sends a heartbeat. A leader without a quorum only checks whether the peer still follows it:
     /// a real heartbeat would stop the peer from campaigning, and from reporting the loss of the
     /// leader to its clients.
-    async fn beat(
+    async fn heartbeat(
         &self,
-        beat: message::AppendRequest,
+        req: message::AppendRequest,
     ) -> Result<StreamAppendResult<TypeConfig>, OpenError> {
-        self.shared.history.heartbeat_sent(self.to, &beat);
-        let has_quorum = self.shared.leader.borrow().is_some();
-        let question = Request::Confirm(ConfirmRequest { vote: beat.vote });
-        if !has_quorum && self.ask(question).await? == Reply::Confirm(ConfirmReply { held: true }) {
-            return Ok(Ok(beat.prev.map(log_id_to_open)));
+        self.network.history.on_heartbeat_sent(self.to, &req);
+        let has_quorum = self.network.leader.borrow().is_some();
+        let probe = Request::Confirm(ConfirmRequest { vote: req.vote });
+        if !has_quorum
+            && self.call(probe).await? == Reply::Confirm(ConfirmReply { confirmed: true })
+        {
+            return Ok(Ok(req.prev.map(log_id_to_open)));
         }
-        match self.ask(Request::Append(beat)).await? {
+        match self.call(Request::Append(req)).await? {
             Reply::Append(reply) => Ok(append_result(reply)),
             other => Err(unexpected(&other)),
         }
@@ -266,24 +268,24 @@ impl Way {
         &'s mut self,
         mut input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     ) -> Replies<'s> {
-        let opened = async move {
+        let stream = async move {
             let first = input.next().await?;
-            if let Some(answer) = self.answer_search(&first).await.transpose() {
-                return Some(once(ready(answer)).boxed());
+            if let Some(reply) = self.answer_probe(&first).await.transpose() {
+                return Some(once(ready(reply)).boxed());
             }
-            let (sender, receiver) = match self.shared.peers.append_stream(self.to).await {
+            let (sender, receiver) = match self.network.peers.append_stream(self.to).await {
                 Ok(halves) => halves,
                 Err(error) => return Some(once(ready(Err(open_error(error)))).boxed()),
             };
             // The task exits once the receiver is gone, because sending then fails.
             let mut requests = once(ready(first)).chain(input);
-            let (traced, to) = (self.shared.traced.clone(), self.to);
-            let unanswered = Arc::new(Unanswered::default());
-            let sent = unanswered.clone();
+            let (tracer, to) = (self.network.tracer.clone(), self.to);
+            let in_flight = Arc::new(InflightSpans::default());
+            let sent = in_flight.clone();
             let pump = AbortOnDrop(tokio::spawn(async move {
                 while let Some(request) = requests.next().await {
                     let mut request = append_request(request);
-                    add_traces(&mut request, to, &traced, &sent);
+                    add_traces(&mut request, to, &tracer, &sent);
                     if sender.send(request).await.is_err() {
                         break;
                     }
@@ -292,26 +294,26 @@ impl Way {
             let replies = receiver.map(move |reply| {
                 let _ = &pump;
                 if let Ok(AppendReply::Accepted(Some(matching))) = &reply {
-                    unanswered.answered(matching.index);
+                    in_flight.ack(matching.index);
                 }
                 reply.map(append_result).map_err(open_error)
             });
             Some(replies.boxed())
         };
-        once(opened).filter_map(ready).flatten().boxed()
+        once(stream).filter_map(ready).flatten().boxed()
     }
 
     /// Answers a probe for the end of the follower's log locally, if the result is known.
-    async fn answer_search(
+    async fn answer_probe(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<Option<StreamAppendResult<TypeConfig>>, OpenError> {
-        if self.search == Search::NotBegun {
+        if self.search == Search::NotStarted {
             self.search = self.begin_search(vote_from_open(&request.vote)).await?;
         }
         let prev = request.prev_log_id.as_ref().map(log_id_from_open);
         let last = request.entries.last().map(|entry| log_id_from_open(&entry.log_id)).or(prev);
-        Ok(self.search.answer(prev, last).map(append_result))
+        Ok(self.search.reply(prev, last).map(append_result))
     }
 }
 
@@ -338,14 +340,14 @@ fn append_request(request: AppendEntriesRequest<TypeConfig>) -> message::AppendR
 fn add_traces(
     request: &mut message::AppendRequest,
     to: MemberId,
-    traced: &Traced,
-    sent: &Unanswered,
+    tracer: &EntryTraces,
+    sent: &InflightSpans,
 ) {
-    for sending in traced.replicate(request.entries.iter().map(|entry| entry.id)) {
-        request.traces.push((sending.position, sending.context));
-        if !sending.span.is_none() {
-            traces::set(&sending.span, "to", to.to_string());
-            sent.sent(sending.id.index, sending.span);
+    for entry in tracer.replicate(request.entries.iter().map(|entry| entry.id)) {
+        request.traces.push((entry.position, entry.context));
+        if !entry.span.is_none() {
+            traces::set(&entry.span, "to", to.to_string());
+            sent.push(entry.id.index, entry.span);
         }
     }
 }
@@ -365,7 +367,7 @@ fn open_error(error: PeerError) -> OpenError {
         PeerError::Disconnected | PeerError::TimedOut => {
             RPCError::Network(NetworkError::new(&error))
         }
-        PeerError::Unknown(_)
+        PeerError::UnknownPeer(_)
         | PeerError::Unreachable { .. }
         | PeerError::Refused(_)
         | PeerError::Unrecognised(_)
@@ -373,7 +375,7 @@ fn open_error(error: PeerError) -> OpenError {
         | PeerError::Failed(_)
         | PeerError::WrongReply
         | PeerError::Superseded
-        | PeerError::Source(_)
+        | PeerError::SnapshotRead(_)
         | PeerError::Cancelled
         | PeerError::Stopped => RPCError::Unreachable(Unreachable::new(&error)),
     }
@@ -389,7 +391,7 @@ fn unexpected(reply: &Reply) -> OpenError {
         Reply::Append(_)
         | Reply::Vote(_)
         | Reply::Transfer(_)
-        | Reply::Vacancy(_)
+        | Reply::LeaderLost(_)
         | Reply::Confirm(_)
         | Reply::Call(_)
         | Reply::Snapshot(_) => unreachable("unexpected reply type"),
@@ -406,55 +408,56 @@ mod tests {
     use super::*;
     use crate::raft::{
         PAYLOAD_BYTES_MAX,
-        transport::{Gate, Identity, Options, Refusal},
+        transport::{Identity, Options, PeerFilter, Refusal},
     };
     use base::{
-        log::{self, FaultyFiles, Log},
+        log::{self, FaultyFs, Log},
         network::Sockets,
         types::{ClusterId, Vote},
     };
 
-    struct Everybody;
+    struct AllowAll;
 
-    impl Gate for Everybody {
+    impl PeerFilter for AllowAll {
         fn admit(&self, _: MemberId, _: u64) -> Result<(), Refusal> {
             Ok(())
         }
 
-        fn refused(&self, _: MemberId, _: &Refusal) {}
+        fn on_refused(&self, _: MemberId, _: &Refusal) {}
     }
 
-    fn way(to: u64, lane: Lane) -> Way {
+    fn client(to: u64, lane: Lane) -> PeerClient {
         let identity =
             Identity { cluster: ClusterId(1), member: MemberId(1), incarnation: 1, group: 0 };
         let peers = Peers::new(Options {
             identity,
             network: Arc::new(Sockets),
             tls: None,
-            gate: Arc::new(Everybody),
-            dead_after: Duration::from_secs(1),
+            gate: Arc::new(AllowAll),
+            idle_timeout: Duration::from_secs(1),
             payload_bytes_max: PAYLOAD_BYTES_MAX,
             formats: Default::default(),
             seed: 1,
         });
-        let traced = Traced::default();
+        let tracer = EntryTraces::default();
         let (leader, timeout) = (watch::channel(None).1, Duration::from_secs(1));
         let options =
             log::Options { dir: "log".into(), group: 0, segment_bytes: 4096, cache_bytes: 0 };
-        let (log, _) = Log::open(Arc::new(FaultyFiles::new(1)), options).unwrap();
+        let (log, _) = Log::open(Arc::new(FaultyFs::new(1)), options).unwrap();
         let history =
-            HistoryCheck::new(Default::default(), Default::default(), log.meter(), peers.clone());
-        Outgoing::new(peers, leader, timeout, (&Pictures::new(1), &traced, &history)).way(to, lane)
+            HistoryCheck::new(Default::default(), Default::default(), log.reader(), peers.clone());
+        NetworkFactory::new(peers, leader, timeout, (&OutgoingSnapshots::new(1), &tracer, &history))
+            .client(to, lane)
     }
 
     /// openraft backs off inside its request stream, so the client must poll that stream.
     #[tokio::test]
-    async fn a_member_that_is_down_costs_one_request_for_each_attempt() {
-        let mut way = way(2, Lane::Replication);
-        let taken = Arc::new(AtomicUsize::new(0));
-        let counted = taken.clone();
+    async fn unreachable_peer_consumes_one_request_per_attempt() {
+        let mut client = client(2, Lane::Replication);
+        let polled = Arc::new(AtomicUsize::new(0));
+        let counter = polled.clone();
         let input = futures::stream::repeat_with(move || {
-            counted.fetch_add(1, Ordering::Relaxed);
+            counter.fetch_add(1, Ordering::Relaxed);
             AppendEntriesRequest {
                 vote: vote_to_open(Vote { term: 1, node: 1, committed: true }),
                 prev_log_id: None,
@@ -463,8 +466,8 @@ mod tests {
             }
         });
         let option = RPCOption::new(Duration::from_secs(1));
-        let replies: Vec<_> = way.stream_append(input, option).await.unwrap().collect().await;
+        let replies: Vec<_> = client.stream_append(input, option).await.unwrap().collect().await;
         assert!(matches!(replies.as_slice(), [Err(RPCError::Unreachable(_))]), "{replies:?}");
-        assert_eq!(taken.load(Ordering::Relaxed), 1);
+        assert_eq!(polled.load(Ordering::Relaxed), 1);
     }
 }

@@ -11,7 +11,7 @@ use base::{sync::watch, types::MemberId};
 
 /// Publishes the set of participants.
 pub(crate) struct Participants {
-    shown: watch::Sender<BTreeSet<MemberId>>,
+    sender: watch::Sender<BTreeSet<MemberId>>,
     /// Index of the last membership observed, and whether it was applied at that time.
     seen: Option<(u64, bool)>,
 }
@@ -21,25 +21,25 @@ impl Participants {
     pub(crate) fn new(
         applied: Option<&OpenMembership>,
     ) -> (Participants, watch::Receiver<BTreeSet<MemberId>>) {
-        let (shown, receiver) = watch::channel(applied.map(ids).unwrap_or_default());
-        (Participants { shown, seen: None }, receiver)
+        let (sender, receiver) = watch::channel(applied.map(ids).unwrap_or_default());
+        (Participants { sender, seen: None }, receiver)
     }
 
-    pub(crate) fn see(&mut self, metrics: &OpenMetrics) {
+    pub(crate) fn observe(&mut self, metrics: &OpenMetrics) {
         let Some(id) = metrics.membership_config.log_id() else { return };
         let is_applied = metrics.last_applied.as_ref().is_some_and(|applied| applied >= id);
         let seen = (id.index(), is_applied);
         // Called very often, but the membership rarely changes.
         if self.seen != Some(seen) {
             self.seen = Some(seen);
-            self.take(ids(metrics.membership_config.membership()), is_applied);
+            self.update(ids(metrics.membership_config.membership()), is_applied);
         }
     }
 
-    fn take(&mut self, newest: BTreeSet<MemberId>, is_applied: bool) {
-        self.shown.send_if_modified(|shown| {
-            let now = if is_applied { newest } else { shown.union(&newest).copied().collect() };
-            std::mem::replace(shown, now.clone()) != now
+    fn update(&mut self, newest: BTreeSet<MemberId>, is_applied: bool) {
+        self.sender.send_if_modified(|current| {
+            let next = if is_applied { newest } else { current.union(&newest).copied().collect() };
+            std::mem::replace(current, next.clone()) != next
         });
     }
 }
@@ -56,14 +56,14 @@ mod tests {
     fn check(newest: &[u64], is_applied: bool, expected: &[u64]) {
         let set = |ids: &[u64]| ids.iter().copied().map(MemberId).collect::<BTreeSet<_>>();
         let before = OpenMembership::new_with_defaults(vec![BTreeSet::from([1, 2])], [3]);
-        let (mut participants, shown) = Participants::new(Some(&before));
-        assert_eq!(*shown.borrow(), set(&[1, 2, 3]));
-        participants.take(set(newest), is_applied);
-        assert_eq!(*shown.borrow(), set(expected));
+        let (mut participants, rx) = Participants::new(Some(&before));
+        assert_eq!(*rx.borrow(), set(&[1, 2, 3]));
+        participants.update(set(newest), is_applied);
+        assert_eq!(*rx.borrow(), set(expected));
     }
 
     #[test]
-    fn who_leaves_takes_part_until_that_is_applied() {
+    fn removed_member_participates_until_applied() {
         check(&[1, 3], false, &[1, 2, 3]);
         check(&[1, 3], true, &[1, 3]);
         check(&[1, 2, 3, 4], false, &[1, 2, 3, 4]);

@@ -11,10 +11,10 @@ use prost::Message;
 
 use super::{
     Raft, WallClock,
-    supervisor::Run,
+    supervisor::RaftInstance,
     type_config::{EncodedCommand, TypeConfig},
 };
-use base::{proto::care::CommandOutline, types::TraceContext};
+use base::{proto::care::CommandHeader, types::TraceContext};
 
 /// The reason a command was not reported as committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum ProposeError {
     Unknown,
     /// The command was appended, then Raft was restarted. The outcome becomes known when the entry
     /// is applied.
-    Untold,
+    Restarted,
 }
 
 impl Raft {
@@ -38,31 +38,34 @@ impl Raft {
         traces: Vec<(usize, TraceContext)>,
     ) -> Vec<Result<(), ProposeError>> {
         let count = commands.len();
-        let open = self.open().await;
-        let proposed = open.client_write_many(self.batch(commands, traces)).await;
+        let raft = self.acquire().await;
+        let proposed = raft.client_write_many(self.batch(commands, traces)).await;
         // The commands are appended or rejected before the instance can be replaced.
-        let run = open.leave();
+        let instance = raft.release();
         let Ok(results) = proposed else {
             return vec![Err(ProposeError::NotLeader); count];
         };
-        let mut fates: Vec<_> = results.map(|result| fate(result.ok(), &run)).collect().await;
+        let mut outcomes: Vec<_> =
+            results.map(|result| outcome(result.ok(), &instance)).collect().await;
         // The result stream is cut short if openraft shuts down.
-        fates.resize_with(count, || fate::<()>(None, &run));
-        fates
+        outcomes.resize_with(count, || outcome::<()>(None, &instance));
+        outcomes
     }
 
     /// Proposes a command if this member is the leader in `term`. Returns the log index as soon as
     /// the entry is committed, which may be long before it is applied.
     pub(crate) async fn commit(&self, term: u64, command: Bytes) -> Result<u64, ProposeError> {
         let (responder, committed, result) = ProgressResponder::new();
-        let open = self.open().await;
-        let write = open.write(EncodedCommand::new(self.stamped(&command)));
+        let raft = self.acquire().await;
+        let write = raft.write(EncodedCommand::new(self.with_timestamp(&command)));
         let write = write.with_leader(LeaderId::new(term, self.0.id.0)).responder(responder);
         write.await.map_err(|_| ProposeError::NotLeader)?;
-        let run = open.leave();
+        let instance = raft.release();
         match committed.await {
             Ok(id) => Ok(id.index()),
-            Err(_) => Err(fate(result.await.ok(), &run).err().unwrap_or(ProposeError::Unknown)),
+            Err(_) => {
+                Err(outcome(result.await.ok(), &instance).err().unwrap_or(ProposeError::Unknown))
+            }
         }
     }
 
@@ -76,23 +79,23 @@ impl Raft {
         traces: Vec<(usize, TraceContext)>,
     ) -> impl Future<Output = Vec<Result<(), ProposeError>>> + Send + use<> {
         let leader = LeaderId::new(term, self.0.id.0);
-        let open = self.open().await;
+        let raft = self.acquire().await;
         let mut submitted = Vec::with_capacity(commands.len());
         for command in self.batch(commands, traces) {
             let (responder, result) = ProgressResponder::complete_only();
-            let write = open.write(command).with_leader(leader).responder(responder);
+            let write = raft.write(command).with_leader(leader).responder(responder);
             submitted.push(write.await.is_ok().then_some(result));
         }
-        let run = open.leave();
+        let instance = raft.release();
         async move {
-            let mut fates = Vec::with_capacity(submitted.len());
+            let mut outcomes = Vec::with_capacity(submitted.len());
             for result in submitted {
-                fates.push(match result {
+                outcomes.push(match result {
                     None => Err(ProposeError::NotLeader),
-                    Some(result) => fate(result.await.ok(), &run),
+                    Some(result) => outcome(result.await.ok(), &instance),
                 });
             }
-            fates
+            outcomes
         }
     }
 
@@ -107,41 +110,41 @@ impl Raft {
         traces: Vec<(usize, TraceContext)>,
     ) -> impl Iterator<Item = EncodedCommand> + use<> {
         if let Some(first) = commands.first_mut() {
-            *first = self.stamped(first);
+            *first = self.with_timestamp(first);
         }
-        traced(commands, traces)
+        attach_traces(commands, traces)
     }
 
     /// Appends the leader's timestamp. Concatenated protobuf messages merge when decoded.
-    fn stamped(&self, command: &[u8]) -> Bytes {
-        let stamp = CommandOutline { stamp: Some(self.0.clock.now()), connection_set: None };
-        let mut stamped = Vec::with_capacity(command.len() + stamp.encoded_len());
-        stamped.extend_from_slice(command);
-        stamp.encode_raw(&mut stamped);
-        stamped.into()
+    fn with_timestamp(&self, command: &[u8]) -> Bytes {
+        let stamp = CommandHeader { stamp: Some(self.0.clock.now()), connection_set: None };
+        let mut buf = Vec::with_capacity(command.len() + stamp.encoded_len());
+        buf.extend_from_slice(command);
+        stamp.encode_raw(&mut buf);
+        buf.into()
     }
 }
 
 /// Maps openraft's result to an outcome. `result` is `None` if openraft shut down first.
-fn fate<T>(
+fn outcome<T>(
     result: Option<Result<T, ClientWriteError<TypeConfig>>>,
-    run: &Run,
+    instance: &RaftInstance,
 ) -> Result<(), ProposeError> {
     match result {
         Some(Ok(_)) => Ok(()),
         Some(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NotLeader),
-        None if run.is_replaced() => Err(ProposeError::Untold),
+        None if instance.is_replaced() => Err(ProposeError::Restarted),
         Some(Err(_)) | None => Err(ProposeError::Unknown),
     }
 }
 
-fn traced(
+fn attach_traces(
     commands: Vec<Bytes>,
     traces: Vec<(usize, TraceContext)>,
 ) -> impl Iterator<Item = EncodedCommand> {
     let mut traces = traces.into_iter().peekable();
-    commands.into_iter().enumerate().map(move |(at, bytes)| {
-        let trace = traces.next_if(|(position, _)| *position == at);
+    commands.into_iter().enumerate().map(move |(i, bytes)| {
+        let trace = traces.next_if(|(position, _)| *position == i);
         EncodedCommand { bytes, trace: trace.map(|(_, trace)| Box::new(trace)) }
     })
 }

@@ -4,39 +4,40 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::time::Instant;
 
-use super::{Follower, Raft, snapshot::outgoing::KEPT_FOR};
+use super::{Follower, Raft, snapshot::outgoing::RESUME_WINDOW};
 use base::{
-    log::Meter,
+    log::LogReader,
     types::{LogId, MemberId},
 };
 
 /// State of the lagging followers as of the last poll.
 #[derive(Default)]
-pub(crate) struct Lagging(BTreeMap<MemberId, Lag>);
+pub(crate) struct LagTracker(BTreeMap<MemberId, Lag>);
 
 struct Lag {
     entries: u64,
     /// The last time the lag was seen to decrease, meaning that the follower was catching up.
-    shrank: Option<Instant>,
+    progress_at: Option<Instant>,
 }
 
-impl Lagging {
+impl LagTracker {
     /// Updates the lags and returns whether any follower needs the log: it is connected, or was
     /// catching up when its link recently failed. A follower that fell behind while disconnected
     /// gets a snapshot instead.
     fn need_log(&mut self, followers: &BTreeMap<MemberId, Follower>) -> bool {
-        let look = |(id, follower): (&MemberId, &Follower)| {
-            let before = self.0.get(id);
-            let has_shrunk = before.is_some_and(|before| follower.lag < before.entries);
-            let shrank = match has_shrunk {
+        let update = |(id, follower): (&MemberId, &Follower)| {
+            let prev = self.0.get(id);
+            let progressed = prev.is_some_and(|prev| follower.lag < prev.entries);
+            let progress_at = match progressed {
                 true => Some(Instant::now()),
-                false => before.and_then(|before| before.shrank),
+                false => prev.and_then(|prev| prev.progress_at),
             };
-            (*id, Lag { entries: follower.lag, shrank })
+            (*id, Lag { entries: follower.lag, progress_at })
         };
-        self.0 = followers.iter().map(look).collect();
-        let was_catching_up =
-            |lag: &Lag| lag.shrank.is_some_and(|shrank| shrank.elapsed() < KEPT_FOR);
+        self.0 = followers.iter().map(update).collect();
+        let was_catching_up = |lag: &Lag| {
+            lag.progress_at.is_some_and(|progress_at| progress_at.elapsed() < RESUME_WINDOW)
+        };
         followers.values().any(|follower| follower.connected)
             || self.0.values().any(was_catching_up)
     }
@@ -44,18 +45,18 @@ impl Lagging {
 
 impl Raft {
     /// Returns a read handle to the log.
-    pub(crate) fn log(&self) -> Meter {
+    pub(crate) fn log(&self) -> LogReader {
         self.0.log.clone()
     }
 
     /// Prevents entries after `entry` from being purged, unless a snapshot replaces the log.
-    pub(crate) fn keep_log_after(&self, entry: Option<LogId>) {
-        self.0.kept.store(entry.map(Arc::new));
+    pub(crate) fn retain_log_after(&self, entry: Option<LogId>) {
+        self.0.retention.store(entry.map(Arc::new));
     }
 
     /// Returns whether a snapshot is being sent. Its receiver will need the entries that follow.
     pub(crate) fn is_sending_snapshot(&self) -> bool {
-        self.0.pictures.are_being_sent()
+        self.0.snapshots.is_sending()
     }
 
     /// Returns whether a follower that lags by more than `entries` still needs the log. This covers
@@ -64,25 +65,25 @@ impl Raft {
     /// carries state between calls.
     ///
     /// Other disconnected followers get a snapshot when they return.
-    pub(crate) fn is_log_awaited(&self, entries: u64, lagging: &mut Lagging) -> bool {
+    pub(crate) fn is_log_needed(&self, entries: u64, lagging: &mut LagTracker) -> bool {
         let mut behind = self.followers().unwrap_or_default();
         behind.retain(|_, follower| follower.lag > entries);
         lagging.need_log(&behind)
             || behind.keys().any(|id| self.is_witness(*id))
             || self.is_sending_snapshot()
-            || self.0.pictures.are_waited_for()
+            || self.0.snapshots.has_interrupted()
     }
 
     /// Purges the log up to `upto`, but not beyond the last flush, regardless of lagging followers.
     pub(crate) async fn purge(&self, upto: u64) {
         // Fails only if Raft has stopped, which is reported elsewhere.
-        let _ = self.open().await.trigger().purge_log(upto).await;
+        let _ = self.acquire().await.trigger().purge_log(upto).await;
     }
 
     /// Flushes the state and purges the log up to the applied index, minus the catch-up entries.
     pub(crate) async fn flush_and_purge(&self) {
         // Fails only if Raft has stopped, which is reported elsewhere.
-        let _ = self.open().await.trigger().snapshot().await;
+        let _ = self.acquire().await.trigger().snapshot().await;
     }
 }
 
@@ -93,32 +94,32 @@ mod tests {
     use super::*;
 
     /// Returns whether a single follower with this lag needs the log.
-    fn look(lagging: &mut Lagging, connected: bool, lag: u64) -> bool {
+    fn poll(lagging: &mut LagTracker, connected: bool, lag: u64) -> bool {
         lagging.need_log(&BTreeMap::from([(MemberId(2), Follower { connected, lag })]))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_log_waits_a_while_for_a_follower_whose_link_failed_as_it_caught_up() {
-        let mut lagging = Lagging::default();
-        assert!(look(&mut lagging, true, 9000));
-        assert!(look(&mut lagging, true, 8000));
-        assert!(look(&mut lagging, false, 8500));
-        sleep(KEPT_FOR / 2).await;
-        assert!(look(&mut lagging, false, 20_000));
-        sleep(KEPT_FOR).await;
-        assert!(!look(&mut lagging, false, 40_000), "resume window expired");
+    async fn retains_log_if_link_fails_during_catch_up() {
+        let mut lagging = LagTracker::default();
+        assert!(poll(&mut lagging, true, 9000));
+        assert!(poll(&mut lagging, true, 8000));
+        assert!(poll(&mut lagging, false, 8500));
+        sleep(RESUME_WINDOW / 2).await;
+        assert!(poll(&mut lagging, false, 20_000));
+        sleep(RESUME_WINDOW).await;
+        assert!(!poll(&mut lagging, false, 40_000), "resume window expired");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_log_does_not_wait_for_a_follower_that_fell_behind_while_it_was_away() {
-        let mut lagging = Lagging::default();
+    async fn does_not_retain_log_for_offline_follower() {
+        let mut lagging = LagTracker::default();
         // The connection to a dead host takes a while to time out.
-        assert!(look(&mut lagging, true, 6000));
-        assert!(look(&mut lagging, true, 7000));
-        assert!(!look(&mut lagging, false, 8000));
+        assert!(poll(&mut lagging, true, 6000));
+        assert!(poll(&mut lagging, true, 7000));
+        assert!(!poll(&mut lagging, false, 8000));
         // Catching up fully clears the follower's state.
-        assert!(look(&mut lagging, true, 7000));
+        assert!(poll(&mut lagging, true, 7000));
         assert!(!lagging.need_log(&BTreeMap::new()));
-        assert!(!look(&mut lagging, false, 6000));
+        assert!(!poll(&mut lagging, false, 6000));
     }
 }

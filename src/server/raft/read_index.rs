@@ -61,15 +61,15 @@ pub enum ReadError {
 
 /// The vote that a member reports holding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Held {
-    pub by: MemberId,
+pub struct VoteReport {
+    pub voter: MemberId,
     pub term: u64,
     /// The member voted for.
     pub node: u64,
 }
 
 /// The leader's state at the start of a confirmation round.
-struct Claim {
+struct LeaderClaim {
     vote: Vote,
     index: u64,
     /// The voter sets that each need a majority: two during joint consensus.
@@ -83,55 +83,57 @@ impl Raft {
     /// # Errors
     /// Fails if this member is not the leader, a quorum does not confirm its leadership, or Raft
     /// has stopped.
-    pub async fn read_index(&self, asker: Option<Held>) -> Result<u64, ReadError> {
+    pub async fn read_index(&self, requester: Option<VoteReport>) -> Result<u64, ReadError> {
         let id = self.id();
-        let claim = self.open().await.with_raft_state(move |state| claim(id, state)).await;
+        let claim = self.acquire().await.with_raft_state(move |state| claim(id, state)).await;
         let claim = claim.map_err(|_| ReadError::Stopped)?.ok_or(ReadError::NotLeader)?;
         fail::fail_point!("read-unconfirmed", |_| Ok(claim.index));
         let mut confirmed = BTreeSet::from([id.0]);
-        confirmed.extend(asker.filter(|held| held.confirms(claim.vote)).map(|held| held.by.0));
+        confirmed.extend(
+            requester.filter(|report| report.confirms(claim.vote)).map(|report| report.voter.0),
+        );
         let others = claim.voters.iter().flatten().copied().collect::<BTreeSet<_>>();
         // The futures are lazy, so no request is sent if there is already a quorum.
-        let mut asked: FuturesUnordered<_> = others
+        let mut pending: FuturesUnordered<_> = others
             .difference(&confirmed)
-            .map(|voter| self.is_confirmed_by(MemberId(*voter), claim.vote))
+            .map(|voter| self.request_confirm(MemberId(*voter), claim.vote))
             .collect();
         while !is_quorum(&claim.voters, &confirmed) {
-            let Some(answer) = asked.next().await else { return Err(ReadError::NoQuorum) };
-            confirmed.extend(answer.map(|voter| voter.0));
+            let Some(ack) = pending.next().await else { return Err(ReadError::NoQuorum) };
+            confirmed.extend(ack.map(|voter| voter.0));
         }
         Ok(claim.index)
     }
 
-    async fn is_confirmed_by(&self, voter: MemberId, vote: Vote) -> Option<MemberId> {
+    async fn request_confirm(&self, voter: MemberId, vote: Vote) -> Option<MemberId> {
         let request = Request::Confirm(ConfirmRequest { vote });
-        let answered = self.0.peers.request(voter, request, self.timing().election).await;
-        matches!(answered, Ok(Reply::Confirm(ConfirmReply { held: true }))).then_some(voter)
+        let resp = self.0.peers.request(voter, request, self.timing().election).await;
+        matches!(resp, Ok(Reply::Confirm(ConfirmReply { confirmed: true }))).then_some(voter)
     }
 
     /// Handles a leader's request to confirm that this member still holds its vote.
     pub(crate) async fn confirm(&self, request: ConfirmRequest) -> ConfirmReply {
-        let held = self.held().await;
-        ConfirmReply { held: held.is_some_and(|held| held.confirms(request.vote)) }
+        let report = self.current_vote().await;
+        ConfirmReply { confirmed: report.is_some_and(|report| report.confirms(request.vote)) }
     }
 
     /// Returns this member's current vote, or `None` if Raft has stopped.
-    pub(crate) async fn held(&self) -> Option<Held> {
+    pub(crate) async fn current_vote(&self) -> Option<VoteReport> {
         // The metrics could predate a vote granted to another member (invariant 4).
-        let held =
-            self.open().await.with_raft_state(|state| vote_from_open(state.vote_ref())).await;
-        held.ok().map(|Vote { term, node, .. }| Held { by: self.id(), term, node })
+        let vote =
+            self.acquire().await.with_raft_state(|state| vote_from_open(state.vote_ref())).await;
+        vote.ok().map(|Vote { term, node, .. }| VoteReport { voter: self.id(), term, node })
     }
 }
 
-impl Held {
+impl VoteReport {
     fn confirms(self, vote: Vote) -> bool {
         (self.term, self.node) == (vote.term, vote.node)
     }
 }
 
 /// Captures the leader's state, or returns `None` if this member is not the leader.
-fn claim(id: MemberId, state: &RaftState<TypeConfig>) -> Option<Claim> {
+fn claim(id: MemberId, state: &RaftState<TypeConfig>) -> Option<LeaderClaim> {
     let vote = vote_from_open(state.vote_ref());
     if state.server_state != ServerState::Leader || !vote.committed || vote.node != id.0 {
         return None;
@@ -142,7 +144,7 @@ fn claim(id: MemberId, state: &RaftState<TypeConfig>) -> Option<Claim> {
     let own = committed.filter(|last| *last.committed_leader_id() == state.vote_ref().leader_id);
     let index = own.or(state.log_ids.last())?.index();
     let voters = state.membership_state.effective().membership().get_joint_config().clone();
-    Some(Claim { vote, index, voters })
+    Some(LeaderClaim { vote, index, voters })
 }
 
 fn is_quorum(voters: &[BTreeSet<u64>], confirmed: &BTreeSet<u64>) -> bool {
@@ -161,17 +163,17 @@ mod tests {
     }
 
     #[test]
-    fn only_the_very_vote_is_confirmed() {
-        let held = Held { by: MemberId(2), term: 7, node: 1 };
+    fn confirms_only_identical_vote() {
+        let report = VoteReport { voter: MemberId(2), term: 7, node: 1 };
         let vote = |term, node| Vote { term, node, committed: true };
-        assert!(held.confirms(vote(7, 1)));
-        assert!(!held.confirms(vote(7, 3)));
-        assert!(!held.confirms(vote(6, 1)));
-        assert!(!held.confirms(vote(8, 1)));
+        assert!(report.confirms(vote(7, 1)));
+        assert!(!report.confirms(vote(7, 3)));
+        assert!(!report.confirms(vote(6, 1)));
+        assert!(!report.confirms(vote(8, 1)));
     }
 
     #[test]
-    fn a_quorum_is_more_than_half_of_each_set_of_voters() {
+    fn quorum_needs_majority_of_each_voter_set() {
         check(&[&[1]], &[1], true);
         check(&[&[1, 2]], &[1], false);
         check(&[&[1, 2, 3]], &[1, 3], true);

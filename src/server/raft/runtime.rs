@@ -11,7 +11,7 @@ use openraft::{AsyncRuntime, OptionalSend, impls::TokioRuntime};
 use openraft_rt::deterministic_rng::DeterministicRng;
 
 /// Creates RNGs of the `rand` version that openraft uses.
-type Generators = DeterministicRng<TokioRuntime>;
+type RngFactory = DeterministicRng<TokioRuntime>;
 
 tokio::task_local! {
     static SEED: Cell<u64>;
@@ -23,7 +23,7 @@ pub(crate) async fn seeded<F: Future>(seed: u64, future: F) -> F::Output {
 }
 
 /// Synchronous version of [`seeded`].
-pub(crate) fn seeded_now<T>(seed: u64, work: impl FnOnce() -> T) -> T {
+pub(crate) fn seeded_sync<T>(seed: u64, work: impl FnOnce() -> T) -> T {
     SEED.sync_scope(Cell::new(seed), work)
 }
 
@@ -47,7 +47,7 @@ impl AsyncRuntime for SeededTokio {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = <Generators as AsyncRuntime>::ThreadLocalRng;
+    type ThreadLocalRng = <RngFactory as AsyncRuntime>::ThreadLocalRng;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -88,8 +88,8 @@ impl AsyncRuntime for SeededTokio {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         let seed = SEED.try_with(next).unwrap_or_else(|_| rand::random());
-        let generator = Generators::scope(seed, async { Generators::thread_rng() });
-        generator.now_or_never().expect("future is immediately ready")
+        let rng = RngFactory::scope(seed, async { RngFactory::thread_rng() });
+        rng.now_or_never().expect("future is immediately ready")
     }
 
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;

@@ -11,23 +11,23 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio_util::task::TaskTracker;
 
 use super::{
-    HistoryCheck, Outlet, Raft, Shared, Timing,
-    applied::Applied,
-    apply::{Applier, Gaps, open_position},
-    election::{campaign::Candidacy, failure_detector::Silence},
-    incoming::Incoming,
-    leadership::{self, Heard},
+    ApplyListener, HistoryCheck, Inner, Raft, Timing,
+    applied::ApplyProgress,
+    apply::{Applier, GapPolicy, position_to_open},
+    election::{campaign::Candidacy, failure_detector::FailureDetector},
+    incoming::RaftService,
+    leadership::{self, LeaderContact},
     log_store::LogStore,
     participants::Participants,
-    snapshot::outgoing::Pictures,
-    supervisor::{Makings, Runs},
-    traces::Traced,
+    snapshot::outgoing::OutgoingSnapshots,
+    supervisor::{InstanceDeps, RaftSupervisor},
+    traces::EntryTraces,
     transport::Peers,
     workers::Workers,
 };
 use crate::{
     settings::Settings,
-    state_machine::{InForce, StateMachine},
+    state_machine::{AuthCache, StateMachine},
     storage::{self, Storage},
     watch::WatchHub,
 };
@@ -39,7 +39,7 @@ use base::{
 };
 
 /// Dependencies of [`Raft::start`].
-pub struct Parts {
+pub struct RaftDeps {
     pub id: MemberId,
     /// Identifies this start of the member's process.
     pub start: ProcessStart,
@@ -49,9 +49,9 @@ pub struct Parts {
     pub writer: Writer,
     pub storage: Storage,
     pub hub: WatchHub,
-    pub outlet: Outlet,
+    pub listener: ApplyListener,
     /// Kept up to date with the applied auth state.
-    pub in_force: InForce,
+    pub auth_cache: AuthCache,
     pub peers: Peers,
     pub workers: Workers,
     /// Seeds the election timeouts.
@@ -80,7 +80,7 @@ pub enum StartError {
         "--role=read: the cluster has this member as a voter, and voters cannot be demoted; \
          remove it and add it again, with a new --data-dir, using `etcdctl member add --learner`"
     )]
-    Votes,
+    AlreadyVoter,
     /// The local data differs from that of other members.
     #[error("{0}")]
     Inconsistent(String),
@@ -90,94 +90,95 @@ pub enum StartError {
 
 impl Raft {
     /// Replays the log into the state machine and builds the Raft member. Peer messages are handled
-    /// once the returned [`Incoming`] is registered with [`Peers`].
+    /// once the returned [`RaftService`] is registered with [`Peers`].
     ///
     /// # Errors
     /// Fails if the settings are inconsistent, or the log or state cannot be read.
-    pub async fn start(parts: Parts) -> Result<(Raft, Incoming, FirstElection), StartError> {
-        let machine = StateMachine::open_telling(parts.storage.clone(), parts.in_force.clone())?;
-        let (applied, traced, heard) = (Applied::default(), Traced::default(), Heard::default());
+    pub async fn start(deps: RaftDeps) -> Result<(Raft, RaftService, FirstElection), StartError> {
+        let machine = StateMachine::open_with_cache(deps.storage.clone(), deps.auth_cache.clone())?;
+        let (applied, traces, contact) =
+            (ApplyProgress::default(), EntryTraces::default(), LeaderContact::default());
         machine.position().applied.inspect(|id| applied.advance(id.index));
         let mut applier = Applier {
             machine,
-            storage: parts.storage.clone(),
-            hub: parts.hub,
+            storage: deps.storage.clone(),
+            hub: deps.hub,
             applied: applied.clone(),
-            outlet: parts.outlet,
-            in_force: parts.in_force,
-            gaps: Gaps::Refused,
-            traced: traced.clone(),
-            formats: parts.peers.formats(),
-            settings: parts.settings,
+            listener: deps.listener,
+            auth_cache: deps.auth_cache,
+            gaps: GapPolicy::Reject,
+            tracer: traces.clone(),
+            formats: deps.peers.formats(),
+            settings: deps.settings,
         };
-        applier.read_terms()?;
-        applier.catch_up(&parts.log)?;
+        applier.load_terms()?;
+        applier.replay(&deps.log)?;
         let position = (applier.machine.position().applied, applied.clone());
-        let (meter, peers) = (parts.log.meter(), parts.peers.clone());
-        let history = HistoryCheck::new(parts.start, position, meter.clone(), peers);
-        let (_, membership) = open_position(applier.machine.position().clone())?;
-        let (watched, participants) = Participants::new(Some(membership.membership()));
+        let (log_reader, peers) = (deps.log.reader(), deps.peers.clone());
+        let history = HistoryCheck::new(deps.start, position, log_reader.clone(), peers);
+        let (_, membership) = position_to_open(applier.machine.position().clone())?;
+        let (participants_tx, participants) = Participants::new(Some(membership.membership()));
 
-        let pictures = Pictures::new(parts.seed);
-        let (machine, applying) = applier.split(parts.log.clone(), pictures.clone());
-        parts.workers.run("apply", applying)?;
-        parts.workers.run("log", parts.writer.run())?;
-        raise_vote(&parts.log, applied.terms().at_least(0)).await?;
-        let (durable, (leader_shown, leader)) = (parts.storage.clone(), watch::channel(None));
-        let log = LogStore::new(parts.log, Arc::new(move || durable.durable()), traced.clone());
-        let (kept, campaigns) = (log.kept.clone(), Arc::new(AtomicBool::new(true)));
-        let makings = Makings {
-            id: parts.id,
-            settings: parts.settings,
+        let snapshots = OutgoingSnapshots::new(deps.seed);
+        let (machine, apply_loop) = applier.split(deps.log.clone(), snapshots.clone());
+        deps.workers.run("apply", apply_loop)?;
+        deps.workers.run("log", deps.writer.run())?;
+        raise_vote(&deps.log, applied.terms().at_least(0)).await?;
+        let (durable, (leader_tx, leader)) = (deps.storage.clone(), watch::channel(None));
+        let log = LogStore::new(deps.log, Arc::new(move || durable.durable()), traces.clone());
+        let (retention, can_campaign) = (log.retention.clone(), Arc::new(AtomicBool::new(true)));
+        let instance_deps = InstanceDeps {
+            id: deps.id,
+            settings: deps.settings,
             log: log.clone(),
             machine,
-            peers: parts.peers.clone(),
+            peers: deps.peers.clone(),
             leader: leader.clone(),
-            campaigns: campaigns.clone(),
-            pictures: pictures.clone(),
-            traced,
+            can_campaign: can_campaign.clone(),
+            snapshots: snapshots.clone(),
+            traces,
             history: history.clone(),
-            random: StdRng::seed_from_u64(parts.seed),
+            rng: StdRng::seed_from_u64(deps.seed),
         };
-        let runs = Runs::new(makings, parts.timing).await?;
+        let supervisor = RaftSupervisor::new(instance_deps, deps.timing).await?;
 
-        let (shown, leadership) = leadership::Shown::new(leader_shown, watched);
-        tokio::spawn(leadership::watch(parts.id, runs.clone(), heard.clone(), shown));
-        let raft = Raft(Arc::new(Shared {
-            id: parts.id,
-            runs,
+        let (publisher, leadership) = leadership::Publishers::new(leader_tx, participants_tx);
+        tokio::spawn(leadership::run(deps.id, supervisor.clone(), contact.clone(), publisher));
+        let raft = Raft(Arc::new(Inner {
+            id: deps.id,
+            supervisor,
             leadership,
             leader,
             participants,
             applied,
-            peers: parts.peers,
-            pictures,
-            snapshots_received: TaskTracker::new(),
-            candidacy: Candidacy::new(campaigns),
+            peers: deps.peers,
+            snapshots,
+            snapshot_tasks: TaskTracker::new(),
+            candidacy: Candidacy::new(can_campaign),
             history,
-            heard: heard.clone(),
-            silence: Silence::default(),
-            log: meter,
+            contact: contact.clone(),
+            detector: FailureDetector::default(),
+            log: log_reader,
             clock: super::WallClock::new(),
-            kept,
+            retention,
         }));
-        let incoming = Incoming::new(raft.clone(), heard.clone(), parts.storage, log);
-        Ok((raft, incoming, FirstElection::new(heard, parts.timing, !parts.seed)))
+        let incoming = RaftService::new(raft.clone(), contact.clone(), deps.storage, log);
+        Ok((raft, incoming, FirstElection::new(contact, deps.timing, !deps.seed)))
     }
 
     /// Starts campaigning and voting. No messages are sent before this call.
     pub fn run(&self, first: FirstElection) {
-        self.0.runs.now().start(first.seed);
-        tokio::spawn(first.hold(self.clone()));
-        tokio::spawn(self.clone().watch_for_vacancy());
+        self.0.supervisor.current().start(first.seed);
+        tokio::spawn(first.run(self.clone()));
+        tokio::spawn(self.clone().run_fast_election());
     }
 }
 
 /// Ensures that the next election uses a term above `min_term`, the cluster's term before it was
 /// restored or adopted. The saved vote is for no member.
-async fn raise_vote(log: &Log, least: u64) -> io::Result<()> {
-    match log.state().vote.map_or(0, |vote| vote.term) < least {
-        true => log.save_vote(Vote { term: least, node: 0, committed: false }).await,
+async fn raise_vote(log: &Log, min_term: u64) -> io::Result<()> {
+    match log.state().vote.map_or(0, |vote| vote.term) < min_term {
+        true => log.save_vote(Vote { term: min_term, node: 0, committed: false }).await,
         false => Ok(()),
     }
 }
@@ -187,37 +188,37 @@ async fn raise_vote(log: &Log, least: u64) -> io::Result<()> {
 /// timeout. It starts with a pre-vote, which a quorum with a leader rejects, so a restart does not
 /// disrupt the cluster.
 pub struct FirstElection {
-    heard: Heard,
+    contact: LeaderContact,
     /// Much shorter than an election timeout. Randomized to avoid split votes among members that
     /// start together.
-    after: Duration,
+    delay: Duration,
     /// Campaign early only in a single-member cluster.
-    only_alone: bool,
+    only_if_alone: bool,
     /// Seeds the remaining randomness in Raft.
     seed: u64,
 }
 
 impl FirstElection {
-    fn new(heard: Heard, timing: Timing, seed: u64) -> FirstElection {
-        let mut random = StdRng::seed_from_u64(seed);
-        let after = (timing.heartbeat * 3).mul_f64(random.random_range(0.0..1.0));
-        FirstElection { heard, after, only_alone: false, seed: random.random() }
+    fn new(contact: LeaderContact, timing: Timing, seed: u64) -> FirstElection {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let delay = (timing.heartbeat * 3).mul_f64(rng.random_range(0.0..1.0));
+        FirstElection { contact, delay, only_if_alone: false, seed: rng.random() }
     }
 
     /// If `early` is false, only a sole member campaigns before the election timeout.
     pub fn early(self, early: bool) -> FirstElection {
-        FirstElection { only_alone: !early, ..self }
+        FirstElection { only_if_alone: !early, ..self }
     }
 
-    async fn hold(self, raft: Raft) {
-        if self.only_alone && raft.participants().borrow().len() > 1 {
+    async fn run(self, raft: Raft) {
+        if self.only_if_alone && raft.participants().borrow().len() > 1 {
             return;
         }
-        tokio::time::sleep(self.after).await;
-        let leads = raft.0.leader.borrow().is_some();
-        if self.heard.last().is_none() && !leads && raft.is_voter() && raft.may_campaign() {
+        tokio::time::sleep(self.delay).await;
+        let has_leader = raft.0.leader.borrow().is_some();
+        if self.contact.last().is_none() && !has_leader && raft.is_voter() && raft.may_campaign() {
             // Fails only if Raft has stopped, which is reported elsewhere.
-            let _ = raft.open().await.trigger().elect(true).await;
+            let _ = raft.acquire().await.trigger().elect(true).await;
         }
     }
 }

@@ -34,21 +34,21 @@ use tracing::error;
 
 use super::{
     HistoryCheck, MetricsReceiver, OpenMetrics, OpenRaft, StartError, Timing, apply::ApplyHandle,
-    config::openraft_config, log_store::LogStore, outgoing::Outgoing, runtime,
-    snapshot::outgoing::Pictures, traces::Traced, transport::Peers,
+    config::openraft_config, log_store::LogStore, outgoing::NetworkFactory, runtime,
+    snapshot::outgoing::OutgoingSnapshots, traces::EntryTraces, transport::Peers,
 };
 use crate::settings::Settings;
 use base::{sync::watch, types::MemberId};
 
 /// Time that an outgoing instance gets to finish in-flight calls. Enough for a slow disk, but short
 /// because new calls are blocked meanwhile.
-const LAST_ANSWERS: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Capacity of the supervisor's queue. Requests normally arrive one at a time.
-const ORDERS_MAX: usize = 4;
+const QUEUE_CAPACITY: usize = 4;
 
 /// Dependencies shared by successive openraft instances.
-pub(super) struct Makings {
+pub(super) struct InstanceDeps {
     pub(super) id: MemberId,
     pub(super) settings: Settings,
     pub(super) log: LogStore,
@@ -56,16 +56,16 @@ pub(super) struct Makings {
     pub(super) peers: Peers,
     pub(super) leader: watch::Receiver<Option<MemberId>>,
     /// Whether the member starts elections automatically.
-    pub(super) campaigns: Arc<AtomicBool>,
-    pub(super) pictures: Pictures,
-    pub(super) traced: Traced,
+    pub(super) can_campaign: Arc<AtomicBool>,
+    pub(super) snapshots: OutgoingSnapshots,
+    pub(super) traces: EntryTraces,
     pub(super) history: HistoryCheck,
-    pub(super) random: StdRng,
+    pub(super) rng: StdRng,
 }
 
 /// A single openraft instance.
-pub(super) struct Run {
-    pub(super) open: OpenRaft,
+pub(super) struct RaftInstance {
+    pub(super) raft: OpenRaft,
     pub(super) metrics: MetricsReceiver,
     pub(super) timing: Timing,
     /// Cancelled when replacement of this instance begins.
@@ -73,91 +73,99 @@ pub(super) struct Run {
     /// In-flight calls.
     calls: TaskTracker,
     /// Live handles through which the instance reads the log or modifies the state.
-    hands: TaskTracker,
+    handles: TaskTracker,
 }
 
 /// Access to the current instance. Holding it delays replacement, by at most `DRAIN_TIMEOUT`.
-pub(super) struct Call {
-    run: Arc<Run>,
-    _under_way: TaskTrackerToken,
+pub(super) struct RaftGuard {
+    instance: Arc<RaftInstance>,
+    _token: TaskTrackerToken,
 }
 
 /// Tracks the current openraft instance and replaces it on request. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Runs {
-    run: watch::Receiver<Arc<Run>>,
-    orders: mpsc::Sender<Order>,
+pub(super) struct RaftSupervisor {
+    instance: watch::Receiver<Arc<RaftInstance>>,
+    control: mpsc::Sender<Control>,
 }
 
-enum Order {
+enum Control {
     Replace(Timing, oneshot::Sender<()>),
-    End(oneshot::Sender<()>),
+    Shutdown(oneshot::Sender<()>),
 }
 
-impl Makings {
+impl InstanceDeps {
     /// Builds an instance without starting it.
-    async fn build(&mut self, timing: Timing) -> Result<Run, StartError> {
+    async fn build(&mut self, timing: Timing) -> Result<RaftInstance, StartError> {
         let config = openraft_config(timing, &self.settings)?;
-        let config = Config { enable_elect: self.campaigns.load(Ordering::Relaxed), ..config };
-        self.peers.be_patient(timing.election);
-        let hands = TaskTracker::new();
-        let (log, machine) = (self.log.in_hand(&hands), self.machine.in_hand(&hands));
+        let config = Config { enable_elect: self.can_campaign.load(Ordering::Relaxed), ..config };
+        self.peers.set_idle_timeout(timing.election);
+        let handles = TaskTracker::new();
+        let (log, machine) = (self.log.tracked(&handles), self.machine.tracked(&handles));
         let limit = timing.heartbeat * 5;
         let (peers, leader) = (self.peers.clone(), self.leader.clone());
-        let shared = (&self.pictures, &self.traced, &self.history);
-        let outgoing = Outgoing::new(peers, leader, limit, shared);
+        let shared = (&self.snapshots, &self.traces, &self.history);
+        let outgoing = NetworkFactory::new(peers, leader, limit, shared);
         let built = OpenRaft::build(self.id.0, Arc::new(config), outgoing, log, machine);
-        let built = runtime::seeded(self.random.random(), built).await;
-        let open = built.map_err(|fatal| StartError::Raft(fatal.to_string()))?;
-        Ok(Run {
-            metrics: open.metrics(),
-            open,
+        let built = runtime::seeded(self.rng.random(), built).await;
+        let raft = built.map_err(|fatal| StartError::Raft(fatal.to_string()))?;
+        Ok(RaftInstance {
+            metrics: raft.metrics(),
+            raft,
             timing,
             replaced: CancellationToken::new(),
             calls: TaskTracker::new(),
-            hands,
+            handles,
         })
     }
 
     /// Shuts down `old`, starts a new instance and waits for its first metrics.
-    async fn replace(&mut self, old: &Run, timing: Timing) -> Result<Run, StartError> {
+    async fn replace(
+        &mut self,
+        old: &RaftInstance,
+        timing: Timing,
+    ) -> Result<RaftInstance, StartError> {
         old.replaced.cancel();
         old.calls.close();
-        let _ = timeout(LAST_ANSWERS, old.calls.wait()).await;
+        let _ = timeout(DRAIN_TIMEOUT, old.calls.wait()).await;
         // Barrier: once this returns, every earlier proposal has been appended or rejected.
-        let _ = old.open.with_raft_state(|_| ()).await;
-        let _ = old.open.shutdown().await;
-        old.hands.close();
-        old.hands.wait().await;
+        let _ = old.raft.with_raft_state(|_| ()).await;
+        let _ = old.raft.shutdown().await;
+        old.handles.close();
+        old.handles.wait().await;
         self.log.flushed().await?;
         let new = self.build(timing).await?;
         let mut metrics = new.metrics.clone();
-        new.start(self.random.random());
+        new.start(self.rng.random());
         let _ = metrics.changed().await;
         Ok(new)
     }
 
     /// Handles requests until shutdown or until all senders are dropped.
-    async fn serve(mut self, mut orders: mpsc::Receiver<Order>, run: watch::Sender<Arc<Run>>) {
-        while let Some(order) = orders.recv().await {
-            let now = run.borrow().clone();
-            let done = match order {
-                Order::Replace(timing, done) => {
-                    if !now.is_ended() && now.timing != timing {
-                        let next = self.replace(&now, timing).await.unwrap_or_else(|error| {
+    async fn serve(
+        mut self,
+        mut control: mpsc::Receiver<Control>,
+        instance: watch::Sender<Arc<RaftInstance>>,
+    ) {
+        while let Some(req) = control.recv().await {
+            let current = instance.borrow().clone();
+            let done = match req {
+                Control::Replace(timing, done) => {
+                    if !current.is_stopped() && current.timing != timing {
+                        let next = self.replace(&current, timing).await.unwrap_or_else(|error| {
                             error!(%error, "failed to restart Raft");
-                            now.ended()
+                            current.to_stopped()
                         });
-                        run.send_replace(Arc::new(next));
+                        instance.send_replace(Arc::new(next));
                         // The flag may have changed while no instance was running.
-                        let campaigns = self.campaigns.load(Ordering::Relaxed);
-                        run.borrow().open.runtime_config().elect(campaigns);
+                        let can_campaign = self.can_campaign.load(Ordering::Relaxed);
+                        instance.borrow().raft.runtime_config().elect(can_campaign);
                     }
                     done
                 }
-                Order::End(done) => {
+                Control::Shutdown(done) => {
                     // Errors do not matter: it stops anyway, and a panic aborts the process.
-                    let _ = now.open.shutdown().await;
+                    let _ = current.raft.shutdown().await;
                     let _ = done.send(());
                     return;
                 }
@@ -168,16 +176,17 @@ impl Makings {
     }
 }
 
-impl Run {
+impl RaftInstance {
     /// Starts campaigning and voting. No messages are sent before this call.
     pub(super) fn start(&self, seed: u64) {
-        runtime::seeded_now(seed, || self.open.run());
-        let beating = beat(self.open.clone(), self.metrics.clone(), self.timing.heartbeat);
-        tokio::spawn(self.replaced.clone().run_until_cancelled_owned(beating));
+        runtime::seeded_sync(seed, || self.raft.run());
+        let heartbeats =
+            heartbeat_loop(self.raft.clone(), self.metrics.clone(), self.timing.heartbeat);
+        tokio::spawn(self.replaced.clone().run_until_cancelled_owned(heartbeats));
     }
 
     /// Returns whether the instance has stopped with no replacement coming.
-    fn is_ended(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         !self.is_replaced() && self.metrics.borrow_watched().running_state.is_err()
     }
 
@@ -187,14 +196,14 @@ impl Run {
     }
 
     /// Returns a copy that is not marked as replaced, and thus reports as stopped.
-    fn ended(&self) -> Run {
-        Run {
-            open: self.open.clone(),
+    fn to_stopped(&self) -> RaftInstance {
+        RaftInstance {
+            raft: self.raft.clone(),
             metrics: self.metrics.clone(),
             timing: self.timing,
             replaced: CancellationToken::new(),
             calls: TaskTracker::new(),
-            hands: TaskTracker::new(),
+            handles: TaskTracker::new(),
         }
     }
 }
@@ -203,109 +212,112 @@ impl Run {
 ///
 /// openraft's built-in heartbeats wait for each response only until the next one is due, so none
 /// would count if the round trip exceeded the interval.
-async fn beat(open: OpenRaft, metrics: MetricsReceiver, every: Duration) {
-    let mut beats = interval(every);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+async fn heartbeat_loop(raft: OpenRaft, metrics: MetricsReceiver, period: Duration) {
+    let mut ticker = interval(period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        beats.tick().await;
-        let (leads, has_ended) = {
+        ticker.tick().await;
+        let (is_leader, stopped) = {
             let metrics = metrics.borrow_watched();
             (metrics.state.is_leader(), metrics.running_state.is_err())
         };
-        if has_ended || leads && open.trigger().heartbeat().await.is_err() {
+        if stopped || is_leader && raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }
 }
 
-impl Runs {
+impl RaftSupervisor {
     /// Builds the first instance. The caller must start it.
-    pub(super) async fn new(mut makings: Makings, timing: Timing) -> Result<Runs, StartError> {
-        let (sender, run) = watch::channel(Arc::new(makings.build(timing).await?));
-        let (orders, inbox) = mpsc::channel(ORDERS_MAX);
-        tokio::spawn(makings.serve(inbox, sender));
-        Ok(Runs { run, orders })
+    pub(super) async fn new(
+        mut deps: InstanceDeps,
+        timing: Timing,
+    ) -> Result<RaftSupervisor, StartError> {
+        let (sender, instance) = watch::channel(Arc::new(deps.build(timing).await?));
+        let (control, rx) = mpsc::channel(QUEUE_CAPACITY);
+        tokio::spawn(deps.serve(rx, sender));
+        Ok(RaftSupervisor { instance, control })
     }
 
     /// Returns the latest instance, which may have stopped.
-    pub(super) fn now(&self) -> Arc<Run> {
-        self.run.borrow().clone()
+    pub(super) fn current(&self) -> Arc<RaftInstance> {
+        self.instance.borrow().clone()
     }
 
     pub(super) fn timing(&self) -> Timing {
-        self.run.borrow().timing
+        self.instance.borrow().timing
     }
 
     /// Calls `f` with openraft's metrics. `f` blocks openraft and must be quick.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&OpenMetrics) -> T) -> T {
-        look(&self.now().metrics.borrow_watched())
+    pub(super) fn with_metrics<T>(&self, f: impl FnOnce(&OpenMetrics) -> T) -> T {
+        f(&self.current().metrics.borrow_watched())
     }
 
-    pub(super) fn is_ended(&self) -> bool {
-        self.run.borrow().is_ended()
+    pub(super) fn is_stopped(&self) -> bool {
+        self.instance.borrow().is_stopped()
     }
 
     /// Waits for the replacement of the stopped instance `old`. Returns `None` if there is none.
-    pub(super) async fn after(&self, old: &Arc<Run>) -> Option<Arc<Run>> {
+    pub(super) async fn successor(&self, old: &Arc<RaftInstance>) -> Option<Arc<RaftInstance>> {
         if !old.is_replaced() {
             return None;
         }
-        let mut run = self.run.clone();
-        let next = run.wait_for(|run| !Arc::ptr_eq(run, old)).await.ok()?;
+        let mut instance = self.instance.clone();
+        let next = instance.wait_for(|instance| !Arc::ptr_eq(instance, old)).await.ok()?;
         Some(next.clone())
     }
 
     /// Returns a guard for the current instance, waiting out any replacement in progress.
-    pub(super) async fn call(&self) -> Call {
-        let mut run = self.now();
+    pub(super) async fn acquire(&self) -> RaftGuard {
+        let mut instance = self.current();
         loop {
             // Take the token first: an instance is marked as replaced before its calls are drained.
-            let under_way = run.calls.token();
-            if !run.is_replaced() {
-                return Call { run, _under_way: under_way };
+            let token = instance.calls.token();
+            if !instance.is_replaced() {
+                return RaftGuard { instance, _token: token };
             }
-            drop(under_way);
-            match self.after(&run).await {
-                Some(next) => run = next,
-                None => return Call { _under_way: run.calls.token(), run },
+            drop(token);
+            match self.successor(&instance).await {
+                Some(next) => instance = next,
+                None => return RaftGuard { _token: instance.calls.token(), instance },
             }
         }
     }
 
     /// Switches to `timing`. Returns once it is in effect or Raft has stopped.
     pub(super) async fn replace(&self, timing: Timing) {
-        self.order(|done| Order::Replace(timing, done)).await;
+        self.request(|done| Control::Replace(timing, done)).await;
     }
 
-    pub(super) async fn end(&self) {
-        self.order(Order::End).await;
+    pub(super) async fn shutdown(&self) {
+        self.request(Control::Shutdown).await;
     }
 
-    async fn order(&self, order: impl FnOnce(oneshot::Sender<()>) -> Order) {
-        let (done, is_done) = oneshot::channel();
+    async fn request(&self, request: impl FnOnce(oneshot::Sender<()>) -> Control) {
+        let (done, done_rx) = oneshot::channel();
         // Sending fails only if Raft has stopped.
-        if self.orders.send(order(done)).await.is_ok() {
-            let _ = is_done.await;
+        if self.control.send(request(done)).await.is_ok() {
+            let _ = done_rx.await;
         }
     }
 }
 
-impl Call {
+impl RaftGuard {
     /// Releases the guard. Work started through it may continue.
-    pub(super) fn leave(self) -> Arc<Run> {
-        self.run
+    pub(super) fn release(self) -> Arc<RaftInstance> {
+        self.instance
     }
 
     /// Resolves when replacement of this instance begins.
     pub(super) fn replaced(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.run.replaced.clone().cancelled_owned()
+        self.instance.replaced.clone().cancelled_owned()
     }
 }
 
-impl Deref for Call {
+impl Deref for RaftGuard {
     type Target = OpenRaft;
 
     fn deref(&self) -> &OpenRaft {
-        &self.run.open
+        &self.instance.raft
     }
 }

@@ -24,44 +24,44 @@ const TERMS_MAX: usize = 64;
 
 /// Maps revisions to the terms in which they were applied. Written only by the apply thread.
 #[derive(Default)]
-pub struct Terms {
+pub struct TermIndex {
     /// The first revision of each term, ascending in both.
     starts: ArcSwap<Vec<(Revision, u64)>>,
     /// The cluster's term before it was restored or adopted, or 0.
-    least: AtomicU64,
+    min_term: AtomicU64,
 }
 
-impl Terms {
+impl TermIndex {
     /// Returns the term of the last applied entry.
-    pub fn newest(&self) -> u64 {
+    pub fn latest(&self) -> u64 {
         self.at_least(self.starts.load().last().map_or(0, |(_, term)| *term))
     }
 
     /// Returns the latest term in which `revision` was the current revision.
     pub fn at(&self, revision: i64) -> u64 {
         let starts = self.starts.load();
-        let began = starts.iter().rev().find(|(start, _)| start.get() <= revision);
-        self.at_least(began.or(starts.first()).map_or(0, |(_, term)| *term))
+        let entry = starts.iter().rev().find(|(start, _)| start.get() <= revision);
+        self.at_least(entry.or(starts.first()).map_or(0, |(_, term)| *term))
     }
 
     /// Returns the greater of `term` and the cluster's term before it was restored or adopted.
     pub fn at_least(&self, term: u64) -> u64 {
-        term.max(self.least.load(Ordering::Relaxed))
+        term.max(self.min_term.load(Ordering::Relaxed))
     }
 
-    pub(super) fn raise_least(&self, term: u64) {
-        self.least.fetch_max(term, Ordering::Relaxed);
+    pub(super) fn raise_min(&self, term: u64) {
+        self.min_term.fetch_max(term, Ordering::Relaxed);
     }
 
     /// Records that an entry of `term` was applied, leaving the store at `revision`.
-    pub(super) fn applied(&self, term: u64, revision: Revision) {
+    pub(super) fn record(&self, term: u64, revision: Revision) {
         let starts = self.starts.load();
         // The revision decreases when a standby recopies its source.
-        if starts.last().is_some_and(|(start, known)| *known == term && *start <= revision) {
+        if starts.last().is_some_and(|(start, last)| *last == term && *start <= revision) {
             return;
         }
-        let kept = starts.iter().skip(starts.len().saturating_sub(TERMS_MAX - 1));
-        let earlier = kept.copied().filter(|(start, _)| *start < revision);
+        let recent = starts.iter().skip(starts.len().saturating_sub(TERMS_MAX - 1));
+        let earlier = recent.copied().filter(|(start, _)| *start < revision);
         self.starts.store(Arc::new(earlier.chain([(revision, term)]).collect()));
     }
 }
@@ -74,18 +74,18 @@ impl Raft {
     /// skip the leader lease, so writes pause for only one voting round. Does not wait for the
     /// election.
     pub(crate) async fn raise_term(&self, term: u64) {
-        if !self.leads() || self.look(|metrics| metrics.current_term) >= term {
+        if !self.is_leader() || self.with_metrics(|metrics| metrics.current_term) >= term {
             return;
         }
         // Greater than any real vote in that term, which may be the current term.
         let vote = vote_to_open(Vote { term: term - 1, node: u64::MAX, committed: false });
         let last_log_id = Some(log_id_to_open(LogId { term: u64::MAX, node: 0, index: 0 }));
-        let open = self.open().await;
+        let raft = self.acquire().await;
         let request = VoteRequest { vote, last_log_id, leadership_transfer: true };
         // Fails only if Raft has stopped, which is reported elsewhere.
-        if open.vote(request).await.is_ok_and(|reply| reply.vote_granted) {
+        if raft.vote(request).await.is_ok_and(|reply| reply.vote_granted) {
             let transfer = TransferLeaderRequest::new(vote, self.id().0, None);
-            let _ = open.handle_transfer_leader(transfer).await;
+            let _ = raft.handle_transfer_leader(transfer).await;
         }
     }
 }
@@ -94,35 +94,35 @@ impl Raft {
 mod tests {
     use super::*;
 
-    fn terms(applied: &[(u64, i64)]) -> Terms {
-        let terms = Terms::default();
+    fn terms(applied: &[(u64, i64)]) -> TermIndex {
+        let terms = TermIndex::default();
         for (term, revision) in applied {
-            terms.applied(*term, Revision::from_wire(*revision).unwrap());
+            terms.record(*term, Revision::from_wire(*revision).unwrap());
         }
         terms
     }
 
     #[test]
-    fn a_revision_has_the_last_term_in_which_it_was_current() {
+    fn maps_revision_to_its_latest_term() {
         let terms = terms(&[(2, 10), (2, 11), (2, 12), (3, 12), (5, 12), (5, 13)]);
         assert_eq!([9, 10, 11, 12, 13, 14].map(|revision| terms.at(revision)), [2, 2, 2, 5, 5, 5]);
-        assert_eq!(terms.newest(), 5);
+        assert_eq!(terms.latest(), 5);
     }
 
     #[test]
-    fn a_revision_that_falls_does_not_bring_an_earlier_term_back() {
+    fn term_does_not_regress_with_revision() {
         assert_eq!(terms(&[(2, 10), (3, 50), (3, 20)]).at(20), 3);
     }
 
     #[test]
-    fn the_term_before_a_restore_is_a_lower_bound() {
+    fn pre_restore_term_is_lower_bound() {
         let terms = terms(&[(0, 10)]);
-        terms.raise_least(7);
-        assert_eq!((terms.at(10), terms.newest(), terms.at_least(9)), (7, 7, 9));
+        terms.raise_min(7);
+        assert_eq!((terms.at(10), terms.latest(), terms.at_least(9)), (7, 7, 9));
     }
 
     #[test]
-    fn only_the_latest_terms_are_kept() {
+    fn retains_only_latest_terms() {
         let applied: Vec<(u64, i64)> = (1..=200).zip(1..).collect();
         let terms = terms(&applied);
         assert_eq!((terms.starts.load().len(), terms.at(150)), (TERMS_MAX, 150));

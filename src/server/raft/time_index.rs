@@ -21,7 +21,7 @@ const OLDER_MAX: usize = 1 << 16;
 
 /// Holds a mark for the last entry of each timestamp, in log order.
 #[derive(Default)]
-pub struct Timeline(Mutex<Marks>);
+pub struct RevisionTimeIndex(Mutex<Marks>);
 
 #[derive(Default)]
 struct Marks {
@@ -30,7 +30,7 @@ struct Marks {
 }
 
 /// The time information that an entry carries.
-pub(super) enum Timed {
+pub(super) enum EntryTime {
     /// Not a command; does not change client data.
     Internal,
     Command(Option<Box<Stamp>>),
@@ -38,39 +38,39 @@ pub(super) enum Timed {
     Unknown,
 }
 
-impl Timeline {
-    pub(super) fn extend(&self, entries: impl IntoIterator<Item = (LogId, Timed, Revision)>) {
+impl RevisionTimeIndex {
+    pub(super) fn extend(&self, entries: impl IntoIterator<Item = (LogId, EntryTime, Revision)>) {
         let mut marks = self.lock();
-        for (id, timed, revision) in entries {
+        for (id, time, revision) in entries {
             let last = marks.recent.back().copied().unwrap_or_else(|| Mark::default().untimed());
-            let next = Mark { revision: revision.get(), ..last.moved_to(id) };
-            marks.push(match timed {
-                Timed::Internal => next,
-                Timed::Command(stamp) => next.stamped(stamp.as_deref()),
-                Timed::Unknown => next.untimed(),
+            let next = Mark { revision: revision.get(), ..last.with_id(id) };
+            marks.push(match time {
+                EntryTime::Internal => next,
+                EntryTime::Command(stamp) => next.with_stamp(stamp.as_deref()),
+                EntryTime::Unknown => next.untimed(),
             });
         }
     }
 
     /// Returns all marks, oldest first.
     pub fn marks(&self) -> Vec<Mark> {
-        self.lock().all().copied().collect()
+        self.lock().iter().copied().collect()
     }
 
     /// Returns the last mark at or before `index`.
     pub fn up_to(&self, index: u64) -> Option<Mark> {
-        self.lock().all().rfind(|mark| mark.index <= index).copied()
+        self.lock().iter().rfind(|mark| mark.index <= index).copied()
     }
 
     /// Returns an upper bound on the time at which `revision` was written, in Unix ms, if known.
     pub fn time_of(&self, revision: i64) -> Option<i64> {
         let marks = self.lock();
-        let within = |part: &VecDeque<Mark>| {
+        let search = |part: &VecDeque<Mark>| {
             part.get(part.partition_point(|mark| mark.revision < revision)).copied()
         };
-        let mark = within(&marks.older).or_else(|| within(&marks.recent))?;
-        let is_seen = marks.all().next()?.revision < revision;
-        (is_seen && mark.clock?.process != 0).then_some(mark.unix_ms)
+        let mark = search(&marks.older).or_else(|| search(&marks.recent))?;
+        let is_covered = marks.iter().next()?.revision < revision;
+        (is_covered && mark.clock?.process != 0).then_some(mark.unix_ms)
     }
 
     fn lock(&self) -> MutexGuard<'_, Marks> {
@@ -79,7 +79,7 @@ impl Timeline {
 }
 
 impl Marks {
-    fn all(&self) -> impl DoubleEndedIterator<Item = &Mark> {
+    fn iter(&self) -> impl DoubleEndedIterator<Item = &Mark> {
         self.older.iter().chain(&self.recent)
     }
 
@@ -89,7 +89,7 @@ impl Marks {
             && let Some(oldest) = self.recent.pop_front()
         {
             let is_near =
-                |it: &&Mark| it.clock == oldest.clock && oldest.unix_ms - it.unix_ms <= SPACING_MS;
+                |m: &&Mark| m.clock == oldest.clock && oldest.unix_ms - m.unix_ms <= SPACING_MS;
             if self.older.iter().rev().take(2).filter(is_near).count() == 2 {
                 self.older.pop_back();
             } else if self.older.len() == OLDER_MAX {
@@ -106,38 +106,38 @@ mod tests {
     use super::*;
     use base::proto::care::{Clock, Coverage};
 
-    fn apply(timeline: &Timeline, (term, index): (u64, u64), unix_ms: Option<i64>) {
+    fn apply(times: &RevisionTimeIndex, (term, index): (u64, u64), unix_ms: Option<i64>) {
         let clock = Some(Clock { process: 1, is_confirmed: true, ..Clock::default() });
-        let timed = Timed::Command(unix_ms.map(|unix_ms| Box::new(Stamp { unix_ms, clock })));
+        let time = EntryTime::Command(unix_ms.map(|unix_ms| Box::new(Stamp { unix_ms, clock })));
         let revision = Revision::from_wire(index.cast_signed()).unwrap();
-        timeline.extend([(LogId { term, node: 1, index }, timed, revision)]);
+        times.extend([(LogId { term, node: 1, index }, time, revision)]);
     }
 
-    fn revision_at(timeline: &Timeline, unix_ms: i64) -> Option<i64> {
-        Coverage::of(&timeline.marks(), unix_ms).state(false, "").ok().map(|mark| mark.revision)
+    fn revision_at(times: &RevisionTimeIndex, unix_ms: i64) -> Option<i64> {
+        Coverage::resolve(&times.marks(), unix_ms).state(false, "").ok().map(|mark| mark.revision)
     }
 
     #[test]
-    fn a_command_without_a_stamp_has_a_time_only_in_the_term_of_one() {
-        let timeline = Timeline::default();
+    fn unstamped_command_inherits_time_only_within_term() {
+        let times = RevisionTimeIndex::default();
         let log = [(1, Some(10)), (1, None), (1, Some(20)), (2, None), (3, Some(30))];
         for ((term, unix_ms), index) in log.into_iter().zip(1..) {
-            apply(&timeline, (term, index), unix_ms);
+            apply(&times, (term, index), unix_ms);
         }
-        assert_eq!([15, 25].map(|time| revision_at(&timeline, time)), [Some(2), None]);
-        assert_eq!([3, 4].map(|revision| timeline.time_of(revision)), [Some(20), None]);
+        assert_eq!([15, 25].map(|time| revision_at(&times, time)), [Some(2), None]);
+        assert_eq!([3, 4].map(|revision| times.time_of(revision)), [Some(20), None]);
     }
 
     #[test]
-    fn old_times_lose_at_most_the_spacing_and_never_the_last_write_before_a_pause() {
-        let timeline = Timeline::default();
+    fn downsampling_is_bounded_and_keeps_last_write_before_pause() {
+        let times = RevisionTimeIndex::default();
         for index in 1..=10_000_u64 {
             let pause = if index > 1010 { 100_000 } else { 0 };
-            apply(&timeline, (1, index), Some(index.cast_signed() + pause));
+            apply(&times, (1, index), Some(index.cast_signed() + pause));
         }
-        assert!(timeline.marks().len() < RECENT_MAX + 50);
-        assert!((450..=700).contains(&revision_at(&timeline, 700).unwrap()));
-        assert_eq!(revision_at(&timeline, 50_000), Some(1010));
-        assert_eq!(revision_at(&timeline, 109_001), Some(9001));
+        assert!(times.marks().len() < RECENT_MAX + 50);
+        assert!((450..=700).contains(&revision_at(&times, 700).unwrap()));
+        assert_eq!(revision_at(&times, 50_000), Some(1010));
+        assert_eq!(revision_at(&times, 109_001), Some(9001));
     }
 }

@@ -21,7 +21,7 @@ use base::{
 const ENTRIES_MAX: usize = 4096;
 
 /// A span for one entry of a batch.
-pub(crate) struct Following {
+pub(crate) struct EntrySpan {
     pub(crate) position: u32,
     pub(crate) id: LogId,
     /// Parent context for remote spans: this span or, if this member records none, its would-be
@@ -32,27 +32,27 @@ pub(crate) struct Following {
 
 /// Cache of trace contexts by log ID. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Traced(Arc<Shared>);
+pub(crate) struct EntryTraces(Arc<Inner>);
 
 #[derive(Default)]
-struct Shared {
+struct Inner {
     /// Highest index ever cached. Later entries skip the lookup.
-    newest: AtomicU64,
+    max_index: AtomicU64,
     entries: Mutex<BTreeMap<u64, (LogId, TraceContext)>>,
 }
 
-impl Traced {
+impl EntryTraces {
     /// Starts the span for appending an entry, and caches it as the parent of later spans.
     pub(crate) fn append(&self, id: LogId, trace: TraceContext) -> Span {
         let span = traces::follow(trace, "append", Kind::Internal);
-        describe(&span, id);
+        annotate(&span, id);
         let context = traces::context(&span).unwrap_or(trace);
         let mut entries = self.entries();
         entries.insert(id.index, (id, context));
         if entries.len() > ENTRIES_MAX {
             entries.pop_first();
         }
-        self.0.newest.fetch_max(id.index, Ordering::Release);
+        self.0.max_index.fetch_max(id.index, Ordering::Release);
         span
     }
 
@@ -62,7 +62,7 @@ impl Traced {
     }
 
     /// Starts a replication span for each traced entry in `ids`.
-    pub(crate) fn replicate(&self, ids: impl Iterator<Item = LogId>) -> Vec<Following> {
+    pub(crate) fn replicate(&self, ids: impl Iterator<Item = LogId>) -> Vec<EntrySpan> {
         self.follow(ids, "replicate", Kind::Client)
     }
 
@@ -72,26 +72,26 @@ impl Traced {
         ids: impl Iterator<Item = LogId>,
         name: &'static str,
         kind: Kind,
-    ) -> Vec<Following> {
-        let newest = self.0.newest.load(Ordering::Acquire);
+    ) -> Vec<EntrySpan> {
+        let max_index = self.0.max_index.load(Ordering::Acquire);
         let mut ids = (0..).zip(ids).peekable();
-        if ids.peek().is_none_or(|(_, first)| first.index > newest) {
+        if ids.peek().is_none_or(|(_, first)| first.index > max_index) {
             return Vec::new();
         }
         let entries = self.entries();
-        let remembered = ids.filter_map(|(at, id)| {
-            let (found, context) = entries.get(&id.index)?;
-            (*found == id).then_some((at, id, *context))
+        let hits = ids.filter_map(|(i, id)| {
+            let (cached, context) = entries.get(&id.index)?;
+            (*cached == id).then_some((i, id, *context))
         });
-        let remembered: Vec<_> = remembered.collect();
+        let hits: Vec<_> = hits.collect();
         drop(entries);
         let follow = |(position, id, context)| {
             let span = traces::follow(context, name, kind);
-            describe(&span, id);
+            annotate(&span, id);
             let context = traces::context(&span).unwrap_or(context);
-            Following { position, id, context, span }
+            EntrySpan { position, id, context, span }
         };
-        remembered.into_iter().map(follow).collect()
+        hits.into_iter().map(follow).collect()
     }
 
     /// Ignores poisoning, since a panic cannot leave the map inconsistent.
@@ -100,7 +100,7 @@ impl Traced {
     }
 }
 
-fn describe(span: &Span, id: LogId) {
+fn annotate(span: &Span, id: LogId) {
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     traces::set(span, "raft.term", number(id.term));
     traces::set(span, "raft.index", number(id.index));
@@ -108,21 +108,21 @@ fn describe(span: &Span, id: LogId) {
 
 /// Spans of unacknowledged requests on an append stream.
 #[derive(Default)]
-pub(crate) struct Unanswered {
+pub(crate) struct InflightSpans {
     /// Each span with the index of its last entry, ascending. Bounded by the stream's window.
     spans: Mutex<Vec<(u64, Span)>>,
     /// Length of `spans`. Usually 0, in which case the lock is skipped.
     count: AtomicU64,
 }
 
-impl Unanswered {
-    pub(crate) fn sent(&self, index: u64, span: Span) {
+impl InflightSpans {
+    pub(crate) fn push(&self, index: u64, span: Span) {
         self.spans.lock().unwrap_or_else(PoisonError::into_inner).push((index, span));
         self.count.fetch_add(1, Ordering::Release);
     }
 
     /// Closes the spans of all entries up to `index`.
-    pub(crate) fn answered(&self, index: u64) {
+    pub(crate) fn ack(&self, index: u64) {
         if self.count.load(Ordering::Acquire) == 0 {
             return;
         }
@@ -145,39 +145,39 @@ mod tests {
         TraceContext::decode(&[7; TraceContext::BYTES]).unwrap()
     }
 
-    fn remembered(traced: &Traced, ids: &[LogId]) -> Vec<u32> {
-        let found = traced.replicate(ids.iter().copied());
-        found.into_iter().map(|found| found.position).collect()
+    fn positions(cache: &EntryTraces, ids: &[LogId]) -> Vec<u32> {
+        let spans = cache.replicate(ids.iter().copied());
+        spans.into_iter().map(|span| span.position).collect()
     }
 
     #[test]
-    fn entries_are_found_by_their_log_ids() {
-        let traced = Traced::default();
-        assert_eq!(remembered(&traced, &[id(1, 0), id(1, 1)]), [0; 0]);
-        traced.append(id(1, 5), trace());
-        traced.append(id(1, 7), trace());
-        assert_eq!(remembered(&traced, &[id(1, 5), id(1, 6), id(1, 7)]), [0, 2]);
-        assert_eq!(remembered(&traced, &[id(1, 8)]), [0; 0]);
-        traced.append(id(2, 7), trace());
-        assert_eq!(remembered(&traced, &[id(1, 7)]), [0; 0], "another leader's entry");
-        assert_eq!(remembered(&traced, &[id(2, 7)]), [0]);
+    fn looks_up_entries_by_log_id() {
+        let cache = EntryTraces::default();
+        assert_eq!(positions(&cache, &[id(1, 0), id(1, 1)]), [0; 0]);
+        cache.append(id(1, 5), trace());
+        cache.append(id(1, 7), trace());
+        assert_eq!(positions(&cache, &[id(1, 5), id(1, 6), id(1, 7)]), [0, 2]);
+        assert_eq!(positions(&cache, &[id(1, 8)]), [0; 0]);
+        cache.append(id(2, 7), trace());
+        assert_eq!(positions(&cache, &[id(1, 7)]), [0; 0], "another leader's entry");
+        assert_eq!(positions(&cache, &[id(2, 7)]), [0]);
     }
 
     #[test]
-    fn the_oldest_entries_are_forgotten() {
-        let traced = Traced::default();
-        let newest = ENTRIES_MAX as u64 + 1;
-        (1..=newest).for_each(|index| drop(traced.append(id(1, index), trace())));
-        assert_eq!(remembered(&traced, &[id(1, 1), id(1, 2)]), [1]);
+    fn evicts_oldest_entries() {
+        let cache = EntryTraces::default();
+        let max_index = ENTRIES_MAX as u64 + 1;
+        (1..=max_index).for_each(|index| drop(cache.append(id(1, index), trace())));
+        assert_eq!(positions(&cache, &[id(1, 1), id(1, 2)]), [1]);
     }
 
     #[test]
-    fn an_answer_ends_what_it_covers() {
-        let unanswered = Unanswered::default();
-        (1..=3).for_each(|index| unanswered.sent(index * 10, Span::none()));
-        unanswered.answered(5);
-        assert_eq!(unanswered.spans.lock().unwrap().len(), 3);
-        unanswered.answered(20);
-        assert_eq!(unanswered.spans.lock().unwrap().len(), 1);
+    fn ack_closes_covered_spans() {
+        let inflight = InflightSpans::default();
+        (1..=3).for_each(|index| inflight.push(index * 10, Span::none()));
+        inflight.ack(5);
+        assert_eq!(inflight.spans.lock().unwrap().len(), 3);
+        inflight.ack(20);
+        assert_eq!(inflight.spans.lock().unwrap().len(), 1);
     }
 }

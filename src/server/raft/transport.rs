@@ -38,29 +38,29 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-pub use adoption::{Claim, Stand, fetch_claim, tell_claim};
+pub use adoption::{AdoptionVote, Claim, fetch_claim, serve_claim};
 pub use error::{PeerError, SnapshotError};
-pub use handler::{AppendRequests, Arriving, Gate, Handler, SnapshotChunks};
+pub use handler::{AppendRequests, Handler, IncomingSnapshot, PeerFilter, SnapshotChunks};
 pub use handshake::{Lane, Refusal};
-pub use http::{Cluster, FetchError, fetch_members};
+pub use http::{ClusterInfo, FetchError, fetch_members};
 pub use join::post_join;
 pub use replication::{AppendReceiver, AppendSender};
 
 use self::{
     addresses::Addresses,
     dial::{Backoff, Dialer},
-    incoming::{Incoming, Seldom},
-    rtt::{Patience, RoundTrips},
-    wire::Terms,
+    incoming::{InboundConnections, LogRateLimiter},
+    rtt::{IdleTimeout, RttWindow},
+    wire::ConnectionConfig,
 };
 use super::{
     formats::Formats,
-    message::{Reply, Request, SnapshotHeld, SnapshotReply, SnapshotStart},
+    message::{Reply, Request, SnapshotProgress, SnapshotReply, SnapshotStart},
 };
 use base::{
     network::{Listener, Network, PeerUrl, Tls},
     sync::watch,
-    telemetry::{METERS, PeerMeter},
+    telemetry::{METRICS, PeerMetrics},
     types::{ClusterId, MemberId},
 };
 
@@ -80,10 +80,10 @@ pub struct Options {
     pub network: Arc<dyn Network>,
     /// Required for peer URLs with TLS.
     pub tls: Option<Tls>,
-    pub gate: Arc<dyn Gate>,
+    pub gate: Arc<dyn PeerFilter>,
     /// A connection with pending requests and no activity for this long is closed. About 1 election
     /// timeout; see also [`Peers::set_idle_timeout`].
-    pub dead_after: Duration,
+    pub idle_timeout: Duration,
     /// Maximum message size in both directions:
     /// [`PAYLOAD_BYTES_MAX`](super::frame::PAYLOAD_BYTES_MAX), unless requests may be larger. Must
     /// be the same on all members.
@@ -95,7 +95,7 @@ pub struct Options {
 
 /// The state of the control connection to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Link {
+pub enum LinkState {
     /// Connecting or reconnecting.
     Dialling,
     Up {
@@ -108,11 +108,11 @@ pub enum Link {
     },
 }
 
-impl Link {
+impl LinkState {
     fn error(&self) -> Option<PeerError> {
         match self {
-            Link::Dialling | Link::Up { .. } => None,
-            Link::Down { error, .. } => Some(error.clone()),
+            LinkState::Dialling | LinkState::Up { .. } => None,
+            LinkState::Down { error, .. } => Some(error.clone()),
         }
     }
 }
@@ -120,16 +120,16 @@ impl Link {
 /// Handle to the peer transport. Cheap to clone.
 #[derive(Clone)]
 pub struct Peers {
-    shared: Arc<Shared>,
+    inner: Arc<Inner>,
 }
 
-struct Shared {
+struct Inner {
     options: Options,
-    patience: Patience,
+    idle_timeout: IdleTimeout,
     peers: Mutex<BTreeMap<MemberId, Peer>>,
-    incoming: Incoming,
+    incoming: InboundConnections,
     /// Limits logging of failed handshakes to 1 line per second.
-    strangers: Seldom,
+    log_limiter: LogRateLimiter,
     /// Notified whenever a control connection is established.
     established: Arc<Notify>,
     stop: CancellationToken,
@@ -139,17 +139,17 @@ struct Shared {
 /// The outgoing connections to one peer.
 struct Peer {
     addresses: Arc<Addresses>,
-    urgent: mpsc::Sender<control::Pending>,
-    replication: mpsc::Sender<replication::Opening>,
-    link: watch::Receiver<Link>,
-    round_trips: RoundTrips,
-    wakes: [Arc<Notify>; 2],
+    control: mpsc::Sender<control::QueuedRequest>,
+    replication: mpsc::Sender<replication::OpenRequest>,
+    link: watch::Receiver<LinkState>,
+    round_trips: RttWindow,
+    redial: [Arc<Notify>; 2],
     /// Stops the lanes immediately.
     stop: CancellationToken,
 }
 
 /// A bound listener that is not serving yet.
-pub struct Bound {
+pub struct BoundListener {
     /// Has the actual port if port 0 was requested.
     pub url: PeerUrl,
     listener: Box<dyn Listener>,
@@ -157,67 +157,67 @@ pub struct Bound {
 
 impl Peers {
     pub fn new(options: Options) -> Peers {
-        let own = options.identity.member;
-        METERS.peers.known(own, own, true);
-        let shared = Shared {
-            patience: Patience::new(options.dead_after),
+        let local = options.identity.member;
+        METRICS.peers.set_known(local, local, true);
+        let inner = Inner {
+            idle_timeout: IdleTimeout::new(options.idle_timeout),
             options,
             peers: Mutex::default(),
-            incoming: Incoming::default(),
-            strangers: Seldom::default(),
+            incoming: InboundConnections::default(),
+            log_limiter: LogRateLimiter::default(),
             established: Arc::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
-        Peers { shared: Arc::new(shared) }
+        Peers { inner: Arc::new(inner) }
     }
 
     /// Returns this member's supported and persisted formats.
     pub(super) fn formats(&self) -> Formats {
-        self.shared.options.formats.clone()
+        self.inner.options.formats.clone()
     }
 
     /// Binds a listener to a peer URL.
-    pub async fn bind(&self, url: &PeerUrl) -> io::Result<Bound> {
-        if url.tls && self.shared.options.tls.is_none() {
+    pub async fn bind(&self, url: &PeerUrl) -> io::Result<BoundListener> {
+        if url.tls && self.inner.options.tls.is_none() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "no TLS is configured"));
         }
-        let listener = self.shared.options.network.bind(&url.address).await?;
-        let address = listener.local()?;
-        Ok(Bound { url: PeerUrl { tls: url.tls, address }, listener })
+        let listener = self.inner.options.network.bind(&url.address).await?;
+        let address = listener.local_addr()?;
+        Ok(BoundListener { url: PeerUrl { tls: url.tls, address }, listener })
     }
 
     /// Starts accepting peer connections on `bound`.
-    pub fn serve(&self, bound: Bound, handler: Arc<dyn Handler>) {
-        let shared = Arc::clone(&self.shared);
+    pub fn serve(&self, bound: BoundListener, handler: Arc<dyn Handler>) {
+        let inner = Arc::clone(&self.inner);
         let tls = bound.url.tls;
-        self.shared.tasks.spawn(accept::run(shared, bound.listener, tls, handler));
+        self.inner.tasks.spawn(accept::run(inner, bound.listener, tls, handler));
     }
 
     /// Sets a member's advertised addresses, which are tried in order. Established connections are
     /// kept. The local member is ignored.
     pub fn set_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
-        if member == self.shared.options.identity.member || self.shared.stop.is_cancelled() {
+        if member == self.inner.options.identity.member || self.inner.stop.is_cancelled() {
             return;
         }
-        let mut peers = self.shared.peers();
+        let mut peers = self.inner.peers();
         match peers.get(&member) {
             Some(peer) => {
-                if peer.addresses.list(addresses) {
+                if peer.addresses.set_advertised(addresses) {
                     peer.wake();
                 }
             }
             None => {
-                METERS.peers.known(self.shared.options.identity.member, member, true);
-                peers.insert(member, self.shared.start_lanes(member, addresses));
+                METRICS.peers.set_known(self.inner.options.identity.member, member, true);
+                peers.insert(member, self.inner.start_lanes(member, addresses));
             }
         }
     }
 
     /// Sets addresses to try while the member is unreachable at its advertised ones.
-    pub(crate) fn set_other_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
-        if let Some(peer) = self.shared.peers().get(&member)
-            && peer.addresses.add(addresses)
+    pub(crate) fn set_fallback_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
+        if let Some(peer) = self.inner.peers().get(&member)
+            && peer.addresses.set_fallback(addresses)
         {
             peer.wake();
         }
@@ -225,8 +225,8 @@ impl Peers {
 
     /// Sets further fallback addresses, at which other members have reached the member.
     pub(crate) fn set_reported_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
-        if let Some(peer) = self.shared.peers().get(&member)
-            && peer.addresses.report(addresses)
+        if let Some(peer) = self.inner.peers().get(&member)
+            && peer.addresses.set_reported(addresses)
         {
             peer.wake();
         }
@@ -234,64 +234,65 @@ impl Peers {
 
     /// Returns the address last used to reach the member, and its advertised addresses.
     pub(crate) fn known_addresses(&self, member: MemberId) -> Vec<PeerUrl> {
-        self.shared.peers().get(&member).map(|peer| peer.addresses.known()).unwrap_or_default()
+        self.inner.peers().get(&member).map(|peer| peer.addresses.primary()).unwrap_or_default()
     }
 
     /// Returns the address last used to reach the member, unless it is an advertised one.
-    pub(crate) fn found_at(&self, member: MemberId) -> Option<PeerUrl> {
-        self.shared.peers().get(&member).and_then(|peer| peer.addresses.found())
+    pub(crate) fn discovered_address(&self, member: MemberId) -> Option<PeerUrl> {
+        self.inner.peers().get(&member).and_then(|peer| peer.addresses.discovered())
     }
 
     /// Returns whether exactly this member is listening at `url`.
-    pub(crate) async fn answers_at(&self, member: MemberId, url: &PeerUrl) -> bool {
-        self.shared.dialer(member, Lane::Urgent, Arc::default()).knock(url).await
+    pub(crate) async fn probe(&self, member: MemberId, url: &PeerUrl) -> bool {
+        self.inner.dialer(member, Lane::Control, Arc::default()).probe(url).await
     }
 
     /// Closes all connections to and from the member. If it dials again, the [`PeerFilter`] decides
     /// whether to admit it.
     pub fn remove(&self, member: MemberId) {
-        if let Some(peer) = self.shared.peers().remove(&member) {
+        if let Some(peer) = self.inner.peers().remove(&member) {
             peer.stop.cancel();
-            METERS.peers.known(self.shared.options.identity.member, member, false);
+            METRICS.peers.set_known(self.inner.options.identity.member, member, false);
         }
-        self.shared.incoming.close(member);
+        self.inner.incoming.close(member);
     }
 
     /// Returns when the control connection was established, or `None` if it is down.
     pub fn connected(&self, member: MemberId) -> Option<Instant> {
         match self.link(member).map(|link| link.borrow().clone()) {
-            Some(Link::Up { since }) => Some(since),
-            Some(Link::Dialling | Link::Down { .. }) | None => None,
+            Some(LinkState::Up { since }) => Some(since),
+            Some(LinkState::Dialling | LinkState::Down { .. }) | None => None,
         }
     }
 
     /// Returns the members whose control connection is up.
     pub(crate) fn connected_members(&self) -> Vec<MemberId> {
-        let peers = self.shared.peers();
-        let up = peers.iter().filter(|(_, peer)| matches!(*peer.link.borrow(), Link::Up { .. }));
+        let peers = self.inner.peers();
+        let up =
+            peers.iter().filter(|(_, peer)| matches!(*peer.link.borrow(), LinkState::Up { .. }));
         up.map(|(id, _)| *id).collect()
     }
 
     /// Waits until a control connection has been established since the last call. Supports only one
     /// waiter.
     pub(crate) async fn next_connection(&self) {
-        self.shared.established.notified().await;
+        self.inner.established.notified().await;
     }
 
     /// Subscribes to the state of the member's control connection.
-    pub fn link(&self, member: MemberId) -> Option<watch::Receiver<Link>> {
-        self.shared.peers().get(&member).map(|peer| peer.link.clone())
+    pub fn link(&self, member: MemberId) -> Option<watch::Receiver<LinkState>> {
+        self.inner.peers().get(&member).map(|peer| peer.link.clone())
     }
 
     /// Returns the median round-trip time to the member, if known.
     pub fn round_trip(&self, member: MemberId) -> Option<Duration> {
-        let round_trips = self.shared.peers().get(&member).map(|peer| peer.round_trips.clone())?;
-        self.connected(member).and_then(|_| round_trips.usual())
+        let round_trips = self.inner.peers().get(&member).map(|peer| peer.round_trips.clone())?;
+        self.connected(member).and_then(|_| round_trips.median())
     }
 
     /// Changes the idle timeout of connections.
-    pub fn be_patient(&self, dead_after: Duration) {
-        self.shared.patience.set(dead_after);
+    pub fn set_idle_timeout(&self, idle_timeout: Duration) {
+        self.inner.idle_timeout.set(idle_timeout);
     }
 
     /// Sends a request on the control lane. Requests may be concurrent.
@@ -302,22 +303,22 @@ impl Peers {
         limit: Duration,
     ) -> Result<Reply, PeerError> {
         self.check_size(request.bytes())?;
-        let queue = self.lane(to, |peer| peer.urgent.clone())?;
-        let (answer, answered) = oneshot::channel();
-        let asked = async {
-            let pending = control::Pending { request, answer };
+        let queue = self.lane(to, |peer| peer.control.clone())?;
+        let (tx, rx) = oneshot::channel();
+        let call = async {
+            let pending = control::QueuedRequest { request, tx };
             queue.send(pending).await.map_err(|_| PeerError::Stopped)?;
-            answered.await.unwrap_or(Err(PeerError::Stopped))
+            rx.await.unwrap_or(Err(PeerError::Stopped))
         };
-        match timeout(limit, asked).await {
+        match timeout(limit, call).await {
             Ok(Ok(Reply::Failed(failed))) => Err(PeerError::Failed(failed)),
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(error)) => {
-                self.shared.meter(to).sent_failures.inc();
+                self.inner.metrics(to).sent_failures.inc();
                 Err(error)
             }
             Err(_) => {
-                self.shared.meter(to).sent_failures.inc();
+                self.inner.metrics(to).sent_failures.inc();
                 Err(PeerError::TimedOut)
             }
         }
@@ -341,9 +342,9 @@ impl Peers {
         to: MemberId,
     ) -> Result<(AppendSender, AppendReceiver), PeerError> {
         let queue = self.lane(to, |peer| peer.replication.clone())?;
-        let (opening, opened) = oneshot::channel();
-        queue.send(opening).await.map_err(|_| PeerError::Stopped)?;
-        opened.await.unwrap_or(Err(PeerError::Stopped))
+        let (tx, rx) = oneshot::channel();
+        queue.send(tx).await.map_err(|_| PeerError::Stopped)?;
+        rx.await.unwrap_or(Err(PeerError::Stopped))
     }
 
     /// Sends a snapshot, and waits until the peer has installed it or `cancel` completes. With a
@@ -352,8 +353,8 @@ impl Peers {
     pub async fn send_snapshot<S>(
         &self,
         to: MemberId,
-        (name, start): (u64, SnapshotStart),
-        chunks: impl FnOnce(SnapshotHeld) -> S + Send,
+        (id, start): (u64, SnapshotStart),
+        chunks: impl FnOnce(SnapshotProgress) -> S + Send,
         cancel: impl Future<Output = ()> + Send,
     ) -> Result<SnapshotReply, PeerError>
     where
@@ -361,9 +362,9 @@ impl Peers {
     {
         let (addresses, stop) =
             self.lane(to, |peer| (Arc::clone(&peer.addresses), peer.stop.clone()))?;
-        let dialer = self.shared.dialer(to, Lane::Snapshot, addresses);
+        let dialer = self.inner.dialer(to, Lane::Snapshot, addresses);
         tokio::select! {
-            result = snapshot::send(&dialer, (name, start), chunks) => result,
+            result = snapshot::send(&dialer, (id, start), chunks) => result,
             () = cancel => Err(PeerError::Cancelled),
             () = stop.cancelled() => Err(PeerError::Stopped),
         }
@@ -371,21 +372,21 @@ impl Peers {
 
     /// Closes all connections and listeners, and waits for their tasks to exit.
     pub async fn shutdown(&self) {
-        self.shared.stop.cancel();
-        self.shared.peers().clear();
-        self.shared.tasks.close();
-        self.shared.tasks.wait().await;
+        self.inner.stop.cancel();
+        self.inner.peers().clear();
+        self.inner.tasks.close();
+        self.inner.tasks.wait().await;
     }
 
     fn lane<T>(&self, to: MemberId, pick: impl FnOnce(&Peer) -> T) -> Result<T, PeerError> {
-        if self.shared.stop.is_cancelled() {
+        if self.inner.stop.is_cancelled() {
             return Err(PeerError::Stopped);
         }
-        self.shared.peers().get(&to).map(pick).ok_or(PeerError::Unknown(to))
+        self.inner.peers().get(&to).map(pick).ok_or(PeerError::UnknownPeer(to))
     }
 
     fn check_size(&self, bytes: usize) -> Result<(), PeerError> {
-        let maximum = self.shared.options.payload_bytes_max;
+        let maximum = self.inner.options.payload_bytes_max;
         if bytes > maximum { Err(PeerError::TooLarge { bytes, maximum }) } else { Ok(()) }
     }
 }
@@ -393,21 +394,21 @@ impl Peers {
 impl Peer {
     /// Redials immediately, because the peer is likely to be reachable.
     fn wake(&self) {
-        self.wakes.iter().for_each(|wake| wake.notify_one());
+        self.redial.iter().for_each(|wake| wake.notify_one());
     }
 }
 
-impl Shared {
+impl Inner {
     /// Ignores poisoning: every change under the lock is a single insert or remove.
     fn peers(&self) -> MutexGuard<'_, BTreeMap<MemberId, Peer>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn terms(&self) -> Terms {
-        Terms {
+    fn config(&self) -> ConnectionConfig {
+        ConnectionConfig {
             group: self.options.identity.group,
             payload_bytes_max: self.options.payload_bytes_max,
-            dead_after: self.patience.get(),
+            dead_after: self.idle_timeout.get(),
         }
     }
 
@@ -427,44 +428,44 @@ impl Shared {
             tls: self.options.tls.clone(),
             gate: Arc::clone(&self.options.gate),
             formats: self.options.formats.clone(),
-            terms: self.terms(),
-            meter: self.meter(target),
+            config: self.config(),
+            metrics: self.metrics(target),
         }
     }
 
-    fn meter(&self, member: MemberId) -> PeerMeter {
-        METERS.peers.peer(self.options.identity.member, member)
+    fn metrics(&self, member: MemberId) -> PeerMetrics {
+        METRICS.peers.peer(self.options.identity.member, member)
     }
 
     fn start_lanes(&self, member: MemberId, addresses: Vec<PeerUrl>) -> Peer {
         let addresses = Arc::new(Addresses::new(addresses));
-        let wakes = [Arc::new(Notify::new()), Arc::new(Notify::new())];
-        let (urgent, urgent_queue) = mpsc::channel(control::QUEUED_REQUESTS);
+        let redial = [Arc::new(Notify::new()), Arc::new(Notify::new())];
+        let (control, control_queue) = mpsc::channel(control::QUEUED_REQUESTS);
         let (replication, replication_queue) = mpsc::channel(replication::QUEUED_STREAMS);
-        let (link_sender, link) = watch::channel(Link::Dialling);
-        let round_trips = RoundTrips::default();
+        let (link_sender, link) = watch::channel(LinkState::Dialling);
+        let round_trips = RttWindow::default();
         let stop = self.stop.child_token();
         let seed = |lane: Lane| self.options.seed ^ member.0 ^ lane as u64;
-        let urgent_lane = control::Lane {
-            dialer: self.dialer(member, Lane::Urgent, Arc::clone(&addresses)),
-            queue: urgent_queue,
+        let control_lane = control::ControlLane {
+            dialer: self.dialer(member, Lane::Control, Arc::clone(&addresses)),
+            queue: control_queue,
             link: link_sender,
-            backoff: Backoff::new(seed(Lane::Urgent), Arc::clone(&wakes[0])),
-            patience: self.patience.clone(),
+            backoff: Backoff::new(seed(Lane::Control), Arc::clone(&redial[0])),
+            idle_timeout: self.idle_timeout.clone(),
             round_trips: round_trips.clone(),
-            reached: Arc::clone(&wakes[1]),
+            reachable: Arc::clone(&redial[1]),
             established: Arc::clone(&self.established),
         };
         let replication_lane = replication::Lane {
             dialer: self.dialer(member, Lane::Replication, Arc::clone(&addresses)),
             queue: replication_queue,
             link: link.clone(),
-            backoff: Backoff::new(seed(Lane::Replication), Arc::clone(&wakes[1])),
-            patience: self.patience.clone(),
+            backoff: Backoff::new(seed(Lane::Replication), Arc::clone(&redial[1])),
+            idle_timeout: self.idle_timeout.clone(),
         };
-        self.tasks.spawn(stop.clone().run_until_cancelled_owned(urgent_lane.run()));
+        self.tasks.spawn(stop.clone().run_until_cancelled_owned(control_lane.run()));
         self.tasks.spawn(stop.clone().run_until_cancelled_owned(replication_lane.run()));
-        Peer { addresses, urgent, replication, link, round_trips, wakes, stop }
+        Peer { addresses, control, replication, link, round_trips, redial, stop }
     }
 }
 

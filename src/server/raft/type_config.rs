@@ -73,9 +73,9 @@ pub(crate) fn log_id_from_open(id: &LogIdOf<TypeConfig>) -> LogId {
 }
 
 pub(crate) fn vote_to_open(vote: Vote) -> VoteOf<TypeConfig> {
-    let mut open = VoteOf::<TypeConfig>::new(vote.term, vote.node);
-    open.committed = vote.committed;
-    open
+    let mut out = VoteOf::<TypeConfig>::new(vote.term, vote.node);
+    out.committed = vote.committed;
+    out
 }
 
 pub(crate) fn vote_from_open(vote: &VoteOf<TypeConfig>) -> Vote {
@@ -125,7 +125,7 @@ pub(crate) fn encode_membership(membership: &OpenMembership) -> Bytes {
 }
 
 /// Returns the encoded membership of a new group with these voters.
-pub fn founding_membership(voters: impl IntoIterator<Item = MemberId>) -> Bytes {
+pub fn initial_membership(voters: impl IntoIterator<Item = MemberId>) -> Bytes {
     let voters: BTreeSet<u64> = voters.into_iter().map(|id| id.0).collect();
     encode_membership(&OpenMembership::new_with_defaults(vec![voters], []))
 }
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_membership_survives_its_encoding() {
+    fn membership_round_trips() {
         for (configs, learners) in [
             (vec![vec![]], vec![]),
             (vec![vec![1]], vec![]),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_membership_is_refused() {
+    fn rejects_corrupt_membership() {
         let membership = OpenMembership::new_with_defaults(vec![BTreeSet::from([1, 2])], [3]);
         let encoded = encode_membership(&membership);
         for len in 0..encoded.len() {

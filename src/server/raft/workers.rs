@@ -70,9 +70,9 @@ mod tests {
 
     use super::*;
 
-    struct Held(Arc<AtomicBool>);
+    struct SlowDrop(Arc<AtomicBool>);
 
-    impl Drop for Held {
+    impl Drop for SlowDrop {
         fn drop(&mut self) {
             std::thread::sleep(Duration::from_millis(20));
             self.0.store(true, Ordering::SeqCst);
@@ -80,16 +80,16 @@ mod tests {
     }
 
     #[test]
-    fn joining_waits_for_what_the_work_held() {
+    fn join_waits_for_resources_to_drop() {
         let (threads, closed) = (Threads::default(), Arc::new(AtomicBool::new(false)));
-        let (asks, asked) = oneshot::channel::<()>();
-        let held = Held(closed.clone());
+        let (tx, rx) = oneshot::channel::<()>();
+        let guard = SlowDrop(closed.clone());
         let work = async move {
-            let _held = held;
-            let _ = asked.await;
+            let _guard = guard;
+            let _ = rx.await;
         };
         threads.clone().spawn("held", work).unwrap();
-        drop(asks);
+        drop(tx);
         threads.join();
         assert!(closed.load(Ordering::SeqCst));
     }

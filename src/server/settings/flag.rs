@@ -3,7 +3,7 @@
 /// The level of support for a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    Acts,
+    Active,
     /// Accepted for etcd compatibility, with a warning that it has no effect.
     Inert,
     /// Removed from etcd but still found in scripts. Accepted with a warning, and mapped to its
@@ -24,7 +24,7 @@ pub(crate) enum Section {
     Logging,
     Tracing,
     Features,
-    Care,
+    Recovery,
     Unsafe,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Flag {
 
 impl Flag {
     /// Returns the flag's `ETCD_*` environment variable.
-    pub(crate) fn variable(&self) -> String {
+    pub(crate) fn env_var(&self) -> String {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 }
@@ -63,11 +63,11 @@ pub(crate) enum Kind {
     Text,
     Bool,
     /// An unsigned 64-bit integer.
-    Count,
+    Uint,
     /// An unsigned 32-bit integer.
-    Count32,
+    Uint32,
     /// A signed 64-bit integer.
-    Number,
+    Int,
     /// A Go duration, such as `300ms` or `1h30m`.
     Duration,
     /// Comma-separated URLs.
@@ -87,12 +87,12 @@ pub(crate) enum Kind {
     /// A member role.
     Role,
     /// Any value or none, for flags that etcd itself ignores.
-    Anything,
+    Any,
 }
 
 impl Kind {
     /// Returns whether the flag may be given without a value, meaning true.
-    pub(crate) fn needs_no_value(self) -> bool {
-        matches!(self, Kind::Bool | Kind::Anything)
+    pub(crate) fn is_boolean(self) -> bool {
+        matches!(self, Kind::Bool | Kind::Any)
     }
 }

@@ -4,7 +4,7 @@
 pub(crate) const SYNTAX: &str = "parse error";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Wrong {
+pub(crate) enum ParseError {
     #[error("{SYNTAX}")]
     Syntax,
     #[error("value out of range")]
@@ -21,7 +21,7 @@ pub(crate) fn bool(text: &str) -> Option<bool> {
 
 /// Parses an unsigned integer: decimal, or prefixed with `0x`, `0o`, `0b` or `0` (octal). `_` may
 /// separate digits.
-pub(crate) fn count(text: &str) -> Result<u64, Wrong> {
+pub(crate) fn uint(text: &str) -> Result<u64, ParseError> {
     let (digits, radix) = match text.get(..2) {
         Some("0x" | "0X") => (&text[2..], 16),
         Some("0o" | "0O") => (&text[2..], 8),
@@ -30,20 +30,20 @@ pub(crate) fn count(text: &str) -> Result<u64, Wrong> {
         Some(_) | None => (text, 10),
     };
     let is_digit = |c: char| c.is_digit(radix);
-    let spaced = digits.replace('_', "");
-    let is_well_spaced = !digits.ends_with('_') && !digits.contains("__") && !text.starts_with('_');
-    if spaced.is_empty() || !spaced.chars().all(is_digit) || !is_well_spaced {
-        return Err(Wrong::Syntax);
+    let bare = digits.replace('_', "");
+    let valid_seps = !digits.ends_with('_') && !digits.contains("__") && !text.starts_with('_');
+    if bare.is_empty() || !bare.chars().all(is_digit) || !valid_seps {
+        return Err(ParseError::Syntax);
     }
-    u64::from_str_radix(&spaced, radix).map_err(|_| Wrong::Range)
+    u64::from_str_radix(&bare, radix).map_err(|_| ParseError::Range)
 }
 
-pub(crate) fn number(text: &str) -> Result<i64, Wrong> {
+pub(crate) fn int(text: &str) -> Result<i64, ParseError> {
     match text.strip_prefix('-') {
-        Some(digits) => 0i64.checked_sub_unsigned(count(digits)?).ok_or(Wrong::Range),
+        Some(digits) => 0i64.checked_sub_unsigned(uint(digits)?).ok_or(ParseError::Range),
         None => {
             let digits = text.strip_prefix('+').unwrap_or(text);
-            i64::try_from(count(digits)?).map_err(|_| Wrong::Range)
+            i64::try_from(uint(digits)?).map_err(|_| ParseError::Range)
         }
     }
 }
@@ -53,8 +53,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_read_as_go_reads_them() {
-        for (text, read) in [
+    fn parses_integers_like_go() {
+        for (text, expected) in [
             ("0", Ok(0)),
             ("16", Ok(16)),
             ("0x10", Ok(16)),
@@ -63,18 +63,18 @@ mod tests {
             ("017", Ok(15)),
             ("1_000", Ok(1000)),
             ("18446744073709551615", Ok(u64::MAX)),
-            ("18446744073709551616", Err(Wrong::Range)),
-            ("", Err(Wrong::Syntax)),
-            ("-1", Err(Wrong::Syntax)),
-            ("+1", Err(Wrong::Syntax)),
-            ("1__0", Err(Wrong::Syntax)),
-            ("08", Err(Wrong::Syntax)),
-            ("1.5", Err(Wrong::Syntax)),
+            ("18446744073709551616", Err(ParseError::Range)),
+            ("", Err(ParseError::Syntax)),
+            ("-1", Err(ParseError::Syntax)),
+            ("+1", Err(ParseError::Syntax)),
+            ("1__0", Err(ParseError::Syntax)),
+            ("08", Err(ParseError::Syntax)),
+            ("1.5", Err(ParseError::Syntax)),
         ] {
-            assert_eq!(count(text), read, "{text:?}");
+            assert_eq!(uint(text), expected, "{text:?}");
         }
-        assert_eq!(number("-9223372036854775808"), Ok(i64::MIN));
-        assert_eq!(number("-9223372036854775809"), Err(Wrong::Range));
-        assert_eq!(number("+7"), Ok(7));
+        assert_eq!(int("-9223372036854775808"), Ok(i64::MIN));
+        assert_eq!(int("-9223372036854775809"), Err(ParseError::Range));
+        assert_eq!(int("+7"), Ok(7));
     }
 }

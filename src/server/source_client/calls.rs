@@ -17,7 +17,7 @@ use base::proto::{
 };
 
 /// Timeout for a stream response that is expected promptly.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Renewals are spread over many streams, because etcd handles each stream sequentially and a
 /// follower forwards every renewal to its leader.
@@ -25,16 +25,16 @@ const RENEWAL_STREAMS: usize = 32;
 const RENEWALS_PER_STREAM_MIN: usize = 64;
 
 /// The request of a unary RPC.
-pub(crate) trait Call: Message + Clone + 'static {
+pub(crate) trait UnaryRpc: Message + Clone + 'static {
     const PATH: &'static str;
-    type Answer: Message + Default + 'static;
+    type Response: Message + Default + 'static;
 }
 
 macro_rules! calls {
-    ($($path:literal: $request:ident => $answer:ident;)*) => {$(
-        impl Call for etcd::$request {
+    ($($path:literal: $request:ident => $response:ident;)*) => {$(
+        impl UnaryRpc for etcd::$request {
             const PATH: &'static str = concat!("/etcdserverpb.", $path);
-            type Answer = etcd::$answer;
+            type Response = etcd::$response;
         }
     )*};
 }
@@ -71,25 +71,25 @@ calls! {
     "Auth/RoleRevokePermission": AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse;
 }
 
-impl Call for ClustersListRequest {
+impl UnaryRpc for ClustersListRequest {
     const PATH: &'static str = "/orrery.Clusters/List";
-    type Answer = ClustersResponse;
+    type Response = ClustersResponse;
 }
 
 /// gRPC path of the Watch RPC.
 pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// The response stream of an RPC to the source.
-pub(crate) struct Answers<A> {
+pub(crate) struct ResponseStream<A> {
     link: Link,
     messages: Streaming<A>,
 }
 
 /// A watch on the source.
-pub(crate) struct Events(Answers<WatchResponse>);
+pub(crate) struct SourceWatch(ResponseStream<WatchResponse>);
 
 /// Returns a request to watch all keys from `start_revision`; 0 means the next revision.
-pub(crate) fn everything(start_revision: i64) -> WatchCreateRequest {
+pub(crate) fn watch_all(start_revision: i64) -> WatchCreateRequest {
     let (key, range_end) = ("\0".into(), "\0".into());
     WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() }
 }
@@ -98,33 +98,33 @@ impl Link {
     /// Returns the source's cluster ID and current revision. On return, this endpoint has applied
     /// every write acknowledged before the call.
     pub(crate) async fn head(&self) -> Result<ResponseHeader, Error> {
-        Ok(self.call(smallest_key()).await?.header.unwrap_or_default())
+        Ok(self.call(minimal_read()).await?.header.unwrap_or_default())
     }
 
     /// Returns the source's compact revision if it is above `revision`, which must not be in the
     /// future.
-    pub(crate) async fn floor_above(&self, revision: i64) -> Result<Option<i64>, Error> {
-        match self.call(RangeRequest { revision, serializable: true, ..smallest_key() }).await {
+    pub(crate) async fn compact_rev_above(&self, revision: i64) -> Result<Option<i64>, Error> {
+        match self.call(RangeRequest { revision, serializable: true, ..minimal_read() }).await {
             Err(error) if error.is_compacted() => {}
             other => return other.map(|_| None),
         }
         // Only a watch response reveals the compact revision.
-        let create = WatchCreateRequest { range_end: "".into(), ..everything(revision) };
+        let create = WatchCreateRequest { range_end: "".into(), ..watch_all(revision) };
         let mut events = self.watch(create).await?;
-        let told = async {
+        let wait = async {
             loop {
-                if let floor @ 1.. = events.next().await?.compact_revision {
-                    return Ok(Some(floor));
+                if let rev @ 1.. = events.next().await?.compact_revision {
+                    return Ok(Some(rev));
                 }
             }
         };
-        self.within(ANSWER_TIMEOUT, told).await
+        self.timeout(RESPONSE_TIMEOUT, wait).await
     }
 
-    pub(crate) async fn watch(&self, create: WatchCreateRequest) -> Result<Events, Error> {
+    pub(crate) async fn watch(&self, create: WatchCreateRequest) -> Result<SourceWatch, Error> {
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = stream::iter([create]).chain(stream::pending());
-        Ok(Events(self.stream(WATCH, requests).await?))
+        Ok(SourceWatch(self.stream(WATCH, requests).await?))
     }
 
     /// Opens a streaming RPC, using the token from the last unary call.
@@ -132,57 +132,57 @@ impl Link {
         &self,
         path: &'static str,
         requests: impl Stream<Item = Q> + Send + 'static,
-    ) -> Result<Answers<A>, Error>
+    ) -> Result<ResponseStream<A>, Error>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let messages = self.within(ANSWER_TIMEOUT, self.open(path, requests)).await?;
-        Ok(Answers { link: self.clone(), messages })
+        let messages = self.timeout(RESPONSE_TIMEOUT, self.open(path, requests)).await?;
+        Ok(ResponseStream { link: self.clone(), messages })
     }
 
     /// Returns the IDs of all leases known to this endpoint, earliest expiry first.
     pub(crate) async fn leases(&self) -> Result<Vec<i64>, Error> {
-        let listed = self.call(LeaseLeasesRequest {}).await?;
-        Ok(listed.leases.into_iter().map(|lease| lease.id).collect())
+        let resp = self.call(LeaseLeasesRequest {}).await?;
+        Ok(resp.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     /// Renews leases and returns their TTLs in seconds, with 0 for an expired lease.
     pub(crate) async fn renew(&self, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
         let per_stream = ids.len().div_ceil(RENEWAL_STREAMS).max(RENEWALS_PER_STREAM_MIN);
         let streams: Vec<_> =
-            ids.chunks(per_stream).map(|some| self.renew_in_turn(some.to_vec())).collect();
+            ids.chunks(per_stream).map(|batch| self.renew_on_stream(batch.to_vec())).collect();
         Ok(try_join_all(streams).await?.concat())
     }
 
-    async fn renew_in_turn(&self, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
+    async fn renew_on_stream(&self, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
         let (count, mut ttls) = (ids.len(), Vec::new());
         let requests = stream::iter(ids).map(|id| LeaseKeepAliveRequest { id });
-        let mut answers: Answers<LeaseKeepAliveResponse> =
+        let mut responses: ResponseStream<LeaseKeepAliveResponse> =
             self.stream("/etcdserverpb.Lease/LeaseKeepAlive", requests).await?;
         while ttls.len() < count {
-            ttls.push(self.within(ANSWER_TIMEOUT, answers.expect_next()).await?.ttl);
+            ttls.push(self.timeout(RESPONSE_TIMEOUT, responses.expect_next()).await?.ttl);
         }
         Ok(ttls)
     }
 }
 
-impl<A> Answers<A> {
+impl<A> ResponseStream<A> {
     /// Returns the next response, or `None` at the end of the stream.
     pub(crate) async fn next(&mut self) -> Result<Option<A>, Error> {
-        self.messages.message().await.map_err(|status| self.link.failed(&status))
+        self.messages.message().await.map_err(|status| self.link.on_error(&status))
     }
 
     /// Like `next`, but treats the end of the stream as an error.
     pub(crate) async fn expect_next(&mut self) -> Result<A, Error> {
-        self.next().await?.ok_or_else(|| Error::Lost("source closed the stream".to_owned()))
+        self.next().await?.ok_or_else(|| Error::NoResponse("source closed the stream".to_owned()))
     }
 }
 
-impl Events {
+impl SourceWatch {
     /// Like [`SourceWatch::next`], with a timeout.
     pub(crate) async fn expect_next(&mut self) -> Result<WatchResponse, Error> {
-        self.0.link.clone().within(ANSWER_TIMEOUT, self.next()).await
+        self.0.link.clone().timeout(RESPONSE_TIMEOUT, self.next()).await
     }
 
     /// Waits indefinitely for the next response. Fails if the watch is cancelled for any reason
@@ -190,14 +190,14 @@ impl Events {
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
         let response = self.0.expect_next().await?;
         if response.canceled && response.compact_revision == 0 {
-            let why = response.cancel_reason;
-            return Err(Error::Lost(format!("source cancelled the watch: {why}")));
+            let reason = response.cancel_reason;
+            return Err(Error::NoResponse(format!("source cancelled the watch: {reason}")));
         }
         Ok(response)
     }
 }
 
 /// Returns the cheapest possible read.
-pub(super) fn smallest_key() -> RangeRequest {
+pub(super) fn minimal_read() -> RangeRequest {
     RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() }
 }

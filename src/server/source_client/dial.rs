@@ -13,8 +13,8 @@ use super::Error;
 use base::{
     network::{self, Address, Network, PeerUrl, Proxies, Proxy, Sockets, Stream},
     proto::connect::Source,
-    tls::{self, Held},
-    tool::plain,
+    tls::{self, InlineTls},
+    tool::io_message,
 };
 
 /// Covers the proxy, TCP and TLS handshakes: several intercontinental round trips.
@@ -23,62 +23,62 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The HTTP/2 client preface, with an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-pub(super) struct Dialler {
+pub(super) struct Dialer {
     proxies: Proxies,
     /// TLS configs, each built only if some URL uses `https`.
-    to_source: Option<Arc<ClientConfig>>,
-    to_proxy: Option<Arc<ClientConfig>>,
+    source_tls: Option<Arc<ClientConfig>>,
+    proxy_tls: Option<Arc<ClientConfig>>,
 }
 
 /// The connection could not be established, so no request was sent.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Undialled(pub(super) String);
+pub(super) struct ConnectError(pub(super) String);
 
-impl Dialler {
-    pub(super) fn new(source: &Source) -> Result<Dialler, Error> {
+impl Dialer {
+    pub(super) fn new(source: &Source) -> Result<Dialer, Error> {
         let is_secure = |url: &String| url.to_ascii_lowercase().starts_with("https://");
         let invalid = |error: tls::Error| Error::Invalid(error.to_string());
-        let of_proxy = Held { further: &source.proxy_authorities, ..Held::default() };
+        let proxy_pem = InlineTls { extra_cas: &source.proxy_authorities, ..InlineTls::default() };
         let Source { authorities, certificate, key, .. } = source;
-        let of_source = Held { authorities, certificate, key, ..of_proxy };
-        let to_source = source.endpoints.iter().any(is_secure).then(|| of_source.config(b"h2"));
+        let source_pem = InlineTls { cas: authorities, certificate, key, ..proxy_pem };
+        let source_tls = source.endpoints.iter().any(is_secure).then(|| source_pem.config(b"h2"));
         let proxies = [&source.proxy_https, &source.proxy_http];
-        let to_proxy = proxies.into_iter().any(is_secure).then(|| of_proxy.config(b"http/1.1"));
-        let proxies = Proxies::named(proxies[0], proxies[1], &source.proxy_skip_range);
-        Ok(Dialler {
+        let proxy_tls = proxies.into_iter().any(is_secure).then(|| proxy_pem.config(b"http/1.1"));
+        let proxies = Proxies::from_flags(proxies[0], proxies[1], &source.proxy_skip_range);
+        Ok(Dialer {
             proxies: proxies.map_err(Error::Invalid)?,
-            to_source: to_source.transpose().map_err(invalid)?,
-            to_proxy: to_proxy.transpose().map_err(invalid)?,
+            source_tls: source_tls.transpose().map_err(invalid)?,
+            proxy_tls: proxy_tls.transpose().map_err(invalid)?,
         })
     }
 
     /// Returns the stream and the expiry of the server's certificate, in Unix seconds.
-    pub(super) async fn dial(&self, url: &PeerUrl) -> Result<(Stream, Option<i64>), Undialled> {
-        let dialled = async {
-            let stream = match self.proxies.of_named(url) {
-                Some(proxy) => self.through(proxy, &url.address).await?,
+    pub(super) async fn dial(&self, url: &PeerUrl) -> Result<(Stream, Option<i64>), ConnectError> {
+        let connect = async {
+            let stream = match self.proxies.for_url_explicit(url) {
+                Some(proxy) => self.dial_proxy(proxy, &url.address).await?,
                 None => Sockets.dial(&url.address).await?,
             };
-            match (&url.address, &self.to_source) {
+            match (&url.address, &self.source_tls) {
                 (Address::Tcp { host, .. }, Some(tls)) if url.tls => {
-                    secure(stream, host, tls).await
+                    tls_handshake(stream, host, tls).await
                 }
                 _ => Ok((stream, None)),
             }
         };
-        match timeout(DIAL_TIMEOUT, dialled).await {
-            Ok(dialled) => dialled.map_err(|error| Undialled(words(&error))),
-            Err(_) => Err(Undialled(format!("connect timed out after {DIAL_TIMEOUT:?}"))),
+        match timeout(DIAL_TIMEOUT, connect).await {
+            Ok(result) => result.map_err(|error| ConnectError(describe(&error))),
+            Err(_) => Err(ConnectError(format!("connect timed out after {DIAL_TIMEOUT:?}"))),
         }
     }
 
-    async fn through(&self, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
-        let down = |error| io::Error::other(format!("proxy {proxy}: {}", words(&error)));
-        let at = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
-        let mut stream = Sockets.dial(&at).await.map_err(down)?;
-        if let Some(tls) = self.to_proxy.as_ref().filter(|_| proxy.scheme == "https") {
-            stream = secure(stream, &proxy.host, tls).await.map_err(down)?.0;
+    async fn dial_proxy(&self, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
+        let proxy_err = |error| io::Error::other(format!("proxy {proxy}: {}", describe(&error)));
+        let addr = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
+        let mut stream = Sockets.dial(&addr).await.map_err(proxy_err)?;
+        if let Some(tls) = self.proxy_tls.as_ref().filter(|_| proxy.scheme == "https") {
+            stream = tls_handshake(stream, &proxy.host, tls).await.map_err(proxy_err)?.0;
         }
         network::tunnel(stream, proxy, to).await
     }
@@ -96,13 +96,13 @@ impl Dialler {
         match read {
             Ok(_) if first == *b"HTTP/" => Some("endpoint speaks HTTP, but not gRPC".to_owned()),
             Ok(_) if first[0] == 0 => None,
-            Err(error) if url.tls => Some(words(&error)),
+            Err(error) if url.tls => Some(describe(&error)),
             Ok(_) | Err(_) => Some("endpoint does not speak plain gRPC; try https://".to_owned()),
         }
     }
 }
 
-async fn secure(
+async fn tls_handshake(
     stream: Stream,
     host: &str,
     config: &Arc<ClientConfig>,
@@ -115,11 +115,11 @@ async fn secure(
         }
         _ => error,
     })?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let end = shown.and_then(|certificate| tls::x509::end(certificate));
-    Ok((Box::new(stream), end))
+    let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let expiry = leaf.and_then(|certificate| tls::x509::expiry(certificate));
+    Ok((Box::new(stream), expiry))
 }
 
-fn words(error: &io::Error) -> String {
-    if error.raw_os_error().is_some() { plain(error) } else { tls::words(error) }
+fn describe(error: &io::Error) -> String {
+    if error.raw_os_error().is_some() { io_message(error) } else { tls::go_error(error) }
 }

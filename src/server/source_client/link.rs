@@ -24,8 +24,8 @@ use tower::service_fn;
 
 use super::{
     Error,
-    calls::{Call, smallest_key},
-    dial::{Dialler, Undialled},
+    calls::{UnaryRpc, minimal_read},
+    dial::{ConnectError, Dialer},
 };
 use base::{
     network::{Address, PeerUrl},
@@ -39,7 +39,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Keepalive interval while RPCs are open. etcd allows one ping every 5 s.
-const PING_PAUSE: Duration = Duration::from_secs(6);
+const PING_INTERVAL: Duration = Duration::from_secs(6);
 
 /// Flow control window per stream. Sustains 80 MB/s at a round-trip time of 200 ms.
 const WINDOW_BYTES: u32 = 16 << 20;
@@ -49,23 +49,23 @@ const WINDOW_BYTES: u32 = 16 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// etcd's errors that require the client to authenticate again.
-pub(crate) const LOGGED_OUT: [&str; 3] =
+pub(crate) const REAUTH_ERRORS: [&str; 3] =
     ["invalid auth token", "user name is empty", "revision of auth store is old"];
 
 /// The user that the leader creates on the source when the configured login would stop working.
-pub(crate) const OWN_USER: &str = "orrery-connection";
+pub(crate) const MIGRATION_USER: &str = "orrery-connection";
 
 const CLOSED: &str = "the connection was closed";
 
 /// A gRPC channel to one endpoint. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Link(Arc<Shared>);
+pub(crate) struct Link(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     url: PeerUrl,
     endpoint: Endpoint,
     channel: Channel,
-    dialler: Arc<Dialler>,
+    dialer: Arc<Dialer>,
     login: Arc<Login>,
     /// Cleared after a failure, because a restored etcd would wait for the log index embedded in
     /// it.
@@ -73,7 +73,7 @@ struct Shared {
     has_failed: AtomicBool,
     is_verified: AtomicBool,
     cluster_id: OnceLock<u64>,
-    certificate_end: Arc<AtomicI64>,
+    cert_expiry: Arc<AtomicI64>,
 }
 
 /// Credentials for the source.
@@ -95,57 +95,53 @@ impl Login {
 }
 
 impl Link {
-    pub(super) fn new(
-        url: &str,
-        dialler: &Arc<Dialler>,
-        login: &Arc<Login>,
-    ) -> Result<Link, Error> {
+    pub(super) fn new(url: &str, dialer: &Arc<Dialer>, login: &Arc<Login>) -> Result<Link, Error> {
         let invalid = || Error::Invalid(format!("{url:?} is not a URL like https://host:2379"));
         let parsed =
-            url.parse().ok().filter(|it: &PeerUrl| matches!(it.address, Address::Tcp { .. }));
+            url.parse().ok().filter(|u: &PeerUrl| matches!(u.address, Address::Tcp { .. }));
         let url = parsed.ok_or_else(invalid)?;
         // The scheme only affects request headers; the dialer adds TLS.
         let endpoint = Endpoint::from_shared(format!("http://{}", url.address))
             .map_err(|_| invalid())?
-            .http2_keep_alive_interval(PING_PAUSE)
-            .keep_alive_timeout(PING_PAUSE)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_INTERVAL)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        Ok(Link::lazy((url, endpoint), dialler, login, usize::MAX))
+        Ok(Link::lazy((url, endpoint), dialer, login, usize::MAX))
     }
 
     /// Creates a link that connects on first use and dials at most `dials` times.
     fn lazy(
         (url, endpoint): (PeerUrl, Endpoint),
-        dialler: &Arc<Dialler>,
+        dialer: &Arc<Dialer>,
         login: &Arc<Login>,
         dials: usize,
     ) -> Link {
-        let (certificate_end, mut dials) = (Arc::new(AtomicI64::new(0)), 0..dials);
-        let shared = (dialler.clone(), url.clone(), certificate_end.clone());
+        let (cert_expiry, mut dials) = (Arc::new(AtomicI64::new(0)), 0..dials);
+        let shared = (dialer.clone(), url.clone(), cert_expiry.clone());
         let channel = endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| {
-            let (dialler, url, certificate_end) = shared.clone();
+            let (dialer, url, cert_expiry) = shared.clone();
             let dial = dials.next();
             async move {
-                dial.ok_or_else(|| Undialled(CLOSED.to_owned()))?;
-                let (stream, end) = dialler.dial(&url).await?;
-                certificate_end.store(end.unwrap_or(0), Ordering::Relaxed);
-                Ok::<_, Undialled>(TokioIo::new(stream))
+                dial.ok_or_else(|| ConnectError(CLOSED.to_owned()))?;
+                let (stream, expiry) = dialer.dial(&url).await?;
+                cert_expiry.store(expiry.unwrap_or(0), Ordering::Relaxed);
+                Ok::<_, ConnectError>(TokioIo::new(stream))
             }
         }));
-        let (dialler, login) = (dialler.clone(), login.clone());
+        let (dialer, login) = (dialer.clone(), login.clone());
         let (token, has_failed, is_verified, cluster_id) = Default::default();
-        Link(Arc::new(Shared {
+        Link(Arc::new(Inner {
             url,
             endpoint,
             channel,
-            dialler,
+            dialer,
             login,
             token,
             has_failed,
             is_verified,
             cluster_id,
-            certificate_end,
+            cert_expiry,
         }))
     }
 
@@ -154,8 +150,8 @@ impl Link {
     }
 
     /// Returns the expiry of the endpoint's last presented certificate, in Unix seconds.
-    pub(crate) fn certificate_end(&self) -> Option<i64> {
-        Some(self.0.certificate_end.load(Ordering::Relaxed)).filter(|end| *end != 0)
+    pub(crate) fn cert_expiry(&self) -> Option<i64> {
+        Some(self.0.cert_expiry.load(Ordering::Relaxed)).filter(|expiry| *expiry != 0)
     }
 
     /// Returns `None` if the user lacks read permission.
@@ -173,7 +169,7 @@ impl Link {
     }
 
     /// Marks the link as failed, so that the client selects another.
-    pub(crate) fn give_up(&self) {
+    pub(crate) fn invalidate(&self) {
         self.0.has_failed.store(true, Ordering::Relaxed);
         // If the lock is held, a login in progress will replace the token.
         if let Ok(mut token) = self.0.token.try_lock() {
@@ -192,54 +188,58 @@ impl Link {
 
     /// Opens a new connection to this endpoint and tests it with a linearizable read.
     pub(super) async fn probe(&self) -> Result<Link, String> {
-        let Shared { url, endpoint, dialler, login, .. } = &*self.0;
-        let link = Link::lazy((url.clone(), endpoint.clone()), dialler, login, 1);
-        let why = match link.call_within(smallest_key(), PROBE_TIMEOUT).await {
-            Err(Error::Lost(why)) => self.0.dialler.diagnose(self.url()).await.unwrap_or(why),
+        let Inner { url, endpoint, dialer, login, .. } = &*self.0;
+        let link = Link::lazy((url.clone(), endpoint.clone()), dialer, login, 1);
+        let reason = match link.call_timeout(minimal_read(), PROBE_TIMEOUT).await {
+            Err(Error::NoResponse(reason)) => {
+                self.0.dialer.diagnose(self.url()).await.unwrap_or(reason)
+            }
             // A user with limited read permission can still query member status.
-            Err(error) if !error.says("permission denied") => error.to_string(),
+            Err(error) if !error.has_message("permission denied") => error.to_string(),
             Err(_) => return Ok(link),
-            Ok(answer) => {
-                link.0.cluster_id.get_or_init(|| answer.header.unwrap_or_default().cluster_id);
+            Ok(resp) => {
+                link.0.cluster_id.get_or_init(|| resp.header.unwrap_or_default().cluster_id);
                 return Ok(link);
             }
         };
-        Err(format!("{}: {why}", self.url()))
+        Err(format!("{}: {reason}", self.url()))
     }
 
-    pub(crate) async fn call<Q: Call>(&self, request: Q) -> Result<Q::Answer, Error> {
-        self.call_within(request, CALL_TIMEOUT).await
+    pub(crate) async fn call<Q: UnaryRpc>(&self, request: Q) -> Result<Q::Response, Error> {
+        self.call_timeout(request, CALL_TIMEOUT).await
     }
 
-    pub(crate) async fn call_within<Q: Call>(
+    pub(crate) async fn call_timeout<Q: UnaryRpc>(
         &self,
         request: Q,
         limit: Duration,
-    ) -> Result<Q::Answer, Error> {
-        let called = async {
+    ) -> Result<Q::Response, Error> {
+        let call = async {
             let token = self.token().await;
             let first = self.send(request.clone(), token.clone()).await;
-            let is_logged_out = |error: &Error| LOGGED_OUT.iter().any(|words| error.says(words));
+            let needs_login =
+                |error: &Error| REAUTH_ERRORS.iter().any(|text| error.has_message(text));
             // Without a token, etcd authenticates by certificate. The fallback user may lose its
             // permissions.
             let is_denied = |error: &Error| {
-                error.says("permission denied") || error.says("user name not found")
+                error.has_message("permission denied") || error.has_message("user name not found")
             };
             match (&first, &self.0.login.request) {
                 (Err(error), Some(login))
-                    if is_logged_out(error)
-                        || is_denied(error) && (token.is_none() || login.name == OWN_USER) =>
+                    if needs_login(error)
+                        || is_denied(error)
+                            && (token.is_none() || login.name == MIGRATION_USER) =>
                 {
                     self.send(request, self.log_in(login, token).await?).await
                 }
-                (Err(error), None) if error.says("user name is empty") => {
-                    let why = "source requires authentication; set --source-user";
-                    Err(Error::Invalid(why.to_owned()))
+                (Err(error), None) if error.has_message("user name is empty") => {
+                    let reason = "source requires authentication; set --source-user";
+                    Err(Error::Invalid(reason.to_owned()))
                 }
                 _ => first,
             }
         };
-        self.within(limit, called).await
+        self.timeout(limit, call).await
     }
 
     /// Opens a streaming RPC, using the token from the last unary call.
@@ -254,49 +254,49 @@ impl Link {
     {
         let (request, path) =
             (request(requests, self.token().await), PathAndQuery::from_static(path));
-        let answer = self.ready().await?.streaming(request, path, Codec::default()).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| self.failed(&status))
+        let resp = self.ready().await?.streaming(request, path, Codec::default()).await;
+        resp.map(tonic::Response::into_inner).map_err(|status| self.on_error(&status))
     }
 
     /// Runs `work` with a timeout, and invalidates the link if it expires.
-    pub(super) async fn within<T>(
+    pub(super) async fn timeout<T>(
         &self,
         limit: Duration,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         timeout(limit, work).await.unwrap_or_else(|_| {
-            self.give_up();
-            Err(Error::Lost(format!("timed out after {limit:?}")))
+            self.invalidate();
+            Err(Error::NoResponse(format!("timed out after {limit:?}")))
         })
     }
 
     /// Converts a status to an error. Invalidates the link unless the source rejected the request
     /// itself.
-    pub(super) fn failed(&self, status: &Status) -> Error {
+    pub(super) fn on_error(&self, status: &Status) -> Error {
         let causes = || std::iter::successors(status.source(), |cause| (*cause).source());
         let (code, message) = (status.code(), status.message().to_owned());
-        let error = match causes().find_map(|cause| cause.downcast_ref::<Undialled>()) {
-            Some(undialled) => Error::Unsent(undialled.to_string()),
+        let error = match causes().find_map(|cause| cause.downcast_ref::<ConnectError>()) {
+            Some(err) => Error::Unsent(err.to_string()),
             None if message == "etcdserver: no leader" => Error::Unsent(message),
             None => match causes().last() {
-                Some(cause) => Error::Lost(cause.to_string()),
-                None => Error::Refused { code: code as i32, message },
+                Some(cause) => Error::NoResponse(cause.to_string()),
+                None => Error::Rejected { code: code as i32, message },
             },
         };
-        if code == Code::Unavailable || !matches!(error, Error::Refused { .. }) {
-            self.give_up();
+        if code == Code::Unavailable || !matches!(error, Error::Rejected { .. }) {
+            self.invalidate();
         }
         error
     }
 
-    async fn send<Q: Call>(
+    async fn send<Q: UnaryRpc>(
         &self,
         message: Q,
         token: Option<AsciiMetadataValue>,
-    ) -> Result<Q::Answer, Error> {
+    ) -> Result<Q::Response, Error> {
         let (request, path) = (request(message, token), PathAndQuery::from_static(Q::PATH));
-        let answer = self.ready().await?.unary(request, path, Codec::default()).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| self.failed(&status))
+        let resp = self.ready().await?.unary(request, path, Codec::default()).await;
+        resp.map(tonic::Response::into_inner).map_err(|status| self.on_error(&status))
     }
 
     async fn ready(&self) -> Result<Grpc<Channel>, Error> {
@@ -313,19 +313,19 @@ impl Link {
     async fn log_in(
         &self,
         login: &AuthenticateRequest,
-        refused: Option<AsciiMetadataValue>,
+        rejected: Option<AsciiMetadataValue>,
     ) -> Result<Option<AsciiMetadataValue>, Error> {
         let mut token = self.0.token.lock().await;
-        if *token == refused {
-            let answer = match (self.send(login.clone(), None).await, &self.0.login.fallback) {
-                (Err(error), Some(other)) if error.says("authentication failed") => {
+        if *token == rejected {
+            let resp = match (self.send(login.clone(), None).await, &self.0.login.fallback) {
+                (Err(error), Some(other)) if error.has_message("authentication failed") => {
                     self.send(other.clone(), None).await
                 }
-                (answer, _) => answer,
+                (resp, _) => resp,
             };
-            *token = match answer {
-                Ok(answer) => answer.token.parse().ok(),
-                Err(error) if error.says("authentication is not enabled") => None,
+            *token = match resp {
+                Ok(resp) => resp.token.parse().ok(),
+                Err(error) if error.has_message("authentication is not enabled") => None,
                 Err(error) => return Err(error),
             };
         }

@@ -4,9 +4,9 @@
 //! so it is checked at admission.
 
 use super::{
-    Failure, Rejection, Reply,
+    ApplyError, Rejection, Reply,
     apply::Effects,
-    command::{About, Replicated, Space, State, about},
+    command::{CommandInfo, Replicated, SpaceUse, State, command_info},
     kv,
 };
 use crate::alarm::{Alarm, Alarms, Kind};
@@ -31,24 +31,24 @@ pub(super) fn check(alarms: &Alarms, operation: &Operation) -> Result<(), Reject
         return Ok(());
     }
     let takes_space = !matches!(operation, Operation::Txn(txn) if !txn_takes_space(txn));
-    match about(operation).space {
-        Space::Outside => Ok(()),
-        Space::Takes | Space::TakesNone if is_corrupt => Err(Rejection::Corrupt),
-        Space::Takes if is_full && takes_space => Err(Rejection::NoSpace),
-        Space::Takes | Space::TakesNone => Ok(()),
+    match command_info(operation).space {
+        SpaceUse::Exempt => Ok(()),
+        SpaceUse::Grows | SpaceUse::NoGrowth if is_corrupt => Err(Rejection::Corrupt),
+        SpaceUse::Grows if is_full && takes_space => Err(Rejection::NoSpace),
+        SpaceUse::Grows | SpaceUse::NoGrowth => Ok(()),
     }
 }
 
 /// Returns whether NOSPACE rejects `txn`: it has a put in either branch, and is not Kubernetes'
 /// compaction transaction.
 pub fn txn_takes_space(txn: &TxnRequest) -> bool {
-    puts(txn) && !is_kubernetes_compaction(txn)
+    has_put(txn) && !is_kubernetes_compaction(txn)
 }
 
-fn puts(txn: &TxnRequest) -> bool {
+fn has_put(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
         Some(Request::RequestPut(_)) => true,
-        Some(Request::RequestTxn(txn)) => puts(txn),
+        Some(Request::RequestTxn(txn)) => has_put(txn),
         Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => false,
     })
 }
@@ -63,21 +63,21 @@ const REVISION_DIGITS_MAX: usize = 19;
 /// compact_rev_key`. If it were rejected, no API server could compact and a full store would stay
 /// full.
 fn is_kubernetes_compaction(txn: &TxnRequest) -> bool {
-    let (Some(if_version), Some(then_put)) = (only(&txn.compare), only(&txn.success)) else {
+    let (Some(if_version), Some(then_put)) = (single(&txn.compare), single(&txn.success)) else {
         return false;
     };
-    let Some(or_get) = only(&txn.failure) else { return false };
-    compares_the_version(if_version) && puts_a_revision(then_put) && gets_the_key(or_get)
+    let Some(or_get) = single(&txn.failure) else { return false };
+    is_version_compare(if_version) && is_revision_put(then_put) && is_key_get(or_get)
 }
 
-fn compares_the_version(compare: &Compare) -> bool {
+fn is_version_compare(compare: &Compare) -> bool {
     compare.key == COMPACTION_KEY
         && compare.range_end.is_empty()
         && compare.target == CompareTarget::Version as i32
         && compare.result == CompareResult::Equal as i32
 }
 
-fn puts_a_revision(operation: &RequestOp) -> bool {
+fn is_revision_put(operation: &RequestOp) -> bool {
     let Some(Request::RequestPut(put)) = &operation.request else { return false };
     let PutRequest { key, value, lease, .. } = put;
     let is_revision =
@@ -85,30 +85,30 @@ fn puts_a_revision(operation: &RequestOp) -> bool {
     key == COMPACTION_KEY && is_revision && *lease == 0
 }
 
-fn gets_the_key(operation: &RequestOp) -> bool {
+fn is_key_get(operation: &RequestOp) -> bool {
     let Some(Request::RequestRange(range)) = &operation.request else { return false };
     range.key == COMPACTION_KEY && range.range_end.is_empty()
 }
 
-fn only<T>(items: &[T]) -> Option<&T> {
+fn single<T>(items: &[T]) -> Option<&T> {
     match items {
-        [only] => Some(only),
+        [item] => Some(item),
         _ => None,
     }
 }
 
 /// Replies with the alarm that was activated or deactivated, if any.
 impl Replicated for AlarmRequest {
-    const ABOUT: About = About::cluster(Some(RequestKind::Alarm));
+    const INFO: CommandInfo = CommandInfo::cluster(Some(RequestKind::Alarm));
 
-    fn carry_out(
+    fn apply(
         self,
         State { batch, head, alarms, .. }: State<'_, '_>,
-    ) -> Result<Effects, Failure> {
+    ) -> Result<Effects, ApplyError> {
         let kind = Kind::from_wire(self.alarm);
         let alarm = kind.map(|kind| Alarm { kind, member: MemberId(self.member_id) });
         let before = alarms.clone();
-        let listed = match (AlarmAction::try_from(self.action), alarm) {
+        let list = match (AlarmAction::try_from(self.action), alarm) {
             (Ok(AlarmAction::Get), _) => alarms.list(kind),
             (Ok(AlarmAction::Activate), Some(alarm)) => {
                 alarms.activate(batch, alarm);
@@ -120,7 +120,7 @@ impl Replicated for AlarmRequest {
             }
             (Ok(AlarmAction::Activate | AlarmAction::Deactivate), None) | (Err(_), _) => Vec::new(),
         };
-        let reply = Reply::Alarm(AlarmResponse { header: kv::header(*head), alarms: listed });
+        let reply = Reply::Alarm(AlarmResponse { header: kv::header(*head), alarms: list });
         Ok(Effects { reply, alarms_changed: *alarms != before, ..Effects::done() })
     }
 }

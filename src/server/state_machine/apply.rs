@@ -2,10 +2,10 @@
 //! reject it, in which case nothing changes.
 
 use super::{
-    Failure, Rejection, Reply, alarm,
-    command::{State, carry_out},
+    ApplyError, Rejection, Reply, alarm,
+    command::{State, dispatch},
     migration,
-    permission::{self, Judge},
+    permission::{self, Authorizer},
 };
 use crate::{
     auth::{self, Rules},
@@ -39,11 +39,11 @@ impl Effects {
     }
 
     /// Reports a change to the membership or a cluster-wide setting.
-    pub(super) fn of_members() -> Effects {
+    pub(super) fn members_changed() -> Effects {
         Effects { members_changed: true, ..Effects::done() }
     }
 
-    pub(super) fn of_connections() -> Effects {
+    pub(super) fn connections_changed() -> Effects {
         Effects { connections_changed: true, ..Effects::done() }
     }
 }
@@ -53,31 +53,31 @@ pub(super) fn apply(
     state: State<'_, '_>,
     command: Command,
 ) -> Result<Result<Effects, Rejection>, storage::Error> {
-    match admit(state, command) {
+    match check_and_apply(state, command) {
         Ok(effects) => Ok(Ok(effects)),
-        Err(Failure::Rejected(rejection)) => Ok(Err(rejection)),
-        Err(Failure::Storage(error)) => Err(error),
+        Err(ApplyError::Rejected(rejection)) => Ok(Err(rejection)),
+        Err(ApplyError::Storage(error)) => Err(error),
     }
 }
 
-fn admit(state: State<'_, '_>, command: Command) -> Result<Effects, Failure> {
+fn check_and_apply(state: State<'_, '_>, command: Command) -> Result<Effects, ApplyError> {
     if let Some(operation) = &command.operation {
         migration::check(state.standby, operation)?;
         alarm::check(state.alarms, operation)?;
     }
-    judge(state.batch, state.rules, &command)?;
+    authorize(state.batch, state.rules, &command)?;
     let malformed = Rejection::Malformed("command has no operation");
-    carry_out(command.operation.ok_or(malformed)?, state)
+    dispatch(command.operation.ok_or(malformed)?, state)
 }
 
 /// Authorizes the caller against the state at apply time, regardless of which member admitted the
 /// request.
-fn judge(batch: &Batch<'_>, rules: &Rules, command: &Command) -> Result<(), Failure> {
+fn authorize(batch: &Batch<'_>, rules: &Rules, command: &Command) -> Result<(), ApplyError> {
     if !rules.state().enabled {
         return Ok(());
     }
-    let (Some(asker), Some(operation)) = (permission::asker(command), &command.operation) else {
+    let (Some(caller), Some(operation)) = (permission::caller(command), &command.operation) else {
         return Ok(());
     };
-    Ok(Judge::new(rules, asker, batch).command(operation)?)
+    Ok(Authorizer::new(rules, caller, batch).command(operation)?)
 }

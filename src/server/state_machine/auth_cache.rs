@@ -16,16 +16,16 @@ use crate::{
 /// opens a view and then sees authentication disabled here, it was disabled either when the view
 /// was opened or since.
 #[derive(Clone, Default)]
-pub struct InForce(Arc<ArcSwapOption<Rules>>);
+pub struct AuthCache(Arc<ArcSwapOption<Rules>>);
 
-impl InForce {
+impl AuthCache {
     /// Must be called before the stored rules change.
-    pub(crate) fn withdraw(&self) {
+    pub(crate) fn invalidate(&self) {
         self.0.store(None);
     }
 
     /// Must be called after the stored rules have changed.
-    pub(crate) fn settle(&self, rules: Arc<Rules>) {
+    pub(crate) fn set(&self, rules: Arc<Rules>) {
         self.0.store(Some(rules));
     }
 
@@ -33,7 +33,7 @@ impl InForce {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub fn now(&self, storage: &Storage) -> Result<Arc<Rules>, storage::Error> {
+    pub fn current(&self, storage: &Storage) -> Result<Arc<Rules>, storage::Error> {
         match self.0.load_full() {
             Some(rules) => Ok(rules),
             None => Ok(Arc::new(Rules::read(&storage.snapshot())?)),
@@ -44,14 +44,14 @@ impl InForce {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub fn of(&self, view: &View) -> Result<Option<Arc<Rules>>, storage::Error> {
-        let newest = self.0.load();
-        if newest.as_ref().is_some_and(|rules| !rules.state().enabled) {
+    pub fn for_view(&self, view: &View) -> Result<Option<Arc<Rules>>, storage::Error> {
+        let cached = self.0.load();
+        if cached.as_ref().is_some_and(|rules| !rules.state().enabled) {
             return Ok(None);
         }
         let rows = view.keys().snapshot();
         let state = State::read(rows)?;
-        match newest.as_ref().filter(|rules| rules.state() == state) {
+        match cached.as_ref().filter(|rules| rules.state() == state) {
             Some(rules) => Ok(Some(Arc::clone(rules))),
             None => Ok(Some(Arc::new(Rules::read(rows)?))),
         }

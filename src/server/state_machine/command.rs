@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::{
-    Failure, Reply,
+    ApplyError, Reply,
     apply::Effects,
     prefix_quota::{self, Changes},
     rate_limit::Accounting,
@@ -14,7 +14,7 @@ use crate::{
     alarm::Alarms,
     auth::Rules,
     lease,
-    mvcc::{Edit, Head},
+    mvcc::{Head, WriteTxn},
     storage::Batch,
 };
 use base::{
@@ -27,18 +27,18 @@ use base::{
 
 /// A command that is replicated through the Raft log.
 pub(super) trait Replicated: Sized {
-    const ABOUT: About;
+    const INFO: CommandInfo;
 
     /// Returns the format that this instance requires. A command that gains a field or a new
     /// meaning must return the newer format when it uses them, because an older release would
     /// silently ignore the field.
     fn format(&self) -> Format {
-        Self::ABOUT.format
+        Self::INFO.format
     }
 
     /// Applies the command. All checks must precede the first change, so that a rejected command
     /// leaves the batch untouched.
-    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure>;
+    fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError>;
 }
 
 /// The mutable state that a command is applied to.
@@ -56,12 +56,12 @@ pub(super) struct State<'a, 'b> {
 
 /// Properties of a command that are needed before it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct About {
+pub struct CommandInfo {
     /// The metrics label; `None` for membership changes, which etcd does not time either.
     pub kind: Option<RequestKind>,
-    pub(super) reach: Reach,
-    pub(super) space: Space,
-    pub(super) right: Right,
+    pub(super) scope: ApplyScope,
+    pub(super) space: SpaceUse,
+    pub(super) permission: RequiredPermission,
     /// The oldest format whose releases apply the command identically.
     pub format: Format,
 }
@@ -69,7 +69,7 @@ pub struct About {
 /// The members that apply a command. A member applies it fully or not at all, so commands that
 /// witnesses apply must use only tables that witnesses store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum ApplyScope {
     /// All members.
     Cluster,
     /// Members that store keys.
@@ -78,71 +78,85 @@ pub(super) enum Reach {
 
 /// A command's effect on the space used by keys and leases, for alarm checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Space {
-    Takes,
-    TakesNone,
+pub(super) enum SpaceUse {
+    Grows,
+    NoGrowth,
     /// The command is not subject to alarms.
-    Outside,
+    Exempt,
 }
 
 /// The permission that a command requires while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Right {
+pub(super) enum RequiredPermission {
     /// Write permission on the affected keys (see `permission.rs`).
-    ToKeys,
+    KeyWrite,
     User,
     Root,
     /// None at apply time: the command is internal, or the API layer has authorized it.
-    Judged,
+    None,
 }
 
-impl About {
+impl CommandInfo {
     /// For migration commands. They carry credentials and keys, so witnesses skip them.
-    pub(super) const CONNECTIONS: About =
-        About { reach: Reach::Keys, format: Format::CONNECTS, ..About::cluster(None) };
+    pub(super) const MIGRATION: CommandInfo = CommandInfo {
+        scope: ApplyScope::Keys,
+        format: Format::CONNECTS,
+        ..CommandInfo::cluster(None)
+    };
 
-    fn of<C: Replicated>(command: &C) -> About {
-        About { format: command.format(), ..C::ABOUT }
+    fn new<C: Replicated>(command: &C) -> CommandInfo {
+        CommandInfo { format: command.format(), ..C::INFO }
     }
 
     /// For commands on keys, leases and tokens.
-    pub(super) const fn store(kind: RequestKind, space: Space, right: Right) -> About {
-        About { kind: Some(kind), reach: Reach::Keys, space, right, format: Format::FIRST }
+    pub(super) const fn store(
+        kind: RequestKind,
+        space: SpaceUse,
+        permission: RequiredPermission,
+    ) -> CommandInfo {
+        CommandInfo {
+            kind: Some(kind),
+            scope: ApplyScope::Keys,
+            space,
+            permission,
+            format: Format::FIRST,
+        }
     }
 
     /// For commands on users and roles.
-    pub(super) const fn users(kind: RequestKind) -> About {
-        About::store(kind, Space::Outside, Right::Root)
+    pub(super) const fn auth(kind: RequestKind) -> CommandInfo {
+        CommandInfo::store(kind, SpaceUse::Exempt, RequiredPermission::Root)
     }
 
     /// For commands on the membership and cluster-wide settings.
-    pub(super) const fn cluster(kind: Option<RequestKind>) -> About {
-        let (reach, space, right) = (Reach::Cluster, Space::Outside, Right::Judged);
-        About { kind, reach, space, right, format: Format::FIRST }
+    pub(super) const fn cluster(kind: Option<RequestKind>) -> CommandInfo {
+        let (scope, space, permission) =
+            (ApplyScope::Cluster, SpaceUse::Exempt, RequiredPermission::None);
+        CommandInfo { kind, scope, space, permission, format: Format::FIRST }
     }
 }
 
 macro_rules! commands {
     ($($command:ident $name:literal)*) => {
-        pub fn about(operation: &Operation) -> About {
+        pub fn command_info(operation: &Operation) -> CommandInfo {
             match operation {
-                $(Operation::$command(command) => About::of(command),)*
+                $(Operation::$command(command) => CommandInfo::new(command),)*
             }
         }
 
         /// Returns the command's name for spans and logs.
-        pub fn name_of(operation: &Operation) -> &'static str {
+        pub fn command_name(operation: &Operation) -> &'static str {
             match operation {
                 $(Operation::$command(_) => $name,)*
             }
         }
 
-        pub(super) fn carry_out(
+        pub(super) fn dispatch(
             operation: Operation,
             state: State<'_, '_>,
-        ) -> Result<Effects, Failure> {
+        ) -> Result<Effects, ApplyError> {
             match operation {
-                $(Operation::$command(command) => command.carry_out(state),)*
+                $(Operation::$command(command) => command.apply(state),)*
             }
         }
     };
@@ -155,31 +169,36 @@ base::each_command!(commands);
 ///
 /// # Panics
 /// Panics if some release does not support the operation, as members would diverge.
-pub fn known_to_every_release(operation: Operation) -> Command {
-    assert_eq!(about(&operation).format, Format::FIRST, "{} is newer", name_of(&operation));
+pub fn baseline_command(operation: Operation) -> Command {
+    assert_eq!(
+        command_info(&operation).format,
+        Format::FIRST,
+        "{} is newer",
+        command_name(&operation)
+    );
     Command { operation: Some(operation), by_member: true, ..Command::default() }
 }
 
 impl State<'_, '_> {
     /// Rejects changes that would exceed a prefix quota.
-    pub(super) fn check_limits<'a>(
+    pub(super) fn check_quotas<'a>(
         &self,
         changes: impl FnOnce() -> Changes<'a>,
-    ) -> Result<(), Failure> {
-        let Accounting { set, usage, .. } = &*self.accounting;
+    ) -> Result<(), ApplyError> {
+        let Accounting { config: set, usage, .. } = &*self.accounting;
         prefix_quota::enforce((self.batch, *self.head), (set, usage), changes)
     }
 
     /// Writes one revision. The command must not be rejected from here on.
-    pub(super) fn edit(
+    pub(super) fn write(
         self,
-        change: impl FnOnce(&mut Edit<'_, '_>) -> Result<(Reply, Vec<lease::Change>), Failure>,
-    ) -> Result<Effects, Failure> {
+        change: impl FnOnce(&mut WriteTxn<'_, '_>) -> Result<(Reply, Vec<lease::Change>), ApplyError>,
+    ) -> Result<Effects, ApplyError> {
         let State { batch, head, .. } = self;
-        let mut edit = Edit::new(batch, *head);
-        let (reply, leases) = change(&mut edit)?;
+        let mut txn = WriteTxn::new(batch, *head);
+        let (reply, leases) = change(&mut txn)?;
         let (before, events);
-        (before, (*head, events)) = (head.revision, edit.finish());
+        (before, (*head, events)) = (head.revision, txn.finish());
         reuse_revision(head, before);
         Ok(Effects { reply, events, leases, ..Effects::done() })
     }
@@ -207,40 +226,40 @@ mod tests {
     /// Older releases skip unknown commands, so proposing one to them would cause permanent
     /// divergence.
     #[test]
-    fn a_newer_command_has_a_newer_format() {
-        macro_rules! of_the_first_format {
+    fn new_commands_require_newer_format() {
+        macro_rules! formats {
             ($($command:ident $name:literal)*) => {
-                [$(($name, about(&Operation::$command(Default::default())).format)),*]
+                [$(($name, command_info(&Operation::$command(Default::default())).format)),*]
             };
         }
-        let commands = base::each_command!(of_the_first_format);
+        let commands = base::each_command!(formats);
         let first = commands.iter().filter(|(_, format)| *format == Format::FIRST);
         let first: Vec<&str> = first.map(|(name, _)| *name).collect();
         assert_eq!(first.join(" "), FIRST);
     }
 
     #[test]
-    fn an_old_command_is_newer_only_where_it_has_its_new_meaning() {
+    fn format_depends_on_fields_used() {
         struct Extended(Option<u64>);
 
         impl Replicated for Extended {
-            const ABOUT: About = About::cluster(None);
+            const INFO: CommandInfo = CommandInfo::cluster(None);
 
             fn format(&self) -> Format {
                 self.0.map_or(Format::FIRST, |_| Format(3))
             }
 
-            fn carry_out(self, _: State<'_, '_>) -> Result<Effects, Failure> {
+            fn apply(self, _: State<'_, '_>) -> Result<Effects, ApplyError> {
                 Ok(Effects::done())
             }
         }
-        let formats = [None, Some(1)].map(|field| About::of(&Extended(field)).format);
+        let formats = [None, Some(1)].map(|field| CommandInfo::new(&Extended(field)).format);
         assert_eq!(formats, [Format::FIRST, Format(3)]);
     }
 
     #[test]
     #[should_panic(expected = "format_set is newer")]
-    fn a_newer_command_can_not_bypass_the_proposer() {
-        known_to_every_release(Operation::FormatSet(Default::default()));
+    fn newer_command_cannot_bypass_proposer() {
+        baseline_command(Operation::FormatSet(Default::default()));
     }
 }

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 
 use super::{
-    Compacted, Failure, Rejection, Reply,
+    ApplyError, Compaction, Rejection, Reply,
     apply::Effects,
-    command::{About, Replicated, Right, Space, State},
+    command::{CommandInfo, Replicated, RequiredPermission, SpaceUse, State},
     prefix_quota::Changes,
 };
 use crate::{
     lease,
-    mvcc::{self, Edit, Head, Live, Version},
+    mvcc::{self, Head, LiveKeys, Version, WriteTxn},
     storage::{self, Caching, Rows},
 };
 use base::{
@@ -25,36 +25,46 @@ use base::{
 };
 
 impl Replicated for PutRequest {
-    const ABOUT: About = About::store(RequestKind::Put, Space::Takes, Right::ToKeys);
+    const INFO: CommandInfo =
+        CommandInfo::store(RequestKind::Put, SpaceUse::Grows, RequiredPermission::KeyWrite);
 
-    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         check_put(state.batch, *state.head, &self)?;
-        state.check_limits(|| Changes::of_put(&self))?;
-        state.edit(|edit| Ok((Reply::Put(put(edit, self)?), Vec::new())))
+        state.check_quotas(|| Changes::from_put(&self))?;
+        state.write(|txn| Ok((Reply::Put(put(txn, self)?), Vec::new())))
     }
 }
 
 impl Replicated for DeleteRangeRequest {
-    const ABOUT: About = About::store(RequestKind::DeleteRange, Space::TakesNone, Right::ToKeys);
+    const INFO: CommandInfo = CommandInfo::store(
+        RequestKind::DeleteRange,
+        SpaceUse::NoGrowth,
+        RequiredPermission::KeyWrite,
+    );
 
-    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
-        state.edit(|edit| Ok((Reply::DeleteRange(delete_range(edit, self)?), Vec::new())))
+    fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
+        state.write(|txn| Ok((Reply::DeleteRange(delete_range(txn, self)?), Vec::new())))
     }
 }
 
 impl Replicated for CompactionRequest {
-    const ABOUT: About = About::store(RequestKind::Compaction, Space::TakesNone, Right::Root);
+    const INFO: CommandInfo =
+        CommandInfo::store(RequestKind::Compaction, SpaceUse::NoGrowth, RequiredPermission::Root);
 
-    fn carry_out(self, State { batch, head, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, State { batch, head, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
         let to = head.check_compact(self.revision)?;
-        let compacted = Compacted { from: head.floor, to };
-        head.floor = Some(to);
+        let compaction = Compaction { from: head.compact_rev, to };
+        head.compact_rev = Some(to);
         head.put(batch);
-        Ok(Effects { reply: Reply::Compact(compacted), ..Effects::done() })
+        Ok(Effects { reply: Reply::Compact(compaction), ..Effects::done() })
     }
 }
 
-pub(super) fn check_put(rows: &dyn Rows, head: Head, request: &PutRequest) -> Result<(), Failure> {
+pub(super) fn check_put(
+    rows: &dyn Rows,
+    head: Head,
+    request: &PutRequest,
+) -> Result<(), ApplyError> {
     if request.key.is_empty() {
         return Err(Rejection::Malformed("put has no key").into());
     }
@@ -72,14 +82,12 @@ pub(super) fn check_put(rows: &dyn Rows, head: Head, request: &PutRequest) -> Re
 }
 
 pub(super) fn put(
-    edit: &mut Edit<'_, '_>,
+    txn: &mut WriteTxn<'_, '_>,
     request: PutRequest,
 ) -> Result<PutResponse, storage::Error> {
-    let previous = edit.live(&request.key)?;
+    let previous = txn.live(&request.key)?;
     let previous_kv = match previous {
-        Some(version) if request.prev_kv || request.ignore_value => {
-            Some(version.read(edit.rows())?)
-        }
+        Some(version) if request.prev_kv || request.ignore_value => Some(version.read(txn.rows())?),
         Some(_) | None => None,
     };
     let value = match &previous_kv {
@@ -91,37 +99,37 @@ pub(super) fn put(
         true => old_lease,
         false => LeaseId::from_wire(request.lease),
     };
-    reattach(edit, &request.key, old_lease, lease);
-    edit.put(request.key, value, lease, previous);
+    reattach(txn, &request.key, old_lease, lease);
+    txn.put(request.key, value, lease, previous);
     let prev_kv = previous_kv.filter(|_| request.prev_kv);
-    Ok(PutResponse { header: header(edit.head()), prev_kv })
+    Ok(PutResponse { header: header(txn.head()), prev_kv })
 }
 
 /// Writes a version with the metadata it has in another store.
-pub(super) fn put_as(edit: &mut Edit<'_, '_>, kv: KeyValue, previous: Option<Version>) {
+pub(super) fn put_kv(txn: &mut WriteTxn<'_, '_>, kv: KeyValue, previous: Option<Version>) {
     let (old_lease, lease) = (previous.and_then(|it| it.lease), LeaseId::from_wire(kv.lease));
-    reattach(edit, &kv.key, old_lease, lease);
-    edit.put_as(kv, previous);
+    reattach(txn, &kv.key, old_lease, lease);
+    txn.put_kv(kv, previous);
 }
 
-fn reattach(edit: &mut Edit<'_, '_>, key: &[u8], from: Option<LeaseId>, to: Option<LeaseId>) {
+fn reattach(txn: &mut WriteTxn<'_, '_>, key: &[u8], from: Option<LeaseId>, to: Option<LeaseId>) {
     if from == to {
         return;
     }
     if let Some(from) = from {
-        lease::table::detach(edit.batch(), from, key);
+        lease::table::detach(txn.batch(), from, key);
     }
     if let Some(to) = to {
-        lease::table::attach(edit.batch(), to, key);
+        lease::table::attach(txn.batch(), to, key);
     }
 }
 
 pub(super) fn delete_range(
-    edit: &mut Edit<'_, '_>,
+    txn: &mut WriteTxn<'_, '_>,
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, storage::Error> {
     let range = KeyRange::from_wire(request.key, request.range_end);
-    let mut live = Live::over(edit.rows(), &range, edit.head().revision)?;
+    let mut live = LiveKeys::new(txn.rows(), &range, txn.head().revision)?;
     let (mut keys, mut versions) = (Vec::new(), Vec::new());
     while let Some(version) = live.step()? {
         keys.push(live.key()?);
@@ -130,22 +138,22 @@ pub(super) fn delete_range(
     drop(live);
     let mut prev_kvs = Vec::new();
     if request.prev_kv {
-        let changes: Vec<_> = versions.iter().map(|version| version.at).collect();
-        prev_kvs = mvcc::read_all(&changes, edit.rows(), Caching::Fill)?;
+        let revs: Vec<_> = versions.iter().map(|version| version.rev).collect();
+        prev_kvs = mvcc::read_all(&revs, txn.rows(), Caching::Fill)?;
     }
     let deleted = i64::try_from(keys.len()).expect("key count fits in i64");
     for (key, version) in keys.into_iter().zip(versions) {
-        delete(edit, key, version.lease);
+        delete(txn, key, version.lease);
     }
-    Ok(DeleteRangeResponse { header: header(edit.head()), deleted, prev_kvs })
+    Ok(DeleteRangeResponse { header: header(txn.head()), deleted, prev_kvs })
 }
 
 /// Deletes an existing key, and detaches it from its lease.
-pub(super) fn delete(edit: &mut Edit<'_, '_>, key: Bytes, lease: Option<LeaseId>) {
+pub(super) fn delete(txn: &mut WriteTxn<'_, '_>, key: Bytes, lease: Option<LeaseId>) {
     if let Some(lease) = lease {
-        lease::table::detach(edit.batch(), lease, &key);
+        lease::table::detach(txn.batch(), lease, &key);
     }
-    edit.delete(key);
+    txn.delete(key);
 }
 
 /// Returns a header with only the revision set; the API layer fills in the rest.

@@ -1,9 +1,9 @@
 //! Granting, revoking and checkpointing leases.
 
 use super::{
-    Failure, Rejection, Reply,
+    ApplyError, Rejection, Reply,
     apply::Effects,
-    command::{About, Replicated, Right, Space, State},
+    command::{CommandInfo, Replicated, RequiredPermission, SpaceUse, State},
     kv,
 };
 use crate::lease::{self, Lease, TTL_MAX, table};
@@ -16,9 +16,10 @@ use base::{
 
 /// The proposer has already chosen the id and raised the TTL to the minimum.
 impl Replicated for LeaseGrantRequest {
-    const ABOUT: About = About::store(RequestKind::LeaseGrant, Space::Takes, Right::User);
+    const INFO: CommandInfo =
+        CommandInfo::store(RequestKind::LeaseGrant, SpaceUse::Grows, RequiredPermission::User);
 
-    fn carry_out(self, State { batch, head, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, State { batch, head, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
         let (id, ttl_secs) = (LeaseId::from_wire(self.id), self.ttl);
         let id = id.ok_or(Rejection::Malformed("lease has no id"))?;
         match u64::try_from(ttl_secs) {
@@ -45,9 +46,13 @@ impl Replicated for LeaseGrantRequest {
 
 /// Deletes the lease and its keys, in key order and in a single revision.
 impl Replicated for LeaseRevokeRequest {
-    const ABOUT: About = About::store(RequestKind::LeaseRevoke, Space::TakesNone, Right::ToKeys);
+    const INFO: CommandInfo = CommandInfo::store(
+        RequestKind::LeaseRevoke,
+        SpaceUse::NoGrowth,
+        RequiredPermission::KeyWrite,
+    );
 
-    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let id = LeaseId::from_wire(self.id);
         let id = id.ok_or(Rejection::Malformed("revoke has no lease id"))?;
         let attached = table::keys(state.batch, id)?;
@@ -55,9 +60,9 @@ impl Replicated for LeaseRevokeRequest {
         if attached.is_empty() {
             table::get(state.batch, id)?.ok_or(Rejection::LeaseNotFound(id))?;
         }
-        state.edit(|edit| {
-            attached.into_iter().for_each(|key| kv::delete(edit, key, Some(id)));
-            table::remove(edit.batch(), id);
+        state.write(|txn| {
+            attached.into_iter().for_each(|key| kv::delete(txn, key, Some(id)));
+            table::remove(txn.batch(), id);
             Ok((Reply::Done, vec![lease::Change::Revoked(id)]))
         })
     }
@@ -65,9 +70,13 @@ impl Replicated for LeaseRevokeRequest {
 
 /// Records remaining TTLs, skipping leases that no longer exist. As in etcd, 0 means the full TTL.
 impl Replicated for LeaseCheckpointRequest {
-    const ABOUT: About = About::store(RequestKind::LeaseCheckpoint, Space::Outside, Right::Judged);
+    const INFO: CommandInfo = CommandInfo::store(
+        RequestKind::LeaseCheckpoint,
+        SpaceUse::Exempt,
+        RequiredPermission::None,
+    );
 
-    fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
         let mut leases = Vec::new();
         for checkpoint in self.checkpoints {
             let Some(id) = LeaseId::from_wire(checkpoint.id) else { continue };

@@ -8,23 +8,23 @@ use std::sync::Arc;
 pub use copy::discard_copy;
 
 use super::{
-    Failure, Rejection,
+    ApplyError, Rejection,
     apply::Effects,
-    command::{About, Replicated, State},
+    command::{CommandInfo, Replicated, State},
     kv,
 };
 use crate::{
     alarm::{Alarms, Kind},
     auth::{self, Rules},
     lease::{self, Lease},
-    migration::{self, Rejection as Refused},
-    mvcc::{self, Edit, Head},
+    migration::{self, Rejection as StandbyError},
+    mvcc::{self, Head, WriteTxn},
     storage::{Batch, tables::Table},
 };
 use base::{
     proto::{
         connect::{
-            Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers, Recognised,
+            Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers, SourceState,
             Stage, mirror::Change,
         },
         etcdserverpb::CompactionRequest,
@@ -33,30 +33,30 @@ use base::{
 };
 
 impl Replicated for Box<Mirror> {
-    const ABOUT: About = About::CONNECTIONS;
+    const INFO: CommandInfo = CommandInfo::MIGRATION;
 
-    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let change = self.change.ok_or(Rejection::Malformed("mirror has no change"))?;
         let stage = state.standby.stage();
-        let is_due = match change {
-            Change::Recognised(_) => stage != Stage::Watched,
+        let is_allowed = match change {
+            Change::SourceState(_) => stage != Stage::Watched,
             Change::Discard(_) => stage == Stage::Leaving,
             // Still needed after a prefix cutover, to authorize requests forwarded to the source.
             Change::Users(_) if !state.standby.prefix.is_empty() => stage != Stage::Leaving,
-            _ => stage.follows(),
+            _ => stage.is_following(),
         };
-        if !is_due || self.epoch != state.standby.epoch {
-            return Err(Refused::Changed.into());
+        if !is_allowed || self.epoch != state.standby.epoch {
+            return Err(StandbyError::StageChanged.into());
         }
         match change {
-            Change::Revision(revision) => next_revision(revision, state),
-            Change::Leases(changed) => leases(&changed, state.batch),
-            Change::Users(all) => users(&all, state.batch, state.rules),
-            Change::Floor(floor) => compact(floor, state),
+            Change::Revision(revision) => apply_revision(revision, state),
+            Change::Leases(update) => apply_leases(&update, state.batch),
+            Change::Users(source) => apply_users(&source, state.batch, state.rules),
+            Change::Floor(rev) => compact(rev, state),
             Change::Part(part) => copy::part(&part, state),
             Change::End(end) => copy::end(&end, state),
             Change::Discard(rows) => copy::discard(rows, state),
-            Change::Recognised(found) => Ok(recognised(found, state)),
+            Change::SourceState(check) => Ok(apply_identity(check, state)),
         }
     }
 }
@@ -69,17 +69,17 @@ fn check_alarms(alarms: &Alarms) -> Result<(), Rejection> {
     if alarms.has(Kind::NO_SPACE) { Err(Rejection::NoSpace) } else { Ok(()) }
 }
 
-fn next_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effects, Failure> {
+fn apply_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effects, ApplyError> {
     check_alarms(state.alarms)?;
-    let (head, is_whole) = (state.head.revision, state.standby.prefix.is_empty());
+    let (head, all_keys) = (state.head.revision, state.standby.prefix.is_empty());
     let is_copying = state.standby.stage() == Stage::Copying || state.standby.copy.is_some();
     let before = Revision::from_wire(next.revision.saturating_sub(1))
         .filter(|before| *before >= head && before.get() - head.get() == next.skipped);
-    let before = before.filter(|_| !is_copying).ok_or(Refused::OutOfTurn)?;
+    let before = before.filter(|_| !is_copying).ok_or(StandbyError::OutOfOrder)?;
     let mut previous = Vec::with_capacity(next.changes.len());
     for change in &next.changes {
         let live = mvcc::live(state.batch, &change.key, head)?;
-        let follows = match live {
+        let is_successor = match live {
             Some(_) if change.version == 0 => true,
             Some(live) => {
                 (change.create_revision, change.version)
@@ -88,28 +88,28 @@ fn next_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effects
             None => (change.create_revision, change.version) == (next.revision, 1),
         };
         // After a prefix rollback, the source continues from its key versions at the cutover.
-        if !follows && is_whole {
-            return Err(Refused::Differs(next.revision).into());
+        if !is_successor && all_keys {
+            return Err(StandbyError::RevisionMismatch(next.revision).into());
         }
         previous.push(live);
     }
-    for lease in next.leases.iter().filter_map(lease_of) {
+    for lease in next.leases.iter().filter_map(to_lease) {
         if lease::table::get(state.batch, lease.id)?.is_none() {
             lease::table::put(state.batch, &lease);
         }
     }
     let State { batch, head, .. } = state;
-    let mut edit = Edit::new(batch, Head { revision: before, ..*head });
+    let mut txn = WriteTxn::new(batch, Head { revision: before, ..*head });
     for (change, previous) in next.changes.into_iter().zip(previous) {
         match previous {
             Some(previous) if change.version == 0 => {
-                kv::delete(&mut edit, change.key, previous.lease);
+                kv::delete(&mut txn, change.key, previous.lease);
             }
             None if change.version == 0 => {}
-            _ => kv::put_as(&mut edit, change, previous),
+            _ => kv::put_kv(&mut txn, change, previous),
         }
     }
-    let (_, events) = edit.finish();
+    let (_, events) = txn.finish();
     head.revision = before.next();
     if events.is_empty() {
         head.put(batch);
@@ -117,7 +117,7 @@ fn next_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effects
     Ok(Effects { events, ..Effects::done() })
 }
 
-fn lease_of(lease: &MirroredLease) -> Option<Lease> {
+fn to_lease(lease: &MirroredLease) -> Option<Lease> {
     let ttl_secs = lease.ttl_secs.max(1);
     let remaining_secs = Some(lease.remaining_secs).filter(|left| (1..ttl_secs).contains(left));
     Some(Lease { id: LeaseId::from_wire(lease.id)?, ttl_secs, remaining_secs })
@@ -125,9 +125,9 @@ fn lease_of(lease: &MirroredLease) -> Option<Lease> {
 
 /// Emits no timer events: the leader loads the lease table when this cluster starts accepting
 /// writes.
-fn leases(changed: &MirroredLeases, batch: &mut Batch<'_>) -> Result<Effects, Failure> {
-    changed.put.iter().filter_map(lease_of).for_each(|lease| lease::table::put(batch, &lease));
-    for id in changed.gone.iter().filter_map(|id| LeaseId::from_wire(*id)) {
+fn apply_leases(update: &MirroredLeases, batch: &mut Batch<'_>) -> Result<Effects, ApplyError> {
+    update.put.iter().filter_map(to_lease).for_each(|lease| lease::table::put(batch, &lease));
+    for id in update.gone.iter().filter_map(|id| LeaseId::from_wire(*id)) {
         if lease::table::keys(batch, id)?.is_empty() {
             lease::table::remove(batch, id);
         }
@@ -135,23 +135,29 @@ fn leases(changed: &MirroredLeases, batch: &mut Batch<'_>) -> Result<Effects, Fa
     Ok(Effects::done())
 }
 
-fn users(
-    all: &MirroredUsers,
+fn apply_users(
+    source: &MirroredUsers,
     batch: &mut Batch<'_>,
     rules: &mut Arc<Rules>,
-) -> Result<Effects, Failure> {
+) -> Result<Effects, ApplyError> {
     let mut changes = Vec::new();
     for user in auth::table::users(batch)? {
         batch.delete(Table::Users, &user.name);
-        if !all.users.iter().any(|now| (&now.name, &now.password) == (&user.name, &user.password)) {
-            changes.push(auth::Change::LoggedOut(String::from_utf8_lossy(&user.name).into_owned()));
+        if !source
+            .users
+            .iter()
+            .any(|new| (&new.name, &new.password) == (&user.name, &user.password))
+        {
+            changes.push(auth::Change::TokensRevoked(
+                String::from_utf8_lossy(&user.name).into_owned(),
+            ));
         }
     }
     auth::table::roles(batch)?.iter().for_each(|role| batch.delete(Table::Roles, &role.name));
-    all.users.iter().for_each(|user| auth::table::put_user(batch, user));
-    all.roles.iter().for_each(|role| auth::table::put_role(batch, role));
-    auth::table::State { enabled: all.enabled, revision: all.revision }.put(batch);
-    match (rules.state().enabled, all.enabled) {
+    source.users.iter().for_each(|user| auth::table::put_user(batch, user));
+    source.roles.iter().for_each(|role| auth::table::put_role(batch, role));
+    auth::table::State { enabled: source.enabled, revision: source.revision }.put(batch);
+    match (rules.state().enabled, source.enabled) {
         (false, true) => changes.push(auth::Change::Enabled),
         (true, false) => changes.push(auth::Change::Disabled),
         (false, false) | (true, true) => {}
@@ -160,19 +166,19 @@ fn users(
     Ok(Effects { auth: changes, ..Effects::done() })
 }
 
-fn compact(floor: i64, state: State<'_, '_>) -> Result<Effects, Failure> {
-    if state.head.floor.is_some_and(|reached| reached.get() >= floor) {
+fn compact(rev: i64, state: State<'_, '_>) -> Result<Effects, ApplyError> {
+    if state.head.compact_rev.is_some_and(|current| current.get() >= rev) {
         return Ok(Effects::done());
     }
-    CompactionRequest { revision: floor, physical: false }.carry_out(state)
+    CompactionRequest { revision: rev, physical: false }.apply(state)
 }
 
-fn recognised(found: Recognised, State { batch, standby, .. }: State<'_, '_>) -> Effects {
-    if found.apart.is_empty() {
-        standby.cluster_id = found.cluster_id;
+fn apply_identity(check: SourceState, State { batch, standby, .. }: State<'_, '_>) -> Effects {
+    if check.divergence.is_empty() {
+        standby.cluster_id = check.cluster_id;
     }
-    standby.apart = found.apart;
-    standby.notes = found.notes.or(standby.notes.take());
+    standby.divergence = check.divergence;
+    standby.records = check.records.or(standby.records.take());
     migration::put_standby(batch, standby);
-    Effects::of_connections()
+    Effects::connections_changed()
 }

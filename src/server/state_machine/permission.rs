@@ -4,11 +4,11 @@
 use bytes::Bytes;
 
 use super::{
-    Failure, Rejection,
-    command::{Right, about},
+    ApplyError, Rejection,
+    command::{RequiredPermission, command_info},
 };
 use crate::{
-    auth::{Access, Asker, Rules},
+    auth::{Access, AuthInfo, Rules},
     lease,
     storage::{self, Rows},
 };
@@ -25,84 +25,86 @@ use base::{
 
 /// Number of seeks over a lease's keys that stop at the next permitted range, and so avoid its
 /// tombstones. Later seeks run on to the next key, because a user may have thousands of ranges.
-const BOUNDED_SEARCHES: usize = 4;
+const BOUNDED_SEEKS: usize = 4;
 
 /// Bounds the work done for a lease listing before its rate limit applies.
 const LEASED_KEYS_CHECKED: usize = 128;
 
 /// Authorizes the requests of one caller.
 #[derive(Clone, Copy)]
-pub struct Judge<'a> {
+pub struct Authorizer<'a> {
     rules: &'a Rules,
-    asker: Asker<'a>,
+    caller: AuthInfo<'a>,
     rows: &'a dyn Rows,
 }
 
 /// A permission denial, or a storage error during the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Denied {
+pub enum AuthzError {
     Rejected(Rejection),
     Storage(storage::Error),
 }
 
-impl<'a> Judge<'a> {
-    pub fn new(rules: &'a Rules, asker: Asker<'a>, rows: &'a dyn Rows) -> Judge<'a> {
-        Judge { rules, asker, rows }
+impl<'a> Authorizer<'a> {
+    pub fn new(rules: &'a Rules, caller: AuthInfo<'a>, rows: &'a dyn Rows) -> Authorizer<'a> {
+        Authorizer { rules, caller, rows }
     }
 
     /// Authorizes a command. Runs before the command's own validation.
-    pub fn command(&self, operation: &Operation) -> Result<(), Denied> {
-        match (about(operation).right, operation) {
-            (Right::ToKeys, Operation::Put(request)) => self.put(request),
-            (Right::ToKeys, Operation::DeleteRange(request)) => self.delete_range(request),
-            (Right::ToKeys, Operation::Txn(request)) => self.txn(request),
-            (Right::ToKeys, Operation::LeaseRevoke(request)) => {
+    pub fn command(&self, operation: &Operation) -> Result<(), AuthzError> {
+        match (command_info(operation).permission, operation) {
+            (RequiredPermission::KeyWrite, Operation::Put(request)) => self.put(request),
+            (RequiredPermission::KeyWrite, Operation::DeleteRange(request)) => {
+                self.delete_range(request)
+            }
+            (RequiredPermission::KeyWrite, Operation::Txn(request)) => self.txn(request),
+            (RequiredPermission::KeyWrite, Operation::LeaseRevoke(request)) => {
                 self.user()?;
                 self.lease_keys(request.id, Access::Write)
             }
-            (Right::User, _) => self.user(),
+            (RequiredPermission::User, _) => self.user(),
             // Fail closed: a key command not handled above requires root.
-            (Right::Root | Right::ToKeys, _) => self.root(),
-            (Right::Judged, _) => Ok(()),
+            (RequiredPermission::Root | RequiredPermission::KeyWrite, _) => self.root(),
+            (RequiredPermission::None, _) => Ok(()),
         }
     }
 
-    pub fn user(&self) -> Result<(), Denied> {
-        Ok(self.rules.check_user(self.asker)?)
+    pub fn user(&self) -> Result<(), AuthzError> {
+        Ok(self.rules.check_user(self.caller)?)
     }
 
-    pub fn root(&self) -> Result<(), Denied> {
-        Ok(self.rules.check_root(self.asker)?)
+    pub fn root(&self) -> Result<(), AuthzError> {
+        Ok(self.rules.check_root(self.caller)?)
     }
 
     /// Requires root, or the user `name` itself.
-    pub fn of_user(&self, name: &str) -> Result<(), Denied> {
-        if self.asker.user == name { Ok(()) } else { self.root() }
+    pub fn self_or_root(&self, name: &str) -> Result<(), AuthzError> {
+        if self.caller.user == name { Ok(()) } else { self.root() }
     }
 
     /// Requires root, or a user with the role `name`.
-    pub fn of_role(&self, name: &str) -> Result<(), Denied> {
-        let denied = match self.root() {
+    pub fn role_or_root(&self, name: &str) -> Result<(), AuthzError> {
+        let err = match self.root() {
             Ok(()) => return Ok(()),
-            Err(denied) => denied,
+            Err(err) => err,
         };
-        let user = crate::auth::table::user(self.rows, self.asker.user)?;
+        let user = crate::auth::table::user(self.rows, self.caller.user)?;
         if user.is_some_and(|user| user.roles.iter().any(|role| role == name)) {
             return Ok(());
         }
-        Err(denied)
+        Err(err)
     }
 
-    pub fn range(&self, request: &RangeRequest) -> Result<(), Denied> {
+    pub fn range(&self, request: &RangeRequest) -> Result<(), AuthzError> {
         self.keys(Access::Read, &request.key, &request.range_end)
     }
 
-    pub fn keys(&self, access: Access, key: &Bytes, range_end: &Bytes) -> Result<(), Denied> {
+    pub fn keys(&self, access: Access, key: &Bytes, range_end: &Bytes) -> Result<(), AuthzError> {
         let range = KeyRange::from_wire(key.clone(), range_end.clone());
-        Ok(self.rules.check(self.asker, access, &range)?)
+        Ok(self.rules.check(self.caller, access, &range)?)
     }
 
-    pub fn put(&self, request: &PutRequest) -> Result<(), Denied> {
+    pub fn put(&self, request: &PutRequest) -> Result<(), AuthzError> {
         self.keys(Access::Write, &request.key, &Bytes::new())?;
         // A caller that attaches a key to a lease must be allowed to revoke the lease.
         self.lease_keys(request.lease, Access::Write)?;
@@ -112,7 +114,7 @@ impl<'a> Judge<'a> {
         Ok(())
     }
 
-    pub fn delete_range(&self, request: &DeleteRangeRequest) -> Result<(), Denied> {
+    pub fn delete_range(&self, request: &DeleteRangeRequest) -> Result<(), AuthzError> {
         self.keys(Access::Write, &request.key, &request.range_end)?;
         if request.prev_kv {
             self.keys(Access::Read, &request.key, &request.range_end)?;
@@ -122,14 +124,14 @@ impl<'a> Judge<'a> {
 
     /// Checks all operations of both branches, at any depth, because even the choice of branch
     /// would leak information.
-    pub fn txn(&self, request: &TxnRequest) -> Result<(), Denied> {
+    pub fn txn(&self, request: &TxnRequest) -> Result<(), AuthzError> {
         for compare in &request.compare {
             self.keys(Access::Read, &compare.key, &compare.range_end)?;
         }
-        request.success.iter().chain(&request.failure).try_for_each(|it| self.operation(it))
+        request.success.iter().chain(&request.failure).try_for_each(|op| self.operation(op))
     }
 
-    fn operation(&self, operation: &RequestOp) -> Result<(), Denied> {
+    fn operation(&self, operation: &RequestOp) -> Result<(), AuthzError> {
         match &operation.request {
             Some(Request::RequestRange(range)) => self.range(range),
             Some(Request::RequestPut(put)) => self.put(put),
@@ -140,22 +142,22 @@ impl<'a> Judge<'a> {
     }
 
     /// Checks that the caller may read the first [`LEASED_KEYS_CHECKED`] keys that have leases.
-    pub fn first_leased_keys(&self) -> Result<(), Denied> {
+    pub fn first_leased_keys(&self) -> Result<(), AuthzError> {
         let keys = lease::table::first_attached(self.rows, LEASED_KEYS_CHECKED)?;
         keys.iter().try_for_each(|key| self.keys(Access::Read, key, &Bytes::new()))
     }
 
     /// Requires `access` to every key attached to the lease; root is exempt. Seeks only in the gaps
     /// between the caller's permitted ranges, so permitted keys cost nothing.
-    pub fn lease_keys(&self, id: i64, access: Access) -> Result<(), Denied> {
+    pub fn lease_keys(&self, id: i64, access: Access) -> Result<(), AuthzError> {
         let Some(id) = LeaseId::from_wire(id) else { return Ok(()) };
-        if self.rules.check_root(self.asker).is_ok() {
+        if self.rules.check_root(self.caller).is_ok() {
             return Ok(());
         }
-        let (mut from, mut searches) = (Bytes::new(), 0);
-        while let Some((start, end)) = self.rules.refused_from(self.asker, access, from) {
-            searches += 1;
-            let end = end.filter(|_| searches <= BOUNDED_SEARCHES);
+        let (mut from, mut seeks) = (Bytes::new(), 0);
+        while let Some((start, end)) = self.rules.next_denied(self.caller, access, from) {
+            seeks += 1;
+            let end = end.filter(|_| seeks <= BOUNDED_SEEKS);
             from = match (lease::table::first_key(self.rows, id, &start, end.as_deref())?, end) {
                 (Some(key), _) => {
                     self.keys(access, &key, &Bytes::new())?;
@@ -170,28 +172,28 @@ impl<'a> Judge<'a> {
 }
 
 /// Returns the user that proposed `command`, or `None` for an internal command.
-pub(super) fn asker(command: &Command) -> Option<Asker<'_>> {
+pub(super) fn caller(command: &Command) -> Option<AuthInfo<'_>> {
     let Command { user, auth_revision, by_member, .. } = command;
-    (!by_member).then_some(Asker { user, auth_revision: *auth_revision })
+    (!by_member).then_some(AuthInfo { user, auth_revision: *auth_revision })
 }
 
-impl From<crate::auth::Rejection> for Denied {
-    fn from(rejection: crate::auth::Rejection) -> Denied {
-        Denied::Rejected(Rejection::Auth(rejection))
+impl From<crate::auth::Rejection> for AuthzError {
+    fn from(rejection: crate::auth::Rejection) -> AuthzError {
+        AuthzError::Rejected(Rejection::Auth(rejection))
     }
 }
 
-impl From<storage::Error> for Denied {
-    fn from(error: storage::Error) -> Denied {
-        Denied::Storage(error)
+impl From<storage::Error> for AuthzError {
+    fn from(error: storage::Error) -> AuthzError {
+        AuthzError::Storage(error)
     }
 }
 
-impl From<Denied> for Failure {
-    fn from(denied: Denied) -> Failure {
-        match denied {
-            Denied::Rejected(rejection) => Failure::Rejected(rejection),
-            Denied::Storage(error) => Failure::Storage(error),
+impl From<AuthzError> for ApplyError {
+    fn from(err: AuthzError) -> ApplyError {
+        match err {
+            AuthzError::Rejected(rejection) => ApplyError::Rejected(rejection),
+            AuthzError::Storage(error) => ApplyError::Storage(error),
         }
     }
 }

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Failure, Rejection, View};
+use super::{ApplyError, Rejection, View};
 use crate::{
     membership::Members,
     migration::prefix::bounds,
-    mvcc::{self, Head, Live, txn::Path},
+    mvcc::{self, Head, LiveKeys, txn::TxnPath},
     storage::{
         Batch, Error, Rows,
         tables::{MetaKey, Table},
@@ -35,7 +35,7 @@ use base::{
 
 /// Updates to existing keys may exceed the byte quota by 1/N, because Kubernetes updates an object
 /// before deleting it.
-const GRACE: u64 = 10;
+const GRACE_DIVISOR: u64 = 10;
 
 /// Bytes of history read per batch when catching up a usage count.
 const HISTORY_BYTES: usize = 4 << 20;
@@ -55,11 +55,11 @@ pub(super) struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    pub(super) fn of_put(put: &'a PutRequest) -> Changes<'a> {
+    pub(super) fn from_put(put: &'a PutRequest) -> Changes<'a> {
         Changes { puts: vec![put], deletions: Vec::new() }
     }
 
-    pub(super) fn with_txn(mut self, txn: &'a TxnRequest, path: &Path) -> Changes<'a> {
+    pub(super) fn with_txn(mut self, txn: &'a TxnRequest, path: &TxnPath) -> Changes<'a> {
         let mut nested = path.nested.iter();
         for operation in path.branch(txn) {
             match &operation.request {
@@ -78,9 +78,9 @@ impl<'a> Changes<'a> {
     }
 
     /// Returns the rejection for the first quota that the changes would exceed.
-    fn exceed(
+    fn check(
         &self,
-        (rows, at): (&dyn Rows, Revision),
+        (rows, rev): (&dyn Rows, Revision),
         limits: &[Limit],
         usage: &LimitUsage,
     ) -> Result<Option<Rejection>, Error> {
@@ -97,13 +97,13 @@ impl<'a> Changes<'a> {
             for put in puts() {
                 let old = match put.ignore_value {
                     true => Some(put.key.len() + put.value.len()),
-                    false => size_at(rows, &put.key, at)?,
+                    false => size_at(rows, &put.key, rev)?,
                 };
                 creates |= old.is_none();
                 old.into_iter().for_each(|bytes| remove(&mut after, bytes));
             }
             if deleted.is_none() {
-                deleted = Some(self.deleted(rows, at)?);
+                deleted = Some(self.deleted_sizes(rows, rev)?);
             }
             let freed = deleted.iter().flatten().filter(|(key, _)| covers(limit, key));
             freed.for_each(|(_, bytes)| remove(&mut after, *bytes));
@@ -115,10 +115,14 @@ impl<'a> Changes<'a> {
     }
 
     /// Returns the size of each deleted key. The deleted ranges may overlap.
-    fn deleted(&self, rows: &dyn Rows, at: Revision) -> Result<BTreeMap<Bytes, usize>, Error> {
+    fn deleted_sizes(
+        &self,
+        rows: &dyn Rows,
+        rev: Revision,
+    ) -> Result<BTreeMap<Bytes, usize>, Error> {
         let mut sizes = BTreeMap::new();
         for range in &self.deletions {
-            let mut live = Live::over(rows, range, at)?;
+            let mut live = LiveKeys::new(rows, range, rev)?;
             while let Some(version) = live.step()? {
                 let kv = version.read(rows)?;
                 sizes.insert(live.key()?, kv.key.len() + kv.value.len());
@@ -131,14 +135,14 @@ impl<'a> Changes<'a> {
 /// Rejects a command that would exceed a quota.
 pub(super) fn enforce<'a>(
     (rows, head): (&dyn Rows, Head),
-    (budgets, usage): (&BudgetsSet, &LimitUsage),
+    (config, usage): (&BudgetsSet, &LimitUsage),
     changes: impl FnOnce() -> Changes<'a>,
-) -> Result<(), Failure> {
-    if budgets.counted.is_none() || only_observes(budgets) {
+) -> Result<(), ApplyError> {
+    if config.counted.is_none() || observe_only(config) {
         return Ok(());
     }
     fail::fail_point!("limits-not-applied", |_| Ok(()));
-    match changes().exceed((rows, head.revision), budgets.limits(), usage)? {
+    match changes().check((rows, head.revision), config.limits(), usage)? {
         // A restored cluster keeps its quotas but restarts at the first format.
         Some(rejection) if Members::read(rows)?.format >= Format::LIMITS => Err(rejection.into()),
         Some(_) | None => Ok(()),
@@ -152,32 +156,32 @@ pub(super) fn enforce<'a>(
 /// Fails if the store cannot be read.
 pub fn predict(
     view: &View,
-    budgets: &BudgetsSet,
+    config: &BudgetsSet,
     write: Write<'_>,
 ) -> Result<Option<Rejection>, Error> {
     let rows = view.keys().snapshot();
     let head = Head::read(rows)?;
-    let usage = stored(rows, head.revision, budgets)?.filter(|_| !only_observes(budgets));
+    let usage = load(rows, head.revision, config)?.filter(|_| !observe_only(config));
     let Some(usage) = usage else { return Ok(None) };
     let changes = match write {
-        Write::Put(put) => Changes::of_put(put),
-        Write::Txn(txn) => Changes::default().with_txn(txn, &Path::choose(rows, head, txn)?),
+        Write::Put(put) => Changes::from_put(put),
+        Write::Txn(txn) => Changes::default().with_txn(txn, &TxnPath::evaluate(rows, head, txn)?),
     };
-    changes.exceed((rows, head.revision), budgets.limits(), &usage)
+    changes.check((rows, head.revision), config.limits(), &usage)
 }
 
 /// Returns the stored usage if it matches this revision and configuration.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
-pub fn stored(
+pub fn load(
     rows: &dyn Rows,
-    at: Revision,
-    budgets: &BudgetsSet,
+    rev: Revision,
+    config: &BudgetsSet,
 ) -> Result<Option<LimitUsage>, Error> {
     let row = rows.get(Table::Meta, &MetaKey::LimitUsage.key())?.unwrap_or_default();
     let usage = LimitUsage::decode(row).map_err(|_| Table::Meta.corrupt("prefix usage"))?;
-    let expected = (at.get(), budgets.version, budgets.limits().len());
+    let expected = (rev.get(), config.version, config.limits().len());
     Ok(((usage.revision, usage.version, usage.prefixes.len()) == expected).then_some(usage))
 }
 
@@ -190,16 +194,17 @@ pub(super) fn store(batch: &mut Batch<'_>, usage: &LimitUsage) {
 /// # Errors
 /// Fails if the store cannot be read.
 pub fn count(
-    (rows, at): (&dyn Rows, Revision),
+    (rows, rev): (&dyn Rows, Revision),
     limits: &[Limit],
-    known: (&[Limit], &[PrefixUsage]),
+    cached: (&[Limit], &[PrefixUsage]),
 ) -> Result<LimitUsage, Error> {
-    let known: BTreeMap<_, _> = known.0.iter().map(|it| &it.prefix).zip(known.1).collect();
+    let cached: BTreeMap<_, _> = cached.0.iter().map(|it| &it.prefix).zip(cached.1).collect();
     let scan = |limit: &Limit| {
-        if let Some(usage) = known.get(&limit.prefix) {
+        if let Some(usage) = cached.get(&limit.prefix) {
             return Ok(**usage);
         }
-        let (mut live, mut usage) = (Live::over(rows, &range(limit), at)?, PrefixUsage::default());
+        let (mut live, mut usage) =
+            (LiveKeys::new(rows, &range(limit), rev)?, PrefixUsage::default());
         while let Some(version) = live.step()? {
             let kv = version.read(rows)?;
             add(&mut usage, kv.key.len() + kv.value.len());
@@ -207,7 +212,7 @@ pub fn count(
         Ok(usage)
     };
     let prefixes = limits.iter().map(scan).collect::<Result<_, Error>>()?;
-    Ok(LimitUsage { revision: at.get(), version: 0, prefixes })
+    Ok(LimitUsage { revision: rev.get(), version: 0, prefixes })
 }
 
 /// Advances an earlier usage count to `head`. Returns `None` if the history in between is
@@ -217,7 +222,7 @@ pub(super) fn catch_up(
     limits: &[Limit],
     mut usage: LimitUsage,
 ) -> Result<Option<LimitUsage>, mvcc::Error> {
-    let Ok(counted_at) = head.readable(usage.revision) else { return Ok(None) };
+    let Ok(counted_at) = head.resolve(usage.revision) else { return Ok(None) };
     let (mut from, ranges) = (counted_at.next(), limits.iter().map(range).collect::<Vec<_>>());
     while from <= head.revision {
         let changes;
@@ -235,8 +240,8 @@ pub(super) fn track(
     events: &[Event],
 ) -> Result<(), Error> {
     for kv in events.iter().filter_map(|event| event.kv.as_ref()) {
-        let each = limits.iter().zip(&mut usage.prefixes);
-        let mut affected = each.filter(|(limit, _)| covers(limit, &kv.key)).peekable();
+        let pairs = limits.iter().zip(&mut usage.prefixes);
+        let mut affected = pairs.filter(|(limit, _)| covers(limit, &kv.key)).peekable();
         let before = affected.peek().and_then(|_| Revision::from_wire(kv.mod_revision - 1));
         let Some(before) = before else { continue };
         let old = size_at(rows, &kv.key, before)?;
@@ -261,18 +266,18 @@ fn exceeded(
     if limit.keys > 0 && after.keys > limit.keys.max(before.keys) {
         return Some(format!("{} keys", limit.keys));
     }
-    let allowed = limit.bytes.saturating_add(if creates { 0 } else { limit.bytes / GRACE });
+    let allowed = limit.bytes.saturating_add(if creates { 0 } else { limit.bytes / GRACE_DIVISOR });
     let is_exceeded = limit.bytes > 0 && after.bytes > allowed.max(before.bytes);
     is_exceeded.then(|| format!("{} bytes", limit.bytes))
 }
 
-fn size_at(rows: &dyn Rows, key: &[u8], at: Revision) -> Result<Option<usize>, Error> {
+fn size_at(rows: &dyn Rows, key: &[u8], rev: Revision) -> Result<Option<usize>, Error> {
     let size = |version: mvcc::Version| Ok(key.len() + version.read(rows)?.value.len());
-    mvcc::live(rows, key, at)?.map(size).transpose()
+    mvcc::live(rows, key, rev)?.map(size).transpose()
 }
 
-fn only_observes(budgets: &BudgetsSet) -> bool {
-    budgets.budgets.as_ref().is_some_and(|it| it.observe)
+fn observe_only(config: &BudgetsSet) -> bool {
+    config.budgets.as_ref().is_some_and(|it| it.observe)
 }
 
 fn covers(limit: &Limit, key: &[u8]) -> bool {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::{
-    Failure, Rejection, Reply,
+    ApplyError, Rejection, Reply,
     apply::Effects,
-    command::{About, Reach, Replicated, State},
+    command::{ApplyScope, CommandInfo, Replicated, State},
     prefix_quota,
 };
 use crate::{
@@ -29,26 +29,28 @@ use base::{
 /// The active configuration and the apply-time state derived from it.
 #[derive(Clone)]
 pub(super) struct Accounting {
-    pub(super) set: Arc<BudgetsSet>,
+    pub(super) config: Arc<BudgetsSet>,
     pub(super) usage: LimitUsage,
     /// `None` while rate limiting is off.
     segments: Option<Arc<Segments>>,
 }
 
 impl Accounting {
-    fn new(set: BudgetsSet, usage: LimitUsage) -> Accounting {
-        let segments = set.budgets.as_ref().filter(|it| it.is_on()).map(segments);
-        Accounting { set: Arc::new(set), usage, segments }
+    fn new(config: BudgetsSet, usage: LimitUsage) -> Accounting {
+        let segments = config.budgets.as_ref().filter(|it| it.is_enabled()).map(segments);
+        Accounting { config: Arc::new(config), usage, segments }
     }
 
     /// Loads the state. Scans the prefixes with quotas unless their stored usage is current.
     pub(super) fn read(rows: &dyn Rows, head: Head) -> Result<Accounting, Error> {
-        let set = read(rows)?;
-        let usage = match prefix_quota::stored(rows, head.revision, &set)? {
+        let config = read(rows)?;
+        let usage = match prefix_quota::load(rows, head.revision, &config)? {
             Some(usage) => usage,
-            None => prefix_quota::count((rows, head.revision), set.limits(), Default::default())?,
+            None => {
+                prefix_quota::count((rows, head.revision), config.limits(), Default::default())?
+            }
         };
-        Ok(Accounting::new(set, usage))
+        Ok(Accounting::new(config, usage))
     }
 
     /// Returns a meter for one command, if rate limiting is on.
@@ -61,21 +63,21 @@ impl Accounting {
         &mut self,
         rows: &dyn Rows,
         head: Head,
-        done: &Effects,
+        effects: &Effects,
     ) -> Result<(), Error> {
-        let limits = self.set.limits();
-        if matches!(done.reply, Reply::Copied) {
+        let limits = self.config.limits();
+        if matches!(effects.reply, Reply::Copied) {
             self.usage = prefix_quota::count((rows, head.revision), limits, Default::default())?;
         } else if !limits.is_empty() {
-            prefix_quota::track(rows, limits, &mut self.usage, &done.events)?;
+            prefix_quota::track(rows, limits, &mut self.usage, &effects.events)?;
         }
         Ok(())
     }
 
     /// Persists the usage in the same batch as the changes that produced it.
     pub(super) fn store(&mut self, batch: &mut Batch<'_>, head: Head) {
-        if !self.set.limits().is_empty() {
-            (self.usage.revision, self.usage.version) = (head.revision.get(), self.set.version);
+        if !self.config.limits().is_empty() {
+            (self.usage.revision, self.usage.version) = (head.revision.get(), self.config.version);
             prefix_quota::store(batch, &self.usage);
         }
     }
@@ -97,31 +99,34 @@ pub(crate) fn read(rows: &dyn Rows) -> Result<BudgetsSet, Error> {
 }
 
 impl Replicated for Box<BudgetsSet> {
-    const ABOUT: About =
-        About { reach: Reach::Keys, format: Format::BUDGETS, ..About::cluster(None) };
+    const INFO: CommandInfo = CommandInfo {
+        scope: ApplyScope::Keys,
+        format: Format::BUDGETS,
+        ..CommandInfo::cluster(None)
+    };
 
     fn format(&self) -> Format {
         if self.counted.is_some() { Format::LIMITS } else { Format::BUDGETS }
     }
 
-    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let State { batch, head, accounting, index, .. } = state;
-        if accounting.set.version != self.version {
+        if accounting.config.version != self.version {
             return Err(Rejection::BudgetsChanged.into());
         }
         let caught_up = match self.counted.clone() {
-            Some(counted) => prefix_quota::catch_up((batch, *head), self.limits(), counted)?,
+            Some(usage) => prefix_quota::catch_up((batch, *head), self.limits(), usage)?,
             None => None,
         };
-        let known = (accounting.set.limits(), &accounting.usage.prefixes[..]);
+        let cached = (accounting.config.limits(), &accounting.usage.prefixes[..]);
         let usage = match caught_up {
             Some(usage) => usage,
-            None => prefix_quota::count((batch, head.revision), self.limits(), known)?,
+            None => prefix_quota::count((batch, head.revision), self.limits(), cached)?,
         };
-        let in_force = BudgetsSet { version: index, ..*self };
-        batch.put(Table::Meta, &MetaKey::Budgets.key(), in_force.encode_to_vec());
+        let config = BudgetsSet { version: index, ..*self };
+        batch.put(Table::Meta, &MetaKey::Budgets.key(), config.encode_to_vec());
         batch.delete(Table::Meta, &MetaKey::LimitUsage.key());
-        *accounting = Accounting::new(in_force, usage);
+        *accounting = Accounting::new(config, usage);
         Ok(Effects { reply: Reply::BudgetsSet, ..Effects::done() })
     }
 }

@@ -5,7 +5,7 @@
 //! all earlier revisions are marked compacted, which cancels watches and forces clients to list
 //! again.
 
-use super::{Compacted, Failure, Rejection, region};
+use super::{ApplyError, Compaction, Rejection, region};
 use crate::{
     membership::{Members, table},
     mvcc::Head,
@@ -17,16 +17,16 @@ use base::{
 };
 
 /// The id and starting revision of the recovered cluster.
-pub(super) struct Next {
+pub(super) struct NewEpoch {
     cluster: ClusterId,
     revision: Revision,
 }
 
-impl Next {
-    pub(super) fn read(recovery: &Recovery) -> Result<Next, Rejection> {
+impl NewEpoch {
+    pub(super) fn from_wire(recovery: &Recovery) -> Result<NewEpoch, Rejection> {
         let (cluster, revision) = (recovery.cluster_id, Revision::from_wire(recovery.revision));
         match revision.filter(|_| cluster != 0) {
-            Some(revision) => Ok(Next { cluster: ClusterId(cluster), revision }),
+            Some(revision) => Ok(NewEpoch { cluster: ClusterId(cluster), revision }),
             None => Err(Rejection::Malformed("recovery has no id or revision")),
         }
     }
@@ -38,16 +38,16 @@ impl Next {
         batch: &mut Batch<'_>,
         head: &mut Head,
         (members, survivor): (&Members, MemberId),
-    ) -> Result<Option<Compacted>, Failure> {
+    ) -> Result<Option<Compaction>, ApplyError> {
         if members.cluster == Some(self.cluster) {
             return Ok(None);
         }
-        table::replace_cluster(batch, members, self.cluster);
-        region::lead_from(batch, &members.labels(survivor).region)?;
+        table::replace_cluster_id(batch, members, self.cluster);
+        region::force_write_region(batch, &members.labels(survivor).region)?;
         let to = self.revision.max(head.revision);
-        let compacted = Compacted { from: head.floor, to };
-        *head = Head { revision: to, floor: Some(to) };
+        let compaction = Compaction { from: head.compact_rev, to };
+        *head = Head { revision: to, compact_rev: Some(to) };
         head.put(batch);
-        Ok(Some(compacted))
+        Ok(Some(compaction))
     }
 }

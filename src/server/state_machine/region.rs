@@ -1,9 +1,9 @@
 //! The command that sets the region policy.
 
 use super::{
-    Failure, Rejection,
+    ApplyError, Rejection,
     apply::Effects,
-    command::{About, Replicated, State},
+    command::{CommandInfo, Replicated, State},
     region_policy,
 };
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
 };
 use base::{
     proto::command::AccountSet,
-    region::{self, Account, Stand, check_locations, check_write_region},
+    region::{self, MemberLocation, RegionPolicy, check_locations, check_write_region},
     types::MemberId,
 };
 
@@ -20,54 +20,54 @@ use base::{
 /// set of regions or the write region changes, so an existing policy stays valid after members
 /// leave.
 impl Replicated for AccountSet {
-    const ABOUT: About = About::cluster(None);
+    const INFO: CommandInfo = CommandInfo::cluster(None);
 
-    fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
         let message = self.account.as_ref();
         let message = message.ok_or(Rejection::Malformed("region policy is missing"))?;
-        let account = Account::from_wire(message)?;
-        let before = region_policy::read(batch)?;
-        if account.version != before.as_ref().map_or(1, |before| before.version + 1) {
-            return Err(region::Rejection::Changed.into());
+        let policy = RegionPolicy::from_wire(message)?;
+        let old = region_policy::read(batch)?;
+        if policy.version != old.as_ref().map_or(1, |old| old.version + 1) {
+            return Err(region::Rejection::Conflict.into());
         }
         let members = Members::read(batch)?;
-        let before = before.as_ref();
-        if before.is_none_or(|before| !has_same_regions(before, &account)) {
-            check_locations(&account.locations, &stands(&members, &Role::ALL))?;
+        let old = old.as_ref();
+        if old.is_none_or(|old| !has_same_regions(old, &policy)) {
+            check_locations(&policy.locations, &placement(&members, &Role::ALL))?;
         }
-        if before.is_none_or(|before| before.write_region() != account.write_region()) {
-            check_write_region(account.write_region(), &stands(&members, &[Role::Voter]))?;
+        if old.is_none_or(|old| old.write_region() != policy.write_region()) {
+            check_write_region(policy.write_region(), &placement(&members, &[Role::Voter]))?;
         }
-        region_policy::put(batch, &account);
-        Ok(Effects::of_members())
+        region_policy::put(batch, &policy);
+        Ok(Effects::members_changed())
     }
 }
 
 /// Brings `region` online and makes it the write region, if the policy lists it. For forced
 /// recovery, after which no other region has members.
-pub(super) fn lead_from(batch: &mut Batch<'_>, region: &str) -> Result<(), Failure> {
-    let account = region_policy::read(batch)?;
-    let led = account.map(|account| account.with_online(region)?.with_write_region(region));
-    if let Some(Ok(account)) = led {
-        region_policy::put(batch, &account);
+pub(super) fn force_write_region(batch: &mut Batch<'_>, region: &str) -> Result<(), ApplyError> {
+    let policy = region_policy::read(batch)?;
+    let updated = policy.map(|policy| policy.with_online(region)?.with_write_region(region));
+    if let Some(Ok(policy)) = updated {
+        region_policy::put(batch, &policy);
     }
     Ok(())
 }
 
-fn has_same_regions(before: &Account, after: &Account) -> bool {
-    before.locations.len() == after.locations.len()
-        && after.locations.iter().all(|location| before.location(&location.name).is_some())
+fn has_same_regions(old: &RegionPolicy, new: &RegionPolicy) -> bool {
+    old.locations.len() == new.locations.len()
+        && new.locations.iter().all(|location| old.location(&location.name).is_some())
 }
 
 /// Returns the locations of members with one of `roles`. Skips members that have never started and
 /// so have not published a region.
-fn stands<'a>(members: &'a Members, roles: &[Role]) -> Vec<Stand<'a>> {
+fn placement<'a>(members: &'a Members, roles: &[Role]) -> Vec<MemberLocation<'a>> {
     let started = members.rows.iter().filter(|row| row.incarnation.is_some());
     let started = started.filter(|row| roles.contains(&members.role(MemberId(row.member.id))));
-    let stand = started.map(|row| Stand {
+    let locations = started.map(|row| MemberLocation {
         member: &row.member.name,
         region: &members.labels(MemberId(row.member.id)).region,
-        votes: !row.member.is_learner,
+        is_voter: !row.member.is_learner,
     });
-    stand.collect()
+    locations.collect()
 }

@@ -9,11 +9,11 @@ mod standby;
 
 use bytes::Bytes;
 
-use super::{Applied, Compacted, Entry, Payload, Rejection, Reply, StateMachine, View};
+use super::{ApplyResult, Compaction, Entry, Payload, Rejection, Reply, StateMachine, View};
 use crate::{
     lease::{Change, Lease},
     membership,
-    storage::{Place, Storage},
+    storage::{Location, Storage},
 };
 use base::{
     proto::{
@@ -40,32 +40,32 @@ struct Machine {
 
 impl Machine {
     fn new() -> Machine {
-        let storage = Storage::open(Place::Memory).unwrap();
+        let storage = Storage::open(Location::Memory).unwrap();
         let machine = StateMachine::open(storage.clone()).unwrap();
         Machine { storage, machine, index: 0 }
     }
 
-    fn entry(&mut self, payload: Payload) -> Applied {
+    fn entry(&mut self, payload: Payload) -> ApplyResult {
         self.index += 1;
         let id = LogId { term: 1, node: 1, index: self.index };
         self.machine.apply(vec![Entry { id, payload }]).unwrap().remove(0)
     }
 
-    fn apply(&mut self, operation: Operation) -> Applied {
+    fn apply(&mut self, operation: Operation) -> ApplyResult {
         let command = Command { operation: Some(operation), ..Command::default() };
         self.entry(Payload::Command(command))
     }
 
     #[track_caller]
-    fn refused(&mut self, operation: Operation, expected: Rejection) {
+    fn expect_err(&mut self, operation: Operation, expected: Rejection) {
         assert_eq!(self.apply(operation).reply, Err(expected));
     }
 
-    fn put(&mut self, key: &'static str, value: &'static str, lease: i64) -> Applied {
+    fn put(&mut self, key: &'static str, value: &'static str, lease: i64) -> ApplyResult {
         self.apply(Operation::Put(put(key, value, lease)))
     }
 
-    fn grant(&mut self, id: i64, ttl: i64) -> Applied {
+    fn grant(&mut self, id: i64, ttl: i64) -> ApplyResult {
         self.apply(Operation::LeaseGrant(LeaseGrantRequest { id, ttl }))
     }
 
@@ -125,7 +125,7 @@ fn version_is(key: &'static str, version: i64) -> Compare {
 }
 
 #[test]
-fn a_put_answers_with_its_revision_and_the_previous_version() {
+fn put_returns_revision_and_prev_kv() {
     let mut machine = Machine::new();
     let applied = machine.put("a", "1", 0);
     assert_eq!(applied.revision, revision(2));
@@ -139,13 +139,13 @@ fn a_put_answers_with_its_revision_and_the_previous_version() {
 }
 
 #[test]
-fn a_put_can_leave_value_or_lease_as_they_are() {
+fn put_supports_ignore_value_and_ignore_lease() {
     let mut machine = Machine::new();
     machine.grant(7, 60);
     let keep_value = |lease| PutRequest { ignore_value: true, ..put("a", "", lease) };
     let keep_lease = |value| PutRequest { ignore_lease: true, ..put("a", value, 0) };
-    machine.refused(Operation::Put(keep_value(0)), Rejection::KeyNotFound);
-    machine.refused(Operation::Put(keep_lease("x")), Rejection::KeyNotFound);
+    machine.expect_err(Operation::Put(keep_value(0)), Rejection::KeyNotFound);
+    machine.expect_err(Operation::Put(keep_lease("x")), Rejection::KeyNotFound);
     machine.put("a", "1", 0);
     machine.apply(Operation::Put(keep_value(7)));
     let kv = machine.get("a").unwrap();
@@ -156,7 +156,7 @@ fn a_put_can_leave_value_or_lease_as_they_are() {
 }
 
 #[test]
-fn a_delete_of_nothing_makes_no_revision() {
+fn empty_delete_does_not_advance_revision() {
     let mut machine = Machine::new();
     machine.put("a", "1", 0);
     machine.put("b", "2", 0);
@@ -175,7 +175,7 @@ fn a_delete_of_nothing_makes_no_revision() {
 }
 
 #[test]
-fn a_transaction_sees_its_own_changes_but_compares_with_the_state_before_it() {
+fn txn_reads_own_writes_but_compares_prior_state() {
     let mut machine = Machine::new();
     let nested = TxnRequest {
         compare: vec![version_is("a", 0)],
@@ -195,8 +195,8 @@ fn a_transaction_sees_its_own_changes_but_compares_with_the_state_before_it() {
     });
     assert!(response.succeeded);
     assert_eq!(response.header.unwrap().revision, 2);
-    let answers: Vec<_> = response.responses.into_iter().map(|op| op.response.unwrap()).collect();
-    let seen: Vec<_> = answers
+    let results: Vec<_> = response.responses.into_iter().map(|op| op.response.unwrap()).collect();
+    let seen: Vec<_> = results
         .iter()
         .map(|response| match response {
             Response::ResponseRange(range) => {
@@ -214,24 +214,24 @@ fn a_transaction_sees_its_own_changes_but_compares_with_the_state_before_it() {
 }
 
 #[test]
-fn a_transaction_that_cannot_be_finished_changes_nothing() {
+fn rejected_txn_changes_nothing() {
     let mut machine = Machine::new();
     machine.put("a", "1", 0);
     let check = |machine: &mut Machine, last: Request, expected| {
         let success = operations([Request::RequestPut(put("b", "1", 0)), last]);
         let request = TxnRequest { success, ..TxnRequest::default() };
-        machine.refused(Operation::Txn(request.clone()), expected);
+        machine.expect_err(Operation::Txn(request.clone()), expected);
         assert_eq!(machine.get("b"), None);
         // The branch that is not taken is not checked.
         let (success, failure) = (Vec::new(), request.success);
         assert!(machine.txn(TxnRequest { success, failure, ..TxnRequest::default() }).succeeded);
     };
-    let at = |revision| Request::RequestRange(RangeRequest { revision, ..range("a") });
+    let range_at = |revision| Request::RequestRange(RangeRequest { revision, ..range("a") });
     machine.apply(Operation::Compact(CompactionRequest { revision: 2, physical: false }));
     let compacted = Rejection::Compacted(revision(2));
-    check(&mut machine, at(3), Rejection::FutureRevision(revision(2)));
-    check(&mut machine, at(1), compacted.clone());
-    check(&mut machine, at(-1), compacted);
+    check(&mut machine, range_at(3), Rejection::FutureRevision(revision(2)));
+    check(&mut machine, range_at(1), compacted.clone());
+    check(&mut machine, range_at(-1), compacted);
     check(
         &mut machine,
         Request::RequestPut(put("c", "", 5)),
@@ -246,7 +246,7 @@ fn a_transaction_that_cannot_be_finished_changes_nothing() {
 }
 
 #[test]
-fn comparisons_are_etcds() {
+fn compares_match_etcd() {
     let mut machine = Machine::new();
     machine.grant(9, 60);
     machine.put("a", "5", 9);
@@ -282,26 +282,26 @@ fn comparisons_are_etcds() {
 }
 
 #[test]
-fn compaction_is_judged_like_etcd_judges_it() {
+fn compact_validation_matches_etcd() {
     let mut machine = Machine::new();
     let compact = |revision| Operation::Compact(CompactionRequest { revision, physical: false });
-    let compacted = |from, to| Ok(Reply::Compact(Compacted { from, to }));
-    machine.refused(compact(-1), Rejection::Compacted(revision(1)));
-    let zero = Revision::BEFORE_ALL;
+    let compacted = |from, to| Ok(Reply::Compact(Compaction { from, to }));
+    machine.expect_err(compact(-1), Rejection::Compacted(revision(1)));
+    let zero = Revision::ZERO;
     assert_eq!(machine.apply(compact(0)).reply, compacted(None, zero));
-    machine.refused(compact(0), Rejection::Compacted(zero));
-    machine.refused(compact(-1), Rejection::Compacted(zero));
-    machine.refused(compact(2), Rejection::FutureRevision(revision(1)));
+    machine.expect_err(compact(0), Rejection::Compacted(zero));
+    machine.expect_err(compact(-1), Rejection::Compacted(zero));
+    machine.expect_err(compact(2), Rejection::FutureRevision(revision(1)));
     machine.put("a", "1", 0);
     machine.put("a", "2", 0);
     assert_eq!(machine.apply(compact(2)).reply, compacted(Some(zero), revision(2)));
-    machine.refused(compact(2), Rejection::Compacted(revision(2)));
-    machine.refused(compact(0), Rejection::Compacted(revision(2)));
-    assert_eq!(machine.view().keys().floor(), Some(revision(2)));
+    machine.expect_err(compact(2), Rejection::Compacted(revision(2)));
+    machine.expect_err(compact(0), Rejection::Compacted(revision(2)));
+    assert_eq!(machine.view().keys().compact_rev(), Some(revision(2)));
 }
 
 #[test]
-fn a_lease_takes_its_keys_with_it_in_one_revision() {
+fn revoke_deletes_keys_in_one_revision() {
     let mut machine = Machine::new();
     machine.grant(7, 60);
     machine.grant(8, 60);
@@ -332,7 +332,7 @@ fn a_lease_takes_its_keys_with_it_in_one_revision() {
 }
 
 #[test]
-fn leases_are_granted_once_and_for_a_time_that_makes_sense() {
+fn grant_validates_id_and_ttl() {
     let mut machine = Machine::new();
     let applied = machine.grant(-7, 60);
     let granted = Lease { id: lease_id(-7), ttl_secs: 60, remaining_secs: None };
@@ -340,36 +340,36 @@ fn leases_are_granted_once_and_for_a_time_that_makes_sense() {
     let Ok(Reply::LeaseGrant(response)) = applied.reply else { panic!() };
     assert_eq!((response.id, response.ttl, response.header.unwrap().revision), (-7, 60, 1));
     let grant = |id, ttl| Operation::LeaseGrant(LeaseGrantRequest { id, ttl });
-    machine.refused(grant(-7, 60), Rejection::LeaseExists(lease_id(-7)));
-    machine.refused(grant(1, 9_000_000_001), Rejection::LeaseTtlTooLarge(9_000_000_001));
+    machine.expect_err(grant(-7, 60), Rejection::LeaseExists(lease_id(-7)));
+    machine.expect_err(grant(1, 9_000_000_001), Rejection::LeaseTtlTooLarge(9_000_000_001));
     assert!(machine.apply(grant(1, 9_000_000_000)).reply.is_ok());
-    for senseless in [grant(0, 60), grant(2, 0), grant(2, -1)] {
-        assert!(matches!(machine.apply(senseless).reply, Err(Rejection::Malformed(_))));
+    for invalid in [grant(0, 60), grant(2, 0), grant(2, -1)] {
+        assert!(matches!(machine.apply(invalid).reply, Err(Rejection::Malformed(_))));
     }
     let revoke = |id| Operation::LeaseRevoke(LeaseRevokeRequest { id });
-    machine.refused(revoke(99), Rejection::LeaseNotFound(lease_id(99)));
+    machine.expect_err(revoke(99), Rejection::LeaseNotFound(lease_id(99)));
     assert!(matches!(machine.apply(revoke(0)).reply, Err(Rejection::Malformed(_))));
 }
 
 #[test]
-fn a_checkpoint_notes_what_is_left_and_zero_takes_it_back() {
+fn checkpoint_sets_and_clears_remaining_ttl() {
     let mut machine = Machine::new();
     machine.grant(7, 60);
     let checkpoint = |remaining_ttl| {
-        let of = |id| LeaseCheckpoint { id, remaining_ttl };
-        let checkpoints = vec![of(99), of(7), of(0)];
+        let entry = |id| LeaseCheckpoint { id, remaining_ttl };
+        let checkpoints = vec![entry(99), entry(7), entry(0)];
         Operation::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
     };
-    for (given, noted) in [(40, Some(40)), (0, None), (99, Some(60)), (-5, None)] {
-        let applied = machine.apply(checkpoint(given));
-        let lease = Lease { id: lease_id(7), ttl_secs: 60, remaining_secs: noted };
+    for (ttl, expected) in [(40, Some(40)), (0, None), (99, Some(60)), (-5, None)] {
+        let applied = machine.apply(checkpoint(ttl));
+        let lease = Lease { id: lease_id(7), ttl_secs: 60, remaining_secs: expected };
         assert_eq!(applied.leases, [Change::Checkpointed(lease)]);
         assert_eq!(machine.view().leases().unwrap(), [lease]);
     }
 }
 
 #[test]
-fn the_first_bootstrap_founds_the_cluster() {
+fn only_first_bootstrap_takes_effect() {
     let mut machine = Machine::new();
     let member = |id| Member { id, name: format!("m{id}"), ..Member::default() };
     let bootstrap = |cluster_id, ids: &[u64]| {
@@ -378,8 +378,8 @@ fn the_first_bootstrap_founds_the_cluster() {
     };
     let remove = Operation::MemberRemove(MemberRemoveRequest { id: 1 });
     assert!(matches!(machine.apply(remove).reply, Err(Rejection::Malformed(_))));
-    for senseless in [bootstrap(5, &[]), bootstrap(5, &[0]), bootstrap(5, &[1, 1])] {
-        assert!(matches!(machine.apply(senseless).reply, Err(Rejection::Malformed(_))));
+    for invalid in [bootstrap(5, &[]), bootstrap(5, &[0]), bootstrap(5, &[1, 1])] {
+        assert!(matches!(machine.apply(invalid).reply, Err(Rejection::Malformed(_))));
     }
     let applied = machine.apply(bootstrap(5, &[2, 1]));
     assert_eq!((applied.reply, applied.members_changed), (Ok(Reply::Done), true));
@@ -391,14 +391,14 @@ fn the_first_bootstrap_founds_the_cluster() {
 }
 
 #[test]
-fn members_come_start_vote_move_and_go() {
+fn member_lifecycle() {
     let mut machine = Machine::new();
-    let founder = Member { id: 1, name: "one".into(), ..Member::default() };
-    let bootstrap = Bootstrap { cluster_id: 5, members: vec![founder.clone()] };
+    let first = Member { id: 1, name: "one".into(), ..Member::default() };
+    let bootstrap = Bootstrap { cluster_id: 5, members: vec![first.clone()] };
     machine.apply(Operation::Bootstrap(bootstrap));
 
     let mut second =
-        Member { id: 2, peer_ur_ls: vec!["http://2".into()], is_learner: true, ..founder.clone() };
+        Member { id: 2, peer_ur_ls: vec!["http://2".into()], is_learner: true, ..first.clone() };
     second.name.clear();
     let add = |member: &Member| {
         let member = Some(member.clone());
@@ -409,7 +409,7 @@ fn members_come_start_vote_move_and_go() {
         Ok(Reply::Members { member: member.clone(), members })
     };
     let applied = machine.apply(add(&second));
-    assert_eq!(applied.reply, reply(&second, &[&founder, &second]));
+    assert_eq!(applied.reply, reply(&second, &[&first, &second]));
     assert!(applied.members_changed);
 
     let publish = |incarnation| {
@@ -426,40 +426,40 @@ fn members_come_start_vote_move_and_go() {
     };
     assert!(machine.apply(publish(77)).members_changed);
     assert!(!machine.apply(publish(77)).members_changed);
-    let other = membership::Rejection::OtherIncarnation(MemberId(2));
-    machine.refused(publish(78), Rejection::Cluster(other));
+    let other = membership::Rejection::WrongIncarnation(MemberId(2));
+    machine.expect_err(publish(78), Rejection::Cluster(other));
     second.name = "two".into();
     second.client_ur_ls = vec!["http://c".into()];
     assert_eq!(machine.view().members().unwrap().rows[1].incarnation, Some(77));
 
     second.is_learner = false;
     let promote = Operation::MemberPromote(MemberPromoteRequest { id: 2 });
-    assert_eq!(machine.apply(promote.clone()).reply, reply(&second, &[&founder, &second]));
+    assert_eq!(machine.apply(promote.clone()).reply, reply(&second, &[&first, &second]));
     let voter = membership::Rejection::NotLearner(MemberId(2));
-    machine.refused(promote, Rejection::Cluster(voter));
+    machine.expect_err(promote, Rejection::Cluster(voter));
 
     second.peer_ur_ls = vec!["http://new".into()];
     let update = MemberUpdateRequest { id: 2, peer_ur_ls: second.peer_ur_ls.clone() };
     let applied = machine.apply(Operation::MemberUpdate(update));
-    assert_eq!(applied.reply, reply(&second, &[&founder, &second]));
+    assert_eq!(applied.reply, reply(&second, &[&first, &second]));
     assert_eq!(machine.view().members().unwrap().rows[1].incarnation, Some(77));
 
     let remove = Operation::MemberRemove(MemberRemoveRequest { id: 2 });
-    assert_eq!(machine.apply(remove).reply, reply(&second, &[&founder]));
-    let again = membership::Rejection::IdExists(MemberId(2));
-    machine.refused(add(&second), Rejection::Cluster(again));
-    let gone = membership::Row { member: second, incarnation: Some(77) };
-    assert_eq!(machine.view().members().unwrap().removed, [gone]);
+    assert_eq!(machine.apply(remove).reply, reply(&second, &[&first]));
+    let exists = membership::Rejection::IdExists(MemberId(2));
+    machine.expect_err(add(&second), Rejection::Cluster(exists));
+    let removed = membership::MemberRow { member: second, incarnation: Some(77) };
+    assert_eq!(machine.view().members().unwrap().removed, [removed]);
 }
 
 #[test]
-fn the_position_is_stored_with_every_entry() {
+fn persists_position_with_every_entry() {
     let mut machine = Machine::new();
     machine.entry(Payload::Blank);
     assert_eq!(machine.machine.position().membership, None);
     machine.entry(Payload::Membership("members".into()));
     machine.put("a", "1", 0);
-    machine.refused(
+    machine.expect_err(
         Operation::LeaseRevoke(LeaseRevokeRequest { id: 1 }),
         Rejection::LeaseNotFound(lease_id(1)),
     );

@@ -6,16 +6,16 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Failure, Rejection, Reply,
+    ApplyError, Rejection, Reply,
     apply::Effects,
-    command::{About, Replicated, Right, Space, State},
+    command::{CommandInfo, Replicated, RequiredPermission, SpaceUse, State},
     kv,
     prefix_quota::Changes,
 };
 use crate::{
     mvcc::{
-        self, Edit, Head,
-        txn::{Path, check_range},
+        self, Head, WriteTxn,
+        txn::{TxnPath, check_range},
     },
     storage::Rows,
 };
@@ -29,20 +29,25 @@ use base::{
 
 /// `alarms.rs` exempts a transaction without puts from NOSPACE.
 impl Replicated for TxnRequest {
-    const ABOUT: About = About::store(RequestKind::Txn, Space::Takes, Right::ToKeys);
+    const INFO: CommandInfo =
+        CommandInfo::store(RequestKind::Txn, SpaceUse::Grows, RequiredPermission::KeyWrite);
 
-    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let path = check(state.batch, *state.head, &self)?;
-        state.check_limits(|| Changes::default().with_txn(&self, &path))?;
-        state.edit(|edit| Ok((Reply::Txn(carry_out(edit, self, path)?), Vec::new())))
+        state.check_quotas(|| Changes::default().with_txn(&self, &path))?;
+        state.write(|tx| Ok((Reply::Txn(execute(tx, self, path)?), Vec::new())))
     }
 }
 
 /// Evaluates the compares and validates the branches taken.
-pub(super) fn check(rows: &dyn Rows, head: Head, request: &TxnRequest) -> Result<Path, Failure> {
-    let path = Path::choose(rows, head, request)?;
+pub(super) fn check(
+    rows: &dyn Rows,
+    head: Head,
+    request: &TxnRequest,
+) -> Result<TxnPath, ApplyError> {
+    let path = TxnPath::evaluate(rows, head, request)?;
     check_path(rows, head, request, &path)?;
-    let mut writes = Writes::default();
+    let mut writes = WriteSet::default();
     writes.collect(request, &path)?;
     writes.check_deletes()?;
     Ok(path)
@@ -51,16 +56,16 @@ pub(super) fn check(rows: &dyn Rows, head: Head, request: &TxnRequest) -> Result
 /// The write set of a transaction. A key may change only once per revision, so it cannot be put
 /// twice, or both put and deleted.
 #[derive(Default)]
-struct Writes {
+struct WriteSet {
     puts: BTreeSet<Bytes>,
     deletes: Vec<KeyRange>,
 }
 
-impl Writes {
-    fn collect(&mut self, request: &TxnRequest, path: &Path) -> Result<(), Rejection> {
+impl WriteSet {
+    fn collect(&mut self, request: &TxnRequest, path: &TxnPath) -> Result<(), Rejection> {
         let mut nested = path.nested.iter();
-        for operation in path.branch(request) {
-            match &operation.request {
+        for op in path.branch(request) {
+            match &op.request {
                 Some(Request::RequestPut(put)) => {
                     if !self.puts.insert(put.key.clone()) {
                         return Err(Rejection::Malformed("a key is put twice"));
@@ -81,11 +86,11 @@ impl Writes {
     }
 
     fn check_deletes(&self) -> Result<(), Rejection> {
-        let hits_a_put = |range: &KeyRange| {
+        let overlaps_put = |range: &KeyRange| {
             let first = self.puts.range(range.start().clone()..).next();
             first.is_some_and(|key| range.contains(key))
         };
-        if self.deletes.iter().any(hits_a_put) {
+        if self.deletes.iter().any(overlaps_put) {
             return Err(Rejection::Malformed("a key is put and deleted"));
         }
         Ok(())
@@ -96,11 +101,11 @@ fn check_path(
     rows: &dyn Rows,
     head: Head,
     request: &TxnRequest,
-    path: &Path,
-) -> Result<(), Failure> {
+    path: &TxnPath,
+) -> Result<(), ApplyError> {
     let mut nested = path.nested.iter();
-    for operation in path.branch(request) {
-        match &operation.request {
+    for op in path.branch(request) {
+        match &op.request {
             Some(Request::RequestRange(range)) => check_range(head, range)?,
             Some(Request::RequestPut(put)) => kv::check_put(rows, head, put)?,
             Some(Request::RequestDeleteRange(_)) => {}
@@ -114,34 +119,38 @@ fn check_path(
     Ok(())
 }
 
-pub(super) fn carry_out(
-    edit: &mut Edit<'_, '_>,
+pub(super) fn execute(
+    tx: &mut WriteTxn<'_, '_>,
     request: TxnRequest,
-    path: Path,
-) -> Result<TxnResponse, Failure> {
-    let mut response = run(edit, request, path)?;
-    response.header = kv::header(edit.head());
+    path: TxnPath,
+) -> Result<TxnResponse, ApplyError> {
+    let mut response = run(tx, request, path)?;
+    response.header = kv::header(tx.head());
     Ok(response)
 }
 
 /// Executes the chosen branch. As in etcd, the response of a nested transaction has an empty
 /// header.
-fn run(edit: &mut Edit<'_, '_>, request: TxnRequest, path: Path) -> Result<TxnResponse, Failure> {
+fn run(
+    tx: &mut WriteTxn<'_, '_>,
+    request: TxnRequest,
+    path: TxnPath,
+) -> Result<TxnResponse, ApplyError> {
     let branch = if path.succeeded { request.success } else { request.failure };
     let mut nested = path.nested.into_iter();
     let mut responses = Vec::with_capacity(branch.len());
     for RequestOp { request } in branch {
         let response = match request {
             Some(Request::RequestRange(range)) => {
-                Some(Response::ResponseRange(mvcc::range(edit.rows(), edit.head(), &range)?))
+                Some(Response::ResponseRange(mvcc::range(tx.rows(), tx.head(), &range)?))
             }
-            Some(Request::RequestPut(put)) => Some(Response::ResponsePut(kv::put(edit, put)?)),
+            Some(Request::RequestPut(put)) => Some(Response::ResponsePut(kv::put(tx, put)?)),
             Some(Request::RequestDeleteRange(range)) => {
-                Some(Response::ResponseDeleteRange(kv::delete_range(edit, range)?))
+                Some(Response::ResponseDeleteRange(kv::delete_range(tx, range)?))
             }
             Some(Request::RequestTxn(txn)) => {
                 let path = nested.next().expect("path has one entry per nested txn");
-                Some(Response::ResponseTxn(run(edit, txn, path)?))
+                Some(Response::ResponseTxn(run(tx, txn, path)?))
             }
             None => None,
         };

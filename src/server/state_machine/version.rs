@@ -2,32 +2,32 @@
 //! command format.
 
 use super::{
-    Failure, Rejection,
+    ApplyError, Rejection,
     apply::Effects,
-    command::{About, Replicated, State},
+    command::{CommandInfo, Replicated, State},
 };
-use crate::membership::{self, Agreed, Members, table};
+use crate::membership::{self, ClusterTiming, Members, table};
 use base::{
     proto::command::{ClusterVersionSet, DowngradeSet, FormatSet, TimingSet},
     types::{Format, RequestKind, Version},
 };
 
 impl Replicated for ClusterVersionSet {
-    const ABOUT: About = About::cluster(Some(RequestKind::ClusterVersionSet));
+    const INFO: CommandInfo = CommandInfo::cluster(Some(RequestKind::ClusterVersionSet));
 
-    fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
         let from = if self.from.is_empty() { None } else { Some(parse(&self.from)?) };
         let to = parse(&self.to)?;
         Members::read(batch)?.versions.check_set(from)?;
         table::put_version(batch, to);
-        Ok(Effects::of_members())
+        Ok(Effects::members_changed())
     }
 }
 
 impl Replicated for DowngradeSet {
-    const ABOUT: About = About::cluster(Some(RequestKind::DowngradeInfoSet));
+    const INFO: CommandInfo = CommandInfo::cluster(Some(RequestKind::DowngradeInfoSet));
 
-    fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
         let versions = Members::read(batch)?.versions;
         let target = if self.target.is_empty() {
             versions.check_cancel()?;
@@ -38,39 +38,40 @@ impl Replicated for DowngradeSet {
             Some(target)
         };
         table::put_downgrade(batch, target);
-        Ok(Effects::of_members())
+        Ok(Effects::members_changed())
     }
 }
 
 impl Replicated for TimingSet {
-    const ABOUT: About = About::cluster(None);
+    const INFO: CommandInfo = CommandInfo::cluster(None);
 
-    fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
-        let agreed = self.timing.as_ref().and_then(Agreed::from_wire);
-        let agreed = agreed.ok_or(Rejection::Malformed("invalid election timing"))?;
-        agreed.check_follows(Members::read(batch)?.timing)?;
-        table::put_timing(batch, agreed);
-        Ok(Effects::of_members())
+    fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
+        let timing = self.timing.as_ref().and_then(ClusterTiming::from_wire);
+        let timing = timing.ok_or(Rejection::Malformed("invalid election timing"))?;
+        timing.check_newer(Members::read(batch)?.timing)?;
+        table::put_timing(batch, timing);
+        Ok(Effects::members_changed())
     }
 }
 
 /// Every current member must have confirmed the format: one added since the poll may run a release
 /// that ignores newer commands.
 impl Replicated for FormatSet {
-    const ABOUT: About = About { format: Format::CONNECTS, ..About::cluster(None) };
+    const INFO: CommandInfo =
+        CommandInfo { format: Format::CONNECTS, ..CommandInfo::cluster(None) };
 
-    fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+    fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
         let (members, to) = (Members::read(batch)?, Format::from_wire(self.to));
-        let were_asked = members.rows.iter().all(|row| self.members.contains(&row.member.id));
-        if !were_asked || to <= members.format {
-            return Err(membership::Rejection::FormatUnasked.into());
+        let all_confirmed = members.rows.iter().all(|row| self.members.contains(&row.member.id));
+        if !all_confirmed || to <= members.format {
+            return Err(membership::Rejection::FormatUnconfirmed.into());
         }
         table::put_format(batch, to);
-        Ok(Effects::of_members())
+        Ok(Effects::members_changed())
     }
 }
 
-fn parse(text: &str) -> Result<Version, Failure> {
+fn parse(text: &str) -> Result<Version, ApplyError> {
     Version::parse(text).ok_or_else(|| Rejection::Malformed("invalid version").into())
 }
 
@@ -79,8 +80,8 @@ mod tests {
     use super::*;
     use crate::{
         membership::{self, Versions},
-        state_machine::{Applied, Entry, Payload, StateMachine},
-        storage::{Place, Storage},
+        state_machine::{ApplyResult, Entry, Payload, StateMachine},
+        storage::{Location, Storage},
     };
     use base::{
         proto::{
@@ -98,12 +99,12 @@ mod tests {
 
     impl Machine {
         fn new() -> Machine {
-            let storage = Storage::open(Place::Memory).unwrap();
+            let storage = Storage::open(Location::Memory).unwrap();
             let machine = StateMachine::open(storage.clone()).unwrap();
             Machine { storage, machine, index: 0 }
         }
 
-        fn apply(&mut self, operation: Operation) -> Applied {
+        fn apply(&mut self, operation: Operation) -> ApplyResult {
             self.index += 1;
             let id = LogId { term: 1, node: 1, index: self.index };
             let command = Command { operation: Some(operation), ..Command::default() };
@@ -117,7 +118,7 @@ mod tests {
 
         /// Asserts that `operation` succeeds and results in these versions; `-` means none.
         #[track_caller]
-        fn changes(&mut self, operation: Operation, cluster: &str, downgrade: &str) {
+        fn accepts(&mut self, operation: Operation, cluster: &str, downgrade: &str) {
             let applied = self.apply(operation);
             assert!(applied.reply.is_ok() && applied.members_changed, "{applied:?}");
             let version = |text| (text != "-").then(|| Version::parse(text).unwrap());
@@ -126,7 +127,7 @@ mod tests {
         }
 
         #[track_caller]
-        fn refuses(&mut self, operation: Operation, rejection: membership::Rejection) {
+        fn rejects(&mut self, operation: Operation, rejection: membership::Rejection) {
             let before = self.members();
             let applied = self.apply(operation);
             assert_eq!(applied.reply, Err(Rejection::Cluster(rejection)));
@@ -144,24 +145,24 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_goes_up_back_and_up_again() {
+    fn upgrades_downgrades_and_upgrades_again() {
         let mut machine = Machine::new();
         let target = Version::parse("3.6").unwrap();
-        machine.refuses(downgrade("3.6.0"), membership::Rejection::VersionUnknown);
-        machine.refuses(downgrade(""), membership::Rejection::NoDowngrade);
-        machine.changes(set("", "3.0.0"), "3.0", "-");
-        machine.changes(set("3.0.0", "3.7.0"), "3.7", "-");
-        machine.refuses(set("3.0.0", "3.6.0"), membership::Rejection::VersionChanged);
-        machine.changes(downgrade("3.6.0"), "3.7", "3.6");
-        machine.refuses(downgrade("3.6.0"), membership::Rejection::DowngradeInProgress);
-        machine.changes(set("3.7.0", "3.6.0"), "3.6", "3.6");
-        machine.refuses(downgrade("3.6.0"), membership::Rejection::InvalidDowngradeTarget(target));
-        machine.changes(downgrade(""), "3.6", "-");
-        machine.changes(set("3.6.0", "3.7.0"), "3.7", "-");
+        machine.rejects(downgrade("3.6.0"), membership::Rejection::VersionUnknown);
+        machine.rejects(downgrade(""), membership::Rejection::NoDowngrade);
+        machine.accepts(set("", "3.0.0"), "3.0", "-");
+        machine.accepts(set("3.0.0", "3.7.0"), "3.7", "-");
+        machine.rejects(set("3.0.0", "3.6.0"), membership::Rejection::VersionChanged);
+        machine.accepts(downgrade("3.6.0"), "3.7", "3.6");
+        machine.rejects(downgrade("3.6.0"), membership::Rejection::DowngradeInProgress);
+        machine.accepts(set("3.7.0", "3.6.0"), "3.6", "3.6");
+        machine.rejects(downgrade("3.6.0"), membership::Rejection::InvalidDowngradeTarget(target));
+        machine.accepts(downgrade(""), "3.6", "-");
+        machine.accepts(set("3.6.0", "3.7.0"), "3.7", "-");
     }
 
     #[test]
-    fn a_timing_follows_the_one_that_it_was_decided_on_top_of() {
+    fn timing_set_requires_newer_valid_timing() {
         let mut machine = Machine::new();
         let timing = |version, election_ms| {
             let timing = Some(Timing { version, heartbeat_ms: 100, election_ms });
@@ -173,26 +174,26 @@ mod tests {
             assert!(applied.reply.is_ok() && applied.members_changed, "{applied:?}");
             assert_eq!(machine.members().timing.unwrap().version, version);
         }
-        machine.refuses(timing(2, 2000), membership::Rejection::TimingChanged);
-        for impossible in [timing(3, 100), Operation::TimingSet(TimingSet { timing: None })] {
-            let reply = machine.apply(impossible).reply;
+        machine.rejects(timing(2, 2000), membership::Rejection::TimingChanged);
+        for invalid in [timing(3, 100), Operation::TimingSet(TimingSet { timing: None })] {
+            let reply = machine.apply(invalid).reply;
             assert_eq!(reply, Err(Rejection::Malformed("invalid election timing")));
         }
     }
 
     #[test]
-    fn a_format_is_in_force_only_once_all_members_of_now_were_asked() {
+    fn format_set_requires_all_current_members() {
         let mut machine = Machine::new();
         let members = vec![member(1), member(2)];
         machine.apply(Operation::Bootstrap(Bootstrap { cluster_id: 5, members }));
         let set =
             |to, members: &[u64]| Operation::FormatSet(FormatSet { to, members: members.to_vec() });
         assert_eq!(machine.members().format, Format::FIRST);
-        machine.refuses(set(4, &[1]), membership::Rejection::FormatUnasked);
+        machine.rejects(set(4, &[1]), membership::Rejection::FormatUnconfirmed);
         assert!(machine.apply(set(4, &[1, 2, 3])).members_changed);
         assert_eq!(machine.members().format, Format(4));
-        machine.refuses(set(3, &[1, 2]), membership::Rejection::FormatUnasked);
-        machine.refuses(set(4, &[1, 2]), membership::Rejection::FormatUnasked);
+        machine.rejects(set(3, &[1, 2]), membership::Rejection::FormatUnconfirmed);
+        machine.rejects(set(4, &[1, 2]), membership::Rejection::FormatUnconfirmed);
     }
 
     fn member(id: u64) -> Member {
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forced_cluster_is_one_voter_and_the_others_never_come_back() {
+    fn force_new_cluster_removes_other_members() {
         let mut machine = Machine::new();
         let mut learner = member(2);
         learner.is_learner = true;
@@ -214,27 +215,27 @@ mod tests {
         machine.apply(Operation::Bootstrap(Bootstrap { cluster_id: 5, members }));
         for _ in 0..2 {
             assert!(machine.apply(force(2)).reply.is_ok());
-            let now = machine.members();
-            assert_eq!((now.cluster, now.list()), (Some(ClusterId(5)), vec![member(2)]));
-            assert!(now.is_removed(MemberId(1)) && now.is_removed(MemberId(3)));
+            let after = machine.members();
+            assert_eq!((after.cluster, after.list()), (Some(ClusterId(5)), vec![member(2)]));
+            assert!(after.is_removed(MemberId(1)) && after.is_removed(MemberId(3)));
         }
     }
 
     #[test]
-    fn a_removed_member_or_one_that_never_founded_its_cluster_can_be_forced_too() {
+    fn force_new_cluster_accepts_removed_or_unbootstrapped_member() {
         let mut machine = Machine::new();
         let members = vec![member(1), member(2)];
         machine.apply(Operation::Bootstrap(Bootstrap { cluster_id: 5, members }));
         machine.apply(Operation::MemberRemove(MemberRemoveRequest { id: 2 }));
         assert!(machine.apply(force(2)).reply.is_ok());
-        let now = machine.members();
-        assert_eq!(now.list(), [member(2)]);
-        assert!(now.is_removed(MemberId(1)) && !now.is_removed(MemberId(2)));
+        let after = machine.members();
+        assert_eq!(after.list(), [member(2)]);
+        assert!(after.is_removed(MemberId(1)) && !after.is_removed(MemberId(2)));
 
         let mut machine = Machine::new();
         assert!(machine.apply(force(4)).reply.is_ok());
-        let now = machine.members();
-        assert_eq!(now.cluster, Some(ClusterId(6)));
-        assert_eq!(now.list(), [Member { id: 4, ..Member::default() }]);
+        let after = machine.members();
+        assert_eq!(after.cluster, Some(ClusterId(6)));
+        assert_eq!(after.list(), [Member { id: 4, ..Member::default() }]);
     }
 }

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::{Judge, Position, region_policy};
+use super::{Authorizer, Position, region_policy};
 use crate::{
     alarm::Alarms,
-    auth::{self, Asker, Rules},
+    auth::{self, AuthInfo, Rules},
     lease::{self, Lease},
     membership::Members,
     migration, mvcc,
@@ -16,7 +16,7 @@ use base::{
         authpb::{Role, User},
         connect::Standby,
     },
-    region::Account,
+    region::RegionPolicy,
     types::LeaseId,
 };
 
@@ -53,7 +53,7 @@ impl View {
     }
 
     /// Returns the region policy, if one is set.
-    pub fn account(&self) -> Result<Option<Account>, storage::Error> {
+    pub fn region_policy(&self) -> Result<Option<RegionPolicy>, storage::Error> {
         region_policy::read(self.keys.snapshot())
     }
 
@@ -90,8 +90,8 @@ impl View {
     }
 
     /// Returns an authorizer for reads from this view. `rules` must belong to this view.
-    pub fn judge<'a>(&'a self, rules: &'a Rules, asker: Asker<'a>) -> Judge<'a> {
-        Judge::new(rules, asker, self.keys.snapshot())
+    pub fn authorizer<'a>(&'a self, rules: &'a Rules, caller: AuthInfo<'a>) -> Authorizer<'a> {
+        Authorizer::new(rules, caller, self.keys.snapshot())
     }
 
     /// Returns the CRC32C of all rows that this member stores.

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use rocksdb::DBRawIterator;
 
 use super::{
-    Caching, Census, Cursor, End, Error, Found, KeyChange, Lookups, Rows, Scope, Snapshot,
+    Caching, Cursor, Error, FoundVersion, KeyChange, KeyCountCache, Lookups, Rows, Scope, Snapshot,
+    UpperBound,
     cursor::Overlay,
     snapshot,
     tables::{self, MetaKey, Table},
@@ -22,48 +23,48 @@ pub struct Batch<'a> {
     uncounted_up_to: Option<Revision>,
     /// Pending updates to the latest-version cache, in order.
     version_changes: Vec<(Fingerprint, Change)>,
-    searches: RefCell<Searches<'a>>,
+    seek: RefCell<SeekState<'a>>,
 }
 
 /// State reused across lookups of stored versions.
 #[derive(Default)]
-struct Searches<'a> {
+struct SeekState<'a> {
     /// Reused, because creating an iterator costs more than a seek.
-    seeker: Option<DBRawIterator<'a>>,
+    iter: Option<DBRawIterator<'a>>,
     /// The previous lookup. Most keys are looked up twice: for a compare and then for the write.
-    latest: Option<Search>,
+    last: Option<LastSeek>,
 }
 
 /// A user key's latest stored version as of `rev`. Also valid for any revision between the
 /// version's own and `rev`.
-struct Search {
+struct LastSeek {
     key: Vec<u8>,
-    at: Revision,
-    found: Option<Found>,
+    rev: Revision,
+    version: Option<FoundVersion>,
 }
 
 impl<'a> Batch<'a> {
     pub(super) fn new(snapshot: &'a Snapshot) -> Batch<'a> {
         let (changes, key_changes, version_changes) = (Overlay::new(), Vec::new(), Vec::new());
-        let (uncounted_up_to, searches) = Default::default();
-        Batch { snapshot, changes, key_changes, uncounted_up_to, version_changes, searches }
+        let (uncounted_up_to, seek) = Default::default();
+        Batch { snapshot, changes, key_changes, uncounted_up_to, version_changes, seek }
     }
 
     pub fn put(&mut self, table: Table, key: &[u8], value: impl Into<Bytes>) {
         self.changes.insert(table.key(key), Some(value.into()));
-        self.note(table, key, |_| Change::Added);
+        self.track(table, key, |_| Change::Added);
     }
 
     /// Puts a user key's new latest version, and caches it for upcoming lookups. `key` must be
     /// encoded by [`tables::escape`].
-    pub fn put_newest(&mut self, key: &[u8], at: Revision, row: Bytes) {
-        self.changes.insert(Table::Versions.key(&tables::version_key(key, at)), Some(row.clone()));
-        self.note_version(key, Change::Newest((at, row)));
+    pub fn put_newest(&mut self, key: &[u8], rev: Revision, row: Bytes) {
+        self.changes.insert(Table::Versions.key(&tables::version_key(key, rev)), Some(row.clone()));
+        self.track_version(key, Change::Newest((rev, row)));
     }
 
     pub fn delete(&mut self, table: Table, key: &[u8]) {
         self.changes.insert(table.key(key), None);
-        self.note(table, key, Change::Removed);
+        self.track(table, key, Change::Removed);
     }
 
     /// Deletes a superseded row of [`Table::Versions`]. Cheaper, since it needs no cache update.
@@ -73,28 +74,28 @@ impl<'a> Batch<'a> {
     }
 
     /// Queues a cache update if the row belongs to [`Table::Versions`].
-    fn note(&mut self, table: Table, key: &[u8], change: impl FnOnce(Revision) -> Change) {
+    fn track(&mut self, table: Table, key: &[u8], change: impl FnOnce(Revision) -> Change) {
         if table == Table::Versions
             && let Some((key, main)) = tables::parse_version_key(key)
         {
-            self.note_version(key, change(main));
+            self.track_version(key, change(main));
         }
     }
 
-    fn note_version(&mut self, key: &[u8], change: Change) {
+    fn track_version(&mut self, key: &[u8], change: Change) {
         if self.snapshot.scope() != Scope::Cluster {
-            let key = self.snapshot.generation().newest.fingerprint(key);
+            let key = self.snapshot.generation().versions.fingerprint(key);
             self.version_changes.push((key, change));
         }
     }
 
     /// Records the creation or deletion of a user key for the [`KeyCountCache`].
-    pub fn count(&mut self, change: KeyChange) {
+    pub fn count_key(&mut self, change: KeyChange) {
         self.key_changes.push(change);
     }
 
     /// Resets the [`KeyCountCache`] on write, because keys changed untracked up to `up_to`.
-    pub fn forget_counts(&mut self, up_to: Revision) {
+    pub fn reset_counts(&mut self, up_to: Revision) {
         self.uncounted_up_to = Some(up_to);
     }
 
@@ -114,44 +115,44 @@ impl<'a> Batch<'a> {
     pub fn write(self) -> Result<(), Error> {
         // A witness discards the effects of cluster commands on client data.
         let scope = self.snapshot.scope();
-        let rows = self.changes.iter().filter(|(key, _)| scope.has(key));
+        let rows = self.changes.iter().filter(|(key, _)| scope.contains(key));
         let generation = self.snapshot.generation();
         if let Some(revision) = self.uncounted_up_to {
-            generation.census.forget(revision);
+            generation.key_counts.reset(revision);
         }
-        generation.census.note(self.key_changes);
+        generation.key_counts.record(self.key_changes);
         for (key, change) in self.version_changes {
-            generation.newest.note(key, change);
+            generation.versions.update(key, change);
         }
-        let written = generation.write(rows.map(|(key, value)| (key.as_slice(), value.as_deref())));
-        self.snapshot.outdate();
-        written
+        let result = generation.write(rows.map(|(key, value)| (key.as_slice(), value.as_deref())));
+        self.snapshot.invalidate();
+        result
     }
 
     /// Like [`Rows::newest_version`], but ignores this batch's changes.
-    fn stored_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error> {
-        if let Some(found) = self.snapshot.generation().newest.at(key, at) {
-            return Ok(Some(found));
+    fn stored_version(&self, key: &[u8], rev: Revision) -> Result<Option<FoundVersion>, Error> {
+        if let Some(version) = self.snapshot.generation().versions.at(key, rev) {
+            return Ok(Some(version));
         }
-        let Searches { seeker, latest } = &mut *self.searches.borrow_mut();
-        if let Some(latest) = latest
-            && latest.key == key
-            && at <= latest.at
-            && latest.found.as_ref().is_none_or(|(main, _)| *main <= at)
+        let SeekState { iter, last } = &mut *self.seek.borrow_mut();
+        if let Some(last) = last
+            && last.key == key
+            && rev <= last.rev
+            && last.version.as_ref().is_none_or(|(main, _)| *main <= rev)
         {
-            return Ok(latest.found.clone());
+            return Ok(last.version.clone());
         }
-        let seeker = seeker.get_or_insert_with(|| self.snapshot.version_seeker());
-        let found = snapshot::seek_version(seeker, key, at)?;
-        *latest = Some(Search { key: key.to_vec(), at, found: found.clone() });
-        Ok(found)
+        let iter = iter.get_or_insert_with(|| self.snapshot.version_iter());
+        let version = snapshot::seek_version(iter, key, rev)?;
+        *last = Some(LastSeek { key: key.to_vec(), rev, version: version.clone() });
+        Ok(version)
     }
 }
 
 impl Rows for Batch<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         match self.changes.get(&table.key(key)) {
-            Some(changed) => Ok(changed.clone()),
+            Some(pending) => Ok(pending.clone()),
             None => self.snapshot.get(table, key),
         }
     }
@@ -160,11 +161,11 @@ impl Rows for Batch<'_> {
         Lookups::new(self.snapshot, Some(&self.changes), table, caching)
     }
 
-    fn newest_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error> {
-        let stored = self.stored_version(key, at)?;
-        let from = tables::version_key(key, at);
-        let changed = self.changes.range(Table::Versions.key(&from)..).next();
-        let Some((row_key, row)) = changed else { return Ok(stored) };
+    fn newest_version(&self, key: &[u8], rev: Revision) -> Result<Option<FoundVersion>, Error> {
+        let stored = self.stored_version(key, rev)?;
+        let from = tables::version_key(key, rev);
+        let pending = self.changes.range(Table::Versions.key(&from)..).next();
+        let Some((row_key, row)) = pending else { return Ok(stored) };
         let Some(main) = snapshot::version_of(key, row_key)? else { return Ok(stored) };
         if stored.as_ref().is_some_and(|(stored, _)| *stored > main) {
             return Ok(stored);
@@ -173,14 +174,14 @@ impl Rows for Batch<'_> {
             return Ok(Some((main, row.clone())));
         }
         // This batch deleted the candidate, so fall back to a merged cursor.
-        snapshot::first_version(self, key, at)
+        snapshot::first_version(self, key, rev)
     }
 
-    fn cursor_to(&self, table: Table, end: End<'_>) -> Cursor<'_> {
-        Cursor::over(self.snapshot, (table, end), Some(&self.changes))
+    fn cursor_to(&self, table: Table, end: UpperBound<'_>) -> Cursor<'_> {
+        Cursor::new(self.snapshot, (table, end), Some(&self.changes))
     }
 
-    fn census(&self) -> Option<&Census> {
+    fn key_counts(&self) -> Option<&KeyCountCache> {
         None
     }
 }

@@ -32,17 +32,17 @@ pub enum Format {
 
 /// The column families of one database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Families(Option<Second>);
+pub(super) struct Families(Option<RevisionsCf>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Second {
+struct RevisionsCf {
     name: String,
     from: Vec<u8>,
 }
 
 /// A contiguous key range within one column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stretch<'a> {
+pub(super) struct FamilyRange<'a> {
     pub(super) family: &'a str,
     /// Start of the next range; `None` for the last.
     pub(super) end: Option<&'a [u8]>,
@@ -52,7 +52,7 @@ impl Format {
     pub const NEWEST: Format = Format::Two;
 
     /// Returns `None` if this release does not support the format.
-    pub fn of(number: u64) -> Option<Format> {
+    pub fn from_number(number: u64) -> Option<Format> {
         [Format::One, Format::Two].into_iter().find(|format| *format as u64 == number)
     }
 }
@@ -60,19 +60,19 @@ impl Format {
 impl Families {
     /// Reads the families of an existing database.
     pub(super) fn list(options: &Options, path: &Path) -> Result<Families, Error> {
-        let refused = |what: String| Error::Files { path: path.into(), what };
-        let names = DB::list_cf(options, path).map_err(|error| refused(error.to_string()))?;
+        let fail = |reason: String| Error::Files { path: path.into(), reason };
+        let names = DB::list_cf(options, path).map_err(|error| fail(error.to_string()))?;
         // RocksDB itself fails to open if an unknown family is omitted here.
-        Ok(Families(names.into_iter().find_map(Second::named)))
+        Ok(Families(names.into_iter().find_map(RevisionsCf::parse)))
     }
 
     /// Returns the families for a new database.
-    pub(super) fn of_empty(format: Format) -> Families {
-        Families((format == Format::Two).then(|| Second::from(REVISIONS.to_vec())))
+    pub(super) fn for_new(format: Format) -> Families {
+        Families((format == Format::Two).then(|| RevisionsCf::from(REVISIONS.to_vec())))
     }
 
     /// Returns the families that upgrade `db` from format 1 to format 2.
-    pub(super) fn after(db: &DB) -> Result<Families, Error> {
+    pub(super) fn for_upgrade(db: &DB) -> Result<Families, Error> {
         let mut options = ReadOptions::default();
         options.set_total_order_seek(true);
         options.set_iterate_range(REVISIONS..AFTER_REVISIONS);
@@ -80,7 +80,7 @@ impl Families {
         rows.seek_to_last();
         rows.status().map_err(engine_error)?;
         let from = rows.key().map_or(REVISIONS.to_vec(), |last| [last, &[0]].concat());
-        Ok(Families(Some(Second::from(from))))
+        Ok(Families(Some(RevisionsCf::from(from))))
     }
 
     pub(super) fn format(&self) -> Format {
@@ -88,45 +88,48 @@ impl Families {
     }
 
     /// Returns the name of the revisions family, if any.
-    pub(super) fn second(&self) -> Option<&str> {
-        self.0.as_ref().map(|second| second.name.as_str())
+    pub(super) fn revisions(&self) -> Option<&str> {
+        self.0.as_ref().map(|cf| cf.name.as_str())
     }
 
     /// Returns the range that contains a full key.
-    pub(super) fn stretch(&self, key: &[u8]) -> Stretch<'_> {
+    pub(super) fn range_of(&self, key: &[u8]) -> FamilyRange<'_> {
         let (family, end) = match &self.0 {
-            Some(Second { from, .. }) if key < from.as_slice() => {
+            Some(RevisionsCf { from, .. }) if key < from.as_slice() => {
                 (DEFAULT_COLUMN_FAMILY_NAME, Some(from.as_slice()))
             }
-            Some(Second { name, .. }) if key < AFTER_REVISIONS.as_slice() => {
+            Some(RevisionsCf { name, .. }) if key < AFTER_REVISIONS.as_slice() => {
                 (name.as_str(), Some(AFTER_REVISIONS.as_slice()))
             }
             Some(_) | None => (DEFAULT_COLUMN_FAMILY_NAME, None),
         };
-        Stretch { family, end }
+        FamilyRange { family, end }
     }
 
     /// Returns the handles of all families. `db` must have been opened with them.
     pub(super) fn all<'a>(&'a self, db: &'a DB) -> impl Iterator<Item = &'a ColumnFamily> {
-        [DEFAULT_COLUMN_FAMILY_NAME].into_iter().chain(self.second()).map(|name| named(db, name))
+        [DEFAULT_COLUMN_FAMILY_NAME]
+            .into_iter()
+            .chain(self.revisions())
+            .map(|name| handle(db, name))
     }
 }
 
 /// Returns the handle of a family that `db` was opened with.
-pub(super) fn named<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
+pub(super) fn handle<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
     db.cf_handle(name).expect("column family is open")
 }
 
-impl Second {
-    fn from(from: Vec<u8>) -> Second {
+impl RevisionsCf {
+    fn from(from: Vec<u8>) -> RevisionsCf {
         let digits: String = from.iter().map(|byte| format!("{byte:02x}")).collect();
-        Second { name: format!("{NAME_PREFIX}{digits}"), from }
+        RevisionsCf { name: format!("{NAME_PREFIX}{digits}"), from }
     }
 
-    fn named(name: String) -> Option<Second> {
+    fn parse(name: String) -> Option<RevisionsCf> {
         let digits = name.strip_prefix(NAME_PREFIX)?;
-        let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+        let byte = |i| u8::from_str_radix(digits.get(i..i + 2)?, 16).ok();
         let from: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>()?;
-        from.starts_with(&REVISIONS).then_some(Second { name, from })
+        from.starts_with(&REVISIONS).then_some(RevisionsCf { name, from })
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Caching, Error, Snapshot, raw_iterator::Walker, tables::Table};
+use super::{Caching, Error, Snapshot, raw_iterator::RawIterator, tables::Table};
 
 /// A batch's pending changes by full key. `None` is a deletion.
 pub(super) type Overlay = BTreeMap<Vec<u8>, Option<Bytes>>;
@@ -15,12 +15,12 @@ pub(super) type Overlay = BTreeMap<Vec<u8>, Option<Bytes>>;
 /// The upper bound of an iteration. RocksDB skips tombstones up to the next live row, so without a
 /// bound a seek could scan far past the requested rows.
 #[derive(Clone, Copy, Debug)]
-pub enum End<'a> {
-    OfTable,
+pub enum UpperBound<'a> {
+    Table,
     /// Stops before this key.
     Before(&'a [u8]),
     /// Stops after the keys with this prefix.
-    OfPrefix(&'a [u8]),
+    Prefix(&'a [u8]),
 }
 
 /// Iterates over one table in key order.
@@ -29,29 +29,29 @@ pub struct Cursor<'a> {
     table: Table,
     /// The exclusive upper bound, as a full key.
     end: Vec<u8>,
-    stored: Walker<'a>,
+    stored: RawIterator<'a>,
     overlay: Option<&'a Overlay>,
-    changed: btree_map::Range<'a, Vec<u8>, Option<Bytes>>,
-    next_changed: Option<(&'a [u8], &'a Option<Bytes>)>,
-    at: At<'a>,
+    pending: btree_map::Range<'a, Vec<u8>, Option<Bytes>>,
+    next_pending: Option<(&'a [u8], &'a Option<Bytes>)>,
+    pos: Pos<'a>,
 }
 
 #[derive(Clone, Copy)]
-enum At<'a> {
+enum Pos<'a> {
     Stored,
-    Changed(&'a [u8], &'a [u8]),
+    Pending(&'a [u8], &'a [u8]),
     End,
 }
 
 static NO_OVERLAY: Overlay = Overlay::new();
 
-impl End<'_> {
+impl UpperBound<'_> {
     /// Returns the exclusive upper bound in `table`, as a full key.
     pub(super) fn key(self, table: Table) -> Vec<u8> {
         let prefix: &[u8] = match self {
-            End::OfTable => &[],
-            End::Before(key) => return table.key(key),
-            End::OfPrefix(prefix) => prefix,
+            UpperBound::Table => &[],
+            UpperBound::Before(key) => return table.key(key),
+            UpperBound::Prefix(prefix) => prefix,
         };
         let mut end = table.key(prefix);
         // The table id is below 0xFF, so the key never becomes empty.
@@ -64,36 +64,36 @@ impl End<'_> {
 }
 
 impl<'a> Cursor<'a> {
-    pub(super) fn over(
+    pub(super) fn new(
         snapshot: &'a Snapshot,
-        (table, end): (Table, End<'_>),
+        (table, end): (Table, UpperBound<'_>),
         overlay: Option<&'a Overlay>,
     ) -> Cursor<'a> {
-        Cursor::with(Caching::Fill, snapshot, (table, end), overlay)
+        Cursor::with_caching(Caching::Fill, snapshot, (table, end), overlay)
     }
 
     /// Creates a cursor for a full table scan that does not populate the block cache.
-    pub(super) fn aside(snapshot: &'a Snapshot, table: Table) -> Cursor<'a> {
-        Cursor::with(Caching::Spare, snapshot, (table, End::OfTable), None)
+    pub(super) fn uncached(snapshot: &'a Snapshot, table: Table) -> Cursor<'a> {
+        Cursor::with_caching(Caching::Bypass, snapshot, (table, UpperBound::Table), None)
     }
 
-    fn with(
+    fn with_caching(
         caching: Caching,
         snapshot: &'a Snapshot,
-        (table, end): (Table, End<'_>),
+        (table, end): (Table, UpperBound<'_>),
         overlay: Option<&'a Overlay>,
     ) -> Cursor<'a> {
         let end = end.key(table);
-        let stored = Walker::new(snapshot, caching, Some(end.clone()));
+        let stored = RawIterator::new(snapshot, caching, Some(end.clone()));
         Cursor {
             snapshot,
             table,
             end,
             stored,
             overlay,
-            changed: NO_OVERLAY.range::<[u8], _>(..),
-            next_changed: None,
-            at: At::End,
+            pending: NO_OVERLAY.range::<[u8], _>(..),
+            next_pending: None,
+            pos: Pos::End,
         }
     }
 
@@ -102,62 +102,62 @@ impl<'a> Cursor<'a> {
         let full = self.table.key(key);
         self.stored.seek(&full);
         if let Some(overlay) = self.overlay {
-            self.changed = overlay.range::<[u8], _>((Included(full.as_slice()), Unbounded));
-            self.step_changed();
+            self.pending = overlay.range::<[u8], _>((Included(full.as_slice()), Unbounded));
+            self.step_pending();
         }
-        self.settle()
+        self.merge()
     }
 
     /// Advances to the next row. No-op at the end.
     pub fn step(&mut self) -> Result<(), Error> {
-        self.snapshot.between_rows()?;
-        match self.at {
-            At::Stored => self.stored.step(),
-            At::Changed(..) => self.step_changed(),
-            At::End => return Ok(()),
+        self.snapshot.yield_point()?;
+        match self.pos {
+            Pos::Stored => self.stored.step(),
+            Pos::Pending(..) => self.step_pending(),
+            Pos::End => return Ok(()),
         }
-        self.settle()
+        self.merge()
     }
 
     /// Returns the current key and value, or `None` at the end.
     pub fn row(&self) -> Option<(&[u8], &[u8])> {
-        let (key, value) = match self.at {
-            At::Stored => self.stored.row()?,
-            At::Changed(key, value) => (key, value),
-            At::End => return None,
+        let (key, value) = match self.pos {
+            Pos::Stored => self.stored.row()?,
+            Pos::Pending(key, value) => (key, value),
+            Pos::End => return None,
         };
         Some((&key[1..], value))
     }
 
     /// Returns only the current key, which is cheaper than [`Cursor::row`].
     pub fn key(&self) -> Option<&[u8]> {
-        match self.at {
-            At::Stored => self.stored.key()?.get(1..),
-            At::Changed(key, _) => key.get(1..),
-            At::End => None,
+        match self.pos {
+            Pos::Stored => self.stored.key()?.get(1..),
+            Pos::Pending(key, _) => key.get(1..),
+            Pos::End => None,
         }
     }
 
-    fn step_changed(&mut self) {
-        let next = self.changed.next().map(|(key, value)| (key.as_slice(), value));
-        self.next_changed = next.filter(|(key, _)| *key < self.end.as_slice());
+    fn step_pending(&mut self) {
+        let next = self.pending.next().map(|(key, value)| (key.as_slice(), value));
+        self.next_pending = next.filter(|(key, _)| *key < self.end.as_slice());
     }
 
     /// Positions the cursor on the smaller of the stored and pending keys. A pending change shadows
     /// a stored row with the same key.
-    fn settle(&mut self) -> Result<(), Error> {
+    fn merge(&mut self) -> Result<(), Error> {
         loop {
             let stored = self.stored.key();
             if stored.is_none() {
                 self.stored.status()?;
             }
-            let Some((key, value)) = self.next_changed else {
-                self.at = if stored.is_some() { At::Stored } else { At::End };
+            let Some((key, value)) = self.next_pending else {
+                self.pos = if stored.is_some() { Pos::Stored } else { Pos::End };
                 return Ok(());
             };
             match stored {
                 Some(stored) if stored < key => {
-                    self.at = At::Stored;
+                    self.pos = Pos::Stored;
                     return Ok(());
                 }
                 Some(stored) if stored == key => self.stored.step(),
@@ -165,10 +165,10 @@ impl<'a> Cursor<'a> {
             }
             match value {
                 Some(value) => {
-                    self.at = At::Changed(key, value);
+                    self.pos = Pos::Pending(key, value);
                     return Ok(());
                 }
-                None => self.step_changed(),
+                None => self.step_pending(),
             }
         }
     }

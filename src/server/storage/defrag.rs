@@ -15,7 +15,7 @@ use rocksdb::{
 };
 
 use super::{
-    Error, Unit, column_families, engine::engine_error, free_bytes, generation::Generation,
+    Error, SizeUnit, column_families, engine::engine_error, free_bytes, generation::Generation,
 };
 
 /// How long one step waits for readers to release obsolete files.
@@ -32,22 +32,22 @@ impl Generation {
         // deleted rows.
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        let tight = self.path().filter(|dir| !has_room(dir, 2 * self.file_bytes()));
-        for name in [DEFAULT_COLUMN_FAMILY_NAME].into_iter().chain(self.families.second()) {
-            let ends = match tight {
+        let low_disk = self.path().filter(|dir| !has_space(dir, 2 * self.file_bytes()));
+        for name in [DEFAULT_COLUMN_FAMILY_NAME].into_iter().chain(self.families.revisions()) {
+            let ends = match low_disk {
                 Some(dir) => {
                     let files = self.db.live_files().map_err(engine_error)?;
-                    step_ends(files, name, Unit::of(dir).times(2))
+                    split_keys(files, name, SizeUnit::for_dir(dir).times(2))
                 }
                 None => Vec::new(),
             };
             let mut from = None;
             for to in ends.iter().map(Some).chain([None]) {
-                if tight.is_some_and(|dir| !self.wait_for_readers(dir)) {
+                if low_disk.is_some_and(|dir| !self.wait_for_readers(dir)) {
                     return Ok(false);
                 }
                 self.db.compact_range_cf_opt(
-                    column_families::named(&self.db, name),
+                    column_families::handle(&self.db, name),
                     from,
                     to,
                     &options,
@@ -62,8 +62,8 @@ impl Generation {
     /// Waits until a step fits on the disk or no obsolete files remain. Returns false on timeout.
     fn wait_for_readers(&self, dir: &Path) -> bool {
         let deadline = Instant::now() + READERS_TIMEOUT;
-        let live = || self.stored().number(properties::LIVE_SST_FILES_SIZE);
-        while !has_room(dir, 0) && self.file_bytes() > live() {
+        let live = || self.stats().sum(properties::LIVE_SST_FILES_SIZE);
+        while !has_space(dir, 0) && self.file_bytes() > live() {
             if Instant::now() >= deadline {
                 return false;
             }
@@ -74,15 +74,15 @@ impl Generation {
 }
 
 /// Returns true if writing `bytes` still leaves enough free space for 2 compactions.
-fn has_room(dir: &Path, bytes: u64) -> bool {
-    let needed = bytes + 2 * Unit::of(dir).compaction_bytes();
+fn has_space(dir: &Path, bytes: u64) -> bool {
+    let needed = bytes + 2 * SizeUnit::for_dir(dir).compaction_bytes();
     free_bytes(dir).ok().is_none_or(|free| free >= needed)
 }
 
 /// Returns keys that split a column family into ranges of about `step_bytes` each.
-fn step_ends(mut files: Vec<LiveFile>, family: &str, step_bytes: u64) -> Vec<Vec<u8>> {
+fn split_keys(mut files: Vec<LiveFile>, family: &str, step_bytes: u64) -> Vec<Vec<u8>> {
     files.retain(|file| file.column_family_name == family);
-    files.sort_by(|one, other| one.end_key.cmp(&other.end_key));
+    files.sort_by(|a, b| a.end_key.cmp(&b.end_key));
     let (mut ends, mut bytes) = (Vec::new(), 0);
     for file in files {
         bytes += file.size as u64;

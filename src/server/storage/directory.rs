@@ -13,7 +13,7 @@ use super::{Error, Format, engine::files_error};
 const CURRENT: &str = "CURRENT";
 const CURRENT_NEXT: &str = "CURRENT.next";
 const PREFIX: &str = "state-";
-const BEFORE_FORMAT: &str = " format ";
+const FORMAT_TAG: &str = " format ";
 
 /// Locked while a process has the store open.
 const LOCK: &str = "LOCK";
@@ -29,7 +29,7 @@ impl Directory {
         let lock = File::create(path.join(LOCK)).map_err(|error| files_error(path, &error))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => {
-                Error::Files { path: path.into(), what: "is in use by another process".into() }
+                Error::Files { path: path.into(), reason: "is in use by another process".into() }
             }
             TryLockError::Error(error) => files_error(path, &error),
         })?;
@@ -49,9 +49,9 @@ impl Directory {
             Err(error) => return Err(files_error(&path, &error)),
         };
         let line = text.trim_end();
-        let (name, format) = line.split_once(BEFORE_FORMAT).unwrap_or((line, "1"));
+        let (name, format) = line.split_once(FORMAT_TAG).unwrap_or((line, "1"));
         let number = name.strip_prefix(PREFIX).and_then(|number| number.parse().ok());
-        let what = match (number, format.parse().ok().and_then(Format::of)) {
+        let reason = match (number, format.parse().ok().and_then(Format::from_number)) {
             (Some(number), Some(format)) => return Ok(Some((number, format))),
             (None, _) => format!("names no generation: {text:?}"),
             (Some(_), None) => format!(
@@ -59,15 +59,15 @@ impl Directory {
                 Format::NEWEST as u64
             ),
         };
-        Err(Error::Files { path, what })
+        Err(Error::Files { path, reason })
     }
 
     /// Returns the numbers of all generations on disk.
     pub(super) fn generations(&self) -> Result<Vec<u64>, Error> {
-        let failed = |error: io::Error| files_error(&self.path, &error);
+        let io_err = |error: io::Error| files_error(&self.path, &error);
         let mut numbers = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(failed)? {
-            let name = entry.map_err(failed)?.file_name();
+        for entry in fs::read_dir(&self.path).map_err(io_err)? {
+            let name = entry.map_err(io_err)?.file_name();
             let number = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
             numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
         }
@@ -75,7 +75,7 @@ impl Directory {
     }
 
     /// Removes the generations left by an interrupted import or switch.
-    pub(super) fn remove_others(&self, current: u64) -> Result<(), Error> {
+    pub(super) fn remove_stale(&self, current: u64) -> Result<(), Error> {
         for number in self.generations()? {
             if number != current {
                 let path = self.generation(number);
@@ -86,7 +86,7 @@ impl Directory {
     }
 
     /// Durably points `CURRENT` at a generation. Calls `step` at each crash point.
-    pub(super) fn make_current(
+    pub(super) fn set_current(
         &self,
         (number, format): (u64, Format),
         step: &mut dyn FnMut(&'static str),
@@ -100,7 +100,7 @@ impl Directory {
             step("next CURRENT created");
             match format {
                 Format::One => writeln!(file, "{PREFIX}{number}")?,
-                Format::Two => writeln!(file, "{PREFIX}{number}{BEFORE_FORMAT}{}", format as u64)?,
+                Format::Two => writeln!(file, "{PREFIX}{number}{FORMAT_TAG}{}", format as u64)?,
             }
             file.sync_all()?;
             step("next CURRENT written");

@@ -15,26 +15,26 @@ use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 /// | log segment | 2 |
 /// | SST file | 1 |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Unit(u64);
+pub(crate) struct SizeUnit(u64);
 
-impl Unit {
+impl SizeUnit {
     /// The unit for disks of 4 GiB or more.
-    pub(crate) const LARGEST: Unit = Unit(32 << 20);
+    pub(crate) const MAX: SizeUnit = SizeUnit(32 << 20);
 
-    const SMALLEST_BYTES: u64 = 256 << 10;
+    const MIN_BYTES: u64 = 256 << 10;
     const PER_DISK: u64 = 128;
 
     /// Returns the unit for the disk of `dir`, or of its nearest existing ancestor.
-    pub(crate) fn of(dir: &Path) -> Unit {
+    pub(crate) fn for_dir(dir: &Path) -> SizeUnit {
         let total = dir.ancestors().find_map(|dir| total_bytes(dir).ok());
-        total.map_or(Unit::LARGEST, Unit::of_total)
+        total.map_or(SizeUnit::MAX, SizeUnit::for_size)
     }
 
     /// Returns the unit for a disk size. Some network file systems report 0, treated as large.
-    fn of_total(bytes: u64) -> Unit {
-        match bytes / Unit::PER_DISK {
-            0 => Unit::LARGEST,
-            unit => Unit((unit & !0xFFFF).clamp(Unit::SMALLEST_BYTES, Unit::LARGEST.0)),
+    fn for_size(bytes: u64) -> SizeUnit {
+        match bytes / SizeUnit::PER_DISK {
+            0 => SizeUnit::MAX,
+            unit => SizeUnit((unit & !0xFFFF).clamp(SizeUnit::MIN_BYTES, SizeUnit::MAX.0)),
         }
     }
 
@@ -55,9 +55,9 @@ impl Unit {
 ///
 /// # Errors
 /// Fails with [`io::ErrorKind::StorageFull`], or if the file system cannot be queried.
-pub(crate) fn check_room(file: &File) -> io::Result<()> {
+pub(crate) fn check_free_space(file: &File) -> io::Result<()> {
     let disk = fstatvfs(file)?;
-    match free(&disk) < Unit::of_total(total(&disk)).times(8) {
+    match free(&disk) < SizeUnit::for_size(total(&disk)).times(8) {
         true => Err(io::ErrorKind::StorageFull.into()),
         false => Ok(()),
     }
@@ -93,8 +93,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unit_shrinks_with_disks_below_four_gibibytes() {
-        let unit = |mebibytes: u64| Unit::of_total(mebibytes << 20).times(1) >> 10;
+    fn unit_scales_down_below_4_gib() {
+        let unit = |mib: u64| SizeUnit::for_size(mib << 20).times(1) >> 10;
         assert_eq!(
             [0, 1, 128, 600, 4096, 1 << 20].map(unit),
             [32768, 256, 1024, 4800, 32768, 32768]
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_reports_no_size_does_not_limit_a_share() {
+    fn zero_disk_size_does_not_limit_share() {
         assert_eq!(total_bytes(Path::new("/proc")).unwrap(), 0);
         assert_eq!(share_of_disk(Path::new("/proc"), 4, 1000), 1000);
     }

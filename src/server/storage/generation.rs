@@ -12,14 +12,14 @@ use std::{
 use rocksdb::{ColumnFamily, DB, FlushOptions, Options, WriteBatch, WriteOptions, properties};
 
 use super::{
-    Census, Error, Sizes,
+    Error, KeyCountCache, Sizes,
     column_families::{self, Families},
     engine::engine_error,
-    observe::observed,
-    sizes::{Account, Counted, Stored},
+    observe::timed,
+    sizes::{BatchSize, DbStats, SizeAccounting},
     tables::{self, FORMAT, MetaKey, Table},
-    tuning::{LAST_LEVEL_REST_SECS, REMOVED_HEAP},
-    version_cache::Newest,
+    tuning::{BOTTOMMOST_DELAY_SECS, TOMBSTONE_THRESHOLD},
+    version_cache::LatestVersionCache,
 };
 use base::types::LogId;
 
@@ -29,48 +29,53 @@ const ROW_OVERHEAD_BYTES: usize = 12;
 pub(super) struct Generation {
     // Drop order matters: RocksDB must close its files before they are removed.
     pub(super) db: DB,
-    files: Files,
+    files: FileGuard,
     pub(super) families: Families,
     number: u64,
-    account: Account,
-    pub(super) census: Census,
-    pub(super) newest: Newest,
+    accounting: SizeAccounting,
+    pub(super) key_counts: KeyCountCache,
+    pub(super) versions: LatestVersionCache,
     durable: Mutex<Option<LogId>>,
     /// Whether automatic compactions are enabled; `None` until first set.
-    compacts: Mutex<Option<bool>>,
+    auto_compact: Mutex<Option<bool>>,
 }
 
 /// Removes a retired generation's files on drop.
-struct Files {
+struct FileGuard {
     path: Option<PathBuf>,
     retired: AtomicBool,
 }
 
 impl Generation {
     /// `path` is `None` for an in-memory generation.
-    pub(super) fn of(db: DB, families: Families, path: Option<PathBuf>, number: u64) -> Generation {
+    pub(super) fn new(
+        db: DB,
+        families: Families,
+        path: Option<PathBuf>,
+        number: u64,
+    ) -> Generation {
         Generation {
             db,
-            files: Files { path, retired: AtomicBool::new(false) },
+            files: FileGuard { path, retired: AtomicBool::new(false) },
             families,
             number,
-            account: Account::default(),
-            census: Census::default(),
-            newest: Newest::default(),
+            accounting: SizeAccounting::default(),
+            key_counts: KeyCountCache::default(),
+            versions: LatestVersionCache::default(),
             durable: Mutex::new(None),
-            compacts: Mutex::new(None),
+            auto_compact: Mutex::new(None),
         }
     }
 
     /// Sets the options that require an open database, and initializes the durable position. With
     /// no WAL, everything readable at open came from SST files.
-    pub(super) fn ready(self) -> Result<Generation, Error> {
+    pub(super) fn init(self) -> Result<Generation, Error> {
         // Flush a memtable once a scan has skipped this many tombstones in it.
-        self.set("memtable_op_scan_flush_trigger", &REMOVED_HEAP.to_string())?;
-        if let Some(second) = self.families.second() {
-            let delay = [("bottommost_file_compaction_delay", LAST_LEVEL_REST_SECS)];
-            let set = self.db.set_options_cf(column_families::named(&self.db, second), &delay);
-            set.map_err(engine_error)?;
+        self.set_option("memtable_op_scan_flush_trigger", &TOMBSTONE_THRESHOLD.to_string())?;
+        if let Some(name) = self.families.revisions() {
+            let delay = [("bottommost_file_compaction_delay", BOTTOMMOST_DELAY_SECS)];
+            let result = self.db.set_options_cf(column_families::handle(&self.db, name), &delay);
+            result.map_err(engine_error)?;
         }
         let applied = self.read_applied()?;
         *self.durable.lock().unwrap_or_else(PoisonError::into_inner) = applied;
@@ -79,9 +84,9 @@ impl Generation {
 
     /// Upgrades from format 1 to format 2 in a single durable step.
     pub(super) fn add_family(&mut self, options: &Options) -> Result<(), Error> {
-        self.families = Families::after(&self.db)?;
-        let second = self.families.second();
-        second.map_or(Ok(()), |name| self.db.create_cf(name, options).map_err(engine_error))
+        self.families = Families::for_upgrade(&self.db)?;
+        let name = self.families.revisions();
+        name.map_or(Ok(()), |name| self.db.create_cf(name, options).map_err(engine_error))
     }
 
     pub(super) fn number(&self) -> u64 {
@@ -90,7 +95,7 @@ impl Generation {
 
     /// Returns the column family for a full key.
     pub(super) fn family(&self, key: &[u8]) -> &ColumnFamily {
-        column_families::named(&self.db, self.families.stretch(key).family)
+        column_families::handle(&self.db, self.families.range_of(key).family)
     }
 
     /// Atomically writes rows by full key; a `None` value is a deletion. The WAL is disabled,
@@ -99,9 +104,9 @@ impl Generation {
         &self,
         rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone,
     ) -> Result<(), Error> {
-        let (mut counted, mut bytes) = (Counted::default(), 0);
+        let (mut size, mut bytes) = (BatchSize::default(), 0);
         for (key, value) in rows.clone() {
-            counted.add(key, value.map_or(0, |value| key.len() + value.len()));
+            size.add(key, value.map_or(0, |value| key.len() + value.len()));
             bytes += ROW_OVERHEAD_BYTES + key.len() + value.map_or(0, <[u8]>::len);
         }
         let mut batch = WriteBatch::with_capacity_bytes(ROW_OVERHEAD_BYTES + bytes);
@@ -113,8 +118,8 @@ impl Generation {
         }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        observed(|| self.db.write_opt(batch, &options)).map_err(engine_error)?;
-        self.account.wrote(counted);
+        timed(|| self.db.write_opt(batch, &options)).map_err(engine_error)?;
+        self.accounting.record_write(size);
         self.check_background()
     }
 
@@ -147,19 +152,19 @@ impl Generation {
     }
 
     pub(super) fn sizes(&self) -> Sizes {
-        self.account.sizes(self.stored())
+        self.accounting.sizes(self.stats())
     }
 
-    pub(super) fn rows(&self) -> u64 {
-        self.account.rows(self.stored())
+    pub(super) fn row_count(&self) -> u64 {
+        self.accounting.rows(self.stats())
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
-        self.stored().number(properties::TOTAL_SST_FILES_SIZE)
+        self.stats().sum(properties::TOTAL_SST_FILES_SIZE)
     }
 
-    pub(super) fn stored(&self) -> Stored<'_> {
-        Stored { db: &self.db, families: &self.families }
+    pub(super) fn stats(&self) -> DbStats<'_> {
+        DbStats { db: &self.db, families: &self.families }
     }
 
     /// Returns the directory, or `None` for an in-memory generation.
@@ -167,17 +172,18 @@ impl Generation {
         self.files.path.as_deref()
     }
 
-    pub(super) fn let_compact(&self, allowed: bool) -> Result<(), Error> {
-        let mut compacts = self.compacts.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn set_auto_compaction(&self, enabled: bool) -> Result<(), Error> {
+        let mut auto_compact = self.auto_compact.lock().unwrap_or_else(PoisonError::into_inner);
         // Setting an option writes an OPTIONS file, so skip it if nothing changes.
-        if compacts.replace(allowed) == Some(allowed) {
+        if auto_compact.replace(enabled) == Some(enabled) {
             return Ok(());
         }
-        let set = self.set("disable_auto_compactions", if allowed { "false" } else { "true" });
-        set.inspect_err(|_| *compacts = None)
+        let result =
+            self.set_option("disable_auto_compactions", if enabled { "false" } else { "true" });
+        result.inspect_err(|_| *auto_compact = None)
     }
 
-    fn set(&self, option: &str, value: &str) -> Result<(), Error> {
+    fn set_option(&self, option: &str, value: &str) -> Result<(), Error> {
         let set = |family| self.db.set_options_cf(family, &[(option, value)]);
         self.families.all(&self.db).try_for_each(set).map_err(engine_error)
     }
@@ -203,14 +209,14 @@ impl Generation {
             Some(FORMAT) => Ok(()),
             Some(other) => Err(Error::Files {
                 path,
-                what: format!("has format {other}; this release supports format {FORMAT}"),
+                reason: format!("has format {other}; this release supports format {FORMAT}"),
             }),
-            None => Err(Error::Files { path, what: "has no format version".into() }),
+            None => Err(Error::Files { path, reason: "has no format version".into() }),
         }
     }
 }
 
-impl Drop for Files {
+impl Drop for FileGuard {
     fn drop(&mut self) {
         if let Some(path) = &self.path
             && self.retired.load(Ordering::Relaxed)

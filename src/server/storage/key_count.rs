@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::metering::{self, Work};
 use base::types::{KeyRange, Revision};
 
-pub use boundaries::{Fences, Part};
+pub use boundaries::{CountGap, RangeBoundaries};
 
 /// Size limit of the change log: about 30,000 Kubernetes keys. That is 30 s of creations and
 /// deletions in the largest clusters, and takes 1 ms to scan.
@@ -28,29 +28,29 @@ const CHANGES_PER_ROW: usize = 16;
 
 /// The cached key counts of one generation.
 #[derive(Default)]
-pub struct Census(Mutex<Known>);
+pub struct KeyCountCache(Mutex<Inner>);
 
 /// The creation or deletion of a key.
 pub struct KeyChange {
     pub revision: Revision,
     pub key: Bytes,
     /// 1 for a creation, -1 for a deletion.
-    pub by: i64,
+    pub delta: i64,
 }
 
 /// A plan for counting the keys in a range.
-pub struct Plan {
+pub struct CountPlan {
     /// Number of keys outside the `gaps`.
-    pub known: i64,
+    pub cached: i64,
     /// The subranges to scan, in order.
-    pub unknown: Vec<Part>,
+    pub gaps: Vec<CountGap>,
     /// Number of keys that a scan should leave between boundaries.
     pub spacing: i64,
 }
 
 #[derive(Default)]
-struct Known {
-    fences: Fences,
+struct Inner {
+    bounds: RangeBoundaries,
     /// Oldest first.
     changes: VecDeque<KeyChange>,
     changes_bytes: usize,
@@ -59,73 +59,73 @@ struct Known {
     oldest: Option<Revision>,
 }
 
-impl Census {
+impl KeyCountCache {
     /// Plans a count of `range` at `rev`, for a reader whose current revision is `head`. Returns
     /// `None` if `rev` is older than the change log.
-    pub fn plan(&self, range: &KeyRange, at: Revision, head: Revision) -> Option<Plan> {
-        let mut known = self.lock();
-        known.oldest.get_or_insert(head);
-        let changes = known.changes_after(at, range)?;
-        let newer = known.changes.len() - known.changes.partition_point(|it| it.revision <= at);
+    pub fn plan(&self, range: &KeyRange, rev: Revision, head: Revision) -> Option<CountPlan> {
+        let mut inner = self.lock();
+        inner.oldest.get_or_insert(head);
+        let changes = inner.changes_after(rev, range)?;
+        let newer = inner.changes.len() - inner.changes.partition_point(|c| c.revision <= rev);
         let rows = (newer / CHANGES_PER_ROW) as u64;
-        metering::note(range.start(), Work { scans: 1, rows, ..Work::default() });
-        let (newest, unknown) = known.fences.count(range);
+        metering::record(range.start(), Work { scans: 1, rows, ..Work::default() });
+        let (current, gaps) = inner.bounds.count(range);
         let is_counted = |change: &&KeyChange| {
-            let behind = unknown.partition_point(|part| *part.range.start() <= change.key);
-            unknown[..behind].last().is_none_or(|part| !part.range.contains(&change.key))
+            let pos = gaps.partition_point(|gap| *gap.range.start() <= change.key);
+            gaps[..pos].last().is_none_or(|gap| !gap.range.contains(&change.key))
         };
-        let since: i64 = changes.filter(is_counted).map(|change| change.by).sum();
-        Some(Plan { known: newest - since, unknown, spacing: known.fences.spacing() })
+        let since: i64 = changes.filter(is_counted).map(|change| change.delta).sum();
+        Some(CountPlan { cached: current - since, gaps, spacing: inner.bounds.spacing() })
     }
 
     /// Caches the result of scanning `range` at `rev`.
-    pub fn learn(&self, range: &KeyRange, at: Revision, mut found: Fences) {
-        let mut known = self.lock();
-        let Some(changes) = known.changes_after(at, range) else { return };
-        changes.for_each(|change| found.add(&change.key, change.by));
-        known.fences.replace(range, found);
+    pub fn insert(&self, range: &KeyRange, rev: Revision, mut scanned: RangeBoundaries) {
+        let mut inner = self.lock();
+        let Some(changes) = inner.changes_after(rev, range) else { return };
+        changes.for_each(|change| scanned.add(&change.key, change.delta));
+        inner.bounds.replace(range, scanned);
     }
 
     /// Applies changes. Must precede their visibility, so that no reader is ahead of the cache.
-    pub(super) fn note(&self, changes: Vec<KeyChange>) {
+    pub(super) fn record(&self, changes: Vec<KeyChange>) {
         for change in changes {
-            fail::fail_point!("deletions-not-counted", change.by < 0, |_| ());
-            self.lock().note(change);
+            fail::fail_point!("deletions-not-counted", change.delta < 0, |_| ());
+            self.lock().record(change);
         }
     }
 
     /// Clears the cache after untracked changes up to `up_to`. Must precede their visibility.
-    pub(super) fn forget(&self, up_to: Revision) {
-        *self.lock() = Known { oldest: Some(up_to), ..Known::default() };
+    pub(super) fn reset(&self, up_to: Revision) {
+        *self.lock() = Inner { oldest: Some(up_to), ..Inner::default() };
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().expect("lock poisoned")
     }
 }
 
-impl Known {
-    fn note(&mut self, change: KeyChange) {
-        self.fences.add(&change.key, change.by);
+impl Inner {
+    fn record(&mut self, change: KeyChange) {
+        self.bounds.add(&change.key, change.delta);
         self.changes_bytes += change.bytes();
         // Copy the key; otherwise it would keep its whole request buffer alive.
         self.changes.push_back(KeyChange { key: Bytes::copy_from_slice(&change.key), ..change });
         while self.changes_bytes > CHANGES_BYTES_MAX
-            && let Some(forgotten) = self.changes.pop_front()
+            && let Some(evicted) = self.changes.pop_front()
         {
-            self.changes_bytes -= forgotten.bytes();
-            self.oldest = self.oldest.max(Some(forgotten.revision));
+            self.changes_bytes -= evicted.bytes();
+            self.oldest = self.oldest.max(Some(evicted.revision));
         }
     }
 
     /// Returns the changes in `range` after `rev`, or `None` if some may have been evicted.
     fn changes_after(
         &self,
-        at: Revision,
+        rev: Revision,
         range: &KeyRange,
     ) -> Option<impl Iterator<Item = &KeyChange>> {
-        let after = self.changes.iter().rev().take_while(move |change| change.revision > at);
-        (self.oldest? <= at).then(|| after.filter(|change| range.contains(&change.key)))
+        let after = self.changes.iter().rev().take_while(move |change| change.revision > rev);
+        (self.oldest? <= rev).then(|| after.filter(|change| range.contains(&change.key)))
     }
 }
 

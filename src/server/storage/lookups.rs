@@ -5,8 +5,8 @@ use bytes::{Bytes, BytesMut};
 use rocksdb::ReadOptions;
 
 use super::{
-    Caching, End, Error, Snapshot, cursor::Overlay, engine::engine_error, raw_iterator::Walker,
-    tables::Table,
+    Caching, Error, Snapshot, UpperBound, cursor::Overlay, engine::engine_error,
+    raw_iterator::RawIterator, tables::Table,
 };
 
 /// Maximum rows, including tombstones, to step over instead of seeking. A seek costs about the
@@ -17,16 +17,16 @@ const STEPS_MAX: u64 = 8;
 const LARGE_ROW_BYTES: usize = 16 << 10;
 
 /// Maximum size of an allocation shared by several rows.
-const SHARED_BYTES_MAX: usize = 64 << 10;
+const CHUNK_BYTES_MAX: usize = 64 << 10;
 
 /// A hint about a row's proximity to the other rows being read. A wrong hint only costs time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Neighbours {
+pub enum Locality {
     None,
     /// The next row to be read is shortly after this one.
-    Follow,
+    NearNext,
     /// This row is shortly after the previous one read.
-    Precede,
+    NearPrevious,
 }
 
 /// Looks up rows in one table. Adjacent rows share the cost of finding and reading a block.
@@ -35,29 +35,29 @@ pub struct Lookups<'a> {
     overlay: Option<&'a Overlay>,
     /// Buffer for the full key being looked up.
     key: Vec<u8>,
-    copies: Copies,
+    arena: Arena,
     options: ReadOptions,
     /// Used for adjacent rows.
-    walker: Walker<'a>,
+    iter: RawIterator<'a>,
 }
 
 /// Allocates row copies. Small rows share chunks that grow with the bytes read so far, so that a
 /// small result retains little extra memory.
 #[derive(Default)]
-struct Copies {
+struct Arena {
     free: BytesMut,
     bytes: usize,
 }
 
-impl Copies {
-    fn of(&mut self, row: &[u8]) -> Bytes {
+impl Arena {
+    fn copy(&mut self, row: &[u8]) -> Bytes {
         // The tail of a chunk is wasted, so only rows much smaller than a chunk may share one.
-        if row.len() > SHARED_BYTES_MAX / 16 {
+        if row.len() > CHUNK_BYTES_MAX / 16 {
             return Bytes::copy_from_slice(row);
         }
         self.bytes += row.len();
         if self.free.capacity() < row.len() {
-            self.free = BytesMut::with_capacity(self.bytes.min(SHARED_BYTES_MAX));
+            self.free = BytesMut::with_capacity(self.bytes.min(CHUNK_BYTES_MAX));
         }
         self.free.extend_from_slice(row);
         self.free.split().freeze()
@@ -73,49 +73,49 @@ impl<'a> Lookups<'a> {
     ) -> Lookups<'a> {
         let mut options = snapshot.options();
         options.fill_cache(caching == Caching::Fill);
-        let (key, copies) = (table.key(&[]), Copies::default());
-        let walker = Walker::new(snapshot, caching, Some(End::OfTable.key(table)));
-        Lookups { snapshot, overlay, key, copies, options, walker: walker.impatient(STEPS_MAX) }
+        let (key, arena) = (table.key(&[]), Arena::default());
+        let iter = RawIterator::new(snapshot, caching, Some(UpperBound::Table.key(table)));
+        Lookups { snapshot, overlay, key, arena, options, iter: iter.with_skip_limit(STEPS_MAX) }
     }
 
     /// Returns the row with `key`, if any.
     ///
     /// # Errors
     /// Fails on a storage error or if the read was cancelled.
-    pub fn get(&mut self, key: &[u8], neighbours: Neighbours) -> Result<Option<Bytes>, Error> {
-        self.snapshot.between_rows()?;
+    pub fn get(&mut self, key: &[u8], locality: Locality) -> Result<Option<Bytes>, Error> {
+        self.snapshot.yield_point()?;
         self.key.truncate(size_of::<Table>());
         self.key.extend_from_slice(key);
-        if let Some(changed) = self.overlay.and_then(|overlay| overlay.get(&self.key)) {
-            return Ok(changed.clone());
+        if let Some(pending) = self.overlay.and_then(|overlay| overlay.get(&self.key)) {
+            return Ok(pending.clone());
         }
-        if let Some(row) = self.walk_to(neighbours) {
+        if let Some(row) = self.get_nearby(locality) {
             return Ok(Some(row));
         }
         let (generation, key) = (self.snapshot.generation(), &self.key);
         let row = generation.db.get_pinned_cf_opt(generation.family(key), key, &self.options);
-        Ok(row.map_err(engine_error)?.map(|row| self.copies.of(&row)))
+        Ok(row.map_err(engine_error)?.map(|row| self.arena.copy(&row)))
     }
 
     /// Tries to read the row through the iterator. On `None` the caller falls back to a point get,
     /// which also reports any error.
-    fn walk_to(&mut self, neighbours: Neighbours) -> Option<Bytes> {
+    fn get_nearby(&mut self, locality: Locality) -> Option<Bytes> {
         let key = self.key.as_slice();
-        let steps = match neighbours {
-            Neighbours::None => return None,
-            Neighbours::Follow => 0,
-            Neighbours::Precede => STEPS_MAX,
+        let steps = match locality {
+            Locality::None => return None,
+            Locality::NearNext => 0,
+            Locality::NearPrevious => STEPS_MAX,
         };
-        let walker = &mut self.walker;
+        let iter = &mut self.iter;
         for _ in 0..steps {
-            match walker.row() {
-                Some((at, row)) if at < key && row.len() < LARGE_ROW_BYTES => walker.step(),
+            match iter.row() {
+                Some((k, row)) if k < key && row.len() < LARGE_ROW_BYTES => iter.step(),
                 Some(_) | None => break,
             }
         }
-        if walker.key() != Some(key) {
-            walker.seek(key);
+        if iter.key() != Some(key) {
+            iter.seek(key);
         }
-        walker.row().filter(|(at, _)| *at == key).map(|(_, row)| self.copies.of(row))
+        iter.row().filter(|(k, _)| *k == key).map(|(_, row)| self.arena.copy(row))
     }
 }

@@ -46,9 +46,9 @@ pub struct Segments {
 
 /// Accumulates the work of one request per segment. Clones share the counters.
 #[derive(Clone)]
-pub struct Meter(Arc<Readings>);
+pub struct Meter(Arc<Inner>);
 
-struct Readings {
+struct Inner {
     segments: Arc<Segments>,
     by_segment: Mutex<BTreeMap<usize, Work>>,
 }
@@ -94,7 +94,7 @@ impl Segments {
         let mut starts: Vec<Bytes> = starts.chain([Bytes::new()]).collect();
         starts.sort();
         starts.dedup();
-        Segments { escaped: starts.iter().map(|key| tables::escaped(key)).collect(), starts }
+        Segments { escaped: starts.iter().map(|key| tables::escape(key)).collect(), starts }
     }
 
     /// The first key of each segment.
@@ -103,14 +103,14 @@ impl Segments {
     }
 
     /// Returns the index of the segment that contains `key`.
-    pub fn of(&self, key: &[u8]) -> usize {
+    pub fn index_of(&self, key: &[u8]) -> usize {
         self.starts[1..].partition_point(|start| **start <= *key)
     }
 
     /// Returns the indexes of the segments that overlap `range`. An empty range maps to the segment
     /// of its start key.
     pub fn overlapping(&self, range: &KeyRange) -> Range<usize> {
-        let first = self.of(range.start());
+        let first = self.index_of(range.start());
         let end = match range {
             KeyRange::One(_) => first,
             KeyRange::Between(_, end) => self.starts.partition_point(|start| start < end),
@@ -122,7 +122,7 @@ impl Segments {
 
 impl Meter {
     pub fn new(segments: Arc<Segments>) -> Meter {
-        Meter(Arc::new(Readings { segments, by_segment: Mutex::default() }))
+        Meter(Arc::new(Inner { segments, by_segment: Mutex::default() }))
     }
 
     /// Returns this thread's meter, for passing to another thread that serves the same request.
@@ -132,20 +132,20 @@ impl Meter {
 
     /// Drains the recorded work, keyed by segment start.
     pub fn take(&self) -> Vec<(Bytes, Work)> {
-        let mut all = self.0.by_segment.lock().unwrap_or_else(PoisonError::into_inner);
-        let each = std::mem::take(&mut *all).into_iter();
-        each.map(|(segment, work)| (self.0.segments.starts[segment].clone(), work)).collect()
+        let mut totals = self.0.by_segment.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = std::mem::take(&mut *totals).into_iter();
+        entries.map(|(segment, work)| (self.0.segments.starts[segment].clone(), work)).collect()
     }
 
     /// Runs `future` with this meter installed.
-    pub async fn around<T>(self, future: impl Future<Output = T>) -> T {
+    pub async fn scope<T>(self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         poll_fn(|context| measure(Some(&self), || future.as_mut().poll(context))).await
     }
 }
 
 /// Runs `f` with `meter` installed, if given.
-pub fn measure<T>(meter: Option<&Meter>, function: impl FnOnce() -> T) -> T {
+pub fn measure<T>(meter: Option<&Meter>, f: impl FnOnce() -> T) -> T {
     /// Restores the previous meter, even on panic.
     struct Restore(Option<Meter>);
 
@@ -156,24 +156,24 @@ pub fn measure<T>(meter: Option<&Meter>, function: impl FnOnce() -> T) -> T {
     }
 
     let _restore = meter.map(|meter| Restore(CURRENT.replace(Some(meter.clone()))));
-    function()
+    f()
 }
 
 /// Records work on a key.
-pub fn note(key: &[u8], work: Work) {
-    record(work, |segments| segments.of(key));
+pub fn record(key: &[u8], work: Work) {
+    record_in(work, |segments| segments.index_of(key));
 }
 
 /// Records work on a key in [`tables::escaped`] form.
-pub fn note_escaped(key: &[u8], work: Work) {
-    record(work, |segments| segments.escaped[1..].partition_point(|start| **start <= *key));
+pub fn record_escaped(key: &[u8], work: Work) {
+    record_in(work, |segments| segments.escaped[1..].partition_point(|start| **start <= *key));
 }
 
-fn record(work: Work, segment: impl FnOnce(&Segments) -> usize) {
+fn record_in(work: Work, segment: impl FnOnce(&Segments) -> usize) {
     CURRENT.with_borrow(|meter| {
-        if let Some(Meter(readings)) = meter {
-            let mut all = readings.by_segment.lock().unwrap_or_else(PoisonError::into_inner);
-            *all.entry(segment(&readings.segments)).or_default() += work;
+        if let Some(Meter(inner)) = meter {
+            let mut totals = inner.by_segment.lock().unwrap_or_else(PoisonError::into_inner);
+            *totals.entry(segment(&inner.segments)).or_default() += work;
         }
     });
 }
@@ -187,23 +187,23 @@ mod tests {
     }
 
     #[test]
-    fn a_range_overlaps_the_segments_that_may_hold_its_keys() {
-        let of = |key: &'static str, end: &'static str| {
+    fn range_maps_to_overlapping_segments() {
+        let span = |key: &'static str, end: &'static str| {
             segments().overlapping(&KeyRange::from_wire(key.into(), end.into()))
         };
-        assert_eq!([of("a", ""), of("b", ""), of("b", "c")], [0..1, 1..2, 1..2]);
-        assert_eq!([of("a", "b\0"), of("b", "\0"), of("z", "a")], [0..2, 1..3, 2..3]);
+        assert_eq!([span("a", ""), span("b", ""), span("b", "c")], [0..1, 1..2, 1..2]);
+        assert_eq!([span("a", "b\0"), span("b", "\0"), span("z", "a")], [0..2, 1..3, 2..3]);
     }
 
     #[test]
-    fn work_is_recorded_by_segment_and_only_while_it_is_measured() {
+    fn records_per_segment_only_while_measuring() {
         let meter = Meter::new(segments());
         measure(Some(&meter), || {
-            note(b"b", Work::row(1));
-            note_escaped(&tables::escaped(b"b"), Work::row(2));
-            note_escaped(&tables::escaped(b"a\0"), Work::seek(4));
+            record(b"b", Work::row(1));
+            record_escaped(&tables::escape(b"b"), Work::row(2));
+            record_escaped(&tables::escape(b"a\0"), Work::seek(4));
         });
-        note(b"c", Work::row(8));
+        record(b"c", Work::row(8));
         let both = Work { rows: 2, ..Work::row(3) };
         assert_eq!(meter.take(), [("".into(), Work::seek(4)), ("b".into(), both)]);
         assert_eq!(meter.take(), []);

@@ -13,11 +13,11 @@ pub fn observe_writes(observer: fn(Duration)) {
     let _ = OBSERVER.set(observer);
 }
 
-pub(super) fn observed<T>(write: impl FnOnce() -> T) -> T {
-    let begun = Instant::now();
-    let written = write();
+pub(super) fn timed<T>(write: impl FnOnce() -> T) -> T {
+    let start = Instant::now();
+    let result = write();
     if let Some(observer) = OBSERVER.get() {
-        observer(begun.elapsed());
+        observer(start.elapsed());
     }
-    written
+    result
 }

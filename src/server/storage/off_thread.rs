@@ -9,7 +9,7 @@ use tokio::{
 
 use super::{
     metering::{Meter, measure},
-    yield_cpu,
+    yielding,
 };
 use base::panics;
 
@@ -17,19 +17,19 @@ use base::panics;
 ///
 /// On a single-threaded runtime it runs inline, which keeps the simulation deterministic.
 pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    if !has_threads() {
+    if !is_multi_thread() {
         return work();
     }
     let is_contained = panics::is_contained();
     let meter = Meter::current();
     let work = move || measure(meter.as_ref(), work);
-    joined(task::spawn_blocking(move || panics::inherit(is_contained, || yield_cpu(work)))).await
+    join_task(task::spawn_blocking(move || panics::inherit(is_contained, || yielding(work)))).await
 }
 
 /// Returns a task's result or resumes its panic. The task must never be aborted.
-pub(crate) async fn joined<T>(task: task::JoinHandle<T>) -> T {
+pub(crate) async fn join_task<T>(task: task::JoinHandle<T>) -> T {
     match task.await {
-        Ok(done) => done,
+        Ok(value) => value,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => panic::resume_unwind(panic),
             // The runtime is shutting down and will drop this task too.
@@ -40,14 +40,14 @@ pub(crate) async fn joined<T>(task: task::JoinHandle<T>) -> T {
 
 /// Spawns a detached future that blocks between awaits, on the same threads as [`off_thread`].
 pub(crate) fn spawn_off_thread(work: impl Future<Output = ()> + Send + 'static) {
-    if has_threads() {
+    if is_multi_thread() {
         task::spawn_blocking(move || futures::executor::block_on(work));
     } else {
         tokio::spawn(work);
     }
 }
 
-fn has_threads() -> bool {
+fn is_multi_thread() -> bool {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     matches!(flavor, Ok(RuntimeFlavor::MultiThread))
 }

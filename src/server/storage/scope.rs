@@ -1,7 +1,7 @@
 //! Scopes, which restrict a store or an export to a subset of the replicated state.
 
 use super::{
-    raw_iterator::Walker,
+    raw_iterator::RawIterator,
     tables::{MetaKey, Table},
 };
 
@@ -16,7 +16,7 @@ pub enum Scope {
 }
 
 /// The [`Table::Meta`] rows that describe client data.
-const OF_CLIENTS: [MetaKey; 7] = [
+const CLIENT_META_KEYS: [MetaKey; 7] = [
     MetaKey::Head,
     MetaKey::Compaction,
     MetaKey::Auth,
@@ -28,17 +28,17 @@ const OF_CLIENTS: [MetaKey; 7] = [
 
 impl Scope {
     /// Returns true if the row with this full key is in scope.
-    pub(super) fn has(self, key: &[u8]) -> bool {
+    pub(super) fn contains(self, key: &[u8]) -> bool {
         match self {
             Scope::Everything => true,
             Scope::Backup => key.first() != Some(&(Table::Connections as u8)),
-            Scope::Cluster => is_of_cluster(key),
+            Scope::Cluster => is_cluster_row(key),
         }
     }
 
     /// Advances to the first in-scope row at or after the current position.
-    pub(super) fn seek_next(self, rows: &mut Walker<'_>) {
-        while let Some(key) = rows.key().filter(|key| !self.has(key)) {
+    pub(super) fn seek_next(self, rows: &mut RawIterator<'_>) {
+        while let Some(key) = rows.key().filter(|key| !self.contains(key)) {
             match key.first().copied().unwrap_or_default() {
                 table if table == Table::Meta as u8 => rows.step(),
                 // The whole table is out of scope.
@@ -48,11 +48,11 @@ impl Scope {
     }
 }
 
-fn is_of_cluster(key: &[u8]) -> bool {
-    let Some((number, row)) = key.split_first() else { return false };
-    let table = Table::ALL.iter().find(|(table, _)| *table as u8 == *number);
+fn is_cluster_row(key: &[u8]) -> bool {
+    let Some((id, row)) = key.split_first() else { return false };
+    let table = Table::ALL.iter().find(|(table, _)| *table as u8 == *id);
     match table {
-        Some((Table::Meta, _)) => !OF_CLIENTS.iter().any(|it| it.key() == *row),
+        Some((Table::Meta, _)) => !CLIENT_META_KEYS.iter().any(|k| k.key() == *row),
         Some((Table::Members | Table::RemovedMembers | Table::Alarms | Table::MemberLabels, _)) => {
             true
         }

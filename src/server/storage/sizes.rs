@@ -18,25 +18,25 @@ use rocksdb::{DB, properties};
 use super::{Sizes, column_families::Families, tables::Table};
 
 /// Bytes written between samples of the running totals, which determines the precision.
-const MARK_BYTES: u64 = 4 << 10;
+const SAMPLE_BYTES: u64 = 4 << 10;
 
 /// Tracks the size of the memtables and the SST files.
 #[derive(Default)]
-pub(super) struct Account {
-    written: Mutex<Written>,
-    files: Mutex<Option<(u64, Rows)>>,
+pub(super) struct SizeAccounting {
+    history: Mutex<WriteHistory>,
+    files: Mutex<Option<(u64, RowStats)>>,
 }
 
 /// Reads RocksDB properties, aggregated over all column families.
 #[derive(Clone, Copy)]
-pub(super) struct Stored<'a> {
+pub(super) struct DbStats<'a> {
     pub(super) db: &'a DB,
     pub(super) families: &'a Families,
 }
 
 /// Row count including deletions, and the total size of the rows that are not deletions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Rows {
+pub(super) struct RowStats {
     rows: u64,
     deletions: u64,
     bytes: u64,
@@ -45,40 +45,40 @@ pub(super) struct Rows {
 /// Samples of the totals written since the store was opened. Needed because RocksDB reports how
 /// many rows are in memtables, but not their raw size.
 #[derive(Default)]
-struct Written {
-    total: Mark,
-    marks: VecDeque<Mark>,
+struct WriteHistory {
+    total: Totals,
+    samples: VecDeque<Totals>,
 }
 
 /// Running write totals. Only `all` includes [`Table::Meta`] rows, which every batch overwrites.
 #[derive(Clone, Copy, Default)]
-struct Mark {
+struct Totals {
     all: u64,
     rows: u64,
     bytes: u64,
 }
 
-impl Account {
-    pub(super) fn wrote(&self, counted: Counted) {
-        lock(&self.written).add(counted.0);
+impl SizeAccounting {
+    pub(super) fn record_write(&self, size: BatchSize) {
+        lock(&self.history).add(size.0);
     }
 
-    pub(super) fn sizes(&self, stored: Stored<'_>) -> Sizes {
-        self.files(stored).plus(self.buffered(stored)).sizes()
+    pub(super) fn sizes(&self, db: DbStats<'_>) -> Sizes {
+        self.files(db).plus(self.buffered(db)).sizes()
     }
 
-    pub(super) fn rows(&self, stored: Stored<'_>) -> u64 {
-        self.files(stored).plus(self.buffered(stored)).rows
+    pub(super) fn rows(&self, db: DbStats<'_>) -> u64 {
+        self.files(db).plus(self.buffered(db)).rows
     }
 
     /// Returns the SST file statistics, cached until the next flush or compaction.
-    fn files(&self, stored: Stored<'_>) -> Rows {
-        let version = stored.number(properties::CURRENT_SUPER_VERSION_NUMBER);
+    fn files(&self, db: DbStats<'_>) -> RowStats {
+        let version = db.sum(properties::CURRENT_SUPER_VERSION_NUMBER);
         let mut files = lock(&self.files);
         match *files {
-            Some((of, rows)) if of == version => rows,
+            Some((cached, rows)) if cached == version => rows,
             Some(_) | None => {
-                let rows = stored.in_files();
+                let rows = db.file_stats();
                 *files = Some((version, rows));
                 rows
             }
@@ -86,35 +86,35 @@ impl Account {
     }
 
     /// Returns the memtable statistics.
-    fn buffered(&self, stored: Stored<'_>) -> Rows {
-        let all = stored.number(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE)
-            + stored.number(properties::NUM_ENTRIES_IMM_MEM_TABLES);
-        let deletions = stored.number(properties::NUM_DELETES_ACTIVE_MEM_TABLE)
-            + stored.number(properties::NUM_DELETES_IMM_MEM_TABLES);
-        let mut written = lock(&self.written);
-        let Mark { rows, bytes, .. } = written.newest(all);
-        Rows { rows, deletions: deletions.min(rows), bytes }
+    fn buffered(&self, db: DbStats<'_>) -> RowStats {
+        let all = db.sum(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE)
+            + db.sum(properties::NUM_ENTRIES_IMM_MEM_TABLES);
+        let deletions = db.sum(properties::NUM_DELETES_ACTIVE_MEM_TABLE)
+            + db.sum(properties::NUM_DELETES_IMM_MEM_TABLES);
+        let mut history = lock(&self.history);
+        let Totals { rows, bytes, .. } = history.tail(all);
+        RowStats { rows, deletions: deletions.min(rows), bytes }
     }
 }
 
-impl Stored<'_> {
+impl DbStats<'_> {
     /// Returns the sum of an integer property over all families.
-    pub(super) fn number(self, name: &properties::PropName) -> u64 {
-        let of = |family| self.db.property_int_value_cf(family, name).ok().flatten();
-        self.families.all(self.db).filter_map(of).sum()
+    pub(super) fn sum(self, name: &properties::PropName) -> u64 {
+        let get = |family| self.db.property_int_value_cf(family, name).ok().flatten();
+        self.families.all(self.db).filter_map(get).sum()
     }
 
-    fn in_files(self) -> Rows {
+    fn file_stats(self) -> RowStats {
         let name = properties::AGGREGATED_TABLE_PROPERTIES;
-        let of = |family| self.db.property_value_cf(family, name).ok().flatten();
-        let each = self.families.all(self.db).filter_map(of).map(|text| parse(&text));
-        each.fold(Rows::default(), Rows::plus)
+        let get = |family| self.db.property_value_cf(family, name).ok().flatten();
+        let stats = self.families.all(self.db).filter_map(get).map(|text| parse(&text));
+        stats.fold(RowStats::default(), RowStats::plus)
     }
 }
 
-impl Rows {
-    fn plus(self, other: Rows) -> Rows {
-        Rows {
+impl RowStats {
+    fn plus(self, other: RowStats) -> RowStats {
+        RowStats {
             rows: self.rows + other.rows,
             deletions: self.deletions + other.deletions,
             bytes: self.bytes + other.bytes,
@@ -131,57 +131,58 @@ impl Rows {
     }
 }
 
-impl Written {
-    fn add(&mut self, batch: Mark) {
+impl WriteHistory {
+    fn add(&mut self, batch: Totals) {
         // Sample before and after a large batch, whose row sizes may differ from earlier ones.
-        if batch.bytes >= MARK_BYTES && self.marks.back().is_none_or(|it| it.all < self.total.all) {
-            self.marks.push_back(self.total);
+        if batch.bytes >= SAMPLE_BYTES && self.samples.back().is_none_or(|s| s.all < self.total.all)
+        {
+            self.samples.push_back(self.total);
         }
         self.total.all += batch.all;
         self.total.rows += batch.rows;
         self.total.bytes += batch.bytes;
-        let marked = self.marks.back().map_or(0, |mark| mark.bytes);
-        if self.total.bytes - marked >= MARK_BYTES {
-            self.marks.push_back(self.total);
+        let sampled = self.samples.back().map_or(0, |sample| sample.bytes);
+        if self.total.bytes - sampled >= SAMPLE_BYTES {
+            self.samples.push_back(self.total);
         }
     }
 
     /// Returns the totals of the last `all` rows, counting [`Table::Meta`]. Drops older samples.
-    fn newest(&mut self, all: u64) -> Mark {
+    fn tail(&mut self, all: u64) -> Totals {
         let from = self.total.all.saturating_sub(all);
-        let mut before = Mark::default();
-        while let Some(mark) = self.marks.front()
-            && mark.all <= from
+        let mut before = Totals::default();
+        while let Some(sample) = self.samples.front()
+            && sample.all <= from
         {
-            before = *mark;
-            self.marks.pop_front();
+            before = *sample;
+            self.samples.pop_front();
         }
         // Keep this sample: the next call may reach back just as far.
         if before.all > 0 {
-            self.marks.push_front(before);
+            self.samples.push_front(before);
         }
-        let next = self.marks.iter().find(|mark| mark.all > from).copied();
-        let start = between(before, next.unwrap_or(self.total), from);
-        Mark { all, rows: self.total.rows - start.rows, bytes: self.total.bytes - start.bytes }
+        let next = self.samples.iter().find(|sample| sample.all > from).copied();
+        let start = interpolate(before, next.unwrap_or(self.total), from);
+        Totals { all, rows: self.total.rows - start.rows, bytes: self.total.bytes - start.bytes }
     }
 }
 
 /// Interpolates linearly between two samples to the point where `all` rows had been written.
-fn between(before: Mark, after: Mark, all: u64) -> Mark {
+fn interpolate(before: Totals, after: Totals, all: u64) -> Totals {
     let (done, span) = (all.saturating_sub(before.all), after.all.saturating_sub(before.all));
     let part = |from: u64, to: u64| {
         let whole = u128::from(to.saturating_sub(from));
         let part = whole * u128::from(done.min(span)) / u128::from(span.max(1));
         from + u64::try_from(part).unwrap_or(u64::MAX)
     };
-    Mark { all, rows: part(before.rows, after.rows), bytes: part(before.bytes, after.bytes) }
+    Totals { all, rows: part(before.rows, after.rows), bytes: part(before.bytes, after.bytes) }
 }
 
 /// The row count and size of one batch.
 #[derive(Default)]
-pub(super) struct Counted(Mark);
+pub(super) struct BatchSize(Totals);
 
-impl Counted {
+impl BatchSize {
     /// Counts a row by its full key. `bytes` is the key plus value length, or 0 for a deletion.
     pub(super) fn add(&mut self, key: &[u8], bytes: usize) {
         self.0.all += 1;
@@ -194,10 +195,10 @@ impl Counted {
 
 /// Parses RocksDB's `name=value; name=value; …` format. Missing fields count as 0, since sizes are
 /// only estimates and there is no better source.
-fn parse(properties: &str) -> Rows {
+fn parse(properties: &str) -> RowStats {
     let field = |name: &str| {
         let mut fields = properties.split(';').filter_map(|field| field.split_once('='));
-        let value = fields.find(|(found, _)| found.trim() == name).map(|(_, value)| value.trim());
+        let value = fields.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim());
         value.and_then(|value| value.parse::<u64>().ok()).unwrap_or(0)
     };
     let rows = field("# entries");
@@ -206,7 +207,7 @@ fn parse(properties: &str) -> Rows {
     let keys = field("raw key size").saturating_sub(8 * rows);
     let keys = u128::from(keys) * u128::from(rows - deletions) / u128::from(rows.max(1));
     let keys = u64::try_from(keys).unwrap_or(u64::MAX);
-    Rows { rows, deletions, bytes: keys + field("raw value size") }
+    RowStats { rows, deletions, bytes: keys + field("raw value size") }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -218,19 +219,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_properties_of_files_are_read() {
+    fn parses_table_properties() {
         let text = "# data blocks=2; # entries=10; # deletions=4; # merge operands=0; \
                     raw key size=280; raw average key size=28.000000; raw value size=1000; \
                     data block size=900";
-        assert_eq!(parse(text), Rows { rows: 10, deletions: 4, bytes: 1120 });
-        assert_eq!(parse(""), Rows::default());
+        assert_eq!(parse(text), RowStats { rows: 10, deletions: 4, bytes: 1120 });
+        assert_eq!(parse(""), RowStats::default());
     }
 
     #[test]
-    fn rows_that_were_deleted_are_not_in_use() {
+    fn in_use_excludes_deleted_rows() {
         #[track_caller]
         fn check(rows: u64, deletions: u64, expected: (u64, u64)) {
-            let Sizes { on_disk, in_use } = Rows { rows, deletions, bytes: 1000 }.sizes();
+            let Sizes { on_disk, in_use } = RowStats { rows, deletions, bytes: 1000 }.sizes();
             assert_eq!((on_disk, in_use), expected);
         }
         check(10, 0, (1000, 1000));
@@ -242,22 +243,22 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_rows_are_as_large_as_they_were_written() {
-        let mut written = Written::default();
+    fn estimates_size_of_recent_rows() {
+        let mut history = WriteHistory::default();
         for _ in 0..1000 {
-            written.add(Mark { all: 3, rows: 1, bytes: 100 });
+            history.add(Totals { all: 3, rows: 1, bytes: 100 });
         }
         for _ in 0..10 {
-            written.add(Mark { all: 3, rows: 1, bytes: 1 << 20 });
+            history.add(Totals { all: 3, rows: 1, bytes: 1 << 20 });
         }
-        let size = |written: &mut Written, all| {
-            let Mark { rows, bytes, .. } = written.newest(all);
+        let size = |history: &mut WriteHistory, all| {
+            let Totals { rows, bytes, .. } = history.tail(all);
             (rows, bytes)
         };
-        assert_eq!(size(&mut written, 3030), (1010, 100_000 + (10 << 20)));
-        assert_eq!(size(&mut written, 45), (15, 500 + (10 << 20)));
-        assert_eq!(size(&mut written, 15), (5, 5 << 20));
-        assert_eq!(size(&mut written, 0), (0, 0));
-        assert!(written.marks.len() <= 2);
+        assert_eq!(size(&mut history, 3030), (1010, 100_000 + (10 << 20)));
+        assert_eq!(size(&mut history, 45), (15, 500 + (10 << 20)));
+        assert_eq!(size(&mut history, 15), (5, 5 << 20));
+        assert_eq!(size(&mut history, 0), (0, 0));
+        assert!(history.samples.len() <= 2);
     }
 }

@@ -10,10 +10,11 @@ use rocksdb::{DBRawIterator, ReadOptions};
 use self_cell::self_cell;
 
 use super::{
-    Batch, Caching, Census, Cursor, End, Error, Export, Found, Lookups, Position, Rows, Scope,
+    Batch, Caching, Cursor, Error, Export, FoundVersion, KeyCountCache, Lookups, Position, Rows,
+    Scope, UpperBound,
     engine::engine_error,
     generation::Generation,
-    read_point::Latest,
+    read_point::ReadPointCache,
     tables::{self, MetaKey, Table},
     yield_cpu,
 };
@@ -31,7 +32,7 @@ self_cell!(
 );
 
 /// A RocksDB snapshot of one generation, shared between readers.
-pub(super) struct Moment {
+pub(super) struct ReadPoint {
     owned: Owned,
     /// Caches the head row, which every read needs first.
     head: OnceLock<Result<Option<Bytes>, Error>>,
@@ -39,40 +40,44 @@ pub(super) struct Moment {
 
 /// An immutable view of the whole store. It pins old rows, so hold it no longer than one request.
 pub struct Snapshot {
-    moment: Arc<Moment>,
+    point: Arc<ReadPoint>,
     scope: Scope,
     /// Invalidated when a batch is written.
-    latest: Weak<Latest>,
+    latest: Weak<ReadPointCache>,
     /// Allocated lazily, because few reads can be cancelled.
-    is_unwanted: OnceLock<Arc<AtomicBool>>,
+    cancelled: OnceLock<Arc<AtomicBool>>,
 }
 
 /// Cancels reads of its snapshot when dropped. See [`Snapshot::cancel_on_drop`].
 #[must_use]
-pub struct Wanted(Arc<AtomicBool>);
+pub struct CancelGuard(Arc<AtomicBool>);
 
-impl Drop for Wanted {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-impl Moment {
-    pub(super) fn of(generation: Arc<Generation>) -> Moment {
+impl ReadPoint {
+    pub(super) fn new(generation: Arc<Generation>) -> ReadPoint {
         let owned = Owned::new(generation, |generation| generation.db.snapshot());
-        Moment { owned, head: OnceLock::new() }
+        ReadPoint { owned, head: OnceLock::new() }
     }
 }
 
 impl Snapshot {
-    pub(super) fn of(moment: Arc<Moment>, scope: Scope, latest: Weak<Latest>) -> Snapshot {
-        Snapshot { moment, scope, latest, is_unwanted: OnceLock::new() }
+    pub(super) fn new(
+        point: Arc<ReadPoint>,
+        scope: Scope,
+        latest: Weak<ReadPointCache>,
+    ) -> Snapshot {
+        Snapshot { point, scope, latest, cancelled: OnceLock::new() }
     }
 
     /// Invalidates the shared read point after a write, so that new snapshots see the write.
-    pub(super) fn outdate(&self) {
+    pub(super) fn invalidate(&self) {
         if let Some(latest) = self.latest.upgrade() {
-            latest.outdate();
+            latest.invalidate();
         }
     }
 
@@ -82,28 +87,28 @@ impl Snapshot {
     }
 
     /// Returns the generation number, which changes whenever a Raft snapshot is installed.
-    pub fn store(&self) -> u64 {
+    pub fn generation_id(&self) -> u64 {
         self.generation().number()
     }
 
     pub(super) fn generation(&self) -> &Generation {
-        self.moment.owned.borrow_owner()
+        self.point.owned.borrow_owner()
     }
 
     /// Returns a guard that cancels reads when dropped. Hold it while awaiting a read on another
     /// thread, which would otherwise keep running after the caller is gone.
-    pub fn while_wanted(&self) -> Wanted {
-        Wanted(self.is_unwanted.get_or_init(Arc::default).clone())
+    pub fn cancel_on_drop(&self) -> CancelGuard {
+        CancelGuard(self.cancelled.get_or_init(Arc::default).clone())
     }
 
     /// Yields the CPU if due, and checks for cancellation. Called between rows.
     ///
     /// # Errors
     /// Fails with [`Error::Cancelled`] if the read was cancelled.
-    pub(super) fn between_rows(&self) -> Result<(), Error> {
-        yield_cpu::step();
-        match self.is_unwanted.get().is_some_and(|it| it.load(Ordering::Relaxed)) {
-            true => Err(Error::Unwanted),
+    pub(super) fn yield_point(&self) -> Result<(), Error> {
+        yield_cpu::maybe_yield();
+        match self.cancelled.get().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+            true => Err(Error::Cancelled),
             false => Ok(()),
         }
     }
@@ -115,17 +120,17 @@ impl Snapshot {
 
     /// Exports the whole store as chunks for [`super::Import`].
     pub fn export(&self) -> Export<'_> {
-        self.export_of(Scope::Everything)
+        self.export_scope(Scope::Everything)
     }
 
     /// Exports the rows in `scope`.
-    pub fn export_of(&self, scope: Scope) -> Export<'_> {
+    pub fn export_scope(&self, scope: Scope) -> Export<'_> {
         Export::new(self, scope)
     }
 
     /// Like [`Rows::cursor`], for a full table scan that does not populate the block cache.
-    pub fn cursor_over_all(&self, table: Table) -> Cursor<'_> {
-        Cursor::aside(self, table)
+    pub fn uncached_cursor(&self, table: Table) -> Cursor<'_> {
+        Cursor::uncached(self, table)
     }
 
     /// Returns the CRC32C of all rows and their lengths, in key order.
@@ -143,13 +148,13 @@ impl Snapshot {
     /// Returns read options bound to this snapshot.
     pub(super) fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
-        options.set_snapshot(self.moment.owned.borrow_dependent());
+        options.set_snapshot(self.point.owned.borrow_dependent());
         options
     }
 
     /// Returns a prefix iterator for [`seek_version`]. It skips files by Bloom filter, and never
     /// scans the tombstones of other keys.
-    pub(super) fn version_seeker(&self) -> DBRawIterator<'_> {
+    pub(super) fn version_iter(&self) -> DBRawIterator<'_> {
         let mut options = self.options();
         options.set_prefix_same_as_start(true);
         self.generation().db.raw_iterator_opt(options)
@@ -164,13 +169,13 @@ impl Snapshot {
 
 /// Implements [`Rows::newest_version`] for stored rows, using a [`Snapshot::version_iter`].
 pub(super) fn seek_version(
-    seeker: &mut DBRawIterator<'_>,
+    iter: &mut DBRawIterator<'_>,
     key: &[u8],
-    at: Revision,
-) -> Result<Option<Found>, Error> {
-    seeker.seek(Table::Versions.key(&tables::version_key(key, at)));
-    let Some((row_key, row)) = seeker.item() else {
-        return seeker.status().map(|()| None).map_err(engine_error);
+    rev: Revision,
+) -> Result<Option<FoundVersion>, Error> {
+    iter.seek(Table::Versions.key(&tables::version_key(key, rev)));
+    let Some((row_key, row)) = iter.item() else {
+        return iter.status().map(|()| None).map_err(engine_error);
     };
     Ok(version_of(key, row_key)?.map(|main| (main, Bytes::copy_from_slice(row))))
 }
@@ -179,10 +184,10 @@ pub(super) fn seek_version(
 pub(super) fn first_version(
     rows: &dyn Rows,
     key: &[u8],
-    at: Revision,
-) -> Result<Option<Found>, Error> {
-    let mut cursor = rows.cursor_to(Table::Versions, End::OfPrefix(key));
-    cursor.seek(&tables::version_key(key, at))?;
+    rev: Revision,
+) -> Result<Option<FoundVersion>, Error> {
+    let mut cursor = rows.cursor_to(Table::Versions, UpperBound::Prefix(key));
+    cursor.seek(&tables::version_key(key, rev))?;
     let Some((row_key, row)) = cursor.row() else { return Ok(None) };
     let parsed = tables::parse_version_key(row_key);
     let (_, main) = parsed.ok_or_else(|| Table::Versions.corrupt("key"))?;
@@ -193,8 +198,8 @@ pub(super) fn first_version(
 pub(super) fn version_of(key: &[u8], row_key: &[u8]) -> Result<Option<Revision>, Error> {
     let Some(row_key) = row_key.strip_prefix(&[Table::Versions as u8]) else { return Ok(None) };
     let parsed = tables::parse_version_key(row_key);
-    let (found, main) = parsed.ok_or_else(|| Table::Versions.corrupt("key"))?;
-    Ok((found == key).then_some(main))
+    let (user_key, main) = parsed.ok_or_else(|| Table::Versions.corrupt("key"))?;
+    Ok((user_key == key).then_some(main))
 }
 
 /// Reads the applied Raft position from a snapshot or a batch.
@@ -219,7 +224,7 @@ pub(super) fn position(rows: &dyn Rows) -> Result<Position, Error> {
 impl Rows for Snapshot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         match table == Table::Meta && key == MetaKey::Head.key() {
-            true => self.moment.head.get_or_init(|| self.read(table, key)).clone(),
+            true => self.point.head.get_or_init(|| self.read(table, key)).clone(),
             false => self.read(table, key),
         }
     }
@@ -228,18 +233,18 @@ impl Rows for Snapshot {
         Lookups::new(self, None, table, caching)
     }
 
-    fn newest_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error> {
-        match self.generation().newest.at(key, at) {
-            Some(found) => Ok(Some(found)),
-            None => seek_version(&mut self.version_seeker(), key, at),
+    fn newest_version(&self, key: &[u8], rev: Revision) -> Result<Option<FoundVersion>, Error> {
+        match self.generation().versions.at(key, rev) {
+            Some(version) => Ok(Some(version)),
+            None => seek_version(&mut self.version_iter(), key, rev),
         }
     }
 
-    fn cursor_to(&self, table: Table, end: End<'_>) -> Cursor<'_> {
-        Cursor::over(self, (table, end), None)
+    fn cursor_to(&self, table: Table, end: UpperBound<'_>) -> Cursor<'_> {
+        Cursor::new(self, (table, end), None)
     }
 
-    fn census(&self) -> Option<&Census> {
-        Some(&self.generation().census)
+    fn key_counts(&self) -> Option<&KeyCountCache> {
+        Some(&self.generation().key_counts)
     }
 }

@@ -64,8 +64,8 @@ impl Table {
     }
 
     /// Returns the error for an undecodable row of this table.
-    pub fn corrupt(self, what: impl Into<String>) -> Error {
-        Error::Corrupt { table: self.name(), what: what.into() }
+    pub fn corrupt(self, reason: impl Into<String>) -> Error {
+        Error::Corrupt { table: self.name(), reason: reason.into() }
     }
 
     /// Returns the full RocksDB key: the table id followed by `key`.
@@ -100,7 +100,7 @@ pub enum MetaKey {
     /// The downgrade target version as a string; absent unless a downgrade is in progress.
     Downgrade = 8,
     /// The region policy, an `orrery.Account`; absent until configured.
-    Account = 9,
+    RegionPolicy = 9,
     /// The election timing, an `orrery.Timing`; absent until decided.
     Timing = 12,
     /// The newest command format allowed in the log, a u16; absent for the first format.
@@ -114,7 +114,7 @@ pub enum MetaKey {
     Budgets = 18,
     /// The minimum term in response headers, a u64; absent unless the state was restored or
     /// adopted.
-    LeastTerm = 19,
+    MinTerm = 19,
     /// An `orrery.HistoryIdentity`; absent on a member that ran an earlier release when the history
     /// began.
     History = 20,
@@ -134,7 +134,7 @@ impl MetaKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeadRow {
     pub revision: Revision,
-    pub floor: Option<Revision>,
+    pub compact_rev: Option<Revision>,
 }
 
 /// Progress of the physical removal of compacted revisions. Value: 4 varints.
@@ -166,18 +166,18 @@ impl HeadRow {
     pub fn encode(&self) -> Vec<u8> {
         let mut row = Vec::new();
         put_varint(&mut row, self.revision.get());
-        put_varint(&mut row, self.floor.map_or(0, |floor| floor.next().get()));
+        put_varint(&mut row, self.compact_rev.map_or(0, |rev| rev.next().get()));
         row
     }
 
     pub fn decode(mut row: &[u8]) -> Option<HeadRow> {
         let revision = Revision::from_wire(varint(&mut row)?)?;
-        let floor = match varint(&mut row)? {
+        let compact_rev = match varint(&mut row)? {
             0 => None,
-            1 => Some(Revision::BEFORE_ALL),
+            1 => Some(Revision::ZERO),
             next => Some(Revision::from_wire(next)?.previous()?),
         };
-        row.is_empty().then_some(HeadRow { revision, floor })
+        row.is_empty().then_some(HeadRow { revision, compact_rev })
     }
 }
 
@@ -272,10 +272,10 @@ impl LeaseRow {
     }
 }
 
-pub fn revision_key(at: SubRevision) -> [u8; 16] {
+pub fn revision_key(rev: SubRevision) -> [u8; 16] {
     let mut key = [0; 16];
-    key[..8].copy_from_slice(&at.main.get().to_be_bytes());
-    key[8..].copy_from_slice(&at.sub.to_be_bytes());
+    key[..8].copy_from_slice(&rev.main.get().to_be_bytes());
+    key[8..].copy_from_slice(&rev.sub.to_be_bytes());
     key
 }
 
@@ -287,7 +287,7 @@ pub fn parse_revision_key(key: &[u8]) -> Option<SubRevision> {
 
 /// Encodes a user key in an order-preserving, prefix-free form: a zero byte becomes `00 FF`, and
 /// `00 01` terminates the key.
-pub fn escaped(key: &[u8]) -> Vec<u8> {
+pub fn escape(key: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(key.len() + 2 + 8);
     if key.contains(&0) {
         for part in key.split_inclusive(|byte| *byte == 0) {
@@ -302,47 +302,47 @@ pub fn escaped(key: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the exclusive upper bound of all versions of an escaped `key`.
-pub fn behind(key: &[u8]) -> Vec<u8> {
-    let mut behind = key.to_vec();
-    if let Some(last) = behind.last_mut() {
+pub fn versions_end(key: &[u8]) -> Vec<u8> {
+    let mut end = key.to_vec();
+    if let Some(last) = end.last_mut() {
         *last += 1;
     }
-    behind
+    end
 }
 
 /// Returns the row key for the version of an escaped `key` at `rev`.
-pub fn version_key(key: &[u8], at: Revision) -> Vec<u8> {
+pub fn version_key(key: &[u8], rev: Revision) -> Vec<u8> {
     let mut row = Vec::with_capacity(key.len() + 8);
     row.extend_from_slice(key);
-    row.extend((!at.get()).to_be_bytes());
+    row.extend((!rev.get()).to_be_bytes());
     row
 }
 
 /// Splits a [`Table::Versions`] row key into the escaped user key and the revision.
 pub fn parse_version_key(row: &[u8]) -> Option<(&[u8], Revision)> {
-    let (key, at) = row.split_last_chunk()?;
+    let (key, rev) = row.split_last_chunk()?;
     key.ends_with(&[0, 1]).then_some(())?;
-    Some((key, Revision::from_wire(!i64::from_be_bytes(*at))?))
+    Some((key, Revision::from_wire(!i64::from_be_bytes(*rev))?))
 }
 
 /// The prefix extractor for Bloom filters: returns the part of a full key that all versions of a
 /// user key share, or `None` for other rows.
-pub(super) fn of_all_versions(stored: &[u8]) -> Option<&[u8]> {
-    let (shared, _) = stored.split_last_chunk::<8>()?;
-    (shared.first() == Some(&(Table::Versions as u8)) && shared.ends_with(&[0, 1]))
-        .then_some(shared)
+pub(super) fn version_prefix(key: &[u8]) -> Option<&[u8]> {
+    let (prefix, _) = key.split_last_chunk::<8>()?;
+    (prefix.first() == Some(&(Table::Versions as u8)) && prefix.ends_with(&[0, 1]))
+        .then_some(prefix)
 }
 
 /// Reverses [`escape`].
-pub fn unescaped(escaped: &[u8]) -> Option<Vec<u8>> {
+pub fn unescape(escaped: &[u8]) -> Option<Vec<u8>> {
     let mut rest = escaped.strip_suffix(&[0, 1])?;
     if !rest.contains(&0) {
         return Some(rest.to_vec());
     }
     let mut key = Vec::with_capacity(rest.len());
-    while let Some((byte, behind)) = rest.split_first() {
+    while let Some((byte, tail)) = rest.split_first() {
         key.push(*byte);
-        rest = if *byte == 0 { behind.strip_prefix(&[0xFF])? } else { behind };
+        rest = if *byte == 0 { tail.strip_prefix(&[0xFF])? } else { tail };
     }
     Some(key)
 }
@@ -354,8 +354,8 @@ pub fn lease_key(id: LeaseId) -> [u8; 8] {
 
 /// Splits a [`Table::Leases`] or [`Table::LeaseKeys`] row key into the lease id and the remainder.
 pub fn parse_lease_key(row: &[u8]) -> Option<(LeaseId, &[u8])> {
-    let (id, behind) = row.split_first_chunk()?;
-    Some((LeaseId::from_wire(i64::from_be_bytes(*id) ^ i64::MIN)?, behind))
+    let (id, tail) = row.split_first_chunk()?;
+    Some((LeaseId::from_wire(i64::from_be_bytes(*id) ^ i64::MIN)?, tail))
 }
 
 pub fn member_key(id: MemberId) -> [u8; 8] {

@@ -10,7 +10,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{
     Caching, Error, Position, Scope, Snapshot, Storage, generation::Generation,
-    raw_iterator::Walker, snapshot::Moment,
+    raw_iterator::RawIterator, snapshot::ReadPoint,
 };
 
 /// Target chunk size: large enough to amortize the per-chunk checksum and message, small enough to
@@ -38,7 +38,7 @@ pub struct Import {
     last_key: Bytes,
     complete: bool,
     /// Prevents deletion of the generation on drop.
-    kept: bool,
+    keep_files: bool,
 }
 
 impl<'a> Export<'a> {
@@ -47,7 +47,7 @@ impl<'a> Export<'a> {
     }
 
     /// Resumes an interrupted transfer from the receiver's [`Import::progress`].
-    pub fn after(mut self, (checksum, last_key): (u32, &[u8])) -> Export<'a> {
+    pub fn resume(mut self, (checksum, last_key): (u32, &[u8])) -> Export<'a> {
         if !last_key.is_empty() {
             self.checksum = checksum;
             self.next = Some([last_key, &[0]].concat());
@@ -63,7 +63,7 @@ impl<'a> Export<'a> {
     fn chunk(&mut self, from: Vec<u8>) -> Result<Bytes, Error> {
         // Use a new iterator per chunk: a long-lived one would pin memtables that have since been
         // flushed.
-        let mut rows = Walker::new(self.snapshot, Caching::Spare, None);
+        let mut rows = RawIterator::new(self.snapshot, Caching::Bypass, None);
         rows.seek(&from);
         self.scope.seek_next(&mut rows);
         let mut chunk = BytesMut::zeroed(CHECKSUM_BYTES);
@@ -73,8 +73,8 @@ impl<'a> Export<'a> {
             self.scope.seek_next(&mut rows);
         }
         rows.status()?;
-        let behind = || rows.key().map_or(vec![u8::MAX], <[u8]>::to_vec);
-        self.next = (chunk.len() > CHECKSUM_BYTES).then(behind);
+        let next_key = || rows.key().map_or(vec![u8::MAX], <[u8]>::to_vec);
+        self.next = (chunk.len() > CHECKSUM_BYTES).then(next_key);
         self.checksum = crc32c::crc32c_append(self.checksum, &chunk[CHECKSUM_BYTES..]);
         chunk[..CHECKSUM_BYTES].copy_from_slice(&self.checksum.to_be_bytes());
         Ok(chunk.freeze())
@@ -82,7 +82,7 @@ impl<'a> Export<'a> {
 }
 
 /// Failpoint hook; a no-op in release builds.
-fn skip_leases(_rows: &mut Walker<'_>) {
+fn skip_leases(_rows: &mut RawIterator<'_>) {
     fail::fail_point!("leases-not-exported", |_| {
         while _rows
             .key()
@@ -94,7 +94,7 @@ fn skip_leases(_rows: &mut Walker<'_>) {
 }
 
 /// Appends the iterator's current row. Returns `false` if there is none.
-fn put_row(chunk: &mut BytesMut, rows: &Walker<'_>) -> bool {
+fn put_row(chunk: &mut BytesMut, rows: &RawIterator<'_>) -> bool {
     let Some((key, value)) = rows.row() else { return false };
     for part in [key, value] {
         chunk.put_u32(u32::try_from(part.len()).expect("RocksDB limits lengths to u32"));
@@ -116,7 +116,7 @@ impl Import {
     pub(super) fn new(storage: Storage, generation: Generation) -> Import {
         let generation = Arc::new(generation);
         let last_key = Bytes::new();
-        Import { storage, generation, checksum: 0, last_key, complete: false, kept: false }
+        Import { storage, generation, checksum: 0, last_key, complete: false, keep_files: false }
     }
 
     /// Returns the resume point for the sender: the running checksum and the last key received.
@@ -143,8 +143,8 @@ impl Import {
         }
         self.complete = rows.is_empty();
         let rows = parse_rows(rows)?;
-        let kept = rows.iter().filter(|(key, _)| self.storage.scope.has(key));
-        self.generation.write(kept.map(|(key, value)| (*key, Some(*value))))?;
+        let in_scope = rows.iter().filter(|(key, _)| self.storage.scope.contains(key));
+        self.generation.write(in_scope.map(|(key, value)| (*key, Some(*value))))?;
         if let Some((last_key, _)) = rows.last() {
             self.last_key = Bytes::copy_from_slice(last_key);
         }
@@ -172,19 +172,19 @@ impl Import {
         self.generation.flush()?;
         step("flushed");
         self.generation.check_format()?;
-        let moment = Arc::new(Moment::of(self.generation.clone()));
-        if Snapshot::of(moment, self.storage.scope, Weak::new()).position()? != *expected {
+        let point = Arc::new(ReadPoint::new(self.generation.clone()));
+        if Snapshot::new(point, self.storage.scope, Weak::new()).position()? != *expected {
             return Err(Error::Import("position differs from the announced position"));
         }
         // From here on CURRENT may name this generation, even if the switch fails half-way.
-        self.kept = true;
+        self.keep_files = true;
         self.storage.switch(self.generation.clone(), step)
     }
 }
 
 impl Drop for Import {
     fn drop(&mut self) {
-        if !self.kept {
+        if !self.keep_files {
             self.generation.retire();
         }
     }
@@ -198,10 +198,10 @@ fn parse_rows(mut rest: &[u8]) -> Result<Vec<Row<'_>>, Error> {
         if rest.is_empty() {
             return Ok(None);
         }
-        let cut = Error::Import("truncated row");
-        let length = rest.try_get_u32().map_err(|_| cut.clone())?;
-        let (part, behind) = rest.split_at_checked(length as usize).ok_or(cut)?;
-        rest = behind;
+        let truncated = Error::Import("truncated row");
+        let length = rest.try_get_u32().map_err(|_| truncated.clone())?;
+        let (part, tail) = rest.split_at_checked(length as usize).ok_or(truncated)?;
+        rest = tail;
         Ok(Some(part))
     };
     let mut rows = Vec::new();

@@ -8,7 +8,7 @@ use rocksdb::{
     DEFAULT_COLUMN_FAMILY_NAME, Options, SliceTransform,
 };
 
-use super::{Format, Unit, column_families::Families, free_bytes, tables};
+use super::{Format, SizeUnit, column_families::Families, free_bytes, tables};
 
 /// Block cache size, including indexes and filters: a quarter of a member's 1 GiB memory target.
 const BLOCK_CACHE_BYTES: usize = 256 << 20;
@@ -26,31 +26,31 @@ const BACKGROUND_JOBS: i32 = 2;
 /// Number of adjacent tombstones that triggers an early compaction. A read skips them one by one,
 /// which takes a few milliseconds at this count. A much lower threshold would rewrite SSTs for
 /// routine deletes.
-pub(super) const REMOVED_HEAP: usize = 64 << 10;
+pub(super) const TOMBSTONE_THRESHOLD: usize = 64 << 10;
 
 /// RocksDB recompacts each bottommost SST in case it has rows that only a snapshot kept alive.
 /// Delay this by a day for revision SSTs: by then most revisions have been compacted.
-pub(super) const LAST_LEVEL_REST_SECS: &str = "86400";
+pub(super) const BOTTOMMOST_DELAY_SECS: &str = "86400";
 
 /// A generation keeps at most 1/N of the process's file descriptor limit open. The rest is for the
 /// Raft log, peers and clients.
-const OPEN_FILES_PART: u64 = 8;
+const OPEN_FILES_DIVISOR: u64 = 8;
 
 /// With at least this many descriptors (enough for 256 GiB), all SSTs stay open, which saves a
 /// table cache lookup on every read.
-const OPEN_FILES_ENOUGH: u64 = 32 << 10;
+const KEEP_ALL_OPEN_MIN: u64 = 32 << 10;
 
 /// Options and block cache shared by all generations of a store.
 pub(super) struct Tuning {
     cache: Cache,
-    unit: Unit,
+    unit: SizeUnit,
     dir: Option<PathBuf>,
 }
 
 impl Tuning {
     /// Creates the options for a store in `dir`, or in memory if `None`.
     pub(super) fn new(dir: Option<&Path>) -> Tuning {
-        let unit = dir.map_or(Unit::LARGEST, Unit::of);
+        let unit = dir.map_or(SizeUnit::MAX, SizeUnit::for_dir);
         Tuning {
             cache: Cache::new_lru_cache(BLOCK_CACHE_BYTES),
             unit,
@@ -59,37 +59,42 @@ impl Tuning {
     }
 
     /// Returns the database-wide options.
-    pub(super) fn database() -> Options {
+    pub(super) fn db_options() -> Options {
         let mut options = Options::default();
         // Without a WAL, only an atomic flush keeps the column families consistent.
         options.set_atomic_flush(true);
         options.set_max_background_jobs(BACKGROUND_JOBS);
         options.set_bytes_per_sync(1 << 20);
         options.set_writable_file_max_buffer_size(FILE_WRITE_BYTES);
-        options.set_max_open_files(open_files_max());
+        options.set_max_open_files(max_open_files());
         options.set_max_log_file_size(16 << 20);
         options.set_keep_log_file_num(4);
         options
     }
 
     /// Returns the descriptors of `families` for a store whose target format is `format`.
-    pub(super) fn of(&self, families: &Families, format: Format) -> Vec<ColumnFamilyDescriptor> {
-        let first = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, self.first(format));
-        let second = |name| ColumnFamilyDescriptor::new(name, self.revisions());
-        [first].into_iter().chain(families.second().map(second)).collect()
+    pub(super) fn descriptors(
+        &self,
+        families: &Families,
+        format: Format,
+    ) -> Vec<ColumnFamilyDescriptor> {
+        let first =
+            ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, self.default_cf(format));
+        let second = |name| ColumnFamilyDescriptor::new(name, self.revisions_cf());
+        [first].into_iter().chain(families.revisions().map(second)).collect()
     }
 
-    fn first(&self, format: Format) -> Options {
+    fn default_cf(&self, format: Format) -> Options {
         let mut blocks = self.blocks();
         // Rows are small, so an SST's filter is 1 MB or more. Without partitioning, every cache
         // miss would read the whole filter.
         blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         blocks.set_partition_filters(true);
-        let mut options = self.any(&blocks);
-        let is_version = |key: &[u8]| tables::of_all_versions(key).is_some();
+        let mut options = self.common(&blocks);
+        let is_version = |key: &[u8]| tables::version_prefix(key).is_some();
         options.set_prefix_extractor(SliceTransform::create(
             "orrery.user-key",
-            |key| tables::of_all_versions(key).unwrap_or(key),
+            |key| tables::version_prefix(key).unwrap_or(key),
             Some(is_version),
         ));
         // About 10 bits per key of a full memtable, so that lookups of absent keys skip it.
@@ -106,8 +111,8 @@ impl Tuning {
         options
     }
 
-    pub(super) fn revisions(&self) -> Options {
-        let mut options = self.any(&self.blocks());
+    pub(super) fn revisions_cf(&self) -> Options {
+        let mut options = self.common(&self.blocks());
         // Trivial moves between levels require the same compression on every level.
         options.set_compression_type(DBCompressionType::Lz4);
         // Lookups only ever target revisions that exist.
@@ -127,7 +132,7 @@ impl Tuning {
     }
 
     /// Returns the options common to all column families.
-    fn any(&self, blocks: &BlockBasedOptions) -> Options {
+    fn common(&self, blocks: &BlockBasedOptions) -> Options {
         let mut options = Options::default();
         options.set_block_based_table_factory(blocks);
         options.set_write_buffer_size(usize::try_from(self.unit.times(1)).unwrap_or(usize::MAX));
@@ -142,16 +147,20 @@ impl Tuning {
         options
             .set_disable_auto_compactions(free.is_some_and(|it| it < self.unit.compaction_bytes()));
         // The window is twice the threshold, so a tombstone density of 50% also triggers.
-        options.add_compact_on_deletion_collector_factory(2 * REMOVED_HEAP, REMOVED_HEAP, 0.0);
+        options.add_compact_on_deletion_collector_factory(
+            2 * TOMBSTONE_THRESHOLD,
+            TOMBSTONE_THRESHOLD,
+            0.0,
+        );
         options
     }
 }
 
 /// Returns the value for `max_open_files`; -1 means unlimited.
-fn open_files_max() -> i32 {
+fn max_open_files() -> i32 {
     // Assume the common default if the limit cannot be read.
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(limit, _)| limit);
-    let part = Some(limit / OPEN_FILES_PART).filter(|part| *part < OPEN_FILES_ENOUGH);
+    let part = Some(limit / OPEN_FILES_DIVISOR).filter(|part| *part < KEEP_ALL_OPEN_MIN);
     part.and_then(|part| i32::try_from(part).ok()).unwrap_or(-1)
 }
 
@@ -169,15 +178,15 @@ mod tests {
     const KEYS: u32 = 50_000;
 
     fn key(number: u32, main: i64) -> Vec<u8> {
-        let key = tables::escaped(number.to_string().as_bytes());
+        let key = tables::escape(number.to_string().as_bytes());
         Table::Versions.key(&tables::version_key(&key, Revision::from_wire(main).unwrap()))
     }
 
     /// Returns a database with even keys at revisions 2 and 5 in the bottommost level. The block
     /// cache holds nothing, as when the filters of tens of millions of keys thrash it.
-    fn filled() -> DB {
+    fn populated_db() -> DB {
         let mut options =
-            Tuning { cache: Cache::new_lru_cache(1), ..Tuning::new(None) }.first(Format::Two);
+            Tuning { cache: Cache::new_lru_cache(1), ..Tuning::new(None) }.default_cf(Format::Two);
         options.create_if_missing(true);
         options.set_env(&Env::mem_env().unwrap());
         let db = DB::open(&options, "/state").unwrap();
@@ -190,7 +199,7 @@ mod tests {
         DB::open(&options, "/state").unwrap()
     }
 
-    fn search(db: &DB, key: &[u8]) -> Option<Vec<u8>> {
+    fn seek(db: &DB, key: &[u8]) -> Option<Vec<u8>> {
         let mut options = ReadOptions::default();
         options.set_prefix_same_as_start(true);
         let mut rows = db.raw_iterator_opt(options);
@@ -199,35 +208,35 @@ mod tests {
     }
 
     #[test]
-    fn a_search_reads_little_although_the_cache_holds_nothing() {
-        let (db, mut read) = (filled(), PerfContext::default());
+    fn seek_reads_few_bytes_with_cold_cache() {
+        let (db, mut perf) = (populated_db(), PerfContext::default());
         set_perf_stats(PerfStatsLevel::EnableCount);
         for (number, is_stored) in [(KEYS, true), (KEYS + 1, false)] {
-            read.reset();
-            assert_eq!(search(&db, &key(number, 9)).is_some(), is_stored);
-            let bytes = read.metric(PerfMetric::BlockReadByte);
+            perf.reset();
+            assert_eq!(seek(&db, &key(number, 9)).is_some(), is_stored);
+            let bytes = perf.metric(PerfMetric::BlockReadByte);
             assert!((1..32 << 10).contains(&bytes), "{bytes} for {number}");
         }
     }
 
     #[test]
-    fn a_lookup_skips_the_memtable_unless_it_has_the_key() {
-        let (db, mut read) = (filled(), PerfContext::default());
+    fn memtable_bloom_filter_skips_absent_keys() {
+        let (db, mut perf) = (populated_db(), PerfContext::default());
         db.put(key(2, 7), []).unwrap();
         set_perf_stats(PerfStatsLevel::EnableCount);
-        for (number, found, skips) in [(2, Some(7), 0), (3, None, 1), (4, Some(5), 1)] {
-            read.reset();
-            assert_eq!(search(&db, &key(number, 9)), found.map(|main| key(number, main)));
-            assert_eq!(read.metric(PerfMetric::BloomMemtableMissCount), skips, "{number}");
+        for (number, want, skips) in [(2, Some(7), 0), (3, None, 1), (4, Some(5), 1)] {
+            perf.reset();
+            assert_eq!(seek(&db, &key(number, 9)), want.map(|main| key(number, main)));
+            assert_eq!(perf.metric(PerfMetric::BloomMemtableMissCount), skips, "{number}");
         }
     }
 
     #[test]
-    fn no_version_is_missed_where_two_parts_of_a_filter_meet() {
-        let db = filled();
+    fn finds_versions_at_filter_partition_boundaries() {
+        let db = populated_db();
         for number in (0..2 * KEYS).step_by(2) {
-            for (at, found) in [(9, 5), (4, 2)] {
-                assert_eq!(search(&db, &key(number, at)), Some(key(number, found)));
+            for (at, want) in [(9, 5), (4, 2)] {
+                assert_eq!(seek(&db, &key(number, at)), Some(key(number, want)));
             }
         }
     }

@@ -5,14 +5,14 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use super::{Error, Snapshot, Storage, snapshot::Moment};
+use super::{Error, Snapshot, Storage, snapshot::ReadPoint};
 
 /// Number of scans that must fail with the same error, since compaction may delete a file just
 /// before it is read.
-const READINGS: usize = 3;
+const SCRUB_ATTEMPTS: usize = 3;
 
 /// Error message fragments that indicate corrupt or missing files.
-const OF_DAMAGE: [&str; 5] = [
+const CORRUPTION_PATTERNS: [&str; 5] = [
     "Corruption",
     "No such file",
     "names no generation",
@@ -21,27 +21,27 @@ const OF_DAMAGE: [&str; 5] = [
 ];
 
 /// Set when RocksDB reports corruption in any store of this process.
-static SUSPICION: AtomicBool = AtomicBool::new(false);
+static CORRUPTION_SEEN: AtomicBool = AtomicBool::new(false);
 
-pub(super) fn suspect() {
-    SUSPICION.store(true, Ordering::Relaxed);
+pub(super) fn flag_corruption() {
+    CORRUPTION_SEEN.store(true, Ordering::Relaxed);
 }
 
 /// Returns whether a read has hit corruption since the last call.
-pub(crate) fn take_suspicion() -> bool {
-    SUSPICION.swap(false, Ordering::Relaxed)
+pub(crate) fn take_corruption_flag() -> bool {
+    CORRUPTION_SEEN.swap(false, Ordering::Relaxed)
 }
 
 impl Error {
     /// Returns whether the error is caused by corrupt data, as opposed to the disk, the binary or
     /// its configuration.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             Error::Corrupt { .. } => true,
-            Error::Engine(what) | Error::Files { what, .. } => {
-                OF_DAMAGE.iter().any(|it| what.contains(it))
+            Error::Engine(message) | Error::Files { reason: message, .. } => {
+                CORRUPTION_PATTERNS.iter().any(|it| message.contains(it))
             }
-            Error::Import(_) | Error::Unwanted => false,
+            Error::Import(_) | Error::Cancelled => false,
         }
     }
 }
@@ -49,15 +49,21 @@ impl Error {
 impl Storage {
     /// Scans the files backing `snapshot` and describes any corruption found. Reopens the files,
     /// because cached blocks would mask it. Stops early if the snapshot's read is cancelled.
-    pub fn damage(&self, of: Snapshot) -> Option<String> {
+    pub fn scrub(&self, snapshot: Snapshot) -> Option<String> {
         let read = || -> Result<(), Error> {
-            let Some(generation) = self.shared.engine.look_anew(of.store())? else { return Ok(()) };
-            let files =
-                Snapshot::of(Arc::new(Moment::of(Arc::new(generation))), self.scope, Weak::new());
-            files.export().try_for_each(|chunk| of.between_rows().and(chunk.map(drop)))
+            let Some(generation) = self.inner.engine.open_uncached(snapshot.generation_id())?
+            else {
+                return Ok(());
+            };
+            let files = Snapshot::new(
+                Arc::new(ReadPoint::new(Arc::new(generation))),
+                self.scope,
+                Weak::new(),
+            );
+            files.export().try_for_each(|chunk| snapshot.yield_point().and(chunk.map(drop)))
         };
-        let first = read().err().filter(Error::is_damage)?;
-        (1..READINGS).all(|_| read().as_ref() == Err(&first)).then(|| first.to_string())
+        let first = read().err().filter(Error::is_corruption)?;
+        (1..SCRUB_ATTEMPTS).all(|_| read().as_ref() == Err(&first)).then(|| first.to_string())
     }
 }
 
@@ -66,12 +72,12 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::storage::{Place, Rows, tables::Table};
+    use crate::storage::{Location, Rows, tables::Table};
 
     #[test]
-    fn a_flipped_bit_is_found_although_reads_get_the_row_from_the_cache() {
+    fn scrub_detects_bit_flip_masked_by_cache() {
         let dir = tempfile::tempdir().unwrap();
-        let storage = Storage::open(Place::Directory(dir.path())).unwrap();
+        let storage = Storage::open(Location::Directory(dir.path())).unwrap();
         let (snapshot, value) =
             (storage.snapshot(), Vec::from_iter((0..50_000).map(|_| rand::random::<u8>())));
         let mut batch = snapshot.batch();
@@ -80,7 +86,7 @@ mod tests {
         storage.flush().unwrap();
         let read = || storage.snapshot().get(Table::Users, b"a").unwrap().unwrap();
         let before = read();
-        assert_eq!(storage.damage(storage.snapshot()), None);
+        assert_eq!(storage.scrub(storage.snapshot()), None);
         let files = fs::read_dir(dir.path().join("state-1")).unwrap().map(|it| it.unwrap().path());
         let tables = files.filter(|path| path.extension().is_some_and(|it| it == "sst"));
         let file = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
@@ -88,6 +94,6 @@ mod tests {
         bytes[25_000] ^= 1;
         fs::write(&file, bytes).unwrap();
         assert_eq!(read(), before);
-        assert!(storage.damage(storage.snapshot()).unwrap().contains("checksum mismatch"));
+        assert!(storage.scrub(storage.snapshot()).unwrap().contains("checksum mismatch"));
     }
 }

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::Found;
+use super::FoundVersion;
 use base::types::Revision;
 
 /// Number of independently locked shards. Resizing or evicting one takes well under 1 ms.
@@ -27,7 +27,7 @@ const SHARD_KEYS_MAX: usize = 7168;
 const ROW_BYTES_MAX: usize = 23;
 
 /// The cached latest versions of one generation.
-pub(super) struct Newest {
+pub(super) struct LatestVersionCache {
     /// Randomly keyed, so that clients cannot construct fingerprint collisions.
     hasher: RandomState,
     shards: Vec<Mutex<Shard>>,
@@ -36,7 +36,7 @@ pub(super) struct Newest {
 /// A change to a key's versions.
 pub(super) enum Change {
     /// A new latest version was added.
-    Newest(Found),
+    Newest(FoundVersion),
     /// A version was added that may or may not be the latest.
     Added,
     Removed(Revision),
@@ -48,50 +48,50 @@ pub(super) enum Change {
 pub(super) struct Fingerprint([u64; 2]);
 
 #[derive(Default)]
-struct Shard(HashMap<Fingerprint, Version, BuildHasherDefault<AsItIs>>);
+struct Shard(HashMap<Fingerprint, Version, BuildHasherDefault<IdentityHasher>>);
 
 #[derive(Clone, Copy)]
 struct Version {
     main: Revision,
-    bytes: u8,
+    len: u8,
     row: [u8; ROW_BYTES_MAX],
 }
 
 /// A pass-through hasher for values that are already hashes.
 #[derive(Default)]
-struct AsItIs(u64);
+struct IdentityHasher(u64);
 
-impl Default for Newest {
-    fn default() -> Newest {
+impl Default for LatestVersionCache {
+    fn default() -> LatestVersionCache {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Newest { hasher: RandomState::new(), shards }
+        LatestVersionCache { hasher: RandomState::new(), shards }
     }
 }
 
-impl Newest {
+impl LatestVersionCache {
     pub(super) fn fingerprint(&self, key: &[u8]) -> Fingerprint {
         Fingerprint([0u8, 1].map(|half| self.hasher.hash_one((half, key))))
     }
 
     /// Returns the key's latest version if it is cached and not newer than the given revision.
-    pub(super) fn at(&self, key: &[u8], at: Revision) -> Option<Found> {
+    pub(super) fn at(&self, key: &[u8], at: Revision) -> Option<FoundVersion> {
         let key = self.fingerprint(key);
-        let Version { main, bytes, row } = *self.shard(key).0.get(&key)?;
-        (main <= at).then(|| (main, Bytes::copy_from_slice(&row[..bytes.into()])))
+        let Version { main, len, row } = *self.shard(key).0.get(&key)?;
+        (main <= at).then(|| (main, Bytes::copy_from_slice(&row[..len.into()])))
     }
 
     /// Applies a change. Must be called before the change becomes visible.
-    pub(super) fn note(&self, key: Fingerprint, change: Change) {
+    pub(super) fn update(&self, key: Fingerprint, change: Change) {
         let mut shard = self.shard(key);
-        let known = match change {
-            Change::Newest(found) => {
+        let cached = match change {
+            Change::Newest(latest) => {
                 fail::fail_point!("newest-not-replaced", shard.0.contains_key(&key), |_| ());
-                Version::of(&found)
+                Version::new(&latest)
             }
             Change::Added => None,
-            Change::Removed(main) => shard.0.get(&key).copied().filter(|it| it.main != main),
+            Change::Removed(main) => shard.0.get(&key).copied().filter(|v| v.main != main),
         };
-        match known {
+        match cached {
             Some(version) => shard.insert(key, version),
             None => drop(shard.0.remove(&key)),
         }
@@ -105,8 +105,8 @@ impl Newest {
 
 impl Shard {
     fn insert(&mut self, key: Fingerprint, version: Version) {
-        if let Some(known) = self.0.get_mut(&key) {
-            *known = version;
+        if let Some(cached) = self.0.get_mut(&key) {
+            *cached = version;
             return;
         }
         // Check the real capacity, which deleted slots reduce: the table must not grow again.
@@ -122,10 +122,10 @@ impl Shard {
 }
 
 impl Version {
-    fn of((main, found): &Found) -> Option<Version> {
+    fn new((main, data): &FoundVersion) -> Option<Version> {
         let mut row = [0; ROW_BYTES_MAX];
-        row.get_mut(..found.len())?.copy_from_slice(found);
-        Some(Version { main: *main, bytes: u8::try_from(found.len()).ok()?, row })
+        row.get_mut(..data.len())?.copy_from_slice(data);
+        Some(Version { main: *main, len: u8::try_from(data.len()).ok()?, row })
     }
 }
 
@@ -135,7 +135,7 @@ impl Hash for Fingerprint {
     }
 }
 
-impl Hasher for AsItIs {
+impl Hasher for IdentityHasher {
     fn write(&mut self, _: &[u8]) {
         unreachable!("fingerprints use write_u64");
     }
@@ -157,35 +157,35 @@ mod tests {
         Revision::from_wire(number).unwrap()
     }
 
-    fn found(main: i64, bytes: usize) -> Found {
-        (revision(main), vec![7; bytes].into())
+    fn entry(main: i64, len: usize) -> FoundVersion {
+        (revision(main), vec![7; len].into())
     }
 
     #[test]
-    fn a_key_is_known_from_its_newest_version_on_while_that_is_certain() {
-        let newest = Newest::default();
-        let note = |change| newest.note(newest.fingerprint(b"key"), change);
-        let at = |number| newest.at(b"key", revision(number));
-        note(Change::Newest(found(5, 3)));
-        assert_eq!([at(4), at(5), at(9)], [None, Some(found(5, 3)), Some(found(5, 3))]);
-        assert_eq!(newest.at(b"other", revision(9)), None);
-        note(Change::Removed(revision(4)));
-        assert_eq!(at(9), Some(found(5, 3)));
-        let too_long = Change::Newest(found(6, ROW_BYTES_MAX + 1));
-        for doubt in [Change::Removed(revision(5)), Change::Added, too_long] {
-            note(Change::Newest(found(5, ROW_BYTES_MAX)));
-            assert_eq!(at(9), Some(found(5, ROW_BYTES_MAX)));
-            note(doubt);
+    fn serves_latest_version_until_invalidated() {
+        let cache = LatestVersionCache::default();
+        let update = |change| cache.update(cache.fingerprint(b"key"), change);
+        let at = |number| cache.at(b"key", revision(number));
+        update(Change::Newest(entry(5, 3)));
+        assert_eq!([at(4), at(5), at(9)], [None, Some(entry(5, 3)), Some(entry(5, 3))]);
+        assert_eq!(cache.at(b"other", revision(9)), None);
+        update(Change::Removed(revision(4)));
+        assert_eq!(at(9), Some(entry(5, 3)));
+        let too_long = Change::Newest(entry(6, ROW_BYTES_MAX + 1));
+        for change in [Change::Removed(revision(5)), Change::Added, too_long] {
+            update(Change::Newest(entry(5, ROW_BYTES_MAX)));
+            assert_eq!(at(9), Some(entry(5, ROW_BYTES_MAX)));
+            update(change);
             assert_eq!(at(9), None);
         }
     }
 
     #[test]
-    fn memory_is_bounded_and_the_keys_written_last_stay() {
-        let (newest, mut shard) = (Newest::default(), Shard::default());
-        let key = |number: i64| newest.fingerprint(&number.to_be_bytes());
+    fn evicts_oldest_keys_to_bound_memory() {
+        let (cache, mut shard) = (LatestVersionCache::default(), Shard::default());
+        let key = |number: i64| cache.fingerprint(&number.to_be_bytes());
         for number in 1..=50_000 {
-            shard.insert(key(number), Version::of(&found(number, 1)).unwrap());
+            shard.insert(key(number), Version::new(&entry(number, 1)).unwrap());
             if number % 3 == 0 {
                 shard.0.remove(&key(number - 1));
             }

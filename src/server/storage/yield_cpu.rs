@@ -12,55 +12,55 @@ use std::{
 };
 
 /// Bounds on the run time between yields.
-const TURN_MIN: Duration = Duration::from_micros(100);
-const TURN_MAX: Duration = Duration::from_millis(2);
+const SLICE_MIN: Duration = Duration::from_micros(100);
+const SLICE_MAX: Duration = Duration::from_millis(2);
 
 /// After a yield, work runs for its wait time divided by this, so that it still gets a share of a
 /// saturated core.
-const WAIT_PER_TURN: u32 = 4;
+const WAIT_PER_SLICE: u32 = 4;
 
 /// Steps between clock reads. A clock read costs about as much as a step.
-const STEPS_PER_LOOK: u32 = 8;
+const STEPS_PER_CHECK: u32 = 8;
 
 thread_local! {
     /// End of this thread's current slice; `None` if yielding is disabled.
-    static TURN_ENDS: Cell<Option<Instant>> = const { Cell::new(None) };
+    static SLICE_END: Cell<Option<Instant>> = const { Cell::new(None) };
     static STEPS: Cell<u32> = const { Cell::new(0) };
 }
 
 /// Runs `work` on this thread, yielding periodically between the rows it reads.
-pub(crate) fn yield_cpu<T>(work: impl FnOnce() -> T) -> T {
-    with_turn(Some(Instant::now() + TURN_MIN), work)
+pub(crate) fn yielding<T>(work: impl FnOnce() -> T) -> T {
+    with_slice(Some(Instant::now() + SLICE_MIN), work)
 }
 
 /// Runs `work`, suspending yielding if `is_urgent`.
-pub(crate) fn ahead_if<T>(is_urgent: bool, work: impl FnOnce() -> T) -> T {
-    if is_urgent { with_turn(None, work) } else { work() }
+pub(crate) fn no_yield_if<T>(is_urgent: bool, work: impl FnOnce() -> T) -> T {
+    if is_urgent { with_slice(None, work) } else { work() }
 }
 
-fn with_turn<T>(end: Option<Instant>, work: impl FnOnce() -> T) -> T {
-    let before = TURN_ENDS.replace(end);
-    let done = work();
-    TURN_ENDS.set(before);
-    done
+fn with_slice<T>(end: Option<Instant>, work: impl FnOnce() -> T) -> T {
+    let prev = SLICE_END.replace(end);
+    let result = work();
+    SLICE_END.set(prev);
+    result
 }
 
-/// Called between two rows, where no lock is held. Does nothing outside of [`yield_cpu`].
-pub(super) fn step() {
-    let Some(end) = TURN_ENDS.get() else { return };
-    if !STEPS.replace(STEPS.get().wrapping_add(1)).is_multiple_of(STEPS_PER_LOOK) {
+/// Yields if the slice is over. Call between rows with no lock held. No-op outside [`yielding`].
+pub(super) fn maybe_yield() {
+    let Some(end) = SLICE_END.get() else { return };
+    if !STEPS.replace(STEPS.get().wrapping_add(1)).is_multiple_of(STEPS_PER_CHECK) {
         return;
     }
-    let offered = Instant::now();
-    if offered >= end {
+    let now = Instant::now();
+    if now >= end {
         thread::yield_now();
-        let back = Instant::now();
-        TURN_ENDS.set(Some(back + turn_after(back - offered)));
+        let resumed = Instant::now();
+        SLICE_END.set(Some(resumed + next_slice(resumed - now)));
     }
 }
 
-fn turn_after(waited: Duration) -> Duration {
-    (waited / WAIT_PER_TURN).clamp(TURN_MIN, TURN_MAX)
+fn next_slice(waited: Duration) -> Duration {
+    (waited / WAIT_PER_SLICE).clamp(SLICE_MIN, SLICE_MAX)
 }
 
 #[cfg(test)]
@@ -68,23 +68,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_long_work_takes_turns() {
-        let look = || (0..STEPS_PER_LOOK).for_each(|_| step());
-        yield_cpu(|| {
-            let first = TURN_ENDS.get().unwrap();
-            thread::sleep(TURN_MIN);
-            look();
-            assert!(TURN_ENDS.get().unwrap() > first);
-            let takes_turns = |is_urgent| ahead_if(is_urgent, || TURN_ENDS.get().is_some());
-            assert_eq!([true, false].map(takes_turns), [false, true]);
+    fn yields_only_when_enabled() {
+        let run_steps = || (0..STEPS_PER_CHECK).for_each(|_| maybe_yield());
+        yielding(|| {
+            let first = SLICE_END.get().unwrap();
+            thread::sleep(SLICE_MIN);
+            run_steps();
+            assert!(SLICE_END.get().unwrap() > first);
+            let yields = |is_urgent| no_yield_if(is_urgent, || SLICE_END.get().is_some());
+            assert_eq!([true, false].map(yields), [false, true]);
         });
-        look();
-        assert_eq!(TURN_ENDS.get(), None);
+        run_steps();
+        assert_eq!(SLICE_END.get(), None);
     }
 
     #[test]
-    fn a_longer_wait_earns_a_longer_turn_within_bounds() {
-        let turns = [0, 2, 1000].map(|waited| turn_after(Duration::from_millis(waited)));
-        assert_eq!(turns, [TURN_MIN, Duration::from_micros(500), TURN_MAX]);
+    fn slice_grows_with_wait_within_bounds() {
+        let slices = [0, 2, 1000].map(|waited| next_slice(Duration::from_millis(waited)));
+        assert_eq!(slices, [SLICE_MIN, Duration::from_micros(500), SLICE_MAX]);
     }
 }

@@ -8,12 +8,12 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::watch::event_batch::Published;
+use crate::watch::event_batch::SharedBatch;
 use base::types::Revision;
 
 /// Queue limits beyond which a stream must catch up from the store.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FeedBounds {
+pub(crate) struct FeedLimits {
     pub(crate) batches: usize,
     pub(crate) bytes: usize,
 }
@@ -30,17 +30,17 @@ pub(crate) struct Feed {
 
 #[derive(Debug, Default)]
 struct State {
-    queue: VecDeque<Arc<Published>>,
+    queue: VecDeque<Arc<SharedBatch>>,
     /// Total size of the queued events.
     bytes: usize,
     /// Number of queued events.
     events: usize,
-    missed: Option<Missed>,
+    gap: Option<Gap>,
 }
 
 /// An inclusive range of revisions that bypassed the queue and must be read from the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Missed {
+pub(crate) struct Gap {
     pub(crate) from: Revision,
     pub(crate) through: Revision,
 }
@@ -48,38 +48,38 @@ pub(crate) struct Missed {
 impl Feed {
     /// Enqueues a revision without blocking. A full queue is replaced by a gap, since the store has
     /// the same events: a stalled stream then holds no memory, and an active one catches up.
-    pub(crate) fn push(&self, published: &Arc<Published>, bounds: FeedBounds) {
+    pub(crate) fn push(&self, batch: &Arc<SharedBatch>, limits: FeedLimits) {
         let mut state = self.state();
-        let (revision, size) = (published.revision, published.size);
-        let full = state.queue.len() >= bounds.batches || state.bytes + size > bounds.bytes;
-        if let Some(missed) = &mut state.missed {
-            missed.through = revision;
+        let (revision, size) = (batch.revision, batch.size);
+        let full = state.queue.len() >= limits.batches || state.bytes + size > limits.bytes;
+        if let Some(gap) = &mut state.gap {
+            gap.through = revision;
         } else if state.queue.is_empty() || !full {
             state.bytes += size;
-            state.events += published.events.len();
-            state.queue.push_back(Arc::clone(published));
+            state.events += batch.events.len();
+            state.queue.push_back(Arc::clone(batch));
         } else {
             let from = state.queue.front().map_or(revision, |first| first.revision);
-            let missed = Some(Missed { from, through: revision });
-            *state = State { missed, ..State::default() };
+            let gap = Some(Gap { from, through: revision });
+            *state = State { gap, ..State::default() };
         }
         drop(state);
         self.changed.notify_one();
     }
 
     /// Records revisions that reached the store without being published.
-    pub(crate) fn miss(&self, missed: Missed) {
+    pub(crate) fn add_gap(&self, gap: Gap) {
         let mut state = self.state();
-        let from = state.missed.map_or(missed.from, |earlier| earlier.from);
-        state.missed = Some(Missed { from, through: missed.through });
+        let from = state.gap.map_or(gap.from, |earlier| earlier.from);
+        state.gap = Some(Gap { from, through: gap.through });
         drop(state);
         self.changed.notify_one();
     }
 
     /// Drains the feed. Returns the queued revisions and the gap that follows them.
-    pub(crate) fn take(&self) -> (VecDeque<Arc<Published>>, Option<Missed>) {
+    pub(crate) fn take(&self) -> (VecDeque<Arc<SharedBatch>>, Option<Gap>) {
         let state = mem::take(&mut *self.state());
-        (state.queue, state.missed)
+        (state.queue, state.gap)
     }
 
     /// Returns the number of queued events, including those that match only other streams.
@@ -105,33 +105,33 @@ mod tests {
         mvccpb::{Event, KeyValue},
     };
 
-    const BOUNDS: FeedBounds = FeedBounds { batches: 3, bytes: 100 };
+    const LIMITS: FeedLimits = FeedLimits { batches: 3, bytes: 100 };
 
     fn revision(raw: i64) -> Revision {
         Revision::from_wire(raw).unwrap()
     }
 
-    fn published(raw: i64, value_bytes: usize) -> Arc<Published> {
+    fn batch(raw: i64, value_bytes: usize) -> Arc<SharedBatch> {
         let kv = KeyValue { value: vec![b'v'; value_bytes].into(), ..KeyValue::default() };
         let event = SharedEvent::new(Event { kv: Some(kv), ..Event::default() });
-        Arc::new(Published::new(revision(raw), Arc::new([event]), |_, _| false))
+        Arc::new(SharedBatch::new(revision(raw), Arc::new([event]), |_, _| false))
     }
 
     /// Pushes `(revision, bytes)` pairs and checks the result of `take`.
     #[track_caller]
-    fn check(pushes: &[(i64, usize)], queued: &[i64], missed: Option<(i64, i64)>) {
+    fn check(pushes: &[(i64, usize)], queued: &[i64], gap: Option<(i64, i64)>) {
         let feed = Feed::default();
         for (revision, bytes) in pushes {
-            feed.push(&published(*revision, *bytes), BOUNDS);
+            feed.push(&batch(*revision, *bytes), LIMITS);
         }
-        let (queue, missed_now) = feed.take();
-        let queue: Vec<i64> = queue.iter().map(|published| published.revision.get()).collect();
+        let (queue, actual_gap) = feed.take();
+        let queue: Vec<i64> = queue.iter().map(|batch| batch.revision.get()).collect();
         assert_eq!(queue, queued);
-        assert_eq!(missed_now.map(|m| (m.from.get(), m.through.get())), missed);
+        assert_eq!(actual_gap.map(|m| (m.from.get(), m.through.get())), gap);
     }
 
     #[test]
-    fn a_full_queue_is_let_go_and_nothing_is_forgotten() {
+    fn overflow_replaces_queue_with_gap() {
         check(&[], &[], None);
         check(&[(5, 1), (7, 1), (8, 1)], &[5, 7, 8], None);
         check(&[(5, 1), (7, 1), (8, 1), (9, 1)], &[], Some((5, 9)));
@@ -142,16 +142,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missed_comes_after_what_is_queued() {
+    fn gap_follows_queued_revisions() {
         let feed = Feed::default();
-        feed.push(&published(5, 1), BOUNDS);
-        feed.miss(Missed { from: revision(6), through: revision(20) });
-        feed.push(&published(21, 1), BOUNDS);
-        feed.miss(Missed { from: revision(22), through: revision(30) });
-        let (queue, missed) = feed.take();
+        feed.push(&batch(5, 1), LIMITS);
+        feed.add_gap(Gap { from: revision(6), through: revision(20) });
+        feed.push(&batch(21, 1), LIMITS);
+        feed.add_gap(Gap { from: revision(22), through: revision(30) });
+        let (queue, gap) = feed.take();
         assert_eq!(queue.len(), 1);
-        assert_eq!(missed, Some(Missed { from: revision(6), through: revision(30) }));
-        feed.push(&published(31, 1), BOUNDS);
+        assert_eq!(gap, Some(Gap { from: revision(6), through: revision(30) }));
+        feed.push(&batch(31, 1), LIMITS);
         assert_eq!(feed.pending_events(), 1);
         assert_eq!(feed.take().0.len(), 1, "take must reset the feed");
         assert_eq!(feed.pending_events(), 0);

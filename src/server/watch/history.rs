@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     mvcc::{self, Change, View},
-    watch::event_batch::Published,
+    watch::event_batch::SharedBatch,
 };
 use base::{
     proto::{SharedEvent, mvccpb::KeyValue},
@@ -19,7 +19,7 @@ pub(crate) trait History {
     fn revision(&self) -> Revision;
 
     /// See [`View::compact_rev`].
-    fn floor(&self) -> Option<Revision>;
+    fn compact_rev(&self) -> Option<Revision>;
 
     /// See [`View::history`]. `from` must not be compacted. At the end of the history, the returned
     /// revision is the current revision plus 1, even if nothing was read.
@@ -31,7 +31,7 @@ pub(crate) trait History {
     ) -> Result<(Vec<Change>, Revision), mvcc::Error>;
 
     /// See [`View::prev_kv`].
-    fn before(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error>;
+    fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error>;
 }
 
 impl History for View {
@@ -39,8 +39,8 @@ impl History for View {
         self.revision()
     }
 
-    fn floor(&self) -> Option<Revision> {
-        self.floor()
+    fn compact_rev(&self) -> Option<Revision> {
+        self.compact_rev()
     }
 
     fn history(
@@ -52,8 +52,8 @@ impl History for View {
         self.history(ranges, from, max_bytes)
     }
 
-    fn before(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error> {
-        self.before(key, revision)
+    fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error> {
+        self.prev_kv(key, revision)
     }
 }
 
@@ -63,21 +63,21 @@ const RANGES_PER_READ: usize = 64;
 
 /// A bounded history read, shared by watchers of one stream with similar lag.
 #[derive(Debug)]
-pub(crate) struct Read {
+pub(crate) struct HistoryRead {
     pub(crate) from: Revision,
     /// Size limit, applied separately to the events and to their `prev_kv`s.
     pub(crate) max_bytes: usize,
     /// The watchers that the read serves.
-    pub(crate) watchers: Vec<Participant>,
+    pub(crate) watchers: Vec<WatcherRef>,
     ranges: Vec<KeyRange>,
     /// Ranges whose events need `prev_kv`.
-    previous: Vec<KeyRange>,
+    prev_ranges: Vec<KeyRange>,
 }
 
 /// Identifies a watcher across a read. The watch id may be reused before the read completes; the
 /// serial number never is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Participant {
+pub(crate) struct WatcherRef {
     pub(crate) id: i64,
     pub(crate) serial: u64,
 }
@@ -86,10 +86,10 @@ pub(crate) struct Participant {
 #[derive(Debug)]
 pub(crate) enum Chunk {
     /// The read started below the compact revision.
-    Compacted { floor: Revision },
-    Read {
+    Compacted { compact_rev: Revision },
+    Events {
         /// Oldest first, with `prev_kv` loaded.
-        changes: Vec<Published>,
+        changes: Vec<SharedBatch>,
         /// The first revision that was not read.
         until: Revision,
         /// The store's current revision.
@@ -97,53 +97,53 @@ pub(crate) enum Chunk {
     },
 }
 
-impl Read {
-    pub(crate) fn new(from: Revision, max_bytes: usize) -> Read {
-        let (watchers, ranges, previous) = (Vec::new(), Vec::new(), Vec::new());
-        Read { from, max_bytes, watchers, ranges, previous }
+impl HistoryRead {
+    pub(crate) fn new(from: Revision, max_bytes: usize) -> HistoryRead {
+        let (watchers, ranges, prev_ranges) = (Vec::new(), Vec::new(), Vec::new());
+        HistoryRead { from, max_bytes, watchers, ranges, prev_ranges }
     }
 
-    pub(crate) fn add(&mut self, participant: Participant, range: &KeyRange, previous: bool) {
-        self.watchers.push(participant);
+    pub(crate) fn add(&mut self, watcher: WatcherRef, range: &KeyRange, prev_kv: bool) {
+        self.watchers.push(watcher);
         widen(&mut self.ranges, range);
-        if previous {
-            widen(&mut self.previous, range);
+        if prev_kv {
+            widen(&mut self.prev_ranges, range);
         }
     }
 
     /// Executes the read. The compact revision and the data come from the same view.
     pub(crate) fn run(&self, view: &dyn History) -> Result<Chunk, mvcc::Error> {
-        if let Some(floor) = view.floor()
-            && self.from < floor
+        if let Some(compact_rev) = view.compact_rev()
+            && self.from < compact_rev
         {
-            return Ok(Chunk::Compacted { floor });
+            return Ok(Chunk::Compacted { compact_rev });
         }
-        let (found, mut until) = view.history(&self.ranges, self.from, self.max_bytes)?;
-        let (mut changes, mut previous_bytes) = (Vec::new(), 0);
-        for change in found {
-            if previous_bytes >= self.max_bytes {
+        let (history, mut until) = view.history(&self.ranges, self.from, self.max_bytes)?;
+        let (mut changes, mut prev_bytes) = (Vec::new(), 0);
+        for change in history {
+            if prev_bytes >= self.max_bytes {
                 until = change.revision;
                 break;
             }
             let events = change.events.into_iter().map(SharedEvent::new).collect();
-            let wants_previous = |_, key: &[u8]| self.previous.iter().any(|r| r.contains(key));
-            let published =
-                Published::new(change.revision, events, wants_previous).with_previous(view)?;
-            previous_bytes += published.previous_size();
-            changes.push(published);
+            let wants_prev = |_, key: &[u8]| self.prev_ranges.iter().any(|r| r.contains(key));
+            let batch =
+                SharedBatch::new(change.revision, events, wants_prev).with_prev_kvs(view)?;
+            prev_bytes += batch.prev_size();
+            changes.push(batch);
         }
-        Ok(Chunk::Read { changes, until, revision: view.revision() })
+        Ok(Chunk::Events { changes, until, revision: view.revision() })
     }
 }
 
 /// Adds `range`, collapsing `ranges` to the whole key space if there are too many.
 fn widen(ranges: &mut Vec<KeyRange>, range: &KeyRange) {
-    let everything = KeyRange::From(Bytes::new());
-    if ranges.first() == Some(&everything) || ranges.contains(range) {
+    let all_keys = KeyRange::From(Bytes::new());
+    if ranges.first() == Some(&all_keys) || ranges.contains(range) {
         return;
     }
     if ranges.len() == RANGES_PER_READ {
-        *ranges = vec![everything];
+        *ranges = vec![all_keys];
     } else {
         ranges.push(range.clone());
     }

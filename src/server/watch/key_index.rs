@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 
 use base::types::KeyRange;
-use interval_tree::{Span, Spans};
+use interval_tree::{IntervalTree, Span};
 
 /// A set of `(range, id)` pairs, queried by key.
 ///
@@ -21,21 +21,25 @@ use interval_tree::{Span, Spans};
 #[derive(Debug)]
 pub(crate) struct KeyIndex<Id> {
     keys: HashMap<Bytes, Ids<Id>>,
-    spans: Spans<Bytes, Id>,
+    spans: IntervalTree<Bytes, Id>,
     /// Unbounded ranges, by start key.
-    tails: BTreeMap<Bytes, Ids<Id>>,
+    unbounded: BTreeMap<Bytes, Ids<Id>>,
 }
 
 /// The ids for one range. The common case of a single id needs no allocation.
 #[derive(Debug)]
 enum Ids<Id> {
     One(Id),
-    Several(BTreeSet<Id>),
+    Many(BTreeSet<Id>),
 }
 
 impl<Id> Default for KeyIndex<Id> {
     fn default() -> KeyIndex<Id> {
-        KeyIndex { keys: HashMap::new(), spans: Spans::default(), tails: BTreeMap::new() }
+        KeyIndex {
+            keys: HashMap::new(),
+            spans: IntervalTree::default(),
+            unbounded: BTreeMap::new(),
+        }
     }
 }
 
@@ -47,7 +51,7 @@ impl<Id: Copy + Ord> KeyIndex<Id> {
             KeyRange::Between(start, end) => {
                 self.spans.add(Span { start: start.clone(), end: end.clone(), id })
             }
-            KeyRange::From(start) => self.tails.entry(start.clone()).or_default().add(id),
+            KeyRange::From(start) => self.unbounded.entry(start.clone()).or_default().add(id),
         }
     }
 
@@ -63,29 +67,29 @@ impl<Id: Copy + Ord> KeyIndex<Id> {
                 self.spans.remove(&Span { start: start.clone(), end: end.clone(), id });
             }
             KeyRange::From(start) => {
-                if self.tails.get_mut(start).is_some_and(|ids| ids.remove(id)) {
-                    self.tails.remove(start);
+                if self.unbounded.get_mut(start).is_some_and(|ids| ids.remove(id)) {
+                    self.unbounded.remove(start);
                 }
             }
         }
     }
 
     /// Calls `visit` for each pair whose range contains `key`.
-    pub(crate) fn each_match(&self, key: &[u8], mut found: impl FnMut(Id)) {
+    pub(crate) fn for_each_match(&self, key: &[u8], mut visit: impl FnMut(Id)) {
         if let Some(ids) = self.keys.get(key) {
-            ids.each(&mut found);
+            ids.for_each(&mut visit);
         }
-        self.spans.each_match(key, &mut found);
+        self.spans.for_each_match(key, &mut visit);
         let up_to_key = (Bound::Unbounded, Bound::Included(key));
-        for ids in self.tails.range::<[u8], _>(up_to_key).map(|(_, ids)| ids) {
-            ids.each(&mut found);
+        for ids in self.unbounded.range::<[u8], _>(up_to_key).map(|(_, ids)| ids) {
+            ids.for_each(&mut visit);
         }
     }
 }
 
 impl<Id> Default for Ids<Id> {
     fn default() -> Ids<Id> {
-        Ids::Several(BTreeSet::new())
+        Ids::Many(BTreeSet::new())
     }
 }
 
@@ -94,9 +98,9 @@ impl<Id: Copy + Ord> Ids<Id> {
     fn add(&mut self, id: Id) -> bool {
         match self {
             Ids::One(only) if *only == id => return false,
-            Ids::One(only) => *self = Ids::Several(BTreeSet::from([*only, id])),
-            Ids::Several(ids) if ids.is_empty() => *self = Ids::One(id),
-            Ids::Several(ids) => return ids.insert(id),
+            Ids::One(only) => *self = Ids::Many(BTreeSet::from([*only, id])),
+            Ids::Many(ids) if ids.is_empty() => *self = Ids::One(id),
+            Ids::Many(ids) => return ids.insert(id),
         }
         true
     }
@@ -105,17 +109,17 @@ impl<Id: Copy + Ord> Ids<Id> {
     fn remove(&mut self, id: Id) -> bool {
         match self {
             Ids::One(only) => *only == id,
-            Ids::Several(ids) => {
+            Ids::Many(ids) => {
                 ids.remove(&id);
                 ids.is_empty()
             }
         }
     }
 
-    fn each(&self, found: &mut impl FnMut(Id)) {
+    fn for_each(&self, visit: &mut impl FnMut(Id)) {
         match self {
-            Ids::One(only) => found(*only),
-            Ids::Several(ids) => ids.iter().copied().for_each(found),
+            Ids::One(only) => visit(*only),
+            Ids::Many(ids) => ids.iter().copied().for_each(visit),
         }
     }
 }
@@ -137,9 +141,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_finds_what_asking_every_range_finds(
+        fn matches_linear_scan(
             changes in prop::collection::vec((any::<bool>(), range(), 0u8..6), 0..60),
-            asked in prop::collection::vec(prop::collection::vec(0u8..4, 0..3), 1..20),
+            queries in prop::collection::vec(prop::collection::vec(0u8..4, 0..3), 1..20),
         ) {
             let (mut index, mut model) = (KeyIndex::default(), Vec::new());
             for (add, range, id) in changes {
@@ -152,22 +156,22 @@ mod tests {
                     index.remove(&range, id);
                 }
             }
-            for key in asked {
-                let mut found = Vec::new();
-                index.each_match(&key, |id| found.push(id));
+            for key in queries {
+                let mut actual = Vec::new();
+                index.for_each_match(&key, |id| actual.push(id));
                 let mut expected: Vec<u8> = model
                     .iter()
                     .filter(|(range, _)| range.contains(&key))
                     .map(|(_, id)| *id)
                     .collect();
-                found.sort_unstable();
+                actual.sort_unstable();
                 expected.sort_unstable();
-                prop_assert_eq!(found, expected);
+                prop_assert_eq!(actual, expected);
             }
         }
 
         #[test]
-        fn what_is_removed_leaves_nothing_behind(
+        fn remove_frees_all_entries(
             pairs in prop::collection::vec((range(), 0u8..6), 0..30),
         ) {
             let mut index = KeyIndex::default();
@@ -179,7 +183,7 @@ mod tests {
             }
             prop_assert!(index.keys.is_empty());
             prop_assert!(index.spans.is_empty());
-            prop_assert!(index.tails.is_empty());
+            prop_assert!(index.unbounded.is_empty());
         }
     }
 }

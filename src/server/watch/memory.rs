@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::{
     mvcc::{self, Change},
-    watch::{BOUNDS, Batch, Bounds, WatchHub, event_batch::key, history::History},
+    watch::{Batch, LIMITS, Limits, WatchHub, event_batch::key, history::History},
 };
 use base::{
     proto::{
@@ -25,55 +25,55 @@ use base::{
 
 /// An in-memory key space. Clones share the state.
 #[derive(Clone, Default)]
-pub(crate) struct Memory(Arc<Mutex<Past>>);
+pub(crate) struct MemStore(Arc<Mutex<MemHistory>>);
 
 #[derive(Clone, Default)]
-pub(crate) struct Past {
+pub(crate) struct MemHistory {
     /// All changes, including compacted ones.
     pub(crate) changes: Vec<Change>,
     current: BTreeMap<Bytes, KeyValue>,
-    floor: Option<Revision>,
+    compact_rev: Option<Revision>,
     /// Number of `prev_kv` lookups.
-    pub(crate) looked_up: Arc<AtomicUsize>,
+    pub(crate) lookups: Arc<AtomicUsize>,
 }
 
-impl Memory {
+impl MemStore {
     pub(crate) fn hub(&self) -> WatchHub {
-        self.bounded_hub(BOUNDS)
+        self.hub_with(LIMITS)
     }
 
-    pub(crate) fn bounded_hub(&self, bounds: Bounds) -> WatchHub {
-        let memory = self.clone();
-        let open = move || Ok(Box::new(memory.past().clone()) as Box<dyn History>);
-        WatchHub::with_history(Box::new(open), self.past().revision(), bounds)
+    pub(crate) fn hub_with(&self, limits: Limits) -> WatchHub {
+        let store = self.clone();
+        let open = move || Ok(Box::new(store.state().clone()) as Box<dyn History>);
+        WatchHub::with_history(Box::new(open), self.state().revision(), limits)
     }
 
     /// Runs one transaction: `Some` puts a key and `None` deletes it. Returns `None` if nothing
     /// changed.
     pub(crate) fn write(&self, operations: &[(&str, Option<&str>)]) -> Option<Batch> {
-        let mut past = self.past();
-        let revision = past.revision().next();
+        let mut state = self.state();
+        let revision = state.revision().next();
         let mut events = Vec::new();
         for (key, value) in operations {
-            events.extend(past.apply(revision, Bytes::copy_from_slice(key.as_bytes()), *value));
+            events.extend(state.apply(revision, Bytes::copy_from_slice(key.as_bytes()), *value));
         }
         if events.is_empty() {
             return None;
         }
-        past.changes.push(Change { revision, events: events.clone() });
+        state.changes.push(Change { revision, events: events.clone() });
         Some(Batch { revision, events: events.into_iter().map(SharedEvent::new).collect() })
     }
 
-    pub(crate) fn compact(&self, floor: Revision) {
-        self.past().floor = Some(floor);
+    pub(crate) fn compact(&self, rev: Revision) {
+        self.state().compact_rev = Some(rev);
     }
 
-    pub(crate) fn past(&self) -> MutexGuard<'_, Past> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, MemHistory> {
         self.0.lock().unwrap()
     }
 }
 
-impl Past {
+impl MemHistory {
     fn apply(&mut self, revision: Revision, key: Bytes, value: Option<&str>) -> Option<Event> {
         let revision = revision.get();
         let Some(value) = value else {
@@ -95,10 +95,10 @@ impl Past {
     }
 
     /// Returns the version of a key before `revision`, ignoring compaction.
-    pub(crate) fn version_before(&self, wanted: &[u8], revision: Revision) -> Option<KeyValue> {
+    pub(crate) fn version_before(&self, target: &[u8], revision: Revision) -> Option<KeyValue> {
         let earlier = self.changes.iter().rev().filter(|change| change.revision < revision);
         let newest =
-            earlier.flat_map(|change| &change.events).find(|event| key(event) == wanted)?;
+            earlier.flat_map(|change| &change.events).find(|event| key(event) == target)?;
         match newest.r#type() {
             EventType::Put => newest.kv.clone(),
             EventType::Delete => None,
@@ -106,13 +106,13 @@ impl Past {
     }
 }
 
-impl History for Past {
+impl History for MemHistory {
     fn revision(&self) -> Revision {
         self.changes.last().map_or(Revision::EMPTY_STORE, |change| change.revision)
     }
 
-    fn floor(&self) -> Option<Revision> {
-        self.floor
+    fn compact_rev(&self) -> Option<Revision> {
+        self.compact_rev
     }
 
     fn history(
@@ -121,25 +121,25 @@ impl History for Past {
         from: Revision,
         max_bytes: usize,
     ) -> Result<(Vec<Change>, Revision), mvcc::Error> {
-        assert!(self.floor.is_none_or(|floor| floor <= from), "read is compacted");
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        assert!(self.compact_rev.is_none_or(|rev| rev <= from), "read is compacted");
+        let (mut changes, mut bytes) = (Vec::new(), 0);
         for change in self.changes.iter().filter(|change| change.revision >= from) {
             if bytes >= max_bytes {
-                return Ok((found, change.revision));
+                return Ok((changes, change.revision));
             }
             bytes += change.events.iter().map(Message::encoded_len).sum::<usize>();
             let inside = |event: &&Event| ranges.iter().any(|range| range.contains(key(event)));
             let events: Vec<Event> = change.events.iter().filter(inside).cloned().collect();
             if !events.is_empty() {
-                found.push(Change { revision: change.revision, events });
+                changes.push(Change { revision: change.revision, events });
             }
         }
-        Ok((found, self.revision().next()))
+        Ok((changes, self.revision().next()))
     }
 
-    fn before(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error> {
-        self.looked_up.fetch_add(1, Ordering::Relaxed);
-        let compacted = self.floor.is_some_and(|floor| revision <= floor);
+    fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        let compacted = self.compact_rev.is_some_and(|rev| revision <= rev);
         Ok(if compacted { None } else { self.version_before(key, revision) })
     }
 }

@@ -9,21 +9,18 @@ use base::{proto::etcdserverpb::WatchResponse, types::KeyRange};
 pub trait Metering: Send + Sync {
     /// Waits for permission to read history for a watcher that is `lag` revisions behind. Yields
     /// `None` while rate limiting is off.
-    fn admit(
-        &self,
-        range: KeyRange,
-        behind: i64,
-    ) -> BoxFuture<'static, Option<Box<dyn ReplayTicket>>>;
+    fn admit(&self, range: KeyRange, lag: i64)
+    -> BoxFuture<'static, Option<Box<dyn ReplayPermit>>>;
 
     /// Records events delivered to synced watchers.
     fn count(&self, responses: &mut dyn Iterator<Item = &WatchResponse>);
 }
 
 /// A permit for one history read. The cost is charged on drop.
-pub trait ReplayTicket: Send {
+pub trait ReplayPermit: Send {
     /// Returns the meter for the read.
     fn meter(&self) -> Meter;
 
     /// Records the responses that the read produced.
-    fn found(&mut self, responses: &mut dyn Iterator<Item = &WatchResponse>);
+    fn record(&mut self, responses: &mut dyn Iterator<Item = &WatchResponse>);
 }

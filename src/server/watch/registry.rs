@@ -7,8 +7,8 @@ use std::{
 
 use crate::watch::{
     Batch,
-    event_batch::{Published, key},
-    feed::{Feed, FeedBounds, Missed},
+    event_batch::{SharedBatch, key},
+    feed::{Feed, FeedLimits, Gap},
     key_index::KeyIndex,
 };
 use base::types::KeyRange;
@@ -35,14 +35,14 @@ struct Interest {
 struct Subscriber {
     feed: Arc<Feed>,
     /// Number of watchers beyond the first, per range and `prev_kv` flag.
-    more: HashMap<(KeyRange, bool), usize>,
+    extra: HashMap<(KeyRange, bool), usize>,
 }
 
 impl Registry {
     pub(crate) fn subscribe(&mut self, feed: Arc<Feed>) -> StreamId {
         let id = self.next_id;
         self.next_id += 1;
-        self.subscribers.insert(id, Subscriber { feed, more: HashMap::new() });
+        self.subscribers.insert(id, Subscriber { feed, extra: HashMap::new() });
         id
     }
 
@@ -56,7 +56,7 @@ impl Registry {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         self.watchers += 1;
         if !self.interests.add(range, Interest { stream: id, prev_kv }) {
-            *subscriber.more.entry((range.clone(), prev_kv)).or_default() += 1;
+            *subscriber.extra.entry((range.clone(), prev_kv)).or_default() += 1;
         }
     }
 
@@ -65,42 +65,42 @@ impl Registry {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         self.watchers -= 1;
         let watched = (range.clone(), prev_kv);
-        match subscriber.more.get_mut(&watched) {
-            Some(more) if *more > 1 => *more -= 1,
+        match subscriber.extra.get_mut(&watched) {
+            Some(count) if *count > 1 => *count -= 1,
             Some(_) => {
-                subscriber.more.remove(&watched);
+                subscriber.extra.remove(&watched);
             }
             None => self.interests.remove(range, Interest { stream: id, prev_kv }),
         }
     }
 
     /// Pushes a revision to every stream that watches one of its keys.
-    pub(crate) fn publish(&mut self, batch: Batch, bounds: FeedBounds) {
+    pub(crate) fn publish(&mut self, batch: Batch, limits: FeedLimits) {
         fail::fail_point!("event-dropped", |_| ());
         let mut receivers = BTreeSet::new();
-        let mut previous = vec![false; batch.events.len()];
-        for (event, previous) in batch.events.iter().zip(&mut previous) {
-            self.interests.each_match(key(event), |interest| {
+        let mut prev_kv = vec![false; batch.events.len()];
+        for (event, prev_kv) in batch.events.iter().zip(&mut prev_kv) {
+            self.interests.for_each_match(key(event), |interest| {
                 receivers.insert(interest.stream);
-                *previous |= interest.prev_kv;
+                *prev_kv |= interest.prev_kv;
             });
         }
         if receivers.is_empty() {
             return;
         }
-        let published = Published::new(batch.revision, batch.events, |place, _| previous[place]);
-        let published = Arc::new(published);
+        let shared = SharedBatch::new(batch.revision, batch.events, |i, _| prev_kv[i]);
+        let shared = Arc::new(shared);
         for id in receivers {
             if let Some(subscriber) = self.subscribers.get(&id) {
-                subscriber.feed.push(&published, bounds);
+                subscriber.feed.push(&shared, limits);
             }
         }
     }
 
     /// Notifies all streams of revisions that bypassed their queues.
-    pub(crate) fn miss(&self, missed: Missed) {
+    pub(crate) fn add_gap(&self, gap: Gap) {
         for subscriber in self.subscribers.values() {
-            subscriber.feed.miss(missed);
+            subscriber.feed.add_gap(gap);
         }
     }
 
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_left_of_streams_and_watchers_that_are_gone() {
+    fn removal_frees_all_state() {
         let (mut registry, range) = (Registry::default(), KeyRange::One("k".into()));
         let [one, other] = [(); 2].map(|()| registry.subscribe(Arc::default()));
         for (stream, prev_kv) in [(one, false), (one, true), (one, true), (other, true)] {
@@ -127,18 +127,18 @@ mod tests {
         }
         assert_eq!((registry.feeds().len(), registry.watchers()), (2, 4));
 
-        let mut check = |stream: StreamId, prev_kv, left: &[(StreamId, bool)]| {
+        let mut check = |stream: StreamId, prev_kv, expected: &[(StreamId, bool)]| {
             registry.remove(stream, &range, prev_kv);
             let mut interests = Vec::new();
-            let mut note = |interest: Interest| interests.push((interest.stream, interest.prev_kv));
-            registry.interests.each_match(b"k", &mut note);
-            assert_eq!(interests, left);
+            let mut push = |interest: Interest| interests.push((interest.stream, interest.prev_kv));
+            registry.interests.for_each_match(b"k", &mut push);
+            assert_eq!(interests, expected);
         };
         check(one, true, &[(one, false), (one, true), (other, true)]);
         check(one, true, &[(one, false), (other, true)]);
         check(other, true, &[(one, false)]);
         check(one, false, &[]);
-        assert!(registry.subscribers.values().all(|subscriber| subscriber.more.is_empty()));
+        assert!(registry.subscribers.values().all(|subscriber| subscriber.extra.is_empty()));
 
         registry.unsubscribe(other);
         assert_eq!((registry.feeds().len(), registry.watchers()), (1, 0));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use prost::Message;
 
 use crate::watch::{
-    event_batch::{Published, key},
+    event_batch::{SharedBatch, key},
     key_index::KeyIndex,
     watcher::{Watcher, fragments, response},
 };
@@ -16,9 +16,9 @@ use base::{
 
 /// Limits on the number and size of responses built from a stream's backlog.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ResponseBounds {
+pub(crate) struct ResponseLimits {
     /// Number of single-revision responses to build before batching starts.
-    pub(crate) separate: usize,
+    pub(crate) unbatched: usize,
     /// Maximum revisions per response.
     pub(crate) revisions: usize,
     /// Maximum event bytes in a multi-revision response.
@@ -30,8 +30,8 @@ pub(crate) struct ResponseBounds {
 /// Accumulates the next responses for the watchers of a stream.
 ///
 /// A watcher's events of one revision are never split, except by fragmentation.
-pub(crate) struct Responses {
-    bounds: ResponseBounds,
+pub(crate) struct ResponseBuilder {
+    limits: ResponseLimits,
     parts: Vec<Part>,
     bytes: usize,
 }
@@ -47,33 +47,33 @@ struct Part {
     events: Vec<SharedEvent>,
 }
 
-impl Responses {
-    pub(crate) fn new(bounds: ResponseBounds) -> Responses {
-        Responses { bounds, parts: Vec::new(), bytes: 0 }
+impl ResponseBuilder {
+    pub(crate) fn new(limits: ResponseLimits) -> ResponseBuilder {
+        ResponseBuilder { limits, parts: Vec::new(), bytes: 0 }
     }
 
     /// Returns whether the responses should be sent before adding another revision.
     pub(crate) fn is_full(&self) -> bool {
-        self.bytes >= self.bounds.ready_bytes
+        self.bytes >= self.limits.ready_bytes
     }
 
     /// Adds the events of the next revision that match `watchers`, which must be in `index`.
     pub(crate) fn add(
         &mut self,
-        published: &Published,
+        batch: &SharedBatch,
         index: &KeyIndex<i64>,
         watchers: &mut BTreeMap<i64, Watcher>,
     ) {
-        let bytes_max = published.size + published.previous_size();
-        for (place, event) in published.events.iter().enumerate() {
-            index.each_match(key(event), |id| {
+        let max_bytes = batch.size + batch.prev_size();
+        for (i, event) in batch.events.iter().enumerate() {
+            index.for_each_match(key(event), |id| {
                 if let Some(watcher) = watchers.get_mut(&id)
-                    && watcher.wants(published.revision, event)
+                    && watcher.wants(batch.revision, event)
                 {
-                    let event = watcher.take(published, place);
+                    let event = watcher.take(batch, i);
                     let bytes = event.encoded_len();
                     self.bytes += bytes;
-                    let part = self.part((id, watcher), published.revision, bytes_max);
+                    let part = self.part((id, watcher), batch.revision, max_bytes);
                     part.bytes += bytes;
                     part.events.push(event);
                 }
@@ -87,15 +87,15 @@ impl Responses {
         mut self,
         outbox: &mut VecDeque<WatchResponse>,
         head: Option<Revision>,
-        fragment_bytes_max: usize,
+        max_fragment_bytes: usize,
     ) {
         self.parts.sort_by_key(|part| (part.oldest, part.watch_id));
         outbox.reserve(self.parts.len());
         for Part { watch_id, fragment, newest, events, .. } in self.parts {
-            let whole = WatchResponse { events, ..response(watch_id, head.or(Some(newest))) };
+            let resp = WatchResponse { events, ..response(watch_id, head.or(Some(newest))) };
             match fragment {
-                true => outbox.extend(fragments(whole, fragment_bytes_max)),
-                false => outbox.push_back(whole),
+                true => outbox.extend(fragments(resp, max_fragment_bytes)),
+                false => outbox.push_back(resp),
             }
         }
     }
@@ -106,10 +106,10 @@ impl Responses {
         &mut self,
         (watch_id, watcher): (i64, &mut Watcher),
         revision: Revision,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> &mut Part {
         let last = self.parts.get(watcher.last_part).filter(|part| part.watch_id == watch_id);
-        if !last.is_some_and(|last| self.may_join(last, revision, bytes_max)) {
+        if !last.is_some_and(|last| self.can_append(last, revision, max_bytes)) {
             watcher.last_part = self.parts.len();
             self.parts.push(Part {
                 watch_id,
@@ -129,10 +129,10 @@ impl Responses {
         part
     }
 
-    fn may_join(&self, part: &Part, revision: Revision, bytes_max: usize) -> bool {
+    fn can_append(&self, part: &Part, revision: Revision, max_bytes: usize) -> bool {
         part.newest == revision
-            || (self.parts.len() >= self.bounds.separate
-                && part.revisions < self.bounds.revisions
-                && part.bytes + bytes_max <= self.bounds.bytes)
+            || (self.parts.len() >= self.limits.unbatched
+                && part.revisions < self.limits.revisions
+                && part.bytes + max_bytes <= self.limits.bytes)
     }
 }

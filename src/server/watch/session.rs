@@ -9,10 +9,10 @@ use crate::{
     mvcc,
     storage::{metering::measure, off_thread},
     watch::{
-        Metering, ReplayTicket, WatchHub,
-        event_batch::Published,
-        history::{Chunk, Read},
-        stream::{LOOK_UPS_AT_ONCE, Stream},
+        Metering, ReplayPermit, WatchHub,
+        event_batch::SharedBatch,
+        history::{Chunk, HistoryRead},
+        stream::{INLINE_LOOKUPS_MAX, Stream},
     },
 };
 use base::proto::etcdserverpb::{WatchRequest, WatchResponse};
@@ -23,24 +23,24 @@ pub struct Session {
     stream: Stream,
     /// The store read in flight. Delivery of new revisions pauses during it; otherwise a nearly
     /// synced watcher might never catch up. Reads are short.
-    reading: Option<BoxFuture<'static, Result<Found, mvcc::Error>>>,
+    pending_read: Option<BoxFuture<'static, Result<ReadResult, mvcc::Error>>>,
     /// The pending acquisition of a read permit. New revisions are still delivered meanwhile.
-    turn: Option<BoxFuture<'static, (OwnedSemaphorePermit, Ticket)>>,
+    acquire: Option<BoxFuture<'static, (OwnedSemaphorePermit, RatePermit)>>,
     metering: Option<Box<dyn Metering>>,
 }
 
 /// `None` while rate limiting is off.
-type Ticket = Option<Box<dyn ReplayTicket>>;
+type RatePermit = Option<Box<dyn ReplayPermit>>;
 
-enum Found {
+enum ReadResult {
     /// The previous versions for the next events have been loaded.
-    Previous,
-    History(Read, Chunk, Ticket),
+    PrevKvs,
+    History(HistoryRead, Chunk, RatePermit),
 }
 
 impl Session {
     pub(super) fn new(hub: WatchHub, stream: Stream) -> Session {
-        Session { hub, stream, reading: None, turn: None, metering: None }
+        Session { hub, stream, pending_read: None, acquire: None, metering: None }
     }
 
     /// Enables rate limiting for the stream.
@@ -54,8 +54,8 @@ impl Session {
     }
 
     /// Rejects an unauthorized create request with `reason`.
-    pub fn refuse(&mut self, reason: String) {
-        self.stream.refuse(reason);
+    pub fn reject(&mut self, reason: String) {
+        self.stream.reject(reason);
     }
 
     /// Ends a progress notification interval. Idle watchers with `progress_notify` are then
@@ -78,26 +78,26 @@ impl Session {
             if let Some(response) = self.stream.next_response() {
                 return Ok(response);
             }
-            if let Some(reading) = &mut self.reading {
-                let found = reading.await;
-                self.reading = None;
-                match found? {
-                    Found::Previous => (),
-                    Found::History(read, chunk, ticket) => {
-                        self.stream.read(&read, chunk);
-                        if let Some(mut ticket) = ticket {
-                            ticket.found(&mut self.stream.responses());
+            if let Some(pending_read) = &mut self.pending_read {
+                let result = pending_read.await;
+                self.pending_read = None;
+                match result? {
+                    ReadResult::PrevKvs => (),
+                    ReadResult::History(read, chunk, charge) => {
+                        self.stream.finish_read(&read, chunk);
+                        if let Some(mut charge) = charge {
+                            charge.record(&mut self.stream.responses());
                         }
                     }
                 }
                 continue;
             }
-            let lacking = self.stream.advance();
+            let batches = self.stream.advance();
             if let Some(metering) = &self.metering {
                 metering.count(&mut self.stream.responses());
             }
-            if !lacking.is_empty() {
-                self.reading = Some(Box::pin(self.hub.clone().load_previous(lacking)));
+            if !batches.is_empty() {
+                self.pending_read = Some(Box::pin(self.hub.clone().load_prev_kvs(batches)));
             } else if !self.stream.has_responses() {
                 self.wait().await;
             }
@@ -106,28 +106,27 @@ impl Session {
 
     /// Waits for new revisions and, if any watcher is unsynced, for a read permit.
     async fn wait(&mut self) {
-        if !self.stream.is_catching_up() {
-            self.turn = None;
-        } else if self.turn.is_none()
-            && let Some((range, behind)) = self.stream.next_reader()
+        if !self.stream.has_unsynced() {
+            self.acquire = None;
+        } else if self.acquire.is_none()
+            && let Some((range, lag)) = self.stream.next_reader()
         {
-            let ticket =
-                OptionFuture::from(self.metering.as_ref().map(|it| it.admit(range, behind)));
-            let turn = Arc::clone(&self.hub.shared.turns).acquire_owned();
-            self.turn = Some(Box::pin(async {
+            let charge = OptionFuture::from(self.metering.as_ref().map(|it| it.admit(range, lag)));
+            let acquire = Arc::clone(&self.hub.inner.read_permits).acquire_owned();
+            self.acquire = Some(Box::pin(async {
                 // Pass the rate limit first, so that a throttled tenant holds no read permit.
-                let ticket = ticket.await.flatten();
-                (turn.await.expect("semaphore is never closed"), ticket)
+                let charge = charge.await.flatten();
+                (acquire.await.expect("semaphore is never closed"), charge)
             }));
         }
-        let Some(turn) = &mut self.turn else {
+        let Some(acquire) = &mut self.acquire else {
             return self.stream.changed().await;
         };
         tokio::select! {
-            permit = turn => {
-                self.turn = None;
+            permit = acquire => {
+                self.acquire = None;
                 if let Some(read) = self.stream.next_read() {
-                    self.reading = Some(Box::pin(self.hub.clone().read(read, permit)));
+                    self.pending_read = Some(Box::pin(self.hub.clone().read(read, permit)));
                 }
             }
             () = self.stream.changed() => (),
@@ -139,34 +138,37 @@ impl WatchHub {
     /// Runs a history read on a new view, then releases the permit.
     async fn read(
         self,
-        read: Read,
-        (permit, ticket): (OwnedSemaphorePermit, Ticket),
-    ) -> Result<Found, mvcc::Error> {
+        read: HistoryRead,
+        (permit, charge): (OwnedSemaphorePermit, RatePermit),
+    ) -> Result<ReadResult, mvcc::Error> {
         off_thread(move || {
             let _permit = permit;
-            let view = (self.shared.open)()?;
-            let meter = ticket.as_ref().map(|it| it.meter());
+            let view = (self.inner.open)()?;
+            let meter = charge.as_ref().map(|it| it.meter());
             let chunk = measure(meter.as_ref(), || read.run(view.as_ref()))?;
-            Ok(Found::History(read, chunk, ticket))
+            Ok(ReadResult::History(read, chunk, charge))
         })
         .await
     }
 
     /// Loads previous versions, once for all streams.
-    async fn load_previous(self, lacking: Vec<Arc<Published>>) -> Result<Found, mvcc::Error> {
-        for published in lacking {
-            let look_up = async || {
-                let (hub, owned) = (self.clone(), Arc::clone(&published));
-                let look_up = move || owned.look_up((hub.shared.open)()?.as_ref());
-                if published.missing() <= LOOK_UPS_AT_ONCE {
-                    look_up()
+    async fn load_prev_kvs(
+        self,
+        batches: Vec<Arc<SharedBatch>>,
+    ) -> Result<ReadResult, mvcc::Error> {
+        for batch in batches {
+            let fetch = async || {
+                let (hub, owned) = (self.clone(), Arc::clone(&batch));
+                let fetch = move || owned.read_prev_kvs((hub.inner.open)()?.as_ref());
+                if batch.pending_lookups() <= INLINE_LOOKUPS_MAX {
+                    fetch()
                 } else {
-                    off_thread(look_up).await
+                    off_thread(fetch).await
                 }
             };
-            published.load_previous(look_up).await?;
+            batch.load_prev_kvs(fetch).await?;
         }
-        Ok(Found::Previous)
+        Ok(ReadResult::PrevKvs)
     }
 }
 
@@ -175,11 +177,11 @@ mod tests {
     use std::{sync::atomic::Ordering, thread};
 
     use super::*;
-    use crate::watch::{Bounds, feed::FeedBounds, memory::Memory, responses::ResponseBounds};
+    use crate::watch::{Limits, feed::FeedLimits, memory::MemStore, responses::ResponseLimits};
     use base::proto::etcdserverpb::{WatchCreateRequest, watch_request::RequestUnion};
 
     /// Watches all keys with `prev_kv`.
-    async fn watch_everything(hub: &WatchHub) -> Session {
+    async fn watch_all(hub: &WatchHub) -> Session {
         let mut session = hub.open(1 << 20);
         let create = WatchCreateRequest {
             range_end: "\0".into(),
@@ -193,26 +195,31 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn streams_that_are_overrun_again_and_again_miss_and_repeat_nothing() {
+    async fn repeated_overflow_loses_and_duplicates_no_events() {
         const REVISIONS: i64 = 500;
-        let memory = Memory::default();
-        let hub = memory.bounded_hub(Bounds {
-            feed: FeedBounds { batches: 3, bytes: 1000 },
+        let store = MemStore::default();
+        let hub = store.hub_with(Limits {
+            feed: FeedLimits { batches: 3, bytes: 1000 },
             read_bytes: 1000,
-            responses: ResponseBounds { separate: 1, revisions: 10, bytes: 500, ready_bytes: 1000 },
+            responses: ResponseLimits {
+                unbatched: 1,
+                revisions: 10,
+                bytes: 500,
+                ready_bytes: 1000,
+            },
             reads: 2,
         });
         let mut readers = Vec::new();
         for _ in 0..4 {
-            let mut session = watch_everything(&hub).await;
+            let mut session = watch_all(&hub).await;
             readers.push(tokio::spawn(async move {
-                let mut newest = 1;
-                while newest < REVISIONS {
+                let mut rev = 1;
+                while rev < REVISIONS {
                     for event in session.next_response().await.unwrap().events {
-                        newest += 1;
-                        assert_eq!(event.kv.as_ref().unwrap().mod_revision, newest);
-                        let before = event.prev_kv.as_ref().map_or(1, |kv| kv.mod_revision);
-                        assert_eq!(before, newest - 1);
+                        rev += 1;
+                        assert_eq!(event.kv.as_ref().unwrap().mod_revision, rev);
+                        let prev = event.prev_kv.as_ref().map_or(1, |kv| kv.mod_revision);
+                        assert_eq!(prev, rev - 1);
                     }
                 }
             }));
@@ -220,7 +227,7 @@ mod tests {
         let publisher = hub.clone();
         let writer = thread::spawn(move || {
             for revision in 2..=REVISIONS {
-                publisher.publish(memory.write(&[("k", Some("value"))]).into_iter().collect());
+                publisher.publish(store.write(&[("k", Some("value"))]).into_iter().collect());
                 if revision % 5 == 0 {
                     thread::yield_now();
                 }
@@ -230,34 +237,34 @@ mod tests {
             reader.await.unwrap();
         }
         writer.join().unwrap();
-        let counts = hub.counts();
-        assert_eq!((counts.streams, counts.watchers, counts.catching_up), (0, 0, 0));
+        let stats = hub.stats();
+        assert_eq!((stats.streams, stats.watchers, stats.unsynced), (0, 0, 0));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_version_before_is_looked_up_once_for_all_streams() {
-        let memory = Memory::default();
-        let hub = memory.hub();
-        let keys: Vec<String> = (0..LOOK_UPS_AT_ONCE + 1).map(|key| key.to_string()).collect();
+    async fn prev_kv_is_loaded_once_for_all_streams() {
+        let store = MemStore::default();
+        let hub = store.hub();
+        let keys: Vec<String> = (0..INLINE_LOOKUPS_MAX + 1).map(|key| key.to_string()).collect();
         let put = |value| {
             let operations: Vec<_> = keys.iter().map(|key| (key.as_str(), Some(value))).collect();
-            hub.publish(memory.write(&operations).into_iter().collect());
+            hub.publish(store.write(&operations).into_iter().collect());
         };
         put("created");
         let mut sessions = Vec::new();
         for _ in 0..8 {
-            let mut session = watch_everything(&hub).await;
+            let mut session = watch_all(&hub).await;
             sessions.push(tokio::spawn(async move { session.next_response().await.unwrap() }));
         }
         put("changed");
         for session in sessions {
             let response = session.await.unwrap();
-            let before = |event: &base::proto::SharedEvent| {
+            let has_prev = |event: &base::proto::SharedEvent| {
                 event.prev_kv.as_ref().is_some_and(|kv| kv.value == "created")
             };
             assert_eq!(response.events.len(), keys.len());
-            assert!(response.events.iter().all(before));
+            assert!(response.events.iter().all(has_prev));
         }
-        assert_eq!(memory.past().looked_up.load(Ordering::Relaxed), keys.len());
+        assert_eq!(store.state().lookups.load(Ordering::Relaxed), keys.len());
     }
 }

@@ -17,12 +17,12 @@ use bytes::Bytes;
 
 use crate::watch::{
     Subscription,
-    event_batch::{Published, key},
-    feed::Missed,
-    history::{Chunk, Participant, Read},
+    event_batch::{SharedBatch, key},
+    feed::Gap,
+    history::{Chunk, HistoryRead, WatcherRef},
     key_index::KeyIndex,
-    responses::{ResponseBounds, Responses},
-    watcher::{NO_WATCHER, Watcher, response},
+    responses::{ResponseBuilder, ResponseLimits},
+    watcher::{INVALID_WATCH_ID, Watcher, response},
 };
 use base::{
     proto::etcdserverpb::{
@@ -32,9 +32,8 @@ use base::{
 };
 
 /// Cancel reasons for rejected watchers. Identical to etcd's, because clients compare them.
-pub(super) mod refusal {
-    pub(super) const BEFORE_HISTORY: &str =
-        "etcdserver: mvcc: required revision has been compacted";
+pub(super) mod reasons {
+    pub(super) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
     pub(super) const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
     pub(crate) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 }
@@ -46,7 +45,7 @@ const SHARED_READ_REVISIONS: i64 = 1000;
 
 /// Maximum `prev_kv` lookups done inline; more are moved to another thread. The apply loop has just
 /// read these versions, so each lookup takes microseconds.
-pub(crate) const LOOK_UPS_AT_ONCE: usize = 64;
+pub(crate) const INLINE_LOOKUPS_MAX: usize = 64;
 
 /// Maximum ids retained for a client that never cancels its compacted watchers.
 const CANCELED_MAX: usize = 4096;
@@ -57,8 +56,8 @@ const PROGRESS_REQUESTS_MAX: usize = 128;
 pub(crate) struct Stream {
     subscription: Subscription,
     max_response_bytes: usize,
-    live: BTreeMap<i64, Watcher>,
-    catching_up: BTreeMap<i64, Watcher>,
+    synced: BTreeMap<i64, Watcher>,
+    unsynced: BTreeMap<i64, Watcher>,
     /// Index of all watchers, synced or not.
     index: KeyIndex<i64>,
     /// Ids of watchers canceled by compaction. As in etcd, an id stays reserved until the client
@@ -67,13 +66,13 @@ pub(crate) struct Stream {
     next_id: i64,
     next_serial: u64,
     /// Round-robin cursor: the watcher last scheduled for a history read.
-    last_turn: i64,
+    last_reader: i64,
     /// All synced watchers have been sent all events up to this revision.
     position: Revision,
     /// Revisions drained from the feed, the gap after them, and the head once both are handled.
-    inbox: VecDeque<Arc<Published>>,
-    missed: Option<Missed>,
-    upcoming: Revision,
+    inbox: VecDeque<Arc<SharedBatch>>,
+    gap: Option<Gap>,
+    inbox_head: Revision,
     outbox: VecDeque<WatchResponse>,
     progress_requests: usize,
     interval_ended: bool,
@@ -85,17 +84,17 @@ impl Stream {
         Stream {
             subscription,
             max_response_bytes,
-            live: BTreeMap::new(),
-            catching_up: BTreeMap::new(),
+            synced: BTreeMap::new(),
+            unsynced: BTreeMap::new(),
             index: KeyIndex::default(),
             canceled: BTreeSet::new(),
             next_id: 0,
             next_serial: 0,
-            last_turn: 0,
+            last_reader: 0,
             position: head,
             inbox: VecDeque::new(),
-            missed: None,
-            upcoming: head,
+            gap: None,
+            inbox_head: head,
             outbox: VecDeque::new(),
             progress_requests: 0,
             interval_ended: false,
@@ -135,16 +134,16 @@ impl Stream {
     }
 
     /// Rejects a create request with `reason`.
-    pub(crate) fn refuse(&mut self, reason: String) {
-        let mut refused = response(NO_WATCHER, Some(self.subscription.hub.head()));
-        (refused.created, refused.canceled) = (true, true);
-        refused.cancel_reason = reason;
-        self.outbox.push_back(refused);
+    pub(crate) fn reject(&mut self, reason: String) {
+        let mut resp = response(INVALID_WATCH_ID, Some(self.subscription.hub.head()));
+        (resp.created, resp.canceled) = (true, true);
+        resp.cancel_reason = reason;
+        self.outbox.push_back(resp);
     }
 
     /// Queues a progress request. Requests are coalesced into one while any watcher is unsynced.
     fn request_progress(&mut self) {
-        self.progress_requests = match self.catching_up.is_empty() {
+        self.progress_requests = match self.unsynced.is_empty() {
             true => (self.progress_requests + 1).min(PROGRESS_REQUESTS_MAX),
             false => 1,
         };
@@ -158,34 +157,34 @@ impl Stream {
     /// Delivers revisions from the feed until there is a response to send or the feed is empty.
     ///
     /// Returns the batches whose previous versions must be loaded before delivery can continue.
-    pub(crate) fn advance(&mut self) -> Vec<Arc<Published>> {
+    pub(crate) fn advance(&mut self) -> Vec<Arc<SharedBatch>> {
         while self.outbox.is_empty() {
             self.fill_inbox();
             if self.inbox.is_empty() {
                 self.report_progress();
                 break;
             }
-            let lacking = self.deliver();
-            if !lacking.is_empty() {
-                return lacking;
+            let to_load = self.deliver();
+            if !to_load.is_empty() {
+                return to_load;
             }
         }
         Vec::new()
     }
 
     /// Converts the inbox to responses, up to the size limit. See [`Stream::advance`].
-    fn deliver(&mut self) -> Vec<Arc<Published>> {
-        let lacking = self.lacking();
-        if !lacking.is_empty() {
-            return lacking;
+    fn deliver(&mut self) -> Vec<Arc<SharedBatch>> {
+        let to_load = self.batches_to_load();
+        if !to_load.is_empty() {
+            return to_load;
         }
-        let mut responses = Responses::new(self.subscription.hub.shared.bounds.responses);
-        while let Some(published) = self.inbox.front()
+        let mut responses = ResponseBuilder::new(self.subscription.hub.inner.limits.responses);
+        while let Some(batch) = self.inbox.front()
             && !responses.is_full()
-            && !self.lacks_previous(published)
+            && !self.needs_prev_kv(batch)
         {
-            responses.add(published, &self.index, &mut self.live);
-            self.position = self.position.max(published.revision);
+            responses.add(batch, &self.index, &mut self.synced);
+            self.position = self.position.max(batch.revision);
             self.inbox.pop_front();
         }
         responses.finish(&mut self.outbox, None, self.max_response_bytes);
@@ -193,31 +192,30 @@ impl Stream {
     }
 
     /// Returns whether a synced watcher needs a `prev_kv` of `batch` that is not loaded yet.
-    fn lacks_previous(&self, published: &Published) -> bool {
-        let mut lacks = false;
-        if published.missing() > 0 {
-            for event in published.events.iter() {
-                self.index.each_match(key(event), |id| {
-                    let wants = |watcher: &Watcher| {
-                        watcher.prev_kv && watcher.wants(published.revision, event)
-                    };
-                    lacks |= self.live.get(&id).is_some_and(wants);
+    fn needs_prev_kv(&self, batch: &SharedBatch) -> bool {
+        let mut needed = false;
+        if batch.pending_lookups() > 0 {
+            for event in batch.events.iter() {
+                self.index.for_each_match(key(event), |id| {
+                    let wants =
+                        |watcher: &Watcher| watcher.prev_kv && watcher.wants(batch.revision, event);
+                    needed |= self.synced.get(&id).is_some_and(wants);
                 });
             }
         }
-        lacks
+        needed
     }
 
     /// Returns the next batch that needs previous versions, and more if they need few lookups.
-    fn lacking(&self) -> Vec<Arc<Published>> {
+    fn batches_to_load(&self) -> Vec<Arc<SharedBatch>> {
         let mut keys = 0;
-        let few = |published: &&Arc<Published>| {
+        let fits = |batch: &&Arc<SharedBatch>| {
             let is_first = keys == 0;
-            keys += published.missing();
-            is_first || keys <= LOOK_UPS_AT_ONCE
+            keys += batch.pending_lookups();
+            is_first || keys <= INLINE_LOOKUPS_MAX
         };
-        let next = self.inbox.iter().take(LOOK_UPS_AT_ONCE);
-        next.filter(|published| self.lacks_previous(published)).take_while(few).cloned().collect()
+        let next = self.inbox.iter().take(INLINE_LOOKUPS_MAX);
+        next.filter(|batch| self.needs_prev_kv(batch)).take_while(fits).cloned().collect()
     }
 
     /// Waits until [`Stream::advance`] may have more to deliver.
@@ -226,49 +224,49 @@ impl Stream {
     }
 
     /// Returns whether any watcher needs a [`Stream::next_read`].
-    pub(crate) fn is_catching_up(&self) -> bool {
-        !self.catching_up.is_empty()
+    pub(crate) fn has_unsynced(&self) -> bool {
+        !self.unsynced.is_empty()
     }
 
     /// Returns the range and the lag, in revisions, of the next watcher to read.
     pub(crate) fn next_reader(&self) -> Option<(KeyRange, i64)> {
-        let (_, watcher) = self.next_turn()?;
+        let (_, watcher) = self.next_unsynced()?;
         Some((watcher.range.clone(), self.position.get() - watcher.next.get()))
     }
 
-    fn next_turn(&self) -> Option<(&i64, &Watcher)> {
-        let after = (Bound::Excluded(self.last_turn), Bound::Unbounded);
-        self.catching_up.range(after).chain(&self.catching_up).next()
+    fn next_unsynced(&self) -> Option<(&i64, &Watcher)> {
+        let after = (Bound::Excluded(self.last_reader), Bound::Unbounded);
+        self.unsynced.range(after).chain(&self.unsynced).next()
     }
 
     /// Schedules the next history read, round-robin. Pass its result to [`Stream::finish_read`].
     ///
     /// If nothing is delivered in between, a watcher that reads up to the current revision becomes
     /// synced, because the read covers everything delivered before it.
-    pub(crate) fn next_read(&mut self) -> Option<Read> {
-        let (turn, from) = self.next_turn().map(|(id, watcher)| (*id, watcher.next))?;
-        self.last_turn = turn;
-        let mut read = Read::new(from, self.subscription.hub.shared.bounds.read_bytes);
-        for (&id, watcher) in &self.catching_up {
+    pub(crate) fn next_read(&mut self) -> Option<HistoryRead> {
+        let (reader, from) = self.next_unsynced().map(|(id, watcher)| (*id, watcher.next))?;
+        self.last_reader = reader;
+        let mut read = HistoryRead::new(from, self.subscription.hub.inner.limits.read_bytes);
+        for (&id, watcher) in &self.unsynced {
             let ahead = watcher.next.get() - from.get();
             if (0..=SHARED_READ_REVISIONS).contains(&ahead) {
-                let participant = Participant { id, serial: watcher.serial };
-                read.add(participant, &watcher.range, watcher.prev_kv);
+                let entry = WatcherRef { id, serial: watcher.serial };
+                read.add(entry, &watcher.range, watcher.prev_kv);
             }
         }
         Some(read)
     }
 
     /// Delivers the result of `read` to those of its watchers that still exist.
-    pub(crate) fn read(&mut self, read: &Read, chunk: Chunk) {
+    pub(crate) fn finish_read(&mut self, read: &HistoryRead, chunk: Chunk) {
         match chunk {
-            Chunk::Compacted { floor } => self.cancel_below(floor),
-            Chunk::Read { changes, until, revision } => {
+            Chunk::Compacted { compact_rev } => self.cancel_compacted(compact_rev),
+            Chunk::Events { changes, until, revision } => {
                 // Temporarily move the read's watchers out, so that only they are matched.
                 let mut readers = BTreeMap::new();
-                for Participant { id, serial } in &read.watchers {
-                    if self.catching_up.get(id).is_some_and(|watcher| watcher.serial == *serial) {
-                        readers.extend(self.catching_up.remove_entry(id));
+                for WatcherRef { id, serial } in &read.watchers {
+                    if self.unsynced.get(id).is_some_and(|watcher| watcher.serial == *serial) {
+                        readers.extend(self.unsynced.remove_entry(id));
                     }
                 }
                 let until = self.catch_up(&mut readers, &changes, revision).unwrap_or(until);
@@ -276,16 +274,16 @@ impl Stream {
                     watcher.next = watcher.next.max(until);
                     // The feed covers all remaining revisions only if none of them was already
                     // delivered, or published before the watcher was registered.
-                    let fed = watcher.next > self.position.max(watcher.registered);
-                    let place = match fed {
-                        true => &mut self.live,
-                        false => &mut self.catching_up,
+                    let is_synced = watcher.next > self.position.max(watcher.created_at);
+                    let group = match is_synced {
+                        true => &mut self.synced,
+                        false => &mut self.unsynced,
                     };
-                    place.insert(id, watcher);
+                    group.insert(id, watcher);
                 }
             }
         }
-        self.subscription.count_catching_up(self.catching_up.len());
+        self.subscription.set_unsynced(self.unsynced.len());
     }
 
     fn create(&mut self, mut create: WatchCreateRequest) {
@@ -293,27 +291,27 @@ impl Stream {
             create.key = Bytes::from_static(b"\0"); // the smallest key
         }
         let range = KeyRange::from_wire(create.key.clone(), create.range_end.clone());
-        let refused = if create.start_revision < 0 {
-            Some(refusal::BEFORE_HISTORY)
+        let error = if create.start_revision < 0 {
+            Some(reasons::COMPACTED)
         } else if is_empty(&range) {
-            Some(refusal::EMPTY_RANGE)
-        } else if create.watch_id != 0 && self.has(create.watch_id) {
-            Some(refusal::DUPLICATE_ID)
+            Some(reasons::EMPTY_RANGE)
+        } else if create.watch_id != 0 && self.is_id_used(create.watch_id) {
+            Some(reasons::DUPLICATE_ID)
         } else {
             None
         };
-        if let Some(reason) = refused {
-            return self.refuse(reason.into());
+        if let Some(reason) = error {
+            return self.reject(reason.into());
         }
 
-        let id = if create.watch_id == 0 { self.free_id() } else { create.watch_id };
+        let id = if create.watch_id == 0 { self.allocate_id() } else { create.watch_id };
         let head = self.subscription.add(&range, create.prev_kv);
         self.index.add(&range, id);
         let watcher = Watcher::new(&create, range, head, self.next_serial);
         self.next_serial += 1;
-        let place = if watcher.next > head { &mut self.live } else { &mut self.catching_up };
-        place.insert(id, watcher);
-        self.subscription.count_catching_up(self.catching_up.len());
+        let group = if watcher.next > head { &mut self.synced } else { &mut self.unsynced };
+        group.insert(id, watcher);
+        self.subscription.set_unsynced(self.unsynced.len());
         self.outbox.push_back(WatchResponse { created: true, ..response(id, Some(head)) });
     }
 
@@ -325,14 +323,14 @@ impl Stream {
         }
     }
 
-    fn has(&self, id: i64) -> bool {
-        self.live.contains_key(&id)
-            || self.catching_up.contains_key(&id)
+    fn is_id_used(&self, id: i64) -> bool {
+        self.synced.contains_key(&id)
+            || self.unsynced.contains_key(&id)
             || self.canceled.contains(&id)
     }
 
-    fn free_id(&mut self) -> i64 {
-        while self.has(self.next_id) {
+    fn allocate_id(&mut self) -> i64 {
+        while self.is_id_used(self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
@@ -340,10 +338,10 @@ impl Stream {
     }
 
     fn remove(&mut self, id: i64) -> Option<Watcher> {
-        let watcher = self.live.remove(&id).or_else(|| self.catching_up.remove(&id))?;
+        let watcher = self.synced.remove(&id).or_else(|| self.unsynced.remove(&id))?;
         self.index.remove(&watcher.range, id);
         self.subscription.remove(&watcher.range, watcher.prev_kv);
-        self.subscription.count_catching_up(self.catching_up.len());
+        self.subscription.set_unsynced(self.unsynced.len());
         Some(watcher)
     }
 
@@ -352,8 +350,8 @@ impl Stream {
         if self.inbox.is_empty() {
             self.finish_inbox();
             // Read the head first, so that the feed contains everything up to it.
-            self.upcoming = self.subscription.hub.head();
-            (self.inbox, self.missed) = self.subscription.feed.take();
+            self.inbox_head = self.subscription.hub.head();
+            (self.inbox, self.gap) = self.subscription.feed.take();
         }
         if self.inbox.is_empty() {
             self.finish_inbox();
@@ -363,21 +361,21 @@ impl Stream {
     /// Advances `position` once the inbox is delivered. The remaining revisions are either in the
     /// gap or match no watcher of this stream.
     fn finish_inbox(&mut self) {
-        if let Some(missed) = self.missed.take() {
-            self.demote(missed);
+        if let Some(gap) = self.gap.take() {
+            self.demote(gap);
         }
-        self.position = self.position.max(self.upcoming);
+        self.position = self.position.max(self.inbox_head);
     }
 
     /// Marks the watchers that may have events in `gap` as unsynced.
-    fn demote(&mut self, missed: Missed) {
-        let behind = self.live.extract_if(.., |_, watcher| watcher.next <= missed.through);
-        for (id, mut watcher) in behind {
-            watcher.next = watcher.next.max(missed.from);
-            self.catching_up.insert(id, watcher);
+    fn demote(&mut self, gap: Gap) {
+        let lagging = self.synced.extract_if(.., |_, watcher| watcher.next <= gap.through);
+        for (id, mut watcher) in lagging {
+            watcher.next = watcher.next.max(gap.from);
+            self.unsynced.insert(id, watcher);
         }
-        self.position = self.position.max(missed.through);
-        self.subscription.count_catching_up(self.catching_up.len());
+        self.position = self.position.max(gap.through);
+        self.subscription.set_unsynced(self.unsynced.len());
     }
 
     /// Converts history to responses. Returns the first revision that did not fit and must be read
@@ -385,38 +383,38 @@ impl Stream {
     fn catch_up(
         &mut self,
         readers: &mut BTreeMap<i64, Watcher>,
-        changes: &[Published],
+        changes: &[SharedBatch],
         head: Revision,
     ) -> Option<Revision> {
-        let bounds = self.subscription.hub.shared.bounds.responses;
-        let mut responses = Responses::new(ResponseBounds { separate: 0, ..bounds });
+        let limits = self.subscription.hub.inner.limits.responses;
+        let mut responses = ResponseBuilder::new(ResponseLimits { unbatched: 0, ..limits });
         let mut rest = changes.iter();
-        let left = rest.find(|published| {
+        let overflow = rest.find(|batch| {
             let is_full = responses.is_full();
             if !is_full {
-                responses.add(published, &self.index, readers);
+                responses.add(batch, &self.index, readers);
             }
             is_full
         });
         responses.finish(&mut self.outbox, Some(head), self.max_response_bytes);
-        left.map(|published| published.revision)
+        overflow.map(|batch| batch.revision)
     }
 
     /// Cancels the watchers whose next revision is compacted.
-    fn cancel_below(&mut self, floor: Revision) {
-        let below = self.catching_up.iter().filter(|(_, watcher)| watcher.next < floor);
+    fn cancel_compacted(&mut self, compact_rev: Revision) {
+        let below = self.unsynced.iter().filter(|(_, watcher)| watcher.next < compact_rev);
         let ids: Vec<i64> = below.map(|(id, _)| *id).collect();
         for id in ids {
             self.remove(id);
-            self.keep_canceled(id);
+            self.reserve_id(id);
             let mut canceled = response(id, None);
             canceled.canceled = true;
-            canceled.compact_revision = floor.get();
+            canceled.compact_revision = compact_rev.get();
             self.outbox.push_back(canceled);
         }
     }
 
-    fn keep_canceled(&mut self, id: i64) {
+    fn reserve_id(&mut self, id: i64) {
         if self.canceled.len() == CANCELED_MAX {
             self.canceled.pop_first();
         }
@@ -427,21 +425,21 @@ impl Stream {
     fn report_progress(&mut self) {
         let position = self.position;
         if mem::take(&mut self.interval_ended) {
-            for (id, watcher) in &mut self.live {
-                if watcher.ends_interval_idle() && watcher.may_hear_of(position) {
+            for (id, watcher) in &mut self.synced {
+                if watcher.take_idle() && watcher.has_started(position) {
                     self.outbox.push_back(response(*id, Some(position)));
                 }
             }
         }
         // Check first: this runs after every request and delivery, and the body is O(watchers).
-        if self.progress_requests > 0 && self.catching_up.is_empty() {
+        if self.progress_requests > 0 && self.unsynced.is_empty() {
             let requests = mem::take(&mut self.progress_requests);
             // As in etcd, the request is dropped while a watcher starts at a future revision, or
             // was canceled but still holds its id.
-            let all_hear = self.live.values().all(|watcher| watcher.may_hear_of(position));
-            if !self.live.is_empty() && all_hear && self.canceled.is_empty() {
-                let answers = (0..requests).map(|_| response(NO_WATCHER, Some(position)));
-                self.outbox.extend(answers);
+            let all_started = self.synced.values().all(|watcher| watcher.has_started(position));
+            if !self.synced.is_empty() && all_started && self.canceled.is_empty() {
+                let responses = (0..requests).map(|_| response(INVALID_WATCH_ID, Some(position)));
+                self.outbox.extend(responses);
             }
         }
     }
@@ -451,7 +449,7 @@ impl Drop for Stream {
     /// Takes the registry lock once per watcher, because the lock blocks the apply loop and a
     /// stream may have thousands of watchers.
     fn drop(&mut self) {
-        for watcher in self.live.values().chain(self.catching_up.values()) {
+        for watcher in self.synced.values().chain(self.unsynced.values()) {
             self.subscription.remove(&watcher.range, watcher.prev_kv);
         }
     }

@@ -4,7 +4,7 @@ use std::mem;
 
 use prost::{Message, encoding};
 
-use crate::watch::event_batch::Published;
+use crate::watch::event_batch::SharedBatch;
 use base::{
     proto::{
         SharedEvent,
@@ -17,7 +17,7 @@ use base::{
 };
 
 /// The watch id of rejected creates and of stream-wide progress responses.
-pub(crate) const NO_WATCHER: i64 = -1;
+pub(crate) const INVALID_WATCH_ID: i64 = -1;
 
 #[derive(Debug)]
 pub(crate) struct Watcher {
@@ -28,7 +28,7 @@ pub(crate) struct Watcher {
     /// must not be sent.
     start: Option<Revision>,
     /// Head revision at registration. Only later revisions arrive through the feed.
-    pub(crate) registered: Revision,
+    pub(crate) created_at: Revision,
     /// The first revision not yet sent.
     ///
     /// Not advanced while the watcher is synced: it stays at the revision where the feed took over.
@@ -39,8 +39,8 @@ pub(crate) struct Watcher {
     /// The client accepts fragmented responses.
     pub(crate) fragment: bool,
     progress: Progress,
-    without_puts: bool,
-    without_deletes: bool,
+    no_put: bool,
+    no_delete: bool,
 }
 
 /// The progress notification mode of a watcher.
@@ -66,7 +66,7 @@ impl Watcher {
             serial,
             range,
             start,
-            registered: head,
+            created_at: head,
             next: start.unwrap_or(head.next()),
             prev_kv: request.prev_kv,
             last_part: 0,
@@ -75,8 +75,8 @@ impl Watcher {
                 true => Progress::WhenIdle { idle: true },
                 false => Progress::OnRequest,
             },
-            without_puts: request.filters().any(|filter| filter == FilterType::Noput),
-            without_deletes: request.filters().any(|filter| filter == FilterType::Nodelete),
+            no_put: request.filters().any(|filter| filter == FilterType::Noput),
+            no_delete: request.filters().any(|filter| filter == FilterType::Nodelete),
         }
     }
 
@@ -84,22 +84,22 @@ impl Watcher {
     pub(crate) fn wants(&self, revision: Revision, event: &Event) -> bool {
         self.next <= revision
             && match event.r#type() {
-                EventType::Put => !self.without_puts,
-                EventType::Delete => !self.without_deletes,
+                EventType::Put => !self.no_put,
+                EventType::Delete => !self.no_delete,
             }
     }
 
     /// Returns event `i` of `batch` in the form this watcher requested, and marks the watcher
     /// active.
-    pub(crate) fn take(&mut self, published: &Published, place: usize) -> SharedEvent {
+    pub(crate) fn take(&mut self, batch: &SharedBatch, i: usize) -> SharedEvent {
         if let Progress::WhenIdle { idle } = &mut self.progress {
             *idle = false;
         }
-        published.event(place, self.prev_kv)
+        batch.event(i, self.prev_kv)
     }
 
     /// Starts a new progress interval. Returns whether a notification is due for the previous one.
-    pub(crate) fn ends_interval_idle(&mut self) -> bool {
+    pub(crate) fn take_idle(&mut self) -> bool {
         match &mut self.progress {
             Progress::OnRequest => false,
             Progress::WhenIdle { idle } => mem::replace(idle, true),
@@ -108,7 +108,7 @@ impl Watcher {
 
     /// Returns whether `revision` has reached the start revision, so that it may be reported as
     /// progress.
-    pub(crate) fn may_hear_of(&self, revision: Revision) -> bool {
+    pub(crate) fn has_started(&self, revision: Revision) -> bool {
         self.start.is_none_or(|start| start <= revision)
     }
 }
@@ -124,14 +124,14 @@ pub(crate) fn response(id: i64, revision: Option<Revision>) -> WatchResponse {
 }
 
 /// Splits a response of `max_bytes` or more into fragments of at least one event each.
-pub(crate) fn fragments(whole: WatchResponse, max_bytes: usize) -> Vec<WatchResponse> {
-    if whole.encoded_len() < max_bytes || whole.events.len() < 2 {
-        return vec![whole];
+pub(crate) fn fragments(resp: WatchResponse, max_bytes: usize) -> Vec<WatchResponse> {
+    if resp.encoded_len() < max_bytes || resp.events.len() < 2 {
+        return vec![resp];
     }
-    let empty = WatchResponse { events: Vec::new(), fragment: true, ..whole };
+    let empty = WatchResponse { events: Vec::new(), fragment: true, ..resp };
     let empty_size = empty.encoded_len();
     let (mut parts, mut part, mut size) = (Vec::new(), empty.clone(), empty_size);
-    for event in whole.events {
+    for event in resp.events {
         let added = field_size(event.encoded_len());
         if !part.events.is_empty() && size + added >= max_bytes {
             parts.push(mem::replace(&mut part, empty.clone()));
@@ -163,25 +163,21 @@ mod tests {
             SharedEvent::new(Event { kv: Some(kv), ..Event::default() })
         };
         let events = values.iter().map(event).collect();
-        let whole = WatchResponse { events, ..response(7, Some(Revision::EMPTY_STORE)) };
-        let split = fragments(whole, max_bytes);
+        let resp = WatchResponse { events, ..response(7, Some(Revision::EMPTY_STORE)) };
+        let split = fragments(resp, max_bytes);
         let value = |event: &SharedEvent| event.kv.as_ref().unwrap().value.len();
         let sizes: Vec<Vec<usize>> =
             split.iter().map(|part| part.events.iter().map(value).collect()).collect();
         assert_eq!(sizes, parts);
-        for (at, part) in split.iter().enumerate() {
-            assert_eq!(
-                part.fragment,
-                at + 1 < split.len(),
-                "all but the last must set `fragment`"
-            );
+        for (i, part) in split.iter().enumerate() {
+            assert_eq!(part.fragment, i + 1 < split.len(), "all but the last must set `fragment`");
             assert_eq!(part.watch_id, 7);
             assert!(part.encoded_len() < max_bytes || part.events.len() == 1);
         }
     }
 
     #[test]
-    fn a_response_is_split_below_the_limit_and_never_to_nothing() {
+    fn fragments_are_below_limit_and_non_empty() {
         check(1000, &[100, 100, 100], &[&[100, 100, 100]]);
         check(300, &[100, 100, 100], &[&[100, 100], &[100]]);
         check(50, &[100, 100, 100], &[&[100], &[100], &[100]]);

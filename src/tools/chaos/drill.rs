@@ -8,13 +8,13 @@ use tokio::signal::unix::Signal as Signals;
 
 use super::{
     fault::{Kind, LEADER, Target},
-    inject::{Ended, Surgeon, say},
+    inject::{EndReason, Injector, print_line},
 };
 use crate::up::plan::Plan;
 use base::tool::client::duration;
 
 /// Latency that a `slow` fault adds in each direction.
-const SLOWER: Duration = Duration::from_millis(200);
+const SLOW_LATENCY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Drill {
@@ -44,79 +44,82 @@ impl Drill {
     /// `--leader`. Faults that would lose quorum are skipped.
     pub(super) async fn run(
         &self,
-        surgeon: &Surgeon<'_>,
+        injector: &Injector<'_>,
         stop: &mut Signals,
     ) -> anyhow::Result<()> {
         let kinds = if self.kinds.is_empty() { &Kind::ALL[..] } else { &self.kinds[..] };
-        let mut random = StdRng::seed_from_u64(self.seed);
-        let (mut done, mut refused) = (0, 0);
+        let mut rng = StdRng::seed_from_u64(self.seed);
+        let (mut done, mut skipped) = (0, 0);
         for kind in kinds.iter().copied().cycle() {
             if done == self.faults {
                 break;
             }
             tokio::select! {
-                calm = surgeon.members.be_calm(self.settle) => {
-                    calm.context("the cluster did not recover")?;
+                stable = injector.members.wait_stable(self.settle) => {
+                    stable.context("the cluster did not recover")?;
                 }
                 _ = stop.recv() => break,
             }
-            let leader = surgeon.members.leader().await?;
-            let target = self.choose(kind, &surgeon.state.plan, &leader, &mut random);
-            let fault = match surgeon.plan(target).await {
+            let leader = injector.members.leader().await?;
+            let target = self.choose(kind, &injector.state.plan, &leader, &mut rng);
+            let fault = match injector.plan(target).await {
                 Ok(fault) => fault,
                 Err(error) => {
-                    say(&format!("skipped: {error:#}"));
-                    refused += 1;
-                    ensure!(refused < 10 * kinds.len(), "no fault can be injected");
+                    print_line(&format!("skipped: {error:#}"));
+                    skipped += 1;
+                    ensure!(skipped < 10 * kinds.len(), "no fault can be injected");
                     continue;
                 }
             };
-            (done, refused) = (done + 1, 0);
-            say(&format!("fault {done} of {}", self.faults));
-            if surgeon.do_and_undo(fault, stop).await? == Ended::Told {
+            (done, skipped) = (done + 1, 0);
+            print_line(&format!("fault {done} of {}", self.faults));
+            if injector.run_fault(fault, stop).await? == EndReason::Interrupted {
                 break;
             }
         }
         Ok(())
     }
 
-    fn choose(&self, kind: Kind, plan: &Plan, leader: &str, random: &mut StdRng) -> Target {
-        let hits_leader = self.leader || random.random_bool(0.5);
-        let of = |name: Option<&String>| match name {
+    fn choose(&self, kind: Kind, plan: &Plan, leader: &str, rng: &mut StdRng) -> Target {
+        let hits_leader = self.leader || rng.random_bool(0.5);
+        let pick = |name: Option<&String>| match name {
             Some(name) if !hits_leader => name.clone(),
             Some(_) | None => LEADER.to_owned(),
         };
-        let members: Vec<String> = plan.members.iter().map(|seat| seat.name.clone()).collect();
-        let zones: Vec<String> =
-            plan.members.iter().map(|seat| format!("{}/{}", seat.region, seat.zone)).collect();
+        let members: Vec<String> = plan.members.iter().map(|member| member.name.clone()).collect();
+        let zones: Vec<String> = plan
+            .members
+            .iter()
+            .map(|member| format!("{}/{}", member.region, member.zone))
+            .collect();
         let regions = plan.regions();
         match kind {
-            Kind::Kill => Target::Kill(of(members.choose(random))),
-            Kind::Pause => Target::Pause(of(members.choose(random))),
-            Kind::LoseZone => Target::LoseZone(of(zones.choose(random))),
-            Kind::LoseRegion => Target::LoseRegion(of(regions.choose(random))),
-            Kind::Isolate => Target::Isolate(of(regions.choose(random))),
-            Kind::IsolateMember => Target::IsolateMember(of(members.choose(random))),
-            Kind::Slow => Target::Slow(of(regions.choose(random)), SLOWER),
+            Kind::Kill => Target::Kill(pick(members.choose(rng))),
+            Kind::Pause => Target::Pause(pick(members.choose(rng))),
+            Kind::LoseZone => Target::LoseZone(pick(zones.choose(rng))),
+            Kind::LoseRegion => Target::LoseRegion(pick(regions.choose(rng))),
+            Kind::Isolate => Target::Isolate(pick(regions.choose(rng))),
+            Kind::IsolateMember => Target::IsolateMember(pick(members.choose(rng))),
+            Kind::Slow => Target::Slow(pick(regions.choose(rng)), SLOW_LATENCY),
             Kind::Cut => {
-                let mut two = regions.choose_multiple(random, 2).cloned();
-                let (from, to) = (two.next().unwrap_or_default(), two.next().unwrap_or_default());
+                let mut pair = regions.choose_multiple(rng, 2).cloned();
+                let (from, to) = (pair.next().unwrap_or_default(), pair.next().unwrap_or_default());
                 Target::Cut(from, to)
             }
             Kind::Switch => {
-                let seats = plan.members.iter();
-                let others: Vec<String> = seats
-                    .filter(|seat| plan.failover_priority(&seat.region).is_some())
-                    .filter(|seat| !stands_with(plan, &seat.region, leader))
-                    .map(|seat| seat.region.clone())
+                let specs = plan.members.iter();
+                let others: Vec<String> = specs
+                    .filter(|member| plan.failover_priority(&member.region).is_some())
+                    .filter(|member| !hosts_leader(plan, &member.region, leader))
+                    .map(|member| member.region.clone())
                     .collect();
-                Target::Switch(others.choose(random).cloned().unwrap_or(LEADER.to_owned()))
+                Target::Switch(others.choose(rng).cloned().unwrap_or(LEADER.to_owned()))
             }
         }
     }
 }
 
 /// Returns whether the leader is in `region`.
-fn stands_with(plan: &Plan, region: &str, leader: &str) -> bool {
-    plan.members.iter().any(|seat| seat.name == leader && seat.region == region)
+fn hosts_leader(plan: &Plan, region: &str, leader: &str) -> bool {
+    plan.members.iter().any(|member| member.name == leader && member.region == region)
 }

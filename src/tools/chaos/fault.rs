@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     up::plan::Plan,
-    wan::fault::{Effect, Fault, Part, Ways},
+    wan::fault::{Direction, Effect, Fault, Selector},
 };
 
 /// A requested fault. [`FaultPlan::resolve`] resolves its names.
@@ -57,9 +57,9 @@ pub(super) const LEADER: &str = "leader";
 
 /// A fault with all names resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Broken {
+pub(super) struct FaultPlan {
     /// Description for the output and the journal, such as "member killed".
-    pub(super) what: &'static str,
+    pub(super) label: &'static str,
     pub(super) target: String,
     /// Processes to kill and later restart.
     pub(super) killed: Vec<String>,
@@ -69,14 +69,14 @@ pub(super) struct Broken {
     /// The new write region, which is not reverted.
     pub(super) switched_to: Option<String>,
     /// Members that are unavailable during the fault.
-    pub(super) unable: Vec<String>,
+    pub(super) down: Vec<String>,
     /// Regions whose clients cannot expect strong reads or writes during the fault.
     pub(super) lost_regions: Vec<String>,
 }
 
 /// An invalid fault target.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unknown {
+pub(super) enum TargetError {
     #[error("no member {name:?}: expected one of {all}")]
     Member { name: String, all: String },
     #[error("no region {name:?}: expected one of {all}")]
@@ -84,96 +84,100 @@ pub(super) enum Unknown {
     #[error("no zone {name:?}: expected REGION/ZONE, one of {all}")]
     Zone { name: String, all: String },
     #[error("cannot cut {0} from itself")]
-    Itself(String),
+    SameRegion(String),
 }
 
-impl Broken {
+impl FaultPlan {
     /// Resolves `target`, given the name of the current leader.
-    pub(super) fn of(target: &Target, plan: &Plan, leader: &str) -> Result<Broken, Unknown> {
+    pub(super) fn resolve(
+        target: &Target,
+        plan: &Plan,
+        leader: &str,
+    ) -> Result<FaultPlan, TargetError> {
         let cluster = Cluster { plan, leader };
         Ok(match target {
             Target::Kill(name) => {
                 let member = cluster.member(name)?;
                 let killed = vec![member.clone()];
-                let (unable, lost_regions) = (killed.clone(), cluster.wholly(&killed));
-                Broken { killed, unable, lost_regions, ..named("member killed", member) }
+                let (down, lost_regions) = (killed.clone(), cluster.lost_regions(&killed));
+                FaultPlan { killed, down, lost_regions, ..base("member killed", member) }
             }
             Target::Pause(name) => {
                 let member = cluster.member(name)?;
                 let paused = vec![member.clone()];
-                let (unable, lost_regions) = (paused.clone(), cluster.wholly(&paused));
-                Broken { paused, unable, lost_regions, ..named("member paused", member) }
+                let (down, lost_regions) = (paused.clone(), cluster.lost_regions(&paused));
+                FaultPlan { paused, down, lost_regions, ..base("member paused", member) }
             }
             Target::LoseZone(name) => {
                 let (zone, members) = cluster.zone(name)?;
-                let network = vec![cut_off(Part::Zone(zone.clone()))];
-                let (killed, unable) = (members.clone(), members);
-                let lost_regions = cluster.wholly(&unable);
-                Broken { killed, network, unable, lost_regions, ..named("zone lost", zone) }
+                let network = vec![partition(Selector::Zone(zone.clone()))];
+                let (killed, down) = (members.clone(), members);
+                let lost_regions = cluster.lost_regions(&down);
+                FaultPlan { killed, network, down, lost_regions, ..base("zone lost", zone) }
             }
             Target::LoseRegion(name) => {
                 let region = cluster.region(name)?;
                 let members = cluster.members_in(&region);
-                let network = vec![cut_off(Part::Region(region.clone()))];
-                let (killed, unable) = (members.clone(), members);
+                let network = vec![partition(Selector::Region(region.clone()))];
+                let (killed, down) = (members.clone(), members);
                 let lost_regions = vec![region.clone()];
-                Broken { killed, network, unable, lost_regions, ..named("region lost", region) }
+                FaultPlan { killed, network, down, lost_regions, ..base("region lost", region) }
             }
             Target::Isolate(name) => {
                 let region = cluster.region(name)?;
-                let unable = cluster.members_in(&region);
-                let network = vec![cut_off(Part::Region(region.clone()))];
+                let down = cluster.members_in(&region);
+                let network = vec![partition(Selector::Region(region.clone()))];
                 let lost_regions = vec![region.clone()];
-                Broken { network, unable, lost_regions, ..named("region isolated", region) }
+                FaultPlan { network, down, lost_regions, ..base("region isolated", region) }
             }
             Target::IsolateMember(name) => {
                 let member = cluster.member(name)?;
-                let unable = vec![member.clone()];
-                let network = vec![cut_off(Part::Member(member.clone()))];
-                let lost_regions = cluster.wholly(&unable);
-                Broken { network, unable, lost_regions, ..named("member isolated", member) }
+                let down = vec![member.clone()];
+                let network = vec![partition(Selector::Member(member.clone()))];
+                let lost_regions = cluster.lost_regions(&down);
+                FaultPlan { network, down, lost_regions, ..base("member isolated", member) }
             }
-            Target::Slow(name, by) => {
+            Target::Slow(name, latency) => {
                 let region = cluster.region(name)?;
-                let effect = Effect::Slow { added_ms: by.as_millis() as u64 };
-                let from = Part::Region(region.clone());
-                let fault = Fault { from, to: Part::Elsewhere, ways: Ways::Both, effect };
-                Broken { network: vec![fault], ..named("region slowed", region) }
+                let effect = Effect::Slow { added_ms: latency.as_millis() as u64 };
+                let from = Selector::Region(region.clone());
+                let fault = Fault { from, to: Selector::Elsewhere, ways: Direction::Both, effect };
+                FaultPlan { network: vec![fault], ..base("region slowed", region) }
             }
             Target::Cut(from, to) => {
                 let (from, to) = (cluster.region(from)?, cluster.region(to)?);
                 if from == to {
-                    return Err(Unknown::Itself(from));
+                    return Err(TargetError::SameRegion(from));
                 }
-                let (target, ways) = (format!("{from} to {to}"), Ways::One);
-                let (from, to) = (Part::Region(from), Part::Region(to));
+                let (target, ways) = (format!("{from} to {to}"), Direction::One);
+                let (from, to) = (Selector::Region(from), Selector::Region(to));
                 let fault = Fault { from, to, ways, effect: Effect::Cut };
-                Broken { network: vec![fault], ..named("cut one way", target) }
+                FaultPlan { network: vec![fault], ..base("cut one way", target) }
             }
             Target::Switch(name) => {
                 let region = cluster.region(name)?;
                 let switched_to = Some(region.clone());
-                Broken { switched_to, ..named("planned switch", region) }
+                FaultPlan { switched_to, ..base("planned switch", region) }
             }
         })
     }
 }
 
-fn named(what: &'static str, target: String) -> Broken {
-    Broken {
-        what,
+fn base(label: &'static str, target: String) -> FaultPlan {
+    FaultPlan {
+        label,
         target,
         killed: Vec::new(),
         paused: Vec::new(),
         network: Vec::new(),
         switched_to: None,
-        unable: Vec::new(),
+        down: Vec::new(),
         lost_regions: Vec::new(),
     }
 }
 
-fn cut_off(part: Part) -> Fault {
-    Fault { from: part, to: Part::Elsewhere, ways: Ways::Both, effect: Effect::Cut }
+fn partition(part: Selector) -> Fault {
+    Fault { from: part, to: Selector::Elsewhere, ways: Direction::Both, effect: Effect::Cut }
 }
 
 struct Cluster<'a> {
@@ -182,59 +186,60 @@ struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
-    fn member(&self, name: &str) -> Result<String, Unknown> {
-        let wanted = if name == LEADER { self.leader } else { name };
-        let names = || self.plan.members.iter().map(|seat| seat.name.clone());
+    fn member(&self, name: &str) -> Result<String, TargetError> {
+        let target = if name == LEADER { self.leader } else { name };
+        let names = || self.plan.members.iter().map(|spec| spec.name.clone());
         names()
-            .find(|member| member == wanted)
-            .ok_or_else(|| Unknown::Member { name: name.to_owned(), all: listed(names()) })
+            .find(|member| member == target)
+            .ok_or_else(|| TargetError::Member { name: name.to_owned(), all: join_names(names()) })
     }
 
-    fn region(&self, name: &str) -> Result<String, Unknown> {
-        let seats = &self.plan.members;
-        let leaders = seats.iter().find(|seat| seat.name == self.leader);
-        let wanted = match (name, leaders) {
-            (LEADER, Some(seat)) => seat.region.as_str(),
+    fn region(&self, name: &str) -> Result<String, TargetError> {
+        let specs = &self.plan.members;
+        let leader = specs.iter().find(|spec| spec.name == self.leader);
+        let target = match (name, leader) {
+            (LEADER, Some(spec)) => spec.region.as_str(),
             (name, _) => name,
         };
         let regions = self.plan.regions();
-        let all = listed(regions.iter().cloned());
-        let found = regions.into_iter().find(|region| region == wanted);
-        found.ok_or_else(|| Unknown::Region { name: name.to_owned(), all })
+        let all = join_names(regions.iter().cloned());
+        let region = regions.into_iter().find(|region| region == target);
+        region.ok_or_else(|| TargetError::Region { name: name.to_owned(), all })
     }
 
-    fn zone(&self, name: &str) -> Result<(String, Vec<String>), Unknown> {
-        let zone = |seat: &crate::up::plan::Seat| format!("{}/{}", seat.region, seat.zone);
-        let seats = &self.plan.members;
-        let leaders = seats.iter().find(|seat| seat.name == self.leader);
-        let wanted = match (name, leaders) {
-            (LEADER, Some(seat)) => zone(seat),
+    fn zone(&self, name: &str) -> Result<(String, Vec<String>), TargetError> {
+        let zone = |spec: &crate::up::plan::MemberSpec| format!("{}/{}", spec.region, spec.zone);
+        let specs = &self.plan.members;
+        let leader = specs.iter().find(|spec| spec.name == self.leader);
+        let target = match (name, leader) {
+            (LEADER, Some(spec)) => zone(spec),
             (name, _) => name.to_owned(),
         };
-        let inside = seats.iter().filter(|seat| zone(seat) == wanted);
-        let members: Vec<String> = inside.map(|seat| seat.name.clone()).collect();
+        let inside = specs.iter().filter(|spec| zone(spec) == target);
+        let members: Vec<String> = inside.map(|spec| spec.name.clone()).collect();
         match members.is_empty() {
-            true => {
-                Err(Unknown::Zone { name: name.to_owned(), all: listed(seats.iter().map(zone)) })
-            }
-            false => Ok((wanted, members)),
+            true => Err(TargetError::Zone {
+                name: name.to_owned(),
+                all: join_names(specs.iter().map(zone)),
+            }),
+            false => Ok((target, members)),
         }
     }
 
     fn members_in(&self, region: &str) -> Vec<String> {
-        let seats = self.plan.members.iter().filter(|seat| seat.region == region);
-        seats.map(|seat| seat.name.clone()).collect()
+        let specs = self.plan.members.iter().filter(|spec| spec.region == region);
+        specs.map(|spec| spec.name.clone()).collect()
     }
 
     /// Returns the regions whose members are all in `members`.
-    fn wholly(&self, members: &[String]) -> Vec<String> {
+    fn lost_regions(&self, members: &[String]) -> Vec<String> {
         let is_lost =
             |region: &String| self.members_in(region).iter().all(|it| members.contains(it));
         self.plan.regions().into_iter().filter(is_lost).collect()
     }
 }
 
-fn listed(names: impl Iterator<Item = String>) -> String {
+fn join_names(names: impl Iterator<Item = String>) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 

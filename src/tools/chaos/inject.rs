@@ -11,16 +11,16 @@ use tokio::{signal::unix::Signal as Signals, time::sleep};
 use tonic::Code;
 
 use super::{
-    fault::{Broken, Target},
+    fault::{FaultPlan, Target},
     health::Members,
 };
 use crate::{
-    cluster_dir::{self, CONTROL, NETWORK, Output, State},
+    cluster_dir::{self, CONTROL, ClusterDir, NETWORK, State},
     sla::journal::{self, Entry},
-    up::{kubernetes, launch::Started, plan::Role},
+    up::{kubernetes, launch::Launcher, plan::Role},
     wan::{
-        control::{self, Answer, Request},
-        fault::{Standing, unix_ms},
+        control::{self, Request, Response},
+        fault::{ActiveFault, unix_ms},
     },
 };
 use base::proto::{
@@ -33,112 +33,112 @@ const LEASE_MARGIN: Duration = Duration::from_secs(10);
 
 /// Maximum duration of a planned failover in reports, regardless of `--for`, because there is
 /// nothing to revert.
-const SWITCHED: Duration = Duration::from_secs(1);
+const FAILOVER_DURATION: Duration = Duration::from_secs(1);
 
 /// Total time to retry a failover, and the delay between attempts.
-const SWITCH_PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(100);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Injects faults into one cluster and reverts them.
-pub(super) struct Surgeon<'a> {
-    pub(super) output: &'a Output,
+pub(super) struct Injector<'a> {
+    pub(super) output: &'a ClusterDir,
     pub(super) state: &'a State,
     pub(super) members: Members,
-    pub(super) lasting: Duration,
+    pub(super) duration: Duration,
     pub(super) without_majority: bool,
 }
 
 /// The reason that a fault ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
-    InTime,
+pub(super) enum EndReason {
+    Elapsed,
     /// The process received SIGTERM.
-    Told,
+    Interrupted,
 }
 
-impl Surgeon<'_> {
+impl Injector<'_> {
     /// Resolves `target` against the current state of the cluster.
     ///
     /// # Errors
     /// Fails if a name is unknown, there is no leader, or the fault would lose quorum.
-    pub(super) async fn plan(&self, target: Target) -> anyhow::Result<Broken> {
+    pub(super) async fn plan(&self, target: Target) -> anyhow::Result<FaultPlan> {
         let leader = self.members.leader().await?;
-        let mut broken = Broken::of(&target, &self.state.plan, &leader)?;
-        let voters = self.state.plan.members.iter().filter(|seat| seat.role != Role::Read);
-        let voters: Vec<&String> = voters.map(|seat| &seat.name).collect();
-        let able: Vec<&String> =
-            voters.iter().copied().filter(|name| !broken.unable.contains(name)).collect();
+        let mut plan = FaultPlan::resolve(&target, &self.state.plan, &leader)?;
+        let voters = self.state.plan.members.iter().filter(|spec| spec.role != Role::Read);
+        let voters: Vec<&String> = voters.map(|spec| &spec.name).collect();
+        let up: Vec<&String> =
+            voters.iter().copied().filter(|name| !plan.down.contains(name)).collect();
         let majority = voters.len() / 2 + 1;
-        let left = match self.without_majority {
+        let remaining = match self.without_majority {
             true => majority,
-            false => self.members.led(&able, majority).await,
+            false => self.members.count_with_leader(&up, majority).await,
         };
         ensure!(
-            left >= majority,
-            "{}: {}: {left} of {} voters would be left, no majority; use --without-majority to \
+            remaining >= majority,
+            "{}: {}: {remaining} of {} voters would be left, no majority; use --without-majority to \
              inject it anyway",
-            broken.what,
-            broken.target,
+            plan.label,
+            plan.target,
             voters.len()
         );
-        if let Some(plane) = self.state.kubernetes.as_ref().filter(|_| !broken.killed.is_empty()) {
+        if let Some(plane) = self.state.kubernetes.as_ref().filter(|_| !plan.killed.is_empty()) {
             // A zone or region outage also kills the Kubernetes control plane processes there.
-            let places = broken.network.iter().map(|fault| &fault.from);
-            broken.killed.extend(places.flat_map(|place| plane.processes_in(place)));
+            let scopes = plan.network.iter().map(|fault| &fault.from);
+            plan.killed.extend(scopes.flat_map(|scope| plane.processes_in(scope)));
         }
-        Ok(broken)
+        Ok(plan)
     }
 
     /// Injects the fault, waits, and reverts it. The fault is reverted even if a step fails.
-    pub(super) async fn do_and_undo(
+    pub(super) async fn run_fault(
         &self,
-        broken: Broken,
+        plan: FaultPlan,
         stop: &mut Signals,
-    ) -> anyhow::Result<Ended> {
-        let (began, unix) = (Instant::now(), unix_ms());
-        let faults = match self.break_it(&broken).await {
+    ) -> anyhow::Result<EndReason> {
+        let (start, unix) = (Instant::now(), unix_ms());
+        let faults = match self.inject(&plan).await {
             Ok(faults) => faults,
             Err(error) => {
                 // Any network faults that were set expire with their lease.
-                self.mend(&broken, &[]).await?;
+                self.revert(&plan, &[]).await?;
                 return Err(error);
             }
         };
         // Record the start now, for readers of the journal during the fault.
-        let noted = self.write_down(&broken, unix, None);
-        let (what, target) = (broken.what, &broken.target);
-        let took = began.elapsed().as_millis();
-        let lasting = match broken.switched_to {
-            Some(_) => self.lasting.min(SWITCHED),
-            None => self.lasting,
+        let recorded = self.record(&plan, unix, None);
+        let (label, target) = (plan.label, &plan.target);
+        let took = start.elapsed().as_millis();
+        let duration = match plan.switched_to {
+            Some(_) => self.duration.min(FAILOVER_DURATION),
+            None => self.duration,
         };
-        say(&format!("{what}: {target}, active after {took} ms, for {lasting:?}"));
-        let ended = tokio::select! {
-            () = sleep(lasting) => Ended::InTime,
-            _ = stop.recv() => Ended::Told,
+        print_line(&format!("{label}: {target}, active after {took} ms, for {duration:?}"));
+        let reason = tokio::select! {
+            () = sleep(duration) => EndReason::Elapsed,
+            _ = stop.recv() => EndReason::Interrupted,
         };
-        self.mend(&broken, &faults).await?;
-        let end = if broken.switched_to.is_some() { "not reverted" } else { "undone" };
-        say(&format!("{what}: {target}, {end}"));
-        noted?;
-        self.write_down(&broken, unix, Some(unix_ms()))?;
-        Ok(ended)
+        self.revert(&plan, &faults).await?;
+        let end = if plan.switched_to.is_some() { "not reverted" } else { "undone" };
+        print_line(&format!("{label}: {target}, {end}"));
+        recorded?;
+        self.record(&plan, unix, Some(unix_ms()))?;
+        Ok(reason)
     }
 
     /// Injects the fault and returns the IDs of its network faults.
-    async fn break_it(&self, broken: &Broken) -> anyhow::Result<Vec<u64>> {
+    async fn inject(&self, plan: &FaultPlan) -> anyhow::Result<Vec<u64>> {
         let mut faults = Vec::new();
-        for fault in &broken.network {
-            let lease_ms = Some((self.lasting + LEASE_MARGIN).as_millis() as u64);
+        for fault in &plan.network {
+            let lease_ms = Some((self.duration + LEASE_MARGIN).as_millis() as u64);
             let request = Request::Set { fault: fault.clone(), lease_ms };
-            let set = ask(self.output, &request).await?;
-            faults.extend(set.into_iter().map(|standing| standing.id));
+            let set = wan_request(self.output, &request).await?;
+            faults.extend(set.into_iter().map(|active| active.id));
         }
-        if let Some(region) = &broken.switched_to {
-            self.switch(region).await?;
+        if let Some(region) = &plan.switched_to {
+            self.failover(region).await?;
         }
-        cluster_dir::kill(&self.output.all_running(&broken.killed)?);
-        for instance in self.output.all_running(&broken.paused)? {
+        cluster_dir::kill(&self.output.all_running(&plan.killed)?);
+        for instance in self.output.all_running(&plan.paused)? {
             instance.signal(Signal::SIGSTOP);
         }
         Ok(faults)
@@ -146,24 +146,24 @@ impl Surgeon<'_> {
 
     /// Requests the failover from a member of the target region, which is closest to the new
     /// leader.
-    async fn switch(&self, region: &str) -> anyhow::Result<()> {
-        let seats = &self.state.plan.members;
-        let seat = seats.iter().find(|seat| seat.region == region);
-        let member = &seat.context("the region has no member")?.name;
+    async fn failover(&self, region: &str) -> anyhow::Result<()> {
+        let specs = &self.state.plan.members;
+        let spec = specs.iter().find(|spec| spec.region == region);
+        let member = &spec.context("the region has no member")?.name;
         if self.state.plan.server.is_some() {
             return self.move_leader(member).await;
         }
         let request = RegionsFailoverRequest { location_name: region.to_owned(), force: None };
         let mut client = RegionsClient::new(self.members.channel(member)?);
-        let begun = Instant::now();
+        let start = Instant::now();
         loop {
-            let Err(refused) = client.failover(request.clone()).await else { return Ok(()) };
+            let Err(status) = client.failover(request.clone()).await else { return Ok(()) };
             // Nothing changed, so retry: a member's disk was too slow, or there was no leader.
-            let passes = matches!(refused.code(), Code::Aborted | Code::Unavailable);
-            if !passes || begun.elapsed() > SWITCH_PATIENCE {
-                return Err(refused.into());
+            let retryable = matches!(status.code(), Code::Aborted | Code::Unavailable);
+            if !retryable || start.elapsed() > FAILOVER_TIMEOUT {
+                return Err(status.into());
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -173,64 +173,64 @@ impl Surgeon<'_> {
         if leader == member {
             return Ok(());
         }
-        let target = self.members.standing(member).await;
+        let target = self.members.status(member).await;
         let target_id = target.with_context(|| format!("{member} is not responding"))?.id;
         let mut client = MaintenanceClient::new(self.members.channel(&leader)?);
         client.move_leader(MoveLeaderRequest { target_id }).await?;
         Ok(())
     }
 
-    async fn mend(&self, broken: &Broken, faults: &[u64]) -> anyhow::Result<()> {
-        for instance in self.output.all_running(&broken.paused)? {
+    async fn revert(&self, plan: &FaultPlan, faults: &[u64]) -> anyhow::Result<()> {
+        for instance in self.output.all_running(&plan.paused)? {
             instance.signal(Signal::SIGCONT);
         }
         let cleared = clear(self.output, faults.iter().map(|id| Some(*id))).await;
-        if !broken.killed.is_empty() || self.output.running(NETWORK)?.is_none() {
+        if !plan.killed.is_empty() || self.output.running(NETWORK)?.is_none() {
             start_missing(self.output, |name| {
-                name == NETWORK || broken.killed.iter().any(|it| it == name)
+                name == NETWORK || plan.killed.iter().any(|it| it == name)
             })?;
         }
-        if !broken.killed.is_empty() {
+        if !plan.killed.is_empty() {
             // The fault lasts until the restarted members respond.
-            self.members.answer(&broken.unable).await;
+            self.members.wait_up(&plan.down).await;
         }
         cleared
     }
 
-    fn write_down(
+    fn record(
         &self,
-        broken: &Broken,
+        plan: &FaultPlan,
         from_unix_ms: u64,
         until_unix_ms: Option<u64>,
     ) -> anyhow::Result<()> {
         let entry = Entry {
-            what: broken.what.to_owned(),
-            target: broken.target.clone(),
+            what: plan.label.to_owned(),
+            target: plan.target.clone(),
             from_unix_ms,
             until_unix_ms,
-            lost_regions: broken.lost_regions.clone(),
+            lost_regions: plan.lost_regions.clone(),
         };
-        journal::note(self.output, &entry)
+        journal::append(self.output, &entry)
     }
 }
 
 /// Reverts the faults of all workers: restores the network and restarts all members.
-pub(super) async fn mend_everything(output: &Output, state: &State) -> anyhow::Result<()> {
-    let cleared = clear_everything(output, state).await;
+pub(super) async fn revert_all(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
+    let cleared = clear_all(output, state).await;
     start_missing(output, |_| true)?;
     cleared
 }
 
 /// Clears the faults of workers that died before reverting them. The caller restarts any killed
 /// processes.
-pub(crate) async fn clear_leftovers(output: &Output, state: &State) -> anyhow::Result<()> {
-    if journal::has_open_ends(output)? && super::under_way(output)?.is_empty() {
-        clear_everything(output, state).await?;
+pub(crate) async fn clear_leftovers(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
+    if journal::has_open_faults(output)? && super::running_workers(output)?.is_empty() {
+        clear_all(output, state).await?;
     }
     Ok(())
 }
 
-async fn clear_everything(output: &Output, state: &State) -> anyhow::Result<()> {
+async fn clear_all(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
     let cleared = clear(output, [None]).await;
     for name in state.processes() {
         if let Some(instance) = output.running(name)? {
@@ -241,22 +241,25 @@ async fn clear_everything(output: &Output, state: &State) -> anyhow::Result<()> 
     cleared
 }
 
-async fn ask(output: &Output, request: &Request) -> anyhow::Result<Vec<Standing>> {
+async fn wan_request(output: &ClusterDir, request: &Request) -> anyhow::Result<Vec<ActiveFault>> {
     let socket = output.path(CONTROL);
-    let about = || format!("{}: the simulated WAN is not responding", socket.display());
-    match control::ask(&socket, request).await.with_context(about)? {
-        Answer::Done { faults } => Ok(faults),
-        Answer::Refused { error } => bail!("the simulated WAN rejected the request: {error}"),
+    let context = || format!("{}: the simulated WAN is not responding", socket.display());
+    match control::call(&socket, request).await.with_context(context)? {
+        Response::Done { faults } => Ok(faults),
+        Response::Refused { error } => bail!("the simulated WAN rejected the request: {error}"),
     }
 }
 
 /// Clears network faults by ID; `None` clears all. Succeeds if the WAN process has exited, because
 /// its faults end with it.
-async fn clear(output: &Output, ids: impl IntoIterator<Item = Option<u64>>) -> anyhow::Result<()> {
+async fn clear(
+    output: &ClusterDir,
+    ids: impl IntoIterator<Item = Option<u64>>,
+) -> anyhow::Result<()> {
     for id in ids {
-        if let Err(error) = ask(output, &Request::Clear { id }).await {
+        if let Err(error) = wan_request(output, &Request::Clear { id }).await {
             // A process that was just killed may still appear to be running.
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             return if output.running(NETWORK)?.is_none() { Ok(()) } else { Err(error) };
         }
     }
@@ -264,17 +267,17 @@ async fn clear(output: &Output, ids: impl IntoIterator<Item = Option<u64>>) -> a
 }
 
 /// Starts only the selected processes, because others may be down due to another fault.
-fn start_missing(output: &Output, is_meant: impl Fn(&str) -> bool) -> anyhow::Result<()> {
-    let _lock = output.lock_in_turn()?;
+fn start_missing(output: &ClusterDir, selected: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    let _lock = output.lock_blocking()?;
     // The previous lock holder may have changed the cluster.
-    let state = &output.made()?;
-    let mut started = Started::default();
-    started.find(output, state, &is_meant)?;
+    let state = &output.load_state()?;
+    let mut started = Launcher::default();
+    started.find_stopped(output, state, &selected)?;
     started.start(output, state)?;
-    kubernetes::start_missing(output, state, &is_meant)
+    kubernetes::start_missing(output, state, &selected)
 }
 
-pub(super) fn say(text: &str) {
+pub(super) fn print_line(text: &str) {
     // Ignore errors: stdout may be closed.
     let _ = writeln!(std::io::stdout(), "{text}");
 }

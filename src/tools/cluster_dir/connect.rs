@@ -10,15 +10,15 @@ use tonic::{
     transport::{self, Certificate, Channel, ClientTlsConfig, Identity},
 };
 
-use super::{Output, State};
-use crate::up::plan::{Role, Seat};
-use base::tls::{Mismatch, Pair, Usage};
+use super::{ClusterDir, State};
+use crate::up::plan::{MemberSpec, Role};
+use base::tls::{CertPair, Mismatch, Usage};
 
 /// Allows for several intercontinental round trips; a TLS connection needs 3.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Longer than a member waits for a leader or its peers before it rejects a request.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Certificate for clients that need strong reads when the default consistency is weaker: API
 /// servers, which assume that every response is current, and these tools.
@@ -28,7 +28,7 @@ pub(crate) const STRONG_CLIENT: &str = "strongclient";
 const CLIENT: &str = "etcdclient";
 
 /// The CA that members and clients trust.
-const AUTHORITY: &str = "ca.crt";
+const CA_FILE: &str = "ca.crt";
 
 /// A member's endpoint as seen by clients in one region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -48,27 +48,27 @@ impl State {
     }
 
     /// Returns a member's direct URL, for clients in its own region.
-    pub(crate) fn client_url(&self, at: usize) -> String {
-        format!("https://127.0.0.1:{}", self.ports.members[at].client)
+    pub(crate) fn client_url(&self, i: usize) -> String {
+        format!("https://127.0.0.1:{}", self.ports.members[i].client)
     }
 
     /// Returns a member's peer URL, which is reached through the WAN proxies.
-    pub(crate) fn peer_url(&self, at: usize) -> String {
-        let host = self.plan.members[at].host(&self.plan.cluster);
-        format!("https://{host}:{}", self.ports.members[at].peer)
+    pub(crate) fn peer_url(&self, i: usize) -> String {
+        let host = self.plan.members[i].host(&self.plan.cluster);
+        format!("https://{host}:{}", self.ports.members[i].peer)
     }
 
     /// Neither a witness nor a member that is still joining serves clients.
-    fn serves(&self, seat: &Seat) -> bool {
-        seat.role != Role::Witness && !self.is_joining(&seat.name)
+    fn serves(&self, spec: &MemberSpec) -> bool {
+        spec.role != Role::Witness && !self.is_joining(&spec.name)
     }
 
     /// Returns the indexes of the members that serve clients, with leaving members last.
     pub(crate) fn serving(&self) -> Vec<usize> {
-        let seats = &self.plan.members;
+        let specs = &self.plan.members;
         let mut serving: Vec<usize> =
-            (0..seats.len()).filter(|at| self.serves(&seats[*at])).collect();
-        serving.sort_by_key(|at| self.is_leaving(&seats[*at].name));
+            (0..specs.len()).filter(|i| self.serves(&specs[*i])).collect();
+        serving.sort_by_key(|i| self.is_leaving(&specs[*i].name));
         serving
     }
 
@@ -81,17 +81,17 @@ impl State {
             relays.find(|it| it.region == region && it.member == member).map(|it| it.port)
         };
         let members = plan.members.iter().zip(&ports.members);
-        let members = members.filter(|(seat, _)| self.serves(seat));
+        let members = members.filter(|(spec, _)| self.serves(spec));
         let mut endpoints: Vec<Endpoint> = members
-            .filter_map(|(seat, ports)| {
-                let is_here = seat.region == region;
-                let port = if is_here { ports.client } else { relay(&seat.name)? };
-                let round_trip = plan.matrix.round_trip(region, &seat.region).unwrap_or_default();
+            .filter_map(|(spec, ports)| {
+                let is_local = spec.region == region;
+                let port = if is_local { ports.client } else { relay(&spec.name)? };
+                let round_trip = plan.matrix.round_trip(region, &spec.region).unwrap_or_default();
                 Some(Endpoint {
-                    member: seat.name.clone(),
-                    member_region: seat.region.clone(),
+                    member: spec.name.clone(),
+                    member_region: spec.region.clone(),
                     url: format!("https://127.0.0.1:{port}"),
-                    round_trip_ms: if is_here { 0 } else { round_trip.as_millis() as u64 },
+                    round_trip_ms: if is_local { 0 } else { round_trip.as_millis() as u64 },
                 })
             })
             .collect();
@@ -100,26 +100,26 @@ impl State {
     }
 }
 
-impl Output {
+impl ClusterDir {
     /// Runs `op` directly against each serving member in turn until one handles it.
     ///
     /// # Errors
     /// Fails with the last member's error if none succeeds.
-    pub(crate) async fn by_any<T>(
+    pub(crate) async fn try_members<T>(
         &self,
         state: &State,
-        work: impl AsyncFn(Channel) -> anyhow::Result<T>,
+        op: impl AsyncFn(Channel) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let mut outcome = Err(anyhow!("there are no members"));
-        for at in state.serving() {
-            let trying = async { work(self.connect(&state.client_url(at)).await?).await };
-            let late = || anyhow!("{} is not responding", state.plan.members[at].name);
-            outcome = timeout(ANSWER_TIMEOUT, trying).await.unwrap_or_else(|_| Err(late()));
+        for i in state.serving() {
+            let attempt = async { op(self.connect(&state.client_url(i)).await?).await };
+            let expired = || anyhow!("{} is not responding", state.plan.members[i].name);
+            outcome = timeout(REQUEST_TIMEOUT, attempt).await.unwrap_or_else(|_| Err(expired()));
             // A rejection is final, so do not try other members.
-            let is_refusal = |error: &anyhow::Error| {
+            let is_rejection = |error: &anyhow::Error| {
                 error.downcast_ref().map(Status::code) == Some(Code::FailedPrecondition)
             };
-            if outcome.as_ref().map_or_else(is_refusal, |_| true) {
+            if outcome.as_ref().map_or_else(is_rejection, |_| true) {
                 break;
             }
         }
@@ -138,28 +138,28 @@ impl Output {
 
     /// Returns the name of a client certificate whose reads are strong by default.
     pub(crate) fn strong_client(&self) -> &'static str {
-        let is_own = self.path(format!("{STRONG_CLIENT}.crt")).exists();
-        if is_own { STRONG_CLIENT } else { CLIENT }
+        let exists = self.path(format!("{STRONG_CLIENT}.crt")).exists();
+        if exists { STRONG_CLIENT } else { CLIENT }
     }
 
     /// Returns the certificate and key of [`Self::strong_client`].
     ///
     /// # Errors
     /// Fails if they do not match or were not issued by the cluster's CA.
-    pub(crate) fn strong_pair(&self) -> Result<Pair, Mismatch> {
+    pub(crate) fn strong_pair(&self) -> Result<CertPair, Mismatch> {
         let name = self.strong_client();
         let path = |extension: &str| self.path(format!("{name}.{extension}"));
-        let pair = Pair { cert: path("crt"), key: path("key") };
-        pair.belongs_to(&self.path(AUTHORITY), Usage::Client)?;
+        let pair = CertPair { cert: path("crt"), key: path("key") };
+        pair.verify(&self.path(CA_FILE), Usage::Client)?;
         Ok(pair)
     }
 
     fn endpoint(&self, url: &str) -> anyhow::Result<transport::Endpoint> {
         let read = |path: PathBuf| fs::read(&path).with_context(|| path.display().to_string());
-        let Pair { cert, key } = self.strong_pair()?;
+        let CertPair { cert, key } = self.strong_pair()?;
         let client = Identity::from_pem(read(cert)?, read(key)?);
-        let authority = Certificate::from_pem(read(self.path(AUTHORITY))?);
-        let tls = ClientTlsConfig::new().ca_certificate(authority).identity(client);
+        let ca = Certificate::from_pem(read(self.path(CA_FILE))?);
+        let tls = ClientTlsConfig::new().ca_certificate(ca).identity(client);
         let endpoint = transport::Endpoint::from_shared(url.to_owned())?;
         Ok(endpoint.tls_config(tls)?.connect_timeout(CONNECT_TIMEOUT))
     }

@@ -31,11 +31,11 @@ impl Container {
     }
 
     /// Returns the last lines of the container's stdout and stderr.
-    pub(crate) fn last_words(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         let mut command = Command::new(ENGINE);
         let output = command.args(["logs", "--tail=20", &self.container]).output();
-        let said = output.map(|it| [it.stdout, it.stderr].concat()).unwrap_or_default();
-        String::from_utf8_lossy(&said).into_owned()
+        let bytes = output.map(|it| [it.stdout, it.stderr].concat()).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 }
 
@@ -43,11 +43,11 @@ impl Container {
 pub(crate) fn engine<S: AsRef<OsStr>>(
     arguments: impl IntoIterator<Item = S>,
 ) -> anyhow::Result<String> {
-    said(Command::new(ENGINE).args(arguments))
+    capture(Command::new(ENGINE).args(arguments))
 }
 
 /// Runs `command` and returns its stdout. On failure, the error is the last line of its stderr.
-pub(crate) fn said(command: &mut Command) -> anyhow::Result<String> {
+pub(crate) fn capture(command: &mut Command) -> anyhow::Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = match command.output() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => bail!("{name} not found"),
@@ -56,7 +56,7 @@ pub(crate) fn said(command: &mut Command) -> anyhow::Result<String> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    let line = complaint.lines().rev().find(|line| !line.trim().is_empty());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let line = stderr.lines().rev().find(|line| !line.trim().is_empty());
     bail!("{name}: {}", line.unwrap_or("failed without output").trim())
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{container::Container, process::Process};
 
 /// Poll interval while waiting for an instance to exit.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
@@ -40,17 +40,17 @@ impl Instance {
 
 /// Sends SIGTERM to all instances and kills those still running after `timeout`. Returns the number
 /// killed.
-pub(crate) fn stop(running: &[Instance], patience: Duration) -> usize {
+pub(crate) fn stop(running: &[Instance], timeout: Duration) -> usize {
     for instance in running {
         instance.signal(Signal::SIGTERM);
     }
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     while Instant::now() < deadline && running.iter().any(Instance::is_running) {
-        sleep(LOOK);
+        sleep(POLL_INTERVAL);
     }
-    let stubborn: Vec<Instance> = running.iter().filter(|it| it.is_running()).cloned().collect();
-    kill(&stubborn);
-    stubborn.len()
+    let alive: Vec<Instance> = running.iter().filter(|it| it.is_running()).cloned().collect();
+    kill(&alive);
+    alive.len()
 }
 
 /// Kills the instances and waits until they are gone, because an instance that is still exiting
@@ -60,6 +60,6 @@ pub(crate) fn kill(running: &[Instance]) {
         instance.signal(Signal::SIGKILL);
     }
     while running.iter().any(Instance::is_running) {
-        sleep(LOOK);
+        sleep(POLL_INTERVAL);
     }
 }

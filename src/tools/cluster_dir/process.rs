@@ -20,14 +20,14 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn of_this() -> io::Result<Process> {
+    pub(crate) fn current() -> io::Result<Process> {
         let pid = std::process::id() as i32;
         let (_, start_ticks) = stat(pid).ok_or(io::ErrorKind::NotFound)?;
         Ok(Process { pid, start_ticks, boot_id: boot_id()? })
     }
 
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
-        super::write(path, &serde_json::to_string(self)?, super::FOR_ALL)
+        super::write(path, &serde_json::to_string(self)?, super::MODE_PUBLIC)
     }
 
     /// Returns whether the process is alive. A zombie counts as exited.
@@ -59,8 +59,8 @@ fn stat(pid: i32) -> Option<(char, u64)> {
 
 fn parse(stat: &str) -> Option<(char, u64)> {
     // The state follows the name, which is in parentheses and may contain any character.
-    let (_, behind) = stat.rsplit_once(") ")?;
-    let mut fields = behind.split(' ');
+    let (_, rest) = stat.rsplit_once(") ")?;
+    let mut fields = rest.split(' ');
     let state = fields.next()?.chars().next()?;
     Some((state, fields.nth(18)?.parse().ok()?))
 }
@@ -77,8 +77,8 @@ mod tests {
     use crate::cluster_dir::{Instance, stop};
 
     /// Spawns a shell that runs `setup` and then blocks.
-    fn waiter(before: &str) -> (std::process::Child, Process) {
-        let script = format!("{before} echo ready; read forever");
+    fn spawn_idle(setup: &str) -> (std::process::Child, Process) {
+        let script = format!("{setup} echo ready; read forever");
         let mut command = Command::new("sh");
         command.args(["-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
@@ -91,8 +91,8 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_known_by_its_number_and_its_start() {
-        let own = Process::of_this().unwrap();
+    fn identity_includes_start_time_and_boot() {
+        let own = Process::current().unwrap();
         assert!(own.is_running());
         assert!(!Process { start_ticks: own.start_ticks + 1, ..own.clone() }.is_running());
         assert!(!Process { boot_id: "another".to_owned(), ..own }.is_running());
@@ -102,10 +102,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_process_that_was_meant_is_stopped() {
-        let (mut child, process) = waiter("");
-        let another = Process { start_ticks: process.start_ticks + 1, ..process.clone() };
-        assert_eq!(stop(&[Instance::Process(another)], Duration::ZERO), 0);
+    fn stop_ignores_reused_pid() {
+        let (mut child, process) = spawn_idle("");
+        let reused = Process { start_ticks: process.start_ticks + 1, ..process.clone() };
+        assert_eq!(stop(&[Instance::Process(reused)], Duration::ZERO), 0);
         assert!(process.is_running());
         let own = [Instance::Process(process.clone())];
         assert_eq!(stop(&own, Duration::from_secs(60)), 0);
@@ -114,16 +114,16 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_was_killed_is_gone_and_can_be_started_again() {
-        let (mut child, process) = waiter("");
+    fn kill_waits_for_exit() {
+        let (mut child, process) = spawn_idle("");
         crate::cluster_dir::kill(&[Instance::Process(process.clone())]);
         assert!(!process.is_running());
         child.wait().unwrap();
     }
 
     #[test]
-    fn a_process_that_does_not_stop_is_ended() {
-        let (mut child, process) = waiter("trap '' TERM;");
+    fn stop_kills_process_that_ignores_sigterm() {
+        let (mut child, process) = spawn_idle("trap '' TERM;");
         assert_eq!(stop(&[Instance::Process(process)], Duration::from_millis(50)), 1);
         child.wait().unwrap();
     }

@@ -2,37 +2,39 @@
 
 use std::path::Path;
 
-use super::{DIRECTORY, Output, State};
-use base::{tls::Pair, tool::client::Connection};
+use super::{ClusterDir, DIRECTORY, State};
+use base::{tls::CertPair, tool::client::Connection};
 
 /// Targets the cluster in `dir`. If neither `dir` nor the connection specifies a cluster, targets
 /// the one running in the default directory, if any.
 ///
 /// # Errors
 /// Fails if `dir` holds no cluster.
-pub(crate) fn reach(connection: &mut Connection, dir: Option<&Path>) -> anyhow::Result<()> {
-    let is_meant = dir.is_some() || !connection.names_a_cluster();
-    if is_meant && let Some((output, state)) = made(dir)? {
-        let urls: Vec<String> =
-            state.serving().into_iter().map(|at| state.client_url(at)).collect();
+pub(crate) fn use_local_cluster(
+    connection: &mut Connection,
+    dir: Option<&Path>,
+) -> anyhow::Result<()> {
+    let use_local = dir.is_some() || !connection.has_target();
+    if use_local && let Some((output, state)) = find(dir)? {
+        let urls: Vec<String> = state.serving().into_iter().map(|i| state.client_url(i)).collect();
         let client =
-            Pair { cert: output.path("etcdclient.crt"), key: output.path("etcdclient.key") };
-        connection.go_to(&urls, &output.path("ca.crt"), &client);
+            CertPair { cert: output.path("etcdclient.crt"), key: output.path("etcdclient.key") };
+        connection.set_target(&urls, &output.path("ca.crt"), &client);
     }
     Ok(())
 }
 
 /// Loads the cluster in `dir`, or the one in the default directory if it is running.
-fn made(dir: Option<&Path>) -> anyhow::Result<Option<(Output, State)>> {
-    let Some(dir) = dir else { return Ok(running(Path::new(DIRECTORY))) };
-    let output = Output::new(dir)?;
-    let state = output.made()?;
+fn find(dir: Option<&Path>) -> anyhow::Result<Option<(ClusterDir, State)>> {
+    let Some(dir) = dir else { return Ok(find_running(Path::new(DIRECTORY))) };
+    let output = ClusterDir::new(dir)?;
+    let state = output.load_state()?;
     Ok(Some((output, state)))
 }
 
-fn running(dir: &Path) -> Option<(Output, State)> {
-    let output = Output::new(dir).ok()?;
+fn find_running(dir: &Path) -> Option<(ClusterDir, State)> {
+    let output = ClusterDir::new(dir).ok()?;
     let state = output.state().ok()??;
-    let runs = output.all_running(state.processes()).is_ok_and(|running| !running.is_empty());
-    runs.then_some((output, state))
+    let is_running = output.all_running(state.processes()).is_ok_and(|running| !running.is_empty());
+    is_running.then_some((output, state))
 }

@@ -10,7 +10,7 @@ pub(super) fn list(clusters: &[ClusterReport]) -> String {
 }
 
 /// Formats one cluster, with the request's steps if there are any.
-pub(super) fn one(report: Option<&ClusterReport>, steps: &[String]) -> String {
+pub(super) fn single(report: Option<&ClusterReport>, steps: &[String]) -> String {
     let mut value = report.map_or_else(|| json!({}), cluster);
     if !steps.is_empty() {
         value["steps"] = steps.into();

@@ -89,8 +89,8 @@ pub(super) fn list(clusters: &[ClusterReport]) -> String {
 
 /// Formats the full report of one cluster. `now` is Unix time in seconds.
 pub(super) fn report(report: &ClusterReport, now: i64) -> String {
-    let facts = facts(report, now).into_iter().filter(|(_, text)| !text.is_empty());
-    let mut parts = vec![facts.map(|(name, text)| format!("{name:<14}{text}\n")).collect()];
+    let fields = fields(report, now).into_iter().filter(|(_, text)| !text.is_empty());
+    let mut parts = vec![fields.map(|(name, text)| format!("{name:<14}{text}\n")).collect()];
     let (left, right) = (Column::left, Column::right);
     if !report.members.is_empty() {
         let columns = [
@@ -114,26 +114,25 @@ pub(super) fn report(report: &ClusterReport, now: i64) -> String {
         let rows = report.hottest.iter().map(|hot| [key(&hot.key), hot.writes.to_string()]);
         parts.push(table([left("HOTTEST KEY"), right("WRITES")], rows));
     }
-    for (title, all) in
-        [("Warnings", &report.warnings), ("Migration blockers", &report.hindrances)]
+    for (title, all) in [("Warnings", &report.warnings), ("Migration blockers", &report.hindrances)]
     {
-        let each: String = all.iter().map(|sentence| format!("- {sentence}\n")).collect();
-        parts.extend((!all.is_empty()).then(|| format!("{title}:\n{each}")));
+        let lines: String = all.iter().map(|message| format!("- {message}\n")).collect();
+        parts.extend((!all.is_empty()).then(|| format!("{title}:\n{lines}")));
     }
     let has_findings = !report.hindrances.is_empty() || !report.warnings.is_empty();
     if report.connectivity() == Connectivity::Connected && !has_findings {
         parts.extend(match &report.standby {
-            None => Some(
-                "No migration blockers. The data is checked once there is a standby.\n".into(),
-            ),
+            None => {
+                Some("No migration blockers. The data is checked once there is a standby.\n".into())
+            }
             Some(standby) => standby.trouble.is_empty().then(|| "No migration blockers.\n".into()),
         });
     }
     parts.join("\n")
 }
 
-fn facts(report: &ClusterReport, now: i64) -> Vec<(&'static str, String)> {
-    let mut facts = vec![
+fn fields(report: &ClusterReport, now: i64) -> Vec<(&'static str, String)> {
+    let mut fields = vec![
         ("Name", report.name.clone()),
         ("Status", connectivity(report).to_owned()),
         ("Reason", report.reason.clone()),
@@ -143,7 +142,7 @@ fn facts(report: &ClusterReport, now: i64) -> Vec<(&'static str, String)> {
         let sizes = format!("{}, {} in use", size(report.db_size), size(report.db_size_in_use));
         let alarms =
             if report.alarms.is_empty() { "none".to_owned() } else { report.alarms.join(", ") };
-        facts.extend([
+        fields.extend([
             ("Last contact", seen),
             ("Cluster", format!("{:x}, etcd {}", report.cluster_id, report.version)),
             ("Revision", report.revision.to_string()),
@@ -152,21 +151,21 @@ fn facts(report: &ClusterReport, now: i64) -> Vec<(&'static str, String)> {
         ]);
     }
     for certificate in &report.certificates {
-        let left = match certificate.end - now {
+        let remaining = match certificate.end - now {
             ..0 => "expired".to_owned(),
             seconds => format!("{} days", seconds / DAY_SECS),
         };
         let end = time(certificate.end).unwrap_or_default();
-        facts.push(("Certificate", format!("until {end} ({left}): {}", certificate.of)));
+        fields.push(("Certificate", format!("until {end} ({remaining}): {}", certificate.of)));
     }
-    facts.extend(report.standby.iter().flat_map(standby));
-    facts
+    fields.extend(report.standby.iter().flat_map(standby));
+    fields
 }
 
 fn standby(standby: &StandbyReport) -> [(&'static str, String); 5] {
     let StandbyReport { revision, lag, compared_revision, .. } = standby;
-    let only = if standby.read_only { ", read-only" } else { "" };
-    let (lacks, what) = match (standby.stage().follows(), standby.prefix.is_empty()) {
+    let mode = if standby.read_only { ", read-only" } else { "" };
+    let (behind, label) = match (standby.stage().is_following(), standby.prefix.is_empty()) {
         (true, true) => (format!("; this cluster lags by {lag}"), "HashKV"),
         (false, true) => (format!("; the source lags by {lag}"), "HashKV"),
         (true, false) => (format!("; this cluster lags by {lag}"), "Keys"),
@@ -177,11 +176,11 @@ fn standby(standby: &StandbyReport) -> [(&'static str, String); 5] {
     let compared = time(standby.compared_at).filter(|_| standby.apart.is_empty());
     let compared = compared.map(|at| format!("equal at revision {compared_revision}, {at}"));
     [
-        ("State", format!("{}{only}, at revision {revision}{lacks}", stage(standby))),
+        ("State", format!("{}{mode}, at revision {revision}{behind}", stage(standby))),
         ("Prefix", standby.prefix.clone()),
         ("Trouble", standby.trouble.clone()),
         ("Snapshot", copy.unwrap_or_default()),
-        (what, compared.unwrap_or_default()),
+        (label, compared.unwrap_or_default()),
     ]
 }
 

@@ -8,10 +8,10 @@ use clap::Args;
 
 use base::{
     proto::connect::Source,
-    tls::{Dialling, DiallingFlags, Pair, Trust},
+    tls::{CertPair, DialFlags, DialTls, Trust},
     tool::{
         failure::{Failure, failed},
-        plain,
+        io_message,
     },
 };
 
@@ -58,8 +58,8 @@ impl Flags {
     /// # Errors
     /// Fails, naming the flag and file, if a file is unreadable or invalid.
     pub(super) fn read(&self) -> Result<Source, Failure> {
-        let shown = self.source_cert.clone().zip(self.source_key.clone());
-        check("source-cacert", self.source_cacert.as_deref(), shown)?;
+        let pair = self.source_cert.clone().zip(self.source_key.clone());
+        check("source-cacert", self.source_cacert.as_deref(), pair)?;
         check("proxy-cert", self.proxy_cert.as_deref(), None)?;
         let (user, password) = base::tool::password::resolve(
             &self.source_user,
@@ -70,15 +70,15 @@ impl Flags {
         let endpoints = self.source_endpoints.iter().map(|endpoint| endpoint.trim());
         Ok(Source {
             endpoints: endpoints.filter(|it| !it.is_empty()).map(|it| url(it, has_tls)).collect(),
-            authorities: content(self.source_cacert.as_deref())?,
-            certificate: content(self.source_cert.as_deref())?,
-            key: content(self.source_key.as_deref())?,
+            authorities: read_pem(self.source_cacert.as_deref())?,
+            certificate: read_pem(self.source_cert.as_deref())?,
+            key: read_pem(self.source_key.as_deref())?,
             user,
             password,
             proxy_https: self.proxy_https.clone().unwrap_or_default(),
             proxy_http: self.proxy_http.clone().unwrap_or_default(),
             proxy_skip_range: self.proxy_skip_range.clone().unwrap_or_default(),
-            proxy_authorities: content(self.proxy_cert.as_deref())?,
+            proxy_authorities: read_pem(self.proxy_cert.as_deref())?,
             ..Source::default()
         })
     }
@@ -87,24 +87,24 @@ impl Flags {
 /// Validates the TLS files locally, where errors can still name them.
 fn check(
     trusted_ca: &'static str,
-    authorities: Option<&Path>,
-    shown: Option<(PathBuf, PathBuf)>,
+    ca_file: Option<&Path>,
+    pair: Option<(PathBuf, PathBuf)>,
 ) -> Result<(), Failure> {
-    let dialling = Dialling {
-        shown: shown.map(|(cert, key)| Pair { cert, key }),
-        trust: authorities.map_or(Trust::Anybody, |path| Trust::File(path.to_owned())),
-        flags: DiallingFlags { cert: "source-cert", key: "source-key", trusted_ca },
+    let tls = DialTls {
+        cert: pair.map(|(cert, key)| CertPair { cert, key }),
+        trust: ca_file.map_or(Trust::SkipVerify, |path| Trust::File(path.to_owned())),
+        flags: DialFlags { cert: "source-cert", key: "source-key", trusted_ca },
     };
-    dialling.config().map(drop).map_err(|error| match error.about() {
+    tls.config().map(drop).map_err(|error| match error.flag() {
         Some(flag) => failed(format!("{flag}: {error}")),
         None => failed(error),
     })
 }
 
-fn content(path: Option<&Path>) -> Result<Bytes, Failure> {
+fn read_pem(path: Option<&Path>) -> Result<Bytes, Failure> {
     let Some(path) = path else { return Ok(Bytes::new()) };
-    let unreadable = |error| failed(format!("open {}: {}", path.display(), plain(&error)));
-    base::small_file::read_pem(path).map(Bytes::from).map_err(unreadable)
+    let read_error = |error| failed(format!("open {}: {}", path.display(), io_message(&error)));
+    base::small_file::read_pem(path).map(Bytes::from).map_err(read_error)
 }
 
 /// Adds a scheme if the endpoint has none, as etcdctl does.

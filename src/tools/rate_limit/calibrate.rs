@@ -15,7 +15,7 @@ use base::{
     proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient},
     rate_limit::cost::{self, Units},
     tool::{
-        client::{AsUser, Connection, of_status},
+        client::{Connection, TokenAuth, rpc_failure},
         failure::{Failure, failed},
         table::{Column, table},
     },
@@ -32,9 +32,9 @@ const KEY_BYTES: usize = 1024;
 /// Keys per list request, matching Kubernetes' page size.
 const PAGE_KEYS: i64 = 500;
 
-const CONNECTIONS_EACH: usize = 8;
+const CONNS_PER_ENDPOINT: usize = 8;
 
-type Client = KvClient<InterceptedService<Channel, AsUser>>;
+type Client = KvClient<InterceptedService<Channel, TokenAuth>>;
 
 #[derive(Clone, Copy)]
 enum Kind {
@@ -56,27 +56,28 @@ pub(super) async fn run(
     let before = throttled(connection).await?;
     let mut clients = Vec::new();
     for endpoint in connection.endpoints() {
-        for _ in 0..CONNECTIONS_EACH {
+        for _ in 0..CONNS_PER_ENDPOINT {
             let channel = connection.dial(endpoint).await?;
-            let user = connection.as_user(channel.clone()).await?;
+            let user = connection.interceptor(channel.clone()).await?;
             clients.push(KvClient::with_interceptor(channel, user));
         }
     }
     let rates = measure(&clients, time).await;
     let delete =
         DeleteRangeRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), prev_kv: false };
-    clients[0].clone().delete_range(delete).await.map_err(of_status)?;
-    let rates = rates.map_err(of_status)?;
+    clients[0].clone().delete_range(delete).await.map_err(rpc_failure)?;
+    let rates = rates.map_err(rpc_failure)?;
     if throttled(connection).await? > before {
         return Err(failed(
             "requests were throttled during calibration; calibrate as an admin, or with --observe set",
         ));
     }
-    let least = rates.iter().map(|(_, _, units)| *units).min().unwrap_or(0);
-    let budgets = least * 8 / 10 / 100 * 100;
+    let min = rates.iter().map(|(_, _, units)| *units).min().unwrap_or(0);
+    let budgets = min * 8 / 10 / 100 * 100;
     if format == Format::Json {
         let kinds = rates.iter().map(|(name, requests, units)| json!({ "name": name, "requests": requests, "requestUnits": units }));
-        let all = json!({ "kinds": kinds.collect::<Vec<_>>(), "requestUnits": least, "budgets": budgets });
+        let all =
+            json!({ "kinds": kinds.collect::<Vec<_>>(), "requestUnits": min, "budgets": budgets });
         return Ok(format!("{all:#}\n"));
     }
     let row = |(name, requests, units): &(&str, u64, u64)| {
@@ -94,9 +95,9 @@ pub(super) async fn run(
 
 /// Returns the number of requests throttled in the last hour, over all tenants.
 async fn throttled(connection: &Connection) -> Result<u64, Failure> {
-    let shown = apply(connection, None).await?;
-    let observes = shown.in_force.and_then(|it| it.budgets).is_some_and(|it| it.observe);
-    let minutes = shown.tenants.iter().flat_map(|tenant| &tenant.minutes);
+    let resp = apply(connection, None).await?;
+    let observes = resp.in_force.and_then(|it| it.budgets).is_some_and(|it| it.observe);
+    let minutes = resp.tenants.iter().flat_map(|tenant| &tenant.minutes);
     Ok(minutes.map(|it| it.throttled).filter(|_| !observes).sum())
 }
 
@@ -107,24 +108,24 @@ async fn measure(
 ) -> Result<Vec<(&'static str, u64, u64)>, Status> {
     let (mut rates, written) = (Vec::new(), Cell::new(0));
     for (kind, name, count) in KINDS {
-        let (begun, sent, units) = (Instant::now(), Cell::new(0), Cell::new(Units::default()));
+        let (start, sent, units) = (Instant::now(), Cell::new(0), Cell::new(Units::default()));
         let load = async |mut client: Client| {
             // Write every key at least once, however short `time` is, so that the reads find data.
-            while begun.elapsed() < time || written.get() + sent.get() < KEYS {
-                let price = one(&mut client, kind, sent.replace(sent.get() + 1)).await?;
-                units.set(units.get() + price);
+            while start.elapsed() < time || written.get() + sent.get() < KEYS {
+                let cost = send(&mut client, kind, sent.replace(sent.get() + 1)).await?;
+                units.set(units.get() + cost);
             }
             Ok::<_, Status>(())
         };
         try_join_all(clients.iter().cycle().take(count).cloned().map(load)).await?;
-        let each_second = |count: f64| (count / begun.elapsed().as_secs_f64()) as u64;
-        rates.push((name, each_second(sent.get() as f64), each_second(units.get().get())));
+        let per_second = |count: f64| (count / start.elapsed().as_secs_f64()) as u64;
+        rates.push((name, per_second(sent.get() as f64), per_second(units.get().get())));
         written.set(KEYS);
     }
     Ok(rates)
 }
 
-async fn one(client: &mut Client, kind: Kind, number: u64) -> Result<Units, Status> {
+async fn send(client: &mut Client, kind: Kind, number: u64) -> Result<Units, Status> {
     // Multiply by a prime to scatter the key order.
     let key = Bytes::from(format!("{PREFIX}{:04}", number * 2_027 % KEYS));
     let range = match kind {
@@ -132,8 +133,8 @@ async fn one(client: &mut Client, kind: Kind, number: u64) -> Result<Units, Stat
             let mut value = vec![0; KEY_BYTES - key.len()];
             rand::fill(&mut value[..]);
             let put = PutRequest { key, value: value.into(), ..PutRequest::default() };
-            let price = cost::put(&put, &[]);
-            return client.put(put).await.map(|_| price);
+            let cost = cost::put(&put, &[]);
+            return client.put(put).await.map(|_| cost);
         }
         Kind::Reads => RangeRequest { key, ..RangeRequest::default() },
         Kind::Lists => RangeRequest {

@@ -87,13 +87,13 @@ pub(crate) struct Flags {
 /// A change that can be applied to any current configuration.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Change {
-    replaced: Option<Budgets>,
+    base: Option<Budgets>,
     flags: Flags,
 }
 
 impl Flags {
     pub(super) fn read(self) -> Result<Change, Failure> {
-        Ok(Change { replaced: self.file.as_deref().map(file::read).transpose()?, flags: self })
+        Ok(Change { base: self.file.as_deref().map(file::read).transpose()?, flags: self })
     }
 
     fn change_container(&self, budgets: &mut Budgets) -> Result<(), Failure> {
@@ -101,11 +101,11 @@ impl Flags {
             self.database.clone().filter(|it| it != DEFAULT_DATABASE).unwrap_or_default();
         let name = self.container.clone().unwrap_or_else(|| DEFAULT_CONTAINER.to_owned());
         let new = Container { database, name, ..Container::default() };
-        let at = budgets.containers.iter().position(|it| it.full_name() == new.full_name());
+        let index = budgets.containers.iter().position(|it| it.full_name() == new.full_name());
         if self.remove {
-            let at =
-                at.ok_or_else(|| failed(format!("there is no container {}", new.full_name())))?;
-            budgets.containers.remove(at);
+            let index = index
+                .ok_or_else(|| failed(format!("there is no container {}", new.full_name())))?;
+            budgets.containers.remove(index);
             return Ok(());
         }
         let lists = [&self.users, &self.certificates, &self.prefixes];
@@ -113,7 +113,7 @@ impl Flags {
         if lists.iter().all(|it| it.is_none()) && rates.iter().all(Option::is_none) {
             return Ok(());
         }
-        let container = entry(&mut budgets.containers, at, new);
+        let container = entry(&mut budgets.containers, index, new);
         if self.throughput.or(self.max_throughput).is_some() {
             container.throughput = self.throughput.unwrap_or(0);
             container.max_throughput = self.max_throughput.unwrap_or(0);
@@ -132,30 +132,29 @@ impl Change {
     ///
     /// # Errors
     /// Fails if the JSON or the resulting configuration is invalid.
-    pub(crate) fn of_json(json: &Value) -> Result<Change, String> {
+    pub(crate) fn from_json(json: &Value) -> Result<Change, String> {
         let change = match json.as_u64().and_then(|rate| u32::try_from(rate).ok()) {
-            Some(rate) => Change {
-                replaced: None,
-                flags: Flags { throughput: Some(rate), ..Flags::default() },
-            },
-            None => Change { replaced: Some(file::of_json(json)?), flags: Flags::default() },
+            Some(rate) => {
+                Change { base: None, flags: Flags { throughput: Some(rate), ..Flags::default() } }
+            }
+            None => Change { base: Some(file::from_json(json)?), flags: Flags::default() },
         };
-        change.of(Budgets::default()).map_err(|failure| failure.message)?;
+        change.apply(Budgets::default()).map_err(|failure| failure.message)?;
         Ok(change)
     }
 
     /// Applies the change to `before` and validates the result.
-    pub(super) fn of(&self, before: Budgets) -> Result<Budgets, Failure> {
-        let (flags, mut budgets) = (&self.flags, self.replaced.clone().unwrap_or(before));
+    pub(super) fn apply(&self, before: Budgets) -> Result<Budgets, Failure> {
+        let (flags, mut budgets) = (&self.flags, self.base.clone().unwrap_or(before));
         flags.change_container(&mut budgets)?;
         if let Some(pool) = flags.pool {
             let name = flags.database.clone().unwrap_or_else(|| DEFAULT_DATABASE.to_owned());
-            let at = budgets.databases.iter().position(|it| it.name == name);
-            entry(&mut budgets.databases, at, Database { name, pool }).pool = pool;
+            let index = budgets.databases.iter().position(|it| it.name == name);
+            entry(&mut budgets.databases, index, Database { name, pool }).pool = pool;
         }
         if let Some(prefix) = flags.limit.clone() {
-            let at = budgets.limits.iter().position(|it| it.prefix == prefix);
-            let limit = entry(&mut budgets.limits, at, Limit { prefix, keys: 0, bytes: 0 });
+            let index = budgets.limits.iter().position(|it| it.prefix == prefix);
+            let limit = entry(&mut budgets.limits, index, Limit { prefix, keys: 0, bytes: 0 });
             limit.keys = flags.max_keys.unwrap_or(limit.keys);
             limit.bytes = flags.max_bytes.unwrap_or(limit.bytes);
         }
@@ -170,24 +169,24 @@ impl Change {
         });
         let source =
             flags.file.as_ref().map(|it| format!("{}: ", it.display())).unwrap_or_default();
-        budgets.check().map_err(|invalid| failed(format!("{source}{invalid}")))?;
+        budgets.check().map_err(|err| failed(format!("{source}{err}")))?;
         Ok(budgets)
     }
 }
 
 /// Returns the element at `index`, or appends `new`.
-fn entry<T>(list: &mut Vec<T>, at: Option<usize>, new: T) -> &mut T {
-    let at = at.unwrap_or_else(|| {
+fn entry<T>(list: &mut Vec<T>, index: Option<usize>, new: T) -> &mut T {
+    let index = index.unwrap_or_else(|| {
         list.push(new);
         list.len() - 1
     });
-    &mut list[at]
+    &mut list[index]
 }
 
-fn replace(list: &mut Vec<String>, given: &Option<Vec<String>>) {
-    if let Some(given) = given {
+fn replace(list: &mut Vec<String>, values: &Option<Vec<String>>) {
+    if let Some(values) = values {
         *list =
-            given.iter().map(|name| name.trim().to_owned()).filter(|it| !it.is_empty()).collect();
+            values.iter().map(|name| name.trim().to_owned()).filter(|it| !it.is_empty()).collect();
     }
 }
 
@@ -206,12 +205,12 @@ mod tests {
     fn after(lines: &[&str]) -> Result<Budgets, String> {
         lines.iter().try_fold(Budgets::default(), |budgets, line| {
             let Line { flags } = Line::try_parse_from(format!("set {line}").split(' ')).unwrap();
-            flags.read().and_then(|change| change.of(budgets)).map_err(|failure| failure.message)
+            flags.read().and_then(|change| change.apply(budgets)).map_err(|failure| failure.message)
         })
     }
 
     #[test]
-    fn what_is_not_named_stays_and_what_is_taken_back_leaves_nothing() {
+    fn keeps_unspecified_settings_and_drops_empty_ones() {
         let shop = "-n shop --users a,b --throughput 400";
         let changed = after(&[shop, "-n shop --max-throughput 2000"]).unwrap().containers.remove(0);
         assert_eq!((changed.users.len(), changed.throughput, changed.max_throughput), (2, 0, 2000));

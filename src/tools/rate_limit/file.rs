@@ -14,7 +14,7 @@ use base::{
     small_file, text_encoding,
     tool::{
         failure::{Failure, failed},
-        plain,
+        io_message,
     },
 };
 
@@ -28,7 +28,7 @@ const QUOTED_MAX: usize = 200;
 /// The whole output of `show -w json`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Shown {
+struct ShowOutput {
     budgets: Budgets,
     #[serde(default, rename = "tenants")]
     _tenants: IgnoredAny,
@@ -47,8 +47,9 @@ pub(super) fn read(path: &Path) -> Result<Budgets, Failure> {
         true => small_file::read_from(std::io::stdin()),
         false => small_file::read(path),
     };
-    let budgets = bytes.map_err(|it| plain(&it)).and_then(|it| parse(&text_encoding::decode(&it)?));
-    budgets.map_err(|why| failed(format!("{}: {}", path.display(), shortened(why))))
+    let budgets =
+        bytes.map_err(|it| io_message(&it)).and_then(|it| parse(&text_encoding::decode(&it)?));
+    budgets.map_err(|err| failed(format!("{}: {}", path.display(), truncate(err))))
 }
 
 fn parse(text: &str) -> Result<Budgets, String> {
@@ -59,16 +60,16 @@ fn parse(text: &str) -> Result<Budgets, String> {
     check_objects(json.get("budgets").unwrap_or(&json))?;
     // Parse the text again, because a `Value` has no line numbers and hides duplicate keys.
     let budgets = match json.get("budgets") {
-        Some(_) => typed::<Shown>(text)?.budgets,
-        None => typed(text)?,
+        Some(_) => deserialize::<ShowOutput>(text)?.budgets,
+        None => deserialize(text)?,
     };
-    Ok(trimmed(budgets))
+    Ok(normalize(budgets))
 }
 
 /// Parses a configuration embedded in another JSON document.
-pub(super) fn of_json(json: &Value) -> Result<Budgets, String> {
+pub(super) fn from_json(json: &Value) -> Result<Budgets, String> {
     check_objects(json)?;
-    serde_path_to_error::deserialize(json).map(trimmed).map_err(|it| shortened(it.to_string()))
+    serde_path_to_error::deserialize(json).map(normalize).map_err(|it| truncate(it.to_string()))
 }
 
 /// Rejects an API model with a duplicate field in its rate limits. [`from_json`] detects all other
@@ -81,15 +82,15 @@ pub(crate) fn check_duplicates(model: &str) -> serde_json::Result<()> {
         #[serde(rename = "throughput")]
         _budgets: Option<Budgets>,
     }
-    let is_of_budgets =
-        |why: &str| why.starts_with("duplicate field") && !why.contains("`properties`");
+    let is_duplicate =
+        |err: &str| err.starts_with("duplicate field") && !err.contains("`properties`");
     match serde_json::from_str::<Level>(model) {
-        Err(error) if is_of_budgets(&error.to_string()) => Err(error),
+        Err(error) if is_duplicate(&error.to_string()) => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-fn typed<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+fn deserialize<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let mut json = serde_json::Deserializer::from_str(text);
     serde_path_to_error::deserialize(&mut json).map_err(|error| error.to_string())
 }
@@ -100,31 +101,31 @@ fn check_objects(budgets: &Value) -> Result<(), String> {
         return Err(r#"expected an object such as {"containers": [...]}"#.to_owned());
     }
     for list in ["databases", "containers", "limits"] {
-        if let Some(at) =
+        if let Some(index) =
             budgets[list].as_array().and_then(|it| it.iter().position(Value::is_array))
         {
-            return Err(format!("{list}[{at}]: expected an object"));
+            return Err(format!("{list}[{index}]: expected an object"));
         }
     }
     Ok(())
 }
 
 /// Trims whitespace around names, and warns about entries that have no effect.
-fn trimmed(mut budgets: Budgets) -> Budgets {
+fn normalize(mut budgets: Budgets) -> Budgets {
     let names = budgets.containers.iter_mut().flat_map(|it| [&mut it.users, &mut it.certificates]);
     for name in names.chain([&mut budgets.admins]).flatten() {
         *name = name.trim().to_owned();
     }
-    if let Some(at) = budgets.limits.iter().position(|it| it.keys == 0 && it.bytes == 0) {
-        eprintln!("Warning: limits[{at}] has neither keys nor bytes, so it limits nothing.");
+    if let Some(index) = budgets.limits.iter().position(|it| it.keys == 0 && it.bytes == 0) {
+        eprintln!("Warning: limits[{index}] has neither keys nor bytes, so it limits nothing.");
     }
-    if let Some(at) = budgets.databases.iter().position(|it| it.pool == 0) {
-        eprintln!("Warning: databases[{at}] has no pool, so it has no effect.");
+    if let Some(index) = budgets.databases.iter().position(|it| it.pool == 0) {
+        eprintln!("Warning: databases[{index}] has no pool, so it has no effect.");
     }
     budgets
 }
 
-fn shortened(message: String) -> String {
+fn truncate(message: String) -> String {
     let head = message.char_indices().nth(QUOTED_MAX);
     match head.zip(message.char_indices().nth_back(QUOTED_MAX)) {
         Some(((head, _), (tail, _))) if head < tail => {
@@ -139,8 +140,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_be_ignored_is_refused_with_its_place() {
-        for (text, words) in [
+    fn rejects_ignorable_input_with_location() {
+        for (text, expected) in [
             ("{\"limits\": [],\n\"limits\": []}", "duplicate field `limits` at line 2"),
             (r#"{"budgets": {}, "containers": []}"#, "unknown field `containers`"),
             (r#"{"budgets": []}"#, "expected an object"),
@@ -152,16 +153,16 @@ mod tests {
             (&format!("[{}]", "0,".repeat(VALUES_MAX)), "too large"),
         ] {
             let error = parse(text).unwrap_err();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         let model =
             r#"{"properties": {"databaseAccount": {"throughput": {"limits": [], "limits": []}}}}"#;
         assert!(check_duplicates(model).is_err());
-        assert!(shortened("é".repeat(1 << 20)).len() < 1000);
+        assert!(truncate("é".repeat(1 << 20)).len() < 1000);
     }
 
     #[test]
-    fn the_output_of_show_is_read_and_so_are_sizes_with_units() {
+    fn reads_show_output_and_size_units() {
         let text = r#"{"budgets": {"admins": [" a "], "limits": [{"prefix": "p", "bytes": "2kB"}]},
             "tenants": [{}], "stored": [], "silentMembers": []}"#;
         let budgets = parse(text).unwrap();

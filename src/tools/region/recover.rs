@@ -10,8 +10,8 @@ use tonic::transport::Channel;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use super::{
-    of_status,
     show::{Format, NONE, json},
+    to_failure,
 };
 use base::{
     proto::{
@@ -30,10 +30,10 @@ use base::{
 };
 
 /// Time allowed for the member to restart, which includes replaying its unflushed entries.
-const RESTART_TIME: Duration = Duration::from_secs(120);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Timeout of one health or readiness check.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL: Duration = Duration::from_millis(100);
 
@@ -53,16 +53,16 @@ impl ForceRecover {
         format: Format,
     ) -> Result<String, Failure> {
         let channel = connection.dial_any().await?;
-        let report = ask(connection, &channel, false).await?;
+        let report = send(connection, &channel, false).await?;
         let newest = newest(&report)?;
         if !self.accept_data_loss {
             // Print the report to stdout for scripts, because the command is about to return an
             // error.
-            base::tool::print(&shown(&report, None, format)?);
+            base::tool::print(&render(&report, None, format)?);
         }
-        let silent = report.members.iter().filter(|member| member.log.is_none());
-        let heard = join_all(silent.map(|member| heard_from_here(connection, member))).await;
-        if let Some((member, url)) = heard.into_iter().flatten().next() {
+        let lost = report.members.iter().filter(|member| member.log.is_none());
+        let alive = join_all(lost.map(|member| probe_member(connection, member))).await;
+        if let Some((member, url)) = alive.into_iter().flatten().next() {
             return Err(interrupted(format!(
                 "nothing was changed: {} is not lost, it responds at {url} but {} cannot reach \
                  it; repair the network between them, or stop it permanently",
@@ -77,17 +77,17 @@ impl ForceRecover {
             )));
         }
         let channel = match report.header.as_ref().map(|header| header.member_id) {
-            Some(asked) if asked == newest.id => channel,
+            Some(id) if id == newest.id => channel,
             Some(_) | None => dial(connection, newest).await?,
         };
-        let report = ask(connection, &channel, true).await?;
+        let report = send(connection, &channel, true).await?;
         let recovery = report.recovery.ok_or_else(|| interrupted("recovery did not start"))?;
-        until_it_serves(&channel, recovery.cluster_id).await?;
-        shown(&report, Some(recovery), format)
+        wait_serving(&channel, recovery.cluster_id).await?;
+        render(&report, Some(recovery), format)
     }
 }
 
-async fn ask(
+async fn send(
     connection: &Connection,
     channel: &Channel,
     accept_data_loss: bool,
@@ -95,21 +95,21 @@ async fn ask(
     let (user, password) = connection.login()?.unwrap_or_default();
     let (user, password) = (user.to_owned(), password.to_owned());
     let request = RegionsForceRecoverRequest { accept_data_loss, user, password };
-    let answer = RegionsClient::new(channel.clone()).force_recover(request).await;
-    answer.map(tonic::Response::into_inner).map_err(of_status)
+    let resp = RegionsClient::new(channel.clone()).force_recover(request).await;
+    resp.map(tonic::Response::into_inner).map_err(to_failure)
 }
 
 /// Returns a URL at which a supposedly lost member responds. If there is one, the survivors may be
 /// the partitioned side.
-async fn heard_from_here<'a>(
+async fn probe_member<'a>(
     connection: &Connection,
     member: &'a MemberLeft,
 ) -> Option<(&'a MemberLeft, &'a str)> {
     for url in &member.client_urls {
         let Ok(channel) = connection.dial(url).await else { continue };
         let mut health = HealthClient::new(channel);
-        let answer = health.check(HealthCheckRequest::default());
-        if let Ok(Ok(_)) = timeout(ANSWER_TIME, answer).await {
+        let resp = health.check(HealthCheckRequest::default());
+        if let Ok(Ok(_)) = timeout(TIMEOUT, resp).await {
             return Some((member, url));
         }
     }
@@ -123,27 +123,27 @@ fn newest(report: &RegionsForceRecoverResponse) -> Result<&MemberLeft, Failure> 
 
 /// Connects to the member to recover from, when another member was contacted first.
 async fn dial(connection: &Connection, member: &MemberLeft) -> Result<Channel, Failure> {
-    let mut why = "it has no client URLs".to_owned();
+    let mut reason = "it has no client URLs".to_owned();
     for url in &member.client_urls {
         match connection.dial(url).await {
             Ok(channel) => return Ok(channel),
-            Err(error) => why = format!("{url}: {}", error.message),
+            Err(error) => reason = format!("{url}: {}", error.message),
         }
     }
     Err(interrupted(format!(
-        "nothing was changed: {} has the most recent log but is unreachable ({why}); point \
+        "nothing was changed: {} has the most recent log but is unreachable ({reason}); point \
          --endpoints at that member",
         member.name
     )))
 }
 
 /// Waits until the member serves under the new cluster ID. The channel reconnects automatically.
-async fn until_it_serves(channel: &Channel, cluster: u64) -> Result<(), Failure> {
-    let begun = Instant::now();
-    while begun.elapsed() < RESTART_TIME {
+async fn wait_serving(channel: &Channel, cluster: u64) -> Result<(), Failure> {
+    let start = Instant::now();
+    while start.elapsed() < RESTART_TIMEOUT {
         // AuthStatus succeeds only on a member that has a leader.
         let mut client = AuthClient::new(channel.clone());
-        if let Ok(Ok(status)) = timeout(ANSWER_TIME, client.auth_status(AuthStatusRequest {})).await
+        if let Ok(Ok(status)) = timeout(TIMEOUT, client.auth_status(AuthStatusRequest {})).await
             && status.get_ref().header.is_some_and(|header| header.cluster_id == cluster)
         {
             return Ok(());
@@ -153,7 +153,7 @@ async fn until_it_serves(channel: &Channel, cluster: u64) -> Result<(), Failure>
     Err(interrupted(format!(
         "the member accepted the recovery but is not serving after {} s; check its log, then \
          rerun the command",
-        RESTART_TIME.as_secs()
+        RESTART_TIMEOUT.as_secs()
     )))
 }
 
@@ -161,7 +161,7 @@ const HEADINGS: [&str; 8] =
     ["REGION", "MEMBER", "ROLE", "LOG", "COMMITTED", "APPLIED", "REVISION", "NO LEADER FOR"];
 
 /// Formats the survivor report, or the result if `recovery` is set.
-fn shown(
+fn render(
     report: &RegionsForceRecoverResponse,
     recovery: Option<Recovery>,
     format: Format,
@@ -187,7 +187,7 @@ fn shown(
             let table = table(HEADINGS.map(Column::left), members.into_iter().map(row));
             Ok(format!("{table}\n{}", summary(report, newest)))
         }
-        (Format::Table, Some(recovery)) => Ok(done(report, &newest.name, &log, recovery)),
+        (Format::Table, Some(recovery)) => Ok(format_result(report, &newest.name, &log, recovery)),
     }
 }
 
@@ -210,31 +210,31 @@ fn row(member: &MemberLeft) -> [String; 8] {
 
 fn summary(report: &RegionsForceRecoverResponse, newest: &MemberLeft) -> String {
     let voters = || report.members.iter().filter(|member| !member.is_learner);
-    let answer = voters().filter(|member| member.log.is_some()).count();
+    let alive = voters().filter(|member| member.log.is_some()).count();
     format!(
-        "{answer} of {} voters respond: no majority; {} has the most recent log\n{}",
+        "{alive} of {} voters respond: no majority; {} has the most recent log\n{}",
         voters().count(),
         newest.name,
-        beyond(report, newest)
+        witness_warnings(report, newest)
     )
 }
 
 /// Warns about reachable witnesses whose log is ahead of the chosen member's. A witness cannot be
 /// chosen because it holds no keys.
-fn beyond(report: &RegionsForceRecoverResponse, newest: &MemberLeft) -> String {
+fn witness_warnings(report: &RegionsForceRecoverResponse, newest: &MemberLeft) -> String {
     let end = |member: &MemberLeft| member.log.map(|log| (log.last_term, log.last_index));
-    let more = report.members.iter().filter(|member| end(member) > end(newest));
-    let sentence = |member: &MemberLeft| {
+    let ahead = report.members.iter().filter(|member| end(member) > end(newest));
+    let warning = |member: &MemberLeft| {
         format!(
             "{}, a witness, has entries that {} lacks: any acknowledged writes among them are \
              lost unless a lost member returns\n",
             member.name, newest.name
         )
     };
-    more.map(sentence).collect()
+    ahead.map(warning).collect()
 }
 
-fn done(
+fn format_result(
     report: &RegionsForceRecoverResponse,
     name: &str,
     log: &MemberLog,
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_report_says_who_answers_and_what_they_have() {
+    fn report_lists_survivors_and_log_positions() {
         let table = "\
 REGION      MEMBER  ROLE   LOG          COMMITTED  APPLIED  REVISION  NO LEADER FOR
 eastus      m3      voter  no answer    -          -        -         -
@@ -365,8 +365,8 @@ westeurope  m1      voter  no answer    -          -        -         -
 
 1 of 3 voters respond: no majority; m2 has the most recent log
 ";
-        assert_eq!(shown(&report(), None, Format::Table).unwrap(), table);
-        let json = shown(&report(), None, Format::Json).unwrap();
+        assert_eq!(render(&report(), None, Format::Table).unwrap(), table);
+        let json = render(&report(), None, Format::Json).unwrap();
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!((&json["newest"], &json["members"][0]["answers"]), (&2.into(), &false.into()));
         assert_eq!(json["members"][1]["log"]["leaderlessMs"], 125_700);
@@ -374,21 +374,21 @@ westeurope  m1      voter  no answer    -          -        -         -
     }
 
     #[test]
-    fn a_witness_that_has_more_is_named() {
+    fn warns_about_witness_with_newer_log() {
         let mut report = report();
-        let more = MemberLog { last_index: 46, last_term: 3, ..MemberLog::default() };
-        report.members[0].log = Some(more);
-        let said = summary(&report, newest(&report).unwrap());
-        assert!(said.ends_with(
+        let ahead = MemberLog { last_index: 46, last_term: 3, ..MemberLog::default() };
+        report.members[0].log = Some(ahead);
+        let output = summary(&report, newest(&report).unwrap());
+        assert!(output.ends_with(
             "m1, a witness, has entries that m2 lacks: any acknowledged writes among them are \
              lost unless a lost member returns\n"
         ));
     }
 
     #[test]
-    fn what_was_done_is_told_with_what_may_be_lost() {
+    fn result_reports_possible_data_loss() {
         let recovery = Recovery { cluster_id: 0xabc, revision: 1_000_000_036 };
-        let said = shown(&report(), Some(recovery), Format::Table).unwrap();
+        let output = render(&report(), Some(recovery), Format::Table).unwrap();
         let expected = "\
 m2 is serving as a single-member cluster: abc, epoch 1
 entries known to be committed: 41 before, 47 now
@@ -396,8 +396,8 @@ revision: 32 before, 1000000036 now; all earlier revisions are compacted
 may be lost: writes that the lost members acknowledged after revision 32 and that never reached m2
 the other members must rejoin with empty data directories: see docs/regions.md
 ";
-        assert_eq!(said, expected);
-        let json = shown(&report(), Some(recovery), Format::Json).unwrap();
+        assert_eq!(output, expected);
+        let json = render(&report(), Some(recovery), Format::Json).unwrap();
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!(json["recovery"]["committedBefore"], 41);
         assert_eq!(json["recovery"]["revision"], 1_000_000_036);

@@ -21,7 +21,7 @@ pub(super) enum Format {
 /// The region policy, with Azure's field names where they exist.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct AccountJson<'a> {
+struct PolicyJson<'a> {
     locations: Vec<LocationJson<'a>>,
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     rules: Option<RulesJson<'a>>,
@@ -99,33 +99,33 @@ impl Format {
         }
     }
 
-    pub(super) fn list(self, shown: &RegionsShowResponse) -> Result<String, Failure> {
+    pub(super) fn list(self, resp: &RegionsShowResponse) -> Result<String, Failure> {
         match self {
-            Format::Json => json(&listed(shown)),
+            Format::Json => json(&list_json(resp)),
             Format::Table => {
-                let regions = regions(shown);
-                let rows = regions.iter().flat_map(|region| region.rows(shown));
-                let timing = shown.timing.as_ref().map(timing).unwrap_or_default();
+                let regions = regions(resp);
+                let rows = regions.iter().flat_map(|region| region.rows(resp));
+                let timing = resp.timing.as_ref().map(timing).unwrap_or_default();
                 let table = table(HEADINGS.map(Column::left), rows);
-                Ok(format!("{table}\n{}{timing}", summary(shown)))
+                Ok(format!("{table}\n{}{timing}", summary(resp)))
             }
         }
     }
 
     /// Formats the policy after a change, with the time that the change took.
-    pub(super) fn account(self, account: &Account, took: Duration) -> Result<String, Failure> {
+    pub(super) fn policy(self, policy: &Account, elapsed: Duration) -> Result<String, Failure> {
         match self {
-            Format::Json => json(&AccountJson {
-                locations: account.locations.iter().map(location).collect(),
-                rules: Some(rules(account)),
+            Format::Json => json(&PolicyJson {
+                locations: policy.locations.iter().map(location).collect(),
+                rules: Some(rules(policy)),
                 leader: None,
                 timing: None,
             }),
             Format::Table => Ok(format!(
                 "write region {}; {} ({} ms)\n",
-                write_region(account),
-                priorities(account),
-                took.as_millis()
+                write_region(policy),
+                priorities(policy),
+                elapsed.as_millis()
             )),
         }
     }
@@ -148,15 +148,15 @@ struct Region<'a> {
 }
 
 /// Returns the regions by priority, followed by those not in the policy.
-fn regions(shown: &RegionsShowResponse) -> Vec<Region<'_>> {
-    let locations = shown.account.iter().flat_map(|account| &account.locations);
+fn regions(resp: &RegionsShowResponse) -> Vec<Region<'_>> {
+    let locations = resp.account.iter().flat_map(|policy| &policy.locations);
     let mut regions: Vec<Region<'_>> = Vec::new();
     for location in locations {
         let name = location.location_name.as_str();
         regions.push(Region { name, location: Some(location), members: Vec::new() });
     }
-    let listed = regions.len();
-    for member in &shown.members {
+    let in_policy = regions.len();
+    for member in &resp.members {
         match regions.iter_mut().find(|region| region.name == member.region) {
             Some(region) => region.members.push(member),
             None => {
@@ -165,7 +165,7 @@ fn regions(shown: &RegionsShowResponse) -> Vec<Region<'_>> {
             }
         }
     }
-    regions[listed..].sort_by_key(|region| region.name);
+    regions[in_policy..].sort_by_key(|region| region.name);
     for region in &mut regions {
         region.members.sort_by_key(|member| (member.name.as_str(), member.id));
     }
@@ -173,11 +173,11 @@ fn regions(shown: &RegionsShowResponse) -> Vec<Region<'_>> {
 }
 
 impl Region<'_> {
-    fn rows(&self, shown: &RegionsShowResponse) -> Vec<[String; 7]> {
+    fn rows(&self, resp: &RegionsShowResponse) -> Vec<[String; 7]> {
         let text = |text: &str| if text.is_empty() { NONE.to_owned() } else { text.to_owned() };
         let priority = self.location.map(|location| location.failover_priority.to_string());
         let priority = priority.unwrap_or_else(|| NONE.to_owned());
-        let first = [text(self.name), priority, self.state(shown).to_owned()];
+        let first = [text(self.name), priority, self.state(resp).to_owned()];
         let row = |member: [String; 4]| {
             let [region, priority, state] = first.clone();
             let [name, zone, role, lag] = member;
@@ -187,15 +187,15 @@ impl Region<'_> {
             return vec![row([NONE; 4].map(str::to_owned))];
         }
         let member = |member: &&RegionMember| {
-            let leads = member.id == shown.leader;
+            let is_leader = member.id == resp.leader;
             let role = match (member.role(), member.is_learner) {
-                _ if leads => "leader",
+                _ if is_leader => "leader",
                 (Role::Voter, true) => "learner",
                 (role, _) => role.name(),
             };
-            let lag = match shown.leader_answered {
+            let lag = match resp.leader_answered {
                 false => NONE.to_owned(),
-                true if !leads && !member.connected => "disconnected".to_owned(),
+                true if !is_leader && !member.connected => "disconnected".to_owned(),
                 true => member.lag.to_string(),
             };
             row([text(&member.name), text(&member.zone), role.to_owned(), lag])
@@ -203,8 +203,8 @@ impl Region<'_> {
         self.members.iter().map(member).collect()
     }
 
-    fn state(&self, shown: &RegionsShowResponse) -> &'static str {
-        let is_write = shown.account.as_ref().is_some_and(|it| write_region(it) == self.name);
+    fn state(&self, resp: &RegionsShowResponse) -> &'static str {
+        let is_write = resp.account.as_ref().is_some_and(|it| write_region(it) == self.name);
         let serves = self.members.iter().any(|member| member.role() != Role::Witness);
         match self.location {
             Some(location) if location.offline => "offline",
@@ -216,14 +216,14 @@ impl Region<'_> {
     }
 }
 
-fn summary(shown: &RegionsShowResponse) -> String {
-    let leader = match (shown.leader, shown.leader_region.as_str()) {
+fn summary(resp: &RegionsShowResponse) -> String {
+    let leader = match (resp.leader, resp.leader_region.as_str()) {
         (0, _) => "no leader".to_owned(),
         (_, "") => "the leader has no region".to_owned(),
         (_, region) => format!("leader region {region}"),
     };
-    let rules = shown.account.as_ref().map(|account| {
-        let rules = rules(account);
+    let rules = resp.account.as_ref().map(|policy| {
+        let rules = rules(policy);
         let after = rules.failback_after_ms.map(|after| format!(" after {} s", after / 1000));
         format!(
             "automatic failover {}, failback {}{}",
@@ -250,26 +250,26 @@ fn round_trip_ms(timing: &RegionsTiming) -> Option<f64> {
     (micros > 0).then(|| f64::from(micros) / 1000.0)
 }
 
-fn listed(shown: &RegionsShowResponse) -> AccountJson<'_> {
+fn list_json(resp: &RegionsShowResponse) -> PolicyJson<'_> {
     let member = |member: &RegionMember| {
-        let (id, is_learner, is_leader) = (member.id, member.is_learner, member.id == shown.leader);
-        let connected = shown.leader_answered.then_some(member.connected || is_leader);
+        let (id, is_learner, is_leader) = (member.id, member.is_learner, member.id == resp.leader);
+        let connected = resp.leader_answered.then_some(member.connected || is_leader);
         let lag = connected.filter(|connected| *connected).map(|_| member.lag);
         let (name, zone, role) = (member.name.clone(), member.zone.clone(), member.role().name());
         MemberJson { id, name, zone, role, is_learner, is_leader, connected, lag }
     };
-    let locations = regions(shown).into_iter().map(|region| LocationJson {
+    let locations = regions(resp).into_iter().map(|region| LocationJson {
         location_name: region.name,
         failover_priority: region.location.map(|location| location.failover_priority),
         offline: region.location.is_some_and(|location| location.offline),
         members: Some(region.members.into_iter().map(member).collect()),
     });
-    AccountJson {
+    PolicyJson {
         locations: locations.collect(),
-        rules: shown.account.as_ref().map(rules),
-        leader: (shown.leader != 0)
-            .then_some(LeaderJson { id: shown.leader, region: &shown.leader_region }),
-        timing: shown.timing.as_ref().map(|timing| TimingJson {
+        rules: resp.account.as_ref().map(rules),
+        leader: (resp.leader != 0)
+            .then_some(LeaderJson { id: resp.leader, region: &resp.leader_region }),
+        timing: resp.timing.as_ref().map(|timing| TimingJson {
             heartbeat_ms: timing.heartbeat_ms,
             election_timeout_ms: timing.election_ms,
             longest_round_trip_ms: round_trip_ms(timing),
@@ -277,29 +277,29 @@ fn listed(shown: &RegionsShowResponse) -> AccountJson<'_> {
     }
 }
 
-fn rules(account: &Account) -> RulesJson<'_> {
-    let failback = account.failback.filter(|failback| failback.automatic);
+fn rules(policy: &Account) -> RulesJson<'_> {
+    let failback = policy.failback.filter(|failback| failback.automatic);
     RulesJson {
-        write_region: write_region(account),
-        enable_automatic_failover: account.enable_automatic_failover,
+        write_region: write_region(policy),
+        enable_automatic_failover: policy.enable_automatic_failover,
         failback: if failback.is_some() { "automatic" } else { "manual" },
         failback_after_ms: failback.map(|failback| failback.after_ms),
-        version: account.version,
+        version: policy.version,
     }
 }
 
-fn write_region(account: &Account) -> &str {
-    let online = account.locations.iter().find(|location| !location.offline);
+fn write_region(policy: &Account) -> &str {
+    let online = policy.locations.iter().find(|location| !location.offline);
     online.map_or(NONE, |location| &location.location_name)
 }
 
 /// Formats the priorities as `eastus=0, westeurope=1`.
-fn priorities(account: &Account) -> String {
+fn priorities(policy: &Account) -> String {
     let priority = |it: &Location| {
         let offline = if it.offline { " (offline)" } else { "" };
         format!("{}={}{offline}", it.location_name, it.failover_priority)
     };
-    account.locations.iter().map(priority).collect::<Vec<_>>().join(", ")
+    policy.locations.iter().map(priority).collect::<Vec<_>>().join(", ")
 }
 
 pub(super) fn json(value: &impl Serialize) -> Result<String, Failure> {

@@ -3,14 +3,14 @@
 use super::*;
 use base::proto::region::{RegionMember, RegionsShowResponse, RegionsTiming, Role};
 
-fn asks(words: &str) -> Result<Ask, Failure> {
-    let arguments = ["region"].into_iter().chain(words.split(' ')).map(OsString::from).collect();
+fn request(args: &str) -> Result<Request, Failure> {
+    let arguments = ["region"].into_iter().chain(args.split(' ')).map(OsString::from).collect();
     match parse::<Arguments>(arguments)? {
-        Parsed::Run(Arguments { command: Wanted::Account(command), connection, .. }) => {
-            command.ask(&connection)
-        }
-        Parsed::Run(other) => panic!("{other:?}"),
-        Parsed::Print(text) => panic!("{text}"),
+        Invocation::Run(Arguments {
+            command: AnyCommand::Account(command), connection, ..
+        }) => command.request(&connection),
+        Invocation::Run(other) => panic!("{other:?}"),
+        Invocation::Print(text) => panic!("{text}"),
     }
 }
 
@@ -20,39 +20,43 @@ fn location(name: &str, priority: u32) -> Location {
 }
 
 #[test]
-fn a_command_line_becomes_a_request() {
+fn parses_arguments_into_requests() {
     let both = vec![location("eastus", 0), location("westus", 1)];
-    let set =
-        |locations, force| Ok(Ask::SetPriorities(RegionsSetPrioritiesRequest { locations, force }));
-    assert_eq!(asks("list -w json"), Ok(Ask::List));
-    assert_eq!(asks("set-priorities eastus=0,westus=1"), set(both.clone(), None));
+    let set = |locations, force| {
+        Ok(Request::SetPriorities(RegionsSetPrioritiesRequest { locations, force }))
+    };
+    assert_eq!(request("list -w json"), Ok(Request::List));
+    assert_eq!(request("set-priorities eastus=0,westus=1"), set(both.clone(), None));
     let forced = |user: &str, password: &str| {
         Some(Forced { user: user.to_owned(), password: password.to_owned() })
     };
-    let words = "set-priorities eastus=0 westus=1 --force";
-    assert_eq!(asks(words), set(both.clone(), forced("", "")));
-    let words = format!("{words} --user root:p");
-    assert_eq!(asks(&words), set(both.clone(), forced("root", "p")));
+    let args = "set-priorities eastus=0 westus=1 --force";
+    assert_eq!(request(args), set(both.clone(), forced("", "")));
+    let args = format!("{args} --user root:p");
+    assert_eq!(request(&args), set(both.clone(), forced("root", "p")));
     let failover = RegionsFailoverRequest { location_name: "westus".into(), force: None };
-    assert_eq!(asks("failover --to westus --endpoints a:1,b:2"), Ok(Ask::Failover(failover)));
+    assert_eq!(
+        request("failover --to westus --endpoints a:1,b:2"),
+        Ok(Request::Failover(failover))
+    );
     let configure = RegionsConfigureRequest {
         locations: both,
         enable_automatic_failover: Some(false),
         failback: Some(Failback { automatic: true, after_ms: 30_000 }),
     };
-    let words = "configure --locations eastus=0,westus=1 --enable-automatic-failover=false \
+    let args = "configure --locations eastus=0,westus=1 --enable-automatic-failover=false \
                  --failback automatic --failback-after 30s";
-    let words = words.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert_eq!(asks(&words), Ok(Ask::Configure(configure)));
+    let args = args.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(request(&args), Ok(Request::Configure(configure)));
 }
 
 #[test]
-fn a_wrong_command_line_is_refused_in_one_line() {
+fn usage_errors_are_one_line() {
     #[track_caller]
-    fn check(words: &str, message: &str) {
-        let refused = asks(words).unwrap_err().message;
-        assert_eq!(refused, message, "{words}");
-        assert_eq!(refused.lines().count(), 1);
+    fn check(args: &str, message: &str) {
+        let error = request(args).unwrap_err().message;
+        assert_eq!(error, message, "{args}");
+        assert_eq!(error.lines().count(), 1);
     }
     check("set-priorities eastus", "\"eastus\" is not REGION=PRIORITY, such as eastus=0");
     check("set-priorities eastus=x", "\"eastus=x\" is not REGION=PRIORITY, such as eastus=0");
@@ -73,8 +77,8 @@ fn member(id: u64, region: &str, connected: bool, lag: u64) -> RegionMember {
 }
 
 #[test]
-fn regions_are_listed_by_priority_with_who_leads_and_who_is_behind() {
-    let mut shown = RegionsShowResponse {
+fn lists_regions_by_priority_with_leader_and_lag() {
+    let mut resp = RegionsShowResponse {
         account: Some(Account {
             locations: vec![location("westus", 0), location("eastus", 1), location("japan", 2)],
             enable_automatic_failover: true,
@@ -96,7 +100,7 @@ fn regions_are_listed_by_priority_with_who_leads_and_who_is_behind() {
         }),
         ..RegionsShowResponse::default()
     };
-    shown.account.as_mut().unwrap().locations[2].offline = true;
+    resp.account.as_mut().unwrap().locations[2].offline = true;
     let table = "\
 REGION  PRIORITY  STATE    MEMBER  ZONE  ROLE    LAG
 westus  0         write    m2      -     voter   7
@@ -107,8 +111,8 @@ mars    -         -        m3      -     read    disconnected
 leader region eastus; automatic failover on, failback automatic after 60 s
 heartbeats every 250 ms, election timeout 2500 ms; longest round trip 226.4 ms
 ";
-    assert_eq!(Format::Table.list(&shown).unwrap(), table);
-    let json = Format::Json.list(&shown).unwrap();
+    assert_eq!(Format::Table.list(&resp).unwrap(), table);
+    let json = Format::Json.list(&resp).unwrap();
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(json["locations"][1]["locationName"], "eastus");
     assert_eq!(json["locations"][1]["failoverPriority"], 1);
@@ -126,31 +130,31 @@ heartbeats every 250 ms, election timeout 2500 ms; longest round trip 226.4 ms
 }
 
 #[test]
-fn a_change_says_what_it_made() {
-    let account = Account {
+fn prints_policy_after_change() {
+    let policy = Account {
         locations: vec![location("westus", 0), location("eastus", 1)],
         ..Account::default()
     };
-    let said = Format::Table.account(&account, Duration::from_millis(312)).unwrap();
-    assert_eq!(said, "write region westus; westus=0, eastus=1 (312 ms)\n");
+    let output = Format::Table.policy(&policy, Duration::from_millis(312)).unwrap();
+    assert_eq!(output, "write region westus; westus=0, eastus=1 (312 ms)\n");
 }
 
 #[test]
-fn a_region_is_added_behind_all_others_and_taken_out_from_anywhere() {
-    let account = || {
+fn adds_region_last_and_removes_any() {
+    let policy = || {
         let locations = vec![location("westus", 0), location("eastus", 1)];
         Some(Account { locations, ..Account::default() })
     };
-    let with = |ask: Ask, account| ask.with_other_regions(account).map(|asked| asked.locations);
+    let edit = |req: Request, policy| req.edit_regions(policy).map(|result| result.locations);
     let three = vec![location("westus", 0), location("eastus", 1), location("japan", 2)];
-    assert_eq!(with(Ask::Add("japan".into()), account()), Ok(three));
+    assert_eq!(edit(Request::Add("japan".into()), policy()), Ok(three));
     let one = vec![location("eastus", 0)];
-    assert_eq!(with(Ask::Remove("westus".into()), account()), Ok(one));
-    let refused = |asked: Result<Vec<Location>, Failure>| asked.unwrap_err().message;
-    let unknown = refused(with(Ask::Remove("mars".into()), account()));
+    assert_eq!(edit(Request::Remove("westus".into()), policy()), Ok(one));
+    let error = |result: Result<Vec<Location>, Failure>| result.unwrap_err().message;
+    let unknown = error(edit(Request::Remove("mars".into()), policy()));
     assert_eq!(unknown, "region mars is not in the policy");
-    let again = with(Ask::Add("eastus".to_owned()), account()).unwrap_err().message;
+    let again = edit(Request::Add("eastus".to_owned()), policy()).unwrap_err().message;
     assert_eq!(again, "region eastus is already in the policy");
-    let none = refused(with(Ask::Add("japan".into()), None));
+    let none = error(edit(Request::Add("japan".into()), None));
     assert_eq!(none, "there is no region policy yet; create one with `orrery region configure`");
 }

@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
 
-use super::probe::{Act, Outcome, Probe};
+use super::probe::{Op, Outcome, Probe};
 use base::types::Level;
 
 /// A read that violated its consistency level.
@@ -36,7 +36,7 @@ pub(crate) struct Violation {
 /// Start and acknowledgement times of a key's writes, in counter order from 1.
 #[derive(Clone, Debug, Default)]
 struct Register {
-    began: Vec<u64>,
+    started: Vec<u64>,
     /// The last write may have no acknowledgement.
     acknowledged: Vec<u64>,
 }
@@ -48,8 +48,8 @@ impl Register {
     }
 
     /// Returns the highest counter whose write had started at `time`.
-    fn begun_at(&self, time: u64) -> u64 {
-        self.began.partition_point(|at| *at <= time) as u64
+    fn started_at(&self, time: u64) -> u64 {
+        self.started.partition_point(|at| *at <= time) as u64
     }
 }
 
@@ -58,14 +58,14 @@ pub(crate) struct Registers(Vec<Register>);
 
 impl Registers {
     /// Collects the writes from `probes`, which may be in any order.
-    pub(crate) fn of(probes: &[Probe], keys: usize) -> Registers {
+    pub(crate) fn new(probes: &[Probe], keys: usize) -> Registers {
         let mut writes: Vec<&Probe> =
-            probes.iter().filter(|probe| probe.act == Act::Write).collect();
+            probes.iter().filter(|probe| probe.act == Op::Write).collect();
         writes.sort_by_key(|write| (write.key, write.counter));
         let mut registers = vec![Register::default(); keys];
         for write in writes {
             let Some(register) = registers.get_mut(write.key) else { continue };
-            register.began.push(write.sent);
+            register.started.push(write.sent);
             if write.outcome == Outcome::Done {
                 register.acknowledged.push(write.ended);
             }
@@ -76,9 +76,9 @@ impl Registers {
     /// Returns the acknowledgement times of lost writes. `last` holds each key's counter from the
     /// final strong read, or `None` if the key could not be read.
     pub(crate) fn lost(&self, last: &[Option<u64>]) -> Vec<u64> {
-        let lost = |(register, found): (&Register, &Option<u64>)| {
-            let found = found.map_or(usize::MAX, |found| found as usize);
-            register.acknowledged.get(found..).unwrap_or_default().to_vec()
+        let lost = |(register, counter): (&Register, &Option<u64>)| {
+            let counter = counter.map_or(usize::MAX, |counter| counter as usize);
+            register.acknowledged.get(counter..).unwrap_or_default().to_vec()
         };
         self.0.iter().zip(last).flat_map(lost).collect()
     }
@@ -92,15 +92,15 @@ pub(crate) fn violations(
 ) -> Vec<Violation> {
     let mut reads: Vec<(&Probe, Level, u64)> = probes.iter().filter_map(read).collect();
     reads.sort_by_key(|(probe, ..)| probe.sent);
-    let mut found: Vec<Violation> = reads
+    let mut out: Vec<Violation> = reads
         .iter()
         .filter_map(|(probe, level, counter)| {
             let register = registers.0.get(probe.key)?;
-            let text = alone(probe, *level, *counter, register, max_staleness)?;
+            let text = check_read(probe, *level, *counter, register, max_staleness)?;
             Some(violation(probe, *level, text))
         })
         .collect();
-    let failures = Failures::of(probes);
+    let failures = Failures::new(probes);
     let mut clients: BTreeMap<_, Vec<&Probe>> = BTreeMap::new();
     for (probe, level, _) in reads {
         let client = match level {
@@ -114,10 +114,10 @@ pub(crate) fn violations(
         clients.entry(client).or_default().push(probe);
     }
     for ((level, ..), reads) in clients {
-        found.extend(backwards(&reads, level));
+        out.extend(regressions(&reads, level));
     }
-    found.sort_by_key(|violation| violation.sent);
-    found
+    out.sort_by_key(|violation| violation.sent);
+    out
 }
 
 /// Sorted times at which each member failed a local read. These indicate restarts, because a
@@ -125,10 +125,10 @@ pub(crate) fn violations(
 struct Failures(BTreeMap<(usize, usize), Vec<u64>>);
 
 impl Failures {
-    fn of(probes: &[Probe]) -> Failures {
+    fn new(probes: &[Probe]) -> Failures {
         let mut failures: BTreeMap<_, Vec<u64>> = BTreeMap::new();
         let is_local =
-            |probe: &Probe| matches!(probe.act, Act::Read(Level::Prefix | Level::Eventual));
+            |probe: &Probe| matches!(probe.act, Op::Read(Level::Prefix | Level::Eventual));
         let failed = |probe: &&Probe| probe.outcome == Outcome::Failed && is_local(probe);
         for probe in probes.iter().filter(failed) {
             failures.entry((probe.region, probe.member)).or_default().push(probe.ended);
@@ -146,7 +146,7 @@ impl Failures {
 
 /// Returns the level and counter of a successful read.
 fn read(probe: &Probe) -> Option<(&Probe, Level, u64)> {
-    let Act::Read(level) = probe.act else { return None };
+    let Op::Read(level) = probe.act else { return None };
     probe.counter.filter(|_| probe.is_done()).map(|counter| (probe, level, counter))
 }
 
@@ -155,7 +155,7 @@ fn violation(probe: &Probe, level: Level, text: String) -> Violation {
 }
 
 /// Checks one read against its register and describes any violation.
-fn alone(
+fn check_read(
     probe: &Probe,
     level: Level,
     counter: u64,
@@ -163,11 +163,11 @@ fn alone(
     max_staleness: Duration,
 ) -> Option<String> {
     let key = probe.key;
-    let begun = register.begun_at(probe.ended);
-    if counter > begun {
-        return Some(format!("key {key} was {counter}, and only {begun} had been written"));
+    let started = register.started_at(probe.ended);
+    if counter > started {
+        return Some(format!("key {key} was {counter}, and only {started} had been written"));
     }
-    let least = match level {
+    let min = match level {
         Level::Strong => register.acknowledged_before(probe.sent),
         Level::Bounded => {
             let bound = max_staleness.as_nanos().try_into().unwrap_or(u64::MAX);
@@ -175,8 +175,8 @@ fn alone(
         }
         Level::Session | Level::Prefix | Level::Eventual => 0,
     };
-    if counter < least {
-        return Some(format!("key {key} was {counter}, and {least} had been acknowledged"));
+    if counter < min {
+        return Some(format!("key {key} was {counter}, and {min} had been acknowledged"));
     }
     match (level, probe.token, probe.revision) {
         (Level::Session, Some(token), Some(revision)) if revision < token => {
@@ -188,22 +188,22 @@ fn alone(
 
 /// Finds reads that returned a lower revision than the client had seen before sending them. `sent`
 /// must be in send order.
-fn backwards(sent: &[&Probe], level: Level) -> Vec<Violation> {
-    let mut found = Vec::new();
+fn regressions(sent: &[&Probe], level: Level) -> Vec<Violation> {
+    let mut out = Vec::new();
     let mut ended = sent.to_vec();
     ended.sort_by_key(|probe| probe.ended);
-    let (mut next, mut greatest) = (0, i64::MIN);
+    let (mut next, mut max) = (0, i64::MIN);
     for probe in sent {
         while let Some(before) = ended.get(next).filter(|before| before.ended < probe.sent) {
-            greatest = greatest.max(before.revision.unwrap_or(i64::MIN));
+            max = max.max(before.revision.unwrap_or(i64::MIN));
             next += 1;
         }
-        if let Some(revision) = probe.revision.filter(|revision| *revision < greatest) {
-            let text = format!("got revision {revision} after {greatest}");
-            found.push(violation(probe, level, text));
+        if let Some(revision) = probe.revision.filter(|revision| *revision < max) {
+            let text = format!("got revision {revision} after {max}");
+            out.push(violation(probe, level, text));
         }
     }
-    found
+    out
 }
 
 #[cfg(test)]
@@ -212,7 +212,7 @@ mod tests {
 
     const SECOND: u64 = 1_000_000_000;
 
-    fn probe(act: Act, sent: u64, counter: u64) -> Probe {
+    fn probe(act: Op, sent: u64, counter: u64) -> Probe {
         Probe {
             region: 0,
             member: 0,
@@ -230,34 +230,34 @@ mod tests {
     }
 
     fn read_at(level: Level, sent: u64, counter: u64) -> Probe {
-        probe(Act::Read(level), sent, counter)
+        probe(Op::Read(level), sent, counter)
     }
 
     /// Counter 1 is acknowledged at 110, counter 2 at 10 s, and the outcome of 3 is unknown.
     fn writes() -> Vec<Probe> {
-        let second = probe(Act::Write, 10 * SECOND, 2);
-        let third = probe(Act::Write, 20 * SECOND, 3);
-        vec![probe(Act::Write, 100, 1), second, Probe { outcome: Outcome::Failed, ..third }]
+        let second = probe(Op::Write, 10 * SECOND, 2);
+        let third = probe(Op::Write, 20 * SECOND, 3);
+        vec![probe(Op::Write, 100, 1), second, Probe { outcome: Outcome::Failed, ..third }]
     }
 
     #[track_caller]
-    fn check(reads: Vec<Probe>, wanted: &[&str]) {
+    fn check(reads: Vec<Probe>, expected: &[&str]) {
         let mut probes = writes();
         probes.extend(reads);
-        let registers = Registers::of(&probes, 1);
-        let found = violations(&probes, &registers, Duration::from_secs(5));
-        let texts: Vec<&str> = found.iter().map(|violation| violation.text.as_str()).collect();
-        assert_eq!(texts, wanted);
+        let registers = Registers::new(&probes, 1);
+        let out = violations(&probes, &registers, Duration::from_secs(5));
+        let texts: Vec<&str> = out.iter().map(|violation| violation.text.as_str()).collect();
+        assert_eq!(texts, expected);
     }
 
     #[test]
-    fn a_strong_read_sees_what_was_acknowledged_before_it_was_sent() {
+    fn strong_read_sees_acknowledged_writes() {
         check(vec![read_at(Level::Strong, 110, 0), read_at(Level::Strong, 11 * SECOND, 2)], &[]);
         check(vec![read_at(Level::Strong, 111, 0)], &["key 0 was 0, and 1 had been acknowledged"]);
     }
 
     #[test]
-    fn a_bounded_read_may_miss_what_is_younger_than_the_bound() {
+    fn bounded_read_may_lag_within_bound() {
         check(vec![read_at(Level::Bounded, 14 * SECOND, 1)], &[]);
         check(
             vec![read_at(Level::Bounded, 16 * SECOND, 1)],
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_reads_what_was_not_written() {
+    fn detects_read_of_unwritten_value() {
         check(vec![read_at(Level::Eventual, 21 * SECOND, 3)], &[]);
         check(
             vec![read_at(Level::Eventual, 5 * SECOND, 2)],
@@ -275,14 +275,14 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_answered_at_its_token_or_later() {
-        let asked = |token| Probe { token: Some(token), ..read_at(Level::Session, 200, 1) };
-        check(vec![asked(1)], &[]);
-        check(vec![asked(2)], &["got revision 1, requested at least 2"]);
+    fn session_read_respects_token() {
+        let with_token = |token| Probe { token: Some(token), ..read_at(Level::Session, 200, 1) };
+        check(vec![with_token(1)], &[]);
+        check(vec![with_token(2)], &["got revision 1, requested at least 2"]);
     }
 
     #[test]
-    fn a_prefix_never_goes_back() {
+    fn prefix_reads_are_monotonic_per_member() {
         let at =
             |sent, revision| Probe { revision: Some(revision), ..read_at(Level::Prefix, sent, 0) };
         // Concurrent reads may complete in any order.
@@ -294,12 +294,12 @@ mod tests {
         // The member was killed and restarted.
         let failed = Probe { outcome: Outcome::Failed, revision: None, ..at(15, 0) };
         check(vec![at(0, 7), failed.clone(), at(30, 6)], &[]);
-        let backwards = &["got revision 5 after 6"];
-        check(vec![at(0, 7), failed, at(30, 6), at(50, 5)], backwards);
+        let expected = &["got revision 5 after 6"];
+        check(vec![at(0, 7), failed, at(30, 6), at(50, 5)], expected);
     }
 
     #[test]
-    fn a_strong_read_never_goes_back_wherever_it_is_made() {
+    fn strong_reads_are_monotonic_across_regions() {
         let at = |region, sent, revision| Probe {
             region,
             revision: Some(revision),
@@ -310,13 +310,13 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_write_that_is_not_there_is_lost() {
-        let registers = Registers::of(&writes(), 1);
+    fn detects_lost_writes() {
+        let registers = Registers::new(&writes(), 1);
         let (first, second) = (110, 10 * SECOND + 10);
         let cases =
             [(Some(3), vec![]), (Some(2), vec![]), (Some(0), vec![first, second]), (None, vec![])];
-        for (found, lost) in cases {
-            assert_eq!(registers.lost(&[found]), lost, "{found:?}");
+        for (last, lost) in cases {
+            assert_eq!(registers.lost(&[last]), lost, "{last:?}");
         }
     }
 }

@@ -9,7 +9,7 @@ use orrery_plot::{
 };
 
 use super::{
-    probe::{Act, Probe},
+    probe::{Op, Probe},
     run::{Fault, History},
     stats::NANOS,
     summary::Summary,
@@ -22,7 +22,7 @@ const STYLE: &str = include_str!("diagram.css");
 const ROW: f64 = 13.0;
 /// Row pitch, and the extra space between regions.
 const STEP: f64 = 16.0;
-const BETWEEN: f64 = 7.0;
+const GAP: f64 = 7.0;
 /// Space for fault labels.
 const TOP: f64 = 34.0;
 /// Space for the axis, above the legend.
@@ -32,24 +32,24 @@ const LINE: f64 = 18.0;
 /// Left and right margin.
 const MARGIN: f64 = 16.0;
 /// Average character width.
-const LETTER: f64 = 6.6;
+const CHAR: f64 = 6.6;
 
 /// Windows per row.
 const WINDOWS: f64 = 170.0;
 
 /// With more faults than this, none is labeled.
-const NAMED: usize = 6;
+const LABELS_MAX: usize = 6;
 
 /// Latency above which a request is drawn as slow.
 const LATE: u64 = NANOS;
 
 /// Rows drawn for each region, if the run has such requests.
-const ROWS: [(Act, &str); 2] = [(Act::Write, "writes"), (Act::Read(Level::Prefix), "reads")];
+const ROWS: [(Op, &str); 2] = [(Op::Write, "writes"), (Op::Read(Level::Prefix), "reads")];
 
 /// Target screen width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Width {
-    Broad,
+    Wide,
     /// For phones.
     Narrow,
 }
@@ -77,7 +77,7 @@ struct Window {
 impl Width {
     fn layout(self, end: f64) -> Layout {
         let (width, left, heading) = match self {
-            Width::Broad => (880.0, 176.0, 1.0),
+            Width::Wide => (880.0, 176.0, 1.0),
             Width::Narrow => (430.0, 146.0, 2.0),
         };
         Layout { width, left, right: width - MARGIN - 4.0, heading, end }
@@ -91,7 +91,7 @@ impl Layout {
 
     /// Returns the height of one run.
     fn height(&self, history: &History) -> f64 {
-        let region = rows(history).count() as f64 * STEP + BETWEEN;
+        let region = rows(history).count() as f64 * STEP + GAP;
         self.heading * LINE + 20.0 + history.run.regions.len() as f64 * region
     }
 }
@@ -101,45 +101,45 @@ pub(crate) fn svg(runs: &[(&History, &Summary)], width: Width) -> String {
     let end = runs.iter().map(|(history, _)| history.run.seconds).fold(1.0, f64::max);
     let layout = width.layout(end);
     let bottom = TOP + runs.iter().map(|(history, _)| layout.height(history)).sum::<f64>();
-    let mut inside = String::new();
+    let mut body = String::new();
     if let Some((history, _)) = runs.first() {
-        faults(&mut inside, &history.run.faults, &layout, bottom);
+        faults(&mut body, &history.run.faults, &layout, bottom);
     }
     let mut top = TOP;
     for (history, summary) in runs {
-        heading(&mut inside, summary, &layout, top);
+        heading(&mut body, summary, &layout, top);
         let mut region_top = top + layout.heading * LINE + 12.0;
-        for place in 0..history.run.regions.len() {
-            region_top = region(&mut inside, history, place, &layout, region_top);
+        for index in 0..history.run.regions.len() {
+            region_top = region(&mut body, history, index, &layout, region_top);
         }
         top += layout.height(history);
     }
-    axis(&mut inside, &layout, bottom);
-    let height = legend(&mut inside, &layout, bottom + AXIS + LINE) + MARGIN;
+    axis(&mut body, &layout, bottom);
+    let height = legend(&mut body, &layout, bottom + AXIS + LINE) + MARGIN;
     let (width, title) = (layout.width, escape(&title(runs)));
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"run\" viewBox=\"0 0 {width} {height}\" \
          role=\"img\" aria-label=\"{title}\">\n<style>{STYLE}</style>\n<rect class=\"ground\" \
-         x=\"0.5\" y=\"0.5\" width=\"{}\" height=\"{}\" rx=\"8\"/>\n{inside}</svg>\n",
+         x=\"0.5\" y=\"0.5\" width=\"{}\" height=\"{}\" rx=\"8\"/>\n{body}</svg>\n",
         width - 1.0,
         height - 1.0,
     )
 }
 
 /// Returns the rows to draw for each region.
-fn rows(history: &History) -> impl Iterator<Item = &'static (Act, &'static str)> {
-    ROWS.iter().filter(|(act, _)| history.run.acts.contains(act))
+fn rows(history: &History) -> impl Iterator<Item = &'static (Op, &'static str)> {
+    ROWS.iter().filter(|(op, _)| history.run.acts.contains(op))
 }
 
 fn title(runs: &[(&History, &Summary)]) -> String {
     let servers: Vec<&str> = runs.iter().map(|(history, _)| history.run.server.as_str()).collect();
     let faults = runs.first().map(|(history, _)| history.run.faults.as_slice()).unwrap_or_default();
-    let happened = match faults {
+    let events = match faults {
         [] => "no faults".to_owned(),
         [fault] => fault.name(),
         faults => format!("{} faults", faults.len()),
     };
-    format!("Writes and reads from each region, {}; {happened}", servers.join(" and "))
+    format!("Writes and reads from each region, {}; {events}", servers.join(" and "))
 }
 
 fn faults(svg: &mut String, faults: &[Fault], layout: &Layout, bottom: f64) {
@@ -156,25 +156,25 @@ fn faults(svg: &mut String, faults: &[Fault], layout: &Layout, bottom: f64) {
             bottom - TOP + 8.0,
             escape(&name),
         );
-        let (middle, half) = (f64::midpoint(from, to), name.chars().count() as f64 * LETTER / 2.0);
+        let (middle, half) = (f64::midpoint(from, to), name.chars().count() as f64 * CHAR / 2.0);
         // Draw only labels that fit.
-        if faults.len() <= NAMED && middle - half >= free && middle + half <= layout.width {
+        if faults.len() <= LABELS_MAX && middle - half >= free && middle + half <= layout.width {
             let _ = writeln!(
                 svg,
                 "<text class=\"strong\" x=\"{middle:.1}\" y=\"{}\" text-anchor=\"middle\">{}</text>",
                 TOP - 14.0,
                 escape(&name)
             );
-            free = middle + half + LETTER;
+            free = middle + half + CHAR;
         }
     }
 }
 
 fn heading(svg: &mut String, summary: &Summary, layout: &Layout, top: f64) {
-    let gaps = summary.gaps.iter().filter(|gaps| gaps.act == Act::Write);
+    let gaps = summary.gaps.iter().filter(|gaps| gaps.act == Op::Write);
     let longest = gaps.map(|gaps| gaps.max).reduce(f64::max);
     let longest = longest.map_or(String::new(), |longest| {
-        format!("longest time without a write: {} · ", Unit::Latency.show(longest))
+        format!("longest time without a write: {} · ", Unit::Latency.format(longest))
     });
     let (server, lost) = (escape(&summary.run.server), grouped(summary.run.lost));
     let _ = writeln!(
@@ -188,21 +188,21 @@ fn heading(svg: &mut String, summary: &Summary, layout: &Layout, top: f64) {
 }
 
 /// Draws one region and returns the top of the next.
-fn region(svg: &mut String, history: &History, place: usize, layout: &Layout, mut top: f64) -> f64 {
-    let name = history.run.regions.get(place).map(|region| region.name.as_str());
-    let room = ((layout.left - 8.0 * LETTER - MARGIN) / LETTER) as usize;
-    let name = escape(&shorten(name.unwrap_or_default(), room));
+fn region(svg: &mut String, history: &History, index: usize, layout: &Layout, mut top: f64) -> f64 {
+    let name = history.run.regions.get(index).map(|region| region.name.as_str());
+    let max_chars = ((layout.left - 8.0 * CHAR - MARGIN) / CHAR) as usize;
+    let name = escape(&shorten(name.unwrap_or_default(), max_chars));
     let _ = writeln!(svg, "<text x=\"{MARGIN}\" y=\"{}\">{name}</text>", top + 10.5);
     let length = history.run.seconds / WINDOWS;
-    for (act, label) in rows(history) {
+    for (op, label) in rows(history) {
         let _ = writeln!(
             svg,
             "<text class=\"soft\" x=\"{}\" y=\"{}\" text-anchor=\"end\">{label}</text>",
             layout.left - 8.0,
             top + 10.5
         );
-        let those = history.probes.iter().filter(|it| it.region == place && it.act == *act);
-        let windows = windows(those, length);
+        let probes = history.probes.iter().filter(|it| it.region == index && it.act == *op);
+        let windows = windows(probes, length);
         // Later layers cover earlier ones.
         let shares: [(&str, Share); 3] = [
             ("done", |_| 1.0),
@@ -217,7 +217,7 @@ fn region(svg: &mut String, history: &History, place: usize, layout: &Layout, mu
         }
         top += STEP;
     }
-    top + BETWEEN
+    top + GAP
 }
 
 /// Returns the filled fraction of a window's bar.
@@ -226,7 +226,7 @@ type Share = fn(&Window) -> f64;
 /// Builds the bar path, merging equal adjacent windows.
 fn bars(windows: &[Window], share: Share, length: f64, layout: &Layout, bottom: f64) -> String {
     let (mut path, mut from) = (String::new(), 0);
-    for run in windows.chunk_by(|one, other| one == other) {
+    for run in windows.chunk_by(|a, b| a == b) {
         let until = from + run.len();
         let height = share(&run[0]) * ROW;
         if height > 0.0 && !run[0].is_empty {
@@ -242,19 +242,19 @@ fn bars(windows: &[Window], share: Share, length: f64, layout: &Layout, bottom: 
 fn windows<'a>(probes: impl Iterator<Item = &'a Probe>, length: f64) -> Vec<Window> {
     let mut counts = vec![(0u32, 0u32, 0u32); WINDOWS as usize];
     for probe in probes {
-        let place = (probe.due as f64 / NANOS as f64 / length) as usize;
-        let Some((all, late, failed)) = counts.get_mut(place) else { continue };
+        let index = (probe.due as f64 / NANOS as f64 / length) as usize;
+        let Some((all, late, failed)) = counts.get_mut(index) else { continue };
         *all += 1;
         match probe.is_done() {
-            true => *late += u32::from(probe.took() > LATE),
+            true => *late += u32::from(probe.latency() > LATE),
             false => *failed += 1,
         }
     }
     let share = |(all, late, failed): (u32, u32, u32)| match all {
         0 => Window { is_empty: true, ..Window::default() },
         all => {
-            let of_all = |count: u32| f64::from(count) / f64::from(all);
-            Window { late: of_all(late), failed: of_all(failed), is_empty: false }
+            let ratio = |count: u32| f64::from(count) / f64::from(all);
+            Window { late: ratio(late), failed: ratio(failed), is_empty: false }
         }
     };
     counts.into_iter().map(share).collect()
@@ -263,21 +263,21 @@ fn windows<'a>(probes: impl Iterator<Item = &'a Probe>, length: f64) -> Vec<Wind
 fn axis(svg: &mut String, layout: &Layout, bottom: f64) {
     const STEPS: [f64; 10] = [1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0];
     /// Width of a tick and its label.
-    const ROOM: f64 = 46.0;
-    let most = (layout.right - layout.left) / ROOM;
-    let step = STEPS.into_iter().find(|step| layout.end / step <= most);
-    let step = step.unwrap_or(layout.end / most);
+    const TICK_WIDTH: f64 = 46.0;
+    let max_ticks = (layout.right - layout.left) / TICK_WIDTH;
+    let step = STEPS.into_iter().find(|step| layout.end / step <= max_ticks);
+    let step = step.unwrap_or(layout.end / max_ticks);
     let mut tick = 0.0;
     while tick <= layout.end {
         let x = layout.x(tick);
-        let shown = match step >= 60.0 {
+        let label = match step >= 60.0 {
             true => format!("{:.0} min", tick / 60.0),
             false => format!("{tick:.0} s"),
         };
         let _ = writeln!(
             svg,
             "<path class=\"tick\" d=\"M{x:.1} {bottom}v-4\"/><text class=\"soft\" x=\"{x:.1}\" \
-             y=\"{}\" text-anchor=\"middle\">{shown}</text>",
+             y=\"{}\" text-anchor=\"middle\">{label}</text>",
             bottom + 14.0
         );
         tick += step;
@@ -294,7 +294,7 @@ fn legend(svg: &mut String, layout: &Layout, mut top: f64) -> f64 {
     ];
     let mut x = MARGIN;
     for (class, name) in entries {
-        let width = SWATCH + name.chars().count() as f64 * LETTER;
+        let width = SWATCH + name.chars().count() as f64 * CHAR;
         if x + width > layout.width - MARGIN {
             (x, top) = (MARGIN, top + LINE);
         }
@@ -308,7 +308,7 @@ fn legend(svg: &mut String, layout: &Layout, mut top: f64) -> f64 {
         x += width + 18.0;
     }
     let note = "reads: level prefix, which etcd calls serializable";
-    if x + note.len() as f64 * LETTER > layout.width - MARGIN {
+    if x + note.len() as f64 * CHAR > layout.width - MARGIN {
         (x, top) = (MARGIN, top + LINE);
     }
     let _ = writeln!(svg, "<text class=\"soft\" x=\"{x:.1}\" y=\"{top}\">{note}</text>");

@@ -10,7 +10,7 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
 use super::run::Fault;
-use crate::cluster_dir::Output;
+use crate::cluster_dir::ClusterDir;
 
 /// File name in the cluster directory. A fault has one line when it starts, repeated with the end
 /// time when it ends.
@@ -30,7 +30,7 @@ pub(crate) struct Entry {
     pub(crate) lost_regions: Vec<String>,
 }
 
-pub(crate) fn note(output: &Output, entry: &Entry) -> anyhow::Result<()> {
+pub(crate) fn append(output: &ClusterDir, entry: &Entry) -> anyhow::Result<()> {
     let path = output.path(JOURNAL);
     let file = OpenOptions::new().create(true).append(true).open(&path);
     let line = serde_json::to_string(entry)? + "\n";
@@ -39,53 +39,57 @@ pub(crate) fn note(output: &Output, entry: &Entry) -> anyhow::Result<()> {
 }
 
 /// Ends all open faults, after the workers that should have done so have died.
-pub(crate) fn end_all(output: &Output, at_unix_ms: u64) -> anyhow::Result<()> {
+pub(crate) fn end_all(output: &ClusterDir, at_unix_ms: u64) -> anyhow::Result<()> {
     for entry in read(output)?.into_iter().filter(|entry| entry.until_unix_ms.is_none()) {
-        note(output, &Entry { until_unix_ms: Some(at_unix_ms), ..entry })?;
+        append(output, &Entry { until_unix_ms: Some(at_unix_ms), ..entry })?;
     }
     Ok(())
 }
 
 /// Returns the faults that overlap a run that began at `start` and lasted `seconds`.
-pub(crate) fn during(output: &Output, began: Duration, seconds: f64) -> anyhow::Result<Vec<Fault>> {
-    Ok(faults(read(output)?, began.as_secs_f64(), seconds))
+pub(crate) fn during(
+    output: &ClusterDir,
+    start: Duration,
+    seconds: f64,
+) -> anyhow::Result<Vec<Fault>> {
+    Ok(faults(read(output)?, start.as_secs_f64(), seconds))
 }
 
 /// Returns whether any fault has no recorded end.
-pub(crate) fn has_open_ends(output: &Output) -> anyhow::Result<bool> {
+pub(crate) fn has_open_faults(output: &ClusterDir) -> anyhow::Result<bool> {
     Ok(read(output)?.iter().any(|entry| entry.until_unix_ms.is_none()))
 }
 
-fn read(output: &Output) -> anyhow::Result<Vec<Entry>> {
+fn read(output: &ClusterDir) -> anyhow::Result<Vec<Entry>> {
     let path = output.path(JOURNAL);
-    let about = || path.display().to_string();
+    let context = || path.display().to_string();
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        Err(error) => return Err(error).with_context(about),
+        Err(error) => return Err(error).with_context(context),
     };
     let entries = text.lines().map(serde_json::from_str).collect::<Result<_, _>>();
-    Ok(completed(entries.with_context(about)?))
+    Ok(merge(entries.with_context(context)?))
 }
 
 /// Merges each fault's start and end lines into one entry.
-fn completed(lines: Vec<Entry>) -> Vec<Entry> {
+fn merge(lines: Vec<Entry>) -> Vec<Entry> {
     let mut entries: Vec<Entry> = Vec::new();
     for line in lines {
-        let begun = entries.iter_mut().find(|entry| {
+        let open = entries.iter_mut().find(|entry| {
             entry.until_unix_ms.is_none()
                 && Entry { until_unix_ms: None, ..line.clone() } == **entry
         });
-        match begun {
-            Some(begun) => *begun = line,
+        match open {
+            Some(open) => *open = line,
             None => entries.push(line),
         }
     }
     entries
 }
 
-fn faults(entries: Vec<Entry>, began: f64, seconds: f64) -> Vec<Fault> {
-    let since = |unix_ms: u64| unix_ms as f64 / 1000.0 - began;
+fn faults(entries: Vec<Entry>, start: f64, seconds: f64) -> Vec<Fault> {
+    let since = |unix_ms: u64| unix_ms as f64 / 1000.0 - start;
     let faults = entries.into_iter().map(|entry| Fault {
         what: entry.what,
         target: entry.target,
@@ -97,7 +101,7 @@ fn faults(entries: Vec<Entry>, began: f64, seconds: f64) -> Vec<Fault> {
     });
     let mut faults: Vec<Fault> =
         faults.filter(|fault| fault.until > 0.0 && fault.from < seconds).collect();
-    faults.sort_by(|one, other| one.from.total_cmp(&other.from));
+    faults.sort_by(|a, b| a.from.total_cmp(&b.from));
     faults
 }
 
@@ -116,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_happened_during_the_run_is_its() {
+    fn keeps_only_faults_during_run() {
         let entry = |from, until| entry(from, Some(until));
         let entries = vec![entry(104_000, 106_000), entry(90_000, 99_000), entry(101_000, 102_000)];
         let entries = [entries, vec![entry(110_000, 111_000)]].concat();
@@ -126,15 +130,15 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_ends_no_fault_before_it_began() {
+    fn clamps_end_when_clock_goes_back() {
         let faults = faults(vec![entry(104_000, Some(101_000))], 100.0, 10.0);
         assert_eq!((faults[0].from, faults[0].until), (4.0, 4.0));
     }
 
     #[test]
-    fn a_fault_is_one_from_its_beginning_on() {
-        let begun = [entry(101_000, None), entry(102_000, None), entry(101_000, Some(103_000))];
-        let entries = completed(begun.to_vec());
+    fn merges_start_and_end_lines() {
+        let lines = [entry(101_000, None), entry(102_000, None), entry(101_000, Some(103_000))];
+        let entries = merge(lines.to_vec());
         assert_eq!(entries, [entry(101_000, Some(103_000)), entry(102_000, None)]);
         let faults = faults(entries, 100.0, 10.0);
         let times: Vec<(f64, f64)> = faults.iter().map(|it| (it.from, it.until)).collect();

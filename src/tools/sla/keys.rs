@@ -9,7 +9,7 @@ pub(crate) const PREFIX: &str = "orrery-sla/";
 
 /// A key without a write in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Free {
+pub(crate) struct IdleKey {
     pub(crate) key: usize,
     /// The next value to write.
     pub(crate) counter: u64,
@@ -24,9 +24,9 @@ pub(crate) struct Keys {
 
 #[derive(Debug)]
 struct State {
-    made: usize,
+    count: usize,
     /// Idle keys of each region, least recently written first.
-    free: Vec<std::collections::VecDeque<Free>>,
+    free: Vec<std::collections::VecDeque<IdleKey>>,
     /// Keys that have not been retired.
     active: Vec<usize>,
 }
@@ -35,7 +35,7 @@ impl Keys {
     /// Creates an empty key set. `run` makes its key names unique.
     pub(crate) fn new(run: &str, regions: usize) -> Keys {
         let free = vec![std::collections::VecDeque::new(); regions];
-        let state = State { made: 0, free, active: Vec::new() };
+        let state = State { count: 0, free, active: Vec::new() };
         Keys { run: run.to_owned(), state: Mutex::new(state) }
     }
 
@@ -43,42 +43,42 @@ impl Keys {
         format!("{PREFIX}{}/{key:09}", self.run)
     }
 
-    pub(crate) fn made(&self) -> usize {
-        self.lock().made
+    pub(crate) fn count(&self) -> usize {
+        self.lock().count
     }
 
     /// Returns a key for a write from `region`. Creates new keys until the region has `pool` idle
     /// ones, then reuses the least recently written, so that writes rotate over many keys.
-    pub(crate) fn take(&self, region: usize, wanted: usize) -> Free {
+    pub(crate) fn take(&self, region: usize, pool: usize) -> IdleKey {
         let mut state = self.lock();
         let waiting = state.free.get(region).map_or(0, std::collections::VecDeque::len);
-        if waiting >= wanted.max(1)
+        if waiting >= pool.max(1)
             && let Some(free) = state.free[region].pop_front()
         {
             return free;
         }
-        let key = state.made;
-        state.made += 1;
+        let key = state.count;
+        state.count += 1;
         state.active.push(key);
-        Free { key, counter: 1 }
+        IdleKey { key, counter: 1 }
     }
 
     /// Releases a key after its write was acknowledged.
-    pub(crate) fn acknowledged(&self, region: usize, written: Free) {
-        let next = Free { counter: written.counter + 1, ..written };
+    pub(crate) fn release(&self, region: usize, written: IdleKey) {
+        let next = IdleKey { counter: written.counter + 1, ..written };
         if let Some(free) = self.lock().free.get_mut(region) {
             free.push_back(next);
         }
     }
 
     /// Retires a key permanently after a write with an unknown outcome.
-    pub(crate) fn retire(&self, written: Free) {
+    pub(crate) fn retire(&self, written: IdleKey) {
         self.lock().active.retain(|key| *key != written.key);
     }
 
     /// Returns a random key to read, or `None` if none is active.
-    pub(crate) fn any(&self, random: &mut impl Rng) -> Option<usize> {
-        self.lock().active.choose(random).copied()
+    pub(crate) fn pick(&self, rng: &mut impl Rng) -> Option<usize> {
+        self.lock().active.choose(rng).copied()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -92,22 +92,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_written_by_one_at_a_time_and_in_order() {
+    fn key_has_one_writer_at_a_time() {
         let keys = Keys::new("a", 2);
         let first = keys.take(0, 1);
         let second = keys.take(0, 1);
         assert_ne!(first.key, second.key);
-        keys.acknowledged(0, first);
+        keys.release(0, first);
         assert_eq!(keys.take(1, 1).counter, 1, "regions do not share keys");
-        assert_eq!(keys.take(0, 1), Free { key: first.key, counter: 2 });
+        assert_eq!(keys.take(0, 1), IdleKey { key: first.key, counter: 2 });
     }
 
     #[test]
-    fn a_key_of_unknown_state_is_neither_written_nor_read_again() {
+    fn retired_key_is_never_reused() {
         let keys = Keys::new("a", 1);
         let written = keys.take(0, 1);
         keys.retire(written);
-        assert_eq!(keys.any(&mut rand::rng()), None);
+        assert_eq!(keys.pick(&mut rand::rng()), None);
         assert_ne!(keys.take(0, 1).key, written.key);
     }
 }

@@ -13,7 +13,7 @@ use orrery_plot::{
 
 use super::{
     diagram::{self, Width},
-    probe::Act,
+    probe::Op,
     run::History,
     stats::NANOS,
     summary::{HOUR, Summary},
@@ -22,30 +22,30 @@ use super::{
 /// Renders the report of a run. `other` is another server's run under the same faults.
 pub(crate) fn html(
     (history, summary): (&History, &Summary),
-    beside: Option<(&History, &Summary)>,
+    other: Option<(&History, &Summary)>,
 ) -> String {
     let mut body = String::new();
     header(&mut body, summary);
-    let runs: Vec<_> = std::iter::once((history, summary)).chain(beside).collect();
-    for (class, width) in [("broad", Width::Broad), ("narrow", Width::Narrow)] {
+    let runs: Vec<_> = std::iter::once((history, summary)).chain(other).collect();
+    for (class, width) in [("broad", Width::Wide), ("narrow", Width::Narrow)] {
         let _ = writeln!(body, "<div class=\"{class}\">{}</div>", diagram::svg(&runs, width));
     }
-    objectives::write(&mut body, summary, beside.map(|(_, summary)| summary));
+    objectives::write(&mut body, summary, other.map(|(_, summary)| summary));
     round_trips(&mut body, summary);
-    plots::latencies(&mut body, history, beside.map(|(history, _)| history));
+    plots::latencies(&mut body, history, other.map(|(history, _)| history));
     details(&mut body, history, summary);
-    if let Some((history, summary)) = beside {
+    if let Some((history, summary)) = other {
         let server = escape(&summary.run.server);
         let _ = writeln!(body, "<details><summary>Details for {server}</summary>");
         details(&mut body, history, summary);
         body.push_str("</details>\n");
     }
-    how(&mut body, summary);
+    methodology(&mut body, summary);
     orrery_plot::page(&title(summary), &body, "")
 }
 
 fn details(html: &mut String, history: &History, summary: &Summary) {
-    plots::served(html, history);
+    plots::availability(html, history);
     violations(html, summary);
     faults(html, summary);
     rows(html, summary);
@@ -69,17 +69,17 @@ fn header(html: &mut String, summary: &Summary) {
         html,
         "<p class=\"soft\">{} · {} requests in {} · {} per second of each kind from each region \
          · {}</p>",
-        escape(&began(run.began_unix_ms)),
+        escape(&start_time(run.began_unix_ms)),
         grouped(requests),
-        Unit::Latency.show(run.seconds.round()),
-        Unit::Count.show(run.rate),
+        Unit::Latency.format(run.seconds.round()),
+        Unit::Count.format(run.rate),
         match run.faults.len() {
             0 => "no faults".to_owned(),
             1 => "1 fault".to_owned(),
             faults => format!("{faults} faults"),
         }
     );
-    let (class, word) = match summary.is_kept() {
+    let (class, verdict) = match summary.passed() {
         true => ("valid", "KEPT"),
         false => ("violated", "BROKEN"),
     };
@@ -87,7 +87,7 @@ fn header(html: &mut String, summary: &Summary) {
     let reads: u64 = summary.consistency.iter().map(|level| level.reads).sum();
     let _ = writeln!(
         html,
-        "<section class=\"banner {class}\"><div class=\"verdict {class}\">{word}</div>\n<p>{} of \
+        "<section class=\"banner {class}\"><div class=\"verdict {class}\">{verdict}</div>\n<p>{} of \
          {} reads violated their consistency level; {} acknowledged writes were \
          lost{}.</p></section>",
         grouped(violations),
@@ -100,7 +100,7 @@ fn header(html: &mut String, summary: &Summary) {
     );
 }
 
-fn began(unix_ms: u64) -> String {
+fn start_time(unix_ms: u64) -> String {
     let at = i64::try_from(unix_ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
     at.map_or_else(String::new, |at| at.format("%Y-%m-%d %H:%M:%S UTC").to_string())
 }
@@ -136,7 +136,7 @@ fn round_trips(html: &mut String, summary: &Summary) {
                     html,
                     "<td style=\"background:color-mix(in srgb, var(--series-1) {share:.0}%, \
                      transparent)\">{} ms</td>",
-                    Unit::Count.show(*time)
+                    Unit::Count.format(*time)
                 ),
                 false => write!(html, "<td></td>"),
             };
@@ -169,8 +169,8 @@ fn rows(html: &mut String, summary: &Summary) {
                 row.act.to_string(),
                 grouped(row.tally.done),
                 grouped(row.tally.failed),
-                per_cent(row.availability_minutes),
-                per_cent(row.availability_hours),
+                percent(row.availability_minutes),
+                percent(row.availability_hours),
                 failures(row.failures_at_most),
                 latency(row.p50),
                 latency(row.p99),
@@ -188,7 +188,7 @@ fn rows(html: &mut String, summary: &Summary) {
 }
 
 /// Formats a percentage with 3 decimals, never rounding up to 100.
-pub(crate) fn per_cent(value: f64) -> String {
+pub(crate) fn percent(value: f64) -> String {
     let floor = (value * 1000.0).floor() / 1000.0;
     if floor >= 100.0 { "100 %".to_owned() } else { format!("{floor:.3} %") }
 }
@@ -199,7 +199,7 @@ pub(crate) fn failures(at_most: Option<f64>) -> String {
 }
 
 pub(crate) fn latency(nanos: Option<u64>) -> String {
-    nanos.map_or("–".to_owned(), |nanos| Unit::Latency.show(nanos as f64 / NANOS as f64))
+    nanos.map_or("–".to_owned(), |nanos| Unit::Latency.format(nanos as f64 / NANOS as f64))
 }
 
 fn faults(html: &mut String, summary: &Summary) {
@@ -216,12 +216,12 @@ fn faults(html: &mut String, summary: &Summary) {
         .iter()
         .map(|effect| {
             let fault = &effect.fault;
-            let gap = |(act, gap): &(Act, f64)| format!("{act} {}", Unit::Latency.show(*gap));
+            let gap = |(op, gap): &(Op, f64)| format!("{op} {}", Unit::Latency.format(*gap));
             let gaps: Vec<String> = effect.longest_gap.iter().map(gap).collect();
             vec![
-                Unit::Time.show(fault.from),
+                Unit::Time.format(fault.from),
                 escape(&fault.name()),
-                Unit::Latency.show(fault.until - fault.from),
+                Unit::Latency.format(fault.until - fault.from),
                 gaps.join(" · "),
                 grouped(effect.lost),
             ]
@@ -253,8 +253,8 @@ fn gaps(html: &mut String, summary: &Summary) {
                 escape(&gaps.what),
                 gaps.act.to_string(),
                 gaps.faults.to_string(),
-                Unit::Latency.show(gaps.p50),
-                Unit::Latency.show(gaps.max),
+                Unit::Latency.format(gaps.p50),
+                Unit::Latency.format(gaps.max),
             ]
         })
         .collect();
@@ -272,13 +272,13 @@ fn violations(html: &mut String, summary: &Summary) {
         Column::Text("level"),
         Column::Text("what was read"),
     ];
-    let region = |place: usize| summary.run.regions.get(place).map(|it| escape(&it.name));
+    let region = |index: usize| summary.run.regions.get(index).map(|it| escape(&it.name));
     let cells: Vec<Vec<String>> = summary
         .violations
         .iter()
         .map(|violation| {
             vec![
-                Unit::Time.show(violation.sent as f64 / NANOS as f64),
+                Unit::Time.format(violation.sent as f64 / NANOS as f64),
                 region(violation.region).unwrap_or_default(),
                 violation.level.name().to_owned(),
                 escape(&violation.text),
@@ -289,8 +289,8 @@ fn violations(html: &mut String, summary: &Summary) {
 }
 
 /// Renders the methodology section.
-fn how(html: &mut String, summary: &Summary) {
-    let bound = Unit::Latency.show(summary.run.max_staleness_ms as f64 / 1000.0);
+fn methodology(html: &mut String, summary: &Summary) {
+    let bound = Unit::Latency.format(summary.run.max_staleness_ms as f64 / 1000.0);
     let _ = writeln!(
         html,
         "<h2>Methodology</h2>\n<p>Clients in each region query that region's members in an open \

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use base::types::Level;
 
 /// A request that takes longer counts as failed even if it succeeds later, as in the Cosmos DB SLA.
-pub(crate) const FAILED_AFTER: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tolerated timer delay. Both the timer and the kernel wait behind it have millisecond
 /// granularity.
@@ -16,16 +16,16 @@ const TIMER_NANOS: u64 = 2_000_000;
 /// A probed operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Act {
+pub(crate) enum Op {
     Write,
     Read(Level),
 }
 
-impl fmt::Display for Act {
+impl fmt::Display for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Act::Write => f.write_str("write"),
-            Act::Read(level) => write!(f, "{} read", level.name()),
+            Op::Write => f.write_str("write"),
+            Op::Read(level) => write!(f, "{} read", level.name()),
         }
     }
 }
@@ -50,7 +50,7 @@ pub(crate) struct Probe {
     /// Index of the target among the region's members.
     #[serde(default)]
     pub(crate) member: usize,
-    pub(crate) act: Act,
+    pub(crate) act: Op,
     /// Index of the key in the run.
     pub(crate) key: usize,
     /// Scheduled send time, from which latency is measured.
@@ -75,9 +75,9 @@ pub(crate) struct Probe {
 impl Probe {
     /// Returns the latency from the scheduled send time, which avoids coordinated omission. A delay
     /// within the timer tolerance is not charged to the service.
-    pub(crate) fn took(&self) -> u64 {
-        let is_timer = self.sent.saturating_sub(self.due) <= TIMER_NANOS;
-        self.ended.saturating_sub(if is_timer { self.sent } else { self.due })
+    pub(crate) fn latency(&self) -> u64 {
+        let on_time = self.sent.saturating_sub(self.due) <= TIMER_NANOS;
+        self.ended.saturating_sub(if on_time { self.sent } else { self.due })
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -96,11 +96,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prober_that_is_held_up_hides_nothing_but_its_timer() {
+    fn latency_includes_send_delay_beyond_timer_slack() {
         let probe = |sent| Probe {
             region: 0,
             member: 0,
-            act: Act::Write,
+            act: Op::Write,
             key: 0,
             due: 10_000_000,
             sent,
@@ -111,7 +111,7 @@ mod tests {
             token: None,
             error: None,
         };
-        assert_eq!(probe(11_500_000).took(), 38_500_000);
-        assert_eq!(probe(13_000_000).took(), 40_000_000);
+        assert_eq!(probe(11_500_000).latency(), 38_500_000);
+        assert_eq!(probe(13_000_000).latency(), 40_000_000);
     }
 }

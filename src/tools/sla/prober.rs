@@ -21,8 +21,8 @@ use tokio::{
 use tonic::{Code, Request, Status, metadata::MetadataValue, transport::Channel};
 
 use super::{
-    keys::{Free, Keys},
-    probe::{Act, FAILED_AFTER, Outcome, Probe},
+    keys::{IdleKey, Keys},
+    probe::{Op, Outcome, Probe, TIMEOUT},
 };
 use base::{
     proto::etcdserverpb::{
@@ -41,25 +41,25 @@ const KEYS: usize = 16;
 /// The operations, rate and duration of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    pub(crate) acts: Vec<Act>,
+    pub(crate) ops: Vec<Op>,
     /// Requests per second of each operation.
     pub(crate) rate: f64,
-    pub(crate) lasting: Duration,
+    pub(crate) duration: Duration,
     /// Staleness bound of bounded reads.
     pub(crate) max_staleness: Duration,
 }
 
 /// The members that a region's clients use. They stay with one until it fails, then move to the
 /// next.
-pub(crate) struct Home {
+pub(crate) struct Endpoints {
     members: Vec<Channel>,
     /// Number of moves so far.
     moves: AtomicUsize,
 }
 
-impl Home {
-    pub(crate) fn new(members: Vec<Channel>) -> Home {
-        Home { members, moves: AtomicUsize::new(0) }
+impl Endpoints {
+    pub(crate) fn new(members: Vec<Channel>) -> Endpoints {
+        Endpoints { members, moves: AtomicUsize::new(0) }
     }
 
     pub(crate) fn members(&self) -> &[Channel] {
@@ -67,7 +67,7 @@ impl Home {
     }
 
     /// Moves to the next member, unless another client already has.
-    fn leave(&self, moves: usize) {
+    fn advance(&self, moves: usize) {
         let _ = self.moves.compare_exchange(moves, moves + 1, Relaxed, Relaxed);
     }
 }
@@ -76,12 +76,12 @@ impl Home {
 #[derive(Clone)]
 pub(crate) struct Prober {
     pub(crate) region: usize,
-    home: Arc<Home>,
+    endpoints: Arc<Endpoints>,
     pub(crate) plan: Plan,
     pub(crate) keys: Arc<Keys>,
     /// Start of the run, shared by all probers.
-    pub(crate) began: Instant,
-    pub(crate) found: Arc<Mutex<Vec<Probe>>>,
+    pub(crate) start: Instant,
+    pub(crate) probes: Arc<Mutex<Vec<Probe>>>,
     /// Set to true to stop sending.
     stop: watch::Receiver<bool>,
     /// Session token: the highest revision that the region's writes and session reads have
@@ -90,7 +90,7 @@ pub(crate) struct Prober {
 }
 
 /// The relevant fields of a response.
-struct Answered {
+struct Response {
     revision: i64,
     counter: u64,
 }
@@ -98,27 +98,27 @@ struct Answered {
 impl Prober {
     pub(crate) fn new(
         region: usize,
-        home: Arc<Home>,
+        endpoints: Arc<Endpoints>,
         plan: Plan,
         keys: Arc<Keys>,
-        (began, found, stop): (Instant, Arc<Mutex<Vec<Probe>>>, watch::Receiver<bool>),
+        (start, probes, stop): (Instant, Arc<Mutex<Vec<Probe>>>, watch::Receiver<bool>),
     ) -> Prober {
         let session = Arc::new(AtomicI64::new(0));
-        Prober { region, home, plan, keys, began, found, stop, session }
+        Prober { region, endpoints, plan, keys, start, probes, stop, session }
     }
 
     /// Runs the probes and returns once all have completed or timed out.
     pub(crate) async fn run(self) {
         let period = Duration::from_secs_f64(1.0 / self.plan.rate);
-        let acts = self.plan.acts.len().max(1) as u32;
-        let mut under_way = tokio::task::JoinSet::new();
-        for place in 0.. {
+        let ops = self.plan.ops.len().max(1) as u32;
+        let mut in_flight = tokio::task::JoinSet::new();
+        for index in 0.. {
             // Stagger operations and regions within a period, so that they do not queue behind each
             // other.
-            let act = self.plan.acts[place as usize % acts as usize];
-            let shift = period / acts / 7 * (self.region as u32 % 7);
-            let due = self.began + shift + period / acts * place;
-            if due >= self.began + self.plan.lasting {
+            let op = self.plan.ops[index as usize % ops as usize];
+            let shift = period / ops / 7 * (self.region as u32 % 7);
+            let due = self.start + shift + period / ops * index;
+            if due >= self.start + self.plan.duration {
                 break;
             }
             sleep_until(due).await;
@@ -126,83 +126,83 @@ impl Prober {
                 break;
             }
             let prober = self.clone();
-            under_way.spawn(async move { prober.probe(act, due).await });
-            while under_way.try_join_next().is_some() {}
+            in_flight.spawn(async move { prober.probe(op, due).await });
+            while in_flight.try_join_next().is_some() {}
         }
-        while under_way.join_next().await.is_some() {}
+        while in_flight.join_next().await.is_some() {}
     }
 
-    async fn probe(&self, act: Act, due: Instant) {
-        let moves = self.home.moves.load(Relaxed);
-        let place = moves % self.home.members.len();
-        let member = self.home.members[place].clone();
-        let probe = match act {
-            Act::Write => {
+    async fn probe(&self, op: Op, due: Instant) {
+        let moves = self.endpoints.moves.load(Relaxed);
+        let index = moves % self.endpoints.members.len();
+        let member = self.endpoints.members[index].clone();
+        let probe = match op {
+            Op::Write => {
                 let free = self.keys.take(self.region, KEYS);
-                let probe = self.ask(act, due, free.key, None, self.write(member, free)).await;
+                let probe = self.timed(op, due, free.key, None, self.write(member, free)).await;
                 match probe.outcome {
-                    Outcome::Done => self.keys.acknowledged(self.region, free),
+                    Outcome::Done => self.keys.release(self.region, free),
                     Outcome::Failed | Outcome::Excluded => self.keys.retire(free),
                 }
                 Probe { counter: Some(free.counter), ..probe }
             }
-            Act::Read(level) => {
-                let Some(key) = self.keys.any(&mut rand::rng()) else { return };
+            Op::Read(level) => {
+                let Some(key) = self.keys.pick(&mut rand::rng()) else { return };
                 let token = (level == Level::Session).then(|| self.session.load(Relaxed));
-                self.ask(act, due, key, token, self.read(member, key, level, token)).await
+                self.timed(op, due, key, token, self.read(member, key, level, token)).await
             }
         };
         if probe.outcome == Outcome::Failed {
-            self.home.leave(moves);
+            self.endpoints.advance(moves);
         }
-        self.note(Probe { member: place, ..probe });
+        self.record(Probe { member: index, ..probe });
     }
 
-    async fn ask(
+    async fn timed(
         &self,
-        act: Act,
+        op: Op,
         due: Instant,
         key: usize,
         token: Option<i64>,
-        asked: impl Future<Output = Result<Answered, Status>>,
+        call: impl Future<Output = Result<Response, Status>>,
     ) -> Probe {
         let sent = Instant::now();
-        let answer = timeout_at(due + FAILED_AFTER, asked).await;
+        let result = timeout_at(due + TIMEOUT, call).await;
         let ended = Instant::now();
-        let since = |at: Instant| (at - self.began).as_nanos() as u64;
-        let (outcome, answered, error) = match answer {
+        let since = |at: Instant| (at - self.start).as_nanos() as u64;
+        let (outcome, resp, error) = match result {
             Err(_) => (Outcome::Failed, None, Some("timed out".to_owned())),
-            Ok(Ok(answered)) => (Outcome::Done, Some(answered), None),
-            Ok(Err(status)) => (outcome(&status), None, Some(told(&status))),
+            Ok(Ok(resp)) => (Outcome::Done, Some(resp), None),
+            Ok(Err(status)) => (outcome(&status), None, Some(describe(&status))),
         };
-        if let (Some(answered), Act::Write | Act::Read(Level::Session)) = (&answered, act) {
-            self.session.fetch_max(answered.revision, Relaxed);
+        if let (Some(resp), Op::Write | Op::Read(Level::Session)) = (&resp, op) {
+            self.session.fetch_max(resp.revision, Relaxed);
         }
         Probe {
             region: self.region,
             member: 0,
-            act,
+            act: op,
             key,
             due: since(due),
             sent: since(sent),
             ended: since(ended),
             outcome,
-            counter: answered.as_ref().map(|answered| answered.counter),
-            revision: answered.map(|answered| answered.revision),
+            counter: resp.as_ref().map(|resp| resp.counter),
+            revision: resp.map(|resp| resp.revision),
             token,
             error,
         }
     }
 
-    async fn write(&self, member: Channel, free: Free) -> Result<Answered, Status> {
+    async fn write(&self, member: Channel, free: IdleKey) -> Result<Response, Status> {
         let mut value = free.counter.to_string().into_bytes();
         // Pad with spaces, which readers trim.
         value.resize(VALUE_BYTES, b' ');
         let key = Bytes::from(self.keys.name(free.key));
         let request = PutRequest { key, value: value.into(), ..PutRequest::default() };
-        let answer = KvClient::new(member).put(request).await?.into_inner();
-        let revision = answer.header.map_or(0, |header| header.revision);
-        Ok(Answered { revision, counter: free.counter })
+        let resp = KvClient::new(member).put(request).await?.into_inner();
+        let revision = resp.header.map_or(0, |header| header.revision);
+        Ok(Response { revision, counter: free.counter })
     }
 
     async fn read(
@@ -211,18 +211,18 @@ impl Prober {
         key: usize,
         level: Level,
         token: Option<i64>,
-    ) -> Result<Answered, Status> {
-        let request = self.reading(self.keys.name(key), level, token);
-        let answer = KvClient::new(member).range(request).await?.into_inner();
-        let revision = answer.header.map_or(0, |header| header.revision);
-        let value = answer.kvs.first().map(|kv| kv.value.clone());
+    ) -> Result<Response, Status> {
+        let request = self.read_request(self.keys.name(key), level, token);
+        let resp = KvClient::new(member).range(request).await?.into_inner();
+        let revision = resp.header.map_or(0, |header| header.revision);
+        let value = resp.kvs.first().map(|kv| kv.value.clone());
         let counter = value.map_or(Some(0), |value| counter(&value));
         // Map an unparsable value to the maximum, so that it is reported as a violation.
         let counter = counter.unwrap_or(u64::MAX);
-        Ok(Answered { revision, counter })
+        Ok(Response { revision, counter })
     }
 
-    fn reading(&self, key: String, level: Level, token: Option<i64>) -> Request<RangeRequest> {
+    fn read_request(&self, key: String, level: Level, token: Option<i64>) -> Request<RangeRequest> {
         // Set etcd's flag too; the exact level goes in the metadata.
         let serializable = matches!(level, Level::Prefix | Level::Eventual);
         let range = RangeRequest { key: key.into(), serializable, ..RangeRequest::default() };
@@ -241,9 +241,9 @@ impl Prober {
         request
     }
 
-    fn note(&self, probe: Probe) {
+    fn record(&self, probe: Probe) {
         // The list is always consistent, so poisoning can be ignored.
-        self.found.lock().unwrap_or_else(PoisonError::into_inner).push(probe);
+        self.probes.lock().unwrap_or_else(PoisonError::into_inner).push(probe);
     }
 }
 
@@ -275,7 +275,7 @@ fn outcome(status: &Status) -> Outcome {
     }
 }
 
-fn told(status: &Status) -> String {
+fn describe(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
@@ -289,12 +289,12 @@ pub(crate) async fn read_all(
     /// Delay between rounds of attempts.
     const PAUSE: Duration = Duration::from_millis(200);
     let deadline = Instant::now() + limit;
-    let mut found = vec![None; keys.made()];
+    let mut counters = vec![None; keys.count()];
     let mut done = 0;
-    while done < found.len() && Instant::now() < deadline {
+    while done < counters.len() && Instant::now() < deadline {
         let mut page = None;
         for channel in channels {
-            let attempt = deadline.min(Instant::now() + FAILED_AFTER);
+            let attempt = deadline.min(Instant::now() + TIMEOUT);
             page = timeout_at(attempt, read_page(channel, keys, done)).await.ok().flatten();
             if page.is_some() {
                 break;
@@ -302,29 +302,29 @@ pub(crate) async fn read_all(
         }
         match page {
             Some(page) => {
-                let until = found.len().min(done + page.len());
-                found[done..until].copy_from_slice(&page[..until - done]);
+                let until = counters.len().min(done + page.len());
+                counters[done..until].copy_from_slice(&page[..until - done]);
                 done = until;
             }
             None => sleep_until(deadline.min(Instant::now() + PAUSE)).await,
         }
     }
-    found
+    counters
 }
 
 /// Reads one page of counters, starting at key `first`. A missing key is 0.
 async fn read_page(channel: &Channel, keys: &Keys, first: usize) -> Option<Vec<Option<u64>>> {
     /// Keeps responses far below the message size limit.
     const PAGE: usize = 500;
-    let until = keys.made().min(first + PAGE);
+    let until = keys.count().min(first + PAGE);
     let range = RangeRequest {
         key: keys.name(first).into(),
         range_end: keys.name(until).into(),
         ..RangeRequest::default()
     };
-    let answer = KvClient::new(channel.clone()).range(range).await.ok()?.into_inner();
+    let resp = KvClient::new(channel.clone()).range(range).await.ok()?.into_inner();
     let values: HashMap<&[u8], &[u8]> =
-        answer.kvs.iter().map(|kv| (kv.key.as_ref(), kv.value.as_ref())).collect();
+        resp.kvs.iter().map(|kv| (kv.key.as_ref(), kv.value.as_ref())).collect();
     let counter_of = |key: usize| match values.get(keys.name(key).as_bytes()) {
         Some(value) => counter(value),
         None => Some(0),
@@ -335,7 +335,7 @@ async fn read_page(channel: &Channel, keys: &Keys, first: usize) -> Option<Vec<O
 /// Returns a member's version, or `None` if it does not respond.
 pub(crate) async fn version(member: &Channel) -> Option<String> {
     let mut client = MaintenanceClient::new(member.clone());
-    let deadline = Instant::now() + FAILED_AFTER;
-    let answer = timeout_at(deadline, client.status(StatusRequest {})).await.ok()?.ok()?;
-    Some(answer.into_inner().version)
+    let deadline = Instant::now() + TIMEOUT;
+    let resp = timeout_at(deadline, client.status(StatusRequest {})).await.ok()?.ok()?;
+    Some(resp.into_inner().version)
 }

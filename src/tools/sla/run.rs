@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::probe::{Act, Probe};
+use super::probe::{Op, Probe};
 
 /// The parameters, faults and final results of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub(crate) struct Run {
     pub(crate) regions: Vec<Region>,
     /// Round-trip times in milliseconds, indexed like `regions`; empty if unknown.
     pub(crate) round_trips_ms: Vec<Vec<f64>>,
-    pub(crate) acts: Vec<Act>,
+    pub(crate) acts: Vec<Op>,
     /// Requests per second of each operation from each region.
     pub(crate) rate: f64,
     pub(crate) max_staleness_ms: u64,
@@ -84,7 +84,7 @@ impl History {
 
     /// # Errors
     /// Fails if a line is malformed or the first line is missing.
-    pub(crate) fn of_lines(text: &str) -> serde_json::Result<History> {
+    pub(crate) fn from_lines(text: &str) -> serde_json::Result<History> {
         let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
         let run = serde_json::from_str(first)?;
         let probes = rest.lines().map(serde_json::from_str).collect::<serde_json::Result<_>>()?;
@@ -93,10 +93,10 @@ impl History {
 
     /// Returns the requests whose client's region was not lost while they were in flight.
     pub(crate) fn surviving(&self) -> impl Iterator<Item = &Probe> {
-        self.probes.iter().filter(|probe| !self.is_of_lost_region(probe))
+        self.probes.iter().filter(|probe| !self.in_lost_region(probe))
     }
 
-    fn is_of_lost_region(&self, probe: &Probe) -> bool {
+    fn in_lost_region(&self, probe: &Probe) -> bool {
         let Some(region) = self.run.regions.get(probe.region) else { return false };
         let seconds = |nanos: u64| nanos as f64 / super::stats::NANOS as f64;
         let (due, ended) = (seconds(probe.due), seconds(probe.ended));
@@ -125,7 +125,7 @@ mod tests {
         let probe = |region, due| Probe {
             region,
             member: 0,
-            act: Act::Read(Level::Session),
+            act: Op::Read(Level::Session),
             key: 3,
             due,
             sent: due,
@@ -142,7 +142,7 @@ mod tests {
             seconds: 3.0,
             regions: vec![region("eastus", Some(0)), region("westeurope", None)],
             round_trips_ms: Vec::new(),
-            acts: vec![Act::Write, Act::Read(Level::Session)],
+            acts: vec![Op::Write, Op::Read(Level::Session)],
             rate: 10.0,
             max_staleness_ms: 5000,
             faults: vec![fault],
@@ -157,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn a_history_is_read_as_it_was_written() {
+    fn history_round_trips() {
         let lines = history().to_lines().expect("history serializes");
         assert_eq!(lines.lines().count(), 7);
-        assert_eq!(History::of_lines(&lines).expect("history parses"), history());
+        assert_eq!(History::from_lines(&lines).expect("history parses"), history());
     }
 
     #[test]
-    fn clients_of_a_lost_region_are_counted_apart_while_it_is_lost() {
+    fn excludes_lost_region_only_during_fault() {
         let history = history();
         let surviving: Vec<(usize, u64)> =
             history.surviving().map(|probe| (probe.region, probe.due / 1_000_000)).collect();

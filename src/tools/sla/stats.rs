@@ -27,7 +27,7 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    pub(crate) fn of<'a>(probes: impl IntoIterator<Item = &'a Probe>) -> Tally {
+    pub(crate) fn new<'a>(probes: impl IntoIterator<Item = &'a Probe>) -> Tally {
         let mut tally = Tally::default();
         probes.into_iter().for_each(|probe| tally.add(probe));
         tally
@@ -52,10 +52,10 @@ impl Tally {
         self.rate(self.failed)
     }
 
-    fn rate(&self, some: u64) -> f64 {
+    fn rate(&self, count: u64) -> f64 {
         match self.total() {
             0 => 0.0,
-            total => some as f64 / total as f64,
+            total => count as f64 / total as f64,
         }
     }
 }
@@ -83,39 +83,39 @@ pub(crate) fn windows<'a>(
     let length = seconds.max(1) * NANOS;
     let mut windows = vec![(Tally::default(), Vec::new()); end.div_ceil(length).max(1) as usize];
     for probe in probes {
-        let place = (probe.due / length) as usize;
-        let Some((tally, took)) = windows.get_mut(place) else { continue };
+        let index = (probe.due / length) as usize;
+        let Some((tally, samples)) = windows.get_mut(index) else { continue };
         tally.add(probe);
         if probe.is_done() {
-            took.push(probe.took());
+            samples.push(probe.latency());
         }
     }
-    let seconds = |place: usize| place as f64 * length as f64 / NANOS as f64;
-    let finish = |(place, (tally, mut took)): (usize, (Tally, Vec<u64>))| {
-        took.sort_unstable();
-        let (p50, p99) = (nearest_rank(&took, 0.50), nearest_rank(&took, 0.99));
-        Window { from: seconds(place), tally, p50, p99 }
+    let seconds = |index: usize| index as f64 * length as f64 / NANOS as f64;
+    let finish = |(index, (tally, mut samples)): (usize, (Tally, Vec<u64>))| {
+        samples.sort_unstable();
+        let (p50, p99) = (nearest_rank(&samples, 0.50), nearest_rank(&samples, 0.99));
+        Window { from: seconds(index), tally, p50, p99 }
     };
     windows.into_iter().enumerate().map(finish).collect()
 }
 
 /// Returns the nearest-rank `quantile` of `sorted`.
-pub(crate) fn nearest_rank(sorted: &[u64], share: f64) -> Option<u64> {
-    let rank = (share * sorted.len() as f64).ceil() as usize;
+pub(crate) fn nearest_rank(sorted: &[u64], quantile: f64) -> Option<u64> {
+    let rank = (quantile * sorted.len() as f64).ceil() as usize;
     sorted.get(rank.clamp(1, sorted.len().max(1)) - 1).copied()
 }
 
 /// Returns 100 minus the mean error rate of the windows, in percent.
 pub(crate) fn availability(windows: &[Window]) -> f64 {
-    without(windows, |tally| tally.error_rate())
+    complement(windows, |tally| tally.error_rate())
 }
 
 /// Returns 100 minus the mean throttling rate of the windows, in percent.
 pub(crate) fn throughput(windows: &[Window]) -> f64 {
-    without(windows, |tally| tally.rate(tally.throttled))
+    complement(windows, |tally| tally.rate(tally.throttled))
 }
 
-fn without(windows: &[Window], rate: impl Fn(&Tally) -> f64) -> f64 {
+fn complement(windows: &[Window], rate: impl Fn(&Tally) -> f64) -> f64 {
     let rates: f64 = windows.iter().map(|window| rate(&window.tally)).sum();
     100.0 * (1.0 - rates / windows.len().max(1) as f64)
 }
@@ -124,31 +124,31 @@ fn without(windows: &[Window], rate: impl Fn(&Tally) -> f64) -> f64 {
 /// a success are ignored.
 pub(crate) fn attainment(windows: &[Window], objective: u64) -> Option<f64> {
     let measured: Vec<u64> = windows.iter().filter_map(|window| window.p99).collect();
-    let kept = measured.iter().filter(|p99| **p99 < objective).count();
-    (!measured.is_empty()).then(|| 100.0 * kept as f64 / measured.len() as f64)
+    let met = measured.iter().filter(|p99| **p99 < objective).count();
+    (!measured.is_empty()).then(|| 100.0 * met as f64 / measured.len() as f64)
 }
 
 /// Returns the 95% upper confidence bound of the failure rate (0 to 1), which is 3/n if no request
 /// failed. Assumes independent, Poisson-distributed failures.
 pub(crate) fn failure_rate_bound(failed: u64, total: u64) -> Option<f64> {
-    const CHANCE: f64 = 0.05;
+    const ALPHA: f64 = 0.05;
     if total == 0 {
         return None;
     }
     let (mut low, mut high) = (0.0, failed as f64 + 10.0 + 4.0 * (failed as f64).sqrt());
     for _ in 0..100 {
         let middle = f64::midpoint(low, high);
-        if poisson_at_most(failed, middle) > CHANCE { low = middle } else { high = middle }
+        if poisson_cdf(failed, middle) > ALPHA { low = middle } else { high = middle }
     }
     Some((high / total as f64).min(1.0))
 }
 
 /// Returns the Poisson probability of at most `count` events.
-fn poisson_at_most(count: u64, mean: f64) -> f64 {
+fn poisson_cdf(count: u64, mean: f64) -> f64 {
     // Use logarithms, because e^-mean underflows for many failures.
     let (mut logarithm, mut sum) = (-mean, (-mean).exp());
-    for happened in 1..=count {
-        logarithm += (mean / happened as f64).ln();
+    for k in 1..=count {
+        logarithm += (mean / k as f64).ln();
         sum += logarithm.exp();
     }
     sum
@@ -160,7 +160,7 @@ fn poisson_at_most(count: u64, mean: f64) -> f64 {
 pub(crate) fn longest_gap(done: &[u64], (from, until): (u64, u64), end: u64) -> u64 {
     let first = done.partition_point(|at| *at < from);
     let last = done.partition_point(|at| *at <= until);
-    let before = first.checked_sub(1).map_or(0, |place| done[place]);
+    let before = first.checked_sub(1).map_or(0, |index| done[index]);
     let after = done.get(last).copied().unwrap_or(end.max(until));
     let inside = done[first..last.max(first)].iter().copied();
     let times: Vec<u64> = [before].into_iter().chain(inside).chain([after]).collect();
@@ -170,17 +170,17 @@ pub(crate) fn longest_gap(done: &[u64], (from, until): (u64, u64), end: u64) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sla::probe::Act;
+    use crate::sla::probe::Op;
 
-    fn probe(due: u64, took: u64, outcome: Outcome) -> Probe {
+    fn probe(due: u64, latency: u64, outcome: Outcome) -> Probe {
         Probe {
             region: 0,
             member: 0,
-            act: Act::Write,
+            act: Op::Write,
             key: 0,
             due,
             sent: due,
-            ended: due + took,
+            ended: due + latency,
             outcome,
             counter: None,
             revision: None,
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_without_requests_has_no_errors() {
+    fn empty_window_has_no_errors() {
         let minute = 60 * NANOS;
         let probes = [probe(0, 5, Outcome::Done), probe(1, 5, Outcome::Failed)];
         let windows = windows(&probes, 60, 2 * minute);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_refused_for_what_it_asked_does_not_count() {
+    fn excludes_client_errors() {
         let probes = [probe(0, 5, Outcome::Done), probe(1, 5, Outcome::Excluded)];
         let windows = windows(&probes, 60, NANOS);
         assert_eq!(windows[0].tally, Tally { done: 1, excluded: 1, ..Tally::default() });
@@ -209,34 +209,34 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_too_much_counts_against_throughput() {
+    fn throughput_counts_only_throttling() {
         let failed = |error: &str| {
             let error = Some(error.to_owned());
             Probe { error, ..probe(0, 5, Outcome::Failed) }
         };
-        let many = failed("ResourceExhausted: etcdserver: too many requests");
+        let throttled = failed("ResourceExhausted: etcdserver: too many requests");
         let probes =
-            [many, failed("Unavailable: etcdserver: no leader"), probe(0, 5, Outcome::Done)];
+            [throttled, failed("Unavailable: etcdserver: no leader"), probe(0, 5, Outcome::Done)];
         let windows = windows(&[&probes[..], &[probe(0, 5, Outcome::Done)]].concat(), 60, NANOS);
         assert_eq!((availability(&windows), throughput(&windows)), (50.0, 75.0));
     }
 
     #[test]
-    fn the_rank_is_the_nearest_one_above() {
+    fn nearest_rank_rounds_up() {
         let hundred: Vec<u64> = (1..=100).collect();
-        for (values, share, wanted) in [
+        for (values, quantile, expected) in [
             (&hundred[..], 0.99, Some(99)),
             (&hundred[..], 0.5, Some(50)),
             (&hundred[..10], 0.99, Some(10)),
             (&hundred[..1], 0.5, Some(1)),
             (&hundred[..0], 0.99, None),
         ] {
-            assert_eq!(nearest_rank(values, share), wanted, "{share} of {}", values.len());
+            assert_eq!(nearest_rank(values, quantile), expected, "{quantile} of {}", values.len());
         }
     }
 
     #[test]
-    fn a_window_with_a_slow_tail_is_excessive() {
+    fn slow_tail_misses_latency_objective() {
         let minute = 60 * NANOS;
         let mut probes: Vec<Probe> = (0..100).map(|at| probe(at, 5, Outcome::Done)).collect();
         probes.extend((0..50).map(|at| probe(minute + at, 50, Outcome::Done)));
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn no_failure_in_n_bounds_the_rate_at_three_in_n() {
+    fn failure_bound_matches_poisson_tables() {
         let bound = failure_rate_bound(0, 300_000).expect("there were requests");
         assert!((bound * 300_000.0 - 2.9957).abs() < 1e-3, "{bound}");
         // The upper 95 % bounds of a Poisson mean, from tables.
@@ -259,8 +259,8 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_lies_between_the_successes_around_it() {
-        for (done, fault, wanted) in [
+    fn gap_spans_surrounding_successes() {
+        for (done, fault, expected) in [
             (&[10, 20, 30, 90, 100][..], (25, 60), 60),
             // The fault ends before the service recovers.
             (&[10, 20, 90], (15, 30), 70),
@@ -270,7 +270,7 @@ mod tests {
             // The fault has no effect.
             (&[10, 11, 12, 13], (11, 12), 1),
         ] {
-            assert_eq!(longest_gap(done, fault, 200), wanted, "{done:?} {fault:?}");
+            assert_eq!(longest_gap(done, fault, 200), expected, "{done:?} {fault:?}");
         }
     }
 }

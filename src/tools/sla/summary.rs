@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{
     check::{Registers, Violation, violations},
-    probe::{Act, Probe},
+    probe::{Op, Probe},
     run::{Fault, History, Run},
     stats::{
         NANOS, Tally, attainment, availability, failure_rate_bound, longest_gap, nearest_rank,
@@ -24,7 +24,7 @@ pub(crate) const HOUR: u64 = 3600;
 pub(crate) const OBJECTIVE: u64 = 10_000_000;
 
 /// Maximum violations listed individually. All are counted.
-const TOLD: usize = 100;
+const LISTED_MAX: usize = 100;
 
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -36,7 +36,7 @@ pub(crate) struct Summary {
     /// One row per fault kind and operation.
     pub(crate) gaps: Vec<Gaps>,
     /// Results per consistency level.
-    pub(crate) consistency: Vec<Attained>,
+    pub(crate) consistency: Vec<LevelStats>,
     /// The earliest violations.
     pub(crate) violations: Vec<Violation>,
 }
@@ -46,7 +46,7 @@ pub(crate) struct Summary {
 pub(crate) struct Row {
     /// `None` for the aggregate, which omits each region while it was lost.
     pub(crate) region: Option<String>,
-    pub(crate) act: Act,
+    pub(crate) act: Op,
     pub(crate) tally: Tally,
     /// Availability in percent, over minute and hour windows.
     pub(crate) availability_minutes: f64,
@@ -70,7 +70,7 @@ pub(crate) struct Row {
 pub(crate) struct Effect {
     pub(crate) fault: Fault,
     /// For each operation, the longest time in which no client succeeded, in seconds.
-    pub(crate) longest_gap: Vec<(Act, f64)>,
+    pub(crate) longest_gap: Vec<(Op, f64)>,
     /// Lost writes that were acknowledged between the end of the previous fault and the end of this
     /// one.
     pub(crate) lost: u64,
@@ -81,7 +81,7 @@ pub(crate) struct Effect {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Gaps {
     pub(crate) what: String,
-    pub(crate) act: Act,
+    pub(crate) act: Op,
     pub(crate) faults: usize,
     pub(crate) p50: f64,
     pub(crate) max: f64,
@@ -89,15 +89,15 @@ pub(crate) struct Gaps {
 
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Attained {
+pub(crate) struct LevelStats {
     pub(crate) level: Level,
     pub(crate) reads: u64,
     pub(crate) violations: u64,
 }
 
-impl Attained {
+impl LevelStats {
     /// Returns the percentage of reads that met the level.
-    pub(crate) fn per_cent(&self) -> f64 {
+    pub(crate) fn percent(&self) -> f64 {
         match self.reads {
             0 => 100.0,
             reads => 100.0 * (1.0 - self.violations as f64 / reads as f64),
@@ -106,23 +106,23 @@ impl Attained {
 }
 
 impl Summary {
-    pub(crate) fn of(history: &History) -> Summary {
+    pub(crate) fn new(history: &History) -> Summary {
         let History { run, probes } = history;
-        let registers = Registers::of(probes, run.keys);
+        let registers = Registers::new(probes, run.keys);
         let bound = Duration::from_millis(run.max_staleness_ms);
         let mut violations = violations(probes, &registers, bound);
         let consistency = consistency(probes, &violations);
-        violations.truncate(TOLD);
+        violations.truncate(LISTED_MAX);
         let (successes, end) = (successes(history), nanos(run.seconds));
         let effect = |fault: &Fault| effect(fault, &successes, end);
         let mut faults: Vec<Effect> = run.faults.iter().map(effect).collect();
-        blame(&mut faults, &run.lost_at);
+        attribute_losses(&mut faults, &run.lost_at);
         let (rows, gaps) = (rows(history), gaps(&faults));
         Summary { run: run.clone(), rows, faults, gaps, consistency, violations }
     }
 
     /// Returns whether every read met its level and every acknowledged write was found.
-    pub(crate) fn is_kept(&self) -> bool {
+    pub(crate) fn passed(&self) -> bool {
         let violated = self.consistency.iter().any(|level| level.violations > 0);
         !violated && self.run.lost == 0 && self.run.unread == 0
     }
@@ -132,26 +132,26 @@ fn rows(history: &History) -> Vec<Row> {
     let run = &history.run;
     let mut rows = Vec::new();
     for act in &run.acts {
-        let those: Vec<&Probe> = history.surviving().filter(|it| it.act == *act).collect();
-        rows.push(row(None, *act, &those, run));
+        let probes: Vec<&Probe> = history.surviving().filter(|it| it.act == *act).collect();
+        rows.push(row(None, *act, &probes, run));
     }
-    for (place, region) in run.regions.iter().enumerate() {
+    for (index, region) in run.regions.iter().enumerate() {
         for act in &run.acts {
-            let is_its = |probe: &&Probe| probe.region == place && probe.act == *act;
-            let those: Vec<&Probe> = history.probes.iter().filter(is_its).collect();
-            rows.push(row(Some(region.name.clone()), *act, &those, run));
+            let in_row = |probe: &&Probe| probe.region == index && probe.act == *act;
+            let probes: Vec<&Probe> = history.probes.iter().filter(in_row).collect();
+            rows.push(row(Some(region.name.clone()), *act, &probes, run));
         }
     }
     rows
 }
 
-fn row(region: Option<String>, act: Act, probes: &[&Probe], run: &Run) -> Row {
+fn row(region: Option<String>, act: Op, probes: &[&Probe], run: &Run) -> Row {
     let all = || probes.iter().copied();
     let end = nanos(run.seconds);
-    let tally = Tally::of(all());
+    let tally = Tally::new(all());
     let (minutes, hours) = (windows(all(), MINUTE, end), windows(all(), HOUR, end));
-    let mut took: Vec<u64> = all().filter(|probe| probe.is_done()).map(Probe::took).collect();
-    took.sort_unstable();
+    let mut samples: Vec<u64> = all().filter(|probe| probe.is_done()).map(Probe::latency).collect();
+    samples.sort_unstable();
     let bound = failure_rate_bound(tally.failed, tally.total());
     Row {
         region,
@@ -160,9 +160,9 @@ fn row(region: Option<String>, act: Act, probes: &[&Probe], run: &Run) -> Row {
         availability_minutes: availability(&minutes),
         availability_hours: availability(&hours),
         failures_at_most: bound.map(|rate| rate * 100.0),
-        p50: nearest_rank(&took, 0.50),
-        p99: nearest_rank(&took, 0.99),
-        max: took.last().copied(),
+        p50: nearest_rank(&samples, 0.50),
+        p99: nearest_rank(&samples, 0.99),
+        max: samples.last().copied(),
         latency_attainment_minutes: attainment(&minutes, OBJECTIVE),
         latency_attainment_hours: attainment(&hours, OBJECTIVE),
         throughput: throughput(&hours),
@@ -174,8 +174,8 @@ fn nanos(seconds: f64) -> u64 {
 }
 
 /// Returns the sorted success times of each operation, for clients in surviving regions.
-fn successes(history: &History) -> Vec<(Act, Vec<u64>)> {
-    let mut all: Vec<(Act, Vec<u64>)> =
+fn successes(history: &History) -> Vec<(Op, Vec<u64>)> {
+    let mut all: Vec<(Op, Vec<u64>)> =
         history.run.acts.iter().map(|act| (*act, Vec::new())).collect();
     for probe in history.surviving().filter(|probe| probe.is_done()) {
         if let Some((_, ended)) = all.iter_mut().find(|(act, _)| *act == probe.act) {
@@ -186,9 +186,9 @@ fn successes(history: &History) -> Vec<(Act, Vec<u64>)> {
     all
 }
 
-fn effect(fault: &Fault, successes: &[(Act, Vec<u64>)], end: u64) -> Effect {
+fn effect(fault: &Fault, successes: &[(Op, Vec<u64>)], end: u64) -> Effect {
     let during = (nanos(fault.from), nanos(fault.until));
-    let gap = |(act, ended): &(Act, Vec<u64>)| {
+    let gap = |(act, ended): &(Op, Vec<u64>)| {
         (*act, longest_gap(ended, during, end) as f64 / NANOS as f64)
     };
     Effect { fault: fault.clone(), longest_gap: successes.iter().map(gap).collect(), lost: 0 }
@@ -196,24 +196,24 @@ fn effect(fault: &Fault, successes: &[(Act, Vec<u64>)], end: u64) -> Effect {
 
 /// Attributes each lost write to the first fault that ended after its acknowledgement, or else to
 /// the last fault.
-fn blame(faults: &mut [Effect], lost_at: &[u64]) {
+fn attribute_losses(faults: &mut [Effect], lost_at: &[u64]) {
     for at in lost_at {
-        let place = faults.iter().position(|effect| nanos(effect.fault.until) >= *at);
-        let place = place.unwrap_or(faults.len().saturating_sub(1));
-        if let Some(effect) = faults.get_mut(place) {
+        let index = faults.iter().position(|effect| nanos(effect.fault.until) >= *at);
+        let index = index.unwrap_or(faults.len().saturating_sub(1));
+        if let Some(effect) = faults.get_mut(index) {
             effect.lost += 1;
         }
     }
 }
 
 fn gaps(faults: &[Effect]) -> Vec<Gaps> {
-    let mut kinds: BTreeMap<(&str, Act), Vec<f64>> = BTreeMap::new();
+    let mut kinds: BTreeMap<(&str, Op), Vec<f64>> = BTreeMap::new();
     for effect in faults {
         for (act, gap) in &effect.longest_gap {
             kinds.entry((&effect.fault.what, *act)).or_default().push(*gap);
         }
     }
-    let row = |((what, act), mut gaps): ((&str, Act), Vec<f64>)| {
+    let row = |((what, act), mut gaps): ((&str, Op), Vec<f64>)| {
         gaps.sort_by(f64::total_cmp);
         // Nearest-rank median. `gaps` is never empty.
         let p50 = gaps[(gaps.len() - 1) / 2];
@@ -223,13 +223,13 @@ fn gaps(faults: &[Effect]) -> Vec<Gaps> {
     kinds.into_iter().map(row).collect()
 }
 
-fn consistency(probes: &[Probe], violations: &[Violation]) -> Vec<Attained> {
-    let attained = |level: Level| {
-        let reads = probes.iter().filter(|it| it.act == Act::Read(level) && it.is_done()).count();
+fn consistency(probes: &[Probe], violations: &[Violation]) -> Vec<LevelStats> {
+    let stats = |level: Level| {
+        let reads = probes.iter().filter(|it| it.act == Op::Read(level) && it.is_done()).count();
         let violations = violations.iter().filter(|it| it.level == level).count();
-        Attained { level, reads: reads as u64, violations: violations as u64 }
+        LevelStats { level, reads: reads as u64, violations: violations as u64 }
     };
-    let all = Level::ALL.into_iter().map(attained);
+    let all = Level::ALL.into_iter().map(stats);
     all.filter(|level| level.reads > 0).collect()
 }
 
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_of_a_kind_are_one_row() {
+    fn groups_faults_by_kind() {
         let effect = |what: &str, gap| Effect {
             fault: Fault {
                 what: what.to_owned(),
@@ -247,18 +247,18 @@ mod tests {
                 until: 1.0,
                 lost_regions: Vec::new(),
             },
-            longest_gap: vec![(Act::Write, gap)],
+            longest_gap: vec![(Op::Write, gap)],
             lost: 0,
         };
         let faults = [("kill", 0.3), ("kill", 0.1), ("slow", 2.0), ("kill", 0.2), ("kill", 0.4)];
-        let found = gaps(&faults.map(|(what, gap)| effect(what, gap)));
+        let actual = gaps(&faults.map(|(what, gap)| effect(what, gap)));
         let row = |what: &str, faults, p50, max| Gaps {
             what: what.to_owned(),
-            act: Act::Write,
+            act: Op::Write,
             faults,
             p50,
             max,
         };
-        assert_eq!(found, [row("kill", 4, 0.2, 0.4), row("slow", 1, 2.0, 2.0)]);
+        assert_eq!(actual, [row("kill", 4, 0.2, 0.4), row("slow", 1, 2.0, 2.0)]);
     }
 }

@@ -17,26 +17,30 @@ use super::{
 };
 use base::tool::table::{self, Column};
 
-const STEP: Duration = Duration::from_millis(500);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Live progress of a run.
-pub(super) struct Live {
-    lasting: Duration,
-    began: Instant,
-    found: Arc<Mutex<Vec<Probe>>>,
+pub(super) struct Progress {
+    duration: Duration,
+    start: Instant,
+    probes: Arc<Mutex<Vec<Probe>>>,
 }
 
-impl Live {
-    pub(super) fn new(lasting: Duration, began: Instant, found: Arc<Mutex<Vec<Probe>>>) -> Live {
-        Live { lasting, began, found }
+impl Progress {
+    pub(super) fn new(
+        duration: Duration,
+        start: Instant,
+        probes: Arc<Mutex<Vec<Probe>>>,
+    ) -> Progress {
+        Progress { duration, start, probes }
     }
 
     /// Updates the display until the task is aborted. Without a terminal, prints one line at the
     /// start, which scripts can wait for before injecting faults.
     pub(super) async fn show(self) {
-        let bar = ProgressBar::new(self.lasting.as_secs());
+        let bar = ProgressBar::new(self.duration.as_secs());
         if bar.is_hidden() {
-            eprintln!("probing for {:?}", self.lasting);
+            eprintln!("probing for {:?}", self.duration);
         }
         if let Ok(style) = ProgressStyle::with_template("probing [{bar:40}] {pos}/{len} s  {msg}") {
             bar.set_style(style.progress_chars("=> "));
@@ -44,15 +48,15 @@ impl Live {
         let mut seen = 0;
         let mut tally = Tally::default();
         loop {
-            sleep(STEP).await;
+            sleep(REFRESH_INTERVAL).await;
             {
-                let found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
-                let new = Tally::of(&found[seen.min(found.len())..]);
-                seen = found.len();
+                let probes = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+                let new = Tally::new(&probes[seen.min(probes.len())..]);
+                seen = probes.len();
                 tally.done += new.done;
                 tally.failed += new.failed;
             }
-            bar.set_position(self.began.elapsed().as_secs().min(self.lasting.as_secs()));
+            bar.set_position(self.start.elapsed().as_secs().min(self.duration.as_secs()));
             bar.set_message(format!("{} succeeded, {} failed", tally.done, tally.failed));
         }
     }
@@ -66,7 +70,7 @@ pub(super) fn table(summary: &Summary) -> String {
             row.act.to_string(),
             row.tally.done.to_string(),
             row.tally.failed.to_string(),
-            page::per_cent(row.availability_minutes),
+            page::percent(row.availability_minutes),
             page::failures(row.failures_at_most),
             page::latency(row.p50),
             page::latency(row.p99),

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::wan::matrix::Matrix;
-use base::region::{self, Stand};
+use base::region::{self, MemberLocation};
 
 /// ARM's upper limits for bounded staleness.
 const STALENESS_PREFIX_MAX: u64 = 2_147_483_647;
@@ -60,14 +60,14 @@ pub(crate) enum Error {
     #[error(transparent)]
     Regions(#[from] region::Rejection),
     #[error("{0}; --witness REGION starts one")]
-    Two(region::Rejection),
+    TwoRegions(region::Rejection),
     #[error(
         "cannot place a witness in {0}: the region already has members; a witness needs its own \
          region"
     )]
     Witness(String),
     #[error("unknown region {name:?}: use one of {known}, or define it with --matrix")]
-    Unknown { name: String, known: String },
+    UnknownRegion { name: String, known: String },
     #[error("unknown round-trip time between {0} and {1}: define it with --matrix")]
     RoundTrip(String, String),
     #[error(
@@ -79,8 +79,8 @@ pub(crate) enum Error {
 
 impl Level {
     /// Parses a level name, ignoring case. Returns `None` if it is unknown.
-    pub(crate) fn parse(word: &str) -> Option<Level> {
-        match word.to_ascii_lowercase().as_str() {
+    pub(crate) fn parse(name: &str) -> Option<Level> {
+        match name.to_ascii_lowercase().as_str() {
             "strong" => Some(Level::Strong),
             "boundedstaleness" => Some(Level::BoundedStaleness),
             "session" => Some(Level::Session),
@@ -101,7 +101,7 @@ impl ConsistencyPolicy {
 
 impl Account {
     /// Creates an account from region names in priority order.
-    pub(crate) fn of_regions(names: &[String]) -> Account {
+    pub(crate) fn from_regions(names: &[String]) -> Account {
         let location = |(failover_priority, name): (u32, &String)| Location {
             location_name: name.clone(),
             failover_priority,
@@ -121,14 +121,18 @@ impl Account {
     }
 
     /// Validates the account against the latency matrix and the member locations.
-    pub(crate) fn check(&self, matrix: &Matrix, stands: &[Stand<'_>]) -> Result<(), Error> {
+    pub(crate) fn check(
+        &self,
+        matrix: &Matrix,
+        members: &[MemberLocation<'_>],
+    ) -> Result<(), Error> {
         let priorities =
-            self.locations.iter().map(|it| (it.location_name.as_str(), it.failover_priority));
-        let account = region::Account::new(region::in_order(priorities)?)?;
-        let mut names: Vec<&String> = account.locations.iter().map(|it| &it.name).collect();
+            self.locations.iter().map(|loc| (loc.location_name.as_str(), loc.failover_priority));
+        let account = region::RegionPolicy::new(region::sort_by_priority(priorities)?)?;
+        let mut names: Vec<&String> = account.locations.iter().map(|loc| &loc.name).collect();
         for name in &self.read_only_locations {
             if names.contains(&name) {
-                return Err(region::Rejection::NamedTwice(name.clone()).into());
+                return Err(region::Rejection::DuplicateRegion(name.clone()).into());
             }
             names.push(name);
         }
@@ -140,20 +144,20 @@ impl Account {
         }
         if let Some(name) = names.iter().find(|name| !matrix.names().contains(name)) {
             let known = matrix.names().join(", ");
-            return Err(Error::Unknown { name: (*name).clone(), known });
+            return Err(Error::UnknownRegion { name: (*name).clone(), known });
         }
-        for (at, one) in names.iter().enumerate() {
-            let unknown = |other: &&&String| matrix.round_trip(one, other).is_none();
-            if let Some(other) = names[..at].iter().find(unknown) {
-                return Err(Error::RoundTrip((*other).clone(), (*one).clone()));
+        for (i, region) in names.iter().enumerate() {
+            let unknown = |other: &&&String| matrix.round_trip(region, other).is_none();
+            if let Some(other) = names[..i].iter().find(unknown) {
+                return Err(Error::RoundTrip((*other).clone(), (*region).clone()));
             }
         }
-        let fits = region::check_locations(&account.locations, stands);
-        fits.map_err(|refused| match refused {
+        let result = region::check_locations(&account.locations, members);
+        result.map_err(|err| match err {
             region::Rejection::TwoRegions { .. } if self.witness_location.is_none() => {
-                Error::Two(refused)
+                Error::TwoRegions(err)
             }
-            refused => Error::Regions(refused),
+            err => Error::Regions(err),
         })?;
         self.consistency_policy.check()
     }
@@ -183,9 +187,9 @@ impl ConsistencyPolicy {
         if self.default_consistency_level != Level::BoundedStaleness {
             return Ok(());
         }
-        let fits = |value: Option<u64>, most| value.is_some_and(|it| (1..=most).contains(&it));
-        match fits(self.max_staleness_prefix, STALENESS_PREFIX_MAX)
-            && fits(self.max_interval_in_seconds, STALENESS_SECONDS_MAX)
+        let in_range = |value: Option<u64>, max| value.is_some_and(|n| (1..=max).contains(&n));
+        match in_range(self.max_staleness_prefix, STALENESS_PREFIX_MAX)
+            && in_range(self.max_interval_in_seconds, STALENESS_SECONDS_MAX)
         {
             true => Ok(()),
             false => Err(Error::Staleness),
@@ -202,19 +206,22 @@ mod tests {
             location_name: (*name).to_owned(),
             failover_priority: *priority,
         });
-        Account { locations: locations.collect(), ..Account::of_regions(&[]) }
+        Account { locations: locations.collect(), ..Account::from_regions(&[]) }
     }
 
     #[test]
-    fn regions_and_priorities_must_make_sense() {
+    fn validates_regions_and_priorities() {
         #[track_caller]
-        fn check(locations: &[(&str, u32)], words: &str) {
-            let stands =
-                locations.iter().map(|(region, _)| Stand { member: "", region, votes: true });
-            let stands: Vec<Stand<'_>> = stands.collect();
-            let found = account(locations).check(&Matrix::built_in(), &stands);
-            let found = found.err().map(|it| it.to_string()).unwrap_or_default();
-            assert!(found.contains(words) && found.is_empty() == words.is_empty(), "{found}");
+        fn check(locations: &[(&str, u32)], expected: &str) {
+            let members = locations.iter().map(|(region, _)| MemberLocation {
+                member: "",
+                region,
+                is_voter: true,
+            });
+            let members: Vec<MemberLocation<'_>> = members.collect();
+            let result = account(locations).check(&Matrix::built_in(), &members);
+            let msg = result.err().map(|err| err.to_string()).unwrap_or_default();
+            assert!(msg.contains(expected) && msg.is_empty() == expected.is_empty(), "{msg}");
         }
         let (east, west, japan) = ("eastus", "westeurope", "japaneast");
         check(&[(east, 0), (west, 1), (japan, 2)], "");
@@ -233,17 +240,17 @@ mod tests {
     }
 
     #[test]
-    fn staleness_is_bounded_only_by_bounds() {
+    fn bounded_staleness_requires_valid_bounds() {
         #[track_caller]
-        fn check(prefix: Option<u64>, seconds: Option<u64>, is_fine: bool) {
+        fn check(prefix: Option<u64>, seconds: Option<u64>, is_valid: bool) {
             let mut account = account(&[("eastus", 0)]);
             account.consistency_policy = ConsistencyPolicy {
                 default_consistency_level: Level::BoundedStaleness,
                 max_staleness_prefix: prefix,
                 max_interval_in_seconds: seconds,
             };
-            let stand = Stand { member: "", region: "eastus", votes: true };
-            assert_eq!(account.check(&Matrix::built_in(), &[stand]).is_ok(), is_fine);
+            let member = MemberLocation { member: "", region: "eastus", is_voter: true };
+            assert_eq!(account.check(&Matrix::built_in(), &[member]).is_ok(), is_valid);
         }
         check(Some(100), Some(5), true);
         check(None, Some(5), false);

@@ -7,13 +7,13 @@ use anyhow::Context;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 
-use super::{account::Account as Planned, change::Change};
-use crate::cluster_dir::{Output, State};
+use super::{account::Account, change::Change};
+use crate::cluster_dir::{ClusterDir, State};
 use base::proto::{
     etcdserverpb::{MoveLeaderRequest, maintenance_client::MaintenanceClient},
     region::{
-        Account as Shared, Location, RegionMember, RegionsConfigureRequest, RegionsShowRequest,
-        RegionsShowResponse, regions_client::RegionsClient,
+        Account as PolicyProto, Location, RegionMember, RegionsConfigureRequest,
+        RegionsShowRequest, RegionsShowResponse, regions_client::RegionsClient,
     },
 };
 
@@ -22,50 +22,57 @@ use base::proto::{
 const PLACE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval between checks of the leader's region.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The outcome of initializing the region policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Account {
-    Founded,
+pub(super) enum PolicyStatus {
+    Created,
     /// A policy already existed and was left unchanged.
-    Kept,
+    Existing,
     /// Authentication has been enabled, and this client cannot read the policy.
-    Hidden,
+    Denied,
     /// The members run another server (`--server`), which has no region policy.
-    None,
+    Unsupported,
 }
 
 /// Sets the initial region policy through the first member that accepts it.
 ///
 /// # Errors
 /// Fails with the last member's error if no member accepts it.
-pub(super) async fn found(output: &Output, state: &State) -> anyhow::Result<Account> {
+pub(super) async fn init_policy(
+    output: &ClusterDir,
+    state: &State,
+) -> anyhow::Result<PolicyStatus> {
     if state.plan.server.is_some() {
-        return Ok(Account::None);
+        return Ok(PolicyStatus::Unsupported);
     }
-    let found = output.by_any(state, async |channel| {
+    let result = output.try_members(state, async |channel| {
         let mut client = RegionsClient::new(channel);
         match client.show(RegionsShowRequest {}).await {
-            Ok(shown) if shown.get_ref().account.is_some() => return Ok(Account::Kept),
+            Ok(resp) if resp.get_ref().account.is_some() => return Ok(PolicyStatus::Existing),
             Ok(_) => {}
-            Err(status) if is_for_users(&status) => return Ok(Account::Hidden),
+            Err(status) if is_auth_error(&status) => return Ok(PolicyStatus::Denied),
             Err(status) => return Err(status.into()),
         }
         let account = &state.plan.account;
-        client.configure(as_asked(account, true, true)).await?;
-        Ok(Account::Founded)
+        client.configure(configure_request(account, true, true)).await?;
+        Ok(PolicyStatus::Created)
     });
-    found.await.context("failed to set the region policy")
+    result.await.context("failed to set the region policy")
 }
 
 /// Returns true if `status` shows that authentication has been enabled and this client lacks
 /// permission.
-pub(super) fn is_for_users(status: &Status) -> bool {
+pub(super) fn is_auth_error(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument)
 }
 
-fn as_asked(account: &Planned, locations: bool, failover: bool) -> RegionsConfigureRequest {
+fn configure_request(
+    account: &Account,
+    locations: bool,
+    failover: bool,
+) -> RegionsConfigureRequest {
     let location = |location: &super::account::Location| Location {
         location_name: location.location_name.clone(),
         failover_priority: location.failover_priority,
@@ -83,17 +90,21 @@ fn as_asked(account: &Planned, locations: bool, failover: bool) -> RegionsConfig
 ///
 /// # Errors
 /// Fails if the cluster rejects the update.
-pub(super) async fn follow(output: &Output, state: &State, change: &Change) -> anyhow::Result<()> {
+pub(super) async fn update_policy(
+    output: &ClusterDir,
+    state: &State,
+    change: &Change,
+) -> anyhow::Result<()> {
     let (before, after) = (&state.plan.account, &change.plan.account);
     let failover = before.enable_automatic_failover != after.enable_automatic_failover;
-    let request = as_asked(after, change.moves_locations, failover);
+    let request = configure_request(after, change.moves_locations, failover);
     if request == RegionsConfigureRequest::default() || state.plan.server.is_some() {
         return Ok(());
     }
-    let told = output.by_any(state, async |channel| {
+    let result = output.try_members(state, async |channel| {
         Ok(RegionsClient::new(channel).configure(request.clone()).await?)
     });
-    told.await.context("failed to set the region policy").map(drop)
+    result.await.context("failed to set the region policy").map(drop)
 }
 
 /// Transfers leadership to a remaining member in the write region, and returns that region.
@@ -101,33 +112,33 @@ pub(super) async fn follow(output: &Output, state: &State, change: &Change) -> a
 ///
 /// # Errors
 /// Fails if the leader is not in the write region within `PLACE_TIMEOUT`.
-pub(super) async fn place(output: &Output, state: &State) -> anyhow::Result<String> {
-    let placed = async {
+pub(super) async fn place_leader(output: &ClusterDir, state: &State) -> anyhow::Result<String> {
+    let placement = async {
         loop {
-            let shown = output.by_any(state, show).await;
-            if let Ok(shown) = shown {
-                let write = shown.account.as_ref().map_or("", write_region);
-                let leader = shown.members.iter().find(|member| member.id == shown.leader);
-                if leader.is_some_and(|it| it.region == write && !state.is_leaving(&it.name)) {
+            let resp = output.try_members(state, show).await;
+            if let Ok(resp) = resp {
+                let write = resp.account.as_ref().map_or("", write_region);
+                let leader = resp.members.iter().find(|member| member.id == resp.leader);
+                if leader.is_some_and(|m| m.region == write && !state.is_leaving(&m.name)) {
                     return write.to_owned();
                 }
                 // The leader logs the reason for a failed transfer.
-                let _ = hand_over(output, state, &shown, write).await;
+                let _ = transfer_leader(output, state, &resp, write).await;
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    let about = || format!("the leader was not in the write region within {PLACE_TIMEOUT:?}");
-    timeout(PLACE_TIMEOUT, placed).await.with_context(about)
+    let context = || format!("the leader was not in the write region within {PLACE_TIMEOUT:?}");
+    timeout(PLACE_TIMEOUT, placement).await.with_context(context)
 }
 
 /// Returns `state` with the cluster's current region priorities, which operators may have changed.
-pub(crate) async fn as_it_leads(output: &Output, state: State) -> State {
-    let shown = match state.plan.server {
-        None => output.by_any(&state, show).await.ok(),
+pub(crate) async fn refresh_priorities(output: &ClusterDir, state: State) -> State {
+    let resp = match state.plan.server {
+        None => output.try_members(&state, show).await.ok(),
         Some(_) => None,
     };
-    let Some(account) = shown.and_then(|shown| shown.account) else { return state };
+    let Some(account) = resp.and_then(|resp| resp.account) else { return state };
     let location = |location: Location| super::account::Location {
         location_name: location.location_name,
         failover_priority: location.failover_priority,
@@ -141,23 +152,23 @@ async fn show(channel: Channel) -> anyhow::Result<RegionsShowResponse> {
     Ok(RegionsClient::new(channel).show(RegionsShowRequest {}).await?.into_inner())
 }
 
-fn write_region(account: &Shared) -> &str {
+fn write_region(account: &PolicyProto) -> &str {
     let online = account.locations.iter().find(|location| !location.offline);
     online.map_or("", |location| &location.location_name)
 }
 
 /// Transfers leadership to a voter in `region`.
-async fn hand_over(
-    output: &Output,
+async fn transfer_leader(
+    output: &ClusterDir,
     state: &State,
-    shown: &RegionsShowResponse,
+    resp: &RegionsShowResponse,
     region: &str,
 ) -> anyhow::Result<()> {
-    let leader = shown.members.iter().find(|member| member.id == shown.leader);
+    let leader = resp.members.iter().find(|member| member.id == resp.leader);
     let leader = leader.context("no leader")?;
-    let mut members = shown.members.iter();
-    let can_lead = |it: &&RegionMember| {
-        it.region == region && !it.is_learner && it.connected && !state.is_leaving(&it.name)
+    let mut members = resp.members.iter();
+    let can_lead = |m: &&RegionMember| {
+        m.region == region && !m.is_learner && m.connected && !state.is_leaving(&m.name)
     };
     let target = members.find(can_lead);
     let request = MoveLeaderRequest { target_id: target.context("no eligible member")?.id };

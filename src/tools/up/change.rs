@@ -5,8 +5,8 @@ use anyhow::{bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    kubernetes::Plane,
-    plan::{Plan, Role, Seat},
+    kubernetes::ControlPlane,
+    plan::{MemberSpec, Plan, Role},
 };
 use crate::cluster_dir::State;
 
@@ -22,7 +22,7 @@ pub(crate) struct Change {
 
 impl State {
     /// Returns the target plan of the pending change, or else the current plan.
-    pub(crate) fn goal(&self) -> &Plan {
+    pub(crate) fn target_plan(&self) -> &Plan {
         self.change.as_ref().map_or(&self.plan, |change| &change.plan)
     }
 
@@ -33,60 +33,63 @@ impl State {
     /// Returns true if the pending change removes `member`. Members added outside `orrery up` are
     /// never removed.
     pub(crate) fn is_leaving(&self, member: &str) -> bool {
-        has(&self.plan, member) && !has(self.goal(), member)
+        has_member(&self.plan, member) && !has_member(self.target_plan(), member)
     }
 
     /// Returns the regions with a member that is neither joining nor leaving. These must stay
     /// available throughout the change.
-    pub(super) fn steady_regions(&self) -> Vec<String> {
-        let with = |is_steady: &dyn Fn(&Seat) -> bool| {
-            let has = |region: &String| {
-                self.plan.members.iter().any(|seat| seat.region == *region && is_steady(seat))
-            };
-            self.plan.regions().into_iter().filter(has).collect::<Vec<_>>()
+    pub(super) fn stable_regions(&self) -> Vec<String> {
+        let regions_with = |pred: &dyn Fn(&MemberSpec) -> bool| {
+            let matches =
+                |region: &String| self.plan.members.iter().any(|m| m.region == *region && pred(m));
+            self.plan.regions().into_iter().filter(matches).collect::<Vec<_>>()
         };
-        let is_there = |seat: &Seat| seat.role != Role::Witness && !self.is_joining(&seat.name);
-        match with(&|seat| is_there(seat) && !self.is_leaving(&seat.name)) {
+        let is_serving = |m: &MemberSpec| m.role != Role::Witness && !self.is_joining(&m.name);
+        match regions_with(&|m| is_serving(m) && !self.is_leaving(&m.name)) {
             // Every member is being replaced.
-            steady if steady.is_empty() => with(&is_there),
-            steady => steady,
+            stable if stable.is_empty() => regions_with(&is_serving),
+            stable => stable,
         }
     }
 
     /// Returns the number in the name of a member's peer certificate.
-    pub(crate) fn certificate(&self, at: usize) -> usize {
-        self.certificates.get(at).copied().unwrap_or(at)
+    pub(crate) fn certificate(&self, i: usize) -> usize {
+        self.certificates.get(i).copied().unwrap_or(i)
     }
 
     /// Allocates ports not assigned to any process of this cluster, running or stopped.
-    pub(super) fn more_ports(&self, count: usize, first: Option<u16>) -> anyhow::Result<Vec<u16>> {
-        let servers = self.kubernetes.iter().flat_map(Plane::ports);
-        self.ports.more(count, first, servers)
+    pub(super) fn allocate_ports(
+        &self,
+        count: usize,
+        first: Option<u16>,
+    ) -> anyhow::Result<Vec<u16>> {
+        let servers = self.kubernetes.iter().flat_map(ControlPlane::ports);
+        self.ports.allocate(count, first, servers)
     }
 
     /// Returns the initial state of a change, which contains both joining and leaving members.
     ///
     /// # Errors
     /// Fails if the change is not supported or there are not enough free ports.
-    pub(super) fn towards(&self, wanted: &Plan, port: Option<u16>) -> anyhow::Result<State> {
-        let goal = self.goal();
-        check(&self.plan, wanted)?;
+    pub(super) fn begin_change(&self, target: &Plan, port: Option<u16>) -> anyhow::Result<State> {
+        let current = self.target_plan();
+        check(&self.plan, target)?;
         let locations = |plan: &Plan| plan.account.locations.clone();
-        let under_way = self.change.as_ref().is_some_and(|change| change.moves_locations);
+        let pending = self.change.as_ref().is_some_and(|change| change.moves_locations);
         let change = Change {
-            plan: wanted.clone(),
-            moves_locations: under_way || locations(goal) != locations(wanted),
+            plan: target.clone(),
+            moves_locations: pending || locations(current) != locations(target),
         };
-        let both = self.plan.joined(wanted);
+        let merged = self.plan.merge(target);
         let mut count = 0;
-        self.with_plan(both.clone(), || {
+        self.with_plan(merged.clone(), || {
             count += 1;
             0
         });
-        let mut ports = self.more_ports(count, port)?.into_iter();
-        let mut state = self.with_plan(both, || ports.next().unwrap_or_default());
-        let new = state.plan.members.iter().filter(|seat| !has(&self.plan, &seat.name));
-        let new: Vec<String> = new.map(|seat| seat.name.clone()).collect();
+        let mut ports = self.allocate_ports(count, port)?.into_iter();
+        let mut state = self.with_plan(merged, || ports.next().unwrap_or_default());
+        let new = state.plan.members.iter().filter(|m| !has_member(&self.plan, &m.name));
+        let new: Vec<String> = new.map(|m| m.name.clone()).collect();
         state.joining.extend(new);
         state.change = Some(change);
         Ok(state)
@@ -95,74 +98,74 @@ impl State {
     /// Returns the state after `member` has been removed.
     pub(super) fn without(&self, member: &str) -> State {
         let mut plan = self.plan.clone();
-        plan.members.retain(|seat| seat.name != member);
+        plan.members.retain(|m| m.name != member);
         self.with_plan(plan, || 0)
     }
 
     /// Returns the state after the change has completed.
-    pub(super) fn changed(&self) -> State {
-        let state = self.with_plan(self.goal().clone(), || 0);
+    pub(super) fn finish_change(&self) -> State {
+        let state = self.with_plan(self.target_plan().clone(), || 0);
         State { change: None, ..state }
     }
 
     /// Switches to `plan`. Existing members keep their ports and certificates; new members get
     /// unused ones.
     fn with_plan(&self, plan: Plan, next: impl FnMut() -> u16) -> State {
-        let ports = self.ports.carried(&self.plan.members, &self.plan.regions(), &plan, next);
-        let before = |seat: &Seat| {
-            let at = self.plan.members.iter().position(|known| known.name == seat.name)?;
-            Some(self.certificate(at))
+        let ports = self.ports.reassign(&self.plan.members, &self.plan.regions(), &plan, next);
+        let before = |m: &MemberSpec| {
+            let i = self.plan.members.iter().position(|old| old.name == m.name)?;
+            Some(self.certificate(i))
         };
         let kept: Vec<Option<usize>> = plan.members.iter().map(before).collect();
         let mut free = (0..).filter(|number| !kept.contains(&Some(*number)));
         let certificates =
             kept.iter().map(|kept| kept.or_else(|| free.next()).unwrap_or_default()).collect();
-        let joining = self.joining.iter().filter(|name| has(&plan, name)).cloned().collect();
+        let joining = self.joining.iter().filter(|name| has_member(&plan, name)).cloned().collect();
         State { plan, ports, certificates, joining, ..self.clone() }
     }
 }
 
-fn has(plan: &Plan, member: &str) -> bool {
-    plan.members.iter().any(|seat| seat.name == member)
+fn has_member(plan: &Plan, member: &str) -> bool {
+    plan.members.iter().any(|m| m.name == member)
 }
 
 /// Rejects changes to properties that are fixed for the lifetime of the cluster.
-fn check(plan: &Plan, wanted: &Plan) -> anyhow::Result<()> {
+fn check(plan: &Plan, target: &Plan) -> anyhow::Result<()> {
     ensure!(
-        plan.cluster == wanted.cluster,
+        plan.cluster == target.cluster,
         "cannot rename cluster {} to {}: the name is in all certificates; run orrery down first, \
          or use another --output",
         plan.cluster,
-        wanted.cluster
+        target.cluster
     );
     ensure!(
-        plan.server == wanted.server,
+        plan.server == target.server,
         "cannot change --server: the data was written by a different binary; run orrery down \
          first, or use another --output"
     );
-    if let Some((one, other)) = plan.matrix.contradiction(&wanted.matrix) {
-        let ms = |plan: &Plan| plan.matrix.round_trip(one, other).unwrap_or_default().as_secs_f64();
+    if let Some((from, to)) = plan.matrix.conflict(&target.matrix) {
+        let ms = |plan: &Plan| plan.matrix.round_trip(from, to).unwrap_or_default().as_secs_f64();
         bail!(
-            "the matrix has {} ms between {one} and {other}, but the cluster uses {} ms; run \
+            "the matrix has {} ms between {from} and {to}, but the cluster uses {} ms; run \
              orrery down first, or use another --output",
-            ms(wanted) * 1000.0,
+            ms(target) * 1000.0,
             ms(plan) * 1000.0
         );
     }
     ensure!(
-        plan.account.consistency_policy == wanted.account.consistency_policy,
+        plan.account.consistency_policy == target.account.consistency_policy,
         "cannot change consistencyPolicy: it is a flag of the running members; run orrery down \
          first, or use another --output"
     );
-    let is_other = |new: &&Seat| {
+    let changes_role = |new: &&MemberSpec| {
         let mut members = plan.members.iter();
-        members.any(|seat| seat.name == new.name && seat.role != new.role)
+        members.any(|m| m.name == new.name && m.role != new.role)
     };
-    if let Some(seat) = wanted.members.iter().find(is_other) {
+    if let Some(m) = target.members.iter().find(changes_role) {
         bail!(
             "cannot change the role of members in {}: remove the region first, then add it back \
              with the new role",
-            seat.region
+            m.region
         );
     }
     Ok(())
@@ -170,18 +173,17 @@ fn check(plan: &Plan, wanted: &Plan) -> anyhow::Result<()> {
 
 /// Returns an error message if the change would lose quorum. `voters` pairs each voter's name with
 /// whether it is currently reachable.
-pub(super) fn lost_majority(state: &State, voters: &[(String, bool)]) -> Option<String> {
-    let staying = voters.iter().filter(|(name, _)| !state.is_leaving(name));
-    let (able, unable): (Vec<_>, Vec<_>) = staying.partition(|(_, is_able)| *is_able);
-    let is_new = |seat: &&Seat| {
-        seat.role != Role::Read && !voters.iter().any(|(name, _)| *name == seat.name)
-    };
-    let coming = state.goal().members.iter().filter(is_new).count();
-    let (able, all) = (able.len() + coming, able.len() + unable.len() + coming);
-    let names: Vec<&str> = unable.iter().map(|(name, _)| name.as_str()).collect();
-    (able * 2 <= all).then(|| {
+pub(super) fn quorum_loss(state: &State, voters: &[(String, bool)]) -> Option<String> {
+    let remaining = voters.iter().filter(|(name, _)| !state.is_leaving(name));
+    let (live, down): (Vec<_>, Vec<_>) = remaining.partition(|(_, is_live)| *is_live);
+    let is_new =
+        |m: &&MemberSpec| m.role != Role::Read && !voters.iter().any(|(name, _)| *name == m.name);
+    let joining = state.target_plan().members.iter().filter(is_new).count();
+    let (live, total) = (live.len() + joining, live.len() + down.len() + joining);
+    let names: Vec<&str> = down.iter().map(|(name, _)| name.as_str()).collect();
+    (live * 2 <= total).then(|| {
         format!(
-            "only {able} of the {all} remaining voters would be available, which is not a \
+            "only {live} of the {total} remaining voters would be available, which is not a \
              quorum: cannot reach {}; nothing was changed",
             names.join(", ")
         )

@@ -14,18 +14,18 @@ use tokio::time::sleep;
 
 use super::launch;
 use crate::{
-    cluster_dir::{self, Container, NETWORK, Output, State, engine, said},
-    detached::program,
+    cluster_dir::{self, ClusterDir, Container, NETWORK, State, capture, engine},
+    detached::current_exe,
 };
 
 /// Base image for hosts whose OS release has no known image.
-const BASE: &str = "debian:bookworm-slim";
+const DEFAULT_IMAGE: &str = "debian:bookworm-slim";
 
 /// Path of the binary inside the image.
-const PROGRAM: &str = "/usr/local/bin/orrery";
+const BINARY: &str = "/usr/local/bin/orrery";
 
 /// Interval between container liveness checks. Each check spawns a process.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A Compose service.
 struct Service {
@@ -35,7 +35,7 @@ struct Service {
     /// Published on 127.0.0.1 under the same port numbers.
     ports: Vec<u16>,
     /// The only directory mounted writable.
-    own: String,
+    writable_dir: String,
 }
 
 /// Checks that Docker and Compose are available.
@@ -54,15 +54,15 @@ fn compose() -> anyhow::Result<Command> {
         command.arg("compose");
         return Ok(command);
     }
-    let is_there = said(Command::new("docker-compose").arg("version")).is_ok();
-    match is_there {
+    let is_installed = capture(Command::new("docker-compose").arg("version")).is_ok();
+    match is_installed {
         true => Ok(Command::new("docker-compose")),
         false => bail!("neither `docker compose` nor docker-compose was found"),
     }
 }
 
 /// Returns a Compose command for this cluster's project.
-fn project(output: &Output, state: &State) -> anyhow::Result<Command> {
+fn project(output: &ClusterDir, state: &State) -> anyhow::Result<Command> {
     let mut command = compose()?;
     command.arg("--project-name").arg(&state.deployment);
     command.arg("--file").arg(output.path(cluster_dir::COMPOSE)).stdin(Stdio::null());
@@ -75,16 +75,16 @@ pub(super) fn container(state: &State, name: &str) -> Container {
 }
 
 /// Starts the named services without touching the others.
-pub(super) fn start(output: &Output, state: &State, names: &[String]) -> anyhow::Result<()> {
+pub(super) fn start(output: &ClusterDir, state: &State, names: &[String]) -> anyhow::Result<()> {
     if names.is_empty() {
         return Ok(());
     }
     for name in names.iter().filter(|name| *name != NETWORK) {
         let data = output.path(cluster_dir::DATA).join(name);
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&data);
-        made.with_context(|| data.display().to_string())?;
+        let result = DirBuilder::new().recursive(true).mode(0o700).create(&data);
+        result.with_context(|| data.display().to_string())?;
     }
-    output.write(cluster_dir::COMPOSE, &file(output, state)?)?;
+    output.write(cluster_dir::COMPOSE, &compose_file(output, state)?)?;
     if engine(["image", "inspect", "--format=there", &state.deployment]).is_err() {
         build(output, state)?;
     }
@@ -94,59 +94,63 @@ pub(super) fn start(output: &Output, state: &State, names: &[String]) -> anyhow:
     }
     let mut command = project(output, state)?;
     command.args(["up", "--detach", "--no-build", "--no-recreate"]).args(names);
-    said(&mut command).map(drop)
+    capture(&mut command).map(drop)
 }
 
 /// Recreates the WAN emulator's container to publish ports on 127.0.0.1 for joining members. This
 /// resets all inter-region connections.
-pub(super) fn renew_network(output: &Output, state: &State) -> anyhow::Result<()> {
-    output.write(cluster_dir::COMPOSE, &file(output, state)?)?;
+pub(super) fn recreate_network(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
+    output.write(cluster_dir::COMPOSE, &compose_file(output, state)?)?;
     let mut command = project(output, state)?;
     command.args(["up", "--detach", "--no-build", "--no-deps", "--force-recreate", NETWORK]);
-    said(&mut command).map(drop)
+    capture(&mut command).map(drop)
 }
 
 /// Stops and removes all containers and the image.
-pub(crate) fn down(output: &Output, state: &State) -> anyhow::Result<()> {
+pub(crate) fn down(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
     let mut command = project(output, state)?;
-    said(command.args(["down", "--timeout=30", "--remove-orphans"]))?;
+    capture(command.args(["down", "--timeout=30", "--remove-orphans"]))?;
     // The image may still be in use elsewhere.
     let _ = engine(["image", "rm", state.deployment.as_str()]);
     Ok(())
 }
 
 /// Waits until one of the named containers exits, and returns an error with its last log line.
-pub(super) async fn one_ends(output: &Output, state: &State, names: &[String]) -> anyhow::Error {
+pub(super) async fn wait_any_exit(
+    output: &ClusterDir,
+    state: &State,
+    names: &[String],
+) -> anyhow::Error {
     loop {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         for name in names {
             if matches!(output.running(name), Ok(None)) && !state.is_leaving(name) {
-                let said = container(state, name).last_words();
-                return anyhow!("{name} exited during startup: {}", launch::last_line(&said));
+                let logs = container(state, name).log_tail();
+                return anyhow!("{name} exited during startup: {}", launch::last_line(&logs));
             }
         }
     }
 }
 
 /// Builds an image containing the current binary, on the base image it was most likely built for.
-fn build(output: &Output, state: &State) -> anyhow::Result<()> {
-    let folder = output.path(cluster_dir::IMAGE);
-    let about = || folder.display().to_string();
-    fs::create_dir_all(&folder).with_context(about)?;
-    let copy = folder.join("orrery");
-    fs::copy(program(), &copy).with_context(about)?;
+fn build(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
+    let dir = output.path(cluster_dir::IMAGE);
+    let context = || dir.display().to_string();
+    fs::create_dir_all(&dir).with_context(context)?;
+    let copy = dir.join("orrery");
+    fs::copy(current_exe(), &copy).with_context(context)?;
     // Debug info can be most of the binary, and containers do not need it.
-    let _ = said(Command::new("strip").arg("--strip-debug").arg(&copy));
+    let _ = capture(Command::new("strip").arg("--strip-debug").arg(&copy));
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
-    let text = format!("FROM {}\nCOPY orrery {PROGRAM}\n", base(&release));
+    let text = format!("FROM {}\nCOPY orrery {BINARY}\n", base_image(&release));
     output.write(format!("{}/Dockerfile", cluster_dir::IMAGE), &text)?;
     let arguments = ["build", "--quiet", "--tag", state.deployment.as_str()].map(OsString::from);
-    let built = engine(arguments.into_iter().chain([folder.clone().into_os_string()]));
-    built.context("failed to build the image").map(drop)
+    let result = engine(arguments.into_iter().chain([dir.clone().into_os_string()]));
+    result.context("failed to build the image").map(drop)
 }
 
 /// Returns the image of the host's OS release, which has the same shared libraries.
-fn base(release: &str) -> String {
+fn base_image(release: &str) -> String {
     let value = |name: &str| {
         let line = release.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         line.map(|value| value.trim_matches('"')).filter(|value| !value.is_empty())
@@ -154,78 +158,78 @@ fn base(release: &str) -> String {
     match (value("ID"), value("VERSION_CODENAME"), value("VERSION_ID")) {
         (Some("debian"), Some(name), _) => format!("debian:{name}-slim"),
         (Some("ubuntu"), _, Some(number)) => format!("ubuntu:{number}"),
-        _ => BASE.to_owned(),
+        _ => DEFAULT_IMAGE.to_owned(),
     }
 }
 
-fn services(output: &Output, state: &State) -> Vec<Service> {
+fn services(output: &ClusterDir, state: &State) -> Vec<Service> {
     let proxies = state.ports.proxies.iter().copied();
     let network = Service {
         name: NETWORK.to_owned(),
         arguments: launch::arguments(output, state, NETWORK),
         proxy: None,
         ports: proxies.chain(state.ports.relays.iter().map(|relay| relay.port)).collect(),
-        own: output.dir().display().to_string(),
+        writable_dir: output.dir().display().to_string(),
     };
     let members = state.plan.members.iter().zip(&state.ports.members);
-    let members = members.map(|(seat, ports)| Service {
-        name: seat.name.clone(),
-        arguments: launch::arguments(output, state, &seat.name),
-        proxy: launch::proxy(state, &seat.name),
+    let members = members.map(|(member, ports)| Service {
+        name: member.name.clone(),
+        arguments: launch::arguments(output, state, &member.name),
+        proxy: launch::proxy(state, &member.name),
         ports: vec![ports.client],
-        own: output.path(cluster_dir::DATA).join(&seat.name).display().to_string(),
+        writable_dir: output.path(cluster_dir::DATA).join(&member.name).display().to_string(),
     });
     std::iter::once(network).chain(members).collect()
 }
 
 /// Renders a human-readable Compose file.
-fn file(output: &Output, state: &State) -> anyhow::Result<String> {
+fn compose_file(output: &ClusterDir, state: &State) -> anyhow::Result<String> {
     let dir = output.dir().to_str().context("--output is not valid UTF-8")?;
     let owner = fs::metadata(dir).with_context(|| dir.to_owned())?;
     let owner = format!("{}:{}", owner.uid(), owner.gid());
     let mut text = String::from("# Generated by orrery up --compose.\nservices:\n");
     for service in services(output, state) {
-        text.push_str(&service.text(dir, &state.deployment, &owner));
+        text.push_str(&service.to_yaml(dir, &state.deployment, &owner));
     }
     Ok(text)
 }
 
 impl Service {
-    fn text(&self, dir: &str, deployment: &str, owner: &str) -> String {
-        let Service { name, arguments, proxy, ports, own } = self;
+    fn to_yaml(&self, dir: &str, deployment: &str, owner: &str) -> String {
+        let Service { name, arguments, proxy, ports, writable_dir } = self;
         let arguments = arguments.iter().map(|argument| argument.to_string_lossy().into_owned());
         let mut text = format!("  {name}:\n");
         let mut line = |line: String| text.push_str(&format!("    {line}\n"));
         line(format!("image: {deployment}"));
         line(format!("container_name: {deployment}-{name}"));
-        line(format!("user: {}", quoted(owner)));
-        line(format!("working_dir: {}", quoted(dir)));
+        line(format!("user: {}", quote(owner)));
+        line(format!("working_dir: {}", quote(dir)));
         line("command:".to_owned());
-        for argument in std::iter::once(PROGRAM.to_owned()).chain(arguments) {
-            line(format!("  - {}", quoted(&argument)));
+        for argument in std::iter::once(BINARY.to_owned()).chain(arguments) {
+            line(format!("  - {}", quote(&argument)));
         }
         if let Some(proxy) = proxy {
-            line(format!("environment: {{HTTPS_PROXY: {}}}", quoted(proxy)));
+            line(format!("environment: {{HTTPS_PROXY: {}}}", quote(proxy)));
             line(format!("depends_on: [{NETWORK}]"));
         }
         let ports = ports.iter().map(|port| format!("\"127.0.0.1:{port}:{port}\""));
         line(format!("ports: [{}]", ports.collect::<Vec<_>>().join(", ")));
         line("volumes:".to_owned());
-        let bind = |path: &str, more: &str| {
-            let path = quoted(path);
-            format!("  - {{type: bind, source: {path}, target: {path}{more}}}")
+        let bind = |path: &str, options: &str| {
+            let path = quote(path);
+            format!("  - {{type: bind, source: {path}, target: {path}{options}}}")
         };
-        if own != dir {
+        if writable_dir != dir {
             line(bind(dir, ", read_only: true"));
         }
-        line(bind(own, ""));
+        line(bind(writable_dir, ""));
         line("stop_grace_period: 30s".to_owned());
         text
     }
 }
 
 /// Quotes `text` so that neither YAML nor Compose interprets it.
-fn quoted(text: &str) -> String {
+fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string().replace('$', "$$")
 }
 
@@ -234,19 +238,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_image_has_the_libraries_of_this_machine() {
+    fn base_image_matches_host_release() {
         #[track_caller]
         fn check(release: &str, expected: &str) {
-            assert_eq!(base(release), expected);
+            assert_eq!(base_image(release), expected);
         }
         check("ID=debian\nVERSION_CODENAME=trixie\nVERSION_ID=\"13\"\n", "debian:trixie-slim");
         check("VERSION_ID=\"24.04\"\nVERSION_CODENAME=noble\nID=ubuntu\n", "ubuntu:24.04");
-        check("ID=fedora\nVERSION_ID=42\n", BASE);
-        check("", BASE);
+        check("ID=fedora\nVERSION_ID=42\n", DEFAULT_IMAGE);
+        check("", DEFAULT_IMAGE);
     }
 
     #[test]
-    fn any_text_is_itself_to_compose() {
-        assert_eq!(quoted(r#"/a b/"c"$HOME"#), r#""/a b/\"c\"$$HOME""#);
+    fn quote_escapes_yaml_and_interpolation() {
+        assert_eq!(quote(r#"/a b/"c"$HOME"#), r#""/a b/\"c\"$$HOME""#);
     }
 }

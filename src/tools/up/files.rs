@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 
-use super::{model::Model, plan::Role};
+use super::{model::ApiModel, plan::Role};
 use crate::{
     cluster_dir::{
-        API_MODEL, CONTROL, ENDPOINTS, ENVIRONMENT, Endpoint, Output, STATE, State, TOPOLOGY,
+        API_MODEL, CONTROL, ClusterDir, ENDPOINTS, ENVIRONMENT, Endpoint, STATE, State, TOPOLOGY,
     },
-    wan::topology::{Region, Relay, Seat, Topology},
+    wan::topology::{Member, Region, Relay, Topology},
 };
 
 /// Appended to the cluster name to form the equivalent Cosmos DB account name.
@@ -46,16 +46,20 @@ struct MemberEndpoints<'a> {
 
 /// Writes all files. The state file goes first because it marks the directory as created by `up`.
 /// `apimodel.json` is rewritten only if `model` is given.
-pub(super) fn write(output: &Output, state: &State, model: Option<&Model>) -> anyhow::Result<()> {
+pub(super) fn write(
+    output: &ClusterDir,
+    state: &State,
+    model: Option<&ApiModel>,
+) -> anyhow::Result<()> {
     output.write_json(STATE, state)?;
     output.write_json(TOPOLOGY, &topology(state))?;
     output.write_json(ENDPOINTS, &endpoints(state))?;
     output.write(ENVIRONMENT, &environment(output))?;
     if let Some(model) = model {
-        let goal = state.goal();
-        let filled_in = model.filled_in(&goal.cluster, goal.api_servers(), &goal.account);
+        let plan = state.target_plan();
+        let document = model.with_defaults(&plan.cluster, plan.api_servers(), &plan.account);
         // The model may contain passwords, although Orrery does not use them.
-        output.write_secret_json(API_MODEL, &filled_in)?;
+        output.write_secret_json(API_MODEL, &document)?;
     }
     Ok(())
 }
@@ -66,25 +70,25 @@ pub(super) fn topology(state: &State) -> Topology {
     let local = |port: u16| (state.address(), port).into();
     let regions = plan.regions().into_iter().zip(&ports.proxies);
     let port_of = |member: &str| {
-        let at = plan.members.iter().position(|seat| seat.name == member);
-        at.map(|at| ports.members[at].client)
+        let i = plan.members.iter().position(|m| m.name == member);
+        i.map(|i| ports.members[i].client)
     };
     let relays = ports.relays.iter().filter_map(|relay| {
         let (region, member) = (relay.region.clone(), relay.member.clone());
         Some(Relay { region, port: port_of(&member)?, member, listen: local(relay.port) })
     });
-    let seat = |seat: &super::plan::Seat| Seat {
-        name: seat.name.clone(),
-        region: seat.region.clone(),
-        zone: seat.zone.clone(),
+    let member = |member: &super::plan::MemberSpec| Member {
+        name: member.name.clone(),
+        region: member.region.clone(),
+        zone: member.zone.clone(),
         // Containers are addressed by service name.
-        host: if state.is_contained { seat.name.clone() } else { "127.0.0.1".to_owned() },
+        host: if state.is_contained { member.name.clone() } else { "127.0.0.1".to_owned() },
     };
     Topology {
         cluster: plan.cluster.clone(),
         control: CONTROL.into(),
         regions: regions.map(|(name, port)| Region { name, proxy: local(*port) }).collect(),
-        members: plan.members.iter().map(seat).collect(),
+        members: plan.members.iter().map(member).collect(),
         relays: relays.collect(),
         matrix: plan.matrix.clone(),
     }
@@ -99,14 +103,14 @@ fn endpoints(state: &State) -> Endpoints<'_> {
         region,
     });
     let members = plan.members.iter().enumerate();
-    let members = members.filter(|(_, seat)| !state.is_joining(&seat.name));
-    let members = members.map(|(at, seat)| MemberEndpoints {
-        member: &seat.name,
-        region: &seat.region,
-        zone: &seat.zone,
-        role: seat.role,
-        client: state.client_url(at),
-        peer: state.peer_url(at),
+    let members = members.filter(|(_, member)| !state.is_joining(&member.name));
+    let members = members.map(|(i, member)| MemberEndpoints {
+        member: &member.name,
+        region: &member.region,
+        zone: &member.zone,
+        role: member.role,
+        client: state.client_url(i),
+        peer: state.peer_url(i),
     });
     Endpoints {
         cluster: &plan.cluster,
@@ -120,17 +124,17 @@ fn endpoints(state: &State) -> Endpoints<'_> {
 /// Renders the environment file. It sets only the option that the etcdctl commands in the
 /// aks-engine articles omit, because etcdctl rejects an environment variable combined with its
 /// flag.
-fn environment(output: &Output) -> String {
-    let authority = output.path("ca.crt").display().to_string();
+fn environment(output: &ClusterDir) -> String {
+    let ca = output.path("ca.crt").display().to_string();
     format!(
         "# Environment for etcdctl; also pass --cert, --key and --endpoints.\nexport \
          ETCDCTL_CACERT={}\n",
-        quoted(&authority)
+        shell_quote(&ca)
     )
 }
 
 /// Quotes `text` as a single shell word.
-fn quoted(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
 
@@ -139,8 +143,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_one_word_to_a_shell() {
-        assert_eq!(quoted("/a b/c"), "'/a b/c'");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
+    fn quotes_paths_for_shell() {
+        assert_eq!(shell_quote("/a b/c"), "'/a b/c'");
+        assert_eq!(shell_quote("it's"), r"'it'\''s'");
     }
 }

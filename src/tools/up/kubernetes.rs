@@ -18,20 +18,20 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
 use self::{
-    binaries::{Program, Programs},
+    binaries::{Binaries, Binary},
     pools::Pool,
 };
 pub(crate) use self::{files::remove, start::start_missing};
 use super::{
     Arguments,
     log::Log,
-    plan::{self, Plan, Seat},
+    plan::{self, MemberSpec, Plan},
     ports,
 };
 use crate::{
-    cluster_dir::{API_MODEL, Output, STATE, State, stop},
+    cluster_dir::{API_MODEL, ClusterDir, STATE, State, stop},
     down,
-    wan::fault::{Part, Spot},
+    wan::fault::{Locality, Selector},
 };
 
 /// Replicas of the controller manager, scheduler and kwok: one active, one standby.
@@ -45,8 +45,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The control plane's layout, persisted in the state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Plane {
-    programs: Programs,
+pub(crate) struct ControlPlane {
+    programs: Binaries,
     masters: Vec<Master>,
     pools: Vec<Pool>,
 }
@@ -64,7 +64,7 @@ struct Master {
 /// A control plane process on one master.
 #[derive(Clone, Copy, Debug)]
 struct Component<'a> {
-    program: Program,
+    program: Binary,
     master: &'a Master,
 }
 
@@ -73,8 +73,8 @@ impl Master {
         format!("https://127.0.0.1:{}", self.port)
     }
 
-    fn spot(&self) -> Spot {
-        Spot { region: self.region.clone(), zone: Some(self.zone.clone()), member: None }
+    fn locality(&self) -> Locality {
+        Locality { region: self.region.clone(), zone: Some(self.zone.clone()), member: None }
     }
 }
 
@@ -85,12 +85,12 @@ impl Component<'_> {
     }
 }
 
-impl Plane {
+impl ControlPlane {
     fn components(&self) -> impl Iterator<Item = Component<'_>> {
         let servers = self.masters.iter();
-        let servers = servers.map(|master| Component { program: Program::ApiServer, master });
+        let servers = servers.map(|master| Component { program: Binary::ApiServer, master });
         let controllers = self.masters.iter().take(CONTROLLERS).flat_map(|master| {
-            Program::CONTROLLERS.into_iter().map(move |program| Component { program, master })
+            Binary::CONTROLLERS.into_iter().map(move |program| Component { program, master })
         });
         servers.chain(controllers)
     }
@@ -105,23 +105,23 @@ impl Plane {
     }
 
     /// Returns the names of the processes located in `part` of the network.
-    pub(crate) fn processes_in(&self, part: &Part) -> Vec<String> {
-        let inside = self.components().filter(|it| part.has(&it.master.spot()));
+    pub(crate) fn processes_in(&self, part: &Selector) -> Vec<String> {
+        let inside = self.components().filter(|c| part.matches(&c.master.locality()));
         inside.map(|component| component.name()).collect()
     }
 
     pub(crate) fn kubectl(&self) -> &Path {
-        self.programs.path(Program::Kubectl)
+        self.programs.path(Binary::Kubectl)
     }
 
     /// Checks that the ports of stopped API servers are free.
-    fn check_ports(&self, output: &Output) -> anyhow::Result<()> {
-        let servers = self.components().filter(|it| it.program == Program::ApiServer);
+    fn check_ports(&self, output: &ClusterDir) -> anyhow::Result<()> {
+        let servers = self.components().filter(|c| c.program == Binary::ApiServer);
         for component in servers {
             if output.running(&component.name())?.is_none() {
                 let Master { port, region, .. } = component.master;
-                let about = || format!("port {port} for the API server of {region}");
-                ports::free_again(*port).with_context(about)?;
+                let context = || format!("port {port} for the API server of {region}");
+                ports::wait_free(*port).with_context(context)?;
             }
         }
         Ok(())
@@ -129,12 +129,12 @@ impl Plane {
 }
 
 /// Control plane settings, validated before the cluster is started.
-pub(super) struct Prepared {
-    programs: Programs,
+pub(super) struct ControlPlaneSpec {
+    programs: Binaries,
     pools: Vec<Pool>,
     port: Option<u16>,
     /// This run creates the cluster, and removes it again if the control plane fails.
-    is_first: bool,
+    is_new: bool,
 }
 
 /// Validates the control plane settings. Returns `None` if no control plane exists or is requested.
@@ -144,41 +144,41 @@ pub(super) struct Prepared {
 /// at that point.
 pub(super) fn prepare(
     arguments: &Arguments,
-    output: &Output,
+    output: &ClusterDir,
     log: &Log,
-) -> anyhow::Result<Option<Prepared>> {
+) -> anyhow::Result<Option<ControlPlaneSpec>> {
     let state = output.state()?;
     ensure!(
         !arguments.kubernetes || !state.as_ref().is_some_and(|state| state.is_contained),
         "--kubernetes is not supported: the cluster in {} runs in containers",
         output.dir().display()
     );
-    let (is_first, port) = (state.is_none(), arguments.port);
-    let folder = arguments.kubernetes_programs.as_deref();
+    let (is_new, port) = (state.is_none(), arguments.port);
+    let dir = arguments.kubernetes_programs.as_deref();
     let model = arguments.api_model.as_deref().map(plan::read);
-    if let Some(Plane { programs, pools, .. }) = state.and_then(|state| state.kubernetes) {
+    if let Some(ControlPlane { programs, pools, .. }) = state.and_then(|state| state.kubernetes) {
         // An unreadable API model is reported elsewhere.
         if let Some(Ok(model)) = model
-            && pools::are_described(&model.document)
+            && pools::are_defined(&model.document)
         {
             ensure!(
-                pools::of(&model.document, &Log::silent()).context("apimodel")? == pools,
+                pools::parse(&model.document, &Log::silent()).context("apimodel")? == pools,
                 "cannot change agentPoolProfiles of an existing control plane; run orrery down \
                  first, or use another --output"
             );
         }
-        let is_known = folder.is_none() && programs.are_there();
-        let programs = if is_known { programs } else { Programs::find(folder)? };
-        return Ok(Some(Prepared { programs, pools, port, is_first }));
+        let can_reuse = dir.is_none() && programs.all_exist();
+        let programs = if can_reuse { programs } else { Binaries::find(dir)? };
+        return Ok(Some(ControlPlaneSpec { programs, pools, port, is_new }));
     }
     if !arguments.kubernetes {
         // An unreadable API model is reported elsewhere.
-        if model.is_some_and(|it| it.is_ok_and(|it| pools::are_described(&it.document))) {
+        if model.is_some_and(|m| m.is_ok_and(|m| pools::are_defined(&m.document))) {
             log.warn("apimodel: agentPoolProfiles is ignored without --kubernetes");
         }
         return Ok(None);
     }
-    let programs = Programs::find(folder)?;
+    let programs = Binaries::find(dir)?;
     let model = model.transpose()?;
     let servers = model.as_ref().and_then(|model| model.api_servers).unwrap_or_default();
     ensure!(
@@ -189,88 +189,88 @@ pub(super) fn prepare(
         Some(model) => Some(model.document),
         None => output.read_json(API_MODEL)?,
     };
-    let pools = pools::of(&document.unwrap_or_default(), log).context("apimodel")?;
-    Ok(Some(Prepared { programs, pools, port, is_first }))
+    let pools = pools::parse(&document.unwrap_or_default(), log).context("apimodel")?;
+    Ok(Some(ControlPlaneSpec { programs, pools, port, is_new }))
 }
 
-impl Prepared {
+impl ControlPlaneSpec {
     /// Starts the missing components on a running cluster, and waits until all nodes are Ready.
-    pub(super) fn up(self, output: &Output, state: State, log: &Log) -> anyhow::Result<State> {
-        let is_first = self.is_first;
-        let started = self.start(output, state, log);
-        if started.is_err() && is_first {
+    pub(super) fn up(self, output: &ClusterDir, state: State, log: &Log) -> anyhow::Result<State> {
+        let is_new = self.is_new;
+        let result = self.start(output, state, log);
+        if result.is_err() && is_new {
             // Clean up a cluster that never fully started.
             let _ = down::down(output, false);
         }
-        started
+        result
     }
 
-    fn start(self, output: &Output, mut state: State, log: &Log) -> anyhow::Result<State> {
+    fn start(self, output: &ClusterDir, mut state: State, log: &Log) -> anyhow::Result<State> {
         let _lock = output.lock()?;
         let before = state.clone();
         let plane = self.plane(&before)?;
         state.kubernetes = Some(plane.clone());
         plane.check_ports(output)?;
         if let Some(before) = &before.kubernetes {
-            let stays = plane.processes();
-            let gone = before.processes().into_iter().filter(|name| !stays.contains(name));
-            stop_these(output, gone, STOP_TIMEOUT)?;
-            files::forget(output, before, &plane)?;
+            let remaining = plane.processes();
+            let removed = before.processes().into_iter().filter(|name| !remaining.contains(name));
+            stop_processes(output, removed, STOP_TIMEOUT)?;
+            files::remove_stale(output, before, &plane)?;
         }
         output.write_json(STATE, &state)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let started = runtime.block_on(start::start(output, &state, &plane, log));
-        if started.is_err() && before.kubernetes.is_none() {
+        let result = runtime.block_on(start::start(output, &state, &plane, log));
+        if result.is_err() && before.kubernetes.is_none() {
             // Clean up a control plane that never came up.
             let _ = remove(output, &state);
             output.write_json(STATE, &before)?;
         }
-        started.map(|()| state)
+        result.map(|()| state)
     }
 
     /// Lays out the control plane. Existing masters keep their ports.
-    fn plane(self, state: &State) -> anyhow::Result<Plane> {
+    fn plane(self, state: &State) -> anyhow::Result<ControlPlane> {
         let mut masters = masters(&state.plan);
-        let known = state.kubernetes.iter().flat_map(|plane| &plane.masters);
-        let mut free = state.more_ports(masters.len(), self.port)?.into_iter();
+        let existing = state.kubernetes.iter().flat_map(|plane| &plane.masters);
+        let mut free = state.allocate_ports(masters.len(), self.port)?.into_iter();
         for master in &mut masters {
-            let port = known.clone().find(|it| it.name == master.name).map(|it| it.port);
+            let port = existing.clone().find(|m| m.name == master.name).map(|m| m.port);
             master.port = port.or_else(|| free.next()).unwrap_or_default();
         }
-        Ok(Plane { programs: self.programs, masters, pools: self.pools })
+        Ok(ControlPlane { programs: self.programs, masters, pools: self.pools })
     }
 }
 
 /// Stops all components. Returns how many were running, and how many of those had to be killed.
 pub(crate) fn stop_all(
-    output: &Output,
+    output: &ClusterDir,
     state: &State,
-    patience: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<(usize, usize)> {
-    let names = state.kubernetes.as_ref().map(Plane::processes).unwrap_or_default();
-    stop_these(output, names, patience)
+    let names = state.kubernetes.as_ref().map(ControlPlane::processes).unwrap_or_default();
+    stop_processes(output, names, timeout)
 }
 
-fn stop_these(
-    output: &Output,
+fn stop_processes(
+    output: &ClusterDir,
     names: impl IntoIterator<Item = String>,
-    patience: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<(usize, usize)> {
     let running = output.all_running(names)?;
-    Ok((running.len(), stop(&running, patience)))
+    Ok((running.len(), stop(&running, timeout)))
 }
 
 /// Assigns masters round-robin to regions, and within a region to the zones of its members.
 fn masters(plan: &Plan) -> Vec<Master> {
-    let seats = |region: &String| -> Vec<&Seat> {
-        plan.members.iter().filter(|seat| seat.region == *region).collect()
+    let members = |region: &String| -> Vec<&MemberSpec> {
+        plan.members.iter().filter(|member| member.region == *region).collect()
     };
-    let regions: Vec<Vec<&Seat>> = plan.serving_regions().iter().map(seats).collect();
+    let regions: Vec<Vec<&MemberSpec>> = plan.serving_regions().iter().map(members).collect();
     let count = regions.len().max(1);
-    let master = |at: usize| {
-        let (seats, number) = (regions.get(at % count)?, at / count);
-        let seat = seats.get(number % seats.len().max(1))?;
-        let (region, zone) = (seat.region.clone(), seat.zone.clone());
+    let master = |i: usize| {
+        let (members, number) = (regions.get(i % count)?, i / count);
+        let member = members.get(number % members.len().max(1))?;
+        let (region, zone) = (member.region.clone(), member.zone.clone());
         Some(Master { name: format!("{region}-{number}"), region, zone, port: 0 })
     };
     (0..plan.api_servers().min(MASTERS_MAX) as usize).filter_map(master).collect()
@@ -294,15 +294,15 @@ mod tests {
     fn check(arguments: &str, api_servers: Option<u64>, expected: &[(&str, &str)]) {
         let arguments = std::iter::once("up").chain(arguments.split_whitespace());
         let arguments = Arguments::try_parse_from(arguments).unwrap();
-        let (plan, _) = Plan::make(&arguments, None, &Log::silent()).unwrap();
+        let (plan, _) = Plan::resolve(&arguments, None, &Log::silent()).unwrap();
         let masters = masters(&Plan { api_servers, ..plan });
-        let found: Vec<(&str, &str)> =
-            masters.iter().map(|it| (it.name.as_str(), it.zone.as_str())).collect();
-        assert_eq!(found, expected);
+        let actual: Vec<(&str, &str)> =
+            masters.iter().map(|m| (m.name.as_str(), m.zone.as_str())).collect();
+        assert_eq!(actual, expected);
     }
 
     #[test]
-    fn api_servers_stand_in_regions_by_priority_and_in_zones_there() {
+    fn spreads_api_servers_over_regions_and_zones() {
         check("", Some(1), &[("eastus-0", "1")]);
         let three = [("eastus-0", "1"), ("westeurope-0", "1"), ("japaneast-0", "1")];
         check("", Some(3), &three);
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_the_network_has_what_stands_in_it() {
+    fn selects_processes_by_location() {
         let masters = ["eastus", "westeurope", "japaneast"].map(|region| Master {
             name: format!("{region}-0"),
             region: region.to_owned(),
@@ -325,14 +325,14 @@ mod tests {
             port: 1,
         });
         let programs = serde_json::from_str("{}").unwrap();
-        let plane = Plane { programs, masters: masters.to_vec(), pools: Vec::new() };
+        let plane = ControlPlane { programs, masters: masters.to_vec(), pools: Vec::new() };
         let all = ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kwok"];
         let east = all.map(|name| format!("{name}-eastus-0"));
-        assert_eq!(plane.processes_in(&Part::Region("eastus".to_owned())), east);
-        assert_eq!(plane.processes_in(&Part::Zone("eastus/1".to_owned())), east);
-        assert_eq!(plane.processes_in(&Part::Zone("eastus/2".to_owned())), [""; 0]);
-        assert_eq!(plane.processes_in(&Part::Member("eastus-0".to_owned())), [""; 0]);
-        let japan = plane.processes_in(&Part::Region("japaneast".to_owned()));
+        assert_eq!(plane.processes_in(&Selector::Region("eastus".to_owned())), east);
+        assert_eq!(plane.processes_in(&Selector::Zone("eastus/1".to_owned())), east);
+        assert_eq!(plane.processes_in(&Selector::Zone("eastus/2".to_owned())), [""; 0]);
+        assert_eq!(plane.processes_in(&Selector::Member("eastus-0".to_owned())), [""; 0]);
+        let japan = plane.processes_in(&Selector::Region("japaneast".to_owned()));
         assert_eq!(japan, ["kube-apiserver-japaneast-0"]);
         assert_eq!(plane.processes().len(), 9);
     }

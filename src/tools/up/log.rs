@@ -17,17 +17,17 @@ impl Log {
         Log { is_silent: true, ..Log::start() }
     }
 
-    pub(crate) fn info(&self, text: &str) {
-        self.line("INFO", text);
+    pub(crate) fn info(&self, msg: &str) {
+        self.line("INFO", msg);
     }
 
-    pub(crate) fn warn(&self, text: &str) {
-        self.line("WARN", text);
+    pub(crate) fn warn(&self, msg: &str) {
+        self.line("WARN", msg);
     }
 
-    fn line(&self, level: &str, text: &str) {
+    fn line(&self, level: &str, msg: &str) {
         if !self.is_silent {
-            eprintln!("{level}[{:04}] {text}", self.start.elapsed().as_secs());
+            eprintln!("{level}[{:04}] {msg}", self.start.elapsed().as_secs());
         }
     }
 }

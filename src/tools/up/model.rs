@@ -13,7 +13,7 @@ const THROUGHPUT: &str = "throughput";
 
 /// Fields and their expected parent paths. Ignoring a misplaced one would silently create a
 /// different cluster.
-const PLACES: &[(&str, &str)] = &[
+const FIELD_PATHS: &[(&str, &str)] = &[
     ("databaseAccount", "properties"),
     ("locations", "properties.databaseAccount"),
     ("consistencyPolicy", "properties.databaseAccount"),
@@ -27,7 +27,7 @@ const PLACES: &[(&str, &str)] = &[
 
 /// A parsed API model file.
 #[derive(Debug, PartialEq)]
-pub(super) struct Model {
+pub(super) struct ApiModel {
     pub(super) dns_prefix: Option<String>,
     /// The write region.
     pub(super) location: Option<String>,
@@ -42,16 +42,16 @@ pub(super) struct Model {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Error {
-    #[error("line {line}, column {column}: not valid JSON: {why}{hint}")]
-    Syntax { line: usize, column: usize, why: String, hint: &'static str },
-    #[error("{at}: expected {expected}, found {found}")]
-    Type { at: String, expected: &'static str, found: String },
-    #[error("{at} is missing")]
-    Missing { at: String },
-    #[error("{at} is misplaced: expected at {place}")]
-    Misplaced { at: String, place: String },
-    #[error("{at} is {found}, but only {expected} is supported")]
-    Unknown { at: &'static str, found: String, expected: &'static str },
+    #[error("line {line}, column {column}: not valid JSON: {reason}{hint}")]
+    Syntax { line: usize, column: usize, reason: String, hint: &'static str },
+    #[error("{path}: expected {expected}, found {found}")]
+    Type { path: String, expected: &'static str, found: String },
+    #[error("{path} is missing")]
+    Missing { path: String },
+    #[error("{path} is misplaced: expected at {expected}")]
+    Misplaced { path: String, expected: String },
+    #[error("{path} is {found}, but only {expected} is supported")]
+    Unsupported { path: &'static str, found: String, expected: &'static str },
     #[error(
         "masterProfile.cosmosEtcd is not true: such a cluster runs etcd on its masters, so there \
          is nothing to start"
@@ -59,43 +59,44 @@ pub(super) enum Error {
     NotCosmos,
 }
 
-impl Model {
-    pub(super) fn parse(text: &str) -> Result<Model, Error> {
-        let document: Value = serde_json::from_str(text).map_err(|error| syntax(&error, text))?;
-        crate::rate_limit::check_duplicates(text).map_err(|error| syntax(&error, text))?;
+impl ApiModel {
+    pub(super) fn parse(text: &str) -> Result<ApiModel, Error> {
+        let document: Value =
+            serde_json::from_str(text).map_err(|error| syntax_error(&error, text))?;
+        crate::rate_limit::check_duplicates(text).map_err(|error| syntax_error(&error, text))?;
         let document = without_nulls(document);
-        check_places(&document, "")?;
+        check_paths(&document, "")?;
         let mut reader = Reader { warnings: Vec::new() };
         let top = object(&document, "the file")?;
-        let version = text_at(top, "", "apiVersion")?.unwrap_or_default();
+        let version = get_str(top, "", "apiVersion")?.unwrap_or_default();
         if version != "vlabs" {
-            let at = "apiVersion";
-            return Err(Error::Unknown {
-                at,
+            let path = "apiVersion";
+            return Err(Error::Unsupported {
+                path,
                 found: format!("{version:?}"),
                 expected: "\"vlabs\"",
             });
         }
-        reader.rest(top, "", &["apiVersion", "properties", "location"]);
+        reader.warn_unknown(top, "", &["apiVersion", "properties", "location"]);
         let properties = required(top, "", "properties")?;
         let properties = object(properties, "properties")?;
         if properties.contains_key("location") {
-            let at = "properties.location".to_owned();
-            return Err(Error::Misplaced { at, place: "location".to_owned() });
+            let path = "properties.location".to_owned();
+            return Err(Error::Misplaced { path, expected: "location".to_owned() });
         }
         let known =
             ["orchestratorProfile", "masterProfile", "databaseAccount", "agentPoolProfiles"];
-        reader.rest(properties, "", &known);
+        reader.warn_unknown(properties, "", &known);
         reader.orchestrator(properties)?;
         let (dns_prefix, api_servers) = reader.master(properties)?;
         let account = match properties.get("databaseAccount") {
             None => None,
             Some(block) => Some(reader.account(object(block, "databaseAccount")?)?),
         };
-        let location = text_at(top, "", "location")?.filter(|location| !location.is_empty());
+        let location = get_str(top, "", "location")?.filter(|location| !location.is_empty());
         let location = location.map(location_name);
         let warnings = reader.warnings;
-        Ok(Model { dns_prefix, location, api_servers, account, warnings, document })
+        Ok(ApiModel { dns_prefix, location, api_servers, account, warnings, document })
     }
 
     /// Returns the rate limits, in the format of `orrery throughput`.
@@ -104,7 +105,7 @@ impl Model {
     }
 
     /// Returns the model used when no file is given.
-    pub(super) fn empty() -> Model {
+    pub(super) fn empty() -> ApiModel {
         let document = json!({
             "apiVersion": "vlabs",
             "properties": {
@@ -112,7 +113,7 @@ impl Model {
                 "masterProfile": { "cosmosEtcd": true },
             },
         });
-        Model {
+        ApiModel {
             dns_prefix: None,
             location: None,
             api_servers: None,
@@ -123,7 +124,12 @@ impl Model {
     }
 
     /// Returns the document with all defaults filled in.
-    pub(super) fn filled_in(&self, dns_prefix: &str, api_servers: u64, account: &Account) -> Value {
+    pub(super) fn with_defaults(
+        &self,
+        dns_prefix: &str,
+        api_servers: u64,
+        account: &Account,
+    ) -> Value {
         let mut document = self.document.clone();
         document["location"] = account.locations[0].location_name.clone().into();
         document["properties"]["masterProfile"]["dnsPrefix"] = dns_prefix.into();
@@ -149,32 +155,32 @@ fn without_nulls(value: Value) -> Value {
 }
 
 /// Rejects account fields that are misplaced or have the wrong case.
-fn check_places(value: &Value, at: &str) -> Result<(), Error> {
+fn check_paths(value: &Value, path: &str) -> Result<(), Error> {
     match value {
-        Value::Object(object) => object.iter().try_for_each(|(found, value)| {
-            let mut places = PLACES.iter();
-            let known = places.find(|(name, _)| name.eq_ignore_ascii_case(found));
+        Value::Object(object) => object.iter().try_for_each(|(key, value)| {
+            let mut fields = FIELD_PATHS.iter();
+            let known = fields.find(|(name, _)| name.eq_ignore_ascii_case(key));
             match known {
-                Some((name, place)) if name != found || *place != at => {
-                    Err(Error::Misplaced { at: join(at, found), place: join(place, name) })
+                Some((name, parent)) if name != key || *parent != path => {
+                    Err(Error::Misplaced { path: join(path, key), expected: join(parent, name) })
                 }
-                Some(_) | None => check_places(value, &join(at, found)),
+                Some(_) | None => check_paths(value, &join(path, key)),
             }
         }),
-        Value::Array(items) => items.iter().try_for_each(|item| check_places(item, at)),
+        Value::Array(items) => items.iter().try_for_each(|item| check_paths(item, path)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => Ok(()),
     }
 }
 
-fn syntax(error: &serde_json::Error, text: &str) -> Error {
-    let why = error.to_string();
-    let why = why.split(" at line ").next().unwrap_or_default().to_owned();
+fn syntax_error(error: &serde_json::Error, text: &str) -> Error {
+    let reason = error.to_string();
+    let reason = reason.split(" at line ").next().unwrap_or_default().to_owned();
     // The listing in the aks-engine article, which users copy, is truncated.
     let hint = match text.trim_start().starts_with('{') {
         true => "",
         false => " (expected an opening brace; lines are missing)",
     };
-    Error::Syntax { line: error.line(), column: error.column(), why, hint }
+    Error::Syntax { line: error.line(), column: error.column(), reason, hint }
 }
 
 /// Reads an API model and collects warnings.
@@ -184,26 +190,26 @@ struct Reader {
 
 impl Reader {
     /// Adds a warning for each field that is not in `known`.
-    fn rest(&mut self, object: &Map<String, Value>, at: &str, known: &[&str]) {
+    fn warn_unknown(&mut self, object: &Map<String, Value>, path: &str, known: &[&str]) {
         for name in object.keys().filter(|name| !known.contains(&name.as_str())) {
-            let at = join(at, name);
-            self.warnings.push(format!("apimodel: {at} is ignored"));
+            let path = join(path, name);
+            self.warnings.push(format!("apimodel: {path} is ignored"));
         }
     }
 
     fn orchestrator(&mut self, properties: &Map<String, Value>) -> Result<(), Error> {
         let Some(profile) = properties.get("orchestratorProfile") else { return Ok(()) };
-        let at = "orchestratorProfile";
-        let profile = object(profile, at)?;
-        match text_at(profile, at, "orchestratorType")? {
+        let path = "orchestratorProfile";
+        let profile = object(profile, path)?;
+        match get_str(profile, path, "orchestratorType")? {
             None | Some("Kubernetes") => {}
             Some(other) => {
-                let at = "orchestratorProfile.orchestratorType";
+                let path = "orchestratorProfile.orchestratorType";
                 let found = format!("{other:?}");
-                return Err(Error::Unknown { at, found, expected: "\"Kubernetes\"" });
+                return Err(Error::Unsupported { path, found, expected: "\"Kubernetes\"" });
             }
         }
-        self.rest(profile, at, &["orchestratorType"]);
+        self.warn_unknown(profile, path, &["orchestratorType"]);
         Ok(())
     }
 
@@ -211,24 +217,24 @@ impl Reader {
         &mut self,
         properties: &Map<String, Value>,
     ) -> Result<(Option<String>, Option<u64>), Error> {
-        let at = "masterProfile";
-        let profile = object(required(properties, "", at)?, at)?;
+        let path = "masterProfile";
+        let profile = object(required(properties, "", path)?, path)?;
         match profile.get("cosmosEtcd") {
             Some(Value::Bool(true)) => {}
             None | Some(Value::Bool(false)) => return Err(Error::NotCosmos),
-            Some(other) => return Err(wrong(&join(at, "cosmosEtcd"), "true", other)),
+            Some(other) => return Err(type_error(&join(path, "cosmosEtcd"), "true", other)),
         }
-        let count = number_at(profile, at, "count")?;
+        let count = get_u64(profile, path, "count")?;
         if count == Some(0) {
-            return Err(wrong(&join(at, "count"), "1 or more", &profile["count"]));
+            return Err(type_error(&join(path, "count"), "1 or more", &profile["count"]));
         }
-        let prefix = text_at(profile, at, "dnsPrefix")?.filter(|prefix| !prefix.is_empty());
-        self.rest(profile, at, &["cosmosEtcd", "count", "dnsPrefix"]);
+        let prefix = get_str(profile, path, "dnsPrefix")?.filter(|prefix| !prefix.is_empty());
+        self.warn_unknown(profile, path, &["cosmosEtcd", "count", "dnsPrefix"]);
         Ok((prefix.map(str::to_owned), count))
     }
 
     fn account(&mut self, block: &Map<String, Value>) -> Result<Account, Error> {
-        let at = "databaseAccount";
+        let path = "databaseAccount";
         let known = [
             "locations",
             "consistencyPolicy",
@@ -237,23 +243,24 @@ impl Reader {
             WITNESS_LOCATION,
             THROUGHPUT,
         ];
-        self.rest(block, at, &known);
-        let list = required(block, at, "locations")?;
-        let at_list = join(at, "locations");
-        let Value::Array(list) = list else { return Err(wrong(&at_list, "a list", list)) };
+        self.warn_unknown(block, path, &known);
+        let list = required(block, path, "locations")?;
+        let list_path = join(path, "locations");
+        let Value::Array(list) = list else { return Err(type_error(&list_path, "a list", list)) };
         let mut locations = Vec::new();
-        for (number, location) in list.iter().enumerate() {
-            let at = format!("{at_list}[{number}]");
-            let location = object(location, &at)?;
-            self.rest(location, &at, &["locationName", "failoverPriority"]);
-            let missing = |name: &str| Error::Missing { at: join(&at, name) };
-            let name = text_at(location, &at, "locationName")?;
+        for (i, location) in list.iter().enumerate() {
+            let path = format!("{list_path}[{i}]");
+            let location = object(location, &path)?;
+            self.warn_unknown(location, &path, &["locationName", "failoverPriority"]);
+            let missing = |name: &str| Error::Missing { path: join(&path, name) };
+            let name = get_str(location, &path, "locationName")?;
             let name = location_name(name.ok_or_else(|| missing("locationName"))?);
             let priority = location.get("failoverPriority");
             let priority = priority.ok_or_else(|| missing("failoverPriority"))?;
             let number = priority.as_u64().and_then(|number| u32::try_from(number).ok());
-            let wrong = || wrong(&join(&at, "failoverPriority"), "a whole number", priority);
-            let failover_priority = number.ok_or_else(wrong)?;
+            let invalid =
+                || type_error(&join(&path, "failoverPriority"), "a whole number", priority);
+            let failover_priority = number.ok_or_else(invalid)?;
             locations.push(Location { location_name: name, failover_priority });
         }
         locations.sort_by_key(|location| location.failover_priority);
@@ -266,40 +273,44 @@ impl Reader {
                 true
             }
             Some(other) => {
-                return Err(wrong(&join(at, "enableAutomaticFailover"), "true or false", other));
+                return Err(type_error(
+                    &join(path, "enableAutomaticFailover"),
+                    "true or false",
+                    other,
+                ));
             }
         };
         let consistency_policy = self.consistency(block)?;
-        let witness = text_at(block, at, WITNESS_LOCATION)?;
+        let witness = get_str(block, path, WITNESS_LOCATION)?;
         Ok(Account {
             locations,
             consistency_policy,
             enable_automatic_failover,
-            read_only_locations: names_at(block, at, READ_ONLY_LOCATIONS)?,
+            read_only_locations: get_names(block, path, READ_ONLY_LOCATIONS)?,
             witness_location: witness.map(location_name),
         })
     }
 
     fn consistency(&mut self, block: &Map<String, Value>) -> Result<ConsistencyPolicy, Error> {
-        let at = "databaseAccount.consistencyPolicy";
+        let path = "databaseAccount.consistencyPolicy";
         let Some(policy) = block.get("consistencyPolicy") else {
             return Ok(ConsistencyPolicy::STRONG);
         };
-        let policy = object(policy, at)?;
-        let level = required(policy, at, "defaultConsistencyLevel")?;
-        let known = level.as_str().and_then(Level::parse);
-        let level = known.ok_or_else(|| {
+        let policy = object(policy, path)?;
+        let level = required(policy, path, "defaultConsistencyLevel")?;
+        let parsed = level.as_str().and_then(Level::parse);
+        let level = parsed.ok_or_else(|| {
             let expected = "Strong, BoundedStaleness, Session, ConsistentPrefix or Eventual";
-            wrong(&join(at, "defaultConsistencyLevel"), expected, level)
+            type_error(&join(path, "defaultConsistencyLevel"), expected, level)
         })?;
         let bounds = ["maxStalenessPrefix", "maxIntervalInSeconds"];
         let mut fields = vec!["defaultConsistencyLevel"];
         if level == Level::BoundedStaleness {
             fields.extend(bounds);
         }
-        self.rest(policy, at, &fields);
+        self.warn_unknown(policy, path, &fields);
         let bound = |name: &str| match level {
-            Level::BoundedStaleness => number_at(policy, at, name),
+            Level::BoundedStaleness => get_u64(policy, path, name),
             Level::Strong | Level::Session | Level::ConsistentPrefix | Level::Eventual => Ok(None),
         };
         Ok(ConsistencyPolicy {
@@ -310,53 +321,59 @@ impl Reader {
     }
 }
 
-fn join(at: &str, name: &str) -> String {
-    if at.is_empty() { name.to_owned() } else { format!("{at}.{name}") }
+fn join(path: &str, name: &str) -> String {
+    if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
 
-fn wrong(at: &str, expected: &'static str, found: &Value) -> Error {
+fn type_error(path: &str, expected: &'static str, found: &Value) -> Error {
     let found = match found {
         Value::Object(_) => "an object".to_owned(),
         Value::Array(_) => "a list".to_owned(),
         other => other.to_string(),
     };
-    Error::Type { at: at.to_owned(), expected, found }
+    Error::Type { path: path.to_owned(), expected, found }
 }
 
-pub(super) fn object<'a>(value: &'a Value, at: &str) -> Result<&'a Map<String, Value>, Error> {
-    value.as_object().ok_or_else(|| wrong(at, "an object", value))
+pub(super) fn object<'a>(value: &'a Value, path: &str) -> Result<&'a Map<String, Value>, Error> {
+    value.as_object().ok_or_else(|| type_error(path, "an object", value))
 }
 
-fn required<'a>(object: &'a Map<String, Value>, at: &str, name: &str) -> Result<&'a Value, Error> {
-    object.get(name).ok_or_else(|| Error::Missing { at: join(at, name) })
-}
-
-pub(super) fn text_at<'a>(
+fn required<'a>(
     object: &'a Map<String, Value>,
-    at: &str,
+    path: &str,
+    name: &str,
+) -> Result<&'a Value, Error> {
+    object.get(name).ok_or_else(|| Error::Missing { path: join(path, name) })
+}
+
+pub(super) fn get_str<'a>(
+    object: &'a Map<String, Value>,
+    path: &str,
     name: &str,
 ) -> Result<Option<&'a str>, Error> {
     let value = object.get(name);
-    value.map(|it| it.as_str().ok_or_else(|| wrong(&join(at, name), "a string", it))).transpose()
+    value
+        .map(|v| v.as_str().ok_or_else(|| type_error(&join(path, name), "a string", v)))
+        .transpose()
 }
 
 /// Reads a list of region names.
-fn names_at(object: &Map<String, Value>, at: &str, name: &str) -> Result<Vec<String>, Error> {
+fn get_names(object: &Map<String, Value>, path: &str, name: &str) -> Result<Vec<String>, Error> {
     let Some(value) = object.get(name) else { return Ok(Vec::new()) };
     let list = value.as_array().map(|list| list.iter().map(Value::as_str));
     let names = list.and_then(|list| list.collect::<Option<Vec<&str>>>());
-    let names = names.ok_or_else(|| wrong(&join(at, name), "a list of strings", value))?;
+    let names = names.ok_or_else(|| type_error(&join(path, name), "a list of strings", value))?;
     Ok(names.into_iter().map(location_name).collect())
 }
 
-pub(super) fn number_at(
+pub(super) fn get_u64(
     object: &Map<String, Value>,
-    at: &str,
+    path: &str,
     name: &str,
 ) -> Result<Option<u64>, Error> {
     let value = object.get(name);
     value
-        .map(|it| it.as_u64().ok_or_else(|| wrong(&join(at, name), "a whole number", it)))
+        .map(|v| v.as_u64().ok_or_else(|| type_error(&join(path, name), "a whole number", v)))
         .transpose()
 }
 

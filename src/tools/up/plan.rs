@@ -8,20 +8,20 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::{Arguments, account::Account, log::Log, model::Model};
+use super::{Arguments, account::Account, log::Log, model::ApiModel};
 use crate::wan::{
     self,
     matrix::{Matrix, location_name},
     topology::host_name,
 };
 use base::{
-    region::{self, Stand},
-    tool::find_program,
+    region::{self, MemberLocation},
+    tool::find_binary,
 };
 
 /// Defaults for a cluster that no flag specifies.
-const REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
-const DNS_PREFIX: &str = "orrery";
+const DEFAULT_REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
+const DEFAULT_DNS_PREFIX: &str = "orrery";
 
 /// A single region gets one member in each of 3 zones. Multiple regions get one member each.
 const MEMBERS_IN_ONE_REGION: usize = 3;
@@ -38,7 +38,7 @@ pub(crate) struct Plan {
     /// The DNS prefix.
     pub(crate) cluster: String,
     pub(crate) account: Account,
-    pub(crate) members: Vec<Seat>,
+    pub(crate) members: Vec<MemberSpec>,
     /// `None` means one per serving region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) api_servers: Option<u64>,
@@ -50,7 +50,7 @@ pub(crate) struct Plan {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Seat {
+pub(crate) struct MemberSpec {
     pub(crate) name: String,
     pub(crate) region: String,
     pub(crate) zone: String,
@@ -85,62 +85,66 @@ impl Role {
     }
 }
 
-impl Seat {
+impl MemberSpec {
     /// Returns the hostname that peers use for this member.
     pub(crate) fn host(&self, cluster: &str) -> String {
         host_name(&self.name, &self.region, cluster)
     }
 
-    fn stand(&self) -> Stand<'_> {
-        Stand { member: &self.name, region: &self.region, votes: self.role != Role::Read }
+    fn location(&self) -> MemberLocation<'_> {
+        MemberLocation {
+            member: &self.name,
+            region: &self.region,
+            is_voter: self.role != Role::Read,
+        }
     }
 }
 
 impl Plan {
     /// Validates the flags and their files, and builds the plan. Unspecified values are taken from
     /// `current`, if the cluster already exists.
-    pub(super) fn make(
-        arguments: &Arguments,
-        standing: Option<&Plan>,
+    pub(super) fn resolve(
+        args: &Arguments,
+        current: Option<&Plan>,
         log: &Log,
-    ) -> anyhow::Result<(Plan, Model)> {
-        let matrix = matrix(arguments, standing)?;
-        let mut model = match &arguments.api_model {
-            None => Model::empty(),
+    ) -> anyhow::Result<(Plan, ApiModel)> {
+        let matrix = matrix(args, current)?;
+        let mut model = match &args.api_model {
+            None => ApiModel::empty(),
             Some(path) => read(path)?,
         };
         for warning in &model.warnings {
             log.warn(warning);
         }
-        for flag in arguments.meaningless() {
+        for flag in args.ignored_flags() {
             log.warn(&format!("{flag} is ignored"));
         }
-        let cluster = dns_prefix(arguments, &model, standing, log)?;
-        let mut account = account(arguments, &mut model, standing, log)?;
-        if let Some(names) = &arguments.read_regions {
-            let named = names.iter().filter(|name| !name.is_empty());
-            account.read_only_locations = named.map(|name| location_name(name)).collect();
+        let cluster = dns_prefix(args, &model, current, log)?;
+        let mut account = account(args, &mut model, current, log)?;
+        if let Some(names) = &args.read_regions {
+            let names = names.iter().filter(|name| !name.is_empty());
+            account.read_only_locations = names.map(|name| location_name(name)).collect();
         }
-        if let Some(name) = &arguments.witness {
+        if let Some(name) = &args.witness {
             account.witness_location = Some(location_name(name)).filter(|name| !name.is_empty());
         }
         let regions = account.write_regions();
-        let each = arguments.members_per_region.map(usize::from);
-        let each = each.or_else(|| standing?.chosen_members_per_region());
-        let each = each.unwrap_or(members_per_region(regions.len()));
-        let of = |regions: &[String], each: usize, role: Role| {
-            let seats =
-                regions.iter().flat_map(|region| (0..each).map(|at| seat(region, at, role)));
-            seats.collect::<Vec<Seat>>()
+        let count = args.members_per_region.map(usize::from);
+        let count = count.or_else(|| current?.custom_members_per_region());
+        let count = count.unwrap_or(members_per_region(regions.len()));
+        let build = |regions: &[String], count: usize, role: Role| {
+            let specs =
+                regions.iter().flat_map(|region| (0..count).map(|i| new_member(region, i, role)));
+            specs.collect::<Vec<MemberSpec>>()
         };
-        let mut members = of(&regions, each, Role::Voter);
-        members.extend(of(&account.read_only_locations, each, Role::Read));
-        members.extend(of(account.witness_location.as_slice(), 1, Role::Witness));
-        let stands: Vec<Stand<'_>> = members.iter().map(Seat::stand).collect();
-        account.check(&matrix, &stands).with_context(|| origin(arguments))?;
+        let mut members = build(&regions, count, Role::Voter);
+        members.extend(build(&account.read_only_locations, count, Role::Read));
+        members.extend(build(account.witness_location.as_slice(), 1, Role::Witness));
+        let locations: Vec<MemberLocation<'_>> = members.iter().map(MemberSpec::location).collect();
+        account.check(&matrix, &locations).with_context(|| origin(args))?;
         ensure!(
             members.len() <= MEMBERS_MAX,
-            "{} members ({each} per region) exceed the limit of {MEMBERS_MAX}; more members only \
+            "{} members ({count} per region) exceed the limit of {MEMBERS_MAX}; more members only \
              slow down writes",
             members.len()
         );
@@ -148,35 +152,35 @@ impl Plan {
         if let Some(long) = regions.iter().find(|name| name.len() > REGION_LENGTH_MAX) {
             bail!("region {long}: name exceeds {REGION_LENGTH_MAX} characters");
         }
-        let api_servers = match (&arguments.api_model, standing) {
-            (None, Some(standing)) => standing.api_servers,
+        let api_servers = match (&args.api_model, current) {
+            (None, Some(current)) => current.api_servers,
             (_, _) => model.api_servers,
         };
-        let server = match &arguments.server {
-            None => standing.and_then(|standing| standing.server.clone()),
-            Some(named) => Some(server(named)?),
+        let server = match &args.server {
+            None => current.and_then(|current| current.server.clone()),
+            Some(path) => Some(server(path)?),
         };
         if server.is_some() {
             check_for_etcd(&members, &account, log)?;
         }
-        let matrix = matrix.of(&regions);
+        let matrix = matrix.subset(&regions);
         Ok((Plan { members, matrix, api_servers, account, cluster, server }, model))
     }
 
     /// Returns this plan extended with the members and regions of `other`.
-    pub(super) fn joined(&self, other: &Plan) -> Plan {
+    pub(super) fn merge(&self, other: &Plan) -> Plan {
         let mut members = self.members.clone();
-        let is_new = |seat: &&Seat| !self.members.iter().any(|known| known.name == seat.name);
+        let is_new = |m: &&MemberSpec| !self.members.iter().any(|old| old.name == m.name);
         members.extend(other.members.iter().filter(is_new).cloned());
-        Plan { members, matrix: self.matrix.joined(&other.matrix), ..self.clone() }
+        Plan { members, matrix: self.matrix.merge(&other.matrix), ..self.clone() }
     }
 
     /// Returns the members per region, if that differs from the default.
-    fn chosen_members_per_region(&self) -> Option<usize> {
+    fn custom_members_per_region(&self) -> Option<usize> {
         let regions = self.account.write_regions();
         let first = regions.first()?;
-        let each = self.members.iter().filter(|seat| seat.region == *first).count();
-        (each != members_per_region(regions.len())).then_some(each)
+        let count = self.members.iter().filter(|m| m.region == *first).count();
+        (count != members_per_region(regions.len())).then_some(count)
     }
 
     /// Returns all regions with members, starting with the write regions in priority order.
@@ -188,7 +192,7 @@ impl Plan {
     pub(crate) fn serving_regions(&self) -> Vec<String> {
         let serves = |region: &String| {
             let mut members = self.members.iter();
-            members.any(|seat| seat.region == *region && seat.role != Role::Witness)
+            members.any(|m| m.region == *region && m.role != Role::Witness)
         };
         self.regions().into_iter().filter(serves).collect()
     }
@@ -201,19 +205,19 @@ impl Plan {
     /// Returns `None` for regions that never host the leader.
     pub(crate) fn failover_priority(&self, region: &str) -> Option<u32> {
         let mut locations = self.account.locations.iter();
-        locations.find(|location| location.location_name == region).map(|it| it.failover_priority)
+        locations.find(|location| location.location_name == region).map(|l| l.failover_priority)
     }
 
     /// Returns the heartbeat interval and election timeout for etcd. Uses 1 and 10 times the
     /// longest round trip, as etcd recommends, but never less than its defaults.
     pub(super) fn timing(&self) -> (Duration, Duration) {
         let regions = self.regions();
-        let pairs = regions.iter().flat_map(|one| regions.iter().map(move |other| (one, other)));
-        let longest = pairs.filter_map(|(one, other)| self.matrix.round_trip(one, other)).max();
+        let pairs = regions.iter().flat_map(|a| regions.iter().map(move |b| (a, b)));
+        let longest = pairs.filter_map(|(a, b)| self.matrix.round_trip(a, b)).max();
         let longest = longest.unwrap_or_default().as_millis() as u64;
         let heartbeat = longest.div_ceil(10) * 10;
         let election = (longest * 10).div_ceil(100) * 100;
-        let at_least = |value: u64, least: u64| Duration::from_millis(value.max(least));
+        let at_least = |value: u64, min: u64| Duration::from_millis(value.max(min));
         (at_least(heartbeat, 100), at_least(election, 1000))
     }
 }
@@ -222,59 +226,59 @@ fn members_per_region(regions: usize) -> usize {
     if regions == 1 { MEMBERS_IN_ONE_REGION } else { 1 }
 }
 
-fn seat(region: &str, at: usize, role: Role) -> Seat {
-    let zone = (at + 1).to_string();
-    Seat { name: format!("{region}-{at}"), region: region.to_owned(), zone, role }
+fn new_member(region: &str, i: usize, role: Role) -> MemberSpec {
+    let zone = (i + 1).to_string();
+    MemberSpec { name: format!("{region}-{i}"), region: region.to_owned(), zone, role }
 }
 
-fn regions_of(members: &[Seat]) -> Vec<String> {
+fn regions_of(members: &[MemberSpec]) -> Vec<String> {
     let mut regions: Vec<String> = Vec::new();
-    for seat in members {
-        if !regions.contains(&seat.region) {
-            regions.push(seat.region.clone());
+    for member in members {
+        if !regions.contains(&member.region) {
+            regions.push(member.region.clone());
         }
     }
     regions
 }
 
 /// Rejects roles that etcd does not support, and warns about settings that do not apply to it.
-fn check_for_etcd(members: &[Seat], account: &Account, log: &Log) -> anyhow::Result<()> {
-    if let Some(other) = members.iter().find(|seat| seat.role != Role::Voter) {
+fn check_for_etcd(members: &[MemberSpec], account: &Account, log: &Log) -> anyhow::Result<()> {
+    if let Some(other) = members.iter().find(|m| m.role != Role::Voter) {
         bail!("region {}: --server does not support witnesses or read regions", other.region);
     }
-    if *account != Account::of_regions(&account.write_regions()) {
+    if *account != Account::from_regions(&account.write_regions()) {
         log.warn("consistencyPolicy and enableAutomaticFailover are ignored with --server");
     }
     Ok(())
 }
 
-fn server(named: &Path) -> anyhow::Result<PathBuf> {
-    let about = || format!("--server {}: executable not found", named.display());
-    find_program(named).with_context(about)
+fn server(path: &Path) -> anyhow::Result<PathBuf> {
+    let context = || format!("--server {}: executable not found", path.display());
+    find_binary(path).with_context(context)
 }
 
-pub(super) fn read(path: &Path) -> anyhow::Result<Model> {
-    let text = wan::text(path).with_context(|| path.display().to_string())?;
-    Model::parse(&text).with_context(|| path.display().to_string())
+pub(super) fn read(path: &Path) -> anyhow::Result<ApiModel> {
+    let text = wan::read_text(path).with_context(|| path.display().to_string())?;
+    ApiModel::parse(&text).with_context(|| path.display().to_string())
 }
 
-fn matrix(arguments: &Arguments, standing: Option<&Plan>) -> anyhow::Result<Matrix> {
-    if let Some(path) = &arguments.matrix {
-        let about = || format!("--matrix {}", path.display());
-        let text = wan::text(path).with_context(about)?;
-        return Matrix::parse(&text).with_context(about);
+fn matrix(args: &Arguments, current: Option<&Plan>) -> anyhow::Result<Matrix> {
+    if let Some(path) = &args.matrix {
+        let context = || format!("--matrix {}", path.display());
+        let text = wan::read_text(path).with_context(context)?;
+        return Matrix::parse(&text).with_context(context);
     }
-    let (published, own) = (Matrix::built_in(), standing.map(|plan| &plan.matrix));
-    let is_other = |own: &&Matrix| {
-        let is_known = |name: &String| published.names().contains(name);
-        !own.names().iter().all(is_known) || own.contradiction(&published).is_some()
+    let (built_in, custom) = (Matrix::built_in(), current.map(|plan| &plan.matrix));
+    let is_custom = |custom: &&Matrix| {
+        let is_known = |name: &String| built_in.names().contains(name);
+        !custom.names().iter().all(is_known) || custom.conflict(&built_in).is_some()
     };
-    Ok(own.filter(is_other).cloned().unwrap_or(published))
+    Ok(custom.filter(is_custom).cloned().unwrap_or(built_in))
 }
 
 /// Returns the flag or file that defined the regions, for error messages.
-fn origin(arguments: &Arguments) -> String {
-    match (&arguments.api_model, arguments.regions.is_empty()) {
+fn origin(args: &Arguments) -> String {
+    match (&args.api_model, args.regions.is_empty()) {
         (_, false) => "--regions".to_owned(),
         (Some(path), true) => path.display().to_string(),
         (None, true) => "--location".to_owned(),
@@ -282,37 +286,39 @@ fn origin(arguments: &Arguments) -> String {
 }
 
 fn dns_prefix(
-    arguments: &Arguments,
-    model: &Model,
-    standing: Option<&Plan>,
+    args: &Arguments,
+    model: &ApiModel,
+    current: Option<&Plan>,
     log: &Log,
 ) -> anyhow::Result<String> {
-    let given = arguments.dns_prefix.clone().filter(|prefix| !prefix.is_empty());
-    let given = given.or_else(|| model.dns_prefix.clone());
-    let prefix = given.or_else(|| Some(standing?.cluster.clone())).unwrap_or(DNS_PREFIX.to_owned());
-    if model.dns_prefix.is_none() && arguments.api_model.is_some() {
+    let explicit = args.dns_prefix.clone().filter(|prefix| !prefix.is_empty());
+    let explicit = explicit.or_else(|| model.dns_prefix.clone());
+    let prefix = explicit
+        .or_else(|| Some(current?.cluster.clone()))
+        .unwrap_or(DEFAULT_DNS_PREFIX.to_owned());
+    if model.dns_prefix.is_none() && args.api_model.is_some() {
         log.warn(&format!("apimodel: missing masterProfile.dnsPrefix will use {prefix:?}"));
     }
     let name = prefix.to_lowercase();
-    let is_label = region::is_name(&name) && !name.starts_with('-') && !name.ends_with('-');
+    let is_label = region::is_valid_name(&name) && !name.starts_with('-') && !name.ends_with('-');
     ensure!(is_label, "DNS prefix {prefix:?}: {}, no leading or trailing -", region::NAME_RULE);
     Ok(name)
 }
 
 fn account(
-    arguments: &Arguments,
-    model: &mut Model,
-    standing: Option<&Plan>,
+    args: &Arguments,
+    model: &mut ApiModel,
+    current: Option<&Plan>,
     log: &Log,
 ) -> anyhow::Result<Account> {
-    let location = arguments.location.as_deref().map(location_name);
+    let location = args.location.as_deref().map(location_name);
     let location = location.or_else(|| model.location.clone());
-    let given = model.account.take();
+    let explicit = model.account.take();
     ensure!(
-        given.is_none() || arguments.regions.is_empty(),
+        explicit.is_none() || args.regions.is_empty(),
         "--regions conflicts with databaseAccount.locations: specify only one"
     );
-    if let Some(account) = given {
+    if let Some(account) = explicit {
         if let Some(location) = location
             && account.locations.first().is_none_or(|first| first.location_name != location)
         {
@@ -323,23 +329,23 @@ fn account(
         }
         return Ok(account);
     }
-    let mut regions: Vec<String> = match (arguments.regions.as_slice(), standing) {
-        ([], None) => REGIONS.map(str::to_owned).to_vec(),
-        ([], Some(standing)) => standing.account.write_regions(),
-        (given, _) => given.iter().map(|name| location_name(name)).collect(),
+    let mut regions: Vec<String> = match (args.regions.as_slice(), current) {
+        ([], None) => DEFAULT_REGIONS.map(str::to_owned).to_vec(),
+        ([], Some(current)) => current.account.write_regions(),
+        (explicit, _) => explicit.iter().map(|name| location_name(name)).collect(),
     };
     // The location is the write region, so it goes first. It may displace a default region.
     if let Some(location) = location {
         match regions.iter().position(|region| *region == location) {
-            Some(at) => regions[..=at].rotate_right(1),
-            None if arguments.regions.is_empty() && standing.is_none() => {
+            Some(i) => regions[..=i].rotate_right(1),
+            None if args.regions.is_empty() && current.is_none() => {
                 regions.insert(0, location);
-                regions.truncate(REGIONS.len());
+                regions.truncate(DEFAULT_REGIONS.len());
             }
             None => bail!("--location {location} is not among the regions {}", regions.join(",")),
         }
     }
-    let (account, before) = (Account::of_regions(&regions), standing.map(|plan| &plan.account));
+    let (account, before) = (Account::from_regions(&regions), current.map(|plan| &plan.account));
     Ok(match before {
         None => account,
         Some(before) => Account { locations: account.locations, ..before.clone() },
@@ -352,23 +358,23 @@ mod tests {
 
     use super::*;
 
-    fn plan(arguments: &str) -> anyhow::Result<Plan> {
-        let arguments = std::iter::once("up").chain(arguments.split_whitespace());
-        let arguments = Arguments::try_parse_from(arguments).unwrap();
-        Plan::make(&arguments, None, &Log::silent()).map(|(plan, _)| plan)
+    fn plan(args: &str) -> anyhow::Result<Plan> {
+        let args = std::iter::once("up").chain(args.split_whitespace());
+        let args = Arguments::try_parse_from(args).unwrap();
+        Plan::resolve(&args, None, &Log::silent()).map(|(plan, _)| plan)
     }
 
     #[track_caller]
-    fn check(arguments: &str, regions: &[&str], members: &[&str]) {
-        let plan = plan(arguments).unwrap();
-        assert_eq!(plan.regions(), regions, "{arguments}");
-        let names: Vec<&str> = plan.members.iter().map(|seat| seat.name.as_str()).collect();
-        assert_eq!(names, members, "{arguments}");
+    fn check(args: &str, regions: &[&str], members: &[&str]) {
+        let plan = plan(args).unwrap();
+        assert_eq!(plan.regions(), regions, "{args}");
+        let names: Vec<&str> = plan.members.iter().map(|m| m.name.as_str()).collect();
+        assert_eq!(names, members, "{args}");
     }
 
     #[test]
-    fn regions_come_from_flags_or_from_nowhere() {
-        check("", &REGIONS, &["eastus-0", "westeurope-0", "japaneast-0"]);
+    fn regions_come_from_flags_or_defaults() {
+        check("", &DEFAULT_REGIONS, &["eastus-0", "westeurope-0", "japaneast-0"]);
         check(
             "--location westeurope",
             &["westeurope", "eastus", "japaneast"],
@@ -387,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_as_editors_save_them() {
+    fn reads_matrix_with_bom_or_utf16() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let text = "\u{feff}{\"names\": [\"eastus\", \"b\", \"c\"],
             \"milliseconds\": [[1, 7, 7], [7, 1, 7], [7, 7, 1]]}";
@@ -396,19 +402,19 @@ mod tests {
             std::fs::write(file.path(), bytes).unwrap();
             let plan =
                 plan(&format!("--regions eastus,b --witness c --matrix {}", file.path().display()));
-            let between = plan.unwrap().matrix.round_trip("eastus", "b");
-            assert_eq!(between, Some(Duration::from_millis(7)));
+            let rtt = plan.unwrap().matrix.round_trip("eastus", "b");
+            assert_eq!(rtt, Some(Duration::from_millis(7)));
         }
     }
 
     #[test]
-    fn some_only_vote_and_some_only_read() {
+    fn assigns_witness_and_read_roles() {
         let two = "--regions eastus,westeurope --witness uksouth";
         let regions = ["eastus", "westeurope", "uksouth"];
         check(two, &regions, &["eastus-0", "westeurope-0", "uksouth-0"]);
         let plan = plan(&format!("{two} --read-regions JapanEast --members-per-region 2")).unwrap();
         let roles: Vec<(&str, Role)> =
-            plan.members.iter().map(|seat| (seat.name.as_str(), seat.role)).collect();
+            plan.members.iter().map(|m| (m.name.as_str(), m.role)).collect();
         let expected = [
             ("eastus-0", Role::Voter),
             ("eastus-1", Role::Voter),
@@ -422,19 +428,19 @@ mod tests {
     }
 
     #[test]
-    fn members_have_zones_and_hosts_of_their_own() {
+    fn assigns_distinct_zones_and_hosts() {
         let plan = plan("--regions eastus --dns-prefix Demo").unwrap();
-        let zones: Vec<&str> = plan.members.iter().map(|seat| seat.zone.as_str()).collect();
+        let zones: Vec<&str> = plan.members.iter().map(|m| m.zone.as_str()).collect();
         assert_eq!(zones, ["1", "2", "3"]);
         assert_eq!(plan.members[1].host(&plan.cluster), "eastus-1.eastus.demo.test");
     }
 
     #[test]
-    fn what_cannot_be_planned_is_refused_in_one_line() {
+    fn rejects_invalid_plans() {
         #[track_caller]
-        fn check(arguments: &str, words: &str) {
-            let error = format!("{:#}", plan(arguments).unwrap_err());
-            assert!(error.contains(words) && !error.contains('\n'), "{arguments}: {error}");
+        fn check(args: &str, expected: &str) {
+            let error = format!("{:#}", plan(args).unwrap_err());
+            assert!(error.contains(expected) && !error.contains('\n'), "{args}: {error}");
         }
         check("--regions eastus,westeurope", "--regions: voters stand in two regions only");
         check("--regions eastus,westeurope", "in a third region; --witness REGION starts one");

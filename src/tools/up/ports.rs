@@ -12,24 +12,24 @@ use std::{
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 
-use super::plan::{Plan, Seat};
+use super::plan::{MemberSpec, Plan};
 
 /// Start of the default port search, below the ephemeral range.
-const FIRST: u16 = 23_790;
+const FIRST_PORT: u16 = 23_790;
 
 /// Number of consecutive port blocks to try, one per cluster.
 const BLOCKS_MAX: u16 = 20;
 
 /// Range for `--port 0`. It is below the ephemeral range, where another process could be given a
 /// port before the member binds it.
-const ANYWHERE: Range<u16> = 10_000..32_000;
+const RANDOM_RANGE: Range<u16> = 10_000..32_000;
 
 /// Number of random blocks to try.
 const ATTEMPTS: usize = 100;
 
 /// Time a killed process may take to release its ports.
-const LAST_BREATH: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(20);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ports {
@@ -60,12 +60,13 @@ impl Ports {
     pub(super) fn choose(plan: &Plan, first: Option<u16>) -> anyhow::Result<Ports> {
         let count = Ports::count(plan);
         let ports = match first {
-            Some(0) => anywhere(count).context("--port 0")?,
+            Some(0) => random_block(count).context("--port 0")?,
             Some(first) => {
                 let ports = Ports::assign(plan, &block(first, count)?);
-                for (port, what) in ports.named(plan) {
-                    free(port).with_context(|| format!("--port {first}: {port} for {what}"))?;
-                    take(&[port]);
+                for (port, label) in ports.labeled(plan) {
+                    check_free(port)
+                        .with_context(|| format!("--port {first}: {port} for {label}"))?;
+                    reserve(&[port]);
                 }
                 return Ok(ports);
             }
@@ -82,44 +83,40 @@ impl Ports {
 
     fn assign(plan: &Plan, ports: &[u16]) -> Ports {
         let mut ports = ports.iter().copied();
-        Ports::default().carried(&[], &[], plan, || ports.next().unwrap_or_default())
+        Ports::default().reassign(&[], &[], plan, || ports.next().unwrap_or_default())
     }
 
     /// Returns the ports for a new plan. Existing members and regions keep theirs; new ones draw
     /// from `next`. Client ports are assigned first, so the first member serves on the first port.
-    pub(crate) fn carried(
+    pub(crate) fn reassign(
         &self,
-        members: &[Seat],
+        members: &[MemberSpec],
         regions: &[String],
         plan: &Plan,
         mut next: impl FnMut() -> u16,
     ) -> Ports {
-        let own = |seat: &Seat| {
-            let at = members.iter().position(|known| known.name == seat.name)?;
-            self.members.get(at).copied()
+        let current = |m: &MemberSpec| {
+            let i = members.iter().position(|old| old.name == m.name)?;
+            self.members.get(i).copied()
         };
-        let clients: Vec<u16> = plan
-            .members
-            .iter()
-            .map(|seat| own(seat).map_or_else(&mut next, |it| it.client))
-            .collect();
-        let peers = plan.members.iter().map(|seat| own(seat).map_or_else(&mut next, |it| it.peer));
+        let clients: Vec<u16> =
+            plan.members.iter().map(|m| current(m).map_or_else(&mut next, |p| p.client)).collect();
+        let peers = plan.members.iter().map(|m| current(m).map_or_else(&mut next, |p| p.peer));
         let members =
             clients.into_iter().zip(peers).map(|(client, peer)| MemberPorts { client, peer });
         let members = members.collect();
         let proxy = |region: &String| {
-            let at = regions.iter().position(|known| known == region)?;
-            self.proxies.get(at).copied()
+            let i = regions.iter().position(|old| old == region)?;
+            self.proxies.get(i).copied()
         };
         let all = plan.regions();
         let proxies = all.iter().map(|region| proxy(region).unwrap_or_else(&mut next)).collect();
         let mut relays = Vec::new();
         for region in all {
-            for seat in plan.members.iter().filter(|seat| seat.region != region) {
-                let known =
-                    self.relays.iter().find(|it| it.region == region && it.member == seat.name);
-                let port = known.map_or_else(&mut next, |relay| relay.port);
-                relays.push(RelayPort { region: region.clone(), member: seat.name.clone(), port });
+            for m in plan.members.iter().filter(|m| m.region != region) {
+                let old = self.relays.iter().find(|r| r.region == region && r.member == m.name);
+                let port = old.map_or_else(&mut next, |relay| relay.port);
+                relays.push(RelayPort { region: region.clone(), member: m.name.clone(), port });
             }
         }
         Ports { members, proxies, relays }
@@ -127,20 +124,20 @@ impl Ports {
 
     /// Allocates `count` more ports: at random if `first` is 0, otherwise above all assigned ports.
     /// `others` lists additional assigned ports, whose processes may be stopped.
-    pub(crate) fn more(
+    pub(crate) fn allocate(
         &self,
         count: usize,
         first: Option<u16>,
         others: impl Iterator<Item = u16>,
     ) -> anyhow::Result<Vec<u16>> {
         if first == Some(0) {
-            return anywhere(count).context("--port 0");
+            return random_block(count).context("--port 0");
         }
         let members = self.members.iter().flat_map(|ports| [ports.client, ports.peer]);
         let relays = self.relays.iter().map(|relay| relay.port);
-        let own = members.chain(relays).chain(self.proxies.iter().copied());
-        let last = own.chain(others).max().unwrap_or(FIRST);
-        let free = (last..=u16::MAX).skip(1).filter(|port| take(&[*port]));
+        let assigned = members.chain(relays).chain(self.proxies.iter().copied());
+        let last = assigned.chain(others).max().unwrap_or(FIRST_PORT);
+        let free = (last..=u16::MAX).skip(1).filter(|port| reserve(&[*port]));
         let ports: Vec<u16> = free.take(count).collect();
         if ports.len() < count {
             bail!("cannot find {count} free ports above {last}; try --port 0");
@@ -149,35 +146,35 @@ impl Ports {
     }
 
     /// Returns every port with a description of its purpose.
-    fn named(&self, plan: &Plan) -> Vec<(u16, String)> {
-        let mut named = Vec::new();
-        for (ports, seat) in self.members.iter().zip(&plan.members) {
-            named.push((ports.client, format!("clients of {}", seat.name)));
-            named.push((ports.peer, format!("peers of {}", seat.name)));
+    fn labeled(&self, plan: &Plan) -> Vec<(u16, String)> {
+        let mut labeled = Vec::new();
+        for (ports, m) in self.members.iter().zip(&plan.members) {
+            labeled.push((ports.client, format!("clients of {}", m.name)));
+            labeled.push((ports.peer, format!("peers of {}", m.name)));
         }
-        named.extend(self.of_the_network(plan));
-        named
+        labeled.extend(self.wan_ports(plan));
+        labeled
     }
 
     /// Returns the ports of the WAN emulator.
-    fn of_the_network(&self, plan: &Plan) -> Vec<(u16, String)> {
+    fn wan_ports(&self, plan: &Plan) -> Vec<(u16, String)> {
         let proxies = self.proxies.iter().zip(plan.regions());
         let proxies = proxies.map(|(port, region)| (*port, format!("the proxy of {region}")));
         let relays = self.relays.iter();
         let relays =
-            relays.map(|it| (it.port, format!("the relay from {} to {}", it.region, it.member)));
+            relays.map(|r| (r.port, format!("the relay from {} to {}", r.region, r.member)));
         proxies.chain(relays).collect()
     }
 
     /// Checks that the ports of the member with this index are free, or those of the WAN emulator
     /// for `None`.
     pub(super) fn check(&self, plan: &Plan, member: Option<usize>) -> anyhow::Result<()> {
-        let wanted = match member {
-            None => self.of_the_network(plan),
-            Some(at) => self.named(plan)[at * 2..at * 2 + 2].to_vec(),
+        let required = match member {
+            None => self.wan_ports(plan),
+            Some(i) => self.labeled(plan)[i * 2..i * 2 + 2].to_vec(),
         };
-        for (port, what) in wanted {
-            free_again(port).with_context(|| format!("port {port} for {what}"))?;
+        for (port, label) in required {
+            wait_free(port).with_context(|| format!("port {port} for {label}"))?;
         }
         Ok(())
     }
@@ -186,15 +183,15 @@ impl Ports {
 /// UDP sockets that reserve the chosen port numbers until this process exits. Without them, a
 /// concurrent `orrery up` could pick the same ports before the members listen. Orrery does not
 /// otherwise use UDP.
-static TAKEN: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
 
 /// Reserves all of `ports`, or none if another process uses or has reserved any of them.
-fn take(ports: &[u16]) -> bool {
+fn reserve(ports: &[u16]) -> bool {
     let bind = |port: &u16| UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, *port)));
     let Ok(sockets) = ports.iter().map(bind).collect::<io::Result<Vec<_>>>() else { return false };
     let is_free = ports.iter().all(|port| listen(*port).is_ok());
     if is_free {
-        TAKEN.lock().unwrap_or_else(PoisonError::into_inner).extend(sockets);
+        RESERVED.lock().unwrap_or_else(PoisonError::into_inner).extend(sockets);
     }
     is_free
 }
@@ -203,7 +200,7 @@ fn listen(port: u16) -> io::Result<TcpListener> {
     TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
 }
 
-pub(super) fn free(port: u16) -> anyhow::Result<()> {
+pub(super) fn check_free(port: u16) -> anyhow::Result<()> {
     match listen(port) {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -214,12 +211,12 @@ pub(super) fn free(port: u16) -> anyhow::Result<()> {
 }
 
 /// Like `check_free`, but first waits for a recently killed process to release the port.
-pub(super) fn free_again(port: u16) -> anyhow::Result<()> {
-    let deadline = Instant::now() + LAST_BREATH;
+pub(super) fn wait_free(port: u16) -> anyhow::Result<()> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     while listen(port).is_err() && Instant::now() < deadline {
-        sleep(PAUSE);
+        sleep(POLL_INTERVAL);
     }
-    free(port)
+    check_free(port)
 }
 
 fn block(first: u16, count: usize) -> anyhow::Result<Vec<u16>> {
@@ -231,26 +228,26 @@ fn block(first: u16, count: usize) -> anyhow::Result<Vec<u16>> {
 }
 
 /// Reserves a random block. A sequential search would collide with every concurrent process.
-fn anywhere(count: usize) -> anyhow::Result<Vec<u16>> {
-    let blocks = ANYWHERE.len() / count.max(1);
+fn random_block(count: usize) -> anyhow::Result<Vec<u16>> {
+    let blocks = RANDOM_RANGE.len() / count.max(1);
     for _ in 0..ATTEMPTS {
-        let at = rand::random_range(0..blocks.max(1)) * count;
-        let ports: Vec<u16> = ANYWHERE.skip(at).take(count).collect();
-        if take(&ports) {
+        let i = rand::random_range(0..blocks.max(1)) * count;
+        let ports: Vec<u16> = RANDOM_RANGE.skip(i).take(count).collect();
+        if reserve(&ports) {
             return Ok(ports);
         }
     }
-    bail!("cannot find {count} free ports between {} and {}", ANYWHERE.start, ANYWHERE.end)
+    bail!("cannot find {count} free ports between {} and {}", RANDOM_RANGE.start, RANDOM_RANGE.end)
 }
 
 fn first_free(count: usize) -> anyhow::Result<Vec<u16>> {
-    for at in 0..BLOCKS_MAX {
-        let ports = block(FIRST + at * count as u16, count)?;
-        if take(&ports) {
+    for i in 0..BLOCKS_MAX {
+        let ports = block(FIRST_PORT + i * count as u16, count)?;
+        if reserve(&ports) {
             return Ok(ports);
         }
     }
-    bail!("cannot find {count} free ports starting at {FIRST}; set --port")
+    bail!("cannot find {count} free ports starting at {FIRST_PORT}; set --port")
 }
 
 #[cfg(test)]
@@ -258,13 +255,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_chooses_what_somebody_else_has_chosen() {
-        let ports = anywhere(8).unwrap();
+    fn reserved_ports_are_not_reallocated() {
+        let ports = random_block(8).unwrap();
         assert!(ports.iter().all(|port| listen(*port).is_ok()), "ports are not bound yet");
-        assert!(!take(&ports));
-        assert!(!take(&ports[7..]));
+        assert!(!reserve(&ports));
+        assert!(!reserve(&ports[7..]));
         let next = Ports { proxies: vec![ports[0] - 1], ..Ports::default() };
-        let more = next.more(3, None, std::iter::empty()).unwrap();
+        let more = next.allocate(3, None, std::iter::empty()).unwrap();
         assert!(more.iter().all(|port| !ports.contains(port)), "{more:?} and {ports:?}");
     }
 }

@@ -9,9 +9,9 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::{StreamExt, iter, once};
 use tonic::transport::Channel;
 
-use super::{Check, Standing};
+use super::{Check, MemberStatus};
 use crate::{
-    cluster_dir::{Output, State},
+    cluster_dir::{ClusterDir, State},
     up::plan::Role,
 };
 use base::proto::{
@@ -32,16 +32,16 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between status polls.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Prefix of the test keys, which are deleted afterwards.
-const OWN: &str = "orrery/verify/";
+const TEST_PREFIX: &str = "orrery/verify/";
 
 /// Prefix of Kubernetes' keys.
 const REGISTRY: &str = "/registry";
 
 /// A test key that matches no Kubernetes resource type. Also deleted afterwards.
-const IN_REGISTRY: &str = "/registry/orrery/verify";
+const REGISTRY_KEY: &str = "/registry/orrery/verify";
 
 const LEASE_TTL_SECS: i64 = 60;
 
@@ -54,70 +54,70 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    pub(super) async fn open(output: &Output, state: &State) -> Connections {
+    pub(super) async fn open(output: &ClusterDir, state: &State) -> Connections {
         let regions = state.plan.serving_regions();
-        let own = regions.iter().flat_map(|region| {
+        let local = regions.iter().flat_map(|region| {
             let endpoints = state.endpoints(region).into_iter();
             endpoints.filter(move |endpoint| endpoint.member_region == *region)
         });
-        let opening = own.map(|endpoint| async move {
+        let connects = local.map(|endpoint| async move {
             let channel = timeout(CHECK_TIMEOUT, output.connect(&endpoint.url)).await;
             let channel = channel.unwrap_or_else(|_| bail!("{}: timed out", endpoint.url));
             (endpoint.member_region, endpoint.member, channel)
         });
-        let members = join_all(opening).await;
-        let one_of = |region: &String| {
-            let mut own = members.iter().filter(|(at, _, _)| at == region);
-            let found = own.clone().find_map(|(_, _, channel)| channel.as_ref().ok()).cloned();
-            let why = || match own.next() {
+        let members = join_all(connects).await;
+        let pick = |region: &String| {
+            let mut local = members.iter().filter(|(r, _, _)| r == region);
+            let channel = local.clone().find_map(|(_, _, channel)| channel.as_ref().ok()).cloned();
+            let error = || match local.next() {
                 Some((_, member, Err(error))) => anyhow::anyhow!("{member}: {error:#}"),
                 Some(_) | None => anyhow::anyhow!("{region} has no member"),
             };
-            found.ok_or_else(why)
+            channel.ok_or_else(error)
         };
-        let regions = regions.iter().map(|region| (region.clone(), one_of(region))).collect();
+        let regions = regions.iter().map(|region| (region.clone(), pick(region))).collect();
         Connections { regions, members }
     }
 
     pub(super) async fn check_all(&self) -> Vec<Check> {
         let first = self.regions.first().map(|(region, _)| region.clone()).unwrap_or_default();
         let last = self.regions.last().map(|(region, _)| region.clone()).unwrap_or_default();
-        let mut checks = vec![done("keys without values", &first, self.keys_only()).await];
-        for at in 0..self.regions.len() {
-            let region = self.regions[at].0.clone();
-            checks.push(done("write and read", &region, self.write_and_read(at)).await);
+        let mut checks = vec![run_check("keys without values", &first, self.keys_only()).await];
+        for i in 0..self.regions.len() {
+            let region = self.regions[i].0.clone();
+            checks.push(run_check("write and read", &region, self.write_and_read(i)).await);
         }
-        checks.push(done("lock", &last, self.lock()).await);
-        checks.push(done("lease", &last, self.lease()).await);
-        checks.push(done("watch", &last, self.watch()).await);
+        checks.push(run_check("lock", &last, self.lock()).await);
+        checks.push(run_check("lease", &last, self.lease()).await);
+        checks.push(run_check("watch", &last, self.watch()).await);
         // Best effort: leftover keys are harmless.
-        let _ = timeout(CHECK_TIMEOUT, self.clean()).await;
+        let _ = timeout(CHECK_TIMEOUT, self.clean_up()).await;
         checks
     }
 
     /// Checks that the leader reports the witness as connected, since a witness serves no clients.
     pub(super) async fn check_witness(&self, state: &State) -> Option<Check> {
-        let witness = state.plan.members.iter().find(|seat| seat.role == Role::Witness)?;
-        Some(done("witness", &witness.region, self.hears_of(&witness.name)).await)
+        let witness = state.plan.members.iter().find(|m| m.role == Role::Witness)?;
+        Some(run_check("witness", &witness.region, self.wait_connected(&witness.name)).await)
     }
 
-    async fn hears_of(&self, member: &str) -> anyhow::Result<String> {
+    async fn wait_connected(&self, member: &str) -> anyhow::Result<String> {
         let mut client = RegionsClient::new(self.first()?);
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         loop {
-            let shown = client.show(RegionsShowRequest {}).await?.into_inner();
-            let known = shown.members.iter().find(|known| known.name == member);
-            let known = known.with_context(|| format!("{member} is not a member"))?;
-            if known.connected || known.id == shown.leader {
-                return Ok(format!("{member} is connected, {} entries behind", known.lag));
+            let resp = client.show(RegionsShowRequest {}).await?.into_inner();
+            let info = resp.members.iter().find(|info| info.name == member);
+            let info = info.with_context(|| format!("{member} is not a member"))?;
+            if info.connected || info.id == resp.leader {
+                return Ok(format!("{member} is connected, {} entries behind", info.lag));
             }
             ensure!(Instant::now() < deadline, "{member} is not connected");
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn channel(&self, at: usize) -> anyhow::Result<Channel> {
-        match &self.regions.get(at).context("there is no region")?.1 {
+    fn channel(&self, i: usize) -> anyhow::Result<Channel> {
+        match &self.regions.get(i).context("there is no region")?.1 {
             Ok(channel) => Ok(channel.clone()),
             Err(error) => bail!("{error:#}"),
         }
@@ -135,68 +135,68 @@ impl Connections {
     /// Checks a keys-only range. Writes a key first, so that there is a value to omit.
     async fn keys_only(&self) -> anyhow::Result<String> {
         let mut client = KvClient::new(self.first()?);
-        let (key, value) = (Bytes::from(IN_REGISTRY), Bytes::from("left out"));
+        let (key, value) = (Bytes::from(REGISTRY_KEY), Bytes::from("left out"));
         client.put(PutRequest { key: key.clone(), value, ..PutRequest::default() }).await?;
         let request = RangeRequest { keys_only: true, ..prefix(REGISTRY) };
         let kvs = client.range(request).await?.into_inner().kvs;
-        ensure!(kvs.iter().any(|kv| kv.key == key), "{IN_REGISTRY} is missing");
+        ensure!(kvs.iter().any(|kv| kv.key == key), "{REGISTRY_KEY} is missing");
         ensure!(kvs.iter().all(|kv| kv.value.is_empty()), "keys-only range returned values");
         Ok(format!("{} keys under {REGISTRY}, excluding the test key", kvs.len() - 1))
     }
 
     /// Writes in one region and reads in all. The reads are linearizable, so each must see the
     /// write.
-    async fn write_and_read(&self, at: usize) -> anyhow::Result<String> {
-        let (key, value) = (own(&format!("region-{at}")), Bytes::from(at.to_string()));
+    async fn write_and_read(&self, i: usize) -> anyhow::Result<String> {
+        let (key, value) = (test_key(&format!("region-{i}")), Bytes::from(i.to_string()));
         let start = Instant::now();
         let put = PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() };
-        KvClient::new(self.channel(at)?).put(put).await.context("write")?;
-        let wrote = start.elapsed();
+        KvClient::new(self.channel(i)?).put(put).await.context("write")?;
+        let write = start.elapsed();
         let mut read = Duration::ZERO;
         for (reader, (region, _)) in self.regions.iter().enumerate() {
             let start = Instant::now();
             let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
             let response = KvClient::new(self.channel(reader)?).range(request).await;
             let response = response.with_context(|| format!("read through {region}"))?.into_inner();
-            let found = response.kvs.first().map(|kv| &kv.value);
-            ensure!(found == Some(&value), "stale read in {region}");
-            if reader == at {
+            let actual = response.kvs.first().map(|kv| &kv.value);
+            ensure!(actual == Some(&value), "stale read in {region}");
+            if reader == i {
                 read = start.elapsed();
             }
         }
-        let (wrote, read) = (wrote.as_millis(), read.as_millis());
-        Ok(format!("written in {wrote} ms, read in {read} ms, visible in every region"))
+        let (write, read) = (write.as_millis(), read.as_millis());
+        Ok(format!("written in {write} ms, read in {read} ms, visible in every region"))
     }
 
     async fn lock(&self) -> anyhow::Result<String> {
         let mut client = LockClient::new(self.last()?);
         let lease = self.grant().await?;
-        let request = LockRequest { name: own("lock"), lease };
+        let request = LockRequest { name: test_key("lock"), lease };
         let key = client.lock(request).await?.into_inner().key;
         client.unlock(UnlockRequest { key: key.clone() }).await?;
         let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
-        let left = KvClient::new(self.first()?).range(request).await?.into_inner().count;
-        ensure!(left == 0, "the lock is still held");
+        let count = KvClient::new(self.first()?).range(request).await?.into_inner().count;
+        ensure!(count == 0, "the lock is still held");
         self.revoke(lease).await?;
         Ok("acquired and released".to_owned())
     }
 
     async fn lease(&self) -> anyhow::Result<String> {
         let id = self.grant().await?;
-        let (key, value) = (own("lease"), Bytes::from("held"));
+        let (key, value) = (test_key("lease"), Bytes::from("held"));
         let put = PutRequest { key: key.clone(), value, lease: id, ..PutRequest::default() };
         let mut kv = KvClient::new(self.last()?);
         kv.put(put).await?;
         let mut client = LeaseClient::new(self.last()?);
         // Keep the stream open after the request, as real clients do.
         let requests = once(LeaseKeepAliveRequest { id }).chain(tokio_stream::pending());
-        let answer = client.lease_keep_alive(requests).await?.into_inner().message().await?;
-        let ttl = answer.map_or(0, |answer| answer.ttl);
+        let resp = client.lease_keep_alive(requests).await?.into_inner().message().await?;
+        let ttl = resp.map_or(0, |resp| resp.ttl);
         ensure!(ttl == LEASE_TTL_SECS, "kept alive for {ttl} s instead of {LEASE_TTL_SECS} s");
         self.revoke(id).await?;
         let request = RangeRequest { key, ..RangeRequest::default() };
-        let left = kv.range(request).await?.into_inner().count;
-        ensure!(left == 0, "key still exists after lease revocation");
+        let count = kv.range(request).await?.into_inner().count;
+        ensure!(count == 0, "key still exists after lease revocation");
         Ok("granted, kept alive, revoked; key deleted".to_owned())
     }
 
@@ -212,7 +212,7 @@ impl Connections {
 
     /// Watches in the last region for a write made in the first.
     async fn watch(&self) -> anyhow::Result<String> {
-        let (key, value) = (own("watch"), Bytes::from("seen"));
+        let (key, value) = (test_key("watch"), Bytes::from("seen"));
         let create = WatchCreateRequest { key: key.clone(), ..WatchCreateRequest::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = iter([request]).chain(tokio_stream::pending());
@@ -227,66 +227,66 @@ impl Connections {
             ensure!(!response.canceled, "the watch was canceled: {}", response.cancel_reason);
             let mut values = response.events.iter().filter_map(|event| event.kv.as_ref());
             if values.any(|kv| kv.value == value) {
-                let (took, from) = (start.elapsed().as_millis(), &self.regions[0].0);
-                return Ok(format!("write in {from} observed after {took} ms"));
+                let (elapsed, from) = (start.elapsed().as_millis(), &self.regions[0].0);
+                return Ok(format!("write in {from} observed after {elapsed} ms"));
             }
         }
     }
 
-    async fn clean(&self) -> anyhow::Result<()> {
+    async fn clean_up(&self) -> anyhow::Result<()> {
         let mut client = KvClient::new(self.first()?);
-        let RangeRequest { key, range_end, .. } = prefix(OWN);
+        let RangeRequest { key, range_end, .. } = prefix(TEST_PREFIX);
         client.delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
         // Delete only this key: the prefix is shared with Kubernetes.
-        let key = Bytes::from(IN_REGISTRY);
+        let key = Bytes::from(REGISTRY_KEY);
         client.delete_range(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }).await?;
         Ok(())
     }
 
     /// Returns each member's self-reported status.
-    pub(super) async fn standings(&self) -> Vec<Standing> {
+    pub(super) async fn statuses(&self) -> Vec<MemberStatus> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
         loop {
-            let standings = self.look().await;
+            let statuses = self.poll_statuses().await;
             // Retry, because there is briefly no leader during an election.
-            if standings.iter().any(|standing| standing.is_leader) || Instant::now() >= deadline {
-                return standings;
+            if statuses.iter().any(|status| status.is_leader) || Instant::now() >= deadline {
+                return statuses;
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn look(&self) -> Vec<Standing> {
-        let asking = self.members.iter().map(|(region, member, channel)| async move {
-            let answer = match channel {
+    async fn poll_statuses(&self) -> Vec<MemberStatus> {
+        let requests = self.members.iter().map(|(region, member, channel)| async move {
+            let resp = match channel {
                 Ok(channel) => {
                     let mut client = MaintenanceClient::new(channel.clone());
-                    let answer = timeout(CHECK_TIMEOUT, client.status(StatusRequest {})).await;
-                    answer.ok().and_then(Result::ok).map(tonic::Response::into_inner)
+                    let resp = timeout(CHECK_TIMEOUT, client.status(StatusRequest {})).await;
+                    resp.ok().and_then(Result::ok).map(tonic::Response::into_inner)
                 }
                 Err(_) => None,
             };
-            let header = answer.as_ref().and_then(|answer| answer.header.as_ref());
+            let header = resp.as_ref().and_then(|resp| resp.header.as_ref());
             let id = header.map(|header| header.member_id);
-            Standing {
+            MemberStatus {
                 region: region.clone(),
                 member: member.clone(),
-                is_leader: id.is_some() && id == answer.as_ref().map(|answer| answer.leader),
+                is_leader: id.is_some() && id == resp.as_ref().map(|resp| resp.leader),
                 revision: header.map(|header| header.revision),
                 lag: None,
-                version: answer.map(|answer| answer.version).unwrap_or_default(),
+                version: resp.map(|resp| resp.version).unwrap_or_default(),
             }
         });
-        let mut standings = join_all(asking).await;
-        let newest = standings.iter().filter_map(|standing| standing.revision).max();
-        for standing in &mut standings {
-            standing.lag = newest.zip(standing.revision).map(|(newest, own)| newest - own);
+        let mut statuses = join_all(requests).await;
+        let newest = statuses.iter().filter_map(|status| status.revision).max();
+        for status in &mut statuses {
+            status.lag = newest.zip(status.revision).map(|(newest, rev)| newest - rev);
         }
-        standings
+        statuses
     }
 }
 
-async fn done(
+async fn run_check(
     check: &'static str,
     region: &str,
     work: impl Future<Output = anyhow::Result<String>>,
@@ -296,8 +296,8 @@ async fn done(
     Check { check, region: region.to_owned(), outcome: result.into() }
 }
 
-fn own(name: &str) -> Bytes {
-    Bytes::from(format!("{OWN}{name}"))
+fn test_key(name: &str) -> Bytes {
+    Bytes::from(format!("{TEST_PREFIX}{name}"))
 }
 
 /// Returns a range request for a prefix, which must not end in 0xff.

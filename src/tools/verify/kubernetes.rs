@@ -9,18 +9,18 @@ use futures::future::join_all;
 
 use super::{Check, Outcome};
 use crate::{
-    cluster_dir::{self, Output, State},
+    cluster_dir::{self, ClusterDir, State},
     kubectl::{self, Kubectl, Node},
 };
 
 const CHECK: &str = "kubectl get nodes";
 
 /// Runs one check for each region that has a kubeconfig.
-pub(super) async fn check_all(output: &Output, state: &State) -> Vec<Check> {
-    let folder = output.path(cluster_dir::KUBECONFIG);
-    let entries = fs::read_dir(&folder).into_iter().flatten().filter_map(Result::ok);
+pub(super) async fn check_all(output: &ClusterDir, state: &State) -> Vec<Check> {
+    let dir = output.path(cluster_dir::KUBECONFIG);
+    let entries = fs::read_dir(&dir).into_iter().flatten().filter_map(Result::ok);
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    files.retain(|path| path.extension().is_some_and(|it| it == "json"));
+    files.retain(|path| path.extension().is_some_and(|ext| ext == "json"));
     files.sort();
     if files.is_empty() {
         let outcome = Outcome::Skipped("no control plane".to_owned());
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_node_that_is_ready_is_enough() {
+    fn passes_with_one_ready_node() {
         let nodes = |ready: &[bool]| {
             let node = |is_ready: &bool| Node { name: "n".to_owned(), is_ready: *is_ready };
             outcome(Ok(ready.iter().map(node).collect()))
@@ -67,7 +67,7 @@ mod tests {
         assert_eq!(nodes(&[]), Outcome::Failed("none of 0 nodes is Ready".to_owned()));
         let missing = outcome(Err(kubectl::Error::Missing.into()));
         assert_eq!(missing, Outcome::Skipped("there is no kubectl".to_owned()));
-        let said = outcome(Err(kubectl::Error::Said("refused".to_owned()).into()));
-        assert_eq!(said, Outcome::Failed("refused".to_owned()));
+        let failed = outcome(Err(kubectl::Error::Failed("refused".to_owned()).into()));
+        assert_eq!(failed, Outcome::Failed("refused".to_owned()));
     }
 }

@@ -19,29 +19,29 @@ pub(super) struct Connect {
 
 /// An HTTP error response from the proxy.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct ProxyError {
     pub(super) status: &'static str,
     /// The RFC 9209 proxy error type, if any.
     pub(super) error: Option<&'static str>,
     pub(super) text: String,
 }
 
-impl Refusal {
-    pub(super) fn new(status: &'static str, text: impl Into<String>) -> Refusal {
-        Refusal { status, error: None, text: text.into() }
+impl ProxyError {
+    pub(super) fn new(status: &'static str, text: impl Into<String>) -> ProxyError {
+        ProxyError { status, error: None, text: text.into() }
     }
 
-    pub(super) fn gateway(error: &'static str, text: impl Into<String>) -> Refusal {
-        Refusal { error: Some(error), ..Refusal::new("502 Bad Gateway", text) }
+    pub(super) fn bad_gateway(error: &'static str, text: impl Into<String>) -> ProxyError {
+        ProxyError { error: Some(error), ..ProxyError::new("502 Bad Gateway", text) }
     }
 
     pub(super) fn response(&self) -> String {
-        let Refusal { status, text, .. } = self;
+        let ProxyError { status, text, .. } = self;
         let length = text.len() + 1;
-        let told = self.error.map(|error| format!("Proxy-Status: orrery-wan; error={error}\r\n"));
-        let told = told.unwrap_or_default();
+        let header = self.error.map(|error| format!("Proxy-Status: orrery-wan; error={error}\r\n"));
+        let header = header.unwrap_or_default();
         format!(
-            "HTTP/1.1 {status}\r\n{told}Content-Type: text/plain\r\nContent-Length: {length}\r\n\
+            "HTTP/1.1 {status}\r\n{header}Content-Type: text/plain\r\nContent-Length: {length}\r\n\
              Connection: close\r\n\r\n{text}\n"
         )
     }
@@ -51,7 +51,7 @@ impl Refusal {
 /// disconnects.
 pub(super) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
-) -> Option<(Result<Connect, Refusal>, Bytes)> {
+) -> Option<(Result<Connect, ProxyError>, Bytes)> {
     let mut received = BytesMut::new();
     loop {
         if let Some(end) = received.windows(4).position(|window| window == b"\r\n\r\n") {
@@ -59,8 +59,8 @@ pub(super) async fn read(
             return Some((parse(&String::from_utf8_lossy(&head)), received.freeze()));
         }
         if received.len() > HEAD_BYTES_MAX {
-            let refusal = Refusal::new("431 Request Header Fields Too Large", "too long");
-            return Some((Err(refusal), Bytes::new()));
+            let err = ProxyError::new("431 Request Header Fields Too Large", "too long");
+            return Some((Err(err), Bytes::new()));
         }
         if stream.read_buf(&mut received).await.unwrap_or(0) == 0 {
             return None;
@@ -68,17 +68,17 @@ pub(super) async fn read(
     }
 }
 
-fn parse(head: &str) -> Result<Connect, Refusal> {
-    let bad = |text: &str| Refusal::new("400 Bad Request", text);
+fn parse(head: &str) -> Result<Connect, ProxyError> {
+    let bad = |text: &str| ProxyError::new("400 Bad Request", text);
     let mut lines = head.split("\r\n");
-    let mut words = lines.next().unwrap_or_default().split(' ');
-    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    if !words.next().is_some_and(|version| version.starts_with("HTTP/1.")) {
+    let mut parts = lines.next().unwrap_or_default().split(' ');
+    let (method, target) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    if !parts.next().is_some_and(|version| version.starts_with("HTTP/1.")) {
         return Err(bad("not an HTTP/1 request"));
     }
     if method != "CONNECT" {
         let text = "only CONNECT is supported; use https:// URLs";
-        return Err(Refusal::new("405 Method Not Allowed", text));
+        return Err(ProxyError::new("405 Method Not Allowed", text));
     }
     let (host, port) = target.rsplit_once(':').ok_or_else(|| bad("expected host:port"))?;
     let port = port.parse().map_err(|_| bad("expected host:port"))?;
@@ -106,15 +106,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_says_where_to_and_from_whom() {
+    async fn parses_target_and_user() {
         async fn check(request: &str, expected: Option<(&str, u16, Option<&str>, &str)>) {
-            let found = read(&mut request.as_bytes()).await;
-            let found = found.map(|(connect, rest)| (connect.unwrap(), rest));
+            let actual = read(&mut request.as_bytes()).await;
+            let actual = actual.map(|(connect, rest)| (connect.unwrap(), rest));
             let expected = expected.map(|(host, port, user, rest)| {
                 let (host, user) = (host.to_owned(), user.map(str::to_owned));
                 (Connect { host, port, user }, Bytes::copy_from_slice(rest.as_bytes()))
             });
-            assert_eq!(found, expected, "{request}");
+            assert_eq!(actual, expected, "{request}");
         }
         check("", None).await;
         check("CONNECT m1.a.x.test:2380 HTTP/1.1\r\nHost: y\r\n", None).await;
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_requests_are_refused() {
+    async fn rejects_invalid_requests() {
         async fn check(request: &str, status: &str) {
             let (connect, _) = read(&mut request.as_bytes()).await.unwrap();
             assert!(connect.unwrap_err().response().contains(status), "{request}");
@@ -140,8 +140,8 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_why_in_words_for_programs() {
-        let response = Refusal::gateway("connection_refused", "m1: gone").response();
+    fn error_response_has_proxy_status() {
+        let response = ProxyError::bad_gateway("connection_refused", "m1: gone").response();
         let expected = "HTTP/1.1 502 Bad Gateway\r\n\
                         Proxy-Status: orrery-wan; error=connection_refused\r\n\
                         Content-Type: text/plain\r\nContent-Length: 9\r\nConnection: close\r\n\r\n\

@@ -20,8 +20,8 @@ use tokio::{
 };
 
 use super::{
-    World,
-    fault::{Fault, Part, Standing},
+    Emulator,
+    fault::{ActiveFault, Fault, Selector},
     topology::Topology,
 };
 
@@ -29,10 +29,10 @@ use super::{
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum concurrent control connections.
-const CALLERS_MAX: usize = 32;
+const CLIENTS_MAX: usize = 32;
 
 /// Backoff after `accept` fails, typically for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "lowercase", rename_all_fields = "camelCase", deny_unknown_fields)]
@@ -57,28 +57,28 @@ pub(crate) enum Request {
 /// The faults that were set, were cleared or are active, or an error.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub(crate) enum Answer {
-    Done { faults: Vec<Standing> },
+pub(crate) enum Response {
+    Done { faults: Vec<ActiveFault> },
     Refused { error: String },
 }
 
 /// Serves the control socket. Never returns in practice.
-pub(super) async fn serve(listener: UnixListener, world: Arc<World>) {
-    let callers = Arc::new(Semaphore::new(CALLERS_MAX));
-    while let Ok(permit) = callers.clone().acquire_owned().await {
+pub(super) async fn serve(listener: UnixListener, wan: Arc<Emulator>) {
+    let permits = Arc::new(Semaphore::new(CLIENTS_MAX));
+    while let Ok(permit) = permits.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
-            sleep(ACCEPT_PAUSE).await;
+            sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let world = world.clone();
+        let wan = wan.clone();
         tokio::spawn(async move {
-            let _ = converse(stream, &world).await; // the client disconnected
+            let _ = serve_client(stream, &wan).await; // the client disconnected
             drop(permit);
         });
     }
 }
 
-async fn converse(stream: UnixStream, world: &Arc<World>) -> io::Result<()> {
+async fn serve_client(stream: UnixStream, wan: &Arc<Emulator>) -> io::Result<()> {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
     loop {
@@ -87,34 +87,34 @@ async fn converse(stream: UnixStream, world: &Arc<World>) -> io::Result<()> {
         if length == 0 {
             return Ok(());
         }
-        let answer = match serde_json::from_str(&line) {
-            Ok(request) => world.obey(request),
-            Err(error) => Answer::Refused { error: format!("invalid request: {error}") },
+        let response = match serde_json::from_str(&line) {
+            Ok(request) => wan.handle(request),
+            Err(error) => Response::Refused { error: format!("invalid request: {error}") },
         };
-        let mut text = serde_json::to_string(&answer)?;
+        let mut text = serde_json::to_string(&response)?;
         text.push('\n');
         write.write_all(text.as_bytes()).await?;
     }
 }
 
-impl World {
-    pub(crate) fn obey(self: &Arc<World>, request: Request) -> Answer {
+impl Emulator {
+    pub(crate) fn handle(self: &Arc<Emulator>, request: Request) -> Response {
         match request {
             Request::Load { topology } => match self.load(topology) {
-                Ok(()) => Answer::Done { faults: self.faults.show() },
-                Err(error) => Answer::Refused { error: format!("{error:#}") },
+                Ok(()) => Response::Done { faults: self.faults.list() },
+                Err(error) => Response::Refused { error: format!("{error:#}") },
             },
-            Request::Show {} => Answer::Done { faults: self.faults.show() },
-            Request::Clear { id } => Answer::Done { faults: self.faults.clear(id) },
+            Request::Show {} => Response::Done { faults: self.faults.list() },
+            Request::Clear { id } => Response::Done { faults: self.faults.clear(id) },
             Request::Set { fault, lease_ms } => {
-                for part in [&fault.from, &fault.to] {
-                    if let Err(error) = self.topology().has(part) {
-                        return Answer::Refused { error };
+                for selector in [&fault.from, &fault.to] {
+                    if let Err(error) = self.topology().check_selector(selector) {
+                        return Response::Refused { error };
                     }
                 }
                 match self.faults.set(fault, lease_ms.map(Duration::from_millis)) {
-                    Ok(standing) => Answer::Done { faults: vec![standing] },
-                    Err(error) => Answer::Refused { error: error.to_string() },
+                    Ok(active) => Response::Done { faults: vec![active] },
+                    Err(error) => Response::Refused { error: error.to_string() },
                 }
             }
         }
@@ -122,26 +122,26 @@ impl World {
 }
 
 impl Topology {
-    fn has(&self, part: &Part) -> Result<(), String> {
+    fn check_selector(&self, selector: &Selector) -> Result<(), String> {
         let mut members = self.members.iter();
-        match part {
-            Part::Elsewhere => Ok(()),
-            Part::Region(name) if self.regions.iter().any(|it| it.name == *name) => Ok(()),
-            Part::Region(name) => Err(format!("no region {name:?}")),
-            Part::Member(name) if members.any(|seat| seat.name == *name) => Ok(()),
-            Part::Member(name) => Err(format!("no member {name:?}")),
-            Part::Zone(name)
-                if members.any(|seat| format!("{}/{}", seat.region, seat.zone) == *name) =>
+        match selector {
+            Selector::Elsewhere => Ok(()),
+            Selector::Region(name) if self.regions.iter().any(|r| r.name == *name) => Ok(()),
+            Selector::Region(name) => Err(format!("no region {name:?}")),
+            Selector::Member(name) if members.any(|m| m.name == *name) => Ok(()),
+            Selector::Member(name) => Err(format!("no member {name:?}")),
+            Selector::Zone(name)
+                if members.any(|m| format!("{}/{}", m.region, m.zone) == *name) =>
             {
                 Ok(())
             }
-            Part::Zone(name) => Err(format!("no zone {name:?}: expected REGION/ZONE")),
+            Selector::Zone(name) => Err(format!("no zone {name:?}: expected REGION/ZONE")),
         }
     }
 }
 
 /// Sends `request` to the emulator listening on `socket`.
-pub(crate) async fn ask(socket: &Path, request: &Request) -> anyhow::Result<Answer> {
+pub(crate) async fn call(socket: &Path, request: &Request) -> anyhow::Result<Response> {
     let mut text = serde_json::to_string(request)?;
     text.push('\n');
     let mut stream = UnixStream::connect(socket).await?;

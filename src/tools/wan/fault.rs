@@ -16,7 +16,7 @@ pub(crate) const FAULTS_MAX: usize = 256;
 
 /// The location of one end of a connection. Clients have only a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Spot {
+pub(crate) struct Locality {
     pub(crate) region: String,
     pub(crate) zone: Option<String>,
     pub(crate) member: Option<String>,
@@ -26,7 +26,7 @@ pub(crate) struct Spot {
 /// "eastus-0"}` or `"elsewhere"`, the complement of the fault's other selector.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Part {
+pub(crate) enum Selector {
     Region(String),
     /// `REGION/ZONE`.
     Zone(String),
@@ -47,7 +47,7 @@ pub(crate) enum Effect {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Ways {
+pub(crate) enum Direction {
     /// Only traffic from `from` to `to`.
     One,
     Both,
@@ -56,16 +56,16 @@ pub(crate) enum Ways {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Fault {
-    pub(crate) from: Part,
-    pub(crate) to: Part,
-    pub(crate) ways: Ways,
+    pub(crate) from: Selector,
+    pub(crate) to: Selector,
+    pub(crate) ways: Direction,
     pub(crate) effect: Effect,
 }
 
 /// A fault that has been injected and not yet cleared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Standing {
+pub(crate) struct ActiveFault {
     pub(crate) id: u64,
     pub(crate) fault: Fault,
     /// Start time, by the local clock.
@@ -77,43 +77,47 @@ pub(crate) struct Standing {
 
 /// The set of active faults. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Faults(Arc<Shared>);
+pub(crate) struct Faults(Arc<Inner>);
 
 #[derive(Debug)]
-struct Shared {
-    standing: watch::Sender<Vec<Standing>>,
+struct Inner {
+    active: watch::Sender<Vec<ActiveFault>>,
     last_id: AtomicU64,
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("too many active faults (limit {FAULTS_MAX})")]
-pub(crate) struct TooMany;
+pub(crate) struct TooManyFaults;
 
 impl Default for Faults {
     fn default() -> Faults {
         // Seed IDs from the clock, so that a stale ID from an earlier process cannot clear a new
         // fault.
-        let (standing, last_id) = (watch::Sender::new(Vec::new()), AtomicU64::new(unix_ms()));
-        Faults(Arc::new(Shared { standing, last_id }))
+        let (active, last_id) = (watch::Sender::new(Vec::new()), AtomicU64::new(unix_ms()));
+        Faults(Arc::new(Inner { active, last_id }))
     }
 }
 
 impl Faults {
     /// Activates `fault` immediately. It is cleared automatically after `lease`, if given.
-    pub(crate) fn set(&self, fault: Fault, lease: Option<Duration>) -> Result<Standing, TooMany> {
+    pub(crate) fn set(
+        &self,
+        fault: Fault,
+        lease: Option<Duration>,
+    ) -> Result<ActiveFault, TooManyFaults> {
         let id = self.0.last_id.fetch_add(1, Relaxed) + 1;
         let now = unix_ms();
-        let until_unix_ms = lease.map(|it| now.saturating_add(it.as_millis() as u64));
-        let standing = Standing { id, fault, since_unix_ms: now, until_unix_ms };
-        let has_room = self.0.standing.send_if_modified(|all| {
-            let has_room = all.len() < FAULTS_MAX;
-            if has_room {
-                all.push(standing.clone());
+        let until_unix_ms = lease.map(|d| now.saturating_add(d.as_millis() as u64));
+        let active = ActiveFault { id, fault, since_unix_ms: now, until_unix_ms };
+        let fits = self.0.active.send_if_modified(|all| {
+            let fits = all.len() < FAULTS_MAX;
+            if fits {
+                all.push(active.clone());
             }
-            has_room
+            fits
         });
-        if !has_room {
-            return Err(TooMany);
+        if !fits {
+            return Err(TooManyFaults);
         }
         if let Some(lease) = lease {
             let faults = self.clone();
@@ -122,25 +126,25 @@ impl Faults {
                 faults.clear(Some(id));
             });
         }
-        Ok(standing)
+        Ok(active)
     }
 
     /// Clears one fault, or all for `None`. Returns the cleared faults.
-    pub(crate) fn clear(&self, id: Option<u64>) -> Vec<Standing> {
+    pub(crate) fn clear(&self, id: Option<u64>) -> Vec<ActiveFault> {
         let mut cleared = Vec::new();
-        self.0.standing.send_if_modified(|all| {
-            cleared = all.extract_if(.., |it| id.is_none_or(|id| it.id == id)).collect();
+        self.0.active.send_if_modified(|all| {
+            cleared = all.extract_if(.., |f| id.is_none_or(|id| f.id == id)).collect();
             !cleared.is_empty()
         });
         cleared
     }
 
-    pub(crate) fn show(&self) -> Vec<Standing> {
-        self.0.standing.borrow().clone()
+    pub(crate) fn list(&self) -> Vec<ActiveFault> {
+        self.0.active.borrow().clone()
     }
 
-    pub(crate) fn link(&self, from: Spot, to: Spot, one_way: Duration) -> Link {
-        Link { from, to, one_way, standing: self.0.standing.subscribe() }
+    pub(crate) fn link(&self, from: Locality, to: Locality, one_way: Duration) -> Link {
+        Link { from, to, one_way, active: self.0.active.subscribe() }
     }
 }
 
@@ -149,51 +153,51 @@ pub(crate) fn unix_ms() -> u64 {
     since.as_millis() as u64
 }
 
-impl Part {
-    pub(crate) fn has(&self, spot: &Spot) -> bool {
+impl Selector {
+    pub(crate) fn matches(&self, loc: &Locality) -> bool {
         match self {
-            Part::Region(region) => spot.region == *region,
-            Part::Zone(zone) => {
-                let own = spot.zone.as_ref().map(|own| format!("{}/{own}", spot.region));
-                own.is_some_and(|own| own == *zone)
+            Selector::Region(region) => loc.region == *region,
+            Selector::Zone(zone) => {
+                let name = loc.zone.as_ref().map(|name| format!("{}/{name}", loc.region));
+                name.is_some_and(|name| name == *zone)
             }
-            Part::Member(member) => spot.member.as_ref() == Some(member),
-            Part::Elsewhere => false,
+            Selector::Member(member) => loc.member.as_ref() == Some(member),
+            Selector::Elsewhere => false,
         }
     }
 }
 
 impl Fault {
     /// Returns true if the fault affects traffic from `from` to `to`.
-    fn concerns(&self, from: &Spot, to: &Spot) -> bool {
+    fn affects(&self, from: &Locality, to: &Locality) -> bool {
         match self.ways {
-            Ways::One => self.leads(from, to),
-            Ways::Both => self.leads(from, to) || self.leads(to, from),
+            Direction::One => self.matches(from, to),
+            Direction::Both => self.matches(from, to) || self.matches(to, from),
         }
     }
 
-    fn leads(&self, from: &Spot, to: &Spot) -> bool {
+    fn matches(&self, from: &Locality, to: &Locality) -> bool {
         match (&self.from, &self.to) {
-            (Part::Elsewhere, part) => part.has(to) && !part.has(from),
-            (part, Part::Elsewhere) => part.has(from) && !part.has(to),
-            (one, other) => one.has(from) && other.has(to),
+            (Selector::Elsewhere, side) => side.matches(to) && !side.matches(from),
+            (side, Selector::Elsewhere) => side.matches(from) && !side.matches(to),
+            (src, dst) => src.matches(from) && dst.matches(to),
         }
     }
 }
 
 /// A one-way link between two localities, which tracks the active faults.
 pub(crate) struct Link {
-    from: Spot,
-    to: Spot,
+    from: Locality,
+    to: Locality,
     one_way: Duration,
-    standing: watch::Receiver<Vec<Standing>>,
+    active: watch::Receiver<Vec<ActiveFault>>,
 }
 
 impl Link {
     /// Returns the current one-way delay.
     pub(crate) fn delay(&self) -> Duration {
-        let standing = self.standing.borrow();
-        let added = self.concerning(&standing).map(|effect| match effect {
+        let active = self.active.borrow();
+        let added = self.effects(&active).map(|effect| match effect {
             Effect::Slow { added_ms } => Duration::from_millis(*added_ms),
             Effect::Cut => Duration::ZERO,
         });
@@ -201,17 +205,17 @@ impl Link {
     }
 
     pub(crate) fn is_cut(&self) -> bool {
-        self.concerning(&self.standing.borrow()).any(|effect| *effect == Effect::Cut)
+        self.effects(&self.active.borrow()).any(|effect| *effect == Effect::Cut)
     }
 
-    fn concerning<'a>(&self, standing: &'a [Standing]) -> impl Iterator<Item = &'a Effect> {
-        let concerns = |it: &&Standing| it.fault.concerns(&self.from, &self.to);
-        standing.iter().filter(concerns).map(|it| &it.fault.effect)
+    fn effects<'a>(&self, active: &'a [ActiveFault]) -> impl Iterator<Item = &'a Effect> {
+        let affects = |f: &&ActiveFault| f.fault.affects(&self.from, &self.to);
+        active.iter().filter(affects).map(|f| &f.fault.effect)
     }
 
     /// Waits until the faults have changed since the last call, or since the link was created.
     pub(crate) async fn changed(&mut self) {
-        if self.standing.changed().await.is_err() {
+        if self.active.changed().await.is_err() {
             // The sender is gone, so the faults cannot change again.
             std::future::pending::<()>().await;
         }
@@ -223,9 +227,9 @@ mod tests {
     use super::*;
 
     /// Parses `region`, `region/zone` or `region/zone/member`.
-    fn spot(text: &str) -> Spot {
+    fn locality(text: &str) -> Locality {
         let mut parts = text.split('/').map(str::to_owned);
-        Spot { region: parts.next().unwrap(), zone: parts.next(), member: parts.next() }
+        Locality { region: parts.next().unwrap(), zone: parts.next(), member: parts.next() }
     }
 
     fn fault(from: &str, to: &str, ways: &str, effect: &str) -> Fault {
@@ -238,20 +242,20 @@ mod tests {
     const CUT: &str = r#""cut""#;
 
     #[test]
-    fn a_fault_concerns_the_ways_that_it_names() {
+    fn fault_affects_only_selected_links() {
         #[track_caller]
         fn check(fault: &Fault, cut: &[&str], open: &[&str]) {
-            for (ways, expected) in [(cut, true), (open, false)] {
-                for way in ways {
-                    let (from, to) = way.split_once(' ').unwrap();
-                    assert_eq!(fault.concerns(&spot(from), &spot(to)), expected, "{way}");
+            for (links, expected) in [(cut, true), (open, false)] {
+                for link in links {
+                    let (from, to) = link.split_once(' ').unwrap();
+                    assert_eq!(fault.affects(&locality(from), &locality(to)), expected, "{link}");
                 }
             }
         }
         let isolated = fault(REGION, ELSEWHERE, "both", CUT);
         check(&isolated, &["a b", "b a", "a/1/m b/1/n"], &["a a", "a/1/m a/2/o", "b c"]);
-        let deaf = fault(ELSEWHERE, REGION, "one", CUT);
-        check(&deaf, &["b a"], &["a b", "a a", "b c"]);
+        let inbound = fault(ELSEWHERE, REGION, "one", CUT);
+        check(&inbound, &["b a"], &["a b", "a a", "b c"]);
         let pair = fault(REGION, r#"{"region":"b"}"#, "one", CUT);
         check(&pair, &["a b"], &["b a", "a c", "a a"]);
         let member = fault(r#"{"member":"m"}"#, ELSEWHERE, "both", CUT);
@@ -261,9 +265,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn faults_add_up_and_undo_themselves() {
+    async fn faults_accumulate_and_expire() {
         let faults = Faults::default();
-        let mut link = faults.link(spot("a"), spot("b"), Duration::from_millis(10));
+        let mut link = faults.link(locality("a"), locality("b"), Duration::from_millis(10));
         assert_eq!((link.delay(), link.is_cut()), (Duration::from_millis(10), false));
         let slow = |added: u64| {
             fault(REGION, ELSEWHERE, "both", &format!(r#"{{"slow":{{"addedMs":{added}}}}}"#))
@@ -273,7 +277,7 @@ mod tests {
         assert_eq!(second.until_unix_ms, Some(second.since_unix_ms + 3000));
         let cut = faults.set(fault(REGION, ELSEWHERE, "both", CUT), None).unwrap();
         assert_eq!((link.delay(), link.is_cut()), (Duration::from_millis(115), true));
-        assert_eq!(faults.show().len(), 3);
+        assert_eq!(faults.list().len(), 3);
         assert_eq!(faults.clear(Some(cut.id)), [cut]);
         link.changed().await;
         assert!(!link.is_cut());
@@ -284,7 +288,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn there_are_no_more_faults_than_a_byte_can_look_at() {
+    async fn limits_active_faults() {
         let faults = Faults::default();
         for _ in 0..FAULTS_MAX {
             faults.set(fault(REGION, ELSEWHERE, "one", CUT), None).unwrap();

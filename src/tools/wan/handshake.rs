@@ -6,9 +6,9 @@ use bytes::BytesMut;
 use tokio::{io::AsyncReadExt, net::TcpStream, time::Instant};
 
 use super::{
-    World,
-    connect_request::Refusal,
-    fault::{Link, Spot},
+    Emulator,
+    connect_request::ProxyError,
+    fault::{Link, Locality},
     pipe,
     timer::Timer,
 };
@@ -18,87 +18,87 @@ use super::{
 const EARLY_BYTES_MAX: usize = 64 << 10;
 
 /// The two ends of a connection, and the target's address.
-pub(super) struct Way {
-    pub(super) from: Spot,
-    pub(super) to: Spot,
+pub(super) struct Route {
+    pub(super) from: Locality,
+    pub(super) to: Locality,
     /// The target's real host.
     pub(super) host: String,
     pub(super) port: u16,
 }
 
 /// The outcome of connecting to the target.
-pub(super) enum Opened {
-    Open(TcpStream),
-    Refused(Refusal),
+pub(super) enum DialResult {
+    Connected(TcpStream),
+    Failed(ProxyError),
     /// The client disconnected first.
-    Left,
+    ClientClosed,
 }
 
-impl Way {
+impl Route {
     /// Connects to the target, which takes one emulated round trip.
     pub(super) async fn open(
         &self,
-        world: &World,
+        wan: &Emulator,
         client: &mut TcpStream,
         early: &mut BytesMut,
-    ) -> Opened {
+    ) -> DialResult {
         tokio::select! {
-            opened = self.reach(world) => match opened {
-                Ok(stream) => Opened::Open(stream),
-                Err(refusal) => Opened::Refused(refusal),
+            result = self.dial(wan) => match result {
+                Ok(stream) => DialResult::Connected(stream),
+                Err(err) => DialResult::Failed(err),
             },
-            () = hung_up(client, early) => Opened::Left,
+            () = wait_closed(client, early) => DialResult::ClientClosed,
         }
     }
 
-    async fn reach(&self, world: &World) -> Result<TcpStream, Refusal> {
+    async fn dial(&self, wan: &Emulator) -> Result<TcpStream, ProxyError> {
         let timer = Timer::fine();
-        travel(&mut world.link(&self.from, &self.to), &timer).await;
+        transit(&mut wan.link(&self.from, &self.to), &timer).await;
         let connected = TcpStream::connect((self.host.as_str(), self.port)).await;
-        travel(&mut world.link(&self.to, &self.from), &timer).await;
-        let refused = |error: io::Error| {
+        transit(&mut wan.link(&self.to, &self.from), &timer).await;
+        let to_error = |error: io::Error| {
             let error_type = match error.kind() {
                 io::ErrorKind::ConnectionRefused => "connection_refused",
                 io::ErrorKind::TimedOut => "connection_timeout",
                 _ => "destination_unavailable",
             };
-            Refusal::gateway(error_type, format!("{}:{}: {error}", self.host, self.port))
+            ProxyError::bad_gateway(error_type, format!("{}:{}: {error}", self.host, self.port))
         };
-        let stream = connected.map_err(refused)?;
+        let stream = connected.map_err(to_error)?;
         // Disable Nagle's algorithm, so that the only delay is the emulated one.
-        stream.set_nodelay(true).map_err(refused)?;
+        stream.set_nodelay(true).map_err(to_error)?;
         Ok(stream)
     }
 
     /// Forwards bytes in both directions until both ends have closed or one has failed.
-    pub(super) async fn carry(
+    pub(super) async fn forward(
         &self,
-        world: &World,
+        wan: &Emulator,
         client: TcpStream,
         target: TcpStream,
         early: BytesMut,
     ) {
-        let (there, back) = (world.link(&self.from, &self.to), world.link(&self.to, &self.from));
+        let (up, down) = (wan.link(&self.from, &self.to), wan.link(&self.to, &self.from));
         let (from_client, to_client) = client.into_split();
         let (from_target, to_target) = target.into_split();
-        let there = pipe::carry(from_client, to_target, early.freeze(), there, Timer::fine());
-        let back =
-            pipe::carry(from_target, to_client, BytesMut::new().freeze(), back, Timer::fine());
+        let up = pipe::forward(from_client, to_target, early.freeze(), up, Timer::fine());
+        let down =
+            pipe::forward(from_target, to_client, BytesMut::new().freeze(), down, Timer::fine());
         // A write error means that end is gone. The other direction still delivers its last bytes.
-        let _ = tokio::join!(there, back);
+        let _ = tokio::join!(up, down);
     }
 }
 
 /// Waits as long as one packet takes to cross `link`.
-async fn travel(link: &mut Link, timer: &Timer) {
-    timer.until(Instant::now() + link.delay()).await;
+async fn transit(link: &mut Link, timer: &Timer) {
+    timer.wait_until(Instant::now() + link.delay()).await;
     while link.is_cut() {
         link.changed().await;
     }
 }
 
 /// Waits until the client closes the connection, buffering its bytes in `early`.
-async fn hung_up(client: &mut TcpStream, early: &mut BytesMut) {
+async fn wait_closed(client: &mut TcpStream, early: &mut BytesMut) {
     while early.len() < EARLY_BYTES_MAX {
         if client.read_buf(early).await.unwrap_or(0) == 0 {
             return;

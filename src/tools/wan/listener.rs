@@ -10,94 +10,98 @@ use tokio::{
 };
 
 use super::{
-    World,
-    connect_request::{self, Connect, Refusal},
-    fault::Spot,
-    handshake::{Opened, Way},
-    topology::{Region, Relay, Seat, Topology},
+    Emulator,
+    connect_request::{self, Connect, ProxyError},
+    fault::Locality,
+    handshake::{DialResult, Route},
+    topology::{Member, Region, Relay, Topology},
 };
 
 /// Timeout for reading the CONNECT request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Backoff after `accept` fails, typically for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The role of a listening port.
 #[derive(Clone, Debug)]
-pub(super) enum Door {
+pub(super) enum Listener {
     Proxy { region: String },
     Relay { region: String, member: String, port: u16 },
 }
 
-impl fmt::Display for Door {
+impl fmt::Display for Listener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Door::Proxy { region } => write!(f, "proxy of {region}"),
-            Door::Relay { region, member, .. } => write!(f, "relay of {region} to {member}"),
+            Listener::Proxy { region } => write!(f, "proxy of {region}"),
+            Listener::Relay { region, member, .. } => write!(f, "relay of {region} to {member}"),
         }
     }
 }
 
 impl Topology {
     /// Returns all listeners with their addresses.
-    pub(super) fn doors(&self) -> Vec<(SocketAddr, Door)> {
-        let proxy = |it: &Region| (it.proxy, Door::Proxy { region: it.name.clone() });
-        let relay = |it: &Relay| {
-            let (region, member) = (it.region.clone(), it.member.clone());
-            (it.listen, Door::Relay { region, member, port: it.port })
+    pub(super) fn listeners(&self) -> Vec<(SocketAddr, Listener)> {
+        let proxy = |r: &Region| (r.proxy, Listener::Proxy { region: r.name.clone() });
+        let relay = |r: &Relay| {
+            let (region, member) = (r.region.clone(), r.member.clone());
+            (r.listen, Listener::Relay { region, member, port: r.port })
         };
         self.regions.iter().map(proxy).chain(self.relays.iter().map(relay)).collect()
     }
 }
 
 /// Serves `listener` until its address is removed from the topology.
-pub(super) async fn serve(listener: TcpListener, at: SocketAddr, world: Arc<World>) {
-    let mut topology = world.topology.subscribe();
+pub(super) async fn serve(listener: TcpListener, addr: SocketAddr, wan: Arc<Emulator>) {
+    let mut topology = wan.topology.subscribe();
     loop {
-        let doors = topology.borrow_and_update().doors();
-        let Some((_, door)) = doors.into_iter().find(|(known, _)| *known == at) else { return };
+        let listeners = topology.borrow_and_update().listeners();
+        let Some((_, kind)) = listeners.into_iter().find(|(other, _)| *other == addr) else {
+            return;
+        };
         tokio::select! {
-            () = let_in(&listener, &door, &world) => return,
+            () = accept_loop(&listener, &kind, &wan) => return,
             _ = topology.changed() => {}
         }
     }
 }
 
 /// Accepts connections. Never returns in practice.
-async fn let_in(listener: &TcpListener, door: &Door, world: &Arc<World>) {
+async fn accept_loop(listener: &TcpListener, kind: &Listener, wan: &Arc<Emulator>) {
     loop {
-        let permit = world.connections.clone().acquire_owned().await;
+        let permit = wan.connections.clone().acquire_owned().await;
         let Ok(permit) = permit else { return };
         let Ok((stream, _)) = listener.accept().await else {
-            sleep(ACCEPT_PAUSE).await;
+            sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let (door, world) = (door.clone(), world.clone());
+        let (kind, wan) = (kind.clone(), wan.clone());
         tokio::spawn(async move {
             // On error, the client has either disconnected or will see the connection close.
-            let _ = door.enter(stream, &world).await;
+            let _ = kind.handle(stream, &wan).await;
             drop(permit);
         });
     }
 }
 
-impl Door {
-    async fn enter(self, mut stream: TcpStream, world: &World) -> io::Result<()> {
+impl Listener {
+    async fn handle(self, mut stream: TcpStream, wan: &Emulator) -> io::Result<()> {
         stream.set_nodelay(true)?;
         match self {
-            Door::Proxy { region } => proxy(&region, stream, world).await,
-            Door::Relay { region, member, port } => {
-                let topology = world.topology();
-                let Some(seat) = topology.member(&member) else { return Ok(()) };
-                let from = Spot { region, zone: None, member: None };
-                let way = way(from, seat, port);
+            Listener::Proxy { region } => proxy(&region, stream, wan).await,
+            Listener::Relay { region, member, port } => {
+                let topology = wan.topology();
+                let Some(target) = topology.member(&member) else { return Ok(()) };
+                let from = Locality { region, zone: None, member: None };
+                let route = new_route(from, target, port);
                 let mut early = BytesMut::new();
-                match way.open(world, &mut stream, &mut early).await {
-                    Opened::Open(target) => way.carry(world, stream, target, early).await,
+                match route.open(wan, &mut stream, &mut early).await {
+                    DialResult::Connected(target) => {
+                        route.forward(wan, stream, target, early).await
+                    }
                     // A reset is the closest match to a refusal once the client is accepted.
-                    Opened::Refused(_) => stream.set_zero_linger()?,
-                    Opened::Left => {}
+                    DialResult::Failed(_) => stream.set_zero_linger()?,
+                    DialResult::ClientClosed => {}
                 }
                 Ok(())
             }
@@ -105,60 +109,61 @@ impl Door {
     }
 }
 
-async fn proxy(region: &str, mut stream: TcpStream, world: &World) -> io::Result<()> {
+async fn proxy(region: &str, mut stream: TcpStream, wan: &Emulator) -> io::Result<()> {
     let Ok(Some((connect, early))) =
         timeout(HEAD_TIMEOUT, connect_request::read(&mut stream)).await
     else {
         return Ok(());
     };
     let mut early = BytesMut::from(early);
-    let opened = match connect.and_then(|connect| find(region, &connect, world)) {
-        Err(refusal) => return refuse(stream, &refusal).await,
-        Ok(way) => (way.open(world, &mut stream, &mut early).await, way),
+    let result = match connect.and_then(|connect| resolve(region, &connect, wan)) {
+        Err(err) => return reject(stream, &err).await,
+        Ok(route) => (route.open(wan, &mut stream, &mut early).await, route),
     };
-    match opened {
-        (Opened::Open(target), way) => {
+    match result {
+        (DialResult::Connected(target), route) => {
             stream.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n").await?;
-            way.carry(world, stream, target, early).await;
+            route.forward(wan, stream, target, early).await;
             Ok(())
         }
-        (Opened::Refused(refusal), _) => refuse(stream, &refusal).await,
-        (Opened::Left, _) => Ok(()),
+        (DialResult::Failed(err), _) => reject(stream, &err).await,
+        (DialResult::ClientClosed, _) => Ok(()),
     }
 }
 
-async fn refuse(mut stream: TcpStream, refusal: &Refusal) -> io::Result<()> {
-    stream.write_all(refusal.response().as_bytes()).await?;
+async fn reject(mut stream: TcpStream, err: &ProxyError) -> io::Result<()> {
+    stream.write_all(err.response().as_bytes()).await?;
     stream.shutdown().await
 }
 
 /// Resolves a CONNECT request to a route from the client to the target member.
-fn find(region: &str, connect: &Connect, world: &World) -> Result<Way, Refusal> {
-    let nobody = || Refusal::gateway("dns_error", format!("{}: no such member", connect.host));
-    let topology = world.topology();
-    let target = topology.resolve(&connect.host).ok_or_else(nobody)?;
+fn resolve(region: &str, connect: &Connect, wan: &Emulator) -> Result<Route, ProxyError> {
+    let unknown_host =
+        || ProxyError::bad_gateway("dns_error", format!("{}: no such member", connect.host));
+    let topology = wan.topology();
+    let target = topology.resolve(&connect.host).ok_or_else(unknown_host)?;
     let from = match &connect.user {
-        None => Spot { region: region.to_owned(), zone: None, member: None },
+        None => Locality { region: region.to_owned(), zone: None, member: None },
         Some(name) => {
-            let own = topology.member(name).filter(|seat| seat.region == region);
-            let stranger = || {
+            let source = topology.member(name).filter(|m| m.region == region);
+            let unknown_user = || {
                 let text = format!("{name} is not a member in {region}");
-                Refusal::new("407 Proxy Authentication Required", text)
+                ProxyError::new("407 Proxy Authentication Required", text)
             };
-            spot(own.ok_or_else(stranger)?)
+            locality(source.ok_or_else(unknown_user)?)
         }
     };
-    Ok(way(from, target, connect.port))
+    Ok(new_route(from, target, connect.port))
 }
 
-fn way(from: Spot, target: &Seat, port: u16) -> Way {
-    Way { from, to: spot(target), host: target.host.clone(), port }
+fn new_route(from: Locality, target: &Member, port: u16) -> Route {
+    Route { from, to: locality(target), host: target.host.clone(), port }
 }
 
-fn spot(seat: &Seat) -> Spot {
-    Spot {
-        region: seat.region.clone(),
-        zone: Some(seat.zone.clone()),
-        member: Some(seat.name.clone()),
+fn locality(member: &Member) -> Locality {
+    Locality {
+        region: member.region.clone(),
+        zone: Some(member.zone.clone()),
+        member: Some(member.name.clone()),
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// Default round-trip time between zones of one region, in milliseconds.
-const WITHIN_A_REGION: f64 = 1.0;
+const INTRA_REGION_MS: f64 = 1.0;
 
 /// Larger values exceed any real network and are rejected as typos.
 const ROUND_TRIP_MAX: f64 = 60_000.0;
@@ -44,17 +44,17 @@ pub(crate) struct Matrix {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("not valid JSON, or not a matrix: {0}")]
-    Form(#[from] serde_json::Error),
+    Json(#[from] serde_json::Error),
     #[error("{rows} rows for {names} names: expected a row and a column for each")]
     Shape { names: usize, rows: usize },
     #[error("{0:?} is listed twice")]
-    Twice(String),
+    Duplicate(String),
     #[error("{0:?} is not a valid region name: {rule}", rule = base::region::NAME_RULE)]
     Name(String),
     #[error("{from} to {to}: {value} is not a valid round trip: expected 0 to 60000 milliseconds")]
     Value { from: String, to: String, value: f64 },
-    #[error("{from} to {to}: {one} ms, but {other} ms in the opposite direction")]
-    Differ { from: String, to: String, one: f64, other: f64 },
+    #[error("{from} to {to}: {forward} ms, but {reverse} ms in the opposite direction")]
+    Asymmetric { from: String, to: String, forward: f64, reverse: f64 },
 }
 
 /// Normalizes a location name: `East US` becomes `eastus`.
@@ -67,9 +67,9 @@ impl Matrix {
     pub(crate) fn built_in() -> Matrix {
         let names = BUILT_IN.iter().map(|(name, _)| (*name).to_owned()).collect();
         let size = BUILT_IN.len();
-        let row = |(_, known): &(&str, &[f64])| {
-            let at = |column: usize| known.get(column).copied().filter(|value| *value >= 0.0);
-            (0..size).map(at).collect()
+        let row = |(_, values): &(&str, &[f64])| {
+            let cell = |column: usize| values.get(column).copied().filter(|value| *value >= 0.0);
+            (0..size).map(cell).collect()
         };
         Matrix { names, milliseconds: BUILT_IN.iter().map(row).collect() }
     }
@@ -87,22 +87,22 @@ impl Matrix {
         if self.milliseconds.len() != size || !is_square {
             return Err(Error::Shape { names: size, rows: self.milliseconds.len() });
         }
-        for (at, name) in self.names.iter().enumerate() {
-            if !base::region::is_name(name) {
+        for (i, name) in self.names.iter().enumerate() {
+            if !base::region::is_valid_name(name) {
                 return Err(Error::Name(name.clone()));
             }
-            if self.names[..at].contains(name) {
-                return Err(Error::Twice(name.clone()));
+            if self.names[..i].contains(name) {
+                return Err(Error::Duplicate(name.clone()));
             }
-            for (other, to) in self.names.iter().enumerate() {
+            for (j, to) in self.names.iter().enumerate() {
                 let (from, to) = (name.clone(), to.clone());
-                let Some(one) = self.milliseconds[at][other] else { continue };
-                if !(0.0..=ROUND_TRIP_MAX).contains(&one) {
-                    return Err(Error::Value { from, to, value: one });
+                let Some(forward) = self.milliseconds[i][j] else { continue };
+                if !(0.0..=ROUND_TRIP_MAX).contains(&forward) {
+                    return Err(Error::Value { from, to, value: forward });
                 }
-                match self.milliseconds[other][at] {
-                    Some(other) if one > 2.0 * other + DIFFERENCE_MAX => {
-                        return Err(Error::Differ { from, to, one, other });
+                match self.milliseconds[j][i] {
+                    Some(reverse) if forward > 2.0 * reverse + DIFFERENCE_MAX => {
+                        return Err(Error::Asymmetric { from, to, forward, reverse });
                     }
                     Some(_) | None => {}
                 }
@@ -116,55 +116,55 @@ impl Matrix {
     }
 
     /// Returns the round-trip time, or `None` if a region or the pair is unknown.
-    pub(crate) fn round_trip(&self, one: &str, other: &str) -> Option<Duration> {
-        let at = |name: &str| self.names.iter().position(|known| known == name);
-        let (one, other) = (at(one)?, at(other)?);
-        let milliseconds = match (self.milliseconds[one][other], self.milliseconds[other][one]) {
-            (Some(there), Some(back)) => (there + back) / 2.0,
-            (Some(known), None) | (None, Some(known)) => known,
-            (None, None) if one == other => WITHIN_A_REGION,
+    pub(crate) fn round_trip(&self, from: &str, to: &str) -> Option<Duration> {
+        let index = |name: &str| self.names.iter().position(|n| n == name);
+        let (from, to) = (index(from)?, index(to)?);
+        let milliseconds = match (self.milliseconds[from][to], self.milliseconds[to][from]) {
+            (Some(forward), Some(reverse)) => (forward + reverse) / 2.0,
+            (Some(ms), None) | (None, Some(ms)) => ms,
+            (None, None) if from == to => INTRA_REGION_MS,
             (None, None) => return None,
         };
         Some(Duration::from_secs_f64(milliseconds / 1000.0))
     }
 
     /// Returns the submatrix for `regions`.
-    pub(crate) fn of(&self, regions: &[String]) -> Matrix {
-        let cell = |one: &String, other: &String| {
-            self.round_trip(one, other).map(|it| it.as_secs_f64() * 1000.0)
+    pub(crate) fn subset(&self, regions: &[String]) -> Matrix {
+        let cell = |from: &String, to: &String| {
+            self.round_trip(from, to).map(|rtt| rtt.as_secs_f64() * 1000.0)
         };
-        let row = |one: &String| regions.iter().map(|other| cell(one, other)).collect();
+        let row = |from: &String| regions.iter().map(|to| cell(from, to)).collect();
         Matrix { names: regions.to_vec(), milliseconds: regions.iter().map(row).collect() }
     }
 }
 
 impl Matrix {
     /// Returns a pair of regions for which the two matrices have different round-trip times.
-    pub(crate) fn contradiction(&self, other: &Matrix) -> Option<(&str, &str)> {
-        let pairs = self.names.iter().flat_map(|one| self.names.iter().map(move |to| (one, to)));
-        let differ = |(one, to): &(&String, &String)| {
-            let both = self.round_trip(one, to).zip(other.round_trip(one, to));
-            both.is_some_and(|(one, other)| one != other)
+    pub(crate) fn conflict(&self, other: &Matrix) -> Option<(&str, &str)> {
+        let pairs = self.names.iter().flat_map(|from| self.names.iter().map(move |to| (from, to)));
+        let differ = |(from, to): &(&String, &String)| {
+            let both = self.round_trip(from, to).zip(other.round_trip(from, to));
+            both.is_some_and(|(a, b)| a != b)
         };
-        pairs.into_iter().find(differ).map(|(one, to)| (one.as_str(), to.as_str()))
+        pairs.into_iter().find(differ).map(|(from, to)| (from.as_str(), to.as_str()))
     }
 
     /// Returns a matrix with the regions of both. Pairs that neither defines fall back to Azure's
     /// value, then to the longest known time.
-    pub(crate) fn joined(&self, other: &Matrix) -> Matrix {
+    pub(crate) fn merge(&self, other: &Matrix) -> Matrix {
         let new = other.names.iter().filter(|name| !self.names.contains(name));
         let names: Vec<String> = self.names.iter().chain(new).cloned().collect();
         let published = Matrix::built_in();
-        let known = |one: &String, to: &String| {
+        let lookup = |from: &String, to: &String| {
             let mut sources = [self, other, &published].into_iter();
-            sources.find_map(|source| source.round_trip(one, to))
+            sources.find_map(|source| source.round_trip(from, to))
         };
-        let all = names.iter().flat_map(|one| names.iter().map(move |to| (one, to)));
-        let longest = all.filter_map(|(one, to)| known(one, to)).max().unwrap_or_default();
-        let cell = |one: &String, to: &String| {
-            Some(known(one, to).unwrap_or(longest).as_secs_f64() * 1000.0)
+        let all = names.iter().flat_map(|from| names.iter().map(move |to| (from, to)));
+        let longest = all.filter_map(|(from, to)| lookup(from, to)).max().unwrap_or_default();
+        let cell = |from: &String, to: &String| {
+            Some(lookup(from, to).unwrap_or(longest).as_secs_f64() * 1000.0)
         };
-        let row = |one: &String| names.iter().map(|to| cell(one, to)).collect();
+        let row = |from: &String| names.iter().map(|to| cell(from, to)).collect();
         Matrix { milliseconds: names.iter().map(row).collect(), names }
     }
 }
@@ -174,13 +174,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_published_round_trips_are_built_in() {
+    fn built_in_matrix_matches_azure() {
         #[track_caller]
-        fn check(one: &str, other: &str, expected: Option<u64>) {
+        fn check(from: &str, to: &str, expected: Option<u64>) {
             let matrix = Matrix::built_in();
             let expected = expected.map(Duration::from_millis);
-            assert_eq!(matrix.round_trip(one, other), expected, "{one} {other}");
-            assert_eq!(matrix.round_trip(other, one), expected, "{other} {one}");
+            assert_eq!(matrix.round_trip(from, to), expected, "{from} {to}");
+            assert_eq!(matrix.round_trip(to, from), expected, "{to} {from}");
         }
         check("eastus", "westeurope", Some(84));
         check("eastus", "japaneast", Some(158));
@@ -194,78 +194,78 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_have_another_and_must_make_sense() {
+    fn parses_and_validates_custom_matrix() {
         let matrix = r#"{"names":["a","b"],"milliseconds":[[0.5,12.5],[null,null]]}"#;
         let matrix = Matrix::parse(matrix).unwrap();
         assert_eq!(matrix.round_trip("b", "a"), Some(Duration::from_micros(12_500)));
         assert_eq!(matrix.round_trip("a", "a"), Some(Duration::from_micros(500)));
         assert_eq!(
-            matrix.of(&["a".to_owned(), "b".to_owned()]).round_trip("b", "b"),
+            matrix.subset(&["a".to_owned(), "b".to_owned()]).round_trip("b", "b"),
             Some(Duration::from_millis(1))
         );
         #[track_caller]
-        fn refuses(text: &str, words: &str) {
+        fn rejects(text: &str, expected: &str) {
             let error = Matrix::parse(text).unwrap_err().to_string();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
-        refuses("{", "not valid JSON");
-        refuses(r#"{"names":["a"],"milliseconds":[]}"#, "0 rows for 1 names");
-        refuses(r#"{"names":["a","a"],"milliseconds":[[1,1],[1,1]]}"#, "\"a\" is listed twice");
-        refuses(r#"{"names":["east/us"],"milliseconds":[[1]]}"#, "not a valid region name");
-        refuses(
+        rejects("{", "not valid JSON");
+        rejects(r#"{"names":["a"],"milliseconds":[]}"#, "0 rows for 1 names");
+        rejects(r#"{"names":["a","a"],"milliseconds":[[1,1],[1,1]]}"#, "\"a\" is listed twice");
+        rejects(r#"{"names":["east/us"],"milliseconds":[[1]]}"#, "not a valid region name");
+        rejects(
             r#"{"names":["East US","eastus"],"milliseconds":[[1,1],[1,1]]}"#,
             "is listed twice",
         );
-        refuses(
+        rejects(
             r#"{"names":["a","b"],"milliseconds":[[1,-3],[1,1]]}"#,
             "a to b: -3 is not a valid round trip",
         );
-        refuses(
+        rejects(
             r#"{"names":["a","b"],"milliseconds":[[1,85],[850,1]]}"#,
             "b to a: 850 ms, but 85 ms",
         );
     }
 
     #[test]
-    fn round_trips_are_read_as_they_are_measured_and_published() {
+    fn averages_both_directions() {
         let text = "{\"names\": [\"East US\", \"West Europe\", \"Japan East\"],
             \"milliseconds\": [[null, 85, 0.5], [88, null, 226], [2, 232.5, null]]}";
         let matrix = Matrix::parse(text).unwrap();
         assert_eq!(matrix.names(), ["eastus", "westeurope", "japaneast"]);
-        let check = |one: &str, other: &str, microseconds| {
+        let check = |from: &str, to: &str, microseconds| {
             let expected = Some(Duration::from_micros(microseconds));
-            assert_eq!(matrix.round_trip(one, other), expected, "{one} {other}");
-            assert_eq!(matrix.round_trip(other, one), expected, "{other} {one}");
+            assert_eq!(matrix.round_trip(from, to), expected, "{from} {to}");
+            assert_eq!(matrix.round_trip(to, from), expected, "{to} {from}");
         };
         check("eastus", "westeurope", 86_500);
         check("eastus", "japaneast", 1_250);
         check("westeurope", "japaneast", 229_250);
         check("eastus", "eastus", 1_000);
-        assert_eq!(matrix.contradiction(&matrix.of(matrix.names())), None);
+        assert_eq!(matrix.conflict(&matrix.subset(matrix.names())), None);
     }
 
     #[test]
-    fn locations_are_known_by_either_name() {
+    fn normalizes_location_names() {
         assert_eq!(location_name("East US 2"), "eastus2");
         assert_eq!(location_name("westeurope"), "westeurope");
     }
 
     #[test]
-    fn two_are_joined_unless_they_contradict_each_other() {
+    fn merges_and_detects_conflicts() {
         let parse = |text: &str| Matrix::parse(text).unwrap();
-        let one = parse(r#"{"names":["a","b"],"milliseconds":[[1,12],[12,1]]}"#);
-        let other = parse(r#"{"names":["b","eastus"],"milliseconds":[[1,40],[40,1]]}"#);
-        assert_eq!(one.contradiction(&other), None);
-        let joined = one.joined(&other);
-        joined.check().unwrap();
+        let first = parse(r#"{"names":["a","b"],"milliseconds":[[1,12],[12,1]]}"#);
+        let second = parse(r#"{"names":["b","eastus"],"milliseconds":[[1,40],[40,1]]}"#);
+        assert_eq!(first.conflict(&second), None);
+        let merged = first.merge(&second);
+        merged.check().unwrap();
         for (from, to, expected) in [("a", "b", 12), ("b", "eastus", 40), ("a", "eastus", 40)] {
             let expected = Some(Duration::from_millis(expected));
-            assert_eq!(joined.round_trip(from, to), expected, "{from} {to}");
+            assert_eq!(merged.round_trip(from, to), expected, "{from} {to}");
         }
         let wrong = parse(r#"{"names":["b","a"],"milliseconds":[[1,13],[13,1]]}"#);
-        assert_eq!(one.contradiction(&wrong), Some(("a", "b")));
-        let westus = Matrix::built_in().of(&["westus2".to_owned()]);
-        let joined = westus.joined(&Matrix::built_in().of(&["eastus".to_owned()]));
-        assert_eq!(joined.round_trip("eastus", "westus2"), Some(Duration::from_millis(67)));
+        assert_eq!(first.conflict(&wrong), Some(("a", "b")));
+        let westus = Matrix::built_in().subset(&["westus2".to_owned()]);
+        let merged = westus.merge(&Matrix::built_in().subset(&["eastus".to_owned()]));
+        assert_eq!(merged.round_trip("eastus", "westus2"), Some(Duration::from_millis(67)));
     }
 }

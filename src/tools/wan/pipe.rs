@@ -12,34 +12,34 @@ use super::{fault::Link, timer::Timer};
 
 /// Maximum bytes in flight per direction; the rest wait in the sender's socket buffer. Allows 98
 /// MB/s at the longest built-in one-way delay of 171 ms.
-pub(super) const FLIGHT_BYTES_MAX: usize = 16 << 20;
+pub(super) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum chunks in flight, which bounds the overhead of many small writes.
-const FLIGHT_PARCELS_MAX: usize = 64 << 10;
+const IN_FLIGHT_CHUNKS_MAX: usize = 64 << 10;
 
 /// Size of the read buffer.
 const READ_BYTES: usize = 64 << 10;
 
 /// The bytes of one read, and their delivery time.
-struct Parcel {
+struct Chunk {
     due: Instant,
     bytes: Bytes,
 }
 
 /// Chunks that have been read but not yet delivered.
-struct Flight {
-    parcels: VecDeque<Parcel>,
+struct DelayQueue {
+    chunks: VecDeque<Chunk>,
     bytes: usize,
     /// Delivery time of the last chunk. Later chunks cannot be due earlier.
     last_due: Instant,
     /// Delivery time of EOF, once the sender has closed.
-    end_due: Option<Instant>,
+    eof_due: Option<Instant>,
 }
 
-impl Flight {
-    fn new() -> Flight {
+impl DelayQueue {
+    fn new() -> DelayQueue {
         let last_due = Instant::now();
-        Flight { parcels: VecDeque::new(), bytes: 0, last_due, end_due: None }
+        DelayQueue { chunks: VecDeque::new(), bytes: 0, last_due, eof_due: None }
     }
 
     /// Returns the delivery time for bytes sent now.
@@ -52,33 +52,33 @@ impl Flight {
         if !bytes.is_empty() {
             let due = self.due(link);
             self.bytes += bytes.len();
-            self.parcels.push_back(Parcel { due, bytes });
+            self.chunks.push_back(Chunk { due, bytes });
         }
     }
 
     /// Caps all delivery times at the link's current delay, which may have decreased.
-    fn hasten(&mut self, link: &Link) {
+    fn reschedule(&mut self, link: &Link) {
         let latest = Instant::now() + link.delay();
-        for parcel in &mut self.parcels {
-            parcel.due = parcel.due.min(latest);
+        for chunk in &mut self.chunks {
+            chunk.due = chunk.due.min(latest);
         }
         self.last_due = self.last_due.min(latest);
-        self.end_due = self.end_due.map(|due| due.min(latest));
+        self.eof_due = self.eof_due.map(|due| due.min(latest));
     }
 
-    fn has_room(&self) -> bool {
-        self.bytes < FLIGHT_BYTES_MAX && self.parcels.len() < FLIGHT_PARCELS_MAX
+    fn has_space(&self) -> bool {
+        self.bytes < IN_FLIGHT_BYTES_MAX && self.chunks.len() < IN_FLIGHT_CHUNKS_MAX
     }
 
     /// Returns the delivery time of the next chunk or of EOF.
     fn next_due(&self) -> Option<Instant> {
-        self.parcels.front().map(|parcel| parcel.due).or(self.end_due)
+        self.chunks.front().map(|chunk| chunk.due).or(self.eof_due)
     }
 
-    fn written(&mut self, count: usize) {
+    fn consume(&mut self, count: usize) {
         self.bytes -= count;
-        if self.parcels.front().is_some_and(|parcel| parcel.bytes.is_empty()) {
-            self.parcels.pop_front();
+        if self.chunks.front().is_some_and(|chunk| chunk.bytes.is_empty()) {
+            self.chunks.pop_front();
         }
     }
 }
@@ -88,50 +88,50 @@ impl Flight {
 ///
 /// # Errors
 /// Fails if a write to the receiver fails.
-pub(super) async fn carry(
+pub(super) async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     early: Bytes,
     mut link: Link,
     timer: Timer,
 ) -> io::Result<()> {
-    let (mut flight, mut buffer) = (Flight::new(), BytesMut::new());
-    flight.push(early, &link);
+    let (mut queue, mut buffer) = (DelayQueue::new(), BytesMut::new());
+    queue.push(early, &link);
     loop {
         let is_open = !link.is_cut();
-        let next = flight.next_due().filter(|_| is_open);
+        let next = queue.next_due().filter(|_| is_open);
         let is_due = next.is_some_and(|due| due <= Instant::now());
-        if is_due && flight.parcels.is_empty() {
+        if is_due && queue.chunks.is_empty() {
             return to.shutdown().await;
         }
         if buffer.capacity() - buffer.len() < READ_BYTES / 16 {
             buffer.reserve(READ_BYTES);
         }
         // Take the bytes out of the queue, so that it is not borrowed while reading.
-        let mut first = match flight.parcels.front_mut() {
-            Some(parcel) if is_due => std::mem::take(&mut parcel.bytes),
+        let mut first = match queue.chunks.front_mut() {
+            Some(chunk) if is_due => std::mem::take(&mut chunk.bytes),
             Some(_) | None => Bytes::new(),
         };
         let event = tokio::select! {
-            read = from.read_buf(&mut buffer), if flight.end_due.is_none() && flight.has_room() => {
+            read = from.read_buf(&mut buffer), if queue.eof_due.is_none() && queue.has_space() => {
                 Event::Read(read.unwrap_or(0))
             }
             written = to.write_buf(&mut first), if is_due => Event::Written(written?),
-            () = timer.until(next.unwrap_or(flight.last_due)), if next.is_some() && !is_due => {
-                Event::Moved
+            () = timer.wait_until(next.unwrap_or(queue.last_due)), if next.is_some() && !is_due => {
+                Event::Due
             }
-            () = link.changed() => Event::Changed,
+            () = link.changed() => Event::FaultsChanged,
         };
-        if is_due && let Some(parcel) = flight.parcels.front_mut() {
-            parcel.bytes = first;
+        if is_due && let Some(chunk) = queue.chunks.front_mut() {
+            chunk.bytes = first;
         }
         match event {
-            Event::Read(0) => flight.end_due = Some(flight.due(&link)),
-            Event::Read(_) => flight.push(buffer.split().freeze(), &link),
+            Event::Read(0) => queue.eof_due = Some(queue.due(&link)),
+            Event::Read(_) => queue.push(buffer.split().freeze(), &link),
             Event::Written(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Event::Written(count) => flight.written(count),
-            Event::Changed => flight.hasten(&link),
-            Event::Moved => {}
+            Event::Written(count) => queue.consume(count),
+            Event::FaultsChanged => queue.reschedule(&link),
+            Event::Due => {}
         }
     }
 }
@@ -142,7 +142,7 @@ enum Event {
     /// Bytes written to the receiver.
     Written(usize),
     /// The active faults changed.
-    Changed,
+    FaultsChanged,
     /// The delivery timer fired.
-    Moved,
+    Due,
 }

@@ -47,14 +47,14 @@ impl Timer {
     }
 
     /// Waits until `due`, and never returns early. Cancel-safe.
-    pub(super) async fn until(&self, due: Instant) {
+    pub(super) async fn wait_until(&self, due: Instant) {
         let Timer::Fine(clock) = self else { return sleep_until(due).await };
         loop {
-            let rest = due.saturating_duration_since(Instant::now());
-            if rest.is_zero() {
+            let remaining = due.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return;
             }
-            let once = Expiration::OneShot(TimeSpec::from_duration(rest));
+            let once = Expiration::OneShot(TimeSpec::from_duration(remaining));
             if clock.get_ref().0.set(once, TimerSetTimeFlags::empty()).is_err() {
                 return sleep_until(due).await;
             }
@@ -77,18 +77,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn no_wait_ends_early_even_after_one_that_was_given_up() {
+    async fn never_fires_early_after_cancelled_wait() {
         let timer = Timer::fine();
         assert!(matches!(timer, Timer::Fine(_)));
         let long = Instant::now() + Duration::from_secs(600);
         tokio::select! {
             biased;
-            () = timer.until(long) => panic!("timer fired early"),
+            () = timer.wait_until(long) => panic!("timer fired early"),
             () = tokio::task::yield_now() => (),
         }
         for micros in [100, 1_000, 3_300] {
             let due = Instant::now() + Duration::from_micros(micros);
-            timer.until(due).await;
+            timer.wait_until(due).await;
             assert!(Instant::now() >= due);
         }
     }

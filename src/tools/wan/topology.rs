@@ -15,7 +15,7 @@ pub(crate) struct Topology {
     /// Path of the control socket. A relative path is resolved against the topology file.
     pub(crate) control: PathBuf,
     pub(crate) regions: Vec<Region>,
-    pub(crate) members: Vec<Seat>,
+    pub(crate) members: Vec<Member>,
     pub(crate) relays: Vec<Relay>,
     pub(crate) matrix: Matrix,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Region {
 /// A member and its location.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Seat {
+pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) region: String,
     pub(crate) zone: String,
@@ -51,12 +51,12 @@ pub(crate) struct Relay {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("{what} {name:?} is listed twice")]
-    Twice { what: &'static str, name: String },
-    #[error("{what} {name:?}: {rule}", rule = region::NAME_RULE)]
-    Name { what: &'static str, name: String },
-    #[error("{what} {name:?} refers to unknown region {region:?}")]
-    Region { what: &'static str, name: String, region: String },
+    #[error("{kind} {name:?} is listed twice")]
+    Duplicate { kind: &'static str, name: String },
+    #[error("{kind} {name:?}: {rule}", rule = region::NAME_RULE)]
+    Name { kind: &'static str, name: String },
+    #[error("{kind} {name:?} refers to unknown region {region:?}")]
+    Region { kind: &'static str, name: String, region: String },
     #[error("a relay refers to unknown member {0:?}")]
     Member(String),
     #[error("unknown round-trip time between {0} and {1}")]
@@ -71,47 +71,47 @@ pub(crate) fn host_name(member: &str, region: &str, cluster: &str) -> String {
 }
 
 impl Topology {
-    pub(super) fn member(&self, name: &str) -> Option<&Seat> {
-        self.members.iter().find(|seat| seat.name == name)
+    pub(super) fn member(&self, name: &str) -> Option<&Member> {
+        self.members.iter().find(|member| member.name == name)
     }
 
     /// Returns the member with this hostname.
-    pub(super) fn resolve(&self, host: &str) -> Option<&Seat> {
+    pub(super) fn resolve(&self, host: &str) -> Option<&Member> {
         let host = host.to_ascii_lowercase();
         let mut members = self.members.iter();
-        members.find(|seat| host == host_name(&seat.name, &seat.region, &self.cluster))
+        members.find(|member| host == host_name(&member.name, &member.region, &self.cluster))
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.matrix.check()?;
         let regions = self.regions.iter().map(|region| &region.name);
-        let members = self.members.iter().map(|seat| &seat.name);
-        each_once("cluster", std::iter::once(&self.cluster))?;
-        each_once("region", regions)?;
-        each_once("member", members)?;
-        let has = |name: &str| self.regions.iter().any(|region| region.name == name);
-        let missing = |what, name: &str, region: &str| Error::Region {
-            what,
+        let members = self.members.iter().map(|member| &member.name);
+        check_names("cluster", std::iter::once(&self.cluster))?;
+        check_names("region", regions)?;
+        check_names("member", members)?;
+        let has_region = |name: &str| self.regions.iter().any(|region| region.name == name);
+        let missing = |kind, name: &str, region: &str| Error::Region {
+            kind,
             name: name.to_owned(),
             region: region.to_owned(),
         };
-        for seat in &self.members {
-            if !has(&seat.region) {
-                return Err(missing("member", &seat.name, &seat.region));
+        for member in &self.members {
+            if !has_region(&member.region) {
+                return Err(missing("member", &member.name, &member.region));
             }
         }
         for relay in &self.relays {
-            if !has(&relay.region) {
+            if !has_region(&relay.region) {
                 return Err(missing("relay to", &relay.member, &relay.region));
             }
-            if !self.members.iter().any(|seat| seat.name == relay.member) {
+            if !self.members.iter().any(|member| member.name == relay.member) {
                 return Err(Error::Member(relay.member.clone()));
             }
         }
-        for one in &self.regions {
-            for other in &self.regions {
-                if self.matrix.round_trip(&one.name, &other.name).is_none() {
-                    return Err(Error::RoundTrip(one.name.clone(), other.name.clone()));
+        for from in &self.regions {
+            for to in &self.regions {
+                if self.matrix.round_trip(&from.name, &to.name).is_none() {
+                    return Err(Error::RoundTrip(from.name.clone(), to.name.clone()));
                 }
             }
         }
@@ -119,14 +119,17 @@ impl Topology {
     }
 }
 
-fn each_once<'a>(what: &'static str, names: impl Iterator<Item = &'a String>) -> Result<(), Error> {
+fn check_names<'a>(
+    kind: &'static str,
+    names: impl Iterator<Item = &'a String>,
+) -> Result<(), Error> {
     let mut seen: Vec<&String> = Vec::new();
     for name in names {
-        if !region::is_name(name) {
-            return Err(Error::Name { what, name: name.clone() });
+        if !region::is_valid_name(name) {
+            return Err(Error::Name { kind, name: name.clone() });
         }
         if seen.contains(&name) {
-            return Err(Error::Twice { what, name: name.clone() });
+            return Err(Error::Duplicate { kind, name: name.clone() });
         }
         seen.push(name);
     }

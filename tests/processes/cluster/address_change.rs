@@ -8,84 +8,84 @@ use tokio::time::sleep;
 use testkit::{directory::copy, members::Cluster, port::Port};
 
 /// Timeout for conditions that must eventually hold.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL: Duration = Duration::from_millis(50);
 
 /// Waits until member `via` lists member `i` at its current peer URL.
-async fn until_listed(cluster: &Cluster, through: usize, at: usize) {
-    until_listed_at(cluster, through, at, &[cluster.peer_url(at)]).await;
+async fn wait_listed(cluster: &Cluster, via: usize, i: usize) {
+    wait_listed_at(cluster, via, i, &[cluster.peer_url(i)]).await;
 }
 
-async fn until_listed_at(cluster: &Cluster, through: usize, at: usize, urls: &[String]) {
-    let begin = Instant::now();
+async fn wait_listed_at(cluster: &Cluster, via: usize, i: usize, urls: &[String]) {
+    let start = Instant::now();
     loop {
-        let members = cluster.client(through).await.member_list().await;
+        let members = cluster.client(via).await.member_list().await;
         let members = members.map(|list| list.members().to_vec()).unwrap_or_default();
-        let name = format!("m{at}");
+        let name = format!("m{i}");
         let row = members.iter().find(|member| member.name() == name);
         if row.is_some_and(|member| member.peer_urls() == urls) {
             return;
         }
-        assert!(begin.elapsed() < PATIENCE, "m{at} is not listed at {urls:?}: {members:?}");
-        sleep(PAUSE).await;
+        assert!(start.elapsed() < TIMEOUT, "m{i} is not listed at {urls:?}: {members:?}");
+        sleep(POLL).await;
     }
 }
 
 /// Waits until a serializable read on the member returns `value`.
-async fn until_there(cluster: &Cluster, at: usize, value: &str) {
-    let begin = Instant::now();
+async fn wait_value(cluster: &Cluster, i: usize, value: &str) {
+    let start = Instant::now();
     loop {
-        let own = Some(GetOptions::new().with_serializable());
-        let got = cluster.client(at).await.get("key", own).await;
-        if got.is_ok_and(|got| got.kvs().iter().any(|kv| kv.value() == value.as_bytes())) {
+        let local = Some(GetOptions::new().with_serializable());
+        let resp = cluster.client(i).await.get("key", local).await;
+        if resp.is_ok_and(|resp| resp.kvs().iter().any(|kv| kv.value() == value.as_bytes())) {
             return;
         }
-        assert!(begin.elapsed() < PATIENCE, "m{at} did not catch up");
-        sleep(PAUSE).await;
+        assert!(start.elapsed() < TIMEOUT, "m{i} did not catch up");
+        sleep(POLL).await;
     }
 }
 
 #[tokio::test]
-async fn a_follower_that_comes_back_elsewhere_follows_and_is_listed_there() {
+async fn moved_follower_catches_up_and_updates_peer_url() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let at = (leader + 1) % 3;
-    cluster.stop(at).await;
-    cluster.move_peers(at);
+    let i = (leader + 1) % 3;
+    cluster.stop(i).await;
+    cluster.change_peer_port(i);
     cluster.client(leader).await.put("key", "1", None).await.unwrap();
-    cluster.spawn(at);
-    until_there(&cluster, at, "1").await;
-    until_listed(&cluster, leader, at).await;
+    cluster.spawn(i);
+    wait_value(&cluster, i, "1").await;
+    wait_listed(&cluster, leader, i).await;
 
     // A manual member update overrides flags that have not changed since.
     let members = cluster.client(leader).await.member_list().await.unwrap();
-    let id = members.members().iter().find(|row| row.name() == format!("m{at}")).unwrap().id();
-    let elsewhere = "http://127.0.0.1:1".to_owned();
+    let id = members.members().iter().find(|row| row.name() == format!("m{i}")).unwrap().id();
+    let manual_url = "http://127.0.0.1:1".to_owned();
     let mut client = cluster.client(leader).await;
-    client.member_update(id, [elsewhere.clone()]).await.unwrap();
-    cluster.stop(at).await;
-    cluster.spawn(at);
+    client.member_update(id, [manual_url.clone()]).await.unwrap();
+    cluster.stop(i).await;
+    cluster.spawn(i);
     client.put("key", "2", None).await.unwrap();
-    until_there(&cluster, at, "2").await;
+    wait_value(&cluster, i, "2").await;
     sleep(Duration::from_secs(2)).await;
     let members = client.member_list().await.unwrap();
     let row = members.members().iter().find(|row| row.id() == id).unwrap();
-    assert_eq!(row.peer_urls(), [elsewhere]);
+    assert_eq!(row.peer_urls(), [manual_url]);
 }
 
 #[tokio::test]
-async fn members_that_have_all_moved_find_each_other() {
+async fn recovers_when_all_members_move() {
     let mut cluster = Cluster::start(3).await;
     cluster.client(0).await.put("key", "1", None).await.unwrap();
     let all = cluster.indices();
     cluster.kill(&all);
-    all.iter().for_each(|at| cluster.move_peers(*at));
+    all.iter().for_each(|i| cluster.change_peer_port(*i));
     cluster.restart(&all).await.unwrap();
-    let got = cluster.client(1).await.get("key", None).await.unwrap();
-    assert_eq!(got.kvs()[0].value(), b"1");
-    for at in all {
-        until_listed(&cluster, 0, at).await;
+    let resp = cluster.client(1).await.get("key", None).await.unwrap();
+    assert_eq!(resp.kvs()[0].value(), b"1");
+    for i in all {
+        wait_listed(&cluster, 0, i).await;
     }
 }
 
@@ -93,70 +93,70 @@ async fn members_that_have_all_moved_find_each_other() {
 /// lacks entries, so a moved member must lead, and the other cannot reach it directly to update the
 /// list.
 #[tokio::test]
-async fn two_members_that_move_together_find_each_other_through_the_third() {
+async fn moved_members_find_each_other_via_third() {
     let mut cluster = Cluster::start(3).await;
-    let old: Vec<String> = (0..3).map(|at| format!("m{at}={}", cluster.peer_url(at))).collect();
+    let old: Vec<String> = (0..3).map(|i| format!("m{i}={}", cluster.peer_url(i))).collect();
     cluster.stop(2).await;
     cluster.client(0).await.put("key", "1", None).await.unwrap();
     cluster.kill(&[0, 1]);
-    for at in [0, 1] {
-        cluster.move_peers(at);
-        cluster.set_own_flags(at, &[&format!("--initial-cluster={}", old.join(","))]);
+    for i in [0, 1] {
+        cluster.change_peer_port(i);
+        cluster.set_member_flags(i, &[&format!("--initial-cluster={}", old.join(","))]);
     }
     // Member 2 has the new addresses in its flags.
     cluster.restart(&[0, 1, 2]).await.unwrap();
-    for (through, at) in [(0, 1), (1, 0)] {
-        until_listed(&cluster, through, at).await;
+    for (via, i) in [(0, 1), (1, 0)] {
+        wait_listed(&cluster, via, i).await;
     }
 }
 
 #[tokio::test]
-async fn members_that_have_taken_each_others_addresses_are_listed_there() {
+async fn members_can_swap_addresses() {
     let mut cluster = Cluster::start(3).await;
     let all = cluster.indices();
     // Swap two addresses, then rotate all three.
     for swaps in [&[[0, 1]][..], &[[0, 1], [1, 2]]] {
-        for at in &all {
-            cluster.stop(*at).await;
+        for i in &all {
+            cluster.stop(*i).await;
         }
-        swaps.iter().for_each(|pair| cluster.swap_peers(*pair));
+        swaps.iter().for_each(|pair| cluster.swap_peer_ports(*pair));
         cluster.restart(&all).await.unwrap();
-        for (through, at) in all.iter().flat_map(|one| all.iter().map(move |at| (*one, *at))) {
-            until_listed(&cluster, through, at).await;
+        for (via, i) in all.iter().flat_map(|via| all.iter().map(move |i| (*via, *i))) {
+            wait_listed(&cluster, via, i).await;
         }
     }
 }
 
 #[tokio::test]
-async fn of_several_new_addresses_only_those_that_were_reached_are_listed() {
+async fn lists_only_reachable_new_addresses() {
     let mut cluster = Cluster::start(3).await;
     cluster.stop(2).await;
-    cluster.move_peers(2);
-    let (second, silent) = (Port::reserve("http"), Port::reserve("http"));
+    cluster.change_peer_port(2);
+    let (second, dead) = (Port::reserve("http"), Port::reserve("http"));
     let mut served = [cluster.peer_url(2), second.url()];
     served.sort();
-    let (urls, anothers) = (served.join(","), cluster.peer_url(1));
-    let advertise = format!("--initial-advertise-peer-urls={urls},{},{anothers}", silent.url());
-    cluster.set_own_flags(2, &[&format!("--listen-peer-urls={urls}"), &advertise]);
+    let (urls, foreign) = (served.join(","), cluster.peer_url(1));
+    let advertise = format!("--initial-advertise-peer-urls={urls},{},{foreign}", dead.url());
+    cluster.set_member_flags(2, &[&format!("--listen-peer-urls={urls}"), &advertise]);
     cluster.spawn(2);
-    until_listed_at(&cluster, 0, 2, &served).await;
+    wait_listed_at(&cluster, 0, 2, &served).await;
 }
 
 #[tokio::test]
-async fn a_second_process_with_a_copy_of_the_data_is_refused() {
+async fn rejects_duplicate_member_process() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let at = (leader + 1) % 3;
-    cluster.stop(at).await;
-    let twin = cluster.prepare_twin(at);
-    copy(cluster.data_dir(at), cluster.data_dir(twin)).unwrap();
-    cluster.restart(&[at]).await.unwrap();
+    let i = (leader + 1) % 3;
+    cluster.stop(i).await;
+    let duplicate = cluster.prepare_duplicate(i);
+    copy(cluster.data_dir(i), cluster.data_dir(duplicate)).unwrap();
+    cluster.restart(&[i]).await.unwrap();
     sleep(Duration::from_secs(1)).await;
 
-    cluster.spawn(twin);
-    assert!(!cluster.ended(twin).await.success());
-    let log = cluster.log(twin);
+    cluster.spawn(duplicate);
+    assert!(!cluster.wait_exit(duplicate).await.success());
+    let log = cluster.log(duplicate);
     assert!(log.contains("another process runs as this member"), "{log}");
     cluster.client(leader).await.put("key", "1", None).await.unwrap();
-    until_there(&cluster, at, "1").await;
+    wait_value(&cluster, i, "1").await;
 }

@@ -24,66 +24,66 @@ const FIRST_GET_LIMIT: Duration = Duration::from_secs(2);
 const MEMORY_LIMIT: u64 = 1 << 30;
 
 /// Generous enough for any server to restart. The real limit is asserted afterwards.
-const GIVE_UP: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test]
 #[ignore = "writes gigabytes; make big-restart"]
-async fn one_member_serves_1_gib_soon_after_a_kill() {
-    serves_soon_after_a_kill(1).await;
+async fn one_member_restarts_quickly_with_1_gib() {
+    check_restart(1).await;
 }
 
 #[tokio::test]
 #[ignore = "writes gigabytes; make big-restart"]
-async fn three_members_serve_1_gib_soon_after_a_kill() {
-    serves_soon_after_a_kill(3).await;
+async fn three_members_restart_quickly_with_1_gib() {
+    check_restart(3).await;
 }
 
-async fn serves_soon_after_a_kill(members: usize) {
-    let _turn = machine::exclusive();
+async fn check_restart(members: usize) {
+    let _lock = machine::exclusive();
     let mut setup = Setup::new(members);
     setup.flags.push(format!("--quota-backend-bytes={}", 8_u64 << 30));
     let mut cluster = setup.start().await;
-    let begin = Instant::now();
+    let start = Instant::now();
     load(&cluster.endpoints()[0]).await;
-    let loading = begin.elapsed();
-    let while_loading = most_memory(&cluster);
+    let load_time = start.elapsed();
+    let load_rss = peak_rss(&cluster);
 
     let all = cluster.indices();
     cluster.kill(&all);
-    for at in all {
-        cluster.spawn(at);
+    for i in all {
+        cluster.spawn(i);
     }
     let first_get = time_to_first_get(&cluster.endpoints()[0]).await;
     cluster.client(0).await.put("after", "restart", None).await.unwrap();
-    let after_restart = most_memory(&cluster);
+    let restart_rss = peak_rss(&cluster);
     let mib = |bytes: u64| bytes >> 20;
     machine::announce(&format!(
-        "{members} members, {KEYS} values of {VALUE_BYTES} bytes: loaded in {loading:.1?}, first \
+        "{members} members, {KEYS} values of {VALUE_BYTES} bytes: loaded in {load_time:.1?}, first \
          linearizable get {first_get:.2?} after the start, at most {} MiB of memory while loading \
          and {} MiB after the restart",
-        mib(while_loading),
-        mib(after_restart),
+        mib(load_rss),
+        mib(restart_rss),
     ));
     assert!(first_get < FIRST_GET_LIMIT, "the first get took {first_get:?}");
-    assert!(while_loading.max(after_restart) < MEMORY_LIMIT, "memory limit exceeded");
+    assert!(load_rss.max(restart_rss) < MEMORY_LIMIT, "memory limit exceeded");
 }
 
 async fn load(endpoint: &str) {
     let mut loaders = JoinSet::new();
     for loader in 0..LOADERS {
         let client = client(endpoint).await;
-        loaders.spawn(load_share(client, loader));
+        loaders.spawn(load_shard(client, loader));
     }
-    while let Some(done) = loaders.join_next().await {
-        done.unwrap();
+    while let Some(result) = loaders.join_next().await {
+        result.unwrap();
     }
 }
 
 /// Writes one loader's keys. Values are random, so that compression cannot shrink the store.
-async fn load_share(mut client: Client, loader: usize) {
+async fn load_shard(mut client: Client, loader: usize) {
     for chunk in (loader..KEYS / KEYS_PER_TXN).step_by(LOADERS) {
-        let puts = (0..KEYS_PER_TXN).map(|at| {
-            let number = chunk * KEYS_PER_TXN + at;
+        let puts = (0..KEYS_PER_TXN).map(|i| {
+            let number = chunk * KEYS_PER_TXN + i;
             TxnOp::put(key(number), value(number), None)
         });
         client.txn(Txn::new().and_then(puts.collect::<Vec<TxnOp>>())).await.unwrap();
@@ -102,20 +102,20 @@ fn value(number: usize) -> Vec<u8> {
 }
 
 async fn time_to_first_get(endpoint: &str) -> Duration {
-    let begin = Instant::now();
+    let start = Instant::now();
     let last = KEYS - 1;
     loop {
         if let Ok(reply) = client(endpoint).await.get(key(last), None).await {
             assert_eq!(reply.kvs()[0].value(), value(last));
-            return begin.elapsed();
+            return start.elapsed();
         }
-        assert!(begin.elapsed() < GIVE_UP, "timed out waiting for the first get");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for the first get");
         sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// Returns the highest peak RSS of any member.
-fn most_memory(cluster: &Cluster) -> u64 {
-    let peak = |at| machine::peak_resident_bytes(cluster.pid(at));
+fn peak_rss(cluster: &Cluster) -> u64 {
+    let peak = |i| machine::peak_resident_bytes(cluster.pid(i));
     cluster.indices().into_iter().map(peak).max().unwrap()
 }

@@ -10,7 +10,7 @@ use base::proto::throughput::{
 };
 use testkit::members::{Cluster, Setup};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs `call` while the `paused` members are stopped. Returns `None` if it blocked and was
 /// cancelled.
@@ -20,11 +20,11 @@ async fn call_while_paused<T>(
     call: impl Future<Output = T>,
 ) -> Option<T> {
     cluster.pause(paused);
-    let answer = timeout(Duration::from_millis(250), call).await.ok();
+    let result = timeout(Duration::from_millis(250), call).await.ok();
     // Let the stream reset reach the member.
     sleep(Duration::from_millis(100)).await;
     cluster.resume(paused);
-    answer
+    result
 }
 
 /// Starts `call` on the leader while the followers are paused, and cancels it. Returns once its
@@ -32,23 +32,23 @@ async fn call_while_paused<T>(
 async fn cancel<T>(cluster: &Cluster, leader: usize, call: impl Future<Output = T>) {
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     assert!(call_while_paused(cluster, &followers, call).await.is_none(), "call did not block");
-    let (mut client, end) = (cluster.client(leader).await, Instant::now() + PATIENCE);
+    let (mut client, deadline) = (cluster.client(leader).await, Instant::now() + TIMEOUT);
     while let Err(error) = client.delete("nothing", None).await {
-        assert!(Instant::now() < end, "{error}");
+        assert!(Instant::now() < deadline, "{error}");
     }
 }
 
 /// Waits until the lock or election queue `name` has `count` keys.
-async fn until_queued(client: &mut Client, name: &str, count: i64) {
-    let (end, options) = (Instant::now() + PATIENCE, GetOptions::new().with_prefix());
+async fn wait_queue_len(client: &mut Client, name: &str, count: i64) {
+    let (deadline, options) = (Instant::now() + TIMEOUT, GetOptions::new().with_prefix());
     while client.get(name, Some(options.clone())).await.unwrap().count() != count {
-        assert!(Instant::now() < end, "queue {name} never had {count} keys");
+        assert!(Instant::now() < deadline, "queue {name} never had {count} keys");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test]
-async fn a_cancelled_lock_or_campaign_leaves_no_place_in_the_queue() {
+async fn cancelled_lock_or_campaign_leaves_queue() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader).await;
@@ -58,17 +58,17 @@ async fn a_cancelled_lock_or_campaign_leaves_no_place_in_the_queue() {
 
     client.lock("lock", with(holder)).await.unwrap();
     cancel(&cluster, leader, client.lock("lock", with(waiter))).await;
-    until_queued(&mut client, "lock/", 1).await;
+    wait_queue_len(&mut client, "lock/", 1).await;
 
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader).await;
     client.campaign("election", "first", holder).await.unwrap();
     cancel(&cluster, leader, client.campaign("election", "second", waiter)).await;
-    until_queued(&mut client, "election/", 1).await;
+    wait_queue_len(&mut client, "election/", 1).await;
 }
 
 #[tokio::test]
-async fn a_cancelled_put_does_not_keep_the_alarm_from_being_raised_again() {
+async fn cancelled_put_does_not_suppress_nospace_alarm() {
     let mut setup = Setup::new(3);
     setup.flags.push("--quota-backend-bytes=100000".to_owned());
     let cluster = setup.start().await;
@@ -77,12 +77,12 @@ async fn a_cancelled_put_does_not_keep_the_alarm_from_being_raised_again() {
     let too_large = vec![0; 200_000];
     cancel(&cluster, leader, client.put("key", too_large.clone(), None)).await;
 
-    let mut own = AlarmOptions::new();
-    own.with_member(client.status().await.unwrap().header().unwrap().member_id());
-    client.alarm(AlarmAction::Deactivate, AlarmType::Nospace, Some(own)).await.unwrap();
+    let mut options = AlarmOptions::new();
+    options.with_member(client.status().await.unwrap().header().unwrap().member_id());
+    client.alarm(AlarmAction::Deactivate, AlarmType::Nospace, Some(options)).await.unwrap();
     client.put("key", too_large, None).await.unwrap_err();
-    let listed = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
-    assert_eq!(listed.alarms().len(), 1);
+    let resp = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
+    assert_eq!(resp.alarms().len(), 1);
 }
 
 /// Setting the first rate limits takes two commands: a format upgrade, then the change itself.
@@ -90,23 +90,23 @@ async fn a_cancelled_put_does_not_keep_the_alarm_from_being_raised_again() {
 /// Only one follower is paused. The permission check needs a quorum, so without one the call would
 /// be cancelled before the change starts. The format upgrade waits for all members.
 #[tokio::test]
-async fn a_cancelled_change_of_budgets_is_completed() {
+async fn cancelled_rate_limit_change_completes() {
     let cluster = Cluster::start(3).await;
     let budgets = r#"{"containers": [{"name": "EtcdData", "throughput": 400}]}"#;
     let set =
         BudgetsSet { budgets: Some(serde_json::from_str(budgets).unwrap()), ..Default::default() };
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     // On a busy machine the change may be rejected, which a cancelled call cannot see, so retry.
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         let leader = cluster.leader().await;
         let mut client = ThroughputClient::connect(cluster.endpoint(leader)).await.unwrap();
-        let answer =
+        let result =
             call_while_paused(&cluster, &[(leader + 1) % 3], client.set(set.clone())).await;
-        assert!(!matches!(answer, Some(Ok(_))), "call did not block");
+        assert!(!matches!(result, Some(Ok(_))), "call did not block");
         for _ in 0..50 {
             sleep(Duration::from_millis(100)).await;
-            let shown = client.show(ThroughputShowRequest {}).await.unwrap().into_inner();
-            if shown.in_force.unwrap().budgets == set.budgets {
+            let resp = client.show(ThroughputShowRequest {}).await.unwrap().into_inner();
+            if resp.in_force.unwrap().budgets == set.budgets {
                 return;
             }
         }

@@ -24,24 +24,24 @@ const CONNECTION_MEBIBYTES: usize = 6;
 /// Pause after each MiB, which gives the leader several chances to purge its log.
 const LINK_PAUSE: Duration = Duration::from_millis(150);
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn one_snapshot_is_enough_although_its_link_breaks_and_writes_go_on() {
+async fn snapshot_transfer_resumes_over_flaky_link() {
     let mut setup = Setup::new(3);
     // Avoid elections: a new leader would start a new snapshot.
     let flags = ["--snapshot-count=5", "--snapshot-catchup-entries=2", "--election-timeout=5000"];
     setup.flags = flags.map(str::to_owned).into();
     let mut cluster = setup.start().await;
     let leader = cluster.leader().await;
-    let (at, mut client) = ((leader + 1) % 3, cluster.client(leader).await);
-    cluster.stop(at).await;
+    let (follower, mut client) = ((leader + 1) % 3, cluster.client(leader).await);
+    cluster.stop(follower).await;
     for number in 0..STATE_MEBIBYTES {
         client.put(number.to_string(), vec![b'x'; 1 << 20], None).await.unwrap();
     }
-    let begin = Instant::now();
+    let start = Instant::now();
     let mut write = async |key: &str| {
-        assert!(begin.elapsed() < PATIENCE, "still writing {key:?}");
+        assert!(start.elapsed() < TIMEOUT, "still writing {key:?}");
         client.put(key, "", None).await.unwrap();
         sleep(Duration::from_millis(20)).await;
     };
@@ -52,34 +52,35 @@ async fn one_snapshot_is_enough_although_its_link_breaks_and_writes_go_on() {
         write("until the log is purged").await;
     }
 
-    let behind = Port::reserve("http");
-    let front = TcpListener::bind(cluster.peer_address(at)).await.unwrap();
-    tokio::spawn(relay(front, behind.address));
-    cluster.set_own_flags(at, &[&format!("--listen-peer-urls={}", behind.url())]);
-    let earlier = cluster.log(at).len();
-    cluster.spawn(at);
-    let logged = |words| cluster.log(at)[earlier..].matches(words).count();
+    let backend = Port::reserve("http");
+    let listener = TcpListener::bind(cluster.peer_address(follower)).await.unwrap();
+    tokio::spawn(relay(listener, backend.address));
+    cluster.set_member_flags(follower, &[&format!("--listen-peer-urls={}", backend.url())]);
+    let offset = cluster.log(follower).len();
+    cluster.spawn(follower);
+    let logged = |msg| cluster.log(follower)[offset..].matches(msg).count();
     while logged("applied snapshot") == 0 {
         write("during the snapshot").await;
     }
-    let (mut returned, own) = (cluster.client(at).await, GetOptions::new().with_serializable());
-    while !returned.get("after it", Some(own.clone())).await.is_ok_and(|got| got.count() == 1) {
+    let (mut reader, local) =
+        (cluster.client(follower).await, GetOptions::new().with_serializable());
+    while !reader.get("after it", Some(local.clone())).await.is_ok_and(|r| r.count() == 1) {
         write("after it").await;
     }
     assert!(logged("going on with an interrupted snapshot") > 0);
     assert_eq!(logged("applied snapshot"), 1, "entries after the snapshot were purged");
 }
 
-async fn relay(front: TcpListener, to: SocketAddr) {
-    while let Ok((near, _)) = front.accept().await {
-        tokio::spawn(carry(near, to));
+async fn relay(listener: TcpListener, to: SocketAddr) {
+    while let Ok((near, _)) = listener.accept().await {
+        tokio::spawn(forward(near, to));
     }
 }
 
-async fn carry(mut near: TcpStream, to: SocketAddr) -> io::Result<()> {
+async fn forward(mut near: TcpStream, to: SocketAddr) -> io::Result<()> {
     let mut far = TcpStream::connect(to).await?;
     let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
-    let there = async {
+    let upstream = async {
         for _ in 0..CONNECTION_MEBIBYTES {
             copy(&mut (&mut from_near).take(1 << 20), &mut to_far).await?;
             sleep(LINK_PAUSE).await;
@@ -87,7 +88,7 @@ async fn carry(mut near: TcpStream, to: SocketAddr) -> io::Result<()> {
         Ok(())
     };
     tokio::select! {
-        ended = there => ended,
-        ended = copy(&mut from_far, &mut to_near) => ended.map(drop),
+        result = upstream => result,
+        result = copy(&mut from_far, &mut to_near) => result.map(drop),
     }
 }

@@ -9,76 +9,74 @@ use tokio::{
     time::{Duration, timeout},
 };
 
-use crate::cluster::traffic::{Change, PREFIX, Record, watch_on};
+use crate::cluster::traffic::{Change, PREFIX, Record, watch_all};
 use testkit::members::Cluster;
 
 /// Generous timeout for reading back one test's history.
-const READ_BACK_DEADLINE: Duration = Duration::from_secs(30);
+const READ_BACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a description of each violation. All members must be running.
-pub(crate) async fn faults(cluster: &Cluster, record: &Record) -> Vec<String> {
-    let mut faults = record.faults.clone();
-    let (_keep, last) = watch::channel(record.last_revision);
-    for at in cluster.indices() {
-        let endpoint = cluster.endpoint(at);
-        let reading = timeout(READ_BACK_DEADLINE, watch_on(vec![endpoint], last.clone())).await;
-        let Ok(history) = reading else {
-            faults.push(format!("member {at}: history does not reach the last write"));
+pub(crate) async fn violations(cluster: &Cluster, record: &Record) -> Vec<String> {
+    let mut violations = record.violations.clone();
+    let (_tx, last) = watch::channel(record.last_revision);
+    for i in cluster.indices() {
+        let endpoint = cluster.endpoint(i);
+        let result = timeout(READ_BACK_TIMEOUT, watch_all(vec![endpoint], last.clone())).await;
+        let Ok(history) = result else {
+            violations.push(format!("member {i}: history does not reach the last write"));
             continue;
         };
-        faults.extend(
-            lost(&history, record).into_iter().map(|fault| format!("member {at}: {fault}")),
-        );
-        faults.extend(unlike(&history, &record.watched));
-        faults.extend(latest_differs(cluster, at, &history).await);
+        violations
+            .extend(lost_writes(&history, record).into_iter().map(|v| format!("member {i}: {v}")));
+        violations.extend(diverged(&history, &record.watched));
+        violations.extend(check_latest(cluster, i, &history).await);
     }
-    faults.extend(hashes_differ(cluster, record.last_revision).await);
-    faults
+    violations.extend(check_hashes(cluster, record.last_revision).await);
+    violations
 }
 
 /// Reports acknowledged writes that are missing from the history.
-fn lost(history: &[Change], record: &Record) -> Vec<String> {
+fn lost_writes(history: &[Change], record: &Record) -> Vec<String> {
     let by_revision: HashMap<i64, &Change> =
         history.iter().map(|change| (change.revision, change)).collect();
-    let missing = |told: &&Change| by_revision.get(&told.revision) != Some(told);
+    let missing = |ack: &&Change| by_revision.get(&ack.revision) != Some(ack);
     let lost = record.acknowledged.iter().filter(missing);
-    lost.map(|told| format!("acknowledged write lost: {told:?}")).collect()
+    lost.map(|ack| format!("acknowledged write lost: {ack:?}")).collect()
 }
 
 /// Reports watchers that saw a missing, duplicate, spurious or reordered event.
-fn unlike(history: &[Change], watched: &[Vec<Change>]) -> Vec<String> {
+fn diverged(history: &[Change], watched: &[Vec<Change>]) -> Vec<String> {
     let watchers = watched.iter().enumerate().filter(|(_, seen)| *seen != history);
     let describe = |(watcher, seen): (usize, &Vec<Change>)| {
-        let at = seen.iter().zip(history).position(|(seen, real)| seen != real);
-        let at = at.unwrap_or(seen.len().min(history.len()));
-        let (got, real) = (seen.get(at), history.get(at));
-        format!("watcher {watcher}: event {at} was {got:?}, expected {real:?}")
+        let i = seen.iter().zip(history).position(|(seen, want)| seen != want);
+        let i = i.unwrap_or(seen.len().min(history.len()));
+        let (got, want) = (seen.get(i), history.get(i));
+        format!("watcher {watcher}: event {i} was {got:?}, expected {want:?}")
     };
     watchers.map(describe).collect()
 }
 
 /// Checks that a linearizable read matches the final state of the history.
-async fn latest_differs(cluster: &Cluster, at: usize, history: &[Change]) -> Option<String> {
+async fn check_latest(cluster: &Cluster, i: usize, history: &[Change]) -> Option<String> {
     let expected: BTreeMap<&str, &str> =
         history.iter().map(|change| (change.key.as_str(), change.value.as_str())).collect();
     let options = GetOptions::new().with_prefix();
-    let reply = match cluster.client(at).await.get(PREFIX, Some(options)).await {
+    let reply = match cluster.client(i).await.get(PREFIX, Some(options)).await {
         Ok(reply) => reply,
-        Err(error) => return Some(format!("member {at}: read failed: {error}")),
+        Err(error) => return Some(format!("member {i}: read failed: {error}")),
     };
     let kvs = reply.kvs().iter();
-    let found: BTreeMap<&str, &str> =
+    let actual: BTreeMap<&str, &str> =
         kvs.map(|kv| (kv.key_str().unwrap(), kv.value_str().unwrap())).collect();
-    (found != expected)
-        .then(|| format!("member {at}: read differs from history"))
+    (actual != expected).then(|| format!("member {i}: read differs from history"))
 }
 
-async fn hashes_differ(cluster: &Cluster, revision: i64) -> Option<String> {
+async fn check_hashes(cluster: &Cluster, revision: i64) -> Option<String> {
     let mut hashes = Vec::new();
-    for at in cluster.indices() {
-        match cluster.client(at).await.hash_kv(revision).await {
+    for i in cluster.indices() {
+        match cluster.client(i).await.hash_kv(revision).await {
             Ok(reply) => hashes.push((reply.hash(), reply.compact_version())),
-            Err(error) => return Some(format!("member {at}: HashKV failed: {error}")),
+            Err(error) => return Some(format!("member {i}: HashKV failed: {error}")),
         }
     }
     let equal = hashes.windows(2).all(|pair| pair[0] == pair[1]);
@@ -87,33 +85,36 @@ async fn hashes_differ(cluster: &Cluster, revision: i64) -> Option<String> {
 
 /// Panics with the first 20 violations, if there are any.
 #[track_caller]
-pub(crate) fn assert_none(faults: &[String]) {
-    let shown = faults.iter().take(20).cloned().collect::<Vec<_>>().join("\n");
-    assert!(faults.is_empty(), "{} violations:\n{shown}", faults.len());
+pub(crate) fn assert_none(violations: &[String]) {
+    let first = violations.iter().take(20).cloned().collect::<Vec<_>>().join("\n");
+    assert!(violations.is_empty(), "{} violations:\n{first}", violations.len());
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Change, Record, lost, unlike};
+    use super::{Change, Record, diverged, lost_writes};
 
     fn change(revision: i64) -> Change {
         Change { revision, key: "key".to_owned(), value: revision.to_string() }
     }
 
     #[test]
-    fn an_acknowledged_write_that_history_lacks_is_a_fault() {
+    fn detects_lost_write() {
         let record = Record { acknowledged: vec![change(2), change(3)], ..Record::default() };
-        assert_eq!(lost(&[change(2), change(3), change(4)], &record), Vec::<String>::new());
-        assert_eq!(lost(&[change(2), change(4)], &record).len(), 1);
+        assert_eq!(lost_writes(&[change(2), change(3), change(4)], &record), Vec::<String>::new());
+        assert_eq!(lost_writes(&[change(2), change(4)], &record).len(), 1);
     }
 
     #[test]
-    fn a_watcher_that_misses_repeats_or_reorders_is_a_fault() {
+    fn detects_missing_duplicate_or_reordered_events() {
         let history = [change(2), change(3), change(4)];
-        assert_eq!(unlike(&history, &[history.to_vec()]), Vec::<String>::new());
-        assert_eq!(unlike(&history, &[vec![change(2), change(4)]]).len(), 1);
-        assert_eq!(unlike(&history, &[vec![change(2), change(3)]]).len(), 1);
-        assert_eq!(unlike(&history, &[vec![change(2), change(2), change(3), change(4)]]).len(), 1);
-        assert_eq!(unlike(&history, &[vec![change(3), change(2), change(4)]]).len(), 1);
+        assert_eq!(diverged(&history, &[history.to_vec()]), Vec::<String>::new());
+        assert_eq!(diverged(&history, &[vec![change(2), change(4)]]).len(), 1);
+        assert_eq!(diverged(&history, &[vec![change(2), change(3)]]).len(), 1);
+        assert_eq!(
+            diverged(&history, &[vec![change(2), change(2), change(3), change(4)]]).len(),
+            1
+        );
+        assert_eq!(diverged(&history, &[vec![change(3), change(2), change(4)]]).len(), 1);
     }
 }

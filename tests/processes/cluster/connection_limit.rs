@@ -3,7 +3,7 @@
 use tokio::net::TcpStream;
 
 use testkit::{
-    http::{Request, ask},
+    http::{Request, send},
     members::{Cluster, Setup},
 };
 
@@ -13,28 +13,28 @@ const OPEN_FILES: u32 = 400;
 const WRITTEN_MEBIBYTES: usize = 80;
 
 #[tokio::test]
-async fn a_member_writes_and_answers_probes_while_idle_clients_exceed_its_open_files() {
+async fn serves_when_idle_connections_exceed_fd_limit() {
     let mut setup = Setup::new(1);
     setup.open_files = Some(OPEN_FILES);
     let cluster = setup.start().await;
     let mut client = cluster.client(0).await;
     client.put("before", "the crowd", None).await.unwrap();
-    let mut crowd = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..OPEN_FILES + 100 {
-        crowd.push(TcpStream::connect(cluster.client_address(0)).await.unwrap());
+        idle.push(TcpStream::connect(cluster.client_address(0)).await.unwrap());
     }
     for _ in 0..WRITTEN_MEBIBYTES {
         client.put("key", vec![0; 1 << 20], None).await.unwrap();
     }
-    assert!(page(&cluster, "/health").await.contains(r#""health":"true""#));
-    let metrics = page(&cluster, "/metrics").await;
+    assert!(http_get(&cluster, "/health").await.contains(r#""health":"true""#));
+    let metrics = http_get(&cluster, "/metrics").await;
     let waits =
         |line: &str| line.strip_prefix("orrery_client_connections_waits_total ")?.parse().ok();
     assert!(metrics.lines().find_map(waits) > Some(0u64), "{metrics}");
     assert!(cluster.log(0).contains("too many connections of clients"));
 }
 
-async fn page(cluster: &Cluster, path: &str) -> String {
+async fn http_get(cluster: &Cluster, path: &str) -> String {
     let request = Request { method: "GET", path, headers: Vec::new(), body: "", lines: usize::MAX };
-    ask(cluster.client_address(0), &request).await.body
+    send(cluster.client_address(0), &request).await.body
 }

@@ -6,16 +6,16 @@ use std::{
 };
 
 use etcd_client::{AlarmAction, AlarmType, Client};
-use server::storage::{Place, Rows, Storage, tables::Table};
+use server::storage::{Location, Rows, Storage, tables::Table};
 use tokio::time::sleep;
 
 use super::members::{Cluster, Setup};
 
 /// Timeout for the alarm. The checks run every second.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Covers a few flush check intervals.
-const FLUSHED_AFTER: Duration = Duration::from_secs(2);
+const FLUSH_WAIT: Duration = Duration::from_secs(2);
 
 /// Starts 3 members with 10 keys. Returns `None` if the server under test may use another storage
 /// engine.
@@ -40,7 +40,7 @@ async fn cluster(flags: &[&str]) -> Option<(Cluster, Vec<std::path::PathBuf>)> {
 
 /// Flips one bit of the latest revision in a stopped member's store.
 fn corrupt(data_dir: &Path) {
-    let storage = Storage::open(Place::Directory(&data_dir.join("state"))).unwrap();
+    let storage = Storage::open(Location::Directory(&data_dir.join("state"))).unwrap();
     let snapshot = storage.snapshot();
     let mut cursor = snapshot.cursor(Table::Revisions);
     cursor.seek(&[]).unwrap();
@@ -57,29 +57,29 @@ fn corrupt(data_dir: &Path) {
 }
 
 /// Stops a follower, corrupts its store and returns its index.
-async fn corrupt_a_follower(cluster: &mut Cluster, data_dirs: &[std::path::PathBuf]) -> usize {
+async fn corrupt_follower(cluster: &mut Cluster, data_dirs: &[std::path::PathBuf]) -> usize {
     let victim = (cluster.leader().await + 1) % 3;
-    sleep(FLUSHED_AFTER).await;
+    sleep(FLUSH_WAIT).await;
     cluster.stop(victim).await;
     corrupt(&data_dirs[victim]);
     victim
 }
 
-async fn until_corrupt(client: &mut Client) -> Vec<u64> {
-    let begin = Instant::now();
+async fn wait_corrupt_alarm(client: &mut Client) -> Vec<u64> {
+    let start = Instant::now();
     loop {
-        let listed = client.alarm(AlarmAction::Get, AlarmType::Corrupt, None).await.unwrap();
-        if !listed.alarms().is_empty() {
-            return listed.alarms().iter().map(|alarm| alarm.member_id()).collect();
+        let resp = client.alarm(AlarmAction::Get, AlarmType::Corrupt, None).await.unwrap();
+        if !resp.alarms().is_empty() {
+            return resp.alarms().iter().map(|alarm| alarm.member_id()).collect();
         }
-        assert!(begin.elapsed() < PATIENCE, "no alarm in {PATIENCE:?}");
+        assert!(start.elapsed() < TIMEOUT, "no alarm in {TIMEOUT:?}");
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-async fn is_found(flags: &[&str], compacts: bool) {
+async fn assert_detected(flags: &[&str], compacts: bool) {
     let Some((mut cluster, data_dirs)) = cluster(flags).await else { return };
-    let victim = corrupt_a_follower(&mut cluster, &data_dirs).await;
+    let victim = corrupt_follower(&mut cluster, &data_dirs).await;
     cluster.restart(&[victim]).await.unwrap();
     let id = cluster.client(victim).await.status().await.unwrap().header().unwrap().member_id();
     let leader = cluster.leader().await;
@@ -88,30 +88,30 @@ async fn is_found(flags: &[&str], compacts: bool) {
         let revision = client.status().await.unwrap().header().unwrap().revision();
         client.compact(revision, None).await.unwrap();
     }
-    assert_eq!(until_corrupt(&mut client).await, [id]);
-    let refused = client.put("key", "value", None).await.unwrap_err().to_string();
-    assert!(refused.contains("etcdserver: corrupt cluster"), "{refused}");
+    assert_eq!(wait_corrupt_alarm(&mut client).await, [id]);
+    let err = client.put("key", "value", None).await.unwrap_err().to_string();
+    assert!(err.contains("etcdserver: corrupt cluster"), "{err}");
     client.get("key1", None).await.unwrap();
     let log = cluster.log(leader);
     assert!(log.contains("found data inconsistency with peers"), "{log}");
 }
 
 #[tokio::test]
-async fn a_member_with_other_data_is_found_by_comparing_everything() {
-    Box::pin(is_found(&["--corrupt-check-time=1s"], false)).await;
+async fn periodic_check_detects_corruption() {
+    Box::pin(assert_detected(&["--corrupt-check-time=1s"], false)).await;
 }
 
 #[tokio::test]
-async fn a_member_with_other_data_is_found_after_a_compaction() {
+async fn compact_hash_check_detects_corruption() {
     let flags = ["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"];
-    Box::pin(is_found(&flags, true)).await;
+    Box::pin(assert_detected(&flags, true)).await;
 }
 
 #[tokio::test]
-async fn a_member_with_other_data_does_not_start() {
+async fn initial_check_stops_corrupt_member() {
     let flags = ["--feature-gates=InitialCorruptCheck=true"];
     let Some((mut cluster, data_dirs)) = cluster(&flags).await else { return };
-    let victim = corrupt_a_follower(&mut cluster, &data_dirs).await;
+    let victim = corrupt_follower(&mut cluster, &data_dirs).await;
     cluster.restart(&[victim]).await.unwrap_err();
     let log = cluster.log(victim);
     assert!(log.contains("found different hash values from remote peer"), "{log}");
@@ -119,7 +119,7 @@ async fn a_member_with_other_data_does_not_start() {
 }
 
 #[tokio::test]
-async fn members_that_hold_the_same_start_together_and_one_by_one() {
+async fn initial_check_passes_on_healthy_members() {
     let flags = ["--experimental-initial-corrupt-check=true"];
     let Some((mut cluster, _)) = cluster(&flags).await else { return };
     let follower = (cluster.leader().await + 1) % 3;
@@ -129,11 +129,11 @@ async fn members_that_hold_the_same_start_together_and_one_by_one() {
     cluster.kill(&[0, 1, 2]);
     cluster.restart(&[0, 1, 2]).await.unwrap();
     // Members that start together must not block on each other's hash requests.
-    let waited = |line: &str| {
+    let timed_out = |line: &str| {
         line.contains("failed hash kv request")
             && (line.contains("no reply in time") || line.contains("timed out"))
     };
-    for log in [0, 1, 2].map(|at| cluster.log(at)) {
-        assert!(!log.lines().any(waited), "{log}");
+    for log in [0, 1, 2].map(|i| cluster.log(i)) {
+        assert!(!log.lines().any(timed_out), "{log}");
     }
 }

@@ -21,17 +21,17 @@ fn flags(registry: &str) -> Vec<String> {
     ]
 }
 
-async fn want(registry: &Cluster, size: &str) {
+async fn set_size(registry: &Cluster, size: &str) {
     let key = format!("/_etcd/registry/{TOKEN}/_config/size");
     let mut client = registry.client(0).await;
     client.put(key, size, None::<PutOptions>).await.unwrap();
 }
 
 #[tokio::test]
-async fn members_find_each_other_in_a_registry_and_the_last_to_come_is_turned_away() {
-    let _turn = machine::exclusive();
+async fn bootstraps_through_discovery_once() {
+    let _lock = machine::exclusive();
     let registry = Cluster::start(1).await;
-    want(&registry, "3").await;
+    set_size(&registry, "3").await;
     let mut setup = Setup::new(3);
     setup.flags = flags(&registry.endpoint(0));
     let mut cluster = setup.start().await;
@@ -53,43 +53,43 @@ async fn members_find_each_other_in_a_registry_and_the_last_to_come_is_turned_aw
 }
 
 #[tokio::test]
-async fn a_registry_that_is_full_or_was_not_prepared_ends_the_start_in_etcds_words() {
-    let _turn = machine::exclusive();
+async fn full_or_unprepared_registry_fails_with_etcd_errors() {
+    let _lock = machine::exclusive();
     let registry = Cluster::start(1).await;
-    let refused = |words: &'static str| {
+    let fails_with = |expected: &'static str| {
         let mut setup = Setup::new(1);
         setup.flags = flags(&registry.endpoint(0));
         async move {
             let mut cluster = setup.prepare();
             cluster.spawn(0);
-            assert!(!cluster.ended(0).await.success());
+            assert!(!cluster.wait_exit(0).await.success());
             let log = cluster.log(0);
-            assert!(log.contains(words), "{log}");
+            assert!(log.contains(expected), "{log}");
         }
     };
-    refused("failed to join discovery cluster (discovery: size key not found)").await;
-    want(&registry, "none").await;
-    refused("failed to join discovery cluster (discovery: size key is bad)").await;
-    want(&registry, "1").await;
+    fails_with("failed to join discovery cluster (discovery: size key not found)").await;
+    set_size(&registry, "none").await;
+    fails_with("failed to join discovery cluster (discovery: size key is bad)").await;
+    set_size(&registry, "1").await;
     let mut client = registry.client(0).await;
     let key = format!("/_etcd/registry/{TOKEN}/members/1");
     client.put(key, "other=http://127.0.0.1:1", None).await.unwrap();
-    refused("failed to join discovery cluster (discovery: cluster is full)").await;
+    fails_with("failed to join discovery cluster (discovery: cluster is full)").await;
 }
 
 /// A member does not serve until all expected peers have registered.
 #[tokio::test]
-async fn a_member_waits_for_the_others() {
-    let _turn = machine::exclusive();
+async fn waits_for_peers_to_register() {
+    let _lock = machine::exclusive();
     let registry = Cluster::start(1).await;
-    want(&registry, "2").await;
+    set_size(&registry, "2").await;
     let mut setup = Setup::new(2);
     setup.flags = flags(&registry.endpoint(0));
     let mut cluster = setup.prepare();
     cluster.spawn(0);
-    let begin = Instant::now();
+    let start = Instant::now();
     while !cluster.log(0).contains("waiting for peers from discovery service") {
-        assert!(begin.elapsed() < Duration::from_secs(30), "{}", cluster.log(0));
+        assert!(start.elapsed() < Duration::from_secs(30), "{}", cluster.log(0));
         sleep(Duration::from_millis(20)).await;
     }
     assert!(client(&cluster.endpoint(0)).await.status().await.is_err());

@@ -25,7 +25,7 @@ const RESPONSE_BYTES_MAX: usize = REQUEST_BYTES_MAX + MIB / 2;
 const KEYS: usize = 6;
 
 /// Enough to transfer 12 MiB on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn watch(channel: &Channel, create: WatchCreateRequest) -> Streaming<WatchResponse> {
     let create =
@@ -42,19 +42,19 @@ async fn watch(channel: &Channel, create: WatchCreateRequest) -> Streaming<Watch
 }
 
 /// An event's key, revision and previous value size.
-type Told = (String, i64, Option<usize>);
+type Event = (String, i64, Option<usize>);
 
 /// Receives events up to revision `last`. Returns each reassembled response with its fragment
 /// count.
-async fn told(stream: &mut Streaming<WatchResponse>, last: i64) -> Vec<(usize, Vec<Told>)> {
+async fn receive(stream: &mut Streaming<WatchResponse>, last: i64) -> Vec<(usize, Vec<Event>)> {
     let mut all = Vec::new();
     let (mut parts, mut events) = (0, Vec::new());
     loop {
-        let response = timeout(PATIENCE, stream.message()).await.expect("timed out");
+        let response = timeout(TIMEOUT, stream.message()).await.expect("timed out");
         let response = response.unwrap().expect("stream closed");
         let size = response.encoded_len();
-        let is_part = parts > 0 || response.fragment;
-        assert!(!is_part || size < RESPONSE_BYTES_MAX, "fragment of {size} bytes");
+        let is_fragment = parts > 0 || response.fragment;
+        assert!(!is_fragment || size < RESPONSE_BYTES_MAX, "fragment of {size} bytes");
         assert!(!response.events.is_empty(), "an empty response");
         parts += 1;
         events.extend(response.events.iter().map(|event| {
@@ -97,58 +97,58 @@ async fn write(channel: &Channel) -> i64 {
 }
 
 /// Returns the events that [`write`] causes, in order.
-fn written() -> Vec<Told> {
-    let revision = |at: usize| i64::try_from(at + 2).unwrap();
+fn expected_events() -> Vec<Event> {
+    let revision = |i: usize| i64::try_from(i + 2).unwrap();
     let puts = (0..KEYS).map(|key| (key.to_string(), revision(key), None));
-    let again = [0, 1].map(|key: usize| (key.to_string(), revision(KEYS), Some(MIB)));
+    let updates = [0, 1].map(|key: usize| (key.to_string(), revision(KEYS), Some(MIB)));
     let deletes = (0..KEYS).map(|key| (key.to_string(), revision(KEYS + 1), Some(MIB)));
-    puts.chain(again).chain(deletes).collect()
+    puts.chain(updates).chain(deletes).collect()
 }
 
 /// Asserts that no event is missing, and that a revision is split only across fragments.
 #[track_caller]
-fn check(told: &[(usize, Vec<Told>)]) {
-    let all: Vec<Told> = told.iter().flat_map(|(_, events)| events.clone()).collect();
-    assert_eq!(all, written());
-    for pair in told.windows(2) {
+fn check(batches: &[(usize, Vec<Event>)]) {
+    let all: Vec<Event> = batches.iter().flat_map(|(_, events)| events.clone()).collect();
+    assert_eq!(all, expected_events());
+    for pair in batches.windows(2) {
         let (before, after) = (pair[0].1.last().unwrap(), &pair[1].1[0]);
         assert!(before.1 < after.1, "revision {} is split", after.1);
     }
 }
 
 #[tokio::test]
-async fn large_revisions_come_in_parts_below_the_limit_to_who_takes_fragments() {
+async fn fragments_large_revisions_only_on_request() {
     let mut setup = Setup::new(1);
     setup.flags = vec![format!("--max-request-bytes={REQUEST_BYTES_MAX}")];
     let cluster = setup.start().await;
     let channel = Channel::from_shared(cluster.endpoint(0)).unwrap().connect().await.unwrap();
-    let of = |fragment, start_revision| WatchCreateRequest {
+    let create = |fragment, start_revision| WatchCreateRequest {
         fragment,
         start_revision,
         ..WatchCreateRequest::default()
     };
-    let mut live = watch(&channel, of(true, 0)).await;
-    let mut live_whole = watch(&channel, of(false, 0)).await;
+    let mut live = watch(&channel, create(true, 0)).await;
+    let mut live_whole = watch(&channel, create(false, 0)).await;
     let (last, fragmented, whole) =
-        tokio::join!(write(&channel), told(&mut live, 9), told(&mut live_whole, 9));
+        tokio::join!(write(&channel), receive(&mut live, 9), receive(&mut live_whole, 9));
     assert_eq!(last, 9);
-    let mut late = watch(&channel, of(true, 1)).await;
-    let mut late_whole = watch(&channel, of(false, 1)).await;
-    let late_fragmented = told(&mut late, last).await;
-    let late_whole = told(&mut late_whole, last).await;
-    for told in [&fragmented, &whole, &late_fragmented, &late_whole] {
-        check(told);
+    let mut late = watch(&channel, create(true, 1)).await;
+    let mut late_whole = watch(&channel, create(false, 1)).await;
+    let late_fragmented = receive(&mut late, last).await;
+    let late_whole = receive(&mut late_whole, last).await;
+    for batches in [&fragmented, &whole, &late_fragmented, &late_whole] {
+        check(batches);
     }
     // With previous values, the transaction is 4 MiB and the delete 6 MiB.
-    for told in [&fragmented, &late_fragmented] {
+    for batches in [&fragmented, &late_fragmented] {
         assert!(
-            told.last().unwrap().0 >= 3,
+            batches.last().unwrap().0 >= 3,
             "delete has {} fragments",
-            told.last().unwrap().0
+            batches.last().unwrap().0
         );
     }
     assert!(fragmented[KEYS].0 >= 2, "transaction has {} fragments", fragmented[KEYS].0);
-    for told in [&whole, &late_whole] {
-        assert!(told.iter().all(|(parts, _)| *parts == 1), "unrequested fragments");
+    for batches in [&whole, &late_whole] {
+        assert!(batches.iter().all(|(parts, _)| *parts == 1), "unrequested fragments");
     }
 }

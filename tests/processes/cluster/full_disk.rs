@@ -16,39 +16,39 @@ use testkit::{
     members::{Cluster, Setup},
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A cluster with a separate disk for each member.
-struct OnDisks {
+struct Fixture {
     cluster: Cluster,
     disks: Vec<Disk>,
-    random: StdRng,
+    rng: StdRng,
 }
 
-impl OnDisks {
+impl Fixture {
     /// Returns `None` if this host cannot mount disks.
-    async fn start(size: usize, mebibytes: u32, flags: &[&str]) -> Option<OnDisks> {
+    async fn start(size: usize, mebibytes: u32, flags: &[&str]) -> Option<Fixture> {
         let (mut setup, mut disks) = (Setup::new(size), Vec::new());
-        for (at, dir) in setup.data_dirs.iter_mut().enumerate() {
-            let made = Disk::of_mebibytes(dir.parent().unwrap(), &format!("disk{at}"), mebibytes);
+        for (i, dir) in setup.data_dirs.iter_mut().enumerate() {
+            let result = Disk::create_mib(dir.parent().unwrap(), &format!("disk{i}"), mebibytes);
             let disk =
-                made.inspect_err(|why| announce(&format!("SKIPPED: no disk: {why}"))).ok()?;
+                result.inspect_err(|err| announce(&format!("SKIPPED: no disk: {err}"))).ok()?;
             *dir = disk.path().join("data");
             disks.push(disk);
         }
         setup.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
-        Some(OnDisks { cluster: setup.start().await, disks, random: StdRng::seed_from_u64(1) })
+        Some(Fixture { cluster: setup.start().await, disks, rng: StdRng::seed_from_u64(1) })
     }
 
     /// Returns a client without a timeout, because compacting a full disk is slow.
-    async fn client(&self, at: usize) -> Client {
-        Client::connect([self.cluster.endpoint(at)], None).await.unwrap()
+    async fn client(&self, i: usize) -> Client {
+        Client::connect([self.cluster.endpoint(i)], None).await.unwrap()
     }
 
     /// Returns an incompressible value.
     fn value(&mut self, bytes: usize) -> Vec<u8> {
         let mut value = vec![0; bytes];
-        self.random.fill(&mut value[..]);
+        self.rng.fill(&mut value[..]);
         value
     }
 
@@ -71,15 +71,15 @@ impl OnDisks {
     /// Runs the operator's remaining steps after delete and compact, and checks that writes succeed
     /// again.
     async fn defragment_and_disarm(&self) {
-        for at in self.cluster.indices() {
-            self.client(at).await.defragment().await.unwrap();
+        for i in self.cluster.indices() {
+            self.client(i).await.defragment().await.unwrap();
         }
         let mut client = self.client(0).await;
-        let listed = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
-        for alarm in listed.alarms() {
-            let mut of = AlarmOptions::new();
-            of.with_member(alarm.member_id());
-            client.alarm(AlarmAction::Deactivate, alarm.alarm(), Some(of)).await.unwrap();
+        let resp = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
+        for alarm in resp.alarms() {
+            let mut options = AlarmOptions::new();
+            options.with_member(alarm.member_id());
+            client.alarm(AlarmAction::Deactivate, alarm.alarm(), Some(options)).await.unwrap();
         }
         client.put("again", "", None).await.unwrap();
         // Each member checks its disk twice a second.
@@ -88,7 +88,7 @@ impl OnDisks {
     }
 }
 
-impl Drop for OnDisks {
+impl Drop for Fixture {
     /// Unmounts the disks first, because they are inside the cluster's directory.
     fn drop(&mut self) {
         self.cluster.kill(&self.cluster.indices());
@@ -101,18 +101,18 @@ impl Drop for OnDisks {
 /// On a busy machine, deleting 100,000 keys can exceed the server's request timeout. The delete is
 /// still applied, so its result is read from the store.
 async fn delete(client: &mut Client, prefix: &str) -> usize {
-    let counted = Some(GetOptions::new().with_prefix().with_count_only());
-    let before = client.get(prefix, counted.clone()).await.unwrap().count();
+    let count_only = Some(GetOptions::new().with_prefix().with_count_only());
+    let before = client.get(prefix, count_only.clone()).await.unwrap().count();
     let is_timeout = |error: &Error| error.to_string().contains("request timed out");
     match client.delete(prefix, Some(DeleteOptions::new().with_prefix())).await {
         Ok(deleted) => assert_eq!(deleted.deleted(), before),
         Err(error) => assert!(is_timeout(&error), "{error}"),
     }
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let after = loop {
-        match client.get(prefix, counted.clone()).await {
+        match client.get(prefix, count_only.clone()).await {
             Ok(after) => break after,
-            Err(error) => assert!(is_timeout(&error) && Instant::now() < end, "{error}"),
+            Err(error) => assert!(is_timeout(&error) && Instant::now() < deadline, "{error}"),
         }
     };
     assert_eq!(after.count(), 0);
@@ -122,14 +122,14 @@ async fn delete(client: &mut Client, prefix: &str) -> usize {
 }
 
 async fn count(client: &mut Client) -> usize {
-    let numbered = GetOptions::new().with_range("4").with_count_only();
-    usize::try_from(client.get("0", Some(numbered)).await.unwrap().count()).unwrap()
+    let options = GetOptions::new().with_range("4").with_count_only();
+    usize::try_from(client.get("0", Some(options)).await.unwrap().count()).unwrap()
 }
 
 /// Deletes a quarter of the keys. Every SST file keeps three quarters of its rows, in total far
 /// more than the free space.
-async fn a_quarter_is_deleted(size: usize, mebibytes: u32, value_bytes: usize) {
-    let Some(mut full) = OnDisks::start(size, mebibytes, &["--quota-backend-bytes=-1"]).await
+async fn delete_quarter(size: usize, mebibytes: u32, value_bytes: usize) {
+    let Some(mut full) = Fixture::start(size, mebibytes, &["--quota-backend-bytes=-1"]).await
     else {
         return;
     };
@@ -138,55 +138,55 @@ async fn a_quarter_is_deleted(size: usize, mebibytes: u32, value_bytes: usize) {
     full.cluster.kill(&all);
     full.cluster.restart(&all).await.unwrap();
     let mut deleted = delete(&mut full.client(0).await, "1/").await;
-    for at in all {
+    for i in all {
         // Also waits for this member to compact.
-        let mut client = full.client(at).await;
-        deleted += delete(&mut client, &format!("0/{}", 40 * at + 40)).await;
+        let mut client = full.client(i).await;
+        deleted += delete(&mut client, &format!("0/{}", 40 * i + 40)).await;
         assert_eq!(count(&mut client).await, keys - deleted);
     }
     full.defragment_and_disarm().await;
 }
 
 #[tokio::test]
-async fn deleting_a_quarter_makes_room_on_three_members_after_a_restart() {
-    Box::pin(a_quarter_is_deleted(3, 200, 100_000)).await;
+async fn partial_delete_frees_space_after_restart() {
+    Box::pin(delete_quarter(3, 200, 100_000)).await;
 }
 
 #[tokio::test]
 #[ignore = "long"]
-async fn deleting_a_quarter_makes_room_on_a_disk_with_the_largest_files() {
-    Box::pin(a_quarter_is_deleted(1, 4400, 1_000_000)).await;
+async fn partial_delete_frees_space_with_largest_files() {
+    Box::pin(delete_quarter(1, 4400, 1_000_000)).await;
 }
 
 /// Deleting small keys writes nearly as much as putting them did.
 #[tokio::test]
-async fn a_disk_full_of_small_keys_can_be_emptied_with_one_request() {
-    let Some(mut full) = OnDisks::start(1, 48, &[]).await else { return };
+async fn single_delete_empties_disk_of_small_keys() {
+    let Some(mut full) = Fixture::start(1, 48, &[]).await else { return };
     let keys = full.fill(100).await;
     assert_eq!(delete(&mut full.client(0).await, "").await, keys);
     full.defragment_and_disarm().await;
 }
 
 #[tokio::test]
-async fn an_alarm_disarms_itself_after_a_few_large_values_among_many_small_ones_are_deleted() {
-    let Some(mut full) = OnDisks::start(1, 128, &["--auto-disarm-nospace"]).await else { return };
+async fn alarm_auto_disarms_after_deleting_large_values() {
+    let Some(mut full) = Fixture::start(1, 128, &["--auto-disarm-nospace"]).await else { return };
     let mut client = full.client(0).await;
     for key in 0..40 {
         client.put(format!("large/{key}"), full.value(1_000_000), None).await.unwrap();
     }
     full.fill(10_000).await;
     delete(&mut client, "large/").await;
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while let Err(error) = client.put("again", "", None).await {
-        assert!(Instant::now() < end, "{error}");
+        assert!(Instant::now() < deadline, "{error}");
         sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// The burst fits only if the Raft log is purged during it.
 #[tokio::test]
-async fn a_burst_that_takes_a_third_of_a_small_disk_raises_no_alarm() {
-    let Some(mut small) = OnDisks::start(1, 128, &[]).await else { return };
+async fn write_burst_on_small_disk_raises_no_alarm() {
+    let Some(mut small) = Fixture::start(1, 128, &[]).await else { return };
     let (mut client, value) = (small.client(0).await, small.value(1_000_000));
     for key in 0..42 {
         client.put(format!("large/{key}"), value.clone(), None).await.unwrap();
@@ -194,8 +194,8 @@ async fn a_burst_that_takes_a_third_of_a_small_disk_raises_no_alarm() {
 }
 
 #[tokio::test]
-async fn a_small_store_that_is_rewritten_and_compacted_never_fills_its_disk() {
-    let Some(mut small) = OnDisks::start(1, 128, &[]).await else { return };
+async fn churn_with_compaction_never_fills_disk() {
+    let Some(mut small) = Fixture::start(1, 128, &[]).await else { return };
     let mut client = small.client(0).await;
     for _ in 0..60 {
         for key in 0..50 {

@@ -9,7 +9,7 @@ use tokio::{
 use testkit::members::Cluster;
 
 #[tokio::test]
-async fn the_limit_that_closed_a_connection_is_logged() {
+async fn logs_limit_that_closed_connection() {
     let cluster = Cluster::start(1).await;
     // Empty SETTINGS, a `POST`, and 1000 empty DATA frames.
     let http2 = [
@@ -18,15 +18,15 @@ async fn the_limit_that_closed_a_connection_is_logged() {
         &b"\0\0\0\0\0\0\0\0\x01".repeat(1000),
     ];
     let http1 = [&b"GET /health HTTP/1.1\r\n"[..], &b"a: b\r\n".repeat(5000), b"\r\n"];
-    for (sent, limit) in
+    for (bytes, limit) in
         [(http2.concat(), "too_many_data_frames"), (http1.concat(), "header_too_large")]
     {
         let mut socket = TcpStream::connect(cluster.client_address(0)).await.unwrap();
         // The member may close the connection before reading everything.
-        let _ = socket.write_all(&sent).await;
-        let end = Instant::now() + Duration::from_secs(20);
+        let _ = socket.write_all(&bytes).await;
+        let deadline = Instant::now() + Duration::from_secs(20);
         while !cluster.log(0).contains(&format!("\"limit\":\"{limit}\"")) {
-            assert!(Instant::now() < end, "{limit} is not logged:\n{}", cluster.log(0));
+            assert!(Instant::now() < deadline, "{limit} is not logged:\n{}", cluster.log(0));
             sleep(Duration::from_millis(20)).await;
         }
     }

@@ -20,7 +20,7 @@ use self::raw_call::{KV_PUT, KV_RANGE, KV_TXN, UNARY_METHODS, call};
 use testkit::members::Cluster;
 
 /// Every request must complete within this time, whatever it contains.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
+const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Mutated messages for each method.
 const MUTATIONS: u64 = 300;
@@ -28,35 +28,35 @@ const MUTATIONS: u64 = 300;
 /// Exceeds any decoder's recursion limit.
 const NESTED_TXNS: usize = 2000;
 
-async fn connect(cluster: &Cluster, at: usize) -> Channel {
-    let endpoint = format!("http://{}", cluster.client_address(at));
+async fn connect(cluster: &Cluster, i: usize) -> Channel {
+    let endpoint = format!("http://{}", cluster.client_address(i));
     Channel::from_shared(endpoint).unwrap().connect().await.unwrap()
 }
 
 /// Asserts that the member still serves valid requests from another client.
-async fn assert_serves(cluster: &Cluster, at: usize, after: &str) {
+async fn assert_serves(cluster: &Cluster, i: usize, after: &str) {
     let work = async {
-        let mut client = cluster.client(at).await;
+        let mut client = cluster.client(i).await;
         client.put("good", after, None).await?;
         let reply = client.get("good", None).await?;
         Ok::<_, etcd_client::Error>(reply.kvs()[0].value().to_vec())
     };
-    let found = timeout(ANSWER_DEADLINE, work).await;
-    let found = found.unwrap_or_else(|_| panic!("member {at} hangs after {after}"));
-    let found = found.unwrap_or_else(|error| panic!("member {at} after {after}: {error}"));
-    assert_eq!(found, after.as_bytes(), "member {at} after {after}");
-    assert!(!cluster.log(at).contains("panicked"), "member {at} panicked after {after}");
+    let value = timeout(RPC_TIMEOUT, work).await;
+    let value = value.unwrap_or_else(|_| panic!("member {i} hangs after {after}"));
+    let value = value.unwrap_or_else(|error| panic!("member {i} after {after}: {error}"));
+    assert_eq!(value, after.as_bytes(), "member {i} after {after}");
+    assert!(!cluster.log(i).contains("panicked"), "member {i} panicked after {after}");
 }
 
 /// Returns the status code of a call, `Code::Ok` on success.
 async fn code_of<T>(call: impl Future<Output = Result<T, Status>>) -> Code {
-    let outcome = timeout(ANSWER_DEADLINE, call).await.expect("call timed out");
+    let outcome = timeout(RPC_TIMEOUT, call).await.expect("call timed out");
     outcome.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
 #[track_caller]
-fn assert_code(what: &str, found: Code, expected: Code) {
-    assert_eq!(found, expected, "{what}");
+fn assert_code(label: &str, actual: Code, expected: Code) {
+    assert_eq!(actual, expected, "{label}");
 }
 
 fn put(key: impl Into<Bytes>) -> PutRequest {
@@ -73,11 +73,11 @@ fn txn(operations: impl IntoIterator<Item = request_op::Request>) -> TxnRequest 
 }
 
 fn puts(count: usize) -> TxnRequest {
-    txn((0..count).map(|at| request_op::Request::RequestPut(put(at.to_string()))))
+    txn((0..count).map(|i| request_op::Request::RequestPut(put(i.to_string()))))
 }
 
 #[tokio::test]
-async fn wrong_numbers_and_missing_keys_get_etcds_codes() {
+async fn invalid_kv_requests_get_etcd_codes() {
     let cluster = Cluster::start(1).await;
     let mut kv = KvClient::new(connect(&cluster, 0).await);
     let put_cases = [
@@ -90,8 +90,8 @@ async fn wrong_numbers_and_missing_keys_get_etcds_codes() {
             Code::InvalidArgument,
         ),
     ];
-    for (what, request, expected) in put_cases {
-        assert_code(what, code_of(kv.put(request)).await, expected);
+    for (label, request, expected) in put_cases {
+        assert_code(label, code_of(kv.put(request)).await, expected);
     }
     let range_cases = [
         ("no key", range(b""), Code::InvalidArgument),
@@ -101,19 +101,19 @@ async fn wrong_numbers_and_missing_keys_get_etcds_codes() {
         ("unknown order", RangeRequest { sort_order: 9, ..range(b"a") }, Code::InvalidArgument),
         ("negative limit", RangeRequest { limit: -1, ..range(b"a") }, Code::Ok),
     ];
-    for (what, request, expected) in range_cases {
-        assert_code(what, code_of(kv.range(request)).await, expected);
+    for (label, request, expected) in range_cases {
+        assert_code(label, code_of(kv.range(request)).await, expected);
     }
     for (revision, expected) in [(-1, Code::OutOfRange), (1 << 40, Code::OutOfRange)] {
         let request = CompactionRequest { revision, physical: false };
-        let what = format!("compact {revision}");
-        assert_code(&what, code_of(kv.compact(request)).await, expected);
+        let label = format!("compact {revision}");
+        assert_code(&label, code_of(kv.compact(request)).await, expected);
     }
     assert_serves(&cluster, 0, "wrong numbers").await;
 }
 
 #[tokio::test]
-async fn wrong_leases_get_etcds_codes() {
+async fn invalid_lease_requests_get_etcd_codes() {
     let cluster = Cluster::start(1).await;
     let mut leases = LeaseClient::new(connect(&cluster, 0).await);
     let grants = [
@@ -124,9 +124,9 @@ async fn wrong_leases_get_etcds_codes() {
         ("duplicate id", 60, 5, Code::FailedPrecondition),
         ("negative id", 60, -5, Code::Ok),
     ];
-    for (what, ttl, id, expected) in grants {
-        let found = code_of(leases.lease_grant(LeaseGrantRequest { ttl, id })).await;
-        assert_code(what, found, expected);
+    for (label, ttl, id, expected) in grants {
+        let actual = code_of(leases.lease_grant(LeaseGrantRequest { ttl, id })).await;
+        assert_code(label, actual, expected);
     }
     let revoke = leases.lease_revoke(LeaseRevokeRequest { id: -9 });
     assert_code("unknown lease", code_of(revoke).await, Code::NotFound);
@@ -134,7 +134,7 @@ async fn wrong_leases_get_etcds_codes() {
 }
 
 #[tokio::test]
-async fn keys_may_hold_any_bytes() {
+async fn accepts_binary_keys() {
     let cluster = Cluster::start(1).await;
     let mut kv = KvClient::new(connect(&cluster, 0).await);
     for key in [&b"\0"[..], b"\0\0\0", b"a\0b", b"\xff\xfe\x80", b"\xc3\x28"] {
@@ -147,13 +147,13 @@ async fn keys_may_hold_any_bytes() {
 }
 
 #[tokio::test]
-async fn requests_that_are_too_large_are_refused() {
+async fn rejects_oversized_requests() {
     let cluster = Cluster::start(1).await;
     let mut kv = KvClient::new(connect(&cluster, 0).await);
-    let just_too_many = code_of(kv.txn(puts(129))).await;
-    assert_code("129 operations", just_too_many, Code::InvalidArgument);
-    let just_enough = code_of(kv.txn(puts(128))).await;
-    assert_code("128 operations", just_enough, Code::Ok);
+    let over_limit = code_of(kv.txn(puts(129))).await;
+    assert_code("129 operations", over_limit, Code::InvalidArgument);
+    let at_limit = code_of(kv.txn(puts(128))).await;
+    assert_code("128 operations", at_limit, Code::Ok);
     let larger = PutRequest { value: Bytes::from(vec![1; 1_600_000]), ..put("large") };
     assert_code("1.6 MB", code_of(kv.put(larger)).await, Code::InvalidArgument);
     // These exceed the transport limit, so the stream may be reset mid-send.
@@ -169,7 +169,7 @@ async fn requests_that_are_too_large_are_refused() {
 }
 
 #[tokio::test]
-async fn requests_of_a_watch_that_say_nothing_are_passed_over() {
+async fn ignores_empty_watch_requests() {
     let cluster = Cluster::start(1).await;
     let mut watches = WatchClient::new(connect(&cluster, 0).await);
     let create = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
@@ -177,12 +177,12 @@ async fn requests_of_a_watch_that_say_nothing_are_passed_over() {
     let unions = [None, None, Some(create), None];
     let requests = unions.map(|request_union| WatchRequest { request_union });
     let mut responses = watches.watch(tokio_stream::iter(requests)).await.unwrap().into_inner();
-    let first = timeout(ANSWER_DEADLINE, responses.message()).await.unwrap().unwrap().unwrap();
+    let first = timeout(RPC_TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap();
     assert!(first.created && !first.canceled, "{first:?}");
 }
 
 #[tokio::test]
-async fn a_watch_from_before_the_beginning_is_cancelled() {
+async fn cancels_watch_with_negative_revision() {
     let cluster = Cluster::start(1).await;
     let mut watches = WatchClient::new(connect(&cluster, 0).await);
     let create = WatchCreateRequest {
@@ -193,13 +193,13 @@ async fn a_watch_from_before_the_beginning_is_cancelled() {
     let union = watch_request::RequestUnion::CreateRequest(create);
     let requests = tokio_stream::iter([WatchRequest { request_union: Some(union) }]);
     let mut responses = watches.watch(requests).await.unwrap().into_inner();
-    let first = timeout(ANSWER_DEADLINE, responses.message()).await.unwrap().unwrap().unwrap();
+    let first = timeout(RPC_TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap();
     assert!(first.created && first.canceled, "{first:?}");
     assert_serves(&cluster, 0, "a rejected watch").await;
 }
 
 #[tokio::test]
-async fn mutated_messages_are_answered() {
+async fn responds_to_mutated_messages() {
     let cluster = Cluster::start(1).await;
     let channel = connect(&cluster, 0).await;
     let seed = mutation::seed();
@@ -207,15 +207,15 @@ async fn mutated_messages_are_answered() {
     for (method, valid) in UNARY_METHODS {
         for case in 0..MUTATIONS {
             let message = mutation::mutate(&valid(), seed + case);
-            let answer = timeout(ANSWER_DEADLINE, call(&channel, method, message.clone())).await;
-            assert!(answer.is_ok(), "{method} hangs, seed {seed}, case {case}: {message:02x?}");
+            let result = timeout(RPC_TIMEOUT, call(&channel, method, message.clone())).await;
+            assert!(result.is_ok(), "{method} hangs, seed {seed}, case {case}: {message:02x?}");
         }
         assert_serves(&cluster, 0, method).await;
     }
 }
 
 #[tokio::test]
-async fn messages_that_no_decoder_should_follow_are_refused() {
+async fn rejects_malformed_protobuf() {
     let cluster = Cluster::start(1).await;
     let channel = connect(&cluster, 0).await;
     let mut nested = TxnRequest::default().encode_to_vec();
@@ -223,17 +223,17 @@ async fn messages_that_no_decoder_should_follow_are_refused() {
         // A `TxnRequest` with one operation in field 2, which holds the inner one in field 4.
         nested = length_delimited(2, &length_delimited(4, &nested));
     }
-    let endless = [&[0x0a][..], &[0xff; 9], &[0x01]].concat();
+    let overlong = [&[0x0a][..], &[0xff; 9], &[0x01]].concat();
     let cases = [
         ("nested transactions", KV_TXN, nested),
-        ("a length past the end", KV_RANGE, endless.clone()),
-        ("a length past the end", KV_PUT, endless),
+        ("a length past the end", KV_RANGE, overlong.clone()),
+        ("a length past the end", KV_PUT, overlong),
         ("an unfinished varint", KV_RANGE, vec![0xff; 20]),
         ("an unterminated group", KV_RANGE, vec![0x0b; 1000]),
     ];
-    for (what, method, message) in cases {
-        assert_ne!(code_of(call(&channel, method, message.into())).await, Code::Ok, "{what}");
-        assert_serves(&cluster, 0, what).await;
+    for (label, method, message) in cases {
+        assert_ne!(code_of(call(&channel, method, message.into())).await, Code::Ok, "{label}");
+        assert_serves(&cluster, 0, label).await;
     }
     let unknown = code_of(call(&channel, "/etcdserverpb.KV/Burn", Bytes::new())).await;
     assert_code("an unknown method", unknown, Code::Unimplemented);
@@ -247,19 +247,19 @@ fn length_delimited(field: u8, content: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn garbage_on_client_and_peer_ports_harms_nobody() {
+async fn survives_garbage_on_client_and_peer_ports() {
     let cluster = Cluster::start(3).await;
-    for (at, address) in [(0, cluster.client_address(0)), (1, cluster.peer_address(1))] {
-        for (what, bytes) in garbage::kinds() {
+    for (i, address) in [(0, cluster.client_address(0)), (1, cluster.peer_address(1))] {
+        for (label, bytes) in garbage::payloads() {
             garbage::send(address, &bytes).await;
-            assert_serves(&cluster, at, what).await;
+            assert_serves(&cluster, i, label).await;
         }
-        let _idle = garbage::connect_and_stay(address).await;
-        for at in cluster.indices() {
-            assert_serves(&cluster, at, "idle connections").await;
+        let _idle = garbage::open_idle(address).await;
+        for i in cluster.indices() {
+            assert_serves(&cluster, i, "idle connections").await;
         }
     }
-    for at in cluster.indices() {
-        assert!(!cluster.log(at).contains("panicked"), "member {at} panicked");
+    for i in cluster.indices() {
+        assert!(!cluster.log(i).contains("panicked"), "member {i} panicked");
     }
 }

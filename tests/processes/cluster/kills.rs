@@ -29,29 +29,29 @@ impl Victims {
 }
 
 async fn survives_kills(victims: Victims) {
-    let _turn = machine::exclusive();
+    let _lock = machine::exclusive();
     let mut cluster = Cluster::start(3).await;
     let traffic = Traffic::start(cluster.endpoints());
     for round in 0..machine::fault_rounds() {
-        traffic.flows(SOME_WRITES).await.unwrap();
-        let chosen = victims.choose(&cluster).await;
-        cluster.kill(&chosen);
-        if chosen.len() < 2 {
-            let flows = traffic.flows(SOME_WRITES).await;
-            flows.unwrap_or_else(|fault| panic!("round {round}, {victims:?} killed: {fault}"));
+        traffic.wait_writes(SOME_WRITES).await.unwrap();
+        let targets = victims.choose(&cluster).await;
+        cluster.kill(&targets);
+        if targets.len() < 2 {
+            let result = traffic.wait_writes(SOME_WRITES).await;
+            result.unwrap_or_else(|err| panic!("round {round}, {victims:?} killed: {err}"));
         }
-        cluster.restart(&chosen).await.unwrap();
+        cluster.restart(&targets).await.unwrap();
     }
-    traffic.flows(SOME_WRITES).await.unwrap();
+    traffic.wait_writes(SOME_WRITES).await.unwrap();
     let record = traffic.finish().await;
-    check::assert_none(&check::faults(&cluster, &record).await);
+    check::assert_none(&check::violations(&cluster, &record).await);
     report(&format!("kill -9 of {victims:?}"), &record);
 }
 
 #[expect(clippy::print_stdout, reason = "test summary")]
-fn report(what: &str, record: &Record) {
+fn report(label: &str, record: &Record) {
     println!(
-        "{what}, {} rounds: {} acknowledged writes verified, {} of unknown outcome, revision {}",
+        "{label}, {} rounds: {} acknowledged writes verified, {} of unknown outcome, revision {}",
         machine::fault_rounds(),
         record.acknowledged.len(),
         record.unknown,
@@ -61,34 +61,34 @@ fn report(what: &str, record: &Record) {
 
 #[tokio::test]
 #[ignore = "long"]
-async fn killing_the_leader_loses_nothing() {
+async fn survives_leader_kill() {
     survives_kills(Victims::Leader).await;
 }
 
 #[tokio::test]
 #[ignore = "long"]
-async fn killing_a_follower_loses_nothing() {
+async fn survives_follower_kill() {
     survives_kills(Victims::Follower).await;
 }
 
 #[tokio::test]
-async fn killing_all_members_at_once_loses_nothing() {
+async fn survives_killing_all_members() {
     survives_kills(Victims::All).await;
 }
 
 #[tokio::test]
 #[ignore = "long"]
-async fn stopping_each_member_in_turn_loses_nothing() {
-    let _turn = machine::exclusive();
+async fn survives_stopping_each_member() {
+    let _lock = machine::exclusive();
     let mut cluster = Cluster::start(3).await;
     let traffic = Traffic::start(cluster.endpoints());
-    for at in cluster.indices() {
-        traffic.flows(SOME_WRITES).await.unwrap();
-        cluster.stop(at).await;
-        traffic.flows(SOME_WRITES).await.unwrap();
-        cluster.restart(&[at]).await.unwrap();
+    for i in cluster.indices() {
+        traffic.wait_writes(SOME_WRITES).await.unwrap();
+        cluster.stop(i).await;
+        traffic.wait_writes(SOME_WRITES).await.unwrap();
+        cluster.restart(&[i]).await.unwrap();
     }
     let record = traffic.finish().await;
-    check::assert_none(&check::faults(&cluster, &record).await);
+    check::assert_none(&check::violations(&cluster, &record).await);
     report("SIGTERM in turn", &record);
 }

@@ -23,7 +23,7 @@ const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + (512 << 10);
 const TXN_OPERATIONS_MAX: usize = 3;
 
 /// A gRPC code and message, both of which clients match on.
-type Answer = (Code, String);
+type Outcome = (Code, String);
 
 async fn start() -> (Cluster, Channel) {
     let mut setup = Setup::new(1);
@@ -36,16 +36,16 @@ async fn start() -> (Cluster, Channel) {
     (cluster, channel)
 }
 
-fn answer<T>(outcome: Result<T, Status>) -> Answer {
-    outcome.map_or_else(
+fn outcome<T>(result: Result<T, Status>) -> Outcome {
+    result.map_or_else(
         |status| (status.code(), status.message().to_owned()),
         |_| (Code::Ok, String::new()),
     )
 }
 
 #[track_caller]
-fn check(what: &str, answered: Answer, code: Code, text: &str) {
-    assert_eq!(answered, (code, text.to_owned()), "{what}");
+fn check(label: &str, actual: Outcome, code: Code, text: &str) {
+    assert_eq!(actual, (code, text.to_owned()), "{label}");
 }
 
 fn large(bytes: usize) -> Bytes {
@@ -85,7 +85,7 @@ async fn watch(channel: &Channel, key: Bytes) -> Result<Option<WatchResponse>, S
 }
 
 #[tokio::test]
-async fn what_would_enter_the_log_and_is_larger_than_a_request_may_be_is_refused() {
+async fn rejects_writes_over_request_limit() {
     let (_cluster, channel) = start().await;
     let mut kv = KvClient::new(channel.clone());
     let (invalid, too_large) = (Code::InvalidArgument, "etcdserver: request is too large");
@@ -94,79 +94,79 @@ async fn what_would_enter_the_log_and_is_larger_than_a_request_may_be_is_refused
     let entry = |value: usize, id: usize| put(large(value)).encoded_len() + 1 + 3 + 3 + 1 + id;
     let largest = REQUEST_BYTES_MAX - (entry(99_000, 10) - 99_000);
     assert_eq!(entry(largest, 10), REQUEST_BYTES_MAX);
-    check("the largest put", answer(kv.put(put(large(largest))).await), Code::Ok, "");
+    check("the largest put", outcome(kv.put(put(large(largest))).await), Code::Ok, "");
     let larger = put(large(largest + 2));
-    check("a put just over the limit", answer(kv.put(larger).await), invalid, too_large);
-    check("a put", answer(kv.put(put(large(200_000))).await), invalid, too_large);
+    check("a put just over the limit", outcome(kv.put(larger).await), invalid, too_large);
+    check("a put", outcome(kv.put(put(large(200_000))).await), invalid, too_large);
     let delete = |key| DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
     let deleted = kv.delete_range(delete(large(200_000))).await;
-    check("a delete", answer(deleted), invalid, too_large);
+    check("a delete", outcome(deleted), invalid, too_large);
     let success = vec![operation(Request::RequestPut(put(large(200_000))))];
     let txn = TxnRequest { success, ..TxnRequest::default() };
-    check("a txn", answer(kv.txn(txn).await), invalid, too_large);
+    check("a txn", outcome(kv.txn(txn).await), invalid, too_large);
     let compare = vec![value_is(large(200_000))];
     let success = vec![operation(Request::RequestDeleteRange(delete("a".into())))];
     let txn = TxnRequest { compare, success, ..TxnRequest::default() };
-    check("a txn with a large compare", answer(kv.txn(txn).await), invalid, too_large);
+    check("a txn with a large compare", outcome(kv.txn(txn).await), invalid, too_large);
 
     // The lock and election services do not preserve error codes.
     let mut lock = LockClient::new(channel.clone());
     let locked = lock.lock(LockRequest { name: large(200_000), lease: 0 }).await;
-    check("a lock", answer(locked), Code::Unknown, too_large);
+    check("a lock", outcome(locked), Code::Unknown, too_large);
     let unlocked = lock.unlock(UnlockRequest { key: large(200_000) }).await;
-    check("an unlock", answer(unlocked), Code::Unknown, too_large);
+    check("an unlock", outcome(unlocked), Code::Unknown, too_large);
     let campaign = CampaignRequest { name: "e".into(), value: large(200_000), lease: 0 };
-    let won = ElectionClient::new(channel).campaign(campaign).await;
-    check("a campaign", answer(won), Code::Unknown, too_large);
+    let result = ElectionClient::new(channel).campaign(campaign).await;
+    check("a campaign", outcome(result), Code::Unknown, too_large);
 }
 
 #[tokio::test]
-async fn what_only_reads_may_be_as_large_as_a_message() {
+async fn allows_reads_up_to_message_limit() {
     let (_cluster, channel) = start().await;
     let mut kv = KvClient::new(channel.clone());
-    check("a range", answer(kv.range(get(large(200_000))).await), Code::Ok, "");
+    check("a range", outcome(kv.range(get(large(200_000))).await), Code::Ok, "");
     let compare = vec![value_is(large(200_000))];
     let success = vec![operation(Request::RequestRange(get(large(200_000))))];
     let txn = TxnRequest { compare, success, ..TxnRequest::default() };
-    check("a txn that reads", answer(kv.txn(txn).await), Code::Ok, "");
+    check("a txn that reads", outcome(kv.txn(txn).await), Code::Ok, "");
     let txn = TxnRequest { compare: vec![value_is(large(200_000))], ..TxnRequest::default() };
-    check("a txn that compares", answer(kv.txn(txn).await), Code::Ok, "");
-    check("a watch", answer(watch(&channel, large(200_000)).await), Code::Ok, "");
+    check("a txn that compares", outcome(kv.txn(txn).await), Code::Ok, "");
+    check("a watch", outcome(watch(&channel, large(200_000)).await), Code::Ok, "");
 }
 
 #[tokio::test]
-async fn a_message_that_is_larger_than_any_may_be_is_refused_as_grpc_go_does() {
+async fn rejects_oversized_messages_like_grpc_go() {
     let (_cluster, channel) = start().await;
     let mut kv = KvClient::new(channel.clone());
     let overhead = put(large(MESSAGE_BYTES_MAX)).encoded_len() - MESSAGE_BYTES_MAX;
-    let just = put(large(MESSAGE_BYTES_MAX - overhead));
-    assert_eq!(just.encoded_len(), MESSAGE_BYTES_MAX);
+    let largest = put(large(MESSAGE_BYTES_MAX - overhead));
+    assert_eq!(largest.encoded_len(), MESSAGE_BYTES_MAX);
     let too_large = "etcdserver: request is too large";
-    check("the largest message", answer(kv.put(just).await), Code::InvalidArgument, too_large);
+    check("the largest message", outcome(kv.put(largest).await), Code::InvalidArgument, too_large);
 
-    let refused = |size: usize| {
+    let message = |size: usize| {
         format!("grpc: received message larger than max ({size} vs. {MESSAGE_BYTES_MAX})")
     };
     let code = Code::ResourceExhausted;
-    let more = put(large(MESSAGE_BYTES_MAX - overhead + 1));
-    let size = more.encoded_len();
-    check("a put", answer(kv.put(more).await), code, &refused(size));
-    let more = get(large(700_000));
-    let size = more.encoded_len();
-    check("a range", answer(kv.range(more.clone()).await), code, &refused(size));
-    let stream = async { kv.range_stream(more).await?.into_inner().message().await };
-    check("a range stream", answer(stream.await), code, &refused(size));
-    let more = TxnRequest { compare: vec![value_is(large(700_000))], ..TxnRequest::default() };
-    let size = more.encoded_len();
-    check("a txn", answer(kv.txn(more).await), code, &refused(size));
+    let req = put(large(MESSAGE_BYTES_MAX - overhead + 1));
+    let size = req.encoded_len();
+    check("a put", outcome(kv.put(req).await), code, &message(size));
+    let req = get(large(700_000));
+    let size = req.encoded_len();
+    check("a range", outcome(kv.range(req.clone()).await), code, &message(size));
+    let stream = async { kv.range_stream(req).await?.into_inner().message().await };
+    check("a range stream", outcome(stream.await), code, &message(size));
+    let req = TxnRequest { compare: vec![value_is(large(700_000))], ..TxnRequest::default() };
+    let size = req.encoded_len();
+    check("a txn", outcome(kv.txn(req).await), code, &message(size));
     let create = WatchCreateRequest { key: large(700_000), ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let size = request.encoded_len();
-    check("a watch", answer(watch(&channel, large(700_000)).await), code, &refused(size));
+    check("a watch", outcome(watch(&channel, large(700_000)).await), code, &message(size));
 }
 
 #[tokio::test]
-async fn a_transaction_may_have_as_many_operations_as_the_flag_says() {
+async fn enforces_max_txn_ops() {
     let (_cluster, channel) = start().await;
     let mut kv = KvClient::new(channel);
     let operations = |count: usize| -> Vec<RequestOp> {
@@ -196,11 +196,11 @@ async fn a_transaction_may_have_as_many_operations_as_the_flag_says() {
         (nest(txn(0, 2, 0), txn(0, 0, 0)), true),
         (nest(txn(0, 2, 0), txn(1, 0, 0)), false),
     ];
-    for (number, (txn, is_taken)) in cases.into_iter().enumerate() {
-        let (code, text) = match is_taken {
+    for (number, (txn, is_accepted)) in cases.into_iter().enumerate() {
+        let (code, text) = match is_accepted {
             true => (Code::Ok, ""),
             false => (Code::InvalidArgument, "etcdserver: too many operations in txn request"),
         };
-        check(&format!("case {number}"), answer(kv.txn(txn).await), code, text);
+        check(&format!("case {number}"), outcome(kv.txn(txn).await), code, text);
     }
 }

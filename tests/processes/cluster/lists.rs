@@ -24,10 +24,10 @@ const TXN_BYTES: usize = 1 << 20;
 const METHODS: [&str; 2] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"];
 
 /// Bytes that every client reads before any continues. Exceeds all transport buffers.
-const BEGINNING_BYTES: usize = 16 << 20;
+const HEAD_BYTES: usize = 16 << 20;
 
 /// The allocator releases free memory within about 10 s.
-const RETURNED_WITHIN: Duration = Duration::from_secs(60);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Parameters of a concurrent list workload.
 #[derive(Clone, Copy, Debug)]
@@ -39,15 +39,15 @@ struct Load {
 
 #[tokio::test]
 #[ignore = "long"]
-async fn a_hundred_lists_of_a_gibibyte_at_once_take_half_of_one() {
-    let _turn = exclusive();
+async fn hundred_lists_of_1_gib_use_under_512_mib() {
+    let _lock = exclusive();
     for value_bytes in [8 << 10, 1 << 20] {
         check(Load { lists: 100, store_bytes: 1 << 30, value_bytes }, 512).await;
     }
 }
 
 #[tokio::test]
-async fn lists_of_large_values_take_little_memory_and_give_it_back() {
+async fn large_lists_use_bounded_memory_and_release_it() {
     check(Load { lists: 20, store_bytes: 48 << 20, value_bytes: 1 << 20 }, 256).await;
 }
 
@@ -62,20 +62,20 @@ async fn check(load: Load, mebibytes_max: u64) {
     let before = peak_resident_bytes(pid);
 
     let endpoint = cluster.endpoint(0);
-    let begin = |number: usize| List::begin(&endpoint, METHODS[number % METHODS.len()]);
-    let mut lists = join_all((0..load.lists).map(begin)).await;
+    let open = |number: usize| List::open(&endpoint, METHODS[number % METHODS.len()]);
+    let mut lists = join_all((0..load.lists).map(open)).await;
     lists.truncate(METHODS.len());
     for mut list in lists {
         list.read(usize::MAX).await;
         assert!(list.bytes > load.store_bytes, "a list ended after {} bytes", list.bytes);
     }
-    let grown = peak_resident_bytes(pid).saturating_sub(before) >> 20;
-    announce(&format!("{load:?}: RSS grew by {grown} MiB"));
-    assert!(grown < mebibytes_max, "RSS grew by {grown} MiB");
+    let growth = peak_resident_bytes(pid).saturating_sub(before) >> 20;
+    announce(&format!("{load:?}: RSS grew by {growth} MiB"));
+    assert!(growth < mebibytes_max, "RSS grew by {growth} MiB");
 
-    let ended = Instant::now();
-    while resident_bytes(pid).saturating_sub(before) >> 20 > grown / 2 {
-        assert!(ended.elapsed() < RETURNED_WITHIN, "most of {grown} MiB was not released");
+    let start = Instant::now();
+    while resident_bytes(pid).saturating_sub(before) >> 20 > growth / 2 {
+        assert!(start.elapsed() < RELEASE_TIMEOUT, "most of {growth} MiB was not released");
         sleep(Duration::from_millis(100)).await;
     }
 }
@@ -99,13 +99,13 @@ fn key(number: usize) -> String {
 
 /// A response that is counted and discarded, because 100 of them would not fit in memory.
 struct List {
-    answer: BodyDataStream,
+    body: BodyDataStream,
     bytes: usize,
 }
 
 impl List {
     /// Sends the request on a new connection and reads the first `HEAD_BYTES`.
-    async fn begin(endpoint: &str, method: &str) -> List {
+    async fn open(endpoint: &str, method: &str) -> List {
         let channel = Channel::from_shared(endpoint.to_owned()).unwrap().connect().await.unwrap();
         let range = RangeRequest {
             key: "listed/".into(),
@@ -118,18 +118,17 @@ impl List {
             .body(tonic::body::Body::new(Body::from(framed(&range))))
             .unwrap();
         let response = channel.oneshot(request).await.unwrap();
-        let mut list =
-            List { answer: Body::new(response.into_body()).into_data_stream(), bytes: 0 };
-        list.read(BEGINNING_BYTES).await;
+        let mut list = List { body: Body::new(response.into_body()).into_data_stream(), bytes: 0 };
+        list.read(HEAD_BYTES).await;
         list
     }
 
     /// Reads until `bytes` have been received in total, or to the end.
     async fn read(&mut self, bytes: usize) {
         while self.bytes < bytes
-            && let Some(part) = self.answer.next().await
+            && let Some(chunk) = self.body.next().await
         {
-            self.bytes += part.unwrap().len();
+            self.bytes += chunk.unwrap().len();
         }
     }
 }

@@ -25,272 +25,273 @@ const MANY_WRITES: u64 = 2000;
 const SHORT_LOG: [&str; 2] = ["--snapshot-count=200", "--snapshot-catchup-entries=50"];
 
 /// Timeout for conditions that must eventually hold. A cluster counts as healthy only after 5 s.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL: Duration = Duration::from_millis(50);
 
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 const NOT_READY: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
 /// Retries `call` while it fails with the `transient` error.
-async fn until_not<T, F: Future<Output = Result<T, Error>>>(
-    not_yet: &str,
-    mut ask: impl FnMut() -> F,
+async fn retry_on<T, F: Future<Output = Result<T, Error>>>(
+    transient: &str,
+    mut call: impl FnMut() -> F,
 ) -> Result<T, Error> {
-    let begin = Instant::now();
+    let start = Instant::now();
     loop {
-        match ask().await {
-            Err(error) if error.to_string().contains(not_yet) && begin.elapsed() < PATIENCE => {
-                sleep(PAUSE).await;
+        match call().await {
+            Err(error) if error.to_string().contains(transient) && start.elapsed() < TIMEOUT => {
+                sleep(POLL).await;
             }
-            answer => return answer,
+            result => return result,
         }
     }
 }
 
 /// Adds a member and returns its ID.
-async fn add(through: &str, peer_url: &str, learner: bool) -> Result<u64, Error> {
-    let added = until_not(UNHEALTHY, || async {
+async fn add(via: &str, peer_url: &str, learner: bool) -> Result<u64, Error> {
+    let added = retry_on(UNHEALTHY, || async {
         let options = learner.then(|| MemberAddOptions::new().with_is_learner());
-        client(through).await.member_add([peer_url.to_owned()], options).await
+        client(via).await.member_add([peer_url.to_owned()], options).await
     });
     Ok(added.await?.member().expect("response has a member").id())
 }
 
-async fn list(through: &str) -> Vec<Member> {
-    client(through).await.member_list().await.unwrap().members().to_vec()
+async fn list(via: &str) -> Vec<Member> {
+    client(via).await.member_list().await.unwrap().members().to_vec()
 }
 
-async fn id(through: &str, name: &str) -> u64 {
-    let members = list(through).await;
+async fn id(via: &str, name: &str) -> u64 {
+    let members = list(via).await;
     members.iter().find(|member| member.name() == name).expect("member is listed").id()
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(answer: Result<T, Error>, text: &str) {
-    let error = answer.expect_err(text).to_string();
+fn assert_err<T: std::fmt::Debug>(result: Result<T, Error>, text: &str) {
+    let error = result.expect_err(text).to_string();
     assert!(error.contains(text), "{error}");
 }
 
 /// Adds and starts a new member, and waits until it is ready.
-async fn grow(cluster: &mut Cluster, through: usize) -> usize {
-    let at = cluster.prepare_member();
-    let through = cluster.endpoint(through);
-    add(&through, &cluster.peer_url(at), false).await.unwrap();
-    cluster.restart(&[at]).await.unwrap();
-    at
+async fn grow(cluster: &mut Cluster, via: usize) -> usize {
+    let i = cluster.prepare_member();
+    let via = cluster.endpoint(via);
+    add(&via, &cluster.peer_url(i), false).await.unwrap();
+    cluster.restart(&[i]).await.unwrap();
+    i
 }
 
 /// Removes a member and waits for its process to exit.
-async fn remove(cluster: &mut Cluster, at: usize, through: usize) -> ExitStatus {
-    let through = cluster.endpoint(through);
-    let id = id(&through, &format!("m{at}")).await;
-    let removed = until_not(UNHEALTHY, || async { client(&through).await.member_remove(id).await });
-    let left = removed.await.unwrap();
-    assert!(left.members().iter().all(|member| member.id() != id));
-    cluster.forget(at);
-    cluster.ended(at).await
+async fn remove(cluster: &mut Cluster, i: usize, via: usize) -> ExitStatus {
+    let via = cluster.endpoint(via);
+    let id = id(&via, &format!("m{i}")).await;
+    let removed = retry_on(UNHEALTHY, || async { client(&via).await.member_remove(id).await });
+    let resp = removed.await.unwrap();
+    assert!(resp.members().iter().all(|member| member.id() != id));
+    cluster.mark_removed(i);
+    cluster.wait_exit(i).await
 }
 
 /// Waits for [`MANY_WRITES`] in batches, so that the timeout bounds stalls rather than throughput.
-async fn outgrow_the_log(traffic: &Traffic) {
+async fn outgrow_log(traffic: &Traffic) {
     for _ in 0..MANY_WRITES / SOME_WRITES {
-        traffic.flows(SOME_WRITES).await.unwrap();
+        traffic.wait_writes(SOME_WRITES).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn the_list_is_changed_as_etcd_changes_it() {
+async fn member_api_matches_etcd() {
     let mut cluster = Cluster::start(3).await;
-    let through = cluster.endpoint(0);
-    let at = cluster.prepare_member();
-    let elsewhere = "http://127.0.0.1:1";
+    let via = cluster.endpoint(0);
+    let i = cluster.prepare_member();
+    let unused_url = "http://127.0.0.1:1";
 
-    let learner = add(&through, elsewhere, true).await.unwrap();
-    let too_many = add(&through, "http://127.0.0.1:2", true).await;
-    refused(too_many, "etcdserver: too many learner members in cluster");
+    let learner = add(&via, unused_url, true).await.unwrap();
+    let too_many = add(&via, "http://127.0.0.1:2", true).await;
+    assert_err(too_many, "etcdserver: too many learner members in cluster");
     // Member IDs derive from the URLs and the current second. Wait, or the ID would conflict first.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
-    let again = add(&through, elsewhere, false).await;
-    refused(again, "etcdserver: Peer URLs already exists");
-    let row = list(&through).await.into_iter().find(|row| row.id() == learner).unwrap();
+    let result = add(&via, unused_url, false).await;
+    assert_err(result, "etcdserver: Peer URLs already exists");
+    let row = list(&via).await.into_iter().find(|row| row.id() == learner).unwrap();
     assert!(row.is_learner() && row.name().is_empty() && row.client_urls().is_empty());
 
-    let mut client = client(&through).await;
-    refused(client.member_promote(learner).await, NOT_READY);
-    let voter = id(&through, "m1").await;
+    let mut client = client(&via).await;
+    assert_err(client.member_promote(learner).await, NOT_READY);
+    let voter = id(&via, "m1").await;
     let promoted = client.member_promote(voter).await;
-    refused(promoted, "etcdserver: can only promote a learner member");
+    assert_err(promoted, "etcdserver: can only promote a learner member");
     let unknown = "etcdserver: member not found";
-    refused(client.member_promote(4711).await, unknown);
-    refused(client.member_remove(4711).await, unknown);
-    refused(client.member_update(4711, ["http://127.0.0.1:3".to_owned()]).await, unknown);
+    assert_err(client.member_promote(4711).await, unknown);
+    assert_err(client.member_remove(4711).await, unknown);
+    assert_err(client.member_update(4711, ["http://127.0.0.1:3".to_owned()]).await, unknown);
 
-    client.member_update(learner, [cluster.peer_url(at)]).await.unwrap();
-    cluster.restart(&[at]).await.unwrap();
-    let put = cluster.client(at).await.put("key", "value", None).await;
-    refused(put, "etcdserver: rpc not supported for learner");
+    client.member_update(learner, [cluster.peer_url(i)]).await.unwrap();
+    cluster.restart(&[i]).await.unwrap();
+    let put = cluster.client(i).await.put("key", "value", None).await;
+    assert_err(put, "etcdserver: rpc not supported for learner");
     let promoted =
-        until_not(NOT_READY, || async { cluster.client(2).await.member_promote(learner).await });
+        retry_on(NOT_READY, || async { cluster.client(2).await.member_promote(learner).await });
     promoted.await.unwrap();
-    let begin = Instant::now();
-    while cluster.client(at).await.status().await.unwrap().is_learner() {
-        assert!(begin.elapsed() < PATIENCE, "member {at} is still a learner");
-        sleep(PAUSE).await;
+    let start = Instant::now();
+    while cluster.client(i).await.status().await.unwrap().is_learner() {
+        assert!(start.elapsed() < TIMEOUT, "member {i} is still a learner");
+        sleep(POLL).await;
     }
-    cluster.client(at).await.put("key", "value", None).await.unwrap();
+    cluster.client(i).await.put("key", "value", None).await.unwrap();
 
-    let members = list(&cluster.endpoint(at)).await;
+    let members = list(&cluster.endpoint(i)).await;
     let mut names: Vec<&str> = members.iter().map(Member::name).collect();
     names.sort_unstable();
     assert_eq!(names, ["m0", "m1", "m2", "m3"]);
 
-    assert!(remove(&mut cluster, at, 0).await.success());
-    assert!(cluster.log(at).contains("permanently removed from the cluster"));
-    assert_eq!(list(&through).await.len(), 3);
-    let again = client.member_remove(learner).await;
-    refused(again, unknown);
+    assert!(remove(&mut cluster, i, 0).await.success());
+    assert!(cluster.log(i).contains("permanently removed from the cluster"));
+    assert_eq!(list(&via).await.len(), 3);
+    let result = client.member_remove(learner).await;
+    assert_err(result, unknown);
 }
 
 #[tokio::test]
 #[ignore = "long"]
-async fn growing_to_five_and_back_to_three_fails_no_request_and_loses_nothing() {
-    let _turn = machine::exclusive();
+async fn grows_and_shrinks_without_failed_requests() {
+    let _lock = machine::exclusive();
     let mut cluster = Cluster::start(3).await;
     let mut traffic = Traffic::start(cluster.endpoints());
     for _ in 0..2 {
-        traffic.flows(SOME_WRITES).await.unwrap();
-        let at = grow(&mut cluster, 0).await;
-        traffic.extend(cluster.endpoint(at));
+        traffic.wait_writes(SOME_WRITES).await.unwrap();
+        let i = grow(&mut cluster, 0).await;
+        traffic.extend(cluster.endpoint(i));
     }
-    traffic.flows(SOME_WRITES).await.unwrap();
+    traffic.wait_writes(SOME_WRITES).await.unwrap();
     for leader in [true, false] {
         let first = cluster.leader().await;
         let members = cluster.indices();
-        let other = members.into_iter().find(|at| *at != first).unwrap();
-        let (victim, through) = if leader { (first, other) } else { (other, first) };
-        let begin = Instant::now();
-        assert!(remove(&mut cluster, victim, through).await.success());
-        traffic.flows(SOME_WRITES).await.unwrap();
+        let other = members.into_iter().find(|i| *i != first).unwrap();
+        let (victim, via) = if leader { (first, other) } else { (other, first) };
+        let start = Instant::now();
+        assert!(remove(&mut cluster, victim, via).await.success());
+        traffic.wait_writes(SOME_WRITES).await.unwrap();
         machine::announce(&format!(
             "removed {}: {SOME_WRITES} more writes after {:?}",
             if leader { "the leader" } else { "a follower" },
-            begin.elapsed()
+            start.elapsed()
         ));
     }
     let record = traffic.finish().await;
     check::assert_none(&record.not_retryable);
-    check::assert_none(&check::faults(&cluster, &record).await);
+    check::assert_none(&check::violations(&cluster, &record).await);
     assert_eq!(list(&cluster.endpoint(cluster.indices()[0])).await.len(), 3);
 }
 
 /// Removing one of two members needs both to acknowledge.
-async fn two_become_one(remove_leader: bool) {
+async fn shrink_to_one(remove_leader: bool) {
     let mut cluster = Cluster::start(2).await;
     let leader = cluster.leader().await;
-    let (victim, stays) = if remove_leader { (leader, 1 - leader) } else { (1 - leader, leader) };
-    cluster.client(stays).await.put("key", "before", None).await.unwrap();
-    assert!(remove(&mut cluster, victim, stays).await.success());
-    let mut client = cluster.client(stays).await;
+    let (victim, survivor) =
+        if remove_leader { (leader, 1 - leader) } else { (1 - leader, leader) };
+    cluster.client(survivor).await.put("key", "before", None).await.unwrap();
+    assert!(remove(&mut cluster, victim, survivor).await.success());
+    let mut client = cluster.client(survivor).await;
     client.put("key", "after", None).await.unwrap();
     let reply = client.get("key", None).await.unwrap();
     assert_eq!(reply.kvs()[0].value_str().unwrap(), "after");
 
-    cluster.stop(stays).await;
-    cluster.restart(&[stays]).await.unwrap();
-    cluster.client(stays).await.put("key", "alone", None).await.unwrap();
+    cluster.stop(survivor).await;
+    cluster.restart(&[survivor]).await.unwrap();
+    cluster.client(survivor).await.put("key", "alone", None).await.unwrap();
 }
 
 #[tokio::test]
-async fn two_members_become_one_without_the_follower() {
-    Box::pin(two_become_one(false)).await;
+async fn shrinks_to_one_by_removing_follower() {
+    Box::pin(shrink_to_one(false)).await;
 }
 
 #[tokio::test]
-async fn two_members_become_one_without_the_leader() {
-    Box::pin(two_become_one(true)).await;
+async fn shrinks_to_one_by_removing_leader() {
+    Box::pin(shrink_to_one(true)).await;
 }
 
 /// Talos and k0s remove a machine through its own member.
 #[tokio::test]
-async fn a_member_that_removes_itself_is_told_that_it_was_removed() {
+async fn self_removal_gets_response() {
     let mut setup = Setup::new(4);
     setup.flags.push("--strict-reconfig-check=false".to_owned());
     let mut cluster = setup.start().await;
-    for leads in [false, true, false] {
+    for is_leader in [false, true, false] {
         let leader = cluster.leader().await;
-        let at = cluster.indices().into_iter().find(|at| (*at == leader) == leads).unwrap();
-        let own = id(&cluster.endpoint(at), &format!("m{at}")).await;
-        let left = cluster.client(at).await.member_remove(own).await.unwrap();
-        cluster.forget(at);
-        assert_eq!(left.members().len(), cluster.indices().len());
-        assert!(left.members().iter().all(|member| member.id() != own));
-        assert!(cluster.ended(at).await.success());
+        let i = cluster.indices().into_iter().find(|i| (*i == leader) == is_leader).unwrap();
+        let self_id = id(&cluster.endpoint(i), &format!("m{i}")).await;
+        let resp = cluster.client(i).await.member_remove(self_id).await.unwrap();
+        cluster.mark_removed(i);
+        assert_eq!(resp.members().len(), cluster.indices().len());
+        assert!(resp.members().iter().all(|member| member.id() != self_id));
+        assert!(cluster.wait_exit(i).await.success());
     }
 }
 
 /// Bitnami's start script waits for the connection message, and monitoring alerts on errors.
 #[tokio::test]
-async fn members_log_connections_in_etcds_words_and_no_error_at_a_clean_stop() {
+async fn logs_peer_connections_and_stops_without_errors() {
     let mut cluster = Cluster::start(3).await;
     let traffic = Traffic::start(cluster.endpoints());
-    traffic.flows(SOME_WRITES).await.unwrap();
-    for at in 0..3 {
-        cluster.stop(at).await;
-        let log = cluster.log(at);
+    traffic.wait_writes(SOME_WRITES).await.unwrap();
+    for i in 0..3 {
+        cluster.stop(i).await;
+        let log = cluster.log(i);
         assert!(log.contains("established TCP streaming connection with remote peer"), "{log}");
         assert!(!log.contains("\"level\":\"error\""), "{log}");
     }
 }
 
 #[tokio::test]
-async fn a_member_without_its_data_is_refused_and_comes_back_under_another_id() {
-    let _turn = machine::exclusive();
+async fn wiped_member_is_rejected_and_rejoins_with_new_id() {
+    let _lock = machine::exclusive();
     let mut setup = Setup::new(3);
     setup.flags.extend(SHORT_LOG.map(str::to_owned));
     let mut cluster = setup.start().await;
     let mut traffic = Traffic::start(cluster.endpoints());
-    outgrow_the_log(&traffic).await;
+    outgrow_log(&traffic).await;
 
     let leader = cluster.leader().await;
     let victim = (leader + 1) % 3;
     cluster.kill(&[victim]);
     cluster.wipe(victim);
     cluster.spawn(victim);
-    assert_eq!(cluster.ended(victim).await.code(), Some(1));
+    assert_eq!(cluster.wait_exit(victim).await.code(), Some(1));
     let log = cluster.log(victim);
     assert!(log.contains("has already been bootstrapped"), "{log}");
 
-    let through = cluster.endpoint(leader);
-    let id = id(&through, &format!("m{victim}")).await;
-    client(&through).await.member_remove(id).await.unwrap();
-    cluster.forget(victim);
-    outgrow_the_log(&traffic).await;
-    let begin = Instant::now();
-    let at = grow(&mut cluster, leader).await;
-    machine::announce(&format!("joined by a snapshot under load in {:?}", begin.elapsed()));
-    traffic.extend(cluster.endpoint(at));
-    traffic.flows(SOME_WRITES).await.unwrap();
+    let via = cluster.endpoint(leader);
+    let id = id(&via, &format!("m{victim}")).await;
+    client(&via).await.member_remove(id).await.unwrap();
+    cluster.mark_removed(victim);
+    outgrow_log(&traffic).await;
+    let start = Instant::now();
+    let i = grow(&mut cluster, leader).await;
+    machine::announce(&format!("joined by a snapshot under load in {:?}", start.elapsed()));
+    traffic.extend(cluster.endpoint(i));
+    traffic.wait_writes(SOME_WRITES).await.unwrap();
     let record = traffic.finish().await;
-    check::assert_none(&check::faults(&cluster, &record).await);
+    check::assert_none(&check::violations(&cluster, &record).await);
 }
 
 /// No peer is up when the member starts, so the data loss is detected only later.
 #[tokio::test]
-async fn a_member_without_its_data_ends_when_the_others_come_back() {
+async fn wiped_member_exits_when_peers_return() {
     let mut cluster = Cluster::start(3).await;
     cluster.client(0).await.put("key", "value", None).await.unwrap();
     cluster.kill(&[0, 1, 2]);
     cluster.wipe(2);
     cluster.spawn(2);
-    let begin = Instant::now();
+    let start = Instant::now();
     while !cluster.log(2).contains("listening for clients") {
-        assert!(begin.elapsed() < PATIENCE);
-        sleep(PAUSE).await;
+        assert!(start.elapsed() < TIMEOUT);
+        sleep(POLL).await;
     }
     cluster.restart(&[0, 1]).await.unwrap();
-    assert_eq!(cluster.ended(2).await.code(), Some(1));
+    assert_eq!(cluster.wait_exit(2).await.code(), Some(1));
     let log = cluster.log(2);
     assert!(log.contains("knows this member with another data directory"), "{log}");
     let reply = cluster.client(1).await.get("key", None).await.unwrap();
@@ -298,8 +299,8 @@ async fn a_member_without_its_data_ends_when_the_others_come_back() {
 }
 
 #[tokio::test]
-async fn a_member_that_fell_behind_the_log_catches_up_by_a_snapshot_under_load() {
-    let _turn = machine::exclusive();
+async fn lagging_member_catches_up_by_snapshot() {
+    let _lock = machine::exclusive();
     let mut setup = Setup::new(3);
     setup.flags.extend(SHORT_LOG.map(str::to_owned));
     let mut cluster = setup.start().await;
@@ -310,48 +311,48 @@ async fn a_member_that_fell_behind_the_log_catches_up_by_a_snapshot_under_load()
             true => cluster.kill(&[victim]),
             false => cluster.stop(victim).await,
         }
-        outgrow_the_log(&traffic).await;
+        outgrow_log(&traffic).await;
         cluster.restart(&[victim]).await.unwrap();
-        let begin = Instant::now();
+        let start = Instant::now();
         cluster.client(victim).await.get("key", None).await.unwrap();
-        machine::announce(&format!("caught up {MANY_WRITES} writes in {:?}", begin.elapsed()));
+        machine::announce(&format!("caught up {MANY_WRITES} writes in {:?}", start.elapsed()));
     }
     let record = traffic.finish().await;
-    check::assert_none(&check::faults(&cluster, &record).await);
+    check::assert_none(&check::violations(&cluster, &record).await);
 }
 
 #[tokio::test]
-async fn leadership_moves_where_it_is_told() {
+async fn move_leader_transfers_leadership() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
-    let through = cluster.endpoint(leader);
-    let target = id(&through, &format!("m{follower}")).await;
+    let via = cluster.endpoint(leader);
+    let target = id(&via, &format!("m{follower}")).await;
 
-    let elsewhere = cluster.client(follower).await.move_leader(target).await;
-    refused(elsewhere, "etcdserver: not leader");
-    let mut at_leader = cluster.client(leader).await;
-    let nobody = at_leader.move_leader(4711).await;
-    refused(nobody, "etcdserver: bad leader transferee");
-    at_leader.move_leader(target).await.unwrap();
-    assert_eq!(at_leader.status().await.unwrap().leader(), target);
+    let result = cluster.client(follower).await.move_leader(target).await;
+    assert_err(result, "etcdserver: not leader");
+    let mut client = cluster.client(leader).await;
+    let result = client.move_leader(4711).await;
+    assert_err(result, "etcdserver: bad leader transferee");
+    client.move_leader(target).await.unwrap();
+    assert_eq!(client.status().await.unwrap().leader(), target);
     assert_eq!(cluster.leader().await, follower);
-    at_leader.put("key", "value", None).await.unwrap();
+    client.put("key", "value", None).await.unwrap();
 }
 
 /// Measures the longest gap between sequential writes through a follower.
 #[tokio::test]
-async fn a_leader_that_is_stopped_hands_over_without_an_election_timeout() {
-    let _turn = machine::exclusive();
+async fn leader_transfers_leadership_on_shutdown() {
+    let _lock = machine::exclusive();
     let mut cluster = Cluster::start(3).await;
     let mut gaps = Vec::new();
-    let mut handed_over = [0; 3];
+    let mut transfers = [0; 3];
     for _ in 0..machine::fault_rounds() {
         let leader = cluster.leader().await;
         let mut client = cluster.client((leader + 1) % 3).await;
-        let writing = tokio::spawn(async move {
-            let (begin, mut last, mut gap) = (Instant::now(), Instant::now(), Duration::ZERO);
-            while begin.elapsed() < Duration::from_secs(4) {
+        let writer = tokio::spawn(async move {
+            let (start, mut last, mut gap) = (Instant::now(), Instant::now(), Duration::ZERO);
+            while start.elapsed() < Duration::from_secs(4) {
                 if client.put("key", "value", None).await.is_ok() {
                     gap = gap.max(last.elapsed());
                     last = Instant::now();
@@ -361,14 +362,14 @@ async fn a_leader_that_is_stopped_hands_over_without_an_election_timeout() {
         });
         sleep(Duration::from_secs(1)).await;
         if cluster.leader().await != leader {
-            writing.abort();
+            writer.abort();
             continue; // leadership already moved under load
         }
         cluster.stop(leader).await;
-        gaps.push(writing.await.unwrap());
-        handed_over[leader] += 1;
-        let told = cluster.log(leader).matches("handed leadership over").count();
-        assert_eq!(told, handed_over[leader]);
+        gaps.push(writer.await.unwrap());
+        transfers[leader] += 1;
+        let logged = cluster.log(leader).matches("handed leadership over").count();
+        assert_eq!(logged, transfers[leader]);
         cluster.restart(&[leader]).await.unwrap();
     }
     assert!(!gaps.is_empty(), "leadership was never stable for 1 s");

@@ -15,7 +15,7 @@ fn is_admitted(url: &str, certificates: &Path, name: &str) -> bool {
 }
 
 #[tokio::test]
-async fn only_a_member_that_trusts_one_file_for_both_admits_clients_as_peers_and_it_warns() {
+async fn only_shared_ca_admits_clients_as_peers_and_warns() {
     for is_shared in [false, true] {
         let mut setup = Setup::secure(1);
         let certificates = setup.certificates().unwrap();

@@ -30,19 +30,19 @@ fn assert_private(dir: &Path) {
 }
 
 #[tokio::test]
-async fn data_is_private_in_an_open_directory_and_after_an_earlier_release() {
+async fn data_is_private_even_with_open_existing_modes() {
     // Inherited by the members. No other test needs a different umask.
     umask(Mode::from_bits_truncate(0o022));
-    let home = TempDir::new().unwrap();
-    let at = |name: &str| home.path().join(name);
+    let root = TempDir::new().unwrap();
+    let tmp = |name: &str| root.path().join(name);
     let mut setup = Setup::new(1);
     let data_dir = setup.data_dirs[0].clone();
     fs::create_dir(&data_dir).unwrap();
-    fs::create_dir(at("wal")).unwrap();
+    fs::create_dir(tmp("wal")).unwrap();
     setup.flags.extend([
-        format!("--wal-dir={}", at("wal").display()),
-        format!("--log-outputs=stderr,{}", at("member.log").display()),
-        format!("--listen-metrics-urls=unix://{}", at("metrics.sock").display()),
+        format!("--wal-dir={}", tmp("wal").display()),
+        format!("--log-outputs=stderr,{}", tmp("member.log").display()),
+        format!("--listen-metrics-urls=unix://{}", tmp("metrics.sock").display()),
     ]);
     let mut cluster = setup.start().await;
     let mut client = cluster.client(0).await;
@@ -50,7 +50,7 @@ async fn data_is_private_in_an_open_directory_and_after_an_earlier_release() {
     client.defragment().await.unwrap();
     assert_private(&data_dir);
     // These contain no values, and other processes need access to them.
-    let modes = [&data_dir, &at("member.log"), &at("metrics.sock")].map(|path| mode(path));
+    let modes = [&data_dir, &tmp("member.log"), &tmp("metrics.sock")].map(|path| mode(path));
     assert_eq!(modes, [0o755, 0o644, 0o755].map(Some));
 
     cluster.stop(0).await;

@@ -24,25 +24,25 @@ const MEMBERS: usize = 3;
 const NO_SYNC_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 
 /// A cluster that lost data may bootstrap again, fail to start, or never become ready.
-const CONTROL_DEADLINE: Duration = Duration::from_secs(15);
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The members' disks. Declare before the cluster, so that they outlive its processes.
 struct Disks {
     disks: Vec<Disk>,
-    home: tempfile::TempDir,
+    root: tempfile::TempDir,
 }
 
 impl Disks {
     /// Prints a notice and returns `None` if this host cannot mount disks.
-    fn make(skipped: &str) -> Option<Disks> {
-        let home = tempfile::Builder::new().prefix("orrery-disks-").tempdir().unwrap();
-        let made: anyhow::Result<Vec<Disk>> =
-            (0..MEMBERS).map(|at| Disk::make(home.path(), &format!("disk{at}"), 2)).collect();
-        match made {
-            Ok(disks) => Some(Disks { disks, home }),
+    fn create(test: &str) -> Option<Disks> {
+        let root = tempfile::Builder::new().prefix("orrery-disks-").tempdir().unwrap();
+        let result: anyhow::Result<Vec<Disk>> =
+            (0..MEMBERS).map(|i| Disk::create(root.path(), &format!("disk{i}"), 2)).collect();
+        match result {
+            Ok(disks) => Some(Disks { disks, root }),
             Err(error) => {
                 let rounds = machine::fault_rounds();
-                machine::announce(&format!("SKIPPED {rounds} rounds of {skipped}: {error:#}"));
+                machine::announce(&format!("SKIPPED {rounds} rounds of {test}: {error:#}"));
                 None
             }
         }
@@ -69,26 +69,26 @@ impl Disks {
 }
 
 #[tokio::test]
-async fn losing_the_power_of_all_members_at_once_loses_nothing() {
-    let _turn = machine::exclusive();
-    let Some(disks) = Disks::make("power loss") else { return };
+async fn survives_power_loss_of_all_members() {
+    let _lock = machine::exclusive();
+    let Some(disks) = Disks::create("power loss") else { return };
     let mut cluster = disks.setup().start().await;
-    let begin = Instant::now();
+    let start = Instant::now();
     let traffic = Traffic::start(cluster.endpoints());
     for round in 0..machine::fault_rounds() {
-        let flows = traffic.flows(SOME_WRITES).await;
-        flows.unwrap_or_else(|fault| panic!("before power loss {round}: {fault}"));
+        let result = traffic.wait_writes(SOME_WRITES).await;
+        result.unwrap_or_else(|err| panic!("before power loss {round}: {err}"));
         disks.lose_power(&mut cluster);
         cluster.restart(&cluster.indices()).await.unwrap();
     }
-    traffic.flows(SOME_WRITES).await.unwrap();
+    traffic.wait_writes(SOME_WRITES).await.unwrap();
     let record = traffic.finish().await;
-    check::assert_none(&check::faults(&cluster, &record).await);
+    check::assert_none(&check::violations(&cluster, &record).await);
     println!(
         "power loss, {} rounds in {:.1?} on {}: {} acknowledged writes verified, {} unknown",
         machine::fault_rounds(),
-        begin.elapsed(),
-        disks.home.path().display(),
+        start.elapsed(),
+        disks.root.path().display(),
         record.acknowledged.len(),
         record.unknown,
     );
@@ -96,15 +96,15 @@ async fn losing_the_power_of_all_members_at_once_loses_nothing() {
 
 /// Negative control: the test above is meaningful only if it catches a server that does not sync.
 #[tokio::test]
-async fn without_syncing_a_power_loss_is_noticed() {
-    let _turn = machine::exclusive();
+async fn detects_missing_fsync() {
+    let _lock = machine::exclusive();
     if !Path::new(NO_SYNC_LIBRARY).exists() {
         machine::announce(&format!("SKIPPED power loss control: no {NO_SYNC_LIBRARY}"));
         return;
     }
-    let Some(disks) = Disks::make("power loss control") else { return };
+    let Some(disks) = Disks::create("power loss control") else { return };
     let mut setup = disks.setup();
-    if is_written_in_go(&setup.binary) {
+    if is_go_binary(&setup.binary) {
         // Go makes syscalls without libc, so preloading has no effect on etcd.
         setup.flags.push("--unsafe-no-fsync".to_owned());
     } else {
@@ -112,21 +112,21 @@ async fn without_syncing_a_power_loss_is_noticed() {
     }
     let mut cluster = setup.start().await;
     let traffic = Traffic::start(cluster.endpoints());
-    traffic.flows(SOME_WRITES).await.unwrap();
+    traffic.wait_writes(SOME_WRITES).await.unwrap();
     disks.lose_power(&mut cluster);
-    let faults = match timeout(CONTROL_DEADLINE, cluster.restart(&cluster.indices())).await {
+    let violations = match timeout(CONTROL_TIMEOUT, cluster.restart(&cluster.indices())).await {
         Ok(Ok(())) => {
             let record = traffic.finish().await;
-            check::faults(&cluster, &record).await
+            check::violations(&cluster, &record).await
         }
-        Ok(Err(refusal)) => vec![refusal],
-        Err(_) => vec![format!("members not ready after {CONTROL_DEADLINE:?}")],
+        Ok(Err(err)) => vec![err],
+        Err(_) => vec![format!("members not ready after {CONTROL_TIMEOUT:?}")],
     };
-    assert!(!faults.is_empty(), "{} was not caught", server_under_test().display());
-    println!("without fsync: {} violations, such as: {}", faults.len(), faults[0]);
+    assert!(!violations.is_empty(), "{} was not caught", server_under_test().display());
+    println!("without fsync: {} violations, such as: {}", violations.len(), violations[0]);
 }
 
-fn is_written_in_go(binary: &Path) -> bool {
+fn is_go_binary(binary: &Path) -> bool {
     let output = Command::new(binary).arg("--version").output().unwrap();
     String::from_utf8_lossy(&output.stdout).contains("Go Version")
 }

@@ -10,36 +10,36 @@ use testkit::{
     rolling_restart::roll,
 };
 
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL: Duration = Duration::from_millis(50);
 
 #[tokio::test]
-async fn a_rolling_restart_fails_no_request_of_clients_that_retry() {
-    let _turn = machine::exclusive();
+async fn rolling_restart_fails_no_retried_request() {
+    let _lock = machine::exclusive();
     let mut cluster = Cluster::start(3).await;
-    let mut told = roll(&mut cluster).await.unwrap();
-    let gap = told.longest_gap();
+    let mut stats = roll(&mut cluster).await.unwrap();
+    let gap = stats.longest_gap();
     machine::announce(&format!(
         "rolling restart: {} requests, {} retries, longest gap {gap:?}",
-        told.requests, told.repeated
+        stats.requests, stats.retries
     ));
-    assert!(told.failed.is_empty(), "{:#?}", told.failed);
+    assert!(stats.failed.is_empty(), "{:#?}", stats.failed);
     // Expect at least 2 s of load, and retries caused by the restarts.
-    assert!(told.requests > 500 && told.repeated > 0, "{} requests", told.requests);
+    assert!(stats.requests > 500 && stats.retries > 0, "{} requests", stats.requests);
 }
 
 /// Each initial member first runs alone, without a quorum.
 #[tokio::test]
-async fn founders_that_never_met_found_their_cluster_when_they_are_back() {
-    let _turn = machine::exclusive();
+async fn bootstrap_completes_after_isolated_first_starts() {
+    let _lock = machine::exclusive();
     let mut cluster = Setup::new(3).prepare();
-    for at in 0..3 {
-        cluster.spawn(at);
-        let mut client = cluster.client(at).await;
+    for i in 0..3 {
+        cluster.spawn(i);
+        let mut client = cluster.client(i).await;
         // A non-zero term means that the member has a log.
         while client.status().await.map_or(0, |status| status.raft_term()) == 0 {
-            sleep(PAUSE).await;
+            sleep(POLL).await;
         }
-        cluster.kill(&[at]);
+        cluster.kill(&[i]);
     }
     // Readiness implies that the cluster has formed.
     cluster.restart(&[0, 1, 2]).await.unwrap();

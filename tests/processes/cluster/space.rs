@@ -18,23 +18,23 @@ use testkit::disk::Disk;
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// Time allowed for a member to detect a change in disk space.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[track_caller]
-fn is_refused<T: std::fmt::Debug>(result: Result<T, Error>) {
+fn assert_no_space<T: std::fmt::Debug>(result: Result<T, Error>) {
     let error = result.expect_err("write succeeded").to_string();
     assert!(error.contains(NO_SPACE), "{error}");
 }
 
 async fn alarms(client: &mut Client) -> Vec<(u64, AlarmType)> {
-    let listed = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
-    listed.alarms().iter().map(|alarm| (alarm.member_id(), alarm.alarm())).collect()
+    let resp = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
+    resp.alarms().iter().map(|alarm| (alarm.member_id(), alarm.alarm())).collect()
 }
 
-async fn until_alarms(client: &mut Client, count: usize) {
-    let begin = Instant::now();
+async fn wait_alarms(client: &mut Client, count: usize) {
+    let start = Instant::now();
     while alarms(client).await.len() != count {
-        assert!(begin.elapsed() < PATIENCE, "expected {count} alarms within {PATIENCE:?}");
+        assert!(start.elapsed() < TIMEOUT, "expected {count} alarms within {TIMEOUT:?}");
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -66,7 +66,7 @@ fn kubernetes_compaction() -> Txn {
 }
 
 #[tokio::test]
-async fn a_full_quota_refuses_writes_until_there_is_space_and_the_alarm_is_off() {
+async fn quota_blocks_writes_until_freed_and_disarmed() {
     let mut setup = Setup::new(3);
     setup.flags.push("--quota-backend-bytes=53248".to_owned());
     let cluster = setup.start().await;
@@ -77,8 +77,8 @@ async fn a_full_quota_refuses_writes_until_there_is_space_and_the_alarm_is_off()
     assert!((5..=13).contains(&written), "{written} times 4 KiB fit into 52 KiB");
 
     assert!(alarms(&mut client).await.contains(&(member, AlarmType::Nospace)));
-    is_refused(cluster.client(1).await.put("third", "a", None).await);
-    is_refused(client.lease_grant(60, None).await);
+    assert_no_space(cluster.client(1).await.put("third", "a", None).await);
+    assert_no_space(client.lease_grant(60, None).await);
     client.delete("first", None).await.unwrap();
     // The server under test may be etcd, which rejects this.
     if std::env::var_os("ORRERY_BIN").is_none() {
@@ -87,40 +87,40 @@ async fn a_full_quota_refuses_writes_until_there_is_space_and_the_alarm_is_off()
 
     let before = client.status().await.unwrap().db_size();
     compact(&mut client).await;
-    for at in 0..3 {
-        cluster.client(at).await.defragment().await.unwrap();
+    for i in 0..3 {
+        cluster.client(i).await.defragment().await.unwrap();
     }
     let after = client.status().await.unwrap().db_size();
     assert!(after < before / 4, "{before} bytes became {after}");
-    is_refused(client.put("third", "a", None).await);
+    assert_no_space(client.put("third", "a", None).await);
     for (member, kind) in alarms(&mut client).await {
-        let mut of = etcd_client::AlarmOptions::new();
-        of.with_member(member);
-        client.alarm(AlarmAction::Deactivate, kind, Some(of)).await.unwrap();
+        let mut options = etcd_client::AlarmOptions::new();
+        options.with_member(member);
+        client.alarm(AlarmAction::Deactivate, kind, Some(options)).await.unwrap();
     }
     client.put("third", "a", None).await.unwrap();
     assert_eq!(alarms(&mut client).await, []);
 }
 
 #[tokio::test]
-async fn an_alarm_that_may_goes_by_itself_when_a_compaction_has_made_space() {
+async fn alarm_auto_disarms_after_compaction() {
     let mut setup = Setup::new(1);
     setup.flags.push("--quota-backend-bytes=1000000".to_owned());
     setup.flags.push("--auto-disarm-nospace".to_owned());
     let cluster = setup.start().await;
     let mut client = cluster.client(0).await;
     fill(&mut client, "key", &[b'b'; 4096]).await;
-    until_alarms(&mut client, 1).await;
+    wait_alarms(&mut client, 1).await;
     // No space can be reclaimed before the compaction.
     sleep(Duration::from_secs(2)).await;
     assert_eq!(alarms(&mut client).await.len(), 1);
     compact(&mut client).await;
-    until_alarms(&mut client, 0).await;
+    wait_alarms(&mut client, 0).await;
     client.put("key", "a", None).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_member_is_served_while_it_defragments() {
+async fn serves_during_defragmentation() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0).await;
     for round in 0..2_000 {
@@ -129,13 +129,13 @@ async fn a_member_is_served_while_it_defragments() {
     compact(&mut client).await;
     let before = client.status().await.unwrap();
     let mut other = cluster.client(0).await;
-    let defragmenting = tokio::spawn(async move { other.defragment().await });
+    let defrag = tokio::spawn(async move { other.defragment().await });
     let mut served = 0;
-    while !defragmenting.is_finished() {
+    while !defrag.is_finished() {
         client.put("key", "value", None).await.unwrap();
         served += 1;
     }
-    defragmenting.await.unwrap().unwrap();
+    defrag.await.unwrap().unwrap();
     let after = client.status().await.unwrap();
     assert!(served > 0, "no write completed during defragmentation");
     assert!(after.db_size() < before.db_size() / 5, "{before:?} {after:?}");
@@ -146,7 +146,7 @@ async fn a_member_is_served_while_it_defragments() {
 }
 
 #[tokio::test]
-async fn compacted_revisions_do_not_reach_the_quota() {
+async fn compacted_revisions_do_not_count_towards_quota() {
     let mut setup = Setup::new(1);
     setup.flags.push("--quota-backend-bytes=1000000".to_owned());
     let cluster = setup.start().await;
@@ -161,22 +161,22 @@ async fn compacted_revisions_do_not_reach_the_quota() {
 }
 
 #[tokio::test]
-async fn the_alarms_of_a_removed_member_are_deactivated() {
+async fn removing_member_clears_its_alarms() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0).await;
-    let own = client.status().await.unwrap().header().unwrap().member_id();
+    let local = client.status().await.unwrap().header().unwrap().member_id();
     let learner = etcd_client::MemberAddOptions::new().with_is_learner();
     let added = client.member_add([cluster.endpoint(0)], Some(learner)).await.unwrap();
     let other = added.member().unwrap().id();
     let (full, corrupt) = (AlarmType::Nospace, AlarmType::Corrupt);
-    for (member, kind) in [(own, full), (other, full), (other, corrupt)] {
-        let mut of = etcd_client::AlarmOptions::new();
-        of.with_member(member);
-        client.alarm(AlarmAction::Activate, kind, Some(of)).await.unwrap();
+    for (member, kind) in [(local, full), (other, full), (other, corrupt)] {
+        let mut options = etcd_client::AlarmOptions::new();
+        options.with_member(member);
+        client.alarm(AlarmAction::Activate, kind, Some(options)).await.unwrap();
     }
     client.member_remove(other).await.unwrap();
-    until_alarms(&mut client, 1).await;
-    assert_eq!(alarms(&mut client).await, [(own, full)]);
+    wait_alarms(&mut client, 1).await;
+    assert_eq!(alarms(&mut client).await, [(local, full)]);
 }
 
 /// Writes to a file until the disk is full.
@@ -189,12 +189,12 @@ fn fill_disk(path: &Path) {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_an_alarm_and_not_the_end() {
+async fn full_disk_raises_alarm_without_crash() {
     let mut setup = Setup::new(1);
-    let home = setup.data_dirs[0].parent().unwrap().to_owned();
-    let disk = match Disk::make(&home, "small", 2) {
+    let root = setup.data_dirs[0].parent().unwrap().to_owned();
+    let disk = match Disk::create(&root, "small", 2) {
         Ok(disk) => disk,
-        Err(why) => return eprintln!("SKIPPED: no disk: {why}"),
+        Err(err) => return eprintln!("SKIPPED: no disk: {err}"),
     };
     setup.data_dirs[0] = disk.path().join("data");
     setup.flags.push("--auto-disarm-nospace".to_owned());
@@ -212,14 +212,14 @@ async fn a_full_disk_is_an_alarm_and_not_the_end() {
     })
     .await
     .unwrap();
-    until_alarms(&mut client, 1).await;
-    is_refused(client.put("key", "value", None).await);
+    wait_alarms(&mut client, 1).await;
+    assert_no_space(client.put("key", "value", None).await);
     for round in 0..200 {
         client.delete(format!("key{round}"), None).await.unwrap();
     }
     compact(&mut client).await;
     std::fs::remove_file(&filler).unwrap();
-    until_alarms(&mut client, 0).await;
+    wait_alarms(&mut client, 0).await;
     client.put("key", "value", None).await.unwrap();
     cluster.stop(0).await;
     // Unmount first, because the disk is inside the cluster's directory.

@@ -16,7 +16,7 @@ const TTL_SECS: i64 = 4;
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Much shorter than the stall, which lasts until the member is killed.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts 3 members that permanently stall apply on a put of `stall-apply`, and log syncs on a put
 /// of `stall-sync`. Returns `None` without failpoints.
@@ -35,9 +35,9 @@ async fn stalling() -> Option<Cluster> {
 async fn one_stalling(leader: usize) -> Option<Cluster> {
     let mut cluster = stalling().await?;
     cluster.set_environment(&[]);
-    for at in [1, 2] {
-        cluster.stop(at).await;
-        cluster.restart(&[at]).await.unwrap();
+    for i in [1, 2] {
+        cluster.stop(i).await;
+        cluster.restart(&[i]).await.unwrap();
     }
     let id = cluster.client(leader).await.status().await.unwrap().header().unwrap().member_id();
     cluster.client(cluster.leader().await).await.move_leader(id).await.unwrap();
@@ -45,7 +45,7 @@ async fn one_stalling(leader: usize) -> Option<Cluster> {
 }
 
 /// Puts a key every 4 ms without awaiting responses, until the handle is dropped.
-fn keep_writing(writer: Client) -> AbortOnDropHandle<()> {
+fn spawn_writer(writer: Client) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
             let mut writer = writer.clone();
@@ -61,48 +61,48 @@ async fn renew_during_stall(mut client: Client, trigger: &'static str, pause: Du
     let mut staller = client.clone();
     let id = client.lease_grant(TTL_SECS, None).await.unwrap().id();
     client.put(format!("held/{id}"), "", Some(PutOptions::new().with_lease(id))).await.unwrap();
-    let (mut keeper, mut answers) = client.lease_keep_alive(id).await.unwrap();
+    let (mut keeper, mut responses) = client.lease_keep_alive(id).await.unwrap();
     let stall = tokio::spawn(async move {
         // Let all concurrent callers obtain their leases first.
         sleep(Duration::from_secs(2)).await;
         staller.put(trigger, "", None).await.is_ok()
     });
-    let end = Instant::now() + Duration::from_secs(2 + 2 * TTL_SECS.unsigned_abs());
-    while Instant::now() < end {
+    let deadline = Instant::now() + Duration::from_secs(2 + 2 * TTL_SECS.unsigned_abs());
+    while Instant::now() < deadline {
         sleep(pause).await;
         keeper.keep_alive().await.unwrap();
-        let answer = timeout(ANSWER_MAX, answers.message()).await.expect("timed out");
-        assert_eq!(answer.unwrap().unwrap().ttl(), TTL_SECS);
+        let resp = timeout(RPC_TIMEOUT, responses.message()).await.expect("timed out");
+        assert_eq!(resp.unwrap().unwrap().ttl(), TTL_SECS);
     }
     stall.await.unwrap()
 }
 
-async fn renew_at_every_member(cluster: &Cluster, trigger: &'static str) {
-    let renewing = (0..3).map(async |at| {
-        let renewing = renew_during_stall(cluster.client(at).await, trigger, RENEWAL_INTERVAL);
-        assert!(!Box::pin(renewing).await, "member {at} has not stalled");
+async fn renew_on_all(cluster: &Cluster, trigger: &'static str) {
+    let renewal = (0..3).map(async |i| {
+        let renewal = renew_during_stall(cluster.client(i).await, trigger, RENEWAL_INTERVAL);
+        assert!(!Box::pin(renewal).await, "member {i} has not stalled");
     });
-    futures::future::join_all(renewing).await;
+    futures::future::join_all(renewal).await;
 }
 
 #[tokio::test]
-async fn renewals_are_answered_at_every_member_and_beside_thousands_of_commits() {
+async fn renews_during_apply_stall_under_load() {
     let Some(cluster) = stalling().await else { return };
-    let _writing = keep_writing(cluster.client(cluster.leader().await).await);
-    renew_at_every_member(&cluster, "stall-apply").await;
+    let _writer = spawn_writer(cluster.client(cluster.leader().await).await);
+    renew_on_all(&cluster, "stall-apply").await;
 }
 
 #[tokio::test]
-async fn renewals_are_answered_while_no_member_can_sync_its_log() {
+async fn renews_during_cluster_wide_fsync_stall() {
     let Some(cluster) = stalling().await else { return };
-    renew_at_every_member(&cluster, "stall-sync").await;
+    renew_on_all(&cluster, "stall-sync").await;
 }
 
 #[tokio::test]
-async fn renewals_are_answered_at_a_follower_that_cannot_sync_its_log() {
+async fn renews_on_follower_with_stalled_fsync() {
     let Some(mut cluster) = Box::pin(one_stalling(1)).await else { return };
-    let renewing = renew_during_stall(cluster.client(0).await, "stall-sync", RENEWAL_INTERVAL);
-    assert!(Box::pin(renewing).await, "the other two are a quorum");
+    let renewal = renew_during_stall(cluster.client(0).await, "stall-sync", RENEWAL_INTERVAL);
+    assert!(Box::pin(renewal).await, "the other two are a quorum");
 
     // The stalled follower responds to heartbeats, but must not count towards a commit.
     cluster.kill(&[2]);
@@ -111,7 +111,7 @@ async fn renewals_are_answered_at_a_follower_that_cannot_sync_its_log() {
 
 /// After half the TTL the leader writes a lease checkpoint, which the renewal must reset.
 #[tokio::test]
-async fn a_late_renewal_by_an_authenticated_user_is_answered() {
+async fn renews_after_checkpoint_with_auth() {
     let Some(cluster) = stalling().await else { return };
     let mut client = cluster.client(0).await;
     client.user_add("root", "secret", None).await.unwrap();
@@ -119,20 +119,20 @@ async fn a_late_renewal_by_an_authenticated_user_is_answered() {
     client.auth_enable().await.unwrap();
     let options = ConnectOptions::new().with_user("root", "secret");
     let root = Client::connect([cluster.endpoint(0)], Some(options)).await.unwrap();
-    let renewing = renew_during_stall(root, "stall-apply", Duration::from_millis(2700));
-    assert!(!Box::pin(renewing).await, "apply has not stalled");
+    let renewal = renew_during_stall(root, "stall-apply", Duration::from_millis(2700));
+    assert!(!Box::pin(renewal).await, "apply has not stalled");
 }
 
 #[tokio::test]
-async fn a_stalled_leader_does_not_renew_a_lease_that_a_follower_has_revoked() {
+async fn stalled_leader_does_not_renew_revoked_lease() {
     let Some(cluster) = Box::pin(one_stalling(0)).await else { return };
     let (mut leader, mut follower) = (cluster.client(0).await, cluster.client(1).await);
-    let kept = leader.lease_grant(60, None).await.unwrap().id();
+    let live = leader.lease_grant(60, None).await.unwrap().id();
     let revoked = leader.lease_grant(60, None).await.unwrap().id();
 
     follower.put("stall-apply", "", None).await.unwrap();
     follower.lease_revoke(revoked).await.unwrap();
-    let renewed = timeout(ANSWER_MAX, follower.lease_keep_alive(revoked)).await;
+    let renewed = timeout(RPC_TIMEOUT, follower.lease_keep_alive(revoked)).await;
     assert!(!matches!(renewed, Ok(Ok(_))), "the revoked lease was renewed");
-    timeout(ANSWER_MAX, follower.lease_keep_alive(kept)).await.expect("timed out").unwrap();
+    timeout(RPC_TIMEOUT, follower.lease_keep_alive(live)).await.expect("timed out").unwrap();
 }

@@ -8,20 +8,20 @@ use tokio::time::sleep;
 
 use testkit::{machine::announce, members::Cluster};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads `primary` serializably. Returns its value, and the header terms of a range and a
 /// transaction.
 async fn read_locally(client: &mut Client) -> (String, [u64; 2]) {
     let local = || Some(GetOptions::new().with_serializable());
-    let got = client.get("primary", local()).await.unwrap();
+    let resp = client.get("primary", local()).await.unwrap();
     let txn = client.txn(Txn::new().and_then([TxnOp::get("primary", local())])).await.unwrap();
-    let terms = [got.header(), txn.header()].map(|header| header.unwrap().raft_term());
-    (got.kvs()[0].value_str().unwrap().to_owned(), terms)
+    let terms = [resp.header(), txn.header()].map(|header| header.unwrap().raft_term());
+    (resp.kvs()[0].value_str().unwrap().to_owned(), terms)
 }
 
 #[tokio::test]
-async fn a_member_that_has_voted_in_a_new_term_answers_old_data_with_the_old_term() {
+async fn stale_read_carries_applied_term() {
     let mut cluster = Cluster::start(3).await;
     let slow = (cluster.leader().await + 1) % 3;
     cluster.stop(slow).await;
@@ -30,8 +30,8 @@ async fn a_member_that_has_voted_in_a_new_term_answers_old_data_with_the_old_ter
     if !cluster.log(slow).contains("broken on purpose") {
         return announce("SKIPPED: the server under test has no failpoints");
     }
-    let mut behind = cluster.client(slow).await;
-    let put = behind.put("primary", "db1", None).await.unwrap();
+    let mut lagging = cluster.client(slow).await;
+    let put = lagging.put("primary", "db1", None).await.unwrap();
     let old_term = put.header().unwrap().raft_term();
 
     let leader = cluster.leader().await;
@@ -44,12 +44,12 @@ async fn a_member_that_has_voted_in_a_new_term_answers_old_data_with_the_old_ter
     let new_term = second.put("x", "", None).await.unwrap().header().unwrap().raft_term();
     assert!(new_term > old_term);
 
-    let begin = Instant::now();
-    while behind.status().await.unwrap().raft_term() < new_term {
-        assert!(begin.elapsed() < PATIENCE, "member did not reach term {new_term}");
+    let start = Instant::now();
+    while lagging.status().await.unwrap().raft_term() < new_term {
+        assert!(start.elapsed() < TIMEOUT, "member did not reach term {new_term}");
         sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(read_locally(&mut behind).await, ("db1".to_owned(), [old_term; 2]));
+    assert_eq!(read_locally(&mut lagging).await, ("db1".to_owned(), [old_term; 2]));
     let (value, terms) = read_locally(&mut second).await;
     assert!(value == "db2" && terms.iter().all(|term| *term >= new_term), "{value} in {terms:?}");
 }

@@ -29,13 +29,13 @@ const KEYS_PER_WRITER: u64 = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Backoff after a failed request.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Time allowed for writes to resume after a fault that leaves a quorum.
-const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time allowed for watchers to catch up after the last write.
-const WATCH_DEADLINE: Duration = Duration::from_secs(20);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A change to one key, as acknowledged to a writer or seen by a watcher.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +59,7 @@ pub(crate) struct Record {
     /// Revision of the final write, made after all writers had stopped.
     pub last_revision: i64,
     /// Consistency violations that clients observed.
-    pub faults: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 #[derive(Default)]
@@ -89,11 +89,11 @@ impl Traffic {
             writers: JoinSet::new(),
             watchers: JoinSet::new(),
         };
-        for at in 0..traffic.endpoints.len() {
-            traffic.write_at(at);
+        for i in 0..traffic.endpoints.len() {
+            traffic.spawn_writers(i);
             let mut preferred = traffic.endpoints.clone();
-            preferred.rotate_left(at);
-            traffic.watchers.spawn(watch_on(preferred, traffic.last_revision.subscribe()));
+            preferred.rotate_left(i);
+            traffic.watchers.spawn(watch_all(preferred, traffic.last_revision.subscribe()));
         }
         traffic
     }
@@ -101,14 +101,14 @@ impl Traffic {
     /// Adds writers for another endpoint.
     pub(crate) fn extend(&mut self, endpoint: String) {
         self.endpoints.push(endpoint);
-        self.write_at(self.endpoints.len() - 1);
+        self.spawn_writers(self.endpoints.len() - 1);
     }
 
-    fn write_at(&mut self, at: usize) {
+    fn spawn_writers(&mut self, i: usize) {
         for writer in 0..WRITERS_PER_ENDPOINT {
             let writer = Writer {
-                name: format!("{at}-{writer}"),
-                endpoint: self.endpoints[at].clone(),
+                name: format!("{i}-{writer}"),
+                endpoint: self.endpoints[i].clone(),
                 progress: Arc::clone(&self.progress),
                 record: Record::default(),
             };
@@ -117,12 +117,12 @@ impl Traffic {
     }
 
     /// Waits until `count` more writes are acknowledged.
-    pub(crate) async fn flows(&self, more: u64) -> Result<(), String> {
-        let goal = self.progress.acknowledged.load(SeqCst) + more;
-        let begin = Instant::now();
-        while self.progress.acknowledged.load(SeqCst) < goal {
-            if begin.elapsed() > RECOVERY_DEADLINE {
-                return Err(format!("fewer than {more} writes in {RECOVERY_DEADLINE:?}"));
+    pub(crate) async fn wait_writes(&self, count: u64) -> Result<(), String> {
+        let target = self.progress.acknowledged.load(SeqCst) + count;
+        let start = Instant::now();
+        while self.progress.acknowledged.load(SeqCst) < target {
+            if start.elapsed() > RECOVERY_TIMEOUT {
+                return Err(format!("fewer than {count} writes in {RECOVERY_TIMEOUT:?}"));
             }
             sleep(Duration::from_millis(5)).await;
         }
@@ -133,12 +133,12 @@ impl Traffic {
     pub(crate) async fn finish(mut self) -> Record {
         self.stop.send_replace(true);
         let mut record = Record::default();
-        while let Some(written) = self.writers.join_next().await {
-            let written = written.expect("writer panicked");
-            record.acknowledged.extend(written.acknowledged);
-            record.unknown += written.unknown;
-            record.not_retryable.extend(written.not_retryable);
-            record.faults.extend(written.faults);
+        while let Some(part) = self.writers.join_next().await {
+            let part = part.expect("writer panicked");
+            record.acknowledged.extend(part.acknowledged);
+            record.unknown += part.unknown;
+            record.not_retryable.extend(part.not_retryable);
+            record.violations.extend(part.violations);
         }
         let mut last = Writer {
             name: "last".to_owned(),
@@ -149,11 +149,11 @@ impl Traffic {
         record.last_revision = last.write_until_acknowledged(&self.endpoints).await;
         record.acknowledged.append(&mut last.record.acknowledged);
         self.last_revision.send_replace(record.last_revision);
-        while let Ok(Some(seen)) = timeout(WATCH_DEADLINE, self.watchers.join_next()).await {
+        while let Ok(Some(seen)) = timeout(WATCH_TIMEOUT, self.watchers.join_next()).await {
             record.watched.push(seen.expect("watcher panicked"));
         }
         for _ in 0..self.watchers.len() {
-            record.faults.push(format!("watcher still behind after {WATCH_DEADLINE:?}"));
+            record.violations.push(format!("watcher still behind after {WATCH_TIMEOUT:?}"));
         }
         record
     }
@@ -173,7 +173,7 @@ impl Writer {
         while !*stop.borrow() {
             if self.write(&mut client, sequence).await.is_none() {
                 self.record.unknown += 1;
-                sleep(RETRY_PAUSE).await;
+                sleep(RETRY_BACKOFF).await;
             } else if sequence % KEYS_PER_WRITER == 0 {
                 self.read(&mut client).await;
             }
@@ -188,7 +188,7 @@ impl Writer {
             if let Some(revision) = self.write(&mut client, sequence).await {
                 return revision;
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         }
         panic!("the last write is never acknowledged");
     }
@@ -214,8 +214,8 @@ impl Writer {
         };
         let revision = reply.header().expect("a reply has a header").revision();
         if revision <= before {
-            let fault = format!("revision went back: {key} written at {revision} after {before}");
-            self.record.faults.push(fault);
+            let msg = format!("revision went back: {key} written at {revision} after {before}");
+            self.record.violations.push(msg);
         }
         self.progress.highest.fetch_max(revision, SeqCst);
         self.progress.acknowledged.fetch_add(1, SeqCst);
@@ -231,7 +231,7 @@ impl Writer {
         };
         let revision = reply.header().expect("a reply has a header").revision();
         if revision < before {
-            self.record.faults.push(format!("stale read: saw {revision} after {before}"));
+            self.record.violations.push(format!("stale read: saw {revision} after {before}"));
         }
         self.progress.highest.fetch_max(revision, SeqCst);
     }
@@ -251,7 +251,7 @@ fn is_unavailable(error: &etcd_client::Error) -> bool {
 /// Watches from revision 1 to `last`, failing over between `endpoints`.
 ///
 /// `last` is a channel because the final revision is known only after the writers stop.
-pub(crate) async fn watch_on(
+pub(crate) async fn watch_all(
     endpoints: Vec<String>,
     mut last: watch::Receiver<i64>,
 ) -> Vec<Change> {
@@ -268,7 +268,7 @@ pub(crate) async fn watch_on(
         if seen.last().is_some_and(|change| change.revision >= *last.borrow()) {
             break;
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_BACKOFF).await;
     }
     seen
 }
@@ -277,8 +277,8 @@ async fn watch_once(endpoint: &str, seen: &mut Vec<Change>, last: &watch::Receiv
     let mut client = client(endpoint).await;
     let from = seen.last().map_or(1, |change| change.revision + 1);
     let options = WatchOptions::new().with_prefix().with_start_revision(from);
-    let opened = timeout(REQUEST_TIMEOUT, client.watch(PREFIX, Some(options))).await;
-    let Ok(Ok(mut stream)) = opened else { return };
+    let result = timeout(REQUEST_TIMEOUT, client.watch(PREFIX, Some(options))).await;
+    let Ok(Ok(mut stream)) = result else { return };
     while let Ok(Some(response)) = stream.message().await {
         for event in response.events() {
             let kv = event.kv().expect("an event has a key");
@@ -289,7 +289,7 @@ async fn watch_once(endpoint: &str, seen: &mut Vec<Change>, last: &watch::Receiv
                 value: kv.value_str().unwrap().to_owned(),
             });
         }
-        if response.canceled() || seen.last().is_some_and(|it| it.revision >= *last.borrow()) {
+        if response.canceled() || seen.last().is_some_and(|c| c.revision >= *last.borrow()) {
             return;
         }
     }

@@ -12,17 +12,17 @@ use std::{
 
 use tempfile::TempDir;
 
-use super::{invalid_input::leaves_nothing, orrery};
+use super::{invalid_input::run_failing, orrery};
 use testkit::{machine::announce, peers};
 
 const FLAGS: &str = include_str!("../../golden/flags.txt");
-const REFUSALS: &str = include_str!("../../golden/refusals.txt");
+const ERRORS: &str = include_str!("../../golden/refusals.txt");
 
 /// Time within which etcd exits on invalid flags.
-const REFUSAL_MAX: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Parses `--help` output into flag names and their printed defaults.
-fn listed(help: &str) -> BTreeMap<String, String> {
+fn parse_help(help: &str) -> BTreeMap<String, String> {
     let flag = |line: &str| {
         let line = line.strip_prefix("  --")?;
         let (name, default) = line.split_once(' ').unwrap_or((line, ""));
@@ -56,12 +56,12 @@ fn expected<'a>(name: &str, printed: &'a str) -> Option<&'a str> {
 }
 
 #[test]
-fn every_flag_of_etcd_is_there_under_its_name_and_with_its_default() {
+fn flags_and_defaults_match_etcd() {
     let output = orrery(Path::new(".")).arg("--help").output().unwrap();
-    let mut ours = listed(&String::from_utf8(output.stdout).unwrap());
+    let mut flags = parse_help(&String::from_utf8(output.stdout).unwrap());
     for line in lines(FLAGS) {
         let [name, printed] = line.as_slice() else { panic!("{line:?}") };
-        assert_eq!(ours.remove(*name).as_deref(), expected(name, printed), "--{name}");
+        assert_eq!(flags.remove(*name).as_deref(), expected(name, printed), "--{name}");
     }
     // Released Orrery flags must not disappear. Add a new flag here once it is released.
     let released = [
@@ -76,23 +76,23 @@ fn every_flag_of_etcd_is_there_under_its_name_and_with_its_default() {
         "zone",
     ];
     for name in released {
-        assert!(ours.contains_key(name), "--{name} was removed");
+        assert!(flags.contains_key(name), "--{name} was removed");
     }
 }
 
 #[test]
-fn what_etcd_refuses_is_refused_with_its_words_and_its_status() {
-    for line in lines(REFUSALS) {
-        let [code, arguments, words] = line.as_slice() else { panic!("{line:?}") };
+fn flag_errors_and_exit_codes_match_etcd() {
+    for line in lines(ERRORS) {
+        let [code, arguments, msg] = line.as_slice() else { panic!("{line:?}") };
         let arguments: Vec<&str> = arguments.split(' ').collect();
-        let output = leaves_nothing(&arguments, code.parse().unwrap());
-        let told = told(code, &String::from_utf8_lossy(&output.stderr));
-        assert_eq!(told.as_deref(), Some(*words), "{arguments:?}");
+        let output = run_failing(&arguments, code.parse().unwrap());
+        let actual = error_message(code, &String::from_utf8_lossy(&output.stderr));
+        assert_eq!(actual.as_deref(), Some(*msg), "{arguments:?}");
     }
 }
 
 /// Extracts the error message from the stderr of a process that exited with `code`.
-fn told(code: &str, stderr: &str) -> Option<String> {
+fn error_message(code: &str, stderr: &str) -> Option<String> {
     if code == "2" {
         return stderr.lines().next().map(str::to_owned);
     }
@@ -105,33 +105,33 @@ fn told(code: &str, stderr: &str) -> Option<String> {
 
 #[test]
 #[ignore = "needs an etcd: make golden"]
-fn the_records_are_what_etcd_says() {
+fn golden_files_match_etcd() {
     let Some(etcd) = peers::etcd() else {
         return announce("SKIPPED etcd's own flags: no etcd");
     };
     let help = Command::new(&etcd).arg("--help").output().unwrap();
     let help = [help.stdout, help.stderr].concat();
-    let listed = listed(&String::from_utf8(help).unwrap());
+    let defaults = parse_help(&String::from_utf8(help).unwrap());
     let flags: String =
-        listed.iter().map(|(name, default)| format!("{name}\t{default}\n")).collect();
-    let refused = lines(REFUSALS).map(|line| {
-        let (code, words) = refusal(&etcd, line[1]);
-        format!("{code}\t{}\t{words}\n", line[1])
+        defaults.iter().map(|(name, default)| format!("{name}\t{default}\n")).collect();
+    let errors = lines(ERRORS).map(|line| {
+        let (code, msg) = etcd_error(&etcd, line[1]);
+        format!("{code}\t{}\t{msg}\n", line[1])
     });
-    let refused: BTreeSet<String> = refused.collect();
-    let refused: String = refused.into_iter().collect();
-    for (file, recorded, said) in [("flags.txt", FLAGS, flags), ("refusals.txt", REFUSALS, refused)]
+    let errors: BTreeSet<String> = errors.collect();
+    let errors: String = errors.into_iter().collect();
+    for (file, recorded, actual) in [("flags.txt", FLAGS, flags), ("refusals.txt", ERRORS, errors)]
     {
         if std::env::var_os("ORRERY_GOLDEN_RECORD").is_some() {
-            std::fs::write(Path::new("tests/golden").join(file), said).unwrap();
+            std::fs::write(Path::new("tests/golden").join(file), actual).unwrap();
         } else {
-            assert_eq!(said, recorded, "{file}");
+            assert_eq!(actual, recorded, "{file}");
         }
     }
 }
 
 /// Runs etcd with `arguments`, and returns its exit code and error message.
-fn refusal(etcd: &Path, arguments: &str) -> (String, String) {
+fn etcd_error(etcd: &Path, arguments: &str) -> (String, String) {
     let dir = TempDir::new().unwrap();
     let log = std::fs::File::create(dir.path().join("stderr")).unwrap();
     let mut command = Command::new(etcd);
@@ -142,7 +142,7 @@ fn refusal(etcd: &Path, arguments: &str) -> (String, String) {
         if let Some(status) = child.try_wait().unwrap() {
             break status;
         }
-        if start.elapsed() > REFUSAL_MAX {
+        if start.elapsed() > EXIT_TIMEOUT {
             child.kill().unwrap();
             child.wait().unwrap();
             panic!("etcd accepted {arguments}");
@@ -150,7 +150,7 @@ fn refusal(etcd: &Path, arguments: &str) -> (String, String) {
         std::thread::sleep(Duration::from_millis(10));
     };
     let code = status.code().unwrap().to_string();
-    let said = std::fs::read_to_string(dir.path().join("stderr")).unwrap();
-    let words = told(&code, &said).unwrap_or_else(|| panic!("{arguments}: {said}"));
-    (code, words)
+    let stderr = std::fs::read_to_string(dir.path().join("stderr")).unwrap();
+    let msg = error_message(&code, &stderr).unwrap_or_else(|| panic!("{arguments}: {stderr}"));
+    (code, msg)
 }

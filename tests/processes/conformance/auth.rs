@@ -26,7 +26,7 @@ use tonic::{
 };
 
 use super::{
-    response::{Frame, Lines},
+    response::{Formatter, Lines},
     tokens::word,
 };
 
@@ -38,7 +38,7 @@ pub(crate) type Connection = InterceptedService<Channel, Token>;
 pub(crate) struct Token(Arc<Mutex<Option<MetadataValue<Ascii>>>>);
 
 impl Token {
-    pub(crate) fn show(&self, token: Option<&str>) {
+    pub(crate) fn set(&self, token: Option<&str>) {
         *self.0.lock().unwrap() = token.map(|token| token.parse().expect("a token is ASCII"));
     }
 }
@@ -76,7 +76,7 @@ pub(crate) const NAMES: [&str; 19] = [
 ];
 
 /// A formatted response, or an issued token.
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Lines(Option<ResponseHeader>, Lines),
     Token(Option<ResponseHeader>, String),
 }
@@ -89,18 +89,18 @@ macro_rules! plain {
 }
 
 /// Executes an auth command.
-pub(crate) async fn ask(
+pub(crate) async fn execute(
     connection: Connection,
     words: &[&str],
-    frame: Frame,
-) -> Result<Answer, Status> {
+    fmt: Formatter,
+) -> Result<Response, Status> {
     let mut auth = AuthClient::new(connection.clone());
     let (header, mut lines) = match words {
         ["authenticate", name, rest @ ..] => {
-            let password = rest.first().map(own).unwrap_or_default();
-            let request = AuthenticateRequest { name: own(name), password };
-            let answer = auth.authenticate(request).await?.into_inner();
-            return Ok(Answer::Token(answer.header, answer.token));
+            let password = rest.first().map(owned).unwrap_or_default();
+            let request = AuthenticateRequest { name: owned(name), password };
+            let resp = auth.authenticate(request).await?.into_inner();
+            return Ok(Response::Token(resp.header, resp.token));
         }
         ["auth_enable"] => plain!(auth.auth_enable(AuthEnableRequest {})),
         ["auth_disable"] => plain!(auth.auth_disable(AuthDisableRequest {})),
@@ -111,16 +111,16 @@ pub(crate) async fn ask(
         }
         ["call", method] => {
             call(connection, method).await?;
-            return Ok(Answer::Lines(None, vec!["done".to_owned()]));
+            return Ok(Response::Lines(None, vec!["done".to_owned()]));
         }
-        [name, ..] if name.starts_with("user") => ask_users(auth, words).await?,
-        _ => ask_roles(auth, words).await?,
+        [name, ..] if name.starts_with("user") => user_command(auth, words).await?,
+        _ => role_command(auth, words).await?,
     };
-    lines.extend(frame.only_header(header.as_ref()));
-    Ok(Answer::Lines(header, lines))
+    lines.extend(fmt.header_only(header.as_ref()));
+    Ok(Response::Lines(header, lines))
 }
 
-async fn ask_users(
+async fn user_command(
     mut auth: AuthClient<Connection>,
     words: &[&str],
 ) -> Result<(Option<ResponseHeader>, Lines), Status> {
@@ -129,77 +129,77 @@ async fn ask_users(
             let no_password = rest.contains(&"no_password");
             let password = rest.iter().find(|word| **word != "no_password");
             let options = no_password.then_some(UserAddOptions { no_password });
-            let password = password.map(own).unwrap_or_default();
+            let password = password.map(owned).unwrap_or_default();
             plain!(auth.user_add(AuthUserAddRequest {
-                name: own(name),
+                name: owned(name),
                 password,
                 options,
                 ..Default::default()
             }))
         }
         ["user_delete", name] => {
-            plain!(auth.user_delete(AuthUserDeleteRequest { name: own(name) }))
+            plain!(auth.user_delete(AuthUserDeleteRequest { name: owned(name) }))
         }
         ["user_change_password", name, rest @ ..] => {
-            let password = rest.first().map(own).unwrap_or_default();
+            let password = rest.first().map(owned).unwrap_or_default();
             plain!(auth.user_change_password(AuthUserChangePasswordRequest {
-                name: own(name),
+                name: owned(name),
                 password,
                 ..Default::default()
             }))
         }
         ["user_get", name] => {
-            let user = auth.user_get(AuthUserGetRequest { name: own(name) }).await?.into_inner();
-            (user.header, named("role", &user.roles))
+            let user = auth.user_get(AuthUserGetRequest { name: owned(name) }).await?.into_inner();
+            (user.header, labeled("role", &user.roles))
         }
         ["user_list"] => {
             let users = auth.user_list(AuthUserListRequest {}).await?.into_inner();
-            (users.header, named("user", &users.users))
+            (users.header, labeled("user", &users.users))
         }
         ["user_grant_role", user, role] => {
-            let request = AuthUserGrantRoleRequest { user: own(user), role: own(role) };
+            let request = AuthUserGrantRoleRequest { user: owned(user), role: owned(role) };
             plain!(auth.user_grant_role(request))
         }
         ["user_revoke_role", name, role] => {
-            let request = AuthUserRevokeRoleRequest { name: own(name), role: own(role) };
+            let request = AuthUserRevokeRoleRequest { name: owned(name), role: owned(role) };
             plain!(auth.user_revoke_role(request))
         }
         other => panic!("unknown request {other:?}"),
     })
 }
 
-async fn ask_roles(
+async fn role_command(
     mut auth: AuthClient<Connection>,
     words: &[&str],
 ) -> Result<(Option<ResponseHeader>, Lines), Status> {
     Ok(match words {
-        ["role_add", name] => plain!(auth.role_add(AuthRoleAddRequest { name: own(name) })),
+        ["role_add", name] => plain!(auth.role_add(AuthRoleAddRequest { name: owned(name) })),
         ["role_delete", role] => {
-            plain!(auth.role_delete(AuthRoleDeleteRequest { role: own(role) }))
+            plain!(auth.role_delete(AuthRoleDeleteRequest { role: owned(role) }))
         }
         ["role_get", role] => {
-            let role = auth.role_get(AuthRoleGetRequest { role: own(role) }).await?.into_inner();
+            let role = auth.role_get(AuthRoleGetRequest { role: owned(role) }).await?.into_inner();
             (role.header, role.perm.iter().map(permission).collect())
         }
         ["role_list"] => {
             let roles = auth.role_list(AuthRoleListRequest {}).await?.into_inner();
-            (roles.header, named("role", &roles.roles))
+            (roles.header, labeled("role", &roles.roles))
         }
         ["role_grant_permission", role, rest @ ..] => {
             let perm = match rest {
-                [kind, of, end @ ..] => Some(Permission {
-                    perm_type: kind_of(kind),
-                    key: key(of),
+                [kind, start, end @ ..] => Some(Permission {
+                    perm_type: perm_type(kind),
+                    key: key(start),
                     range_end: end.first().map(key).unwrap_or_default(),
                 }),
                 _ => None,
             };
-            let request = AuthRoleGrantPermissionRequest { name: own(role), perm };
+            let request = AuthRoleGrantPermissionRequest { name: owned(role), perm };
             plain!(auth.role_grant_permission(request))
         }
-        ["role_revoke_permission", role, of, end @ ..] => {
+        ["role_revoke_permission", role, start, end @ ..] => {
             let range_end = end.first().map(key).unwrap_or_default();
-            let (role, key) = (own(role), key(of));
+            let (role, key) = (owned(role), key(start));
             let request = AuthRoleRevokePermissionRequest { role, key, range_end };
             plain!(auth.role_revoke_permission(request))
         }
@@ -207,7 +207,7 @@ async fn ask_roles(
     })
 }
 
-fn own(text: &&str) -> String {
+fn owned(text: &&str) -> String {
     (*text).to_owned()
 }
 
@@ -248,22 +248,20 @@ async fn call(connection: Connection, method: &str) -> Result<(), Status> {
         }
         "downgrade" => maintenance.downgrade(DowngradeRequest::default()).await.map(drop),
         "snapshot" => {
-            let mut parts = maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
-            parts.message().await.map(drop)
+            let mut stream = maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
+            stream.message().await.map(drop)
         }
         other => panic!("unknown method {other:?}"),
     }
 }
 
-fn named(what: &str, names: &[String]) -> Lines {
-    names.iter().map(|name| format!("{what} {}", word(name.as_bytes()))).collect()
+fn labeled(label: &str, names: &[String]) -> Lines {
+    names.iter().map(|name| format!("{label} {}", word(name.as_bytes()))).collect()
 }
 
-fn kind_of(name: &str) -> i32 {
-    Type::from_str_name(&name.to_uppercase()).map_or_else(
-        || name.parse().expect("permission type is a name or a number"),
-        Into::into,
-    )
+fn perm_type(name: &str) -> i32 {
+    Type::from_str_name(&name.to_uppercase())
+        .map_or_else(|| name.parse().expect("permission type is a name or a number"), Into::into)
 }
 
 fn permission(permission: &Permission) -> String {

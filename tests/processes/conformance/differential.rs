@@ -13,8 +13,8 @@ use base::proto::etcdserverpb::PutRequest;
 use bytes::Bytes;
 
 use super::{
-    Asked, announce,
-    offsets::in_numbers_of_the_server,
+    Target, announce,
+    offsets::translate,
     print,
     program::Program,
     request::Request,
@@ -26,10 +26,10 @@ use super::{
 use testkit::members::Setup;
 
 /// Programs run in parallel. They mostly wait for streams to go quiet.
-const LANES: usize = 3;
+const WORKERS: usize = 3;
 
 /// Configuration of a fuzzing run.
-pub(crate) struct Search {
+pub(crate) struct Fuzzer {
     pub etcd: PathBuf,
     pub first_seed: u64,
     pub time: Duration,
@@ -40,23 +40,23 @@ type Exchange = (Request, Lines);
 
 /// The exchanges up to and including the first mismatch.
 struct Difference {
-    agreed: Vec<Exchange>,
+    common: Vec<Exchange>,
     etcd: Vec<Exchange>,
-    ours: Vec<Exchange>,
+    orrery: Vec<Exchange>,
 }
 
-impl Search {
+impl Fuzzer {
     /// Runs programs with consecutive seeds. Panics at the first difference.
     pub(crate) async fn run(&self) {
         announce(&format!("random programs from seed {} for {:?}", self.first_seed, self.time));
-        let begin = Instant::now();
-        let tally = Tally { next_seed: Cell::new(self.first_seed), requests: Cell::new(0) };
-        let lanes = (0..LANES).map(|_| self.lane(begin, &tally));
-        if let Err(found) = futures::future::try_join_all(lanes).await {
-            self.report(*found).await;
+        let start = Instant::now();
+        let progress = Progress { next_seed: Cell::new(self.first_seed), requests: Cell::new(0) };
+        let workers = (0..WORKERS).map(|_| self.worker(start, &progress));
+        if let Err(failure) = futures::future::try_join_all(workers).await {
+            self.report(*failure).await;
         }
-        let (end, requests) = (tally.next_seed.get(), tally.requests.get());
-        let rate = requests as f64 / begin.elapsed().as_secs_f64();
+        let (end, requests) = (progress.next_seed.get(), progress.requests.get());
+        let rate = requests as f64 / start.elapsed().as_secs_f64();
         announce(&format!(
             "{} random programs (seeds {} to {}), {requests} requests at {rate:.0}/s, no \
              difference",
@@ -67,29 +67,29 @@ impl Search {
     }
 
     /// Runs programs on its own pair of servers until time is up.
-    async fn lane(&self, begin: Instant, tally: &Tally) -> Result<(), Box<Found>> {
-        let mut twins = Twins::start(&self.etcd).await;
-        while begin.elapsed() < self.time || tally.next_seed.get() == self.first_seed {
-            let seed = tally.next_seed.replace(tally.next_seed.get() + 1);
+    async fn worker(&self, start: Instant, progress: &Progress) -> Result<(), Box<Failure>> {
+        let mut pair = ServerPair::start(&self.etcd).await;
+        while start.elapsed() < self.time || progress.next_seed.get() == self.first_seed {
+            let seed = progress.next_seed.replace(progress.next_seed.get() + 1);
             let program = Program::new(seed);
-            let name_seed = OnPanic(seed);
-            if let Some(difference) = twins.differ(&program).await {
-                return Err(Box::new(Found { twins, program, difference }));
+            let guard = OnPanic(seed);
+            if let Some(difference) = pair.compare(&program).await {
+                return Err(Box::new(Failure { pair, program, difference }));
             }
-            drop(name_seed);
-            tally.requests.set(tally.requests.get() + program.requests.len());
+            drop(guard);
+            progress.requests.set(progress.requests.get() + program.requests.len());
         }
         Ok(())
     }
 
-    async fn report(&self, found: Found) -> ! {
-        let Found { mut twins, program, difference: first } = found;
+    async fn report(&self, failure: Failure) -> ! {
+        let Failure { mut pair, program, difference: first } = failure;
         let seed = program.seed;
         announce(&format!("seed {seed} differs from etcd:\n{}", first.text()));
         let title = format!("Random program of seed {seed}");
         let mut smallest = first.script(&title, program.fresh);
         let shrunk = shrink::shrink(program, async |candidate| {
-            let difference = twins.differ(candidate).await;
+            let difference = pair.compare(candidate).await;
             if let Some(difference) = &difference {
                 smallest = difference.script(&title, candidate.fresh);
             }
@@ -98,22 +98,22 @@ impl Search {
         if !shrunk.await {
             announce("the difference did not reproduce");
         }
-        let folder = run::folder().join("found");
-        fs::create_dir_all(&folder).unwrap();
-        let path = folder.join(format!("seed_{seed}.txt"));
+        let dir = run::script_dir().join("found");
+        fs::create_dir_all(&dir).unwrap();
+        let path = dir.join(format!("seed_{seed}.txt"));
         fs::write(&path, &smallest).unwrap();
         panic!("seed {seed} differs from etcd; see {}:\n{smallest}", path.display());
     }
 }
 
 /// Progress shared by all workers.
-struct Tally {
+struct Progress {
     next_seed: Cell<u64>,
     requests: Cell<usize>,
 }
 
-struct Found {
-    twins: Twins,
+struct Failure {
+    pair: ServerPair,
     program: Program,
     difference: Difference,
 }
@@ -129,59 +129,59 @@ impl Drop for OnPanic {
     }
 }
 
-struct Twins {
+struct ServerPair {
     binary: PathBuf,
-    etcd: Asked,
-    ours: Asked,
+    etcd: Target,
+    orrery: Target,
 }
 
-impl Twins {
-    async fn start(binary: &PathBuf) -> Twins {
+impl ServerPair {
+    async fn start(binary: &PathBuf) -> ServerPair {
         let mut setup = Setup::new(1);
         setup.binary.clone_from(binary);
         // Box these large futures to keep the enclosing ones small.
-        let etcd = Box::pin(Asked::start(setup));
-        let ours = Box::pin(Asked::start(Setup::new(1)));
-        let (etcd, ours) = tokio::join!(etcd, ours);
-        Twins { binary: binary.clone(), etcd, ours }
+        let etcd = Box::pin(Target::start(setup));
+        let orrery = Box::pin(Target::start(Setup::new(1)));
+        let (etcd, orrery) = tokio::join!(etcd, orrery);
+        ServerPair { binary: binary.clone(), etcd, orrery }
     }
 
     /// Runs the program on both servers, and returns the first difference.
-    async fn differ(&mut self, program: &Program) -> Option<Difference> {
+    async fn compare(&mut self, program: &Program) -> Option<Difference> {
         if program.fresh {
-            let mut fresh = Twins::start(&self.binary).await;
+            let mut fresh = ServerPair::start(&self.binary).await;
             return fresh.run(&program.requests).await;
         }
-        tokio::join!(begin(&mut self.etcd.server), begin(&mut self.ours.server));
+        tokio::join!(reset(&mut self.etcd.server), reset(&mut self.orrery.server));
         self.run(&program.requests).await
     }
 
     async fn run(&mut self, requests: &[Request]) -> Option<Difference> {
-        let mut agreed = Vec::new();
+        let mut common = Vec::new();
         for request in requests.iter().map(Some).chain([None]) {
-            let (etcd, ours) = tokio::join!(
-                play(&mut self.etcd.server, request),
-                play(&mut self.ours.server, request)
+            let (etcd, orrery) = tokio::join!(
+                step(&mut self.etcd.server, request),
+                step(&mut self.orrery.server, request)
             );
-            if etcd != ours {
-                return Some(Difference { agreed, etcd, ours });
+            if etcd != orrery {
+                return Some(Difference { common, etcd, orrery });
             }
-            agreed.extend(etcd);
+            common.extend(etcd);
         }
         None
     }
 }
 
 /// Starts a case above any compacted revision, so that responses do not depend on earlier programs.
-async fn begin(server: &mut Server) {
+async fn reset(server: &mut Server) {
     let put = PutRequest { key: Bytes::from_static(b"a"), ..PutRequest::default() };
-    server.answer(Request::Put(put)).await;
+    server.execute(Request::Put(put)).await;
     server.begin_case().await;
 }
 
 /// Executes one request, or `None` at the end of the program. First drains any watch streams whose
 /// pending events could affect the result.
-async fn play(server: &mut Server, request: Option<&Request>) -> Vec<Exchange> {
+async fn step(server: &mut Server, request: Option<&Request>) -> Vec<Exchange> {
     let streams = match request {
         None | Some(Request::Compact(_)) => server.streams(),
         Some(Request::Cancel { stream, .. } | Request::Progress { stream }) => vec![stream.clone()],
@@ -192,9 +192,9 @@ async fn play(server: &mut Server, request: Option<&Request>) -> Vec<Exchange> {
         exchanges.extend(server.settle(stream).await);
     }
     if let Some(request) = request {
-        let numbered = in_numbers_of_the_server(request.clone(), server.frame);
-        let answer = server.answer(numbered).await;
-        exchanges.push((request.clone(), comparable(request, answer)));
+        let translated = translate(request.clone(), server.fmt);
+        let resp = server.execute(translated).await;
+        exchanges.push((request.clone(), normalize(request, resp)));
     }
     if let Some(Request::Progress { stream }) = request {
         exchanges.push(server.progress(stream).await);
@@ -207,40 +207,40 @@ async fn play(server: &mut Server, request: Option<&Request>) -> Vec<Exchange> {
 }
 
 /// Removes nondeterminism: etcd's order of lease keys, and the remaining TTL.
-fn comparable(request: &Request, mut answer: Lines) -> Lines {
+fn normalize(request: &Request, mut resp: Lines) -> Lines {
     if !matches!(request, Request::TimeToLive(_)) {
-        return answer;
+        return resp;
     }
-    answer.sort();
-    for line in &mut answer {
+    resp.sort();
+    for line in &mut resp {
         let words: Vec<&str> = line.split(' ').collect();
         if let ["id", id, "ttl", ttl, "granted", granted] = words[..]
             && let (Ok(left), Ok(all)) = (ttl.parse::<i64>(), granted.parse::<i64>())
-            && (0..=server::MOST_ELAPSED).contains(&(all - left))
+            && (0..=server::MAX_ELAPSED).contains(&(all - left))
         {
             *line = format!("id {id} ttl {all} granted {all}");
         }
     }
-    answer
+    resp
 }
 
 impl Difference {
     /// Formats the differing exchanges.
     fn text(&self) -> String {
-        format!("etcd:\n{}\nours:\n{}", text(&self.etcd), text(&self.ours))
+        format!("etcd:\n{}\nours:\n{}", text(&self.etcd), text(&self.orrery))
     }
 
     /// Renders a script with etcd's responses, preceded by Orrery's differing ones as prose.
     fn script(&self, title: &str, fresh: bool) -> String {
         let condition = if fresh { "fresh\n" } else { "" };
         let mut script = String::from("Orrery's last responses:\n");
-        for line in text(&self.ours).lines() {
+        for line in text(&self.orrery).lines() {
             let _ = writeln!(script, "    {line}");
         }
-        let etcd = text(&self.agreed) + &text(&self.etcd);
+        let etcd = text(&self.common) + &text(&self.etcd);
         let _ = write!(script, "\n=== {title}\n{condition}\n{etcd}");
-        if self.etcd.len() < self.ours.len() {
-            for stream in self.ours.iter().filter_map(|(request, _)| stream(request)) {
+        if self.etcd.len() < self.orrery.len() {
+            for stream in self.orrery.iter().filter_map(|(request, _)| stream(request)) {
                 let _ = writeln!(script, "> silence stream={stream}");
             }
         }
@@ -256,8 +256,8 @@ fn stream(request: &Request) -> Option<&String> {
 }
 
 fn text(exchanges: &[Exchange]) -> String {
-    let lines = exchanges.iter().flat_map(|(request, answer)| {
-        print::lines(request).into_iter().chain(answer.iter().cloned())
-    });
+    let lines = exchanges
+        .iter()
+        .flat_map(|(request, resp)| print::lines(request).into_iter().chain(resp.iter().cloned()));
     lines.map(|line| line + "\n").collect()
 }

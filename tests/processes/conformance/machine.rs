@@ -15,14 +15,14 @@ use base::{
 use server::{
     mvcc::compaction,
     node::Error,
-    state_machine::{Applied, Entry, Payload, Reply, StateMachine, View},
-    storage::{Place, Storage},
+    state_machine::{ApplyResult, Entry, Payload, Reply, StateMachine, View},
+    storage::{Location, Storage},
 };
 use tonic::Status;
 
 use super::{
     request::Request,
-    response::{self, Frame, Lines},
+    response::{self, Formatter, Lines},
 };
 
 /// A state machine with its own in-memory store.
@@ -34,20 +34,20 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new() -> Machine {
-        let storage = Storage::open(Place::Memory).unwrap();
+        let storage = Storage::open(Location::Memory).unwrap();
         Machine { machine: StateMachine::open(storage.clone()).unwrap(), storage, index: 0 }
     }
 
     /// Executes a request. Returns `None` if the state machine does not handle it.
-    pub(crate) fn answer(&mut self, request: Request) -> Option<Lines> {
-        Some(match self.ask(request)? {
+    pub(crate) fn execute(&mut self, request: Request) -> Option<Lines> {
+        Some(match self.dispatch(request)? {
             Ok(lines) => lines,
             Err(error) => response::error(&Status::from(error)),
         })
     }
 
-    fn ask(&mut self, request: Request) -> Option<Result<Lines, Error>> {
-        let frame = Frame::default();
+    fn dispatch(&mut self, request: Request) -> Option<Result<Lines, Error>> {
+        let fmt = Formatter::default();
         let operation = match request {
             Request::Put(put) => Operation::Put(put),
             Request::Delete(delete) => Operation::DeleteRange(delete),
@@ -62,20 +62,20 @@ impl Machine {
             Request::Revoke(id) => Operation::LeaseRevoke(LeaseRevokeRequest { id }),
             Request::Range(range) | Request::RangeStream(range) => {
                 let read = self.view().keys().range(&range).map_err(Error::from);
-                return Some(read.map(|range| frame.range(&range)));
+                return Some(read.map(|range| fmt.range(&range)));
             }
             Request::HashKv(revision) => {
                 let hash = self.view().keys().hash_kv(revision).map_err(Error::from);
-                return Some(hash.map(|found| {
-                    frame.hash_kv(&HashKvResponse {
+                return Some(hash.map(|result| {
+                    fmt.hash_kv(&HashKvResponse {
                         header: Some(self.header()),
-                        hash: found.hash,
-                        compact_revision: found.compact_revision.map_or(-1, Revision::get),
-                        hash_revision: found.hash_revision,
+                        hash: result.hash,
+                        compact_revision: result.compact_revision.map_or(-1, Revision::get),
+                        hash_revision: result.hash_revision,
                     })
                 }));
             }
-            Request::TimeToLive(ask) => return Some(Ok(self.time_to_live(&ask))),
+            Request::TimeToLive(req) => return Some(Ok(self.time_to_live(&req))),
             Request::Leases => return Some(Ok(self.leases())),
             Request::KeepAlive(_)
             | Request::Watch { .. }
@@ -105,22 +105,22 @@ impl Machine {
         let command = Command { operation: Some(operation), ..Command::default() };
         let id = LogId { term: 1, node: 1, index: self.index };
         let entry = Entry { id, payload: Payload::Command(command) };
-        let Applied { reply, .. } = self.machine.apply(vec![entry]).unwrap().remove(0);
-        let frame = Frame::default();
+        let ApplyResult { reply, .. } = self.machine.apply(vec![entry]).unwrap().remove(0);
+        let fmt = Formatter::default();
         Ok(match reply.map_err(Error::Rejected)? {
-            Reply::Put(put) => frame.put(&put),
-            Reply::DeleteRange(delete) => frame.delete(&delete),
-            Reply::Txn(txn) => frame.txn(&txn),
-            Reply::LeaseGrant(grant) => frame.grant(&grant),
+            Reply::Put(put) => fmt.put(&put),
+            Reply::DeleteRange(delete) => fmt.delete(&delete),
+            Reply::Txn(txn) => fmt.txn(&txn),
+            Reply::LeaseGrant(grant) => fmt.grant(&grant),
             Reply::Compact(_) => {
                 compaction::finish(&self.storage).unwrap();
-                frame.only_header(Some(&self.header()))
+                fmt.header_only(Some(&self.header()))
             }
             Reply::Done | Reply::Copied | Reply::BudgetsSet => {
-                frame.only_header(Some(&self.header()))
+                fmt.header_only(Some(&self.header()))
             }
-            Reply::Alarm(alarms) => frame.alarm(&alarms),
-            reply @ (Reply::Members { .. } | Reply::TokenGiven { .. }) => {
+            Reply::Alarm(alarms) => fmt.alarm(&alarms),
+            reply @ (Reply::Members { .. } | Reply::TokenIssued { .. }) => {
                 panic!("unexpected reply {reply:?}")
             }
         })
@@ -135,21 +135,21 @@ impl Machine {
     }
 
     /// Reports the full TTL, because only the leader tracks the remaining time.
-    fn time_to_live(&self, ask: &LeaseTimeToLiveRequest) -> Lines {
+    fn time_to_live(&self, req: &LeaseTimeToLiveRequest) -> Lines {
         let view = self.view();
-        let id = LeaseId::from_wire(ask.id);
+        let id = LeaseId::from_wire(req.id);
         let lease = id.and_then(|id| view.lease(id).unwrap());
-        let keys = lease.filter(|_| ask.keys).map(|lease| view.lease_keys(lease.id).unwrap());
+        let keys = lease.filter(|_| req.keys).map(|lease| view.lease_keys(lease.id).unwrap());
         let (ttl, granted_ttl) = lease.map_or((-1, 0), |lease| (lease.ttl_secs, lease.ttl_secs));
         let keys = keys.unwrap_or_default();
         let header = Some(self.header());
-        let answer = LeaseTimeToLiveResponse { header, id: ask.id, ttl, granted_ttl, keys };
-        Frame::default().time_to_live(&answer)
+        let resp = LeaseTimeToLiveResponse { header, id: req.id, ttl, granted_ttl, keys };
+        Formatter::default().time_to_live(&resp)
     }
 
     fn leases(&self) -> Lines {
         let leases = self.view().leases().unwrap();
         let leases = leases.iter().map(|lease| LeaseStatus { id: lease.id.get() }).collect();
-        Frame::default().leases(&LeaseLeasesResponse { header: Some(self.header()), leases })
+        Formatter::default().leases(&LeaseLeasesResponse { header: Some(self.header()), leases })
     }
 }

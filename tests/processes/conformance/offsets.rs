@@ -7,26 +7,26 @@ use base::proto::etcdserverpb::{
 
 use super::{
     request::{CHOSEN, Request},
-    response::Frame,
+    response::Formatter,
 };
 
-pub(crate) fn in_numbers_of_the_server(mut request: Request, frame: Frame) -> Request {
-    let at = |revision: &mut i64| shift(revision, frame);
-    let id = |id: &mut i64| choose(id, frame);
+pub(crate) fn translate(mut request: Request, fmt: Formatter) -> Request {
+    let rev = |revision: &mut i64| shift(revision, fmt);
+    let id = |id: &mut i64| resolve_lease(id, fmt);
     match &mut request {
         Request::Put(put) => id(&mut put.lease),
-        Request::Range(request) | Request::RangeStream(request) => range(request, frame),
-        Request::Txn(request) => txn(request, frame),
-        Request::Compact(compact) => at(&mut compact.revision),
-        Request::HashKv(revision) => at(revision),
+        Request::Range(request) | Request::RangeStream(request) => range(request, fmt),
+        Request::Txn(request) => txn(request, fmt),
+        Request::Compact(compact) => rev(&mut compact.revision),
+        Request::HashKv(revision) => rev(revision),
         Request::Grant(grant) => id(&mut grant.id),
         Request::Revoke(lease) | Request::KeepAlive(lease) => id(lease),
-        Request::TimeToLive(ask) => id(&mut ask.id),
-        Request::Watch { create, .. } => at(&mut create.start_revision),
+        Request::TimeToLive(req) => id(&mut req.id),
+        Request::Watch { create, .. } => rev(&mut create.start_revision),
         Request::Lock { request, .. } => id(&mut request.lease),
         Request::Campaign { request, .. } => id(&mut request.lease),
         Request::Forge { leader, .. } => {
-            at(&mut leader.rev);
+            rev(&mut leader.rev);
             id(&mut leader.lease);
         }
         Request::Delete(_)
@@ -51,19 +51,19 @@ pub(crate) fn in_numbers_of_the_server(mut request: Request, frame: Frame) -> Re
 }
 
 /// Offsets a revision. 0 and negative values are special and stay unchanged.
-fn shift(revision: &mut i64, frame: Frame) {
+fn shift(revision: &mut i64, fmt: Formatter) {
     if *revision > 0 {
-        *revision = revision.saturating_add(frame.base);
+        *revision = revision.saturating_add(fmt.base);
     }
 }
 
-fn choose(id: &mut i64, frame: Frame) {
+fn resolve_lease(id: &mut i64, fmt: Formatter) {
     if *id == CHOSEN {
-        *id = frame.chosen.expect("`chosen` used before a lease ID was assigned");
+        *id = fmt.chosen.expect("`chosen` used before a lease ID was assigned");
     }
 }
 
-fn range(range: &mut RangeRequest, frame: Frame) {
+fn range(range: &mut RangeRequest, fmt: Formatter) {
     for revision in [
         &mut range.revision,
         &mut range.min_mod_revision,
@@ -71,28 +71,28 @@ fn range(range: &mut RangeRequest, frame: Frame) {
         &mut range.min_create_revision,
         &mut range.max_create_revision,
     ] {
-        shift(revision, frame);
+        shift(revision, fmt);
     }
 }
 
-fn txn(txn: &mut TxnRequest, frame: Frame) {
-    txn.compare.iter_mut().for_each(|it| compare(it, frame));
-    txn.success.iter_mut().chain(&mut txn.failure).for_each(|it| operation(it, frame));
+fn txn(txn: &mut TxnRequest, fmt: Formatter) {
+    txn.compare.iter_mut().for_each(|cmp| compare(cmp, fmt));
+    txn.success.iter_mut().chain(&mut txn.failure).for_each(|op| operation(op, fmt));
 }
 
-fn compare(compare: &mut Compare, frame: Frame) {
+fn compare(compare: &mut Compare, fmt: Formatter) {
     match &mut compare.target_union {
-        Some(TargetUnion::CreateRevision(at) | TargetUnion::ModRevision(at)) => shift(at, frame),
-        Some(TargetUnion::Lease(id)) => choose(id, frame),
+        Some(TargetUnion::CreateRevision(rev) | TargetUnion::ModRevision(rev)) => shift(rev, fmt),
+        Some(TargetUnion::Lease(id)) => resolve_lease(id, fmt),
         Some(TargetUnion::Version(_) | TargetUnion::Value(_)) | None => (),
     }
 }
 
-fn operation(operation: &mut RequestOp, frame: Frame) {
+fn operation(operation: &mut RequestOp, fmt: Formatter) {
     match &mut operation.request {
-        Some(Operation::RequestRange(request)) => range(request, frame),
-        Some(Operation::RequestPut(put)) => choose(&mut put.lease, frame),
-        Some(Operation::RequestTxn(request)) => txn(request, frame),
+        Some(Operation::RequestRange(request)) => range(request, fmt),
+        Some(Operation::RequestPut(put)) => resolve_lease(&mut put.lease, fmt),
+        Some(Operation::RequestTxn(request)) => txn(request, fmt),
         Some(Operation::RequestDeleteRange(_)) | None => (),
     }
 }

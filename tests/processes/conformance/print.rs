@@ -51,8 +51,8 @@ impl Line {
         if bytes.is_empty() { self } else { self.bytes(bytes) }
     }
 
-    fn flag(self, name: &str, holds: bool) -> Line {
-        if holds { self.plain(name) } else { self }
+    fn flag(self, name: &str, is_set: bool) -> Line {
+        if is_set { self.plain(name) } else { self }
     }
 
     fn number(self, name: &str, value: i64) -> Line {
@@ -64,11 +64,11 @@ impl Line {
     }
 
     /// Appends an enum option, by name if the value has one.
-    fn named(self, option: &str, value: i32, names: &[&str]) -> Line {
+    fn variant(self, option: &str, value: i32, names: &[&str]) -> Line {
         if value == 0 {
             return self;
         }
-        let name = usize::try_from(value).ok().and_then(|at| names.get(at));
+        let name = usize::try_from(value).ok().and_then(|i| names.get(i));
         let value = name.map_or_else(|| value.to_string(), ToString::to_string);
         self.plain(format!("{option}={value}"))
     }
@@ -98,8 +98,8 @@ impl Line {
             .unless_empty(&range.range_end)
             .number("limit", range.limit)
             .number("revision", range.revision)
-            .named("order", range.sort_order, &ORDERS)
-            .named("target", range.sort_target, &TARGETS)
+            .variant("order", range.sort_order, &ORDERS)
+            .variant("target", range.sort_target, &TARGETS)
             .flag("serializable", range.serializable)
             .flag("keys_only", range.keys_only)
             .flag("count_only", range.count_only)
@@ -124,7 +124,7 @@ impl Line {
             .flag("no_delete", watch.filters.contains(&1))
             .number(
                 "filter",
-                watch.filters.iter().find(|it| !(0..2).contains(*it)).map_or(0, |it| (*it).into()),
+                watch.filters.iter().find(|f| !(0..2).contains(*f)).map_or(0, |f| (*f).into()),
             )
             .number("id", watch.watch_id)
     }
@@ -143,9 +143,9 @@ impl From<&Request> for Line {
             }
             Request::HashKv(revision) => Line::new("hash_kv").plain(revision),
             Request::Alarm(alarm) => Line::new("alarm")
-                .named("action", alarm.action, &ACTIONS)
+                .variant("action", alarm.action, &ACTIONS)
                 .number("member", alarm.member_id.cast_signed())
-                .named("kind", alarm.alarm, &KINDS),
+                .variant("kind", alarm.alarm, &KINDS),
             Request::Grant(LeaseGrantRequest { ttl, id }) => {
                 Line::new("grant").plain(ttl).number("id", *id)
             }
@@ -161,26 +161,26 @@ impl From<&Request> for Line {
             Request::Events { stream, count } => Line::new("events").plain(count).stream(stream),
             Request::Next { stream } => Line::new("next").stream(stream),
             Request::Silence { stream } => Line::new("silence").stream(stream),
-            Request::Lock { request, aside } => Line::new("lock")
+            Request::Lock { request, task } => Line::new("lock")
                 .bytes(&request.name)
                 .lease(request.lease)
-                .name("as", aside.as_ref()),
+                .name("as", task.as_ref()),
             Request::Unlock(key) => Line::new("unlock").bytes(key),
-            Request::Campaign { request, aside, keep } => Line::new("campaign")
+            Request::Campaign { request, task, save_as } => Line::new("campaign")
                 .bytes(&request.name)
                 .unless_empty(&request.value)
                 .lease(request.lease)
-                .name("as", aside.as_ref())
-                .name("as_leader", keep.as_ref()),
+                .name("as", task.as_ref())
+                .name("as_leader", save_as.as_ref()),
             Request::Proclaim { leader, value } => {
                 Line::new("proclaim").plain(leader).unless_empty(value)
             }
-            Request::Forge { leader, keep } => Line::new("forge")
+            Request::Forge { leader, save_as } => Line::new("forge")
                 .bytes(&leader.name)
                 .bytes(&leader.key)
                 .plain(leader.rev)
                 .lease(leader.lease)
-                .name("as_leader", Some(keep)),
+                .name("as_leader", Some(save_as)),
             Request::Leader(name) => Line::new("leader").bytes(name),
             Request::Resign { leader } => Line::new("resign").plain(leader),
             Request::Observe(name) => Line::new("observe").bytes(name),
@@ -188,7 +188,7 @@ impl From<&Request> for Line {
             Request::Pending(name) => Line::new("pending").plain(name),
             Request::Sleep(ms) => Line::new("sleep").plain(ms),
             Request::Auth(words) => {
-                words[1..].iter().fold(Line::new(&words[0]), |line, it| line.bytes(it.as_bytes()))
+                words[1..].iter().fold(Line::new(&words[0]), |line, w| line.bytes(w.as_bytes()))
             }
         }
     }
@@ -201,7 +201,7 @@ fn lease_id(id: i64) -> String {
 /// Appends a transaction's compares and operations, indented by `depth`.
 fn nested(txn: &TxnRequest, depth: usize, lines: &mut Vec<String>) {
     let indent = " ".repeat(1 + 2 * depth);
-    lines.extend(txn.compare.iter().map(|it| format!(">{indent}if {}", compare(it))));
+    lines.extend(txn.compare.iter().map(|c| format!(">{indent}if {}", compare(c))));
     for (branch, operations) in [("then", &txn.success), ("else", &txn.failure)] {
         for operation in operations {
             lines.push(format!(">{indent}{branch} {}", self::operation(operation).0));
@@ -227,15 +227,15 @@ fn compare(compare: &Compare) -> String {
         return "empty".to_owned();
     }
     let name = |names: &[&str], number: i32| {
-        let known = usize::try_from(number).ok().and_then(|at| names.get(at));
+        let known = usize::try_from(number).ok().and_then(|i| names.get(i));
         known.map_or_else(|| number.to_string(), ToString::to_string)
     };
     let (target, result) =
         (name(&txn::TARGETS, compare.target), name(&txn::RESULTS, compare.result));
     let operand = compare.target_union.as_ref().map(|operand| match operand {
         TargetUnion::Version(version) => ("version", version.to_string()),
-        TargetUnion::CreateRevision(at) => ("create", at.to_string()),
-        TargetUnion::ModRevision(at) => ("mod", at.to_string()),
+        TargetUnion::CreateRevision(rev) => ("create", rev.to_string()),
+        TargetUnion::ModRevision(rev) => ("mod", rev.to_string()),
         TargetUnion::Value(value) => ("value", word(value)),
         TargetUnion::Lease(id) => ("lease", lease_id(*id)),
     });
@@ -250,14 +250,14 @@ fn compare(compare: &Compare) -> String {
 }
 
 #[test]
-fn what_is_printed_reads_back() {
-    let of_scripts: Vec<Request> = super::run::scripts()
+fn printed_requests_round_trip() {
+    let scripted: Vec<Request> = super::run::scripts()
         .iter()
         .flat_map(|script| script.cases())
         .flat_map(|(_, exchanges)| exchanges.into_iter().map(|exchange| exchange.request.clone()))
         .collect();
     let random = (0..300).flat_map(|seed| super::program::Program::new(seed).requests);
-    for request in of_scripts.into_iter().chain(random) {
+    for request in scripted.into_iter().chain(random) {
         let lines = lines(&request);
         let lines: Vec<&str> = lines.iter().map(|line| &line[1..]).collect();
         assert_eq!(super::request::parse(&lines).as_ref(), Ok(&request), "{}", lines.join("\n"));

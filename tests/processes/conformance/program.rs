@@ -45,16 +45,16 @@ pub(crate) struct Program {
 impl Program {
     pub(crate) fn new(seed: u64) -> Program {
         let fresh = seed.is_multiple_of(FRESH_EVERY);
-        let mut random = Random::new(seed, fresh);
-        let length = random.pick(20..=60);
+        let mut rng = Generator::new(seed, fresh);
+        let length = rng.pick(20..=60);
         let mut requests = Vec::new();
         while requests.len() < length {
-            let request = random.request();
-            random.note(&request);
+            let request = rng.request();
+            rng.track(&request);
             requests.push(request);
         }
         if fresh {
-            requests.extend((-1..=random.revision + 2).map(Request::HashKv));
+            requests.extend((-1..=rng.revision + 2).map(Request::HashKv));
         }
         Program { seed, fresh, requests }
     }
@@ -64,8 +64,8 @@ impl Program {
 const FRESH_EVERY: u64 = 50;
 
 /// Generates random requests, and tracks the approximate server state.
-pub(super) struct Random {
-    dice: StdRng,
+pub(super) struct Generator {
+    rng: StdRng,
     fresh: bool,
     /// An estimate of the current revision, possibly slightly high.
     revision: i64,
@@ -75,36 +75,35 @@ pub(super) struct Random {
     weights: [u32; 4],
 }
 
-impl Random {
-    pub(super) fn new(seed: u64, fresh: bool) -> Random {
-        let mut dice = StdRng::seed_from_u64(seed);
+impl Generator {
+    pub(super) fn new(seed: u64, fresh: bool) -> Generator {
+        let mut rng = StdRng::seed_from_u64(seed);
         // Some programs have no watches, leases or locks at all.
-        let weights =
-            [20, 6, 6, 4].map(|most| if dice.random_bool(0.6) { most } else { most / 20 });
-        Random { dice, fresh, revision: 1, has_chosen: false, open: Vec::new(), weights }
+        let weights = [20, 6, 6, 4].map(|max| if rng.random_bool(0.6) { max } else { max / 20 });
+        Generator { rng, fresh, revision: 1, has_chosen: false, open: Vec::new(), weights }
     }
 
     pub(super) fn pick(&mut self, range: std::ops::RangeInclusive<usize>) -> usize {
-        self.dice.random_range(range)
+        self.rng.random_range(range)
     }
 
     pub(super) fn chance(&mut self, percent: u32) -> bool {
-        self.dice.random_ratio(percent, 100)
+        self.rng.random_ratio(percent, 100)
     }
 
-    pub(super) fn one<T: Clone>(&mut self, of: &[T]) -> T {
-        of.choose(&mut self.dice).expect("choices are not empty").clone()
+    pub(super) fn choose<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices.choose(&mut self.rng).expect("choices are not empty").clone()
     }
 
-    fn note(&mut self, request: &Request) {
+    fn track(&mut self, request: &Request) {
         match request {
             Request::Put(_) | Request::Txn(_) | Request::Lock { .. } => self.revision += 1,
             Request::Delete(_) | Request::Revoke(_) | Request::Unlock(_) => {
-                self.revision += i64::from(self.dice.random_bool(0.5));
+                self.revision += i64::from(self.rng.random_bool(0.5));
             }
             Request::Grant(LeaseGrantRequest { id: 0, .. }) => self.has_chosen = true,
             Request::Watch { stream, .. } => {
-                self.open.extend(STREAMS.iter().filter(|known| *known == stream));
+                self.open.extend(STREAMS.iter().filter(|name| *name == stream));
             }
             _ => (),
         }
@@ -113,12 +112,12 @@ impl Random {
     fn request(&mut self) -> Request {
         let kv = self.weights[0] + 10;
         let [_, leases, watches, locks] = self.weights;
-        let drawn = self.dice.random_range(0..kv + leases + watches + locks);
-        if drawn < kv {
+        let roll = self.rng.random_range(0..kv + leases + watches + locks);
+        if roll < kv {
             self.kv()
-        } else if drawn < kv + leases {
+        } else if roll < kv + leases {
             self.lease_request()
-        } else if drawn < kv + leases + watches {
+        } else if roll < kv + leases + watches {
             self.watch_request()
         } else {
             self.lock_request()
@@ -126,7 +125,7 @@ impl Random {
     }
 
     fn kv(&mut self) -> Request {
-        match self.dice.random_range(0..100) {
+        match self.rng.random_range(0..100) {
             0..30 => Request::Put(self.put()),
             30..55 => Request::Range(self.range()),
             55..62 => Request::RangeStream(self.range_stream()),
@@ -142,30 +141,30 @@ impl Random {
     }
 
     pub(super) fn key(&mut self) -> Bytes {
-        if self.chance(1) { Bytes::new() } else { Bytes::from_static(self.one(&KEYS)) }
+        if self.chance(1) { Bytes::new() } else { Bytes::from_static(self.choose(&KEYS)) }
     }
 
     pub(super) fn value(&mut self) -> Bytes {
-        Bytes::from_static(self.one(&VALUES))
+        Bytes::from_static(self.choose(&VALUES))
     }
 
     /// Returns a range end: empty, a key, `\0` (unbounded), or one of `ENDS`.
     pub(super) fn end(&mut self) -> Bytes {
-        match self.dice.random_range(0..10) {
+        match self.rng.random_range(0..10) {
             0..4 => Bytes::new(),
-            4..6 => Bytes::from_static(self.one(&KEYS)),
+            4..6 => Bytes::from_static(self.choose(&KEYS)),
             6..8 => Bytes::from_static(b"\0"),
-            _ => Bytes::from_static(self.one(&ENDS)),
+            _ => Bytes::from_static(self.choose(&ENDS)),
         }
     }
 
     /// Returns a revision, usually an existing one.
     pub(super) fn revision(&mut self) -> i64 {
         let now = self.revision;
-        match self.dice.random_range(0..100) {
-            0..60 => self.dice.random_range(1..=now),
-            60..75 => self.dice.random_range((now - 4).max(1)..=now),
-            75..90 => self.dice.random_range(now..=now + 3),
+        match self.rng.random_range(0..100) {
+            0..60 => self.rng.random_range(1..=now),
+            60..75 => self.rng.random_range((now - 4).max(1)..=now),
+            75..90 => self.rng.random_range(now..=now + 3),
             90..94 => 0,
             94..97 => -1,
             97..99 => i64::MIN,
@@ -179,10 +178,10 @@ impl Random {
     }
 
     pub(super) fn lease(&mut self) -> i64 {
-        match self.dice.random_range(0..100) {
+        match self.rng.random_range(0..100) {
             0..8 => NO_LEASE,
             8..30 if self.has_chosen => CHOSEN,
-            _ => self.one(&LEASES).0,
+            _ => self.choose(&LEASES).0,
         }
     }
 
@@ -205,24 +204,24 @@ impl Random {
     }
 
     pub(super) fn range(&mut self) -> RangeRequest {
-        let odd = |random: &mut Random, known: std::ops::RangeInclusive<i32>| {
-            if random.chance(2) {
-                random.one(&[-1, 9])
-            } else if random.chance(70) {
+        let any_enum = |rng: &mut Generator, valid: std::ops::RangeInclusive<i32>| {
+            if rng.chance(2) {
+                rng.choose(&[-1, 9])
+            } else if rng.chance(70) {
                 0
             } else {
-                random.dice.random_range(known)
+                rng.rng.random_range(valid)
             }
         };
         let keys_only = self.chance(15);
         RangeRequest {
             key: self.key(),
             range_end: self.end(),
-            limit: if self.chance(70) { 0 } else { self.one(&[1, 2, 3, 100, -1, i64::MAX]) },
+            limit: if self.chance(70) { 0 } else { self.choose(&[1, 2, 3, 100, -1, i64::MAX]) },
             revision: self.revision_option(40),
-            sort_order: odd(self, 1..=2),
+            sort_order: any_enum(self, 1..=2),
             // With any other target, etcd omits leases from keys-only results.
-            sort_target: if keys_only { SortTarget::Value as i32 } else { odd(self, 1..=4) },
+            sort_target: if keys_only { SortTarget::Value as i32 } else { any_enum(self, 1..=4) },
             serializable: self.chance(20),
             keys_only,
             count_only: self.chance(8),
@@ -246,7 +245,7 @@ impl Random {
     }
 
     fn lease_request(&mut self) -> Request {
-        match self.dice.random_range(0..100) {
+        match self.rng.random_range(0..100) {
             0..45 => Request::Grant(self.grant()),
             45..55 => Request::Revoke(self.lease()),
             55..65 => Request::KeepAlive(self.lease()),
@@ -259,7 +258,7 @@ impl Random {
     }
 
     fn grant(&mut self) -> LeaseGrantRequest {
-        let (id, thousands) = self.one(&LEASES);
+        let (id, thousands) = self.choose(&LEASES);
         if self.chance(4) {
             return LeaseGrantRequest { ttl: 9_000_000_001, id };
         }
@@ -274,11 +273,11 @@ impl Random {
     fn watch_request(&mut self) -> Request {
         let stream = match self.open.as_slice() {
             [] => None,
-            open => Some(open[self.dice.random_range(0..open.len())].to_owned()),
+            open => Some(open[self.rng.random_range(0..open.len())].to_owned()),
         };
-        match (self.dice.random_range(0..100), stream) {
+        match (self.rng.random_range(0..100), stream) {
             (0..15, Some(stream)) => {
-                Request::Cancel { stream, id: self.one(&[0, 0, 0, 1, 1, 2, 5, -1]) }
+                Request::Cancel { stream, id: self.choose(&[0, 0, 0, 1, 1, 2, 5, -1]) }
             }
             (15..25, Some(stream)) => Request::Progress { stream },
             _ => {
@@ -290,10 +289,10 @@ impl Random {
 
     fn watch(&mut self) -> WatchCreateRequest {
         let now = self.revision;
-        let start_revision = match self.dice.random_range(0..100) {
+        let start_revision = match self.rng.random_range(0..100) {
             0..50 => 0,
-            50..90 => self.dice.random_range(1..=now),
-            90..94 => self.dice.random_range(now..=now + 5),
+            50..90 => self.rng.random_range(1..=now),
+            90..94 => self.rng.random_range(now..=now + 5),
             94..96 => i64::MAX,
             96..98 => -1,
             _ => self.revision(),
@@ -306,26 +305,26 @@ impl Random {
             prev_kv: self.chance(40),
             progress_notify: self.chance(20),
             fragment: self.chance(20),
-            filters: if self.chance(20) { self.one(&all_filters).to_vec() } else { Vec::new() },
-            watch_id: if self.chance(25) { self.one(&[1, 2, 5, 1 << 40]) } else { 0 },
+            filters: if self.chance(20) { self.choose(&all_filters).to_vec() } else { Vec::new() },
+            watch_id: if self.chance(25) { self.choose(&[1, 2, 5, 1 << 40]) } else { 0 },
         }
     }
 
     /// Generates a lock or election request. Each lock and election is used by a single lease.
     fn lock_request(&mut self) -> Request {
-        let (id, thousands) = self.one(&LEASES[..2]);
+        let (id, thousands) = self.choose(&LEASES[..2]);
         let lease = if self.chance(5) { NO_LEASE } else { id };
         let lock = Bytes::from(format!("m{id}"));
         let election = Bytes::from(format!("e{id}"));
         let leader = format!("leader{id}");
-        match self.dice.random_range(0..100) {
+        match self.rng.random_range(0..100) {
             0..15 => Request::Grant(LeaseGrantRequest { ttl: thousands * 1_000, id }),
-            15..35 => Request::Lock { request: LockRequest { name: lock, lease }, aside: None },
+            15..35 => Request::Lock { request: LockRequest { name: lock, lease }, task: None },
             35..45 => Request::Unlock(Bytes::from(format!("m{id}/{id}"))),
             45..65 => Request::Campaign {
                 request: CampaignRequest { name: election, lease, value: self.value() },
-                aside: None,
-                keep: Some(leader),
+                task: None,
+                save_as: Some(leader),
             },
             65..78 => Request::Proclaim { leader, value: self.value() },
             78..90 => Request::Leader(election),

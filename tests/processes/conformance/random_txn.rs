@@ -7,71 +7,71 @@ use base::proto::etcdserverpb::{
 };
 use bytes::Bytes;
 
-use super::program::Random;
+use super::program::Generator;
 
 /// One more than the default `--max-txn-ops`.
 const TOO_MANY: usize = 129;
 
-pub(super) fn txn(random: &mut Random) -> TxnRequest {
+pub(super) fn txn(rng: &mut Generator) -> TxnRequest {
     loop {
-        let mut txn = nested(random, 0);
-        if random.pick(0..=200) == 0 {
-            let compare = compare(random);
+        let mut txn = nested(rng, 0);
+        if rng.pick(0..=200) == 0 {
+            let compare = compare(rng);
             txn.compare = vec![compare; TOO_MANY];
         }
-        if !is_overlooked(&txn.success) && !is_overlooked(&txn.failure) {
+        if !has_missed_conflict(&txn.success) && !has_missed_conflict(&txn.failure) {
             return txn;
         }
     }
 }
 
-fn nested(random: &mut Random, depth: usize) -> TxnRequest {
-    let compares = random.pick(0..=2);
-    let [success, failure] = [3, 2].map(|most| {
-        let operations = random.pick(0..=most);
-        (0..operations).map(|_| RequestOp { request: operation(random, depth) }).collect()
+fn nested(rng: &mut Generator, depth: usize) -> TxnRequest {
+    let compares = rng.pick(0..=2);
+    let [success, failure] = [3, 2].map(|max| {
+        let operations = rng.pick(0..=max);
+        (0..operations).map(|_| RequestOp { request: operation(rng, depth) }).collect()
     });
-    TxnRequest { compare: (0..compares).map(|_| compare(random)).collect(), success, failure }
+    TxnRequest { compare: (0..compares).map(|_| compare(rng)).collect(), success, failure }
 }
 
-fn operation(random: &mut Random, depth: usize) -> Option<Operation> {
-    Some(match random.pick(0..=99) {
-        0..40 => Operation::RequestPut(random.put()),
-        40..62 => Operation::RequestRange(random.range()),
-        62..80 => Operation::RequestDeleteRange(random.delete()),
-        80..99 if depth < 3 => Operation::RequestTxn(nested(random, depth + 1)),
-        80..99 => Operation::RequestRange(random.range()),
+fn operation(rng: &mut Generator, depth: usize) -> Option<Operation> {
+    Some(match rng.pick(0..=99) {
+        0..40 => Operation::RequestPut(rng.put()),
+        40..62 => Operation::RequestRange(rng.range()),
+        62..80 => Operation::RequestDeleteRange(rng.delete()),
+        80..99 if depth < 3 => Operation::RequestTxn(nested(rng, depth + 1)),
+        80..99 => Operation::RequestRange(rng.range()),
         _ => return None,
     })
 }
 
-fn compare(random: &mut Random) -> Compare {
-    if random.pick(0..=99) == 0 {
+fn compare(rng: &mut Generator) -> Compare {
+    if rng.pick(0..=99) == 0 {
         return Compare::default();
     }
-    let number = i64::try_from(random.pick(0..=4)).expect("at most 4") - 1;
-    let (target, target_union) = match random.pick(0..=4) {
+    let number = i64::try_from(rng.pick(0..=4)).expect("at most 4") - 1;
+    let (target, target_union) = match rng.pick(0..=4) {
         0 => (0, TargetUnion::Version(number)),
-        1 => (1, TargetUnion::CreateRevision(random.revision())),
-        2 => (2, TargetUnion::ModRevision(random.revision())),
-        3 => (3, TargetUnion::Value(random.value())),
-        _ => (4, TargetUnion::Lease(if number < 1 { 0 } else { random.lease() })),
+        1 => (1, TargetUnion::CreateRevision(rng.revision())),
+        2 => (2, TargetUnion::ModRevision(rng.revision())),
+        3 => (3, TargetUnion::Value(rng.value())),
+        _ => (4, TargetUnion::Lease(if number < 1 { 0 } else { rng.lease() })),
     };
-    let (target, target_union) = match random.pick(0..=99) {
+    let (target, target_union) = match rng.pick(0..=99) {
         0 => (target, None),
         1 => ((target + 1) % 5, Some(target_union)),
-        2 => (random.one(&[-1, 5]), Some(target_union)),
+        2 => (rng.choose(&[-1, 5]), Some(target_union)),
         _ => (target, Some(target_union)),
     };
     Compare {
-        result: if target_union.is_some() && random.chance(2) {
-            random.one(&[-1, 9])
+        result: if target_union.is_some() && rng.chance(2) {
+            rng.choose(&[-1, 9])
         } else {
-            random.one(&[0, 1, 2, 3])
+            rng.choose(&[0, 1, 2, 3])
         },
         target,
-        key: random.key(),
-        range_end: if random.chance(60) { Bytes::new() } else { random.end() },
+        key: rng.key(),
+        range_end: if rng.chance(60) { Bytes::new() } else { rng.end() },
         target_union,
     }
 }
@@ -92,7 +92,7 @@ impl Changes {
 
 /// Returns true if the branch both puts and deletes a key in a way that etcd's duplicate check may
 /// miss: an unbounded delete, or a nested put before a nested delete.
-fn is_overlooked(branch: &[RequestOp]) -> bool {
+fn has_missed_conflict(branch: &[RequestOp]) -> bool {
     changes(branch).is_none()
 }
 
@@ -104,8 +104,8 @@ fn changes(branch: &[RequestOp]) -> Option<Changes> {
             Some(Operation::RequestTxn(txn)) => {
                 let mut nested = changes(&txn.success)?;
                 nested.add(changes(&txn.failure)?);
-                let behind = |(key, end): &(Bytes, Bytes)| covers(key, end, &all.puts);
-                if nested.deletes.iter().any(behind) {
+                let conflicts = |(key, end): &(Bytes, Bytes)| covers(key, end, &all.puts);
+                if nested.deletes.iter().any(conflicts) {
                     return None;
                 }
                 all.add(nested);
@@ -117,10 +117,10 @@ fn changes(branch: &[RequestOp]) -> Option<Changes> {
             Some(Operation::RequestRange(_)) | None => (),
         }
     }
-    let everything_behind = |(key, end): &&(Bytes, Bytes)| end == "\0" && !key.is_empty();
-    let mut behind = all.deletes.iter().filter(everything_behind);
-    let overlooked = behind.any(|(key, end)| covers(key, end, &all.puts));
-    (!overlooked).then_some(all)
+    let is_unbounded = |(key, end): &&(Bytes, Bytes)| end == "\0" && !key.is_empty();
+    let mut unbounded = all.deletes.iter().filter(is_unbounded);
+    let missed = unbounded.any(|(key, end)| covers(key, end, &all.puts));
+    (!missed).then_some(all)
 }
 
 fn covers(key: &Bytes, end: &Bytes, puts: &BTreeSet<Bytes>) -> bool {

@@ -60,17 +60,17 @@ pub(crate) enum Request {
     },
     Lock {
         request: LockRequest,
-        aside: Option<String>,
+        task: Option<String>,
     },
     Unlock(Bytes),
     Campaign {
         request: CampaignRequest,
-        aside: Option<String>,
-        keep: Option<String>,
+        task: Option<String>,
+        save_as: Option<String>,
     },
     Forge {
         leader: LeaderKey,
-        keep: String,
+        save_as: String,
     },
     Proclaim {
         leader: String,
@@ -90,128 +90,125 @@ pub(crate) enum Request {
 
 /// Parses the lines of a request, without their `>` prefixes.
 pub(crate) fn parse(lines: &[&str]) -> Result<Request, String> {
-    let (first, more) = lines.split_first().ok_or("empty request")?;
+    let (first, rest) = lines.split_first().ok_or("empty request")?;
     if first.trim() == "txn" {
-        return Ok(Request::Txn(txn::parse(more)?));
+        return Ok(Request::Txn(txn::parse(rest)?));
     }
-    if !more.is_empty() {
+    if !rest.is_empty() {
         return Err("only a transaction can span lines".to_owned());
     }
     let mut words = tokens::split(first)?;
-    if words.first().is_some_and(|name| auth::NAMES.iter().any(|known| name.text == known)) {
+    if words.first().is_some_and(|name| auth::NAMES.iter().any(|key| name.text == key)) {
         let text = words.into_iter().map(|word| String::from_utf8(word.text.to_vec()));
-        return Ok(Request::Auth(text.collect::<Result<_, _>>().map_err(|it| it.to_string())?));
+        return Ok(Request::Auth(text.collect::<Result<_, _>>().map_err(|e| e.to_string())?));
     }
     let name = words.remove(0).text;
-    let mut arguments = Arguments::new(words);
-    let request = read(&String::from_utf8_lossy(&name), &mut arguments)?;
-    arguments.end()?;
+    let mut args = Args::new(words);
+    let request = read(&String::from_utf8_lossy(&name), &mut args)?;
+    args.finish()?;
     Ok(request)
 }
 
 /// Parses the arguments of the request called `name`.
-fn read(name: &str, arguments: &mut Arguments) -> Result<Request, String> {
-    let stream = |arguments: &mut Arguments| {
-        arguments.text("stream").map(|name| name.unwrap_or_else(|| "main".to_owned()))
-    };
+fn read(name: &str, args: &mut Args) -> Result<Request, String> {
+    let stream =
+        |args: &mut Args| args.text("stream").map(|name| name.unwrap_or_else(|| "main".to_owned()));
     Ok(match name {
-        "put" => Request::Put(put(arguments)?),
-        "range" => Request::Range(range(arguments)?),
-        "range_stream" => Request::RangeStream(range(arguments)?),
-        "delete" => Request::Delete(delete(arguments)?),
+        "put" => Request::Put(put(args)?),
+        "range" => Request::Range(range(args)?),
+        "range_stream" => Request::RangeStream(range(args)?),
+        "delete" => Request::Delete(delete(args)?),
         "compact" => Request::Compact(CompactionRequest {
-            revision: arguments.number()?,
-            physical: arguments.flag("physical"),
+            revision: args.number()?,
+            physical: args.flag("physical"),
         }),
-        "hash_kv" => Request::HashKv(arguments.number()?),
-        "alarm" => Request::Alarm(alarm(arguments)?),
+        "hash_kv" => Request::HashKv(args.number()?),
+        "alarm" => Request::Alarm(alarm(args)?),
         "grant" => Request::Grant(LeaseGrantRequest {
-            ttl: arguments.number()?,
-            id: arguments.option("id")?.unwrap_or(0),
+            ttl: args.number()?,
+            id: args.option("id")?.unwrap_or(0),
         }),
-        "revoke" => Request::Revoke(arguments.lease()?),
-        "keep_alive" => Request::KeepAlive(arguments.lease()?),
+        "revoke" => Request::Revoke(args.lease()?),
+        "keep_alive" => Request::KeepAlive(args.lease()?),
         "time_to_live" => Request::TimeToLive(LeaseTimeToLiveRequest {
-            id: arguments.lease()?,
-            keys: arguments.flag("keys"),
+            id: args.lease()?,
+            keys: args.flag("keys"),
         }),
         "leases" => Request::Leases,
-        "watch" => Request::Watch { create: watch(arguments)?, stream: stream(arguments)? },
-        "cancel" => Request::Cancel { id: arguments.number()?, stream: stream(arguments)? },
-        "progress" => Request::Progress { stream: stream(arguments)? },
-        "events" => Request::Events { count: arguments.number()?, stream: stream(arguments)? },
-        "next" => Request::Next { stream: stream(arguments)? },
-        "silence" => Request::Silence { stream: stream(arguments)? },
+        "watch" => Request::Watch { create: watch(args)?, stream: stream(args)? },
+        "cancel" => Request::Cancel { id: args.number()?, stream: stream(args)? },
+        "progress" => Request::Progress { stream: stream(args)? },
+        "events" => Request::Events { count: args.number()?, stream: stream(args)? },
+        "next" => Request::Next { stream: stream(args)? },
+        "silence" => Request::Silence { stream: stream(args)? },
         "lock" => Request::Lock {
-            request: LockRequest { name: arguments.bytes()?, lease: arguments.lease_option()? },
-            aside: arguments.text("as")?,
+            request: LockRequest { name: args.bytes()?, lease: args.lease_option()? },
+            task: args.text("as")?,
         },
-        "unlock" => Request::Unlock(arguments.bytes()?),
+        "unlock" => Request::Unlock(args.bytes()?),
         "campaign" => Request::Campaign {
             request: CampaignRequest {
-                name: arguments.bytes()?,
-                value: arguments.optional_bytes(),
-                lease: arguments.lease_option()?,
+                name: args.bytes()?,
+                value: args.optional_bytes(),
+                lease: args.lease_option()?,
             },
-            aside: arguments.text("as")?,
-            keep: arguments.text("as_leader")?,
+            task: args.text("as")?,
+            save_as: args.text("as_leader")?,
         },
         "forge" => Request::Forge {
             leader: LeaderKey {
-                name: arguments.bytes()?,
-                key: arguments.bytes()?,
-                rev: arguments.number()?,
-                lease: arguments.lease_option()?,
+                name: args.bytes()?,
+                key: args.bytes()?,
+                rev: args.number()?,
+                lease: args.lease_option()?,
             },
-            keep: arguments.text("as_leader")?.ok_or("forge requires as_leader")?,
+            save_as: args.text("as_leader")?.ok_or("forge requires as_leader")?,
         },
-        "proclaim" => {
-            Request::Proclaim { leader: arguments.name()?, value: arguments.optional_bytes() }
-        }
-        "leader" => Request::Leader(arguments.bytes()?),
-        "resign" => Request::Resign { leader: arguments.name()? },
-        "observe" => Request::Observe(arguments.bytes()?),
-        "finish" => Request::Finish(arguments.name()?),
-        "pending" => Request::Pending(arguments.name()?),
-        "sleep" => Request::Sleep(arguments.number()?),
+        "proclaim" => Request::Proclaim { leader: args.name()?, value: args.optional_bytes() },
+        "leader" => Request::Leader(args.bytes()?),
+        "resign" => Request::Resign { leader: args.name()? },
+        "observe" => Request::Observe(args.bytes()?),
+        "finish" => Request::Finish(args.name()?),
+        "pending" => Request::Pending(args.name()?),
+        "sleep" => Request::Sleep(args.number()?),
         other => return Err(format!("unknown request {other:?}")),
     })
 }
 
-fn alarm(arguments: &mut Arguments) -> Result<AlarmRequest, String> {
+fn alarm(args: &mut Args) -> Result<AlarmRequest, String> {
     Ok(AlarmRequest {
-        action: arguments.named("action", &ACTIONS)?,
-        member_id: arguments.option("member")?.unwrap_or(0),
-        alarm: arguments.named("kind", &KINDS)?,
+        action: args.variant("action", &ACTIONS)?,
+        member_id: args.option("member")?.unwrap_or(0),
+        alarm: args.variant("kind", &KINDS)?,
     })
 }
 
-pub(crate) fn put(arguments: &mut Arguments) -> Result<PutRequest, String> {
+pub(crate) fn put(args: &mut Args) -> Result<PutRequest, String> {
     Ok(PutRequest {
-        key: arguments.bytes()?,
-        value: arguments.optional_bytes(),
-        lease: arguments.lease_option()?,
-        prev_kv: arguments.flag("prev_kv"),
-        ignore_value: arguments.flag("ignore_value"),
-        ignore_lease: arguments.flag("ignore_lease"),
+        key: args.bytes()?,
+        value: args.optional_bytes(),
+        lease: args.lease_option()?,
+        prev_kv: args.flag("prev_kv"),
+        ignore_value: args.flag("ignore_value"),
+        ignore_lease: args.flag("ignore_lease"),
     })
 }
 
-pub(crate) fn range(arguments: &mut Arguments) -> Result<RangeRequest, String> {
+pub(crate) fn range(args: &mut Args) -> Result<RangeRequest, String> {
     Ok(RangeRequest {
-        key: arguments.bytes()?,
-        range_end: arguments.optional_bytes(),
-        limit: arguments.option("limit")?.unwrap_or(0),
-        revision: arguments.option("revision")?.unwrap_or(0),
-        sort_order: arguments.named("order", &ORDERS)?,
-        sort_target: arguments.named("target", &TARGETS)?,
-        serializable: arguments.flag("serializable"),
-        keys_only: arguments.flag("keys_only"),
-        count_only: arguments.flag("count_only"),
-        min_mod_revision: arguments.option("min_mod")?.unwrap_or(0),
-        max_mod_revision: arguments.option("max_mod")?.unwrap_or(0),
-        min_create_revision: arguments.option("min_create")?.unwrap_or(0),
-        max_create_revision: arguments.option("max_create")?.unwrap_or(0),
+        key: args.bytes()?,
+        range_end: args.optional_bytes(),
+        limit: args.option("limit")?.unwrap_or(0),
+        revision: args.option("revision")?.unwrap_or(0),
+        sort_order: args.variant("order", &ORDERS)?,
+        sort_target: args.variant("target", &TARGETS)?,
+        serializable: args.flag("serializable"),
+        keys_only: args.flag("keys_only"),
+        count_only: args.flag("count_only"),
+        min_mod_revision: args.option("min_mod")?.unwrap_or(0),
+        max_mod_revision: args.option("max_mod")?.unwrap_or(0),
+        min_create_revision: args.option("min_create")?.unwrap_or(0),
+        max_create_revision: args.option("max_create")?.unwrap_or(0),
     })
 }
 
@@ -220,34 +217,34 @@ pub(crate) const KINDS: [&str; 3] = ["none", "nospace", "corrupt"];
 pub(crate) const ORDERS: [&str; 3] = ["none", "ascend", "descend"];
 pub(crate) const TARGETS: [&str; 5] = ["key", "version", "create", "mod", "value"];
 
-pub(crate) fn delete(arguments: &mut Arguments) -> Result<DeleteRangeRequest, String> {
+pub(crate) fn delete(args: &mut Args) -> Result<DeleteRangeRequest, String> {
     Ok(DeleteRangeRequest {
-        key: arguments.bytes()?,
-        range_end: arguments.optional_bytes(),
-        prev_kv: arguments.flag("prev_kv"),
+        key: args.bytes()?,
+        range_end: args.optional_bytes(),
+        prev_kv: args.flag("prev_kv"),
     })
 }
 
-fn watch(arguments: &mut Arguments) -> Result<WatchCreateRequest, String> {
+fn watch(args: &mut Args) -> Result<WatchCreateRequest, String> {
     let mut filters = Vec::new();
     for (name, filter) in [("no_put", 0), ("no_delete", 1)] {
-        filters.extend(arguments.flag(name).then_some(filter));
+        filters.extend(args.flag(name).then_some(filter));
     }
-    filters.extend(arguments.option::<i32>("filter")?);
+    filters.extend(args.option::<i32>("filter")?);
     Ok(WatchCreateRequest {
-        key: arguments.bytes()?,
-        range_end: arguments.optional_bytes(),
-        start_revision: arguments.option("start")?.unwrap_or(0),
-        prev_kv: arguments.flag("prev_kv"),
-        progress_notify: arguments.flag("progress_notify"),
-        fragment: arguments.flag("fragment"),
+        key: args.bytes()?,
+        range_end: args.optional_bytes(),
+        start_revision: args.option("start")?.unwrap_or(0),
+        prev_kv: args.flag("prev_kv"),
+        progress_notify: args.flag("progress_notify"),
+        fragment: args.flag("fragment"),
         filters,
-        watch_id: arguments.option("id")?.unwrap_or(0),
+        watch_id: args.option("id")?.unwrap_or(0),
     })
 }
 
 /// A request's arguments: positional values, then options.
-pub(crate) struct Arguments {
+pub(crate) struct Args {
     values: std::vec::IntoIter<Bytes>,
     options: Vec<(String, Option<String>)>,
 }
@@ -286,8 +283,8 @@ pub(crate) const OPTIONS: [&str; 30] = [
     "target",
 ];
 
-impl Arguments {
-    pub(crate) fn new(words: Vec<Word>) -> Arguments {
+impl Args {
+    pub(crate) fn new(words: Vec<Word>) -> Args {
         let is_option =
             |word: &Word| word.option().is_some_and(|(name, _)| OPTIONS.contains(&name));
         let first = words.iter().position(is_option).unwrap_or(words.len());
@@ -300,10 +297,10 @@ impl Arguments {
         });
         let options = options.collect();
         let values: Vec<Bytes> = words.into_iter().take(first).map(|word| word.text).collect();
-        Arguments { values: values.into_iter(), options }
+        Args { values: values.into_iter(), options }
     }
 
-    pub(crate) fn end(mut self) -> Result<(), String> {
+    pub(crate) fn finish(mut self) -> Result<(), String> {
         if let Some(value) = self.values.next() {
             return Err(format!("unexpected value {}", tokens::word(&value)));
         }
@@ -336,13 +333,13 @@ impl Arguments {
     }
 
     pub(crate) fn flag(&mut self, name: &str) -> bool {
-        let at = self.options.iter().position(|(known, value)| known == name && value.is_none());
-        at.map(|at| self.options.remove(at)).is_some()
+        let i = self.options.iter().position(|(key, value)| key == name && value.is_none());
+        i.map(|i| self.options.remove(i)).is_some()
     }
 
     fn text(&mut self, name: &str) -> Result<Option<String>, String> {
-        let at = self.options.iter().position(|(known, value)| known == name && value.is_some());
-        Ok(at.and_then(|at| self.options.remove(at).1))
+        let i = self.options.iter().position(|(key, value)| key == name && value.is_some());
+        Ok(i.and_then(|i| self.options.remove(i).1))
     }
 
     fn option<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, String> {
@@ -351,10 +348,10 @@ impl Arguments {
     }
 
     /// Parses an enum option by name or number. Defaults to 0.
-    fn named(&mut self, option: &str, names: &[&str]) -> Result<i32, String> {
+    fn variant(&mut self, option: &str, names: &[&str]) -> Result<i32, String> {
         let Some(text) = self.text(option)? else { return Ok(0) };
         match names.iter().position(|name| *name == text) {
-            Some(at) => Ok(i32::try_from(at).expect("enums are short")),
+            Some(i) => Ok(i32::try_from(i).expect("enums are short")),
             None => text.parse().map_err(|_| format!("{option}={text}: expected {names:?}")),
         }
     }

@@ -17,22 +17,22 @@ use super::tokens::word;
 
 /// Tolerance in seconds for a lease's age beyond the case's run time, since members may restart
 /// meanwhile. No script distinguishes leases by so little.
-const LIVED_MAX: i64 = 5;
+const TTL_SLACK: i64 = 5;
 
 /// Formats responses, translating server revisions and lease IDs into the case's.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Frame {
+pub(crate) struct Formatter {
     /// Offset from the case's revisions to the server's.
     pub base: i64,
     /// The server-assigned lease ID, if any.
     pub chosen: Option<i64>,
     /// Seconds since the case started. On a busy machine, password hashing alone can take several.
-    pub ran: i64,
+    pub elapsed: i64,
 }
 
 pub(crate) type Lines = Vec<String>;
 
-impl Frame {
+impl Formatter {
     pub(crate) fn revision(self, revision: i64) -> i64 {
         if revision > 0 { revision - self.base } else { revision }
     }
@@ -116,7 +116,7 @@ impl Frame {
         lines
     }
 
-    pub(crate) fn only_header(self, header: Option<&ResponseHeader>) -> Lines {
+    pub(crate) fn header_only(self, header: Option<&ResponseHeader>) -> Lines {
         let mut lines = Lines::new();
         self.header(header, &mut lines);
         lines
@@ -151,19 +151,19 @@ impl Frame {
         lines
     }
 
-    pub(crate) fn keep_alive(self, kept: &LeaseKeepAliveResponse) -> Lines {
-        let mut lines = vec![format!("id {} ttl {}", self.lease(kept.id), kept.ttl)];
-        self.header(kept.header.as_ref(), &mut lines);
+    pub(crate) fn keep_alive(self, resp: &LeaseKeepAliveResponse) -> Lines {
+        let mut lines = vec![format!("id {} ttl {}", self.lease(resp.id), resp.ttl)];
+        self.header(resp.header.as_ref(), &mut lines);
         lines
     }
 
-    pub(crate) fn time_to_live(self, answer: &LeaseTimeToLiveResponse) -> Lines {
-        let near = answer.ttl > 0 && answer.granted_ttl - answer.ttl <= LIVED_MAX + self.ran;
-        let ttl = if near { answer.granted_ttl } else { answer.ttl };
-        let id = self.lease(answer.id);
-        let mut lines = vec![format!("id {id} ttl {ttl} granted {}", answer.granted_ttl)];
-        lines.extend(answer.keys.iter().map(|key| format!("key {}", word(key))));
-        self.header(answer.header.as_ref(), &mut lines);
+    pub(crate) fn time_to_live(self, resp: &LeaseTimeToLiveResponse) -> Lines {
+        let near = resp.ttl > 0 && resp.granted_ttl - resp.ttl <= TTL_SLACK + self.elapsed;
+        let ttl = if near { resp.granted_ttl } else { resp.ttl };
+        let id = self.lease(resp.id);
+        let mut lines = vec![format!("id {id} ttl {ttl} granted {}", resp.granted_ttl)];
+        lines.extend(resp.keys.iter().map(|key| format!("key {}", word(key))));
+        self.header(resp.header.as_ref(), &mut lines);
         lines
     }
 
@@ -209,8 +209,8 @@ impl Frame {
                     ..KeyValue::default()
                 };
                 let rest = if kv == empty { String::new() } else { format!(" {kv:?}") };
-                let at = self.revision(kv.mod_revision);
-                format!("{id}delete {}  mod {at}{rest}", word(&kv.key))
+                let rev = self.revision(kv.mod_revision);
+                format!("{id}delete {}  mod {rev}{rest}", word(&kv.key))
             }
         }];
         self.previous(event.prev_kv.as_slice(), &mut lines);
@@ -232,14 +232,14 @@ impl Frame {
         }
     }
 
-    pub(crate) fn campaign(self, won: &CampaignResponse) -> Lines {
+    pub(crate) fn campaign(self, resp: &CampaignResponse) -> Lines {
         let mut lines = Lines::new();
-        if let Some(LeaderKey { name, key, rev, lease }) = &won.leader {
+        if let Some(LeaderKey { name, key, rev, lease }) = &resp.leader {
             let (rev, lease) = (self.revision(*rev), self.lease(*lease));
             let key = self.owned_key(key);
             lines.push(format!("leader {key} of {} rev {rev} lease {lease}", word(name)));
         }
-        self.header(won.header.as_ref(), &mut lines);
+        self.header(resp.header.as_ref(), &mut lines);
         lines
     }
 

@@ -4,7 +4,7 @@ use std::{env, fs, path::PathBuf};
 
 use super::{
     machine::Machine,
-    offsets::in_numbers_of_the_server,
+    offsets::translate,
     response::Lines,
     script::{Case, Exchange, Script},
     server::Server,
@@ -34,7 +34,7 @@ impl Outcome {
         assert!(differences.is_empty(), "{target}:\n{}", differences.join("\n"));
     }
 
-    pub(crate) fn with(mut self, other: Outcome) -> Outcome {
+    pub(crate) fn merge(mut self, other: Outcome) -> Outcome {
         self.cases += other.cases;
         self.exchanges += other.exchanges;
         self.skipped += other.skipped;
@@ -42,17 +42,17 @@ impl Outcome {
         self
     }
 
-    fn compare(&mut self, script: &Script, case: &Case, exchange: &Exchange, answer: &Lines) {
+    fn compare(&mut self, script: &Script, case: &Case, exchange: &Exchange, resp: &Lines) {
         self.exchanges += 1;
-        if *answer != exchange.answer {
+        if *resp != exchange.response {
             self.differences.push(format!(
                 "{}:{} ({})\n{}\nexpected:\n  {}\nactual:\n  {}\n",
                 script.name,
                 exchange.line,
                 case.title,
                 exchange.text.join("\n"),
-                exchange.answer.join("\n  "),
-                answer.join("\n  ")
+                exchange.response.join("\n  "),
+                resp.join("\n  ")
             ));
         }
     }
@@ -61,18 +61,21 @@ impl Outcome {
 /// Loads all scripts, or those selected with, for example, `ORRERY_CONFORMANCE=put,txn`.
 pub(crate) fn scripts() -> Vec<Script> {
     let only = env::var("ORRERY_CONFORMANCE").unwrap_or_default();
-    let wanted = |path: &PathBuf| {
+    let selected = |path: &PathBuf| {
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         path.extension().is_some_and(|extension| extension == "txt")
-            && (only.is_empty() || only.split(',').any(|wanted| wanted == name))
+            && (only.is_empty() || only.split(',').any(|n| n == name))
     };
-    let mut paths: Vec<PathBuf> =
-        fs::read_dir(folder()).unwrap().map(|entry| entry.unwrap().path()).filter(wanted).collect();
+    let mut paths: Vec<PathBuf> = fs::read_dir(script_dir())
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(selected)
+        .collect();
     paths.sort();
     paths.iter().map(|path| Script::read(path)).collect()
 }
 
-pub(crate) fn folder() -> PathBuf {
+pub(crate) fn script_dir() -> PathBuf {
     // Read at run time: a cached build may come from a checkout that no longer exists.
     PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default()).join("tests/conformance")
 }
@@ -83,20 +86,20 @@ pub(crate) fn on_state_machines(scripts: &[Script]) -> Outcome {
     for script in scripts {
         for (case, exchanges) in script.cases() {
             let mut machine = Machine::new();
-            let answers: Option<Vec<Lines>> = match case.edge {
+            let responses: Option<Vec<Lines>> = match case.edge {
                 true => None,
                 false => {
-                    let answer = |exchange: &&Exchange| machine.answer(exchange.request.clone());
-                    exchanges.iter().map(answer).collect()
+                    let execute = |exchange: &&Exchange| machine.execute(exchange.request.clone());
+                    exchanges.iter().map(execute).collect()
                 }
             };
-            let Some(answers) = answers else {
+            let Some(responses) = responses else {
                 outcome.skipped += 1;
                 continue;
             };
             outcome.cases += 1;
-            for (exchange, answer) in exchanges.iter().zip(&answers) {
-                outcome.compare(script, case, exchange, answer);
+            for (exchange, resp) in exchanges.iter().zip(&responses) {
+                outcome.compare(script, case, exchange, resp);
             }
         }
     }
@@ -104,15 +107,15 @@ pub(crate) fn on_state_machines(scripts: &[Script]) -> Outcome {
 }
 
 /// A hook that runs before each exchange of a case.
-pub(crate) trait Between {
-    async fn exchange(&mut self, server: &mut Server, case: &[&Exchange], next: usize);
+pub(crate) trait Hook {
+    async fn before(&mut self, server: &mut Server, case: &[&Exchange], next: usize);
 }
 
 /// A hook that injects no faults.
-pub(crate) struct Peace;
+pub(crate) struct NoFaults;
 
-impl Between for Peace {
-    async fn exchange(&mut self, _: &mut Server, _: &[&Exchange], _: usize) {}
+impl Hook for NoFaults {
+    async fn before(&mut self, _: &mut Server, _: &[&Exchange], _: usize) {}
 }
 
 /// Runs one case on `server` and passes each response to `sink`. Returns false if the case does not
@@ -122,22 +125,22 @@ pub(crate) async fn on_server(
     script: &Script,
     case: &Case,
     exchanges: &[&Exchange],
-    between: &mut impl Between,
-    mut told: impl FnMut(&Exchange, Lines),
+    hook: &mut impl Hook,
+    mut sink: impl FnMut(&Exchange, Lines),
 ) -> bool {
-    if case.since.is_some_and(|since| since > server.minor) || case.ours && server.is_etcd {
+    if case.since.is_some_and(|since| since > server.minor) || case.orrery_only && server.is_etcd {
         return false;
     }
     if case.fresh {
-        assert_eq!(server.frame.base, 0, "{}: {} needs a fresh store", script.name, case.title);
+        assert_eq!(server.fmt.base, 0, "{}: {} needs a fresh store", script.name, case.title);
     } else {
         server.begin_case().await;
     }
     for (number, exchange) in exchanges.iter().enumerate() {
-        between.exchange(server, exchanges, number).await;
-        let request = in_numbers_of_the_server(exchange.request.clone(), server.frame);
-        let answer = server.answer(request).await;
-        told(exchange, answer);
+        hook.before(server, exchanges, number).await;
+        let request = translate(exchange.request.clone(), server.fmt);
+        let resp = server.execute(request).await;
+        sink(exchange, resp);
     }
     true
 }
@@ -149,17 +152,17 @@ impl Outcome {
         server: &mut Server,
         script: &Script,
         (case, exchanges): (&Case, &[&Exchange]),
-        between: &mut impl Between,
+        hook: &mut impl Hook,
     ) {
-        let mut answers = Vec::new();
-        let told = |exchange: &Exchange, answer| answers.push((exchange.line, answer));
-        if !on_server(server, script, case, exchanges, between, told).await {
+        let mut responses = Vec::new();
+        let sink = |exchange: &Exchange, resp| responses.push((exchange.line, resp));
+        if !on_server(server, script, case, exchanges, hook, sink).await {
             self.skipped += 1;
             return;
         }
         self.cases += 1;
-        for (exchange, (_, answer)) in exchanges.iter().zip(&answers) {
-            self.compare(script, case, exchange, answer);
+        for (exchange, (_, resp)) in exchanges.iter().zip(&responses) {
+            self.compare(script, case, exchange, resp);
         }
     }
 }

@@ -28,7 +28,7 @@ pub(crate) struct Case {
     /// Depends on logic in front of the state machine.
     pub edge: bool,
     /// Orrery only: etcd responds differently.
-    pub ours: bool,
+    pub orrery_only: bool,
 }
 
 #[derive(Debug)]
@@ -37,32 +37,32 @@ pub(crate) struct Exchange {
     pub line: usize,
     pub text: Vec<String>,
     pub request: Request,
-    pub answer: Vec<String>,
+    pub response: Vec<String>,
 }
 
 impl Script {
     pub(crate) fn read(path: &Path) -> Script {
         let text = fs::read_to_string(path).unwrap();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        Script::parse(name, &text).unwrap_or_else(|fault| panic!("{}:{fault}", path.display()))
+        Script::parse(name, &text).unwrap_or_else(|err| panic!("{}:{err}", path.display()))
     }
 
     pub(crate) fn parse(name: String, text: &str) -> Result<Script, String> {
         let mut blocks = Vec::new();
         let lines: Vec<&str> = text.lines().collect();
-        let mut at = 0;
+        let mut i = 0;
         for block in lines.split(|line| line.trim().is_empty()) {
             if let Some(first) = block.first() {
-                let number = at + 1;
+                let number = i + 1;
                 blocks.push(match first {
                     first if first.starts_with("===") => {
-                        Block::Case(case(block).map_err(|fault| format!("{number}: {fault}"))?)
+                        Block::Case(case(block).map_err(|err| format!("{number}: {err}"))?)
                     }
                     first if first.starts_with('>') => Block::Exchanges(exchanges(block, number)?),
                     _ => Block::Prose(block.iter().map(ToString::to_string).collect()),
                 });
             }
-            at += block.len() + 1;
+            i += block.len() + 1;
         }
         Ok(Script { name, blocks })
     }
@@ -74,8 +74,8 @@ impl Script {
             match block {
                 Block::Case(case) => cases.push((case, Vec::new())),
                 Block::Exchanges(exchanges) => {
-                    let (_, of_case) = cases.last_mut().expect("exchange outside a case");
-                    of_case.extend(exchanges);
+                    let (_, current) = cases.last_mut().expect("exchange outside a case");
+                    current.extend(exchanges);
                 }
                 Block::Prose(_) => (),
             }
@@ -85,7 +85,7 @@ impl Script {
 
     /// Renders the file with the given responses, keyed by the exchange's line number. Other
     /// exchanges are unchanged.
-    pub(crate) fn with_answers(&self, answers: &[(usize, Vec<String>)]) -> String {
+    pub(crate) fn with_responses(&self, responses: &[(usize, Vec<String>)]) -> String {
         let mut text = String::new();
         for (number, block) in self.blocks.iter().enumerate() {
             if number > 0 {
@@ -96,9 +96,9 @@ impl Script {
                 Block::Prose(lines) => lines.iter().for_each(|line| push(&mut text, line)),
                 Block::Exchanges(exchanges) => {
                     for exchange in exchanges {
-                        let new = answers.iter().find(|(line, _)| *line == exchange.line);
-                        let answer = new.map_or(&exchange.answer, |(_, answer)| answer);
-                        exchange.text.iter().chain(answer).for_each(|line| push(&mut text, line));
+                        let new = responses.iter().find(|(line, _)| *line == exchange.line);
+                        let resp = new.map_or(&exchange.response, |(_, resp)| resp);
+                        exchange.text.iter().chain(resp).for_each(|line| push(&mut text, line));
                     }
                 }
             }
@@ -113,8 +113,10 @@ impl Case {
         if let Some(minor) = self.since {
             push(&mut text, &format!("since 3.{minor}"));
         }
-        for (name, holds) in [("fresh", self.fresh), ("edge", self.edge), ("ours", self.ours)] {
-            if holds {
+        for (name, is_set) in
+            [("fresh", self.fresh), ("edge", self.edge), ("ours", self.orrery_only)]
+        {
+            if is_set {
                 push(&mut text, name);
             }
         }
@@ -133,7 +135,7 @@ fn case(block: &[&str]) -> Result<Case, String> {
         match line.trim() {
             "fresh" => case.fresh = true,
             "edge" => case.edge = true,
-            "ours" => case.ours = true,
+            "ours" => case.orrery_only = true,
             other => {
                 let minor = other.strip_prefix("since 3.").and_then(|minor| minor.parse().ok());
                 case.since = Some(minor.ok_or_else(|| format!("unknown condition {other:?}"))?);
@@ -145,34 +147,34 @@ fn case(block: &[&str]) -> Result<Case, String> {
 
 fn exchanges(block: &[&str], first_line: usize) -> Result<Vec<Exchange>, String> {
     let mut exchanges: Vec<Exchange> = Vec::new();
-    let mut at = 0;
-    while at < block.len() {
-        let is_more = |line: &&&str| line.starts_with(">  ");
-        let more = block[at + 1..].iter().take_while(is_more).count();
-        let text: Vec<String> = block[at..=at + more].iter().map(ToString::to_string).collect();
-        let answer = block[at + more + 1..].iter().take_while(|line| !line.starts_with('>'));
-        let answer: Vec<String> = answer.map(ToString::to_string).collect();
-        let line = first_line + at;
+    let mut i = 0;
+    while i < block.len() {
+        let is_continued = |line: &&&str| line.starts_with(">  ");
+        let more = block[i + 1..].iter().take_while(is_continued).count();
+        let text: Vec<String> = block[i..=i + more].iter().map(ToString::to_string).collect();
+        let response = block[i + more + 1..].iter().take_while(|line| !line.starts_with('>'));
+        let response: Vec<String> = response.map(ToString::to_string).collect();
+        let line = first_line + i;
         let lines: Vec<&str> = text.iter().map(|line| &line[1..]).collect();
-        let request = request::parse(&lines).map_err(|fault| format!("{line}: {fault}"))?;
-        at += text.len() + answer.len();
-        exchanges.push(Exchange { line, text, request, answer });
+        let request = request::parse(&lines).map_err(|err| format!("{line}: {err}"))?;
+        i += text.len() + response.len();
+        exchanges.push(Exchange { line, text, request, response });
     }
     Ok(exchanges)
 }
 
 #[test]
-fn a_script_reads_as_it_is_written() {
+fn script_round_trips() {
     let text = "Prose.\n\n=== A title\nsince 3.6\nedge\n\n> put a 1\nrev 2\n> txn\n>   if empty\n\
                 >   then range a\nfailed\nrev 2\n";
     let script = Script::parse("name".to_owned(), text).unwrap();
-    assert_eq!(script.with_answers(&[]), text);
+    assert_eq!(script.with_responses(&[]), text);
     let cases = script.cases();
     assert_eq!(cases.len(), 1);
     let (case, exchanges) = &cases[0];
     assert_eq!((case.since, case.fresh, case.edge), (Some(6), false, true));
     assert_eq!(exchanges.iter().map(|exchange| exchange.line).collect::<Vec<_>>(), [7, 9]);
-    assert_eq!(exchanges[1].answer, ["failed", "rev 2"]);
-    let recorded = script.with_answers(&[(7, vec!["rev 9".to_owned()])]);
+    assert_eq!(exchanges[1].response, ["failed", "rev 2"]);
+    let recorded = script.with_responses(&[(7, vec!["rev 9".to_owned()])]);
     assert_eq!(recorded, text.replacen("rev 2", "rev 9", 1));
 }

@@ -29,21 +29,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming, service::interceptor::InterceptedService, transport::Channel};
 
 use super::{
-    auth::{self, Answer, Connection, Token},
+    auth::{self, Connection, Response, Token},
     observer::observe,
     request::Request,
-    response::{self, Frame, Lines},
-    watch_stream::{WatchStream, ended},
+    response::{self, Formatter, Lines},
+    watch_stream::{WatchStream, stream_closed},
 };
 
 /// Timeout for an expected response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time to wait when checking that nothing arrives.
-const SILENCE: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 /// Maximum age of a lease in a random program, in seconds.
-pub(crate) const MOST_ELAPSED: i64 = 300;
+pub(crate) const MAX_ELAPSED: i64 = 300;
 
 /// The name of the election `Observe` stream in scripts.
 const OBSERVE: &str = "observe";
@@ -60,13 +60,13 @@ pub(crate) struct Server {
     /// The `x` of the reported version 3.x.
     pub(crate) minor: u32,
     pub(crate) is_etcd: bool,
-    pub(crate) frame: Frame,
+    pub(crate) fmt: Formatter,
     /// Start time of the current case.
-    began: Instant,
+    case_start: Instant,
     streams: BTreeMap<String, WatchStream>,
     keep_alive: Option<KeepAlive>,
-    observed: Option<mpsc::Receiver<Result<LeaderResponse, Status>>>,
-    aside: BTreeMap<String, JoinHandle<Result<Held, Status>>>,
+    observer: Option<mpsc::Receiver<Result<LeaderResponse, Status>>>,
+    tasks: BTreeMap<String, JoinHandle<Result<LockResult, Status>>>,
     leaders: BTreeMap<String, LeaderKey>,
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Server {
 type KeepAlive = (mpsc::Sender<LeaseKeepAliveRequest>, Streaming<LeaseKeepAliveResponse>);
 
 /// The response to a lock or campaign, with the leader key for a campaign.
-type Held = (Lines, Option<LeaderKey>);
+type LockResult = (Lines, Option<LeaderKey>);
 
 impl Server {
     pub(crate) async fn connect(endpoint: &str) -> Server {
@@ -93,12 +93,12 @@ impl Server {
             member_id: header.member_id,
             minor: minor.expect("a version is 3.minor.patch"),
             is_etcd: false,
-            frame: Frame::default(),
-            began: Instant::now(),
+            fmt: Formatter::default(),
+            case_start: Instant::now(),
             streams: BTreeMap::new(),
             keep_alive: None,
-            observed: None,
-            aside: BTreeMap::new(),
+            observer: None,
+            tasks: BTreeMap::new(),
             leaders: BTreeMap::new(),
         }
     }
@@ -107,11 +107,11 @@ impl Server {
     pub(crate) async fn begin_case(&mut self) {
         self.streams.clear();
         self.keep_alive = None;
-        self.observed = None;
-        if !self.aside.is_empty() {
-            std::mem::take(&mut self.aside).into_values().for_each(|aside| aside.abort());
+        self.observer = None;
+        if !self.tasks.is_empty() {
+            std::mem::take(&mut self.tasks).into_values().for_each(|task| task.abort());
             // A cancelled lock or campaign may still be deleting its key.
-            sleep(SILENCE).await;
+            sleep(QUIET_PERIOD).await;
         }
         self.leaders.clear();
         self.deactivate_alarms().await;
@@ -124,8 +124,8 @@ impl Server {
         let everything = DeleteRangeRequest { key, range_end, prev_kv: false };
         let deleted = self.kv().delete_range(everything).await.unwrap().into_inner();
         let revision = deleted.header.expect("a deletion has a header").revision;
-        self.frame = Frame { base: revision - 1, ..Frame::default() };
-        self.began = Instant::now();
+        self.fmt = Formatter { base: revision - 1, ..Formatter::default() };
+        self.case_start = Instant::now();
     }
 
     /// Clears all alarms. Scripts raise them only for fictitious member IDs.
@@ -151,9 +151,9 @@ impl Server {
         ElectionClient::new(self.channel.clone())
     }
 
-    pub(crate) async fn answer(&mut self, request: Request) -> Lines {
-        let answer = timeout(PATIENCE, self.ask(request)).await;
-        match answer.unwrap_or(Ok(vec![format!("timed out after {PATIENCE:?}")])) {
+    pub(crate) async fn execute(&mut self, request: Request) -> Lines {
+        let result = timeout(TIMEOUT, self.dispatch(request)).await;
+        match result.unwrap_or(Ok(vec![format!("timed out after {TIMEOUT:?}")])) {
             Ok(lines) => lines,
             Err(status) => response::error(&status),
         }
@@ -161,33 +161,33 @@ impl Server {
 
     /// Waits until a stream is quiet, and returns everything it received as script exchanges.
     pub(crate) async fn settle(&mut self, name: &str) -> Vec<(Request, Lines)> {
-        let frame = self.frame;
+        let fmt = self.fmt;
         let stream = self.stream(name);
         let name = || name.to_owned();
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         if let Err(status) = stream.settle().await {
-            heard.push((Request::Silence { stream: name() }, response::error(&status)));
+            received.push((Request::Silence { stream: name() }, response::error(&status)));
         }
         let count = stream.events.len();
         if count > 0 {
-            let events = stream.take(count, frame).await.expect("events are buffered");
-            heard.push((Request::Events { stream: name(), count }, events));
+            let events = stream.take(count, fmt).await.expect("events are buffered");
+            received.push((Request::Events { stream: name(), count }, events));
         }
         // A compaction cancels watchers in arbitrary order.
         stream.controls.make_contiguous().sort_by_key(|control| control.watch_id);
         let controls = stream.controls.drain(..);
-        heard.extend(
-            controls.map(|control| (Request::Next { stream: name() }, frame.control(&control))),
+        received.extend(
+            controls.map(|control| (Request::Next { stream: name() }, fmt.control(&control))),
         );
-        heard
+        received
     }
 
     /// Returns the result of a progress request on a quiet stream: the next response, or none.
     pub(crate) async fn progress(&mut self, name: &str) -> (Request, Lines) {
-        let frame = self.frame;
+        let fmt = self.fmt;
         let stream = name.to_owned();
-        match timeout(SILENCE, self.stream(name).control(|_| true)).await {
-            Ok(Ok(progress)) => (Request::Next { stream }, frame.control(&progress)),
+        match timeout(QUIET_PERIOD, self.stream(name).control(|_| true)).await {
+            Ok(Ok(progress)) => (Request::Next { stream }, fmt.control(&progress)),
             Ok(Err(status)) => (Request::Next { stream }, response::error(&status)),
             Err(_) => (Request::Silence { stream }, Lines::new()),
         }
@@ -199,45 +199,45 @@ impl Server {
     }
 
     /// Sends `request`, which must already use the server's revisions and lease IDs.
-    async fn ask(&mut self, request: Request) -> Result<Lines, Status> {
-        let frame = self.frame;
+    async fn dispatch(&mut self, request: Request) -> Result<Lines, Status> {
+        let fmt = self.fmt;
         Ok(match request {
             Request::Put(put) => {
                 let put = self.kv().put(put).await?.into_inner();
-                self.checked(put.header.as_ref(), frame.put(&put))
+                self.check_header(put.header.as_ref(), fmt.put(&put))
             }
             Request::Range(range) => {
                 let range = self.kv().range(range).await?.into_inner();
-                self.checked(range.header.as_ref(), frame.range(&range))
+                self.check_header(range.header.as_ref(), fmt.range(&range))
             }
             Request::RangeStream(range) => {
                 let range = self.range_stream(range).await?;
-                self.checked(range.header.as_ref(), frame.range(&range))
+                self.check_header(range.header.as_ref(), fmt.range(&range))
             }
             Request::Delete(delete) => {
                 let delete = self.kv().delete_range(delete).await?.into_inner();
-                self.checked(delete.header.as_ref(), frame.delete(&delete))
+                self.check_header(delete.header.as_ref(), fmt.delete(&delete))
             }
             Request::Txn(txn) => {
                 let txn = self.kv().txn(txn).await?.into_inner();
-                self.checked(txn.header.as_ref(), frame.txn(&txn))
+                self.check_header(txn.header.as_ref(), fmt.txn(&txn))
             }
             Request::Compact(CompactionRequest { revision, physical }) => {
                 let compact = CompactionRequest { revision, physical };
                 let compact = self.kv().compact(compact).await?.into_inner();
-                self.checked(compact.header.as_ref(), frame.only_header(compact.header.as_ref()))
+                self.check_header(compact.header.as_ref(), fmt.header_only(compact.header.as_ref()))
             }
             Request::Alarm(alarm) => {
                 let mut client = MaintenanceClient::new(self.channel.clone());
                 let alarms = client.alarm(alarm).await?.into_inner();
-                self.checked(alarms.header.as_ref(), frame.alarm(&alarms))
+                self.check_header(alarms.header.as_ref(), fmt.alarm(&alarms))
             }
             Request::HashKv(revision) => {
                 let mut client = MaintenanceClient::new(self.channel.clone());
                 let hash = client.hash_kv(HashKvRequest { revision }).await?.into_inner();
-                self.checked(hash.header.as_ref(), frame.hash_kv(&hash))
+                self.check_header(hash.header.as_ref(), fmt.hash_kv(&hash))
             }
-            Request::Auth(words) => self.ask_auth(&words).await?,
+            Request::Auth(words) => self.auth_request(&words).await?,
             Request::Sleep(ms) => {
                 sleep(Duration::from_millis(ms)).await;
                 Lines::new()
@@ -246,79 +246,80 @@ impl Server {
             | Request::Revoke(_)
             | Request::KeepAlive(_)
             | Request::TimeToLive(_)
-            | Request::Leases) => self.ask_lease(request).await?,
+            | Request::Leases) => self.lease_request(request).await?,
             request @ (Request::Watch { .. }
             | Request::Cancel { .. }
             | Request::Progress { .. }
             | Request::Events { .. }
             | Request::Next { .. }
-            | Request::Silence { .. }) => self.ask_watch(request).await?,
-            request => self.ask_lock(request).await?,
+            | Request::Silence { .. }) => self.watch_request(request).await?,
+            request => self.lock_request(request).await?,
         })
     }
 
     async fn range_stream(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
-        let mut parts = self.kv().range_stream(range).await?.into_inner();
-        let mut whole = RangeResponse::default();
-        while let Some(part) = parts.message().await? {
-            let part = part.range_response.unwrap_or_default();
-            assert!(whole.header.is_none(), "chunk after the final one");
-            whole.kvs.extend(part.kvs);
-            (whole.header, whole.more, whole.count) = (part.header, part.more, part.count);
+        let mut chunks = self.kv().range_stream(range).await?.into_inner();
+        let mut merged = RangeResponse::default();
+        while let Some(chunk) = chunks.message().await? {
+            let chunk = chunk.range_response.unwrap_or_default();
+            assert!(merged.header.is_none(), "chunk after the final one");
+            merged.kvs.extend(chunk.kvs);
+            (merged.header, merged.more, merged.count) = (chunk.header, chunk.more, chunk.count);
         }
-        Ok(whole)
+        Ok(merged)
     }
 
-    async fn ask_lease(&mut self, request: Request) -> Result<Lines, Status> {
-        let frame = self.frame;
+    async fn lease_request(&mut self, request: Request) -> Result<Lines, Status> {
+        let fmt = self.fmt;
         Ok(match request {
             Request::Grant(grant) => {
                 let chosen = grant.id == 0;
                 let granted = self.lease().lease_grant(grant).await?.into_inner();
                 if chosen {
-                    self.frame.chosen = Some(granted.id);
+                    self.fmt.chosen = Some(granted.id);
                 }
-                self.checked(granted.header.as_ref(), self.frame.grant(&granted))
+                self.check_header(granted.header.as_ref(), self.fmt.grant(&granted))
             }
             Request::Revoke(id) => {
                 let revoked = self.lease().lease_revoke(LeaseRevokeRequest { id }).await?;
                 let header = revoked.into_inner().header;
-                self.checked(header.as_ref(), frame.only_header(header.as_ref()))
+                self.check_header(header.as_ref(), fmt.header_only(header.as_ref()))
             }
             Request::KeepAlive(id) => {
-                let kept = self.keep_alive(id).await?;
-                self.checked(kept.header.as_ref(), frame.keep_alive(&kept))
+                let resp = self.keep_alive(id).await?;
+                self.check_header(resp.header.as_ref(), fmt.keep_alive(&resp))
             }
             Request::TimeToLive(request) => {
-                let answer = self.lease().lease_time_to_live(request).await?.into_inner();
-                let ran = i64::try_from(self.began.elapsed().as_secs()).unwrap_or(i64::MAX);
-                let frame = Frame { ran, ..frame };
-                self.checked(answer.header.as_ref(), frame.time_to_live(&answer))
+                let resp = self.lease().lease_time_to_live(request).await?.into_inner();
+                let elapsed =
+                    i64::try_from(self.case_start.elapsed().as_secs()).unwrap_or(i64::MAX);
+                let fmt = Formatter { elapsed, ..fmt };
+                self.check_header(resp.header.as_ref(), fmt.time_to_live(&resp))
             }
             _ => {
                 let leases = self.lease().lease_leases(LeaseLeasesRequest {}).await?.into_inner();
-                self.checked(leases.header.as_ref(), frame.leases(&leases))
+                self.check_header(leases.header.as_ref(), fmt.leases(&leases))
             }
         })
     }
 
     /// Executes an auth command. `as NAME` switches to that user's token, `as ""` to no token, and
     /// any other name is used as a literal token. Switching closes all streams.
-    async fn ask_auth(&mut self, words: &[String]) -> Result<Lines, Status> {
+    async fn auth_request(&mut self, words: &[String]) -> Result<Lines, Status> {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         if let ["as", name] = words[..] {
             let token = self.tokens.get(name).map_or(name, String::as_str);
-            self.token.show(Some(token).filter(|token| !token.is_empty()));
-            (self.keep_alive, self.observed) = (None, None);
+            self.token.set(Some(token).filter(|token| !token.is_empty()));
+            (self.keep_alive, self.observer) = (None, None);
             self.streams.clear();
             return Ok(Lines::new());
         }
-        let frame = self.frame;
-        Ok(match auth::ask(self.channel.clone(), &words, frame).await? {
-            Answer::Lines(header, lines) => self.checked(header.as_ref(), lines),
-            Answer::Token(header, token) => {
+        let fmt = self.fmt;
+        Ok(match auth::execute(self.channel.clone(), &words, fmt).await? {
+            Response::Lines(header, lines) => self.check_header(header.as_ref(), lines),
+            Response::Token(header, token) => {
                 self.tokens.insert(words[1].to_owned(), token);
-                self.checked(header.as_ref(), frame.only_header(header.as_ref()))
+                self.check_header(header.as_ref(), fmt.header_only(header.as_ref()))
             }
         })
     }
@@ -326,25 +327,25 @@ impl Server {
     /// Sends a keep-alive. A case reuses one stream until it fails.
     async fn keep_alive(&mut self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let request = LeaseKeepAliveRequest { id };
-        let (requests, mut answers) = match self.keep_alive.take() {
-            Some((requests, answers)) => {
-                requests.send(request).await.map_err(|_| ended())?;
-                (requests, answers)
+        let (requests, mut responses) = match self.keep_alive.take() {
+            Some((requests, responses)) => {
+                requests.send(request).await.map_err(|_| stream_closed())?;
+                (requests, responses)
             }
             None => {
-                let (requests, sent) = mpsc::channel(1);
+                let (requests, rx) = mpsc::channel(1);
                 requests.send(request).await.expect("receiver is alive");
-                let sent = ReceiverStream::new(sent);
-                (requests, self.lease().lease_keep_alive(sent).await?.into_inner())
+                let rx = ReceiverStream::new(rx);
+                (requests, self.lease().lease_keep_alive(rx).await?.into_inner())
             }
         };
-        let kept = answers.message().await?.ok_or_else(ended)?;
-        self.keep_alive = Some((requests, answers));
-        Ok(kept)
+        let resp = responses.message().await?.ok_or_else(stream_closed)?;
+        self.keep_alive = Some((requests, responses));
+        Ok(resp)
     }
 
-    async fn ask_watch(&mut self, request: Request) -> Result<Lines, Status> {
-        let frame = self.frame;
+    async fn watch_request(&mut self, request: Request) -> Result<Lines, Status> {
+        let fmt = self.fmt;
         let lines = match request {
             Request::Watch { stream, create } => {
                 let fragment = create.fragment;
@@ -360,7 +361,7 @@ impl Server {
                 stream.fragment |= fragment;
                 stream.watchers += 1;
                 let created = stream.control(|response| response.created).await?;
-                frame.control(&created)
+                fmt.control(&created)
             }
             Request::Cancel { stream, id } => {
                 let cancel = WatchCancelRequest { watch_id: id };
@@ -373,23 +374,23 @@ impl Server {
                 Lines::new()
             }
             Request::Next { stream } if stream == OBSERVE => {
-                let observed = self.observed.as_mut().expect("no observe stream");
-                let leader = observed.recv().await.unwrap_or_else(|| Err(ended()))?;
-                frame.leader(&leader)
+                let observer = self.observer.as_mut().expect("no observe stream");
+                let leader = observer.recv().await.unwrap_or_else(|| Err(stream_closed()))?;
+                fmt.leader(&leader)
             }
             Request::Next { stream } => {
                 let next = self.stream(&stream).control(|_| true).await?;
-                frame.control(&next)
+                fmt.control(&next)
             }
-            Request::Events { stream, count } => self.stream(&stream).take(count, frame).await?,
+            Request::Events { stream, count } => self.stream(&stream).take(count, fmt).await?,
             Request::Silence { stream } => {
                 let stream = self.stream(&stream);
-                let heard = timeout(SILENCE, stream.receive()).await;
-                match (heard, stream.events.front(), stream.controls.front()) {
+                let received = timeout(QUIET_PERIOD, stream.receive()).await;
+                match (received, stream.events.front(), stream.controls.front()) {
                     (Err(_), None, None) => Lines::new(),
                     (Ok(Err(status)), ..) => return Err(status),
-                    (_, Some((id, event)), _) => frame.event(Some(*id), event),
-                    (_, _, Some(control)) => frame.control(control),
+                    (_, Some((id, event)), _) => fmt.event(Some(*id), event),
+                    (_, _, Some(control)) => fmt.control(control),
                     (Ok(Ok(())), None, None) => vec!["an empty response".to_owned()],
                 }
             }
@@ -403,32 +404,32 @@ impl Server {
         stream.unwrap_or_else(|| panic!("no watch was created on stream {name}"))
     }
 
-    async fn ask_lock(&mut self, request: Request) -> Result<Lines, Status> {
-        let frame = self.frame;
+    async fn lock_request(&mut self, request: Request) -> Result<Lines, Status> {
+        let fmt = self.fmt;
         Ok(match request {
-            Request::Lock { request, aside } => {
+            Request::Lock { request, task } => {
                 let mut client = LockClient::new(self.channel.clone());
                 let lock = async move {
                     let locked = client.lock(request).await?.into_inner();
-                    Ok((frame.lock(&locked), None))
+                    Ok((fmt.lock(&locked), None))
                 };
-                self.aside_or_now(lock, aside, None).await?
+                self.run_or_spawn(lock, task, None).await?
             }
             Request::Unlock(key) => {
                 let mut client = LockClient::new(self.channel.clone());
                 let header = client.unlock(UnlockRequest { key }).await?.into_inner().header;
-                self.checked(header.as_ref(), frame.only_header(header.as_ref()))
+                self.check_header(header.as_ref(), fmt.header_only(header.as_ref()))
             }
-            Request::Campaign { request, aside, keep } => {
+            Request::Campaign { request, task, save_as } => {
                 let mut client = self.election();
                 let campaign = async move {
-                    let won = client.campaign(request).await?.into_inner();
-                    Ok((frame.campaign(&won), won.leader))
+                    let resp = client.campaign(request).await?.into_inner();
+                    Ok((fmt.campaign(&resp), resp.leader))
                 };
-                self.aside_or_now(campaign, aside, keep).await?
+                self.run_or_spawn(campaign, task, save_as).await?
             }
-            Request::Forge { leader, keep } => {
-                self.leaders.insert(keep, leader);
+            Request::Forge { leader, save_as } => {
+                self.leaders.insert(save_as, leader);
                 Lines::new()
             }
             Request::Proclaim { leader, value } => {
@@ -436,58 +437,59 @@ impl Server {
                 let proclaimed =
                     self.election().proclaim(ProclaimRequest { leader, value }).await?;
                 let header = proclaimed.into_inner().header;
-                self.checked(header.as_ref(), frame.only_header(header.as_ref()))
+                self.check_header(header.as_ref(), fmt.header_only(header.as_ref()))
             }
             Request::Leader(name) => {
                 let leader = self.election().leader(LeaderRequest { name }).await?.into_inner();
-                self.checked(leader.header.as_ref(), frame.leader(&leader))
+                self.check_header(leader.header.as_ref(), fmt.leader(&leader))
             }
             Request::Resign { leader } => {
                 let leader = self.leaders.get(&leader).cloned();
                 let header = self.election().resign(ResignRequest { leader }).await?;
                 let header = header.into_inner().header;
-                self.checked(header.as_ref(), frame.only_header(header.as_ref()))
+                self.check_header(header.as_ref(), fmt.header_only(header.as_ref()))
             }
             Request::Observe(name) => {
-                self.observed = Some(observe(self.election(), LeaderRequest { name }));
+                self.observer = Some(observe(self.election(), LeaderRequest { name }));
                 Lines::new()
             }
             Request::Finish(name) => {
-                let aside = self.aside.remove(&name).expect("unknown background call");
-                let (lines, leader) = aside.await.expect("background call panicked")?;
+                let task = self.tasks.remove(&name).expect("unknown background call");
+                let (lines, leader) = task.await.expect("background call panicked")?;
                 self.leaders.extend(leader.map(|leader| (name, leader)));
                 lines
             }
             Request::Pending(name) => {
-                sleep(SILENCE).await;
-                let aside = self.aside.get(&name).expect("unknown background call");
-                let state = if aside.is_finished() { "has its answer" } else { "under way" };
+                sleep(QUIET_PERIOD).await;
+                let task = self.tasks.get(&name).expect("unknown background call");
+                let state = if task.is_finished() { "has its answer" } else { "under way" };
                 vec![state.to_owned()]
             }
             _ => unreachable!("not a lock or election request"),
         })
     }
 
-    async fn aside_or_now(
+    async fn run_or_spawn(
         &mut self,
-        work: impl Future<Output = Result<Held, Status>> + Send + 'static,
-        aside: Option<String>,
-        keep: Option<String>,
+        work: impl Future<Output = Result<LockResult, Status>> + Send + 'static,
+        task: Option<String>,
+        save_as: Option<String>,
     ) -> Result<Lines, Status> {
-        if let Some(name) = aside {
-            self.aside.insert(name, tokio::spawn(work));
+        if let Some(name) = task {
+            self.tasks.insert(name, tokio::spawn(work));
             return Ok(vec!["under way".to_owned()]);
         }
         let (lines, leader) = work.await?;
-        self.leaders.extend(keep.zip(leader));
+        self.leaders.extend(save_as.zip(leader));
         Ok(lines)
     }
 
     /// Appends an error line unless the header has this server's IDs and a non-zero term.
-    fn checked(&self, header: Option<&ResponseHeader>, mut lines: Lines) -> Lines {
+    fn check_header(&self, header: Option<&ResponseHeader>, mut lines: Lines) -> Lines {
         if let Some(header) = header {
-            let named = (header.cluster_id, header.member_id) == (self.cluster_id, self.member_id);
-            if !named || header.raft_term == 0 {
+            let ids_match =
+                (header.cluster_id, header.member_id) == (self.cluster_id, self.member_id);
+            if !ids_match || header.raft_term == 0 {
                 lines.push(format!("unexpected header: {header:?}"));
             }
         }

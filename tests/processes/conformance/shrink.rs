@@ -14,25 +14,25 @@ use super::{
 };
 
 /// Maximum number of candidates to run. Some take seconds.
-const MOST_ATTEMPTS: usize = 400;
+const MAX_ATTEMPTS: usize = 400;
 /// The lower limit for programs that need fresh servers.
-const MOST_FRESH_ATTEMPTS: usize = 60;
+const MAX_FRESH_ATTEMPTS: usize = 60;
 
 /// Removes and simplifies requests while `fails` holds. Returns false if it does not hold for the
 /// original program.
 pub(crate) async fn shrink(
     mut program: Program,
-    mut shows: impl AsyncFnMut(&Program) -> bool,
+    mut fails: impl AsyncFnMut(&Program) -> bool,
 ) -> bool {
-    if !shows(&program).await {
+    if !fails(&program).await {
         return false;
     }
-    let mut left = if program.fresh { MOST_FRESH_ATTEMPTS } else { MOST_ATTEMPTS };
+    let mut budget = if program.fresh { MAX_FRESH_ATTEMPTS } else { MAX_ATTEMPTS };
     loop {
         let before = program.requests.clone();
-        drop_requests(&mut program, &mut left, &mut shows).await;
-        simplify_requests(&mut program, &mut left, &mut shows).await;
-        if program.requests == before || left == 0 {
+        drop_requests(&mut program, &mut budget, &mut fails).await;
+        simplify_requests(&mut program, &mut budget, &mut fails).await;
+        if program.requests == before || budget == 0 {
             return true;
         }
     }
@@ -41,58 +41,58 @@ pub(crate) async fn shrink(
 /// Removes requests in chunks of decreasing size.
 async fn drop_requests(
     program: &mut Program,
-    left: &mut usize,
-    shows: &mut impl AsyncFnMut(&Program) -> bool,
+    budget: &mut usize,
+    fails: &mut impl AsyncFnMut(&Program) -> bool,
 ) {
-    let (mut at, mut chunk) = (0, program.requests.len());
-    while chunk > 0 && *left > 0 {
+    let (mut i, mut chunk) = (0, program.requests.len());
+    while chunk > 0 && *budget > 0 {
         let mut shorter = program.clone();
-        let end = (at + chunk).min(shorter.requests.len());
-        shorter.requests.drain(at..end);
-        if attempt(&shorter, left, shows).await {
+        let end = (i + chunk).min(shorter.requests.len());
+        shorter.requests.drain(i..end);
+        if attempt(&shorter, budget, fails).await {
             *program = shorter;
         } else {
-            at += chunk;
+            i += chunk;
         }
-        if at >= program.requests.len() {
-            (at, chunk) = (0, chunk / 2);
+        if i >= program.requests.len() {
+            (i, chunk) = (0, chunk / 2);
         }
     }
 }
 
 async fn simplify_requests(
     program: &mut Program,
-    left: &mut usize,
-    shows: &mut impl AsyncFnMut(&Program) -> bool,
+    budget: &mut usize,
+    fails: &mut impl AsyncFnMut(&Program) -> bool,
 ) {
-    let mut at = 0;
-    'requests: while at < program.requests.len() && *left > 0 {
-        for simpler in simpler(&program.requests[at]) {
+    let mut i = 0;
+    'requests: while i < program.requests.len() && *budget > 0 {
+        for simpler in simpler(&program.requests[i]) {
             let mut candidate = program.clone();
-            candidate.requests[at] = simpler;
-            if attempt(&candidate, left, shows).await {
+            candidate.requests[i] = simpler;
+            if attempt(&candidate, budget, fails).await {
                 *program = candidate;
                 continue 'requests;
             }
         }
-        at += 1;
+        i += 1;
     }
 }
 
 async fn attempt(
     candidate: &Program,
-    left: &mut usize,
-    shows: &mut impl AsyncFnMut(&Program) -> bool,
+    budget: &mut usize,
+    fails: &mut impl AsyncFnMut(&Program) -> bool,
 ) -> bool {
-    if *left == 0 || candidate.requests.is_empty() || !is_whole(&candidate.requests) {
+    if *budget == 0 || candidate.requests.is_empty() || !is_valid(&candidate.requests) {
         return false;
     }
-    *left -= 1;
-    shows(candidate).await
+    *budget -= 1;
+    fails(candidate).await
 }
 
 /// Returns true if every stream is opened, and the lease assigned, before its first use.
-fn is_whole(requests: &[Request]) -> bool {
+fn is_valid(requests: &[Request]) -> bool {
     let mut open = BTreeSet::new();
     let mut chosen = false;
     requests.iter().all(|request| {
@@ -105,17 +105,17 @@ fn is_whole(requests: &[Request]) -> bool {
             Request::Cancel { stream, .. } | Request::Progress { stream } => open.contains(stream),
             _ => true,
         };
-        is_open && (chosen || !names_chosen(request))
+        is_open && (chosen || !uses_chosen(request))
     })
 }
 
-fn names_chosen(request: &Request) -> bool {
+fn uses_chosen(request: &Request) -> bool {
     format!("{request:?}").contains(&CHOSEN.to_string())
 }
 
 /// Returns strictly simpler variants of `request`.
 fn simpler(request: &Request) -> Vec<Request> {
-    let mut found: Vec<Request> = match request {
+    let mut variants: Vec<Request> = match request {
         Request::Put(put) => simpler_put(put).into_iter().map(Request::Put).collect(),
         Request::Range(range) => simpler_range(range).into_iter().map(Request::Range).collect(),
         Request::RangeStream(range) => {
@@ -128,8 +128,8 @@ fn simpler(request: &Request) -> Vec<Request> {
             .collect(),
         _ => Vec::new(),
     };
-    found.retain(|simpler| simpler != request);
-    found
+    variants.retain(|simpler| simpler != request);
+    variants
 }
 
 fn simpler_put(put: &PutRequest) -> Vec<PutRequest> {
@@ -176,38 +176,38 @@ fn simpler_watch(watch: &WatchCreateRequest) -> Vec<WatchCreateRequest> {
 
 /// Returns variants with one compare or operation removed or simplified.
 fn simpler_txn(txn: &TxnRequest) -> Vec<TxnRequest> {
-    let mut found = Vec::new();
-    for at in 0..txn.compare.len() {
+    let mut variants = Vec::new();
+    for i in 0..txn.compare.len() {
         let mut shorter = txn.clone();
-        shorter.compare.remove(at);
-        found.push(shorter);
-        if !txn.compare[at].range_end.is_empty() {
+        shorter.compare.remove(i);
+        variants.push(shorter);
+        if !txn.compare[i].range_end.is_empty() {
             let mut simpler = txn.clone();
-            simpler.compare[at].range_end = Bytes::new();
-            found.push(simpler);
+            simpler.compare[i].range_end = Bytes::new();
+            variants.push(simpler);
         }
     }
     let success = simpler_branch(&txn.success).into_iter();
-    found.extend(success.map(|success| TxnRequest { success, ..txn.clone() }));
+    variants.extend(success.map(|success| TxnRequest { success, ..txn.clone() }));
     let failure = simpler_branch(&txn.failure).into_iter();
-    found.extend(failure.map(|failure| TxnRequest { failure, ..txn.clone() }));
-    found
+    variants.extend(failure.map(|failure| TxnRequest { failure, ..txn.clone() }));
+    variants
 }
 
 fn simpler_branch(branch: &[RequestOp]) -> Vec<Vec<RequestOp>> {
-    let mut found = Vec::new();
-    for (at, operation) in branch.iter().enumerate() {
+    let mut variants = Vec::new();
+    for (i, operation) in branch.iter().enumerate() {
         let mut shorter = branch.to_vec();
-        shorter.remove(at);
-        found.push(shorter);
+        shorter.remove(i);
+        variants.push(shorter);
         for simpler in simpler_operation(operation) {
             let mut candidate = branch.to_vec();
-            candidate[at] = RequestOp { request: Some(simpler) };
-            found.push(candidate);
+            candidate[i] = RequestOp { request: Some(simpler) };
+            variants.push(candidate);
         }
     }
-    found.retain(|candidate| candidate != branch);
-    found
+    variants.retain(|candidate| candidate != branch);
+    variants
 }
 
 fn simpler_operation(operation: &RequestOp) -> Vec<Operation> {

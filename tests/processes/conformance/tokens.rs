@@ -44,14 +44,14 @@ pub(crate) fn split(line: &str) -> Result<Vec<Word>, String> {
 fn unquote(text: &str) -> Result<(Word, &str), String> {
     let mut bytes = Vec::new();
     let mut rest = text.char_indices();
-    while let Some((at, char)) = rest.next() {
+    while let Some((i, char)) = rest.next() {
         match char {
-            '"' => return Ok((Word { text: bytes.into(), quoted: true }, &text[at + 1..])),
+            '"' => return Ok((Word { text: bytes.into(), quoted: true }, &text[i + 1..])),
             '\\' => match rest.next().map(|(_, escaped)| escaped) {
                 Some('0') => bytes.push(0),
                 Some('n') => bytes.push(b'\n'),
                 Some('x') => {
-                    let digits = text.get(at + 2..at + 4).unwrap_or_default();
+                    let digits = text.get(i + 2..i + 4).unwrap_or_default();
                     bytes.push(u8::from_str_radix(digits, 16).map_err(|error| error.to_string())?);
                     rest.nth(1);
                 }
@@ -85,12 +85,12 @@ pub(crate) fn word(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn any_bytes_read_back_as_they_were() {
+fn arbitrary_bytes_round_trip() {
     for bytes in [&b""[..], b"a/b-1", b"a b", b"\"\\\n\0", b"\xff\xfe", b"x=1", "\u{e4}".as_bytes()]
     {
-        let read = split(&word(bytes)).unwrap();
-        assert_eq!(read.len(), 1);
-        assert_eq!(read[0].text, bytes);
+        let parsed = split(&word(bytes)).unwrap();
+        assert_eq!(parsed.len(), 1);
+        assert_eq!(parsed[0].text, bytes);
     }
     assert!(split("\"open").is_err());
     assert!(split("\"a\"b").is_err());

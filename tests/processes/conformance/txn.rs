@@ -7,7 +7,7 @@ use base::proto::etcdserverpb::{
 use bytes::Bytes;
 
 use super::{
-    request::{self, Arguments, lease_id},
+    request::{self, Args, lease_id},
     tokens::{self, Word},
 };
 
@@ -16,9 +16,9 @@ pub(crate) const RESULTS: [&str; 4] = ["=", ">", "<", "!="];
 
 /// Parses the lines that follow `txn`.
 pub(crate) fn parse(lines: &[&str]) -> Result<TxnRequest, String> {
-    let mut lines = Lines { lines, at: 0 };
+    let mut lines = Lines { lines, pos: 0 };
     let txn = lines.txn(1)?;
-    match lines.lines.get(lines.at) {
+    match lines.lines.get(lines.pos) {
         None => Ok(txn),
         Some(line) => Err(format!("bad indentation: {line:?}")),
     }
@@ -26,20 +26,21 @@ pub(crate) fn parse(lines: &[&str]) -> Result<TxnRequest, String> {
 
 struct Lines<'a> {
     lines: &'a [&'a str],
-    at: usize,
+    pos: usize,
 }
 
 impl Lines<'_> {
     /// Parses the transaction at nesting level `depth`, including nested ones.
     fn txn(&mut self, depth: usize) -> Result<TxnRequest, String> {
         let mut txn = TxnRequest::default();
-        while let Some(line) = self.lines.get(self.at) {
+        while let Some(line) = self.lines.get(self.pos) {
             let text = line.trim_start();
             if line.len() - text.len() != 1 + 2 * depth {
                 break;
             }
-            self.at += 1;
-            let (name, rest) = text.split_once(' ').ok_or_else(|| format!("truncated: {text:?}"))?;
+            self.pos += 1;
+            let (name, rest) =
+                text.split_once(' ').ok_or_else(|| format!("truncated: {text:?}"))?;
             match name {
                 "if" => txn.compare.push(compare(rest)?),
                 "then" => txn.success.push(self.operation(rest, depth)?),
@@ -52,16 +53,16 @@ impl Lines<'_> {
 
     fn operation(&mut self, text: &str, depth: usize) -> Result<RequestOp, String> {
         let (name, rest) = text.split_once(' ').unwrap_or((text, ""));
-        let mut arguments = Arguments::new(tokens::split(rest)?);
+        let mut args = Args::new(tokens::split(rest)?);
         let request = match name {
-            "put" => Some(Operation::RequestPut(request::put(&mut arguments)?)),
-            "range" => Some(Operation::RequestRange(request::range(&mut arguments)?)),
-            "delete" => Some(Operation::RequestDeleteRange(request::delete(&mut arguments)?)),
+            "put" => Some(Operation::RequestPut(request::put(&mut args)?)),
+            "range" => Some(Operation::RequestRange(request::range(&mut args)?)),
+            "delete" => Some(Operation::RequestDeleteRange(request::delete(&mut args)?)),
             "txn" => Some(Operation::RequestTxn(self.txn(depth + 1)?)),
             "empty" => None,
             other => return Err(format!("unknown operation {other:?}")),
         };
-        arguments.end()?;
+        args.finish()?;
         Ok(RequestOp { request })
     }
 }
@@ -86,7 +87,7 @@ fn compare(text: &str) -> Result<Compare, String> {
     let field = field.unwrap_or_else(|| target.text.clone());
     let target_union = value.map(|value| operand(&field, &value.text)).transpose()?;
     let target = match index(&TARGETS, &target.text) {
-        Some(known) => known,
+        Some(i) => i,
         None => lease_id(&String::from_utf8_lossy(&target.text))? as i32,
     };
     let end = match end {
@@ -96,7 +97,7 @@ fn compare(text: &str) -> Result<Compare, String> {
     };
     Ok(Compare {
         result: match index(&RESULTS, &result.text) {
-            Some(known) => known,
+            Some(i) => i,
             None => lease_id(&String::from_utf8_lossy(&result.text))? as i32,
         },
         target,
@@ -119,12 +120,12 @@ fn operand(field: &[u8], value: &Bytes) -> Result<TargetUnion, String> {
 }
 
 fn index(names: &[&str], text: &[u8]) -> Option<i32> {
-    let at = names.iter().position(|name| name.as_bytes() == text)?;
-    Some(i32::try_from(at).expect("enums are short"))
+    let pos = names.iter().position(|name| name.as_bytes() == text)?;
+    Some(i32::try_from(pos).expect("enums are short"))
 }
 
 #[test]
-fn what_is_nested_is_indented() {
+fn parses_nesting_by_indentation() {
     let lines = [
         "   if version a = 0",
         "   if value b c != 1",
@@ -142,7 +143,7 @@ fn what_is_nested_is_indented() {
     let Some(Operation::RequestTxn(inner)) = &txn.success[1].request else { panic!() };
     assert_eq!((inner.compare.len(), inner.success.len(), inner.failure.len()), (1, 1, 1));
     assert_eq!(inner.failure[0].request, None);
-    for wrong in ["   then", "   if a = 1", "     if mod a = 1", "   perhaps put a"] {
-        assert!(parse(&[wrong]).is_err(), "{wrong}");
+    for invalid in ["   then", "   if a = 1", "     if mod a = 1", "   perhaps put a"] {
+        assert!(parse(&[invalid]).is_err(), "{invalid}");
     }
 }

@@ -21,11 +21,11 @@ use tonic::{Code, Status, Streaming};
 
 use super::{
     auth::Connection,
-    response::{Frame, Lines},
+    response::{Formatter, Lines},
 };
 
 /// Time to wait for a pending response. etcd syncs lagging watchers every 100 ms.
-const ATTEMPT: Duration = Duration::from_millis(120);
+const POLL_TIMEOUT: Duration = Duration::from_millis(120);
 
 /// Consecutive empty waits after which a stream counts as quiet.
 const QUIET_ATTEMPTS: u32 = 3;
@@ -44,7 +44,7 @@ pub(crate) struct WatchStream {
     cancels: usize,
 }
 
-pub(crate) fn ended() -> Status {
+pub(crate) fn stream_closed() -> Status {
     Status::new(Code::Ok, "the stream ended")
 }
 
@@ -82,7 +82,7 @@ impl WatchStream {
     /// Receives one response and queues it as events or as a control response.
     pub(crate) async fn receive(&mut self) -> Result<(), Status> {
         let response = self.responses.message().await?;
-        let response = response.ok_or_else(ended)?;
+        let response = response.ok_or_else(stream_closed)?;
         if response.events.is_empty() {
             if response.created {
                 self.seen.remove(&response.watch_id); // the ID may be reused
@@ -108,11 +108,11 @@ impl WatchStream {
     /// Waits until no responses are in flight. A progress response follows all earlier events, but
     /// is withheld while any watcher is unsynced; the fallback is a quiet period.
     pub(crate) async fn settle(&mut self) -> Result<(), Status> {
-        self.hear_all_events().await?;
+        self.drain_events().await?;
         // In etcd, progress may overtake a cancel response, and cancelling an unknown ID gets none.
-        let end = Instant::now() + ATTEMPT * QUIET_ATTEMPTS;
+        let deadline = Instant::now() + POLL_TIMEOUT * QUIET_ATTEMPTS;
         while self.cancels > self.controls.iter().filter(|control| control.canceled).count() {
-            match timeout_at(end, self.receive()).await {
+            match timeout_at(deadline, self.receive()).await {
                 Ok(received) => received?,
                 Err(_) => break,
             }
@@ -122,13 +122,13 @@ impl WatchStream {
         Ok(())
     }
 
-    async fn hear_all_events(&mut self) -> Result<(), Status> {
+    async fn drain_events(&mut self) -> Result<(), Status> {
         let mut quiet = 0;
         while quiet < QUIET_ATTEMPTS {
             quiet += 1;
             self.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
-            let end = Instant::now() + ATTEMPT;
-            while let Ok(received) = timeout_at(end, self.receive()).await {
+            let deadline = Instant::now() + POLL_TIMEOUT;
+            while let Ok(received) = timeout_at(deadline, self.receive()).await {
                 received?;
                 quiet = 0;
                 let before = self.controls.len();
@@ -143,11 +143,11 @@ impl WatchStream {
 
     pub(crate) async fn control(
         &mut self,
-        wanted: impl Fn(&WatchResponse) -> bool,
+        matches: impl Fn(&WatchResponse) -> bool,
     ) -> Result<WatchResponse, Status> {
         loop {
-            if let Some(at) = self.controls.iter().position(&wanted) {
-                return Ok(self.controls.remove(at).expect("index is valid"));
+            if let Some(i) = self.controls.iter().position(&matches) {
+                return Ok(self.controls.remove(i).expect("index is valid"));
             }
             self.receive().await?;
         }
@@ -155,15 +155,14 @@ impl WatchStream {
 
     /// Returns the next `count` events. They are sorted, because order across watchers is
     /// unspecified.
-    pub(crate) async fn take(&mut self, count: usize, frame: Frame) -> Result<Lines, Status> {
+    pub(crate) async fn take(&mut self, count: usize, fmt: Formatter) -> Result<Lines, Status> {
         while self.events.len() < count {
             self.receive().await?;
         }
         let mut events: Vec<_> = self.events.drain(..count).collect();
         events.sort_by_key(|(id, event)| (event.kv.as_ref().map(|kv| kv.mod_revision), *id));
         let several = self.watchers > 1;
-        let lines =
-            events.iter().flat_map(|(id, event)| frame.event(several.then_some(*id), event));
+        let lines = events.iter().flat_map(|(id, event)| fmt.event(several.then_some(*id), event));
         Ok(lines.collect())
     }
 }

@@ -18,7 +18,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use self::encoder::{END_STREAM, Encoder, OPENING, frame};
-use super::{members::Setup, one_of_ours};
+use super::{members::Setup, start_orrery};
 
 /// Frame types.
 const DATA: u8 = 0;
@@ -67,8 +67,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn open(mut socket: S, seed: u64) -> Connection<S> {
         let window = frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes());
         socket.write_all(&[OPENING, &window].concat()).await.unwrap();
-        let mut random = StdRng::seed_from_u64(seed);
-        let choose: Box<dyn FnMut(usize) -> usize> = Box::new(move |n| random.random_range(0..n));
+        let mut rng = StdRng::seed_from_u64(seed);
+        let choose: Box<dyn FnMut(usize) -> usize> = Box::new(move |n| rng.random_range(0..n));
         Connection { socket, encoder: Encoder::new(choose), next_stream: 1 }
     }
 
@@ -76,8 +76,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn request(&mut self, authority: Option<&[u8]>, path: &str) -> String {
         let stream = self.next_stream;
         self.next_stream += 2;
-        let is_call = path.starts_with("/etcdserverpb.");
-        let method: &[u8] = if is_call { b"POST" } else { b"GET" };
+        let is_grpc = path.starts_with("/etcdserverpb.");
+        let method: &[u8] = if is_grpc { b"POST" } else { b"GET" };
         let mut fields =
             vec![(":method", method), (":scheme", b"http"), (":path", path.as_bytes())];
         if let Some(authority) = authority {
@@ -85,17 +85,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         let id = stream.to_string();
         fields.push(("x-request-id", id.as_bytes()));
-        if is_call {
+        if is_grpc {
             fields.extend([("content-type", &b"application/grpc"[..]), ("te", b"trailers")]);
         }
-        let mut bytes = self.encoder.headers(stream, if is_call { 0 } else { END_STREAM }, &fields);
-        if is_call {
+        let mut bytes = self.encoder.headers(stream, if is_grpc { 0 } else { END_STREAM }, &fields);
+        if is_grpc {
             bytes.extend(frame(DATA, END_STREAM, stream, &[0; 5]));
         }
         self.socket.write_all(&bytes).await.unwrap();
         self.socket.flush().await.unwrap();
-        let shown = authority.map(|it| it[..it.len().min(60)].escape_ascii().to_string());
-        self.response(stream).await.unwrap_or_else(|error| panic!("{shown:?}: {error}"))
+        let label = authority.map(|a| a[..a.len().min(60)].escape_ascii().to_string());
+        self.response(stream).await.unwrap_or_else(|error| panic!("{label:?}: {error}"))
     }
 
     async fn response(&mut self, stream: u32) -> Result<String, String> {
@@ -128,28 +128,28 @@ fn seed() -> u64 {
 
 /// Sends every authority. Each path has a distinct response, which proves that the other fields
 /// arrive intact.
-async fn check_all_are_answered(socket: impl AsyncRead + AsyncWrite + Unpin) {
+async fn check_authorities(socket: impl AsyncRead + AsyncWrite + Unpin) {
     let seed = seed();
-    let (mut connection, mut random) =
+    let (mut connection, mut rng) =
         (Connection::open(socket, seed).await, StdRng::seed_from_u64(!seed));
     let authorities = authorities();
     for number in 0..REQUESTS {
         // Send each value once, starting with a valid one, then in random order.
-        let at = if number < authorities.len() { number } else { random.random_range(0..1000) };
+        let i = if number < authorities.len() { number } else { rng.random_range(0..1000) };
         let (path, expected) = [
             ("/etcdserverpb.Cluster/MemberList", "://127."),
             ("/etcdserverpb.Maintenance/Status", "3.7."),
             ("/version", "etcdserver"),
-        ][random.random_range(0..3)];
-        let body = connection.request(authorities[at % authorities.len()].as_deref(), path).await;
+        ][rng.random_range(0..3)];
+        let body = connection.request(authorities[i % authorities.len()].as_deref(), path).await;
         assert!(body.contains(expected), "request {number} for {path}: {body:?}");
     }
 }
 
 #[tokio::test]
-async fn every_authority_is_answered() {
-    let cluster = one_of_ours(&[]).await;
-    check_all_are_answered(TcpStream::connect(cluster.client_address(0)).await.unwrap()).await;
+async fn accepts_every_authority() {
+    let cluster = start_orrery(&[]).await;
+    check_authorities(TcpStream::connect(cluster.client_address(0)).await.unwrap()).await;
 }
 
 fn connector(trusted: CertificateDer<'static>) -> TlsConnector {
@@ -165,7 +165,7 @@ fn connector(trusted: CertificateDer<'static>) -> TlsConnector {
 }
 
 #[tokio::test]
-async fn every_authority_is_answered_on_a_port_with_and_without_tls() {
+async fn accepts_every_authority_on_mixed_tls_port() {
     let dir = tempfile::tempdir().unwrap();
     let (certificate, key) = (dir.path().join("crt"), dir.path().join("key"));
     let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -178,25 +178,25 @@ async fn every_authority_is_answered_on_a_port_with_and_without_tls() {
         &format!("--cert-file={}", certificate.display()),
         &format!("--key-file={}", key.display()),
     ]);
-    cluster.restart(&[0]).await.unwrap_or_else(|fault| panic!("{fault}"));
+    cluster.restart(&[0]).await.unwrap_or_else(|err| panic!("{err}"));
     let socket = TcpStream::connect(address).await.unwrap();
     let secure =
         connector(signed.cert.der().clone()).connect(ServerName::from(address.ip()), socket);
-    check_all_are_answered(secure.await.unwrap()).await;
-    check_all_are_answered(TcpStream::connect(address).await.unwrap()).await;
+    check_authorities(secure.await.unwrap()).await;
+    check_authorities(TcpStream::connect(address).await.unwrap()).await;
 }
 
 #[tokio::test]
-async fn the_host_whitelist_judges_each_page_and_no_call() {
-    let cluster = one_of_ours(&["--host-whitelist=localhost,::1,127.0.0.1"]).await;
+async fn host_whitelist_applies_to_http_but_not_grpc() {
+    let cluster = start_orrery(&["--host-whitelist=localhost,::1,127.0.0.1"]).await;
     let socket = TcpStream::connect(cluster.client_address(0)).await.unwrap();
     let mut connection = Connection::open(socket, seed()).await;
     for _ in 0..4 {
-        for (at, authority) in authorities().iter().enumerate() {
-            let page = connection.request(authority.as_deref(), "/version").await;
+        for (i, authority) in authorities().iter().enumerate() {
+            let body = connection.request(authority.as_deref(), "/version").await;
             // The first three are whitelisted.
-            let expected = if at < 3 { "etcdserver" } else { "Host header was unrecognized" };
-            assert!(page.contains(expected), "authority {at}: {page}");
+            let expected = if i < 3 { "etcdserver" } else { "Host header was unrecognized" };
+            assert!(body.contains(expected), "authority {i}: {body}");
             let path = "/etcdserverpb.Maintenance/Status";
             assert!(connection.request(authority.as_deref(), path).await.contains("3.7."));
         }

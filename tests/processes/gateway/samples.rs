@@ -4,7 +4,7 @@ use std::{fs, net::SocketAddr, path::PathBuf};
 
 use serde_json::Value;
 
-use super::http::{Answer, Request, ask};
+use super::http::{Request, Response, send};
 
 /// JSON fields that legitimately differ between servers, at any depth.
 const VOLATILE: &[&str] = &[
@@ -36,40 +36,40 @@ impl Samples {
 
     /// Sends every request. Returns one response per block, or `None` for a block without a
     /// request.
-    pub(crate) async fn ask(&self, address: SocketAddr) -> Vec<Option<String>> {
-        let mut asking = Asking { address, ids: Vec::new(), token: String::new() };
-        let mut answers = Vec::new();
+    pub(crate) async fn replay(&self, address: SocketAddr) -> Vec<Option<String>> {
+        let mut session = Session { address, ids: Vec::new(), token: String::new() };
+        let mut responses = Vec::new();
         for block in &self.blocks {
             let lines: Vec<&str> =
                 block.iter().filter_map(|line| line.strip_prefix("> ")).collect();
-            answers.push(match lines.split_first() {
-                Some((first, headers)) => Some(asking.ask(first, headers).await),
+            responses.push(match lines.split_first() {
+                Some((first, headers)) => Some(session.send(first, headers).await),
                 None => None,
             });
         }
-        answers
+        responses
     }
 
     /// Describes each response that differs from the file.
-    pub(crate) fn differing(&self, answers: &[Option<String>]) -> Vec<String> {
-        let mut differing = Vec::new();
-        for (block, answer) in self.blocks.iter().zip(answers) {
-            let Some(answer) = answer else { continue };
+    pub(crate) fn diff(&self, responses: &[Option<String>]) -> Vec<String> {
+        let mut diffs = Vec::new();
+        for (block, resp) in self.blocks.iter().zip(responses) {
+            let Some(resp) = resp else { continue };
             let (request, expected): (Vec<_>, Vec<_>) =
                 block.iter().cloned().partition(|line| line.starts_with("> "));
             let [request, expected] = [request, expected].map(|lines| lines.join("\n"));
-            if expected != *answer {
-                differing.push(format!("{request}\netcd:\n{expected}\nactual:\n{answer}\n"));
+            if expected != *resp {
+                diffs.push(format!("{request}\netcd:\n{expected}\nactual:\n{resp}\n"));
             }
         }
-        differing
+        diffs
     }
 
-    pub(crate) fn record(&self, answers: &[Option<String>]) {
-        let blocks = self.blocks.iter().zip(answers).map(|(block, answer)| match answer {
-            Some(answer) => {
+    pub(crate) fn record(&self, responses: &[Option<String>]) {
+        let blocks = self.blocks.iter().zip(responses).map(|(block, resp)| match resp {
+            Some(resp) => {
                 let request = block.iter().filter(|line| line.starts_with("> ")).cloned();
-                let lines: Vec<String> = request.chain([answer.clone()]).collect();
+                let lines: Vec<String> = request.chain([resp.clone()]).collect();
                 lines.join("\n")
             }
             None => block.join("\n"),
@@ -84,7 +84,7 @@ fn path() -> PathBuf {
 }
 
 /// State for replaying the samples against one server.
-struct Asking {
+struct Session {
     address: SocketAddr,
     /// Cluster and member IDs from the first response header, with their placeholders.
     ids: Vec<(String, &'static str)>,
@@ -92,8 +92,8 @@ struct Asking {
     token: String,
 }
 
-impl Asking {
-    async fn ask(&mut self, first: &str, headers: &[&str]) -> String {
+impl Session {
+    async fn send(&mut self, first: &str, headers: &[&str]) -> String {
         let mut words = first.splitn(3, ' ');
         let (method, path) = (words.next().unwrap(), words.next().unwrap());
         let mut body = words.next().unwrap_or_default();
@@ -108,41 +108,41 @@ impl Asking {
             (name.to_owned(), value.replace("$token", &self.token))
         });
         let request = Request { method, path, headers: headers.collect(), body, lines };
-        let answer = ask(self.address, &request).await;
-        self.print(&answer, lines)
+        let resp = send(self.address, &request).await;
+        self.render(&resp, lines)
     }
 
-    fn print(&mut self, answer: &Answer, lines: usize) -> String {
-        let mut page = answer.status.to_string();
-        if let Some(content_type) = answer.header("content-type") {
-            page += &format!(" {content_type}");
+    fn render(&mut self, resp: &Response, lines: usize) -> String {
+        let mut out = resp.status.to_string();
+        if let Some(content_type) = resp.header("content-type") {
+            out += &format!(" {content_type}");
         }
         for name in ["allow", "location", "grpc-metadata-content-type", "www-authenticate"] {
-            if let Some(value) = answer.header(name) {
-                page += &format!("\n{name}: {value}");
+            if let Some(value) = resp.header(name) {
+                out += &format!("\n{name}: {value}");
             }
         }
-        for line in answer.body.lines().take(lines) {
+        for line in resp.body.lines().take(lines) {
             let line = match serde_json::from_str::<Value>(line) {
                 Ok(mut value) => {
-                    self.blank(&mut value);
+                    self.mask(&mut value);
                     value.to_string()
                 }
                 Err(_) => line.trim_end().to_owned(),
             };
             if !line.is_empty() {
-                page += &format!("\n{line}");
+                out += &format!("\n{line}");
             }
         }
-        page
+        out
     }
 
     /// Masks values that legitimately differ between servers.
-    fn blank(&mut self, value: &mut Value) {
+    fn mask(&mut self, value: &mut Value) {
         if let Value::Object(fields) = value {
-            for (id, word) in [("cluster_id", "CLUSTER"), ("member_id", "MEMBER")] {
+            for (id, placeholder) in [("cluster_id", "CLUSTER"), ("member_id", "MEMBER")] {
                 if let (Some(Value::String(id)), true) = (fields.get(id), self.ids.len() < 2) {
-                    self.ids.push((id.clone(), word));
+                    self.ids.push((id.clone(), placeholder));
                 }
             }
             if let Some(Value::String(token)) = fields.get("token") {
@@ -159,7 +159,7 @@ impl Asking {
             }
             for (name, value) in fields {
                 match value {
-                    Value::String(text) if name == "message" => *text = in_short(text),
+                    Value::String(text) if name == "message" => *text = normalize(text),
                     // Server versions contain dots; key versions do not.
                     Value::String(text) if name == "version" && text.contains('.') => {
                         *text = "VERSION".to_owned();
@@ -167,15 +167,15 @@ impl Asking {
                     value if VOLATILE.contains(&name.as_str()) && !value.is_object() => {
                         *value = Value::String(name.to_uppercase());
                     }
-                    value => self.blank(value),
+                    value => self.mask(value),
                 }
             }
         } else if let Value::Array(values) = value {
-            values.iter_mut().for_each(|value| self.blank(value));
+            values.iter_mut().for_each(|value| self.mask(value));
         } else if let Value::String(text) = value
-            && let Some((_, word)) = self.ids.iter().find(|(id, _)| id == text)
+            && let Some((_, placeholder)) = self.ids.iter().find(|(id, _)| id == text)
         {
-            (*word).clone_into(text);
+            (*placeholder).clone_into(text);
         }
     }
 }
@@ -183,7 +183,7 @@ impl Asking {
 /// Normalizes an error message. protojson deliberately varies its wording between etcd builds, so
 /// only the prefix is kept. A stream's deadline runs on both ends of etcd's internal gRPC
 /// connection, and the end that expires first determines the message.
-fn in_short(message: &str) -> String {
+fn normalize(message: &str) -> String {
     match message {
         "stream terminated by RST_STREAM with error code: CANCEL" => "context deadline exceeded",
         _ if message.starts_with("proto:") => "proto: ...",

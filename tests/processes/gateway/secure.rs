@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 
 use super::{
     announce, etcd,
-    http::{Answer, Request, exchange},
+    http::{Request, Response, exchange},
     members::{Cluster, Setup, server_under_test},
 };
 use rcgen::{
@@ -26,11 +26,11 @@ use rcgen::{
 /// Writes a CA, a server certificate, and client certificates with and without a common name.
 fn certificates(dir: &Path) {
     let write = |name: &str, text: String| fs::write(dir.join(name), text).unwrap();
-    let authority_key = KeyPair::generate().unwrap();
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    write("ca.crt", authority.self_signed(&authority_key).unwrap().pem());
-    let issuer = Issuer::new(authority, authority_key);
+    let ca_key = KeyPair::generate().unwrap();
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    write("ca.crt", ca.self_signed(&ca_key).unwrap().pem());
+    let issuer = Issuer::new(ca, ca_key);
     for (file, common_name) in [("server", None), ("named", Some("ann")), ("nameless", None)] {
         let key = KeyPair::generate().unwrap();
         let mut certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
@@ -58,13 +58,13 @@ fn connector(dir: &Path, client: &str) -> TlsConnector {
     TlsConnector::from(Arc::new(config))
 }
 
-struct Asking<'a> {
+struct Client<'a> {
     cluster: &'a Cluster,
     connector: TlsConnector,
 }
 
-impl Asking<'_> {
-    async fn ask(&self, path: &str, token: Option<&str>, body: &str) -> Answer {
+impl Client<'_> {
+    async fn post(&self, path: &str, token: Option<&str>, body: &str) -> Response {
         let address = self.cluster.client_address(0);
         let socket = TcpStream::connect(address).await.unwrap();
         let name = ServerName::from(address.ip());
@@ -76,13 +76,13 @@ impl Asking<'_> {
         exchange(socket, address, &request).await
     }
 
-    async fn done(&self, path: &str, body: &str) {
-        let answer = self.ask(path, None, body).await;
-        assert_eq!(answer.status, 200, "{path} {body}: {}", answer.body);
+    async fn call(&self, path: &str, body: &str) {
+        let resp = self.post(path, None, body).await;
+        assert_eq!(resp.status, 200, "{path} {body}: {}", resp.body);
     }
 }
 
-const NAMED: &str = "CommonName of client sending a request against gateway will be ignored and not \
+const CN_ERROR: &str = "CommonName of client sending a request against gateway will be ignored and not \
                      used as expected";
 
 /// Checks authentication on a server started with `--auth-token=tokens`.
@@ -104,51 +104,51 @@ async fn check(binary: PathBuf, tokens: &str) {
         format!("--auth-token={}", tokens.replace("KEY", &file("server.key"))),
     ];
     cluster.set_flags(&flags.each_ref().map(String::as_str));
-    cluster.restart(&[0]).await.unwrap_or_else(|fault| panic!("{fault}"));
-    let asking = |client| Asking { cluster: &cluster, connector: connector(dir.path(), client) };
-    let (named, nameless) = (asking("named"), asking("nameless"));
+    cluster.restart(&[0]).await.unwrap_or_else(|err| panic!("{err}"));
+    let client = |name| Client { cluster: &cluster, connector: connector(dir.path(), name) };
+    let (named, nameless) = (client("named"), client("nameless"));
 
-    named.done("/v3/auth/role/add", r#"{"name":"root"}"#).await;
+    named.call("/v3/auth/role/add", r#"{"name":"root"}"#).await;
     for name in ["root", "ann"] {
-        named.done("/v3/auth/user/add", &format!(r#"{{"name":"{name}","password":"pw"}}"#)).await;
+        named.call("/v3/auth/user/add", &format!(r#"{{"name":"{name}","password":"pw"}}"#)).await;
         let grant = format!(r#"{{"user":"{name}","role":"root"}}"#);
-        named.done("/v3/auth/user/grant", &grant).await;
+        named.call("/v3/auth/user/grant", &grant).await;
     }
-    named.done("/v3/auth/enable", "{}").await;
+    named.call("/v3/auth/enable", "{}").await;
 
     // The certificate's common name is a user with the root role.
     let range = r#"{"key":"Zm9v"}"#;
-    let refused = named.ask("/v3/kv/range", None, range).await;
-    assert_eq!((refused.status, refused.body.trim_end()), (400, NAMED));
-    let refused = nameless.ask("/v3/kv/range", None, range).await;
-    assert_eq!(refused.status, 400, "{}", refused.body);
-    assert!(refused.body.contains("etcdserver: user name is empty"), "{}", refused.body);
+    let resp = named.post("/v3/kv/range", None, range).await;
+    assert_eq!((resp.status, resp.body.trim_end()), (400, CN_ERROR));
+    let resp = nameless.post("/v3/kv/range", None, range).await;
+    assert_eq!(resp.status, 400, "{}", resp.body);
+    assert!(resp.body.contains("etcdserver: user name is empty"), "{}", resp.body);
 
     let user = r#"{"name":"root","password":"pw"}"#;
-    let answer = nameless.ask("/v3/auth/authenticate", None, user).await;
-    let answer: serde_json::Value = serde_json::from_str(&answer.body).unwrap();
-    let token = answer["token"].as_str().unwrap();
-    for told in [token.to_owned(), format!("Bearer {token}")] {
-        let answer = nameless.ask("/v3/kv/range", Some(&told), range).await;
-        assert_eq!(answer.status, 200, "{tokens} {told}: {}", answer.body);
+    let resp = nameless.post("/v3/auth/authenticate", None, user).await;
+    let resp: serde_json::Value = serde_json::from_str(&resp.body).unwrap();
+    let token = resp["token"].as_str().unwrap();
+    for header in [token.to_owned(), format!("Bearer {token}")] {
+        let resp = nameless.post("/v3/kv/range", Some(&header), range).await;
+        assert_eq!(resp.status, 200, "{tokens} {header}: {}", resp.body);
     }
-    let wrong = nameless.ask("/v3/kv/range", Some("wrong.1"), range).await;
-    assert_eq!(wrong.status, 401, "{}", wrong.body);
-    assert!(wrong.body.contains("etcdserver: invalid auth token"), "{}", wrong.body);
+    let resp = nameless.post("/v3/kv/range", Some("wrong.1"), range).await;
+    assert_eq!(resp.status, 401, "{}", resp.body);
+    assert!(resp.body.contains("etcdserver: invalid auth token"), "{}", resp.body);
 }
 
 /// The JWT provider uses ES256 because it reuses the server's EC key.
 const TOKENS: [&str; 2] = ["simple", "jwt,priv-key=KEY,sign-method=ES256"];
 
 #[tokio::test]
-async fn a_token_says_who_asks_and_a_certificate_does_not() {
+async fn authenticates_by_token_not_certificate() {
     for tokens in TOKENS {
         check(server_under_test(), tokens).await;
     }
 }
 
 #[tokio::test]
-async fn a_token_says_who_asks_an_etcd() {
+async fn etcd_authenticates_by_token_not_certificate() {
     let Some(etcd) = etcd() else {
         return announce("SKIPPED tokens on etcd: no etcd (set ETCD, or run make peers)");
     };

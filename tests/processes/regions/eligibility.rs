@@ -7,125 +7,126 @@ use base::proto::region::RegionsShowRequest;
 use tokio::time::sleep;
 
 use super::{
-    DEADLINE, EAST, ELECTION, JAPAN, POLL, Regions, WEST, changed, configure, failover, offline,
-    online, recovery::until_written, regions, shown, switch, three, until, until_led_from,
+    EAST, ELECTION, JAPAN, POLL, Regions, TIMEOUT, WEST, configure, fail_over, failover, offline,
+    online, priorities, recovery::wait_writable, regions, retry_change, start_three, wait_for,
+    wait_leader_in,
 };
 use testkit::members::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_that_is_offline_does_not_lead() {
-    let mut cluster = three().await;
+async fn offline_region_does_not_lead() {
+    let mut cluster = start_three().await;
     let mut japan = regions(&cluster, 2).await;
-    let account = changed(async || japan.offline(offline(EAST)).await).await;
-    assert_eq!(shown(account), "westeurope japaneast -eastus");
-    until_led_from(&mut japan, WEST).await;
+    let policy = retry_change(async || japan.offline(offline(EAST)).await).await;
+    assert_eq!(priorities(policy), "westeurope japaneast -eastus");
+    wait_leader_in(&mut japan, WEST).await;
     // Only one of the two remaining members may campaign.
     cluster.kill(&[1]);
-    until_led_from(&mut japan, JAPAN).await;
+    wait_leader_in(&mut japan, JAPAN).await;
     cluster.restart(&[1]).await.unwrap();
-    let refused = japan.failover(failover(EAST, false)).await.unwrap_err();
-    assert_eq!(refused.message(), "region eastus is offline: bring it online first");
-    let account = changed(async || japan.online(online(EAST, false)).await).await;
-    assert!(shown(account).ends_with(" eastus"));
+    let err = japan.failover(failover(EAST, false)).await.unwrap_err();
+    assert_eq!(err.message(), "region eastus is offline: bring it online first");
+    let policy = retry_change(async || japan.online(online(EAST, false)).await).await;
+    assert!(priorities(policy).ends_with(" eastus"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_not_lead_does_until_another_one_has_what_it_lacks() {
-    let mut cluster = three().await;
+async fn ineligible_member_leads_until_peer_catches_up() {
+    let mut cluster = start_three().await;
     let mut japan = regions(&cluster, 2).await;
-    changed(async || japan.offline(offline(JAPAN)).await).await;
-    until_patient(&cluster, 2).await;
+    retry_change(async || japan.offline(offline(JAPAN)).await).await;
+    wait_passive(&cluster, 2).await;
     cluster.kill(&[1]);
-    until_written(&cluster, 0).await;
+    wait_writable(&cluster, 0).await;
     cluster.kill(&[0]);
     // Member 1 lacks the key, so member 2 will not vote for it.
     cluster.restart(&[1]).await.unwrap();
-    until_led_from(&mut japan, WEST).await;
+    wait_leader_in(&mut japan, WEST).await;
     let read = cluster.client(1).await.get("k", None).await.unwrap();
     assert_eq!(read.kvs()[0].value_str().unwrap(), "v");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_region_online_is_lost_and_another_one_brought_back() {
-    let mut cluster = three().await;
+async fn forced_online_recovers_from_losing_last_region() {
+    let mut cluster = start_three().await;
     let mut west = regions(&cluster, 1).await;
-    for (at, region) in [(1, WEST), (2, JAPAN)] {
-        changed(async || west.offline(offline(region)).await).await;
-        until_patient(&cluster, at).await;
+    for (i, region) in [(1, WEST), (2, JAPAN)] {
+        retry_change(async || west.offline(offline(region)).await).await;
+        wait_passive(&cluster, i).await;
     }
-    until_led_from(&mut west, EAST).await;
+    wait_leader_in(&mut west, EAST).await;
     cluster.kill(&[0]);
-    until(&mut west, "without a leader", |shown| shown.leader == 0).await;
-    let refused = west.failover(failover(WEST, true)).await.unwrap_err();
-    assert_eq!(refused.message(), "region westeurope is offline: bring it online first");
-    let account = changed(async || west.online(online(WEST, true)).await).await;
-    assert_eq!(shown(account), "eastus westeurope -japaneast");
-    until_led_from(&mut west, WEST).await;
+    wait_for(&mut west, "without a leader", |status| status.leader == 0).await;
+    let err = west.failover(failover(WEST, true)).await.unwrap_err();
+    assert_eq!(err.message(), "region westeurope is offline: bring it online first");
+    let policy = retry_change(async || west.online(online(WEST, true)).await).await;
+    assert_eq!(priorities(policy), "eastus westeurope -japaneast");
+    wait_leader_in(&mut west, WEST).await;
 }
 
 /// Disables automatic failover, so that only the write region (member 0's) campaigns.
-pub(crate) async fn stay_put(cluster: &Cluster, regions: &mut Regions) {
-    changed(async || regions.configure(configure(&[], Some(false))).await).await;
-    until_patient(cluster, 1).await;
-    until_patient(cluster, 2).await;
+pub(crate) async fn pin_leader(cluster: &Cluster, regions: &mut Regions) {
+    retry_change(async || regions.configure(configure(&[], Some(false))).await).await;
+    wait_passive(cluster, 1).await;
+    wait_passive(cluster, 2).await;
     // A temporary leader in another region would survive the loss of member 0.
-    until_led_from(regions, EAST).await;
+    wait_leader_in(regions, EAST).await;
 }
 
 /// Waits until the member's log shows that automatic campaigning is disabled.
-pub(crate) async fn until_patient(cluster: &Cluster, at: usize) {
-    let words = "whether this member stands for election by itself has changed";
-    let begun = Instant::now();
+pub(crate) async fn wait_passive(cluster: &Cluster, i: usize) {
+    let msg = "whether this member stands for election by itself has changed";
+    let start = Instant::now();
     loop {
-        let log = cluster.log(at);
-        let last = log.lines().rfind(|line| line.contains(words));
+        let log = cluster.log(i);
+        let last = log.lines().rfind(|line| line.contains(msg));
         if last.is_some_and(|line| line.contains("\"may\":false")) {
             return;
         }
-        assert!(begun.elapsed() < DEADLINE, "m{at} did not apply the policy: {last:?}");
+        assert!(start.elapsed() < TIMEOUT, "m{i} did not apply the policy: {last:?}");
         sleep(POLL).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_automatic_failover_the_others_wait_until_somebody_decides() {
-    let mut cluster = three().await;
+async fn manual_failover_waits_for_operator() {
+    let mut cluster = start_three().await;
     let mut west = regions(&cluster, 1).await;
-    stay_put(&cluster, &mut west).await;
+    pin_leader(&cluster, &mut west).await;
     // A planned failover also works to a member that does not campaign automatically.
-    switch(&mut west, JAPAN).await;
-    switch(&mut west, EAST).await;
-    until_patient(&cluster, 2).await;
-    until_led_from(&mut west, EAST).await;
+    fail_over(&mut west, JAPAN).await;
+    fail_over(&mut west, EAST).await;
+    wait_passive(&cluster, 2).await;
+    wait_leader_in(&mut west, EAST).await;
     cluster.kill(&[0]);
     // The only way to show that no election happens is to wait longer than one takes.
     sleep(ELECTION * 6).await;
     let now = west.show(RegionsShowRequest {}).await.unwrap().into_inner();
     assert_eq!((now.leader, now.leader_answered), (0, false));
-    let account = changed(async || west.failover(failover(JAPAN, true)).await).await;
-    assert_eq!(shown(account), "japaneast eastus westeurope");
-    until_led_from(&mut west, JAPAN).await;
-    until_written(&cluster, 1).await;
+    let policy = retry_change(async || west.failover(failover(JAPAN, true)).await).await;
+    assert_eq!(priorities(policy), "japaneast eastus westeurope");
+    wait_leader_in(&mut west, JAPAN).await;
+    wait_writable(&cluster, 1).await;
     // The write region's only member may campaign after a restart.
     cluster.kill(&[2]);
     cluster.restart(&[0]).await.unwrap();
     cluster.restart(&[2]).await.unwrap();
-    until_led_from(&mut west, JAPAN).await;
+    wait_leader_in(&mut west, JAPAN).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switch_to_a_member_that_hangs_is_refused_and_somebody_leads_on() {
-    let cluster = three().await;
+async fn failover_to_paused_member_fails_and_keeps_leader() {
+    let cluster = start_three().await;
     let mut east = regions(&cluster, 0).await;
     // No other member campaigns, and the leader cannot while it transfers leadership.
-    stay_put(&cluster, &mut east).await;
+    pin_leader(&cluster, &mut east).await;
     cluster.pause(&[1]);
-    let refused = east.failover(failover(WEST, false)).await.unwrap_err();
+    let err = east.failover(failover(WEST, false)).await.unwrap_err();
     // The second error occurs if the pause is detected before the transfer starts.
-    let words = ["region westeurope did not take over in time", "no voter in region westeurope"];
-    assert!(words.iter().any(|words| refused.message().starts_with(words)), "{refused}");
-    until_written(&cluster, 2).await;
+    let expected = ["region westeurope did not take over in time", "no voter in region westeurope"];
+    assert!(expected.iter().any(|msg| err.message().starts_with(msg)), "{err}");
+    wait_writable(&cluster, 2).await;
     cluster.resume(&[1]);
-    let after = until_led_from(&mut east, EAST).await;
-    assert_eq!(shown(after.account), "eastus westeurope japaneast");
+    let after = wait_leader_in(&mut east, EAST).await;
+    assert_eq!(priorities(after.account), "eastus westeurope japaneast");
 }

@@ -19,32 +19,32 @@ use tokio::time::sleep;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::regions::{
-    DEADLINE, EAST, JAPAN, POLL, WEST, Writer, channel, eligibility::stay_put, keys, refused,
-    regions, setup, shown, three, tool, tool_at, until, until_led_from, with_users,
+    EAST, JAPAN, POLL, TIMEOUT, WEST, Writer, channel, eligibility::pin_leader, enable_auth, keys,
+    priorities, regions, run_err, setup, start_three, tool, tool_at, wait_for, wait_leader_in,
 };
 use testkit::members::Cluster;
 
-const LEFT_OUT: &str = "the cluster was recovered by force without this member";
+const EVICTED: &str = "the cluster was recovered by force without this member";
 
 /// The revision bump of a recovery. Exceeds any revision that clients can have seen.
-const SKIPPED: i64 = 1_000_000_000;
+const REV_BUMP: i64 = 1_000_000_000;
 
 /// Metadata key of the session token, in requests and responses.
 const TOKEN: &str = "x-ms-session-token";
 
 /// Reads at session consistency and returns the next token.
-async fn read(cluster: &Cluster, at: usize, token: Option<&str>) -> Result<String, Status> {
+async fn read(cluster: &Cluster, i: usize, token: Option<&str>) -> Result<String, Status> {
     let mut request = Request::new(RangeRequest { key: "w".into(), ..RangeRequest::default() });
     request.metadata_mut().insert("x-consistency", "session".parse().unwrap());
     if let Some(token) = token {
         request.metadata_mut().insert(TOKEN, token.parse().unwrap());
     }
-    let answer = KvClient::new(channel(cluster, at).await).range(request).await?;
-    Ok(answer.metadata().get(TOKEN).unwrap().to_str().unwrap().to_owned())
+    let resp = KvClient::new(channel(cluster, i).await).range(request).await?;
+    Ok(resp.metadata().get(TOKEN).unwrap().to_str().unwrap().to_owned())
 }
 
 /// Opens a watch on all keys from `start_revision`, and waits until it is created.
-async fn watch(cluster: &Cluster, at: usize, start_revision: i64) -> Streaming<WatchResponse> {
+async fn watch(cluster: &Cluster, i: usize, start_revision: i64) -> Streaming<WatchResponse> {
     let all = WatchCreateRequest {
         key: "\0".into(),
         range_end: "\0".into(),
@@ -53,35 +53,35 @@ async fn watch(cluster: &Cluster, at: usize, start_revision: i64) -> Streaming<W
     };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(all)) };
     let requests = stream::once(async { create }).chain(stream::pending());
-    let mut watch = WatchClient::new(channel(cluster, at).await).watch(requests).await.unwrap();
+    let mut watch = WatchClient::new(channel(cluster, i).await).watch(requests).await.unwrap();
     assert!(watch.get_mut().message().await.unwrap().unwrap().created);
     watch.into_inner()
 }
 
 /// Writes a key. Returns the new revision and the cluster ID.
-async fn put(cluster: &Cluster, at: usize) -> (i64, u64) {
+async fn put(cluster: &Cluster, i: usize) -> (i64, u64) {
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
-    let answer = KvClient::new(channel(cluster, at).await).put(put).await.unwrap();
-    let header = answer.into_inner().header.unwrap();
+    let resp = KvClient::new(channel(cluster, i).await).put(put).await.unwrap();
+    let header = resp.into_inner().header.unwrap();
     (header.revision, header.cluster_id)
 }
 
 /// Writes a key, retrying across leader changes.
-pub(crate) async fn until_written(cluster: &Cluster, at: usize) {
-    let begun = Instant::now();
-    while cluster.client(at).await.put("k", "v", None).await.is_err() {
-        assert!(begun.elapsed() < DEADLINE, "no leader");
+pub(crate) async fn wait_writable(cluster: &Cluster, i: usize) {
+    let start = Instant::now();
+    while cluster.client(i).await.put("k", "v", None).await.is_err() {
+        assert!(start.elapsed() < TIMEOUT, "no leader");
     }
 }
 
-async fn until_leaderless(cluster: &Cluster, at: usize) {
-    let mut regions = regions(cluster, at).await;
-    until(&mut regions, "without a leader", |shown| shown.leader == 0).await;
+async fn wait_leaderless(cluster: &Cluster, i: usize) {
+    let mut regions = regions(cluster, i).await;
+    wait_for(&mut regions, "without a leader", |status| status.leader == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_survivor_goes_on_alone_where_nobody_has_been_and_the_others_join_anew() {
-    let mut cluster = three().await;
+async fn survivor_recovers_with_revision_bump_and_others_rejoin() {
+    let mut cluster = start_three().await;
     let (_, old_cluster) = put(&cluster, 2).await;
     let writer = Writer::start(cluster.client(0).await);
     while keys(&cluster, 2).await.len() < 100 {
@@ -94,31 +94,31 @@ async fn a_survivor_goes_on_alone_where_nobody_has_been_and_the_others_join_anew
     let ahead = seen + 100_000;
     cluster.kill(&[0, 1]);
     writer.stop().await;
-    until_leaderless(&cluster, 2).await;
+    wait_leaderless(&cluster, 2).await;
     let mut old_watch = watch(&cluster, 2, ahead).await;
 
-    report_and_change_nothing(&cluster);
-    one_that_answers_is_not_lost(&cluster);
+    check_dry_run(&cluster);
+    check_live_member_blocks_recovery(&cluster);
     let pid = cluster.pid(2);
-    let done = tool(&cluster, &["force-recover", "--accept-data-loss"]);
-    let said = String::from_utf8(done.stdout).unwrap();
-    assert!(said.starts_with("m2 is a cluster of its own and serves: "), "{said}");
-    assert_eq!((done.status.code(), cluster.pid(2)), (Some(0), pid));
+    let output = tool(&cluster, &["force-recover", "--accept-data-loss"]);
+    let out = String::from_utf8(output.stdout).unwrap();
+    assert!(out.starts_with("m2 is a cluster of its own and serves: "), "{out}");
+    assert_eq!((output.status.code(), cluster.pid(2)), (Some(0), pid));
 
     let (revision, new_cluster) = put(&cluster, 2).await;
-    assert!(revision > seen + SKIPPED && revision < seen + SKIPPED + 100_000, "{revision}");
+    assert!(revision > seen + REV_BUMP && revision < seen + REV_BUMP + 100_000, "{revision}");
     assert_ne!(new_cluster, old_cluster);
-    let kept = keys(&cluster, 2).await;
-    assert!(before.iter().all(|number| kept.contains(number)));
+    let stored = keys(&cluster, 2).await;
+    assert!(before.iter().all(|number| stored.contains(number)));
     let mut japan = regions(&cluster, 2).await;
-    let now = until_led_from(&mut japan, JAPAN).await;
-    assert_eq!(shown(now.account), "japaneast eastus westeurope");
+    let now = wait_leader_in(&mut japan, JAPAN).await;
+    assert_eq!(priorities(now.account), "japaneast eastus westeurope");
 
     // Old revisions and session tokens are rejected, not misinterpreted.
     while let Ok(Some(_)) = old_watch.message().await {}
-    let mut again = watch(&cluster, 2, ahead).await;
-    let canceled = again.message().await.unwrap().unwrap();
-    assert!(canceled.canceled && canceled.compact_revision >= seen + SKIPPED, "{canceled:?}");
+    let mut new_watch = watch(&cluster, 2, ahead).await;
+    let canceled = new_watch.message().await.unwrap().unwrap();
+    assert!(canceled.canceled && canceled.compact_revision >= seen + REV_BUMP, "{canceled:?}");
     let old_session = read(&cluster, 2, Some(&token)).await.unwrap_err();
     assert_eq!(old_session.code(), Code::FailedPrecondition);
     assert!(old_session.message().contains("of another epoch"), "{old_session}");
@@ -126,15 +126,15 @@ async fn a_survivor_goes_on_alone_where_nobody_has_been_and_the_others_join_anew
     assert!(next.starts_with(&format!("{new_cluster:x}:1:")), "{next}");
     assert_eq!(read(&cluster, 2, Some(&next)).await.unwrap(), next);
 
-    the_others_have_no_place(&mut cluster, &kept).await;
-    they_join_anew(&mut cluster, &kept).await;
+    check_evicted(&mut cluster, &stored).await;
+    rejoin(&mut cluster, &stored).await;
 }
 
-fn report_and_change_nothing(cluster: &Cluster) {
+fn check_dry_run(cluster: &Cluster) {
     let report = tool(cluster, &["force-recover"]);
-    let (said, error) = (String::from_utf8(report.stdout), String::from_utf8(report.stderr));
-    let (said, error) = (said.unwrap(), error.unwrap());
-    assert!(said.contains("1 of 3 voters answer: no majority; m2 has the most"), "{said}");
+    let (out, error) = (String::from_utf8(report.stdout), String::from_utf8(report.stderr));
+    let (out, error) = (out.unwrap(), error.unwrap());
+    assert!(out.contains("1 of 3 voters answer: no majority; m2 has the most"), "{out}");
     assert!(
         error.starts_with("Error: nothing was changed; --accept-data-loss makes m2"),
         "{error}"
@@ -142,168 +142,165 @@ fn report_and_change_nothing(cluster: &Cluster) {
     assert_eq!((error.lines().count(), report.status.code()), (1, Some(5)));
     let report = tool(cluster, &["force-recover", "-w", "json"]);
     let report: serde_json::Value = serde_json::from_slice(&report.stdout).unwrap();
-    let answers = |region: &str| {
+    let responds = |region: &str| {
         let mut members = report["members"].as_array().unwrap().iter();
         members.find(|member| member["region"] == region).unwrap()["answers"].as_bool()
     };
-    assert_eq!([EAST, WEST, JAPAN].map(answers), [Some(false), Some(false), Some(true)]);
+    assert_eq!([EAST, WEST, JAPAN].map(responds), [Some(false), Some(false), Some(true)]);
 }
 
 /// Recovery is rejected if a member's client URL responds, even though the survivor has no peer
 /// connection to it.
-fn one_that_answers_is_not_lost(cluster: &Cluster) {
-    let (home, url) = (TempDir::new().unwrap(), cluster.endpoint(0));
+fn check_live_member_blocks_recovery(cluster: &Cluster) {
+    let (dir, url) = (TempDir::new().unwrap(), cluster.endpoint(0));
     let mut stand_in = Command::new(testkit::orrery())
-        .arg(format!("--data-dir={}", home.path().join("data").display()))
+        .arg(format!("--data-dir={}", dir.path().join("data").display()))
         .arg(format!("--listen-client-urls={url}"))
         .arg(format!("--advertise-client-urls={url}"))
         .arg("--listen-peer-urls=http://127.0.0.1:0")
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let begun = Instant::now();
+    let start = Instant::now();
     while !tool_at(&url, &["list"]).status.success() {
-        assert!(begun.elapsed() < DEADLINE, "stand-in did not start");
+        assert!(start.elapsed() < TIMEOUT, "stand-in did not start");
     }
     let output = tool_at(&cluster.endpoint(2), &["force-recover", "--accept-data-loss"]);
     stand_in.kill().unwrap();
     stand_in.wait().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(
-        said.starts_with("Error: nothing was changed: m0 is not lost, it answers at"),
-        "{said}"
-    );
+    let out = String::from_utf8(output.stderr).unwrap();
+    assert!(out.starts_with("Error: nothing was changed: m0 is not lost, it answers at"), "{out}");
 }
 
 /// Evicted members can neither restart with their data nor bootstrap the old cluster again.
-async fn the_others_have_no_place(cluster: &mut Cluster, kept: &[u64]) {
-    for at in [0, 1] {
-        cluster.spawn(at);
+async fn check_evicted(cluster: &mut Cluster, stored: &[u64]) {
+    for i in [0, 1] {
+        cluster.spawn(i);
     }
-    for at in [0, 1] {
-        assert!(cluster.ended(at).await.success());
-        assert!(cluster.log(at).contains(LEFT_OUT));
-        cluster.wipe(at);
+    for i in [0, 1] {
+        assert!(cluster.wait_exit(i).await.success());
+        assert!(cluster.log(i).contains(EVICTED));
+        cluster.wipe(i);
     }
-    for at in [0, 1] {
-        cluster.spawn(at);
-        assert!(!cluster.ended(at).await.success());
-        assert!(cluster.log(at).contains("exists: it was recovered by force, as http"));
+    for i in [0, 1] {
+        cluster.spawn(i);
+        assert!(!cluster.wait_exit(i).await.success());
+        assert!(cluster.log(i).contains("exists: it was recovered by force, as http"));
     }
-    assert_eq!(keys(cluster, 2).await, kept);
+    assert_eq!(keys(cluster, 2).await, stored);
 }
 
-async fn they_join_anew(cluster: &mut Cluster, kept: &[u64]) {
+async fn rejoin(cluster: &mut Cluster, stored: &[u64]) {
     let mut survivor = cluster.client(2).await;
-    for (joined, at) in [(1, 0), (2, 1)] {
-        cluster.wipe(at);
+    for (joined, i) in [(1, 0), (2, 1)] {
+        cluster.wipe(i);
         // Rejected until the previous member has been connected for a while.
-        let begun = Instant::now();
-        while let Err(refused) = survivor.member_add([cluster.peer_url(at)], None).await {
-            assert!(begun.elapsed() < DEADLINE, "{refused}");
+        let start = Instant::now();
+        while let Err(err) = survivor.member_add([cluster.peer_url(i)], None).await {
+            assert!(start.elapsed() < TIMEOUT, "{err}");
             sleep(POLL).await;
         }
-        cluster.join(at);
-        cluster.restart(&[at]).await.unwrap();
-        assert_eq!(keys(cluster, at).await, kept);
+        cluster.mark_joining(i);
+        cluster.restart(&[i]).await.unwrap();
+        assert_eq!(keys(cluster, i).await, stored);
         // The Raft configuration trails the member list. The new member votes only once promoted.
-        let begun = Instant::now();
+        let start = Instant::now();
         while cluster.log(2).matches("Some(Promote(").count() < joined {
-            assert!(begun.elapsed() < DEADLINE, "m{at} does not vote");
+            assert!(start.elapsed() < TIMEOUT, "m{i} does not vote");
             sleep(POLL).await;
         }
     }
     // Any two members form a quorum again.
     cluster.kill(&[2]);
-    until_written(cluster, 0).await;
-    assert_eq!(keys(cluster, 1).await, kept);
+    wait_writable(cluster, 0).await;
+    assert_eq!(keys(cluster, 1).await, stored);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_recovered_by_force_while_a_majority_answers() {
-    let mut cluster = three().await;
+async fn rejects_recovery_while_quorum_responds() {
+    let mut cluster = start_three().await;
     let force = ["force-recover", "--accept-data-loss"];
-    let (said, status) = refused(&cluster, &force);
-    assert_eq!(said, "Error: member m0 in eastus leads: there is nothing to recover");
+    let (out, status) = run_err(&cluster, &force);
+    assert_eq!(out, "Error: member m0 in eastus leads: there is nothing to recover");
     assert_eq!(status, Some(5));
     // Leave two members that do not campaign automatically.
     let mut west = regions(&cluster, 1).await;
-    stay_put(&cluster, &mut west).await;
+    pin_leader(&cluster, &mut west).await;
     cluster.kill(&[0]);
     // The CLI prefers a member that still reports a leader.
-    until_leaderless(&cluster, 1).await;
-    until_leaderless(&cluster, 2).await;
-    let (said, _) = refused(&cluster, &force);
-    assert!(said.starts_with("Error: a majority of the voters answers (m"), "{said}");
-    assert!(said.contains("m1 in westeurope") && said.contains("m2 in japaneast"), "{said}");
+    wait_leaderless(&cluster, 1).await;
+    wait_leaderless(&cluster, 2).await;
+    let (out, _) = run_err(&cluster, &force);
+    assert!(out.starts_with("Error: a majority of the voters answers (m"), "{out}");
+    assert!(out.contains("m1 in westeurope") && out.contains("m2 in japaneast"), "{out}");
     assert_eq!(west.show(RegionsShowRequest {}).await.unwrap().get_ref().members.len(), 3);
 }
 
-async fn until_led_by(cluster: &Cluster, at: usize) {
-    let heir = cluster.client(at).await.status().await.unwrap();
-    let heir = heir.header().unwrap().member_id();
+async fn make_leader(cluster: &Cluster, i: usize) {
+    let target = cluster.client(i).await.status().await.unwrap();
+    let target = target.header().unwrap().member_id();
     let mut leader = cluster.leader().await;
-    while leader != at {
+    while leader != i {
         // Fails if that member has just lost leadership.
-        let _ = cluster.client(leader).await.move_leader(heir).await;
+        let _ = cluster.client(leader).await.move_leader(target).await;
         leader = cluster.leader().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_believes_in_a_leader_that_has_lost_its_majority() {
+async fn leader_without_quorum_is_not_reported() {
     let mut cluster = setup(&[EAST, WEST, JAPAN, JAPAN]).start().await;
-    Box::pin(until_led_by(&cluster, 2)).await;
+    Box::pin(make_leader(&cluster, 2)).await;
     cluster.kill(&[0, 1]);
-    for at in [2, 3] {
-        until_leaderless(&cluster, at).await;
+    for i in [2, 3] {
+        wait_leaderless(&cluster, i).await;
     }
     // One returning member restores the quorum.
     cluster.restart(&[0]).await.unwrap();
-    until_written(&cluster, 3).await;
+    wait_writable(&cluster, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_several_survivors_the_one_that_has_most_goes_on_if_root_says_so() {
+async fn recovery_picks_freshest_survivor_and_requires_root() {
     let mut cluster = setup(&[EAST, WEST, JAPAN, JAPAN]).start().await;
     // Member 3 must know all members but miss the later writes. So the leader must be a member that
     // is killed, or it would catch member 3 up.
-    let is_told =
-        |shown: &RegionsShowResponse| shown.members.iter().all(|it| !it.region.is_empty());
-    until(&mut regions(&cluster, 3).await, "regions are published", is_told).await;
+    let all_published =
+        |status: &RegionsShowResponse| status.members.iter().all(|m| !m.region.is_empty());
+    wait_for(&mut regions(&cluster, 3).await, "regions are published", all_published).await;
     // Stop cleanly, so that the member persists its state.
     cluster.stop(3).await;
-    Box::pin(until_led_by(&cluster, 0)).await;
-    until_written(&cluster, 0).await;
-    with_users(&cluster, 0).await;
+    Box::pin(make_leader(&cluster, 0)).await;
+    wait_writable(&cluster, 0).await;
+    enable_auth(&cluster, 0).await;
     cluster.kill(&[0, 1]);
     cluster.spawn(3);
     // Wait until both survivors see each other and no leader.
-    let (begun, look) = (Instant::now(), ["force-recover", "--user", "root:p"]);
-    let words = b"Error: nothing was changed; --accept-data-loss makes m2";
-    for at in [2, 3] {
+    let (start, dry_run) = (Instant::now(), ["force-recover", "--user", "root:p"]);
+    let expected = b"Error: nothing was changed; --accept-data-loss makes m2";
+    for i in [2, 3] {
         loop {
-            let said = tool_at(&cluster.endpoint(at), &look).stderr;
-            if said.starts_with(words) {
+            let out = tool_at(&cluster.endpoint(i), &dry_run).stderr;
+            if out.starts_with(expected) {
                 break;
             }
-            assert!(begun.elapsed() < DEADLINE, "m{at}: {}", String::from_utf8_lossy(&said));
+            assert!(start.elapsed() < TIMEOUT, "m{i}: {}", String::from_utf8_lossy(&out));
         }
     }
 
     #[track_caller]
-    fn check(cluster: &Cluster, at: usize, login: &str, words: &str) {
+    fn check(cluster: &Cluster, i: usize, login: &str, expected: &str) {
         let arguments = ["force-recover", "--accept-data-loss", "--user", login];
-        let output = tool_at(&cluster.endpoint(at), &arguments);
-        let (said, error) = (String::from_utf8(output.stdout), String::from_utf8(output.stderr));
-        let said = said.unwrap() + &error.unwrap();
-        assert!(said.starts_with(words), "{login}: {said}");
+        let output = tool_at(&cluster.endpoint(i), &arguments);
+        let (out, error) = (String::from_utf8(output.stdout), String::from_utf8(output.stderr));
+        let out = out.unwrap() + &error.unwrap();
+        assert!(out.starts_with(expected), "{login}: {out}");
     }
     check(&cluster, 2, "", "Error: etcdserver: user name is empty");
     check(&cluster, 2, "alice:p", "Error: etcdserver: permission denied");
     check(&cluster, 2, "root:x", "Error: etcdserver: authentication failed");
     // Member 3 has no users yet, but knows that member 2 has a longer log.
     check(&cluster, 3, "root:p", "m2 is a cluster of its own and serves: ");
-    assert!(cluster.ended(3).await.success());
-    assert!(cluster.log(3).contains(LEFT_OUT));
+    assert!(cluster.wait_exit(3).await.success());
+    assert!(cluster.log(3).contains(EVICTED));
 }

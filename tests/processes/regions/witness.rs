@@ -12,8 +12,8 @@ use tokio::{
 };
 
 use super::{
-    DEADLINE, EAST, JAPAN, POLL, REGIONS, WEST, changed, configure, members::Cluster, regions,
-    setup, shown, switch, until, until_led_from,
+    EAST, JAPAN, POLL, REGIONS, TIMEOUT, WEST, configure, fail_over, members::Cluster, priorities,
+    regions, retry_change, setup, wait_for, wait_leader_in,
 };
 
 const WITNESS: usize = 2;
@@ -25,17 +25,17 @@ const WRITERS: usize = 16;
 
 async fn start() -> Cluster {
     let mut setup = setup(&REGIONS);
-    setup.own_flags[WITNESS].push("--role=witness".to_owned());
-    let few = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
-    setup.flags.extend(few.map(str::to_owned));
+    setup.member_flags[WITNESS].push("--role=witness".to_owned());
+    let short_log = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
+    setup.flags.extend(short_log.map(str::to_owned));
     setup.start().await
 }
 
 /// Writes `count` values, then stores `count` under the key `last`.
-async fn write(cluster: &Cluster, at: usize, count: usize) {
+async fn write(cluster: &Cluster, i: usize, count: usize) {
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
-        let mut client = cluster.client(at).await;
+        let mut client = cluster.client(i).await;
         writers.spawn(async move {
             for number in 0..count / WRITERS {
                 let key = format!("k{writer}-{}", number % 10);
@@ -43,10 +43,10 @@ async fn write(cluster: &Cluster, at: usize, count: usize) {
             }
         });
     }
-    while let Some(written) = writers.join_next().await {
-        written.unwrap();
+    while let Some(result) = writers.join_next().await {
+        result.unwrap();
     }
-    cluster.client(at).await.put("last", count.to_string(), None).await.unwrap();
+    cluster.client(i).await.put("last", count.to_string(), None).await.unwrap();
 }
 
 async fn last(client: &mut Client) -> String {
@@ -55,105 +55,104 @@ async fn last(client: &mut Client) -> String {
 }
 
 /// Returns the raw response to an HTTP GET, including the status line.
-async fn page(cluster: &Cluster, at: usize, path: &str) -> String {
-    let mut stream = TcpStream::connect(cluster.client_address(at)).await.unwrap();
+async fn http_get(cluster: &Cluster, i: usize, path: &str) -> String {
+    let mut stream = TcpStream::connect(cluster.client_address(i)).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut resp = String::new();
+    stream.read_to_string(&mut resp).await.unwrap();
+    resp
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_witness_brings_a_voter_up_to_date_that_missed_what_only_a_dead_one_had() {
+async fn witness_catches_up_lagging_voter_after_leader_loss() {
     let mut cluster = start().await;
     let mut east = regions(&cluster, 0).await;
-    let knows_all =
-        |shown: &RegionsShowResponse| shown.members.iter().all(|member| !member.region.is_empty());
-    until(&mut east, "all regions are published", knows_all).await;
+    let all_published =
+        |s: &RegionsShowResponse| s.members.iter().all(|member| !member.region.is_empty());
+    wait_for(&mut east, "all regions are published", all_published).await;
     // Two regions suffice with a witness in a third, which cannot be the write region.
-    let refused = east.configure(configure(&[JAPAN, EAST, WEST], None)).await.unwrap_err();
-    let words = "region japaneast can't be the write region: no voter that could lead stands there";
-    assert_eq!(refused.message(), words);
-    let account = changed(async || east.configure(configure(&[EAST, WEST], None)).await).await;
-    assert_eq!(shown(account), "eastus westeurope");
-    until_led_from(&mut east, EAST).await;
+    let err = east.configure(configure(&[JAPAN, EAST, WEST], None)).await.unwrap_err();
+    let msg = "region japaneast can't be the write region: no voter that could lead stands there";
+    assert_eq!(err.message(), msg);
+    let policy = retry_change(async || east.configure(configure(&[EAST, WEST], None)).await).await;
+    assert_eq!(priorities(policy), "eastus westeurope");
+    wait_leader_in(&mut east, EAST).await;
 
     cluster.kill(&[1]);
     write(&cluster, 0, MISSED).await;
     cluster.kill(&[0]);
     cluster.restart(&[1]).await.unwrap();
     let mut west = regions(&cluster, 1).await;
-    until_led_from(&mut west, WEST).await;
+    wait_leader_in(&mut west, WEST).await;
     let mut client = cluster.client(1).await;
     assert_eq!(last(&mut client).await, MISSED.to_string());
     client.put("last", "after", None).await.unwrap();
     // The witness campaigns because the voter lacks entries, or because both know that the leader
     // is gone. With a slow disk, it may not see the voter take over.
-    let begun = Instant::now();
-    let said = ["standing for election", "leadership over"];
-    while !said.iter().all(|words| cluster.log(WITNESS).contains(words)) {
-        assert!(begun.elapsed() < DEADLINE, "{}", cluster.log(WITNESS));
+    let since = Instant::now();
+    let expected = ["standing for election", "leadership over"];
+    while !expected.iter().all(|msg| cluster.log(WITNESS).contains(msg)) {
+        assert!(since.elapsed() < TIMEOUT, "{}", cluster.log(WITNESS));
         sleep(POLL).await;
     }
 
     cluster.restart(&[0]).await.unwrap();
-    switch(&mut west, EAST).await;
-    until_led_from(&mut east, EAST).await;
+    fail_over(&mut west, EAST).await;
+    wait_leader_in(&mut east, EAST).await;
     assert_eq!(last(&mut cluster.client(0).await).await, "after");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_witness_sends_clients_elsewhere_and_tells_how_the_cluster_is() {
+async fn witness_rejects_clients_but_serves_status() {
     let mut cluster = start().await;
     let mut client = cluster.client(WITNESS).await;
     cluster.client(0).await.put("k", "v", None).await.unwrap();
-    let refusals = [
+    let errors = [
         client.get("k", None).await.unwrap_err(),
         client.put("k", "w", None).await.unwrap_err(),
         client.lease_grant(60, None).await.unwrap_err(),
         client.watch("k", None).await.map(drop).unwrap_err(),
         client.member_add(["http://127.0.0.1:1".to_owned()], None).await.unwrap_err(),
     ];
-    for refused in refusals.map(|refused| refused.to_string()) {
-        assert!(refused.contains("this member is a witness"), "{refused}");
-        assert!(refused.to_lowercase().contains("unavailable"), "{refused}");
+    for err in errors.map(|err| err.to_string()) {
+        assert!(err.contains("this member is a witness"), "{err}");
+        assert!(err.to_lowercase().contains("unavailable"), "{err}");
     }
-    let mut at_home = regions(&cluster, WITNESS).await;
-    until(&mut at_home, "with a leader", |shown| shown.leader != 0).await;
+    let mut local = regions(&cluster, WITNESS).await;
+    wait_for(&mut local, "with a leader", |s| s.leader != 0).await;
     let status = client.status().await.unwrap();
     assert!(status.leader() != 0 && !status.is_learner() && status.errors().is_empty());
     let id = status.header().unwrap().member_id();
     let members = client.member_list().await.unwrap();
-    let of_witness = members.members().iter().find(|member| member.id() == id).unwrap();
-    assert_eq!((of_witness.name(), of_witness.client_urls().len()), ("m2", 0));
-    let is_known = |shown: &RegionsShowResponse| {
-        shown.members.iter().any(|it| it.id == id && it.role() == Role::Witness)
-    };
-    until(&mut at_home, "known as a witness", is_known).await;
-    for (path, status, words) in [
+    let witness = members.members().iter().find(|member| member.id() == id).unwrap();
+    assert_eq!((witness.name(), witness.client_urls().len()), ("m2", 0));
+    let is_listed =
+        |s: &RegionsShowResponse| s.members.iter().any(|m| m.id == id && m.role() == Role::Witness);
+    wait_for(&mut local, "known as a witness", is_listed).await;
+    for (path, status, msg) in [
         ("/health", "200 OK", r#""health":"true""#),
         ("/livez", "200 OK", "ok"),
         ("/version", "200 OK", "etcdserver"),
         ("/metrics", "200 OK", "etcd_server_has_leader 1"),
         ("/readyz", "503", "[-]non_learner failed: a witness serves no clients"),
     ] {
-        let page = page(&cluster, WITNESS, path).await;
-        assert!(page.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {page}");
-        assert!(page.contains(words), "{path}: {page}");
+        let resp = http_get(&cluster, WITNESS, path).await;
+        assert!(resp.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {resp}");
+        assert!(resp.contains(msg), "{path}: {resp}");
     }
 
     // The role is bound to the data directory.
-    let words = "and stays so; remove the member from the cluster and add it again";
-    for (at, role, found) in [
+    let msg = "and stays so; remove the member from the cluster and add it again";
+    for (i, role, reason) in [
         (WITNESS, "--role=voter", "belongs to a witness"),
         (1, "--role=witness", "belongs to a member that holds keys"),
     ] {
-        cluster.stop(at).await;
-        cluster.set_own_flags(at, &[role]);
-        cluster.spawn(at);
-        assert_eq!(cluster.ended(at).await.code(), Some(1));
-        let log = cluster.log(at);
-        assert!(log.contains(found) && log.contains(words), "{log}");
+        cluster.stop(i).await;
+        cluster.set_member_flags(i, &[role]);
+        cluster.spawn(i);
+        assert_eq!(cluster.wait_exit(i).await.code(), Some(1));
+        let log = cluster.log(i);
+        assert!(log.contains(reason) && log.contains(msg), "{log}");
     }
 }

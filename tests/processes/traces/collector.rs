@@ -19,19 +19,19 @@ use tokio::{net::TcpListener, time::sleep};
 use tonic::{Request, Response, Status, transport::server::TcpIncoming};
 
 /// Time allowed for a span to arrive on a busy machine.
-const SPANS_DEADLINE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(5);
 
 /// A received span with its member's resource attributes.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct SpanData {
     pub resource: BTreeMap<String, String>,
     pub attributes: BTreeMap<String, String>,
     span: Span,
 }
 
-impl Found {
+impl SpanData {
     pub(crate) fn member(&self) -> &str {
         self.resource.get("member.name").map_or("", String::as_str)
     }
@@ -64,7 +64,7 @@ impl Found {
 
 /// Collects spans until the test's runtime shuts down. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Collector(Arc<Mutex<Vec<Found>>>);
+pub(crate) struct Collector(Arc<Mutex<Vec<SpanData>>>);
 
 #[tonic::async_trait]
 impl TraceService for Collector {
@@ -73,13 +73,13 @@ impl TraceService for Collector {
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         let mut received = self.0.lock().unwrap();
-        for of_member in request.into_inner().resource_spans {
-            let resource = of_member.resource.unwrap_or_default();
-            let resource = texts(&resource.attributes);
-            let spans = of_member.scope_spans.into_iter().flat_map(|of_scope| of_scope.spans);
-            received.extend(spans.map(|span| Found {
+        for batch in request.into_inner().resource_spans {
+            let resource = batch.resource.unwrap_or_default();
+            let resource = to_map(&resource.attributes);
+            let spans = batch.scope_spans.into_iter().flat_map(|scope| scope.spans);
+            received.extend(spans.map(|span| SpanData {
                 resource: resource.clone(),
-                attributes: texts(&span.attributes),
+                attributes: to_map(&span.attributes),
                 span,
             }));
         }
@@ -87,14 +87,14 @@ impl TraceService for Collector {
     }
 }
 
-fn texts(attributes: &[KeyValue]) -> BTreeMap<String, String> {
-    let text = |value: &Option<AnyValue>| match value.as_ref().and_then(|it| it.value.as_ref()) {
+fn to_map(attributes: &[KeyValue]) -> BTreeMap<String, String> {
+    let text = |value: &Option<AnyValue>| match value.as_ref().and_then(|v| v.value.as_ref()) {
         Some(any_value::Value::StringValue(text)) => text.clone(),
         Some(any_value::Value::IntValue(number)) => number.to_string(),
-        Some(any_value::Value::BoolValue(yes)) => yes.to_string(),
+        Some(any_value::Value::BoolValue(flag)) => flag.to_string(),
         other => format!("{other:?}"),
     };
-    attributes.iter().map(|it| (it.key.clone(), text(&it.value))).collect()
+    attributes.iter().map(|kv| (kv.key.clone(), text(&kv.value))).collect()
 }
 
 impl Collector {
@@ -109,43 +109,46 @@ impl Collector {
         (collector, address)
     }
 
-    pub(crate) fn all(&self) -> Vec<Found> {
+    pub(crate) fn all(&self) -> Vec<SpanData> {
         self.0.lock().unwrap().clone()
     }
 
     pub(crate) fn traces(&self) -> BTreeSet<Vec<u8>> {
-        self.all().iter().map(Found::trace).collect()
+        self.all().iter().map(SpanData::trace).collect()
     }
 
     /// Waits for a span called `name` from `member`.
-    pub(crate) async fn named(&self, member: &str, name: &str) -> Found {
-        let is_it = |it: &Found| it.member() == member && it.name() == name;
-        self.first(format!("{name} at {member}"), is_it).await
+    pub(crate) async fn named(&self, member: &str, name: &str) -> SpanData {
+        let pred = |s: &SpanData| s.member() == member && s.name() == name;
+        self.wait_for(format!("{name} at {member}"), pred).await
     }
 
     /// Waits for the parent of `child`.
-    pub(crate) async fn parent(&self, of: &Found) -> Found {
-        self.first(format!("parent of {}", of.name()), |it| it.id() == of.parent()).await
+    pub(crate) async fn parent(&self, child: &SpanData) -> SpanData {
+        self.wait_for(format!("parent of {}", child.name()), |s| s.id() == child.parent()).await
     }
 
     /// Waits for a span called `name` from `member` with the given parent.
-    pub(crate) async fn child(&self, member: &str, name: &str, parent: Vec<u8>) -> Found {
-        let is_it =
-            |it: &Found| it.member() == member && it.name() == name && it.parent() == parent;
-        self.first(format!("{name} at {member}"), is_it).await
+    pub(crate) async fn child(&self, member: &str, name: &str, parent: Vec<u8>) -> SpanData {
+        let pred = |s: &SpanData| s.member() == member && s.name() == name && s.parent() == parent;
+        self.wait_for(format!("{name} at {member}"), pred).await
     }
 
     /// Waits for the first span that matches `pred`.
-    pub(crate) async fn first(&self, what: String, is_it: impl Fn(&Found) -> bool) -> Found {
-        let begin = Instant::now();
-        while begin.elapsed() < SPANS_DEADLINE {
-            if let Some(found) = self.all().into_iter().find(&is_it) {
-                return found;
+    pub(crate) async fn wait_for(
+        &self,
+        label: String,
+        pred: impl Fn(&SpanData) -> bool,
+    ) -> SpanData {
+        let start = Instant::now();
+        while start.elapsed() < TIMEOUT {
+            if let Some(span) = self.all().into_iter().find(&pred) {
+                return span;
             }
             sleep(POLL).await;
         }
-        let known: Vec<String> =
-            self.all().iter().map(|it| format!("{} at {}", it.name(), it.member())).collect();
-        panic!("no span {what}; received {}", known.join(", "));
+        let names: Vec<String> =
+            self.all().iter().map(|s| format!("{} at {}", s.name(), s.member())).collect();
+        panic!("no span {label}; received {}", names.join(", "));
     }
 }

@@ -16,22 +16,22 @@ const REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
 const ROUND_TRIPS: [[u64; 3]; 3] = [[1, 84, 158], [84, 1, 226], [158, 226, 1]];
 
 /// Time allowed for the cluster to form on a busy machine.
-const LONG: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the binary `name` from the directory of `$ETCD` or of the cached etcd.
-pub(crate) fn program(name: &str) -> Option<PathBuf> {
+pub(crate) fn find_binary(name: &str) -> Option<PathBuf> {
     let etcd = testkit::peers::etcd();
-    let found = etcd.map(|etcd| etcd.with_file_name(name)).filter(|path| path.is_file());
-    if found.is_none() {
+    let binary = etcd.map(|etcd| etcd.with_file_name(name)).filter(|path| path.is_file());
+    if binary.is_none() {
         announce(&format!("SKIPPED {name} on the emulated WAN: no etcd"));
     }
-    found
+    binary
 }
 
 /// Child processes that are killed on drop.
-struct Running(Vec<Child>);
+struct Children(Vec<Child>);
 
-impl Drop for Running {
+impl Drop for Children {
     fn drop(&mut self) {
         for child in &mut self.0 {
             let _ = child.kill();
@@ -45,7 +45,7 @@ impl Drop for Running {
 fn ports<const COUNT: usize>() -> [u16; COUNT] {
     loop {
         let first = rand::random_range(1000..3200) * 10;
-        let ports = std::array::from_fn(|at| first + at as u16);
+        let ports = std::array::from_fn(|n| first + n as u16);
         if ports.iter().all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
             return ports;
         }
@@ -58,7 +58,7 @@ fn spawn(command: &mut Command, log: &Path) -> Child {
 }
 
 /// Generates certificates in `dir`, and starts a WAN emulator with one member per region.
-fn network(dir: &Path, proxies: &[u16; 3], relay: u16, client: u16) -> Child {
+fn start_wan(dir: &Path, proxies: &[u16; 3], relay: u16, client: u16) -> Child {
     let hosts = REGIONS.map(|region| format!("*.{region}.demo.test")).join(",");
     let orrery = || {
         let mut command = Command::new(testkit::orrery());
@@ -90,28 +90,28 @@ fn network(dir: &Path, proxies: &[u16; 3], relay: u16, client: u16) -> Child {
 }
 
 #[test]
-fn a_real_etcd_forms_a_cluster_through_the_proxies_and_feels_the_distance() {
-    let (Some(etcd), Some(etcdctl)) = (program("etcd"), program("etcdctl")) else { return };
+fn etcd_forms_cluster_over_emulated_wan() {
+    let (Some(etcd), Some(etcdctl)) = (find_binary("etcd"), find_binary("etcdctl")) else { return };
     let dir = TempDir::new().unwrap();
     let [a, b, c, d, e, f, g, h, i, relay] = ports();
     let (clients, peers, proxies) = ([a, b, c], [d, e, f], [g, h, i]);
-    let mut running = Running(vec![network(dir.path(), &proxies, relay, clients[0])]);
-    let url = |at: usize| {
-        let region = REGIONS[at];
-        format!("https://{region}-0.{region}.demo.test:{}", peers[at])
+    let mut children = Children(vec![start_wan(dir.path(), &proxies, relay, clients[0])]);
+    let url = |n: usize| {
+        let region = REGIONS[n];
+        format!("https://{region}-0.{region}.demo.test:{}", peers[n])
     };
-    let founders: Vec<String> = (0..3).map(|at| format!("{}-0={}", REGIONS[at], url(at))).collect();
-    for at in 0..3 {
-        let name = format!("{}-0", REGIONS[at]);
-        let client = format!("https://127.0.0.1:{}", clients[at]);
+    let initial: Vec<String> = (0..3).map(|n| format!("{}-0={}", REGIONS[n], url(n))).collect();
+    for n in 0..3 {
+        let name = format!("{}-0", REGIONS[n]);
+        let client = format!("https://127.0.0.1:{}", clients[n]);
         let flags = [
             format!("--name={name}"),
             format!("--data-dir={name}"),
             format!("--listen-client-urls={client}"),
             format!("--advertise-client-urls={client}"),
-            format!("--listen-peer-urls=https://127.0.0.1:{}", peers[at]),
-            format!("--initial-advertise-peer-urls={}", url(at)),
-            format!("--initial-cluster={}", founders.join(",")),
+            format!("--listen-peer-urls=https://127.0.0.1:{}", peers[n]),
+            format!("--initial-advertise-peer-urls={}", url(n)),
+            format!("--initial-cluster={}", initial.join(",")),
             "--heartbeat-interval=230".to_owned(),
             "--election-timeout=2300".to_owned(),
             "--cert-file=certs/server.crt".to_owned(),
@@ -125,8 +125,8 @@ fn a_real_etcd_forms_a_cluster_through_the_proxies_and_feels_the_distance() {
         ];
         let mut command = Command::new(&etcd);
         command.current_dir(dir.path()).args(flags);
-        command.env("HTTPS_PROXY", format!("http://{name}@127.0.0.1:{}", proxies[at]));
-        running.0.push(spawn(&mut command, &dir.path().join(format!("{name}.log"))));
+        command.env("HTTPS_PROXY", format!("http://{name}@127.0.0.1:{}", proxies[n]));
+        children.0.push(spawn(&mut command, &dir.path().join(format!("{name}.log"))));
     }
     let put = |port: u16| {
         let mut command = Command::new(&etcdctl);
@@ -143,7 +143,7 @@ fn a_real_etcd_forms_a_cluster_through_the_proxies_and_feels_the_distance() {
         let output = command.output().unwrap();
         output.status.success().then(|| start.elapsed())
     };
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + TIMEOUT;
     for port in clients {
         while put(port).is_none() {
             let log = || std::fs::read_to_string(dir.path().join("eastus-0.log")).unwrap();

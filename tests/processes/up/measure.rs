@@ -12,24 +12,24 @@ use nix::{
 };
 use serde_json::Value;
 
-use super::{Cluster, command, etcd, orrery, runs, text};
+use super::{Cluster, command, etcd, is_running, orrery, text};
 
 /// Nearby regions, to keep the tests fast.
 const REGIONS: [&str; 2] = ["--regions", "eastus,eastus2,centralus"];
 
 /// Runs `orrery sla` while injecting `faults`, and returns its JSON report.
-fn probes_during(cluster: &Cluster, faults: &[&[&str]]) -> Value {
+fn run_sla(cluster: &Cluster, faults: &[&[&str]]) -> Value {
     let mut sla = Command::new(testkit::orrery());
     sla.current_dir(cluster.dir.path()).args(["sla", "--for", "1h", "--rate", "20"]);
     sla.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut sla = sla.spawn().unwrap();
-    let mut said = BufReader::new(sla.stderr.take().unwrap()).lines();
-    assert_eq!(said.next().unwrap().unwrap(), "probing for 3600s");
+    let mut out = BufReader::new(sla.stderr.take().unwrap()).lines();
+    assert_eq!(out.next().unwrap().unwrap(), "probing for 3600s");
     for fault in faults {
-        cluster.runs(&[&["chaos"], *fault, &["--for", "1s"]].concat());
+        cluster.run(&[&["chaos"], *fault, &["--for", "1s"]].concat());
     }
     kill(Pid::from_raw(sla.id() as i32), Signal::SIGTERM).unwrap();
-    let is_kept = sla.wait().unwrap().success();
+    let passed = sla.wait().unwrap().success();
     let read = |extension: &str| {
         std::fs::read_to_string(cluster.dir.path().join(format!("sla-report.{extension}"))).unwrap()
     };
@@ -37,8 +37,8 @@ fn probes_during(cluster: &Cluster, faults: &[&[&str]]) -> Value {
         orrery_plot::wellformed::check(&read(extension)).unwrap();
     }
     let report: Value = serde_json::from_str(&read("json")).unwrap();
-    let (run, kept) = (&report["run"], &report["consistency"]);
-    assert!(is_kept, "consistency violation or lost write: {run} {kept}");
+    let (run, consistency) = (&report["run"], &report["consistency"]);
+    assert!(passed, "consistency violation or lost write: {run} {consistency}");
     report
 }
 
@@ -53,33 +53,33 @@ fn check(report: &Value, server: &str, levels: &[&str]) {
     let faults: Vec<&str> = faults.iter().map(|fault| fault["what"].as_str().unwrap()).collect();
     assert_eq!(faults, ["planned switch", "member killed", "planned switch"]);
     let reads = report["consistency"].as_array().unwrap();
-    let read: Vec<&str> = reads.iter().map(|it| it["level"].as_str().unwrap()).collect();
-    assert_eq!(read, levels);
+    let actual: Vec<&str> = reads.iter().map(|r| r["level"].as_str().unwrap()).collect();
+    assert_eq!(actual, levels);
     for row in report["rows"].as_array().unwrap() {
         assert!(row["tally"]["done"].as_u64().unwrap() > 0, "{row}");
     }
 }
 
 #[test]
-fn a_report_says_what_faults_cost_clients() {
+fn sla_report_covers_faults() {
     let cluster = Cluster::up(&REGIONS);
-    let report = probes_during(&cluster, &[&["switch", "centralus"], &DRILL]);
+    let report = run_sla(&cluster, &[&["switch", "centralus"], &DRILL]);
     check(&report, "Orrery ", &["eventual", "prefix", "session", "bounded", "strong"]);
 }
 
 /// Injects a fault that lasts until it is stopped. Returns the `chaos` process and its remaining
 /// output.
-pub(super) fn broken(cluster: &Cluster, fault: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
+pub(super) fn inject(cluster: &Cluster, fault: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
     let mut tool = command(cluster.dir.path(), &[&["chaos"], fault, &["--for", "1h"]].concat());
     let mut tool = tool.stdout(Stdio::piped()).spawn().unwrap();
-    let mut said = BufReader::new(tool.stdout.take().unwrap()).lines();
-    assert!(said.next().unwrap().unwrap().contains("in force"));
-    (tool, said)
+    let mut out = BufReader::new(tool.stdout.take().unwrap()).lines();
+    assert!(out.next().unwrap().unwrap().contains("in force"));
+    (tool, out)
 }
 
 /// Runs each fault kind that does not need to take out the leader.
 #[test]
-fn what_is_broken_is_whole_afterwards() {
+fn cluster_is_healthy_after_each_fault() {
     let cluster = Cluster::up(&REGIONS);
     for fault in [
         &["isolate", "eastus2"][..],
@@ -88,111 +88,111 @@ fn what_is_broken_is_whole_afterwards() {
         &["slow", "leader", "--by", "50ms"],
         &["cut", "centralus", "eastus2"],
     ] {
-        let said = cluster.runs(&[&["chaos"], fault, &["--for", "500ms"]].concat());
-        assert!(said.contains(", undone"), "{said}");
-        let verified = cluster.runs(&["verify"]);
-        assert!(verified.contains("All checks passed."), "after {fault:?}: {verified}");
+        let out = cluster.run(&[&["chaos"], fault, &["--for", "500ms"]].concat());
+        assert!(out.contains(", undone"), "{out}");
+        let summary = cluster.run(&["verify"]);
+        assert!(summary.contains("All checks passed."), "after {fault:?}: {summary}");
     }
 }
 
 /// With the injector and the WAN emulator killed, only the foreground command can undo the fault.
 #[test]
-fn what_is_broken_is_undone_also_when_whoever_did_it_is_killed() {
+fn undoes_fault_after_injector_is_killed() {
     let cluster = Cluster::up(&REGIONS);
-    let (mut losing, _said) = broken(&cluster, &["lose-region", "centralus"]);
+    let (mut first, _out) = inject(&cluster, &["lose-region", "centralus"]);
     let processes = cluster.processes();
     let chaos = processes.iter().find(|(name, _)| name.starts_with("chaos-")).unwrap();
     for pid in [processes["wan"], *chaos.1] {
         kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
     }
-    assert!(!losing.wait().unwrap().success());
+    assert!(!first.wait().unwrap().success());
     // The fault is also undone on SIGTERM while the WAN emulator is down.
-    let (mut killing, mut said) = broken(&cluster, &["kill", "eastus2-0"]);
-    let network = cluster.processes()["wan"];
-    kill(Pid::from_raw(network), Signal::SIGKILL).unwrap();
-    while runs(network) {
+    let (mut child, mut out) = inject(&cluster, &["kill", "eastus2-0"]);
+    let wan = cluster.processes()["wan"];
+    kill(Pid::from_raw(wan), Signal::SIGKILL).unwrap();
+    while is_running(wan) {
         std::thread::sleep(Duration::from_millis(5));
     }
-    kill(Pid::from_raw(killing.id() as i32), Signal::SIGTERM).unwrap();
-    assert!(said.next().unwrap().unwrap().contains("undone"));
-    assert!(killing.wait().unwrap().success());
-    let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All checks passed."), "{verified}");
+    kill(Pid::from_raw(child.id() as i32), Signal::SIGTERM).unwrap();
+    assert!(out.next().unwrap().unwrap().contains("undone"));
+    assert!(child.wait().unwrap().success());
+    let summary = cluster.run(&["verify"]);
+    assert!(summary.contains("All checks passed."), "{summary}");
 }
 
 /// Both the foreground command and the injector are killed.
 #[test]
-fn what_is_broken_for_good_is_undone_by_the_next_up() {
+fn up_undoes_orphaned_fault() {
     let cluster = Cluster::up(&REGIONS);
-    let (mut pausing, _said) = broken(&cluster, &["pause", "eastus2-0"]);
-    pausing.kill().unwrap();
-    pausing.wait().unwrap();
+    let (mut child, _out) = inject(&cluster, &["pause", "eastus2-0"]);
+    child.kill().unwrap();
+    child.wait().unwrap();
     let processes = cluster.processes();
     let chaos = processes.iter().find(|(name, _)| name.starts_with("chaos-")).unwrap();
     kill(Pid::from_raw(*chaos.1), Signal::SIGKILL).unwrap();
-    while runs(*chaos.1) {
+    while is_running(*chaos.1) {
         std::thread::sleep(Duration::from_millis(5));
     }
-    cluster.runs(&["up"]);
-    let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All checks passed."), "{verified}");
+    cluster.run(&["up"]);
+    let summary = cluster.run(&["verify"]);
+    assert!(summary.contains("All checks passed."), "{summary}");
 }
 
 /// Simulates an upgrade during the fault.
 #[test]
-fn what_is_broken_is_undone_also_when_the_program_was_replaced() {
+fn undoes_fault_after_binary_is_replaced() {
     let cluster = Cluster::up(&REGIONS);
-    let program = cluster.dir.path().join("orrery");
-    std::fs::copy(testkit::orrery(), &program).unwrap();
-    let mut killing = Command::new(&program);
-    killing.current_dir(cluster.dir.path()).args(["chaos", "kill", "eastus2-0", "--for", "2s"]);
-    let mut killing = killing.stdout(Stdio::piped()).spawn().unwrap();
-    let mut said = BufReader::new(killing.stdout.take().unwrap()).lines();
-    assert!(said.next().unwrap().unwrap().contains("in force"));
-    std::fs::remove_file(&program).unwrap();
-    assert!(said.next().unwrap().unwrap().contains("undone"));
-    assert!(killing.wait().unwrap().success());
-    assert!(runs(cluster.processes()["eastus2-0"]));
+    let binary = cluster.dir.path().join("orrery");
+    std::fs::copy(testkit::orrery(), &binary).unwrap();
+    let mut child = Command::new(&binary);
+    child.current_dir(cluster.dir.path()).args(["chaos", "kill", "eastus2-0", "--for", "2s"]);
+    let mut child = child.stdout(Stdio::piped()).spawn().unwrap();
+    let mut out = BufReader::new(child.stdout.take().unwrap()).lines();
+    assert!(out.next().unwrap().unwrap().contains("in force"));
+    std::fs::remove_file(&binary).unwrap();
+    assert!(out.next().unwrap().unwrap().contains("undone"));
+    assert!(child.wait().unwrap().success());
+    assert!(is_running(cluster.processes()["eastus2-0"]));
 }
 
 /// Otherwise, undoing the fault would restart a member that `down` has stopped.
 #[test]
-fn down_ends_faults_too_and_one_more_fault_would_leave_no_majority() {
+fn chaos_preserves_quorum_and_down_clears_faults() {
     let cluster = Cluster::up(&REGIONS);
-    let (mut killing, mut said) = broken(&cluster, &["kill", "centralus-0"]);
+    let (mut child, mut out) = inject(&cluster, &["kill", "centralus-0"]);
     let second = orrery(cluster.dir.path(), &["chaos", "kill", "eastus2-0", "--for", "1s"]);
-    let refused = text(&second.stderr);
-    assert!(refused.contains("1 of 3 members that vote would be left, no majority"), "{refused}");
-    cluster.runs(&["down", "--keep-data"]);
-    assert!(killing.wait().unwrap().success());
-    assert!(said.next().unwrap().unwrap().contains("undone"));
+    let err = text(&second.stderr);
+    assert!(err.contains("1 of 3 members that vote would be left, no majority"), "{err}");
+    cluster.run(&["down", "--keep-data"]);
+    assert!(child.wait().unwrap().success());
+    assert!(out.next().unwrap().unwrap().contains("undone"));
     let processes = cluster.processes();
-    assert!(processes.values().all(|pid| !runs(*pid)), "{processes:?}");
+    assert!(processes.values().all(|pid| !is_running(*pid)), "{processes:?}");
 }
 
 /// The first member accepts connections but never responds.
 #[test]
-fn a_member_that_hangs_keeps_nobody_from_looking_at_regions() {
+fn region_list_skips_hung_member() {
     let cluster = Cluster::up(&REGIONS);
-    let (mut pausing, _said) = broken(&cluster, &["pause", "eastus-0"]);
-    let listed = cluster.runs(&["region", "list"]);
-    assert!(listed.contains("eastus2-0"), "{listed}");
-    cluster.runs(&["down"]);
-    assert!(pausing.wait().unwrap().success());
+    let (mut child, _out) = inject(&cluster, &["pause", "eastus-0"]);
+    let list = cluster.run(&["region", "list"]);
+    assert!(list.contains("eastus2-0"), "{list}");
+    cluster.run(&["down"]);
+    assert!(child.wait().unwrap().success());
 }
 
 #[test]
-fn members_may_be_an_etcds() {
-    let Some(program) = etcd::program("etcd") else { return };
-    let cluster = Cluster::up(&[&REGIONS[..], &["--server", program.to_str().unwrap()]].concat());
-    let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All checks passed."), "{verified}");
-    let report = probes_during(&cluster, &[&["switch", "centralus"], &DRILL]);
+fn runs_with_etcd_members() {
+    let Some(binary) = etcd::find_binary("etcd") else { return };
+    let cluster = Cluster::up(&[&REGIONS[..], &["--server", binary.to_str().unwrap()]].concat());
+    let summary = cluster.run(&["verify"]);
+    assert!(summary.contains("All checks passed."), "{summary}");
+    let report = run_sla(&cluster, &[&["switch", "centralus"], &DRILL]);
     check(&report, "etcd 3.", &["prefix", "strong"]);
-    let refused = orrery(cluster.dir.path(), &["sla", "--levels", "strong,bounded"]);
-    assert!(text(&refused.stderr).contains("--levels bounded: members that are no Orrery"));
+    let output = orrery(cluster.dir.path(), &["sla", "--levels", "strong,bounded"]);
+    assert!(text(&output.stderr).contains("--levels bounded: members that are no Orrery"));
     // The cluster still runs etcd when `--server` is omitted.
-    cluster.runs(&["down", "--keep-data"]);
-    cluster.runs(&["up"]);
-    assert!(cluster.runs(&["verify"]).contains("All checks passed."));
+    cluster.run(&["down", "--keep-data"]);
+    cluster.run(&["up"]);
+    assert!(cluster.run(&["verify"]).contains("All checks passed."));
 }

@@ -23,31 +23,31 @@ const MODEL: &str = r#"{"apiVersion": "vlabs", "properties": {
 async fn is_weak(cluster: &Cluster, client: &str) -> bool {
     let read = |name: String| std::fs::read(cluster.path(&name)).unwrap();
     let (cert, key) = (read(format!("{client}.crt")), read(format!("{client}.key")));
-    let authority = Certificate::from_pem(read("ca.crt".to_owned()));
-    let tls = ClientTlsConfig::new().ca_certificate(authority);
+    let ca = Certificate::from_pem(read("ca.crt".to_owned()));
+    let tls = ClientTlsConfig::new().ca_certificate(ca);
     let endpoints = cluster.json("endpoints.json");
     let url = endpoints["members"][0]["client"].as_str().unwrap().to_owned();
     let endpoint = Channel::from_shared(url).unwrap();
     let endpoint = endpoint.tls_config(tls.identity(Identity::from_pem(cert, key))).unwrap();
     let mut client = KvClient::new(endpoint.connect().await.unwrap());
     let request = RangeRequest { key: "a".into(), ..RangeRequest::default() };
-    let answer = client.range(request).await.unwrap();
-    answer.metadata().contains_key("x-applied-revision")
+    let resp = client.range(request).await.unwrap();
+    resp.metadata().contains_key("x-applied-revision")
 }
 
 #[test]
-fn reads_are_weaker_where_the_account_says_so_but_not_for_who_must_see_all() {
+fn weak_default_applies_except_to_strong_client() {
     let cluster = Cluster { dir: TempDir::new().unwrap() };
     std::fs::write(cluster.dir.path().join("model.json"), MODEL).unwrap();
-    cluster.runs(&["up", "--port", "0", "--api-model", "model.json"]);
+    cluster.run(&["up", "--port", "0", "--api-model", "model.json"]);
     let runtime = Runtime::new().unwrap();
     assert!(runtime.block_on(is_weak(&cluster, "etcdclient")));
     assert!(!runtime.block_on(is_weak(&cluster, "strongclient")));
     // `verify` and `sla` treat stale reads as failures, so they need the strong client.
-    let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All checks passed."), "{verified}");
-    let probed = cluster.runs(&["sla", "--for", "3s", "--rate", "50"]);
+    let summary = cluster.run(&["verify"]);
+    assert!(summary.contains("All checks passed."), "{summary}");
+    let report = cluster.run(&["sla", "--for", "3s", "--rate", "50"]);
     for level in ["eventual", "prefix", "session", "bounded", "strong"] {
-        assert!(probed.contains(&format!("{level}: 0 of ")), "{probed}");
+        assert!(report.contains(&format!("{level}: 0 of ")), "{report}");
     }
 }

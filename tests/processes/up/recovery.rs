@@ -10,38 +10,38 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{Cluster, REGIONS, orrery, runs};
+use super::{Cluster, REGIONS, is_running, orrery};
 
 /// Allows for an election on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Two of three regions are lost, and the third is force-recovered.
 #[test]
-fn those_who_were_given_up_join_anew() {
+fn evicted_members_rejoin() {
     let cluster = Cluster::up(&["--regions", &REGIONS.join(",")]);
     let before = cluster.processes();
     let lost = ["eastus-0", "eastus2-0"];
     for name in lost {
         kill(Pid::from_raw(before[name]), Signal::SIGKILL).unwrap();
     }
-    while lost.iter().any(|name| runs(before[*name])) {
+    while lost.iter().any(|name| is_running(before[*name])) {
         sleep(Duration::from_millis(5));
     }
     // Rejected until the survivor detects the loss of the leader.
-    let begun = Instant::now();
+    let start = Instant::now();
     let recover = ["region", "force-recover", "--accept-data-loss"];
     while !orrery(cluster.dir.path(), &recover).status.success() {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", orrery(cluster.dir.path(), &recover));
+        assert!(start.elapsed() < TIMEOUT, "{:?}", orrery(cluster.dir.path(), &recover));
         sleep(Duration::from_millis(100));
     }
     // Eviction must be detected from disk, with no member running.
-    cluster.runs(&["down", "--keep-data"]);
-    cluster.runs(&["up"]);
-    let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All checks passed."), "{verified}");
-    let now = cluster.processes();
+    cluster.run(&["down", "--keep-data"]);
+    cluster.run(&["up"]);
+    let summary = cluster.run(&["verify"]);
+    assert!(summary.contains("All checks passed."), "{summary}");
+    let pids = cluster.processes();
     for name in lost {
-        assert!(runs(now[name]), "{name}");
+        assert!(is_running(pids[name]), "{name}");
         assert!(cluster.path("data").join(format!("{name}.lost1")).exists(), "{name}");
     }
 }

@@ -16,13 +16,13 @@ use nix::{
 };
 use tokio::{runtime::Runtime, task::JoinHandle};
 
-use super::{Cluster, command, orrery, runs, text};
+use super::{Cluster, command, is_running, orrery, text};
 
 /// Total retry time for one write, allowing for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for one attempt.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// Connects to one member.
@@ -31,8 +31,8 @@ impl Cluster {
         let identity = Identity::from_pem(read("etcdclient.crt"), read("etcdclient.key"));
         let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(read("ca.crt")));
         let options = ConnectOptions::new().with_tls(tls.identity(identity));
-        let connecting = Client::connect([url], Some(options.with_connect_timeout(ATTEMPT)));
-        tokio::time::timeout(ATTEMPT, connecting).await.ok()?.ok()
+        let connecting = Client::connect([url], Some(options.with_connect_timeout(RPC_TIMEOUT)));
+        tokio::time::timeout(RPC_TIMEOUT, connecting).await.ok()?.ok()
     }
 
     /// Returns the client URLs of the current members.
@@ -70,26 +70,26 @@ impl Writer {
 }
 
 async fn write(cluster: Arc<Cluster>, stop: Arc<AtomicBool>, written: Arc<AtomicU64>) -> Duration {
-    let (mut client, mut turn, mut slowest) = (None, 0, Duration::ZERO);
+    let (mut client, mut next, mut slowest) = (None, 0, Duration::ZERO);
     while !stop.load(Relaxed) {
-        let (key, begun) = (format!("load/{}", written.load(Relaxed)), Instant::now());
+        let (key, start) = (format!("load/{}", written.load(Relaxed)), Instant::now());
         loop {
             if client.is_none() {
                 let urls = cluster.urls();
-                client = cluster.client(urls[turn % urls.len()].clone()).await;
-                turn += 1;
+                client = cluster.client(urls[next % urls.len()].clone()).await;
+                next += 1;
             }
             if let Some(connected) = &mut client {
-                let put = tokio::time::timeout(ATTEMPT, connected.put(key.as_str(), "v", None));
+                let put = tokio::time::timeout(RPC_TIMEOUT, connected.put(key.as_str(), "v", None));
                 if matches!(put.await, Ok(Ok(_))) {
                     break;
                 }
                 client = None;
             }
-            assert!(begun.elapsed() < PATIENCE, "{key} not written within {PATIENCE:?}");
+            assert!(start.elapsed() < TIMEOUT, "{key} not written within {TIMEOUT:?}");
         }
         written.fetch_add(1, Relaxed);
-        slowest = slowest.max(begun.elapsed());
+        slowest = slowest.max(start.elapsed());
     }
     slowest
 }
@@ -98,7 +98,7 @@ const THREE: &str = "eastus,eastus2,centralus";
 
 /// Also kills `orrery up` mid-change, and checks that the next run resumes it.
 #[test]
-fn three_members_become_five_and_three_again_under_load() {
+fn grows_to_five_and_shrinks_under_load() {
     let runtime = Runtime::new().unwrap();
     let cluster = Arc::new(Cluster::up(&["--regions", THREE]));
     let before = cluster.processes();
@@ -112,20 +112,20 @@ fn three_members_become_five_and_three_again_under_load() {
     }
     killed.kill().unwrap();
     killed.wait().unwrap();
-    cluster.runs(&["up"]);
+    cluster.run(&["up"]);
     let names = ["centralus-0", "eastus-0", "eastus2-0", "northeurope-0", "westus2-0"];
     assert_eq!(cluster.names(), names);
-    let report = cluster.runs(&["verify"]);
+    let report = cluster.run(&["verify"]);
     assert!(report.contains("All checks passed."), "{report}");
     let locations = &cluster.json("apimodel.json")["properties"]["databaseAccount"]["locations"];
     assert_eq!(locations[4]["locationName"], "northeurope");
 
-    let now = cluster.processes();
-    cluster.runs(&["up", "--regions", THREE]);
+    let pids = cluster.processes();
+    cluster.run(&["up", "--regions", THREE]);
     assert_eq!(cluster.processes(), before, "remaining members were restarted");
-    assert!(now.iter().all(|(name, pid)| runs(*pid) == before.contains_key(name)));
+    assert!(pids.iter().all(|(name, pid)| is_running(*pid) == before.contains_key(name)));
     assert!(!cluster.path("data/westus2-0").exists() && !cluster.path("etcdpeer3.crt").exists());
-    let report = cluster.runs(&["verify"]);
+    let report = cluster.run(&["verify"]);
     assert!(report.contains("All checks passed."), "{report}");
 
     let (written, slowest) = writer.finish(&runtime);
@@ -139,33 +139,30 @@ fn three_members_become_five_and_three_again_under_load() {
 }
 
 #[test]
-fn a_change_that_cannot_be_is_refused_and_nothing_happens() {
+fn rejected_change_has_no_effect() {
     let cluster = Cluster::up(&["--regions", THREE]);
     let before = (cluster.processes(), cluster.json("orrery.json"));
-    let refuses = |arguments: &[&str], words: &str| {
+    let rejects = |arguments: &[&str], msg: &str| {
         let output = orrery(cluster.dir.path(), &[&["up"], arguments].concat());
-        let said = text(&output.stderr);
-        assert!(!output.status.success() && said.trim_end().contains(words), "{output:?}");
+        let err = text(&output.stderr);
+        assert!(!output.status.success() && err.trim_end().contains(msg), "{output:?}");
         assert_eq!((cluster.processes(), cluster.json("orrery.json")), before);
-        said.lines().count()
+        err.lines().count()
     };
-    assert_eq!(refuses(&["--dns-prefix", "other"], "cannot rename cluster orrery to other"), 1);
-    assert_eq!(refuses(&["--regions", "eastus,eastus2"], "two regions only"), 1);
-    assert_eq!(refuses(&["--regions", "eastus,atlantis,centralus"], "unknown region"), 1);
+    assert_eq!(rejects(&["--dns-prefix", "other"], "cannot rename cluster orrery to other"), 1);
+    assert_eq!(rejects(&["--regions", "eastus,eastus2"], "two regions only"), 1);
+    assert_eq!(rejects(&["--regions", "eastus,atlantis,centralus"], "unknown region"), 1);
 }
 
 /// The only remaining member is paused, so removing the other two would lose quorum.
 #[test]
-fn a_change_that_would_leave_no_majority_is_refused() {
+fn rejects_change_that_loses_quorum() {
     let cluster = Cluster::up(&["--regions", "eastus"]);
     let before = (cluster.processes(), cluster.json("orrery.json"));
     let signal = |signal| kill(Pid::from_raw(before.0["eastus-0"]), signal).unwrap();
     signal(Signal::SIGSTOP);
-    let refused = orrery(cluster.dir.path(), &["up", "--members-per-region", "1"]);
+    let output = orrery(cluster.dir.path(), &["up", "--members-per-region", "1"]);
     signal(Signal::SIGCONT);
-    assert!(
-        text(&refused.stderr).contains("not a quorum: cannot reach eastus-0"),
-        "{refused:?}"
-    );
+    assert!(text(&output.stderr).contains("not a quorum: cannot reach eastus-0"), "{output:?}");
     assert_eq!((cluster.processes(), cluster.json("orrery.json")), before);
 }

@@ -6,7 +6,7 @@ use rand::Rng;
 
 use super::{
     super::{
-        machine::{Death, MEMBERS, Machine, host},
+        machine::{Crash, MEMBERS, Machine, host},
         nemesis::Fault,
     },
     Action, World,
@@ -14,30 +14,30 @@ use super::{
 use crate::endpoint::Request;
 
 impl World {
-    pub(crate) fn strike(&mut self, fault: Fault) {
+    pub(crate) fn inject(&mut self, fault: Fault) {
         match fault {
-            Fault::Die { members, death, down_ms } => {
+            Fault::Crash { members, kind, down_ms } => {
                 for index in members {
-                    let apart = self.random.random_range(0..=down_ms / 2);
-                    self.die(index, death, down_ms + apart);
+                    let jitter = self.rng.random_range(0..=down_ms / 2);
+                    self.crash(index, kind, down_ms + jitter);
                 }
             }
-            Fault::PowerAt { member, operation } => {
+            Fault::PowerLossAt { member, operation } => {
                 if self.machines[member].is_up() {
                     self.machines[member].fail_at(operation);
                 }
             }
-            Fault::Cut { ways, for_ms } => self.cut(ways, for_ms),
+            Fault::Partition { links, for_ms } => self.partition(links, for_ms),
             Fault::Pause { member, for_ms } => {
                 if self.machines[member].is_up() {
                     self.coverage.pauses += 1;
-                    self.machines[member].still_until = Some(self.now + for_ms);
+                    self.machines[member].paused_until = Some(self.now + for_ms);
                 }
             }
             Fault::Slow { pair, latency_ms, for_ms } => {
-                self.coverage.slowed += 1;
+                self.coverage.slow_links += 1;
                 self.set_latency(pair, latency_ms);
-                self.plan(for_ms, Action::Quicken(pair));
+                self.schedule(for_ms, Action::ResetLatency(pair));
             }
             Fault::Transfer { to, deaf_ms } => {
                 let leaders = self.machines.iter().filter_map(Machine::leadership).max();
@@ -46,82 +46,82 @@ impl World {
                 let from = usize::try_from(leader.0 - 1).unwrap() % MEMBERS;
                 let mut request = Request::MoveLeader(self.machines[to].id());
                 // Cancel a third of the transfers, at one of their first 3 pending polls.
-                if let waits @ 1..=3 = (self.shared.history.ms() % 9) as u32 {
-                    request = Request::Cancelled(waits, Box::new(request));
+                if let polls @ 1..=3 = (self.ctx.history.ms() % 9) as u32 {
+                    request = Request::Cancelled(polls, Box::new(request));
                 }
-                self.ask(from, request);
+                self.spawn_call(from, request);
                 if let Some(for_ms) = deaf_ms {
                     let others = (0..MEMBERS).filter(|other| *other != from);
-                    self.cut(others.map(|other| (other, from)).collect(), for_ms);
+                    self.partition(others.map(|other| (other, from)).collect(), for_ms);
                 }
             }
-            Fault::Retime { members, heartbeat_ms } => {
+            Fault::RestartRaft { members, heartbeat_ms } => {
                 for member in members {
                     let heartbeat = Duration::from_millis(heartbeat_ms);
-                    let happens = self.machines[member].restart_raft(heartbeat);
-                    self.coverage.retimed += u64::from(happens);
+                    let restarted = self.machines[member].restart_raft(heartbeat);
+                    self.coverage.raft_restarts += u64::from(restarted);
                 }
             }
             Fault::Compact { keep } => {
                 // Never compact past the full-keyspace watcher: the checker needs every event.
-                let revision = self.shared.history.book().watchers[0].next - 1 - keep;
+                let revision = self.ctx.history.lock().watchers[0].next - 1 - keep;
                 if revision > 1 {
                     self.coverage.compactions += 1;
-                    let member = self.random.random_range(0..MEMBERS);
-                    self.ask(member, Request::Compact(revision));
+                    let member = self.rng.random_range(0..MEMBERS);
+                    self.spawn_call(member, Request::Compact(revision));
                 }
             }
         }
     }
 
-    fn cut(&mut self, ways: Vec<(usize, usize)>, for_ms: u64) {
-        self.coverage.cuts += 1;
-        self.block(&ways, true);
-        self.plan(for_ms, Action::Heal(ways));
+    fn partition(&mut self, links: Vec<(usize, usize)>, for_ms: u64) {
+        self.coverage.partitions += 1;
+        self.block(&links, true);
+        self.schedule(for_ms, Action::Heal(links));
     }
 
-    pub(crate) fn ask(&self, member: usize, request: Request) {
-        let shared = self.shared.clone();
+    pub(crate) fn spawn_call(&self, member: usize, request: Request) {
+        let ctx = self.ctx.clone();
         self.clients.spawn(async move {
             let text = format!("m{} {request:?}", member + 1);
-            let answer = shared.call(member, request).await;
-            shared.history.note(|| format!("{text} -> {answer:?}"));
+            let result = ctx.call(member, request).await;
+            ctx.history.trace(|| format!("{text} -> {result:?}"));
         });
     }
 
-    pub(crate) fn die(&mut self, index: usize, death: Death, down_ms: u64) {
+    pub(crate) fn crash(&mut self, index: usize, kind: Crash, down_ms: u64) {
         if !self.machines[index].is_up() {
             return;
         }
-        self.note(format!("m{} crashes: {death:?}", index + 1));
+        self.trace(format!("m{} crashes: {kind:?}", index + 1));
         self.coverage.snapshots += self.machines[index].snapshots();
-        match death {
-            Death::Kill => self.coverage.kills += 1,
-            Death::PowerLoss => {
+        match kind {
+            Crash::Kill => self.coverage.kills += 1,
+            Crash::PowerLoss => {
                 self.coverage.power_losses += 1;
                 // A power loss closes no connections, so peers must detect it themselves.
                 let others = (0..MEMBERS).filter(|other| *other != index);
-                let ways: Vec<_> =
+                let links: Vec<_> =
                     others.flat_map(|other| [(index, other), (other, index)]).collect();
-                self.block(&ways, true);
-                self.plan(down_ms, Action::Heal(ways));
+                self.block(&links, true);
+                self.schedule(down_ms, Action::Heal(links));
             }
         }
-        self.machines[index].die(death);
-        self.plan(down_ms, Action::Start(index));
+        self.machines[index].crash(kind);
+        self.schedule(down_ms, Action::Start(index));
     }
 
-    pub(crate) fn block(&mut self, ways: &[(usize, usize)], block: bool) {
-        for (from, to) in ways.iter().copied() {
-            let reasons = &mut self.blocked[from][to];
+    pub(crate) fn block(&mut self, links: &[(usize, usize)], block: bool) {
+        for (from, to) in links.iter().copied() {
+            let count = &mut self.blocked[from][to];
             match block {
                 true => {
-                    *reasons += 1;
+                    *count += 1;
                     self.network.partition_oneway(host(from), host(to));
                 }
                 false => {
-                    *reasons -= 1;
-                    if *reasons == 0 {
+                    *count -= 1;
+                    if *count == 0 {
                         self.network.repair_oneway(host(from), host(to));
                     }
                 }
@@ -129,8 +129,8 @@ impl World {
         }
     }
 
-    pub(super) fn set_latency(&self, (one, other): (usize, usize), latency_ms: u64) {
+    pub(super) fn set_latency(&self, (a, b): (usize, usize), latency_ms: u64) {
         let latency = Duration::from_millis(latency_ms);
-        self.network.set_link_max_message_latency(host(one), host(other), latency);
+        self.network.set_link_max_message_latency(host(a), host(b), latency);
     }
 }

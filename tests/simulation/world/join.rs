@@ -6,49 +6,49 @@ use std::time::Duration;
 use rand::Rng;
 
 use super::{
-    super::machine::{Broken, Death, MEMBERS, VOTERS, host},
-    Action, FAULTS_FROM_MS, FAULTS_UNTIL_MS, Finding, Report, World, run_prepared,
+    super::machine::{Bug, Crash, MEMBERS, VOTERS, host},
+    Action, FAULTS_FROM_MS, FAULTS_UNTIL_MS, Failure, Report, World, run_with,
 };
 
 /// Fault-free time allowed for the rejoin. Each step may wait on a connection left half-open by a
 /// partition.
-const PATIENCE: u64 = 60_000;
+const TIMEOUT_MS: u64 = 60_000;
 
-pub(crate) fn run(seed: u64) -> Result<Report, Finding> {
-    run_prepared(seed, (VOTERS, Broken::Not), |world| {
+pub(crate) fn run(seed: u64) -> Result<Report, Failure> {
+    run_with(seed, (VOTERS, Bug::None), |world| {
         for machine in &mut world.machines {
-            machine.joining.is_on = true;
+            machine.joining.enabled = true;
             machine.settings.digest_interval = Duration::from_millis(300);
         }
         let (index, at) =
-            (world.random.random_range(0..MEMBERS), FAULTS_FROM_MS..FAULTS_UNTIL_MS - 2000);
-        let at = world.random.random_range(at);
-        world.plan(at, Action::Wipe(index));
+            (world.rng.random_range(0..MEMBERS), FAULTS_FROM_MS..FAULTS_UNTIL_MS - 2000);
+        let at = world.rng.random_range(at);
+        world.schedule(at, Action::Wipe(index));
     })
 }
 
 impl World {
     pub(super) fn wipe(&mut self, index: usize) {
-        self.note(format!("m{} loses its disk", index + 1));
+        self.trace(format!("m{} loses its disk", index + 1));
         self.machines[index].wipe();
-        if self.random.random_bool(0.3) {
-            let other = (index + self.random.random_range(1..MEMBERS)) % MEMBERS;
+        if self.rng.random_bool(0.3) {
+            let other = (index + self.rng.random_range(1..MEMBERS)) % MEMBERS;
             self.machines[index].joining.wrong_name = Some(host(other));
-            self.plan(1500, Action::Rename(index));
+            self.schedule(1500, Action::Rename(index));
         }
-        let down_ms = self.random.random_range(1..500);
-        self.plan(down_ms, Action::Start(index));
+        let down_ms = self.rng.random_range(1..500);
+        self.schedule(down_ms, Action::Start(index));
     }
 
     pub(super) fn rename(&mut self, index: usize) {
         self.machines[index].joining.wrong_name = None;
-        self.die(index, Death::Kill, 50);
+        self.crash(index, Crash::Kill, 50);
     }
 
     /// Advances time until every wiped machine is a voter again.
-    pub(super) fn until_joined(&mut self) -> Result<(), String> {
-        for _ in 0..PATIENCE {
-            if self.machines.iter().all(|machine| !machine.is_wiped() || machine.votes()) {
+    pub(super) fn wait_for_rejoin(&mut self) -> Result<(), String> {
+        for _ in 0..TIMEOUT_MS {
+            if self.machines.iter().all(|machine| !machine.is_wiped() || machine.is_voter()) {
                 return Ok(());
             }
             self.step()?;
@@ -60,8 +60,8 @@ impl World {
 /// Failpoints are process-wide, so run this test alone.
 #[test]
 #[ignore = "sets a process-wide failpoint"]
-fn a_leader_that_removes_whom_the_quorum_needs_is_found() {
+fn detects_removal_that_breaks_quorum() {
     fail::cfg("join-unguarded", "return").unwrap();
-    let finding = (1..=40).find_map(|seed| run(seed).err()).expect("bug not detected");
-    eprintln!("detected: {}", finding.what);
+    let failure = (1..=40).find_map(|seed| run(seed).err()).expect("bug not detected");
+    eprintln!("detected: {}", failure.message);
 }

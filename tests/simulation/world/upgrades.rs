@@ -4,7 +4,7 @@ use base::types::Format;
 use rand::{Rng, seq::IndexedRandom};
 
 use super::{
-    super::machine::{Death, MEMBERS},
+    super::machine::{Crash, MEMBERS},
     World,
 };
 
@@ -15,33 +15,33 @@ const NEWER: Format = Format::CONNECTS;
 impl World {
     /// Enables mixed versions in half of the runs.
     pub(super) fn plan_upgrades(&mut self) {
-        if self.random.random_bool(0.5) {
-            self.programs = &[OLDER, NEWER, NEWER];
+        if self.rng.random_bool(0.5) {
+            self.versions = &[OLDER, NEWER, NEWER];
         }
     }
 
     /// Picks the binary for the next start. Like an operator, never downgrades below a format that
     /// any member has persisted.
-    pub(super) fn choose_program(&mut self, index: usize) {
-        let chosen = *self.programs.choose(&mut self.random).unwrap();
-        let noted = self.machines.iter().map(|machine| machine.noted()).max();
-        self.machines[index].program = noted.unwrap_or_default().max(chosen);
+    pub(super) fn choose_version(&mut self, index: usize) {
+        let chosen = *self.versions.choose(&mut self.rng).unwrap();
+        let stored = self.machines.iter().map(|m| m.stored_format()).max();
+        self.machines[index].max_format = stored.unwrap_or_default().max(chosen);
     }
 
     /// Completes the rolling upgrade.
     pub(super) fn upgrade_all(&mut self) {
-        if self.programs.contains(&NEWER) {
-            self.programs = &[NEWER];
+        if self.versions.contains(&NEWER) {
+            self.versions = &[NEWER];
             for index in 0..MEMBERS {
-                if self.machines[index].program < NEWER {
-                    self.die(index, Death::Kill, 50);
+                if self.machines[index].max_format < NEWER {
+                    self.crash(index, Crash::Kill, 50);
                 }
             }
         }
     }
 
     /// Returns whether all members have persisted the newer format.
-    pub(super) fn is_raised(&self) -> bool {
-        self.machines.iter().all(|machine| machine.noted() == NEWER)
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.machines.iter().all(|m| m.stored_format() == NEWER)
     }
 }

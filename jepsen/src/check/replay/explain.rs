@@ -9,14 +9,14 @@ use base::proto::{
 use bytes::Bytes;
 use orrery_model::{KeySpace, Map};
 
-use super::{as_answer, changed, operation, same};
-use crate::history::{Answer, Call, History, Nanos, Outcome, Request};
+use super::{changed, check_equal, operation, to_response};
+use crate::history::{Call, History, Nanos, Outcome, Request, RpcReply};
 
 /// Prefixes written by the lock and election services. Such writes cannot be attributed to a
 /// request.
-const SERVICES: [&[u8]; 2] = [b"lock/", b"election/"];
+const SERVICE_PREFIXES: [&[u8]; 2] = [b"lock/", b"election/"];
 
-pub(super) struct Explained<'a> {
+pub(super) struct WriteMatcher<'a> {
     /// Acknowledged writes, by response revision.
     acknowledged: BTreeMap<i64, Vec<&'a Call>>,
     /// Indeterminate writes not yet matched to a revision.
@@ -24,43 +24,43 @@ pub(super) struct Explained<'a> {
     unknown_used: u64,
     leases: BTreeMap<i64, i64>,
     /// Invocation time of the request behind each revision, if known.
-    asked: BTreeMap<i64, Nanos>,
+    invoked_at: BTreeMap<i64, Nanos>,
 }
 
-impl<'a> Explained<'a> {
-    pub(super) fn new(history: &'a History) -> Explained<'a> {
-        let mut explained = Explained {
+impl<'a> WriteMatcher<'a> {
+    pub(super) fn new(history: &'a History) -> WriteMatcher<'a> {
+        let mut matcher = WriteMatcher {
             acknowledged: BTreeMap::new(),
             unknown: Vec::new(),
             unknown_used: 0,
             leases: BTreeMap::new(),
-            asked: BTreeMap::new(),
+            invoked_at: BTreeMap::new(),
         };
         for call in &history.calls {
             if let Request::LeaseGrant(grant) = &call.request
                 && !matches!(call.outcome, Outcome::Fail(_))
             {
-                explained.leases.insert(grant.id, grant.ttl);
+                matcher.leases.insert(grant.id, grant.ttl);
             }
             match &call.outcome {
-                Outcome::Ok(answer) if changed(answer) => {
-                    explained.acknowledged.entry(answer.revision()).or_default().push(call);
+                Outcome::Ok(resp) if changed(resp) => {
+                    matcher.acknowledged.entry(resp.revision()).or_default().push(call);
                 }
                 Outcome::Info(_)
                     if operation(&call.request).is_some()
                         || matches!(call.request, Request::LeaseRevoke(_)) =>
                 {
-                    explained.unknown.push(call);
+                    matcher.unknown.push(call);
                 }
                 _ => {}
             }
-            if let (Request::LeaseGrant(_), Outcome::Ok(Answer::LeaseGrant(granted))) =
+            if let (Request::LeaseGrant(_), Outcome::Ok(RpcReply::LeaseGrant(granted))) =
                 (&call.request, &call.outcome)
             {
-                explained.leases.insert(granted.id, granted.ttl);
+                matcher.leases.insert(granted.id, granted.ttl);
             }
         }
-        explained
+        matcher
     }
 
     /// Returns every lease that may have been granted, with its TTL.
@@ -73,50 +73,47 @@ impl<'a> Explained<'a> {
     }
 
     /// Returns the invocation time of the request that created `revision`, if known.
-    pub(super) fn asked(&self, revision: i64) -> Option<Nanos> {
-        self.asked.get(&revision).copied()
+    pub(super) fn invoked_at(&self, revision: i64) -> Option<Nanos> {
+        self.invoked_at.get(&revision).copied()
     }
 
     /// Finds the cause of `revision` and applies it to the model.
-    pub(super) fn next(
+    pub(super) fn replay(
         &mut self,
         model: &mut KeySpace,
         revision: i64,
         (events, seen): (&[Event], Nanos),
     ) -> Result<(), String> {
         let before = model.at(revision - 1).clone();
-        let after = carried_out(&before, events)?;
+        let after = apply_events(&before, events)?;
         if let Some(calls) = self.acknowledged.remove(&revision) {
             let [call] = calls.as_slice() else {
-                return Err(format!(
-                    "{} writes claim revision {revision}: {calls:?}",
-                    calls.len()
-                ));
+                return Err(format!("{} writes claim revision {revision}: {calls:?}", calls.len()));
             };
-            let (answer, map) = answer(model, call)?
+            let (expected, map) = evaluate(model, call)?
                 .ok_or_else(|| format!("{call:?} is a no-op but claims revision {revision}"))?;
-            if let Outcome::Ok(told) = &call.outcome {
-                same(call, told, &answer)?;
+            if let Outcome::Ok(actual) = &call.outcome {
+                check_equal(call, actual, &expected)?;
             }
             if map != after {
                 return Err(format!("revision {revision}: {call:?} does not match {events:?}"));
             }
-            self.asked.insert(revision, call.began);
+            self.invoked_at.insert(revision, call.began);
             model.push(map);
             return Ok(());
         }
-        if let Some(at) = self.unknown_that_leads_to(model, &after, seen) {
-            let call = self.unknown.swap_remove(at);
-            self.asked.insert(revision, call.began);
+        if let Some(i) = self.find_indeterminate(model, &after, seen) {
+            let call = self.unknown.swap_remove(i);
+            self.invoked_at.insert(revision, call.began);
             self.unknown_used += 1;
             model.push(after);
             return Ok(());
         }
         let is_service = |event: &Event| {
             let key = event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
-            SERVICES.iter().any(|service| key.starts_with(service))
+            SERVICE_PREFIXES.iter().any(|service| key.starts_with(service))
         };
-        if self.is_end_of_a_lease(model, &before, events) || events.iter().all(is_service) {
+        if self.is_lease_expiry(model, &before, events) || events.iter().all(is_service) {
             model.push(after);
             return Ok(());
         }
@@ -133,7 +130,7 @@ impl<'a> Explained<'a> {
         }
     }
 
-    fn unknown_that_leads_to(&self, model: &KeySpace, after: &Map, seen: Nanos) -> Option<usize> {
+    fn find_indeterminate(&self, model: &KeySpace, after: &Map, seen: Nanos) -> Option<usize> {
         self.unknown.iter().position(|call| {
             if call.began > seen {
                 return false;
@@ -145,12 +142,12 @@ impl<'a> Explained<'a> {
                 }
                 return map == *after;
             }
-            matches!(answer(model, call), Ok(Some((_, map))) if map == *after)
+            matches!(evaluate(model, call), Ok(Some((_, map))) if map == *after)
         })
     }
 
     /// Returns whether `events` delete exactly the keys of one lease, as on expiry or revocation.
-    fn is_end_of_a_lease(&self, model: &KeySpace, before: &Map, events: &[Event]) -> bool {
+    fn is_lease_expiry(&self, model: &KeySpace, before: &Map, events: &[Event]) -> bool {
         let deleted: BTreeSet<Bytes> = events
             .iter()
             .filter(|event| event.r#type == EventType::Delete as i32)
@@ -166,20 +163,18 @@ impl<'a> Explained<'a> {
 }
 
 /// Returns the model's response to a write and the resulting state, or `None` for a no-op.
-fn answer(model: &KeySpace, call: &Call) -> Result<Option<(Answer, Map)>, String> {
+fn evaluate(model: &KeySpace, call: &Call) -> Result<Option<(RpcReply, Map)>, String> {
     let operation: Option<Operation> = operation(&call.request);
     let Some(operation) = operation else { return Ok(None) };
-    match model.answer(&operation) {
-        Ok((reply, Some(map))) => Ok(Some((as_answer(reply)?, map))),
+    match model.evaluate(&operation) {
+        Ok((reply, Some(map))) => Ok(Some((to_response(reply)?, map))),
         Ok((_, None)) => Ok(None),
-        Err(refused) => {
-            Err(format!("{call:?} should be rejected after {}: {refused:?}", model.revision()))
-        }
+        Err(err) => Err(format!("{call:?} should be rejected after {}: {err:?}", model.revision())),
     }
 }
 
 /// Returns the state after applying `events`.
-fn carried_out(before: &Map, events: &[Event]) -> Result<Map, String> {
+fn apply_events(before: &Map, events: &[Event]) -> Result<Map, String> {
     let mut map = before.clone();
     for event in events {
         let kv: &KeyValue = event.kv.as_ref().ok_or("an event without a key")?;

@@ -1,33 +1,33 @@
 //! Checks revision order against real time.
 
-use super::{Explained, RECORD, changed};
-use crate::history::{Answer, Call, History, Nanos, Outcome, Request};
+use super::{REFERENCE_WATCHER, WriteMatcher, changed};
+use crate::history::{Call, History, Nanos, Outcome, Request, RpcReply};
 
 /// Checks that each response reflects all revisions observed before its invocation, and no write
 /// invoked after its completion.
-pub(super) fn check(history: &History, explained: &Explained<'_>) -> Result<(), String> {
-    let mut known: Vec<(Nanos, i64)> = history
+pub(super) fn check(history: &History, writes: &WriteMatcher<'_>) -> Result<(), String> {
+    let mut observed: Vec<(Nanos, i64)> = history
         .calls
         .iter()
         .filter_map(|call| Some((call.ended, revision(call)?)))
         .chain(events(history))
         .collect();
-    known.sort_unstable();
-    let mut calls: Vec<&Call> = history.calls.iter().filter(|call| must_be_new(call)).collect();
+    observed.sort_unstable();
+    let mut calls: Vec<&Call> = history.calls.iter().filter(|call| is_strict(call)).collect();
     calls.sort_unstable_by_key(|call| call.began);
     let (mut newest, mut next) = (0, 0);
     for call in calls {
-        while let Some((at, revision)) = known.get(next).filter(|(at, _)| *at < call.began) {
+        while let Some((at, revision)) = observed.get(next).filter(|(at, _)| *at < call.began) {
             let _ = at;
             newest = newest.max(*revision);
             next += 1;
         }
-        let Some(told) = revision(call) else { continue };
-        let makes_one = matches!(&call.outcome, Outcome::Ok(answer) if changed(answer));
-        if told < newest + i64::from(makes_one) {
+        let Some(rev) = revision(call) else { continue };
+        let is_write = matches!(&call.outcome, Outcome::Ok(resp) if changed(resp));
+        if rev < newest + i64::from(is_write) {
             return Err(format!("revision {newest} was observed before {call:?}"));
         }
-        if explained.asked(told).is_some_and(|asked| asked > call.ended) {
+        if writes.invoked_at(rev).is_some_and(|invoked| invoked > call.ended) {
             return Err(format!("{call:?} observed a write that was not yet invoked"));
         }
     }
@@ -37,9 +37,9 @@ pub(super) fn check(history: &History, explained: &Explained<'_>) -> Result<(), 
 /// Returns the response revision of a successful KV call.
 fn revision(call: &Call) -> Option<i64> {
     match &call.outcome {
-        Outcome::Ok(answer) => match answer {
-            Answer::Range(_) | Answer::Put(_) | Answer::DeleteRange(_) | Answer::Txn(_) => {
-                Some(answer.revision())
+        Outcome::Ok(resp) => match resp {
+            RpcReply::Range(_) | RpcReply::Put(_) | RpcReply::DeleteRange(_) | RpcReply::Txn(_) => {
+                Some(resp.revision())
             }
             _ => None,
         },
@@ -48,8 +48,8 @@ fn revision(call: &Call) -> Option<i64> {
 }
 
 fn events(history: &History) -> impl Iterator<Item = (Nanos, i64)> + '_ {
-    let records = history.watches.iter().filter(|watch| watch.name.starts_with(RECORD));
-    let responses = records.flat_map(|watch| &watch.received);
+    let watches = history.watches.iter().filter(|watch| watch.name.starts_with(REFERENCE_WATCHER));
+    let responses = watches.flat_map(|watch| &watch.received);
     responses.filter_map(|(at, response)| {
         let newest = response.events.last()?.kv.as_ref()?.mod_revision;
         Some((*at, newest))
@@ -57,6 +57,6 @@ fn events(history: &History) -> impl Iterator<Item = (Nanos, i64)> + '_ {
 }
 
 /// Only serializable reads may be stale.
-fn must_be_new(call: &Call) -> bool {
+fn is_strict(call: &Call) -> bool {
     !matches!(&call.request, Request::Range(range) if range.serializable)
 }

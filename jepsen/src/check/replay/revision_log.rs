@@ -4,22 +4,23 @@ use std::collections::BTreeMap;
 
 use base::proto::mvccpb::Event;
 
-use super::{Fault, RECORD};
+use super::{CheckError, REFERENCE_WATCHER};
 use crate::history::{History, Nanos};
 
 /// Events of each revision from 2 on, with the time they were first observed.
-pub(in crate::check) struct Story {
+pub(in crate::check) struct EventLog {
     revisions: BTreeMap<i64, (Nanos, Vec<Event>)>,
     last: i64,
 }
 
-impl Story {
+impl EventLog {
     /// Merges the reference watchers' streams, which may overlap after reconnects.
-    pub(in crate::check) fn of(history: &History) -> Result<Story, Fault> {
+    pub(in crate::check) fn new(history: &History) -> Result<EventLog, CheckError> {
         let mut revisions: BTreeMap<i64, (Nanos, Vec<Event>)> = BTreeMap::new();
-        let records = history.watches.iter().filter(|watch| watch.name.starts_with(RECORD));
+        let watches =
+            history.watches.iter().filter(|watch| watch.name.starts_with(REFERENCE_WATCHER));
         let mut any = false;
-        for watch in records {
+        for watch in watches {
             any = true;
             let mut seen: BTreeMap<i64, (Nanos, Vec<Event>)> = BTreeMap::new();
             for (at, response) in &watch.received {
@@ -32,10 +33,10 @@ impl Story {
             for (revision, (at, events)) in seen {
                 match revisions.get_mut(&revision) {
                     // The last revision of a broken stream may be incomplete.
-                    Some(known) => {
-                        known.0 = known.0.min(at);
-                        if known.1.len() < events.len() {
-                            known.1 = events;
+                    Some(entry) => {
+                        entry.0 = entry.0.min(at);
+                        if entry.1.len() < events.len() {
+                            entry.1 = events;
                         }
                     }
                     None => drop(revisions.insert(revision, (at, events))),
@@ -43,21 +44,21 @@ impl Story {
             }
         }
         if !any {
-            return Err(Fault::Unknown("no reference watcher".to_owned()));
+            return Err(CheckError::Unknown("no reference watcher".to_owned()));
         }
         let last = revisions.keys().next_back().copied().unwrap_or(1);
-        let known = history.ending.hash_revision;
-        if known > 0 && last < known {
-            let text = format!("reference watchers saw {last} of {known} revisions");
-            return Err(Fault::Unknown(text));
+        let expected = history.ending.hash_revision;
+        if expected > 0 && last < expected {
+            let text = format!("reference watchers saw {last} of {expected} revisions");
+            return Err(CheckError::Unknown(text));
         }
         for revision in 2..=last {
             if !revisions.contains_key(&revision) {
                 let text = format!("no watcher received revision {revision} of {last}");
-                return Err(Fault::Violated(text));
+                return Err(CheckError::Violated(text));
             }
         }
-        Ok(Story { revisions, last })
+        Ok(EventLog { revisions, last })
     }
 
     pub(in crate::check) fn last(&self) -> i64 {

@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, fmt::Write as _};
 
 use orrery_plot::markup::{grouped, shorten};
 
-use super::{Cell, Compared, Recovery, Standing, Tally, compared, sorted};
+use super::{Cell, Comparison, Recovery, Tally, Validity, comparisons, sorted};
 
 /// Line and column limits for a reason. The full text is in the cell's JSON file.
 const REASON_LINES: usize = 20;
-const REASON_LINE: usize = 300;
+const REASON_COLUMNS: usize = 300;
 
 /// Renders the summary of all cells.
 pub fn results_markdown(cells: &[Cell]) -> String {
@@ -18,37 +18,37 @@ pub fn results_markdown(cells: &[Cell]) -> String {
          timings are not a benchmark.\n\n",
     );
     summary(&mut text, cells);
-    not_valid(&mut text, cells);
+    failures(&mut text, cells);
     grid(&mut text, cells);
     recovery(&mut text, cells);
-    every_cell(&mut text, cells);
+    cell_table(&mut text, cells);
     text
 }
 
 fn summary(text: &mut String, cells: &[Cell]) {
-    let ours: Vec<_> = cells.iter().filter(|cell| !cell.is_etcd()).collect();
-    let tally = Tally::of(ours.iter().copied());
+    let orrery: Vec<_> = cells.iter().filter(|cell| !cell.is_etcd()).collect();
+    let tally = Tally::new(orrery.iter().copied());
     let _ = writeln!(
         text,
         "**{}.** An unknown verdict is not a pass.\n\n| | |\n|---|---|",
-        tally.in_words()
+        tally.summary()
     );
-    let sum = |of: fn(&Cell) -> u64| grouped(ours.iter().map(|cell| of(cell)).sum());
-    let kinds = [sum(|it| it.steps.ok), sum(|it| it.steps.fail), sum(|it| it.steps.info)];
-    let five = ours.iter().filter(|cell| cell.members >= 5).count();
-    let seconds: f64 = ours.iter().map(|cell| cell.duration_s).sum();
-    let servers: BTreeSet<_> = cells.iter().map(|cell| plain(&cell.server)).collect();
-    let commits: BTreeSet<_> = ours.iter().map(|cell| plain(&cell.commit)).collect();
+    let sum = |field: fn(&Cell) -> u64| grouped(orrery.iter().map(|cell| field(cell)).sum());
+    let kinds = [sum(|c| c.steps.ok), sum(|c| c.steps.fail), sum(|c| c.steps.info)];
+    let large = orrery.iter().filter(|cell| cell.members >= 5).count();
+    let seconds: f64 = orrery.iter().map(|cell| cell.duration_s).sum();
+    let servers: BTreeSet<_> = cells.iter().map(|cell| escape(&cell.server)).collect();
+    let commits: BTreeSet<_> = orrery.iter().map(|cell| escape(&cell.commit)).collect();
     let list = |set: BTreeSet<String>| set.into_iter().collect::<Vec<_>>().join(", ");
     let rows = [
-        ("Operations", sum(|cell| cell.steps.all())),
+        ("Operations", sum(|cell| cell.steps.total())),
         ("of which ok / fail / info", kinds.join(" / ")),
         ("Requests checked", sum(|cell| cell.calls)),
         ("Faults", sum(|cell| cell.faults.len() as u64)),
         ("Leaders lost", sum(|cell| cell.leaders_lost)),
         ("Under load", format!("{:.1} h", seconds / 3600.0)),
-        ("Cells with 5 or more members", five.to_string()),
-        ("etcd reference cells", (cells.len() - ours.len()).to_string()),
+        ("Cells with 5 or more members", large.to_string()),
+        ("etcd reference cells", (cells.len() - orrery.len()).to_string()),
         ("Servers", list(servers)),
         ("Commits", list(commits)),
     ];
@@ -57,8 +57,8 @@ fn summary(text: &mut String, cells: &[Cell]) {
     }
 }
 
-fn not_valid(text: &mut String, cells: &[Cell]) {
-    let bad = |cell: &&Cell| cell.verdict != Standing::Valid;
+fn failures(text: &mut String, cells: &[Cell]) {
+    let bad = |cell: &&Cell| cell.verdict != Validity::Valid;
     let bad: Vec<_> = sorted(cells).into_iter().filter(bad).collect();
     if bad.is_empty() {
         return;
@@ -68,23 +68,23 @@ fn not_valid(text: &mut String, cells: &[Cell]) {
         let _ = writeln!(
             text,
             "\n### {}: {} under {}, seed {}, {} members ({})\n",
-            cell.verdict.word(),
-            plain(&cell.workload),
-            plain(&cell.nemesis),
+            cell.verdict.as_str(),
+            escape(&cell.workload),
+            escape(&cell.nemesis),
             cell.seed,
             cell.members,
-            plain(&cell.server)
+            escape(&cell.server)
         );
         let reasons = cell.reasons();
         if reasons.is_empty() {
             text.push_str("Nothing was checked.\n");
         }
-        for (checker, word, reason) in reasons {
-            let _ = writeln!(text, "{} ({word}):\n", plain(checker));
+        for (checker, label, reason) in reasons {
+            let _ = writeln!(text, "{} ({label}):\n", escape(checker));
             // An indented code block needs no escaping.
             for line in reason.lines().take(REASON_LINES) {
-                let line = line.replace(|it: char| it.is_control(), " ");
-                let _ = writeln!(text, "    {}", shorten(&line, REASON_LINE));
+                let line = line.replace(|c: char| c.is_control(), " ");
+                let _ = writeln!(text, "    {}", shorten(&line, REASON_COLUMNS));
             }
             if reason.lines().count() > REASON_LINES {
                 text.push_str("    …\n");
@@ -96,20 +96,21 @@ fn not_valid(text: &mut String, cells: &[Cell]) {
 
 /// Renders the count of valid cells per workload (rows) and nemesis (columns).
 fn grid(text: &mut String, cells: &[Cell]) {
-    let ours = || cells.iter().filter(|cell| !cell.is_etcd());
-    let workloads: BTreeSet<_> = ours().map(|cell| cell.workload.as_str()).collect();
-    let nemeses: BTreeSet<_> = ours().map(|cell| cell.nemesis.as_str()).collect();
+    let orrery = || cells.iter().filter(|cell| !cell.is_etcd());
+    let workloads: BTreeSet<_> = orrery().map(|cell| cell.workload.as_str()).collect();
+    let nemeses: BTreeSet<_> = orrery().map(|cell| cell.nemesis.as_str()).collect();
     text.push_str("\n## Workloads and nemeses\n\nValid cells out of all cells run.\n\n| |");
     for nemesis in &nemeses {
-        let _ = write!(text, " {} |", plain(nemesis));
+        let _ = write!(text, " {} |", escape(nemesis));
     }
     let _ = writeln!(text, "\n|---|{}", ":---:|".repeat(nemeses.len()));
     for workload in workloads {
-        let _ = write!(text, "| {} |", plain(workload));
+        let _ = write!(text, "| {} |", escape(workload));
         for nemesis in &nemeses {
-            let those = ours().filter(|cell| cell.workload == workload && cell.nemesis == *nemesis);
-            let tally = Tally::of(those);
-            let _ = match (tally.all(), tally.valid) {
+            let matching =
+                orrery().filter(|cell| cell.workload == workload && cell.nemesis == *nemesis);
+            let tally = Tally::new(matching);
+            let _ = match (tally.total(), tally.valid) {
                 (0, _) => write!(text, " |"),
                 (all, valid) if all == valid => write!(text, " {valid} of {all} |"),
                 (all, valid) => write!(text, " **{valid} of {all}** |"),
@@ -119,7 +120,7 @@ fn grid(text: &mut String, cells: &[Cell]) {
     }
 }
 
-fn every_cell(text: &mut String, cells: &[Cell]) {
+fn cell_table(text: &mut String, cells: &[Cell]) {
     text.push_str(
         "\n## Cells\n\n| verdict | workload | nemesis | members | seed | server | s | ok | fail | \
          info | requests | leaders lost | faults | p50 ms | p99 ms | ok/s | when | commit |\n\
@@ -127,19 +128,19 @@ fn every_cell(text: &mut String, cells: &[Cell]) {
     );
     for cell in sorted(cells) {
         let verdict = match cell.verdict {
-            Standing::Valid => "valid".to_owned(),
-            bad => format!("**{}**", bad.word()),
+            Validity::Valid => "valid".to_owned(),
+            bad => format!("**{}**", bad.as_str()),
         };
-        let ms = |value: Option<f64>| value.map_or("–".to_owned(), |it| format!("{it:.2}"));
-        let when: String = cell.began_at.chars().take(10).collect();
+        let ms = |value: Option<f64>| value.map_or("–".to_owned(), |ms| format!("{ms:.2}"));
+        let date: String = cell.began_at.chars().take(10).collect();
         let commit: String = cell.commit.chars().take(10).collect();
         let row = [
             verdict,
-            plain(&cell.workload),
-            plain(&cell.nemesis),
+            escape(&cell.workload),
+            escape(&cell.nemesis),
             cell.members.to_string(),
             cell.seed.to_string(),
-            plain(&cell.server),
+            escape(&cell.server),
             format!("{:.0}", cell.duration_s),
             grouped(cell.steps.ok),
             grouped(cell.steps.fail),
@@ -150,16 +151,16 @@ fn every_cell(text: &mut String, cells: &[Cell]) {
             ms(cell.p50_ms),
             ms(cell.p99_ms),
             format!("{:.0}", cell.throughput),
-            plain(&when),
-            plain(&commit),
+            escape(&date),
+            escape(&commit),
         ];
         let _ = writeln!(text, "| {} |", row.join(" | "));
     }
 }
 
 fn recovery(text: &mut String, cells: &[Cell]) {
-    let compared = compared(cells);
-    if compared.is_empty() {
+    let rows = comparisons(cells);
+    if rows.is_empty() {
         return;
     }
     text.push_str(
@@ -169,36 +170,36 @@ fn recovery(text: &mut String, cells: &[Cell]) {
          times | p50 | max | silence | not in time | etcd p50 | etcd max | etcd silence | etcd \
          not in time |\n|---|---|---:|---:|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n",
     );
-    for Compared { cell, fault, ours, etcd } in compared {
-        let show = |one: Option<Recovery>, of: fn(Recovery) -> Option<f64>| {
-            one.and_then(of).map_or("–".to_owned(), |seconds| format!("{seconds:.3}"))
+    for Comparison { cell, fault, orrery, etcd } in rows {
+        let show = |stats: Option<Recovery>, field: fn(Recovery) -> Option<f64>| {
+            stats.and_then(field).map_or("–".to_owned(), |seconds| format!("{seconds:.3}"))
         };
-        let never = |one: Option<Recovery>| match one {
-            None | Some(Recovery { never: 0, .. }) => String::new(),
-            Some(Recovery { never, .. }) => format!("**{never}**"),
+        let timeouts = |stats: Option<Recovery>| match stats {
+            None | Some(Recovery { timeouts: 0, .. }) => String::new(),
+            Some(Recovery { timeouts, .. }) => format!("**{timeouts}**"),
         };
         let row = [
-            plain(&cell.workload),
-            plain(&cell.nemesis),
+            escape(&cell.workload),
+            escape(&cell.nemesis),
             cell.members.to_string(),
             cell.seed.to_string(),
-            plain(fault),
-            ours.map_or(0, |it| it.times).to_string(),
-            show(ours, |it| it.p50),
-            show(ours, |it| it.max),
-            show(ours, |it| Some(it.outage)),
-            never(ours),
-            show(etcd, |it| it.p50),
-            show(etcd, |it| it.max),
-            show(etcd, |it| Some(it.outage)),
-            never(etcd),
+            escape(fault),
+            orrery.map_or(0, |r| r.count).to_string(),
+            show(orrery, |r| r.p50),
+            show(orrery, |r| r.max),
+            show(orrery, |r| Some(r.outage)),
+            timeouts(orrery),
+            show(etcd, |r| r.p50),
+            show(etcd, |r| r.max),
+            show(etcd, |r| Some(r.outage)),
+            timeouts(etcd),
         ];
         let _ = writeln!(text, "| {} |", row.join(" | "));
     }
 }
 
 /// Escapes text for a table cell, so that it cannot start a line, cell, link, element or emphasis.
-fn plain(text: &str) -> String {
+fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in shorten(text, 80).chars() {
         match character {

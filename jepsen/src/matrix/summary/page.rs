@@ -8,53 +8,53 @@ use orrery_plot::{
     page, table,
 };
 
-use super::{Cell, Compared, Recovery, Standing, Tally, compared, sorted};
+use super::{Cell, Comparison, Recovery, Tally, Validity, comparisons, sorted};
 
 /// Maximum number of bars in the etcd comparison. The table is complete.
-const MOST_BARS: usize = 30;
+const MAX_BARS: usize = 30;
 /// Maximum length of a reason. The cell's report has the full text.
-const REASON: usize = 1500;
+const MAX_REASON_CHARS: usize = 1500;
 
 /// Renders the overall verdict, failures, grid, recovery times and cell table.
 pub fn index_html(cells: &[Cell]) -> String {
-    let ours: Vec<_> = cells.iter().filter(|cell| !cell.is_etcd()).collect();
-    let tally = Tally::of(ours.iter().copied());
-    let word = tally.gravest().word();
-    let said = match tally.gravest() {
-        Standing::Valid => "Every cell is valid",
-        Standing::Unknown if tally.all() == 0 => "Nothing was run yet",
-        Standing::Unknown => "Some cells are inconclusive",
-        Standing::Violated => "A guarantee was violated",
+    let orrery: Vec<_> = cells.iter().filter(|cell| !cell.is_etcd()).collect();
+    let tally = Tally::new(orrery.iter().copied());
+    let label = tally.worst().as_str();
+    let headline = match tally.worst() {
+        Validity::Valid => "Every cell is valid",
+        Validity::Unknown if tally.total() == 0 => "Nothing was run yet",
+        Validity::Unknown => "Some cells are inconclusive",
+        Validity::Violated => "A guarantee was violated",
     };
-    let sum = |of: fn(&Cell) -> u64| grouped(ours.iter().map(|cell| of(cell)).sum());
+    let sum = |field: fn(&Cell) -> u64| grouped(orrery.iter().map(|cell| field(cell)).sum());
     let mut body = String::from("<h1>Fault tests</h1>\n");
     let _ = writeln!(
         body,
-        "<section class=\"banner {word}\"><div class=\"verdict {word}\">{said}</div><p>{}. {} \
+        "<section class=\"banner {label}\"><div class=\"verdict {label}\">{headline}</div><p>{}. {} \
          operations, {} requests, {} faults, {} leaders lost.</p></section>",
-        tally.in_words(),
-        sum(|cell| cell.steps.all()),
+        tally.summary(),
+        sum(|cell| cell.steps.total()),
         sum(|cell| cell.calls),
         sum(|cell| cell.faults.len() as u64),
         sum(|cell| cell.leaders_lost),
     );
-    not_valid(&mut body, cells);
-    grid(&mut body, &ours);
+    failures(&mut body, cells);
+    grid(&mut body, &orrery);
     recovery(&mut body, cells);
-    every_cell(&mut body, cells);
-    page(&format!("{word}: fault tests"), &body, "")
+    cell_table(&mut body, cells);
+    page(&format!("{label}: fault tests"), &body, "")
 }
 
-fn tag(standing: Standing) -> String {
-    let word = standing.word();
-    format!("<span class=\"tag {word}\">{word}</span>")
+fn tag(validity: Validity) -> String {
+    let label = validity.as_str();
+    format!("<span class=\"tag {label}\">{label}</span>")
 }
 
 /// Renders `name`, linked to the cell's report if there is one.
 fn link(cell: &Cell, name: &str) -> String {
     match cell.report.as_str() {
         "" => escape(name),
-        address => format!("<a href=\"{}\">{}</a>", escape(address), escape(name)),
+        url => format!("<a href=\"{}\">{}</a>", escape(url), escape(name)),
     }
 }
 
@@ -63,24 +63,24 @@ fn full_name(cell: &Cell) -> String {
     format!("{workload} under {nemesis}, seed {seed}, {members} members ({server})")
 }
 
-fn not_valid(html: &mut String, cells: &[Cell]) {
-    for cell in sorted(cells).into_iter().filter(|cell| cell.verdict != Standing::Valid) {
+fn failures(html: &mut String, cells: &[Cell]) {
+    for cell in sorted(cells).into_iter().filter(|cell| cell.verdict != Validity::Valid) {
         let _ = writeln!(html, "<h3>{} {}</h3>", tag(cell.verdict), link(cell, &full_name(cell)));
         let reasons = cell.reasons();
         if reasons.is_empty() {
             html.push_str("<p>Nothing was checked.</p>\n");
         }
-        for (checker, word, reason) in reasons {
-            let reason = escape(&shorten(reason, REASON));
-            let _ = writeln!(html, "<pre>{} ({word}): {reason}</pre>", escape(checker));
+        for (checker, label, reason) in reasons {
+            let reason = escape(&shorten(reason, MAX_REASON_CHARS));
+            let _ = writeln!(html, "<pre>{} ({label}): {reason}</pre>", escape(checker));
         }
     }
 }
 
 /// Renders one mark per cell, by workload (rows) and nemesis (columns).
-fn grid(html: &mut String, ours: &[&Cell]) {
-    let workloads: BTreeSet<_> = ours.iter().map(|cell| cell.workload.as_str()).collect();
-    let nemeses: BTreeSet<_> = ours.iter().map(|cell| cell.nemesis.as_str()).collect();
+fn grid(html: &mut String, orrery: &[&Cell]) {
+    let workloads: BTreeSet<_> = orrery.iter().map(|cell| cell.workload.as_str()).collect();
+    let nemeses: BTreeSet<_> = orrery.iter().map(|cell| cell.nemesis.as_str()).collect();
     if workloads.is_empty() {
         return;
     }
@@ -94,8 +94,8 @@ fn grid(html: &mut String, ours: &[&Cell]) {
         let _ = write!(html, "<tr><th scope=\"row\">{}</th>", escape(workload));
         for nemesis in &nemeses {
             html.push_str("<td>");
-            let those = ours.iter().filter(|it| it.workload == workload && it.nemesis == *nemesis);
-            for cell in those {
+            let matches = orrery.iter().filter(|c| c.workload == workload && c.nemesis == *nemesis);
+            for cell in matches {
                 html.push_str(&mark(cell));
             }
             html.push_str("</td>");
@@ -107,30 +107,30 @@ fn grid(html: &mut String, ours: &[&Cell]) {
 
 /// Renders a verdict symbol with a tooltip.
 fn mark(cell: &Cell) -> String {
-    let (word, sign) = match cell.verdict {
-        Standing::Valid => ("valid", "✓"),
-        Standing::Unknown => ("unknown", "?"),
-        Standing::Violated => ("violated", "✗"),
+    let (label, sign) = match cell.verdict {
+        Validity::Valid => ("valid", "✓"),
+        Validity::Unknown => ("unknown", "?"),
+        Validity::Violated => ("violated", "✗"),
     };
-    let title = escape(&format!("{word}: {}", full_name(cell)));
+    let title = escape(&format!("{label}: {}", full_name(cell)));
     let sign = link(cell, sign);
-    format!("<span class=\"tag {word}\" title=\"{title}\">{sign}</span>")
+    format!("<span class=\"tag {label}\" title=\"{title}\">{sign}</span>")
 }
 
 fn recovery(html: &mut String, cells: &[Cell]) {
-    let compared = compared(cells);
-    if compared.is_empty() {
+    let pairs = comparisons(cells);
+    if pairs.is_empty() {
         return;
     }
     html.push_str(
         "<h2>Recovery</h2>\n<p class=\"soft\">Time from the end of a fault to the next \
          acknowledged write. etcd ran with the same workload, nemesis and seed.</p>\n",
     );
-    let median = |recovery: Option<Recovery>| recovery.and_then(|it| it.p50);
-    let both = compared.iter().filter(|one| median(one.ours).and(median(one.etcd)).is_some());
-    let groups = both.take(MOST_BARS).map(|one| Group {
-        name: format!("{} · {} · {}", one.cell.workload, one.fault, one.cell.seed),
-        values: vec![median(one.ours), median(one.etcd)],
+    let median = |recovery: Option<Recovery>| recovery.and_then(|r| r.p50);
+    let both = pairs.iter().filter(|p| median(p.orrery).and(median(p.etcd)).is_some());
+    let groups = both.take(MAX_BARS).map(|pair| Group {
+        name: format!("{} · {} · {}", pair.cell.workload, pair.fault, pair.cell.seed),
+        values: vec![median(pair.orrery), median(pair.etcd)],
     });
     let groups: Vec<_> = groups.collect();
     if !groups.is_empty() {
@@ -159,35 +159,37 @@ fn recovery(html: &mut String, cells: &[Cell]) {
         Column::Number("etcd p50"),
         Column::Number("etcd max"),
     ];
-    let rows: Vec<_> = compared.iter().map(recovery_row).collect();
+    let rows: Vec<_> = pairs.iter().map(recovery_row).collect();
     table(html, &columns, &rows);
 }
 
-fn recovery_row(one: &Compared<'_>) -> Vec<String> {
-    let median = |one: Option<Recovery>| match one.and_then(|it| it.p50) {
-        Some(seconds) => Unit::Latency.show(seconds),
+fn recovery_row(pair: &Comparison<'_>) -> Vec<String> {
+    let median = |stats: Option<Recovery>| match stats.and_then(|r| r.p50) {
+        Some(seconds) => Unit::Latency.format(seconds),
         None => "–".to_owned(),
     };
-    let greatest = |one: Option<Recovery>| match one {
-        Some(Recovery { never: 1.., .. }) => "<span class=\"violated\">not in time</span>".into(),
-        Some(Recovery { max: Some(seconds), .. }) => Unit::Latency.show(seconds),
+    let max = |stats: Option<Recovery>| match stats {
+        Some(Recovery { timeouts: 1.., .. }) => {
+            "<span class=\"violated\">not in time</span>".into()
+        }
+        Some(Recovery { max: Some(seconds), .. }) => Unit::Latency.format(seconds),
         Some(Recovery { max: None, .. }) | None => "–".to_owned(),
     };
     vec![
-        link(one.cell, &one.cell.workload),
-        escape(&one.cell.nemesis),
-        one.cell.members.to_string(),
-        one.cell.seed.to_string(),
-        escape(one.fault),
-        one.ours.map_or(0, |it| it.times).to_string(),
-        median(one.ours),
-        greatest(one.ours),
-        median(one.etcd),
-        greatest(one.etcd),
+        link(pair.cell, &pair.cell.workload),
+        escape(&pair.cell.nemesis),
+        pair.cell.members.to_string(),
+        pair.cell.seed.to_string(),
+        escape(pair.fault),
+        pair.orrery.map_or(0, |r| r.count).to_string(),
+        median(pair.orrery),
+        max(pair.orrery),
+        median(pair.etcd),
+        max(pair.etcd),
     ]
 }
 
-fn every_cell(html: &mut String, cells: &[Cell]) {
+fn cell_table(html: &mut String, cells: &[Cell]) {
     html.push_str("<h2>Cells</h2>\n");
     let columns = [
         Column::Text("verdict"),
@@ -212,9 +214,9 @@ fn every_cell(html: &mut String, cells: &[Cell]) {
 
 fn row(cell: &Cell) -> Vec<String> {
     let ms = |value: Option<f64>| {
-        value.map_or("–".to_owned(), |milliseconds| Unit::Latency.show(milliseconds / 1e3))
+        value.map_or("–".to_owned(), |milliseconds| Unit::Latency.format(milliseconds / 1e3))
     };
-    let when: String = cell.began_at.chars().take(10).collect();
+    let date: String = cell.began_at.chars().take(10).collect();
     vec![
         tag(cell.verdict),
         link(cell, &cell.workload),
@@ -230,6 +232,6 @@ fn row(cell: &Cell) -> Vec<String> {
         ms(cell.p50_ms),
         ms(cell.p99_ms),
         format!("{:.0}", cell.throughput),
-        format!("<span class=\"date\">{}</span>", escape(&when)),
+        format!("<span class=\"date\">{}</span>", escape(&date)),
     ]
 }

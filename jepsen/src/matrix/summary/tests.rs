@@ -5,26 +5,26 @@ use std::collections::BTreeMap;
 use orrery_plot::wellformed;
 
 use super::*;
-use crate::history::{Run, Step};
+use crate::history::{Op, Run};
 
 const SECOND: Nanos = 1_000_000_000;
 const HOSTILE: &str = "</pre><script>a</script> | b\n# c\n```\n\"'&\0";
 
-fn checked(name: &str, verdict: Verdict) -> Checked {
-    Checked { name: name.to_owned(), verdict, checked: 10, notes: Vec::new() }
+fn result(name: &str, verdict: Verdict) -> CheckResult {
+    CheckResult { name: name.to_owned(), verdict, checked: 10, notes: Vec::new() }
 }
 
 /// Returns a run with 100 operations and one fault per recovery time (in milliseconds).
 fn history(server: &str, recoveries: &[Option<u64>]) -> History {
-    let step = |at: u64| Step {
+    let op = |i: u64| Op {
         process: 0,
         member: 0,
         f: "read".to_owned(),
         key: None,
         value: serde_json::Value::Null,
-        began: at * SECOND / 20,
-        ended: at * SECOND / 20 + at * 1_000_000,
-        kind: if at <= 90 { Kind::Ok } else { Kind::Fail },
+        began: i * SECOND / 20,
+        ended: i * SECOND / 20 + i * 1_000_000,
+        kind: if i <= 90 { Kind::Ok } else { Kind::Fail },
         result: serde_json::Value::Null,
         revision: 0,
         error: String::new(),
@@ -51,7 +51,7 @@ fn history(server: &str, recoveries: &[Option<u64>]) -> History {
             duration: 10 * SECOND,
             began_at: "2026-11-21T20:00:00Z".to_owned(),
         },
-        steps: (1..=100).map(step).collect(),
+        ops: (1..=100).map(op).collect(),
         faults: recoveries.iter().map(fault).collect(),
         ..History::default()
     };
@@ -60,7 +60,7 @@ fn history(server: &str, recoveries: &[Option<u64>]) -> History {
 }
 
 fn cell(server: &str, recoveries: &[Option<u64>], verdict: Verdict) -> Cell {
-    Cell::from(&history(server, recoveries), &[checked("replay", verdict)], "abcdef0")
+    Cell::from(&history(server, recoveries), &[result("replay", verdict)], "abcdef0")
 }
 
 /// Asserts that the page is well-formed and has no script.
@@ -71,9 +71,9 @@ fn check(html: &str) {
 }
 
 #[test]
-fn a_cell_has_the_figures_of_its_run() {
+fn cell_summarizes_run() {
     let cell = cell("orrery 0.1.0", &[Some(300), None], Verdict::Valid);
-    assert_eq!(cell.verdict, Standing::Valid);
+    assert_eq!(cell.verdict, Validity::Valid);
     assert_eq!(cell.steps, Counts { ok: 90, fail: 10, info: 0 });
     assert_eq!((cell.p50_ms, cell.p99_ms), (Some(45.0), Some(90.0)));
     assert_eq!(cell.throughput, 9.0);
@@ -83,28 +83,29 @@ fn a_cell_has_the_figures_of_its_run() {
 }
 
 #[test]
-fn a_run_in_which_nothing_was_checked_is_no_pass() {
-    assert_eq!(Cell::from(&history("orrery", &[]), &[], "").verdict, Standing::Unknown);
+fn run_without_checks_is_unknown() {
+    assert_eq!(Cell::from(&history("orrery", &[]), &[], "").verdict, Validity::Unknown);
 }
 
 #[test]
-fn cells_are_read_as_they_were_written_and_a_run_done_again_replaces_its_cell() {
+fn cells_round_trip_and_rerun_overwrites() {
     let directory = tempfile::tempdir().unwrap();
     let results = directory.path().join("results");
     assert_eq!(Cell::read_all(&results).unwrap(), []);
     let unknown = Verdict::Unknown(HOSTILE.to_owned());
-    let (ours, etcd) = (cell("orrery", &[Some(1)], unknown), cell("etcd 3.6", &[], Verdict::Valid));
+    let (orrery, etcd) =
+        (cell("orrery", &[Some(1)], unknown), cell("etcd 3.6", &[], Verdict::Valid));
     cell("orrery", &[], Verdict::Valid).write(&results).unwrap();
-    ours.write(&results).unwrap();
+    orrery.write(&results).unwrap();
     etcd.write(&results).unwrap();
-    assert_eq!(Cell::read_all(&results).unwrap(), [etcd, ours]);
+    assert_eq!(Cell::read_all(&results).unwrap(), [etcd, orrery]);
     fs::write(results.join("zzz.json"), "{").unwrap();
     let error = Cell::read_all(&results).unwrap_err().to_string();
     assert!(error.contains("zzz.json"), "{error}");
 }
 
 #[test]
-fn recovery_stands_beside_that_of_etcd_under_the_same_seed() {
+fn recovery_is_compared_with_etcd_at_same_seed() {
     let mut other_seed = cell("etcd 3.6.0", &[Some(9_990)], Verdict::Valid);
     other_seed.seed = 8;
     let cells = [
@@ -124,24 +125,24 @@ fn recovery_stands_beside_that_of_etcd_under_the_same_seed() {
 }
 
 #[test]
-fn what_is_not_valid_comes_first_with_its_reason() {
+fn failures_are_listed_first() {
     let cells = [
         cell("orrery", &[], Verdict::Valid),
         cell("orrery", &[], Verdict::Unknown("too late".to_owned())),
         cell("orrery", &[], Verdict::Violated("lost 3\nat revision 9".to_owned())),
     ];
     let text = results_markdown(&cells);
-    let place = |what: &str| text.find(what).unwrap_or_else(|| panic!("{what} in {text}"));
-    assert!(place("### violated: register under kill, seed 7") < place("### unknown: register"));
-    assert!(place("\n    lost 3\n    at revision 9\n") < place("\n    too late\n"));
-    assert!(place("### unknown: register") < place("| register | **1 of 3** |"));
+    let pos = |needle: &str| text.find(needle).unwrap_or_else(|| panic!("{needle} in {text}"));
+    assert!(pos("### violated: register under kill, seed 7") < pos("### unknown: register"));
+    assert!(pos("\n    lost 3\n    at revision 9\n") < pos("\n    too late\n"));
+    assert!(pos("### unknown: register") < pos("| register | **1 of 3** |"));
     let html = index_html(&cells);
     check(&html);
     assert!(html.contains("A guarantee was violated"));
 }
 
 #[test]
-fn hostile_text_stays_text() {
+fn escapes_hostile_text() {
     let mut cell = cell(HOSTILE, &[Some(1)], Verdict::Violated(HOSTILE.to_owned()));
     (cell.workload, cell.nemesis) = (HOSTILE.to_owned(), HOSTILE.to_owned());
     (cell.commit, cell.report) = (HOSTILE.to_owned(), HOSTILE.to_owned());
@@ -154,7 +155,7 @@ fn hostile_text_stays_text() {
 }
 
 #[test]
-fn a_matrix_without_cells_says_so() {
+fn renders_empty_matrix() {
     let html = index_html(&[]);
     check(&html);
     assert!(html.contains("Nothing was run yet"));

@@ -8,34 +8,34 @@ use prometheus_client::{
 };
 
 #[derive(Default)]
-pub struct Care {
-    pub behind: Gauge<f64, AtomicU64>,
-    pub failures: Counter,
-    pub tried: Gauge,
-    pub trial_failed: Gauge,
-    pub unfit: Gauge,
-    pub damaged: Gauge,
-    pub replaced: Counter,
+pub struct Admin {
+    pub backup_lag: Gauge<f64, AtomicU64>,
+    pub backup_failures: Counter,
+    pub restore_test_time: Gauge,
+    pub restore_test_failed: Gauge,
+    pub unfit_members: Gauge,
+    pub corrupt: Gauge,
+    pub replacements: Counter,
     pub panics: Counter,
 }
 
-impl Care {
+impl Admin {
     #[rustfmt::skip] // a table
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("orrery_backup_behind_seconds",
-            "Age of the oldest write that cannot be restored from the backup", self.behind.clone());
+            "Age of the oldest write that cannot be restored from the backup", self.backup_lag.clone());
         registry.register("orrery_backup_failures",
-            "Number of failed backup store operations", self.failures.clone());
+            "Number of failed backup store operations", self.backup_failures.clone());
         registry.register("orrery_backup_trial_timestamp_seconds",
-            "Unix time of the state reached by the last successful restore test", self.tried.clone());
+            "Unix time of the state reached by the last successful restore test", self.restore_test_time.clone());
         registry.register("orrery_backup_trial_failed",
-            "Whether the last restore test failed", self.trial_failed.clone());
+            "Whether the last restore test failed", self.restore_test_failed.clone());
         registry.register("orrery_backup_unfit_members",
-            "Number of members that could not continue the backup if elected leader", self.unfit.clone());
+            "Number of members that could not continue the backup if elected leader", self.unfit_members.clone());
         registry.register("orrery_member_damaged",
-            "Whether this member's data is corrupt or differs from its peers'", self.damaged.clone());
+            "Whether this member's data is corrupt or differs from its peers'", self.corrupt.clone());
         registry.register("orrery_members_replaced",
-            "Number of members that this leader replaced with a joining member", self.replaced.clone());
+            "Number of members that this leader replaced with a joining member", self.replacements.clone());
         registry.register("orrery_background_panics",
             "Number of panics that stopped a backup or migration task", self.panics.clone());
     }

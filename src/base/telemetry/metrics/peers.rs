@@ -41,14 +41,14 @@ impl Default for Peers {
             received_bytes: Family::default(),
             sent_failures: Family::default(),
             received_failures: Family::default(),
-            round_trip: Family::new_with_constructor(|| Histogram::doubling(0.0001, 16)),
+            round_trip: Family::new_with_constructor(|| Histogram::exponential(0.0001, 16)),
         }
     }
 }
 
 /// Metrics for the connections to one peer.
 #[derive(Clone)]
-pub struct Peer {
+pub struct PeerMetrics {
     pub sent_bytes: Counter,
     pub received_bytes: Counter,
     pub sent_failures: Counter,
@@ -58,21 +58,21 @@ pub struct Peer {
     disconnected: Counter,
 }
 
-impl Peer {
+impl PeerMetrics {
     /// Counts the peer as active until the returned guard is dropped.
     #[must_use]
-    pub fn connected(&self) -> Connected {
+    pub fn track_active(&self) -> ActiveGuard {
         self.active.inc();
-        Connected { active: self.active.clone(), disconnected: self.disconnected.clone() }
+        ActiveGuard { active: self.active.clone(), disconnected: self.disconnected.clone() }
     }
 }
 
-pub struct Connected {
+pub struct ActiveGuard {
     active: Gauge,
     disconnected: Counter,
 }
 
-impl Drop for Connected {
+impl Drop for ActiveGuard {
     fn drop(&mut self) {
         self.active.dec();
         self.disconnected.inc();
@@ -81,23 +81,23 @@ impl Drop for Connected {
 
 impl Peers {
     /// Resolves a peer's series. Call once per connection.
-    pub fn peer(&self, local: impl Display, remote: impl Display) -> Peer {
-        let both = vec![("Local", local.to_string()), ("Remote", remote.to_string())];
-        Peer {
+    pub fn peer(&self, local: impl Display, remote: impl Display) -> PeerMetrics {
+        let labels = vec![("Local", local.to_string()), ("Remote", remote.to_string())];
+        PeerMetrics {
             sent_bytes: self.sent_bytes.get_or_create_owned(&to(&remote)),
             received_bytes: self.received_bytes.get_or_create_owned(&from(&remote)),
             sent_failures: self.sent_failures.get_or_create_owned(&to(&remote)),
             received_failures: self.received_failures.get_or_create_owned(&from(&remote)),
             round_trip: self.round_trip.get_or_create_owned(&to(&remote)),
-            active: self.active.get_or_create_owned(&both),
-            disconnected: self.disconnected.get_or_create_owned(&both),
+            active: self.active.get_or_create_owned(&labels),
+            disconnected: self.disconnected.get_or_create_owned(&labels),
         }
     }
 
     /// Sets whether `remote` is in the local membership list.
-    pub fn known(&self, local: impl Display, remote: impl Display, is_known: bool) {
-        let both = vec![("Local", local.to_string()), ("Remote", remote.to_string())];
-        self.known.get_or_create_owned(&both).set(i64::from(is_known));
+    pub fn set_known(&self, local: impl Display, remote: impl Display, is_known: bool) {
+        let labels = vec![("Local", local.to_string()), ("Remote", remote.to_string())];
+        self.known.get_or_create_owned(&labels).set(i64::from(is_known));
     }
 
     #[rustfmt::skip] // a table
@@ -122,85 +122,85 @@ impl Peers {
 
 /// Metrics for Raft snapshots between members.
 pub struct Snapshots {
-    pub sent: SnapshotWay,
-    pub received: SnapshotWay,
+    pub sent: TransferMetrics,
+    pub received: TransferMetrics,
     /// Number of snapshots being installed.
     pub applying: Gauge,
     /// Time from the first chunk until the snapshot is installed.
-    pub saved: Histogram,
+    pub save_time: Histogram,
     /// Time to sync a received snapshot.
-    pub synced: Histogram,
+    pub sync_time: Histogram,
 }
 
 /// Snapshot transfer metrics for one direction.
-pub struct SnapshotWay {
+pub struct TransferMetrics {
     label: fn(&dyn Display) -> Labels,
-    under_way: Family<Labels, Gauge>,
+    inflight: Family<Labels, Gauge>,
     successes: Family<Labels, Counter>,
     failures: Family<Labels, Counter>,
-    took: Family<Labels, Histogram, fn() -> Histogram>,
+    duration: Family<Labels, Histogram, fn() -> Histogram>,
 }
 
-impl SnapshotWay {
-    fn new(label: fn(&dyn Display) -> Labels) -> SnapshotWay {
-        SnapshotWay {
+impl TransferMetrics {
+    fn new(label: fn(&dyn Display) -> Labels) -> TransferMetrics {
+        TransferMetrics {
             label,
-            under_way: Family::default(),
+            inflight: Family::default(),
             successes: Family::default(),
             failures: Family::default(),
-            took: Family::new_with_constructor(tenths),
+            duration: Family::new_with_constructor(transfer_histogram),
         }
     }
 
     /// Counts a transfer as in flight until the guard is dropped. It is recorded as failed unless
     /// [`TransferGuard::finish`] is called.
-    pub fn begin(&self, member: impl Display) -> SnapshotUnderWay<'_> {
+    pub fn begin(&self, member: impl Display) -> TransferGuard<'_> {
         let labels = (self.label)(&member);
-        self.under_way.get_or_create_owned(&labels).inc();
-        SnapshotUnderWay { way: self, labels, begun: Instant::now(), succeeded: false }
+        self.inflight.get_or_create_owned(&labels).inc();
+        TransferGuard { metrics: self, labels, start: Instant::now(), succeeded: false }
     }
 }
 
-pub struct SnapshotUnderWay<'a> {
-    way: &'a SnapshotWay,
+pub struct TransferGuard<'a> {
+    metrics: &'a TransferMetrics,
     labels: Labels,
-    begun: Instant,
+    start: Instant,
     succeeded: bool,
 }
 
-impl SnapshotUnderWay<'_> {
+impl TransferGuard<'_> {
     /// Marks the transfer as successful and returns its duration.
-    pub fn succeeded(mut self) -> Duration {
+    pub fn finish(mut self) -> Duration {
         self.succeeded = true;
-        self.begun.elapsed()
+        self.start.elapsed()
     }
 }
 
-impl Drop for SnapshotUnderWay<'_> {
+impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
-        let SnapshotUnderWay { way, labels, begun, succeeded } = self;
-        way.under_way.get_or_create_owned(labels).dec();
+        let TransferGuard { metrics, labels, start, succeeded } = self;
+        metrics.inflight.get_or_create_owned(labels).dec();
         if *succeeded {
-            way.successes.get_or_create_owned(labels).inc();
-            way.took.get_or_create_owned(labels).observe(begun.elapsed());
+            metrics.successes.get_or_create_owned(labels).inc();
+            metrics.duration.get_or_create_owned(labels).observe(start.elapsed());
         } else {
-            way.failures.get_or_create_owned(labels).inc();
+            metrics.failures.get_or_create_owned(labels).inc();
         }
     }
 }
 
-fn tenths() -> Histogram {
-    Histogram::doubling(0.1, 10)
+fn transfer_histogram() -> Histogram {
+    Histogram::exponential(0.1, 10)
 }
 
 impl Default for Snapshots {
     fn default() -> Snapshots {
         Snapshots {
-            sent: SnapshotWay::new(|member| to(&member)),
-            received: SnapshotWay::new(|member| from(&member)),
+            sent: TransferMetrics::new(|member| to(&member)),
+            received: TransferMetrics::new(|member| from(&member)),
             applying: Gauge::default(),
-            saved: tenths(),
-            synced: super::from_1_ms(),
+            save_time: transfer_histogram(),
+            sync_time: super::latency_histogram(),
         }
     }
 }
@@ -208,28 +208,28 @@ impl Default for Snapshots {
 impl Snapshots {
     #[rustfmt::skip] // a table
     pub(super) fn register(&self, registry: &mut Registry) {
-        let Snapshots { sent, received, applying, saved, synced } = self;
+        let Snapshots { sent, received, applying, save_time, sync_time } = self;
         registry.register("etcd_network_snapshot_send_inflights_total",
-            "Snapshots being sent", sent.under_way.clone());
+            "Snapshots being sent", sent.inflight.clone());
         registry.register("etcd_network_snapshot_send_success",
             "Snapshots sent", sent.successes.clone());
         registry.register("etcd_network_snapshot_send_failures",
             "Snapshots that could not be sent", sent.failures.clone());
         registry.register("etcd_network_snapshot_send_total_duration_seconds",
-            "Sending snapshots", sent.took.clone());
+            "Sending snapshots", sent.duration.clone());
         registry.register("etcd_network_snapshot_receive_inflights_total",
-            "Snapshots being received", received.under_way.clone());
+            "Snapshots being received", received.inflight.clone());
         registry.register("etcd_network_snapshot_receive_success",
             "Snapshots received", received.successes.clone());
         registry.register("etcd_network_snapshot_receive_failures",
             "Snapshots of which not all was received", received.failures.clone());
         registry.register("etcd_network_snapshot_receive_total_duration_seconds",
-            "Receiving snapshots", received.took.clone());
+            "Receiving snapshots", received.duration.clone());
         registry.register("etcd_server_snapshot_apply_in_progress_total",
             "Snapshots being put in force", applying.clone());
         registry.register("etcd_snap_db_save_total_duration_seconds",
-            "Received snapshots until they are in force", saved.clone());
+            "Received snapshots until they are in force", save_time.clone());
         registry.register("etcd_snap_db_fsync_duration_seconds",
-            "Making received snapshots durable", synced.clone());
+            "Making received snapshots durable", sync_time.clone());
     }
 }

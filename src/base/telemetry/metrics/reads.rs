@@ -14,14 +14,14 @@ pub struct Reads {
     pub slow_rounds: Counter,
     pub failed_rounds: Counter,
     /// Background rounds, which keep bounded-staleness reads from having to wait.
-    pub beacon_rounds: Counter,
-    served: ByLevel,
-    failed: ByLevel,
+    pub refresh_rounds: Counter,
+    served: LevelCounters,
+    failed: LevelCounters,
 }
 
 impl Reads {
     /// Counts a completed or failed read.
-    pub fn done(&self, level: Level, succeeded: bool) {
+    pub fn record(&self, level: Level, succeeded: bool) {
         let by_level = if succeeded { &self.served } else { &self.failed };
         by_level.counters[level as usize].inc();
     }
@@ -33,7 +33,7 @@ impl Reads {
         registry.register("etcd_server_read_indexes_failed",
             "Read indexes that could not be asked for", self.failed_rounds.clone());
         registry.register("orrery_freshness_rounds",
-            "Number of background read index requests for bounded-staleness reads", self.beacon_rounds.clone());
+            "Number of background read index requests for bounded-staleness reads", self.refresh_rounds.clone());
         registry.register("orrery_reads",
             "Number of reads served, by consistency level", self.served.family.clone());
         registry.register("orrery_reads_failed",
@@ -42,16 +42,16 @@ impl Reads {
 }
 
 /// One counter per consistency level, all created up front.
-struct ByLevel {
+struct LevelCounters {
     family: Family<Labels, Counter>,
     counters: [Counter; Level::ALL.len()],
 }
 
-impl Default for ByLevel {
-    fn default() -> ByLevel {
+impl Default for LevelCounters {
+    fn default() -> LevelCounters {
         let family = Family::<Labels, Counter>::default();
         let counter =
             |level: Level| family.get_or_create_owned(&vec![("level", level.name().to_owned())]);
-        ByLevel { counters: Level::ALL.map(counter), family }
+        LevelCounters { counters: Level::ALL.map(counter), family }
     }
 }

@@ -18,7 +18,7 @@ pub struct Timing {
 
 impl Timing {
     /// Sets the active election timeout and the typical round-trip time to the farthest voter.
-    pub fn show(&self, election: Duration, round_trip: Option<Duration>) {
+    pub fn set(&self, election: Duration, round_trip: Option<Duration>) {
         self.election.set(election.as_secs_f64());
         self.round_trip.set(round_trip.unwrap_or_default().as_secs_f64());
     }

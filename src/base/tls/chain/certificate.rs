@@ -27,16 +27,16 @@ pub struct Certificate {
     pub signature: Signature,
     pub version: X509Version,
     /// The basic constraints extension, if present.
-    pub authority: Option<BasicConstraints>,
+    pub basic: Option<BasicConstraints>,
     /// True unless the key usage extension excludes certificate signing.
     pub may_sign: bool,
     /// The extended key usages; `None` if unrestricted.
     pub purposes: Option<Purposes>,
     /// The SAN extension, raw and parsed.
-    pub names: Option<(Vec<u8>, Vec<Name>)>,
+    pub sans: Option<(Vec<u8>, Vec<Name>)>,
     pub constraints: Option<Constraints>,
     /// True if there is an unhandled critical extension.
-    pub is_beyond_us: bool,
+    pub has_unhandled: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,18 +65,18 @@ pub struct Purposes {
 
 impl Certificate {
     /// Parses a DER certificate. Returns `None` if it is malformed.
-    pub fn read(bytes: &[u8]) -> Option<Certificate> {
+    pub fn parse(bytes: &[u8]) -> Option<Certificate> {
         let mut parser = X509CertificateParser::new().with_deep_parse_extensions(false);
         let (rest, parsed) = parser.parse(bytes).ok()?;
         // The outer algorithm must match the signed one, and bit strings must be whole bytes.
-        let is_whole = parsed.signature == parsed.signature_algorithm
+        let well_formed = parsed.signature == parsed.signature_algorithm
             && parsed.signature_value.unused_bits == 0
             && parsed.public_key().subject_public_key.unused_bits == 0;
-        if !rest.is_empty() || !is_whole {
+        if !rest.is_empty() || !well_formed {
             return None;
         }
         // x509-parser does not check the tags of these fields, which the signature does not cover.
-        let [_, algorithm, bits] = &der::written(der::content(bytes)?)?[..] else { return None };
+        let [_, algorithm, bits] = &der::raw_values(der::content(bytes)?)?[..] else { return None };
         if !bits.starts_with(&[der::BIT_STRING]) {
             return None;
         }
@@ -87,50 +87,50 @@ impl Certificate {
             issuer: parsed.issuer().as_raw().to_vec(),
             serial: parsed.serial.to_bytes_be(),
             valid: valid.not_before.timestamp()..=valid.not_after.timestamp(),
-            key: Key::read(&parsed)?,
+            key: Key::parse(&parsed)?,
             signature: Signature {
                 algorithm: der::content(algorithm)?.to_vec(),
                 message: parsed.tbs_certificate.as_ref().to_vec(),
                 bits: parsed.signature_value.data.to_vec(),
             },
             version: parsed.version(),
-            authority: None,
+            basic: None,
             may_sign: true,
             purposes: None,
-            names: None,
+            sans: None,
             constraints: None,
-            is_beyond_us: false,
+            has_unhandled: false,
         };
         // Only v3 certificates may have extensions, and each at most once.
         let extensions = parsed.extensions_map().ok()?;
         if parsed.version() != X509Version::V3 && !extensions.is_empty() {
             return None;
         }
-        parsed.extensions().iter().try_for_each(|extension| certificate.extend(extension))?;
+        parsed.extensions().iter().try_for_each(|extension| certificate.add_ext(extension))?;
         Some(certificate)
     }
 
-    fn extend(&mut self, extension: &X509Extension<'_>) -> Option<()> {
+    fn add_ext(&mut self, extension: &X509Extension<'_>) -> Option<()> {
         let (id, value) = (&extension.oid, extension.value);
         if *id == oid::OID_X509_EXT_BASIC_CONSTRAINTS {
-            self.authority = Some(whole(BasicConstraints::from_der(value))?);
+            self.basic = Some(exact(BasicConstraints::from_der(value))?);
         } else if *id == oid::OID_X509_EXT_KEY_USAGE {
-            let usage = whole(KeyUsage::from_der(value))?;
+            let usage = exact(KeyUsage::from_der(value))?;
             self.may_sign = usage.flags == 0 || usage.key_cert_sign();
         } else if *id == oid::OID_X509_EXT_EXTENDED_KEY_USAGE {
-            let usage = whole(ExtendedKeyUsage::from_der(value))?;
-            let named = Purposes { server: usage.server_auth, client: usage.client_auth };
-            self.purposes = (!usage.any).then_some(named);
+            let usage = exact(ExtendedKeyUsage::from_der(value))?;
+            let purposes = Purposes { server: usage.server_auth, client: usage.client_auth };
+            self.purposes = (!usage.any).then_some(purposes);
         } else if *id == oid::OID_X509_EXT_SUBJECT_ALT_NAME {
-            let names = Name::read(value)?;
-            self.is_beyond_us |= extension.critical && names.is_empty();
-            self.names = Some((value.to_vec(), names));
+            let names = Name::parse(value)?;
+            self.has_unhandled |= extension.critical && names.is_empty();
+            self.sans = Some((value.to_vec(), names));
         } else if *id == oid::OID_X509_EXT_NAME_CONSTRAINTS {
-            let (constraints, is_all) = Constraints::read(value)?;
-            self.is_beyond_us |= extension.critical && !is_all;
+            let (constraints, all_known) = Constraints::parse(value)?;
+            self.has_unhandled |= extension.critical && !all_known;
             self.constraints = Some(constraints);
-        } else if !PASSED_OVER.contains(id) {
-            self.is_beyond_us |= extension.critical;
+        } else if !IGNORED_EXTENSIONS.contains(id) {
+            self.has_unhandled |= extension.critical;
         }
         Some(())
     }
@@ -143,7 +143,7 @@ impl Certificate {
 
 /// Known extensions that do not affect verification. Any policy is acceptable unless a CA requires
 /// one, and that takes the policy constraints extension, which is unhandled.
-const PASSED_OVER: &[oid::Oid<'static>] = &[
+const IGNORED_EXTENSIONS: &[oid::Oid<'static>] = &[
     oid::OID_X509_EXT_CERTIFICATE_POLICIES,
     oid::OID_X509_EXT_POLICY_MAPPINGS,
     oid::OID_X509_EXT_INHIBIT_ANY_POLICY,
@@ -151,7 +151,7 @@ const PASSED_OVER: &[oid::Oid<'static>] = &[
 ];
 
 impl Key {
-    fn read(certificate: &X509Certificate<'_>) -> Option<Key> {
+    fn parse(certificate: &X509Certificate<'_>) -> Option<Key> {
         let info = certificate.public_key();
         let [algorithm, _] = &der::sequence(info.raw)?[..] else { return None };
         Some(Key {
@@ -163,6 +163,6 @@ impl Key {
 }
 
 /// Returns the parsed value if there is no trailing data.
-fn whole<T, E>(parsed: Result<(&[u8], T), E>) -> Option<T> {
+fn exact<T, E>(parsed: Result<(&[u8], T), E>) -> Option<T> {
     parsed.ok().filter(|(rest, _)| rest.is_empty()).map(|(_, value)| value)
 }

@@ -9,40 +9,40 @@ use x509_parser::{
 };
 
 use super::{
-    Refusal,
+    CertError,
     certificate::{Certificate, Signature},
 };
 use crate::tls::der;
 
 /// The serial numbers revoked by one issuer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct List {
+pub struct Crl {
     issuer: Vec<u8>,
     signature: Signature,
-    numbers: HashSet<Vec<u8>>,
+    serials: HashSet<Vec<u8>>,
 }
 
-impl List {
+impl Crl {
     /// Parses a CRL. Returns `None` if it is malformed or unsupported, such as a delta CRL.
-    pub fn read(bytes: &CertificateRevocationListDer<'_>) -> Option<List> {
-        let (rest, list) = CertificateRevocationList::from_der(bytes).ok()?;
-        let is_known = list.extensions().iter().all(|it| match it.parsed_extension() {
+    pub fn parse(bytes: &CertificateRevocationListDer<'_>) -> Option<Crl> {
+        let (rest, crl) = CertificateRevocationList::from_der(bytes).ok()?;
+        let supported = crl.extensions().iter().all(|ext| match ext.parsed_extension() {
             ParsedExtension::IssuingDistributionPoint(point) => !point.indirect_crl,
-            _ => !it.critical,
+            _ => !ext.critical,
         });
-        if !rest.is_empty() || list.version() != Some(X509Version::V2) || !is_known {
+        if !rest.is_empty() || crl.version() != Some(X509Version::V2) || !supported {
             return None;
         }
         let [_, algorithm, _] = &der::sequence(bytes)?[..] else { return None };
-        let numbers = list.iter_revoked_certificates().map(|it| it.serial().to_bytes_be());
-        Some(List {
-            issuer: list.issuer().as_raw().to_vec(),
+        let serials = crl.iter_revoked_certificates().map(|cert| cert.serial().to_bytes_be());
+        Some(Crl {
+            issuer: crl.issuer().as_raw().to_vec(),
             signature: Signature {
                 algorithm: algorithm.data.to_vec(),
-                message: list.tbs_cert_list.as_ref().to_vec(),
-                bits: list.signature_value.data.to_vec(),
+                message: crl.tbs_cert_list.as_ref().to_vec(),
+                bits: crl.signature_value.data.to_vec(),
             },
-            numbers: numbers.collect(),
+            serials: serials.collect(),
         })
     }
 
@@ -55,13 +55,13 @@ impl List {
         certificate: &Certificate,
         issuer: Option<&Certificate>,
         algorithms: &[&dyn SignatureVerificationAlgorithm],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CertError> {
         if self.issuer != certificate.issuer {
             return Ok(());
         }
-        if issuer.is_some_and(|issuer| issuer.key.check(&self.signature, algorithms).is_err()) {
-            return Err(Refusal::ForgedList);
+        if issuer.is_some_and(|issuer| issuer.key.verify(&self.signature, algorithms).is_err()) {
+            return Err(CertError::BadCrlSignature);
         }
-        if self.numbers.contains(&certificate.serial) { Err(Refusal::Revoked) } else { Ok(()) }
+        if self.serials.contains(&certificate.serial) { Err(CertError::Revoked) } else { Ok(()) }
     }
 }

@@ -11,18 +11,18 @@ const COMPARISONS_MAX: usize = 250_000;
 /// A subject alternative name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Name {
-    Address(Vec<u8>),
-    Domain(String),
-    Mail {
+    Ip(Vec<u8>),
+    Dns(String),
+    Email {
         mailbox: String,
         domain: String,
     },
-    Link {
+    Uri {
         domain: String,
         text: String,
     },
     /// An unparsable name. Rejected if any name constraints apply.
-    Odd(String),
+    Invalid(String),
 }
 
 /// A CA's permitted and excluded name subtrees.
@@ -36,17 +36,17 @@ pub struct Constraints {
 /// subdomains only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Subtree {
-    Network {
+    IpRange {
         address: Vec<u8>,
         mask: Vec<u8>,
     },
-    Domain(String),
-    Mail(String),
+    Dns(String),
+    Email(String),
     Mailbox {
         mailbox: String,
         domain: String,
     },
-    Link(String),
+    Uri(String),
     /// A prefix of the subject DN. Go ignores this constraint unless it is critical.
     Subject(Vec<u8>),
 }
@@ -59,15 +59,15 @@ enum Side {
 
 impl Name {
     /// Parses a SAN extension. Returns `None` if it is malformed.
-    pub fn read(extension: &[u8]) -> Option<Vec<Name>> {
+    pub fn parse(extension: &[u8]) -> Option<Vec<Name>> {
         let mut names = Vec::new();
         for value in der::sequence(extension)? {
-            match kind(&value)? {
-                1 => names.push(Name::mail(ascii(value.data)?)),
-                2 => names.push(Name::domain(ascii(value.data)?)),
-                6 => names.push(Name::link(ascii(value.data)?)),
+            match context_tag(&value)? {
+                1 => names.push(Name::email(ascii(value.data)?)),
+                2 => names.push(Name::dns(ascii(value.data)?)),
+                6 => names.push(Name::uri(ascii(value.data)?)),
                 7 if matches!(value.data.len(), 4 | 16) => {
-                    names.push(Name::Address(value.data.to_vec()));
+                    names.push(Name::Ip(value.data.to_vec()));
                 }
                 7 => return None,
                 _ => {}
@@ -76,50 +76,50 @@ impl Name {
         Some(names)
     }
 
-    fn mail(text: &str) -> Name {
+    fn email(text: &str) -> Name {
         match mailbox(text) {
             Some((mailbox, domain)) => {
-                Name::Mail { mailbox: mailbox.to_owned(), domain: domain.to_owned() }
+                Name::Email { mailbox: mailbox.to_owned(), domain: domain.to_owned() }
             }
-            None => Name::Odd(text.to_owned()),
+            None => Name::Invalid(text.to_owned()),
         }
     }
 
-    fn domain(text: &str) -> Name {
-        let name = if is_domain(text) { Name::Domain } else { Name::Odd };
+    fn dns(text: &str) -> Name {
+        let name = if is_domain(text) { Name::Dns } else { Name::Invalid };
         name(text.to_owned())
     }
 
-    fn link(text: &str) -> Name {
+    fn uri(text: &str) -> Name {
         let parsed = text.parse::<http::Uri>().ok();
         let host = parsed.as_ref().and_then(http::Uri::host);
         let is_address =
             |host: &str| host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok();
         match host.filter(|host| !host.is_empty() && is_domain(host) && !is_address(host)) {
-            Some(domain) => Name::Link { domain: domain.to_owned(), text: text.to_owned() },
-            None => Name::Odd(text.to_owned()),
+            Some(domain) => Name::Uri { domain: domain.to_owned(), text: text.to_owned() },
+            None => Name::Invalid(text.to_owned()),
         }
     }
 
     /// Formats the name as in Go's error messages.
-    fn described(&self) -> String {
+    fn describe(&self) -> String {
         match self {
-            Name::Address(bytes) => format!("IP address \"{}\"", address(bytes)),
-            Name::Domain(name) => format!("DNS name {name:?}"),
-            Name::Mail { mailbox, domain } => format!("email address \"{mailbox}@{domain}\""),
-            Name::Link { text, .. } => format!("URI {text:?}"),
-            Name::Odd(text) => format!("{text:?}"),
+            Name::Ip(bytes) => format!("IP address \"{}\"", format_ip(bytes)),
+            Name::Dns(name) => format!("DNS name {name:?}"),
+            Name::Email { mailbox, domain } => format!("email address \"{mailbox}@{domain}\""),
+            Name::Uri { text, .. } => format!("URI {text:?}"),
+            Name::Invalid(text) => format!("{text:?}"),
         }
     }
 }
 
 impl Constraints {
     /// Parses the extension, and reports whether all constraints are handled. `None` if malformed.
-    pub fn read(extension: &[u8]) -> Option<(Constraints, bool)> {
+    pub fn parse(extension: &[u8]) -> Option<(Constraints, bool)> {
         let mut constraints = Constraints::default();
-        let mut is_all = true;
+        let mut all_known = true;
         for value in der::sequence(extension)? {
-            let subtrees = match kind(&value)? {
+            let subtrees = match context_tag(&value)? {
                 0 => &mut constraints.permitted,
                 1 => &mut constraints.excluded,
                 _ => return None,
@@ -127,16 +127,16 @@ impl Constraints {
             for subtree in der::values(value.data)? {
                 let parts = der::values(subtree.data)?;
                 let base = parts.first().filter(|_| subtree.tag() == Tag::Sequence)?;
-                match Subtree::read(base)? {
+                match Subtree::parse(base)? {
                     Some(subtree) => {
-                        is_all &= !matches!(subtree, Subtree::Subject(_));
+                        all_known &= !matches!(subtree, Subtree::Subject(_));
                         subtrees.push(subtree);
                     }
-                    None => is_all = false,
+                    None => all_known = false,
                 }
             }
         }
-        Some((constraints, is_all))
+        Some((constraints, all_known))
     }
 
     /// # Errors
@@ -147,26 +147,29 @@ impl Constraints {
             return Err("too many names and constraints".to_owned());
         }
         for name in names {
-            if let Name::Odd(text) = name {
+            if let Name::Invalid(text) = name {
                 return Err(format!("{text:?} cannot be matched against constraints"));
             }
-            self.judge(|subtree, side| subtree.holds(name, side))
-                .map_err(|why| format!("{} {why}", name.described()))?;
+            self.check_one(|subtree, side| subtree.matches(name, side))
+                .map_err(|reason| format!("{} {reason}", name.describe()))?;
         }
-        self.judge(|subtree, _| subtree.holds_subject(subject))
-            .map_err(|why| format!("subject {why}"))
+        self.check_one(|subtree, _| subtree.matches_subject(subject))
+            .map_err(|reason| format!("subject {reason}"))
     }
 
     /// Checks one name. `matches` tests it against a subtree, returning `None` for other types.
-    fn judge(&self, holds: impl Fn(&Subtree, Side) -> Option<bool>) -> Result<(), &'static str> {
-        let mut permitted = self.permitted.iter().filter_map(|it| holds(it, Side::Permitted));
+    fn check_one(
+        &self,
+        matches: impl Fn(&Subtree, Side) -> Option<bool>,
+    ) -> Result<(), &'static str> {
+        let mut permitted = self.permitted.iter().filter_map(|s| matches(s, Side::Permitted));
         if let Some(first) = permitted.next()
             && !first
-            && !permitted.any(|holds| holds)
+            && !permitted.any(|hit| hit)
         {
             return Err("is not permitted by any constraint");
         }
-        if self.excluded.iter().any(|it| holds(it, Side::Excluded) == Some(true)) {
+        if self.excluded.iter().any(|s| matches(s, Side::Excluded) == Some(true)) {
             return Err("is excluded by a constraint");
         }
         Ok(())
@@ -175,22 +178,22 @@ impl Constraints {
 
 impl Subtree {
     /// Returns `None` if malformed, and `Some(None)` for an unsupported name type.
-    fn read(base: &Any<'_>) -> Option<Option<Subtree>> {
+    fn parse(base: &Any<'_>) -> Option<Option<Subtree>> {
         let bytes = base.data;
-        Some(Some(match kind(base)? {
+        Some(Some(match context_tag(base)? {
             1 => match ascii(bytes)? {
                 text if text.contains('@') => {
                     let (mailbox, domain) = mailbox(text)?;
                     Subtree::Mailbox { mailbox: mailbox.to_owned(), domain: domain.to_owned() }
                 }
-                domain => Subtree::Mail(constraint(domain)?),
+                domain => Subtree::Email(constraint(domain)?),
             },
-            2 => Subtree::Domain(constraint(ascii(bytes)?)?),
+            2 => Subtree::Dns(constraint(ascii(bytes)?)?),
             4 => Subtree::Subject(der::content(bytes)?.to_vec()),
-            6 => Subtree::Link(constraint(ascii(bytes)?)?),
+            6 => Subtree::Uri(constraint(ascii(bytes)?)?),
             7 if matches!(bytes.len(), 8 | 32) => {
                 let (address, mask) = bytes.split_at(bytes.len() / 2);
-                Subtree::Network { address: address.to_vec(), mask: mask.to_vec() }
+                Subtree::IpRange { address: address.to_vec(), mask: mask.to_vec() }
             }
             7 => return None,
             _ => return Some(None),
@@ -198,51 +201,51 @@ impl Subtree {
     }
 
     /// Returns whether `name` is in this subtree, or `None` if their types differ.
-    fn holds(&self, name: &Name, side: Side) -> Option<bool> {
+    fn matches(&self, name: &Name, side: Side) -> Option<bool> {
         match (self, name) {
-            (Subtree::Network { address, mask }, Name::Address(bytes)) => {
+            (Subtree::IpRange { address, mask }, Name::Ip(bytes)) => {
                 let mut bits = address.iter().zip(mask).zip(bytes);
-                let is_in = address.len() == bytes.len()
+                let inside = address.len() == bytes.len()
                     && bits.all(|((network, mask), byte)| network & mask == byte & mask);
-                Some(is_in)
+                Some(inside)
             }
-            (Subtree::Domain(above), Name::Domain(domain))
-            | (Subtree::Mail(above), Name::Mail { domain, .. })
-            | (Subtree::Link(above), Name::Link { domain, .. }) => {
-                let is_in = is_within(domain, above);
-                Some(is_in || side == Side::Excluded && may_stand_for(domain, above))
+            (Subtree::Dns(base), Name::Dns(domain))
+            | (Subtree::Email(base), Name::Email { domain, .. })
+            | (Subtree::Uri(base), Name::Uri { domain, .. }) => {
+                let inside = is_within(domain, base);
+                Some(inside || side == Side::Excluded && wildcard_matches(domain, base))
             }
-            (Subtree::Mailbox { mailbox, domain }, Name::Mail { mailbox: of, domain: at }) => {
-                Some(mailbox == of && domain.eq_ignore_ascii_case(at))
+            (Subtree::Mailbox { mailbox, domain }, Name::Email { mailbox: user, domain: host }) => {
+                Some(mailbox == user && domain.eq_ignore_ascii_case(host))
             }
             (
-                Subtree::Network { .. }
-                | Subtree::Domain(_)
-                | Subtree::Mail(_)
+                Subtree::IpRange { .. }
+                | Subtree::Dns(_)
+                | Subtree::Email(_)
                 | Subtree::Mailbox { .. }
-                | Subtree::Link(_)
+                | Subtree::Uri(_)
                 | Subtree::Subject(_),
                 _,
             ) => None,
         }
     }
 
-    fn holds_subject(&self, subject: &[u8]) -> Option<bool> {
+    fn matches_subject(&self, subject: &[u8]) -> Option<bool> {
         match self {
-            Subtree::Subject(beginning) => {
-                Some(der::content(subject).is_some_and(|name| name.starts_with(beginning)))
+            Subtree::Subject(prefix) => {
+                Some(der::content(subject).is_some_and(|name| name.starts_with(prefix)))
             }
-            Subtree::Network { .. }
-            | Subtree::Domain(_)
-            | Subtree::Mail(_)
+            Subtree::IpRange { .. }
+            | Subtree::Dns(_)
+            | Subtree::Email(_)
             | Subtree::Mailbox { .. }
-            | Subtree::Link(_) => None,
+            | Subtree::Uri(_) => None,
         }
     }
 }
 
 /// Returns the context-specific tag of a `GeneralName` or of a subtree list.
-fn kind(value: &Any<'_>) -> Option<u32> {
+fn context_tag(value: &Any<'_>) -> Option<u32> {
     (value.class() == Class::ContextSpecific).then_some(value.tag().0)
 }
 
@@ -250,9 +253,9 @@ fn ascii(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok().filter(|text| text.is_ascii())
 }
 
-fn address(bytes: &[u8]) -> String {
-    let four = <[u8; 4]>::try_from(bytes).map(std::net::IpAddr::from);
-    let address = four.or_else(|_| <[u8; 16]>::try_from(bytes).map(std::net::IpAddr::from));
+fn format_ip(bytes: &[u8]) -> String {
+    let v4 = <[u8; 4]>::try_from(bytes).map(std::net::IpAddr::from);
+    let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(std::net::IpAddr::from));
     address.map(|address| address.to_string()).unwrap_or_default()
 }
 
@@ -275,18 +278,18 @@ fn constraint(text: &str) -> Option<String> {
     (text.is_empty() || is_domain(labels)).then(|| text.to_owned())
 }
 
-fn is_within(domain: &str, above: &str) -> bool {
-    let (domain, above) = (domain.to_ascii_lowercase(), above.to_ascii_lowercase());
-    match domain.strip_suffix(&above) {
+fn is_within(domain: &str, base: &str) -> bool {
+    let (domain, base) = (domain.to_ascii_lowercase(), base.to_ascii_lowercase());
+    match domain.strip_suffix(&base) {
         Some(rest) => {
-            rest.is_empty() || rest.ends_with('.') || above.is_empty() || above.starts_with('.')
+            rest.is_empty() || rest.ends_with('.') || base.is_empty() || base.starts_with('.')
         }
         None => false,
     }
 }
 
 /// Returns true if a wildcard such as `*.example.com` can match a `base` such as `bad.example.com`.
-fn may_stand_for(wildcard: &str, above: &str) -> bool {
-    let parent = |name: &str| name.find('.').map(|at| name[at..].to_ascii_lowercase());
-    wildcard.starts_with('*') && parent(wildcard).is_some_and(|it| Some(it) == parent(above))
+fn wildcard_matches(wildcard: &str, base: &str) -> bool {
+    let parent = |name: &str| name.find('.').map(|i| name[i..].to_ascii_lowercase());
+    wildcard.starts_with('*') && parent(wildcard).is_some_and(|p| Some(p) == parent(base))
 }

@@ -14,7 +14,7 @@ impl Key {
     ///
     /// # Errors
     /// Fails with Go's error message.
-    pub fn check(
+    pub fn verify(
         &self,
         signature: &Signature,
         algorithms: &[&dyn SignatureVerificationAlgorithm],
@@ -39,11 +39,11 @@ impl Key {
 /// Verifies handshake signatures, which prove possession of the certificate's key. The functions in
 /// rustls cannot be used directly because they do not parse X.509 v1 certificates.
 #[derive(Clone, Copy, Debug)]
-pub struct Signatures(WebPkiSupportedAlgorithms);
+pub struct SigVerifier(WebPkiSupportedAlgorithms);
 
-impl Signatures {
-    pub fn of(provider: &CryptoProvider) -> Signatures {
-        Signatures(provider.signature_verification_algorithms)
+impl SigVerifier {
+    pub fn new(provider: &CryptoProvider) -> SigVerifier {
+        SigVerifier(provider.signature_verification_algorithms)
     }
 
     /// Returns the algorithms accepted for certificate signatures.
@@ -56,37 +56,37 @@ impl Signatures {
         self.0.supported_schemes()
     }
 
-    pub fn check_tls12(
+    pub fn verify_tls12(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let key = key(certificate)?;
+        let key = parse_key(certificate)?;
         let scheme = self.0.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
         let (_, algorithms) =
             scheme.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
         // In TLS 1.2 the scheme determines only the hash; the curve comes from the key.
-        let algorithm = algorithms.iter().find(|it| *it.public_key_alg_id() == *key.algorithm);
+        let algorithm = algorithms.iter().find(|a| *a.public_key_alg_id() == *key.algorithm);
         let is_signed = algorithm
-            .is_some_and(|it| it.verify_signature(&key.bits, message, signed.signature()).is_ok());
+            .is_some_and(|a| a.verify_signature(&key.bits, message, signed.signature()).is_ok());
         if is_signed {
             return Ok(HandshakeSignatureValid::assertion());
         }
         Err(rustls::CertificateError::BadSignature.into())
     }
 
-    pub fn check_tls13(
+    pub fn verify_tls13(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature_with_raw_key(message, &key(certificate)?.info, signed, &self.0)
+        verify_tls13_signature_with_raw_key(message, &parse_key(certificate)?.info, signed, &self.0)
     }
 }
 
-fn key(certificate: &CertificateDer<'_>) -> Result<Key, Error> {
-    let certificate = Certificate::read(certificate);
+fn parse_key(certificate: &CertificateDer<'_>) -> Result<Key, Error> {
+    let certificate = Certificate::parse(certificate);
     Ok(certificate.ok_or(rustls::CertificateError::BadEncoding)?.key)
 }

@@ -6,33 +6,35 @@ use chrono::{Datelike, NaiveDate};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 
 use super::*;
-use crate::tls::{provider, tests::fixtures, verifier::is_for};
+use crate::tls::{provider, tests::fixtures, verifier::verify_host};
 
-const SHAPES: &str = include_str!("../../../../tests/fixtures/certificates/shapes.txt");
+const CASES: &str = include_str!("../../../../tests/fixtures/certificates/shapes.txt");
 
 fn read(names: &str) -> Option<Vec<Certificate>> {
     let der =
         |name| CertificateDer::from_pem_slice(fixtures::certificate(name).as_bytes()).unwrap();
-    names.split(',').map(|name| Certificate::read(&der(name))).collect()
+    names.split(',').map(|name| Certificate::parse(&der(name))).collect()
 }
 
-fn new_year(year: &str) -> UnixTime {
+fn start_of(year: &str) -> UnixTime {
     let date = NaiveDate::from_ymd_opt(year.parse().unwrap(), 1, 1).unwrap();
     let days = date.num_days_from_ce() - NaiveDate::default().num_days_from_ce();
     UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(days).unwrap() * 24 * 60 * 60))
 }
 
 /// Returns the fixture's success marker `taken`, or the error message.
-fn judge(shown: &str, trusted: &str, asked: &str, year: &str) -> String {
-    let Some(shown) = read(shown) else { return Refusal::Malformed.to_string() };
-    let authorities = Authorities { certificates: read(trusted).unwrap(), revoked: Vec::new() };
-    let purpose = if asked == "client" { Purpose::Client } else { Purpose::Server };
+fn verify(certs: &str, roots: &str, target: &str, year: &str) -> String {
+    let Some(certs) = read(certs) else { return CertError::Malformed.to_string() };
+    let store = TrustStore { roots: read(roots).unwrap(), crls: Vec::new() };
+    let purpose = if target == "client" { Purpose::Client } else { Purpose::Server };
     let algorithms = provider().signature_verification_algorithms.all;
-    if let Err(refusal) = authorities.check(&shown, purpose, new_year(year), algorithms) {
-        return refusal.to_string();
+    if let Err(err) = store.verify(&certs, purpose, start_of(year), algorithms) {
+        return err.to_string();
     }
-    let host = ServerName::try_from(asked.to_owned()).unwrap();
-    if purpose == Purpose::Server && is_for(&CertificateDer::from(&*shown[0].der), &host).is_err() {
+    let host = ServerName::try_from(target.to_owned()).unwrap();
+    if purpose == Purpose::Server
+        && verify_host(&CertificateDer::from(&*certs[0].der), &host).is_err()
+    {
         return "x509: certificate is for others".to_owned();
     }
     "taken".to_owned()
@@ -41,23 +43,23 @@ fn judge(shown: &str, trusted: &str, asked: &str, year: &str) -> String {
 /// Compares only message prefixes: Go gives more detail on rejected issuers, and words a few errors
 /// differently.
 #[test]
-fn certificates_are_taken_and_refused_as_go_does_it() {
+fn verification_matches_go() {
     let mut count = 0;
-    for line in SHAPES.lines() {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [shown, trusted, asked, year, ..] = words[..] else { panic!("{line}") };
-        let answer = words[4..].join(" ");
-        let ours = judge(shown, trusted, asked, year);
-        assert_eq!(ours == "taken", answer == "taken", "{line}\n{ours}");
-        let begins = |text: &str| text.split([':', '(']).take(2).collect::<String>();
-        let others = [
+    for line in CASES.lines() {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [certs, roots, target, year, ..] = fields[..] else { panic!("{line}") };
+        let expected = fields[4..].join(" ");
+        let actual = verify(certs, roots, target, year);
+        assert_eq!(actual == "taken", expected == "taken", "{line}\n{actual}");
+        let prefix = |text: &str| text.split([':', '(']).take(2).collect::<String>();
+        let differing = [
             "x509: certificate is valid for",
             "x509: certificate relies on",
             "x509: unsupported",
             "x509: no valid chains built",
         ];
-        if !others.iter().any(|words| answer.starts_with(words)) {
-            assert_eq!(begins(&ours), begins(&answer), "{line}\n{ours}");
+        if !differing.iter().any(|msg| expected.starts_with(msg)) {
+            assert_eq!(prefix(&actual), prefix(&expected), "{line}\n{actual}");
         }
         count += 1;
     }
@@ -66,19 +68,18 @@ fn certificates_are_taken_and_refused_as_go_does_it() {
 
 /// Covers the signed data, the signature and the framing around them.
 #[test]
-fn a_certificate_with_a_changed_bit_is_refused() {
-    let authorities = Authorities { certificates: read("ca").unwrap(), revoked: Vec::new() };
+fn rejects_any_bit_flip() {
+    let store = TrustStore { roots: read("ca").unwrap(), crls: Vec::new() };
     let algorithms = provider().signature_verification_algorithms.all;
-    let now = new_year("2030");
+    let now = start_of("2030");
     let chain = read("in-example,example").unwrap();
-    for (changed, bit) in (0..2).flat_map(|it| (0..chain[it].der.len() * 8).map(move |at| (it, at)))
-    {
+    for (changed, bit) in (0..2).flat_map(|i| (0..chain[i].der.len() * 8).map(move |b| (i, b))) {
         let mut der = chain[changed].der.clone();
         der[bit / 8] ^= 1 << (bit % 8);
-        let Some(other) = Certificate::read(&der) else { continue };
-        let mut shown = chain.clone();
-        shown[changed] = other;
-        let judged = authorities.check(&shown, Purpose::Client, now, algorithms);
-        assert!(judged.is_err(), "bit {bit} of certificate {changed}");
+        let Some(other) = Certificate::parse(&der) else { continue };
+        let mut certs = chain.clone();
+        certs[changed] = other;
+        let result = store.verify(&certs, Purpose::Client, now, algorithms);
+        assert!(result.is_err(), "bit {bit} of certificate {changed}");
     }
 }

@@ -8,7 +8,7 @@ use rustls::{
 
 use super::{fixtures::*, *};
 
-fn folder(cert: &str, key: &str) -> TempDir {
+fn ca_dir(cert: &str, key: &str) -> TempDir {
     let dir = TempDir::new().unwrap();
     write(&dir, "ca.crt", cert);
     write(&dir, "ca.key", key);
@@ -17,7 +17,7 @@ fn folder(cert: &str, key: &str) -> TempDir {
 
 /// Verifies with both our verifier and webpki.
 #[test]
-fn what_an_own_authority_signs_leads_to_it() {
+fn issued_certs_chain_to_external_ca() {
     for (name, forms) in [
         ("own-rsa", &["own-rsa", "own-rsa-older"][..]),
         ("own-P-256", &["own-P-256", "own-P-256-older"]),
@@ -25,13 +25,13 @@ fn what_an_own_authority_signs_leads_to_it() {
         ("own-version-1", &["own-version-1"]),
     ] {
         for form in forms {
-            let dir = folder(certificate(name), key(form));
-            let authority = Authority::open_or_make(dir.path(), 1).unwrap();
-            assert_eq!(authority.certificate(), certificate(name));
-            let pair = authority.issue(dir.path(), "m1", &[HOST.to_owned()], Usage::Both).unwrap();
+            let dir = ca_dir(certificate(name), key(form));
+            let issuer = CertificateAuthority::open_or_create(dir.path(), 1).unwrap();
+            assert_eq!(issuer.certificate(), certificate(name));
+            let pair = issuer.issue(dir.path(), "m1", &[HOST.to_owned()], Usage::Both).unwrap();
             let ca = dir.path().join("ca.crt");
-            pair.belongs_to(&ca, Usage::Both).unwrap();
-            assert!(!authority.has_signed_as_another(&pair.cert));
+            pair.verify(&ca, Usage::Both).unwrap();
+            assert!(!issuer.has_wrong_issuer(&pair.cert));
 
             let mut roots = RootCertStore::empty();
             roots.add(CertificateDer::from_pem_file(&ca).unwrap()).unwrap();
@@ -51,17 +51,18 @@ fn what_an_own_authority_signs_leads_to_it() {
 }
 
 #[test]
-fn what_is_no_authority_signs_nothing() {
+fn rejects_invalid_ca_files() {
     #[track_caller]
     fn check(cert: &str, key: &str, expected: &str) {
-        let error = Authority::open_or_make(folder(cert, key).path(), 1).err().unwrap();
+        let error =
+            CertificateAuthority::open_or_create(ca_dir(cert, key).path(), 1).err().unwrap();
         assert!(error.to_string().contains(expected), "{error}");
     }
-    let own = certificate("own-rsa");
-    check(own, key("own-P-256"), "ca.key: is not the key of /");
-    check(own, key("encrypted"), "ca.key: holds an encrypted private key");
-    check(own, "", "ca.key: holds no private key");
+    let cert = certificate("own-rsa");
+    check(cert, key("own-P-256"), "ca.key: is not the key of /");
+    check(cert, key("encrypted"), "ca.key: holds an encrypted private key");
+    check(cert, "", "ca.key: holds no private key");
     check("", key("own-rsa"), "ca.crt: holds no certificate");
-    let plain = "ca.crt: x509: certificate is not authorized to sign other certificates";
-    check(certificate("home"), key("home"), plain);
+    let expected = "ca.crt: x509: certificate is not authorized to sign other certificates";
+    check(certificate("home"), key("home"), expected);
 }

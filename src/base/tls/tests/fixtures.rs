@@ -8,7 +8,7 @@ const KEYS: &str = include_str!("../../../../tests/fixtures/certificates/keys.pe
 /// Returns the named section of a fixture file.
 fn section(text: &'static str, name: &str) -> &'static str {
     let sections = text.split("# ").filter_map(|section| section.split_once('\n'));
-    sections.into_iter().find(|(known, _)| *known == name).unwrap().1
+    sections.into_iter().find(|(title, _)| *title == name).unwrap().1
 }
 
 pub(crate) fn certificate(name: &str) -> &'static str {
@@ -26,20 +26,20 @@ pub(crate) fn write(dir: &TempDir, name: &str, content: &str) -> PathBuf {
     path
 }
 
-fn pair(dir: &TempDir, name: &str) -> Pair {
+fn pair(dir: &TempDir, name: &str) -> CertPair {
     let cert = write(dir, &format!("{name}.crt"), certificate(name));
-    Pair { cert, key: write(dir, &format!("{name}.key"), key(name)) }
+    CertPair { cert, key: write(dir, &format!("{name}.key"), key(name)) }
 }
 
-fn files(dir: &TempDir, name: &str, versions: Versions) -> Files {
+fn files(dir: &TempDir, name: &str, versions: Versions) -> TlsInfo {
     let trusted = [certificate("ca"), certificate("self")].concat();
-    Files {
-        shown: pair(dir, name),
-        dialling: None,
+    TlsInfo {
+        server: pair(dir, name),
+        client: None,
         trust: Trust::File(write(dir, "trusted.crt", &trusted)),
         client_cert_auth: true,
-        revoked: None,
-        allowed: Allowed::All,
+        crl: None,
+        allowed: AllowList::All,
         check_address: false,
         protocol: Protocol { versions, ..Protocol::default() },
         flags: FlagNames::CLIENTS,
@@ -48,20 +48,20 @@ fn files(dir: &TempDir, name: &str, versions: Versions) -> Files {
 
 /// The server uses a P-521 key.
 #[test]
-fn clients_come_in_with_certificates_as_people_make_them() {
+fn accepts_unusual_client_certs() {
     let dir = TempDir::new().unwrap();
     for versions in [Versions::Only12, Versions::Only13] {
         let server = ServerTls::load(&files(&dir, "home", versions), &[]).unwrap();
         for name in ["version-1", "P-521", "self", "any-purpose", "sha512"] {
             let client = ClientTls::load(&files(&dir, name, versions), &[]).unwrap();
-            let shaken = handshake(&server, &client);
-            assert!(shaken.is_ok(), "{name} {versions:?}: {shaken:?}");
+            let result = handshake(&server, &client);
+            assert!(result.is_ok(), "{name} {versions:?}: {result:?}");
         }
     }
 }
 
 #[test]
-fn whoever_shows_a_certificate_must_have_its_key() {
+fn rejects_cert_without_matching_key() {
     let dir = TempDir::new().unwrap();
     for versions in [Versions::Only12, Versions::Only13] {
         let server = ServerTls::load(&files(&dir, "home", versions), &[]).unwrap();
@@ -70,20 +70,20 @@ fn whoever_shows_a_certificate_must_have_its_key() {
             .with_protocol_versions(&versions.supported())
             .unwrap()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(skip_verify::Accept::new(&provider)));
+            .with_custom_certificate_verifier(Arc::new(skip_verify::SkipVerifier::new(&provider)));
         let read = |name| read::pair("", "", &pair(&dir, name), &super::provider()).unwrap();
         for (name, other) in [("version-1", "sha512"), ("sha512", "version-1")] {
-            let thief = rustls::sign::CertifiedKey::new(read(name).cert, read(other).key);
-            let thief = Arc::new(rustls::sign::SingleCertAndKey::from(thief));
-            let config = config.clone().with_client_cert_resolver(thief);
-            let refused = shake(server.current(), Arc::new(config)).err().unwrap();
-            assert!(refused.starts_with("server: "), "{name} {versions:?}: {refused}");
+            let wrong_key = rustls::sign::CertifiedKey::new(read(name).cert, read(other).key);
+            let wrong_key = Arc::new(rustls::sign::SingleCertAndKey::from(wrong_key));
+            let config = config.clone().with_client_cert_resolver(wrong_key);
+            let err = connect_with(server.current(), Arc::new(config)).err().unwrap();
+            assert!(err.starts_with("server: "), "{name} {versions:?}: {err}");
         }
     }
 }
 
 #[test]
-fn keys_are_agreed_on_as_gos_clients_prefer_it() {
+fn negotiates_go_preferred_key_exchange() {
     let dir = TempDir::new().unwrap();
     let files = files(&dir, "home", Versions::Both);
     let (server, client) = (ServerTls::load(&files, &[]), ClientTls::load(&files, &[]));
@@ -94,17 +94,17 @@ fn keys_are_agreed_on_as_gos_clients_prefer_it() {
 
 /// Covers missing newlines, surrounding text and CRLF line endings.
 #[test]
-fn files_are_read_as_people_join_them() {
+fn reads_concatenated_pem_files() {
     let dir = TempDir::new().unwrap();
-    let (own, authority) = (certificate("home"), certificate("ca"));
+    let (leaf, ca) = (certificate("home"), certificate("ca"));
     for joined in [
-        [own, authority].concat(),
-        [own.trim_end(), authority].concat(),
-        ["subject=CN = home\n", own, "\n\n", authority.trim_end()].concat(),
-        [own, authority].concat().replace('\n', "\r\n"),
+        [leaf, ca].concat(),
+        [leaf.trim_end(), ca].concat(),
+        ["subject=CN = home\n", leaf, "\n\n", ca.trim_end()].concat(),
+        [leaf, ca].concat().replace('\n', "\r\n"),
     ] {
         let mut files = files(&dir, "home", Versions::Both);
-        files.shown.cert = write(&dir, "joined.crt", &joined);
+        files.server.cert = write(&dir, "joined.crt", &joined);
         let server = ServerTls::load(&files, &[]).unwrap();
         let client = connect(&server, &ClientTls::load(&files, &[]).unwrap()).unwrap();
         assert_eq!(client.peer_certificates().unwrap().len(), 2, "{joined}");
@@ -113,16 +113,16 @@ fn files_are_read_as_people_join_them() {
 
 /// Errors are one line and name the file, and the certificate's position within it.
 #[test]
-fn what_cannot_be_used_is_named_with_the_reason() {
+fn invalid_file_errors_give_reason() {
     let dir = TempDir::new().unwrap();
     let good = files(&dir, "self", Versions::Both);
-    let (own, authority) = (certificate("self"), certificate("ca"));
+    let (leaf, ca) = (certificate("self"), certificate("ca"));
     #[track_caller]
-    fn check(dir: &TempDir, good: &Files, file: &str, content: &str, expected: &str) {
+    fn check(dir: &TempDir, good: &TlsInfo, file: &str, content: &str, expected: &str) {
         let (mut files, path) = (good.clone(), write(dir, file, content));
         match file {
-            "cert" => files.shown.cert = path,
-            "key" => files.shown.key = path,
+            "cert" => files.server.cert = path,
+            "key" => files.server.key = path,
             _ => files.trust = Trust::File(path),
         }
         let error = ServerTls::load(&files, &[]).err().unwrap().to_string();
@@ -135,16 +135,20 @@ fn what_cannot_be_used_is_named_with_the_reason() {
         ("key", key("encrypted-older").to_owned(), ": holds an encrypted private key"),
         ("key", key("secp256k1").to_owned(), ": unsupported private key: it must be RSA"),
         ("key", cut(key("self")), ": private key is truncated"),
-        ("key", own.to_owned(), ": holds no private key, but a certificate"),
+        ("key", leaf.to_owned(), ": holds no private key, but a certificate"),
         ("key", key("home").to_owned(), ")"),
-        ("cert", cut(own), ": certificate 1 is truncated"),
-        ("cert", own.to_owned() + &cut(authority), ": certificate 2 is truncated"),
-        ("cert", cut(own) + "\n" + authority, ": certificate 1 "),
-        ("cert", own.replace("MII", "M!I"), ": certificate 1 is corrupt"),
+        ("cert", cut(leaf), ": certificate 1 is truncated"),
+        ("cert", leaf.to_owned() + &cut(ca), ": certificate 2 is truncated"),
+        ("cert", cut(leaf) + "\n" + ca, ": certificate 1 "),
+        ("cert", leaf.replace("MII", "M!I"), ": certificate 1 is corrupt"),
         ("cert", key("self").to_owned(), ": holds no certificate, but a private key"),
         ("cert", certificate("home").to_owned(), ": tls: private key does not match public key"),
-        ("trusted", own.to_owned() + &cut(authority), ": certificate 2 is truncated"),
-        ("trusted", own.to_owned() + &own.replace("MII", "MIJ"), ": certificate 2 cannot be read"),
+        ("trusted", leaf.to_owned() + &cut(ca), ": certificate 2 is truncated"),
+        (
+            "trusted",
+            leaf.to_owned() + &leaf.replace("MII", "MIJ"),
+            ": certificate 2 cannot be read",
+        ),
     ];
     for (file, content, expected) in cases {
         check(&dir, &good, file, &content, expected);

@@ -5,15 +5,15 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::json;
 
-use super::as_json;
+use super::mark_json;
 use crate::{
-    backup::{Error, Goal, History, Line, Name, Plan, Restoration},
+    backup::{BackupTimeline, Error, History, ObjectName, Restore, RestorePlan, RestoreTarget},
     cli::{
-        admin::Backup,
+        admin::BackupArgs,
         history::{
             changes::Changes,
             reader::{Cluster, State},
-            scope::below,
+            scope::prefix_range,
         },
         progress::Progress,
         scratch::Scratch,
@@ -38,9 +38,12 @@ pub(crate) struct Arguments {
     output: Output,
 
     #[command(flatten)]
-    backup: Backup,
+    backup: BackupArgs,
 
-    #[command(flatten, next_help_heading = "Connection options (to compare with a running cluster)")]
+    #[command(
+        flatten,
+        next_help_heading = "Connection options (to compare with a running cluster)"
+    )]
     connection: Connection,
 }
 
@@ -58,23 +61,23 @@ struct Verifier<'a> {
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
         let mut report = Report::new(self.output.format);
-        let verified = self.verify(&mut report).await;
-        let text = verified.as_ref().cloned().unwrap_or_default();
-        print(&report.fields(text, &json!({ "verified": verified.is_ok() })));
-        verified.map(|_| String::new())
+        let result = self.verify(&mut report).await;
+        let text = result.as_ref().cloned().unwrap_or_default();
+        print(&report.fields(text, &json!({ "verified": result.is_ok() })));
+        result.map(|_| String::new())
     }
 
     /// Verifies the backup and returns the summary line.
     async fn verify(&self, report: &mut Report) -> Result<String, Failure> {
-        let target = self.backup.open("nothing to verify")?;
-        let (mut running, mut choice) = (None, self.backup.choice());
+        let store = self.backup.open("nothing to verify")?;
+        let (mut live_prefix, mut selector) = (None, self.backup.selector());
         if self.connection.has_endpoints() {
-            let cluster = Cluster::reach(&self.connection).await?;
+            let cluster = Cluster::connect(&self.connection).await?;
             let member = cluster.member().await?;
-            choice = cluster.choice(&self.backup, member.as_ref());
-            running = Some(member.and_then(|it| it.standby_prefix).unwrap_or_default());
+            selector = cluster.selector(&self.backup, member.as_ref());
+            live_prefix = Some(member.and_then(|it| it.standby_prefix).unwrap_or_default());
         }
-        let history = History::choose(&target, &choice).await.map_err(failed)?;
+        let history = History::select(&store, &selector).await.map_err(failed)?;
         let (scratch, progress) = (Scratch::new(None)?, Progress::new("verifying"));
         print(&report.list("checks"));
         let mut verifier = Verifier {
@@ -89,109 +92,115 @@ impl Arguments {
         let (name, bytes, problems) =
             (history.identity.name(), HumanBytes(verifier.bytes), verifier.problems);
         drop(verifier);
-        let to = as_json(last.as_ref().map(|it| it.reached));
+        let to = mark_json(last.as_ref().map(|it| it.reached));
         print(
             &report.fields(String::new(), &json!({ "history": name, "bytes": bytes.0, "to": to })),
         );
         let (Some(last), 0) = (last, problems) else {
             return Err(failed(format!("history {name} has failed verification; see above")));
         };
-        let verified = format!("Verified {bytes} of history {name}, up to {}", last.reached);
-        let restored = State::restored(last, &history.lines[history.lines.len() - 1], scratch)?;
-        let Some(prefix) = running else {
-            return Ok(format!("{verified}. Pass --endpoints to compare it with the cluster.\n"));
+        let summary = format!("Verified {bytes} of history {name}, up to {}", last.reached);
+        let restored =
+            State::restored(last, &history.timelines[history.timelines.len() - 1], scratch)?;
+        let Some(prefix) = live_prefix else {
+            return Ok(format!("{summary}. Pass --endpoints to compare it with the cluster.\n"));
         };
         // Reconnect, because the token may have expired.
-        let cluster = Cluster::reach(&self.connection).await?;
-        let live = State::Here(&cluster, restored.revision());
-        match Changes::new([&restored, &live], &[below(prefix.as_bytes())]).await?.next().await? {
+        let cluster = Cluster::connect(&self.connection).await?;
+        let live = State::Live(&cluster, restored.revision());
+        match Changes::new([&restored, &live], &[prefix_range(prefix.as_bytes())])
+            .await?
+            .next()
+            .await?
+        {
             Some(it) => Err(failed(format!(
                 "{} differs from the cluster's at {live}",
                 kubernetes::key(&it.key)
             ))),
-            None => Ok(format!("{verified}. The cluster has the same keys at that revision.\n")),
+            None => Ok(format!("{summary}. The cluster has the same keys at that revision.\n")),
         }
     }
 }
 
 impl Verifier<'_> {
     /// Reports one check. `result` is `ok`, `empty` or `FAILED`.
-    fn tell(&mut self, result: &str, detail: &str) {
+    fn report_check(&mut self, result: &str, detail: &str) {
         let json = || json!({ "result": result.to_lowercase(), "detail": detail });
         self.progress.print(&self.report.item(format!("{result:8}{detail}\n"), json));
     }
 
     /// Verifies a history and returns its latest state, if that is restorable.
-    async fn history(&mut self, history: &History) -> Result<Option<Restoration>, Error> {
-        let mut lines = Vec::new();
-        for line in &history.lines {
-            let checkpoints = line.checkpoints().await?;
-            let pieces =
-                line.pieces_after(checkpoints.first().map_or(u64::MAX, |it| it.last)).await?;
+    async fn history(&mut self, history: &History) -> Result<Option<Restore>, Error> {
+        let mut timelines = Vec::new();
+        for timeline in &history.timelines {
+            let checkpoints = timeline.checkpoints().await?;
+            let chunks =
+                timeline.chunks_after(checkpoints.first().map_or(u64::MAX, |it| it.last)).await?;
             self.bytes = checkpoints
                 .iter()
-                .chain(&pieces)
+                .chain(&chunks)
                 .map(|it| it.bytes)
                 .fold(self.bytes, u64::saturating_add);
-            lines.push((line, checkpoints, pieces.iter().map(|name| name.last).max()));
+            timelines.push((timeline, checkpoints, chunks.iter().map(|name| name.last).max()));
         }
         let mut last = None;
-        for (line, checkpoints, log_end) in lines {
+        for (timeline, checkpoints, log_end) in timelines {
             (last, self.expected) = (None, None);
-            for error in line.read_unused().await? {
-                self.tell("FAILED", &format!("{error}; no restore needs it"));
+            for error in timeline.verify_unused().await? {
+                self.report_check("FAILED", &format!("{error}; no restore needs it"));
                 self.problems += 1;
             }
             if checkpoints.is_empty() {
-                self.tell("empty", &format!("{} has no checkpoint", line.name()));
+                self.report_check("empty", &format!("{} has no checkpoint", timeline.name()));
             }
-            for (at, checkpoint) in checkpoints.iter().enumerate() {
+            for (i, checkpoint) in checkpoints.iter().enumerate() {
                 // A checkpoint may finish uploading before the log that leads up to it.
-                let next = checkpoints.get(at + 1).filter(|next| Some(next.last) <= log_end);
-                let goal = next.map_or(Goal::Newest, |next| Goal::Index(next.last));
-                let (verified, from) =
-                    (self.part(line, *checkpoint, goal).await, checkpoint.mark());
-                match &verified {
-                    Ok(made) => self.tell("ok", &format!("{from} to {}", made.reached)),
-                    Err(
-                        error @ (Error::Unreachable(_) | Error::Setting(_) | Error::Storage(_)),
-                    ) => return Err(error.clone()),
-                    Err(error) => self.tell("FAILED", &format!("{from}: {error}")),
+                let next = checkpoints.get(i + 1).filter(|next| Some(next.last) <= log_end);
+                let target =
+                    next.map_or(RestoreTarget::Latest, |next| RestoreTarget::Index(next.last));
+                let (result, from) = (
+                    self.verify_checkpoint(timeline, *checkpoint, target).await,
+                    checkpoint.mark(),
+                );
+                match &result {
+                    Ok(state) => self.report_check("ok", &format!("{from} to {}", state.reached)),
+                    Err(error @ (Error::Unreachable(_) | Error::Config(_) | Error::Storage(_))) => {
+                        return Err(error.clone());
+                    }
+                    Err(error) => self.report_check("FAILED", &format!("{from}: {error}")),
                 }
-                self.problems += usize::from(verified.is_err());
-                last = verified.ok();
+                self.problems += usize::from(result.is_err());
+                last = result.ok();
             }
         }
         Ok(last)
     }
 
-    async fn part(
+    async fn verify_checkpoint(
         &mut self,
-        line: &Line,
-        checkpoint: Name,
-        goal: Goal,
-    ) -> Result<Restoration, Error> {
+        timeline: &BackupTimeline,
+        checkpoint: ObjectName,
+        target: RestoreTarget,
+    ) -> Result<Restore, Error> {
         let expected = self.expected.take();
-        let plan = Plan::from_checkpoint(line, checkpoint, goal).await?;
+        let plan = RestorePlan::from_checkpoint(timeline, checkpoint, target).await?;
         let mut count = |bytes| self.progress.add(bytes, self.bytes);
-        let mut made = Restoration::import(&plan, self.storage.clone(), &mut count).await?;
+        let mut state = Restore::import(&plan, self.storage.clone(), &mut count).await?;
         if expected.is_some() && expected != Some(digest(&self.storage).await?) {
-            return Err(Error::Lacks(
-                "the checkpoint does not match the replayed log".into(),
-            ));
+            return Err(Error::NotFound("the checkpoint does not match the replayed log".into()));
         }
-        made.replay(&plan.stretch, &mut count, &mut |_, _| ()).await?;
-        if !plan.stretch.missing.is_empty() {
-            return Err(Error::Lacks(plan.stretch.missing.join("; ")));
+        state.replay(&plan.range, &mut count, &mut |_, _| ()).await?;
+        if !plan.range.missing.is_empty() {
+            return Err(Error::NotFound(plan.range.missing.join("; ")));
         }
-        if goal != Goal::Newest {
+        if target != RestoreTarget::Latest {
             self.expected = Some(digest(&self.storage).await?);
         }
-        Ok(made)
+        Ok(state)
     }
 }
 
 async fn digest(storage: &Storage) -> Result<u64, Error> {
     let snapshot = storage.snapshot();
-    off_thread(move || state_digest(&snapshot)).await.map_err(|it| Error::Lacks(it.to_string()))
+    off_thread(move || state_digest(&snapshot)).await.map_err(|it| Error::NotFound(it.to_string()))
 }

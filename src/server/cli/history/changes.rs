@@ -7,11 +7,11 @@ use prost::Message;
 use tonic::Code;
 
 use super::reader::State;
-use crate::{cli::progress::Progress, mvcc::Pages};
+use crate::{cli::progress::Progress, mvcc::Pager};
 use base::{
     proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
     tool::{
-        client::of_status,
+        client::rpc_failure,
         failure::{Failure, failed},
     },
 };
@@ -25,10 +25,10 @@ const PAGE_KEYS_MAX: i64 = 4096;
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
 /// A key with its old and new versions.
-pub(crate) struct Changed {
+pub(crate) struct KeyChange {
     pub(crate) key: Bytes,
-    pub(crate) then: Option<KeyValue>,
-    pub(crate) later: Option<KeyValue>,
+    pub(crate) old: Option<KeyValue>,
+    pub(crate) new: Option<KeyValue>,
 }
 
 /// Yields the keys whose value or lease differs, in key order.
@@ -44,7 +44,7 @@ struct Reader<'a> {
     /// Remaining ranges, in order.
     ranges: VecDeque<RangeRequest>,
     /// Cursor into the first range, if the state was restored from a backup.
-    pages: Option<Pages>,
+    pages: Option<Pager>,
     limit: i64,
     page: VecDeque<KeyValue>,
 }
@@ -62,17 +62,17 @@ impl<'a> Changes<'a> {
         let mut keys = 0;
         for side in &mut sides {
             for range in ranges {
-                let counted = side.state.range(RangeRequest { count_only: true, ..range.clone() });
-                let count = counted.await?.count.unsigned_abs();
+                let resp = side.state.range(RangeRequest { count_only: true, ..range.clone() });
+                let count = resp.await?.count.unsigned_abs();
                 side.ranges.extend((count > 0).then(|| range.clone()));
                 keys += count;
             }
         }
-        Ok(Changes { sides, keys, progress: Progress::of_keys("comparing") })
+        Ok(Changes { sides, keys, progress: Progress::for_keys("comparing") })
     }
 
     /// Returns the next change, or `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<Changed>, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<Option<KeyChange>, Failure> {
         loop {
             for side in &mut self.sides {
                 while side.page.is_empty() && !side.ranges.is_empty() {
@@ -80,12 +80,12 @@ impl<'a> Changes<'a> {
                     self.progress.add(side.page.len() as u64, self.keys);
                 }
             }
-            let firsts = self.sides.iter().filter_map(|side| side.page.front());
-            let Some(key) = firsts.map(|kv| &kv.key).min().cloned() else { return Ok(None) };
-            let [then, later] =
+            let heads = self.sides.iter().filter_map(|side| side.page.front());
+            let Some(key) = heads.map(|kv| &kv.key).min().cloned() else { return Ok(None) };
+            let [old, new] =
                 self.sides.each_mut().map(|it| it.page.pop_front_if(|kv| kv.key == key));
-            if content(then.as_ref()) != content(later.as_ref()) {
-                return Ok(Some(Changed { key, then, later }));
+            if content(old.as_ref()) != content(new.as_ref()) {
+                return Ok(Some(KeyChange { key, old, new }));
             }
         }
     }
@@ -110,25 +110,24 @@ impl Reader<'_> {
                     .map_or_else(|| restored.view.pages(range), Ok)
                     .map_err(failed)?;
                 self.page = restored.view.next_page(&mut pages).map_err(failed)?.into();
-                self.pages = Some(pages).filter(|pages| !pages.are_done());
+                self.pages = Some(pages).filter(|pages| !pages.is_done());
                 self.pages.is_some()
             }
-            State::Here(cluster, revision) => {
-                let asked =
-                    RangeRequest { revision: *revision, limit: self.limit, ..range.clone() };
+            State::Live(cluster, revision) => {
+                let req = RangeRequest { revision: *revision, limit: self.limit, ..range.clone() };
                 let bytes_max = if self.limit > 1 { PAGE_BYTES_MAX } else { usize::MAX };
-                let page =
-                    match cluster.kv().max_decoding_message_size(bytes_max).range(asked).await {
-                        Err(it)
-                            if self.limit > 1
-                                && it.code() == Code::OutOfRange
-                                && it.message().contains("too large") =>
-                        {
-                            self.limit = (self.limit / 8).max(1);
-                            return Ok(());
-                        }
-                        answer => answer.map_err(of_status)?.into_inner(),
-                    };
+                let page = match cluster.kv().max_decoding_message_size(bytes_max).range(req).await
+                {
+                    Err(it)
+                        if self.limit > 1
+                            && it.code() == Code::OutOfRange
+                            && it.message().contains("too large") =>
+                    {
+                        self.limit = (self.limit / 8).max(1);
+                        return Ok(());
+                    }
+                    resp => resp.map_err(rpc_failure)?.into_inner(),
+                };
                 if page.encoded_len() < PAGE_BYTES_MAX / 8 {
                     self.limit = (self.limit * 2).min(PAGE_KEYS_MAX);
                 }

@@ -4,11 +4,11 @@ use clap::Args;
 use serde_json::json;
 
 use super::{
-    changes::Changed,
-    reader::{Cluster, Past},
+    changes::KeyChange,
+    reader::{Cluster, StateResolver},
     scope::Scope,
 };
-use crate::cli::admin::{Backup, Fallback, Moment, moment};
+use crate::cli::admin::{BackupArgs, Fallback, PointInTime, parse_point};
 use base::{
     kubernetes,
     proto::mvccpb::KeyValue,
@@ -22,12 +22,12 @@ pub(crate) struct Arguments {
 
     /// Start of the comparison: a revision, a time such as 2026-12-20T14:03:07Z, or an age such as
     /// 10m.
-    #[arg(long, value_name = "MOMENT", value_parser = moment)]
-    from: Moment,
+    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    from: PointInTime,
 
     /// End of the comparison, in the same forms as --from [default: now].
-    #[arg(long, value_name = "MOMENT", value_parser = moment)]
-    to: Option<Moment>,
+    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    to: Option<PointInTime>,
 
     #[command(flatten)]
     fallback: Fallback,
@@ -43,53 +43,54 @@ pub(crate) struct Arguments {
     connection: Connection,
 
     #[command(flatten)]
-    backup: Backup,
+    backup: BackupArgs,
 }
 
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let cluster = Cluster::reach(&self.connection).await?;
-        let past = Past::of(&cluster, &self.scope.prefix(), &self.backup, self.fallback).await?;
-        let (then, later) = (past.state(Some(self.from)).await?, past.state(self.to).await?);
-        let (mut changes, mut count) = (self.scope.changes([&then, &later]).await?, 0_u64);
+        let cluster = Cluster::connect(&self.connection).await?;
+        let resolver =
+            StateResolver::new(&cluster, &self.scope.prefix(), &self.backup, self.fallback).await?;
+        let (old, new) = (resolver.state(Some(self.from)).await?, resolver.state(self.to).await?);
+        let (mut changes, mut count) = (self.scope.changes([&old, &new]).await?, 0_u64);
         let mut report = Report::new(self.output.format);
         print(&report.list("changes"));
-        while let Some(Changed { key, then, later }) = changes.next().await? {
-            let what = match (&then, &later) {
+        while let Some(KeyChange { key, old, new }) = changes.next().await? {
+            let change = match (&old, &new) {
                 (None, _) => "created",
                 (_, None) => "deleted",
                 _ => "changed",
             };
-            let lines = (!self.keys_only).then(|| difference(then.as_ref(), later.as_ref()));
+            let lines = (!self.keys_only).then(|| diff_fields(old.as_ref(), new.as_ref()));
             let key = kubernetes::key(&key);
-            let text = format!("{what}  {key}\n{}", indented(lines.as_deref().unwrap_or_default()));
-            let json = || json!({ "key": key, "change": what, "difference": lines });
+            let text = format!("{change}  {key}\n{}", indent(lines.as_deref().unwrap_or_default()));
+            let json = || json!({ "key": key, "change": change, "difference": lines });
             changes.progress.print(&report.item(text, json));
             count += 1;
         }
-        let text = format!("Keys that differ between {then} and {later}: {count}.\n");
-        let json = json!({ "from": then.revision(), "to": later.revision(), "count": count });
+        let text = format!("Keys that differ between {old} and {new}: {count}.\n");
+        let json = json!({ "from": old.revision(), "to": new.revision(), "count": count });
         changes.progress.print(&report.fields(text, &json));
         Ok(String::new())
     }
 }
 
 /// Returns the changed fields, one per line.
-pub(crate) fn difference(then: Option<&KeyValue>, later: Option<&KeyValue>) -> Vec<String> {
+pub(crate) fn diff_fields(old: Option<&KeyValue>, new: Option<&KeyValue>) -> Vec<String> {
     let fields = |kv: Option<&KeyValue>| {
         kv.map(|kv| kubernetes::fields(&kv.key, &kv.value)).unwrap_or_default()
     };
-    let mut lines = kubernetes::difference(&fields(then), &fields(later));
-    if lines.is_empty() && then.map(|kv| &kv.value) != later.map(|kv| &kv.value) {
+    let mut lines = kubernetes::diff(&fields(old), &fields(new));
+    if lines.is_empty() && old.map(|kv| &kv.value) != new.map(|kv| &kv.value) {
         lines.push("(only hidden fields differ)".to_owned());
     }
-    if let Some((then, later)) = then.zip(later).filter(|(then, later)| then.lease != later.lease) {
+    if let Some((old, new)) = old.zip(new).filter(|(old, new)| old.lease != new.lease) {
         let name = |id: i64| if id == 0 { "none".to_owned() } else { format!("{id:016x}") };
-        lines.push(format!("(lease: {}, then {})", name(then.lease), name(later.lease)));
+        lines.push(format!("(lease: {}, then {})", name(old.lease), name(new.lease)));
     }
     lines
 }
 
-pub(crate) fn indented(lines: &[String]) -> String {
+pub(crate) fn indent(lines: &[String]) -> String {
     lines.iter().map(|line| format!("    {line}\n")).collect()
 }

@@ -51,13 +51,13 @@ impl Scope {
         states: [&'a State<'a>; 2],
     ) -> Result<Changes<'a>, Failure> {
         let changes = Changes::new(states, &self.ranges(states).await?).await?;
-        let ([then, later], prefix) = (states, self.prefix());
+        let ([old, new], prefix) = (states, self.prefix());
         match &self.namespace {
             _ if changes.keys > 0 => {}
-            None => eprintln!("Warning: no key begins with {prefix:?} at {then} or at {later}."),
+            None => eprintln!("Warning: no key begins with {prefix:?} at {old} or at {new}."),
             Some(name) => {
                 return Err(failed(format!(
-                    "there is no namespace {name} under {prefix} at {then} or at {later}; check \
+                    "there is no namespace {name} under {prefix} at {old} or at {new}; check \
                      its name and --etcd-prefix"
                 )));
             }
@@ -67,7 +67,7 @@ impl Scope {
 
     async fn ranges(&self, states: [&State<'_>; 2]) -> Result<Vec<RangeRequest>, Failure> {
         let prefix = self.prefix().into_bytes();
-        let Some(namespace) = &self.namespace else { return Ok(vec![below(&prefix)]) };
+        let Some(namespace) = &self.namespace else { return Ok(vec![prefix_range(&prefix)]) };
         let (mut all, more) =
             tokio::try_join!(kinds(states[0], &prefix), kinds(states[1], &prefix))?;
         all.extend(more);
@@ -75,26 +75,27 @@ impl Scope {
             all.extend(SERVICES.1.map(<[u8]>::to_vec));
         }
         let key = [&prefix[..], b"namespaces/", namespace.as_bytes()].concat().into();
-        let objects =
-            all.iter().map(|kind| below(&[&prefix, kind, namespace.as_bytes(), b"/"].concat()));
+        let objects = all
+            .iter()
+            .map(|kind| prefix_range(&[&prefix, kind, namespace.as_bytes(), b"/"].concat()));
         let mut ranges: Vec<_> =
             objects.chain([RangeRequest { key, ..Default::default() }]).collect();
-        ranges.sort_by(|one, other| one.key.cmp(&other.key));
+        ranges.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(ranges)
     }
 }
 
 /// Returns the prefixes of all Kubernetes kinds, relative to `registry`. Costs one read per kind.
 async fn kinds(state: &State<'_>, registry: &[u8]) -> Result<BTreeSet<Vec<u8>>, Failure> {
-    let mut next = RangeRequest { limit: 1, keys_only: true, ..below(registry) };
+    let mut next = RangeRequest { limit: 1, keys_only: true, ..prefix_range(registry) };
     let mut kinds = BTreeSet::new();
     while let Some(first) = state.range(next.clone()).await?.kvs.pop() {
-        let usual = [REGISTRY, first.key.strip_prefix(registry).unwrap_or_default()].concat();
-        next.key = match kind_of(&usual).strip_prefix(REGISTRY) {
+        let canonical = [REGISTRY, first.key.strip_prefix(registry).unwrap_or_default()].concat();
+        next.key = match kind_of(&canonical).strip_prefix(REGISTRY) {
             None => [&first.key[..], &[0]].concat().into(),
             Some(kind) => {
                 kinds.insert(kind.to_vec());
-                below(&[registry, kind].concat()).range_end
+                prefix_range(&[registry, kind].concat()).range_end
             }
         };
     }
@@ -102,7 +103,7 @@ async fn kinds(state: &State<'_>, registry: &[u8]) -> Result<BTreeSet<Vec<u8>>, 
 }
 
 /// Returns a request for all keys with `prefix`.
-pub(crate) fn below(prefix: &[u8]) -> RangeRequest {
+pub(crate) fn prefix_range(prefix: &[u8]) -> RangeRequest {
     let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
         None => vec![0],

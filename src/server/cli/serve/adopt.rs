@@ -16,18 +16,18 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-pub(super) use etcd_files::{is_adopted, set_aside, wal_dir};
+pub(super) use etcd_files::{is_adopted, preserve_etcd_files, wal_dir};
 
-use self::selection::Next;
-use super::identity::Reach;
+use self::selection::Action;
+use super::identity::PeerDialer;
 use crate::{
     config::Config,
-    etcd_format::{self, LeftBehind, Membership, Origin, Restored, Source},
+    etcd_format::{self, ClusterSpec, EtcdDataDir, Membership, Origin, Source},
     raft::{
         self,
-        transport::{Claim, Stand, fetch_claim, tell_claim},
+        transport::{AdoptionVote, Claim, fetch_claim, serve_claim},
     },
-    storage::{Format, Place, Storage, off_thread},
+    storage::{Format, Location, Storage, off_thread},
 };
 use base::{
     data_dir::DataDir,
@@ -37,42 +37,43 @@ use base::{
 };
 
 /// Interval between polls of the other members.
-const ROUND: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval between log messages that list the missing members.
-const TELLING: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns once this member has imported the state or knows that another member has won.
 pub(super) async fn adopt(
     config: &Config,
     data_dir: &DataDir,
-    reach: &Reach,
+    dialer: &PeerDialer,
 ) -> anyhow::Result<Identity> {
-    let left = etcd_files::left_behind(config);
-    let (read, max_learners) = (left.clone(), config.settings.max_learners.cast_unsigned());
-    let membership = off_thread(move || read.membership(max_learners)).await?;
+    let etcd = etcd_files::etcd_data_dir(config);
+    let (source, max_learners) = (etcd.clone(), config.settings.max_learners.cast_unsigned());
+    let membership = off_thread(move || source.membership(max_learners)).await?;
     let (identity, dir) = (membership.identity, data_dir.path());
-    let own = Claim { member: identity.member.0, last: membership.last, stand: Stand::Undecided };
-    let claim = watch::Sender::new(etcd_files::claim(dir)?.unwrap_or(own));
-    etcd_files::put_claim(dir, *claim.borrow())?;
+    let own =
+        Claim { member: identity.member.0, last: membership.last, stand: AdoptionVote::Undecided };
+    let claim = watch::Sender::new(etcd_files::load_claim(dir)?.unwrap_or(own));
+    etcd_files::save_claim(dir, *claim.borrow())?;
     let (term, index) = membership.last;
     info!(member = %identity.member, cluster = %identity.cluster, term, index, "adopting etcd's data");
     if membership.has_v2_keys {
         warn!("etcd v2 API keys are not adopted; they remain in etcd's files");
     }
 
-    let told = || *claim.borrow();
-    let mut telling = Vec::new();
+    let current = || *claim.borrow();
+    let mut servers = Vec::new();
     for listen in &config.peers.listen {
         let url: PeerUrl = listen.url.as_str().parse().context("--listen-peer-urls")?;
-        let bound = reach.network.bind(&url.address).await;
+        let bound = dialer.network.bind(&url.address).await;
         let listener = bound.with_context(|| format!("--listen-peer-urls={url}: cannot listen"))?;
-        let tls = reach.tls.as_ref().filter(|_| url.tls);
-        telling.push(tell_claim(listener, tls, identity.cluster, &told));
+        let tls = dialer.tls.as_ref().filter(|_| url.tls);
+        servers.push(serve_claim(listener, tls, identity.cluster, &current));
     }
     let adopting = async {
-        if choose(config, dir, &membership, reach, &claim).await? {
-            import(config, data_dir, left, &membership).await?;
+        if elect(config, dir, &membership, dialer, &claim).await? {
+            import(config, data_dir, etcd, &membership).await?;
         } else {
             info!("another member's data was adopted; this member will replicate it");
         }
@@ -80,94 +81,95 @@ pub(super) async fn adopt(
     };
     tokio::select! {
         adopted = adopting => {
-            info!(command = etcd_files::way_back(config, &membership), "to go back to etcd, run this");
+            info!(command = etcd_files::rollback_command(config, &membership), "to go back to etcd, run this");
             adopted
         }
-        _ = join_all(telling), if !config.peers.listen.is_empty() => unreachable!("claim servers never exit"),
+        _ = join_all(servers), if !config.peers.listen.is_empty() => unreachable!("claim servers never exit"),
     }
 }
 
 /// Runs the election and returns whether this member's data was chosen.
-async fn choose(
+async fn elect(
     config: &Config,
     dir: &Path,
     membership: &Membership,
-    reach: &Reach,
+    dialer: &PeerDialer,
     claim: &watch::Sender<Claim>,
 ) -> anyhow::Result<bool> {
     let Membership { identity, members, .. } = membership;
     let voters: Vec<u64> = members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
     let others = members.iter().filter(|member| member.id != identity.member.0);
     // A member that was down for a long time may know the current members only from its flags.
-    let flagged = config.founding.members.iter().filter(|(name, _)| *name != config.name);
-    let flagged = flagged.flat_map(|(_, urls)| urls).map(ToString::to_string);
+    let configured = config.initial.members.iter().filter(|(name, _)| *name != config.name);
+    let configured = configured.flat_map(|(_, urls)| urls).map(ToString::to_string);
     let urls: BTreeSet<String> =
-        others.flat_map(|it| it.peer_ur_ls.clone()).chain(flagged).collect();
+        others.flat_map(|it| it.peer_ur_ls.clone()).chain(configured).collect();
     let urls: Vec<PeerUrl> = urls.iter().filter_map(|url| url.parse().ok()).collect();
-    let mut told = Instant::now();
+    let mut last_log = Instant::now();
     loop {
-        let ask = |url| fetch_claim(&*reach.network, reach.tls.as_ref(), (identity.cluster, url));
+        let fetch =
+            |url| fetch_claim(&*dialer.network, dialer.tls.as_ref(), (identity.cluster, url));
         let claims: Vec<Claim> =
-            join_all(urls.iter().map(ask)).await.into_iter().flatten().collect();
+            join_all(urls.iter().map(fetch)).await.into_iter().flatten().collect();
         let own = *claim.borrow();
         let next = match config.settings.force_new_cluster {
-            true => Next::Import,
+            true => Action::Import,
             false => selection::next(own, &claims, &voters),
         };
-        let stand = match next {
-            Next::Copy => return Ok(false),
-            Next::Import => Stand::Won,
-            Next::BeFor(member) => Stand::For(member),
-            Next::Wait => own.stand,
+        let vote = match next {
+            Action::Copy => return Ok(false),
+            Action::Import => AdoptionVote::Won,
+            Action::VoteFor(member) => AdoptionVote::For(member),
+            Action::Wait => own.stand,
         };
-        if stand != own.stand {
+        if vote != own.stand {
             // Persist the vote before publishing it.
-            etcd_files::put_claim(dir, Claim { stand, ..own })?;
-            claim.send_replace(Claim { stand, ..own });
+            etcd_files::save_claim(dir, Claim { stand: vote, ..own })?;
+            claim.send_replace(Claim { stand: vote, ..own });
         }
-        if next == Next::Import {
+        if next == Action::Import {
             return Ok(true);
         }
-        if told.elapsed() >= TELLING {
-            let is_there = |id| id == own.member || claims.iter().any(|claim| claim.member == id);
+        if last_log.elapsed() >= LOG_INTERVAL {
+            let is_up = |id| id == own.member || claims.iter().any(|claim| claim.member == id);
             // A member that has never started has no name.
-            let missing = members.iter().filter(|it| !is_there(it.id)).map(|it| match &*it.name {
+            let missing = members.iter().filter(|it| !is_up(it.id)).map(|it| match &*it.name {
                 "" => it.peer_ur_ls.join(","),
                 name => name.to_owned(),
             });
             let missing = missing.collect::<Vec<_>>().join(",");
             warn!(missing, "waiting for more members to be started with --adopt-etcd-data");
-            told = Instant::now();
+            last_log = Instant::now();
         }
-        sleep(ROUND).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn import(
     config: &Config,
     data_dir: &DataDir,
-    left: LeftBehind,
+    etcd: EtcdDataDir,
     membership: &Membership,
 ) -> anyhow::Result<()> {
     let (state, members) = (data_dir.state(), membership.members.clone());
     let voters = members.iter().filter(|it| !it.is_learner).map(|it| MemberId(it.id));
-    let restored = Restored {
+    let restored = ClusterSpec {
         cluster: membership.identity.cluster,
-        membership: raft::founding_membership(voters),
+        membership: raft::initial_membership(voters),
         members,
         origin: Origin::Adoption { removed: membership.removed.clone() },
     };
-    let format = Format::of(config.settings.store_format).unwrap_or(Format::NEWEST);
-    let settled = off_thread(move || {
+    let format = Format::from_number(config.settings.store_format).unwrap_or(Format::NEWEST);
+    let imported = off_thread(move || {
         // Remove the leftovers of an interrupted import.
         match fs::remove_dir_all(&state) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
             Ok(()) | Err(_) => {}
         }
-        let storage = Storage::open_as(Place::Directory(&state), format)?;
-        etcd_format::restore(Source::DataDir(&left), &storage, None, &restored, &mut |_, _| ())
+        let storage = Storage::open_as(Location::Directory(&state), format)?;
+        etcd_format::restore(Source::DataDir(&etcd), &storage, None, &restored, &mut |_, _| ())
     });
-    let revision = settled.await.context("--adopt-etcd-data")?.revision.get();
+    let revision = imported.await.context("--adopt-etcd-data")?.revision.get();
     info!(revision, "adopted this member's etcd data");
     Ok(())
 }

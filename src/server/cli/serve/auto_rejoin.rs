@@ -8,63 +8,64 @@ use bytes::Bytes;
 use nix::unistd::{AccessFlags, access};
 use tracing::warn;
 
-use super::{adopt, identity::Reach, member::log_options};
+use super::{adopt, identity::PeerDialer, member::log_options};
 use crate::{
-    backup::Target,
+    backup::BackupStore,
     config::Config,
     membership::ids,
-    node::admin::{self, Admits},
-    storage::{Format, Place, Storage},
+    node::admin::{self, JoinPolicy},
+    storage::{Format, Location, Storage},
 };
 use base::{
     data_dir::{self, DataDir, Token},
     log::{self, Log},
     network::PeerUrl,
-    proto::care::JoinAsked,
+    proto::care::JoinRequest,
     tls,
     types::Identity,
 };
 
 /// Maximum number of quarantined copies. More than this points to a faulty disk.
-const SET_ASIDE_MAX: usize = 3;
+const QUARANTINES_MAX: usize = 3;
 
 /// A shorter join token could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
 
 /// Builds the backup, join and source rebuild options from the flags and the files they name.
 pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
-    for warning in config.care.backup.iter().flat_map(|access| access.warnings()) {
+    for warning in config.admin.backup.iter().flat_map(|access| access.warnings()) {
         warn!("{warning}");
     }
-    let backup = config.care.backup.as_ref().map(Target::open).transpose()?;
-    let is_checked = match &config.peers.tls {
+    let backup = config.admin.backup.as_ref().map(BackupStore::open).transpose()?;
+    let has_peer_ca = match &config.peers.tls {
         tls::Source::Files(files) => matches!(files.trust, tls::Trust::File(_)),
         _ => false,
     };
-    let by_certificate = is_checked && config.peers.listen.iter().all(|listen| listen.url.tls);
-    let (admits, joins) = (Admits { by_certificate, token: token(config)? }, config.care.joins());
+    let by_certificate = has_peer_ca && config.peers.listen.iter().all(|listen| listen.url.tls);
+    let (policy, joins) =
+        (JoinPolicy { by_certificate, token: token(config)? }, config.admin.joins());
     ensure!(
-        !joins || admits.by_certificate || admits.token.is_some(),
+        !joins || policy.by_certificate || policy.token.is_some(),
         "--join needs --peer-trusted-ca-file, with https at all peer URLs, or --join-token-file"
     );
-    if admits.by_certificate && clients_may_join(config) {
+    if policy.by_certificate && clients_may_join(config) {
         warn!(
             "one CA is trusted for peers and clients, so a client's certificate can join the \
              cluster as a voter; use a separate --peer-trusted-ca-file, or set \
              --peer-cert-allowed-cn"
         );
     }
-    if let Some(program) = &config.care.rebuild_source_with {
-        let about = || format!("--rebuild-source-with {}", program.display());
-        access(program, AccessFlags::X_OK).map_err(io::Error::from).with_context(about)?;
+    if let Some(path) = &config.admin.rebuild_source_with {
+        let context = || format!("--rebuild-source-with {}", path.display());
+        access(path, AccessFlags::X_OK).map_err(io::Error::from).with_context(context)?;
     }
     Ok(admin::Options {
-        compacts: config.auto_compaction.is_some(),
+        auto_compacts: config.auto_compaction.is_some(),
         backup,
-        joins,
-        admits,
-        rebuild_source_with: config.care.rebuild_source_with.clone(),
-        flags: config.care.given.clone(),
+        can_join: joins,
+        join_policy: policy,
+        rebuild_source_with: config.admin.rebuild_source_with.clone(),
+        flags: config.admin.set_flags.clone(),
         ..Default::default()
     })
 }
@@ -77,87 +78,88 @@ fn clients_may_join(config: &Config) -> bool {
         return false;
     };
     match (&peers.trust, &clients.trust, &peers.allowed) {
-        (tls::Trust::File(one), tls::Trust::File(other), tls::Allowed::All) => {
-            tls::share_a_ca(one, other)
+        (tls::Trust::File(peer_ca), tls::Trust::File(client_ca), tls::AllowList::All) => {
+            tls::have_common_ca(peer_ca, client_ca)
         }
         _ => false,
     }
 }
 
 fn token(config: &Config) -> anyhow::Result<Option<Bytes>> {
-    let Some(path) = &config.care.join_token_file else { return Ok(None) };
-    let about = || format!("--join-token-file {}", path.display());
-    let token = base::text_encoding::secret(&base::small_file::read(path).with_context(about)?);
+    let Some(path) = &config.admin.join_token_file else { return Ok(None) };
+    let context = || format!("--join-token-file {}", path.display());
+    let token =
+        base::text_encoding::trim_secret(&base::small_file::read(path).with_context(context)?);
     ensure!(
         token.len() >= TOKEN_BYTES_MIN,
         "{}: too short; generate one with `openssl rand -hex 32`",
-        about()
+        context()
     );
-    Ok(Some(Admits::digest(&token)))
+    Ok(Some(JoinPolicy::digest(&token)))
 }
 
 /// Returns whether a member without an identity should request to join. Existing etcd data is
 /// adopted instead, but only once.
-pub(super) fn joins(config: &Config) -> bool {
+pub(super) fn should_join(config: &Config) -> bool {
     let dir = &config.data_dir;
-    config.care.joins() && (!adopt::is_adopted(dir) || data_dir::count_set_aside(dir) > 0)
+    config.admin.joins() && (!adopt::is_adopted(dir) || data_dir::count_quarantined(dir) > 0)
 }
 
 /// Joins the cluster. Returns once this member is in the member list.
 pub(super) async fn join(
     config: &Config,
     data_dir: &DataDir,
-    reach: &Reach,
+    dialer: &PeerDialer,
 ) -> anyhow::Result<Identity> {
-    let urls = config.care.join.iter().map(|url| url.as_str().parse::<PeerUrl>());
+    let urls = config.admin.join.iter().map(|url| url.as_str().parse::<PeerUrl>());
     let urls = urls.collect::<Result<Vec<_>, _>>().context("--join")?;
-    let own: Vec<String> = config.peers.advertise.iter().map(ToString::to_string).collect();
+    let peer_urls: Vec<String> = config.peers.advertise.iter().map(ToString::to_string).collect();
     // The ID is stable across restarts, but changes with the data directory.
-    let id = ids::member_id(&own, "", Some(data_dir.incarnation()));
+    let id = ids::member_id(&peer_urls, "", Some(data_dir.incarnation()));
     let token = token(config)?.unwrap_or_default();
-    let asked = JoinAsked { token, ..config.labels.to_join(id, &config.name, own) };
-    Ok(admin::ask_to_join(&*reach.network, reach.tls.as_ref(), &urls, &asked).await)
+    let req = JoinRequest { token, ..config.labels.join_request(id, &config.name, peer_urls) };
+    Ok(admin::request_join(&*dialer.network, dialer.tls.as_ref(), &urls, &req).await)
 }
 
 /// Depth of a corruption check.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Look {
+pub(super) enum CheckDepth {
     /// Checks that the log and state exist. Runs before every start.
-    Glance,
+    Quick,
     /// Reads all data. Runs after a failure.
-    Thorough,
+    Full,
 }
 
 /// Quarantines the data if it is corrupt and the member can rejoin. Returns whether it did.
-pub(super) fn mend(config: &Config, look: Look) -> anyhow::Result<bool> {
-    let what = joins_again(config).then(|| damage(config, look)).flatten();
-    what.map_or(Ok(false), |what| set_aside(config, &what).map(|()| true))
+pub(super) fn quarantine_if_corrupt(config: &Config, depth: CheckDepth) -> anyhow::Result<bool> {
+    let reason = can_rejoin(config).then(|| find_corruption(config, depth)).flatten();
+    reason.map_or(Ok(false), |reason| quarantine(config, &reason).map(|()| true))
 }
 
-fn joins_again(config: &Config) -> bool {
-    joins(config) || config.care.joins() && DataDir::holds_member(&config.data_dir)
+fn can_rejoin(config: &Config) -> bool {
+    should_join(config) || config.admin.joins() && DataDir::holds_member(&config.data_dir)
 }
 
-pub(super) fn set_aside(config: &Config, what: &str) -> anyhow::Result<()> {
+pub(super) fn quarantine(config: &Config, reason: &str) -> anyhow::Result<()> {
     let dir = &config.data_dir;
     ensure!(
-        data_dir::count_set_aside(dir) < SET_ASIDE_MAX,
-        "--data-dir {}: {what}; data was quarantined {SET_ASIDE_MAX} times already: check the \
+        data_dir::count_quarantined(dir) < QUARANTINES_MAX,
+        "--data-dir {}: {reason}; data was quarantined {QUARANTINES_MAX} times already: check the \
          disk and remove the damaged-* directories",
         dir.display()
     );
-    let aside = data_dir::set_aside(dir, adopt::wal_dir(config).as_deref())?;
-    warn!(what, aside = %aside.display(), "quarantined corrupt data; joining as a new member");
+    let path = data_dir::quarantine(dir, adopt::wal_dir(config).as_deref())?;
+    warn!(what = reason, aside = %path.display(), "quarantined corrupt data; joining as a new member");
     Ok(())
 }
 
 /// Describes any corruption found. Also returns `None` if the check is inconclusive or another
 /// process holds the directory.
-fn damage(config: &Config, look: Look) -> Option<String> {
-    let token = Token { value: &config.founding.token, is_set: false };
+fn find_corruption(config: &Config, depth: CheckDepth) -> Option<String> {
+    let token = Token { value: &config.initial.token, is_set: false };
     let data_dir = match DataDir::open(&config.data_dir, token) {
         Ok(data_dir) => data_dir,
-        Err(error) => return error.is_damage().then(|| error.to_string()),
+        Err(error) => return error.is_corruption().then(|| error.to_string()),
     };
     if let Some(reason) = data_dir.divergence().filter(|_| !config.settings.force_new_cluster) {
         return Some(reason);
@@ -175,22 +177,25 @@ fn damage(config: &Config, look: Look) -> Option<String> {
     if !has_state {
         return Some("state directory is missing".to_owned());
     }
-    if has_log && look == Look::Glance {
+    if has_log && depth == CheckDepth::Quick {
         return None;
     }
-    let format = Format::of(config.settings.store_format)?;
-    let storage = match Storage::open_as(Place::Directory(&data_dir.state()), format) {
+    let format = Format::from_number(config.settings.store_format)?;
+    let storage = match Storage::open_as(Location::Directory(&data_dir.state()), format) {
         Ok(storage) => storage,
-        Err(error) => return error.is_damage().then(|| error.to_string()),
+        Err(error) => return error.is_corruption().then(|| error.to_string()),
     };
     if !has_log {
         // A freshly restored state has term 0 and no log yet.
-        return storage.durable().filter(|id| id.term > 0).map(|_| "Raft log is missing".to_owned());
+        return storage
+            .durable()
+            .filter(|id| id.term > 0)
+            .map(|_| "Raft log is missing".to_owned());
     }
-    match Log::open(Arc::new(log::OsFiles), log_options(&data_dir)) {
+    match Log::open(Arc::new(log::OsFs), log_options(&data_dir)) {
         Err(error @ (log::Error::Corrupt { .. } | log::Error::Missing { .. })) => {
             Some(error.to_string())
         }
-        Ok(_) | Err(_) => storage.damage(storage.snapshot()),
+        Ok(_) | Err(_) => storage.scrub(storage.snapshot()),
     }
 }

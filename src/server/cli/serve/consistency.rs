@@ -3,12 +3,12 @@
 use crate::{config::Config, grpc, node::Node};
 
 /// Returns the configured defaults and prepares the member to serve reads at those levels.
-pub(super) fn defaults(config: &Config, node: &Node) -> grpc::Defaults {
+pub(super) fn defaults(config: &Config, node: &Node) -> grpc::ReadDefaults {
     let flags = &config.consistency;
     for (_, default) in &flags.listeners {
         node.reader.prepare_for(*default);
     }
-    grpc::Defaults {
+    grpc::ReadDefaults {
         member: flags.member,
         by_listener: !flags.listeners.is_empty(),
         identities: flags.identities.clone(),

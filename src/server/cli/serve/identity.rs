@@ -7,29 +7,29 @@ use anyhow::Context;
 
 use super::{adopt, auto_rejoin};
 use crate::{
-    config::{ClusterState, Config, Founding},
+    config::{ClusterState, Config, InitialCluster},
     membership::{Role, ids},
     raft::{
         StartError,
-        transport::{Cluster, fetch_members},
+        transport::{ClusterInfo, fetch_members},
     },
 };
 use base::{
     data_dir::DataDir,
-    network::{Network, PeerUrl, Tls, UrlError, same_places},
+    network::{Network, PeerUrl, Tls, UrlError, urls_equivalent},
     proto::{command::ForceNewCluster, etcdserverpb::Member},
     types::{Identity, MemberId},
 };
 
 /// Network and TLS settings for connecting to peers.
-pub(super) struct Reach {
+pub(super) struct PeerDialer {
     pub(super) network: Arc<dyn Network>,
     pub(super) tls: Option<Tls>,
 }
 
-impl Reach {
+impl PeerDialer {
     /// Fetches the membership from the peer at `url`.
-    async fn cluster_at(&self, url: &str) -> Result<Cluster, String> {
+    async fn fetch_cluster(&self, url: &str) -> Result<ClusterInfo, String> {
         let url: PeerUrl = url.parse().map_err(|error: UrlError| error.to_string())?;
         let fetched = fetch_members(&*self.network, self.tls.as_ref(), &url).await;
         fetched.map_err(|error| error.to_string())
@@ -37,58 +37,58 @@ impl Reach {
 }
 
 /// This member's identity, and the initial members to bootstrap with.
-pub(super) struct Who {
+pub(super) struct Bootstrap {
     pub(super) identity: Identity,
     /// Empty if the cluster already exists.
-    pub(super) founders: Vec<Member>,
+    pub(super) members: Vec<Member>,
 }
 
 pub(super) async fn identify(
     config: &Config,
     data_dir: &DataDir,
-    reach: &Reach,
-) -> anyhow::Result<Who> {
-    if data_dir.identity().is_none() && auto_rejoin::joins(config) {
-        let identity = auto_rejoin::join(config, data_dir, reach).await?;
-        return Ok(Who { identity, founders: Vec::new() });
+    dialer: &PeerDialer,
+) -> anyhow::Result<Bootstrap> {
+    if data_dir.identity().is_none() && auto_rejoin::should_join(config) {
+        let identity = auto_rejoin::join(config, data_dir, dialer).await?;
+        return Ok(Bootstrap { identity, members: Vec::new() });
     }
     if adopt::is_adopted(data_dir.path()) {
         let identity = match data_dir.identity() {
             Some(identity) => identity,
-            None => Box::pin(adopt::adopt(config, data_dir, reach)).await?,
+            None => Box::pin(adopt::adopt(config, data_dir, dialer)).await?,
         };
-        return Ok(Who { identity, founders: Vec::new() });
+        return Ok(Bootstrap { identity, members: Vec::new() });
     }
-    let founders = founders(&config.founding);
-    let own = founders.iter().find(|member| member.name == config.name);
+    let members = initial_members(&config.initial);
+    let own = members.iter().find(|member| member.name == config.name);
     if let Some(identity) = data_dir.identity() {
         // Resume a bootstrap that was interrupted.
-        let new = config.founding.state == ClusterState::New
-            && ids::cluster_id(founders.iter().map(|member| MemberId(member.id)))
+        let new = config.initial.state == ClusterState::New
+            && ids::cluster_id(members.iter().map(|member| MemberId(member.id)))
                 == identity.cluster;
-        return Ok(Who { identity, founders: if new { founders } else { Vec::new() } });
+        return Ok(Bootstrap { identity, members: if new { members } else { Vec::new() } });
     }
     let own = own.context("--name is not in --initial-cluster")?.clone();
-    match config.founding.state {
+    match config.initial.state {
         ClusterState::New => {
-            let cluster = ids::cluster_id(founders.iter().map(|member| MemberId(member.id)));
+            let cluster = ids::cluster_id(members.iter().map(|member| MemberId(member.id)));
             let identity = Identity { cluster, member: MemberId(own.id) };
-            let others = refuse_second_bootstrap(config, identity, &founders, reach).await?;
+            let others = check_not_bootstrapped(config, identity, &members, dialer).await?;
             // A majority of empty members would outvote a restored member. Join instead of
             // bootstrapping, to receive its state.
             let is_restored = others.iter().any(|other| is_restored(other, identity));
-            Ok(Who { identity, founders: if is_restored { Vec::new() } else { founders } })
+            Ok(Bootstrap { identity, members: if is_restored { Vec::new() } else { members } })
         }
         ClusterState::Existing => {
-            let identity = join(config, &own, &founders, reach).await?;
-            Ok(Who { identity, founders: Vec::new() })
+            let identity = join(config, &own, &members, dialer).await?;
+            Ok(Bootstrap { identity, members: Vec::new() })
         }
     }
 }
 
 /// Returns the command that turns this member into a single-member cluster, if
 /// `--force-new-cluster` or a forced recovery requires it.
-pub(super) fn forced(
+pub(super) fn force_new_cluster(
     config: &Config,
     data_dir: &DataDir,
     identity: Identity,
@@ -107,10 +107,10 @@ pub(super) fn forced(
 }
 
 /// Returns the members of `--initial-cluster`, with the IDs that etcd would assign.
-pub(crate) fn founders(founding: &Founding) -> Vec<Member> {
-    let members = founding.members.iter().map(|(name, urls)| {
+pub(crate) fn initial_members(initial: &InitialCluster) -> Vec<Member> {
+    let members = initial.members.iter().map(|(name, urls)| {
         let peer_ur_ls: Vec<String> = urls.iter().map(ToString::to_string).collect();
-        let id = ids::member_id(&peer_ur_ls, &founding.token, None);
+        let id = ids::member_id(&peer_ur_ls, &initial.token, None);
         Member { id: id.0, name: name.clone(), peer_ur_ls, ..Default::default() }
     });
     members.collect()
@@ -119,44 +119,44 @@ pub(crate) fn founders(founding: &Founding) -> Vec<Member> {
 /// Fails if this member has already run in the cluster: it has lost its data, including its votes,
 /// and must not return under its old ID. Returns the membership reported by each reachable initial
 /// member.
-async fn refuse_second_bootstrap(
+async fn check_not_bootstrapped(
     config: &Config,
     identity: Identity,
-    founders: &[Member],
-    reach: &Reach,
-) -> anyhow::Result<Vec<Cluster>> {
-    let mut answers = Vec::new();
-    for other in founders.iter().filter(|member| member.id != identity.member.0) {
+    members: &[Member],
+    dialer: &PeerDialer,
+) -> anyhow::Result<Vec<ClusterInfo>> {
+    let mut clusters = Vec::new();
+    for other in members.iter().filter(|member| member.id != identity.member.0) {
         for url in &other.peer_ur_ls {
             // Assume that an unreachable member has not started yet.
-            let Ok(cluster) = reach.cluster_at(url).await else { continue };
+            let Ok(cluster) = dialer.fetch_cluster(url).await else { continue };
             let mut own = cluster.members.iter().filter(|it| it.id == identity.member.0);
-            if cluster.id == identity.cluster && own.any(|member| has_run(&cluster, member)) {
+            if cluster.id == identity.cluster && own.any(|member| has_started(&cluster, member)) {
                 return Err(already_bootstrapped(identity.member, config));
             }
             anyhow::ensure!(
-                !cluster.former.contains(&identity.cluster),
+                !cluster.former_ids.contains(&identity.cluster),
                 "--initial-cluster-state=new: cluster {} exists: according to {url}, it was \
                  recovered by force and is now {}; add this member to it and start it with \
                  --initial-cluster-state=existing",
                 identity.cluster,
                 cluster.id
             );
-            answers.push(cluster);
+            clusters.push(cluster);
         }
     }
-    Ok(answers)
+    Ok(clusters)
 }
 
 /// Returns whether a peer holds state for this cluster although no member has started in it yet.
-fn is_restored(cluster: &Cluster, identity: Identity) -> bool {
+fn is_restored(cluster: &ClusterInfo, identity: Identity) -> bool {
     cluster.id == identity.cluster
         && !cluster.members.is_empty()
-        && !cluster.members.iter().any(|member| has_run(cluster, member))
+        && !cluster.members.iter().any(|member| has_started(cluster, member))
 }
 
 /// Returns whether `member` has ever started. An etcd member shows this by publishing client URLs.
-fn has_run(cluster: &Cluster, member: &Member) -> bool {
+fn has_started(cluster: &ClusterInfo, member: &Member) -> bool {
     !member.client_ur_ls.is_empty() || cluster.started.contains(&MemberId(member.id))
 }
 
@@ -169,8 +169,8 @@ fn already_bootstrapped(id: MemberId, config: &Config) -> anyhow::Error {
 }
 
 /// Finds the cluster member with this member's peer URLs.
-fn row_of<'a>(own: &Member, cluster: &'a Cluster) -> Option<&'a Member> {
-    let by_letters = |member: &&Member| {
+fn find_self<'a>(own: &Member, cluster: &'a ClusterInfo) -> Option<&'a Member> {
+    let same_urls = |member: &&Member| {
         let sorted = |urls: &[String]| {
             let mut urls = urls.to_vec();
             urls.sort();
@@ -179,45 +179,45 @@ fn row_of<'a>(own: &Member, cluster: &'a Cluster) -> Option<&'a Member> {
         sorted(&member.peer_ur_ls) == sorted(&own.peer_ur_ls)
     };
     // Resolve host names only if there is no literal match.
-    let row = cluster.members.iter().find(by_letters);
-    let is_there = |member: &&Member| same_places(&member.peer_ur_ls, &own.peer_ur_ls);
-    row.or_else(|| cluster.members.iter().find(is_there))
+    let entry = cluster.members.iter().find(same_urls);
+    let same_addrs = |member: &&Member| urls_equivalent(&member.peer_ur_ls, &own.peer_ur_ls);
+    entry.or_else(|| cluster.members.iter().find(same_addrs))
 }
 
 /// Fetches this member's identity from the members of a running cluster.
 async fn join(
     config: &Config,
     own: &Member,
-    founders: &[Member],
-    reach: &Reach,
+    members: &[Member],
+    dialer: &PeerDialer,
 ) -> anyhow::Result<Identity> {
-    let mut trouble = Vec::new();
-    for other in founders.iter().filter(|member| member.name != own.name) {
+    let mut errors = Vec::new();
+    for other in members.iter().filter(|member| member.name != own.name) {
         for url in &other.peer_ur_ls {
-            match reach.cluster_at(url).await {
-                Ok(cluster) => match row_of(own, &cluster) {
-                    Some(row) if has_run(&cluster, row) => {
-                        return Err(already_bootstrapped(MemberId(row.id), config));
+            match dialer.fetch_cluster(url).await {
+                Ok(cluster) => match find_self(own, &cluster) {
+                    Some(entry) if has_started(&cluster, entry) => {
+                        return Err(already_bootstrapped(MemberId(entry.id), config));
                     }
-                    Some(row) if config.labels.role() == Role::Read && !row.is_learner => {
-                        return Err(StartError::Votes.into());
+                    Some(entry) if config.labels.role() == Role::Read && !entry.is_learner => {
+                        return Err(StartError::AlreadyVoter.into());
                     }
-                    Some(row) => {
-                        let member = MemberId(row.id);
+                    Some(entry) => {
+                        let member = MemberId(entry.id);
                         return Ok(Identity { cluster: cluster.id, member });
                     }
-                    None => trouble.push(format!(
+                    None => errors.push(format!(
                         "{url}: no member with peer URLs {}: add it first",
                         own.peer_ur_ls.join(",")
                     )),
                 },
-                Err(error) => trouble.push(error),
+                Err(error) => errors.push(error),
             }
         }
     }
     anyhow::bail!(
         "error validating peerURLs: --initial-cluster-state=existing, but no member of \
          --initial-cluster could identify this member: {}",
-        trouble.join("; ")
+        errors.join("; ")
     )
 }

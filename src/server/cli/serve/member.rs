@@ -9,21 +9,21 @@ use tracing::{info, warn};
 
 use super::{
     adopt, consistency, discovery, features,
-    identity::{Reach, Who, forced, identify},
-    listeners::Doors,
+    identity::{Bootstrap, PeerDialer, force_new_cluster, identify},
+    listeners::ClientServices,
     maintenance,
     ports::Ports,
 };
 use crate::{
-    config::{self, Config, Place},
+    config::{self, Config, Location},
     grpc, http,
-    node::{Advertised, Ended, Options, Running, admin, auth::Options as Credentials},
+    node::{AdvertisedUrls, ExitReason, Options, RunningNode, admin, auth::Options as Credentials},
     raft::{Formats, Threads, Workers},
 };
 use base::{
     data_dir::{self, DataDir},
     log,
-    network::{Network, PeerUrl, Proxied, Tls as PeerTransport, TunedSockets},
+    network::{Network, PeerUrl, ProxyNetwork, Tls as PeerTransport, TunedSockets},
     proto::region::Recovery,
     tls::{ClientTls, ServerTls},
     types::Format,
@@ -48,10 +48,10 @@ pub(super) struct PeerTls {
 }
 
 /// A running member and its client listeners. Holds the data directory lock until dropped.
-pub(super) struct Serving {
-    member: Running,
+pub(super) struct Server {
+    member: RunningNode,
     listeners: TaskTracker,
-    stopping: CancellationToken,
+    shutdown: CancellationToken,
     data_dir: DataDir,
 }
 
@@ -59,63 +59,64 @@ pub(super) struct Serving {
 pub(super) async fn start(
     mut config: Config,
     mut data_dir: DataDir,
-    (tls, credentials, care): (Tls, Credentials, admin::Options),
+    (tls, credentials, admin): (Tls, Credentials, admin::Options),
     threads: Threads,
-) -> anyhow::Result<Serving> {
+) -> anyhow::Result<Server> {
     let ports = Ports::bind(&config).await?;
-    match data_dir.identity().is_some() || adopt::is_adopted(data_dir.path()) || care.joins {
-        true => discovery::ignore(&config),
-        false => discovery::complete(&mut config).await?,
+    match data_dir.identity().is_some() || adopt::is_adopted(data_dir.path()) || admin.can_join {
+        true => discovery::warn_ignored(&config),
+        false => discovery::discover(&mut config).await?,
     }
-    let reach = Reach { network: network(&config), tls: tls.peers.map(transport) };
-    let who = identify(&config, &data_dir, &reach).await?;
-    data_dir.bind(who.identity)?;
-    let options = options(&config, &data_dir, who, reach, threads)?;
-    let (is_intact, scratch) = (Arc::new(data_dir.is_intact()), Some(data_dir.snapshots()));
-    let start_number = data_dir.count_start().unwrap_or_else(|error| {
+    let dialer = PeerDialer { network: network(&config), tls: tls.peers.map(transport) };
+    let bootstrap = identify(&config, &data_dir, &dialer).await?;
+    data_dir.bind(bootstrap.identity)?;
+    let options = options(&config, &data_dir, bootstrap, dialer, threads)?;
+    let (is_intact, scratch) = (Arc::new(data_dir.intact_check()), Some(data_dir.snapshots()));
+    let start_number = data_dir.record_start().unwrap_or_else(|error| {
         warn!(%error, "failed to persist the start counter");
         0
     });
-    let care = admin::Options { is_intact: Some(is_intact), scratch, start_number, ..care };
-    let member = Running::start(Options { credentials, care, ..options }).await?;
+    let admin = admin::Options { is_intact: Some(is_intact), scratch, start_number, ..admin };
+    let member = RunningNode::start(Options { credentials, admin, ..options }).await?;
     data_dir.finish_recovery()?;
 
-    let (listeners, stopping) = (TaskTracker::new(), CancellationToken::new());
+    let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
     let node = &member.node;
     let mut registry = Registry::default();
     let counters = grpc::Metrics::register(&mut registry, config.http.metrics);
     ports.register(&mut registry);
     let consistency = consistency::defaults(&config, node);
-    let services = grpc::ways(node, consistency, &counters, stopping.clone(), &listeners);
+    let services = grpc::build_routes(node, consistency, &counters, shutdown.clone(), &listeners);
     let services = match &config.tracing {
         Some(tracing) => services.traced(tracing.sampling_rate),
         None => services,
     };
-    let metrics = Arc::new(http::Metrics::new(node.identity, &features::of(&config), registry));
-    metrics.count_defragmentations(&node.space);
+    let metrics =
+        Arc::new(http::Metrics::new(node.identity, &features::from_config(&config), registry));
+    metrics.observe_defrags(&node.quota);
     let leader = node.status.leader();
-    let counting = {
+    let leader_changes = {
         let metrics = metrics.clone();
         async move { metrics.count_leader_changes(leader).await }
     };
-    listeners.spawn(stopping.clone().run_until_cancelled_owned(counting));
-    for work in maintenance::work(&config, node) {
-        listeners.spawn(stopping.clone().run_until_cancelled_owned(work));
+    listeners.spawn(shutdown.clone().run_until_cancelled_owned(leader_changes));
+    for task in maintenance::tasks(&config, node) {
+        listeners.spawn(shutdown.clone().run_until_cancelled_owned(task));
     }
-    let doors = Doors { config: &config, node, services, metrics };
-    ports.serve(&doors, tls.clients, &listeners, &stopping);
-    Ok(Serving { member, listeners, stopping, data_dir })
+    let clients = ClientServices { config: &config, node, services, metrics };
+    ports.serve(&clients, tls.clients, &listeners, &shutdown);
+    Ok(Server { member, listeners, shutdown, data_dir })
 }
 
-impl Serving {
+impl Server {
     /// Waits until the member is known to the cluster and ready to serve.
     pub(super) async fn ready(&self) {
         self.member.ready().await;
     }
 
     /// Waits until the member stops on its own.
-    pub(super) async fn ended(&self) -> Ended {
-        self.member.ended().await
+    pub(super) async fn wait_stopped(&self) -> ExitReason {
+        self.member.wait_for_exit().await
     }
 
     /// Persists that the member must restart as a single-member cluster.
@@ -130,22 +131,22 @@ impl Serving {
 
     /// Returns whether the data directory still exists and belongs to this member.
     pub(super) fn is_intact(&self) -> bool {
-        self.data_dir.is_intact()()
+        self.data_dir.intact_check()()
     }
 
     /// Cleans up after the member has stopped on its own: responds to pending requests and closes
     /// connections gracefully.
     pub(super) async fn close(&self) {
         self.member.stop().await;
-        self.stopping.cancel();
+        self.shutdown.cancel();
         self.listeners.close();
         self.listeners.wait().await;
     }
 
     /// Shuts down gracefully: transfers leadership, drains in-flight requests and closes the files.
     pub(super) async fn stop(&self) {
-        self.member.hand_over().await;
-        self.stopping.cancel();
+        self.member.transfer_leadership().await;
+        self.shutdown.cancel();
         self.listeners.close();
         self.listeners.wait().await;
         self.member.stop().await;
@@ -163,62 +164,62 @@ fn transport(tls: PeerTls) -> PeerTransport {
 
 fn network(config: &Config) -> Arc<dyn Network> {
     let from = if config.features.set_member_local_addr { local_address(config) } else { None };
-    let sockets = TunedSockets { shared_ports: config.settings.socket_reuse_port, from };
-    Arc::new(Proxied { sockets, proxies: config.proxies.clone() })
+    let sockets = TunedSockets { reuse_port: config.settings.socket_reuse_port, local_ip: from };
+    Arc::new(ProxyNetwork { sockets, proxies: config.proxies.clone() })
 }
 
 /// Returns the first advertised peer IP that is neither loopback nor unspecified, as etcd does.
 fn local_address(config: &Config) -> Option<IpAddr> {
-    let addresses = config.peers.advertise.iter().filter_map(|url| match &url.place {
-        Place::Tcp { host, .. } => host.parse::<IpAddr>().ok(),
-        Place::Unix(_) => None,
+    let addresses = config.peers.advertise.iter().filter_map(|url| match &url.location {
+        Location::Tcp { host, .. } => host.parse::<IpAddr>().ok(),
+        Location::Unix(_) => None,
     });
-    let found = addresses.into_iter().find(|ip| !ip.is_loopback() && !ip.is_unspecified());
-    match found {
+    let addr = addresses.into_iter().find(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    match addr {
         Some(ip) => info!("LocalAddr" = %ip, "setting member local address"),
         None => {
             warn!("unable to set a member local address due to lack of suitable local addresses")
         }
     }
-    found
+    addr
 }
 
 fn options(
     config: &Config,
     data_dir: &DataDir,
-    who: Who,
-    reach: Reach,
+    bootstrap: Bootstrap,
+    dialer: PeerDialer,
     threads: Threads,
 ) -> anyhow::Result<Options> {
     // Bind wildcard listeners last, so that they take only the remaining addresses of their port.
     let mut urls: Vec<_> = config.peers.listen.iter().collect();
-    urls.sort_by_key(|listen| listen.is_for_all());
+    urls.sort_by_key(|listen| listen.is_wildcard());
     let urls = urls.into_iter().map(|listen| listen.url.as_str().parse::<PeerUrl>());
     Ok(Options {
-        identity: who.identity,
+        identity: bootstrap.identity,
         incarnation: data_dir.incarnation(),
         epoch: rand::random(),
         name: config.name.clone(),
         client_urls: config.clients.advertise.iter().map(ToString::to_string).collect(),
         labels: config.labels.clone(),
-        founders: who.founders,
+        initial_members: bootstrap.members,
         settings: config.settings,
         timing: config.timing,
         request_timeout: Duration::from_secs(5),
-        places: vec![data_dir.path().to_owned(), data_dir.log()],
+        disk_paths: vec![data_dir.path().to_owned(), data_dir.log()],
         corruption: config.corruption,
         credentials: Credentials::default(),
-        care: admin::Options::default(),
+        admin: admin::Options::default(),
         log: log_options(data_dir),
         files: match config.settings.unsafe_no_fsync {
-            true => Arc::new(log::UnsyncedFiles(log::OsFiles)),
-            false => Arc::new(log::OsFiles),
+            true => Arc::new(log::NoSyncFs(log::OsFs)),
+            false => Arc::new(log::OsFs),
         },
-        force_new_cluster: forced(config, data_dir, who.identity),
+        force_new_cluster: force_new_cluster(config, data_dir, bootstrap.identity),
         state_dir: Some(data_dir.state()),
         workers: Workers::Threads(threads),
-        network: reach.network,
-        peer_tls: reach.tls,
+        network: dialer.network,
+        peer_tls: dialer.tls,
         peer_listen: urls.collect::<Result<_, _>>().context("--listen-peer-urls")?,
         version: grpc::version::SERVER.to_owned(),
         advertised: advertised(config, data_dir)?,
@@ -228,32 +229,32 @@ fn options(
 }
 
 pub(super) fn log_options(data_dir: &DataDir) -> log::Options {
-    let segment_bytes = crate::storage::Unit::of(&data_dir.log()).times(2);
+    let segment_bytes = crate::storage::SizeUnit::for_dir(&data_dir.log()).times(2);
     log::Options { dir: data_dir.log(), group: 0, segment_bytes, cache_bytes: LOG_CACHE_BYTES }
 }
 
 /// Returns the newest format that this binary supports and the format recorded in the data
 /// directory.
 fn formats(data_dir: &DataDir) -> Formats {
-    let noted = data_dir.noted();
-    let note = {
-        let noted = noted.clone();
-        move |format| noted.note(format).map_err(std::io::Error::other)
+    let meta = data_dir.identity_file();
+    let persist = {
+        let meta = meta.clone();
+        move |format| meta.require_format(format).map_err(std::io::Error::other)
     };
-    Formats::new(Format::NEWEST, noted.format(), Arc::new(note))
+    Formats::new(Format::NEWEST, meta.format(), Arc::new(persist))
 }
 
 /// Collects the peer URLs that the flags give for this member and the others.
-fn advertised(config: &Config, data_dir: &DataDir) -> Result<Advertised, data_dir::Error> {
-    let texts = |urls: &[config::Url]| urls.iter().map(ToString::to_string).collect();
+fn advertised(config: &Config, data_dir: &DataDir) -> Result<AdvertisedUrls, data_dir::Error> {
+    let strings = |urls: &[config::Url]| urls.iter().map(ToString::to_string).collect();
     let urls: Vec<String> = match config.peer_urls_are_set {
-        true => texts(&config.peers.advertise),
+        true => strings(&config.peers.advertise),
         false => Vec::new(),
     };
-    let noted = data_dir.noted();
-    let are_new = noted.has_moved(&urls)?;
-    let others = config.founding.members.iter().filter(|(name, _)| *name != config.name);
-    let cluster = others.map(|(name, urls)| (name.clone(), texts(urls))).collect();
-    let note = move |urls: &[String]| noted.note_advertised(urls).map_err(std::io::Error::other);
-    Ok(Advertised { urls, are_new, cluster, note: Some(Arc::new(note)) })
+    let meta = data_dir.identity_file();
+    let changed = meta.has_moved(&urls)?;
+    let others = config.initial.members.iter().filter(|(name, _)| *name != config.name);
+    let cluster = others.map(|(name, urls)| (name.clone(), strings(urls))).collect();
+    let persist = move |urls: &[String]| meta.save_advertised(urls).map_err(std::io::Error::other);
+    Ok(AdvertisedUrls { urls, changed, cluster, persist: Some(Arc::new(persist)) })
 }

@@ -7,11 +7,11 @@ use std::{
     path::Path,
 };
 
-use crate::etcd_format::LeftBehind;
+use crate::etcd_format::EtcdDataDir;
 use base::tool::failure::{Failure, failed};
 
 /// Magic numbers of compressed files, and the tools that decompress them.
-const PACKED: &[(&[u8], &str)] = &[
+const COMPRESSION_MAGICS: &[(&[u8], &str)] = &[
     (b"\x1f\x8b", "gunzip"),
     (b"BZh", "bunzip2"),
     (b"\xfd7zXZ\0", "unxz"),
@@ -23,33 +23,32 @@ const PACKED: &[(&[u8], &str)] = &[
 /// # Errors
 /// Fails if `path` is a compressed file or a directory. An unreadable file is reported later, when
 /// it is read.
-pub(super) fn refuse(path: &str) -> Result<(), Failure> {
-    let mut first = Vec::new();
-    let begins = File::open(path).and_then(|file| file.take(8).read_to_end(&mut first));
-    let packed = PACKED.iter().find(|(begin, _)| begins.is_ok() && first.starts_with(begin));
-    if let Some((_, tool)) = packed {
+pub(super) fn check_file(path: &str) -> Result<(), Failure> {
+    let mut head = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(8).read_to_end(&mut head));
+    let format =
+        COMPRESSION_MAGICS.iter().find(|(magic, _)| read.is_ok() && head.starts_with(magic));
+    if let Some((_, tool)) = format {
         return Err(failed(format!("{path} is compressed: run {tool} on it first")));
     }
     if Path::new(path).is_dir() {
-        return Err(failed(directory(path)));
+        return Err(failed(describe_dir(path)));
     }
     Ok(())
 }
 
-fn directory(path: &str) -> String {
-    let at = Path::new(path);
-    let whole = fs::canonicalize(at).unwrap_or(at.to_owned());
-    let above = |levels: usize| whole.ancestors().nth(levels).unwrap_or(&whole).display();
-    if at.join("member/snap/db").is_file() {
+fn describe_dir(path: &str) -> String {
+    let dir = Path::new(path);
+    let abs = fs::canonicalize(dir).unwrap_or(dir.to_owned());
+    let ancestor = |levels: usize| abs.ancestors().nth(levels).unwrap_or(&abs).display();
+    if dir.join("member/snap/db").is_file() {
         format!("{path} is an etcd data directory; its database file is member/snap/db")
-    } else if at.join("snap/db").is_file() {
-        format!("{path} is inside an etcd data directory: specify its root, {}", above(1))
-    } else if at.join("db").is_file() {
-        format!("{path} is inside an etcd data directory: specify its root, {}", above(2))
-    } else if at.join("orrery.json").is_file() {
-        format!(
-            "{path} is a data directory; use `orrery snapshot save` on a running member"
-        )
+    } else if dir.join("snap/db").is_file() {
+        format!("{path} is inside an etcd data directory: specify its root, {}", ancestor(1))
+    } else if dir.join("db").is_file() {
+        format!("{path} is inside an etcd data directory: specify its root, {}", ancestor(2))
+    } else if dir.join("orrery.json").is_file() {
+        format!("{path} is a data directory; use `orrery snapshot save` on a running member")
     } else {
         format!("{path} is a directory")
     }
@@ -57,13 +56,13 @@ fn directory(path: &str) -> String {
 
 /// # Errors
 /// Fails if the etcd data directory has no WAL.
-pub(super) fn refuse_without_log(left: &LeftBehind) -> Result<(), Failure> {
-    match base::data_dir::has_etcd_log(&left.wal) {
+pub(super) fn check_wal(etcd: &EtcdDataDir) -> Result<(), Failure> {
+    match base::data_dir::has_etcd_log(&etcd.wal) {
         true => Ok(()),
         false => Err(failed(format!(
             "no etcd WAL in {}; if etcd ran with --wal-dir, pass that directory as \
              --source-wal-dir",
-            left.wal.display()
+            etcd.wal.display()
         ))),
     }
 }

@@ -12,15 +12,15 @@ use sha2::{Digest, Sha256};
 use super::diagnose;
 use crate::{
     cli::{new_member::NewMember, progress::Progress},
-    etcd_format::{self, Bump, LeftBehind, Restored, Settled, Source},
-    storage::{Place, Storage},
+    etcd_format::{self, Bump, ClusterSpec, EtcdDataDir, RestoreResult, Source},
+    storage::{Location, Storage},
 };
 use base::{
-    data_dir::Restoring,
+    data_dir::RestoreDir,
     telemetry,
     tool::{
         failure::{Exit, Failure, failed},
-        plain,
+        io_message,
     },
 };
 
@@ -73,63 +73,63 @@ pub(crate) struct Arguments {
 /// no files behind.
 pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
     let [file] = arguments.files.as_slice() else {
-        let what = "snapshot restore requires exactly one argument";
-        return Err(Failure::new(Exit::BadArguments, what));
+        let message = "snapshot restore requires exactly one argument";
+        return Err(Failure::new(Exit::BadArguments, message));
     };
     if (arguments.bump_revision > 0) != arguments.mark_compacted {
-        let what = "--mark-compacted required if --revision-bump > 0";
-        return Err(Failure::new(Exit::BadArguments, what));
+        let message = "--mark-compacted required if --revision-bump > 0";
+        return Err(Failure::new(Exit::BadArguments, message));
     }
-    let (identity, restored) = arguments.member.cluster()?;
+    let (identity, spec) = arguments.member.cluster()?;
     let data_dir = arguments.member.data_dir();
     let wal_dir = Path::new(&arguments.wal_dir);
-    if wal_dir.exists() && !Restoring::is_new_volume(wal_dir) {
+    if wal_dir.exists() && !RestoreDir::is_new_volume(wal_dir) {
         return Err(failed(format!("wal-dir {:?} exists", arguments.wal_dir)));
     }
-    let left = left_behind(file, arguments.source_wal_dir.clone());
-    match &left {
-        Some(left) => diagnose::refuse_without_log(left)?,
-        None => diagnose::refuse(file)?,
+    let etcd = find_etcd_dir(file, arguments.source_wal_dir.clone());
+    match &etcd {
+        Some(etcd) => diagnose::check_wal(etcd)?,
+        None => diagnose::check_file(file)?,
     }
     let token = arguments.member.initial_cluster_token.as_str();
-    let restoring = Restoring::begin(&data_dir, token, identity).map_err(failed)?;
-    say("restoring snapshot", file, &data_dir);
-    let source = match &left {
-        Some(left) => Source::DataDir(left),
+    let restoring = RestoreDir::begin(&data_dir, token, identity).map_err(failed)?;
+    log_info("restoring snapshot", file, &data_dir);
+    let source = match &etcd {
+        Some(etcd) => Source::DataDir(etcd),
         None => {
             verify(file, arguments.skip_hash_check)?;
             Source::File(Path::new(file))
         }
     };
     let bump = arguments.mark_compacted.then_some(Bump(arguments.bump_revision));
-    let settled = fill(source, &restoring, bump, &restored).map_err(failed)?;
+    let outcome = restore_into(source, &restoring, bump, &spec).map_err(failed)?;
     restoring.finish().map_err(failed)?;
-    settled.warnings().for_each(|warning| eprintln!("{}\twarn\t{warning}", telemetry::now()));
-    say("restored snapshot", file, &data_dir);
+    outcome.warnings().for_each(|warning| eprintln!("{}\twarn\t{warning}", telemetry::now()));
+    log_info("restored snapshot", file, &data_dir);
     Ok(String::new())
 }
 
-fn left_behind(path: &str, wal: Option<PathBuf>) -> Option<LeftBehind> {
-    let left = etcd_format::find(Path::new(path))?;
-    Some(LeftBehind { wal: wal.unwrap_or(left.wal), ..left })
+fn find_etcd_dir(path: &str, wal: Option<PathBuf>) -> Option<EtcdDataDir> {
+    let etcd = etcd_format::find(Path::new(path))?;
+    Some(EtcdDataDir { wal: wal.unwrap_or(etcd.wal), ..etcd })
 }
 
-fn fill(
+fn restore_into(
     source: Source<'_>,
-    restoring: &Restoring,
+    restoring: &RestoreDir,
     bump: Option<Bump>,
-    restored: &Restored,
-) -> Result<Settled, etcd_format::Error> {
-    let storage = Storage::open(Place::Directory(&restoring.state()))?;
+    spec: &ClusterSpec,
+) -> Result<RestoreResult, etcd_format::Error> {
+    let storage = Storage::open(Location::Directory(&restoring.state()))?;
     let mut progress = Progress::new("restoring");
-    etcd_format::restore(source, &storage, bump, restored, &mut |done, of| progress.at(done, of))
+    etcd_format::restore(source, &storage, bump, spec, &mut |done, total| progress.set(done, total))
 }
 
 /// Verifies the file against its trailing digest.
 fn verify(path: &str, skip: bool) -> Result<(), Failure> {
-    let unreadable = |error: std::io::Error| failed(format!("open {path}: {}", plain(&error)));
-    let mut file = File::open(path).map_err(unreadable)?;
-    let bytes = file.metadata().map_err(unreadable)?.len();
+    let read_error = |error: std::io::Error| failed(format!("open {path}: {}", io_message(&error)));
+    let mut file = File::open(path).map_err(read_error)?;
+    let bytes = file.metadata().map_err(read_error)?.len();
     let has_digest = bytes % SECTOR_BYTES == DIGEST_BYTES;
     if skip {
         return Ok(());
@@ -138,37 +138,37 @@ fn verify(path: &str, skip: bool) -> Result<(), Failure> {
         return Err(failed("snapshot missing hash but --skip-hash-check=false"));
     }
     let length = bytes - DIGEST_BYTES;
-    file.seek(SeekFrom::Start(length)).map_err(unreadable)?;
+    file.seek(SeekFrom::Start(length)).map_err(read_error)?;
     let mut expected = [0; DIGEST_BYTES as usize];
-    file.read_exact(&mut expected).map_err(unreadable)?;
-    file.seek(SeekFrom::Start(0)).map_err(unreadable)?;
+    file.read_exact(&mut expected).map_err(read_error)?;
+    file.seek(SeekFrom::Start(0)).map_err(read_error)?;
     let mut progress = Progress::new("verifying");
     let (mut digest, mut done) = (Sha256::new(), 0);
     let mut file = BufReader::new(file.take(length));
-    let mut part = vec![0; 1 << 20];
+    let mut buf = vec![0; 1 << 20];
     loop {
-        let read = file.read(&mut part).map_err(unreadable)?;
+        let read = file.read(&mut buf).map_err(read_error)?;
         if read == 0 {
             break;
         }
-        digest.update(&part[..read]);
+        digest.update(&buf[..read]);
         done += read as u64;
-        progress.at(done, length);
+        progress.set(done, length);
     }
-    let found: [u8; DIGEST_BYTES as usize] = digest.finalize().into();
-    match found == expected {
+    let actual: [u8; DIGEST_BYTES as usize] = digest.finalize().into();
+    match actual == expected {
         true => Ok(()),
         false => {
             let numbers =
                 |bytes: &[u8]| bytes.iter().map(u8::to_string).collect::<Vec<_>>().join(" ");
-            let (expected, found) = (numbers(&expected), numbers(&found));
-            Err(failed(format!("expected sha256 [{expected}], got [{found}]")))
+            let (expected, actual) = (numbers(&expected), numbers(&actual));
+            Err(failed(format!("expected sha256 [{expected}], got [{actual}]")))
         }
     }
 }
 
 /// Logs a line in etcdutl's format, which operators and scripts search for.
-fn say(what: &str, path: &str, data_dir: &Path) {
+fn log_info(message: &str, path: &str, data_dir: &Path) {
     let fields = serde_json::json!({ "path": path, "data-dir": data_dir.to_string_lossy() });
-    eprintln!("{}\tinfo\t{what}\t{fields}", telemetry::now());
+    eprintln!("{}\tinfo\t{message}\t{fields}", telemetry::now());
 }

@@ -14,7 +14,7 @@ use crate::cli::progress::Progress;
 use base::{
     proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},
     tool::{
-        client::{Connection, interrupted, of_status},
+        client::{Connection, interrupted, rpc_failure},
         failure::{Exit, Failure, failed},
     },
 };
@@ -34,13 +34,13 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
     let [file] = arguments.files.as_slice() else {
-        let what = "snapshot save expects one argument <filename>";
-        return Err(Failure::new(Exit::BadArguments, what));
+        let message = "snapshot save expects one argument <filename>";
+        return Err(Failure::new(Exit::BadArguments, message));
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
-    let saving = save(&arguments, Path::new(file));
-    let version = runtime.block_on(arguments.connection.within_limit(saving))?;
+    let download = save(&arguments, Path::new(file));
+    let version = runtime.block_on(arguments.connection.with_timeout(download))?;
     let mut text = format!("Snapshot saved at {file}\n");
     if !version.is_empty() {
         text.push_str(&format!("Server version {version}\n"));
@@ -66,8 +66,8 @@ async fn save(arguments: &Arguments, file: &Path) -> Result<String, Failure> {
         return Err(interrupted(format!("sha256 checksum not found [bytes: {bytes}]")));
     }
     let renamed = fs::rename(&part, file).and_then(|()| {
-        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+        let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
+        File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
     });
     let (from, to) = (part.display(), file.display());
     renamed.map_err(|error| interrupted(format!("could not rename {from} to {to} ({error})")))?;
@@ -84,22 +84,26 @@ async fn write(
     let _ = fs::remove_file(part);
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part);
     let mut file = file.map_err(|error| {
-        interrupted(format!("could not open {} ({})", part.display(), base::tool::plain(&error)))
+        interrupted(format!(
+            "could not open {} ({})",
+            part.display(),
+            base::tool::io_message(&error)
+        ))
     })?;
     let mut request = Request::new(SnapshotRequest {});
     if let Some(token) = arguments.connection.token(channel.clone()).await? {
         request.metadata_mut().insert("token", token);
     }
-    let answer = MaintenanceClient::new(channel).snapshot(request).await;
-    let mut stream = answer.map_err(of_status)?.into_inner();
+    let resp = MaintenanceClient::new(channel).snapshot(request).await;
+    let mut stream = resp.map_err(rpc_failure)?.into_inner();
     let (mut version, mut bytes) = (String::new(), 0);
     let mut progress = Progress::new("saving");
-    let unwritten = |error: io::Error| interrupted(format!("could not write snapshot: {error}"));
-    while let Some(message) = stream.message().await.map_err(of_status)? {
+    let write_error = |error: io::Error| interrupted(format!("could not write snapshot: {error}"));
+    while let Some(message) = stream.message().await.map_err(rpc_failure)? {
         version = message.version;
-        file.write_all(&message.blob).map_err(unwritten)?;
+        file.write_all(&message.blob).map_err(write_error)?;
         bytes += message.blob.len() as u64;
-        progress.at(bytes, bytes + message.remaining_bytes);
+        progress.set(bytes, bytes + message.remaining_bytes);
     }
     file.sync_all().map_err(|error| interrupted(format!("could not fsync snapshot: {error}")))?;
     Ok((version, bytes))

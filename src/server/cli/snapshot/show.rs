@@ -50,7 +50,7 @@ impl Format {
     pub(super) fn status(self, status: &Status) -> Result<String, Failure> {
         let Status { hash, revision, total_keys, total_bytes, version } = status;
         let row = || {
-            let (hash, size) = (format!("{hash:x}"), human(*total_bytes));
+            let (hash, size) = (format!("{hash:x}"), human_bytes(*total_bytes));
             [hash, revision.to_string(), total_keys.to_string(), size, version.clone()]
         };
         match self {
@@ -66,15 +66,15 @@ impl Format {
                 total_size: *total_bytes,
                 version,
             }),
-            Format::Protobuf => Err(no_message()),
+            Format::Protobuf => Err(protobuf_unsupported()),
             Format::Table => {
                 Ok(table(["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"], row()))
             }
         }
     }
 
-    pub(super) fn hash_kv(self, found: &HashKv) -> Result<String, Failure> {
-        let HashKv { hash, compact_revision, hash_revision } = *found;
+    pub(super) fn hash_kv(self, result: &HashKv) -> Result<String, Failure> {
+        let HashKv { hash, compact_revision, hash_revision } = *result;
         // etcd reports -1 if nothing has been compacted.
         let compact_revision = compact_revision.map_or(-1, Revision::get);
         let row = || [hash.to_string(), hash_revision.to_string(), compact_revision.to_string()];
@@ -85,7 +85,7 @@ impl Format {
                  \"Compact revision\" : {compact_revision}\n"
             )),
             Format::Json => json(&HashKvJson { hash, hash_revision, compact_revision }),
-            Format::Protobuf => Err(no_message()),
+            Format::Protobuf => Err(protobuf_unsupported()),
             Format::Table => Ok(table(["HASH", "HASH REVISION", "COMPACT REVISION"], row())),
         }
     }
@@ -97,14 +97,14 @@ fn json(value: &impl Serialize) -> Result<String, Failure> {
 }
 
 /// etcd does not support protobuf output for these commands either.
-fn no_message() -> Failure {
+fn protobuf_unsupported() -> Failure {
     Failure::new(Exit::BadFeature, "protobuf not supported as output format")
 }
 
 /// Renders a table with centered headings and right-aligned values.
 fn table<const COLUMNS: usize>(headings: [&str; COLUMNS], values: [String; COLUMNS]) -> String {
     let widths: Vec<usize> =
-        headings.iter().zip(&values).map(|(one, other)| one.len().max(other.len())).collect();
+        headings.iter().zip(&values).map(|(name, value)| name.len().max(value.len())).collect();
     let rule = |left: &str, middle: &str, right: &str| {
         let parts: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", parts.join(middle))
@@ -123,7 +123,7 @@ fn table<const COLUMNS: usize>(headings: [&str; COLUMNS], values: [String; COLUM
 }
 
 /// Formats a size as etcd's tools do: SI units, with one decimal below 10.
-pub(super) fn human(bytes: u64) -> String {
+pub(super) fn human_bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
         return format!("{bytes} B");

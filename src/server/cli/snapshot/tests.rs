@@ -4,23 +4,23 @@ use super::*;
 use crate::{etcd_format::Status, mvcc::HashKv};
 
 #[track_caller]
-fn fails(words: &[&str], exit: Exit, message: &str) {
-    let arguments = [&["snapshot"], words].concat().into_iter().map(OsString::from).collect();
+fn fails(args: &[&str], exit: Exit, message: &str) {
+    let arguments = [&["snapshot"], args].concat().into_iter().map(OsString::from).collect();
     let failure = match parse::<Arguments>(arguments) {
-        Ok(Parsed::Run(Arguments { command: Command::Save(arguments), .. })) => {
+        Ok(Invocation::Run(Arguments { command: Command::Save(arguments), .. })) => {
             save::run(arguments).unwrap_err()
         }
-        Ok(Parsed::Run(Arguments { command: Command::Offline(offline), output })) => {
+        Ok(Invocation::Run(Arguments { command: Command::Offline(offline), output })) => {
             offline.run(&output).unwrap_err()
         }
-        Ok(Parsed::Print(text)) => panic!("{text}"),
+        Ok(Invocation::Print(text)) => panic!("{text}"),
         Err(failure) => failure,
     };
     assert_eq!(failure, Failure { exit, message: message.to_owned() });
 }
 
 #[test]
-fn wrong_command_lines_end_as_etcds() {
+fn usage_errors_match_etcd() {
     use Exit::{BadArguments, BadFeature, Error};
     fails(&["status"], BadArguments, "snapshot status requires exactly one argument");
     fails(&["status", "a", "b"], BadArguments, "snapshot status requires exactly one argument");
@@ -36,42 +36,44 @@ fn wrong_command_lines_end_as_etcds() {
 }
 
 #[test]
-fn what_is_no_saved_file_is_told_by_its_name() {
-    let folder = tempfile::TempDir::new().unwrap();
-    let root = folder.path().canonicalize().unwrap();
-    let at = |name: &str| root.join(name).display().to_string();
-    let check = |name: &str, words: &str| {
-        let (path, target) = (at(name), at("restored"));
-        let message = words.replace("ROOT", &root.display().to_string());
+fn explains_paths_that_are_not_snapshots() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let root = dir.path().canonicalize().unwrap();
+    let path_of = |name: &str| root.join(name).display().to_string();
+    let check = |name: &str, expected: &str| {
+        let (path, target) = (path_of(name), path_of("restored"));
+        let message = expected.replace("ROOT", &root.display().to_string());
         fails(&["restore", &path, "--data-dir", &target], Exit::Error, &message);
         assert!(!root.join("restored").exists(), "{name}");
-        if !words.contains("source-wal-dir") {
+        if !expected.contains("source-wal-dir") {
             fails(&["status", &path], Exit::Error, &message);
         }
     };
-    std::fs::write(at("packed"), b"\x1f\x8b\x08\0\0").unwrap();
+    std::fs::write(path_of("packed"), b"\x1f\x8b\x08\0\0").unwrap();
     check("packed", "ROOT/packed is compressed: run gunzip on it first");
-    std::fs::create_dir_all(at("data/member/snap")).unwrap();
-    std::fs::write(at("data/member/snap/db"), "").unwrap();
-    let whole = "is inside an etcd data directory: specify its root, ROOT/data";
-    check("data/member", &format!("ROOT/data/member {whole}"));
-    check("data/member/snap", &format!("ROOT/data/member/snap {whole}"));
+    std::fs::create_dir_all(path_of("data/member/snap")).unwrap();
+    std::fs::write(path_of("data/member/snap/db"), "").unwrap();
+    let hint = "is inside an etcd data directory: specify its root, ROOT/data";
+    check("data/member", &format!("ROOT/data/member {hint}"));
+    check("data/member/snap", &format!("ROOT/data/member/snap {hint}"));
     check(
         "data",
         "no etcd WAL in ROOT/data/member/wal; if etcd ran with --wal-dir, pass that directory as \
          --source-wal-dir",
     );
-    let file =
-        format!("{} is an etcd data directory; its database file is member/snap/db", at("data"));
-    fails(&["status", &at("data")], Exit::Error, &file);
-    std::fs::create_dir(at("ours")).unwrap();
-    std::fs::write(at("ours/orrery.json"), "").unwrap();
+    let file = format!(
+        "{} is an etcd data directory; its database file is member/snap/db",
+        path_of("data")
+    );
+    fails(&["status", &path_of("data")], Exit::Error, &file);
+    std::fs::create_dir(path_of("ours")).unwrap();
+    std::fs::write(path_of("ours/orrery.json"), "").unwrap();
     let save = "is a data directory; use `orrery snapshot save` on a running member";
     check("ours", &format!("ROOT/ours {save}"));
 }
 
 #[test]
-fn sizes_are_shown_as_etcd_shows_them() {
+fn formats_sizes_like_etcd() {
     let cases = [
         (0, "0 B"),
         (9, "9 B"),
@@ -84,12 +86,12 @@ fn sizes_are_shown_as_etcd_shows_them() {
         (1 << 30, "1.1 GB"),
     ];
     for (bytes, text) in cases {
-        assert_eq!(show::human(bytes), text);
+        assert_eq!(show::human_bytes(bytes), text);
     }
 }
 
 #[test]
-fn results_are_shown_in_every_format() {
+fn renders_every_output_format() {
     let status = Status {
         hash: 0xcafe,
         revision: 7,
@@ -97,19 +99,19 @@ fn results_are_shown_in_every_format() {
         total_bytes: 24576,
         version: "3.7.0".to_owned(),
     };
-    let shown = |format: &str| show::Format::parse(format).unwrap().status(&status);
-    assert_eq!(shown("simple").unwrap(), "cafe, 7, 3, 25 kB, 3.7.0\n");
+    let render = |format: &str| show::Format::parse(format).unwrap().status(&status);
+    assert_eq!(render("simple").unwrap(), "cafe, 7, 3, 25 kB, 3.7.0\n");
     let json = r#"{"hash":51966,"revision":7,"totalKey":3,"totalSize":24576,"version":"3.7.0"}"#;
-    assert_eq!(shown("json").unwrap(), format!("{json}\n"));
+    assert_eq!(render("json").unwrap(), format!("{json}\n"));
     let fields =
         "\"Hash\" : 51966\n\"Revision\" : 7\n\"Keys\" : 3\n\"Size\" : 24576\n\"Version\" : 3.7.0\n";
-    assert_eq!(shown("fields").unwrap(), fields);
-    let refused = shown("protobuf").unwrap_err();
-    let words = "protobuf not supported as output format";
-    assert_eq!((refused.exit, refused.message.as_str()), (Exit::BadFeature, words));
+    assert_eq!(render("fields").unwrap(), fields);
+    let err = render("protobuf").unwrap_err();
+    let expected = "protobuf not supported as output format";
+    assert_eq!((err.exit, err.message.as_str()), (Exit::BadFeature, expected));
 
     let hash = HashKv { hash: 9, compact_revision: None, hash_revision: 4 };
-    let shown = |format: &str| show::Format::parse(format).unwrap().hash_kv(&hash).unwrap();
-    assert_eq!(shown("simple"), "9, 4, -1\n");
-    assert_eq!(shown("json"), "{\"hash\":9,\"hashRevision\":4,\"compactRevision\":-1}\n");
+    let render = |format: &str| show::Format::parse(format).unwrap().hash_kv(&hash).unwrap();
+    assert_eq!(render("simple"), "9, 4, -1\n");
+    assert_eq!(render("json"), "{\"hash\":9,\"hashRevision\":4,\"compactRevision\":-1}\n");
 }

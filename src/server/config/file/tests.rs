@@ -65,39 +65,36 @@ tls-max-version: 'TLS1.3'
 ";
 
 /// Loads a config file together with `arguments` and an `ETCD_NAME` environment variable.
-fn read_beside(
-    text: impl AsRef<[u8]>,
-    arguments: &[&str],
-) -> Result<(Config, Vec<Warning>), Error> {
+fn load(text: impl AsRef<[u8]>, arguments: &[&str]) -> Result<(Config, Vec<Warning>), Error> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), text).unwrap();
-    let mut given = vec!["--config-file".into(), file.path().as_os_str().to_owned()];
-    given.extend(arguments.iter().map(Into::into));
-    match Config::read(given, [("ETCD_NAME".into(), "variable".into())])? {
-        config::Asked::Serve(config, warnings) => Ok((*config, warnings)),
-        config::Asked::Print(text) => panic!("{text}"),
+    let mut args = vec!["--config-file".into(), file.path().as_os_str().to_owned()];
+    args.extend(arguments.iter().map(Into::into));
+    match Config::read(args, [("ETCD_NAME".into(), "variable".into())])? {
+        config::Action::Serve(config, warnings) => Ok((*config, warnings)),
+        config::Action::Print(text) => panic!("{text}"),
     }
 }
 
 fn config(text: &str) -> Config {
-    read_beside(text, &[]).unwrap_or_else(|error| panic!("{text}: {error}")).0
+    load(text, &[]).unwrap_or_else(|error| panic!("{text}: {error}")).0
 }
 
 #[track_caller]
-fn refuses(text: &str, words: &str) {
-    let error = read_beside(text, &[]).unwrap_err();
-    assert_eq!(error.to_string(), words, "{text}");
+fn rejects(text: &str, expected: &str) {
+    let error = load(text, &[]).unwrap_err();
+    assert_eq!(error.to_string(), expected, "{text}");
     assert!(!error.is_usage());
 }
 
 #[test]
-fn the_sample_that_etcd_ships_loads() {
-    let (config, warnings) = read_beside(SAMPLE, &[]).unwrap();
+fn loads_etcd_sample() {
+    let (config, warnings) = load(SAMPLE, &[]).unwrap();
     assert_eq!(config.log.level, base::telemetry::Level::Debug);
-    assert!(!config.settings.strict_reconfig_check && config.http.profiles);
+    assert!(!config.settings.strict_reconfig_check && config.http.pprof);
     let hour = std::time::Duration::from_secs(3600);
     assert_eq!(config.auto_compaction, Some(Retention::Period(hour)));
-    assert_eq!(config.founding.to_string(), "default=http://localhost:2380");
+    assert_eq!(config.initial.to_string(), "default=http://localhost:2380");
     assert_eq!(config.data_dir, std::path::PathBuf::from("default.orrery"));
     assert!(matches!(&warnings[0], Warning::FileLoaded(_)));
     let fallback = Warning::UnknownKey("discovery-fallback".to_owned());
@@ -106,28 +103,25 @@ fn the_sample_that_etcd_ships_loads() {
 }
 
 #[test]
-fn a_file_replaces_flags_and_variables() {
-    let (config, _) = read_beside("name: file\n", &["--name", "flag", "--auto-tls"]).unwrap();
+fn file_replaces_flags_and_env() {
+    let (config, _) = load("name: file\n", &["--name", "flag", "--auto-tls"]).unwrap();
     assert_eq!(config.name, "file");
     assert_eq!(config.clients.tls, base::tls::Source::None);
     assert_eq!(self::config("").name, "default");
-    assert!(matches!(
-        read_beside("name: file\n", &["--no-such"]).unwrap_err(),
-        Error::UnknownFlag(_)
-    ));
+    assert!(matches!(load("name: file\n", &["--no-such"]).unwrap_err(), Error::UnknownFlag(_)));
 }
 
 #[test]
-fn a_file_can_be_named_by_a_variable() {
+fn reads_path_from_env() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "name: m1\n").unwrap();
     let variable = ("ETCD_CONFIG_FILE".into(), file.path().as_os_str().to_owned());
-    let config::Asked::Serve(config, _) = Config::read([], [variable]).unwrap() else { panic!() };
+    let config::Action::Serve(config, _) = Config::read([], [variable]).unwrap() else { panic!() };
     assert_eq!(config.name, "m1");
 }
 
 #[test]
-fn sections_set_the_flags_of_their_connections() {
+fn maps_sections_to_flags() {
     let config = config(
         "listen-client-urls: https://127.0.0.1:1\n\
          client-transport-security:\n  cert-file: a\n  key-file: b\n  client-cert-auth: yes\n  \
@@ -142,12 +136,12 @@ fn sections_set_the_flags_of_their_connections() {
     let base::tls::Source::Files(clients) = config.clients.tls else { panic!() };
     assert!(clients.client_cert_auth);
     let names = vec!["x,y".to_owned(), "z".to_owned()];
-    assert_eq!(clients.allowed, base::tls::Allowed::Names(names));
+    assert_eq!(clients.allowed, base::tls::AllowList::Names(names));
     let base::tls::Source::Files(peers) = config.peers.tls else { panic!() };
     assert!(!peers.check_address);
-    assert_eq!(peers.revoked, Some("f".into()));
+    assert_eq!(peers.crl, Some("f".into()));
     let hosts = vec!["m1".to_owned(), "m2".to_owned()];
-    assert_eq!(peers.allowed, base::tls::Allowed::Hosts(hosts));
+    assert_eq!(peers.allowed, base::tls::AllowList::Hosts(hosts));
     assert!(config.settings.socket_reuse_port);
     assert_eq!(config.settings.watch_progress_notify_interval, std::time::Duration::from_secs(5));
     assert_eq!(config.settings.warning_apply_duration, std::time::Duration::from_millis(7));
@@ -155,97 +149,97 @@ fn sections_set_the_flags_of_their_connections() {
 }
 
 #[test]
-fn keys_are_found_in_any_case_and_the_last_of_two_counts() {
+fn keys_are_case_insensitive_and_last_wins() {
     assert_eq!(config("Name: a\n").name, "a");
     assert_eq!(config("name: a\nname: b\n").name, "b");
-    let (_, warnings) = read_beside("foo: 1\nsocket-options: {bar: 2}\n", &[]).unwrap();
+    let (_, warnings) = load("foo: 1\nsocket-options: {bar: 2}\n", &[]).unwrap();
     let unknown = ["foo", "socket-options.bar"];
     assert_eq!(warnings[1..], unknown.map(|key| Warning::UnknownKey(key.to_owned())));
     // In etcd these exist only within a section.
-    let (config, _) = read_beside("cert-file: a\nkey-file: b\n", &[]).unwrap();
+    let (config, _) = load("cert-file: a\nkey-file: b\n", &[]).unwrap();
     assert_eq!(config.clients.tls, base::tls::Source::None);
 }
 
 /// etcd 3.7.3 has the same messages for these files.
 #[test]
-fn a_value_of_the_wrong_type_is_refused_in_etcds_words() {
-    let wrong = |text: &str, what: &str| {
-        let words = "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal ";
-        refuses(text, &format!("{words}{what}"));
+fn type_errors_match_etcd() {
+    let check = |text: &str, detail: &str| {
+        let prefix = "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal ";
+        rejects(text, &format!("{prefix}{detail}"));
     };
     let field = "into Go struct field configYAML.Config.";
-    wrong(
+    check(
         "watch-progress-notify-interval: soon\n",
         &format!("string {field}watch-progress-notify-interval of type time.Duration"),
     );
     let heartbeat = format!("{field}heartbeat-interval of type uint");
-    wrong("heartbeat-interval: fast\n", &format!("string {heartbeat}"));
-    wrong("heartbeat-interval: -1\n", &format!("number -1 {heartbeat}"));
-    wrong("heartbeat-interval: 1.5\n", &format!("number 1.5 {heartbeat}"));
+    check("heartbeat-interval: fast\n", &format!("string {heartbeat}"));
+    check("heartbeat-interval: -1\n", &format!("number -1 {heartbeat}"));
+    check("heartbeat-interval: 1.5\n", &format!("number 1.5 {heartbeat}"));
     let strict = format!("{field}strict-reconfig-check of type bool");
-    wrong("strict-reconfig-check: 1\n", &format!("number {strict}"));
-    wrong("strict-reconfig-check: \"true\"\n", &format!("string {strict}"));
-    wrong("name: [a]\n", &format!("array {field}name of type string"));
-    wrong("name: true\n", &format!("bool {field}name of type string"));
+    check("strict-reconfig-check: 1\n", &format!("number {strict}"));
+    check("strict-reconfig-check: \"true\"\n", &format!("string {strict}"));
+    check("name: [a]\n", &format!("array {field}name of type string"));
+    check("name: true\n", &format!("bool {field}name of type string"));
     let outputs = format!("{field}log-outputs of type ");
-    wrong("name: 5\nlog-outputs: stderr\n", &format!("string {outputs}[]string"));
-    wrong("log-outputs: [a, yes]\n", &format!("bool {outputs}string"));
-    wrong(
+    check("name: 5\nlog-outputs: stderr\n", &format!("string {outputs}[]string"));
+    check("log-outputs: [a, yes]\n", &format!("bool {outputs}string"));
+    check(
         "max-concurrent-streams: 99999999999\n",
         &format!("number 99999999999 {field}max-concurrent-streams of type uint32"),
     );
-    wrong("max-wals: 1e+21\n", &format!("number 1e+21 {field}max-wals of type uint"));
-    wrong(
+    check("max-wals: 1e+21\n", &format!("number 1e+21 {field}max-wals of type uint"));
+    check(
         "peer-transport-security: a\n",
         "string into Go struct field configYAML.configJSON.peer-transport-security of type \
          embed.securityConfig",
     );
-    wrong(
+    check(
         "client-transport-security: {client-cert-auth: yes, cert-file: [a]}\n",
         "array into Go struct field securityConfig.configJSON.client-transport-security.cert-file \
          of type string",
     );
-    wrong(
+    check(
         "socket-options: 5\n",
         &format!("number {field}socket-options of type transport.SocketOpts"),
     );
-    wrong(
+    check(
         "socket-options: {reuse-port: 5}\n",
         "number into Go struct field SocketOpts.Config.socket-options.reuse-port of type bool",
     );
-    wrong(
+    check(
         "discovery-config: {client: {endpoints: a}}\n",
         "string into Go struct field ConfigSpec.Config.discovery-config.client.endpoints of type \
          []string",
     );
-    wrong("hello\n", "string into Go value of type embed.configYAML");
+    check("hello\n", "string into Go value of type embed.configYAML");
 }
 
 #[test]
-fn a_file_that_says_something_impossible_is_refused_in_etcds_words() {
-    refuses("feature-gates: Foo=true\n", "unrecognized feature gate: Foo");
-    refuses("initial-cluster-state: old\n", r#"unexpected clusterState "old""#);
-    refuses(
+fn validation_errors_match_etcd() {
+    rejects("feature-gates: Foo=true\n", "unrecognized feature gate: Foo");
+    rejects("initial-cluster-state: old\n", r#"unexpected clusterState "old""#);
+    rejects(
         "listen-peer-urls: 127.0.0.1:1\n",
         "unexpected error setting up listen-peer-urls: parse \"127.0.0.1:1\": first path segment \
          in URL cannot contain colon",
     );
-    refuses("listen-client-urls: http://a:1\n", "expected IP in URL for binding (http://a:1)");
-    refuses(
+    rejects("listen-client-urls: http://a:1\n", "expected IP in URL for binding (http://a:1)");
+    rejects(
         "tls-min-version: TLS1.0\n",
         r#"unexpected TLS version "TLS1.0" (must be one of: TLS1.2, TLS1.3)"#,
     );
-    refuses("log-format: x\n", "unknown log format: x, supported values json, console");
-    refuses("cipher-suites: [foo]\n", r#"unexpected TLS cipher suite "foo""#);
-    let words = "error converting YAML to JSON: yaml: ";
-    refuses("a: b: c\n", &format!("{words}mapping values are not allowed in this context"));
-    refuses(&"- ".repeat(20_000), &format!("{words}exceeded max depth of 10000"));
+    rejects("log-format: x\n", "unknown log format: x, supported values json, console");
+    rejects("cipher-suites: [foo]\n", r#"unexpected TLS cipher suite "foo""#);
+    let prefix = "error converting YAML to JSON: yaml: ";
+    rejects("a: b: c\n", &format!("{prefix}mapping values are not allowed in this context"));
+    rejects(&"- ".repeat(20_000), &format!("{prefix}exceeded max depth of 10000"));
     let missing = Config::read(["--config-file=/no/such".into()], []).unwrap_err().to_string();
     assert_eq!(missing, "open /no/such: no such file or directory");
 }
 
 #[test]
-fn what_a_merge_key_brings_in_counts() {
+fn applies_merge_keys() {
     let shared = "x-auth: &auth {client-cert-auth: true, trusted-ca-file: ca}\n\
                   x-names: &names {allowed-cn: [m1]}\n\
                   listen-client-urls: https://127.0.0.1:1\nadvertise-client-urls: https://a:1\n\
@@ -257,8 +251,8 @@ fn what_a_merge_key_brings_in_counts() {
         assert!(files.client_cert_auth);
         assert_eq!(files.trust, base::tls::Trust::File("ca".into()));
         let allowed = match names {
-            [] => base::tls::Allowed::All,
-            names => base::tls::Allowed::Names(names.iter().map(|it| (*it).to_owned()).collect()),
+            [] => base::tls::AllowList::All,
+            names => base::tls::AllowList::Names(names.iter().map(|it| (*it).to_owned()).collect()),
         };
         assert_eq!(files.allowed, allowed);
     }
@@ -275,11 +269,11 @@ fn what_a_merge_key_brings_in_counts() {
 }
 
 #[test]
-fn numbers_are_read_in_every_form_and_taken_for_texts() {
+fn accepts_all_number_forms() {
     #[track_caller]
-    fn quota(written: &str) {
-        let config = config(&format!("quota-backend-bytes: {written}\n"));
-        assert_eq!(config.settings.quota_backend_bytes, 1 << 33, "{written}");
+    fn quota(literal: &str) {
+        let config = config(&format!("quota-backend-bytes: {literal}\n"));
+        assert_eq!(config.settings.quota_backend_bytes, 1 << 33, "{literal}");
     }
     quota("8.589934592e+09");
     quota("8GiB");
@@ -298,8 +292,8 @@ fn numbers_are_read_in_every_form_and_taken_for_texts() {
 }
 
 #[test]
-fn a_file_of_another_system_is_read() {
-    let name = |bytes: Vec<u8>| read_beside(bytes, &[]).unwrap().0.name;
+fn reads_bom_crlf_and_utf16() {
+    let name = |bytes: Vec<u8>| load(bytes, &[]).unwrap().0.name;
     let text = "\u{feff}name: m1\r\ninitial-cluster: m1=http://localhost:2380\r\n";
     assert_eq!(name(text.into()), "m1");
     assert_eq!(name(text.encode_utf16().flat_map(u16::to_le_bytes).collect()), "m1");
@@ -307,15 +301,15 @@ fn a_file_of_another_system_is_read() {
 
 /// Ignoring such a key could silently disable authentication.
 #[test]
-fn a_key_about_tls_that_is_not_known_ends_the_start() {
+fn rejects_unknown_tls_key() {
     let known = "cert-file, key-file, client-cert-file, client-key-file, client-cert-auth, \
                  trusted-ca-file, auto-tls, allowed-cn, allowed-hostname, \
                  skip-client-san-verification, crl-file";
-    refuses(
+    rejects(
         "client-transport-security: {ca-file: ca}\n",
         &format!("client-transport-security: unknown key \"ca-file\"; valid keys: {known}"),
     );
-    refuses(
+    rejects(
         "peer-transport-security: {peer-client-cert-auth: true}\n",
         &format!(
             "peer-transport-security: unknown key \"peer-client-cert-auth\"; valid keys: {known}"
@@ -328,20 +322,20 @@ fn a_key_about_tls_that_is_not_known_ends_the_start() {
          client-transport-security: {cert-file: a, key-file: b, allowed-cn: ['']}\n",
     );
     let base::tls::Source::Files(files) = names.clients.tls else { panic!() };
-    assert_eq!(files.allowed, base::tls::Allowed::Names(vec![String::new()]));
+    assert_eq!(files.allowed, base::tls::AllowList::Names(vec![String::new()]));
 }
 
 #[test]
-fn what_etcd_no_longer_knows_may_have_any_value() {
-    let (_, warnings) = read_beside("proxy: off\ndebug: 3\n", &[]).unwrap();
+fn obsolete_keys_accept_any_value() {
+    let (_, warnings) = load("proxy: off\ndebug: 3\n", &[]).unwrap();
     assert_eq!(warnings[1..], [Warning::Obsolete("debug"), Warning::Obsolete("proxy")]);
 }
 
 #[test]
-fn every_flag_of_a_section_exists() {
+fn section_flags_exist() {
     fn check((_, keys): &Section) {
-        for (key, meaning) in *keys {
-            match meaning {
+        for (key, mapping) in *keys {
+            match mapping {
                 F(flag) => assert!(flags::find(flag).is_some(), "{key}: --{flag}"),
                 S(section) => check(section),
                 Ignored => {}

@@ -19,7 +19,7 @@ pub(crate) fn options(raw: &RawConfig) -> Result<Options, Error> {
         "capnslog" => return Err(Error::Capnslog),
         other => return Err(Error::UnknownLogger(other.to_owned())),
     }
-    let mut names = raw.words("log-outputs");
+    let mut names = raw.list("log-outputs");
     names.sort();
     names.dedup();
     if names.len() > 1 && names.iter().any(|name| name == "default") {
@@ -69,43 +69,44 @@ fn rotation(raw: &RawConfig, outputs: &[String]) -> Result<Rotation, Error> {
     }
     let parsed = serde_json::from_str::<Value>(raw.text("log-rotation-config-json"));
     let value = parsed.map_err(|error| {
-        let words = if error.is_eof() {
+        let message = if error.is_eof() {
             "unexpected end of JSON input".to_owned()
         } else {
             error.to_string()
         };
-        Error::RotationNotJson(words)
+        Error::RotationNotJson(message)
     })?;
     let fields = match value {
         Value::Object(fields) => fields,
         Value::Null => Map::new(),
         other => {
-            let what = format!("{} into Go value of type embed.logRotationConfig", name_of(&other));
-            return Err(Error::RotationType(what));
+            let detail =
+                format!("{} into Go value of type embed.logRotationConfig", type_name(&other));
+            return Err(Error::RotationType(detail));
         }
     };
-    let megabytes = match whole(&fields, "maxsize")? {
+    let megabytes = match int_field(&fields, "maxsize")? {
         0 => ROTATION_MEGABYTES_DEFAULT,
         megabytes => megabytes,
     };
-    let backups = whole(&fields, "maxbackups")?;
+    let backups = int_field(&fields, "maxbackups")?;
     Ok(Rotation {
         max_bytes: megabytes.saturating_mul(1 << 20),
-        max_days: Some(whole(&fields, "maxage")?).filter(|days| *days > 0),
+        max_days: Some(int_field(&fields, "maxage")?).filter(|days| *days > 0),
         max_backups: usize::try_from(backups).ok().filter(|backups| *backups > 0),
-        local_time: yes_or_no(&fields, "localtime")?,
-        compress: yes_or_no(&fields, "compress")?,
+        local_time: bool_field(&fields, "localtime")?,
+        compress: bool_field(&fields, "compress")?,
     })
 }
 
 /// Looks up a field case-insensitively, as Go's `encoding/json` does.
 fn field<'a>(fields: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
-    let found = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
-    found.map(|(_, value)| value).filter(|value| !value.is_null())
+    let entry = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+    entry.map(|(_, value)| value).filter(|value| !value.is_null())
 }
 
 /// Reads an integer field. A negative value is treated as 0 (no limit).
-fn whole(fields: &Map<String, Value>, name: &str) -> Result<u64, Error> {
+fn int_field(fields: &Map<String, Value>, name: &str) -> Result<u64, Error> {
     match field(fields, name) {
         None => Ok(0),
         Some(value) => match value.as_i64() {
@@ -115,24 +116,24 @@ fn whole(fields: &Map<String, Value>, name: &str) -> Result<u64, Error> {
     }
 }
 
-fn yes_or_no(fields: &Map<String, Value>, name: &str) -> Result<bool, Error> {
+fn bool_field(fields: &Map<String, Value>, name: &str) -> Result<bool, Error> {
     match field(fields, name) {
         None => Ok(false),
         Some(value) => value.as_bool().ok_or_else(|| wrong_type(value, name, "bool")),
     }
 }
 
-fn wrong_type(value: &Value, name: &str, wanted: &str) -> Error {
-    let there = match value {
-        Value::Number(number) if wanted == "int" => format!("number {number}"),
-        other => name_of(other).to_owned(),
+fn wrong_type(value: &Value, name: &str, expected: &str) -> Error {
+    let actual = match value {
+        Value::Number(number) if expected == "int" => format!("number {number}"),
+        other => type_name(other).to_owned(),
     };
     Error::RotationType(format!(
-        "{there} into Go struct field logRotationConfig.Logger.{name} of type {wanted}"
+        "{actual} into Go struct field logRotationConfig.Logger.{name} of type {expected}"
     ))
 }
 
-fn name_of(value: &Value) -> &'static str {
+fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",

@@ -4,7 +4,7 @@ use crate::config::{Error, Warning, raw::RawConfig};
 use base::tls::{self, Suites};
 
 /// Flag names for peer or client connections.
-pub(crate) struct Names {
+pub(crate) struct ListenerFlags {
     pub(crate) listen: &'static str,
     pub(crate) advertise: &'static str,
     auto: &'static str,
@@ -15,7 +15,7 @@ pub(crate) struct Names {
     pub(crate) tls: tls::FlagNames,
 }
 
-pub(crate) const PEERS: Names = Names {
+pub(crate) const PEERS: ListenerFlags = ListenerFlags {
     listen: "listen-peer-urls",
     advertise: "initial-advertise-peer-urls",
     auto: "peer-auto-tls",
@@ -25,7 +25,7 @@ pub(crate) const PEERS: Names = Names {
     tls: tls::FlagNames::PEERS,
 };
 
-pub(crate) const CLIENTS: Names = Names {
+pub(crate) const CLIENTS: ListenerFlags = ListenerFlags {
     listen: "listen-client-urls",
     advertise: "advertise-client-urls",
     auto: "auto-tls",
@@ -36,31 +36,31 @@ pub(crate) const CLIENTS: Names = Names {
 };
 
 /// Returns whether any flag requests TLS, even incompletely.
-pub(crate) fn is_asked_for(raw: &RawConfig, names: &Names) -> bool {
-    let is_given = |flag| !raw.text(flag).is_empty();
-    is_given(names.tls.cert) || is_given(names.tls.key) || raw.bool(names.auto)
+pub(crate) fn is_requested(raw: &RawConfig, names: &ListenerFlags) -> bool {
+    let is_set = |flag| !raw.text(flag).is_empty();
+    is_set(names.tls.cert) || is_set(names.tls.key) || raw.bool(names.auto)
 }
 
 /// Returns the source of the certificates. As in etcd, the file flags are ignored if no connection
 /// uses TLS.
 pub(crate) fn source(
     raw: &RawConfig,
-    names: &Names,
+    names: &ListenerFlags,
     is_needed: bool,
     warnings: &mut Vec<Warning>,
 ) -> Result<tls::Source, Error> {
     let (flags, automatic, protocol) = (names.tls, raw.bool(names.auto), protocol(raw)?);
-    let years = if automatic { years(raw)? } else { 0 };
+    let years = if automatic { validity_years(raw)? } else { 0 };
     if !is_needed {
         return Ok(tls::Source::None);
     }
     let file = |flag: &str| Some(raw.text(flag)).filter(|path| !path.is_empty()).map(Into::into);
     let text = |flag: &str| raw.text(flag).to_owned();
-    let shown = match (file(flags.cert), file(flags.key)) {
-        (Some(cert), Some(key)) => Some(tls::Pair { cert, key }),
+    let server_pair = match (file(flags.cert), file(flags.key)) {
+        (Some(cert), Some(key)) => Some(tls::CertPair { cert, key }),
         (None, None) => None,
         (Some(_), None) | (None, Some(_)) => {
-            return Err(Error::HalfACertificate {
+            return Err(Error::IncompleteKeyPair {
                 cert_flag: flags.cert,
                 key_flag: flags.key,
                 cert: text(flags.cert),
@@ -68,11 +68,11 @@ pub(crate) fn source(
             });
         }
     };
-    let dialling = match (file(flags.client_cert), file(flags.client_key)) {
-        (Some(cert), Some(key)) => Some(tls::Pair { cert, key }),
+    let client_pair = match (file(flags.client_cert), file(flags.client_key)) {
+        (Some(cert), Some(key)) => Some(tls::CertPair { cert, key }),
         (None, None) => None,
         (Some(_), None) | (None, Some(_)) => {
-            return Err(Error::HalfAClientCertificate {
+            return Err(Error::IncompleteClientKeyPair {
                 cert_flag: flags.client_cert,
                 key_flag: flags.client_key,
                 cert: text(flags.client_cert),
@@ -80,17 +80,17 @@ pub(crate) fn source(
             });
         }
     };
-    Ok(match shown {
-        Some(shown) => {
+    Ok(match server_pair {
+        Some(server_pair) => {
             if automatic {
                 warnings.push(Warning::AutoTlsUnused(names.auto));
             }
-            tls::Source::Files(Box::new(tls::Files {
-                shown,
-                dialling,
+            tls::Source::Files(Box::new(tls::TlsInfo {
+                server: server_pair,
+                client: client_pair,
                 trust: file(flags.trusted_ca).map_or(tls::Trust::System, tls::Trust::File),
                 client_cert_auth: raw.bool(flags.client_cert_auth),
-                revoked: file(flags.revoked),
+                crl: file(flags.crl),
                 allowed: allowed(raw, names)?,
                 check_address: names.skip_address_check.is_some_and(|skip| !raw.bool(skip)),
                 protocol,
@@ -102,7 +102,7 @@ pub(crate) fn source(
     })
 }
 
-fn years(raw: &RawConfig) -> Result<u32, Error> {
+fn validity_years(raw: &RawConfig) -> Result<u32, Error> {
     let flag = "self-signed-cert-validity";
     match u32::try_from(raw.settings().self_signed_cert_validity) {
         // In a config file, etcd treats 0 as unset.
@@ -112,23 +112,23 @@ fn years(raw: &RawConfig) -> Result<u32, Error> {
         Ok(_) | Err(_) => Err(Error::OutOfRange {
             flag,
             value: raw.text(flag).to_owned(),
-            why: "expected at most 1000 years",
+            reason: "expected at most 1000 years",
         }),
     }
 }
 
-fn allowed(raw: &RawConfig, names: &Names) -> Result<tls::Allowed, Error> {
-    let (by_name, by_host) = (raw.words(names.allowed_names), raw.words(names.allowed_hosts));
-    let quoted = |words: &[String]| {
-        let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
-        format!("[{}]", words.join(" "))
+fn allowed(raw: &RawConfig, names: &ListenerFlags) -> Result<tls::AllowList, Error> {
+    let (by_name, by_host) = (raw.list(names.allowed_names), raw.list(names.allowed_hosts));
+    let quoted = |items: &[String]| {
+        let items: Vec<String> = items.iter().map(|item| format!("{item:?}")).collect();
+        format!("[{}]", items.join(" "))
     };
     match (by_name.is_empty(), by_host.is_empty()) {
-        (true, true) => Ok(tls::Allowed::All),
-        (false, true) => Ok(tls::Allowed::Names(by_name)),
-        (true, false) => Ok(tls::Allowed::Hosts(by_host)),
+        (true, true) => Ok(tls::AllowList::All),
+        (false, true) => Ok(tls::AllowList::Names(by_name)),
+        (true, false) => Ok(tls::AllowList::Hosts(by_host)),
         (false, false) => {
-            Err(Error::AllowedTwice { names: quoted(&by_name), hosts: quoted(&by_host) })
+            Err(Error::AllowListConflict { names: quoted(&by_name), hosts: quoted(&by_host) })
         }
     }
 }
@@ -136,7 +136,7 @@ fn allowed(raw: &RawConfig, names: &Names) -> Result<tls::Allowed, Error> {
 /// Returns the TLS versions and cipher suites, which apply to all connections.
 pub(crate) fn protocol(raw: &RawConfig) -> Result<tls::Protocol, Error> {
     let versions = versions(raw)?;
-    let names = raw.words("cipher-suites");
+    let names = raw.list("cipher-suites");
     if versions == tls::Versions::Only13 && !names.is_empty() {
         return Err(Error::SuitesWithoutTls12);
     }

@@ -9,11 +9,11 @@ use crate::settings::number;
 pub(super) struct Scalar {
     /// As written in the file, without quotes.
     pub(super) text: String,
-    pub(super) meaning: Meaning,
+    pub(super) kind: ScalarKind,
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) enum Meaning {
+pub(super) enum ScalarKind {
     Null,
     Bool(bool),
     /// The number in its JSON form.
@@ -24,57 +24,57 @@ pub(super) enum Meaning {
 }
 
 /// Prefix of the standard tags. A scalar with any other tag is a string.
-const TAGS: &str = "tag:yaml.org,2002:";
+const TAG_PREFIX: &str = "tag:yaml.org,2002:";
 
 impl Scalar {
     /// # Errors
     /// Fails, with yaml.v2's message, if the value does not match its tag.
     pub(super) fn read(text: String, tag: Option<&str>, is_plain: bool) -> Result<Scalar, String> {
-        let wanted = match tag {
-            None if is_plain => return Ok(Scalar { meaning: plain(&text).1, text }),
-            None => return Ok(Scalar { meaning: Meaning::Text, text }),
-            Some(tag) => tag.strip_prefix(TAGS).unwrap_or_default(),
+        let expected = match tag {
+            None if is_plain => return Ok(Scalar { kind: plain(&text).1, text }),
+            None => return Ok(Scalar { kind: ScalarKind::Text, text }),
+            Some(tag) => tag.strip_prefix(TAG_PREFIX).unwrap_or_default(),
         };
-        let meaning = match wanted {
+        let kind = match expected {
             "bool" | "int" | "float" | "null" => match plain(&text) {
-                (found, meaning) if found == wanted => meaning,
-                ("int", meaning) if wanted == "float" => meaning,
-                (found, _) => {
-                    return Err(format!("cannot decode !!{found} `{text}` as a !!{wanted}"));
+                (actual, kind) if actual == expected => kind,
+                ("int", kind) if expected == "float" => kind,
+                (actual, _) => {
+                    return Err(format!("cannot decode !!{actual} `{text}` as a !!{expected}"));
                 }
             },
             "binary" => {
                 let bytes = STANDARD.decode(&text);
                 let bytes = bytes.map_err(|_| "!!binary value contains invalid base64 data")?;
                 let text = String::from_utf8_lossy(&bytes).into_owned();
-                return Ok(Scalar { text, meaning: Meaning::Text });
+                return Ok(Scalar { text, kind: ScalarKind::Text });
             }
-            "merge" if text == "<<" => Meaning::Merge,
-            _ => Meaning::Text,
+            "merge" if text == "<<" => ScalarKind::Merge,
+            _ => ScalarKind::Text,
         };
-        Ok(Scalar { text, meaning })
+        Ok(Scalar { text, kind })
     }
 }
 
 /// Resolves an unquoted scalar to its tag name and type.
-fn plain(text: &str) -> (&'static str, Meaning) {
+fn plain(text: &str) -> (&'static str, ScalarKind) {
     match text {
-        "" | "~" | "null" | "Null" | "NULL" => ("null", Meaning::Null),
+        "" | "~" | "null" | "Null" | "NULL" => ("null", ScalarKind::Null),
         "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {
-            ("bool", Meaning::Bool(true))
+            ("bool", ScalarKind::Bool(true))
         }
         "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => {
-            ("bool", Meaning::Bool(false))
+            ("bool", ScalarKind::Bool(false))
         }
-        ".nan" | ".NaN" | ".NAN" => ("float", Meaning::Number("NaN".to_owned())),
+        ".nan" | ".NaN" | ".NAN" => ("float", ScalarKind::Number("NaN".to_owned())),
         ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => {
-            ("float", Meaning::Number("+Inf".to_owned()))
+            ("float", ScalarKind::Number("+Inf".to_owned()))
         }
-        "-.inf" | "-.Inf" | "-.INF" => ("float", Meaning::Number("-Inf".to_owned())),
-        "<<" => ("merge", Meaning::Merge),
+        "-.inf" | "-.Inf" | "-.INF" => ("float", ScalarKind::Number("-Inf".to_owned())),
+        "<<" => ("merge", ScalarKind::Merge),
         _ => match number(text) {
-            Some((tag, json)) => (tag, Meaning::Number(json)),
-            None => ("str", Meaning::Text),
+            Some((tag, json)) => (tag, ScalarKind::Number(json)),
+            None => ("str", ScalarKind::Text),
         },
     }
 }
@@ -86,26 +86,26 @@ fn number(text: &str) -> Option<(&'static str, String)> {
         return None;
     }
     let text = text.replace('_', "");
-    let whole = number::number(&text).map(|number| number.to_string());
-    let whole = whole.or_else(|_| number::count(&text).map(|number| number.to_string()));
-    match whole {
+    let int = number::int(&text).map(|number| number.to_string());
+    let int = int.or_else(|_| number::uint(&text).map(|number| number.to_string()));
+    match int {
         Ok(json) => Some(("int", json)),
-        Err(_) => Some(("float", fraction(&text)?)),
+        Err(_) => Some(("float", float(&text)?)),
     }
 }
 
-fn fraction(text: &str) -> Option<String> {
+fn float(text: &str) -> Option<String> {
     // Reject `inf` and `nan`, which Rust would parse.
     if text.contains(|c: char| c.is_alphabetic() && !"eE".contains(c)) {
         return None;
     }
     let number: f64 = text.parse().ok()?;
-    let size = number.abs();
+    let abs = number.abs();
     // Go uses exponent notation outside this range.
-    let json = match size == 0.0 || (1e-6..1e21).contains(&size) {
+    let json = match abs == 0.0 || (1e-6..1e21).contains(&abs) {
         true => number.to_string(),
-        false if size < 1.0 => format!("{number:e}"),
+        false if abs < 1.0 => format!("{number:e}"),
         false => format!("{number:e}").replace('e', "e+"),
     };
-    size.is_finite().then_some(json)
+    abs.is_finite().then_some(json)
 }

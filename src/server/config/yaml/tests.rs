@@ -4,22 +4,22 @@ use super::*;
 
 /// Inputs as JSON strings, each with etcd's result: JSON or an error. A test in `tests/interop`
 /// checks this file against etcd's reader.
-const RECORDED: &str = include_str!("../../../../tests/golden/yaml.txt");
+const GOLDEN: &str = include_str!("../../../../tests/golden/yaml.txt");
 
 /// Intentional differences from etcd.
-const OURS: &[(&str, &str)] = &[
+const DEVIATIONS: &[(&str, &str)] = &[
     ("%YAML 1.2\n---\na: 1", r#"{"a":1}"#),
     ("a: [http://x/?b=1]", r#"{"a":["http://x/?b=1"]}"#),
     ("a: [b:, c]", "yaml: found unexpected ':'"),
     ("~: a", "unsupported map key of type: null"),
 ];
 
-fn made(bytes: &[u8]) -> String {
+fn convert(bytes: &[u8]) -> String {
     match read(bytes) {
         Ok(document) => json(document.value()),
         Err(error) => {
-            let words = error.to_string();
-            words.trim_start_matches("error converting YAML to JSON: ").to_owned()
+            let message = error.to_string();
+            message.trim_start_matches("error converting YAML to JSON: ").to_owned()
         }
     }
 }
@@ -29,45 +29,45 @@ fn json(value: Value<'_>) -> String {
     let joined = |parts: Vec<String>| parts.join(",");
     match value {
         Value::Null => "null".to_owned(),
-        Value::Bool(choice) => choice.to_string(),
+        Value::Bool(flag) => flag.to_string(),
         Value::Number { json, .. } => json.to_owned(),
         Value::Text(text) => quoted(text),
         Value::List(list) => format!("[{}]", joined(list.items().map(json).collect())),
         Value::Map(map) => {
             let pair = |(key, value): (String, _)| format!("{}:{}", quoted(&key), json(value));
-            format!("{{{}}}", joined(map.settings().into_iter().map(pair).collect()))
+            format!("{{{}}}", joined(map.entries().into_iter().map(pair).collect()))
         }
     }
 }
 
 #[test]
-fn every_form_means_what_it_means_to_etcd() {
-    for line in RECORDED.lines() {
-        let (form, recorded) = line.split_once('\t').unwrap();
-        let form: String = serde_json::from_str(form).unwrap();
-        let made = made(form.as_bytes());
-        match OURS.iter().find(|(other, _)| *other == form) {
-            Some((_, ours)) => assert_eq!(made, *ours, "{form}"),
+fn matches_etcd_golden_file() {
+    for line in GOLDEN.lines() {
+        let (input, golden) = line.split_once('\t').unwrap();
+        let input: String = serde_json::from_str(input).unwrap();
+        let actual = convert(input.as_bytes());
+        match DEVIATIONS.iter().find(|(other, _)| *other == input) {
+            Some((_, expected)) => assert_eq!(actual, *expected, "{input}"),
             // etcd appends Go's rendering of the key.
-            None if made.starts_with("yaml: invalid map key") => {
-                assert!(recorded.starts_with(&made), "{form}: {made}");
+            None if actual.starts_with("yaml: invalid map key") => {
+                assert!(golden.starts_with(&actual), "{input}: {actual}");
             }
-            None => assert_eq!(made, recorded, "{form}"),
+            None => assert_eq!(actual, golden, "{input}"),
         }
     }
 }
 
 #[test]
-fn a_file_may_be_in_utf_16_and_have_a_byte_order_mark() {
+fn reads_utf16_and_bom() {
     #[track_caller]
     fn check(bytes: &[u8], expected: &str) {
-        assert_eq!(made(bytes), expected, "{bytes:x?}");
+        assert_eq!(convert(bytes), expected, "{bytes:x?}");
     }
-    let both = |unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
+    let utf16 = |unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
         "\u{feff}a: [é, 😀]\r\n".encode_utf16().flat_map(unit).collect()
     };
-    check(&both(u16::to_le_bytes), r#"{"a":["é","😀"]}"#);
-    check(&both(u16::to_be_bytes), r#"{"a":["é","😀"]}"#);
+    check(&utf16(u16::to_le_bytes), r#"{"a":["é","😀"]}"#);
+    check(&utf16(u16::to_be_bytes), r#"{"a":["é","😀"]}"#);
     check("\u{feff}a: é".as_bytes(), r#"{"a":"é"}"#);
     // The messages are etcd's.
     check(b"\xff\xfea\0:", "yaml: incomplete UTF-16 character");
@@ -80,41 +80,39 @@ fn a_file_may_be_in_utf_16_and_have_a_byte_order_mark() {
 }
 
 #[test]
-fn what_is_too_deep_is_refused_in_etcds_words() {
+fn rejects_excessive_depth() {
     #[track_caller]
     fn check(part: &str, times: usize, expected: &str) {
-        assert_eq!(made(part.repeat(times).as_bytes()), expected, "{part:?}");
+        assert_eq!(convert(part.repeat(times).as_bytes()), expected, "{part:?}");
     }
-    let words = "yaml: exceeded max depth of 10000";
-    check("- ", 20_000, words);
-    check("[", 20_000, words);
+    let message = "yaml: exceeded max depth of 10000";
+    check("- ", 20_000, message);
+    check("[", 20_000, message);
     // The maximum depth does not overflow the stack.
     let deep = read(format!("{}a", "- ".repeat(9_999)).as_bytes()).unwrap();
     assert!(matches!(deep.value(), Value::List(_)));
     let merges = format!("a: {}{{b: 1}}{}", "{<<: ".repeat(300), "}".repeat(300));
-    assert_eq!(made(merges.as_bytes()), r#"{"a":{"b":1}}"#);
+    assert_eq!(convert(merges.as_bytes()), r#"{"a":{"b":1}}"#);
 }
 
 #[test]
-fn aliases_that_multiply_are_refused_in_etcds_words() {
+fn rejects_excessive_aliasing() {
     let mut text = "a: &a [x, x, x, x, x, x, x, x, x]\n".to_owned();
-    for (before, name) in ('a'..'h').zip('b'..='h') {
-        text += &format!("{name}: &{name} [{}]\n", vec![format!("*{before}"); 9].join(", "));
+    for (prev, name) in ('a'..'h').zip('b'..='h') {
+        text += &format!("{name}: &{name} [{}]\n", vec![format!("*{prev}"); 9].join(", "));
     }
-    assert_eq!(made(text.as_bytes()), "yaml: document contains excessive aliasing");
-    let few = format!(
-        "a: &a {{b: 1}}\n{}",
-        (0..100).map(|at| format!("c{at}: *a\n")).collect::<String>()
-    );
-    assert!(made(few.as_bytes()).ends_with(r#""c99":{"b":1}}"#));
+    assert_eq!(convert(text.as_bytes()), "yaml: document contains excessive aliasing");
+    let few =
+        format!("a: &a {{b: 1}}\n{}", (0..100).map(|i| format!("c{i}: *a\n")).collect::<String>());
+    assert!(convert(few.as_bytes()).ends_with(r#""c99":{"b":1}}"#));
 }
 
 /// Each of these inputs would crash the unguarded parser.
 #[test]
-fn what_the_parser_cannot_take_is_kept_from_it() {
+fn avoids_parser_crashes() {
     #[track_caller]
     fn check(text: &str, expected: &str) {
-        assert_eq!(made(text.as_bytes()), expected, "{text:?}");
+        assert_eq!(convert(text.as_bytes()), expected, "{text:?}");
     }
     check("a: |\n  b", r#"{"a":"b"}"#);
     check("a: |\n  b  ", r#"{"a":"b  "}"#);

@@ -15,7 +15,7 @@ use base::proto::{
 };
 
 /// Raft's `EntryConfChange` entry type.
-const CHANGE: i32 = 1;
+const CONF_CHANGE: i32 = 1;
 
 #[derive(Debug, Default)]
 pub(super) struct List {
@@ -33,7 +33,7 @@ pub(super) enum Rules {
     /// learner.
     Old {
         /// Member IDs in the bbolt file, which show whether another learner was accepted.
-        known: BTreeSet<u64>,
+        bucket_ids: BTreeSet<u64>,
     },
     New {
         max_learners: u64,
@@ -71,22 +71,23 @@ impl From<MemberJson> for Member {
 }
 
 /// Parses a member from etcd's JSON. Missing fields are left empty.
-pub(super) fn member(json: &[u8]) -> serde_json::Result<Member> {
+pub(super) fn parse_member(json: &[u8]) -> serde_json::Result<Member> {
     serde_json::from_slice::<MemberJson>(json).map(Member::from)
 }
 
 /// Parses a member ID from a key.
-pub(super) fn id(hex: &str) -> Option<u64> {
+pub(super) fn parse_id(hex: &str) -> Option<u64> {
     u64::from_str_radix(hex, 16).ok()
 }
 
 impl Change {
     /// # Errors
     /// Fails if the entry is not a configuration change that etcd would propose.
-    pub(super) fn of(entry: &Entry) -> Result<Change, Error> {
+    pub(super) fn decode(entry: &Entry) -> Result<Change, Error> {
         let read = || {
             let change = ConfChange::decode(entry.data.clone()).ok()?;
-            let kind = Type::try_from(change.r#type).ok().filter(|_| entry.r#type == CHANGE)?;
+            let kind =
+                Type::try_from(change.r#type).ok().filter(|_| entry.r#type == CONF_CHANGE)?;
             let json: MemberJson = match kind {
                 Type::Remove => MemberJson::default(),
                 _ => serde_json::from_slice(&change.context).ok()?,
@@ -98,8 +99,8 @@ impl Change {
                 is_promotion,
             })
         };
-        let what = "unsupported configuration change";
-        read().ok_or_else(|| Error::Entry { index: entry.index, what: what.to_owned() })
+        let reason = "unsupported configuration change";
+        read().ok_or_else(|| Error::Entry { index: entry.index, reason: reason.to_owned() })
     }
 }
 
@@ -110,25 +111,25 @@ impl List {
             self.publish(entry);
             return Ok(());
         }
-        let Change { kind, member, is_promotion } = Change::of(entry)?;
+        let Change { kind, member, is_promotion } = Change::decode(entry)?;
         let id = member.id;
         let others = self.members.values().filter(|other| other.id != id);
-        let is_taken =
+        let url_taken =
             others.flat_map(|it| &it.peer_ur_ls).any(|it| member.peer_ur_ls.contains(it));
-        let has_room = !member.is_learner || self.has_room_for_learner(id, rules);
+        let allowed = !member.is_learner || self.can_add_learner(id, rules);
         match (kind, self.members.get_mut(&id)) {
             _ if self.removed.contains(&id) => {}
             (Type::Remove, Some(_)) => {
                 self.members.remove(&id);
                 self.removed.insert(id);
             }
-            (Type::Add | Type::AddLearner, Some(known)) if is_promotion => known.is_learner = false,
-            (Type::Add | Type::AddLearner, None) if !is_promotion && !is_taken && has_room => {
+            (Type::Add | Type::AddLearner, Some(old)) if is_promotion => old.is_learner = false,
+            (Type::Add | Type::AddLearner, None) if !is_promotion && !url_taken && allowed => {
                 self.members.insert(id, member);
             }
-            (Type::Update, Some(known)) if !is_taken => {
-                known.peer_ur_ls = member.peer_ur_ls;
-                if known.is_learner && matches!(rules, Rules::Old { .. }) {
+            (Type::Update, Some(old)) if !url_taken => {
+                old.peer_ur_ls = member.peer_ur_ls;
+                if old.is_learner && matches!(rules, Rules::Old { .. }) {
                     self.updated_learners.insert(id);
                 }
             }
@@ -137,13 +138,12 @@ impl List {
         Ok(())
     }
 
-    fn has_room_for_learner(&self, id: u64, rules: &Rules) -> bool {
+    fn can_add_learner(&self, id: u64, rules: &Rules) -> bool {
         let mut learners = self.members.values().filter(|member| member.is_learner);
         match rules {
             Rules::New { max_learners } => (learners.count() as u64) < *max_learners,
-            Rules::Old { known } => {
-                learners.all(|it| self.updated_learners.contains(&it.id) && known.contains(&id))
-            }
+            Rules::Old { bucket_ids } => learners
+                .all(|it| self.updated_learners.contains(&it.id) && bucket_ids.contains(&id)),
         }
     }
 
@@ -152,7 +152,7 @@ impl List {
         let v2 = match InternalRaftRequest::decode(entry.data.clone()) {
             Ok(InternalRaftRequest { cluster_member_attr_set: Some(set), .. }) => {
                 let set = MemberAttributesSet::decode(set).unwrap_or_default();
-                return self.name(set.member_id, set.attributes.unwrap_or_default().name);
+                return self.set_name(set.member_id, set.attributes.unwrap_or_default().name);
             }
             Ok(InternalRaftRequest { v2: Some(v2), .. }) => v2,
             // Only v3 requests have a header.
@@ -161,14 +161,16 @@ impl List {
         };
         let Ok(V2Request { method, path, value }) = V2Request::decode(v2) else { return };
         if matches!(method.as_str(), "PUT" | "POST") {
-            self.has_v2_keys |= v2_store::is_of_clients(&path);
-            if let (Some(id), Ok(published)) = (v2_store::attributes_of(&path), member(&value)) {
-                self.name(id, published.name);
+            self.has_v2_keys |= v2_store::is_client_key(&path);
+            if let (Some(id), Ok(published)) =
+                (v2_store::attributes_owner(&path), parse_member(&value))
+            {
+                self.set_name(id, published.name);
             }
         }
     }
 
-    fn name(&mut self, id: u64, name: String) {
+    fn set_name(&mut self, id: u64, name: String) {
         if let Some(member) = self.members.get_mut(&id) {
             member.name = name;
         }
@@ -188,7 +190,7 @@ impl List {
         for member in self.members.values_mut() {
             // The bucket may have missed a promotion before an upgrade; 3.6 corrects that, too.
             member.is_learner &= !voters.contains(&member.id);
-            let what = match member.is_learner {
+            let reason = match member.is_learner {
                 false if !possible.contains(&member.id) => {
                     "is listed by etcd as a voter, but is not one in Raft's configuration"
                 }
@@ -197,7 +199,7 @@ impl List {
                 }
                 _ => continue,
             };
-            return Err(Error::Member { member: member.id, what });
+            return Err(Error::Member { member: member.id, reason });
         }
         Ok(())
     }

@@ -15,15 +15,15 @@ use base::proto::etcddisk::{
 
 const NEW: Rules = Rules::New { max_learners: 2 };
 
-fn old(known: &[u64]) -> Rules {
-    Rules::Old { known: known.iter().copied().collect() }
+fn old(ids: &[u64]) -> Rules {
+    Rules::Old { bucket_ids: ids.iter().copied().collect() }
 }
 
 /// Builds an entry from a spec such as `add 2 b`: operation, member ID and peer URLs.
-fn change(words: &str) -> Entry {
-    let words: Vec<&str> = words.split(' ').collect();
-    let (member_id, urls) = (words[1].parse().unwrap(), format!(r#""peerURLs":{:?}"#, &words[2..]));
-    let (kind, context) = match words[0] {
+fn change(spec: &str) -> Entry {
+    let spec: Vec<&str> = spec.split(' ').collect();
+    let (member_id, urls) = (spec[1].parse().unwrap(), format!(r#""peerURLs":{:?}"#, &spec[2..]));
+    let (kind, context) = match spec[0] {
         "add" => (Type::Add, format!("{{{urls}}}")),
         "learner" => (Type::AddLearner, format!(r#"{{{urls},"isLearner":true}}"#)),
         "promote" => (Type::Add, r#"{"peerURLs":null,"isPromote":true}"#.to_owned()),
@@ -37,14 +37,14 @@ fn change(words: &str) -> Entry {
 /// Returns the list after adding member 1 at `a` and applying `changes`.
 fn after(rules: &Rules, changes: &str) -> List {
     let mut list = List::default();
-    for words in ["add 1 a"].into_iter().chain(changes.split(", ")) {
-        list.apply(&change(words), rules).unwrap();
+    for spec in ["add 1 a"].into_iter().chain(changes.split(", ")) {
+        list.apply(&change(spec), rules).unwrap();
     }
     list
 }
 
 /// Formats each member's ID, name and URLs, with `?` after a learner.
-fn shown(list: &List) -> String {
+fn render(list: &List) -> String {
     let members = list.members.values().map(|it| {
         let mark = if it.is_learner { "?" } else { "" };
         format!("{}{}{}{mark}", it.id, it.name, it.peer_ur_ls.concat())
@@ -54,11 +54,11 @@ fn shown(list: &List) -> String {
 
 #[track_caller]
 fn check(rules: &Rules, changes: &str, expected: &str) {
-    assert_eq!(shown(&after(rules, changes)), expected);
+    assert_eq!(render(&after(rules, changes)), expected);
 }
 
 #[test]
-fn changes_that_etcd_accepts_count() {
+fn applies_valid_changes() {
     check(&NEW, "add 2 b, learner 3 c, learner 4 d, promote 3, remove 2", "1a 3c 4d?");
     check(&NEW, "update 1 a z", "1az");
     check(&NEW, "learner 2 b, update 2 c", "1a 2c?");
@@ -68,7 +68,7 @@ fn changes_that_etcd_accepts_count() {
 }
 
 #[test]
-fn changes_that_etcd_refuses_change_nothing() {
+fn ignores_changes_that_etcd_rejects() {
     check(&NEW, "add 2 b a", "1a");
     check(&NEW, "learner 2 a", "1a");
     check(&NEW, "learner 2 b, add 2 c", "1a 2b?");
@@ -82,10 +82,10 @@ fn changes_that_etcd_refuses_change_nothing() {
 }
 
 #[test]
-fn the_list_must_have_the_voters_of_raft() {
+fn voters_must_match_raft_config() {
     let reconciled = |rules, changes, voters: &[u64]| {
         let (mut list, possible) = (after(rules, changes), BTreeSet::from_iter(voters.to_vec()));
-        list.reconcile(voters, &possible).map(|()| shown(&list)).map_err(|it| it.to_string())
+        list.reconcile(voters, &possible).map(|()| render(&list)).map_err(|it| it.to_string())
     };
     assert_eq!(reconciled(&NEW, "learner 2 b", &[1, 2]).unwrap(), "1a 2b");
     assert_eq!(reconciled(&NEW, "learner 2 b, update 2 c", &[1]).unwrap(), "1a 2c?");
@@ -97,7 +97,7 @@ fn the_list_must_have_the_voters_of_raft() {
 }
 
 #[test]
-fn names_are_published_in_either_version() {
+fn reads_names_from_v2_and_v3_requests() {
     let mut list = after(&NEW, "add 2 b");
     let v2 = |path: &str| {
         let value = r#"{"name":"X"}"#.into();
@@ -109,7 +109,7 @@ fn names_are_published_in_either_version() {
     let v3 = InternalRaftRequest { cluster_member_attr_set: set, ..Default::default() };
     let mut apply = |data: Vec<u8>| {
         list.apply(&Entry { data: data.into(), ..Entry::default() }, &NEW).unwrap();
-        (shown(&list), list.has_v2_keys)
+        (render(&list), list.has_v2_keys)
     };
     assert_eq!(apply(v2("/0/members/1/attributes")), ("1Xa 2b".into(), false));
     assert_eq!(apply(v3.encode_to_vec()), ("1Xa 2Yb".into(), false));
@@ -117,7 +117,7 @@ fn names_are_published_in_either_version() {
 }
 
 #[test]
-fn members_are_read_from_the_v2_store() {
+fn reads_members_from_v2_store() {
     let value = |json: &str| serde_json::json!({ "Value": json, "Children": null });
     let store = serde_json::json!({ "Root": { "Children": {
         "0": { "Children": {
@@ -135,7 +135,7 @@ fn members_are_read_from_the_v2_store() {
         "1": { "Children": {} },
     } } });
     let list = v2_store::read(store.to_string().as_bytes()).unwrap();
-    assert_eq!(shown(&list), "10Xu 11v?");
+    assert_eq!(render(&list), "10Xu 11v?");
     assert_eq!((list.removed, list.has_v2_keys), (BTreeSet::from([12]), false));
     v2_store::read(b"{").unwrap_err();
 }

@@ -48,9 +48,9 @@ pub(super) fn read(json: &[u8]) -> Result<List, String> {
         return Ok(list);
     }
     let Store { root } = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    let id = |hex: &str| list::id(hex).ok_or_else(|| format!("invalid member ID {hex:?}"));
+    let id = |hex: &str| list::parse_id(hex).ok_or_else(|| format!("invalid member ID {hex:?}"));
     for (hex, node) in root.list(&["0", "members"]) {
-        let part = |name| list::member(node.child(name)?.value.as_bytes()).ok();
+        let part = |name| list::parse_member(node.child(name)?.value.as_bytes()).ok();
         let raft = part("raftAttributes").ok_or_else(|| format!("member {hex} has no URLs"))?;
         let (id, name) = (id(hex)?, part("attributes").unwrap_or_default().name);
         list.members.insert(id, Member { id, name, ..raft });
@@ -63,11 +63,11 @@ pub(super) fn read(json: &[u8]) -> Result<List, String> {
 }
 
 /// Returns the member ID if `path` is a member's `attributes` node.
-pub(super) fn attributes_of(path: &str) -> Option<u64> {
-    list::id(path.strip_prefix("/0/members/")?.strip_suffix("/attributes")?)
+pub(super) fn attributes_owner(path: &str) -> Option<u64> {
+    list::parse_id(path.strip_prefix("/0/members/")?.strip_suffix("/attributes")?)
 }
 
 /// Returns whether `path` is a client key.
-pub(super) fn is_of_clients(path: &str) -> bool {
+pub(super) fn is_client_key(path: &str) -> bool {
     path.starts_with("/1/")
 }

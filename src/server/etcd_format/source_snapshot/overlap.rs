@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{Received, decode};
+use super::{SourceSnapshot, decode};
 use crate::{
     etcd_format::{Error, names},
-    mvcc::{self, Live, View},
+    mvcc::{self, LiveKeys, View},
 };
 use base::{proto::mvccpb::KeyValue, types::Revision};
 
@@ -19,66 +19,66 @@ pub enum Overlap {
     /// The source was restored with `--bump-revision` after the standby's last revision.
     Bumped,
     /// None of the standby's keys remains in the snapshot.
-    Nothing,
+    Disjoint,
     /// There is no conflict, and either some keys are shared or the standby has none.
     Consistent,
     /// The snapshot also contains a write of the standby's last revision.
     Complete,
 }
 
-impl Received {
+impl SourceSnapshot {
     /// Compares the snapshot with `local`. Revisions up to `shared_after` may legitimately differ
     /// and are skipped.
-    pub fn overlap(&self, ours: &View, shared_after: i64) -> Result<Overlap, Error> {
-        let has_keys = Live::over_all(ours.snapshot(), ours.revision())?.step()?.is_some();
-        let mut overlap = if has_keys { Overlap::Nothing } else { Overlap::Consistent };
+    pub fn overlap(&self, local: &View, shared_after: i64) -> Result<Overlap, Error> {
+        let has_keys = LiveKeys::full_scan(local.snapshot(), local.revision())?.step()?.is_some();
+        let mut overlap = if has_keys { Overlap::Disjoint } else { Overlap::Consistent };
         // Keys whose latest version so far is older than the local one.
         let mut outdated = BTreeSet::new();
-        self.each_row(|stored| {
-            let kv: KeyValue = decode(names::KEY, stored.message)?;
+        self.for_each_row(|row| {
+            let kv: KeyValue = decode(names::KEY, row.message)?;
             outdated.remove(&kv.key);
             let is_compared =
                 kv.key.starts_with(self.prefix.as_bytes()) && kv.mod_revision > shared_after;
-            let found = if kv.key.is_empty() && stored.at.main > ours.revision() {
+            let evidence = if kv.key.is_empty() && row.rev.main > local.revision() {
                 Overlap::Bumped
-            } else if stored.tombstone || !is_compared {
-                Overlap::Nothing
+            } else if row.tombstone || !is_compared {
+                Overlap::Disjoint
             } else {
-                compare(ours, &kv)?.unwrap_or_else(|| {
+                compare(local, &kv)?.unwrap_or_else(|| {
                     outdated.insert(kv.key);
-                    Overlap::Nothing
+                    Overlap::Disjoint
                 })
             };
-            if found < Overlap::Nothing || found > overlap {
-                overlap = found;
+            if evidence < Overlap::Disjoint || evidence > overlap {
+                overlap = evidence;
             }
-            Ok(overlap >= Overlap::Nothing)
+            Ok(overlap >= Overlap::Disjoint)
         })?;
         Ok(outdated
             .pop_first()
-            .filter(|_| overlap >= Overlap::Nothing)
+            .filter(|_| overlap >= Overlap::Disjoint)
             .map_or(overlap, Overlap::Conflict))
     }
 }
 
 /// Returns the evidence of one version, or `None` if it is not the standby's current version, in
 /// which case a later one must follow.
-fn compare(ours: &View, theirs: &KeyValue) -> Result<Option<Overlap>, mvcc::Error> {
-    let head: Revision = ours.revision();
-    if theirs.create_revision > head.get() {
-        return Ok(Some(Overlap::Nothing));
+fn compare(local: &View, remote: &KeyValue) -> Result<Option<Overlap>, mvcc::Error> {
+    let head: Revision = local.revision();
+    if remote.create_revision > head.get() {
+        return Ok(Some(Overlap::Disjoint));
     }
-    let own = ours.before(&theirs.key, head.next())?;
+    let own = local.prev_kv(&remote.key, head.next())?;
     let is_later = |own: &KeyValue| {
-        own.create_revision == theirs.create_revision && own.version < theirs.version
+        own.create_revision == remote.create_revision && own.version < remote.version
     };
-    Ok(match (theirs.mod_revision <= head.get(), own) {
-        (true, Some(own)) if own == *theirs && own.mod_revision == head.get() => {
+    Ok(match (remote.mod_revision <= head.get(), own) {
+        (true, Some(own)) if own == *remote && own.mod_revision == head.get() => {
             Some(Overlap::Complete)
         }
-        (true, Some(own)) if own == *theirs => Some(Overlap::Consistent),
+        (true, Some(own)) if own == *remote => Some(Overlap::Consistent),
         (true, _) => None,
         (false, Some(own)) if is_later(&own) => Some(Overlap::Consistent),
-        (false, _) => Some(Overlap::Conflict(theirs.key.clone())),
+        (false, _) => Some(Overlap::Conflict(remote.key.clone())),
     })
 }

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use prost::Message;
 use tempfile::TempDir;
 
-use super::{history, put, restored, saved, store};
+use super::{export, history, import, put, store};
 use crate::{
     auth,
-    etcd_format::{Error, LeftBehind, Source, find},
+    etcd_format::{Error, EtcdDataDir, Source, find},
     mvcc::View,
     storage::Storage,
 };
@@ -25,33 +25,33 @@ use base::proto::{
 };
 
 /// Builds an etcd data directory: a bbolt file, and a WAL with later entries.
-struct Left {
-    folder: TempDir,
+struct Fixture {
+    dir: TempDir,
     checksum: u32,
     log: Vec<u8>,
 }
 
-impl Left {
-    fn new(database: &[u8]) -> Left {
-        let folder = TempDir::new().unwrap();
-        fs::create_dir_all(folder.path().join("member/snap")).unwrap();
-        fs::create_dir_all(folder.path().join("member/wal")).unwrap();
-        fs::write(folder.path().join("member/snap/db"), database).unwrap();
-        let mut left = Left { folder, checksum: 0, log: Vec::new() };
-        left.record(4, Vec::new());
-        left.record(1, b"metadata".to_vec());
-        left
+impl Fixture {
+    fn new(database: &[u8]) -> Fixture {
+        let dir = TempDir::new().unwrap();
+        fs::create_dir_all(dir.path().join("member/snap")).unwrap();
+        fs::create_dir_all(dir.path().join("member/wal")).unwrap();
+        fs::write(dir.path().join("member/snap/db"), database).unwrap();
+        let mut etcd = Fixture { dir, checksum: 0, log: Vec::new() };
+        etcd.record(4, Vec::new());
+        etcd.record(1, b"metadata".to_vec());
+        etcd
     }
 
     fn record(&mut self, r#type: i64, data: Vec<u8>) {
         self.checksum = crc32c::crc32c_append(self.checksum, &data);
         let record = etcddisk::Record { r#type, crc: self.checksum, data: data.into() };
         let bytes = record.encode_to_vec();
-        let filler = (8 - bytes.len() % 8) % 8;
-        let high = if filler == 0 { 0 } else { 0x80 | filler as u64 };
+        let padding = (8 - bytes.len() % 8) % 8;
+        let high = if padding == 0 { 0 } else { 0x80 | padding as u64 };
         self.log.extend((bytes.len() as u64 | high << 56).to_le_bytes());
         self.log.extend(bytes);
-        self.log.extend(vec![0; filler]);
+        self.log.extend(vec![0; padding]);
     }
 
     fn entry(&mut self, index: u64, request: etcddisk::InternalRaftRequest) {
@@ -68,15 +68,15 @@ impl Left {
         self.record(3, etcddisk::HardState { term: 3, vote: 1, commit }.encode_to_vec());
     }
 
-    fn write(&self, name: &str) -> LeftBehind {
-        let path = self.folder.path();
+    fn write(&self, name: &str) -> EtcdDataDir {
+        let path = self.dir.path();
         fs::write(path.join("member/wal").join(name), &self.log).unwrap();
         find(path).unwrap()
     }
 
     /// Writes the WAL as a single file and restores the directory.
-    fn restored(&self) -> Result<Storage, Error> {
-        restored(Source::DataDir(&self.write("0000000000000000-0000000000000000.wal")), None)
+    fn restore(&self) -> Result<Storage, Error> {
+        import(Source::DataDir(&self.write("0000000000000000-0000000000000000.wal")), None)
     }
 }
 
@@ -88,60 +88,63 @@ fn keys(storage: &Storage) -> String {
         range_end: "\0".into(),
         ..Default::default()
     };
-    let found = view.range(&request).unwrap().kvs;
-    found.iter().map(|kv| String::from_utf8_lossy(&kv.key)).collect::<Vec<_>>().join(" ")
+    let kvs = view.range(&request).unwrap().kvs;
+    kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key)).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns a directory whose bbolt file has entries 0 to 9 applied and holds keys b, c and d.
-fn left() -> Left {
-    let mut left = Left::new(&saved(&store(history())));
-    left.put(8, "before");
-    left.put(9, "before");
-    left
+fn fixture() -> Fixture {
+    let mut etcd = Fixture::new(&export(&store(history())));
+    etcd.put(8, "before");
+    etcd.put(9, "before");
+    etcd
 }
 
 #[test]
-fn entries_behind_the_file_are_taken_from_the_log() {
-    let mut left = left();
-    left.put(10, "new");
-    left.record(
+fn replays_wal_after_consistent_index() {
+    let mut etcd = fixture();
+    etcd.put(10, "new");
+    etcd.record(
         2,
         etcddisk::Entry { r#type: 1, term: 3, index: 11, ..Default::default() }.encode_to_vec(),
     );
-    left.put(12, "replaced");
-    left.put(12, "newer");
-    left.commit(12);
-    left.put(13, "newest");
-    let restored = left.restored().unwrap();
+    etcd.put(12, "replaced");
+    etcd.put(12, "newer");
+    etcd.commit(12);
+    etcd.put(13, "newest");
+    let restored = etcd.restore().unwrap();
     assert_eq!(keys(&restored), "b c d new newer newest");
     assert_eq!(View::new(restored.snapshot()).unwrap().revision().get(), 12);
 }
 
 #[test]
-fn requests_of_version_2_and_about_members_are_passed_over() {
-    let mut left = left();
+fn skips_v2_and_cluster_requests() {
+    let mut etcd = fixture();
     let attributes = b"\x08\x05\x12\x03PUT\x1a\x1a/0/members/8e9e/attributes\"\x02{}";
     let data = Bytes::from_static(attributes);
-    left.record(2, etcddisk::Entry { r#type: 0, term: 3, index: 10, data }.encode_to_vec());
+    etcd.record(2, etcddisk::Entry { r#type: 0, term: 3, index: 10, data }.encode_to_vec());
     let version = etcddisk::InternalRaftRequest {
         cluster_version_set: Some("x".into()),
         ..Default::default()
     };
-    left.entry(11, version);
-    left.put(12, "new");
-    left.commit(12);
-    assert_eq!(keys(&left.restored().unwrap()), "b c d new");
+    etcd.entry(11, version);
+    etcd.put(12, "new");
+    etcd.commit(12);
+    assert_eq!(keys(&etcd.restore().unwrap()), "b c d new");
 }
 
 /// Attributes a request to a user, at the auth revision at which authentication was enabled.
-fn by(username: &str, request: etcddisk::InternalRaftRequest) -> etcddisk::InternalRaftRequest {
+fn as_user(
+    username: &str,
+    request: etcddisk::InternalRaftRequest,
+) -> etcddisk::InternalRaftRequest {
     let header = etcddisk::RequestHeader { id: 1, username: username.into(), auth_revision: 5 };
     etcddisk::InternalRaftRequest { header: Some(header), ..request }
 }
 
 #[test]
-fn changes_of_users_are_carried_out_and_judged_as_by_etcd() {
-    let mut left = left();
+fn replays_auth_changes_like_etcd() {
+    let mut etcd = fixture();
     let add = |name: &str| AuthUserAddRequest {
         name: name.into(),
         hashed_password: "cGFzc3dvcmQ=".into(),
@@ -164,17 +167,20 @@ fn changes_of_users_are_carried_out_and_judged_as_by_etcd() {
             auth_enable: Some(AuthEnableRequest {}),
             ..Default::default()
         },
-        by("other", etcddisk::InternalRaftRequest { put: Some(put), ..Default::default() }),
-        by("other", add("denied")),
+        as_user("other", etcddisk::InternalRaftRequest { put: Some(put), ..Default::default() }),
+        as_user("other", add("denied")),
         // etcd authorizes compactions before proposing them.
-        by("", etcddisk::InternalRaftRequest { compaction: Some(compact), ..Default::default() }),
-        by("root", add("late")),
+        as_user(
+            "",
+            etcddisk::InternalRaftRequest { compaction: Some(compact), ..Default::default() },
+        ),
+        as_user("root", add("late")),
     ];
     for (index, request) in (10..).zip(requests) {
-        left.entry(index, request);
+        etcd.entry(index, request);
     }
-    left.commit(18);
-    let restored = left.restored().unwrap();
+    etcd.commit(18);
+    let restored = etcd.restore().unwrap();
     assert_eq!(keys(&restored), "b c d");
     let snapshot = restored.snapshot();
     let old = RangeRequest { key: "b".into(), revision: 8, ..RangeRequest::default() };
@@ -187,125 +193,125 @@ fn changes_of_users_are_carried_out_and_judged_as_by_etcd() {
 }
 
 #[test]
-fn what_cannot_be_taken_over_is_said() {
-    let mut short = left();
+fn reports_wal_gaps() {
+    let mut short = fixture();
     short.commit(11);
-    let error = short.restored().unwrap_err().to_string();
+    let error = short.restore().unwrap_err().to_string();
     assert!(error.ends_with("ends at entry 9, and 11 is committed"), "{error}");
 
-    let mut gap = left();
+    let mut gap = fixture();
     gap.put(11, "new");
-    let error = gap.restored().unwrap_err().to_string();
+    let error = gap.restore().unwrap_err().to_string();
     assert!(error.ends_with("has no entry before 11"), "{error}");
 
-    let late = left();
-    let found = late.write("0000000000000003-0000000000000020.wal");
-    let error = restored(Source::DataDir(&found), None).unwrap_err().to_string();
+    let late = fixture();
+    let dir = late.write("0000000000000003-0000000000000020.wal");
+    let error = import(Source::DataDir(&dir), None).unwrap_err().to_string();
     assert!(error.ends_with("does not reach back to entry 10"), "{error}");
 }
 
 #[test]
-fn a_log_goes_on_from_file_to_file() {
-    let mut left = left();
-    left.put(10, "new");
-    left.write("0000000000000000-0000000000000000.wal");
-    left.log.clear();
-    let checksum = left.checksum;
-    left.record(4, Vec::new());
-    left.put(11, "newer");
-    left.commit(11);
-    let found = left.write("0000000000000001-000000000000000b.wal");
-    let source = Source::DataDir(&found);
-    assert_eq!(keys(&restored(source, None).unwrap()), "b c d new newer");
+fn reads_multiple_wal_files() {
+    let mut etcd = fixture();
+    etcd.put(10, "new");
+    etcd.write("0000000000000000-0000000000000000.wal");
+    etcd.log.clear();
+    let checksum = etcd.checksum;
+    etcd.record(4, Vec::new());
+    etcd.put(11, "newer");
+    etcd.commit(11);
+    let dir = etcd.write("0000000000000001-000000000000000b.wal");
+    let source = Source::DataDir(&dir);
+    assert_eq!(keys(&import(source, None).unwrap()), "b c d new newer");
     fs::rename(
-        found.wal.join("0000000000000001-000000000000000b.wal"),
-        found.wal.join("0000000000000002-000000000000000b.wal"),
+        dir.wal.join("0000000000000001-000000000000000b.wal"),
+        dir.wal.join("0000000000000002-000000000000000b.wal"),
     )
     .unwrap();
-    assert!(restored(source, None).unwrap_err().to_string().contains("is missing a file before"));
+    assert!(import(source, None).unwrap_err().to_string().contains("is missing a file before"));
     assert_ne!(checksum, 0);
 }
 
 /// A torn tail is tolerated; corruption before it is an error.
 #[test]
-fn a_torn_end_is_cut_off_and_damage_is_refused() {
-    let mut left = left();
-    left.put(10, "new");
-    left.commit(10);
-    let whole = left.log.len();
-    left.put(11, "torn");
-    let complete = left.log.clone();
-    for length in whole..complete.len() {
-        left.log = complete[..length].to_vec();
-        assert_eq!(keys(&left.restored().unwrap()), "b c d new");
+fn truncates_torn_tail_and_rejects_corruption() {
+    let mut etcd = fixture();
+    etcd.put(10, "new");
+    etcd.commit(10);
+    let intact = etcd.log.len();
+    etcd.put(11, "torn");
+    let complete = etcd.log.clone();
+    for length in intact..complete.len() {
+        etcd.log = complete[..length].to_vec();
+        assert_eq!(keys(&etcd.restore().unwrap()), "b c d new");
     }
-    left.log = [&complete[..whole], &[0; 4096]].concat();
-    assert_eq!(keys(&left.restored().unwrap()), "b c d new");
-    for at in (0..whole).step_by(7) {
-        left.log = complete.clone();
-        left.log[at] ^= 0x55;
+    etcd.log = [&complete[..intact], &[0; 4096]].concat();
+    assert_eq!(keys(&etcd.restore().unwrap()), "b c d new");
+    for pos in (0..intact).step_by(7) {
+        etcd.log = complete.clone();
+        etcd.log[pos] ^= 0x55;
         // Must not panic. The corruption is either detected or lies in padding.
-        let _ = left.restored();
+        let _ = etcd.restore();
     }
-    left.log = complete.clone();
-    let at = complete.windows(3).position(|part| part == b"new").unwrap();
-    left.log[at] ^= 1;
-    let error = left.restored().unwrap_err().to_string();
+    etcd.log = complete.clone();
+    let pos = complete.windows(3).position(|part| part == b"new").unwrap();
+    etcd.log[pos] ^= 1;
+    let error = etcd.restore().unwrap_err().to_string();
     assert!(error.ends_with("checksum mismatch"), "{error}");
 }
 
 #[test]
-fn a_received_snapshot_takes_the_files_place() {
-    let newer = saved(&store(history().into_iter().chain([put("received", "", 0)])));
-    let mut left = Left::new(&saved(&store(history())));
-    let snap = left.folder.path().join("member/snap");
+fn prefers_received_snapshot() {
+    let newer = export(&store(history().into_iter().chain([put("received", "", 0)])));
+    let mut etcd = Fixture::new(&export(&store(history())));
+    let snap = etcd.dir.path().join("member/snap");
     fs::write(snap.join("000000000000000a.snap.db"), newer).unwrap();
-    left.record(5, etcddisk::Snapshot { index: 10, term: 3 }.encode_to_vec());
-    left.put(11, "new");
-    left.commit(11);
-    assert_eq!(keys(&left.restored().unwrap()), "b c d new received");
+    etcd.record(5, etcddisk::Snapshot { index: 10, term: 3 }.encode_to_vec());
+    etcd.put(11, "new");
+    etcd.commit(11);
+    assert_eq!(keys(&etcd.restore().unwrap()), "b c d new received");
 }
 
 #[test]
-fn entries_that_a_later_leader_has_replaced_stay_gone() {
-    let mut replaced = left();
+fn drops_overwritten_entries() {
+    let mut replaced = fixture();
     replaced.put(10, "never committed");
     replaced.put(9, "in the file");
-    assert_eq!(keys(&replaced.restored().unwrap()), "b c d");
+    assert_eq!(keys(&replaced.restore().unwrap()), "b c d");
 
-    let mut by_snapshot = left();
+    let mut by_snapshot = fixture();
     by_snapshot.put(10, "never committed");
     by_snapshot.record(5, etcddisk::Snapshot { index: 9, term: 4 }.encode_to_vec());
-    assert_eq!(keys(&by_snapshot.restored().unwrap()), "b c d");
+    assert_eq!(keys(&by_snapshot.restore().unwrap()), "b c d");
 }
 
 #[test]
-fn the_end_and_the_term_of_a_log_are_found_although_its_last_file_has_no_entry() {
-    let mut left = left();
-    left.write("0000000000000000-0000000000000000.wal");
-    left.log.clear();
-    left.record(4, Vec::new());
-    left.record(3, etcddisk::HardState { term: 8, vote: 0, commit: 9 }.encode_to_vec());
-    let wal = left.write("0000000000000001-000000000000000a.wal").open().unwrap().wal;
+fn finds_last_entry_when_last_file_is_empty() {
+    let mut etcd = fixture();
+    etcd.write("0000000000000000-0000000000000000.wal");
+    etcd.log.clear();
+    etcd.record(4, Vec::new());
+    etcd.record(3, etcddisk::HardState { term: 8, vote: 0, commit: 9 }.encode_to_vec());
+    let wal = etcd.write("0000000000000001-000000000000000a.wal").open().unwrap().wal;
     assert_eq!((wal.last, wal.term), ((3, 9), 8));
 }
 
 #[test]
-fn passwords_in_the_log_of_etcd_3_4_are_hashed() {
-    let mut left = left();
+fn hashes_plaintext_passwords_of_etcd_3_4() {
+    let mut etcd = fixture();
     let add =
         AuthUserAddRequest { name: "u".into(), password: "secret".into(), ..Default::default() };
-    left.entry(
+    etcd.entry(
         10,
         etcddisk::InternalRaftRequest { auth_user_add: Some(add), ..Default::default() },
     );
-    let user = auth::table::user(&left.restored().unwrap().snapshot(), "u").unwrap().unwrap();
+    let user = auth::table::user(&etcd.restore().unwrap().snapshot(), "u").unwrap().unwrap();
     assert!(bcrypt::verify("secret", str::from_utf8(&user.password).unwrap()).unwrap());
 }
 
 #[test]
-fn what_an_import_would_refuse_is_found_beforehand() {
-    let (mut left, scratch) = (left(), TempDir::new().unwrap());
+fn check_predicts_import_failure() {
+    let (mut etcd, scratch) = (fixture(), TempDir::new().unwrap());
     let mut check = |index, keys: [&'static str; 2]| {
         let put = |key: &'static str| RequestOp {
             request: Some(Request::RequestPut(PutRequest {
@@ -314,8 +320,8 @@ fn what_an_import_would_refuse_is_found_beforehand() {
             })),
         };
         let txn = Some(TxnRequest { success: keys.map(put).to_vec(), ..Default::default() });
-        left.entry(index, etcddisk::InternalRaftRequest { txn, ..Default::default() });
-        left.write("0000000000000000-0000000000000000.wal").check(scratch.path())
+        etcd.entry(index, etcddisk::InternalRaftRequest { txn, ..Default::default() });
+        etcd.write("0000000000000000-0000000000000000.wal").check(scratch.path())
     };
     check(10, ["a", "b"]).unwrap();
     let error = check(11, ["a", "a"]).unwrap_err().to_string();
@@ -324,12 +330,12 @@ fn what_an_import_would_refuse_is_found_beforehand() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
-    let left = left();
-    let held = File::open(left.folder.path().join("member/snap/db")).unwrap();
-    held.lock().unwrap();
-    let error = left.restored().unwrap_err().to_string();
+fn rejects_locked_directory() {
+    let etcd = fixture();
+    let lock = File::open(etcd.dir.path().join("member/snap/db")).unwrap();
+    lock.lock().unwrap();
+    let error = etcd.restore().unwrap_err().to_string();
     assert!(error.ends_with("is in use by another process; stop etcd first"), "{error}");
-    drop(held);
+    drop(lock);
     assert!(find(Path::new("/no/such/directory")).is_none());
 }

@@ -3,16 +3,16 @@
 use http::{HeaderName, HeaderValue};
 
 use super::*;
-use crate::node::Bound;
+use crate::node::StalenessBound;
 use base::types::ClusterId;
 
 fn bounded(ms: Option<u64>, revisions: Option<u64>) -> Consistency {
-    Consistency::Bounded(Bound { time: ms.map(Duration::from_millis), revisions })
+    Consistency::Bounded(StalenessBound { time: ms.map(Duration::from_millis), revisions })
 }
 
 /// Parses comma-separated `name: value` pairs.
 fn headers(text: &str) -> HeaderMap {
-    let headers = text.split(", ").filter(|it| !it.is_empty()).map(|header| {
+    let headers = text.split(", ").filter(|s| !s.is_empty()).map(|header| {
         let (name, value) = header.split_once(": ").unwrap();
         (name.parse::<HeaderName>().unwrap(), value.parse::<HeaderValue>().unwrap())
     });
@@ -23,19 +23,28 @@ fn headers(text: &str) -> HeaderMap {
     map
 }
 
-fn read(text: &str, default: Consistency, serializable: bool) -> Result<Asked, Wrong> {
+fn read(
+    text: &str,
+    default: Consistency,
+    serializable: bool,
+) -> Result<ReadRequirement, ConsistencyError> {
     let headers = headers(text);
-    asked(&Said::read(&headers)?, default, serializable, metadata::patience(&headers))
+    resolve(
+        &ConsistencyHeaders::parse(&headers)?,
+        default,
+        serializable,
+        metadata::timeout(&headers),
+    )
 }
 
 #[track_caller]
 fn check(text: &str, default: Consistency, serializable: bool, level: Level, fresh: Freshness) {
-    let asked = read(text, default, serializable).unwrap();
-    assert_eq!((asked.level, asked.freshness), (level, fresh), "{text} by default {default}");
+    let req = read(text, default, serializable).unwrap();
+    assert_eq!((req.level, req.freshness), (level, fresh), "{text} by default {default}");
 }
 
 fn within(ms: u64) -> Freshness {
-    Freshness::Within(Bound { time: Some(Duration::from_millis(ms)), revisions: None })
+    Freshness::Within(StalenessBound { time: Some(Duration::from_millis(ms)), revisions: None })
 }
 
 fn at_least(revision: i64) -> Freshness {
@@ -43,7 +52,7 @@ fn at_least(revision: i64) -> Freshness {
 }
 
 #[test]
-fn each_level_has_its_words_and_those_of_cosmos_db() {
+fn parses_native_and_cosmos_level_names() {
     for (text, level, fresh) in [
         ("x-consistency: strong", Level::Strong, Freshness::Linearizable),
         ("x-ms-consistency-level: Strong", Level::Strong, Freshness::Linearizable),
@@ -77,7 +86,7 @@ fn each_level_has_its_words_and_those_of_cosmos_db() {
 }
 
 #[test]
-fn a_request_that_says_nothing_gets_the_default() {
+fn uses_default_without_headers() {
     let check =
         |default, serializable, level, fresh| check("", default, serializable, level, fresh);
     check(Consistency::Strong, false, Level::Strong, Freshness::Linearizable);
@@ -88,14 +97,15 @@ fn a_request_that_says_nothing_gets_the_default() {
     check(Consistency::Prefix, false, Level::Prefix, Freshness::Any);
     check(Consistency::Eventual, false, Level::Eventual, Freshness::Any);
     check(Consistency::Eventual, true, Level::Eventual, Freshness::Any);
-    let plain = |serializable| Asked { is_told: true, ..Asked::plainly(serializable) };
+    let plain =
+        |serializable| ReadRequirement { report: true, ..ReadRequirement::plain(serializable) };
     for serializable in [true, false] {
         assert_eq!(read("", Consistency::Strong, serializable), Ok(plain(serializable)));
     }
 }
 
 #[test]
-fn a_word_in_the_metadata_counts_more_than_the_request() {
+fn headers_override_serializable() {
     let strong = Consistency::Strong;
     check("x-consistency: strong", strong, true, Level::Strong, Freshness::Linearizable);
     check("x-max-staleness-ms: 5", strong, true, Level::Bounded, within(5));
@@ -103,7 +113,7 @@ fn a_word_in_the_metadata_counts_more_than_the_request() {
 }
 
 #[test]
-fn a_request_may_relax_its_default() {
+fn allows_weaker_than_default() {
     let default = bounded(Some(500), Some(100));
     check("x-consistency: bounded", default, false, Level::Bounded, freshness(default, None));
     check("x-max-staleness-ms: 500", default, false, Level::Bounded, within(500));
@@ -113,8 +123,8 @@ fn a_request_may_relax_its_default() {
 }
 
 #[test]
-fn a_request_may_not_exceed_its_default_but_for_what_is_committed() {
-    for (text, default, asked) in [
+fn only_latest_committed_may_exceed_default() {
+    for (text, default, requested) in [
         ("x-consistency: strong", bounded(Some(5), None), "strong"),
         ("x-consistency: strong", Consistency::Eventual, "strong"),
         ("x-max-staleness-ms: 4", bounded(Some(5), None), "bounded,max-staleness-ms=4"),
@@ -127,19 +137,19 @@ fn a_request_may_not_exceed_its_default_but_for_what_is_committed() {
         ("x-min-revision: 4", Consistency::Prefix, "session"),
         ("x-consistency: prefix", Consistency::Eventual, "prefix"),
     ] {
-        let refused = read(text, default, false).unwrap_err().to_string();
+        let err = read(text, default, false).unwrap_err().to_string();
         let expected = format!(
-            "the request asks for {asked}, which is stronger than what this client gets here \
+            "the request asks for {requested}, which is stronger than what this client gets here \
              ({default}); a request may only ask for less, or for latest-committed"
         );
-        assert_eq!(refused, expected, "{text}");
+        assert_eq!(err, expected, "{text}");
     }
     let committed = "x-ms-cosmos-read-consistency-strategy: LatestCommitted";
     check(committed, Consistency::Eventual, false, Level::Strong, Freshness::Linearizable);
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_with_the_header_and_the_value() {
+fn invalid_header_errors_name_header_and_value() {
     for (text, expected) in [
         (
             "x-consistency: quorum",
@@ -189,8 +199,8 @@ fn what_makes_no_sense_is_refused_with_the_header_and_the_value() {
              ones",
         ),
     ] {
-        let refused = read(text, Consistency::Strong, false).unwrap_err().to_string();
-        assert_eq!(refused, expected, "{text}");
+        let err = read(text, Consistency::Strong, false).unwrap_err().to_string();
+        assert_eq!(err, expected, "{text}");
     }
     check(
         "x-consistency: strong, x-ms-consistency-level: Strong",
@@ -201,35 +211,36 @@ fn what_makes_no_sense_is_refused_with_the_header_and_the_value() {
     );
     let mut binary = HeaderMap::new();
     binary.insert("x-consistency", HeaderValue::from_bytes(&[0xff, 0xfe]).unwrap());
-    assert_eq!(Said::read(&binary), Err(Wrong::NotText("x-consistency")));
+    assert_eq!(ConsistencyHeaders::parse(&binary), Err(ConsistencyError::NotText("x-consistency")));
     let long = format!("x-consistency: {}", "a".repeat(10_000));
     assert!(read(&long, Consistency::Strong, false).unwrap_err().to_string().len() < 200);
 }
 
 /// A session may use any level that its default allows, and still never reads backwards.
 #[test]
-fn a_session_token_beside_another_level_holds_as_well() {
+fn session_token_combines_with_other_levels() {
     for text in
         ["x-consistency: strong, x-min-revision: 8", "x-max-staleness-ms: 5, x-min-revision: 8"]
     {
-        let asked = read(text, Consistency::Strong, false).unwrap();
-        assert_eq!(asked.floor, Revision::from_wire(8), "{text}");
+        let req = read(text, Consistency::Strong, false).unwrap();
+        assert_eq!(req.min_rev, Revision::from_wire(8), "{text}");
     }
-    assert_eq!(read("x-min-revision: 8", Consistency::Strong, false).unwrap().floor, None);
+    assert_eq!(read("x-min-revision: 8", Consistency::Strong, false).unwrap().min_rev, None);
     let prefix_by_default = read("x-min-revision: 8", bounded(Some(1), None), false).unwrap();
     assert_eq!(prefix_by_default.freshness, at_least(8));
-    let token = Said::read(&headers("x-ms-session-token: a:1:8")).unwrap().token.unwrap();
-    assert_eq!(token.check(ClusterId(10), 0, |_| false), Err(Wrong::OtherEpoch));
+    let token =
+        ConsistencyHeaders::parse(&headers("x-ms-session-token: a:1:8")).unwrap().token.unwrap();
+    assert_eq!(token.check(ClusterId(10), 0, |_| false), Err(ConsistencyError::OtherEpoch));
 }
 
 #[test]
-fn a_member_gives_up_before_its_client_does() {
-    let patience = |value: &str| metadata::patience(&headers(&format!("grpc-timeout: {value}")));
+fn times_out_before_client_deadline() {
+    let timeout = |value: &str| metadata::timeout(&headers(&format!("grpc-timeout: {value}")));
     for (value, ms) in [("8S", 7000), ("800m", 700), ("1H", 3_150_000), ("8000000u", 7000)] {
-        assert_eq!(patience(value), Some(Duration::from_millis(ms)), "{value}");
+        assert_eq!(timeout(value), Some(Duration::from_millis(ms)), "{value}");
     }
     for value in ["", "8", "S", "-1S", "8 S", "8é", "99999999999999999999S", "5124095576030432H"] {
-        assert_eq!(patience(value), None, "{value}");
+        assert_eq!(timeout(value), None, "{value}");
     }
-    assert_eq!(metadata::patience(&HeaderMap::new()), None);
+    assert_eq!(metadata::timeout(&HeaderMap::new()), None);
 }

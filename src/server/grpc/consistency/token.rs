@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::Wrong;
+use super::ConsistencyError;
 use base::types::{ClusterId, Revision};
 
 /// Either `cluster:epoch:revision`, with a hexadecimal cluster id, or a bare revision as found in
@@ -27,12 +27,12 @@ impl Token {
         let Some((cluster, rest)) = text.split_once(':') else {
             return Some(Token { cluster: None, epoch: 0, revision: revision(text)? });
         };
-        let (epoch, seen) = rest.split_once(':')?;
+        let (epoch, rev) = rest.split_once(':')?;
         let is_hex = !cluster.is_empty() && cluster.bytes().all(|byte| byte.is_ascii_hexdigit());
         let cluster = u64::from_str_radix(cluster, 16).ok().filter(|_| is_hex)?;
         let is_number = epoch.bytes().all(|byte| byte.is_ascii_digit());
         let epoch = epoch.parse::<u64>().ok().filter(|_| is_number)?;
-        Some(Token { cluster: Some(ClusterId(cluster)), epoch, revision: revision(seen)? })
+        Some(Token { cluster: Some(ClusterId(cluster)), epoch, revision: revision(rev)? })
     }
 
     /// Rejects a token of another history, whose revisions are not comparable. `is_former`
@@ -41,13 +41,13 @@ impl Token {
         self,
         cluster: ClusterId,
         epoch: u64,
-        was: impl Fn(ClusterId) -> bool,
-    ) -> Result<(), Wrong> {
+        is_former: impl Fn(ClusterId) -> bool,
+    ) -> Result<(), ConsistencyError> {
         match self.cluster {
             None => Ok(()),
-            Some(other) if was(other) => Err(Wrong::OtherEpoch),
-            Some(other) if other != cluster => Err(Wrong::OtherCluster),
-            Some(_) if self.epoch != epoch => Err(Wrong::OtherEpoch),
+            Some(other) if is_former(other) => Err(ConsistencyError::OtherEpoch),
+            Some(other) if other != cluster => Err(ConsistencyError::OtherCluster),
+            Some(_) if self.epoch != epoch => Err(ConsistencyError::OtherEpoch),
             Some(_) => Ok(()),
         }
     }
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_as_it_was_written() {
+    fn round_trips() {
         check("0", None, 0, 0);
         check("17", None, 0, 17);
         check("9223372036854775807", None, 0, i64::MAX);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused() {
+    fn rejects_malformed_tokens() {
         for text in [
             "",
             "-1",
@@ -109,13 +109,13 @@ mod tests {
     }
 
     #[test]
-    fn a_token_of_another_history_is_refused() {
-        let was = |cluster: ClusterId| cluster.0 == 0xc;
-        let check = |text: &str| Token::parse(text).unwrap().check(ClusterId(0xa), 3, was);
+    fn rejects_token_of_other_history() {
+        let is_former = |cluster: ClusterId| cluster.0 == 0xc;
+        let check = |text: &str| Token::parse(text).unwrap().check(ClusterId(0xa), 3, is_former);
         assert_eq!(check("a:3:7"), Ok(()));
         assert_eq!(check("7"), Ok(()));
-        assert_eq!(check("b:3:7"), Err(Wrong::OtherCluster));
-        assert_eq!(check("a:2:7"), Err(Wrong::OtherEpoch));
-        assert_eq!(check("c:2:7"), Err(Wrong::OtherEpoch));
+        assert_eq!(check("b:3:7"), Err(ConsistencyError::OtherCluster));
+        assert_eq!(check("a:2:7"), Err(ConsistencyError::OtherEpoch));
+        assert_eq!(check("c:2:7"), Err(ConsistencyError::OtherEpoch));
     }
 }

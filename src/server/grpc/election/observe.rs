@@ -19,28 +19,28 @@ use base::proto::{
 };
 
 /// The state of an observer.
-enum Awaited {
+enum State {
     /// Must look up the current leader.
-    Answer,
+    Lookup,
     /// Watching an empty election for its first key.
-    First(WatchSession),
+    Vacant(WatchSession),
     /// Watching the leader's key.
-    Change(WatchSession),
+    Following(WatchSession),
 }
 
 struct Observer {
     queue: Queue,
-    awaited: Awaited,
+    state: State,
     /// Proclaimed values that have not been delivered yet.
     values: VecDeque<LeaderResponse>,
     /// The leader's key has been deleted.
-    is_over: bool,
+    deposed: bool,
 }
 
 /// Returns the stream of leaders. As in etcd, it ends without an error if a lookup or watch fails.
 pub(super) fn leaders(queue: Queue) -> impl Stream<Item = Result<LeaderResponse, Status>> {
     let observer =
-        Observer { queue, awaited: Awaited::Answer, values: VecDeque::new(), is_over: false };
+        Observer { queue, state: State::Lookup, values: VecDeque::new(), deposed: false };
     stream::unfold(observer, async |mut observer| {
         let leader = observer.next().await?;
         Some((Ok(leader), observer))
@@ -53,34 +53,34 @@ impl Observer {
             if let Some(value) = self.values.pop_front() {
                 return Some(value);
             }
-            if std::mem::take(&mut self.is_over) {
-                self.awaited = Awaited::Answer;
+            if std::mem::take(&mut self.deposed) {
+                self.state = State::Lookup;
             }
-            match &mut self.awaited {
-                Awaited::Answer => self.ask().await?,
-                Awaited::First(session) => {
+            match &mut self.state {
+                State::Lookup => self.lookup().await?,
+                State::Vacant(session) => {
                     let response = next(session).await?;
-                    self.take_first(response);
+                    self.on_first_key(response);
                 }
-                Awaited::Change(session) => {
+                State::Following(session) => {
                     let response = next(session).await?;
-                    self.take_changes(response);
+                    self.on_changes(response);
                 }
             }
         }
     }
 
-    async fn ask(&mut self) -> Option<()> {
+    async fn lookup(&mut self) -> Option<()> {
         let range = self.queue.client().range(self.queue.oldest()).await.ok()?;
         let header = range.header?;
         match range.kvs.into_iter().next() {
             Some(leader) => self.follow(header, leader),
-            None => self.awaited = Awaited::First(self.queue.watch(header.revision + 1)),
+            None => self.state = State::Vacant(self.queue.watch(header.revision + 1)),
         }
         Some(())
     }
 
-    fn take_first(&mut self, response: WatchResponse) {
+    fn on_first_key(&mut self, response: WatchResponse) {
         let put = response.events.iter().find(|event| is_put(event));
         let leader = put.and_then(|event| event.kv.clone());
         if let (Some(header), Some(leader)) = (self.header(response.header), leader) {
@@ -90,21 +90,21 @@ impl Observer {
         }
     }
 
-    fn take_changes(&mut self, response: WatchResponse) {
+    fn on_changes(&mut self, response: WatchResponse) {
         let header = self.header(response.header);
         let values = response.events.iter().take_while(|event| is_put(event));
         let responses = values.map(|event| LeaderResponse { header, kv: event.kv.clone() });
         self.values.extend(responses);
-        self.is_over = response.events.iter().any(|event| !is_put(event));
+        self.deposed = response.events.iter().any(|event| !is_put(event));
     }
 
     fn follow(&mut self, header: ResponseHeader, leader: KeyValue) {
-        self.awaited = Awaited::Change(watch(self.queue.client(), &leader, header.revision + 1));
+        self.state = State::Following(watch(self.queue.client(), &leader, header.revision + 1));
         self.values.push_back(LeaderResponse { header: Some(header), kv: Some(leader) });
     }
 
     fn header(&self, mut header: Option<ResponseHeader>) -> Option<ResponseHeader> {
-        self.queue.client().fill(&mut header);
+        self.queue.client().fill_header(&mut header);
         header
     }
 }

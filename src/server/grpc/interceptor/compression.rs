@@ -15,14 +15,14 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use hyper::body::{Body as HttpBody, Bytes, Frame};
 use tonic::Status;
 
-use super::{Refusal, frames::PREFIX};
+use super::{RpcError, frames::PREFIX};
 use crate::grpc::http_header;
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 
 /// The flag byte of a compressed message.
-const IS_PACKED: u8 = 1;
+const COMPRESSED: u8 = 1;
 
 /// The message encoding of an RPC, used in both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,91 +32,91 @@ pub(super) enum Encoding {
 }
 
 impl Encoding {
-    pub(super) fn of(headers: &HeaderMap) -> Result<Encoding, Refusal> {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Result<Encoding, RpcError> {
         match http_header::find(headers, ENCODING.as_str()).map(HeaderValue::as_bytes) {
             None | Some(b"" | b"identity") => Ok(Encoding::Plain),
             Some(b"gzip") => Ok(Encoding::Gzip),
             Some(other) => {
-                Err(Refusal::UnknownEncoding(String::from_utf8_lossy(other).into_owned()))
+                Err(RpcError::UnknownEncoding(String::from_utf8_lossy(other).into_owned()))
             }
         }
     }
 
     /// Decompresses the messages of `request`, each to at most `limit` bytes.
-    pub(super) fn unpacked(self, mut request: Request, limit: usize) -> Request {
+    pub(super) fn decompress(self, mut request: Request, limit: usize) -> Request {
         if self == Encoding::Plain {
             return request;
         }
         request.headers_mut().remove(&ENCODING);
         request.map(|body| {
-            Body::new(Changed::new(body, move |kind, message| match kind {
-                IS_PACKED => Ok((0, gunzip(&message, limit)?.into())),
-                _ => Ok((kind, message)),
+            Body::new(MapMessages::new(body, move |flag, message| match flag {
+                COMPRESSED => Ok((0, gunzip(&message, limit)?.into())),
+                _ => Ok((flag, message)),
             }))
         })
     }
 
-    pub(super) fn packed(self, mut response: Response) -> Response {
+    pub(super) fn compress(self, mut response: Response) -> Response {
         if self == Encoding::Plain {
             return response;
         }
         response.headers_mut().insert(ENCODING.clone(), GZIP);
         response.map(|body| {
-            Body::new(Changed::new(body, |kind, message| match message.is_empty() {
-                true => Ok((kind, message)),
-                false => Ok((IS_PACKED, gzip(&message).into())),
+            Body::new(MapMessages::new(body, |flag, message| match message.is_empty() {
+                true => Ok((flag, message)),
+                false => Ok((COMPRESSED, gzip(&message).into())),
             }))
         })
     }
 }
 
-fn gunzip(message: &[u8], limit: usize) -> Result<Vec<u8>, Refusal> {
-    let mut unpacked = Vec::new();
+fn gunzip(message: &[u8], limit: usize) -> Result<Vec<u8>, RpcError> {
+    let mut output = Vec::new();
     let mut reader = MultiGzDecoder::new(message).take(limit as u64 + 1);
-    let read = reader.read_to_end(&mut unpacked);
-    read.map_err(|error| Refusal::NotUnpacked(error.to_string()))?;
-    if unpacked.len() > limit { Err(Refusal::UnpackedTooLarge { limit }) } else { Ok(unpacked) }
+    let read = reader.read_to_end(&mut output);
+    read.map_err(|error| RpcError::Decompress(error.to_string()))?;
+    if output.len() > limit { Err(RpcError::DecompressedTooLarge { limit }) } else { Ok(output) }
 }
 
 fn gzip(message: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let packed = encoder.write_all(message).and_then(|()| encoder.finish());
-    packed.expect("writing to a Vec cannot fail")
+    let output = encoder.write_all(message).and_then(|()| encoder.finish());
+    output.expect("writing to a Vec cannot fail")
 }
 
 /// A body that transforms each message and its flag byte.
-struct Changed<F> {
+struct MapMessages<F> {
     body: Body,
-    received: BytesMut,
-    change: F,
-    is_over: bool,
+    buffer: BytesMut,
+    map: F,
+    done: bool,
 }
 
-impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), Refusal>> Changed<F> {
-    fn new(body: Body, change: F) -> Changed<F> {
-        Changed { body, received: BytesMut::new(), change, is_over: false }
+impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), RpcError>> MapMessages<F> {
+    fn new(body: Body, map: F) -> MapMessages<F> {
+        MapMessages { body, buffer: BytesMut::new(), map, done: false }
     }
 
     /// Returns the next message, once all of it has arrived.
-    fn next_message(&mut self) -> Result<Option<Bytes>, Refusal> {
-        let Some([kind, length @ ..]) = self.received.first_chunk::<PREFIX>() else {
+    fn next_message(&mut self) -> Result<Option<Bytes>, RpcError> {
+        let Some([flag, length @ ..]) = self.buffer.first_chunk::<PREFIX>() else {
             return Ok(None);
         };
-        let (kind, length) = (*kind, u32::from_be_bytes(*length) as usize);
-        if self.received.len() - PREFIX < length {
+        let (flag, length) = (*flag, u32::from_be_bytes(*length) as usize);
+        if self.buffer.len() - PREFIX < length {
             return Ok(None);
         }
-        self.received.advance(PREFIX);
-        let (kind, message) = (self.change)(kind, self.received.split_to(length).freeze())?;
+        self.buffer.advance(PREFIX);
+        let (flag, message) = (self.map)(flag, self.buffer.split_to(length).freeze())?;
         let mut framed = BytesMut::with_capacity(PREFIX + message.len());
-        framed.put_u8(kind);
+        framed.put_u8(flag);
         framed.put_u32(message.len() as u32);
         framed.put(message);
         Ok(Some(framed.freeze()))
     }
 }
 
-impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), Refusal> + Unpin> HttpBody for Changed<F> {
+impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), RpcError> + Unpin> HttpBody for MapMessages<F> {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -124,25 +124,25 @@ impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), Refusal> + Unpin> HttpBody for C
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        while !self.is_over {
+        while !self.done {
             match self.next_message() {
                 Ok(Some(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
                 Ok(None) => {}
-                Err(refusal) => {
-                    self.is_over = true;
-                    return Poll::Ready(Some(Err(Box::new(Status::from(refusal)))));
+                Err(err) => {
+                    self.done = true;
+                    return Poll::Ready(Some(Err(Box::new(Status::from(err)))));
                 }
             }
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.received.extend_from_slice(&data),
+                    Ok(data) => self.buffer.extend_from_slice(&data),
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => {
-                    self.is_over = true;
+                    self.done = true;
                     // Pass on a truncated message, so that the decoder reports it.
-                    let rest = Some(self.received.split().freeze());
+                    let rest = Some(self.buffer.split().freeze());
                     let rest = rest.filter(|rest| !rest.is_empty());
                     return Poll::Ready(rest.map(|rest| Ok(Frame::data(rest))));
                 }
@@ -162,50 +162,49 @@ mod tests {
 
     const LIMIT: usize = 1000;
 
-    fn framed(kind: u8, message: &[u8]) -> Vec<u8> {
+    fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
         let length = u32::try_from(message.len()).unwrap().to_be_bytes();
-        [&[kind], &length[..], message].concat()
+        [&[flag], &length[..], message].concat()
     }
 
     /// Returns a body that arrives in chunks of `size` bytes.
-    fn pieces(bytes: &[u8], size: usize) -> Body {
-        let pieces: Vec<_> =
-            bytes.chunks(size).map(|it| Ok::<_, Infallible>(it.to_vec())).collect();
-        Body::from_stream(futures::stream::iter(pieces))
+    fn chunked(bytes: &[u8], size: usize) -> Body {
+        let chunks: Vec<_> = bytes.chunks(size).map(|c| Ok::<_, Infallible>(c.to_vec())).collect();
+        Body::from_stream(futures::stream::iter(chunks))
     }
 
-    async fn unpacked(body: Body) -> Result<Vec<u8>, Status> {
-        let request = Encoding::Gzip.unpacked(Request::new(body), LIMIT);
+    async fn decompress(body: Body) -> Result<Vec<u8>, Status> {
+        let request = Encoding::Gzip.decompress(Request::new(body), LIMIT);
         let bytes = to_bytes(request.into_body(), usize::MAX).await;
-        bytes.map(Vec::from).map_err(crate::grpc::status::of_body)
+        bytes.map(Vec::from).map_err(crate::grpc::status::from_body)
     }
 
     #[tokio::test]
-    async fn messages_are_unpacked_however_their_bytes_come() {
+    async fn decompresses_at_any_chunk_size() {
         let long = [7; LIMIT];
         let sent = [
-            framed(IS_PACKED, &gzip(b"first")),
+            framed(COMPRESSED, &gzip(b"first")),
             framed(0, b"as it is"),
-            framed(IS_PACKED, &gzip(&long)),
-            framed(IS_PACKED, &gzip(b"")),
+            framed(COMPRESSED, &gzip(&long)),
+            framed(COMPRESSED, &gzip(b"")),
         ];
         let expected =
             [framed(0, b"first"), framed(0, b"as it is"), framed(0, &long), framed(0, b"")];
         let sent = sent.concat();
         for size in [1, 2, 7, sent.len()] {
-            assert_eq!(unpacked(pieces(&sent, size)).await.unwrap(), expected.concat());
+            assert_eq!(decompress(chunked(&sent, size)).await.unwrap(), expected.concat());
         }
         let cut = &sent[..sent.len() - 1];
-        let read = unpacked(pieces(cut, 9)).await.unwrap();
+        let read = decompress(chunked(cut, 9)).await.unwrap();
         assert!(read.len() > expected[..3].concat().len(), "truncated message was not passed on");
     }
 
     #[tokio::test]
-    async fn what_is_too_large_or_no_gzip_is_refused_in_etcds_words() {
+    async fn rejects_oversized_or_invalid_gzip_like_etcd() {
         let check = async |message: &[u8], text: &str| {
-            let sent = framed(IS_PACKED, message);
-            let refused = unpacked(pieces(&sent, 100)).await.unwrap_err();
-            assert!(refused.message().starts_with(text), "{refused}");
+            let sent = framed(COMPRESSED, message);
+            let err = decompress(chunked(&sent, 100)).await.unwrap_err();
+            assert!(err.message().starts_with(text), "{err}");
         };
         let text = "grpc: received message after decompression larger than max 1000";
         check(&gzip(&vec![0; 100 << 20]), text).await;
@@ -213,11 +212,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_are_packed_but_for_empty_ones() {
-        let answer = [framed(0, b"answer"), framed(0, b"")].concat();
-        let response = Encoding::Gzip.packed(Response::new(pieces(&answer, 3)));
+    async fn compresses_non_empty_responses() {
+        let plain = [framed(0, b"answer"), framed(0, b"")].concat();
+        let response = Encoding::Gzip.compress(Response::new(chunked(&plain, 3)));
         assert_eq!(response.headers()[&ENCODING], "gzip");
         let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();
-        assert_eq!(bytes, [framed(IS_PACKED, &gzip(b"answer")), framed(0, b"")].concat());
+        assert_eq!(bytes, [framed(COMPRESSED, &gzip(b"answer")), framed(0, b"")].concat());
     }
 }

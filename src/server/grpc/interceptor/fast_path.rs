@@ -19,77 +19,79 @@ use hyper::body::{Body as HttpBody, Bytes, Frame};
 use prost::Message;
 use tonic::{Status, metadata::MetadataMap};
 
-use super::{Gate, compression::Encoding, frames::PREFIX, operations, response::Call, until};
-use crate::grpc::{ListenerDefault, kv::Messages, method, status};
+use super::{
+    Interceptor, compression::Encoding, frames::PREFIX, operations, or_abort, response::Call,
+};
+use crate::grpc::{ListenerDefault, kv::RangeStream, method, status};
 use base::proto::etcdserverpb::kv_server::Kv;
 
 /// Maximum request size. Above it, the router's overhead is small compared to copying.
 const BYTES_MAX: usize = 64 << 10;
 
-type Service = Arc<dyn Kv<RangeStreamStream = Messages>>;
+type Service = Arc<dyn Kv<RangeStreamStream = RangeStream>>;
 
 /// Dispatches Range, Put, DeleteRange and Txn directly to the KV service.
 #[derive(Clone)]
-pub struct ShortWay {
-    gate: Arc<Gate>,
+pub struct FastPath {
+    interceptor: Arc<Interceptor>,
     kv: Service,
     default: Option<ListenerDefault>,
 }
 
 /// The response future, or the request for the router to handle.
-type Taken<Refused> = Result<BoxFuture<'static, Response>, Refused>;
+type Attempt<Fallback> = Result<BoxFuture<'static, Response>, Fallback>;
 
-impl ShortWay {
-    pub(crate) fn new(gate: Arc<Gate>, kv: Service) -> ShortWay {
-        ShortWay { gate, kv, default: None }
+impl FastPath {
+    pub(crate) fn new(interceptor: Arc<Interceptor>, kv: Service) -> FastPath {
+        FastPath { interceptor, kv, default: None }
     }
 
     /// Sets a per-listener default consistency level.
-    pub fn with_default(self, default: ListenerDefault) -> ShortWay {
-        ShortWay { default: Some(default), ..self }
+    pub fn with_default(self, default: ListenerDefault) -> FastPath {
+        FastPath { default: Some(default), ..self }
     }
 
     /// Starts the RPC, or returns the request intact without updating any metrics.
     #[expect(clippy::result_large_err, reason = "`Err` only hands the request back")]
-    pub(crate) fn take<B>(&self, request: http::Request<B>) -> Taken<Request>
+    pub(crate) fn try_serve<B>(&self, request: http::Request<B>) -> Attempt<Request>
     where
         B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
     {
         let (parts, body) = request.into_parts();
-        let Some(position) = self.admitted(&parts) else {
+        let Some(index) = self.eligible(&parts) else {
             return Err(Request::from_parts(parts, Body::new(body)));
         };
-        let body = Arrived::of(body);
-        let taken = match body.message() {
-            Some(message) => self.begin(position, parts, message),
+        let body = PeekedBody::new(body);
+        let attempt = match body.message() {
+            Some(message) => self.dispatch(index, parts, message),
             None => Err(parts),
         };
-        taken.map_err(|parts| Request::from_parts(parts, Body::new(body)))
+        attempt.map_err(|parts| Request::from_parts(parts, Body::new(body)))
     }
 
     /// Returns the method index if the RPC is eligible for the fast path.
-    fn admitted(&self, parts: &Parts) -> Option<usize> {
-        let position = method::position(parts.uri.path())?;
-        let method = &method::ALL[position];
-        let is_admitted = method.is_frequent()
-            && Encoding::of(&parts.headers) == Ok(Encoding::Plain)
-            && self.gate.readiness.check(method, &parts.headers).is_ok();
-        is_admitted.then_some(position)
+    fn eligible(&self, parts: &Parts) -> Option<usize> {
+        let index = method::index_of(parts.uri.path())?;
+        let method = &method::ALL[index];
+        let is_eligible = method.has_fast_path()
+            && Encoding::from_headers(&parts.headers) == Ok(Encoding::Plain)
+            && self.interceptor.readiness.check(method, &parts.headers).is_ok();
+        is_eligible.then_some(index)
     }
 
     #[expect(clippy::result_large_err, reason = "`Err` only hands the request back")]
-    fn begin(&self, position: usize, parts: Parts, message: Bytes) -> Taken<Parts> {
-        let (kv, settings) = (self.kv.clone(), &self.gate.settings);
-        let (name, call) = (method::ALL[position].name, (position, parts));
+    fn dispatch(&self, index: usize, parts: Parts, message: Bytes) -> Attempt<Parts> {
+        let (kv, settings) = (self.kv.clone(), &self.interceptor.settings);
+        let (name, call) = (method::ALL[index].name, (index, parts));
         match name {
             _ if message.len() > settings.message_bytes_max() => Err(call.1),
-            "Range" => self.serve(call, message, |it| async move { kv.range(it).await }),
-            "Put" => self.serve(call, message, |it| async move { kv.put(it).await }),
+            "Range" => self.serve(call, message, |req| async move { kv.range(req).await }),
+            "Put" => self.serve(call, message, |req| async move { kv.put(req).await }),
             "DeleteRange" => {
-                self.serve(call, message, |it| async move { kv.delete_range(it).await })
+                self.serve(call, message, |req| async move { kv.delete_range(req).await })
             }
-            "Txn" if operations::are_few(&message, settings) => {
-                self.serve(call, message, |it| async move { kv.txn(it).await })
+            "Txn" if operations::within_limit(&message, settings) => {
+                self.serve(call, message, |req| async move { kv.txn(req).await })
             }
             _ => Err(call.1),
         }
@@ -98,45 +100,45 @@ impl ShortWay {
     #[expect(clippy::result_large_err, reason = "`Err` only hands the request back")]
     fn serve<Q, A, F>(
         &self,
-        (position, mut parts): (usize, Parts),
+        (index, mut parts): (usize, Parts),
         message: Bytes,
         service: impl FnOnce(tonic::Request<Q>) -> F,
-    ) -> Taken<Parts>
+    ) -> Attempt<Parts>
     where
         Q: Message + Default,
         A: Message + Unpin + 'static,
         F: Future<Output = Result<tonic::Response<A>, Status>> + Send + 'static,
     {
         let bytes = PREFIX + message.len();
-        let Ok(asked) = Q::decode(message) else { return Err(parts) };
-        let Gate { metrics, .. } = &*self.gate;
-        let call = Call::start(self.gate.clone(), position, &parts.headers);
+        let Ok(req) = Q::decode(message) else { return Err(parts) };
+        let Interceptor { metrics, .. } = &*self.interceptor;
+        let call = Call::start(self.interceptor.clone(), index, &parts.headers);
         metrics.received_bytes.inc_by(bytes as u64);
-        metrics.method(position).messages_received.inc();
-        let mut end = self.gate.end_of_call(&method::ALL[position], &parts.headers);
+        metrics.method(index).messages_received.inc();
+        let mut abort = self.interceptor.abort_signal(&method::ALL[index], &parts.headers);
         if let Some(default) = self.default {
             parts.extensions.insert(default);
         }
         let metadata = MetadataMap::from_headers(parts.headers);
-        let answer = service(tonic::Request::from_parts(metadata, parts.extensions, asked));
+        let reply = service(tonic::Request::from_parts(metadata, parts.extensions, req));
         Ok(Box::pin(async move {
-            let answered =
-                pin!(async { answer.await.and_then(encoded).unwrap_or_else(Status::into_http) });
-            call.answer(until(&mut end, answered).await, None)
+            let handler =
+                pin!(async { reply.await.and_then(to_http).unwrap_or_else(Status::into_http) });
+            call.respond(or_abort(&mut abort, handler).await, None)
         }))
     }
 }
 
 /// A body whose immediately available frames have been read.
-struct Arrived<B> {
-    read: VecDeque<Result<Frame<Bytes>, BoxError>>,
+struct PeekedBody<B> {
+    frames: VecDeque<Result<Frame<Bytes>, BoxError>>,
     /// `None` if the body has ended.
     rest: Option<B>,
 }
 
-impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> Arrived<B> {
-    fn of(mut body: B) -> Arrived<B> {
-        let (mut read, mut bytes) = (VecDeque::new(), 0);
+impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> PeekedBody<B> {
+    fn new(mut body: B) -> PeekedBody<B> {
+        let (mut frames, mut bytes) = (VecDeque::new(), 0);
         // A no-op waker suffices: the next reader registers its own.
         let mut context = Context::from_waker(Waker::noop());
         while !body.is_end_stream() {
@@ -144,19 +146,19 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> Arrived<B> {
                 true => Pin::new(&mut body).poll_frame(&mut context),
                 false => Poll::Pending,
             };
-            let Poll::Ready(frame) = polled else { return Arrived { read, rest: Some(body) } };
+            let Poll::Ready(frame) = polled else { return PeekedBody { frames, rest: Some(body) } };
             let Some(frame) = frame else { break };
             let data = frame.as_ref().ok().and_then(Frame::data_ref);
             // Empty frames count towards the limit too, and a non-data frame stops the read.
             bytes += data.map_or(BYTES_MAX, |data| PREFIX + data.len());
-            read.push_back(frame.map_err(Into::into));
+            frames.push_back(frame.map_err(Into::into));
         }
-        Arrived { read, rest: None }
+        PeekedBody { frames, rest: None }
     }
 
     /// Returns the message if the body is complete and holds exactly one uncompressed message.
     fn message(&self) -> Option<Bytes> {
-        let data = self.read.iter().map(|frame| frame.as_ref().ok()?.data_ref());
+        let data = self.frames.iter().map(|frame| frame.as_ref().ok()?.data_ref());
         if self.rest.is_some() || data.clone().any(|data| data.is_none()) {
             return None;
         }
@@ -170,7 +172,7 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> Arrived<B> {
     }
 }
 
-impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Arrived<B> {
+impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for PeekedBody<B> {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -178,34 +180,34 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Arri
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match (self.read.pop_front(), &mut self.rest) {
+        match (self.frames.pop_front(), &mut self.rest) {
             (None, Some(rest)) => Pin::new(rest).poll_frame(context).map_err(Into::into),
-            (read, _) => Poll::Ready(read),
+            (frame, _) => Poll::Ready(frame),
         }
     }
 }
 
 /// Builds the HTTP response. The message is encoded lazily when the body is polled, so that a large
 /// one can be encoded on another thread.
-fn encoded<A: Message + Unpin + 'static>(answer: tonic::Response<A>) -> Result<Response, Status> {
-    let (metadata, message, extensions) = answer.into_parts();
+fn to_http<A: Message + Unpin + 'static>(reply: tonic::Response<A>) -> Result<Response, Status> {
+    let (metadata, message, extensions) = reply.into_parts();
     let bytes = message.encoded_len();
-    let length = u32::try_from(bytes).map_err(|_| status::answer_too_large(bytes))?;
-    let mut response = Response::new(Body::new(Answer::Message(message, length)));
+    let length = u32::try_from(bytes).map_err(|_| status::response_too_large(bytes))?;
+    let mut response = Response::new(Body::new(UnaryBody::Message(message, length)));
     (*response.headers_mut(), *response.extensions_mut()) = (metadata.into_headers(), extensions);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     Ok(response)
 }
 
 /// The unsent part of a successful unary response.
-enum Answer<A> {
+enum UnaryBody<A> {
     /// The message and its encoded length.
     Message(A, u32),
     Status,
-    Nothing,
+    Done,
 }
 
-impl<A: Message + Unpin> HttpBody for Answer<A> {
+impl<A: Message + Unpin> HttpBody for UnaryBody<A> {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -213,27 +215,27 @@ impl<A: Message + Unpin> HttpBody for Answer<A> {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = match std::mem::replace(&mut *self, Answer::Nothing) {
-            Answer::Message(message, length) => {
-                *self = Answer::Status;
+        let frame = match std::mem::replace(&mut *self, UnaryBody::Done) {
+            UnaryBody::Message(message, length) => {
+                *self = UnaryBody::Status;
                 let mut framed = Vec::with_capacity(PREFIX + length as usize);
                 framed.put_u8(0);
                 framed.put_u32(length);
                 message.encode_raw(&mut framed);
                 Some(Frame::data(framed.into()))
             }
-            Answer::Status => {
+            UnaryBody::Status => {
                 let mut trailers = HeaderMap::new();
                 trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
                 Some(Frame::trailers(trailers))
             }
-            Answer::Nothing => None,
+            UnaryBody::Done => None,
         };
         Poll::Ready(frame.map(Ok))
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, Answer::Nothing)
+        matches!(self, UnaryBody::Done)
     }
 }
 

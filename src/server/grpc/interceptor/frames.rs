@@ -7,7 +7,7 @@ pub(super) const PREFIX: usize = 5;
 
 /// Tracks gRPC framing across body chunks, which may be split anywhere.
 #[derive(Default)]
-pub(super) struct Frames {
+pub(super) struct FrameScanner {
     prefix: [u8; PREFIX],
     /// Bytes of the prefix received so far.
     filled: usize,
@@ -15,7 +15,7 @@ pub(super) struct Frames {
     remaining: usize,
 }
 
-impl Frames {
+impl FrameScanner {
     /// Returns the length of each message whose prefix ends in `chunk`.
     pub(super) fn lengths<'a>(&'a mut self, chunk: &'a Bytes) -> impl Iterator<Item = usize> + 'a {
         let mut rest = chunk.as_ref();
@@ -47,14 +47,14 @@ mod tests {
     const STREAM: &[u8] = &[0, 0, 0, 0, 3, 9, 9, 9, 0, 0, 0, 0, 0, 0, 0, 1, 17, 112, 9, 9];
 
     #[test]
-    fn lengths_are_found_wherever_the_chunks_are_cut() {
+    fn finds_lengths_at_any_chunk_size() {
         for size in 1..=STREAM.len() {
-            let mut frames = Frames::default();
-            let mut found = Vec::new();
+            let mut frames = FrameScanner::default();
+            let mut lengths = Vec::new();
             for chunk in STREAM.chunks(size) {
-                found.extend(frames.lengths(&Bytes::from_static(chunk)));
+                lengths.extend(frames.lengths(&Bytes::from_static(chunk)));
             }
-            assert_eq!(found, [3, 0, 70_000], "chunks of {size}");
+            assert_eq!(lengths, [3, 0, 70_000], "chunks of {size}");
         }
     }
 }

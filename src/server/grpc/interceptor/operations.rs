@@ -18,7 +18,7 @@ use crate::{
 
 /// The limit on comparisons and operations, including nested ones, as a multiple of `max-txn-ops`.
 /// It allows a full transaction of full transactions, far above real workloads.
-const TIMES_MAX_TXN_OPS: usize = 128;
+const TXN_OPS_FACTOR: usize = 128;
 
 /// Exceeds the protobuf decoder's recursion limit.
 const DEPTH_MAX: usize = 128;
@@ -32,23 +32,26 @@ const FAILURE: u64 = 3;
 const NESTED: u64 = 4;
 
 /// Buffers the request, and returns it if it is within the limit.
-pub(super) async fn bounded(request: Request, settings: &Settings) -> Result<Request, Status> {
+pub(super) async fn check_request(
+    request: Request,
+    settings: &Settings,
+) -> Result<Request, Status> {
     let (parts, body) = request.into_parts();
     let bytes = body::to_bytes(body, PREFIX + settings.message_bytes_max())
         .await
-        .map_err(status::of_body)?;
+        .map_err(status::from_body)?;
     // A well-behaved client sends one message. Drop any others, which would be decoded only to be
     // discarded.
     let bytes = first_message(bytes);
-    if bytes.get(PREFIX..).is_some_and(|txn| !are_few(txn, settings)) {
+    if bytes.get(PREFIX..).is_some_and(|txn| !within_limit(txn, settings)) {
         return Err(Invalid::TooManyOperations.into());
     }
     Ok(Request::from_parts(parts, Body::from(bytes)))
 }
 
 /// Returns whether an encoded transaction is within the limit.
-pub(super) fn are_few(txn: &[u8], settings: &Settings) -> bool {
-    fits(txn, &mut settings.max_txn_ops.saturating_mul(TIMES_MAX_TXN_OPS), DEPTH_MAX)
+pub(super) fn within_limit(txn: &[u8], settings: &Settings) -> bool {
+    fits(txn, &mut settings.max_txn_ops.saturating_mul(TXN_OPS_FACTOR), DEPTH_MAX)
 }
 
 fn first_message(mut body: Bytes) -> Bytes {
@@ -73,7 +76,7 @@ fn fits(txn: &[u8], left: &mut usize, depth: usize) -> bool {
 }
 
 fn take(left: &mut usize) -> bool {
-    left.checked_sub(1).map(|less| *left = less).is_some()
+    left.checked_sub(1).map(|rest| *left = rest).is_some()
 }
 
 /// Iterates over the field numbers and payloads of an encoded message. Stops at malformed input,
@@ -145,14 +148,14 @@ mod tests {
     }
 
     /// Returns the status code if `message`, which may be malformed, is rejected.
-    async fn refused(message: &[u8]) -> Option<Code> {
+    async fn error_code(message: &[u8]) -> Option<Code> {
         let length = u32::try_from(message.len()).unwrap().to_be_bytes();
         let body = [&[0], &length[..], message].concat();
         let request = Request::new(Body::from(body.clone()));
-        match bounded(request, &ONE_OPERATION).await {
+        match check_request(request, &ONE_OPERATION).await {
             Ok(request) => {
-                let kept = body::to_bytes(request.into_body(), usize::MAX).await.unwrap();
-                assert_eq!(kept, body);
+                let output = body::to_bytes(request.into_body(), usize::MAX).await.unwrap();
+                assert_eq!(output, body);
                 None
             }
             Err(status) => Some(status.code()),
@@ -160,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn operations_are_counted_wherever_they_are() {
+    async fn counts_all_branches_and_nested_txns() {
         for (txn, fits) in [
             (txn(0, 0, 0), true),
             (txn(30, 60, 38), true),
@@ -173,13 +176,13 @@ mod tests {
             (nested(nested(txn(100, 27, 0))), false),
         ] {
             let expected = (!fits).then_some(Code::InvalidArgument);
-            assert_eq!(refused(&txn.encode_to_vec()).await, expected);
+            assert_eq!(error_code(&txn.encode_to_vec()).await, expected);
         }
     }
 
     /// The decoder merges repeated occurrences of a message field.
     #[tokio::test]
-    async fn operations_in_parts_are_counted_together() {
+    async fn counts_merged_fields_together() {
         let nested = nested(txn(0, 100, 0)).success.remove(0).encode_to_vec();
         let twice = [&nested[..], &nested[..]].concat();
         let mut message = vec![0x12];
@@ -190,31 +193,31 @@ mod tests {
             decoded.success,
             [RequestOp { request: Some(request_op::Request::RequestTxn(txn(0, 200, 0))) }]
         );
-        assert_eq!(refused(&message).await, Some(Code::InvalidArgument));
+        assert_eq!(error_code(&message).await, Some(Code::InvalidArgument));
     }
 
     /// A second message must not bypass the count of the first.
     #[tokio::test]
-    async fn a_second_message_is_not_decoded() {
+    async fn drops_second_message() {
         let first = [0, 0, 0, 0, 2, 0x1a, 0];
         for second in [&[0, 0, 0x1f, 0, 0][..], &[0; 5], &[9]] {
             let request = Request::new(Body::from([&first[..], second].concat()));
-            let kept = bounded(request, &ONE_OPERATION).await.unwrap().into_body();
-            assert_eq!(body::to_bytes(kept, usize::MAX).await.unwrap(), first.as_slice());
+            let output = check_request(request, &ONE_OPERATION).await.unwrap().into_body();
+            assert_eq!(body::to_bytes(output, usize::MAX).await.unwrap(), first.as_slice());
         }
     }
 
     #[tokio::test]
-    async fn what_is_no_message_is_left_to_the_decoder() {
+    async fn leaves_malformed_input_to_decoder() {
         for message in [&[][..], &[0xff; 20], &[0x0b; 100], &[0x12, 0x7f, 0], &[0x0f]] {
-            assert_eq!(refused(message).await, None, "{message:02x?}");
+            assert_eq!(error_code(message).await, None, "{message:02x?}");
         }
     }
 
     #[tokio::test]
-    async fn more_than_one_large_message_is_not_waited_for() {
+    async fn rejects_endless_body() {
         let endless = futures::stream::repeat_with(|| Ok::<_, std::io::Error>(vec![0; 1 << 16]));
         let request = Request::new(Body::from_stream(endless));
-        assert!(bounded(request, &ONE_OPERATION).await.is_err());
+        assert!(check_request(request, &ONE_OPERATION).await.is_err());
     }
 }

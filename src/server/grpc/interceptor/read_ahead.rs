@@ -34,7 +34,7 @@ pub(super) struct ReadAhead {
 struct Queue {
     state: Mutex<State>,
     /// Notified when the service has taken bytes.
-    has_room: Notify,
+    drained: Notify,
 }
 
 #[derive(Default)]
@@ -42,7 +42,7 @@ struct State {
     bytes: BytesMut,
     /// Set when the body has ended; the error, if any, is delivered after the bytes.
     end: Option<Result<(), axum::Error>>,
-    service: Option<Waker>,
+    waker: Option<Waker>,
 }
 
 impl ReadAhead {
@@ -62,7 +62,7 @@ async fn read(body: Body, queue: Arc<Queue>) {
             None => break Ok(()),
         }
         while queue.lock().bytes.len() >= QUEUE_BYTES_MAX {
-            queue.has_room.notified().await;
+            queue.drained.notified().await;
         }
     };
     queue.update(|state| state.end = Some(end));
@@ -73,10 +73,10 @@ impl Queue {
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.lock();
         change(&mut state);
-        let service = state.service.take();
+        let waker = state.waker.take();
         drop(state);
-        if let Some(service) = service {
-            service.wake();
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 
@@ -100,13 +100,13 @@ impl HttpBody for ReadAhead {
                 ..=CHUNK_BYTES_MAX => std::mem::take(&mut state.bytes),
                 _ => state.bytes.split_to(CHUNK_BYTES_MAX),
             };
-            self.queue.has_room.notify_one();
+            self.queue.drained.notify_one();
             return Poll::Ready(Some(Ok(Frame::data(chunk.freeze()))));
         }
         match &mut state.end {
             Some(end) => Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err)),
             None => {
-                state.service = Some(context.waker().clone());
+                state.waker = Some(context.waker().clone());
                 Poll::Pending
             }
         }
@@ -129,7 +129,7 @@ mod tests {
     const CHUNK: usize = 1024;
 
     /// Returns a body of numbered chunks that ends in an error, and a count of the chunks read.
-    fn counted(chunks: usize) -> (Body, Arc<AtomicUsize>) {
+    fn counting_body(chunks: usize) -> (Body, Arc<AtomicUsize>) {
         let read = Arc::new(AtomicUsize::new(0));
         let counter = read.clone();
         let chunks = stream::iter(0..chunks).map(move |number| {
@@ -141,9 +141,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_are_read_up_to_the_bound_and_delivered_in_order_before_the_error() {
+    async fn buffers_up_to_limit_and_delivers_data_before_error() {
         let chunks = 2 * QUEUE_BYTES_MAX / CHUNK;
-        let (body, read) = counted(chunks);
+        let (body, read) = counting_body(chunks);
         let mut ahead = Body::new(ReadAhead::new(body)).into_data_stream();
         sleep(Duration::from_secs(1)).await;
         assert_eq!(read.load(Ordering::Relaxed), QUEUE_BYTES_MAX / CHUNK);
@@ -161,8 +161,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_body_is_released_when_the_call_ends() {
-        let (body, read) = counted(2 * QUEUE_BYTES_MAX / CHUNK);
+    async fn releases_body_on_drop() {
+        let (body, read) = counting_body(2 * QUEUE_BYTES_MAX / CHUNK);
         let ahead = ReadAhead::new(body);
         sleep(Duration::from_secs(1)).await;
         drop(ahead);

@@ -10,38 +10,38 @@ use hyper::body::{Body as HttpBody, Bytes, Frame, SizeHint};
 use prometheus_client::metrics::counter::Counter;
 use tonic::Status;
 
-use super::{Refusal, frames::Frames};
+use super::{RpcError, frames::FrameScanner};
 use crate::grpc::Metrics;
 
 /// A body that fails at the first oversized message, before buffering any of it.
 ///
 /// tonic has such a limit too, but etcd clients do not recognize its status code and message.
-pub(super) struct Limited {
+pub(super) struct LimitedBody {
     body: Body,
-    frames: Frames,
+    frames: FrameScanner,
     limit: usize,
     bytes: Counter,
     messages: Counter,
     failed: bool,
 }
 
-impl Limited {
-    pub(super) fn new(body: Body, limit: usize, metrics: &Metrics, position: usize) -> Limited {
-        Limited {
+impl LimitedBody {
+    pub(super) fn new(body: Body, limit: usize, metrics: &Metrics, index: usize) -> LimitedBody {
+        LimitedBody {
             body,
-            frames: Frames::default(),
+            frames: FrameScanner::default(),
             limit,
             bytes: metrics.received_bytes.clone(),
-            messages: metrics.method(position).messages_received.clone(),
+            messages: metrics.method(index).messages_received.clone(),
             failed: false,
         }
     }
 
-    fn look_at(&mut self, chunk: &Bytes) -> Result<(), Refusal> {
+    fn inspect(&mut self, chunk: &Bytes) -> Result<(), RpcError> {
         self.bytes.inc_by(chunk.len() as u64);
         for size in self.frames.lengths(chunk) {
             if size > self.limit {
-                return Err(Refusal::MessageTooLarge { size, limit: self.limit });
+                return Err(RpcError::MessageTooLarge { size, limit: self.limit });
             }
             self.messages.inc();
         }
@@ -49,7 +49,7 @@ impl Limited {
     }
 }
 
-impl HttpBody for Limited {
+impl HttpBody for LimitedBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -64,11 +64,11 @@ impl HttpBody for Limited {
         let Poll::Ready(Some(Ok(frame))) = &polled else {
             return polled.map_err(BoxError::from);
         };
-        match frame.data_ref().map_or(Ok(()), |chunk| self.look_at(chunk)) {
+        match frame.data_ref().map_or(Ok(()), |chunk| self.inspect(chunk)) {
             Ok(()) => polled.map_err(BoxError::from),
-            Err(refusal) => {
+            Err(err) => {
                 self.failed = true;
-                Poll::Ready(Some(Err(Box::new(Status::from(refusal)))))
+                Poll::Ready(Some(Err(Box::new(Status::from(err)))))
             }
         }
     }

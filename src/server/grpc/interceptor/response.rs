@@ -12,37 +12,46 @@ use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Bytes, Frame, SizeHint};
 use tonic::{Code, Status};
 
-use super::{EndOfCall, Gate, Refusal, frames::Frames};
+use super::{AbortSignal, Interceptor, RpcError, frames::FrameScanner};
 use crate::grpc::{http_header, kv::large_response, method, offload};
 
 /// An RPC in progress. Counted as handled exactly once, on drop.
 pub(super) struct Call {
-    gate: Arc<Gate>,
-    position: usize,
+    interceptor: Arc<Interceptor>,
+    index: usize,
     /// `Cancelled` until the outcome is known, because a client disconnect cancels the RPC.
     code: Code,
-    begun: Option<Instant>,
+    start: Option<Instant>,
 }
 
 impl Call {
-    pub(super) fn start(gate: Arc<Gate>, position: usize, headers: &HeaderMap) -> Call {
-        let is_stream = method::ALL[position].kind.is_stream();
-        gate.metrics.clients.count(http_header::find(headers, "client-api-version"), is_stream);
-        let method = gate.metrics.method(position);
+    pub(super) fn start(interceptor: Arc<Interceptor>, index: usize, headers: &HeaderMap) -> Call {
+        let is_stream = method::ALL[index].kind.is_stream();
+        interceptor
+            .metrics
+            .clients
+            .count(http_header::find(headers, "client-api-version"), is_stream);
+        let method = interceptor.metrics.method(index);
         method.started.inc();
-        let begun = method.begin();
-        Call { gate, position, code: Code::Cancelled, begun }
+        let start = method.begin();
+        Call { interceptor, index, code: Code::Cancelled, start }
     }
 
     /// Wraps `response` so that the RPC ends when its body does.
-    pub(super) fn answer(mut self, response: Response, end: Option<EndOfCall>) -> Response {
+    pub(super) fn respond(mut self, response: Response, abort: Option<AbortSignal>) -> Response {
         // A trailers-only response has its status in the headers.
         if let Some(code) = code(response.headers()) {
             self.code = code;
             return response;
         }
-        offload::encoded(large_response::completed(response)).map(|body| {
-            Body::new(Answer { body, call: self, end, frames: Frames::default(), ended: false })
+        offload::encode_large(large_response::splice(response)).map(|body| {
+            Body::new(ResponseBody {
+                body,
+                call: self,
+                abort,
+                frames: FrameScanner::default(),
+                done: false,
+            })
         })
     }
 }
@@ -53,49 +62,49 @@ fn code(headers: &HeaderMap) -> Option<Code> {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let method = self.gate.metrics.method(self.position);
+        let method = self.interceptor.metrics.method(self.index);
         method.handled(self.code).inc();
-        method.end(self.begun);
+        method.end(self.start);
     }
 }
 
-struct Answer {
+struct ResponseBody {
     body: Body,
     call: Call,
-    end: Option<EndOfCall>,
-    frames: Frames,
-    ended: bool,
+    abort: Option<AbortSignal>,
+    frames: FrameScanner,
+    done: bool,
 }
 
-impl Answer {
-    fn look_at(&mut self, frame: &Frame<Bytes>) {
+impl ResponseBody {
+    fn inspect(&mut self, frame: &Frame<Bytes>) {
         if let Some(chunk) = frame.data_ref() {
-            let Call { gate, position, .. } = &self.call;
-            let metrics = &gate.metrics;
+            let Call { interceptor, index, .. } = &self.call;
+            let metrics = &interceptor.metrics;
             metrics.sent_bytes.inc_by(chunk.len() as u64);
             let messages = self.frames.lengths(chunk).count();
-            metrics.method(*position).messages_sent.inc_by(messages as u64);
+            metrics.method(*index).messages_sent.inc_by(messages as u64);
         }
         if let Some(code) = frame.trailers_ref().and_then(code) {
             self.call.code = code;
-            self.ended = true;
+            self.done = true;
         }
     }
 
     /// Aborts the stream and returns its final trailers frame.
-    fn end(&mut self, refusal: Refusal) -> Frame<Bytes> {
+    fn abort(&mut self, reason: RpcError) -> Frame<Bytes> {
         let mut trailers = HeaderMap::new();
-        Status::from(refusal).add_header(&mut trailers).expect("message is percent-encoded");
+        Status::from(reason).add_header(&mut trailers).expect("message is percent-encoded");
         let frame = Frame::trailers(trailers);
-        self.look_at(&frame);
+        self.inspect(&frame);
         // Drop the service's stream now, rather than when the client has read the trailers.
         self.body = Body::empty();
-        self.end = None;
+        self.abort = None;
         frame
     }
 }
 
-impl HttpBody for Answer {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -103,27 +112,27 @@ impl HttpBody for Answer {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        if self.ended {
+        if self.done {
             return Poll::Ready(None);
         }
-        if let Some(end) = &mut self.end
-            && let Poll::Ready(refusal) = end.as_mut().poll(context)
+        if let Some(abort) = &mut self.abort
+            && let Poll::Ready(reason) = abort.as_mut().poll(context)
         {
-            return Poll::Ready(Some(Ok(self.end(refusal))));
+            return Poll::Ready(Some(Ok(self.abort(reason))));
         }
         let polled = Pin::new(&mut self.body).poll_frame(context);
         if let Poll::Ready(Some(Ok(frame))) = &polled {
-            self.look_at(frame);
+            self.inspect(frame);
         }
         polled
     }
 
     fn is_end_stream(&self) -> bool {
-        self.ended || self.body.is_end_stream()
+        self.done || self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.end {
+        match self.abort {
             Some(_) => SizeHint::default(),
             None => self.body.size_hint(),
         }

@@ -12,8 +12,8 @@ use tower::ServiceExt;
 
 use super::*;
 use crate::{
-    grpc::{Extent, gated, require_leader::Leadership},
-    node::Serves,
+    grpc::{MetricsLevel, intercepted, require_leader::LeaderMonitor},
+    node::ServingMode,
 };
 use base::{
     proto::v3lockpb::{
@@ -32,42 +32,42 @@ fn settings() -> Settings {
 }
 
 /// The interceptor in front of the health service, which has both unary and streaming RPCs.
-struct Edge {
+struct Server {
     router: Router,
     metrics: Metrics,
     leader: watch::Sender<Option<MemberId>>,
     stopping: CancellationToken,
 }
 
-fn edge_of(leader: Option<u64>, serves: Serves) -> Edge {
-    let metrics = Metrics::register(&mut Registry::default(), Extent::Basic);
+fn server_with(leader: Option<u64>, mode: ServingMode) -> Server {
+    let metrics = Metrics::register(&mut Registry::default(), MetricsLevel::Basic);
     let stopping = CancellationToken::new();
     let (leader, receiver) = watch::channel(leader.map(MemberId));
     let readiness = Readiness {
-        leadership: Leadership::new(receiver, || Duration::from_secs(1)),
-        serves: Arc::new(move || serves),
+        leadership: LeaderMonitor::new(receiver, || Duration::from_secs(1)),
+        mode: Arc::new(move || mode),
     };
     let routes = Routes::new(tonic_health::server::health_reporter().1)
-        .add_service(LockServer::new(NeverFree));
-    let gate = Gate {
+        .add_service(LockServer::new(BusyLock));
+    let interceptor = Interceptor {
         readiness,
         settings: settings(),
         metrics: metrics.clone(),
-        let_in: Arc::new(|who, standing| {
-            let is_let_in = standing != Standing::Root || who.token.as_deref() == Some("root's");
-            let outcome = if is_let_in { Ok(()) } else { Err(node::Error::InvalidToken) };
+        authorize: Arc::new(|creds, role| {
+            let allowed = role != RequiredRole::Root || creds.token.as_deref() == Some("root's");
+            let outcome = if allowed { Ok(()) } else { Err(node::Error::InvalidToken) };
             Box::pin(std::future::ready(outcome))
         }),
         stopping: stopping.clone(),
     };
-    Edge { router: gated(routes, Arc::new(gate)), metrics, leader, stopping }
+    Server { router: intercepted(routes, Arc::new(interceptor)), metrics, leader, stopping }
 }
 
 /// A lock service whose locks are never free.
-struct NeverFree;
+struct BusyLock;
 
 #[tonic::async_trait]
-impl lock_server::Lock for NeverFree {
+impl lock_server::Lock for BusyLock {
     async fn lock(
         &self,
         _: tonic::Request<LockRequest>,
@@ -83,8 +83,8 @@ impl lock_server::Lock for NeverFree {
     }
 }
 
-fn edge() -> Edge {
-    edge_of(Some(1), Serves::Everybody)
+fn server() -> Server {
+    server_with(Some(1), ServingMode::Full)
 }
 
 /// Builds a request with one message of the given length.
@@ -115,7 +115,7 @@ fn with_header(mut request: Request, name: &'static str, value: &[u8]) -> Reques
     request
 }
 
-impl Edge {
+impl Server {
     async fn send(&self, request: Request) -> Response {
         self.router.clone().oneshot(request).await.unwrap()
     }
@@ -124,8 +124,8 @@ impl Edge {
         status(self.send(request).await).await
     }
 
-    fn counted(&self, path: &str, code: Code) -> (u64, u64) {
-        let counters = self.metrics.method(method::position(path).unwrap());
+    fn counts(&self, path: &str, code: Code) -> (u64, u64) {
+        let counters = self.metrics.method(method::index_of(path).unwrap());
         (counters.started.get(), counters.handled(code).get())
     }
 }
@@ -142,257 +142,257 @@ async fn status(response: Response) -> (Code, String) {
     (status.code(), status.message().to_owned())
 }
 
-fn code_and_text(code: Code, text: &str) -> (Code, String) {
+fn expect(code: Code, text: &str) -> (Code, String) {
     (code, text.to_owned())
 }
 
 #[tokio::test]
-async fn a_call_is_served_and_counted() {
-    let edge = edge();
-    assert_eq!(edge.status(call(CHECK, 0)).await, code_and_text(Code::Ok, ""));
-    assert_eq!(edge.counted(CHECK, Code::Ok), (1, 1));
-    let counters = edge.metrics.method(method::position(CHECK).unwrap());
+async fn serves_and_counts_rpc() {
+    let server = server();
+    assert_eq!(server.status(call(CHECK, 0)).await, expect(Code::Ok, ""));
+    assert_eq!(server.counts(CHECK, Code::Ok), (1, 1));
+    let counters = server.metrics.method(method::index_of(CHECK).unwrap());
     assert_eq!((counters.messages_received.get(), counters.messages_sent.get()), (1, 1));
-    assert_eq!(edge.metrics.received_bytes.get(), 5);
-    assert_eq!(edge.metrics.sent_bytes.get(), 7);
-    assert_eq!(edge.status(call(CHECK, 20)).await.0, Code::NotFound);
-    assert_eq!(edge.counted(CHECK, Code::NotFound), (2, 1));
+    assert_eq!(server.metrics.received_bytes.get(), 5);
+    assert_eq!(server.metrics.sent_bytes.get(), 7);
+    assert_eq!(server.status(call(CHECK, 20)).await.0, Code::NotFound);
+    assert_eq!(server.counts(CHECK, Code::NotFound), (2, 1));
 }
 
 #[tokio::test]
-async fn who_is_not_what_a_call_needs_is_refused_before_it_is_read() {
+async fn rejects_unauthorized_caller_before_reading_body() {
     const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
-    let edge = edge();
-    let refused = code_and_text(Code::Unauthenticated, "etcdserver: invalid auth token");
-    assert_eq!(edge.status(call(DEFRAGMENT, 0)).await, refused);
-    assert_eq!(edge.counted(DEFRAGMENT, Code::Unauthenticated), (1, 1));
+    let server = server();
+    let rejected = expect(Code::Unauthenticated, "etcdserver: invalid auth token");
+    assert_eq!(server.status(call(DEFRAGMENT, 0)).await, rejected);
+    assert_eq!(server.counts(DEFRAGMENT, Code::Unauthenticated), (1, 1));
     let by_root = with_header(call(DEFRAGMENT, 0), "token", b"root's");
-    assert_eq!(edge.status(by_root).await.0, Code::Unimplemented, "passes the auth check");
+    assert_eq!(server.status(by_root).await.0, Code::Unimplemented, "passes the auth check");
 }
 
 #[tokio::test]
-async fn a_call_whose_client_goes_away_counts_as_canceled() {
-    let edge = edge();
-    let response = edge.send(call(WATCH, 0)).await;
-    assert_eq!(edge.counted(WATCH, Code::Cancelled), (1, 0));
+async fn counts_disconnect_as_canceled() {
+    let server = server();
+    let response = server.send(call(WATCH, 0)).await;
+    assert_eq!(server.counts(WATCH, Code::Cancelled), (1, 0));
     drop(response);
-    assert_eq!(edge.counted(WATCH, Code::Cancelled), (1, 1));
+    assert_eq!(server.counts(WATCH, Code::Cancelled), (1, 1));
 }
 
 #[tokio::test]
-async fn a_message_is_refused_by_its_length_alone() {
-    let edge = edge();
+async fn rejects_oversized_message_by_prefix() {
+    let server = server();
     let limit = settings().message_bytes_max();
-    assert_eq!(edge.status(call(CHECK, limit)).await.0, Code::NotFound);
+    assert_eq!(server.status(call(CHECK, limit)).await.0, Code::NotFound);
     let text = format!("grpc: received message larger than max ({} vs. {limit})", limit + 1);
-    let too_large = code_and_text(Code::ResourceExhausted, &text);
-    assert_eq!(edge.status(call(CHECK, limit + 1)).await, too_large);
-    assert_eq!(edge.counted(CHECK, Code::ResourceExhausted), (2, 1));
+    let too_large = expect(Code::ResourceExhausted, &text);
+    assert_eq!(server.status(call(CHECK, limit + 1)).await, too_large);
+    assert_eq!(server.counts(CHECK, Code::ResourceExhausted), (2, 1));
 
     // The prefix alone is rejected, without waiting for the payload.
-    let announced = [&[0][..], &(u32::MAX).to_be_bytes()].concat();
-    let request = call(CHECK, 0).map(|_| Body::from(announced));
+    let prefix = [&[0][..], &(u32::MAX).to_be_bytes()].concat();
+    let request = call(CHECK, 0).map(|_| Body::from(prefix));
     let text = format!("grpc: received message larger than max ({} vs. {limit})", u32::MAX);
-    assert_eq!(edge.status(request).await, code_and_text(Code::ResourceExhausted, &text));
+    assert_eq!(server.status(request).await, expect(Code::ResourceExhausted, &text));
 }
 
 #[tokio::test]
-async fn who_asks_for_a_leader_is_refused_without_one() {
-    let no_leader = code_and_text(Code::Unavailable, "etcdserver: no leader");
-    let edge = edge_of(None, Serves::Everybody);
+async fn require_leader_fails_without_leader() {
+    let no_leader = expect(Code::Unavailable, "etcdserver: no leader");
+    let server = server_with(None, ServingMode::Full);
     for path in [CHECK, WATCH] {
         let request = with_header(call(path, 0), "hasleader", b"true");
-        assert_eq!(edge.status(request).await, no_leader, "{path}");
+        assert_eq!(server.status(request).await, no_leader, "{path}");
     }
-    assert_eq!(edge.status(call(CHECK, 0)).await.0, Code::Ok);
-    edge.leader.send_replace(Some(MemberId(1)));
-    assert_eq!(edge.status(with_header(call(CHECK, 0), "hasleader", b"true")).await.0, Code::Ok);
+    assert_eq!(server.status(call(CHECK, 0)).await.0, Code::Ok);
+    server.leader.send_replace(Some(MemberId(1)));
+    assert_eq!(server.status(with_header(call(CHECK, 0), "hasleader", b"true")).await.0, Code::Ok);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_asks_for_a_leader_ends_when_it_is_long_gone() {
-    let edge = edge();
-    let asking = edge.send(with_header(call(WATCH, 0), "hasleader", b"true")).await;
-    let not_asking = edge.send(call(WATCH, 0)).await;
-    edge.leader.send_replace(None);
-    let begun = tokio::time::Instant::now();
-    assert_eq!(status(asking).await, code_and_text(Code::Unavailable, "etcdserver: no leader"));
-    assert_eq!(begun.elapsed().as_secs(), 3);
-    let patience = Duration::from_secs(3600);
-    assert!(tokio::time::timeout(patience, status(not_asking)).await.is_err());
+async fn require_leader_stream_closes_after_leader_loss() {
+    let server = server();
+    let strict = server.send(with_header(call(WATCH, 0), "hasleader", b"true")).await;
+    let lenient = server.send(call(WATCH, 0)).await;
+    server.leader.send_replace(None);
+    let start = tokio::time::Instant::now();
+    assert_eq!(status(strict).await, expect(Code::Unavailable, "etcdserver: no leader"));
+    assert_eq!(start.elapsed().as_secs(), 3);
+    let hour = Duration::from_secs(3600);
+    assert!(tokio::time::timeout(hour, status(lenient)).await.is_err());
 }
 
 #[tokio::test]
-async fn a_stop_ends_every_stream() {
-    let edge = edge();
-    let stream = edge.send(call(WATCH, 0)).await;
-    edge.stopping.cancel();
-    let stopped = code_and_text(Code::Unavailable, "etcdserver: server stopped");
+async fn shutdown_closes_streams() {
+    let server = server();
+    let stream = server.send(call(WATCH, 0)).await;
+    server.stopping.cancel();
+    let stopped = expect(Code::Unavailable, "etcdserver: server stopped");
     assert_eq!(status(stream).await, stopped);
-    assert_eq!(edge.counted(WATCH, Code::Unavailable), (1, 1));
-    assert_eq!(edge.status(call(WATCH, 0)).await, stopped);
-    assert_eq!(edge.status(call(CHECK, 0)).await.0, Code::Ok);
+    assert_eq!(server.counts(WATCH, Code::Unavailable), (1, 1));
+    assert_eq!(server.status(call(WATCH, 0)).await, stopped);
+    assert_eq!(server.status(call(CHECK, 0)).await.0, Code::Ok);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_ends_a_call_that_waits_for_others_and_the_loss_of_the_leader_does_not() {
-    let edge = edge();
+async fn blocked_lock_survives_leader_loss_but_not_shutdown() {
+    let server = server();
     let request = with_header(call(LOCK, 0), "hasleader", b"true");
-    let mut waiting = Box::pin(edge.status(request));
-    let patience = Duration::from_secs(3600);
-    assert!(tokio::time::timeout(patience, &mut waiting).await.is_err());
-    edge.leader.send_replace(None);
-    assert!(tokio::time::timeout(patience, &mut waiting).await.is_err());
-    edge.stopping.cancel();
-    assert_eq!(waiting.await, code_and_text(Code::Unavailable, "etcdserver: server stopped"));
-    assert_eq!(edge.counted(LOCK, Code::Unavailable), (1, 1));
-    assert_eq!(edge.status(call("/v3lockpb.Lock/Unlock", 0)).await.0, Code::Ok);
+    let mut waiting = Box::pin(server.status(request));
+    let hour = Duration::from_secs(3600);
+    assert!(tokio::time::timeout(hour, &mut waiting).await.is_err());
+    server.leader.send_replace(None);
+    assert!(tokio::time::timeout(hour, &mut waiting).await.is_err());
+    server.stopping.cancel();
+    assert_eq!(waiting.await, expect(Code::Unavailable, "etcdserver: server stopped"));
+    assert_eq!(server.counts(LOCK, Code::Unavailable), (1, 1));
+    assert_eq!(server.status(call("/v3lockpb.Lock/Unlock", 0)).await.0, Code::Ok);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_ends_when_its_client_has_given_up() {
-    let edge = edge();
-    let too_late = code_and_text(Code::DeadlineExceeded, "context deadline exceeded");
+async fn enforces_client_deadline() {
+    let server = server();
+    let expired = expect(Code::DeadlineExceeded, "context deadline exceeded");
     for path in [LOCK, WATCH] {
-        let begun = tokio::time::Instant::now();
+        let start = tokio::time::Instant::now();
         let request = with_header(call(path, 0), "grpc-timeout", b"2500m");
-        assert_eq!(edge.status(request).await, too_late, "{path}");
-        assert_eq!(begun.elapsed().as_secs(), 2, "{path}");
-        assert_eq!(edge.counted(path, Code::DeadlineExceeded), (1, 1), "{path}");
+        assert_eq!(server.status(request).await, expired, "{path}");
+        assert_eq!(start.elapsed().as_secs(), 2, "{path}");
+        assert_eq!(server.counts(path, Code::DeadlineExceeded), (1, 1), "{path}");
     }
     // The client stalls in the middle of its request.
     let request = call("/etcdserverpb.KV/Txn", 0);
     let request =
         request.map(|_| Body::from_stream(futures::stream::pending::<Result<Bytes, Status>>()));
-    assert_eq!(edge.status(with_header(request, "grpc-timeout", b"1S")).await, too_late);
+    assert_eq!(server.status(with_header(request, "grpc-timeout", b"1S")).await, expired);
     let request = with_header(call(CHECK, 0), "grpc-timeout", b"1S");
-    assert_eq!(edge.status(request).await.0, Code::Ok);
+    assert_eq!(server.status(request).await.0, Code::Ok);
 }
 
 #[tokio::test]
-async fn a_compressed_call_is_answered_in_the_same_way() {
-    let edge = edge();
+async fn compresses_response_to_compressed_request() {
+    let server = server();
     let gzip = |request| with_header(request, "grpc-encoding", b"gzip");
-    let response = edge.send(gzip(call(CHECK, 20))).await;
+    let response = server.send(gzip(call(CHECK, 20))).await;
     assert_eq!(status(response).await.0, Code::NotFound, "uncompressed messages are accepted too");
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     std::io::Write::write_all(&mut encoder, b"\x0a\x01x").unwrap();
     let message = encoder.finish().unwrap();
     let message = [&[1, 0, 0, 0, message.len() as u8][..], &message].concat();
     let request = call(CHECK, 0).map(|_| Body::from(message));
-    assert_eq!(edge.status(gzip(request)).await.0, Code::NotFound, "there is no service x");
-    let response = edge.send(gzip(call(CHECK, 0))).await;
+    assert_eq!(server.status(gzip(request)).await.0, Code::NotFound, "there is no service x");
+    let response = server.send(gzip(call(CHECK, 0))).await;
     assert_eq!(response.headers()["grpc-encoding"], "gzip");
-    let plain = edge.send(with_header(call(CHECK, 0), "grpc-accept-encoding", b"gzip")).await;
+    let plain = server.send(with_header(call(CHECK, 0), "grpc-accept-encoding", b"gzip")).await;
     assert!(!plain.headers().contains_key("grpc-encoding"), "request was not compressed");
     let unknown = with_header(call(CHECK, 0), "grpc-encoding", b"snappy");
     let text = "grpc: Decompressor is not installed for grpc-encoding \"snappy\"";
-    assert_eq!(edge.status(unknown).await, code_and_text(Code::Unimplemented, text));
+    assert_eq!(server.status(unknown).await, expect(Code::Unimplemented, text));
 }
 
 #[tokio::test]
-async fn a_learner_serves_little() {
-    let edge = edge_of(Some(1), Serves::AsLearner);
-    let refused =
-        code_and_text(Code::FailedPrecondition, "etcdserver: rpc not supported for learner");
+async fn learner_serves_only_local_rpcs() {
+    let server = server_with(Some(1), ServingMode::Learner);
+    let rejected = expect(Code::FailedPrecondition, "etcdserver: rpc not supported for learner");
     for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"] {
-        assert_eq!(edge.status(call(path, 0)).await, refused, "{path}");
+        assert_eq!(server.status(call(path, 0)).await, rejected, "{path}");
     }
-    assert_eq!(edge.status(call(CHECK, 0)).await.0, Code::Ok, "learners serve health checks");
+    assert_eq!(server.status(call(CHECK, 0)).await.0, Code::Ok, "learners serve health checks");
     let served: Vec<&str> = method::ALL
         .iter()
-        .filter(|method| edge_admits(method, Serves::AsLearner))
+        .filter(|method| is_served(method, ServingMode::Learner))
         .map(|method| method.name)
         .collect();
     let expected =
         ["Range", "Status", "Defragment", "Snapshot", "Show", "ForceRecover", "Check", "Watch"];
     assert_eq!(served, expected);
-    assert!(method::ALL.iter().all(|method| edge_admits(method, Serves::Everybody)));
+    assert!(method::ALL.iter().all(|method| is_served(method, ServingMode::Full)));
 }
 
 #[tokio::test]
-async fn a_witness_tells_how_the_cluster_is_and_sends_clients_elsewhere() {
-    let edge = edge_of(Some(1), Serves::Nobody);
+async fn witness_serves_only_cluster_status() {
+    let server = server_with(Some(1), ServingMode::Witness);
     let text = "etcdserver: this member is a witness, which holds no keys; ask another one";
-    let refused = code_and_text(Code::Unavailable, text);
+    let rejected = expect(Code::Unavailable, text);
     for path in [CHECK, WATCH, "/etcdserverpb.KV/Range", "/etcdserverpb.Lease/LeaseGrant"] {
-        assert_eq!(edge.status(call(path, 0)).await, refused, "{path}");
+        assert_eq!(server.status(call(path, 0)).await, rejected, "{path}");
     }
-    let served = method::ALL.iter().filter(|method| edge_admits(method, Serves::Nobody));
+    let served = method::ALL.iter().filter(|method| is_served(method, ServingMode::Witness));
     let served: Vec<&str> = served.map(|method| method.name).collect();
     assert_eq!(served, ["MemberList", "Status", "Show"]);
 }
 
-fn edge_admits(method: &Method, serves: Serves) -> bool {
-    let leadership = Leadership::new(watch::channel(None).1, || Duration::from_secs(1));
-    let readiness = Readiness { leadership, serves: Arc::new(move || serves) };
+fn is_served(method: &Method, mode: ServingMode) -> bool {
+    let leadership = LeaderMonitor::new(watch::channel(None).1, || Duration::from_secs(1));
+    let readiness = Readiness { leadership, mode: Arc::new(move || mode) };
     readiness.check(method, &HeaderMap::new()).is_ok()
 }
 
 #[tokio::test]
-async fn an_api_version_is_text() {
-    let edge = edge();
+async fn rejects_non_utf8_api_version() {
+    let server = server();
     let invalid = with_header(call(CHECK, 0), "client-api-version", b"3\xff");
     let text = "etcdserver: invalid client api version";
-    assert_eq!(edge.status(invalid).await, code_and_text(Code::InvalidArgument, text));
+    assert_eq!(server.status(invalid).await, expect(Code::InvalidArgument, text));
     let valid = with_header(call(CHECK, 0), "client-api-version", "3.7é".as_bytes());
-    assert_eq!(edge.status(valid).await.0, Code::Ok);
+    assert_eq!(server.status(valid).await.0, Code::Ok);
 }
 
 #[tokio::test]
-async fn what_is_not_served_is_unimplemented() {
-    let edge = edge();
+async fn unknown_method_is_unimplemented() {
+    let server = server();
     for (path, text) in [
         ("/etcdserverpb.Table/Lay", "unknown service etcdserverpb.Table"),
         ("/etcdserverpb.KV/Get", "unknown method Get for service etcdserverpb.KV"),
         ("/nonsense", "unknown service /nonsense"),
     ] {
-        assert_eq!(edge.status(call(path, 0)).await, code_and_text(Code::Unimplemented, text));
+        assert_eq!(server.status(call(path, 0)).await, expect(Code::Unimplemented, text));
     }
 }
 
 #[tokio::test]
-async fn what_is_no_grpc_call_is_not_found() {
-    let edge = edge();
+async fn non_grpc_request_is_not_found() {
+    let server = server();
     let mut http1 = call(CHECK, 0);
     *http1.version_mut() = Version::HTTP_11;
     let json = with_header(call(CHECK, 0), "content-type", b"application/json");
     for request in [http1, json] {
-        assert_eq!(edge.send(request).await.status(), StatusCode::NOT_FOUND);
+        assert_eq!(server.send(request).await.status(), StatusCode::NOT_FOUND);
     }
 }
 
 #[tokio::test]
-async fn pages_beside_the_services_leave_both_as_they_are() {
-    let mut edge = edge();
+async fn http_routes_coexist_with_services() {
+    let mut server = server();
     let page = axum::routing::any(|| async { "a page" });
-    edge.router = Router::new().route("/page", page).merge(edge.router);
+    server.router = Router::new().route("/page", page).merge(server.router);
     let get = |path| Request::get(path).body(Body::empty()).unwrap();
-    assert_eq!(edge.send(get("/page")).await.status(), StatusCode::OK);
-    assert_eq!(edge.send(get("/nonsense")).await.status(), StatusCode::NOT_FOUND);
-    assert_eq!(edge.status(call(CHECK, 0)).await.0, Code::Ok);
-    assert_eq!(edge.status(call("/nobody.Knows/It", 0)).await.0, Code::Unimplemented);
+    assert_eq!(server.send(get("/page")).await.status(), StatusCode::OK);
+    assert_eq!(server.send(get("/nonsense")).await.status(), StatusCode::NOT_FOUND);
+    assert_eq!(server.status(call(CHECK, 0)).await.0, Code::Ok);
+    assert_eq!(server.status(call("/nobody.Knows/It", 0)).await.0, Code::Unimplemented);
 }
 
 #[tokio::test]
-async fn a_huge_message_is_refused_and_its_connection_serves_on() {
-    let edge = edge();
+async fn connection_survives_oversized_message() {
+    let server = server();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let shutdown = CancellationToken::new();
     let listener = crate::http::Listener::Tcp(listener);
-    let settings = crate::http::Connections::from(&Settings::default());
-    let (fronts, places) = (edge.router.clone().into(), crate::http::Places::new(100));
-    let serving = crate::http::serve(listener, fronts, settings, places, shutdown.clone());
+    let settings = crate::http::HttpConfig::from(&Settings::default());
+    let (services, limiter) =
+        (server.router.clone().into(), crate::http::ConnectionLimiter::new(100));
+    let serving = crate::http::serve(listener, services, settings, limiter, shutdown.clone());
     let serving = tokio::spawn(serving);
     let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect().await.unwrap();
     let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
     let huge = HealthCheckRequest { service: "x".repeat(100 << 20) };
-    let refused = client.check(huge).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert!(refused.message().starts_with("grpc: received message larger than max (1048576"));
+    let rejected = client.check(huge).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::ResourceExhausted);
+    assert!(rejected.message().starts_with("grpc: received message larger than max (1048576"));
     assert!(client.check(HealthCheckRequest::default()).await.is_ok());
-    assert!(edge.metrics.received_bytes.get() < 4 << 20);
+    assert!(server.metrics.received_bytes.get() < 4 << 20);
     shutdown.cancel();
     drop(client);
     serving.await.unwrap();

@@ -24,7 +24,7 @@ use tonic::{Response, Status};
 
 use crate::{
     grpc::{offload, status},
-    mvcc::{self, Pages},
+    mvcc::{self, Pager},
     node,
     state_machine::View,
 };
@@ -38,31 +38,31 @@ use base::proto::{
 
 /// Total bytes of first-pass pages that may be cached. Enough to read most lists only once, and
 /// small compared to a member's other memory use.
-pub(super) const KEPT_BYTES_MAX: u32 = 64 << 20;
+pub(super) const CACHE_BYTES_MAX: u32 = 64 << 20;
 
 /// The cache budget. Process-wide, because members in one process share its memory.
-pub(super) static ROOM: Semaphore = Semaphore::const_new(KEPT_BYTES_MAX as usize);
+pub(super) static CACHE: Semaphore = Semaphore::const_new(CACHE_BYTES_MAX as usize);
 
 /// Allows one sort by value at a time, because it briefly holds all values in memory.
-static VALUES: Semaphore = Semaphore::const_new(1);
+static VALUE_SORT: Semaphore = Semaphore::const_new(1);
 
 /// Opens a view of the current state. A slow client must not pin an old view, which would keep
 /// deleted data on disk.
-pub(super) type Views =
+pub(super) type OpenView =
     Arc<dyn Fn() -> BoxFuture<'static, Result<View, node::Error>> + Send + Sync>;
 
 /// A response in which the keys of large ranges are deferred.
-pub(super) struct Read<T> {
+pub(super) struct PagedRead<T> {
     pub(super) response: T,
     /// One entry per range. May be empty if nothing is deferred.
-    missing: Vec<Option<Keys>>,
+    deferred: Vec<Option<PagedKeys>>,
 }
 
 /// The keys of a range that exceeds one page.
-struct Keys {
-    kept: VecDeque<(Bytes, SemaphorePermit<'static>)>,
+struct PagedKeys {
+    cached: VecDeque<(Bytes, SemaphorePermit<'static>)>,
     /// Cursor at the first uncached page.
-    rest: Option<Pages>,
+    rest: Option<Pager>,
     count: usize,
     /// Encoded size of all keys.
     bytes: usize,
@@ -70,75 +70,81 @@ struct Keys {
 
 enum Part {
     Bytes(Bytes),
-    Keys(Box<Keys>),
+    Keys(Box<PagedKeys>),
 }
 
 /// Response extension that carries the deferred keys.
 #[derive(Clone)]
-struct Incomplete {
+struct Deferred {
     /// Size of the full message.
     bytes: usize,
     /// The count and size of the deferred keys of each range.
-    missing: Arc<[(usize, usize)]>,
-    parts: Arc<Mutex<Option<Parts>>>,
+    deferred: Arc<[(usize, usize)]>,
+    parts: Arc<Mutex<Option<PartQueue>>>,
 }
 
 /// The unsent parts of a message.
-struct Parts {
+struct PartQueue {
     parts: VecDeque<Part>,
-    views: Views,
+    views: OpenView,
 }
 
 /// Returns whether `request` sorts a range by value, and so needs a [`sort_permit`].
-pub(super) fn needs_all(request: &RangeRequest) -> bool {
+pub(super) fn sorts_by_value(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Value && !request.range_end.is_empty()
 }
 
-pub(super) async fn turn(is_needed: bool) -> Option<SemaphorePermit<'static>> {
-    if is_needed { VALUES.acquire().await.ok() } else { None }
+pub(super) async fn sort_permit(is_needed: bool) -> Option<SemaphorePermit<'static>> {
+    if is_needed { VALUE_SORT.acquire().await.ok() } else { None }
 }
 
 pub(super) fn read_range(
     view: View,
     request: &RangeRequest,
-) -> Result<Read<RangeResponse>, mvcc::Error> {
-    let (response, missing) = read(&view, request)?;
-    Ok(Read { response, missing: missing.map(Some).into_iter().collect() })
+) -> Result<PagedRead<RangeResponse>, mvcc::Error> {
+    let (response, deferred) = read(&view, request)?;
+    Ok(PagedRead { response, deferred: deferred.map(Some).into_iter().collect() })
 }
 
-pub(super) fn read_txn(view: View, request: &TxnRequest) -> Result<Read<TxnResponse>, mvcc::Error> {
-    let mut missing = Vec::new();
+pub(super) fn read_txn(
+    view: View,
+    request: &TxnRequest,
+) -> Result<PagedRead<TxnResponse>, mvcc::Error> {
+    let mut deferred = Vec::new();
     let response = view.keys().txn_with(request, &mut |range| {
         let (response, keys) = read(&view, range)?;
-        missing.push(keys);
+        deferred.push(keys);
         Ok(response)
     })?;
-    Ok(Read { response, missing })
+    Ok(PagedRead { response, deferred })
 }
 
 /// Reads a range. The response is complete if it fits on one page, as a single key always does.
 /// Otherwise its keys are returned separately.
-fn read(view: &View, request: &RangeRequest) -> Result<(RangeResponse, Option<Keys>), mvcc::Error> {
+fn read(
+    view: &View,
+    request: &RangeRequest,
+) -> Result<(RangeResponse, Option<PagedKeys>), mvcc::Error> {
     let mut pages = view.keys().pages(request)?;
-    let mut begin = pages.clone();
+    let mut start = pages.clone();
     let mut kvs = view.keys().next_page(&mut pages)?;
-    if pages.are_done() {
-        return Ok((RangeResponse { kvs, ..pages.end() }, None));
+    if pages.is_done() {
+        return Ok((RangeResponse { kvs, ..pages.summary() }, None));
     }
-    let mut keys = Keys { kept: VecDeque::new(), rest: None, count: 0, bytes: 0 };
+    let mut keys = PagedKeys { cached: VecDeque::new(), rest: None, count: 0, bytes: 0 };
     loop {
-        keys.add(kvs, begin);
-        if pages.are_done() {
-            return Ok((pages.end(), Some(keys)));
+        keys.add(kvs, start);
+        if pages.is_done() {
+            return Ok((pages.summary(), Some(keys)));
         }
-        begin = pages.clone();
+        start = pages.clone();
         kvs = view.keys().next_page(&mut pages)?;
     }
 }
 
-impl Keys {
+impl PagedKeys {
     /// Measures the page that starts at `start`, and caches it if the budget allows.
-    fn add(&mut self, kvs: Vec<KeyValue>, begin: Pages) {
+    fn add(&mut self, kvs: Vec<KeyValue>, start: Pager) {
         let page = RangeResponse { kvs, ..RangeResponse::default() };
         let bytes = page.encoded_len();
         self.count += page.kvs.len();
@@ -146,19 +152,19 @@ impl Keys {
         if self.rest.is_some() {
             return;
         }
-        let room = u32::try_from(bytes).ok().and_then(|bytes| ROOM.try_acquire_many(bytes).ok());
-        match room {
-            Some(room) => self.kept.push_back((page.encode_to_vec().into(), room)),
-            None => self.rest = Some(begin),
+        let permit = u32::try_from(bytes).ok().and_then(|bytes| CACHE.try_acquire_many(bytes).ok());
+        match permit {
+            Some(permit) => self.cached.push_back((page.encode_to_vec().into(), permit)),
+            None => self.rest = Some(start),
         }
     }
 
     /// Returns the next encoded page, or `None` at the end.
-    async fn next(&mut self, views: &Views) -> Result<Option<Bytes>, axum::Error> {
-        if let Some((keys, _)) = self.kept.pop_front() {
+    async fn next(&mut self, views: &OpenView) -> Result<Option<Bytes>, axum::Error> {
+        if let Some((keys, _)) = self.cached.pop_front() {
             return Ok(Some(keys));
         }
-        let Some(mut pages) = self.rest.take().filter(|pages| !pages.are_done()) else {
+        let Some(mut pages) = self.rest.take().filter(|pages| !pages.is_done()) else {
             return Ok(None);
         };
         let view = views().await.map_err(axum::Error::new)?;
@@ -172,36 +178,35 @@ impl Keys {
     }
 }
 
-impl Read<RangeResponse> {
+impl PagedRead<RangeResponse> {
     /// Builds the response. [`splice`] adds the deferred keys later.
-    pub(super) fn answer(
+    pub(super) fn into_response(
         self,
-        views: impl FnOnce() -> Views,
+        views: impl FnOnce() -> OpenView,
     ) -> Result<Response<RangeResponse>, Status> {
-        let Read { response, mut missing } = self;
-        let Some(keys) = missing.pop().flatten() else { return Ok(offload::answer(response)) };
-        let (missing, parts) = (Arc::new([(keys.count, keys.bytes)]), range_parts(&response, keys));
-        incomplete(response, missing, Parts { parts: parts.into(), views: views() })
+        let PagedRead { response, mut deferred } = self;
+        let Some(keys) = deferred.pop().flatten() else { return Ok(offload::respond(response)) };
+        let (deferred, parts) =
+            (Arc::new([(keys.count, keys.bytes)]), range_parts(&response, keys));
+        defer(response, deferred, PartQueue { parts: parts.into(), views: views() })
     }
 }
 
-impl Read<TxnResponse> {
+impl PagedRead<TxnResponse> {
     /// Builds the response. [`splice`] adds the deferred keys later.
-    pub(super) fn answer(
+    pub(super) fn into_response(
         self,
-        views: impl FnOnce() -> Views,
+        views: impl FnOnce() -> OpenView,
     ) -> Result<Response<TxnResponse>, Status> {
-        let Read { response, missing: all } = self;
+        let PagedRead { response, deferred: all } = self;
         if all.iter().all(Option::is_none) {
-            return Ok(offload::answer(response));
+            return Ok(offload::respond(response));
         }
-        let missing = all
-            .iter()
-            .map(|keys| keys.as_ref().map_or((0, 0), |it| (it.count, it.bytes)))
-            .collect();
+        let deferred =
+            all.iter().map(|keys| keys.as_ref().map_or((0, 0), |k| (k.count, k.bytes))).collect();
         let TxnResponse { header, succeeded, ref responses } = response;
-        let begin = TxnResponse { header, succeeded, responses: Vec::new() };
-        let mut parts = VecDeque::from([part(&begin)]);
+        let head = TxnResponse { header, succeeded, responses: Vec::new() };
+        let mut parts = VecDeque::from([part(&head)]);
         for (operation, keys) in responses.iter().zip(all) {
             match (&operation.response, keys) {
                 (Some(Operation::ResponseRange(range)), Some(keys)) => {
@@ -213,23 +218,23 @@ impl Read<TxnResponse> {
                 }
             }
         }
-        incomplete(response, missing, Parts { parts, views: views() })
+        defer(response, deferred, PartQueue { parts, views: views() })
     }
 }
 
-fn incomplete<T: Message>(
+fn defer<T: Message>(
     response: T,
-    missing: Arc<[(usize, usize)]>,
-    parts: Parts,
+    deferred: Arc<[(usize, usize)]>,
+    parts: PartQueue,
 ) -> Result<Response<T>, Status> {
     let bytes: usize = parts.parts.iter().map(Part::bytes).sum();
     if u32::try_from(bytes).is_err() {
-        return Err(status::answer_too_large(bytes));
+        return Err(status::response_too_large(bytes));
     }
-    let mut answer = Response::new(response);
+    let mut resp = Response::new(response);
     let parts = Arc::new(Mutex::new(Some(parts)));
-    answer.extensions_mut().insert(Incomplete { bytes, missing, parts });
-    Ok(answer)
+    resp.extensions_mut().insert(Deferred { bytes, deferred, parts });
+    Ok(resp)
 }
 
 fn part(message: &impl Message) -> Part {
@@ -237,26 +242,26 @@ fn part(message: &impl Message) -> Part {
 }
 
 /// Fields are encoded in field number order, so the keys follow the header.
-fn range_parts(response: &RangeResponse, keys: Keys) -> [Part; 3] {
+fn range_parts(response: &RangeResponse, keys: PagedKeys) -> [Part; 3] {
     let RangeResponse { header, more, count, .. } = *response;
-    let begin = RangeResponse { header, ..RangeResponse::default() };
+    let head = RangeResponse { header, ..RangeResponse::default() };
     let end = RangeResponse { more, count, ..RangeResponse::default() };
-    [part(&begin), Part::Keys(Box::new(keys)), part(&end)]
+    [part(&head), Part::Keys(Box::new(keys)), part(&end)]
 }
 
 /// Returns the parts of a range that is nested in a `TxnResponse`.
-fn operation_parts(response: &RangeResponse, keys: Keys) -> impl Iterator<Item = Part> {
+fn operation_parts(response: &RangeResponse, keys: PagedKeys) -> impl Iterator<Item = Part> {
     /// Tags of `TxnResponse.responses` and `ResponseOp.response_range`, both length-delimited.
     const FIELDS: [u8; 2] = [3 << 3 | 2, 1 << 3 | 2];
     let parts = range_parts(response, keys);
     let range: usize = parts.iter().map(Part::bytes).sum();
     let operation = 1 + prost::length_delimiter_len(range) + range;
-    let mut begin = Vec::new();
+    let mut head = Vec::new();
     for (field, length) in FIELDS.into_iter().zip([operation, range]) {
-        begin.push(field);
-        prost::encode_length_delimiter(length, &mut begin).expect("a Vec can grow");
+        head.push(field);
+        prost::encode_length_delimiter(length, &mut head).expect("a Vec can grow");
     }
-    std::iter::once(Part::Bytes(begin.into())).chain(parts)
+    std::iter::once(Part::Bytes(head.into())).chain(parts)
 }
 
 impl Part {
@@ -269,47 +274,47 @@ impl Part {
 }
 
 /// Returns the size of the full message, including deferred keys.
-pub(crate) fn bytes<T: Message>(answer: &Response<T>) -> usize {
-    let incomplete = answer.extensions().get::<Incomplete>();
-    incomplete.map_or_else(|| answer.get_ref().encoded_len(), |incomplete| incomplete.bytes)
+pub(crate) fn encoded_len<T: Message>(resp: &Response<T>) -> usize {
+    let ext = resp.extensions().get::<Deferred>();
+    ext.map_or_else(|| resp.get_ref().encoded_len(), |ext| ext.bytes)
 }
 
 /// Returns the number of deferred keys in the range at index `range`.
-pub(crate) fn missing<T>(answer: &Response<T>, range: usize) -> usize {
-    missing_with_bytes(answer, range).0
+pub(crate) fn deferred_keys<T>(resp: &Response<T>, range: usize) -> usize {
+    deferred_size(resp, range).0
 }
 
 /// Returns the number and encoded size of the deferred keys in the range at index `range`.
-pub(crate) fn missing_with_bytes<T>(answer: &Response<T>, range: usize) -> (usize, usize) {
-    let incomplete = answer.extensions().get::<Incomplete>();
-    incomplete.and_then(|incomplete| incomplete.missing.get(range)).copied().unwrap_or_default()
+pub(crate) fn deferred_size<T>(resp: &Response<T>, range: usize) -> (usize, usize) {
+    let ext = resp.extensions().get::<Deferred>();
+    ext.and_then(|ext| ext.deferred.get(range)).copied().unwrap_or_default()
 }
 
 /// Replaces the body of a response that has deferred keys with the full message.
-pub(crate) fn completed(response: axum::response::Response) -> axum::response::Response {
-    let Some(incomplete) = response.extensions().get::<Incomplete>() else { return response };
-    let length = u32::try_from(incomplete.bytes).expect("checked in `defer`");
-    let parts = incomplete.parts.lock().unwrap_or_else(PoisonError::into_inner).take();
+pub(crate) fn splice(response: axum::response::Response) -> axum::response::Response {
+    let Some(ext) = response.extensions().get::<Deferred>() else { return response };
+    let length = u32::try_from(ext.bytes).expect("checked in `defer`");
+    let parts = ext.parts.lock().unwrap_or_else(PoisonError::into_inner).take();
     let Some(parts) = parts else { return response };
     response.map(|body| {
-        let [one, two, three, four] = length.to_be_bytes();
-        let prefix = Frame::data(Bytes::copy_from_slice(&[0, one, two, three, four]));
+        let [b0, b1, b2, b3] = length.to_be_bytes();
+        let prefix = Frame::data(Bytes::copy_from_slice(&[0, b0, b1, b2, b3]));
         let frames = stream::once(async { Ok(prefix) })
-            .chain(stream::try_unfold(parts, Parts::next))
-            .chain(Frames(body).filter(|frame| {
+            .chain(stream::try_unfold(parts, PartQueue::next))
+            .chain(BodyStream(body).filter(|frame| {
                 // Drop the encoder's message, but keep its trailers.
                 let is_message = frame.as_ref().is_ok_and(Frame::is_data);
                 std::future::ready(!is_message)
             }));
-        Body::new(Whole(frames.boxed()))
+        Body::new(StreamBody(frames.boxed()))
     })
 }
 
-impl Parts {
-    async fn next(mut self) -> Result<Option<(Frame<Bytes>, Parts)>, axum::Error> {
+impl PartQueue {
+    async fn next(mut self) -> Result<Option<(Frame<Bytes>, PartQueue)>, axum::Error> {
         while let Some(part) = self.parts.front_mut() {
             let next = match part {
-                Part::Bytes(bytes) => Some(std::mem::take(bytes)).filter(|it| !it.is_empty()),
+                Part::Bytes(bytes) => Some(std::mem::take(bytes)).filter(|b| !b.is_empty()),
                 Part::Keys(keys) => keys.next(&self.views).await?,
             };
             match next {
@@ -324,9 +329,9 @@ impl Parts {
 type FrameOrError = Result<Frame<Bytes>, axum::Error>;
 
 /// Adapts a body to a stream of frames.
-struct Frames(Body);
+struct BodyStream(Body);
 
-impl Stream for Frames {
+impl Stream for BodyStream {
     type Item = FrameOrError;
 
     fn poll_next(
@@ -338,9 +343,9 @@ impl Stream for Frames {
 }
 
 /// Adapts a stream of frames to a body.
-struct Whole(BoxStream<'static, FrameOrError>);
+struct StreamBody(BoxStream<'static, FrameOrError>);
 
-impl HttpBody for Whole {
+impl HttpBody for StreamBody {
     type Data = Bytes;
     type Error = axum::Error;
 

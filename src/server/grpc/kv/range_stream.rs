@@ -10,10 +10,10 @@ use futures::{
 use prost::Message;
 use tonic::Status;
 
-use super::large_response::Views;
+use super::large_response::OpenView;
 use crate::{
     grpc::offload,
-    mvcc::{self, Pages},
+    mvcc::{self, Pager},
     state_machine::View,
 };
 use base::proto::{
@@ -21,11 +21,11 @@ use base::proto::{
     mvccpb::KeyValue,
 };
 
-pub(crate) type Messages = BoxStream<'static, Result<RangeStreamResponse, Status>>;
+pub(crate) type RangeStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 
 /// A RangeStream in progress.
 pub(super) struct Chunks {
-    pages: Pages,
+    pages: Pager,
     /// The unsent keys of the current page.
     keys: Peekable<vec::IntoIter<KeyValue>>,
 }
@@ -33,10 +33,10 @@ pub(super) struct Chunks {
 impl Chunks {
     pub(super) fn begin(view: View, request: &RangeRequest) -> Result<Chunks, mvcc::Error> {
         let pages = view.keys().pages(request)?;
-        Chunks { pages, keys: Vec::new().into_iter().peekable() }.read_on(&view)
+        Chunks { pages, keys: Vec::new().into_iter().peekable() }.load_page(&view)
     }
 
-    fn read_on(mut self, view: &View) -> Result<Chunks, mvcc::Error> {
+    fn load_page(mut self, view: &View) -> Result<Chunks, mvcc::Error> {
         let page = view.keys().next_page(&mut self.pages)?;
         self.keys = page.into_iter().peekable();
         Ok(self)
@@ -44,27 +44,27 @@ impl Chunks {
 
     /// Returns the header, without the fields that the gRPC layer fills in.
     pub(super) fn header(&self) -> Option<ResponseHeader> {
-        self.pages.end().header
+        self.pages.summary().header
     }
 
     /// Returns the stream. Each message holds up to about `chunk_bytes`, and at least one key while
     /// any remain.
-    pub(super) fn messages(
+    pub(super) fn into_stream(
         self,
         header: Option<ResponseHeader>,
-        views: Views,
+        views: OpenView,
         chunk_bytes: usize,
-    ) -> Messages {
+    ) -> RangeStream {
         stream::try_unfold((Some(self), views), move |(chunks, views)| async move {
             let Some(mut chunks) = chunks else { return Ok(None) };
-            if chunks.keys.peek().is_none() && !chunks.pages.are_done() {
+            if chunks.keys.peek().is_none() && !chunks.pages.is_done() {
                 let view = views().await?;
-                chunks = offload::next_page(move || chunks.read_on(&view)).await?;
+                chunks = offload::next_page(move || chunks.load_page(&view)).await?;
             }
-            let kvs = cut(&mut chunks.keys, chunk_bytes);
-            let is_last = chunks.keys.peek().is_none() && chunks.pages.are_done();
+            let kvs = take_chunk(&mut chunks.keys, chunk_bytes);
+            let is_last = chunks.keys.peek().is_none() && chunks.pages.is_done();
             let (rest, chunks) = match is_last {
-                true => (RangeResponse { header, ..chunks.pages.end() }, None),
+                true => (RangeResponse { header, ..chunks.pages.summary() }, None),
                 false => (RangeResponse::default(), Some(chunks)),
             };
             let range_response = Some(RangeResponse { kvs, ..rest });
@@ -75,7 +75,7 @@ impl Chunks {
 }
 
 /// Takes as many keys as fit in `chunk_bytes`, and at least one.
-fn cut(keys: &mut Peekable<vec::IntoIter<KeyValue>>, chunk_bytes: usize) -> Vec<KeyValue> {
+fn take_chunk(keys: &mut Peekable<vec::IntoIter<KeyValue>>, chunk_bytes: usize) -> Vec<KeyValue> {
     let mut kvs: Vec<KeyValue> = keys.next().into_iter().collect();
     let mut size = kvs.iter().map(Message::encoded_len).sum::<usize>();
     while let Some(next) = keys.peek()

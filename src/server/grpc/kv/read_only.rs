@@ -55,19 +55,19 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_of_ranges_is_as_fresh_as_the_most_demanding_of_them() {
+    fn serializable_only_if_all_ranges_are() {
         check(vec![get("a", false)], vec![], Some(false));
         check(vec![get("a", true)], vec![get("b", false)], Some(false));
         check(vec![get("a", true)], vec![get("b", true)], Some(true));
     }
 
     #[test]
-    fn a_transaction_that_only_compares_is_served_from_this_members_state() {
+    fn compare_only_txn_is_serializable() {
         check(vec![], vec![], Some(true));
     }
 
     #[test]
-    fn what_may_change_something_is_not_read_only_in_either_branch() {
+    fn write_in_either_branch_is_not_read_only() {
         let put = || Request::RequestPut(PutRequest::default());
         let delete = || Request::RequestDeleteRange(DeleteRangeRequest::default());
         let nested = || Request::RequestTxn(TxnRequest::default());
@@ -78,11 +78,11 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_short_when_it_reads_single_keys() {
+    fn short_txn_reads_only_single_keys() {
         assert!(is_short(&txn(vec![get("a", true)], vec![])));
         assert!(!is_short(&txn(vec![], vec![list()])));
-        let mut compares_a_range = txn(vec![], vec![]);
-        compares_a_range.compare[0].range_end = "z".into();
-        assert!(!is_short(&compares_a_range));
+        let mut range_compare = txn(vec![], vec![]);
+        range_compare.compare[0].range_end = "z".into();
+        assert!(!is_short(&range_compare));
     }
 }

@@ -7,13 +7,13 @@ use futures::{FutureExt, TryStreamExt, future::ready};
 use prost::Message;
 
 use super::{
-    large_response::{self, KEPT_BYTES_MAX, ROOM, Views},
+    large_response::{self, CACHE, CACHE_BYTES_MAX, OpenView},
     range_stream::Chunks,
 };
 use crate::{
-    mvcc::{self, Edit, Head, compaction},
+    mvcc::{self, Head, WriteTxn, compaction},
     state_machine::View,
-    storage::{self, Place, Storage},
+    storage::{self, Location, Storage},
 };
 use base::{
     proto::etcdserverpb::{
@@ -25,7 +25,7 @@ use base::{
 
 /// Creates a store with `keys` keys, whose values are large enough to fill several pages.
 fn storage(keys: usize) -> Storage {
-    let storage = Storage::open(Place::Memory).unwrap();
+    let storage = Storage::open(Location::Memory).unwrap();
     put(&storage, keys);
     storage
 }
@@ -34,7 +34,7 @@ fn storage(keys: usize) -> Storage {
 fn put(storage: &Storage, keys: usize) {
     let snapshot = storage.snapshot();
     let (head, mut batch) = (Head::read(&snapshot).unwrap(), snapshot.batch());
-    let mut edit = Edit::new(&mut batch, head);
+    let mut edit = WriteTxn::new(&mut batch, head);
     for number in 0..keys {
         let key = Bytes::from(format!("key{number:04}"));
         let previous = edit.live(&key).unwrap();
@@ -44,10 +44,10 @@ fn put(storage: &Storage, keys: usize) {
     batch.write().unwrap();
 }
 
-fn compact(storage: &Storage, floor: i64) {
+fn compact(storage: &Storage, rev: i64) {
     let snapshot = storage.snapshot();
     let (head, mut batch) = (Head::read(&snapshot).unwrap(), snapshot.batch());
-    Head { floor: Revision::from_wire(floor), ..head }.put(&mut batch);
+    Head { compact_rev: Revision::from_wire(rev), ..head }.put(&mut batch);
     batch.write().unwrap();
     compaction::finish(storage).unwrap();
 }
@@ -56,7 +56,7 @@ fn view(storage: &Storage) -> View {
     View::new(storage.snapshot()).unwrap()
 }
 
-fn views(storage: &Storage) -> Views {
+fn views(storage: &Storage) -> OpenView {
     let storage = storage.clone();
     Arc::new(move || ready(Ok(view(&storage))).boxed())
 }
@@ -65,42 +65,42 @@ fn all() -> RangeRequest {
     RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
 }
 
-fn on_the_wire(message: &impl Message) -> Vec<u8> {
+fn framed(message: &impl Message) -> Vec<u8> {
     let length = u32::try_from(message.encoded_len()).unwrap().to_be_bytes();
     [&[0], &length[..], &message.encode_to_vec()[..]].concat()
 }
 
 /// Returns the body that a client receives once the deferred keys are spliced in.
-async fn sent<T: Message>(answer: tonic::Response<T>) -> Bytes {
-    let length = large_response::bytes(&answer);
-    let mut encoded = axum::response::Response::new(Body::from(on_the_wire(answer.get_ref())));
-    *encoded.extensions_mut() = answer.extensions().clone();
-    let sent = to_bytes(large_response::completed(encoded).into_body(), usize::MAX).await.unwrap();
-    assert_eq!(sent.len(), 5 + length);
-    sent
+async fn wire_body<T: Message>(resp: tonic::Response<T>) -> Bytes {
+    let length = large_response::encoded_len(&resp);
+    let mut encoded = axum::response::Response::new(Body::from(framed(resp.get_ref())));
+    *encoded.extensions_mut() = resp.extensions().clone();
+    let body = to_bytes(large_response::splice(encoded).into_body(), usize::MAX).await.unwrap();
+    assert_eq!(body.len(), 5 + length);
+    body
 }
 
 #[tokio::test]
-async fn an_answer_is_the_same_byte_for_byte_whether_it_is_held_or_not() {
-    async fn check(keys: usize, request: RangeRequest, is_held: bool) {
+async fn deferred_response_is_byte_identical() {
+    async fn check(keys: usize, request: RangeRequest, is_inline: bool) {
         let storage = storage(keys);
         let header =
             Some(ResponseHeader { revision: 2, member_id: u64::MAX, ..Default::default() });
-        let mut whole = view(&storage).keys().range(&request).unwrap();
-        whole.header = header;
+        let mut full = view(&storage).keys().range(&request).unwrap();
+        full.header = header;
         let mut read = large_response::read_range(view(&storage), &request).unwrap();
         read.response.header = header;
-        let answer = read.answer(|| views(&storage)).unwrap();
-        let held = answer.get_ref().kvs.len();
-        assert_eq!(held == whole.kvs.len(), is_held, "{keys} keys for {request:?}");
-        assert_eq!(held + large_response::missing(&answer, 0), whole.kvs.len());
-        assert!(sent(answer).await == on_the_wire(&whole), "{keys} keys for {request:?}");
+        let resp = read.into_response(|| views(&storage)).unwrap();
+        let inline = resp.get_ref().kvs.len();
+        assert_eq!(inline == full.kvs.len(), is_inline, "{keys} keys for {request:?}");
+        assert_eq!(inline + large_response::deferred_keys(&resp, 0), full.kvs.len());
+        assert!(wire_body(resp).await == framed(&full), "{keys} keys for {request:?}");
     }
     check(0, all(), true).await;
     check(10, all(), true).await;
-    for is_there_room in [true, false] {
-        let taken = if is_there_room { 0 } else { KEPT_BYTES_MAX - 600_000 };
-        let _taken = ROOM.acquire_many(taken).await.unwrap();
+    for has_budget in [true, false] {
+        let taken = if has_budget { 0 } else { CACHE_BYTES_MAX - 600_000 };
+        let _taken = CACHE.acquire_many(taken).await.unwrap();
         check(100, all(), false).await;
         check(100, RangeRequest { limit: 90, ..all() }, false).await;
         check(100, RangeRequest { sort_order: 2, ..all() }, false).await;
@@ -109,7 +109,7 @@ async fn an_answer_is_the_same_byte_for_byte_whether_it_is_held_or_not() {
 }
 
 #[tokio::test]
-async fn the_ranges_of_a_transaction_are_put_where_they_belong() {
+async fn splices_txn_ranges_in_order() {
     let storage = storage(100);
     let ranges = [
         RangeRequest { limit: 2, ..all() },
@@ -119,24 +119,24 @@ async fn the_ranges_of_a_transaction_are_put_where_they_belong() {
     ];
     let operations = ranges.map(|range| RequestOp { request: Some(Request::RequestRange(range)) });
     let request = TxnRequest { success: operations.into(), ..Default::default() };
-    let whole = view(&storage).keys().txn(&request).unwrap();
+    let full = view(&storage).keys().txn(&request).unwrap();
     let read = large_response::read_txn(view(&storage), &request).unwrap();
-    let answer = read.answer(|| views(&storage)).unwrap();
+    let resp = read.into_response(|| views(&storage)).unwrap();
     assert_eq!(
-        [0, 1, 2, 3, 4].map(|range| large_response::missing(&answer, range)),
+        [0, 1, 2, 3, 4].map(|range| large_response::deferred_keys(&resp, range)),
         [0, 100, 0, 70, 0]
     );
-    assert!(sent(answer).await == on_the_wire(&whole));
+    assert!(wire_body(resp).await == framed(&full));
 }
 
 #[tokio::test]
-async fn the_messages_of_a_stream_are_filled_and_the_last_says_the_rest() {
+async fn stream_chunks_keys_and_ends_with_header() {
     async fn check(keys: usize, request: RangeRequest, chunk_bytes: usize) {
         let storage = storage(keys);
-        let whole = view(&storage).keys().range(&request).unwrap();
+        let full = view(&storage).keys().range(&request).unwrap();
         let chunks = Chunks::begin(view(&storage), &request).unwrap();
         let header = chunks.header();
-        let messages = chunks.messages(header, views(&storage), chunk_bytes);
+        let messages = chunks.into_stream(header, views(&storage), chunk_bytes);
         let messages: Vec<_> = messages.try_collect().await.unwrap();
         let messages = messages.into_iter().map(|message| message.range_response.unwrap());
         let mut messages: Vec<RangeResponse> = messages.collect();
@@ -151,9 +151,9 @@ async fn the_messages_of_a_stream_are_filled_and_the_last_says_the_rest() {
             assert!(!message.kvs.is_empty());
             assert_eq!(message, RangeResponse { kvs: message.kvs.clone(), ..Default::default() });
         }
-        assert_eq!(last.kvs.is_empty(), whole.kvs.is_empty());
+        assert_eq!(last.kvs.is_empty(), full.kvs.is_empty());
         kvs.append(&mut last.kvs);
-        assert!(RangeResponse { kvs, ..last } == whole, "{keys} keys for {request:?}");
+        assert!(RangeResponse { kvs, ..last } == full, "{keys} keys for {request:?}");
     }
     for chunk_bytes in [1, 20_000, 1 << 20] {
         check(0, all(), chunk_bytes).await;
@@ -166,11 +166,11 @@ async fn the_messages_of_a_stream_are_filled_and_the_last_says_the_rest() {
 
 /// Writes and compacts while the stream is partly read.
 #[tokio::test]
-async fn a_stream_tells_of_one_revision_until_that_is_compacted() {
+async fn stream_reads_one_revision_until_compacted() {
     let storage = storage(100);
-    let whole = view(&storage).keys().range(&all()).unwrap();
+    let full = view(&storage).keys().range(&all()).unwrap();
     let chunks = Chunks::begin(view(&storage), &all()).unwrap();
-    let mut messages = chunks.messages(None, views(&storage), 20_000);
+    let mut messages = chunks.into_stream(None, views(&storage), 20_000);
     let mut kvs = messages.try_next().await.unwrap().unwrap().range_response.unwrap().kvs;
 
     put(&storage, 100);
@@ -179,7 +179,7 @@ async fn a_stream_tells_of_one_revision_until_that_is_compacted() {
     while kvs.len() < 60 {
         kvs.extend(messages.try_next().await.unwrap().unwrap().range_response.unwrap().kvs);
     }
-    assert!(kvs == whole.kvs[..kvs.len()]);
+    assert!(kvs == full.kvs[..kvs.len()]);
 
     compact(&storage, 3);
     let error = loop {
@@ -193,14 +193,14 @@ async fn a_stream_tells_of_one_revision_until_that_is_compacted() {
 
 /// An RPC is dropped on deadline or disconnect while a blocking thread may still be reading.
 #[test]
-fn a_read_ends_when_nobody_waits_for_it() {
+fn cancelled_read_stops() {
     let storage = storage(100);
     let by_value = RangeRequest { sort_target: SortTarget::Value.into(), ..all() };
-    let counted = RangeRequest { count_only: true, ..all() };
-    for request in [all(), by_value, counted] {
+    let count_only = RangeRequest { count_only: true, ..all() };
+    for request in [all(), by_value, count_only] {
         let view = view(&storage);
-        drop(view.keys().snapshot().while_wanted());
+        drop(view.keys().snapshot().cancel_on_drop());
         let read = large_response::read_range(view, &request).map(|read| read.response.count);
-        assert_eq!(read, Err(mvcc::Error::Storage(storage::Error::Unwanted)), "{request:?}");
+        assert_eq!(read, Err(mvcc::Error::Storage(storage::Error::Cancelled)), "{request:?}");
     }
 }

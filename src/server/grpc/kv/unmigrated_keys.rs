@@ -3,66 +3,66 @@
 use futures::{StreamExt, stream};
 use tonic::{Response, Status};
 
-use super::{Kv, Messages};
+use super::{Kv, RangeStream};
 use crate::{
     grpc::offload,
-    node::{Error, Freshness, Who},
-    source_client::Answers,
-    state_machine::{Denied, Judge},
+    node::{Error, Freshness, PresentedCredentials},
+    source_client::ResponseStream,
+    state_machine::{Authorizer, AuthzError},
 };
 use base::proto::etcdserverpb::{
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 
 impl Kv {
-    pub(super) async fn range_there(
+    pub(super) async fn source_range(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         range: RangeRequest,
     ) -> Result<Response<RangeResponse>, Status> {
-        self.may(who, |judge| judge.range(&range)).await?;
-        let mut response = self.passage.read_there(range).await?;
+        self.authorize(creds, |authz| authz.range(&range)).await?;
+        let mut response = self.router.forward_read(range).await?;
         self.header.fill(&mut response.header);
-        Ok(offload::answer(response))
+        Ok(offload::respond(response))
     }
 
-    pub(super) async fn txn_there(
+    pub(super) async fn source_txn(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         txn: TxnRequest,
     ) -> Result<Response<TxnResponse>, Status> {
-        self.may(who, |judge| judge.txn(&txn)).await?;
-        let mut response = self.passage.read_there(txn).await?;
+        self.authorize(creds, |authz| authz.txn(&txn)).await?;
+        let mut response = self.router.forward_read(txn).await?;
         self.header.fill(&mut response.header);
-        Ok(offload::answer(response))
+        Ok(offload::respond(response))
     }
 
-    pub(super) async fn range_stream_there(
+    pub(super) async fn source_range_stream(
         &self,
-        who: &Who,
+        creds: &PresentedCredentials,
         range: RangeRequest,
-    ) -> Result<Response<Messages>, Status> {
-        self.may(who, |judge| judge.range(&range)).await?;
+    ) -> Result<Response<RangeStream>, Status> {
+        self.authorize(creds, |authz| authz.range(&range)).await?;
         let path = "/etcdserverpb.KV/RangeStream";
-        let answers = self.passage.stream_there(path, stream::iter([range])).await?;
-        let next = async |(mut answers, kv): (Answers<RangeStreamResponse>, Kv)| {
-            let Some(mut message) = answers.next().await.map_err(Error::from)? else {
+        let upstream = self.router.forward_stream(path, stream::iter([range])).await?;
+        let next = async |(mut upstream, kv): (ResponseStream<RangeStreamResponse>, Kv)| {
+            let Some(mut message) = upstream.next().await.map_err(Error::from)? else {
                 return Ok(None);
             };
             // Only one of the messages has a header.
-            if let Some(range) = message.range_response.as_mut().filter(|it| it.header.is_some()) {
+            if let Some(range) = message.range_response.as_mut().filter(|r| r.header.is_some()) {
                 kv.header.fill(&mut range.header);
             }
-            Ok(Some((message, (answers, kv))))
+            Ok(Some((message, (upstream, kv))))
         };
-        Ok(Response::new(stream::try_unfold((answers, self.clone()), next).boxed()))
+        Ok(Response::new(stream::try_unfold((upstream, self.clone()), next).boxed()))
     }
 
-    async fn may(
+    async fn authorize(
         &self,
-        who: &Who,
-        may: impl FnOnce(Judge<'_>) -> Result<(), Denied>,
+        creds: &PresentedCredentials,
+        check: impl FnOnce(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<(), Error> {
-        self.admission.check(who, &self.reader.view(Freshness::Any).await?, may).await
+        self.admission.check(creds, &self.reader.view(Freshness::Any).await?, check).await
     }
 }

@@ -24,14 +24,14 @@ const RENEWALS_IN_FLIGHT: usize = 1024;
 const BATCH_MAX: usize = 1 << 18;
 
 /// Holds the response once the renewal completes.
-type Answer = Arc<OnceLock<LeaseKeepAliveResponse>>;
+type Slot = Arc<OnceLock<LeaseKeepAliveResponse>>;
 
 /// The first request for a lease in a batch, and the duplicate requests that directly follow it.
 struct Renewal {
     id: i64,
-    answer: Answer,
+    slot: Slot,
     /// Each refers to the slot of this renewal or of an earlier one.
-    repeats: Vec<Answer>,
+    repeats: Vec<Slot>,
 }
 
 /// Returns one response per request, in order. `renew` takes a lease id. The stream must not be
@@ -46,12 +46,12 @@ where
     let start = move |renewal: Result<Renewal, Status>| {
         let started = renewal.map(|renewal| (renew(renewal.id), renewal));
         async move {
-            let (renewed, Renewal { answer, repeats, .. }) = started?;
+            let (renewed, Renewal { slot, repeats, .. }) = started?;
             let response = renewed.await?;
-            answer.get_or_init(|| response);
+            slot.get_or_init(|| response);
             // The slots are read lazily, after all earlier renewals have completed.
-            let answers = std::iter::once(answer).chain(repeats);
-            Ok::<_, Status>(stream::iter(answers.filter_map(|it| it.get().copied().map(Ok))))
+            let slots = std::iter::once(slot).chain(repeats);
+            Ok::<_, Status>(stream::iter(slots.filter_map(|s| s.get().copied().map(Ok))))
         }
     };
     batches(requests).flat_map(stream::iter).map(start).buffered(RENEWALS_IN_FLIGHT).try_flatten()
@@ -83,16 +83,16 @@ fn batches(
 #[derive(Default)]
 struct Batch {
     renewals: Vec<Renewal>,
-    answers: HashMap<i64, Answer>,
+    slots: HashMap<i64, Slot>,
 }
 
 impl Batch {
     fn add(&mut self, id: i64) {
-        match (self.answers.entry(id), self.renewals.last_mut()) {
-            (Entry::Occupied(known), Some(last)) => last.repeats.push(known.get().clone()),
+        match (self.slots.entry(id), self.renewals.last_mut()) {
+            (Entry::Occupied(entry), Some(last)) => last.repeats.push(entry.get().clone()),
             (entry, _) => {
-                let answer = entry.or_default().clone();
-                self.renewals.push(Renewal { id, answer, repeats: Vec::new() });
+                let slot = entry.or_default().clone();
+                self.renewals.push(Renewal { id, slot, repeats: Vec::new() });
             }
         }
     }
@@ -125,35 +125,35 @@ mod tests {
             }
         };
         let all = responses(requests.map_ok(|id| LeaseKeepAliveRequest { id }), renew);
-        Box::pin(all.map_ok(|it| (it.id, it.ttl)).map_err(|it| it.message().to_owned()))
+        Box::pin(all.map_ok(|r| (r.id, r.ttl)).map_err(|r| r.message().to_owned()))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_backlog_of_repeats_takes_one_renewal_for_each_lease_and_is_answered_in_order() {
+    async fn coalesces_duplicates_and_preserves_order() {
         let leases = 1..=3000;
         let ids: Vec<i64> = leases.clone().flat_map(|id| [id, 1]).chain(leases.rev()).collect();
-        let answers = numbered(stream::iter(ids.clone()).map(Ok));
+        let replies = numbered(stream::iter(ids.clone()).map(Ok));
         let expected: Vec<_> = ids.iter().map(|id| Ok((*id, id - 1))).collect();
-        assert_eq!(answers.collect::<Vec<_>>().await, expected);
+        assert_eq!(replies.collect::<Vec<_>>().await, expected);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_arrives_after_a_renewal_has_started_gets_its_own() {
+    async fn late_request_gets_own_renewal() {
         let (requests, received) = mpsc::unbounded();
-        let mut answers = numbered(received);
+        let mut replies = numbered(received);
         requests.unbounded_send(Ok(7)).unwrap();
-        assert!(futures::poll!(answers.next()).is_pending());
+        assert!(futures::poll!(replies.next()).is_pending());
         requests.unbounded_send(Ok(7)).unwrap();
         drop(requests);
-        assert_eq!(answers.collect::<Vec<_>>().await, [Ok((7, 0)), Ok((7, 1))]);
+        assert_eq!(replies.collect::<Vec<_>>().await, [Ok((7, 0)), Ok((7, 1))]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_error_comes_after_the_answers_to_earlier_requests() {
+    async fn error_follows_earlier_responses() {
         for (last, error) in [(Ok(0), "renewal"), (Err(Status::internal("request")), "request")] {
-            let answers = numbered(stream::iter([Ok(5), Ok(5), last, Ok(5)]));
+            let replies = numbered(stream::iter([Ok(5), Ok(5), last, Ok(5)]));
             let expected = [Ok((5, 0)), Ok((5, 0)), Err(error.to_owned())];
-            assert_eq!(answers.take(3).collect::<Vec<_>>().await, expected);
+            assert_eq!(replies.take(3).collect::<Vec<_>>().await, expected);
         }
     }
 }

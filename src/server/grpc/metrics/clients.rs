@@ -16,60 +16,60 @@ type Labels = Vec<(&'static str, String)>;
 
 /// RPC counters by client API version. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Clients {
+pub(crate) struct ClientVersions {
     family: Family<Labels, Counter>,
     /// Nearly always one or two, so a linear search is faster than any map.
-    known: Arc<ArcSwap<Vec<Known>>>,
+    versions: Arc<ArcSwap<Vec<Counters>>>,
 }
 
 #[derive(Clone)]
-struct Known {
+struct Counters {
     version: Box<[u8]>,
     unary: Counter,
     stream: Counter,
 }
 
-impl Clients {
-    pub(super) fn register(registry: &mut Registry) -> Clients {
+impl ClientVersions {
+    pub(super) fn register(registry: &mut Registry) -> ClientVersions {
         let family = Family::default();
         registry.register(
             "etcd_server_client_requests",
             "Calls by the API version that clients name",
             family.clone(),
         );
-        Clients { family, known: Arc::default() }
+        ClientVersions { family, versions: Arc::default() }
     }
 
     pub(crate) fn count(&self, version: Option<&HeaderValue>, is_stream: bool) {
         let version = version.map_or(&b"unknown"[..], HeaderValue::as_bytes);
-        let pick = |known: &Known| {
-            let counter = if is_stream { &known.stream } else { &known.unary };
+        let inc = |entry: &Counters| {
+            let counter = if is_stream { &entry.stream } else { &entry.unary };
             counter.inc();
         };
-        let known = self.known.load();
-        match known.iter().find(|known| *known.version == *version) {
-            Some(known) => pick(known),
-            None if known.len() >= VERSIONS_MAX => pick(&self.known(b"other")),
+        let versions = self.versions.load();
+        match versions.iter().find(|entry| *entry.version == *version) {
+            Some(entry) => inc(entry),
+            None if versions.len() >= VERSIONS_MAX => inc(&self.counters(b"other")),
             None => {
-                let new = self.known(version);
-                pick(&new);
+                let new = self.counters(version);
+                inc(&new);
                 // A race may add a version twice, which is harmless: both share their counters.
-                self.known.rcu(|known| {
-                    let mut known = Vec::clone(known);
-                    known.push(new.clone());
-                    known
+                self.versions.rcu(|versions| {
+                    let mut versions = Vec::clone(versions);
+                    versions.push(new.clone());
+                    versions
                 });
             }
         }
     }
 
-    fn known(&self, version: &[u8]) -> Known {
+    fn counters(&self, version: &[u8]) -> Counters {
         let text = String::from_utf8_lossy(version).into_owned();
         let counter = |kind: &str| {
             let labels = vec![("type", kind.to_owned()), ("client_api_version", text.clone())];
             self.family.get_or_create_owned(&labels)
         };
-        Known { version: version.into(), unary: counter("unary"), stream: counter("stream") }
+        Counters { version: version.into(), unary: counter("unary"), stream: counter("stream") }
     }
 }
 
@@ -80,9 +80,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_counted_by_version_and_kind_and_versions_are_bounded() {
+    fn counts_by_version_with_bounded_cardinality() {
         let mut registry = Registry::default();
-        let clients = Clients::register(&mut registry);
+        let clients = ClientVersions::register(&mut registry);
         clients.count(None, false);
         clients.count(None, true);
         clients.count(None, true);
@@ -100,7 +100,7 @@ mod tests {
             r#"{type="unary",client_api_version="3.7"} 2"#,
             r#"{type="unary",client_api_version="other"} 138"#,
         ] {
-            assert!(page.lines().any(|it| it == format!("{name}{line}")), "{line}\n{page}");
+            assert!(page.lines().any(|l| l == format!("{name}{line}")), "{line}\n{page}");
         }
         assert_eq!(page.lines().filter(|line| line.starts_with(name)).count(), 66);
     }

@@ -1,10 +1,10 @@
 //! Tests of the request log format.
 
 use super::*;
-use base::proto::etcdserverpb::{Compare, RequestOp, request_op::Request as Asked};
+use base::proto::etcdserverpb::{Compare, RequestOp, request_op::Request as Op};
 
 #[test]
-fn requests_are_told_without_their_values() {
+fn formats_requests_without_values() {
     let put =
         PutRequest { key: "k\"1".into(), value: "secret".into(), lease: 7, ..Default::default() };
     assert_eq!(put_text(&put), r#"key:"k\"1" value_size:6 lease:7 "#);
@@ -18,8 +18,8 @@ fn requests_are_told_without_their_values() {
     assert_eq!(range_text(&range), r#"key:"a" range_end:"b" limit:3 serializable:true "#);
     let txn = TxnRequest {
         compare: vec![Compare { key: "c".into(), ..Default::default() }],
-        success: vec![RequestOp { request: Some(Asked::RequestPut(put)) }],
-        failure: vec![RequestOp { request: Some(Asked::RequestRange(range)) }],
+        success: vec![RequestOp { request: Some(Op::RequestPut(put)) }],
+        failure: vec![RequestOp { request: Some(Op::RequestRange(range)) }],
     };
     let text = txn_text(&txn);
     assert_eq!(

@@ -4,7 +4,7 @@ use tonic::Code;
 
 use crate::auth::Rejection;
 
-pub(super) fn of_rejection(rejection: Rejection) -> (Code, &'static str) {
+pub(super) fn from_rejection(rejection: Rejection) -> (Code, &'static str) {
     use Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unknown};
     match rejection {
         Rejection::RootUserNotFound => (FailedPrecondition, "etcdserver: root user does not exist"),

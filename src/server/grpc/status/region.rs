@@ -7,19 +7,19 @@ use base::region::Rejection;
 pub(super) fn code(rejection: &Rejection) -> Code {
     match rejection {
         Rejection::NoLocations
-        | Rejection::BadName(_)
-        | Rejection::NamedTwice(_)
+        | Rejection::InvalidName(_)
+        | Rejection::DuplicateRegion(_)
         | Rejection::DuplicatePriority { .. }
         | Rejection::MissingPriority { .. }
-        | Rejection::NotNamed(_) => Code::InvalidArgument,
-        Rejection::UnknownRegion { .. } | Rejection::NotInAccount(_) => Code::NotFound,
-        Rejection::NoAccount
+        | Rejection::MissingRegion(_) => Code::InvalidArgument,
+        Rejection::UnknownRegion { .. } | Rejection::NotInPolicy(_) => Code::NotFound,
+        Rejection::NoPolicy
         | Rejection::TwoRegions { .. }
         | Rejection::VoterWithoutRegion(_)
         | Rejection::NoVoter(_)
         | Rejection::Offline(_)
         | Rejection::LastOnline(_)
-        | Rejection::NobodyReady(_) => Code::FailedPrecondition,
-        Rejection::NotTaken(_) | Rejection::Changed => Code::Aborted,
+        | Rejection::NoReadyVoter(_) => Code::FailedPrecondition,
+        Rejection::TransferTimeout(_) | Rejection::Conflict => Code::Aborted,
     }
 }

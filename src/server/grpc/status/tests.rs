@@ -8,16 +8,16 @@ use base::types::{LeaseId, MemberId, Revision, Version};
 const GOLDEN: &str = include_str!("../../../../tests/golden/errors.txt");
 
 #[test]
-fn every_error_has_etcds_code_and_text() {
+fn statuses_match_golden_file() {
     let statuses = [
-        of_nodes(),
-        of_rejections(),
-        of_clusters(),
-        of_auth(),
-        of_invalids(),
-        of_refusals(),
-        of_consistency(),
-        of_locks_and_elections(),
+        node_errors(),
+        rejections(),
+        membership_errors(),
+        auth_errors(),
+        validation_errors(),
+        rpc_errors(),
+        consistency_errors(),
+        lock_errors(),
     ];
     let lines: Vec<String> = statuses
         .into_iter()
@@ -28,7 +28,7 @@ fn every_error_has_etcds_code_and_text() {
     assert_eq!(lines, golden, "\n{}", lines.join("\n"));
 }
 
-fn of_nodes() -> Vec<Status> {
+fn node_errors() -> Vec<Status> {
     use node::Error;
     let revision = Revision::EMPTY_STORE;
     let storage = || crate::storage::Error::Engine("IO error: /secret/path".to_owned());
@@ -46,14 +46,14 @@ fn of_nodes() -> Vec<Status> {
         Error::RequestTooLarge,
         Error::TooStale(None),
         Error::TooStale(Some(Duration::from_millis(5200))),
-        Error::SessionNotAvailable { asked: revision.next(), newest: revision },
+        Error::SessionNotAvailable { requested: revision.next(), current: revision },
         Error::Stopped,
         Error::Unhealthy,
         Error::NotLeader,
         Error::BadTransferee,
         Error::TransferTimeout,
         Error::LearnerNotReady,
-        Error::NoRoomToDefragment,
+        Error::NoSpaceToDefragment,
         Error::InvalidToken,
         Error::PasswordTooLong,
         Error::VerifyOnly,
@@ -63,25 +63,25 @@ fn of_nodes() -> Vec<Status> {
     .to_vec()
 }
 
-fn of_consistency() -> Vec<Status> {
+fn consistency_errors() -> Vec<Status> {
     let value = || "x".to_owned();
     [
-        Wrong::NotText("x-consistency"),
-        Wrong::NotALevel { header: "x-consistency", value: value() },
-        Wrong::NotANumber { header: "x-max-staleness-ms", value: value() },
-        Wrong::NotAToken { header: "x-min-revision", value: value() },
-        Wrong::SaidTwice("x-consistency"),
-        Wrong::NoBound,
-        Wrong::BoundOf("prefix"),
-        Wrong::Exceeds { asked: Consistency::Strong, default: Consistency::Session },
-        Wrong::OtherCluster,
-        Wrong::OtherEpoch,
+        ConsistencyError::NotText("x-consistency"),
+        ConsistencyError::BadLevel { header: "x-consistency", value: value() },
+        ConsistencyError::BadNumber { header: "x-max-staleness-ms", value: value() },
+        ConsistencyError::BadToken { header: "x-min-revision", value: value() },
+        ConsistencyError::Conflict("x-consistency"),
+        ConsistencyError::NoBound,
+        ConsistencyError::StrayBound("prefix"),
+        ConsistencyError::Exceeds { requested: Consistency::Strong, default: Consistency::Session },
+        ConsistencyError::OtherCluster,
+        ConsistencyError::OtherEpoch,
     ]
     .map(Status::from)
     .to_vec()
 }
 
-fn of_rejections() -> Vec<Status> {
+fn rejections() -> Vec<Status> {
     let lease = LeaseId::from_wire(7).unwrap();
     let revision = Revision::EMPTY_STORE;
     [
@@ -99,60 +99,60 @@ fn of_rejections() -> Vec<Status> {
     .to_vec()
 }
 
-fn of_clusters() -> Vec<Status> {
-    use membership::Rejection as Refused;
+fn membership_errors() -> Vec<Status> {
+    use membership::Rejection as Reason;
     [
-        Refused::NotFound(MemberId(1)),
-        Refused::IdExists(MemberId(1)),
-        Refused::PeerUrlExists,
-        Refused::NotEnoughStarted,
-        Refused::TooManyLearners,
-        Refused::NotLearner(MemberId(1)),
-        Refused::NeverVotes(MemberId(1)),
-        Refused::NobodyHoldsKeys,
-        Refused::VersionUnknown,
-        Refused::InvalidDowngradeTarget(Version::OLDEST),
-        Refused::DowngradeInProgress,
-        Refused::NoDowngrade,
+        Reason::NotFound(MemberId(1)),
+        Reason::IdExists(MemberId(1)),
+        Reason::PeerUrlExists,
+        Reason::NotEnoughStarted,
+        Reason::TooManyLearners,
+        Reason::NotLearner(MemberId(1)),
+        Reason::NotPromotable(MemberId(1)),
+        Reason::NoDataVoter,
+        Reason::VersionUnknown,
+        Reason::InvalidDowngradeTarget(Version::OLDEST),
+        Reason::DowngradeInProgress,
+        Reason::NoDowngrade,
     ]
-    .map(|refused| Status::from(node::Error::Rejected(Rejection::Cluster(refused))))
+    .map(|err| Status::from(node::Error::Rejected(Rejection::Cluster(err))))
     .to_vec()
 }
 
-fn of_auth() -> Vec<Status> {
-    use crate::auth::Rejection as Refused;
+fn auth_errors() -> Vec<Status> {
+    use crate::auth::Rejection as Reason;
     [
-        Refused::RootUserNotFound,
-        Refused::RootRoleNotGranted,
-        Refused::NotEnabled,
-        Refused::UserEmpty,
-        Refused::UserExists,
-        Refused::UserNotFound,
-        Refused::RoleEmpty,
-        Refused::RoleExists,
-        Refused::RoleNotFound,
-        Refused::RoleNotGranted,
-        Refused::PermissionNotGiven,
-        Refused::PermissionNotGranted,
-        Refused::PermissionDenied,
-        Refused::OldRevision,
-        Refused::InvalidManagement,
-        Refused::AuthenticationFailed,
-        Refused::NoPasswordUser,
+        Reason::RootUserNotFound,
+        Reason::RootRoleNotGranted,
+        Reason::NotEnabled,
+        Reason::UserEmpty,
+        Reason::UserExists,
+        Reason::UserNotFound,
+        Reason::RoleEmpty,
+        Reason::RoleExists,
+        Reason::RoleNotFound,
+        Reason::RoleNotGranted,
+        Reason::PermissionNotGiven,
+        Reason::PermissionNotGranted,
+        Reason::PermissionDenied,
+        Reason::OldRevision,
+        Reason::InvalidManagement,
+        Reason::AuthenticationFailed,
+        Reason::NoPasswordUser,
     ]
-    .map(|refused| Status::from(node::Error::Rejected(Rejection::Auth(refused))))
+    .map(|err| Status::from(node::Error::Rejected(Rejection::Auth(err))))
     .to_vec()
 }
 
 #[test]
-fn a_watch_is_refused_with_the_whole_status() {
+fn watch_cancel_reason_includes_code() {
     let denied = crate::auth::Rejection::PermissionDenied;
     let status = Status::from(node::Error::Rejected(Rejection::Auth(denied)));
     let expected = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-    assert_eq!(as_reason(&status), expected);
+    assert_eq!(cancel_reason(&status), expected);
 }
 
-fn of_invalids() -> Vec<Status> {
+fn validation_errors() -> Vec<Status> {
     [
         Invalid::EmptyKey,
         Invalid::EmptyOperation,
@@ -174,18 +174,18 @@ fn of_invalids() -> Vec<Status> {
     .to_vec()
 }
 
-fn of_refusals() -> Vec<Status> {
-    let unknown = |method: Option<&str>| Refusal::UnknownMethod {
+fn rpc_errors() -> Vec<Status> {
+    let unknown = |method: Option<&str>| RpcError::UnknownMethod {
         service: "etcdserverpb.KV".to_owned(),
         method: method.map(str::to_owned),
     };
     [
-        Refusal::NoLeader,
-        Refusal::NotSupportedForLearner,
-        Refusal::Witness,
-        Refusal::ClientApiVersion,
-        Refusal::Stopped,
-        Refusal::MessageTooLarge { size: 104_857_600, limit: 2_097_152 },
+        RpcError::NoLeader,
+        RpcError::NotSupportedForLearner,
+        RpcError::Witness,
+        RpcError::ClientApiVersion,
+        RpcError::Stopped,
+        RpcError::MessageTooLarge { size: 104_857_600, limit: 2_097_152 },
         unknown(None),
         unknown(Some("Get")),
     ]
@@ -193,11 +193,15 @@ fn of_refusals() -> Vec<Status> {
     .to_vec()
 }
 
-fn of_locks_and_elections() -> Vec<Status> {
-    let mut statuses =
-        [Refused::SessionExpired, Refused::NotLeader, Refused::NoLeader, Refused::LeaderMissing]
-            .map(Status::from)
-            .to_vec();
-    statuses.push(from_within(Invalid::NoLease.into()));
+fn lock_errors() -> Vec<Status> {
+    let mut statuses = [
+        LockError::SessionExpired,
+        LockError::NotLeader,
+        LockError::NoLeader,
+        LockError::LeaderMissing,
+    ]
+    .map(Status::from)
+    .to_vec();
+    statuses.push(strip_code(Invalid::NoLease.into()));
     statuses
 }

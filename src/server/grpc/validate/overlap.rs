@@ -35,9 +35,9 @@ fn changes(branch: &[RequestOp]) -> Result<Changes, Invalid> {
                 changes.delete(delete.key.clone(), delete.range_end.clone())?;
             }
             Some(Request::RequestTxn(txn)) => {
-                let one = self::changes(&txn.success)?;
-                let other = self::changes(&txn.failure)?;
-                changes.join(one.or(other))?;
+                let success = self::changes(&txn.success)?;
+                let failure = self::changes(&txn.failure)?;
+                changes.join(success.or(failure))?;
             }
             Some(Request::RequestRange(_)) | None => {}
         }
@@ -54,7 +54,7 @@ struct Changes {
 
 impl Changes {
     fn put(&mut self, key: Bytes) -> Result<(), Invalid> {
-        if self.deletes.contain(&key) || !self.puts.insert(key) {
+        if self.deletes.contains(&key) || !self.puts.insert(key) {
             return Err(Invalid::DuplicateKey);
         }
         Ok(())
@@ -76,7 +76,7 @@ impl Changes {
             std::mem::swap(self, &mut other);
         }
         let puts_twice =
-            other.puts.iter().any(|key| self.puts.contains(key) || self.deletes.contain(key));
+            other.puts.iter().any(|key| self.puts.contains(key) || self.deletes.contains(key));
         if puts_twice || other.deletes.0.iter().any(|(start, end)| self.puts_within(start, end)) {
             return Err(Invalid::DuplicateKey);
         }
@@ -124,16 +124,16 @@ fn span(range: KeyRange) -> Option<(Bytes, End)> {
 struct Spans(BTreeMap<Bytes, End>);
 
 impl Spans {
-    fn contain(&self, key: &Bytes) -> bool {
+    fn contains(&self, key: &Bytes) -> bool {
         let nearest = self.0.range::<Bytes, _>(..=key).next_back();
         nearest.is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < end))
     }
 
     fn add(&mut self, mut start: Bytes, mut end: End) {
-        if let Some((before, before_end)) = self.0.range::<Bytes, _>(..=&start).next_back()
-            && before_end.as_ref().is_none_or(|before_end| *before_end >= start)
+        if let Some((prev, prev_end)) = self.0.range::<Bytes, _>(..=&start).next_back()
+            && prev_end.as_ref().is_none_or(|prev_end| *prev_end >= start)
         {
-            start = before.clone();
+            start = prev.clone();
         }
         // Each span is merged away at most once, so `n` additions take `O(n log n)`.
         while let Some((next, _)) = self.0.range::<Bytes, _>(&start..).next()

@@ -36,7 +36,7 @@ fn compares(count: usize) -> Vec<Compare> {
 }
 
 #[test]
-fn a_range_needs_a_key_and_a_sort_that_exists() {
+fn range_requires_key_and_valid_sort() {
     check(range(&get("k")), None);
     check(range(&get("\0")), None);
     check(range(&get("")), Some(Invalid::EmptyKey));
@@ -52,7 +52,7 @@ fn a_range_needs_a_key_and_a_sort_that_exists() {
 }
 
 #[test]
-fn a_stream_of_ranges_comes_in_order_and_unfiltered() {
+fn range_stream_rejects_sorts_and_filters() {
     let sorted = |order: SortOrder, target: SortTarget| RangeRequest {
         sort_order: order.into(),
         sort_target: target.into(),
@@ -71,7 +71,7 @@ fn a_stream_of_ranges_comes_in_order_and_unfiltered() {
 }
 
 #[test]
-fn a_put_gives_a_key_and_nothing_that_it_says_to_ignore() {
+fn put_requires_key_and_rejects_ignored_fields() {
     let check = |request: PutRequest, expected| check(put(&request, &LIMITS), expected);
     check(set("k"), None);
     check(set(""), Some(Invalid::EmptyKey));
@@ -85,7 +85,7 @@ fn a_put_gives_a_key_and_nothing_that_it_says_to_ignore() {
 }
 
 #[test]
-fn keys_are_any_bytes() {
+fn accepts_binary_keys() {
     for key in [&b"\0"[..], b"\xff\xfe", b"a\0b"] {
         let request = PutRequest { key: key.into(), ..Default::default() };
         check(put(&request, &LIMITS), None);
@@ -93,11 +93,11 @@ fn keys_are_any_bytes() {
 }
 
 #[test]
-fn a_request_is_too_large_past_the_limit_and_not_at_it() {
+fn size_limit_is_inclusive() {
     let sized = |value: usize| PutRequest { value: vec![7; value].into(), ..set("k") };
     let overhead = sized(900).encoded_len() - 900 + ENTRY_OVERHEAD_BYTES + 2;
-    let at_the_limit = sized(LIMITS.max_request_bytes - overhead);
-    check(put(&at_the_limit, &LIMITS), None);
+    let at_limit = sized(LIMITS.max_request_bytes - overhead);
+    check(put(&at_limit, &LIMITS), None);
     check(
         put(&sized(LIMITS.max_request_bytes - overhead + 1), &LIMITS),
         Some(Invalid::RequestTooLarge),
@@ -113,7 +113,7 @@ fn a_request_is_too_large_past_the_limit_and_not_at_it() {
 }
 
 #[test]
-fn the_longest_list_of_a_transaction_counts() {
+fn txn_limit_applies_to_longest_list() {
     let check = |compare, success, failure, expected| {
         let request = TxnRequest {
             compare: compares(compare),
@@ -129,7 +129,7 @@ fn the_longest_list_of_a_transaction_counts() {
 }
 
 #[test]
-fn a_nested_transaction_gets_what_its_parent_left() {
+fn nested_txn_gets_remaining_ops() {
     let check = |outer: usize, inner: usize, expected| {
         let nested = TxnRequest { failure: gets(inner), ..Default::default() };
         let mut success = gets(outer - 1);
@@ -155,7 +155,7 @@ fn nested(times: usize) -> TxnRequest {
 /// An accepted transaction must still decode when wrapped in a command, or members could not read
 /// their log.
 #[test]
-fn what_is_let_in_comes_out_of_the_log() {
+fn accepted_txn_decodes_from_log() {
     let limits = Settings { max_txn_ops: 1000, max_request_bytes: 1 << 20, ..*LIMITS };
     for times in 0..60 {
         let request = nested(times);
@@ -171,8 +171,8 @@ fn what_is_let_in_comes_out_of_the_log() {
 }
 
 #[test]
-fn every_operation_of_both_branches_is_checked() {
-    let wrong = [
+fn validates_both_branches() {
+    let cases = [
         (Some(Request::RequestRange(get(""))), Invalid::EmptyKey),
         (Some(Request::RequestPut(set(""))), Invalid::EmptyKey),
         (Some(Request::RequestDeleteRange(DeleteRangeRequest::default())), Invalid::EmptyKey),
@@ -182,7 +182,7 @@ fn every_operation_of_both_branches_is_checked() {
         ),
         (None, Invalid::EmptyOperation),
     ];
-    for (request, expected) in wrong {
+    for (request, expected) in cases {
         let faulty = vec![RequestOp { request }];
         let in_success = TxnRequest { success: faulty.clone(), ..Default::default() };
         let in_failure = TxnRequest { failure: faulty, ..Default::default() };
@@ -199,7 +199,7 @@ fn every_operation_of_both_branches_is_checked() {
 }
 
 #[test]
-fn of_two_faults_the_one_that_etcd_sees_first_is_reported() {
+fn error_precedence_matches_etcd() {
     let twice = || operations([Request::RequestPut(set("k")), Request::RequestPut(set("k"))]);
     let check = |request: TxnRequest, expected| check(txn(&request, &LIMITS), Some(expected));
     let empty_key = operations([Request::RequestPut(set(""))]);
@@ -223,7 +223,7 @@ fn of_two_faults_the_one_that_etcd_sees_first_is_reported() {
 }
 
 #[test]
-fn a_lease_may_have_any_id_and_any_time_up_to_the_longest() {
+fn lease_accepts_any_id_and_ttl_up_to_max() {
     let grant = |ttl, id| lease_grant(&LeaseGrantRequest { ttl, id });
     for ttl in [i64::MIN, -1, 0, 1, 9_000_000_000] {
         check(grant(ttl, -5), None);
@@ -235,7 +235,7 @@ fn a_lease_may_have_any_id_and_any_time_up_to_the_longest() {
 }
 
 #[test]
-fn member_urls_name_a_scheme_a_host_and_a_port() {
+fn member_urls_require_scheme_host_and_port() {
     for good in ["http://a:1", "https://10.0.0.1:2380", "http://[::1]:2380", "unix:///tmp/s"] {
         check(member_urls(&[good.to_owned()]), None);
     }
@@ -254,8 +254,8 @@ fn member_urls_name_a_scheme_a_host_and_a_port() {
     ];
     for bad in bad {
         check(member_urls(&[bad.to_owned()]), Some(Invalid::MemberUrls));
-        let beside_a_good_one = ["http://a:1".to_owned(), bad.to_owned()];
-        check(member_urls(&beside_a_good_one), Some(Invalid::MemberUrls));
+        let mixed = ["http://a:1".to_owned(), bad.to_owned()];
+        check(member_urls(&mixed), Some(Invalid::MemberUrls));
     }
     check(member_urls(&[]), Some(Invalid::MemberUrls));
     let urls = member_urls(&["http://b:1 ".to_owned(), " http://a:1".to_owned()]).unwrap();

@@ -10,11 +10,11 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
     grpc::status,
-    migration::{Rejection as Refused, Side},
-    node::{Error, Passage, WatchSession},
-    source_client::{self, Answers},
+    migration::{Rejection as StandbyError, Side},
+    node::{Error, RequestRouter, WatchSession},
+    source_client::{self, ResponseStream},
     state_machine::Rejection,
-    watch::{DUPLICATE_ID, NO_WATCHER},
+    watch::{DUPLICATE_ID, INVALID_WATCH_ID},
 };
 use base::proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
@@ -26,28 +26,28 @@ const REQUESTS_MAX: usize = 1024;
 /// Watch ids are assigned here, because both clusters would start at 0. A request cannot name id 0.
 const FIRST_ID: i64 = 1;
 
-pub(super) struct Sides {
-    passage: Passage,
+pub(super) struct SplitStream {
+    router: RequestRouter,
     watchers: BTreeMap<i64, Side>,
     next_id: i64,
     /// The stream to the source, opened for its first watcher.
-    there: Option<(mpsc::Sender<WatchRequest>, Answers<WatchResponse>)>,
+    upstream: Option<(mpsc::Sender<WatchRequest>, ResponseStream<WatchResponse>)>,
     /// A create request is pending at the source. No further requests are read meanwhile, because
     /// clients match responses to requests by order.
-    pub(super) is_creating_there: bool,
+    pub(super) create_pending: bool,
 }
 
-impl Sides {
+impl SplitStream {
     /// Returns `None` if this cluster owns all keys.
-    pub(super) fn of(passage: &Passage) -> Option<Box<Sides>> {
-        passage.has_prefix().then(|| {
-            let (passage, watchers) = (passage.clone(), BTreeMap::new());
-            Box::new(Sides {
-                passage,
+    pub(super) fn new(router: &RequestRouter) -> Option<Box<SplitStream>> {
+        router.has_prefix().then(|| {
+            let (router, watchers) = (router.clone(), BTreeMap::new());
+            Box::new(SplitStream {
+                router,
                 watchers,
                 next_id: FIRST_ID,
-                there: None,
-                is_creating_there: false,
+                upstream: None,
+                create_pending: false,
             })
         })
     }
@@ -59,52 +59,53 @@ impl Sides {
     pub(super) async fn request(
         &mut self,
         request: RequestUnion,
-        here: &mut WatchSession,
+        local: &mut WatchSession,
     ) -> Result<(), Error> {
         let (side, request) = match request {
-            RequestUnion::CreateRequest(create) => match self.place(create) {
+            RequestUnion::CreateRequest(create) => match self.assign(create) {
                 Ok((side, create)) => (side, RequestUnion::CreateRequest(create)),
                 Err(reason) => {
-                    here.refuse(reason);
+                    local.reject(reason);
                     return Ok(());
                 }
             },
             RequestUnion::CancelRequest(cancel) => {
-                (self.watchers.get(&cancel.watch_id).copied().unwrap_or(Side::Here), request)
+                (self.watchers.get(&cancel.watch_id).copied().unwrap_or(Side::Local), request)
             }
-            RequestUnion::ProgressRequest(_) if self.has(Side::There) => {
-                if self.has(Side::Here) {
-                    here.request(WatchRequest { request_union: Some(request.clone()) });
+            RequestUnion::ProgressRequest(_) if self.has(Side::Source) => {
+                if self.has(Side::Local) {
+                    local.request(WatchRequest { request_union: Some(request.clone()) });
                 }
-                (Side::There, request)
+                (Side::Source, request)
             }
-            RequestUnion::ProgressRequest(_) => (Side::Here, request),
+            RequestUnion::ProgressRequest(_) => (Side::Local, request),
         };
         let creates = matches!(request, RequestUnion::CreateRequest(_));
         let request = WatchRequest { request_union: Some(request) };
-        if side == Side::Here {
-            here.request(request);
+        if side == Side::Local {
+            local.request(request);
             return Ok(());
         }
-        self.is_creating_there = creates;
-        if let Some((requests, _)) = &self.there {
+        self.create_pending = creates;
+        if let Some((requests, _)) = &self.upstream {
             return requests.try_send(request).map_err(|_| Error::TooManyRequests);
         }
         // Queue the request before opening: etcd sends no headers until its first response.
-        let (requests, sent) = mpsc::channel(REQUESTS_MAX);
+        let (requests, rx) = mpsc::channel(REQUESTS_MAX);
         requests.try_send(request).map_err(|_| Error::TooManyRequests)?;
-        let answers =
-            self.passage.stream_there(source_client::WATCH, ReceiverStream::new(sent)).await?;
-        self.there = Some((requests, answers));
+        let stream =
+            self.router.forward_stream(source_client::WATCH, ReceiverStream::new(rx)).await?;
+        self.upstream = Some((requests, stream));
         Ok(())
     }
 
     /// Chooses the cluster and id of a new watcher, or returns the cancel reason.
-    fn place(
+    fn assign(
         &mut self,
         mut create: WatchCreateRequest,
     ) -> Result<(Side, WatchCreateRequest), String> {
-        let side = self.passage.side(&create).map_err(|error| status::as_reason(&error.into()))?;
+        let side =
+            self.router.side(&create).map_err(|error| status::cancel_reason(&error.into()))?;
         if self.watchers.contains_key(&create.watch_id) {
             return Err(DUPLICATE_ID.to_owned());
         }
@@ -118,50 +119,50 @@ impl Sides {
     ///
     /// # Errors
     /// Fails if that stream has closed or the migration was deleted.
-    pub(super) async fn next_there(&mut self) -> Result<WatchResponse, Error> {
-        let Some((_, answers)) = &mut self.there else { return std::future::pending().await };
+    pub(super) async fn next_from_source(&mut self) -> Result<WatchResponse, Error> {
+        let Some((_, stream)) = &mut self.upstream else { return std::future::pending().await };
         let response = tokio::select! {
-            response = answers.expect_next() => response?,
-            () = self.passage.until_whole() => {
-                return Err(Error::Rejected(Rejection::Connection(Refused::Changed)));
+            response = stream.expect_next() => response?,
+            () = self.router.wait_no_prefix() => {
+                return Err(Error::Rejected(Rejection::Connection(StandbyError::StageChanged)));
             }
         };
-        self.is_creating_there &= !response.created;
+        self.create_pending &= !response.created;
         Ok(response)
     }
 
     /// Tracks created and cancelled watchers, and limits progress notifications to `side`'s
     /// watchers.
-    pub(super) fn pass(
+    pub(super) fn translate(
         &mut self,
         side: Side,
         responses: impl IntoIterator<Item = WatchResponse>,
     ) -> VecDeque<WatchResponse> {
-        let other = if side == Side::Here { Side::There } else { Side::Here };
-        let mut passed = VecDeque::new();
+        let other = if side == Side::Local { Side::Source } else { Side::Local };
+        let mut output = VecDeque::new();
         for response in responses {
             match response {
                 WatchResponse { canceled: true, watch_id, .. } => {
-                    self.watchers.retain(|id, of| (*id, *of) != (watch_id, side));
+                    self.watchers.retain(|id, owner| (*id, *owner) != (watch_id, side));
                 }
                 WatchResponse { created: true, watch_id, .. } => {
                     self.watchers.insert(watch_id, side);
                 }
-                WatchResponse { watch_id: NO_WATCHER, .. } if self.has(other) => {
-                    let own = self.watchers.iter().filter(|(_, of)| **of == side);
-                    passed.extend(
+                WatchResponse { watch_id: INVALID_WATCH_ID, .. } if self.has(other) => {
+                    let own = self.watchers.iter().filter(|(_, owner)| **owner == side);
+                    output.extend(
                         own.map(|(id, _)| WatchResponse { watch_id: *id, ..response.clone() }),
                     );
                     continue;
                 }
                 _ => {}
             }
-            passed.push_back(response);
+            output.push_back(response);
         }
-        passed
+        output
     }
 
     fn has(&self, side: Side) -> bool {
-        self.watchers.values().any(|of| *of == side)
+        self.watchers.values().any(|owner| *owner == side)
     }
 }

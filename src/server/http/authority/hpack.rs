@@ -149,7 +149,7 @@ impl<'a> Field<'a> {
             0x20.. => Kind::SizeUpdate,
             _ => Kind::Literal,
         };
-        let index = integer(block, kind.index_bits())?;
+        let index = get_integer(block, kind.index_bits())?;
         let after_index = *block;
         let has_value = matches!(kind, Kind::LiteralWithIndexing | Kind::Literal);
         let name = if has_value && index == 0 { Some(Literal::parse(block)?) } else { None };
@@ -170,7 +170,7 @@ struct Literal<'a> {
 impl<'a> Literal<'a> {
     fn parse(block: &mut &'a [u8]) -> Option<Literal<'a>> {
         let is_huffman = block.first()? & 0x80 != 0;
-        let length = integer(block, 7)?;
+        let length = get_integer(block, 7)?;
         Some(Literal { bytes: block.split_off(..length)?, is_huffman })
     }
 
@@ -192,7 +192,7 @@ impl<'a> Literal<'a> {
 }
 
 /// Consumes an integer with a prefix of `bits` bits. Like `h2`, reads at most 5 bytes.
-fn integer(block: &mut &[u8], bits: u32) -> Option<usize> {
+fn get_integer(block: &mut &[u8], bits: u32) -> Option<usize> {
     let prefix_max = (1 << bits) - 1;
     let mut number = usize::from(*block.split_off_first()?) & prefix_max;
     if number < prefix_max {

@@ -18,13 +18,13 @@ fn connection(blocks: &[&[u8]]) -> Vec<u8> {
 
 /// Filters `input` in chunks of `size` bytes and returns the output.
 fn filtered(input: &[u8], size: usize) -> Vec<u8> {
-    let (mut requests, mut output) = (Requests::default(), Vec::new());
-    for piece in input.chunks(size) {
-        output.extend(&piece[..requests.filter(piece)]);
-        while !requests.output.is_empty() {
+    let (mut filter, mut output) = (AuthorityFilter::default(), Vec::new());
+    for chunk in input.chunks(size) {
+        output.extend(&chunk[..filter.filter(chunk)]);
+        while !filter.output.is_empty() {
             let mut space = [0; 70];
             let mut buffer = ReadBuf::new(&mut space);
-            requests.read(&mut buffer);
+            filter.read(&mut buffer);
             output.extend(buffer.filled());
         }
     }
@@ -44,7 +44,7 @@ fn check_blocks(input: &[&[u8]], expected: &[&[u8]]) {
 }
 
 #[test]
-fn an_invalid_authority_is_removed_in_every_representation() {
+fn removes_invalid_authority_in_every_representation() {
     for field in [
         &b"\x81"[..],
         b"\x01\x00",
@@ -63,7 +63,7 @@ fn an_invalid_authority_is_removed_in_every_representation() {
 }
 
 #[test]
-fn references_follow_the_entries_that_remain() {
+fn reindexes_after_removed_entry() {
     // The client's table becomes 62 `c: d`, 63 `:authority: #`, 64 `a: b`.
     let (first, first_kept) =
         (b"\x40\x01a\x01b\x41\x01#\x40\x01c\x01d", b"\x40\x01a\x01b\x40\x01c\x01d");
@@ -83,12 +83,12 @@ fn references_follow_the_entries_that_remain() {
 fn valid_requests_are_not_copied() {
     let host = b"\x83\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
     let input = connection(&[host, b"\x83\xbe", b"\x01\x0a[::1]:2379", b"\x83"]);
-    assert_eq!(Requests::default().filter(&input), input.len());
+    assert_eq!(AuthorityFilter::default().filter(&input), input.len());
     check(&input, &input);
 }
 
 #[test]
-fn a_block_is_joined_and_keeps_its_priority() {
+fn joins_continuations_and_keeps_priority() {
     let input = [
         PREFACE,
         &frame(HEADERS, PADDED | PRIORITY | 1, b"\x02\0\0\0\0\x09\x83\x41\x03a\0\0"),
@@ -100,7 +100,7 @@ fn a_block_is_joined_and_keeps_its_priority() {
 }
 
 #[test]
-fn a_large_block_is_split_into_frames_that_the_server_accepts() {
+fn splits_large_block_at_max_frame_size() {
     let full = [0x83; FRAME_BYTES_MAX];
     let frames = |last: &[u8]| {
         [PREFACE, &frame(HEADERS, 1, &full), &frame(CONTINUATION, END_HEADERS, last)].concat()
@@ -109,7 +109,7 @@ fn a_large_block_is_split_into_frames_that_the_server_accepts() {
 }
 
 #[test]
-fn a_malformed_or_endless_block_ends_the_connection() {
+fn malformed_or_oversized_block_closes_connection() {
     let open = frame(HEADERS, 0, b"\x83");
     for frames in [
         frame(HEADERS, END_HEADERS, b"\x41\x05a"),
@@ -127,18 +127,18 @@ fn a_malformed_or_endless_block_ends_the_connection() {
 }
 
 #[test]
-fn other_protocols_bypass_the_filter() {
+fn other_protocols_bypass_filter() {
     for text in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"PRI * HTTP/2.0\r\n\r\nSX\0\0\x01\x01\x04"] {
         check(text, text);
-        let mut requests = Requests::default();
-        assert_eq!(requests.filter(text), text.len());
-        assert!(requests.is_finished());
+        let mut filter = AuthorityFilter::default();
+        assert_eq!(filter.filter(text), text.len());
+        assert!(filter.is_finished());
     }
 }
 
 #[test]
-fn huffman_code_is_decoded_as_in_the_rfc() {
-    let decoded = |bytes: &[u8]| huffman::decode(bytes).map(|it| String::from_utf8(it).unwrap());
+fn decodes_rfc_huffman_examples() {
+    let decoded = |bytes: &[u8]| huffman::decode(bytes).map(|s| String::from_utf8(s).unwrap());
     assert_eq!(decoded(huffman::AUTHORITY_NAME).unwrap(), ":authority");
     assert_eq!(decoded(b"\xa8\xeb\x10\x64\x9c\xbf").unwrap(), "no-cache");
     assert_eq!(decoded(b"\xff\xdf").unwrap(), "[");

@@ -21,14 +21,14 @@ use tonic::{
 
 use super::{
     Gateway, Method,
-    error::Failure,
-    json::{self, Json, Objects},
-    metadata, page,
+    error::GatewayError,
+    json::{self, Json, JsonSplitter},
+    json_response, metadata,
 };
 use crate::grpc::for_gateway;
 
 /// The default and maximum timeout.
-const FOREVER: Duration = Duration::from_hours(24 * 365);
+const TIMEOUT_MAX: Duration = Duration::from_hours(24 * 365);
 
 pub(super) struct Call {
     metadata: MetadataMap,
@@ -37,9 +37,9 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn of(request: &Request) -> Result<Call, Failure> {
-        let timeout = metadata::timeout(request.headers())?.unwrap_or(FOREVER).min(FOREVER);
-        let metadata = metadata::of_request(request.headers())?;
+    pub(super) fn new(request: &Request) -> Result<Call, GatewayError> {
+        let timeout = metadata::timeout(request.headers())?.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
+        let metadata = metadata::from_request(request.headers())?;
         let extensions = for_gateway(request.extensions());
         Ok(Call { metadata, extensions, deadline: Instant::now() + timeout })
     }
@@ -49,13 +49,13 @@ impl Call {
         gateway: &Gateway,
         method: &Method,
         body: Body,
-    ) -> Result<Response, Failure> {
-        let (deadline, request) = self.one(gateway, method, body).await?;
+    ) -> Result<Response, GatewayError> {
+        let (deadline, request) = self.read_request(gateway, method, body).await?;
         let mut client = gateway.client();
-        let answer = client.unary(request, method.path.clone(), Raw);
-        let (told, message, _) = in_time(deadline, answer).await?.into_parts();
-        let mut response = page(to_json(&written(&method.response, message)?)?);
-        metadata::to_response(&told, response.headers_mut());
+        let reply = client.unary(request, method.path.clone(), RawCodec);
+        let (meta, message, _) = with_deadline(deadline, reply).await?.into_parts();
+        let mut response = json_response(to_json(&decode(&method.response, message)?)?);
+        metadata::to_response(&meta, response.headers_mut());
         Ok(response)
     }
 
@@ -64,37 +64,37 @@ impl Call {
         gateway: &Gateway,
         method: &Method,
         body: Body,
-    ) -> Result<Response, Failure> {
-        let (deadline, request) = self.one(gateway, method, body).await?;
+    ) -> Result<Response, GatewayError> {
+        let (deadline, request) = self.read_request(gateway, method, body).await?;
         let mut client = gateway.client();
-        let answer = client.server_streaming(request, method.path.clone(), Raw);
-        Ok(streamed(in_time(deadline, answer).await, &method.response, deadline).await)
+        let reply = client.server_streaming(request, method.path.clone(), RawCodec);
+        Ok(respond(with_deadline(deadline, reply).await, &method.response, deadline).await)
     }
 
     /// Runs a bidirectional stream. An invalid request half-closes it.
-    pub(super) async fn both_ways(
+    pub(super) async fn bidi_stream(
         self,
         gateway: &Gateway,
         method: Arc<Method>,
         body: Body,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, GatewayError> {
         let mut client = gateway.client();
         let requests = requests(body, method.clone(), gateway.json_bytes_max);
         let request = self.request(requests);
-        let answer = client.streaming(request, method.path.clone(), Raw);
-        let answer = in_time(self.deadline, answer).await;
-        Ok(streamed(answer, &method.response, self.deadline).await)
+        let reply = client.streaming(request, method.path.clone(), RawCodec);
+        let reply = with_deadline(self.deadline, reply).await;
+        Ok(respond(reply, &method.response, self.deadline).await)
     }
 
     /// Reads the single message of a request.
-    async fn one(
+    async fn read_request(
         self,
         gateway: &Gateway,
         method: &Method,
         body: Body,
-    ) -> Result<(Instant, tonic::Request<Bytes>), Failure> {
+    ) -> Result<(Instant, tonic::Request<Bytes>), GatewayError> {
         let body = axum::body::to_bytes(body, gateway.json_bytes_max).await.map_err(|_| {
-            Failure::new(Code::ResourceExhausted, "grpc: received message larger than max")
+            GatewayError::new(Code::ResourceExhausted, "grpc: received message larger than max")
         })?;
         let message = read(method, &body)?;
         let request = self.request(message);
@@ -113,24 +113,24 @@ impl Gateway {
     }
 }
 
-async fn in_time<T>(
+async fn with_deadline<T>(
     deadline: Instant,
-    answer: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Failure> {
-    let too_late = || Failure::new(Code::DeadlineExceeded, "context deadline exceeded");
+    reply: impl Future<Output = Result<T, Status>>,
+) -> Result<T, GatewayError> {
+    let expired = || GatewayError::new(Code::DeadlineExceeded, "context deadline exceeded");
     if deadline <= Instant::now() {
-        return Err(too_late());
+        return Err(expired());
     }
-    Ok(timeout_at(deadline, answer).await.map_err(|_| too_late())??)
+    Ok(timeout_at(deadline, reply).await.map_err(|_| expired())??)
 }
 
 /// Converts a JSON body to protobuf. An empty body is an empty message.
-fn read(method: &Method, body: &[u8]) -> Result<Bytes, Failure> {
+fn read(method: &Method, body: &[u8]) -> Result<Bytes, GatewayError> {
     if body.trim_ascii().is_empty() {
         return Ok(Bytes::new());
     }
     let message = json::read(&method.request, body);
-    Ok(message.map_err(|text| Failure::new(Code::InvalidArgument, text))?.into())
+    Ok(message.map_err(|text| GatewayError::new(Code::InvalidArgument, text))?.into())
 }
 
 /// Parses a stream of JSON requests, stopping at the first malformed one.
@@ -139,28 +139,28 @@ fn requests(
     method: Arc<Method>,
     json_bytes_max: usize,
 ) -> impl Stream<Item = Bytes> + Send + 'static {
-    struct Reading {
+    struct State {
         body: BodyDataStream,
-        objects: Objects,
+        objects: JsonSplitter,
         method: Arc<Method>,
     }
-    let reading = Reading { body: body.into_data_stream(), objects: Objects::default(), method };
-    stream::unfold(reading, move |mut reading| async move {
+    let state = State { body: body.into_data_stream(), objects: JsonSplitter::default(), method };
+    stream::unfold(state, move |mut state| async move {
         loop {
-            if let Some(object) = reading.objects.next() {
-                return match json::read(&reading.method.request, &object) {
-                    Ok(message) => Some((Bytes::from(message), reading)),
+            if let Some(object) = state.objects.next() {
+                return match json::read(&state.method.request, &object) {
+                    Ok(message) => Some((Bytes::from(message), state)),
                     Err(error) => {
                         tracing::debug!(error, "failed to parse gateway stream request");
                         None
                     }
                 };
             }
-            if reading.objects.waiting() > json_bytes_max {
+            if state.objects.buffered() > json_bytes_max {
                 return None;
             }
-            match reading.body.next().await {
-                Some(Ok(chunk)) => reading.objects.push(&chunk),
+            match state.body.next().await {
+                Some(Ok(chunk)) => state.objects.push(&chunk),
                 Some(Err(_)) | None => return None,
             }
         }
@@ -170,92 +170,92 @@ fn requests(
 /// Builds a streaming response: one line per message, and a last line for any error.
 ///
 /// As in etcd, the headers wait for the first message, so that an early error sets the HTTP status.
-async fn streamed(
-    answer: Result<tonic::Response<Streaming<Bytes>>, Failure>,
-    kind: &MessageDescriptor,
+async fn respond(
+    reply: Result<tonic::Response<Streaming<Bytes>>, GatewayError>,
+    desc: &MessageDescriptor,
     deadline: Instant,
 ) -> Response {
-    let (told, messages, _) = match answer {
-        Ok(answer) => answer.into_parts(),
-        Err(failure) => return failed(&failure),
+    let (meta, messages, _) = match reply {
+        Ok(reply) => reply.into_parts(),
+        Err(err) => return stream_error(&err),
     };
-    let mut lines = Box::pin(lines(messages, kind.clone(), deadline));
+    let mut lines = Box::pin(lines(messages, desc.clone(), deadline));
     let mut response = match lines.next().await {
         Some(Ok(first)) => {
-            let rest = lines.map(|line| line.unwrap_or_else(|failure| failure.line()));
+            let rest = lines.map(|line| line.unwrap_or_else(|err| err.line()));
             let lines = stream::once(async { first }).chain(rest);
-            page(Body::from_stream(lines.map(Ok::<_, Infallible>)))
+            json_response(Body::from_stream(lines.map(Ok::<_, Infallible>)))
         }
-        Some(Err(failure)) => failed(&failure),
+        Some(Err(err)) => stream_error(&err),
         None => return Response::default(),
     };
-    metadata::to_response(&told, response.headers_mut());
+    metadata::to_response(&meta, response.headers_mut());
     response
 }
 
 /// Builds the response for a stream that fails before its first message.
-fn failed(failure: &Failure) -> Response {
-    let mut response = page(Body::from(failure.line()));
-    *response.status_mut() = failure.status();
+fn stream_error(err: &GatewayError) -> Response {
+    let mut response = json_response(Body::from(err.line()));
+    *response.status_mut() = err.status();
     response
 }
 
 /// Converts messages to JSON lines, stopping after the first error.
 fn lines(
     messages: Streaming<Bytes>,
-    kind: MessageDescriptor,
+    desc: MessageDescriptor,
     deadline: Instant,
-) -> impl Stream<Item = Result<Vec<u8>, Failure>> + Send + 'static {
-    stream::unfold(Some((messages, kind)), move |reading| async move {
-        let (mut messages, kind) = reading?;
-        let next = in_time(deadline, messages.message()).await;
-        match next.and_then(|next| next.map(|message| line(&kind, message)).transpose()) {
+) -> impl Stream<Item = Result<Vec<u8>, GatewayError>> + Send + 'static {
+    stream::unfold(Some((messages, desc)), move |state| async move {
+        let (mut messages, desc) = state?;
+        let next = with_deadline(deadline, messages.message()).await;
+        match next.and_then(|next| next.map(|message| line(&desc, message)).transpose()) {
             Ok(None) => None,
-            Ok(Some(line)) => Some((Ok(line), Some((messages, kind)))),
-            Err(failure) => Some((Err(failure), None)),
+            Ok(Some(line)) => Some((Ok(line), Some((messages, desc)))),
+            Err(err) => Some((Err(err), None)),
         }
     })
 }
 
-fn line(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Failure> {
+fn line(desc: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, GatewayError> {
     #[derive(Serialize)]
     struct Line {
         result: Json,
     }
-    let mut line = to_json(&Line { result: written(kind, message)? })?;
+    let mut line = to_json(&Line { result: decode(desc, message)? })?;
     line.push(b'\n');
     Ok(line)
 }
 
-fn written(kind: &MessageDescriptor, message: Bytes) -> Result<Json, Failure> {
-    let json = Json::of(kind, message);
-    json.ok_or_else(|| Failure::new(Code::Internal, "failed to decode response"))
+fn decode(desc: &MessageDescriptor, message: Bytes) -> Result<Json, GatewayError> {
+    let json = Json::decode(desc, message);
+    json.ok_or_else(|| GatewayError::new(Code::Internal, "failed to decode response"))
 }
 
-fn to_json(of: &impl Serialize) -> Result<Vec<u8>, Failure> {
-    serde_json::to_vec(of).map_err(|error| Failure::new(Code::Internal, error.to_string()))
+fn to_json(value: &impl Serialize) -> Result<Vec<u8>, GatewayError> {
+    serde_json::to_vec(value).map_err(|error| GatewayError::new(Code::Internal, error.to_string()))
 }
 
 /// A codec that passes encoded messages through unchanged.
 #[derive(Clone, Copy)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
-    type Encoder = Raw;
-    type Decoder = Raw;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
 
-    fn encoder(&mut self) -> Raw {
-        Raw
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
-    fn decoder(&mut self) -> Raw {
-        Raw
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -265,7 +265,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 /// The status of a failed RPC, or of a request that was rejected before it became one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Failure {
+pub(super) struct GatewayError {
     #[serde(serialize_with = "number")]
     code: Code,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -20,13 +20,13 @@ fn number<S: serde::Serializer>(code: &Code, serializer: S) -> Result<S::Ok, S::
     serializer.serialize_i32((*code).into())
 }
 
-impl Failure {
-    pub(super) fn new(code: Code, message: impl Into<String>) -> Failure {
-        Failure { code, message: message.into() }
+impl GatewayError {
+    pub(super) fn new(code: Code, message: impl Into<String>) -> GatewayError {
+        GatewayError { code, message: message.into() }
     }
 
     /// Renders the error as a complete response.
-    pub(super) fn page(&self) -> Response {
+    pub(super) fn response(&self) -> Response {
         let mut response = (self.status(), json(self)).into_response();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -42,7 +42,7 @@ impl Failure {
     pub(super) fn line(&self) -> Vec<u8> {
         #[derive(Serialize)]
         struct Line<'a> {
-            error: &'a Failure,
+            error: &'a GatewayError,
         }
         let mut line = json(&Line { error: self });
         line.push(b'\n');
@@ -71,14 +71,14 @@ impl Failure {
     }
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Failure {
-        Failure::new(status.code(), status.message())
+impl From<Status> for GatewayError {
+    fn from(status: Status) -> GatewayError {
+        GatewayError::new(status.code(), status.message())
     }
 }
 
-fn json(of: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(of).expect("serialization cannot fail")
+fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("serialization cannot fail")
 }
 
 #[cfg(test)]
@@ -86,26 +86,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_code_has_the_http_status_of_grpc_gateway() {
+    fn maps_codes_like_grpc_gateway() {
         let expected =
             [200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
         for (code, status) in (0..).zip(expected) {
-            let failure = Failure::new(Code::from_i32(code), "");
-            assert_eq!(failure.status().as_u16(), status, "{code}");
+            let err = GatewayError::new(Code::from_i32(code), "");
+            assert_eq!(err.status().as_u16(), status, "{code}");
         }
     }
 
     #[tokio::test]
-    async fn a_failure_is_a_code_and_a_message() {
-        let failure = Failure::new(Code::Unauthenticated, "etcdserver: invalid auth token");
-        let page = failure.page();
-        assert_eq!(page.status(), StatusCode::UNAUTHORIZED);
-        assert_eq!(page.headers()["www-authenticate"], "etcdserver: invalid auth token");
-        assert_eq!(page.headers()["content-type"], "application/json");
+    async fn serializes_code_and_message() {
+        let err = GatewayError::new(Code::Unauthenticated, "etcdserver: invalid auth token");
+        let resp = err.response();
+        assert_eq!(resp.status(), StatusCode::UNAUTHORIZED);
+        assert_eq!(resp.headers()["www-authenticate"], "etcdserver: invalid auth token");
+        assert_eq!(resp.headers()["content-type"], "application/json");
         let json = r#"{"code":16,"message":"etcdserver: invalid auth token"}"#;
-        let body = axum::body::to_bytes(page.into_body(), usize::MAX).await.unwrap();
+        let body = axum::body::to_bytes(resp.into_body(), usize::MAX).await.unwrap();
         assert_eq!(body, json);
-        assert_eq!(failure.line(), format!("{{\"error\":{json}}}\n").into_bytes());
-        assert_eq!(Failure::new(Code::Unknown, "").line(), b"{\"error\":{\"code\":2}}\n");
+        assert_eq!(err.line(), format!("{{\"error\":{json}}}\n").into_bytes());
+        assert_eq!(GatewayError::new(Code::Unknown, "").line(), b"{\"error\":{\"code\":2}}\n");
     }
 }

@@ -17,23 +17,23 @@ const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(f
 ///
 /// The error is a message for the client. Field errors share only their prefix with protojson's,
 /// whose wording deliberately varies between builds.
-pub(super) fn read(kind: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
+pub(super) fn read(desc: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
     // Syntax errors anywhere in the value take precedence over field errors.
     let mut value = serde_json::Deserializer::from_slice(json);
-    IgnoredAny::deserialize(&mut value).map_err(|error| bad_syntax(&error, json))?;
+    IgnoredAny::deserialize(&mut value).map_err(|error| syntax_error(&error, json))?;
     let mut value = serde_json::Deserializer::from_slice(json);
-    DynamicMessage::deserialize_with_options(kind.clone(), &mut value, &READ)
+    DynamicMessage::deserialize_with_options(desc.clone(), &mut value, &READ)
         .map(|message| message.encode_to_vec())
         .map_err(|error| format!("proto: {error}"))
 }
 
 /// Formats a syntax error as Go's JSON scanner does.
-fn bad_syntax(error: &serde_json::Error, json: &[u8]) -> String {
+fn syntax_error(error: &serde_json::Error, json: &[u8]) -> String {
     if error.classify() == Category::Eof {
         return "unexpected EOF".to_owned();
     }
     let text = error.to_string();
-    let what = match text.split(" at line ").next().unwrap_or_default() {
+    let context = match text.split(" at line ").next().unwrap_or_default() {
         "expected `:`" => "after object key",
         "expected `,` or `}`" => "after object key:value pair",
         "expected `,` or `]`" => "after array element",
@@ -42,7 +42,7 @@ fn bad_syntax(error: &serde_json::Error, json: &[u8]) -> String {
         other => return format!("invalid JSON: {other}"),
     };
     match character(error, json) {
-        Some(character) => format!("invalid character {} {what}", quoted(character)),
+        Some(character) => format!("invalid character {} {context}", quoted(character)),
         None => format!("invalid JSON: {text}"),
     }
 }
@@ -67,8 +67,8 @@ pub(super) struct Json(DynamicMessage);
 
 impl Json {
     /// Returns `None` if `message` does not match `desc`, which indicates a bug.
-    pub(super) fn of(kind: &MessageDescriptor, message: bytes::Bytes) -> Option<Json> {
-        DynamicMessage::decode(kind.clone(), message).ok().map(Json)
+    pub(super) fn decode(desc: &MessageDescriptor, message: bytes::Bytes) -> Option<Json> {
+        DynamicMessage::decode(desc.clone(), message).ok().map(Json)
     }
 }
 
@@ -84,29 +84,29 @@ impl Serialize for Json {
 
 /// Splits a byte stream into consecutive JSON objects.
 #[derive(Default)]
-pub(super) struct Objects {
+pub(super) struct JsonSplitter {
     buffer: BytesMut,
     /// Bytes of the buffer that have been scanned.
-    seen: usize,
+    scanned: usize,
     depth: usize,
     in_string: bool,
     escaped: bool,
 }
 
-impl Objects {
+impl JsonSplitter {
     pub(super) fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
     /// Returns the number of buffered bytes.
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn buffered(&self) -> usize {
         self.buffer.len()
     }
 
     /// Returns the next complete object, or the whole buffer if it cannot start an object.
     pub(super) fn next(&mut self) -> Option<Vec<u8>> {
-        while let Some(byte) = self.buffer.get(self.seen) {
-            self.seen += 1;
+        while let Some(byte) = self.buffer.get(self.scanned) {
+            self.scanned += 1;
             match (self.in_string, byte) {
                 (true, _) if self.escaped => self.escaped = false,
                 (true, b'\\') => self.escaped = true,
@@ -115,10 +115,10 @@ impl Objects {
                 (false, b'}' | b']') if self.depth > 1 => self.depth -= 1,
                 (false, b'}') if self.depth == 1 => {
                     self.depth = 0;
-                    return Some(self.buffer.split_to(std::mem::take(&mut self.seen)).to_vec());
+                    return Some(self.buffer.split_to(std::mem::take(&mut self.scanned)).to_vec());
                 }
                 (false, byte) if self.depth == 0 && !byte.is_ascii_whitespace() => {
-                    self.seen = 0;
+                    self.scanned = 0;
                     return Some(std::mem::take(&mut self.buffer).to_vec());
                 }
                 _ => {}
@@ -136,23 +136,23 @@ mod tests {
     use super::*;
     use base::proto::{CLIENT_API, etcdserverpb as pb};
 
-    fn kind(name: &str) -> MessageDescriptor {
+    fn desc(name: &str) -> MessageDescriptor {
         let pool = DescriptorPool::decode(CLIENT_API).unwrap();
         pool.get_message_by_name(&format!("etcdserverpb.{name}")).unwrap()
     }
 
     #[track_caller]
-    fn reads<M: prost::Message + Default + PartialEq + std::fmt::Debug>(
+    fn assert_parses<M: prost::Message + Default + PartialEq + std::fmt::Debug>(
         name: &str,
         json: &str,
         expected: M,
     ) {
-        let bytes = read(&kind(name), json.as_bytes()).unwrap();
+        let bytes = read(&desc(name), json.as_bytes()).unwrap();
         assert_eq!(M::decode(&bytes[..]).unwrap(), expected, "{json}");
     }
 
     #[test]
-    fn a_request_reads_as_protojson_says() {
+    fn parses_requests_like_protojson() {
         let foo = pb::RangeRequest { key: "foo".into(), limit: 2, ..Default::default() };
         for json in [
             r#"{"key":"Zm9v","limit":"2"}"#,
@@ -160,16 +160,20 @@ mod tests {
             r#"{"limit":2.0,"key":"Zm9v","no_such_field":{"a":[1]}} and more"#,
             r#"{"key":"Zm9v","limit":2,"sort_order":"NO_SUCH_ORDER","range_end":null}"#,
         ] {
-            reads("RangeRequest", json, foo.clone());
+            assert_parses("RangeRequest", json, foo.clone());
         }
         let sorted = pb::RangeRequest { sort_order: 2, keys_only: true, ..Default::default() };
-        reads("RangeRequest", r#"{"sort_order":"DESCEND","keysOnly":true}"#, sorted.clone());
-        reads("RangeRequest", r#"{"sortOrder":2,"keys_only":true}"#, sorted);
-        let odd = pb::RangeRequest { key: vec![0xff, 0xef].into(), ..Default::default() };
+        assert_parses(
+            "RangeRequest",
+            r#"{"sort_order":"DESCEND","keysOnly":true}"#,
+            sorted.clone(),
+        );
+        assert_parses("RangeRequest", r#"{"sortOrder":2,"keys_only":true}"#, sorted);
+        let binary = pb::RangeRequest { key: vec![0xff, 0xef].into(), ..Default::default() };
         for json in [r#"{"key":"/+8="}"#, r#"{"key":"_-8="}"#, r#"{"key":"_-8"}"#] {
-            reads("RangeRequest", json, odd.clone());
+            assert_parses("RangeRequest", json, binary.clone());
         }
-        reads(
+        assert_parses(
             "LeaseGrantRequest",
             r#"{"TTL":"-1","ID":7}"#,
             pb::LeaseGrantRequest { ttl: -1, id: 7 },
@@ -177,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_told_in_gos_words() {
+    fn reports_errors_like_go() {
         for (json, text) in [
             ("{", "unexpected EOF"),
             ("x", "invalid character 'x' looking for beginning of value"),
@@ -190,7 +194,7 @@ mod tests {
             ("{key:\"AA\"}", "invalid character 'k' looking for beginning of object key string"),
             ("[1 2]", "invalid character '2' after array element"),
         ] {
-            assert_eq!(read(&kind("RangeRequest"), json.as_bytes()).unwrap_err(), text, "{json}");
+            assert_eq!(read(&desc("RangeRequest"), json.as_bytes()).unwrap_err(), text, "{json}");
         }
         for json in [
             "null",
@@ -202,15 +206,15 @@ mod tests {
             r#"{"limit":"9223372036854775808"}"#,
             r#"{"serializable":"true"}"#,
         ] {
-            let error = read(&kind("RangeRequest"), json.as_bytes()).unwrap_err();
+            let error = read(&desc("RangeRequest"), json.as_bytes()).unwrap_err();
             assert!(error.starts_with("proto: "), "{json}: {error}");
         }
         let both = r#"{"success":[{"request_range":{},"request_put":{}}]}"#;
-        assert!(read(&kind("TxnRequest"), both.as_bytes()).is_err());
+        assert!(read(&desc("TxnRequest"), both.as_bytes()).is_err());
     }
 
     #[test]
-    fn a_response_is_written_as_etcd_writes_it() {
+    fn serializes_responses_like_etcd() {
         let header =
             pb::ResponseHeader { cluster_id: u64::MAX, revision: -1, ..Default::default() };
         let downgrade_info = Some(pb::DowngradeInfo::default());
@@ -222,7 +226,7 @@ mod tests {
             downgrade_info,
             ..Default::default()
         };
-        let json = Json::of(&kind("StatusResponse"), status.encode_to_vec().into()).unwrap();
+        let json = Json::decode(&desc("StatusResponse"), status.encode_to_vec().into()).unwrap();
         let expected = concat!(
             r#"{"header":{"cluster_id":"18446744073709551615","revision":"-1"},"#,
             r#""dbSize":"9007199254740992","errors":["a<b"],"isLearner":true,"downgradeInfo":{}}"#,
@@ -233,38 +237,38 @@ mod tests {
             pb::AlarmMember { member_id: 2, alarm: 77 },
         ];
         let alarms = pb::AlarmResponse { header: None, alarms };
-        let json = Json::of(&kind("AlarmResponse"), alarms.encode_to_vec().into()).unwrap();
+        let json = Json::decode(&desc("AlarmResponse"), alarms.encode_to_vec().into()).unwrap();
         let expected =
             r#"{"alarms":[{"memberID":"1","alarm":"CORRUPT"},{"memberID":"2","alarm":77}]}"#;
         assert_eq!(serde_json::to_string(&json).unwrap(), expected);
     }
 
     #[test]
-    fn objects_are_found_wherever_the_stream_is_cut() {
+    fn splits_objects_at_any_chunk_size() {
         let stream = br#" {"a":{"b":["}\"]",{}]}}{}
             {"c":1} x{}"#;
         let expected = [r#"{"a":{"b":["}\"]",{}]}}"#, "{}", r#"{"c":1}"#, "x{}"];
         for size in 1..=stream.len() {
-            let mut objects = Objects::default();
-            let mut found = Vec::new();
+            let mut objects = JsonSplitter::default();
+            let mut output = Vec::new();
             for chunk in stream.chunks(size) {
                 objects.push(chunk);
                 while let Some(object) = objects.next() {
-                    found.push(String::from_utf8(object).unwrap().trim().to_owned());
+                    output.push(String::from_utf8(object).unwrap().trim().to_owned());
                 }
             }
             // Nothing after an invalid object is scanned.
-            assert_eq!(&found[..3], &expected[..3], "chunks of {size}");
-            assert!(found[3].starts_with('x'), "chunks of {size}");
+            assert_eq!(&output[..3], &expected[..3], "chunks of {size}");
+            assert!(output[3].starts_with('x'), "chunks of {size}");
         }
     }
 
     #[test]
-    fn an_object_that_does_not_end_is_left_over() {
-        let mut objects = Objects::default();
+    fn incomplete_object_stays_buffered() {
+        let mut objects = JsonSplitter::default();
         objects.push(b"{}{\"a\":[}");
         assert_eq!(objects.next().unwrap(), b"{}");
         assert_eq!(objects.next(), None);
-        assert_eq!(objects.waiting(), 7);
+        assert_eq!(objects.buffered(), 7);
     }
 }

@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use base64::{Engine, engine::general_purpose};
 use tonic::{Code, metadata::MetadataMap};
 
-use super::error::Failure;
+use super::error::GatewayError;
 
 /// Prefix of headers that hold metadata, in both directions.
 const METADATA: &str = "grpc-metadata-";
@@ -62,26 +62,26 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// Builds the metadata of an RPC from the HTTP request headers.
-pub(super) fn of_request(headers: &HeaderMap) -> Result<MetadataMap, Failure> {
+pub(super) fn from_request(headers: &HeaderMap) -> Result<MetadataMap, GatewayError> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let permanent = PERMANENT_HEADERS.contains(&name.as_str());
         if *name == header::AUTHORIZATION {
             metadata.append(header::AUTHORIZATION, value.clone());
         }
-        let told = match name.as_str().strip_prefix(METADATA) {
-            Some(told) if !RESERVED.contains(&told) => told.to_owned(),
+        let key = match name.as_str().strip_prefix(METADATA) {
+            Some(key) if !RESERVED.contains(&key) => key.to_owned(),
             None if permanent => format!("{PERMANENT}{name}"),
             Some(_) | None => continue,
         };
         // Stripping the prefix may leave an invalid name.
-        let Ok(told) = HeaderName::try_from(told) else { continue };
-        if told.as_str().ends_with("-bin") {
+        let Ok(key) = HeaderName::try_from(key) else { continue };
+        if key.as_str().ends_with("-bin") {
             check_base64(name, value)?;
         } else if !value.as_bytes().iter().all(|byte| matches!(byte, 0x20..=0x7e)) {
             continue;
         }
-        metadata.append(told, value.clone());
+        metadata.append(key, value.clone());
     }
     if let Some(host) = headers.get(&FORWARDED_HOST).or_else(|| headers.get(header::HOST)) {
         metadata.insert(FORWARDED_HOST, host.clone());
@@ -92,7 +92,7 @@ pub(super) fn of_request(headers: &HeaderMap) -> Result<MetadataMap, Failure> {
     Ok(MetadataMap::from_headers(metadata))
 }
 
-fn check_base64(name: &HeaderName, value: &HeaderValue) -> Result<(), Failure> {
+fn check_base64(name: &HeaderName, value: &HeaderValue) -> Result<(), GatewayError> {
     let engine = if value.len().is_multiple_of(4) {
         general_purpose::STANDARD
     } else {
@@ -102,19 +102,19 @@ fn check_base64(name: &HeaderName, value: &HeaderValue) -> Result<(), Failure> {
         Ok(_) => Ok(()),
         Err(error) => {
             let message = format!("invalid binary header {name}: illegal base64 data: {error}");
-            Err(Failure::new(Code::InvalidArgument, message))
+            Err(GatewayError::new(Code::InvalidArgument, message))
         }
     }
 }
 
 /// Returns the client's `grpc-timeout`, if it is set and non-zero.
-pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Failure> {
+pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, GatewayError> {
     let Some(value) = headers.get("grpc-timeout").filter(|value| !value.is_empty()) else {
         return Ok(None);
     };
     let text = String::from_utf8_lossy(value.as_bytes());
     let parsed = parse_timeout(&text).ok_or_else(|| {
-        Failure::new(Code::InvalidArgument, format!("invalid grpc-timeout: {text}"))
+        GatewayError::new(Code::InvalidArgument, format!("invalid grpc-timeout: {text}"))
     })?;
     Ok(Some(parsed).filter(|timeout| !timeout.is_zero()))
 }
@@ -152,15 +152,15 @@ pub(super) fn to_response(metadata: &MetadataMap, headers: &mut HeaderMap) {
 mod tests {
     use super::*;
 
-    fn headers(of: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let pair = |(name, value): &(&'static str, &'static str)| {
             (HeaderName::from_static(name), HeaderValue::from_static(value))
         };
-        of.iter().map(pair).collect()
+        pairs.iter().map(pair).collect()
     }
 
     #[test]
-    fn a_call_is_told_what_is_meant_for_it() {
+    fn maps_request_headers_to_metadata() {
         let request = headers(&[
             ("host", "somewhere:2379"),
             ("authorization", "a.7"),
@@ -171,7 +171,7 @@ mod tests {
             ("grpc-metadata-x-bin", "/+8"),
             ("x-of-my-own", "1"),
         ]);
-        let metadata = of_request(&request).unwrap().into_headers();
+        let metadata = from_request(&request).unwrap().into_headers();
         let expected = headers(&[
             ("authorization", "a.7"),
             ("grpcgateway-authorization", "a.7"),
@@ -183,12 +183,12 @@ mod tests {
             ("x-forwarded-host", "somewhere:2379"),
         ]);
         assert_eq!(metadata, expected);
-        let bad = of_request(&headers(&[("grpc-metadata-x-bin", "***")]));
+        let bad = from_request(&headers(&[("grpc-metadata-x-bin", "***")]));
         assert_eq!(bad.unwrap_err().status(), 400);
     }
 
     #[test]
-    fn a_timeout_is_a_number_and_a_unit() {
+    fn parses_timeouts() {
         for (text, nanos) in [
             ("1n", Some(1)),
             ("2u", Some(2_000)),
@@ -211,18 +211,18 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_says_what_its_call_said() {
+    fn maps_response_metadata_to_headers() {
         let metadata = headers(&[
             ("content-type", "application/grpc"),
             ("grpc-status", "0"),
             ("x-applied-revision", "7"),
         ]);
-        let mut told = HeaderMap::new();
-        to_response(&MetadataMap::from_headers(metadata), &mut told);
+        let mut actual = HeaderMap::new();
+        to_response(&MetadataMap::from_headers(metadata), &mut actual);
         let expected = headers(&[
             ("grpc-metadata-content-type", "application/grpc"),
             ("grpc-metadata-x-applied-revision", "7"),
         ]);
-        assert_eq!(told, expected);
+        assert_eq!(actual, expected);
     }
 }

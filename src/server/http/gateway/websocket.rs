@@ -18,25 +18,24 @@ use futures::{SinkExt, StreamExt, stream::SplitStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Gateway, Messages};
+use super::{Arity, Gateway};
 
 /// Messages read ahead of the RPC. Further messages stay in the socket.
-const AHEAD_MAX: usize = 1;
+const READ_AHEAD: usize = 1;
 
 /// Headers of the upgrade request that are forwarded to the RPC.
 const FORWARDED: [HeaderName; 2] = [header::ORIGIN, header::REFERER];
 
-pub(super) fn is_asked(headers: &HeaderMap) -> bool {
+pub(super) fn is_upgrade(headers: &HeaderMap) -> bool {
     let has = |name: HeaderName, token: &str| {
         let values = headers.get_all(name).into_iter();
-        let mut tokens =
-            values.filter_map(|value| value.to_str().ok()).flat_map(|it| it.split(','));
-        tokens.any(|it| it.trim().eq_ignore_ascii_case(token))
+        let mut tokens = values.filter_map(|value| value.to_str().ok()).flat_map(|s| s.split(','));
+        tokens.any(|s| s.trim().eq_ignore_ascii_case(token))
     };
     has(header::CONNECTION, "upgrade") && has(header::UPGRADE, "websocket")
 }
 
-pub(super) async fn answer(gateway: Arc<Gateway>, request: Request) -> Response {
+pub(super) async fn handle(gateway: Arc<Gateway>, request: Request) -> Response {
     let (mut parts, _) = request.into_parts();
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
         Ok(upgrade) => upgrade,
@@ -51,7 +50,7 @@ pub(super) async fn answer(gateway: Arc<Gateway>, request: Request) -> Response 
     upgrade
         .protocols(["Bearer"])
         .max_message_size(gateway.json_bytes_max)
-        .on_upgrade(move |socket| converse(gateway, call, socket))
+        .on_upgrade(move |socket| relay(gateway, call, socket))
 }
 
 fn forwarded(headers: &HeaderMap) -> HeaderMap {
@@ -76,55 +75,53 @@ fn protocol(headers: &HeaderMap) -> Option<&str> {
 }
 
 fn cookie(headers: &HeaderMap) -> Option<&str> {
-    let cookies = headers.get_all(header::COOKIE).into_iter().filter_map(|it| it.to_str().ok());
-    let mut pairs = cookies.flat_map(|it| it.split(';')).filter_map(|it| it.split_once('='));
+    let cookies = headers.get_all(header::COOKIE).into_iter().filter_map(|s| s.to_str().ok());
+    let mut pairs = cookies.flat_map(|s| s.split(';')).filter_map(|s| s.split_once('='));
     pairs.find(|(name, _)| name.trim() == "token").map(|(_, value)| value.trim())
 }
 
 /// Relays messages until the response ends or the client disconnects.
-async fn converse(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
-    let (mut to, mut from) = socket.split();
-    let (pieces, taken) = mpsc::channel(AHEAD_MAX);
-    *call.body_mut() = match gateway.methods.get(call.uri().path()).map(|method| method.takes) {
-        Some(Messages::Stream) => {
-            Body::from_stream(ReceiverStream::new(taken).map(Ok::<_, Infallible>))
-        }
-        Some(Messages::One) => Body::from(next(&mut from).await.unwrap_or_default()),
+async fn relay(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
+    let (mut sink, mut source) = socket.split();
+    let (tx, rx) = mpsc::channel(READ_AHEAD);
+    *call.body_mut() = match gateway.methods.get(call.uri().path()).map(|method| method.input) {
+        Some(Arity::Stream) => Body::from_stream(ReceiverStream::new(rx).map(Ok::<_, Infallible>)),
+        Some(Arity::One) => Body::from(next(&mut source).await.unwrap_or_default()),
         None => Body::empty(),
     };
-    let answering = async {
-        let mut lines = gateway.answer(call).await.into_body().into_data_stream();
+    let send = async {
+        let mut lines = gateway.handle(call).await.into_body().into_data_stream();
         while let Some(Ok(line)) = lines.next().await {
             let line = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
-            if to.send(Message::Text(line.into())).await.is_err() {
+            if sink.send(Message::Text(line.into())).await.is_err() {
                 return;
             }
         }
         // The client may have disconnected already.
-        let _ = to.close().await;
+        let _ = sink.close().await;
     };
-    let listening = async {
-        while let Some(piece) = next(&mut from).await {
+    let receive = async {
+        while let Some(chunk) = next(&mut source).await {
             // Messages that arrive after the RPC has ended are ignored.
-            let _ = pieces.send(piece).await;
+            let _ = tx.send(chunk).await;
         }
     };
     tokio::select! {
-        () = answering => {}
-        () = listening => {}
+        () = send => {}
+        () = receive => {}
     }
 }
 
 /// Returns the next request line, or `None` once the client has disconnected.
-async fn next(from: &mut SplitStream<WebSocket>) -> Option<Bytes> {
+async fn next(source: &mut SplitStream<WebSocket>) -> Option<Bytes> {
     loop {
-        let piece = match from.next().await?.ok()? {
+        let chunk = match source.next().await?.ok()? {
             Message::Text(text) => Bytes::from(text),
             Message::Binary(bytes) => bytes,
             Message::Ping(_) | Message::Pong(_) => continue,
             Message::Close(_) => return None,
         };
-        return Some([piece.as_ref(), b"\n"].concat().into());
+        return Some([chunk.as_ref(), b"\n"].concat().into());
     }
 }
 
@@ -132,24 +129,24 @@ async fn next(from: &mut SplitStream<WebSocket>) -> Option<Bytes> {
 mod tests {
     use super::*;
 
-    fn headers(of: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let pair = |(name, value): &(&'static str, &'static str)| {
             (HeaderName::from_static(name), HeaderValue::from_static(value))
         };
-        of.iter().map(pair).collect()
+        pairs.iter().map(pair).collect()
     }
 
     #[test]
-    fn a_websocket_is_asked_for_by_two_headers() {
-        let asked = [("connection", "keep-alive, Upgrade"), ("upgrade", "WebSocket")];
-        assert!(is_asked(&headers(&asked)));
-        assert!(!is_asked(&headers(&asked[..1])));
-        assert!(!is_asked(&headers(&[("connection", "Upgrade"), ("upgrade", "h2c")])));
+    fn upgrade_requires_both_headers() {
+        let upgrade = [("connection", "keep-alive, Upgrade"), ("upgrade", "WebSocket")];
+        assert!(is_upgrade(&headers(&upgrade)));
+        assert!(!is_upgrade(&headers(&upgrade[..1])));
+        assert!(!is_upgrade(&headers(&[("connection", "Upgrade"), ("upgrade", "h2c")])));
     }
 
     #[test]
-    fn the_token_comes_with_the_protocol_or_a_cookie() {
-        for (given, token) in [
+    fn reads_token_from_subprotocol_or_cookie() {
+        for (input, token) in [
             (vec![("sec-websocket-protocol", "Bearer, a.7")], Some("Bearer a.7")),
             (vec![("sec-websocket-protocol", "Bearer,a.7")], Some("Bearer a.7")),
             (vec![("cookie", "x=y; token=b.8")], Some("Bearer b.8")),
@@ -159,9 +156,9 @@ mod tests {
             ),
             (vec![("sec-websocket-protocol", "chat"), ("x-y", "z")], None),
         ] {
-            let told = forwarded(&headers(&given));
+            let actual = forwarded(&headers(&input));
             let token = token.map(HeaderValue::from_static);
-            assert_eq!(told.get(header::AUTHORIZATION), token.as_ref(), "{given:?}");
+            assert_eq!(actual.get(header::AUTHORIZATION), token.as_ref(), "{input:?}");
         }
     }
 }

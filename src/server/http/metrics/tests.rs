@@ -14,7 +14,7 @@ fn metrics() -> Metrics {
     Metrics::new(identity, FEATURES, Registry::default())
 }
 
-fn facts() -> Facts {
+fn sample() -> Sample {
     let status = Status {
         leader: Some(MemberId(0xabc)),
         term: 3,
@@ -26,28 +26,28 @@ fn facts() -> Facts {
         versions: Versions { cluster: Version::parse("3.7"), downgrade: None },
         alarms: Arc::default(),
     };
-    Facts {
+    Sample {
         status,
         defragmentations: 1,
         is_leader: true,
         revision: Revision::from_wire(17),
-        floor: None,
+        compact_rev: None,
         auth_revision: Some(3),
-        watched: WatchCounts { streams: 1, watchers: 5, catching_up: 2, pending_events: 9 },
+        watches: WatchCounts { streams: 1, watchers: 5, unsynced: 2, pending_events: 9 },
         open_views: 3,
     }
 }
 
 async fn page(metrics: &Metrics, accept: Option<&'static str>) -> (String, String) {
-    let asked = accept.map(|accept| (header::ACCEPT, HeaderValue::from_static(accept)));
-    let response = metrics.render(&facts(), &asked.into_iter().collect());
+    let accept = accept.map(|accept| (header::ACCEPT, HeaderValue::from_static(accept)));
+    let response = metrics.render(&sample(), &accept.into_iter().collect());
     let content_type = response.headers()[header::CONTENT_TYPE].to_str().unwrap().to_owned();
     let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
     (content_type, String::from_utf8(body.to_vec()).unwrap())
 }
 
 #[tokio::test]
-async fn names_and_values_are_etcds() {
+async fn names_and_values_match_etcd() {
     let metrics = metrics();
     let (content_type, page) = page(&metrics, None).await;
     assert_eq!(content_type, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores");
@@ -85,16 +85,16 @@ async fn names_and_values_are_etcds() {
         "# TYPE process_cpu_seconds_total counter",
         "# TYPE process_resident_memory_bytes gauge",
     ] {
-        assert!(page.lines().any(|it| it == line), "{line}\n{page}");
+        assert!(page.lines().any(|l| l == line), "{line}\n{page}");
     }
     for name in ["process_cpu_seconds_total ", "process_open_fds ", "process_start_time_seconds "] {
-        assert!(page.lines().any(|it| it.starts_with(name)), "{name}\n{page}");
+        assert!(page.lines().any(|l| l.starts_with(name)), "{name}\n{page}");
     }
     assert!(!page.contains("EOF"));
 }
 
 #[tokio::test]
-async fn a_scraper_that_asks_for_openmetrics_gets_it() {
+async fn negotiates_openmetrics() {
     let accept = "application/openmetrics-text;version=1.0.0,text/plain;q=0.5";
     let (content_type, page) = page(&metrics(), Some(accept)).await;
     assert_eq!(
@@ -106,7 +106,7 @@ async fn a_scraper_that_asks_for_openmetrics_gets_it() {
 }
 
 #[tokio::test]
-async fn a_leader_found_is_a_leader_change_and_a_leader_lost_is_none() {
+async fn counts_gained_but_not_lost_leaders() {
     let metrics = metrics();
     let (sender, receiver) = watch::channel(None);
     let counting = metrics.count_leader_changes(receiver);

@@ -20,18 +20,18 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use super::*;
 
 /// A server with HTTP routes and one gRPC service, on an ephemeral port.
-struct Running {
+struct TestServer {
     address: SocketAddr,
     shutdown: CancellationToken,
     task: JoinHandle<()>,
 }
 
 /// Notified when `/slow` is requested. Only one test uses it.
-static SLOW_BEGAN: Notify = Notify::const_new();
+static SLOW_STARTED: Notify = Notify::const_new();
 
 fn router() -> Router {
     let slow = any(|| async {
-        SLOW_BEGAN.notify_one();
+        SLOW_STARTED.notify_one();
         sleep(Duration::from_millis(200)).await;
         "slow"
     });
@@ -47,21 +47,21 @@ async fn name(client: Option<axum::Extension<CommonName>>) -> String {
     client.map_or("nobody".to_owned(), |client| format!("the client {:?}", client.0.0))
 }
 
-async fn start(tls: Option<TlsSource>) -> Running {
-    let fronts = match tls {
-        Some(tls) => Fronts { plain: None, secure: Some((tls, router().into())) },
+async fn start(tls: Option<TlsSource>) -> TestServer {
+    let services = match tls {
+        Some(tls) => ServiceSet { plain: None, secure: Some((tls, router().into())) },
         None => router().into(),
     };
-    start_with(fronts, Places::new(100)).await
+    start_with(services, ConnectionLimiter::new(100)).await
 }
 
-async fn start_with(fronts: Fronts, places: Places) -> Running {
+async fn start_with(services: ServiceSet, limiter: ConnectionLimiter) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shutdown = CancellationToken::new();
-    let settings = Connections::from(&Settings::default());
-    let serving = serve(Listener::Tcp(listener), fronts, settings, places, shutdown.clone());
-    Running { address, shutdown, task: tokio::spawn(serving) }
+    let settings = HttpConfig::from(&Settings::default());
+    let serving = serve(Listener::Tcp(listener), services, settings, limiter, shutdown.clone());
+    TestServer { address, shutdown, task: tokio::spawn(serving) }
 }
 
 /// Returns a server TLS config and the certificate that its clients must trust.
@@ -105,44 +105,44 @@ async fn connect_tls(
 async fn get(mut socket: impl AsyncRead + AsyncWrite + Unpin, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).await.unwrap();
-    String::from_utf8(answer).unwrap()
+    let mut resp = Vec::new();
+    socket.read_to_end(&mut resp).await.unwrap();
+    String::from_utf8(resp).unwrap()
 }
 
 async fn check_grpc(channel: Channel) {
     let mut client = HealthClient::new(channel);
-    let answer = client.check(HealthCheckRequest::default()).await.unwrap();
-    assert_eq!(answer.into_inner().status, 1);
+    let resp = client.check(HealthCheckRequest::default()).await.unwrap();
+    assert_eq!(resp.into_inner().status, 1);
     let unknown = HealthCheckRequest { service: "nobody".to_owned() };
     assert_eq!(client.check(unknown).await.unwrap_err().code(), Code::NotFound);
 }
 
-fn check_page(answer: &str) {
-    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-    assert!(answer.ends_with("\r\n\r\na page"), "{answer}");
+fn check_page(resp: &str) {
+    assert!(resp.starts_with("HTTP/1.1 200 OK\r\n"), "{resp}");
+    assert!(resp.ends_with("\r\n\r\na page"), "{resp}");
 }
 
 /// Returns mutual TLS configs for a server, and for a client with common name `name`.
-fn mutual(name: Option<&str>) -> (TlsSource, rustls::ClientConfig) {
+fn mutual_tls(name: Option<&str>) -> (TlsSource, rustls::ClientConfig) {
     let key = || rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let (authority_key, client_key) = (key(), key());
-    let authority = params.self_signed(&authority_key).unwrap();
-    let issuer = rcgen::Issuer::from_params(&params, &authority_key);
+    let (ca_key, client_key) = (key(), key());
+    let ca = params.self_signed(&ca_key).unwrap();
+    let issuer = rcgen::Issuer::from_params(&params, &ca_key);
     let mut params = rcgen::CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     if let Some(name) = name {
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
     }
     let client = params.signed_by(&client_key, &issuer).unwrap();
-    let own_key = key();
-    let own = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
-    let own = own.signed_by(&own_key, &issuer).unwrap();
+    let server_key = key();
+    let cert = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+    let cert = cert.signed_by(&server_key, &issuer).unwrap();
 
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(authority.der().clone()).unwrap();
+    roots.add(ca.der().clone()).unwrap();
     let roots = Arc::new(roots);
     let verifier =
         rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
@@ -151,7 +151,7 @@ fn mutual(name: Option<&str>) -> (TlsSource, rustls::ClientConfig) {
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_client_cert_verifier(verifier.build().unwrap())
-        .with_single_cert(vec![own.der().clone()], der(&own_key))
+        .with_single_cert(vec![cert.der().clone()], der(&server_key))
         .unwrap();
     let client = rustls::ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -164,23 +164,23 @@ fn mutual(name: Option<&str>) -> (TlsSource, rustls::ClientConfig) {
 }
 
 #[tokio::test]
-async fn requests_know_the_name_in_the_clients_certificate() {
+async fn requests_carry_client_common_name() {
     for (name, expected) in [(Some("u"), "the client \"u\""), (None, "the client \"\"")] {
-        let (tls, client) = mutual(name);
+        let (tls, client) = mutual_tls(name);
         let server = start(Some(tls)).await;
         let socket = TcpStream::connect(server.address).await.unwrap();
         let host = ServerName::try_from("localhost").unwrap();
         let socket = TlsConnector::from(Arc::new(client)).connect(host, socket).await.unwrap();
-        let answer = get(socket, "/name").await;
-        assert!(answer.ends_with(&format!("\r\n\r\n{expected}")), "{answer}");
+        let resp = get(socket, "/name").await;
+        assert!(resp.ends_with(&format!("\r\n\r\n{expected}")), "{resp}");
     }
     let server = start(None).await;
-    let answer = get(TcpStream::connect(server.address).await.unwrap(), "/name").await;
-    assert!(answer.ends_with("\r\n\r\nnobody"), "{answer}");
+    let resp = get(TcpStream::connect(server.address).await.unwrap(), "/name").await;
+    assert!(resp.ends_with("\r\n\r\nnobody"), "{resp}");
 }
 
 #[tokio::test]
-async fn one_port_speaks_http2_and_http1() {
+async fn serves_http2_and_http1() {
     let server = start(None).await;
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
     check_grpc(endpoint.connect().await.unwrap()).await;
@@ -188,7 +188,7 @@ async fn one_port_speaks_http2_and_http1() {
 }
 
 #[tokio::test]
-async fn one_port_speaks_http2_and_http1_over_tls() {
+async fn serves_http2_and_http1_over_tls() {
     let (tls, trusted) = certificates();
     let server = start(Some(tls)).await;
     let client_tls = ClientTlsConfig::new()
@@ -211,39 +211,44 @@ async fn one_port_speaks_http2_and_http1_over_tls() {
 }
 
 #[tokio::test]
-async fn plain_text_on_a_tls_port_is_rejected_and_harms_nobody() {
+async fn tls_port_rejects_plaintext_and_keeps_serving() {
     let (tls, trusted) = certificates();
     let server = start(Some(tls)).await;
-    let silent = TcpStream::connect(server.address).await.unwrap();
+    let idle = TcpStream::connect(server.address).await.unwrap();
     let mut plain = TcpStream::connect(server.address).await.unwrap();
     plain.write_all(b"GET /page HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-    let mut answer = Vec::new();
-    let _ = plain.read_to_end(&mut answer).await;
-    assert!(!String::from_utf8_lossy(&answer).contains("a page"));
+    let mut resp = Vec::new();
+    let _ = plain.read_to_end(&mut resp).await;
+    assert!(!String::from_utf8_lossy(&resp).contains("a page"));
     let socket = connect_tls(server.address, &trusted, &[]).await;
     check_page(&get(socket, "/page").await);
-    drop(silent);
+    drop(idle);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_says_nothing_in_the_handshake_is_let_go() {
+async fn idle_handshake_times_out() {
     let (tls, _) = certificates();
     let server = start(Some(tls)).await;
-    let mut silent = TcpStream::connect(server.address).await.unwrap();
+    let mut idle = TcpStream::connect(server.address).await.unwrap();
     let start = tokio::time::Instant::now();
-    assert_eq!(silent.read(&mut [0]).await.unwrap(), 0);
-    assert!(start.elapsed() >= TLS_HANDSHAKE_MAX);
+    assert_eq!(idle.read(&mut [0]).await.unwrap(), 0);
+    assert!(start.elapsed() >= HANDSHAKE_TIMEOUT);
 }
 
 #[tokio::test]
-async fn a_unix_socket_is_served_too() {
-    let folder = tempfile::tempdir().unwrap();
-    let path: &Path = &folder.path().join("socket");
+async fn serves_unix_socket() {
+    let dir = tempfile::tempdir().unwrap();
+    let path: &Path = &dir.path().join("socket");
     let listener = Listener::Unix(UnixListener::bind(path).unwrap());
     let shutdown = CancellationToken::new();
-    let (fronts, places) = (router().into(), Places::new(100));
-    let serving =
-        serve(listener, fronts, Connections::from(&Settings::default()), places, shutdown.clone());
+    let (services, limiter) = (router().into(), ConnectionLimiter::new(100));
+    let serving = serve(
+        listener,
+        services,
+        HttpConfig::from(&Settings::default()),
+        limiter,
+        shutdown.clone(),
+    );
     let serving = tokio::spawn(serving);
     check_page(&get(UnixStream::connect(path).await.unwrap(), "/page").await);
     shutdown.cancel();
@@ -252,21 +257,21 @@ async fn a_unix_socket_is_served_too() {
 }
 
 #[tokio::test]
-async fn a_stop_lets_a_request_finish_and_closes_idle_connections() {
+async fn shutdown_drains_requests_and_closes_idle_connections() {
     let server = start(None).await;
     let idle = TcpStream::connect(server.address).await.unwrap();
     let busy = TcpStream::connect(server.address).await.unwrap();
-    let answer = tokio::spawn(get(busy, "/slow"));
-    SLOW_BEGAN.notified().await;
+    let resp = tokio::spawn(get(busy, "/slow"));
+    SLOW_STARTED.notified().await;
     server.shutdown.cancel();
-    assert!(answer.await.unwrap().ends_with("slow"));
-    timeout(FINISH_MAX / 2, server.task).await.expect("shutdown was delayed").unwrap();
+    assert!(resp.await.unwrap().ends_with("slow"));
+    timeout(DRAIN_TIMEOUT / 2, server.task).await.expect("shutdown was delayed").unwrap();
     drop(idle);
     assert!(TcpStream::connect(server.address).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_does_not_finish_is_cut() {
+async fn shutdown_aborts_after_drain_timeout() {
     let server = start(None).await;
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
     let mut client = HealthClient::new(endpoint.connect().await.unwrap());
@@ -279,11 +284,11 @@ async fn what_does_not_finish_is_cut() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_crowd_keeps_nobody_out() {
-    let server = start_with(router().into(), Places::new(4)).await;
-    let mut crowd = Vec::new();
+async fn idle_connections_do_not_block_new_clients() {
+    let server = start_with(router().into(), ConnectionLimiter::new(4)).await;
+    let mut idle = Vec::new();
     for _ in 0..20 {
-        crowd.push(TcpStream::connect(server.address).await.unwrap());
+        idle.push(TcpStream::connect(server.address).await.unwrap());
     }
     check_page(&get(TcpStream::connect(server.address).await.unwrap(), "/page").await);
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
@@ -291,28 +296,28 @@ async fn a_silent_crowd_keeps_nobody_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_waits_for_a_place_and_a_page_does_not() {
+async fn rpc_waits_for_permit_but_probe_does_not() {
     // Half of these slots may make RPCs.
-    let server = start_with(router().into(), Places::new(6)).await;
+    let server = start_with(router().into(), ConnectionLimiter::new(6)).await;
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
     let client = async || HealthClient::new(endpoint.connect().await.unwrap());
     let mut callers = vec![client().await, client().await, client().await];
-    let asked = HealthCheckRequest::default;
+    let req = HealthCheckRequest::default;
     for caller in &mut callers {
-        assert!(caller.watch(asked()).await.is_ok());
+        assert!(caller.watch(req()).await.is_ok());
     }
-    let mut one_more = client().await;
-    let mut waiting = Box::pin(one_more.watch(asked()));
+    let mut extra = client().await;
+    let mut waiting = Box::pin(extra.watch(req()));
     assert!(timeout(Duration::from_hours(1), &mut waiting).await.is_err());
     check_page(&get(TcpStream::connect(server.address).await.unwrap(), "/page").await);
     check_grpc(endpoint.connect().await.unwrap()).await;
-    assert!(callers[0].watch(asked()).await.is_ok(), "connection lost its permit");
+    assert!(callers[0].watch(req()).await.is_ok(), "connection lost its permit");
     drop(callers);
     assert!(waiting.await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_may_be_idle_for_as_long_as_it_likes() {
+async fn idle_connection_stays_open() {
     let server = start(None).await;
     let mut socket = TcpStream::connect(server.address).await.unwrap();
     for _ in 0..2 {
@@ -324,13 +329,13 @@ async fn a_connection_may_be_idle_for_as_long_as_it_likes() {
 
 /// Reads until the response ends with `last`, or until EOF.
 async fn read_until(socket: &mut TcpStream, last: &[u8]) -> String {
-    let mut answer = Vec::new();
-    while !answer.ends_with(last) && socket.read_buf(&mut answer).await.unwrap() > 0 {}
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut resp = Vec::new();
+    while !resp.ends_with(last) && socket.read_buf(&mut resp).await.unwrap() > 0 {}
+    String::from_utf8_lossy(&resp).into_owned()
 }
 
 #[tokio::test]
-async fn headers_may_be_as_large_as_go_takes() {
+async fn accepts_headers_as_large_as_go() {
     let server = start(None).await;
     let token = "x".repeat(900 << 10);
     let path = format!("/page HTTP/1.1\r\nToken: {token}\r\nX:");
@@ -342,7 +347,7 @@ async fn headers_may_be_as_large_as_go_takes() {
 }
 
 #[tokio::test]
-async fn a_request_may_have_thousands_of_header_lines() {
+async fn accepts_thousands_of_header_lines() {
     let server = start(None).await;
     let lines: String = (0..4000).map(|number| format!("X-{number}: y\r\n")).collect();
     let path = format!("/page HTTP/1.1\r\n{lines}X:");
@@ -350,10 +355,11 @@ async fn a_request_may_have_thousands_of_header_lines() {
 }
 
 #[tokio::test]
-async fn one_port_may_serve_with_tls_and_without() {
+async fn serves_tls_and_plaintext_on_one_port() {
     let (tls, trusted) = certificates();
-    let fronts = Fronts { plain: Some(router().into()), secure: Some((tls, router().into())) };
-    let server = start_with(fronts, Places::new(100)).await;
+    let services =
+        ServiceSet { plain: Some(router().into()), secure: Some((tls, router().into())) };
+    let server = start_with(services, ConnectionLimiter::new(100)).await;
     check_page(&get(TcpStream::connect(server.address).await.unwrap(), "/page").await);
     check_page(&get(connect_tls(server.address, &trusted, &[]).await, "/page").await);
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
@@ -361,7 +367,7 @@ async fn one_port_may_serve_with_tls_and_without() {
 }
 
 #[tokio::test]
-async fn a_request_may_name_the_host_with_its_scheme() {
+async fn accepts_authority_with_scheme() {
     let server = start(None).await;
     let mut socket = TcpStream::connect(server.address).await.unwrap();
     // An empty SETTINGS frame, then one HEADERS frame (END_HEADERS, END_STREAM) with `GET`, `http`,
@@ -375,21 +381,22 @@ async fn a_request_may_name_the_host_with_its_scheme() {
 }
 
 #[tokio::test]
-async fn a_client_that_is_far_ahead_with_small_messages_keeps_its_connection() {
+async fn connection_survives_many_unread_small_frames() {
     let unread = any(|request: axum::extract::Request| async move {
         std::future::pending::<()>().await;
         drop(request);
     });
-    let server = start_with(router().route("/wait", unread).into(), Places::new(100)).await;
+    let server =
+        start_with(router().route("/wait", unread).into(), ConnectionLimiter::new(100)).await;
     let mut socket = TcpStream::connect(server.address).await.unwrap();
     // An empty SETTINGS frame, and a `POST` whose body is never read: 9,000 frames of 7 bytes,
     // within the initial window. Then a `GET` on the next stream.
-    let sent = [
+    let frames = [
         &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"[..],
         b"\0\0\x0c\x01\x04\0\0\0\x01\x83\x86\x04\x05/wait\x01\x01x",
         &b"\0\0\x07\0\0\0\0\0\x01\0\0\0\0\x02\x08\x01".repeat(9000),
         b"\0\0\x0c\x01\x05\0\0\0\x03\x82\x86\x04\x05/page\x01\x01x",
     ];
-    socket.write_all(&sent.concat()).await.unwrap();
+    socket.write_all(&frames.concat()).await.unwrap();
     assert!(read_until(&mut socket, b"a page").await.ends_with("a page"));
 }

@@ -1,6 +1,6 @@
 //! Health findings shown at the top of the overview page.
 
-use super::{overview::Found, tenants};
+use super::{overview::PageData, tenants};
 
 /// Replication lag, in entries, above which a member is reported as lagging.
 pub(super) const LAG_MAX: u64 = 5000;
@@ -9,39 +9,38 @@ pub(super) const LAG_MAX: u64 = 5000;
 const FULL_PERCENT: u64 = 80;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Grade {
+pub(super) enum Severity {
     /// Client requests are being rejected.
     Bad,
     Warn,
     Good,
 }
 
-impl Grade {
+impl Severity {
     /// Returns the CSS class and the heading.
-    pub(super) fn words(self) -> (&'static str, &'static str) {
+    pub(super) fn class_and_heading(self) -> (&'static str, &'static str) {
         match self {
-            Grade::Bad => ("bad", "✕ Not serving"),
-            Grade::Warn => ("warn", "! Needs attention"),
-            Grade::Good => ("good", "✓ All is well"),
+            Severity::Bad => ("bad", "✕ Not serving"),
+            Severity::Warn => ("warn", "! Needs attention"),
+            Severity::Good => ("good", "✓ All is well"),
         }
     }
 }
 
 /// Returns all findings, most severe first.
 pub(super) fn findings(
-    Found { status, regions, care, throughput, .. }: &Found,
-) -> Vec<(Grade, String)> {
-    let mut found = Vec::new();
+    PageData { status, regions, admin, throughput, .. }: &PageData,
+) -> Vec<(Severity, String)> {
+    let mut findings = Vec::new();
     if !regions.leader_answered {
-        found.push((
-            Grade::Bad,
-            "This member cannot reach a leader: writes fail and reads may be stale."
-                .to_owned(),
+        findings.push((
+            Severity::Bad,
+            "This member cannot reach a leader: writes fail and reads may be stale.".to_owned(),
         ));
     }
     for alarm in status.alarms.iter() {
-        found.push((
-            Grade::Bad,
+        findings.push((
+            Severity::Bad,
             format!(
                 "Member {} has an active {} alarm: writes are rejected.",
                 alarm.member,
@@ -49,28 +48,28 @@ pub(super) fn findings(
             ),
         ));
     }
-    let mut warn = |text: String| found.push((Grade::Warn, text));
+    let mut warn = |text: String| findings.push((Severity::Warn, text));
     for member in regions.members.iter().filter(|_| regions.leader_answered) {
-        let name = member.shown_name();
-        match member.standing(regions.leader) {
+        let name = member.display_name();
+        match member.role_name(regions.leader) {
             _ if !member.connected => warn(format!("{name} is not connected to the leader.")),
             "learner" => warn(format!("{name} is a learner and does not vote yet.")),
             _ if member.lag > LAG_MAX => warn(format!("{name} is {} entries behind.", member.lag)),
             _ => {}
         }
     }
-    for member in &care.members {
+    for member in &admin.members {
         if !member.damage.is_empty() {
             warn(format!("{} has corrupt data: {}.", member.name, member.damage));
         }
         member
             .backup
             .iter()
-            .flat_map(|it| it.troubles())
-            .for_each(|why| warn(format!("Backup: {why}.")));
+            .flat_map(|it| it.problems())
+            .for_each(|err| warn(format!("Backup: {err}.")));
     }
-    let is_meant = care.members.iter().any(|it| !it.backup_to.is_empty());
-    if is_meant && regions.leader_answered && care.members.iter().all(|it| it.backup.is_none()) {
+    let configured = admin.members.iter().any(|it| !it.backup_to.is_empty());
+    if configured && regions.leader_answered && admin.members.iter().all(|it| it.backup.is_none()) {
         warn("Backup is configured on other members but not running on the leader.".to_owned());
     }
     let percent = u64::try_from(status.quota_bytes)
@@ -80,5 +79,5 @@ pub(super) fn findings(
         warn(format!("The store uses {percent} % of its quota."));
     }
     tenants::warnings(throughput).for_each(warn);
-    found
+    findings
 }

@@ -7,25 +7,25 @@ pub(super) fn page(title: &str, refresh: Option<u32>, body: &str) -> String {
         r#"<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">{}
 <link rel="icon" href="data:,"><title>{} · Orrery</title><style>{}</style>{body}</html>"#,
         refresh.unwrap_or_default(),
-        escaped(title),
+        escape(title),
         include_str!("style.css")
     )
 }
 
-pub(super) fn escaped(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 /// Links to the history of `key` before revision `before`, or to all of it if `before` is 0.
 pub(super) fn key_link(key: &[u8], before: i64, text: &str) -> String {
     let key: String = key.iter().map(|byte| format!("%{byte:02X}")).collect();
-    format!(r#"<a href="/ui/history?key={key}&amp;before={before}">{}</a>"#, escaped(text))
+    format!(r#"<a href="/ui/history?key={key}&amp;before={before}">{}</a>"#, escape(text))
 }
 
 /// Renders a card with a table of HTML cells. The header row is omitted if all headings are empty.
 /// `placeholder` is shown if there are no rows.
 pub(super) fn card<const COLUMNS: usize>(
-    (title, none): (&str, &str),
+    (title, placeholder): (&str, &str),
     headings: [&str; COLUMNS],
     rows: impl IntoIterator<Item = [String; COLUMNS]>,
 ) -> String {
@@ -37,7 +37,7 @@ pub(super) fn card<const COLUMNS: usize>(
         format!("<tr><th>{}", headings.join("<th>"))
     };
     let content = if rows.is_empty() {
-        format!("<p>{none}</p>")
+        format!("<p>{placeholder}</p>")
     } else {
         format!("<table>{head}{rows}</table>")
     };

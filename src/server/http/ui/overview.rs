@@ -5,8 +5,8 @@ use std::time::Duration;
 use indicatif::{HumanBytes, HumanCount};
 
 use super::{
-    findings::{Grade, LAG_MAX, findings},
-    html::{self, card, escaped, key_link},
+    findings::{LAG_MAX, Severity, findings},
+    html::{self, card, escape, key_link},
     tenants,
 };
 use crate::{
@@ -25,56 +25,57 @@ use base::{
 };
 
 /// Auto-reload interval.
-const REFRESH: u32 = 5;
+const REFRESH_SECS: u32 = 5;
 
 const KINDS_SHOWN: usize = 12;
 
-pub(super) struct Found {
+pub(super) struct PageData {
     pub(super) identity: Identity,
     pub(super) status: Status,
     pub(super) regions: RegionsShowResponse,
-    pub(super) care: Overview,
+    pub(super) admin: Overview,
     pub(super) throughput: ThroughputResponse,
 }
 
-pub(super) fn page(found: &Found) -> String {
-    let findings = findings(found);
-    let (class, heading) = findings.first().map_or(Grade::Good, |(grade, _)| *grade).words();
+pub(super) fn page(data: &PageData) -> String {
+    let findings = findings(data);
+    let (class, heading) =
+        findings.first().map_or(Severity::Good, |(severity, _)| *severity).class_and_heading();
     let name = |id| {
-        found.regions.members.iter().find(|it| it.id == id).map(|it| escaped(&it.shown_name()))
+        data.regions.members.iter().find(|it| it.id == id).map(|it| escape(&it.display_name()))
     };
     let reasons = match findings
         .iter()
-        .map(|(_, text)| format!("<li>{}", escaped(text)))
+        .map(|(_, text)| format!("<li>{}", escape(text)))
         .collect::<String>()
         .as_str()
     {
         "" => format!(
             "<p>{} is the leader, all members are in sync, and there are no alarms.</p>",
-            name(found.regions.leader).unwrap_or_default()
+            name(data.regions.leader).unwrap_or_default()
         ),
         items => format!("<ul>{items}</ul>"),
     };
     let body = format!(
         r#"<header><span>Orrery</span><span>cluster {}, seen from {}</span><a href="/ui/history">History of a key</a></header>
 <section id="verdict" class="{class}"><h1>{heading}</h1>{reasons}</section><main>{}</main>"#,
-        found.identity.cluster,
-        name(found.identity.member.0).unwrap_or_default(),
+        data.identity.cluster,
+        name(data.identity.member.0).unwrap_or_default(),
         [
-            members(found),
-            backup(found),
-            store(found),
-            tenants::cards(&found.throughput),
-            kinds(found),
-            hot_keys(found),
-            slow()
+            members(data),
+            backup(data),
+            store(data),
+            tenants::cards(&data.throughput),
+            kinds(data),
+            hot_keys(data),
+            slow_requests()
         ]
         .concat()
     );
-    html::page(heading, Some(REFRESH), &body)
+    html::page(heading, Some(REFRESH_SECS), &body)
 }
 
-fn members(Found { regions, .. }: &Found) -> String {
+fn members(PageData { regions, .. }: &PageData) -> String {
     let mut members: Vec<_> = regions.members.iter().collect();
     members.sort_by_key(|it| (&it.region, &it.name));
     let row = |it: &RegionMember| {
@@ -86,16 +87,12 @@ fn members(Found { regions, .. }: &Found) -> String {
                 (if lag > LAG_MAX { "warn" } else { "good" }, HumanCount(lag).to_string())
             }
         };
-        let place = escaped([&it.region, " ", &it.zone].concat().trim());
-        let standing = it.standing(regions.leader);
-        let standing = if it.id == regions.leader {
-            format!("<b>{standing}</b>")
-        } else {
-            standing.to_owned()
-        };
+        let location = escape([&it.region, " ", &it.zone].concat().trim());
+        let role = it.role_name(regions.leader);
+        let role = if it.id == regions.leader { format!("<b>{role}</b>") } else { role.to_owned() };
         [
-            format!("{}<small>{place}</small>", escaped(&it.shown_name())),
-            standing,
+            format!("{}<small>{location}</small>", escape(&it.display_name())),
+            role,
             format!(r#"<span class="{class}">{state}</span>"#),
         ]
     };
@@ -106,32 +103,35 @@ fn members(Found { regions, .. }: &Found) -> String {
     )
 }
 
-fn backup(Found { care, .. }: &Found) -> String {
-    let found = care.members.iter().find_map(|it| Some((&it.backup_to, it.backup.as_ref()?)));
-    let at = |mark: Option<Mark>| {
+fn backup(PageData { admin, .. }: &PageData) -> String {
+    let backup = admin.members.iter().find_map(|it| Some((&it.backup_to, it.backup.as_ref()?)));
+    let format_mark = |mark: Option<Mark>| {
         mark.map_or("none yet".to_owned(), |it| {
             format!("revision {}, {}", it.revision, ago(it.unix_ms))
         })
     };
-    let rows = found.into_iter().flat_map(|(to, it)| {
+    let rows = backup.into_iter().flat_map(|(url, it)| {
         [
-            ("Target", format!("<span>{}</span>", escaped(to))),
+            ("Target", format!("<span>{}</span>", escape(url))),
             ("Behind", format!("{:.1} s", Duration::from_millis(it.behind_ms).as_secs_f64())),
-            ("Restorable", at(it.shipped)),
-            ("Checkpoint", at(it.checkpoint)),
-            ("Last trial", at(it.trial)),
+            ("Restorable", format_mark(it.shipped)),
+            ("Checkpoint", format_mark(it.checkpoint)),
+            ("Last trial", format_mark(it.trial)),
         ]
     });
-    let none = match care.members.iter().find(|it| !it.backup_to.is_empty()) {
+    let placeholder = match admin.members.iter().find(|it| !it.backup_to.is_empty()) {
         Some(it) => {
-            format!("The backup store is {}. No leader is reporting its status.", escaped(&it.backup_to))
+            format!(
+                "The backup store is {}. No leader is reporting its status.",
+                escape(&it.backup_to)
+            )
         }
         None => "None is made. Enable continuous backup with <code>--backup-to</code>.".to_owned(),
     };
-    card(("Backup", &none), ["", ""], rows.map(|(what, value)| [what.to_owned(), value]))
+    card(("Backup", &placeholder), ["", ""], rows.map(|(label, value)| [label.to_owned(), value]))
 }
 
-fn store(Found { status, care, .. }: &Found) -> String {
+fn store(PageData { status, admin, .. }: &PageData) -> String {
     let (used, quota) = (status.sizes.on_disk, u64::try_from(status.quota_bytes).ok());
     let of_quota = quota.map(|quota| {
         format!(
@@ -139,31 +139,29 @@ fn store(Found { status, care, .. }: &Found) -> String {
             HumanBytes(quota)
         )
     });
-    let counted = |count: fn(&crate::node::admin::Survey) -> u64| {
-        care.survey
-            .as_ref()
-            .map_or("counting".to_owned(), |it| HumanCount(count(it)).to_string())
+    let stat = |count: fn(&crate::node::admin::KeyspaceStats) -> u64| {
+        admin.stats.as_ref().map_or("counting".to_owned(), |it| HumanCount(count(it)).to_string())
     };
     let alarms: Vec<String> = status.alarms.iter().map(|alarm| alarm.kind.name()).collect();
     let rows = [
         ("Size", format!("{}{}", HumanBytes(used), of_quota.unwrap_or_default())),
-        ("Revision", care.revision.to_string()),
-        ("Keys", counted(|it| it.kinds.iter().map(|kind| kind.count).sum())),
-        ("Leases", counted(|it| it.leases as u64)),
+        ("Revision", admin.revision.to_string()),
+        ("Keys", stat(|it| it.kinds.iter().map(|kind| kind.count).sum())),
+        ("Leases", stat(|it| it.leases as u64)),
         ("Alarms", if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") }),
     ];
-    card(("Store", ""), ["", ""], rows.map(|(what, value)| [what.to_owned(), value]))
+    card(("Store", ""), ["", ""], rows.map(|(label, value)| [label.to_owned(), value]))
 }
 
-fn kinds(Found { care, .. }: &Found) -> String {
-    let Some(survey) = &care.survey else {
+fn kinds(PageData { admin, .. }: &PageData) -> String {
+    let Some(stats) = &admin.stats else {
         return card(("Size by kind", "Counting keys."), [], []);
     };
-    let rows = survey.kinds.iter().take(KINDS_SHOWN).map(|kind| {
+    let rows = stats.kinds.iter().take(KINDS_SHOWN).map(|kind| {
         let name = if kind.prefix.is_empty() {
             "other keys".to_owned()
         } else {
-            escaped(&kubernetes::key(&kind.prefix))
+            escape(&kubernetes::key(&kind.prefix))
         };
         [
             name,
@@ -173,13 +171,13 @@ fn kinds(Found { care, .. }: &Found) -> String {
     });
     card(
         ("Size by kind", "There are no keys."),
-        [&format!("counted {}", ago(survey.unix_ms)), "keys", "size"],
+        [&format!("counted {}", ago(stats.unix_ms)), "keys", "size"],
         rows,
     )
 }
 
-fn hot_keys(Found { care, .. }: &Found) -> String {
-    let (keys, revisions) = &care.hot;
+fn hot_keys(PageData { admin, .. }: &PageData) -> String {
+    let (keys, revisions) = &admin.hot;
     let rows = keys
         .iter()
         .map(|(key, count)| [key_link(key, 0, &kubernetes::key(key)), count.to_string()]);
@@ -190,15 +188,15 @@ fn hot_keys(Found { care, .. }: &Found) -> String {
     )
 }
 
-fn slow() -> String {
+fn slow_requests() -> String {
     let rows = slow_calls().into_iter().map(|call| {
-        let what = format!(
+        let label = format!(
             "{}, {}<small>{}</small>",
             call.method,
             ago(call.unix_ms),
-            escaped(&call.content)
+            escape(&call.content)
         );
-        [what, format!("{}&nbsp;ms", call.took.as_millis())]
+        [label, format!("{}&nbsp;ms", call.took.as_millis())]
     });
     card(("Slow requests on this member", "None since startup."), ["", ""], rows)
 }

@@ -2,7 +2,7 @@
 
 use indicatif::{HumanBytes, HumanCount};
 
-use super::html::{card, escaped};
+use super::html::{card, escape};
 use base::proto::throughput::{Limit, TenantUsage, ThroughputResponse};
 
 /// Maximum rows per card; the busiest or fullest come first.
@@ -12,27 +12,27 @@ const ROWS_MAX: usize = 12;
 const FULL_PERCENT: u64 = 90;
 
 /// Renders the cards, or nothing if no rate limits are configured.
-pub(super) fn cards(shown: &ThroughputResponse) -> String {
-    if shown.tenants.is_empty() {
+pub(super) fn cards(resp: &ThroughputResponse) -> String {
+    if resp.tenants.is_empty() {
         return String::new();
     }
-    let mut tenants: Vec<&TenantUsage> = shown.tenants.iter().collect();
-    tenants.sort_by(|one, other| other.rate.total_cmp(&one.rate));
+    let mut tenants: Vec<&TenantUsage> = resp.tenants.iter().collect();
+    tenants.sort_by(|a, b| b.rate.total_cmp(&a.rate));
     let tenants = tenants.into_iter().take(ROWS_MAX).map(|it| {
-        let waited = HumanCount(it.minutes.iter().map(|minute| minute.throttled).sum());
-        [escaped(&it.name), format!("{:.0}", it.rate), waited.to_string()]
+        let throttled = HumanCount(it.minutes.iter().map(|minute| minute.throttled).sum());
+        [escape(&it.name), format!("{:.0}", it.rate), throttled.to_string()]
     });
-    let limits = fullest(shown).map(|(percent, it)| {
+    let limits = fullest(resp).map(|(percent, it)| {
         let stored = format!("{} keys, {}", HumanCount(it.keys), HumanBytes(it.bytes));
-        [format!("{}<small>{stored}</small>", escaped(&it.prefix)), format!("{percent}&nbsp;%")]
+        [format!("{}<small>{stored}</small>", escape(&it.prefix)), format!("{percent}&nbsp;%")]
     });
     card(("Tenants", ""), ["name", "RU/s", "throttled in an hour"], tenants)
         + &card(("Storage limits", "None configured."), ["prefix", "used"], limits)
 }
 
 /// Returns a warning for each prefix at or near its quota.
-pub(super) fn warnings(shown: &ThroughputResponse) -> impl Iterator<Item = String> {
-    let full = fullest(shown).filter(|(percent, _)| *percent >= FULL_PERCENT);
+pub(super) fn warnings(resp: &ThroughputResponse) -> impl Iterator<Item = String> {
+    let full = fullest(resp).filter(|(percent, _)| *percent >= FULL_PERCENT);
     full.map(|(percent, it)| {
         format!("The keys under {} are at {percent} % of their limit.", it.prefix)
     })
@@ -40,10 +40,10 @@ pub(super) fn warnings(shown: &ThroughputResponse) -> impl Iterator<Item = Strin
 
 /// Returns the usage of the fullest prefixes, each with the percentage used of its key or byte
 /// quota, whichever is higher.
-fn fullest(shown: &ThroughputResponse) -> impl Iterator<Item = (u64, &Limit)> {
+fn fullest(resp: &ThroughputResponse) -> impl Iterator<Item = (u64, &Limit)> {
     let percent = |used: u64, limit| (used * 100).checked_div(limit).unwrap_or(0);
-    let each = shown.in_force.iter().flat_map(|it| it.limits()).zip(&shown.stored);
-    let mut all: Vec<_> = each
+    let pairs = resp.in_force.iter().flat_map(|it| it.limits()).zip(&resp.stored);
+    let mut all: Vec<_> = pairs
         .map(|(limit, it)| (percent(it.keys, limit.keys).max(percent(it.bytes, limit.bytes)), it))
         .collect();
     all.sort_by_key(|(percent, _)| std::cmp::Reverse(*percent));

@@ -13,7 +13,7 @@ fn ids(due: impl Iterator<Item = LeaseId>) -> Vec<i64> {
 }
 
 #[test]
-fn a_lease_is_due_when_its_time_is_over_and_until_it_is_forgotten() {
+fn expired_lease_is_due_until_removed() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     queue.grant(lease(1, 10, None), start);
     queue.grant(lease(2, 5, None), start);
@@ -22,26 +22,26 @@ fn a_lease_is_due_when_its_time_is_over_and_until_it_is_forgotten() {
     assert_eq!(queue.due(start + 4 * SECOND).count(), 0);
     assert_eq!(ids(queue.due(start + 6 * SECOND)), [2, -3]);
     assert_eq!(ids(queue.by_deadline()), [2, -3, 1]);
-    queue.forget(LeaseId::from_wire(2).unwrap());
+    queue.remove(LeaseId::from_wire(2).unwrap());
     assert_eq!(ids(queue.due(start + 10 * SECOND)), [-3, 1]);
 }
 
 #[test]
-fn a_lease_whose_revocation_may_be_in_the_log_is_not_saved_by_a_pause() {
+fn resume_does_not_revive_lease_being_revoked() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
-    let (doomed, other) = (lease(1, 2, None), lease(2, 2, None));
-    queue.grant(doomed, start);
+    let (revoked, other) = (lease(1, 2, None), lease(2, 2, None));
+    queue.grant(revoked, start);
     queue.grant(other, start);
-    queue.revoking(doomed.id);
+    queue.begin_revoke(revoked.id);
     queue.resume(start + 3 * SECOND, SECOND);
-    assert_eq!(queue.renew(doomed.id, start + 3 * SECOND), Renewal::Expired);
+    assert_eq!(queue.renew(revoked.id, start + 3 * SECOND), Renewal::Expired);
     assert_eq!(ids(queue.due(start + 3 * SECOND)), [1]);
     let renewed = Renewal::Renewed { ttl_secs: 2 };
     assert_eq!(queue.renew(other.id, start + 3 * SECOND), renewed);
 }
 
 #[test]
-fn a_renewed_lease_is_not_due_and_an_expired_one_cannot_be_renewed() {
+fn renew_extends_live_lease_and_rejects_expired() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     let granted = lease(7, 10, None);
     queue.grant(granted, start);
@@ -51,13 +51,13 @@ fn a_renewed_lease_is_not_due_and_an_expired_one_cannot_be_renewed() {
     assert_eq!(queue.remaining(granted.id, start + 11 * SECOND), Some(8 * SECOND));
     assert_eq!(queue.renew(granted.id, start + 19 * SECOND), Renewal::Expired);
     assert_eq!(queue.remaining(granted.id, start + 20 * SECOND), Some(Duration::ZERO));
-    queue.forget(granted.id);
-    assert_eq!(queue.renew(granted.id, start + 20 * SECOND), Renewal::Unknown);
+    queue.remove(granted.id);
+    assert_eq!(queue.renew(granted.id, start + 20 * SECOND), Renewal::NotFound);
     assert_eq!(queue.remaining(granted.id, start), None);
 }
 
 #[test]
-fn a_new_leader_counts_from_the_last_checkpoint_and_adds_the_extension() {
+fn promote_uses_checkpoint_plus_extension() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     queue.grant(lease(9, 1, None), start);
     queue.promote(&[lease(1, 60, None), lease(2, 60, 20)], start, 2 * SECOND);
@@ -67,7 +67,7 @@ fn a_new_leader_counts_from_the_last_checkpoint_and_adds_the_extension() {
 }
 
 #[test]
-fn a_leader_that_was_cut_off_gives_what_a_new_one_would() {
+fn resume_resets_deadlines_like_promote() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     queue.grant(lease(1, 10, None), start);
     queue.grant(lease(2, 60, 20), start);
@@ -77,7 +77,7 @@ fn a_leader_that_was_cut_off_gives_what_a_new_one_would() {
 }
 
 #[test]
-fn a_new_leader_spreads_leases_that_would_run_out_together() {
+fn promote_spreads_simultaneous_expiries() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     let leases: Vec<_> = (1..=2000).map(|id| lease(id, 10, None)).collect();
     queue.promote(&leases, start, Duration::ZERO);
@@ -89,80 +89,85 @@ fn a_new_leader_spreads_leases_that_would_run_out_together() {
 const EXTENSION: Duration = Duration::from_millis(200);
 
 /// Returns the checkpoints due `after` seconds from `start`.
-fn told(queue: &ExpiryQueue, start: Instant, after: f64, pace: Pace) -> Vec<(i64, i64)> {
-    let checkpoints = queue.checkpoints(start + SECOND.mul_f64(after), (pace, EXTENSION));
+fn checkpoints(
+    queue: &ExpiryQueue,
+    start: Instant,
+    after: f64,
+    cadence: Cadence,
+) -> Vec<(i64, i64)> {
+    let checkpoints = queue.checkpoints(start + SECOND.mul_f64(after), (cadence, EXTENSION));
     checkpoints.map(|(id, left)| (id.get(), left)).collect()
 }
 
 #[test]
-fn of_a_lease_that_is_renewed_others_are_told_when_half_of_what_they_know_is_lost() {
+fn checkpoints_active_lease_at_half_ttl() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     let granted = lease(1, 1000, None);
     queue.grant(granted, start);
     queue.grant(lease(2, 9000, None), start);
-    assert_eq!(told(&queue, start, 500.0, Pace::Steady), []);
-    assert_eq!(told(&queue, start, 500.5, Pace::Steady), [(1, 500)]);
-    queue.checkpointed(Lease { remaining_secs: Some(500), ..granted });
-    assert_eq!(told(&queue, start, 750.0, Pace::Steady), []);
-    assert_eq!(told(&queue, start, 751.0, Pace::Steady), [(1, 249)]);
+    assert_eq!(checkpoints(&queue, start, 500.0, Cadence::Steady), []);
+    assert_eq!(checkpoints(&queue, start, 500.5, Cadence::Steady), [(1, 500)]);
+    queue.on_checkpoint(Lease { remaining_secs: Some(500), ..granted });
+    assert_eq!(checkpoints(&queue, start, 750.0, Cadence::Steady), []);
+    assert_eq!(checkpoints(&queue, start, 751.0, Cadence::Steady), [(1, 249)]);
     assert_eq!(queue.remaining(granted.id, start), Some(1000 * SECOND));
 }
 
 #[test]
-fn of_a_lease_that_nobody_renews_others_are_told_soon_after_a_takeover() {
+fn checkpoints_idle_lease_soon_after_promote() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     let (idle, renewed) = (lease(1, 100, None), lease(2, 100, None));
     queue.promote(&[idle, renewed], start, SECOND);
     queue.renew(renewed.id, start);
-    assert_eq!(told(&queue, start, 11.0, Pace::Steady), []);
-    assert_eq!(told(&queue, start, 11.5, Pace::Steady), [(1, 90)]);
+    assert_eq!(checkpoints(&queue, start, 11.0, Cadence::Steady), []);
+    assert_eq!(checkpoints(&queue, start, 11.5, Cadence::Steady), [(1, 90)]);
     // A graceful shutdown checkpoints immediately, and a long lease is checkpointed early too.
-    assert_eq!(told(&queue, start, 3.5, Pace::Last), [(1, 98)]);
+    assert_eq!(checkpoints(&queue, start, 3.5, Cadence::Final), [(1, 98)]);
     queue.promote(&[lease(3, 1_000_000, None)], start, SECOND);
-    assert_eq!(told(&queue, start, 30.0, Pace::Steady), []);
-    assert_eq!(told(&queue, start, 31.5, Pace::Steady), [(3, 999_970)]);
+    assert_eq!(checkpoints(&queue, start, 30.0, Cadence::Steady), []);
+    assert_eq!(checkpoints(&queue, start, 31.5, Cadence::Steady), [(3, 999_970)]);
 }
 
 #[test]
-fn before_a_leader_stops_others_are_told_of_all_that_is_not_renewed_in_time() {
+fn final_checkpoint_covers_overdue_renewals() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     for (id, ttl_secs) in [(1, 30), (2, 20), (3, 1)] {
         queue.grant(lease(id, ttl_secs, None), start);
     }
-    assert_eq!(told(&queue, start, 0.9, Pace::Last), []);
-    assert_eq!(told(&queue, start, 9.9, Pace::Last), [(2, 10)]);
+    assert_eq!(checkpoints(&queue, start, 0.9, Cadence::Final), []);
+    assert_eq!(checkpoints(&queue, start, 9.9, Cadence::Final), [(2, 10)]);
 }
 
 #[test]
-fn others_may_believe_that_less_is_left_from_the_moment_on_when_they_are_to_be_told() {
+fn has_checkpoint_includes_in_flight_proposal() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     let granted = lease(1, 10, None);
     let id = granted.id;
     queue.grant(granted, start);
-    assert!(!queue.is_short(id));
-    queue.telling(id);
-    assert!(queue.is_short(id), "checkpoint may be in the log");
-    assert_eq!(told(&queue, start, 9.0, Pace::Steady), [], "already in flight");
+    assert!(!queue.has_checkpoint(id));
+    queue.begin_checkpoint(id);
+    assert!(queue.has_checkpoint(id), "checkpoint may be in the log");
+    assert_eq!(checkpoints(&queue, start, 9.0, Cadence::Steady), [], "already in flight");
     queue.renew(id, start);
-    assert!(queue.is_short(id), "must survive a renewal");
+    assert!(queue.has_checkpoint(id), "must survive a renewal");
     queue.resume(start, SECOND);
-    assert!(queue.is_short(id), "must survive a resume");
-    queue.untold(id);
-    assert!(!queue.is_short(id));
-    queue.telling(id);
-    queue.checkpointed(Lease { remaining_secs: Some(3), ..granted });
-    assert!(queue.is_short(id));
-    queue.checkpointed(granted);
-    assert!(!queue.is_short(id));
+    assert!(queue.has_checkpoint(id), "must survive a resume");
+    queue.abort_checkpoint(id);
+    assert!(!queue.has_checkpoint(id));
+    queue.begin_checkpoint(id);
+    queue.on_checkpoint(Lease { remaining_secs: Some(3), ..granted });
+    assert!(queue.has_checkpoint(id));
+    queue.on_checkpoint(granted);
+    assert!(!queue.has_checkpoint(id));
 }
 
 #[test]
-fn a_lease_whose_revocation_was_refused_can_be_renewed_after_a_pause() {
+fn aborted_revoke_allows_renewal_after_resume() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());
     let granted = lease(1, 2, None);
     queue.grant(granted, start);
-    queue.revoking(granted.id);
-    queue.spared(granted.id);
+    queue.begin_revoke(granted.id);
+    queue.abort_revoke(granted.id);
     queue.resume(start + 3 * SECOND, SECOND);
     let renewed = Renewal::Renewed { ttl_secs: 2 };
     assert_eq!(queue.renew(granted.id, start + 3 * SECOND), renewed);

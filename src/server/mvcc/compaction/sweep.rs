@@ -26,12 +26,12 @@ pub(super) struct Sweep {
 
 impl Sweep {
     pub(super) fn new(snapshot: &Snapshot, round: CompactionRow) -> Sweep {
-        let (store, next) = (snapshot.store(), Some(Vec::new()));
+        let (store, next) = (snapshot.generation_id(), Some(Vec::new()));
         Sweep { store, round, next, key: Vec::new(), kept: Vec::new() }
     }
 
-    pub(super) fn is_of(&self, snapshot: &Snapshot, round: &CompactionRow) -> bool {
-        self.store == snapshot.store() && self.round.target == round.target
+    pub(super) fn matches(&self, snapshot: &Snapshot, round: &CompactionRow) -> bool {
+        self.store == snapshot.generation_id() && self.round.target == round.target
     }
 
     /// Returns the sorted revisions of the round that are their key's latest at the target
@@ -42,14 +42,14 @@ impl Sweep {
 
     /// Scans up to `rows` rows. Also deletes superseded revisions kept by earlier rounds, which the
     /// second pass does not visit, and returns their count.
-    pub(super) fn go_on(
+    pub(super) fn advance(
         &mut self,
         snapshot: &Snapshot,
         batch: &mut Batch<'_>,
         rows: usize,
     ) -> Result<u64, Error> {
         let Some(next) = &self.next else { return Ok(0) };
-        let mut cursor = snapshot.cursor_over_all(Table::Versions);
+        let mut cursor = snapshot.uncached_cursor(Table::Versions);
         cursor.seek(next)?;
         let (mut versions, mut revisions) = (0, 0);
         for _ in 0..rows {
@@ -57,17 +57,17 @@ impl Sweep {
                 break;
             };
             let (key, main, row) = index::parse(row_key, row)?;
-            let at = SubRevision { main, sub: row.sub() };
+            let rev = SubRevision { main, sub: row.sub() };
             if key == self.key {
                 batch.delete_replaced(row_key);
                 versions += 1;
-                if at < self.round.next {
-                    batch.delete(Table::Revisions, &tables::revision_key(at));
+                if rev < self.round.next {
+                    batch.delete(Table::Revisions, &tables::revision_key(rev));
                     revisions += 1;
                 }
             } else if main <= self.round.target {
                 key.clone_into(&mut self.key);
-                self.kept.extend((at >= self.round.next).then_some(at));
+                self.kept.extend((rev >= self.round.next).then_some(rev));
             }
             cursor.step()?;
         }

@@ -18,29 +18,29 @@ use base::types::SubRevision;
 /// Returns a store with revisions 2 to 31 and compact revision 30. An earlier round up to 7 kept
 /// `c` (since deleted) and `d`.
 fn compacted_twice() -> Store {
-    let mut store = Store::of(&("c=0,d=0 ".to_owned() + &"a=1,b=1 -a a=2 b=2 -b ".repeat(5)));
-    "e=1 -c f=1 -e".split(' ').for_each(|word| store.write(word));
+    let mut store = Store::parse(&("c=0,d=0 ".to_owned() + &"a=1,b=1 -a a=2 b=2 -b ".repeat(5)));
+    "e=1 -c f=1 -e".split(' ').for_each(|txn| store.write(txn));
     store.compact(7);
-    store.clean();
+    store.purge();
     store.compact(30);
     store
 }
 
 /// Revisions of [`compacted_twice`] that survive compaction.
-const LEFT: [i64; 5] = [2, 25, 28, 30, 31];
+const KEPT: [i64; 5] = [2, 25, 28, 30, 31];
 
 /// Checks the invariants that readers and older releases rely on: every index row has its revision
 /// row, and every revision's key has an index row at that revision or at or below the compact
 /// revision.
-fn check_usable(store: &Store) {
+fn check_invariants(store: &Store) {
     let (snapshot, mut revisions) = (store.storage.snapshot(), BTreeSet::new());
     let mut cursor = snapshot.cursor(Table::Revisions);
     cursor.seek(&[]).unwrap();
-    while let Some((at, row)) = cursor.row() {
-        let (at, key) = (history::parse_key(at).unwrap(), history::key(row).unwrap());
-        let up_to = at.main.max(revision(30));
-        assert!(index::newest(&snapshot, &key, up_to).unwrap().is_some(), "{at:?}");
-        revisions.insert(at);
+    while let Some((rev, row)) = cursor.row() {
+        let (rev, key) = (history::parse_key(rev).unwrap(), history::key(row).unwrap());
+        let up_to = rev.main.max(revision(30));
+        assert!(index::latest(&snapshot, &key, up_to).unwrap().is_some(), "{rev:?}");
+        revisions.insert(rev);
         cursor.step().unwrap();
     }
     let mut cursor = snapshot.cursor(Table::Versions);
@@ -50,25 +50,25 @@ fn check_usable(store: &Store) {
         assert!(revisions.contains(&SubRevision { main, sub: row.sub() }), "{main}");
         cursor.step().unwrap();
     }
-    assert_eq!(store.all(30).unwrap(), "a=2 d=0 e=1 f=1");
+    assert_eq!(store.dump(30).unwrap(), "a=2 d=0 e=1 f=1");
 }
 
 /// Runs up to `steps` minimal steps. Returns `false` if the compaction has finished.
 fn advance(compactor: &mut Compactor, store: &Store, steps: usize) -> bool {
     (0..steps).all(|_| {
         let step = compactor.step(&store.storage, revision(30), 1).unwrap();
-        check_usable(store);
+        check_invariants(store);
         step.more
     })
 }
 
 #[test]
-fn a_restart_after_any_step_changes_nothing() {
+fn resumes_after_restart_at_any_step() {
     for steps in 0.. {
         let store = compacted_twice();
         let is_interrupted = advance(&mut Compactor::default(), &store, steps);
         assert!(!advance(&mut Compactor::default(), &store, 100));
-        assert_eq!(store.stored(), LEFT, "after {steps}");
+        assert_eq!(store.revisions(), KEPT, "after {steps}");
         if !is_interrupted {
             return assert!(steps > 20);
         }
@@ -76,30 +76,30 @@ fn a_restart_after_any_step_changes_nothing() {
 }
 
 #[test]
-fn the_floor_may_move_after_any_step() {
+fn compact_revision_may_advance_at_any_step() {
     for steps in 0..40 {
         let (mut store, mut compactor) = (compacted_twice(), Compactor::default());
         advance(&mut compactor, &store, steps);
         store.write("d=1");
         store.compact(32);
         compactor.step(&store.storage, revision(32), usize::MAX).unwrap();
-        assert_eq!(store.stored(), [25, 30, 32], "after {steps}");
+        assert_eq!(store.revisions(), [25, 30, 32], "after {steps}");
     }
 }
 
 #[test]
-fn a_store_that_is_installed_meanwhile_is_swept_again() {
+fn snapshot_install_restarts_sweep() {
     let (store, other, mut compactor) =
         (compacted_twice(), compacted_twice(), Compactor::default());
     assert!(advance(&mut compactor, &store, 10));
     let snapshot = other.storage.snapshot();
-    store.storage.copy_of(&snapshot).unwrap().finish(&snapshot.position().unwrap()).unwrap();
+    store.storage.import_from(&snapshot).unwrap().finish(&snapshot.position().unwrap()).unwrap();
     assert!(!advance(&mut compactor, &store, 100));
-    assert_eq!(store.stored(), LEFT);
+    assert_eq!(store.revisions(), KEPT);
 }
 
 #[test]
-fn a_missing_revision_ends_the_round_before_it_takes_others_along() {
+fn missing_revision_aborts_round_without_data_loss() {
     let store = compacted_twice();
     let snapshot = store.storage.snapshot();
     let mut batch = snapshot.batch();
@@ -115,13 +115,13 @@ fn a_missing_revision_ends_the_round_before_it_takes_others_along() {
 }
 
 #[test]
-fn compaction_goes_on_in_steps_while_the_floor_moves() {
-    let mut store = Store::of(&"a=1 b=1 -a ".repeat(1000));
+fn partial_round_continues_to_newer_target() {
+    let mut store = Store::parse(&"a=1 b=1 -a ".repeat(1000));
     store.compact(1500);
     assert!(Compactor::default().step(&store.storage, revision(1500), 1000).unwrap().more);
-    let expected = store.all(2999).unwrap();
+    let expected = store.dump(2999).unwrap();
     store.compact(2999);
-    store.clean();
-    assert_eq!(store.all(2999).unwrap(), expected);
-    assert_eq!(store.stored(), [2997, 2999, 3000, 3001]);
+    store.purge();
+    assert_eq!(store.dump(2999).unwrap(), expected);
+    assert_eq!(store.revisions(), [2997, 2999, 3000, 3001]);
 }

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::{Store, everything};
+use super::{Store, range_all};
 use crate::{mvcc::View, storage::Rows};
 use base::{
     proto::etcdserverpb::RangeRequest,
@@ -17,7 +17,7 @@ enum Step {
     Toggle(Vec<usize>),
     Compact,
     /// Opens a view, which later counts may use.
-    Look,
+    OpenView,
     /// Counts a range, `view` views and `revisions` revisions back from the latest. `end: None` is
     /// the end of the key space; `limit: 0` sets `count_only`.
     Count {
@@ -39,7 +39,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => keys.prop_map(Step::Toggle),
         1 => Just(Step::Compact),
-        2 => Just(Step::Look),
+        2 => Just(Step::OpenView),
         12 => count.prop_map(|(start, end, limit, view, revisions)| {
             Step::Count { start, end, limit, view, revisions }
         }),
@@ -50,16 +50,16 @@ fn put_all(store: &mut Store, keys: impl Iterator<Item = String>) {
     store.write(&keys.map(|key| key + "=").collect::<Vec<_>>().join(","));
 }
 
-fn counted(view: &View, request: RangeRequest) -> i64 {
+fn count_keys(view: &View, request: RangeRequest) -> i64 {
     view.range(&RangeRequest { count_only: true, ..request }).unwrap().count
 }
 
 /// Returns the number of keys a count would scan, or `None` if the cache cannot be used.
-fn to_walk(view: &View, from: &str, at: Revision) -> Option<usize> {
+fn keys_to_scan(view: &View, from: &str, rev: Revision) -> Option<usize> {
     let range = KeyRange::From(from.to_owned().into());
-    let plan = view.snapshot().census().unwrap().plan(&range, at, view.revision())?;
-    let all = view.range(&RangeRequest { revision: at.get(), ..everything() }).unwrap().kvs;
-    let is_unknown = |key: &[u8]| plan.unknown.iter().any(|part| part.range.contains(key));
+    let plan = view.snapshot().key_counts().unwrap().plan(&range, rev, view.revision())?;
+    let all = view.range(&RangeRequest { revision: rev.get(), ..range_all() }).unwrap().kvs;
+    let is_unknown = |key: &[u8]| plan.gaps.iter().any(|part| part.range.contains(key));
     Some(all.iter().filter(|kv| is_unknown(&kv.key)).count())
 }
 
@@ -67,7 +67,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn a_count_is_right_whatever_was_counted_and_changed_before(
+    fn cached_count_matches_listing(
         steps in prop::collection::vec(step(), 80),
     ) {
         let (mut store, mut exists, mut views) = (Store::new(), [false; KEYS], Vec::new());
@@ -80,17 +80,17 @@ proptest! {
                     };
                     store.write(&keys.into_iter().map(toggle).collect::<Vec<_>>().join(","));
                 }
-                Step::Compact if store.head.floor == Some(store.head.revision) => {}
+                Step::Compact if store.head.compact_rev == Some(store.head.revision) => {}
                 Step::Compact => {
                     store.compact(store.head.revision.get());
-                    store.clean();
+                    store.purge();
                 }
-                Step::Look => views.push(store.view()),
+                Step::OpenView => views.push(store.view()),
                 Step::Count { start, end, limit, view, revisions } => {
                     let newest = store.view();
                     let view = [&newest].into_iter().chain(views.iter().rev()).nth(view);
                     let view = view.unwrap_or(&newest);
-                    let oldest = view.floor().map_or(1, Revision::get);
+                    let oldest = view.compact_rev().map_or(1, Revision::get);
                     let all = RangeRequest {
                         key: key(start).into(),
                         range_end: end.map_or("\0".to_owned(), key).into(),
@@ -108,30 +108,30 @@ proptest! {
 }
 
 #[test]
-fn keys_that_were_counted_once_are_not_walked_for_later_pages() {
+fn later_pages_reuse_cached_count() {
     let mut store = Store::new();
     put_all(&mut store, (0..1000).map(key));
-    let begun = store.view();
-    assert_eq!(to_walk(&begun, "\0", begun.revision()), Some(1000));
-    assert_eq!(begun.range(&RangeRequest { limit: 10, ..everything() }).unwrap().count, 1000);
+    let first = store.view();
+    assert_eq!(keys_to_scan(&first, "\0", first.revision()), Some(1000));
+    assert_eq!(first.range(&RangeRequest { limit: 10, ..range_all() }).unwrap().count, 1000);
     store.write("key00500x=,-key00600,-key00601");
     let view = store.view();
-    for at in [begun.revision(), view.revision()] {
-        assert!(to_walk(&view, "key00123", at).unwrap() <= 2);
+    for rev in [first.revision(), view.revision()] {
+        assert!(keys_to_scan(&view, "key00123", rev).unwrap() <= 2);
     }
-    assert_eq!(counted(&view, everything()), 999);
+    assert_eq!(count_keys(&view, range_all()), 999);
 }
 
 #[test]
-fn a_revision_from_before_more_changes_than_are_kept_is_walked() {
+fn scans_when_revision_predates_cached_changes() {
     let mut store = Store::new();
     put_all(&mut store, (0..100).map(key));
     let before = store.head.revision;
-    assert_eq!(counted(&store.view(), everything()), 100);
+    assert_eq!(count_keys(&store.view(), range_all()), 100);
     put_all(&mut store, (0..500).map(|number| key(number) + &"x".repeat(10_000)));
     let view = store.view();
-    assert_eq!(to_walk(&view, "\0", before), None);
-    assert_eq!(counted(&view, RangeRequest { revision: before.get(), ..everything() }), 100);
-    assert_eq!(to_walk(&view, "\0", view.revision()), Some(0));
-    assert_eq!(counted(&view, everything()), 600);
+    assert_eq!(keys_to_scan(&view, "\0", before), None);
+    assert_eq!(count_keys(&view, RangeRequest { revision: before.get(), ..range_all() }), 100);
+    assert_eq!(keys_to_scan(&view, "\0", view.revision()), Some(0));
+    assert_eq!(count_keys(&view, range_all()), 600);
 }

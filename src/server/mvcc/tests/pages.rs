@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::{Store, everything};
+use super::{Store, range_all};
 use crate::mvcc::View;
 use base::proto::{
     etcdserverpb::{
@@ -19,7 +19,7 @@ const PAGE_BYTES_MAX: usize = 512 << 10;
 const KEYS: i64 = 80;
 
 /// Returns a store with overwritten and deleted keys, and enough data for several pages.
-fn filled() -> Store {
+fn populated_store() -> Store {
     let value = |number: i64| format!("{}{}", number * 7 % 10, "x".repeat(10_000));
     let mut store = Store::new();
     for number in 0..KEYS {
@@ -35,12 +35,12 @@ fn filled() -> Store {
 }
 
 /// Reads all live keys with point lookups.
-fn one_by_one(view: &View) -> Vec<KeyValue> {
-    let one = |number: i64| {
+fn get_each(view: &View) -> Vec<KeyValue> {
+    let get = |number: i64| {
         let request = RangeRequest { key: format!("key{number:02}").into(), ..Default::default() };
         view.range(&request).unwrap().kvs.pop()
     };
-    (0..KEYS).filter_map(one).collect()
+    (0..KEYS).filter_map(get).collect()
 }
 
 fn expected(all: &[KeyValue], newest: i64, request: &RangeRequest) -> RangeResponse {
@@ -64,7 +64,7 @@ fn expected(all: &[KeyValue], newest: i64, request: &RangeRequest) -> RangeRespo
         kvs.reverse();
     }
     // Ties stay in key order, even in a descending sort.
-    let place = |kv: &KeyValue| match request.sort_target() {
+    let sort_key = |kv: &KeyValue| match request.sort_target() {
         SortTarget::Key => (0, Bytes::new()),
         SortTarget::Version => (kv.version, Bytes::new()),
         SortTarget::Create => (kv.create_revision, Bytes::new()),
@@ -72,10 +72,10 @@ fn expected(all: &[KeyValue], newest: i64, request: &RangeRequest) -> RangeRespo
         SortTarget::Value => (0, kv.value.clone()),
     };
     if request.sort_target() != SortTarget::Key {
-        kvs.sort_by(|one, other| one.key.cmp(&other.key));
-        kvs.sort_by(|one, other| match request.sort_order() {
-            SortOrder::Descend => place(other).cmp(&place(one)),
-            SortOrder::None | SortOrder::Ascend => place(one).cmp(&place(other)),
+        kvs.sort_by(|a, b| a.key.cmp(&b.key));
+        kvs.sort_by(|a, b| match request.sort_order() {
+            SortOrder::Descend => sort_key(b).cmp(&sort_key(a)),
+            SortOrder::None | SortOrder::Ascend => sort_key(a).cmp(&sort_key(b)),
         });
     }
     if request.count_only {
@@ -116,10 +116,10 @@ fn request() -> impl Strategy<Value = RangeRequest> {
 }
 
 #[test]
-fn pages_make_up_the_answer_whatever_is_asked_for() {
-    let store = filled();
+fn paged_range_matches_model() {
+    let store = populated_store();
     let view = store.view();
-    let (all, newest) = (one_by_one(&view), view.revision().get());
+    let (all, newest) = (get_each(&view), view.revision().get());
     proptest!(ProptestConfig::with_cases(300), |(request in request())| {
         let expected = expected(&all, newest, &request);
         prop_assert_eq!(view.range(&request).unwrap(), expected);
@@ -127,15 +127,15 @@ fn pages_make_up_the_answer_whatever_is_asked_for() {
 }
 
 #[test]
-fn a_long_answer_is_never_in_memory_as_a_whole() {
-    let store = filled();
+fn large_range_is_split_into_pages() {
+    let store = populated_store();
     let view = store.view();
     for order in [SortOrder::None, SortOrder::Descend] {
-        let mut request = everything();
+        let mut request = range_all();
         request.set_sort_order(order);
         let mut pages = view.pages(&request).unwrap();
         let mut read = 0;
-        while !pages.are_done() {
+        while !pages.is_done() {
             let page = view.next_page(&mut pages).unwrap();
             let bytes: usize = page.iter().map(|kv| kv.value.len()).sum();
             assert!((1..=PAGE_BYTES_MAX).contains(&bytes), "{bytes} in a page");
@@ -150,32 +150,32 @@ const LARGE_BYTES: usize = 600 << 10;
 /// Lists values of the given sizes in both directions, with and without a limit, and checks that no
 /// page has more than one large value.
 #[track_caller]
-fn check_one_large_value_on_each_page(sizes: &[usize]) {
+fn check_page_bound(sizes: &[usize]) {
     let mut store = Store::new();
     for (number, size) in sizes.iter().enumerate() {
         store.write(&format!("key{number:02}={}", "x".repeat(*size)));
     }
     let view = store.view();
-    let (all, newest) = (one_by_one(&view), view.revision().get());
-    let most = sizes.len() as i64 - 2;
-    for (order, limit) in [(SortOrder::None, 0), (SortOrder::None, most), (SortOrder::Descend, 0)] {
+    let (all, newest) = (get_each(&view), view.revision().get());
+    let max = sizes.len() as i64 - 2;
+    for (order, limit) in [(SortOrder::None, 0), (SortOrder::None, max), (SortOrder::Descend, 0)] {
         let (key, range_end, sort_order) = ("a".into(), "z".into(), order.into());
         let request = RangeRequest { key, range_end, limit, sort_order, ..Default::default() };
         let (mut pages, mut kvs) = (view.pages(&request).unwrap(), Vec::new());
-        while !pages.are_done() {
+        while !pages.is_done() {
             let page = view.next_page(&mut pages).unwrap();
             let large = page.iter().filter(|kv| kv.value.len() == LARGE_BYTES).count();
             assert!(large <= 1, "{large} large values on a page of {request:?}");
             kvs.extend(page);
         }
-        let is_right = RangeResponse { kvs, ..pages.end() } == expected(&all, newest, &request);
-        assert!(is_right, "{request:?}");
+        let is_equal = RangeResponse { kvs, ..pages.summary() } == expected(&all, newest, &request);
+        assert!(is_equal, "{request:?}");
     }
 }
 
 #[test]
-fn a_page_is_bounded_whatever_the_sizes_of_values_are() {
-    check_one_large_value_on_each_page(&[LARGE_BYTES; 5]);
-    check_one_large_value_on_each_page(&[&[1; 40][..], &[LARGE_BYTES; 5], &[1; 30]].concat());
-    check_one_large_value_on_each_page(&[1, LARGE_BYTES].repeat(5));
+fn page_size_is_bounded_with_large_values() {
+    check_page_bound(&[LARGE_BYTES; 5]);
+    check_page_bound(&[&[1; 40][..], &[LARGE_BYTES; 5], &[1; 30]].concat());
+    check_page_bound(&[1, LARGE_BYTES].repeat(5));
 }

@@ -6,7 +6,7 @@ use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::Care;
+use super::Admin;
 use crate::{
     mvcc,
     node::{Error, Freshness},
@@ -15,7 +15,7 @@ use crate::{
 };
 use base::{
     proto::{
-        care::{KindSum, MemberCare},
+        care::{KindDigest, MemberCare},
         mark::now_ms,
     },
     sync::watch,
@@ -23,14 +23,14 @@ use base::{
 };
 
 /// Statistics are refreshed after this time, but collection runs at most 1/20 of the time.
-const SURVEY_AGE: Duration = Duration::from_secs(30);
-const SURVEY_SHARE: u32 = 20;
+const STATS_TTL: Duration = Duration::from_secs(30);
+const DUTY_DIVISOR: u32 = 20;
 
 /// Time that the first request waits for statistics; enough for a small store.
-const SURVEY_PATIENCE: Duration = Duration::from_millis(40);
+const STATS_WAIT: Duration = Duration::from_millis(40);
 
 /// Limits on the recent revisions scanned for hot keys, by count and by size.
-const RECENT: i64 = 2000;
+const RECENT_REVISIONS: i64 = 2000;
 const RECENT_BYTES: usize = 4 << 20;
 
 const HOT_KEYS: usize = 8;
@@ -43,77 +43,77 @@ pub struct Overview {
     /// scanned.
     pub hot: (Vec<(Bytes, u64)>, usize),
     /// `None` until the first collection completes.
-    pub survey: Option<Arc<Survey>>,
+    pub stats: Option<Arc<KeyspaceStats>>,
 }
 
-pub struct Survey {
+pub struct KeyspaceStats {
     /// Largest first.
-    pub kinds: Vec<KindSum>,
+    pub kinds: Vec<KindDigest>,
     pub leases: usize,
     pub unix_ms: i64,
 }
 
 #[derive(Default)]
-pub(super) struct Surveyor {
-    last: watch::Sender<Option<Arc<Survey>>>,
+pub(super) struct StatsCollector {
+    last: watch::Sender<Option<Arc<KeyspaceStats>>>,
     /// When the next collection is due. Locked while one is running.
     due: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
-impl Care {
+impl Admin {
     /// Returns an overview from the locally applied state, so it needs no quorum.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
     pub async fn overview(&self) -> Result<Overview, Error> {
-        let view = self.parts().reader.view(Freshness::Any).await?;
+        let view = self.deps().reader.view(Freshness::Any).await?;
         let revision = view.keys().revision().get();
-        let (members, hot, survey) =
-            tokio::join!(self.status(), off_thread(move || hot_keys(view.keys())), self.survey());
-        Ok(Overview { members, revision, hot: hot?, survey })
+        let (members, hot, stats) =
+            tokio::join!(self.status(), off_thread(move || hot_keys(view.keys())), self.stats());
+        Ok(Overview { members, revision, hot: hot?, stats })
     }
 
-    async fn survey(&self) -> Option<Arc<Survey>> {
-        let Surveyor { last, due } = &self.0.survey;
+    async fn stats(&self) -> Option<Arc<KeyspaceStats>> {
+        let StatsCollector { last, due } = &self.0.stats;
         if let Ok(mut due) = due.clone().try_lock_owned()
             && due.is_none_or(|due| due <= Instant::now())
         {
-            let (snapshot, last, begun) =
-                (self.parts().storage.snapshot(), last.clone(), Instant::now());
-            let raft = self.parts().raft.clone();
+            let (snapshot, last, start) =
+                (self.deps().storage.snapshot(), last.clone(), Instant::now());
+            let raft = self.deps().raft.clone();
             tokio::spawn(async move {
-                let _wanted = snapshot.while_wanted();
+                let _guard = snapshot.cancel_on_drop();
                 // Read errors are ignored here; more critical readers report them.
                 tokio::select! {
                     biased;
-                    Ok(made) = off_thread(move || survey(&View::new(snapshot)?)) => {
-                        last.send_replace(Some(Arc::new(made)));
+                    Ok(stats) = off_thread(move || collect_stats(&View::new(snapshot)?)) => {
+                        last.send_replace(Some(Arc::new(stats)));
                     }
                     _ = raft.stopped() => {}
-                    () = tokio::time::sleep(SURVEY_AGE * SURVEY_SHARE) => {}
+                    () = tokio::time::sleep(STATS_TTL * DUTY_DIVISOR) => {}
                 }
-                *due = Some(begun + SURVEY_AGE.max(begun.elapsed() * SURVEY_SHARE));
+                *due = Some(start + STATS_TTL.max(start.elapsed() * DUTY_DIVISOR));
             });
         }
-        let mut made = last.subscribe();
-        drop(tokio::time::timeout(SURVEY_PATIENCE, made.wait_for(Option::is_some)).await);
+        let mut rx = last.subscribe();
+        drop(tokio::time::timeout(STATS_WAIT, rx.wait_for(Option::is_some)).await);
         last.borrow().clone()
     }
 }
 
-fn survey(view: &View) -> Result<Survey, mvcc::Error> {
-    let (unix_ms, mut kinds) =
-        (now_ms(), view.keys().digest_of_keys(view.keys().revision().get())?);
+fn collect_stats(view: &View) -> Result<KeyspaceStats, mvcc::Error> {
+    let (unix_ms, mut kinds) = (now_ms(), view.keys().digest_keys(view.keys().revision().get())?);
     kinds.sort_by_key(|kind| Reverse(kind.bytes));
-    Ok(Survey { kinds, leases: view.leases()?.len(), unix_ms })
+    Ok(KeyspaceStats { kinds, leases: view.leases()?.len(), unix_ms })
 }
 
 fn hot_keys(view: &mvcc::View) -> Result<(Vec<(Bytes, u64)>, usize), mvcc::Error> {
-    let from = Revision::from_wire(view.revision().get() - RECENT + 1).max(view.floor());
+    let from =
+        Revision::from_wire(view.revision().get() - RECENT_REVISIONS + 1).max(view.compact_rev());
     let all = [KeyRange::From(Bytes::new())];
     let (changes, _) = view.history(&all, from.unwrap_or(Revision::EMPTY_STORE), RECENT_BYTES)?;
     let mut writes: HashMap<&Bytes, u64> = HashMap::new();
-    for kv in changes.iter().flat_map(|change| &change.events).filter_map(|it| it.kv.as_ref()) {
+    for kv in changes.iter().flat_map(|change| &change.events).filter_map(|e| e.kv.as_ref()) {
         *writes.entry(&kv.key).or_default() += 1;
     }
     let mut hot: Vec<_> = writes.into_iter().filter(|(_, count)| *count > 1).collect();

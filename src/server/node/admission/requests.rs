@@ -3,8 +3,8 @@
 use crate::{
     auth::Access,
     mvcc::txn::is_serializable,
-    node::{Freshness, Priced, quota::cost},
-    state_machine::{Denied, Judge, prefix_quota::Write},
+    node::{Freshness, RequestCost, quota::cost},
+    state_machine::{Authorizer, AuthzError, prefix_quota::Write},
 };
 use base::proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
@@ -13,10 +13,10 @@ use base::proto::etcdserverpb::{
 };
 
 /// A key or lease request.
-pub trait Admissible: Priced {
+pub trait Admissible: RequestCost {
     /// # Errors
     /// Fails if the caller lacks a required permission.
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied>;
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError>;
 
     /// Returns the freshness needed to deny the request, if its service checks permissions against
     /// a view before doing any work.
@@ -25,7 +25,7 @@ pub trait Admissible: Priced {
     }
 
     /// Returns the bytes that count against the storage quota.
-    fn space(&self) -> u64 {
+    fn quota_bytes(&self) -> u64 {
         0
     }
 
@@ -40,8 +40,8 @@ fn freshness(serializable: bool) -> Freshness {
 }
 
 impl Admissible for RangeRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.range(self)
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.range(self)
     }
 
     fn checked_in_view(&self) -> Option<Freshness> {
@@ -50,11 +50,11 @@ impl Admissible for RangeRequest {
 }
 
 impl Admissible for PutRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.put(self)
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.put(self)
     }
 
-    fn space(&self) -> u64 {
+    fn quota_bytes(&self) -> u64 {
         cost::put(self)
     }
 
@@ -64,57 +64,57 @@ impl Admissible for PutRequest {
 }
 
 impl Admissible for DeleteRangeRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.delete_range(self)
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.delete_range(self)
     }
 }
 
 impl Admissible for TxnRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.txn(self)
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.txn(self)
     }
 
     fn checked_in_view(&self) -> Option<Freshness> {
         is_serializable(self).map(freshness)
     }
 
-    fn space(&self) -> u64 {
+    fn quota_bytes(&self) -> u64 {
         cost::txn(self)
     }
 
     fn write(&self) -> Option<Write<'_>> {
-        (self.space() > 0).then_some(Write::Txn(self))
+        (self.quota_bytes() > 0).then_some(Write::Txn(self))
     }
 }
 
 impl Admissible for CompactionRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.root()
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.root()
     }
 }
 
 impl Admissible for LeaseGrantRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.user()
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.user()
     }
 
-    fn space(&self) -> u64 {
+    fn quota_bytes(&self) -> u64 {
         cost::LEASE
     }
 }
 
 impl Admissible for LeaseRevokeRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.user()?;
-        judge.lease_keys(self.id, Access::Write)
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.user()?;
+        authz.lease_keys(self.id, Access::Write)
     }
 }
 
 /// A renewal keeps the lease's keys alive, so it requires write permission on them.
 impl Admissible for LeaseKeepAliveRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.user()?;
-        judge.lease_keys(self.id, Access::Write)
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.user()?;
+        authz.lease_keys(self.id, Access::Write)
     }
 
     fn checked_in_view(&self) -> Option<Freshness> {
@@ -123,17 +123,17 @@ impl Admissible for LeaseKeepAliveRequest {
 }
 
 impl Admissible for LeaseTimeToLiveRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.user()?;
-        if self.keys { judge.lease_keys(self.id, Access::Read) } else { Ok(()) }
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.user()?;
+        if self.keys { authz.lease_keys(self.id, Access::Read) } else { Ok(()) }
     }
 }
 
 /// Requires read permission on all leased keys. The full check costs as much as the listing, so the
 /// service runs it after admission.
 impl Admissible for LeaseLeasesRequest {
-    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.user()?;
-        judge.first_leased_keys()
+    fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
+        authz.user()?;
+        authz.first_leased_keys()
     }
 }

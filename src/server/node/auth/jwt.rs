@@ -45,7 +45,7 @@ pub enum Error {
 
 impl Error {
     /// Returns details that etcd's message omits.
-    pub fn about(&self) -> Option<String> {
+    pub fn detail(&self) -> Option<String> {
         match self {
             Error::UnknownMethod(method) => Some(format!("unknown sign-method {method:?}")),
             Error::Read { path, error } => Some(format!("{}: {error}", path.display())),
@@ -68,7 +68,7 @@ impl Jwt {
     /// # Errors
     /// Fails if the method is unsupported, or a key is missing, unreadable or mismatched.
     pub fn load(files: &Files) -> Result<Jwt, Error> {
-        let method = Method::named(&files.sign_method)?;
+        let method = Method::from_name(&files.sign_method)?;
         Ok(Jwt { method, key: Key::load(method, files)?, ttl: files.ttl })
     }
 
@@ -101,12 +101,12 @@ impl Jwt {
         // Times are in Unix seconds. A missing claim imposes no limit.
         let time = |name| claims.get(name).map(|value| value.as_f64());
         let now = now.as_secs_f64();
-        let is_in_time = time("exp").is_none_or(|ends| ends.is_some_and(|ends| now < ends))
-            && time("nbf").is_none_or(|begins| begins.is_some_and(|begins| now >= begins));
-        if !is_in_time {
+        let is_valid = time("exp").is_none_or(|exp| exp.is_some_and(|exp| now < exp))
+            && time("nbf").is_none_or(|nbf| nbf.is_some_and(|nbf| now >= nbf));
+        if !is_valid {
             return None;
         }
-        let auth_revision = claims.get("revision").and_then(whole)?;
+        let auth_revision = claims.get("revision").and_then(as_integer)?;
         match claims.remove("username")? {
             Value::String(user) => Some((user, auth_revision)),
             _ => None,
@@ -115,9 +115,9 @@ impl Jwt {
 }
 
 /// Parses an integer, which other issuers may encode as a float such as `7.0`.
-fn whole(number: &Value) -> Option<u64> {
-    let fraction = || number.as_f64().filter(|number| (0.0..9e15).contains(number));
-    number.as_u64().or_else(|| fraction().map(|number| number as u64))
+fn as_integer(number: &Value) -> Option<u64> {
+    let float = || number.as_f64().filter(|number| (0.0..9e15).contains(number));
+    number.as_u64().or_else(|| float().map(|number| number as u64))
 }
 
 fn unix_now() -> Duration {

@@ -44,8 +44,8 @@ impl Token {
 
 /// Generates the random part of a token.
 pub(super) fn secret() -> String {
-    let mut random = rand::rng();
-    let letter = || LETTERS.choose(&mut random).copied().map(char::from);
+    let mut rng = rand::rng();
+    let letter = || LETTERS.choose(&mut rng).copied().map(char::from);
     std::iter::repeat_with(letter).take(SECRET_LENGTH).flatten().collect()
 }
 
@@ -58,87 +58,87 @@ pub(super) fn digest(secret: &str) -> Digest {
 #[derive(Clone)]
 pub(crate) struct Tokens {
     ttl: Duration,
-    known: Arc<Mutex<Known>>,
+    table: Arc<Mutex<TokenTable>>,
 }
 
 #[derive(Default)]
-struct Known {
-    by_name: HashMap<Name, Held>,
+struct TokenTable {
+    by_id: HashMap<TokenId, Session>,
     /// Ordered by expiry.
-    ends: BTreeSet<(Instant, Name)>,
+    by_expiry: BTreeSet<(Instant, TokenId)>,
 }
 
-type Name = (u64, Digest);
+type TokenId = (u64, Digest);
 
-struct Held {
+struct Session {
     user: String,
-    ends: Instant,
+    expiry: Instant,
 }
 
 impl Tokens {
     pub(crate) fn new(ttl: Duration) -> Tokens {
-        Tokens { ttl, known: Arc::default() }
+        Tokens { ttl, table: Arc::default() }
     }
 
     /// Applies an auth change. Called by the apply thread in log order.
-    pub(crate) fn applied(&self, change: &Change, now: Instant) {
-        let mut known = self.lock();
+    pub(crate) fn apply(&self, change: &Change, now: Instant) {
+        let mut table = self.lock();
         match change {
-            Change::Enabled | Change::Disabled => *known = Known::default(),
-            Change::TokenGiven { user, secret_digest, index } => {
+            Change::Enabled | Change::Disabled => *table = TokenTable::default(),
+            Change::TokenIssued { user, secret_digest, index } => {
                 // A digest of the wrong length cannot match any token.
                 let Ok(digest) = secret_digest.as_ref().try_into() else { return };
-                known.remember((*index, digest), user.clone(), now, now + self.ttl);
+                table.insert((*index, digest), user.clone(), now, now + self.ttl);
             }
-            Change::LoggedOut(user) => known.forget_user(user),
+            Change::TokensRevoked(user) => table.remove_user(user),
         }
     }
 
     /// Returns the token's user and extends its expiry.
     pub(super) fn user(&self, token: &Token, now: Instant) -> Option<String> {
-        let mut known = self.lock();
-        known.forget_ended(now);
-        let name = (token.index, token.secret_digest);
-        let Known { by_name, ends } = &mut *known;
-        let held = by_name.get_mut(&name)?;
+        let mut table = self.lock();
+        table.remove_expired(now);
+        let id = (token.index, token.secret_digest);
+        let TokenTable { by_id, by_expiry } = &mut *table;
+        let session = by_id.get_mut(&id)?;
         let until = now + self.ttl;
-        if until.duration_since(held.ends) >= RESOLUTION {
-            ends.remove(&(held.ends, name));
-            ends.insert((until, name));
-            held.ends = until;
+        if until.duration_since(session.expiry) >= RESOLUTION {
+            by_expiry.remove(&(session.expiry, id));
+            by_expiry.insert((until, id));
+            session.expiry = until;
         }
-        Some(held.user.clone())
+        Some(session.user.clone())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().expect("lock is not poisoned")
+    fn lock(&self) -> MutexGuard<'_, TokenTable> {
+        self.table.lock().expect("lock is not poisoned")
     }
 }
 
-impl Known {
-    fn remember(&mut self, name: Name, user: String, now: Instant, ends: Instant) {
-        self.forget_ended(now);
-        if self.by_name.len() >= TOKENS_MAX
-            && let Some((_, next)) = self.ends.pop_first()
+impl TokenTable {
+    fn insert(&mut self, id: TokenId, user: String, now: Instant, expiry: Instant) {
+        self.remove_expired(now);
+        if self.by_id.len() >= TOKENS_MAX
+            && let Some((_, next)) = self.by_expiry.pop_first()
         {
-            self.by_name.remove(&next);
+            self.by_id.remove(&next);
         }
-        self.by_name.insert(name, Held { user, ends });
-        self.ends.insert((ends, name));
+        self.by_id.insert(id, Session { user, expiry });
+        self.by_expiry.insert((expiry, id));
     }
 
-    fn forget_ended(&mut self, now: Instant) {
-        while let Some((ends, name)) = self.ends.first().copied()
-            && ends <= now
+    fn remove_expired(&mut self, now: Instant) {
+        while let Some((expiry, id)) = self.by_expiry.first().copied()
+            && expiry <= now
         {
-            self.ends.remove(&(ends, name));
-            self.by_name.remove(&name);
+            self.by_expiry.remove(&(expiry, id));
+            self.by_id.remove(&id);
         }
     }
 
-    fn forget_user(&mut self, user: &str) {
-        self.by_name.retain(|_, held| held.user != user);
-        self.ends.retain(|(_, name)| self.by_name.contains_key(name));
+    fn remove_user(&mut self, user: &str) {
+        self.by_id.retain(|_, session| session.user != user);
+        self.by_expiry.retain(|(_, id)| self.by_id.contains_key(id));
     }
 }
 
@@ -148,9 +148,9 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(10);
 
-    fn give(tokens: &Tokens, user: &str, secret: &str, index: u64, now: Instant) {
+    fn issue(tokens: &Tokens, user: &str, secret: &str, index: u64, now: Instant) {
         let secret_digest = bytes::Bytes::copy_from_slice(&digest(secret));
-        tokens.applied(&Change::TokenGiven { user: user.to_owned(), secret_digest, index }, now);
+        tokens.apply(&Change::TokenIssued { user: user.to_owned(), secret_digest, index }, now);
     }
 
     fn user(tokens: &Tokens, token: &str, now: Instant) -> Option<String> {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_has_sixteen_letters_of_its_own() {
+    fn secret_is_16_random_letters() {
         let (one, other) = (secret(), secret());
         assert_ne!(one, other);
         assert_eq!(one.len(), 16);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_looks_like_a_token_is_looked_up() {
+    fn rejects_malformed_tokens() {
         for text in ["", ".", "a", "a.", "a.b", "a.1.2", "a.-1", "a.+1", "a.18446744073709551616"] {
             assert!(Token::parse(text).is_none(), "{text}");
         }
@@ -174,31 +174,31 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_good_for_its_time_since_it_was_last_used() {
+    fn use_extends_token_ttl() {
         let tokens = Tokens::new(TTL);
         let start = Instant::now();
         let at = |secs| start + Duration::from_secs(secs);
-        give(&tokens, "u", "abc", 7, start);
+        issue(&tokens, "u", "abc", 7, start);
         assert_eq!(user(&tokens, "abc.7", at(9)), Some("u".to_owned()));
         assert_eq!(user(&tokens, "abc.8", at(9)), None);
         assert_eq!(user(&tokens, "abd.7", at(9)), None);
         assert_eq!(user(&tokens, "abc.7", at(18)), Some("u".to_owned()));
         assert_eq!(user(&tokens, "abc.7", at(28)), None);
         assert_eq!(user(&tokens, "abc.7", at(18)), None, "token was removed");
-        assert!(tokens.lock().ends.is_empty());
+        assert!(tokens.lock().by_expiry.is_empty());
     }
 
     #[test]
-    fn who_is_changed_is_logged_out() {
+    fn auth_changes_invalidate_tokens() {
         let tokens = Tokens::new(TTL);
         let now = Instant::now();
-        give(&tokens, "u", "one", 1, now);
-        give(&tokens, "v", "two", 2, now);
-        tokens.applied(&Change::LoggedOut("u".to_owned()), now);
+        issue(&tokens, "u", "one", 1, now);
+        issue(&tokens, "v", "two", 2, now);
+        tokens.apply(&Change::TokensRevoked("u".to_owned()), now);
         assert_eq!(user(&tokens, "one.1", now), None);
         assert_eq!(user(&tokens, "two.2", now), Some("v".to_owned()));
-        tokens.applied(&Change::Disabled, now);
+        tokens.apply(&Change::Disabled, now);
         assert_eq!(user(&tokens, "two.2", now), None);
-        assert!(tokens.lock().ends.is_empty() && tokens.lock().by_name.is_empty());
+        assert!(tokens.lock().by_expiry.is_empty() && tokens.lock().by_id.is_empty());
     }
 }

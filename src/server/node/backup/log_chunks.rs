@@ -6,35 +6,35 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Of, Shipper, TICK};
+use super::{TICK, UploadKind, Uploader};
 use crate::{
-    backup::{Error, Name, PIECES_UNDER_WAY, advance, for_backup},
+    backup::{Error, INFLIGHT_CHUNKS_MAX, ObjectName, advance, for_backup},
     storage::off_thread,
 };
 use base::{
-    log::Meter,
-    proto::care::{BackupEntry, BackupPiece, Mark},
+    log::LogReader,
+    proto::care::{BackupChunk, BackupEntry, Mark},
 };
 
 /// Maximum size of the commands in a chunk.
-const PIECE_BYTES: usize = 4 << 20;
+const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 /// Matches the page size of an object store listing.
-const PIECES_IN_FOLDER: usize = 1000;
+const CHUNKS_PER_DIR: usize = 1000;
 
 /// Minimum restore cost of a chunk in bytes, which accounts for its request.
-const PIECE_COST_MIN: u64 = 16 << 10;
+const CHUNK_COST_MIN: u64 = 16 << 10;
 
 /// Returns the restore cost of a chunk of this size.
 pub(super) fn cost(bytes: u64) -> u64 {
-    bytes.max(PIECE_COST_MIN)
+    bytes.max(CHUNK_COST_MIN)
 }
 
 /// Upload position within a directory.
 #[derive(Clone, Copy)]
 struct Cursor {
     end: Mark,
-    pieces: usize,
+    chunks: usize,
     /// The applied state at the last tick. The next tick is at `due`.
     applied: Mark,
     due: Instant,
@@ -49,96 +49,97 @@ struct Batch {
     is_clock_change: bool,
 }
 
-impl Shipper<'_> {
+impl Uploader<'_> {
     /// Uploads all entries after `end`. Fails only if they are no longer in the log.
-    pub(super) async fn ship_pieces(&self, mut end: Mark) -> Result<Infallible, Error> {
+    pub(super) async fn upload_log(&self, mut end: Mark) -> Result<Infallible, Error> {
         loop {
-            let folder = Name::at(&end, self.term);
-            let start = Cursor { end, pieces: 0, applied: end, due: Instant::now() };
-            let cut = stream::try_unfold(start, |cursor| self.cut(cursor).boxed());
-            let put = |(piece, name, end): (BackupPiece, Name, Mark)| {
-                self.put(folder, name, piece).map(move |()| Ok((end, cost(name.bytes)))).boxed()
+            let dir = ObjectName::at(&end, self.term);
+            let start = Cursor { end, chunks: 0, applied: end, due: Instant::now() };
+            let chunks = stream::try_unfold(start, |cursor| self.next_chunk(cursor).boxed());
+            let put = |(chunk, name, end): (BackupChunk, ObjectName, Mark)| {
+                self.put(dir, name, chunk).map(move |()| Ok((end, cost(name.bytes)))).boxed()
             };
-            let mut shipped = cut.map_ok(put).try_buffered(PIECES_UNDER_WAY).boxed();
-            while let Some((last, cost)) = shipped.try_next().await? {
+            let mut uploads = chunks.map_ok(put).try_buffered(INFLIGHT_CHUNKS_MAX).boxed();
+            while let Some((last, cost)) = uploads.try_next().await? {
                 end = last;
-                self.care
+                self.admin
                     .0
                     .backup
-                    .send_modify(|it| (it.shipped, it.cost) = (Some(end), it.cost + cost));
+                    .send_modify(|p| (p.uploaded, p.cost) = (Some(end), p.cost + cost));
             }
         }
     }
 
     /// Uploads a chunk, using a fresh name for each attempt.
-    async fn put(&self, folder: Name, name: Name, piece: BackupPiece) {
+    async fn put(&self, dir: ObjectName, name: ObjectName, chunk: BackupChunk) {
         let attempt = || async {
-            let again = name.with((name.first, name.last), name.bytes);
-            self.line.put_piece((&folder, &again), piece.clone()).await
+            let fresh = name.with_range((name.first, name.last), name.bytes);
+            self.timeline.put_chunk((&dir, &fresh), chunk.clone()).await
         };
-        self.until_done(Of::Pieces, attempt).await;
+        self.retry(UploadKind::Log, attempt).await;
     }
 
     /// Waits for more entries and returns the next chunk with its name and end mark, or `None` if
     /// the directory is complete. A clock change gets its own directory so that readers can find
     /// it.
-    async fn cut(
+    async fn next_chunk(
         &self,
         mut cursor: Cursor,
-    ) -> Result<Option<((BackupPiece, Name, Mark), Cursor)>, Error> {
-        let (raft, after) = (&self.care.parts().raft, cursor.end);
-        if cursor.pieces == PIECES_IN_FOLDER {
+    ) -> Result<Option<((BackupChunk, ObjectName, Mark), Cursor)>, Error> {
+        let (raft, after) = (&self.admin.deps().raft, cursor.end);
+        if cursor.chunks == CHUNKS_PER_DIR {
             return Ok(None);
         }
         if after.index >= cursor.applied.index {
             sleep_until(cursor.due).await;
             let applied = raft.applied().wait(after.index + 1).await;
             applied.map_err(|_| Error::Unreachable("the member is stopping".to_owned()))?;
-            (cursor.applied, cursor.due) = (self.care.marked_snapshot()?.1, Instant::now() + TICK);
+            (cursor.applied, cursor.due) = (self.admin.marked_snapshot()?.1, Instant::now() + TICK);
         }
         let (log, applied) = (raft.log(), cursor.applied);
         let Batch { entries, mut end, is_clock_change } =
-            off_thread(move || read(&log, after, applied.index)).await?;
-        cursor.pieces = match (is_clock_change, cursor.pieces) {
+            off_thread(move || read_batch(&log, after, applied.index)).await?;
+        cursor.chunks = match (is_clock_change, cursor.chunks) {
             (false, count) => count + 1,
-            (true, 0) => PIECES_IN_FOLDER,
+            (true, 0) => CHUNKS_PER_DIR,
             (true, _) => return Ok(None),
         };
-        let known = match end.index == applied.index {
+        let rev_mark = match end.index == applied.index {
             true => Some(applied),
-            false => raft.applied().timeline().up_to(end.index).filter(|it| it.index > after.index),
+            false => raft.applied().time_index().up_to(end.index).filter(|m| m.index > after.index),
         };
-        end.revision = known.unwrap_or(after).revision;
-        let piece = BackupPiece {
+        end.revision = rev_mark.unwrap_or(after).revision;
+        let chunk = BackupChunk {
             after: Some(after),
             entries,
-            marks: Vec::from_iter(known.map(|mark| Mark { unix_ms: end.unix_ms, ..mark })),
-            durable_index: Some(self.care.0.backup.borrow().shipped.map_or(0, |it| it.index)),
+            marks: Vec::from_iter(rev_mark.map(|mark| Mark { unix_ms: end.unix_ms, ..mark })),
+            durable_index: Some(self.admin.0.backup.borrow().uploaded.map_or(0, |m| m.index)),
             uptime_ms: self.uptime_ms(),
         };
-        let name = Name::at(&Mark { index: known.map_or(0, |it| it.index), ..end }, self.term);
-        let name = name.with((after.index + 1, end.index), piece.encoded_len() as u64);
-        Ok(Some(((piece, name, end), Cursor { end, ..cursor })))
+        let name =
+            ObjectName::at(&Mark { index: rev_mark.map_or(0, |m| m.index), ..end }, self.term);
+        let name = name.with_range((after.index + 1, end.index), chunk.encoded_len() as u64);
+        Ok(Some(((chunk, name, end), Cursor { end, ..cursor })))
     }
 }
 
 /// Reads at least one entry after `after`, and none beyond `last`.
-fn read(log: &Meter, after: Mark, last: u64) -> Result<Batch, Error> {
-    let entries = log.entries(after.index + 1..last + 1, PIECE_BYTES);
-    let entries = entries.map_err(|error| Error::Lacks(format!("cannot read log: {error}")))?;
+fn read_batch(log: &LogReader, after: Mark, last: u64) -> Result<Batch, Error> {
+    let entries = log.entries(after.index + 1..last + 1, CHUNK_BYTES_MAX);
+    let entries = entries.map_err(|error| Error::NotFound(format!("cannot read log: {error}")))?;
     if entries.first().is_none_or(|first| first.id.index != after.index + 1) {
         let revision = after.revision;
-        return Err(Error::Lacks(format!("the log after revision {revision} was purged")));
+        return Err(Error::NotFound(format!("the log after revision {revision} was purged")));
     }
     let mut batch = Batch { entries: Vec::new(), end: after, is_clock_change: false };
     for entry in &entries {
         let next = advance(batch.end, entry);
-        let changes = next.unix_ms < batch.end.unix_ms || next.is_timed() != batch.end.is_timed();
-        if batch.is_clock_change || changes && !batch.entries.is_empty() {
+        let jumps = next.unix_ms < batch.end.unix_ms || next.is_timed() != batch.end.is_timed();
+        if batch.is_clock_change || jumps && !batch.entries.is_empty() {
             break;
         }
         batch.entries.push(for_backup(entry));
-        (batch.end, batch.is_clock_change) = (next, changes);
+        (batch.end, batch.is_clock_change) = (next, jumps);
     }
     Ok(batch)
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::Care;
-use crate::{node::admin::ANSWER_TIMEOUT, storage::free_bytes};
+use super::Admin;
+use crate::{node::admin::RPC_TIMEOUT, storage::free_bytes};
 use base::{
-    proto::care::{CareStatusRequest, MemberCare, care_asked::Question},
+    proto::care::{CareStatusRequest, MemberCare, admin_peer_request::Query},
     types::LogId,
 };
 
@@ -15,33 +15,33 @@ use base::{
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The retained log is limited to this size, and to the free disk space over `FREE_SPACE_DIVISOR`.
-const KEPT_BYTES_MAX: u64 = 512 << 20;
-const FREE_SHARE: u64 = 4;
+const RETAINED_BYTES_MAX: u64 = 512 << 20;
+const FREE_SPACE_DIVISOR: u64 = 4;
 
-impl Care {
+impl Admin {
     /// Advances the log retention point until Raft stops.
-    pub(super) async fn keep_log(&self) {
-        let (parts, mut kept) = (self.parts(), LogId { term: 0, node: 0, index: 0 });
-        while !parts.raft.is_stopped() {
-            let free = parts.places.last().and_then(|dir| free_bytes(dir).ok());
-            let room = KEPT_BYTES_MAX.min(free.unwrap_or(u64::MAX) / FREE_SHARE);
-            parts.raft.keep_log_after(
-                Some(kept).filter(|it| parts.raft.log().bytes_after(it.index) <= room),
+    pub(super) async fn run_log_retention(&self) {
+        let (deps, mut point) = (self.deps(), LogId { term: 0, node: 0, index: 0 });
+        while !deps.raft.is_stopped() {
+            let free = deps.dirs.last().and_then(|dir| free_bytes(dir).ok());
+            let limit = RETAINED_BYTES_MAX.min(free.unwrap_or(u64::MAX) / FREE_SPACE_DIVISOR);
+            deps.raft.retain_log_after(
+                Some(point).filter(|id| deps.raft.log().bytes_after(id.index) <= limit),
             );
             sleep(INTERVAL).await;
-            let own = self.0.backup.borrow().shipped;
-            let shipped = match own {
+            let local = self.0.backup.borrow().uploaded;
+            let uploaded = match local {
                 None => self.leader_status().await.and_then(|leader| leader.backup?.shipped),
-                own => own,
+                local => local,
             };
             // A checkpoint's mark has no term and may be ahead of the log.
-            kept = shipped.filter(|mark| mark.term != 0).map_or(kept, |mark| mark.id());
+            point = uploaded.filter(|mark| mark.term != 0).map_or(point, |mark| mark.id());
         }
     }
 
     async fn leader_status(&self) -> Option<MemberCare> {
-        let leader = (*self.parts().raft.leader().borrow())?;
-        let asked = Question::Status(CareStatusRequest::default());
-        self.ask(leader, asked, ANSWER_TIMEOUT).await.ok()?.status
+        let leader = (*self.deps().raft.leader().borrow())?;
+        let req = Query::Status(CareStatusRequest::default());
+        self.call(leader, req, RPC_TIMEOUT).await.ok()?.status
     }
 }

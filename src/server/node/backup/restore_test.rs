@@ -6,126 +6,132 @@ use std::{convert::Infallible, fs, time::Duration};
 use tokio::time::{Instant, sleep};
 use tracing::{error, info};
 
-use super::{Of, Shipper};
+use super::{UploadKind, Uploader};
 use crate::{
-    backup::{Error, Goal, Name, Plan, Restoration, Retention},
+    backup::{Error, ObjectName, Restore, RestorePlan, RestoreTarget, Retention},
     membership::Role,
-    node::admin::Unanswered,
-    storage::{Place, Snapshot, Storage, free_bytes, off_thread},
+    node::admin::AdminRpcError,
+    storage::{Location, Snapshot, Storage, free_bytes, off_thread},
 };
-use base::proto::{care::care_asked::Question, mark::now_ms};
+use base::proto::{care::admin_peer_request::Query, mark::now_ms};
 
 /// Interval between access checks, unless restore tests are more frequent. Also the RPC timeout.
-const LOOK: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Delay before a timeline's first restore test, and before a failed test is repeated.
-const SOON: Duration = Duration::from_secs(600);
+const SHORT_DELAY: Duration = Duration::from_secs(600);
 
 /// Free space to leave beyond the estimated size of a restore test.
-const ROOM_BYTES: u64 = 1 << 30;
+const HEADROOM_BYTES: u64 = 1 << 30;
 
 const DAY_MS: u64 = 86_400_000;
 
-impl Shipper<'_> {
-    pub(super) async fn keep_trying(&self) -> Infallible {
+impl Uploader<'_> {
+    pub(super) async fn restore_test_loop(&self) -> Infallible {
         let (progress, interval) =
-            (&self.care.0.backup, self.care.parts().settings.backup_trial_interval);
-        let mut failed: Option<Instant> = None;
+            (&self.admin.0.backup, self.admin.deps().settings.backup_trial_interval);
+        let mut failed_at: Option<Instant> = None;
         loop {
-            self.look(&self.until(|now| now.checkpoint).await).await;
-            let (since_ms, pause) = match progress.borrow().trial {
-                Some(trial) => (trial.unix_ms, interval),
-                None => (self.line.begun_ms, interval.min(SOON)),
+            self.check_access(&self.wait_for(|p| p.checkpoint).await).await;
+            let (since_ms, period) = match progress.borrow().last_test {
+                Some(test) => (test.unix_ms, interval),
+                None => (self.timeline.start_ms, interval.min(SHORT_DELAY)),
             };
             // `abs_diff`, so that a timestamp from a fast clock cannot postpone the test.
-            let is_due = u128::from(now_ms().abs_diff(since_ms)) >= pause.as_millis();
-            if is_due && failed.is_none_or(|at| at.elapsed() >= interval.min(SOON)) {
-                failed = (!self.try_and_prune().await).then(Instant::now);
+            let is_due = u128::from(now_ms().abs_diff(since_ms)) >= period.as_millis();
+            if is_due && failed_at.is_none_or(|at| at.elapsed() >= interval.min(SHORT_DELAY)) {
+                failed_at = (!self.test_and_prune().await).then(Instant::now);
             }
-            sleep(interval.min(LOOK)).await;
+            sleep(interval.min(CHECK_INTERVAL)).await;
         }
     }
 
     /// Checks that the objects exist and that every potential leader can read the last checkpoint.
-    async fn look(&self, checkpoint: &Name) {
-        let (care, mut unfit) = (self.care, Vec::new());
-        if care.check_objects().await.is_err() {
+    async fn check_access(&self, checkpoint: &ObjectName) {
+        let (admin, mut unfit) = (self.admin, Vec::new());
+        if admin.check_objects().await.is_err() {
             return;
         }
-        let members = care.members();
-        for (id, answer) in
-            care.ask_all(Question::Read(self.line.checkpoint_path(checkpoint)), LOOK).await
+        let members = admin.members();
+        for (id, resp) in admin
+            .broadcast(Query::Read(self.timeline.checkpoint_path(checkpoint)), CHECK_INTERVAL)
+            .await
         {
-            match answer {
-                Ok(_) | Err(Unanswered::Silent) => {}
-                Err(_) if id == care.parts().raft.id() || members.role(id) != Role::Voter => {}
-                Err(why) => unfit.push(format!("{} cannot continue backup: {why}", care.name_of(id))),
+            match resp {
+                Ok(_) | Err(AdminRpcError::NoResponse) => {}
+                Err(_) if id == admin.deps().raft.id() || members.role(id) != Role::Voter => {}
+                Err(reason) => {
+                    unfit.push(format!("{} cannot continue backup: {reason}", admin.name_of(id)))
+                }
             }
         }
-        care.0.backup.send_modify(|progress| {
-            for why in unfit.iter().filter(|why| !progress.unfit.contains(why)) {
-                error!(why, "backup could stop after a leader change");
+        admin.0.backup.send_modify(|progress| {
+            for reason in unfit.iter().filter(|reason| !progress.unfit.contains(reason)) {
+                error!(why = reason, "backup could stop after a leader change");
             }
             progress.unfit = unfit;
         });
     }
 
     /// Runs a restore test and prunes if it passes. Returns whether it passed.
-    async fn try_and_prune(&self) -> bool {
-        let progress = &self.care.0.backup;
-        let (trial, checkpoint) = match self.trial().await {
-            Ok(tried) => tried,
+    async fn test_and_prune(&self) -> bool {
+        let progress = &self.admin.0.backup;
+        let (test, checkpoint) = match self.restore_test().await {
+            Ok(names) => names,
             Err(error) => {
                 error!(%error, "backup restore test failed");
                 // A new checkpoint does not depend on any existing object.
-                let is_spoilt = !matches!(error, Error::Unreachable(_) | Error::Setting(_));
-                progress.send_modify(|it| {
-                    it.wants_checkpoint |= is_spoilt;
-                    it.trial_trouble = error.to_string();
+                let is_broken = !matches!(error, Error::Unreachable(_) | Error::Config(_));
+                progress.send_modify(|p| {
+                    p.needs_checkpoint |= is_broken;
+                    p.test_error = error.to_string();
                 });
                 return false;
             }
         };
-        info!(revision = trial.revision, "backup restore test passed");
-        progress.send_modify(|it| (it.trial, it.trial_trouble) = (Some(trial), String::new()));
-        let kept_ms = self.care.parts().settings.backup_retention_days.saturating_mul(DAY_MS);
-        let tidied = async {
-            self.line.put_trial(&trial).await?;
-            let (_, now) = self.care.marked_snapshot()?;
-            let is_confirmed = self.care.confirm_data(&now).await.map_err(Error::Lacks)?;
-            match self.uptime_ms().checked_sub(kept_ms).filter(|_| is_confirmed) {
+        info!(revision = test.revision, "backup restore test passed");
+        progress.send_modify(|p| (p.last_test, p.test_error) = (Some(test), String::new()));
+        let retain_ms = self.admin.deps().settings.backup_retention_days.saturating_mul(DAY_MS);
+        let prune = async {
+            self.timeline.put_restore_test(&test).await?;
+            let (_, now) = self.admin.marked_snapshot()?;
+            let is_confirmed = self.admin.confirm_data(&now).await.map_err(Error::NotFound)?;
+            match self.uptime_ms().checked_sub(retain_ms).filter(|_| is_confirmed) {
                 Some(since_uptime_ms) => {
-                    let since_ms = now.unix_ms.saturating_sub_unsigned(kept_ms);
-                    self.line.prune(Retention { since_ms, since_uptime_ms }, checkpoint.index).await
+                    let since_ms = now.unix_ms.saturating_sub_unsigned(retain_ms);
+                    self.timeline
+                        .prune(Retention { since_ms, since_uptime_ms }, checkpoint.index)
+                        .await
                 }
                 None => Ok(()),
             }
         };
-        self.care.note(Of::Checkpoints, tidied.await.as_ref().map(drop));
+        self.admin.record_result(UploadKind::Checkpoints, prune.await.as_ref().map(drop));
         true
     }
 
     /// Restores the current state and compares hashes. Returns the names of that state and of the
     /// checkpoint used.
-    async fn trial(&self) -> Result<(Name, Name), Error> {
-        let (snapshot, mark) = self.care.marked_snapshot()?;
+    async fn restore_test(&self) -> Result<(ObjectName, ObjectName), Error> {
+        let (snapshot, mark) = self.admin.marked_snapshot()?;
         let expected = hash(snapshot).await?;
-        self.until(|now| now.shipped.filter(|it| it.index >= mark.index)).await;
-        let plan = Plan::within(&self.line, Goal::Index(mark.index), u64::MAX).await?;
-        let plan = plan.ok_or_else(|| Error::Lacks("no usable checkpoint".to_owned()))?;
-        let dir = self.room(plan.bytes())?;
+        self.wait_for(|p| p.uploaded.filter(|m| m.index >= mark.index)).await;
+        let plan =
+            RestorePlan::find(&self.timeline, RestoreTarget::Index(mark.index), u64::MAX).await?;
+        let plan = plan.ok_or_else(|| Error::NotFound("no usable checkpoint".to_owned()))?;
+        let dir = self.scratch_dir(plan.bytes())?;
         let path = dir.path().to_owned();
-        let storage = off_thread(move || Storage::open(Place::Directory(&path))).await?;
-        let found = async {
-            let mut restored = Restoration::import(&plan, storage.clone(), &mut |_| ()).await?;
-            restored.replay(&plan.stretch, &mut |_| (), &mut |_, _| ()).await?;
+        let storage = off_thread(move || Storage::open(Location::Directory(&path))).await?;
+        let actual = async {
+            let mut restored = Restore::import(&plan, storage.clone(), &mut |_| ()).await?;
+            restored.replay(&plan.range, &mut |_| (), &mut |_, _| ()).await?;
             hash(restored.storage().snapshot()).await
         };
-        let found = found.await;
+        let actual = actual.await;
         off_thread(move || drop((storage, dir))).await;
-        match found? == expected {
-            true => Ok((Name::at(&mark, self.term), plan.checkpoint)),
-            false => Err(Error::Lacks(format!(
+        match actual? == expected {
+            true => Ok((ObjectName::at(&mark, self.term), plan.checkpoint)),
+            false => Err(Error::NotFound(format!(
                 "restored state differs from the leader's data at revision {}",
                 mark.revision
             ))),
@@ -133,23 +139,23 @@ impl Shipper<'_> {
     }
 
     /// Creates a scratch directory with enough free space to restore `bytes` of backup.
-    fn room(&self, bytes: u64) -> Result<tempfile::TempDir, Error> {
-        let lacking =
-            |why: &dyn std::fmt::Display| Error::Setting(format!("no scratch space: {why}"));
-        let scratch = self.care.parts().options.scratch.as_ref();
-        let dir = scratch.ok_or_else(|| lacking(&"there is no directory"))?.join("trial");
+    fn scratch_dir(&self, bytes: u64) -> Result<tempfile::TempDir, Error> {
+        let no_space =
+            |reason: &dyn std::fmt::Display| Error::Config(format!("no scratch space: {reason}"));
+        let scratch = self.admin.deps().options.scratch.as_ref();
+        let dir = scratch.ok_or_else(|| no_space(&"there is no directory"))?.join("trial");
         // Remove leftovers from a killed process.
         let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).map_err(|error| lacking(&error))?;
-        let (free, needed) = (free_bytes(&dir).unwrap_or(u64::MAX), bytes * 2 + ROOM_BYTES);
+        fs::create_dir_all(&dir).map_err(|error| no_space(&error))?;
+        let (free, needed) = (free_bytes(&dir).unwrap_or(u64::MAX), bytes * 2 + HEADROOM_BYTES);
         if free < needed {
-            return Err(lacking(&format!("{needed} bytes are needed, and {free} are free")));
+            return Err(no_space(&format!("{needed} bytes are needed, and {free} are free")));
         }
-        crate::etcd_format::scratch_dir(&dir).map_err(|error| lacking(&error))
+        crate::etcd_format::scratch_dir(&dir).map_err(|error| no_space(&error))
     }
 }
 
 async fn hash(snapshot: Snapshot) -> Result<u64, Error> {
     let hash = off_thread(move || crate::etcd_format::state_digest(&snapshot)).await;
-    hash.map_err(|error| Error::Lacks(error.to_string()))
+    hash.map_err(|error| Error::NotFound(error.to_string()))
 }

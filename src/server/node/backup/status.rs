@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::{Care, Of, TICK};
+use super::{Admin, TICK, UploadKind};
 use crate::{backup, node::Error};
 use base::{
     panics::contain,
     proto::care::{BackupCheckpoint, BackupStatus},
-    telemetry::METERS,
+    telemetry::METRICS,
 };
 
 /// Timeout for listing the objects of the latest state.
@@ -20,29 +20,29 @@ pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// tick's age.
 const PENDING_MAX: usize = 4096;
 
-const DRIFTS: &str = "the leader's clock differs from the other members', so its writes can be \
+const CLOCK_DRIFT: &str = "the leader's clock differs from the other members', so its writes can be \
                       restored only by revision";
 
-impl Care {
+impl Admin {
     /// Tracks the age of pending entries and updates the metrics until Raft stops.
-    pub(super) async fn keep_metering(&self) {
-        let raft = &self.parts().raft;
+    pub(super) async fn run_backup_metrics(&self) {
+        let raft = &self.deps().raft;
         while !raft.is_stopped() {
             self.0.backup.send_if_modified(|progress| {
                 let (applied, pending) = (raft.applied().index(), &mut progress.pending);
                 let is_full = pending.len() == PENDING_MAX;
                 match pending.back_mut() {
                     Some((last, _)) if is_full || *last == applied => *last = applied,
-                    _ => pending.extend(progress.led_since.map(|_| (applied, Instant::now()))),
+                    _ => pending.extend(progress.leader_since.map(|_| (applied, Instant::now()))),
                 }
-                pending.retain(|(index, _)| progress.shipped.is_none_or(|it| it.index < *index));
+                pending.retain(|(index, _)| progress.uploaded.is_none_or(|m| m.index < *index));
                 false
             });
-            let (status, meters) = (self.backup_status().unwrap_or_default(), &METERS.care);
-            meters.behind.set(Duration::from_millis(status.behind_ms).as_secs_f64());
-            meters.tried.set(status.trial.map_or(0, |mark| mark.unix_ms / 1000));
-            meters.trial_failed.set((!status.trial_trouble.is_empty()).into());
-            meters.unfit.set(i64::try_from(status.unfit.len()).unwrap_or(i64::MAX));
+            let (status, metrics) = (self.backup_status().unwrap_or_default(), &METRICS.admin);
+            metrics.backup_lag.set(Duration::from_millis(status.behind_ms).as_secs_f64());
+            metrics.restore_test_time.set(status.trial.map_or(0, |mark| mark.unix_ms / 1000));
+            metrics.restore_test_failed.set((!status.trial_trouble.is_empty()).into());
+            metrics.unfit_members.set(i64::try_from(status.unfit.len()).unwrap_or(i64::MAX));
             sleep(TICK).await;
         }
     }
@@ -50,46 +50,45 @@ impl Care {
     /// Returns `None` unless this member is uploading the backup.
     pub(crate) fn backup_status(&self) -> Option<BackupStatus> {
         let progress = self.0.backup.borrow();
-        let led_since = progress.led_since?;
-        let checkpoint =
-            progress.checkpoint.filter(|_| progress.loss.is_none()).map(|it| it.mark());
-        let shipped =
-            checkpoint.map(|it| progress.shipped.filter(|log| log.index >= it.index).unwrap_or(it));
-        let lacking_since = shipped.map_or(Some(led_since), |shipped| {
-            progress.pending.iter().find(|(index, _)| *index > shipped.index).map(|(_, at)| *at)
+        let leader_since = progress.leader_since?;
+        let checkpoint = progress.checkpoint.filter(|_| progress.loss.is_none()).map(|c| c.mark());
+        let uploaded =
+            checkpoint.map(|m| progress.uploaded.filter(|log| log.index >= m.index).unwrap_or(m));
+        let pending_since = uploaded.map_or(Some(leader_since), |uploaded| {
+            progress.pending.iter().find(|(index, _)| *index > uploaded.index).map(|(_, at)| *at)
         });
-        let behind = lacking_since.map_or(Duration::ZERO, |since| since.elapsed());
-        let trouble = progress.troubles.iter().find(|it| !it.is_empty()).cloned();
-        let drift = self.0.clock_drifts.borrow().then(|| DRIFTS.to_owned());
+        let lag = pending_since.map_or(Duration::ZERO, |since| since.elapsed());
+        let error = progress.errors.iter().find(|e| !e.is_empty()).cloned();
+        let drift = self.0.clock_drifts.borrow().then(|| CLOCK_DRIFT.to_owned());
         Some(BackupStatus {
-            shipped,
-            behind_ms: behind.as_millis().try_into().unwrap_or(u64::MAX),
-            trouble: trouble.or_else(|| self.doubt()).or(drift).unwrap_or_default(),
+            shipped: uploaded,
+            behind_ms: lag.as_millis().try_into().unwrap_or(u64::MAX),
+            trouble: error.or_else(|| self.suspicion()).or(drift).unwrap_or_default(),
             checkpoint,
             checkpoint_bytes: progress.checkpoint.map_or(0, |name| name.bytes),
-            trial: progress.trial.map(|name| name.mark()),
-            trial_trouble: progress.trial_trouble.clone(),
+            trial: progress.last_test.map(|name| name.mark()),
+            trial_trouble: progress.test_error.clone(),
             unfit: progress.unfit.clone(),
-            history: progress.line.as_ref().and_then(|line| line.history),
+            history: progress.timeline.as_ref().and_then(|timeline| timeline.history),
             is_checked: false,
         })
     }
 
     /// Like `backup_status`, but also checks the store, unless log uploads are already failing.
     pub(crate) async fn checked_backup_status(&self) -> Option<BackupStatus> {
-        let before = BackupStatus { is_checked: true, ..self.backup_status()? };
-        if !self.0.backup.borrow().troubles[Of::Pieces as usize].is_empty() {
-            return Some(before);
+        let status = BackupStatus { is_checked: true, ..self.backup_status()? };
+        if !self.0.backup.borrow().errors[UploadKind::Log as usize].is_empty() {
+            return Some(status);
         }
         Some(match timeout(CHECK_TIMEOUT, contain(self.check_objects())).await {
-            Ok(Ok(Ok(()))) => before,
+            Ok(Ok(Ok(()))) => status,
             Ok(Ok(Err(error))) => {
-                let shipped = before.shipped.filter(|_| !error.is_loss());
-                BackupStatus { trouble: error.to_string(), shipped, ..before }
+                let uploaded = status.shipped.filter(|_| !error.is_object_lost());
+                BackupStatus { trouble: error.to_string(), shipped: uploaded, ..status }
             }
-            Ok(Err(panic)) => BackupStatus { trouble: panic.to_string(), ..before },
+            Ok(Err(panic)) => BackupStatus { trouble: panic.to_string(), ..status },
             Err(_) => {
-                BackupStatus { trouble: "timed out checking the backup store".into(), ..before }
+                BackupStatus { trouble: "timed out checking the backup store".into(), ..status }
             }
         })
     }
@@ -99,18 +98,18 @@ impl Care {
         fail::fail_point!("backup-unchecked", |_| Ok(()));
         let current = || {
             let progress = self.0.backup.borrow();
-            Some((progress.line.clone()?, progress.checkpoint?, progress.shipped?.index))
+            Some((progress.timeline.clone()?, progress.checkpoint?, progress.uploaded?.index))
         };
-        while let Some((line, checkpoint, last)) = current() {
-            match line.check(&checkpoint, last).await {
+        while let Some((timeline, checkpoint, last)) = current() {
+            match timeline.check(&checkpoint, last).await {
                 // The checkpoint may have been pruned in favour of a newer one.
-                Err(_) if current().is_some_and(|(_, now, _)| now != checkpoint) => {}
-                Err(error) if error.is_loss() => {
+                Err(_) if current().is_some_and(|(_, latest, _)| latest != checkpoint) => {}
+                Err(error) if error.is_object_lost() => {
                     warn!(%error, "last backup checkpoint is missing or corrupt");
                     self.0.backup.send_modify(|progress| progress.loss = Some(error.clone()));
                     return Err(error);
                 }
-                checked => return checked,
+                result => return result,
             }
         }
         Ok(())
@@ -118,17 +117,17 @@ impl Care {
 
     /// Verifies that this member can read a checkpoint written by the leader.
     pub(crate) async fn read_backup(&self, name: &str) -> Result<(), Error> {
-        let why = match &self.parts().options.backup {
+        let reason = match &self.deps().options.backup {
             None => "member has no --backup-to".to_owned(),
-            Some(target) => match target.get::<BackupCheckpoint>(name).await {
+            Some(store) => match store.get::<BackupCheckpoint>(name).await {
                 Ok(_) => return Ok(()),
                 Err(backup::Error::Missing(_)) => {
-                    format!("its {} is not the leader's; all members must share it", target.url())
+                    format!("its {} is not the leader's; all members must share it", store.url())
                 }
-                Err(backup::Error::OtherKey(_)) => "member has another key".to_owned(),
+                Err(backup::Error::WrongKey(_)) => "member has another key".to_owned(),
                 Err(error) => error.to_string(),
             },
         };
-        Err(Error::Refused(why))
+        Err(Error::Refused(reason))
     }
 }

@@ -3,9 +3,9 @@
 
 use tracing::warn;
 
-use super::Care;
+use super::Admin;
 use crate::{
-    backup::{self, End, Error, Line, Target},
+    backup::{self, BackupStore, BackupTimeline, Error, TimelineEnd},
     membership::history,
     node::Freshness,
     storage::off_thread,
@@ -24,81 +24,87 @@ enum Relation {
     Conflicts,
 }
 
-impl Care {
+impl Admin {
     /// Returns the latest timeline and its end if the log continues it, or else starts a new
     /// timeline.
-    pub(super) async fn open_line(&self, target: &Target) -> Result<(Line, End), Error> {
-        let parts = self.parts();
-        let (mut members, own) = (parts.members.clone(), parts.identity.member);
+    pub(super) async fn open_timeline(
+        &self,
+        store: &BackupStore,
+    ) -> Result<(BackupTimeline, TimelineEnd), Error> {
+        let deps = self.deps();
+        let (mut members, self_id) = (deps.members.clone(), deps.identity.member);
         // If the member stops during the wait, the next call fails.
-        drop(members.wait_for(|members| members.knows(own, parts.incarnation)).await);
-        self.apply_committed().await?;
-        let (mut identity, newest) = self.own_lines(target).await?;
-        let (mut uptime_ms, earliest_ms) = (0, newest.as_ref().map_or(0, |it| it.begun_ms + 1));
-        if let Some(line) = newest {
-            let end = match line.end().await {
+        drop(members.wait_for(|members| members.has_incarnation(self_id, deps.incarnation)).await);
+        self.catch_up().await?;
+        let (mut identity, latest) = self.own_timelines(store).await?;
+        let (mut uptime_ms, earliest_ms) = (0, latest.as_ref().map_or(0, |t| t.start_ms + 1));
+        if let Some(timeline) = latest {
+            let end = match timeline.end().await {
                 // An earlier attempt wrote only the history record.
-                Ok(None) if self.0.backup.borrow().loss.is_none() && line.is_empty().await? => {
+                Ok(None)
+                    if self.0.backup.borrow().loss.is_none() && timeline.is_empty().await? =>
+                {
                     return Ok((
-                        line,
-                        End { mark: self.marked_snapshot()?.1, entry: None, uptime_ms },
+                        timeline,
+                        TimelineEnd { mark: self.marked_snapshot()?.1, entry: None, uptime_ms },
                     ));
                 }
                 Err(error @ Error::Unreachable(_)) => return Err(error),
-                end => {
-                    end.inspect_err(|error| warn!(%error, "starting new backup timeline")).ok().flatten()
-                }
+                end => end
+                    .inspect_err(|error| warn!(%error, "starting new backup timeline"))
+                    .ok()
+                    .flatten(),
             };
             if let Some(end) = end {
                 match self.relation(&end).await? {
                     Relation::Continues if self.0.backup.borrow().loss.is_none() => {
-                        return Ok((line, end));
+                        return Ok((timeline, end));
                     }
                     Relation::Continues | Relation::Purged => uptime_ms = end.uptime_ms,
-                    Relation::Conflicts => identity = Some(self.branch(&line).await?),
+                    Relation::Conflicts => identity = Some(self.branch(&timeline).await?),
                 }
             }
         }
         let (_, mark) = self.marked_snapshot()?;
-        let begun = Mark { unix_ms: mark.unix_ms.max(earliest_ms), ..mark };
-        let mut line = Line::new(target, parts.identity.cluster, &begun, parts.incarnation);
-        let identity = identity.unwrap_or_else(|| line.implied_history());
-        line.put_history(identity).await?;
-        line.history = Some(identity);
-        Ok((line, End { mark, entry: None, uptime_ms }))
+        let start = Mark { unix_ms: mark.unix_ms.max(earliest_ms), ..mark };
+        let mut timeline =
+            BackupTimeline::new(store, deps.identity.cluster, &start, deps.incarnation);
+        let identity = identity.unwrap_or_else(|| timeline.implied_history());
+        timeline.put_history(identity).await?;
+        timeline.history = Some(identity);
+        Ok((timeline, TimelineEnd { mark, entry: None, uptime_ms }))
     }
 
     /// Returns this history's identity in the backup and its latest timeline. Adds the history
     /// record to any of its timelines that lack one.
-    async fn own_lines(
+    async fn own_timelines(
         &self,
-        target: &Target,
-    ) -> Result<(Option<HistoryIdentity>, Option<Line>), Error> {
-        let owner = history::owner(&self.parts().storage.snapshot())?;
-        let last = self.0.backup.borrow().line.as_ref().map(Line::name);
-        let mut lines = Line::all(target, self.parts().identity.cluster).await?;
-        lines.retain(|it| it.belongs_to(&owner) || it.history.is_none() && Some(it.name()) == last);
-        let identity = (lines.iter().find_map(|line| line.history))
-            .or(owner.history.filter(|it| it.id != 0))
-            .or_else(|| lines.first().map(Line::implied_history));
-        for line in &mut lines {
-            if let (None, Some(identity)) = (line.history, identity) {
-                line.put_history(identity).await?;
-                line.history = Some(identity);
+        store: &BackupStore,
+    ) -> Result<(Option<HistoryIdentity>, Option<BackupTimeline>), Error> {
+        let owner = history::owner(&self.deps().storage.snapshot())?;
+        let last = self.0.backup.borrow().timeline.as_ref().map(BackupTimeline::name);
+        let mut timelines = BackupTimeline::list(store, self.deps().identity.cluster).await?;
+        timelines.retain(|t| t.belongs_to(&owner) || t.history.is_none() && Some(t.name()) == last);
+        let identity = (timelines.iter().find_map(|t| t.history))
+            .or(owner.history.filter(|h| h.id != 0))
+            .or_else(|| timelines.first().map(BackupTimeline::implied_history));
+        for timeline in &mut timelines {
+            if let (None, Some(identity)) = (timeline.history, identity) {
+                timeline.put_history(identity).await?;
+                timeline.history = Some(identity);
             }
         }
-        Ok((identity, lines.pop()))
+        Ok((identity, timelines.pop()))
     }
 
-    async fn relation(&self, end: &End) -> Result<Relation, Error> {
+    async fn relation(&self, end: &TimelineEnd) -> Result<Relation, Error> {
         // A later leader may have uploaded entries that this member has not applied yet.
-        self.apply_committed().await?;
-        let (log, id, applied) =
-            (self.parts().raft.log(), end.mark.id(), self.marked_snapshot()?.1);
-        let read = move || (log.entries(id.index..id.index + 1, 0), log.continues(id));
-        let (found, continues) = off_thread(read).await;
-        let differs = found.unwrap_or_default().first().is_some_and(|own| {
-            own.id != id || end.entry.as_ref().is_some_and(|it| *it != backup::for_backup(own))
+        self.catch_up().await?;
+        let (log, id, applied) = (self.deps().raft.log(), end.mark.id(), self.marked_snapshot()?.1);
+        let read = move || (log.entries(id.index..id.index + 1, 0), log.continues_from(id));
+        let (entries, continues) = off_thread(read).await;
+        let differs = entries.unwrap_or_default().first().is_some_and(|local| {
+            local.id != id || end.entry.as_ref().is_some_and(|e| *e != backup::for_backup(local))
         });
         Ok(if differs || id.index > applied.index || id.term > applied.term {
             Relation::Conflicts
@@ -111,21 +117,21 @@ impl Care {
 
     /// Starts a new history, so that writes found only in the backup are not attributed to this
     /// cluster.
-    async fn branch(&self, from: &Line) -> Result<HistoryIdentity, Error> {
-        let (parts, parent) = (self.parts(), from.history.unwrap_or_default());
+    async fn branch(&self, from: &BackupTimeline) -> Result<HistoryIdentity, Error> {
+        let (deps, parent) = (self.deps(), from.history.unwrap_or_default());
         let (id, origin) = (rand::random(), Origin::DiskCopy.into());
         let history = HistoryIdentity { id, origin, parent: parent.id, ..Default::default() };
-        let own = self.members().get(parts.identity.member).map(|row| row.member.clone());
+        let member = self.members().get(deps.identity.member).map(|row| row.member.clone());
         let publish = MemberPublish {
-            id: parts.identity.member.0,
-            name: parts.name.clone(),
-            client_urls: own.unwrap_or_default().client_ur_ls,
-            incarnation: parts.incarnation,
-            labels: Some(parts.labels.clone()),
+            id: deps.identity.member.0,
+            name: deps.name.clone(),
+            client_urls: member.unwrap_or_default().client_ur_ls,
+            incarnation: deps.incarnation,
+            labels: Some(deps.labels.clone()),
             history: Some(Box::new(history)),
         };
-        let published = parts.proposer.command(Operation::MemberPublish(publish)).await;
-        published.map_err(|error| Error::Unreachable(error.to_string()))?;
+        let result = deps.proposer.command(Operation::MemberPublish(publish)).await;
+        result.map_err(|error| Error::Unreachable(error.to_string()))?;
         warn!(
             history = history.name(),
             parent = parent.name(),
@@ -134,8 +140,8 @@ impl Care {
         Ok(history)
     }
 
-    async fn apply_committed(&self) -> Result<(), Error> {
-        let reached = self.parts().reader.reach(Freshness::Linearizable, None).await;
-        reached.map_err(|error| Error::Unreachable(error.to_string()))
+    async fn catch_up(&self) -> Result<(), Error> {
+        let result = self.deps().reader.wait_fresh(Freshness::Linearizable, None).await;
+        result.map_err(|error| Error::Unreachable(error.to_string()))
     }
 }

@@ -10,83 +10,82 @@ use crate::{
     node::{
         Options,
         auth::Tokens,
-        bootstrap::apply_notifier::Announcer,
+        bootstrap::apply_notifier::ApplyNotifier,
         compaction::{Compactions, hashes::Hashes},
-        lease::lessor::LeaseKeeper,
-        proposal::pending::Replies,
+        lease::lessor::Lessor,
+        proposal::pending::PendingProposals,
     },
-    state_machine::{InForce, rate_limit, region_policy},
+    state_machine::{AuthCache, rate_limit, region_policy},
     storage::{self, Storage},
 };
-use base::{proto::throughput::BudgetsSet, region::Account, sync::watch};
+use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch};
 
 /// The in-memory auth state: tokens and cached permissions.
-pub(crate) struct Authority {
+pub(crate) struct AuthState {
     pub(crate) tokens: Tokens,
-    pub(crate) in_force: InForce,
+    pub(crate) cache: AuthCache,
 }
 
-impl Authority {
-    pub(crate) fn new(options: &Options) -> Authority {
+impl AuthState {
+    pub(crate) fn new(options: &Options) -> AuthState {
         let tokens = Tokens::new(options.credentials.token_ttl());
-        Authority { tokens, in_force: InForce::default() }
+        AuthState { tokens, cache: AuthCache::default() }
     }
 }
 
 /// Subscriptions to the state that the apply thread publishes.
-pub(crate) struct Told {
+pub(crate) struct AppliedState {
     pub(crate) members: watch::Receiver<Arc<Members>>,
-    pub(crate) account: watch::Receiver<Option<Arc<Account>>>,
+    pub(crate) policy: watch::Receiver<Option<Arc<RegionPolicy>>>,
     pub(crate) alarms: watch::Receiver<Arc<Alarms>>,
-    pub(crate) connections: watch::Receiver<Arc<Connections>>,
+    pub(crate) migrations: watch::Receiver<Arc<Connections>>,
     pub(crate) budgets: watch::Receiver<Arc<BudgetsSet>>,
     pub(crate) compactions: Compactions,
     pub(crate) hashes: Hashes,
-    pub(crate) authority: Authority,
+    pub(crate) auth: AuthState,
 }
 
-impl Told {
+impl AppliedState {
     /// Loads the current state from the store, and returns it with the notifier that updates it.
     pub(crate) fn new(
         options: &Options,
         storage: &Storage,
-        replies: &Replies,
-        keeper: &Arc<OnceLock<LeaseKeeper>>,
-    ) -> Result<(Told, Announcer), storage::Error> {
+        pending: &PendingProposals,
+        lessor: &Arc<OnceLock<Lessor>>,
+    ) -> Result<(AppliedState, ApplyNotifier), storage::Error> {
         let snapshot = storage.snapshot();
-        let (members, members_now) = watch::channel(Arc::new(Members::read(&snapshot)?));
-        let account = region_policy::read(&snapshot)?.map(Arc::new);
-        let (account, account_now) = watch::channel(account);
-        let (alarms, alarms_now) = watch::channel(Arc::new(Alarms::read(&snapshot)?));
-        let (connections, connections_now) =
-            watch::channel(Arc::new(Connections::read(&snapshot)?));
-        let (budgets, budgets_now) = watch::channel(Arc::new(rate_limit::read(&snapshot)?));
-        let compactions = Compactions::new(Head::read(&snapshot)?.floor, options.settings);
+        let (members, members_rx) = watch::channel(Arc::new(Members::read(&snapshot)?));
+        let policy = region_policy::read(&snapshot)?.map(Arc::new);
+        let (policy, policy_rx) = watch::channel(policy);
+        let (alarms, alarms_rx) = watch::channel(Arc::new(Alarms::read(&snapshot)?));
+        let (migrations, migrations_rx) = watch::channel(Arc::new(Connections::read(&snapshot)?));
+        let (budgets, budgets_rx) = watch::channel(Arc::new(rate_limit::read(&snapshot)?));
+        let compactions = Compactions::new(Head::read(&snapshot)?.compact_rev, options.settings);
         let hashes = Hashes::new(storage.clone(), compactions.clone());
-        let authority = Authority::new(options);
-        let announcer = Announcer {
+        let auth = AuthState::new(options);
+        let notifier = ApplyNotifier {
             identity: options.identity,
             storage: storage.clone(),
-            replies: replies.clone(),
+            pending: pending.clone(),
             members,
-            account,
+            policy,
             alarms,
-            connections,
+            migrations,
             budgets,
             compactions: compactions.clone(),
-            keeper: keeper.clone(),
-            tokens: authority.tokens.clone(),
+            lessor: lessor.clone(),
+            tokens: auth.tokens.clone(),
         };
-        let told = Told {
-            members: members_now,
-            account: account_now,
-            alarms: alarms_now,
-            connections: connections_now,
-            budgets: budgets_now,
+        let state = AppliedState {
+            members: members_rx,
+            policy: policy_rx,
+            alarms: alarms_rx,
+            migrations: migrations_rx,
+            budgets: budgets_rx,
             compactions,
             hashes,
-            authority,
+            auth,
         };
-        Ok((told, announcer))
+        Ok((state, notifier))
     }
 }

@@ -12,41 +12,41 @@ use crate::{
     migration::Connections,
     mvcc::Head,
     node::{
-        auth::Tokens, compaction::Compactions, lease::lessor::LeaseKeeper,
-        proposal::pending::Replies,
+        auth::Tokens, compaction::Compactions, lease::lessor::Lessor,
+        proposal::pending::PendingProposals,
     },
-    raft::{Content, Notice},
+    raft::{ApplyEvent, EntryType},
     state_machine::{Reply, View, rate_limit, region_policy},
     storage::Storage,
 };
-use base::{proto::throughput::BudgetsSet, region::Account, sync::watch, types::Identity};
+use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch, types::Identity};
 
 /// Notifies the member's components of applied entries and installed snapshots.
-pub(crate) struct Announcer {
+pub(crate) struct ApplyNotifier {
     pub(crate) identity: Identity,
     pub(crate) storage: Storage,
-    pub(crate) replies: Replies,
+    pub(crate) pending: PendingProposals,
     pub(crate) members: watch::Sender<Arc<Members>>,
-    pub(crate) account: watch::Sender<Option<Arc<Account>>>,
+    pub(crate) policy: watch::Sender<Option<Arc<RegionPolicy>>>,
     pub(crate) alarms: watch::Sender<Arc<Alarms>>,
-    pub(crate) connections: watch::Sender<Arc<Connections>>,
+    pub(crate) migrations: watch::Sender<Arc<Connections>>,
     pub(crate) budgets: watch::Sender<Arc<BudgetsSet>>,
     pub(crate) compactions: Compactions,
     /// Set once Raft is running. No lease timers exist before that.
-    pub(crate) keeper: Arc<OnceLock<LeaseKeeper>>,
+    pub(crate) lessor: Arc<OnceLock<Lessor>>,
     pub(crate) tokens: Tokens,
 }
 
-impl Announcer {
-    pub(crate) fn announce(&mut self, notice: Notice) {
-        let outcomes = match notice {
-            Notice::Applied(outcomes) => outcomes,
-            Notice::Replaced(_) => {
-                self.replies.replaced();
+impl ApplyNotifier {
+    pub(crate) fn notify(&mut self, event: ApplyEvent) {
+        let outcomes = match event {
+            ApplyEvent::Applied(outcomes) => outcomes,
+            ApplyEvent::SnapshotInstalled(_) => {
+                self.pending.on_snapshot();
                 self.refresh_members();
                 self.refresh_alarms();
-                self.refresh_floor();
-                self.refresh_connections();
+                self.refresh_compact_rev();
+                self.refresh_migrations();
                 self.refresh_budgets();
                 return;
             }
@@ -54,11 +54,11 @@ impl Announcer {
         let mut members_changed = false;
         for outcome in &outcomes {
             members_changed |= outcome.applied.members_changed;
-            outcome.applied.auth.iter().for_each(|change| self.authentication_changed(change));
+            outcome.applied.auth.iter().for_each(|change| self.on_auth_change(change));
             match &outcome.applied.reply {
                 Ok(Reply::Compact(compacted)) => self.compactions.add(*compacted),
                 Ok(Reply::BudgetsSet) => self.refresh_budgets(),
-                Ok(Reply::Copied) => self.refresh_floor(),
+                Ok(Reply::Copied) => self.refresh_compact_rev(),
                 _ => {}
             }
         }
@@ -68,34 +68,34 @@ impl Announcer {
         if members_changed {
             self.refresh_members();
         }
-        if let Some(keeper) = self.keeper.get() {
+        if let Some(lessor) = self.lessor.get() {
             for outcome in &outcomes {
-                keeper.applied(&outcome.applied.leases, Instant::now());
+                lessor.on_apply(&outcome.applied.leases, Instant::now());
                 // Applying a leader's first entry means all earlier commits are applied too.
-                let first = matches!(outcome.content, Content::Blank);
+                let first = matches!(outcome.kind, EntryType::Blank);
                 if first && outcome.id.node == self.identity.member.0 {
-                    self.take_over(keeper, outcome.id.term);
+                    self.promote_lessor(lessor, outcome.id.term);
                 }
             }
         }
         if outcomes.iter().any(|outcome| outcome.applied.connections_changed) {
-            self.refresh_connections();
+            self.refresh_migrations();
         }
-        self.replies.applied(outcomes);
+        self.pending.on_applied(outcomes);
     }
 
-    fn authentication_changed(&self, change: &auth::Change) {
-        self.tokens.applied(change, Instant::now());
+    fn on_auth_change(&self, change: &auth::Change) {
+        self.tokens.apply(change, Instant::now());
         match change {
             auth::Change::Enabled => info!("enabled authentication"),
             auth::Change::Disabled => info!("disabled authentication"),
-            auth::Change::TokenGiven { .. } | auth::Change::LoggedOut(_) => {}
+            auth::Change::TokenIssued { .. } | auth::Change::TokensRevoked(_) => {}
         }
     }
 
-    fn take_over(&self, keeper: &LeaseKeeper, term: u64) {
+    fn promote_lessor(&self, lessor: &Lessor, term: u64) {
         match View::new(self.storage.snapshot()).and_then(|view| Ok(view.leases()?)) {
-            Ok(leases) => keeper.take_over(term, leases, Instant::now()),
+            Ok(leases) => lessor.promote(term, leases, Instant::now()),
             // Without timers this leader expires no leases, which is safe but must be logged.
             Err(error) => error!(%error, "failed to read leases on becoming leader"),
         }
@@ -103,19 +103,19 @@ impl Announcer {
 
     /// Publishes the migration state. Lease timers are paused while a source cluster owns the
     /// leases, and must restart before this cluster is published as their owner.
-    fn refresh_connections(&self) {
-        let now = match Connections::read(&self.storage.snapshot()) {
-            Ok(now) => now,
+    fn refresh_migrations(&self) {
+        let state = match Connections::read(&self.storage.snapshot()) {
+            Ok(state) => state,
             Err(error) => return error!(%error, "failed to read migration state"),
         };
-        if now.standby.version != self.connections.borrow().standby.version
-            && now.standby.stage().takes_writes()
-            && let Some(keeper) = self.keeper.get()
-            && let Some(term) = keeper.term()
+        if state.standby.version != self.migrations.borrow().standby.version
+            && state.standby.stage().accepts_writes()
+            && let Some(lessor) = self.lessor.get()
+            && let Some(term) = lessor.term()
         {
-            self.take_over(keeper, term);
+            self.promote_lessor(lessor, term);
         }
-        self.connections.send_replace(Arc::new(now));
+        self.migrations.send_replace(Arc::new(state));
     }
 
     fn refresh_budgets(&self) {
@@ -125,9 +125,9 @@ impl Announcer {
         }
     }
 
-    fn refresh_floor(&self) {
+    fn refresh_compact_rev(&self) {
         match Head::read(&self.storage.snapshot()) {
-            Ok(head) => self.compactions.replaced(head.floor),
+            Ok(head) => self.compactions.reset(head.compact_rev),
             Err(error) => error!(%error, "failed to read compact revision"),
         }
     }
@@ -145,7 +145,7 @@ impl Announcer {
             Err(error) => error!(%error, "failed to read membership list"),
         }
         match region_policy::read(&self.storage.snapshot()) {
-            Ok(account) => drop(self.account.send_replace(account.map(Arc::new))),
+            Ok(policy) => drop(self.policy.send_replace(policy.map(Arc::new))),
             Err(error) => error!(%error, "failed to read region policy"),
         }
     }

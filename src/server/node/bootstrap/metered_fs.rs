@@ -3,16 +3,16 @@
 use std::{io, path::Path, sync::Arc, time::Instant};
 
 use base::{
-    log::{File, Files},
-    telemetry::METERS,
+    log::{File, FileSystem},
+    telemetry::METRICS,
 };
 
 /// A file system wrapper that times writes and syncs.
-pub(crate) struct MeteredFiles(pub(crate) Arc<dyn Files>);
+pub(crate) struct MeteredFileSystem(pub(crate) Arc<dyn FileSystem>);
 
 struct MeteredFile(Arc<dyn File>);
 
-impl Files for MeteredFiles {
+impl FileSystem for MeteredFileSystem {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         self.0.create_dir(dir)
     }
@@ -64,17 +64,17 @@ impl File for MeteredFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let begun = Instant::now();
+        let start = Instant::now();
         self.0.write_at(bytes, offset)?;
-        METERS.disk.log_write.observe(begun.elapsed());
-        METERS.disk.log_bytes.inc_by(bytes.len().cast_signed() as i64);
+        METRICS.disk.log_write.observe(start.elapsed());
+        METRICS.disk.log_bytes.inc_by(bytes.len().cast_signed() as i64);
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
-        let begun = Instant::now();
+        let start = Instant::now();
         self.0.sync()?;
-        METERS.disk.log_sync.observe(begun.elapsed());
+        METRICS.disk.log_sync.observe(start.elapsed());
         Ok(())
     }
 }

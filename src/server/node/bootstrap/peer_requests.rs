@@ -11,25 +11,25 @@ use tokio::{
 
 use crate::{
     node::{
-        admin::Reception,
+        admin::AdminRpcHandler,
         compaction::hashes::Hashes,
-        election::{placement::Placement, timing::Timekeeper},
+        election::{placement::Placement, timing::ElectionTimeoutTuner},
         integrity::corruption,
-        lease::lessor::LeaseKeeper,
-        membership::{address_lookup, peer_address::Whereabouts},
-        migration::Desk,
-        peer_rpc::{leader_client::OwnAnswer, versions::Programs},
-        proposal::epoch_fence::Ways,
-        rate_limit::Ledger,
-        recovery::Survivors,
+        lease::lessor::Lessor,
+        membership::{address_lookup, peer_address::PeerAddressResolver},
+        migration::MigrationSender,
+        peer_rpc::{leader_client::LocalHandler, versions::PeerVersions},
+        proposal::epoch_fence::EpochFence,
+        rate_limit::LocalUsage,
+        recovery::QuorumRecovery,
     },
-    raft::{Applied, Held, ProposeError, Raft, ReadError},
+    raft::{ApplyProgress, ProposeError, Raft, ReadError, VoteReport},
 };
 use base::{
     proto::peer::{
         CampaignReply, HeldVote, LeaseOrderReply, LeaseRenewReply, LeaseTimeToLiveReply,
-        LeasesRenewReply, LogSharedReply, MemberPromoteReply, MembersSeenReply, NotLeader, Propose,
-        ProposeOnce, ProposeReply, ReadIndexReply, Trace, reply::Reply, request::Request,
+        LeasesRenewReply, LogSharedReply, MemberHealthReply, MemberPromoteReply, NotLeader,
+        Propose, ProposeOnce, ProposeReply, ReadIndexReply, Trace, reply::Reply, request::Request,
     },
     types::{LeaseId, MemberId, TraceContext},
 };
@@ -39,7 +39,7 @@ const APPLY_GAP_MAX: u64 = 5000;
 
 /// Time that proposals wait for apply to catch up before being rejected; etcd rejects them
 /// immediately. Shorter than the request timeout, so the client learns that nothing was written.
-const APPLY_GAP_PATIENCE: Duration = Duration::from_secs(4);
+const APPLY_GAP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Maximum command bytes in flight at the leader, from all members: twice the per-member limit.
 /// Bounds the log's memory use while its disk is slow.
@@ -47,85 +47,94 @@ const BYTES_PROPOSED_MAX: usize = 128 << 20;
 
 /// Dispatches each peer request to the responsible component. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Answers {
+pub(crate) struct PeerRequestHandler {
     raft: Raft,
-    keeper: LeaseKeeper,
+    lessor: Lessor,
     hashes: Hashes,
     placement: Placement,
-    timekeeper: Timekeeper,
-    survivors: Survivors,
-    proposed: Arc<Semaphore>,
-    ways: Ways,
-    programs: Programs,
-    whereabouts: Whereabouts,
-    desk: Desk,
-    ledger: Ledger,
-    pub(super) reception: Reception,
+    tuner: ElectionTimeoutTuner,
+    recovery: QuorumRecovery,
+    in_flight: Arc<Semaphore>,
+    fence: EpochFence,
+    versions: PeerVersions,
+    resolver: PeerAddressResolver,
+    migration: MigrationSender,
+    usage: LocalUsage,
+    pub(super) admin: AdminRpcHandler,
 }
 
-impl Answers {
+impl PeerRequestHandler {
     pub(crate) fn new(
         raft: Raft,
-        keeper: LeaseKeeper,
+        lessor: Lessor,
         hashes: Hashes,
-        (placement, timekeeper, survivors): (Placement, Timekeeper, Survivors),
-        (programs, desk, ledger, reception): (Programs, Desk, Ledger, Reception),
-    ) -> Answers {
-        let proposed = Arc::new(Semaphore::new(BYTES_PROPOSED_MAX));
-        let whereabouts = Whereabouts::new(&raft, &programs);
-        Answers {
+        (placement, tuner, recovery): (Placement, ElectionTimeoutTuner, QuorumRecovery),
+        (versions, migration, usage, admin): (
+            PeerVersions,
+            MigrationSender,
+            LocalUsage,
+            AdminRpcHandler,
+        ),
+    ) -> PeerRequestHandler {
+        let in_flight = Arc::new(Semaphore::new(BYTES_PROPOSED_MAX));
+        let resolver = PeerAddressResolver::new(&raft, &versions);
+        PeerRequestHandler {
             raft,
-            keeper,
+            lessor,
             hashes,
             placement,
-            timekeeper,
-            survivors,
-            proposed,
-            ways: Ways::default(),
-            programs,
-            whereabouts,
-            desk,
-            ledger,
-            reception,
+            tuner,
+            recovery,
+            in_flight,
+            fence: EpochFence::default(),
+            versions,
+            resolver,
+            migration,
+            usage,
+            admin,
         }
     }
 
     /// Returns a handler for the requests that this member sends to itself.
-    pub(crate) fn to_itself(&self) -> OwnAnswer {
-        let answers = self.clone();
+    pub(crate) fn local_handler(&self) -> LocalHandler {
+        let handler = self.clone();
         Arc::new(move |from, request| {
-            let answers = answers.clone();
-            async move { answers.answer(from, request).await }.boxed()
+            let handler = handler.clone();
+            async move { handler.handle(from, request).await }.boxed()
         })
     }
 
-    pub(crate) async fn answer(&self, from: MemberId, request: Request) -> Reply {
+    pub(crate) async fn handle(&self, from: MemberId, request: Request) -> Reply {
         let not_leader = Reply::NotLeader(NotLeader {});
         if self.placement.is_witness() && needs_keys(&request) {
             return not_leader;
         }
         match request {
             Request::Propose(propose) => Reply::Propose(self.propose(propose).await),
-            Request::ProposeOnce(ask) => Reply::ProposeOnce(self.propose_once(from, ask).await),
-            Request::ReadIndex(ask) => match self.raft.read_index(ask.held.map(held)).await {
-                Ok(index) => Reply::ReadIndex(ReadIndexReply { index }),
-                Err(ReadError::NotLeader | ReadError::NoQuorum | ReadError::Stopped) => not_leader,
-            },
-            Request::LeaseRenew(renew) => match self.keeper.renew(renew.id).await {
+            Request::ProposeOnce(req) => Reply::ProposeOnce(self.propose_once(from, req).await),
+            Request::ReadIndex(req) => {
+                match self.raft.read_index(req.held.map(decode_vote)).await {
+                    Ok(index) => Reply::ReadIndex(ReadIndexReply { index }),
+                    Err(ReadError::NotLeader | ReadError::NoQuorum | ReadError::Stopped) => {
+                        not_leader
+                    }
+                }
+            }
+            Request::LeaseRenew(renew) => match self.lessor.renew(renew.id).await {
                 Some(ttl) => Reply::LeaseRenew(LeaseRenewReply { ttl }),
                 None => not_leader,
             },
-            Request::LeasesRenew(renew) => match self.keeper.renew_all(&renew.ids).await {
+            Request::LeasesRenew(renew) => match self.lessor.renew_all(&renew.ids).await {
                 Some(ttls) => Reply::LeasesRenew(LeasesRenewReply { ttls }),
                 None => not_leader,
             },
-            Request::LeaseTimeToLive(ask) => match self.time_to_live(ask.id).await {
-                Some(answer) => Reply::LeaseTimeToLive(answer),
+            Request::LeaseTimeToLive(req) => match self.time_to_live(req.id).await {
+                Some(reply) => Reply::LeaseTimeToLive(reply),
                 None => not_leader,
             },
             Request::LeaseOrder(_) => self.lease_order().await.unwrap_or(not_leader),
-            Request::HashKv(ask) => {
-                Reply::HashKv(corruption::answer(&self.hashes, ask.revision).await)
+            Request::HashKv(req) => {
+                Reply::HashKv(corruption::handle_hash_kv(&self.hashes, req.revision).await)
             }
             Request::MemberPromote(promote) => {
                 match self.raft.learner_is_ready(MemberId(promote.id)) {
@@ -133,78 +142,76 @@ impl Answers {
                     None => not_leader,
                 }
             }
-            Request::RegionLead(ask) => match self.placement.lead_from(&ask.region).await {
+            Request::RegionLead(req) => match self.placement.move_to_region(&req.region).await {
                 Some(reply) => Reply::RegionLead(reply),
                 None => not_leader,
             },
-            Request::MembersSeen(_) => self.members_seen().map_or(not_leader, Reply::MembersSeen),
-            Request::LogShared(_) => match self.placement.log_shared() {
+            Request::MemberHealth(_) => {
+                self.member_status().map_or(not_leader, Reply::MemberHealth)
+            }
+            Request::LogShared(_) => match self.placement.replicated_index() {
                 Some(upto) => Reply::LogShared(LogSharedReply { upto }),
                 None => not_leader,
             },
             Request::Campaign(_) => {
                 Reply::Campaign(CampaignReply { leads: self.placement.campaign().await })
             }
-            Request::Timing(asked) => Reply::Timing(self.timekeeper.answer(asked).await),
-            Request::Arrived(arrived) => {
-                Reply::Arrived(self.whereabouts.arrived(from, arrived).await)
-            }
-            Request::History(history) => Reply::History(self.raft.history().answer(from, history)),
-            Request::Addresses(asked) => {
-                Reply::Addresses(address_lookup::answer(&self.raft, asked))
-            }
-            Request::Versions(asked) => Reply::Versions(self.programs.own(asked).await),
+            Request::Timing(req) => Reply::Timing(self.tuner.handle(req).await),
+            Request::Announce(req) => Reply::Announce(self.resolver.announcement(from, req).await),
+            Request::History(history) => Reply::History(self.raft.history().respond(from, history)),
+            Request::Addresses(req) => Reply::Addresses(address_lookup::handle(&self.raft, req)),
+            Request::Versions(req) => Reply::Versions(self.versions.handle(req).await),
             // A member with an unreadable store reports an empty log: it cannot seed a recovery.
-            Request::Log(_) => Reply::Log(self.survivors.log().unwrap_or_default()),
-            Request::Usage(asked) => Reply::Usage(self.ledger.usage(asked)),
-            Request::Care(asked) => Reply::Care(self.reception.answer(from, *asked).await.into()),
-            Request::Clusters(_) | Request::Passed(_) => self.desk.answer(request).await,
+            Request::Log(_) => Reply::Log(self.recovery.log().unwrap_or_default()),
+            Request::Usage(req) => Reply::Usage(self.usage.report(req)),
+            Request::Care(req) => Reply::Care(self.admin.handle(from, *req).await.into()),
+            Request::Clusters(_) | Request::Forwarded(_) => self.migration.call(request).await,
         }
     }
 
     /// Returns the lease ids in order of expiry, or `None` if this member is not the leader.
     async fn lease_order(&self) -> Option<Reply> {
-        let ids = self.keeper.by_deadline().await?.into_iter().map(LeaseId::get).collect();
+        let ids = self.lessor.by_deadline().await?.into_iter().map(LeaseId::get).collect();
         Some(Reply::LeaseOrder(LeaseOrderReply { ids }))
     }
 
     /// Returns the leader's view of the members, or `None` if this member is not the leader.
-    fn members_seen(&self) -> Option<MembersSeenReply> {
-        Some(MembersSeenReply {
-            members: self.placement.members_seen()?,
-            timing: Some(self.timekeeper.in_force()),
-            round_trip_us: self.timekeeper.longest_us(),
+    fn member_status(&self) -> Option<MemberHealthReply> {
+        Some(MemberHealthReply {
+            members: self.placement.follower_status()?,
+            timing: Some(self.tuner.active()),
+            round_trip_us: self.tuner.max_rtt_us(),
         })
     }
 
     async fn propose(&self, propose: Propose) -> ProposeReply {
-        if !keeps_up(self.raft.applied(), self.raft.committed_index()).await {
+        if !wait_for_apply(self.raft.applied(), self.raft.committed_index()).await {
             return ProposeReply { overloaded: true, ..Default::default() };
         }
-        let _admitted = self.admit(&propose).await;
-        tell(self.raft.propose(propose.commands, traces(&propose.traces)).await)
+        let _permit = self.admit(&propose).await;
+        propose_reply(self.raft.propose(propose.commands, traces(&propose.traces)).await)
     }
 
     /// Proposes with fencing. Rejects the whole batch unless this member leads the requested term,
     /// the connection epoch is the latest, and the sender needs no snapshot.
-    async fn propose_once(&self, from: MemberId, ask: ProposeOnce) -> ProposeReply {
-        if !keeps_up(self.raft.applied(), self.raft.committed_index()).await {
+    async fn propose_once(&self, from: MemberId, req: ProposeOnce) -> ProposeReply {
+        if !wait_for_apply(self.raft.applied(), self.raft.committed_index()).await {
             return ProposeReply { overloaded: true, ..Default::default() };
         }
-        let propose = ask.propose.unwrap_or_default();
-        let _admitted = self.admit(&propose).await;
+        let propose = req.propose.unwrap_or_default();
+        let _permit = self.admit(&propose).await;
         let count = u32::try_from(propose.commands.len()).unwrap_or(u32::MAX);
-        let needs_snapshot = ask.applied.is_some() && ask.applied < self.raft.purged();
-        let way = self.ways.of(from, ask.epoch);
-        let fates = {
-            let mut newest = way.lock().await;
-            if ask.way < *newest || needs_snapshot {
+        let needs_snapshot = req.applied.is_some() && req.applied < self.raft.purged();
+        let conn_epoch = self.fence.get(from, req.epoch);
+        let results = {
+            let mut latest = conn_epoch.lock().await;
+            if req.connection < *latest || needs_snapshot {
                 return ProposeReply { refused: (0..count).collect(), ..Default::default() };
             }
-            *newest = ask.way;
-            self.raft.submit(ask.term, propose.commands, traces(&propose.traces)).await
+            *latest = req.connection;
+            self.raft.submit(req.term, propose.commands, traces(&propose.traces)).await
         };
-        tell(fates.await)
+        propose_reply(results.await)
     }
 
     /// Waits for in-flight capacity for these commands. The wait needs no bound here, because the
@@ -212,13 +219,13 @@ impl Answers {
     async fn admit(&self, propose: &Propose) -> Option<SemaphorePermit<'_>> {
         let bytes: usize = propose.commands.iter().map(Bytes::len).sum();
         let bytes = u32::try_from(bytes.min(BYTES_PROPOSED_MAX)).unwrap_or(u32::MAX);
-        self.proposed.acquire_many(bytes).await.ok()
+        self.in_flight.acquire_many(bytes).await.ok()
     }
 
     async fn time_to_live(&self, id: i64) -> Option<LeaseTimeToLiveReply> {
         let gone = LeaseTimeToLiveReply { gone: true, ..Default::default() };
         let Some(id) = LeaseId::from_wire(id) else { return Some(gone) };
-        Some(match self.keeper.time_to_live(id).await? {
+        Some(match self.lessor.time_to_live(id).await? {
             None => gone,
             Some((remaining_secs, granted_secs)) => {
                 LeaseTimeToLiveReply { gone: false, remaining_secs, granted_secs }
@@ -229,19 +236,19 @@ impl Answers {
 
 /// Waits while apply lags far behind commit, and returns whether it caught up in time. Followers
 /// respond to clients as they apply, so this is the only backpressure on those clients.
-async fn keeps_up(applied: &Applied, committed: u64) -> bool {
-    let near = committed.saturating_sub(APPLY_GAP_MAX);
-    applied.index() >= near
-        || matches!(timeout(APPLY_GAP_PATIENCE, applied.wait(near)).await, Ok(Ok(())))
+async fn wait_for_apply(applied: &ApplyProgress, committed: u64) -> bool {
+    let target = committed.saturating_sub(APPLY_GAP_MAX);
+    applied.index() >= target
+        || matches!(timeout(APPLY_GAP_TIMEOUT, applied.wait(target)).await, Ok(Ok(())))
 }
 
 /// Converts per-command results into the response to the proposing member.
-fn tell(fates: Vec<Result<(), ProposeError>>) -> ProposeReply {
+fn propose_reply(results: Vec<Result<(), ProposeError>>) -> ProposeReply {
     let mut reply = ProposeReply::default();
-    for (position, fate) in (0u32..).zip(fates) {
-        match fate {
+    for (position, result) in (0u32..).zip(results) {
+        match result {
             // The proposing member either applies the entry or times out.
-            Ok(()) | Err(ProposeError::Untold) => (),
+            Ok(()) | Err(ProposeError::Restarted) => (),
             Err(ProposeError::NotLeader) => reply.refused.push(position),
             Err(ProposeError::Unknown) => reply.unknown.push(position),
         }
@@ -260,17 +267,17 @@ fn needs_keys(request: &Request) -> bool {
         | Request::LeaseTimeToLive(_)
         | Request::LeaseOrder(_)
         | Request::Clusters(_)
-        | Request::Passed(_)
+        | Request::Forwarded(_)
         | Request::HashKv(_) => true,
         Request::ReadIndex(_)
         | Request::MemberPromote(_)
         | Request::RegionLead(_)
-        | Request::MembersSeen(_)
+        | Request::MemberHealth(_)
         | Request::LogShared(_)
         | Request::Campaign(_)
         | Request::Timing(_)
         | Request::Log(_)
-        | Request::Arrived(_)
+        | Request::Announce(_)
         | Request::History(_)
         | Request::Addresses(_)
         | Request::Usage(_)
@@ -279,17 +286,17 @@ fn needs_keys(request: &Request) -> bool {
     }
 }
 
-fn held(HeldVote { member, term, node }: HeldVote) -> Held {
-    Held { by: MemberId(member), term, node }
+fn decode_vote(HeldVote { member, term, node }: HeldVote) -> VoteReport {
+    VoteReport { voter: MemberId(member), term, node }
 }
 
 /// Returns the positions of traced commands, with their parent spans in this process.
 fn traces(traces: &[Trace]) -> Vec<(usize, TraceContext)> {
-    let known = |trace: &Trace| {
+    let decode = |trace: &Trace| {
         let position = usize::try_from(trace.position).ok()?;
         Some((position, TraceContext::decode(&trace.context)?.as_local()))
     };
-    traces.iter().filter_map(known).collect()
+    traces.iter().filter_map(decode).collect()
 }
 
 #[cfg(test)]
@@ -297,14 +304,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn proposals_wait_for_a_leader_that_is_behind_and_are_refused_if_it_stays_so() {
-        let applied = Applied::default();
-        assert!(keeps_up(&applied, APPLY_GAP_MAX).await);
+    async fn apply_lag_delays_then_rejects_proposals() {
+        let applied = ApplyProgress::default();
+        assert!(wait_for_apply(&applied, APPLY_GAP_MAX).await);
         let applying = async {
-            tokio::time::sleep(APPLY_GAP_PATIENCE / 2).await;
+            tokio::time::sleep(APPLY_GAP_TIMEOUT / 2).await;
             applied.advance(100);
         };
-        assert!(tokio::join!(keeps_up(&applied, APPLY_GAP_MAX + 100), applying).0);
-        assert!(!keeps_up(&applied, APPLY_GAP_MAX + 101).await);
+        assert!(tokio::join!(wait_for_apply(&applied, APPLY_GAP_MAX + 100), applying).0);
+        assert!(!wait_for_apply(&applied, APPLY_GAP_MAX + 101).await);
     }
 }

@@ -10,11 +10,13 @@ use prost::Message;
 
 use crate::{
     membership::Members,
-    node::{Ended, Options, bootstrap::peer_requests::Answers, peer_rpc::request, spans},
+    node::{
+        ExitReason, Options, bootstrap::peer_requests::PeerRequestHandler, peer_rpc::request, spans,
+    },
     raft::{
         PAYLOAD_BYTES_MAX,
-        message::Failed,
-        transport::{self, Gate, Refusal},
+        message::RemoteError,
+        transport::{self, PeerFilter, Refusal},
     },
 };
 use base::{
@@ -29,52 +31,52 @@ pub(crate) struct MembersGate {
     /// Set before any peer connection is accepted.
     participants: OnceLock<watch::Receiver<BTreeSet<MemberId>>>,
     /// Signalled when a peer reports that this member no longer belongs to the cluster.
-    ended: watch::Sender<Option<Ended>>,
+    exit: watch::Sender<Option<ExitReason>>,
 }
 
 impl MembersGate {
     pub(crate) fn new(
         members: watch::Receiver<Arc<Members>>,
-        ended: watch::Sender<Option<Ended>>,
+        exit: watch::Sender<Option<ExitReason>>,
     ) -> MembersGate {
-        MembersGate { members, participants: OnceLock::new(), ended }
+        MembersGate { members, participants: OnceLock::new(), exit }
     }
 
-    pub(crate) fn know(&self, participants: watch::Receiver<BTreeSet<MemberId>>) {
+    pub(crate) fn set_participants(&self, participants: watch::Receiver<BTreeSet<MemberId>>) {
         // Only called once.
         let _ = self.participants.set(participants);
     }
 
-    fn takes_part(&self, member: MemberId) -> bool {
+    fn is_participant(&self, member: MemberId) -> bool {
         self.participants.get().is_some_and(|participants| participants.borrow().contains(&member))
     }
 }
 
-impl Gate for MembersGate {
+impl PeerFilter for MembersGate {
     /// Admits unlisted members: the local list may be stale, and the handshake has already verified
     /// the cluster id.
     fn admit(&self, member: MemberId, incarnation: u64) -> Result<(), Refusal> {
         let members = self.members.borrow();
-        if members.is_removed(member) && !self.takes_part(member) {
+        if members.is_removed(member) && !self.is_participant(member) {
             return Err(Refusal::RemovedMember);
         }
-        let mut known = members.rows.iter().chain(&members.removed);
-        let row = known.find(|row| row.member.id == member.0);
+        let mut rows = members.rows.iter().chain(&members.removed);
+        let row = rows.find(|row| row.member.id == member.0);
         match row.and_then(|row| row.incarnation) {
-            Some(known) if known != incarnation => Err(Refusal::IncarnationDiffers),
+            Some(recorded) if recorded != incarnation => Err(Refusal::WrongIncarnation),
             Some(_) | None => Ok(()),
         }
     }
 
     fn is_former(&self, cluster: ClusterId) -> bool {
-        self.members.borrow().former.contains(&cluster)
+        self.members.borrow().former_ids.contains(&cluster)
     }
 
-    fn refused(&self, _: MemberId, refusal: &Refusal) {
-        let ended = match refusal {
-            Refusal::RemovedMember => Ended::Removed,
-            Refusal::IncarnationDiffers => Ended::DataLost,
-            Refusal::ClusterRecovered => Ended::LeftOut,
+    fn on_refused(&self, _: MemberId, refusal: &Refusal) {
+        let reason = match refusal {
+            Refusal::RemovedMember => ExitReason::Removed,
+            Refusal::WrongIncarnation => ExitReason::DataLost,
+            Refusal::ClusterRecovered => ExitReason::Excluded,
             // Not fatal: the peer may be mistaken, or may be fixed.
             Refusal::WrongCluster
             | Refusal::WrongTarget
@@ -83,26 +85,26 @@ impl Gate for MembersGate {
             | Refusal::NewerFormat
             | Refusal::Other(_) => return,
         };
-        self.ended.send_replace(Some(ended));
+        self.exit.send_replace(Some(reason));
     }
 }
 
 /// Decodes and handles a non-Raft peer request, and encodes the response.
-pub(crate) async fn answer(
-    answers: &Answers,
+pub(crate) async fn handle_request(
+    handler: &PeerRequestHandler,
     from: MemberId,
     request: Bytes,
-) -> Result<Bytes, Failed> {
-    let request = peer::Request::decode(request).map_err(|error| Failed(error.to_string()))?;
-    let mut request = request.request.ok_or(Failed(request::UNKNOWN.into()))?;
-    let answering = spans::of_answer(&mut request);
-    let reply = peer::Reply { reply: Some(answers.answer(from, request).await) };
-    drop(answering);
+) -> Result<Bytes, RemoteError> {
+    let request = peer::Request::decode(request).map_err(|error| RemoteError(error.to_string()))?;
+    let mut request = request.request.ok_or(RemoteError(request::UNKNOWN.into()))?;
+    let spans = spans::for_peer_request(&mut request);
+    let reply = peer::Reply { reply: Some(handler.handle(from, request).await) };
+    drop(spans);
     Ok(Bytes::from(reply.encode_to_vec()))
 }
 
 /// Builds the options of the peer transport.
-pub(crate) fn connections(
+pub(crate) fn transport_options(
     options: &Options,
     timing: Timing,
     gate: Arc<MembersGate>,
@@ -117,7 +119,7 @@ pub(crate) fn connections(
         network: options.network.clone(),
         tls: options.peer_tls.clone(),
         gate,
-        dead_after: timing.election,
+        idle_timeout: timing.election,
         payload_bytes_max: payload_bytes_max(options.settings.max_request_bytes),
         formats: options.formats.clone(),
         seed: options.seed,
@@ -132,12 +134,12 @@ fn payload_bytes_max(request_bytes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::Row;
+    use crate::membership::MemberRow;
     use base::proto::etcdserverpb::Member;
 
     /// Member 1 is listed. 2 is removed but still in the Raft configuration. 3 is fully removed.
-    fn gate() -> (MembersGate, watch::Receiver<Option<Ended>>) {
-        let row = |id, incarnation| Row {
+    fn gate() -> (MembersGate, watch::Receiver<Option<ExitReason>>) {
+        let row = |id, incarnation| MemberRow {
             member: Member { id, ..Member::default() },
             incarnation: Some(incarnation),
         };
@@ -146,38 +148,38 @@ mod tests {
             removed: vec![row(2, 22), row(3, 33)],
             ..Members::default()
         };
-        let (ended, told) = watch::channel(None);
-        let gate = MembersGate::new(watch::channel(Arc::new(members)).1, ended);
-        gate.know(watch::channel(BTreeSet::from([MemberId(1), MemberId(2)])).1);
-        (gate, told)
+        let (exit, exit_rx) = watch::channel(None);
+        let gate = MembersGate::new(watch::channel(Arc::new(members)).1, exit);
+        gate.set_participants(watch::channel(BTreeSet::from([MemberId(1), MemberId(2)])).1);
+        (gate, exit_rx)
     }
 
     #[test]
-    fn a_removed_member_is_let_in_while_raft_needs_it() {
+    fn admits_removed_member_while_raft_needs_it() {
         let (gate, _) = gate();
         #[track_caller]
-        fn check(gate: &MembersGate, member: u64, incarnation: u64, verdict: Result<(), Refusal>) {
-            assert_eq!(gate.admit(MemberId(member), incarnation), verdict);
+        fn check(gate: &MembersGate, member: u64, incarnation: u64, expected: Result<(), Refusal>) {
+            assert_eq!(gate.admit(MemberId(member), incarnation), expected);
         }
         check(&gate, 1, 11, Ok(()));
-        check(&gate, 1, 12, Err(Refusal::IncarnationDiffers));
+        check(&gate, 1, 12, Err(Refusal::WrongIncarnation));
         check(&gate, 2, 22, Ok(()));
-        check(&gate, 2, 23, Err(Refusal::IncarnationDiffers));
+        check(&gate, 2, 23, Err(Refusal::WrongIncarnation));
         check(&gate, 3, 33, Err(Refusal::RemovedMember));
         check(&gate, 9, 99, Ok(()));
     }
 
     #[test]
-    fn a_member_without_a_place_ends() {
+    fn exits_on_fatal_rejection() {
         #[track_caller]
-        fn check(refusal: Refusal, expected: Option<Ended>) {
-            let (gate, told) = gate();
-            gate.refused(MemberId(1), &refusal);
-            assert_eq!(*told.borrow(), expected);
+        fn check(refusal: Refusal, expected: Option<ExitReason>) {
+            let (gate, exit_rx) = gate();
+            gate.on_refused(MemberId(1), &refusal);
+            assert_eq!(*exit_rx.borrow(), expected);
         }
-        check(Refusal::RemovedMember, Some(Ended::Removed));
-        check(Refusal::IncarnationDiffers, Some(Ended::DataLost));
-        check(Refusal::ClusterRecovered, Some(Ended::LeftOut));
+        check(Refusal::RemovedMember, Some(ExitReason::Removed));
+        check(Refusal::WrongIncarnation, Some(ExitReason::DataLost));
+        check(Refusal::ClusterRecovered, Some(ExitReason::Excluded));
         check(Refusal::WrongCluster, None);
     }
 }

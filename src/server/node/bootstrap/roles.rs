@@ -7,21 +7,22 @@ use crate::{
     node::{
         Options,
         election::witness,
-        integrity::corruption::CorruptionRules,
-        log_retention::{self, Retainer},
+        integrity::corruption::CorruptionConfig,
+        log_retention::{self, LogRetention},
     },
     raft::{Raft, StartError},
     storage::{Scope, Storage},
 };
-use base::log::Meter;
+use base::log::LogReader;
 
 /// Checks that the configured role is consistent with the membership list. A mismatch that a stale
 /// list hides is rejected later by the cluster (`introduce.rs`).
 pub(crate) fn check(options: &Options, members: &Members) -> Result<(), StartError> {
-    let votes = || members.get(options.identity.member).is_some_and(|row| !row.member.is_learner);
+    let is_voter =
+        || members.get(options.identity.member).is_some_and(|row| !row.member.is_learner);
     match options.labels.role() {
         // A voter cannot demote itself.
-        Role::Read if votes() => Err(StartError::Votes),
+        Role::Read if is_voter() => Err(StartError::AlreadyVoter),
         Role::Read | Role::Voter | Role::Witness => Ok(()),
     }
 }
@@ -35,12 +36,12 @@ pub(crate) fn scope(options: &Options) -> Scope {
 }
 
 /// Adjusts the options for the member's role.
-pub(crate) fn settle(mut options: Options) -> Options {
+pub(crate) fn adjust_options(mut options: Options) -> Options {
     if options.labels.role() == Role::Witness {
         // Keep the witness out of clients' endpoint discovery.
         options.client_urls.clear();
         // A witness has no keys to compare.
-        options.corruption = CorruptionRules::default();
+        options.corruption = CorruptionConfig::default();
         // A witness cannot decide locally which log entries to purge.
         options.settings.snapshot_catchup_entries = u64::MAX;
     }
@@ -48,19 +49,19 @@ pub(crate) fn settle(mut options: Options) -> Options {
 }
 
 /// Returns the log retention task for the member's role.
-pub(crate) fn keep_log(
+pub(crate) fn retain_log(
     options: &Options,
     raft: Raft,
     storage: Storage,
-    log: Meter,
-    space: &crate::node::Space,
+    log: LogReader,
+    quota: &crate::node::Quota,
 ) -> BoxFuture<'static, ()> {
-    let (bytes_max, space) = match options.labels.role() {
+    let (bytes_max, quota) = match options.labels.role() {
         Role::Voter | Role::Read => {
-            (log_retention::log_bytes_max(options.places.last()), Some(space.clone()))
+            (log_retention::log_bytes_max(options.disk_paths.last()), Some(quota.clone()))
         }
         Role::Witness => (witness::log_bytes_max(options), None),
     };
-    let (log_dir, settings) = (options.places.last().cloned(), options.settings);
-    Retainer { raft, storage, log, log_dir, settings, bytes_max, space }.run().boxed()
+    let (log_dir, settings) = (options.disk_paths.last().cloned(), options.settings);
+    LogRetention { raft, storage, log, log_dir, settings, bytes_max, quota }.run().boxed()
 }

@@ -8,30 +8,30 @@ use std::sync::{Arc, OnceLock};
 use futures::{FutureExt, future::BoxFuture};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::{handles::Handles, open::Opened};
+use self::{handles::Handles, open::OpenedStorage};
 use crate::{
     membership::Members,
     node::{
-        Ended, Node, Options,
+        ExitReason, Node, Options,
         bootstrap::{
-            applied_state::Told,
-            peer_requests::Answers,
-            peers::{MembersGate, answer, connections},
+            applied_state::AppliedState,
+            peer_requests::PeerRequestHandler,
+            peers::{MembersGate, handle_request, transport_options},
             roles,
         },
         election::{placement::Placement, witness},
-        integrity::corruption::{Comparison, Watchman},
+        integrity::corruption::{CorruptionChecker, HashChecker},
         jobs,
-        lease::lessor::LeaseKeeper,
+        lease::lessor::Lessor,
         membership::{
             address_lookup,
-            peer_address::Traveller,
-            publish::{Introduction, address_members, introduce, set_addresses},
+            peer_address::AddressAnnouncer,
+            publish::{MemberAttributes, publish, set_addresses, sync_addresses},
         },
-        proposal::pending::Replies,
-        version::VersionPage,
+        proposal::pending::PendingProposals,
+        version::VersionInfo,
     },
-    raft::{Answering, Incoming, Parts, Peers, Raft, StartError, transport},
+    raft::{Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError, transport},
 };
 use base::{
     network::PeerUrl,
@@ -41,91 +41,94 @@ use base::{
 };
 
 /// A running member and its background tasks.
-pub struct Running {
+pub struct RunningNode {
     pub node: Node,
     raft: Raft,
     peers: Peers,
     members: watch::Receiver<Arc<Members>>,
     /// Set when this member must exit, for example because its peers have rejected it.
-    refused: watch::Receiver<Option<Ended>>,
-    replies: Replies,
+    exit_rx: watch::Receiver<Option<ExitReason>>,
+    pending: PendingProposals,
     placement: Placement,
-    keeper: LeaseKeeper,
+    lessor: Lessor,
     incarnation: u64,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
-impl Running {
+impl RunningNode {
     /// Starts a member and returns once it participates in Raft. Use [`RunningNode::ready`] to wait
     /// until it can serve clients.
     ///
     /// # Errors
     /// Fails if the log or the store cannot be opened, or the settings conflict.
-    pub async fn start(options: Options) -> Result<Running, StartError> {
-        let options = roles::settle(options);
-        let Opened { storage, log, writer, meter, hub, founders } = Opened::open(&options)?;
-        let replies = Replies::new(options.identity.member, options.epoch);
-        let keeper = Arc::new(OnceLock::new());
-        let (told, mut announcer) = Told::new(&options, &storage, &replies, &keeper)?;
-        let (end, refused) = watch::channel(None);
-        let gate = Arc::new(MembersGate::new(told.members.clone(), end.clone()));
-        let timing = options.timing.first(told.members.borrow().timing);
-        let peers = Peers::new(connections(&options, timing, gate.clone()));
-        let comparison = comparison(&options, timing, &told, &peers);
-        compare_at_start(&options, &founders, &comparison, &peers).await?;
-        let ports = open_ports(&peers, &options.peer_listen).await?;
-        let (raft, incoming, first_election) = Raft::start(Parts {
+    pub async fn start(options: Options) -> Result<RunningNode, StartError> {
+        let options = roles::adjust_options(options);
+        let OpenedStorage { storage, log, writer, meter, hub, initial_members } =
+            OpenedStorage::open(&options)?;
+        let pending = PendingProposals::new(options.identity.member, options.epoch);
+        let lessor = Arc::new(OnceLock::new());
+        let (state, mut notifier) = AppliedState::new(&options, &storage, &pending, &lessor)?;
+        let (exit, exit_rx) = watch::channel(None);
+        let gate = Arc::new(MembersGate::new(state.members.clone(), exit.clone()));
+        let timing = options.timing.initial(state.members.borrow().timing);
+        let peers = Peers::new(transport_options(&options, timing, gate.clone()));
+        let comparison = comparison(&options, timing, &state, &peers);
+        initial_corruption_check(&options, &initial_members, &comparison, &peers).await?;
+        let listeners = bind_peer_urls(&peers, &options.peer_listen).await?;
+        let (raft, incoming, first_election) = Raft::start(RaftDeps {
             id: options.identity.member,
-            start: ProcessStart { number: options.care.start_number, run: options.epoch },
+            start: ProcessStart { number: options.admin.start_number, run: options.epoch },
             timing,
             settings: options.settings,
             log,
             writer,
             storage: storage.clone(),
             hub: hub.clone(),
-            outlet: Box::new(move |notice| announcer.announce(notice)),
+            listener: Box::new(move |event| notifier.notify(event)),
             peers: peers.clone(),
             workers: options.workers.clone(),
-            in_force: told.authority.in_force.clone(),
+            auth_cache: state.auth.cache.clone(),
             seed: options.seed,
         })
         .await?;
-        gate.know(raft.participants());
-        let shared = (hub, end.clone());
-        let handles = Handles::new(&options, &raft, &storage, shared, replies.clone(), &told);
-        let _ = keeper.set(handles.keeper.clone());
-        let (answers, members) = (handles.answers, told.members);
-        answer_others(&peers, ports, (incoming, answers, members.clone()), &options);
+        gate.set_participants(raft.participants());
+        let shared = (hub, exit.clone());
+        let handles = Handles::new(&options, &raft, &storage, shared, pending.clone(), &state);
+        let _ = lessor.set(handles.lessor.clone());
+        let (handler, members) = (handles.handler, state.members);
+        serve_peers(&peers, listeners, (incoming, handler, members.clone()), &options);
         raft.run(first_election.early(options.settings.initial_election_tick_advance));
-        let introduction = Introduction::new(&options, !founders.is_empty(), end.clone());
-        let asking = (handles.node.reader.clone(), handles.node.proposer.clone());
-        let watchman = Watchman::new(comparison, options.corruption, asking, told.alarms);
-        let connecting = connection_jobs(&raft, &members);
+        let attrs = MemberAttributes::new(&options, !initial_members.is_empty(), exit.clone());
+        let access = (handles.node.reader.clone(), handles.node.proposer.clone());
+        let checker = CorruptionChecker::new(comparison, options.corruption, access, state.alarms);
+        let peer_jobs = connection_jobs(&raft, &members);
         let jobs = [
-            jobs::keep_leases(handles.keeper.clone(), raft.clone()).boxed(),
+            jobs::run_lessor(handles.lessor.clone(), raft.clone()).boxed(),
             jobs::reconcile_members(raft.clone(), members.clone()).boxed(),
-            roles::keep_log(&options, raft.clone(), storage.clone(), meter, &handles.node.space),
+            roles::retain_log(&options, raft.clone(), storage.clone(), meter, &handles.node.quota),
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
-            told.compactions.run(storage, raft.clone()).boxed(),
-            introduce(handles.node.clone(), raft.clone(), members.clone(), introduction).boxed(),
-            Traveller::new(&options, &handles.node.membership, &members, &end).run().boxed(),
-            handles.placement.clone().keep(handles.node.proposer.clone()).boxed(),
-            handles.timekeeper.clone().suspect().boxed(),
-            handles.timekeeper.run(handles.node.proposer.clone()).boxed(),
-            handles.node.space.clone().watch(raft.clone()).boxed(),
-            watchman.run(raft.clone()).boxed(),
+            state.compactions.run(storage, raft.clone()).boxed(),
+            publish(handles.node.clone(), raft.clone(), members.clone(), attrs).boxed(),
+            AddressAnnouncer::new(&options, &handles.node.membership, &members, &exit)
+                .run()
+                .boxed(),
+            handles.placement.clone().run(handles.node.proposer.clone()).boxed(),
+            handles.tuner.clone().run_failure_detector().boxed(),
+            handles.tuner.run(handles.node.proposer.clone()).boxed(),
+            handles.node.quota.clone().run(raft.clone()).boxed(),
+            checker.run(raft.clone()).boxed(),
         ];
-        let (tasks, stop) = run_all(handles.work.into_iter().chain(jobs).chain(connecting));
-        Ok(Running {
+        let (tasks, stop) = spawn_all(handles.tasks.into_iter().chain(jobs).chain(peer_jobs));
+        Ok(RunningNode {
             node: handles.node,
             raft,
             peers,
             members,
-            refused,
-            replies,
+            exit_rx,
+            pending,
             placement: handles.placement,
-            keeper: handles.keeper,
+            lessor: handles.lessor,
             incarnation: options.incarnation,
             tasks,
             stop,
@@ -135,30 +138,31 @@ impl Running {
     /// Waits until this member has published itself to the cluster and can serve clients.
     pub async fn ready(&self) {
         let mut members = self.members.clone();
-        let is_introduced =
-            |members: &Arc<Members>| members.knows(self.node.identity.member, self.incarnation);
+        let is_published = |members: &Arc<Members>| {
+            members.has_incarnation(self.node.identity.member, self.incarnation)
+        };
         // An error means that the member has stopped, which is reported separately.
-        let _ = members.wait_for(is_introduced).await;
+        let _ = members.wait_for(is_published).await;
     }
 
     /// Waits until the member must exit, for example on a fatal error or removal. Returns the
     /// reason.
-    pub async fn ended(&self) -> Ended {
-        let mut refused = self.refused.clone();
-        let told = async {
-            let told = refused.wait_for(Option::is_some).await;
-            told.ok().and_then(|told| told.clone())
+    pub async fn wait_for_exit(&self) -> ExitReason {
+        let mut exit_rx = self.exit_rx.clone();
+        let signal = async {
+            let reason = exit_rx.wait_for(Option::is_some).await;
+            reason.ok().and_then(|reason| reason.clone())
         };
         tokio::select! {
-            reason = self.raft.failed() => Ended::Failed(reason),
-            divergence = self.raft.diverged() => Ended::Diverged(divergence.to_string()),
-            Some(ended) = told => ended,
-            Some(()) = self.left() => Ended::Removed,
+            reason = self.raft.failed() => ExitReason::Failed(reason),
+            divergence = self.raft.diverged() => ExitReason::Diverged(divergence.to_string()),
+            Some(reason) = signal => reason,
+            Some(()) = self.wait_for_removal() => ExitReason::Removed,
         }
     }
 
     /// Waits until this member has applied its own removal. Returns `None` if it stops first.
-    async fn left(&self) -> Option<()> {
+    async fn wait_for_removal(&self) -> Option<()> {
         let (id, mut members) = (self.node.identity.member, self.members.clone());
         members.wait_for(|members| members.is_removed(id)).await.ok()?;
         self.raft.participants().wait_for(|participants| !participants.contains(&id)).await.ok()?;
@@ -174,13 +178,13 @@ impl Running {
     }
 
     /// Transfers leadership, if this member is the leader, to spare the cluster an election.
-    pub async fn hand_over(&self) {
+    pub async fn transfer_leadership(&self) {
         let election = self.raft.timing().election;
         // Bounded: without a quorum, the lease checkpoint cannot commit and no member can take
         // over.
-        let _ = tokio::time::timeout(election, self.keeper.tell_last()).await;
+        let _ = tokio::time::timeout(election, self.lessor.final_checkpoint()).await;
         let to = self.placement.successor();
-        jobs::hand_over(&self.raft, to, election).await;
+        jobs::transfer_leader(&self.raft, to, election).await;
     }
 
     /// Stops Raft, the transport and all tasks. Transfer leadership first.
@@ -191,59 +195,64 @@ impl Running {
         self.tasks.close();
         self.tasks.wait().await;
         // Pending proposals can no longer be applied locally.
-        self.replies.forget_all();
+        self.pending.abort_all();
     }
 }
 
-fn comparison(options: &Options, timing: Timing, told: &Told, peers: &Peers) -> Comparison {
-    Comparison {
+fn comparison(
+    options: &Options,
+    timing: Timing,
+    state: &AppliedState,
+    peers: &Peers,
+) -> HashChecker {
+    HashChecker {
         identity: options.identity,
-        hashes: told.hashes.clone(),
+        hashes: state.hashes.clone(),
         peers: peers.clone(),
-        members: told.members.clone(),
+        members: state.members.clone(),
         timeout: options.request_timeout + timing.election * 2,
     }
 }
 
 /// Runs the initial corruption check. No peer listener is open yet, so members that start
 /// simultaneously fail to reach each other instead of waiting on each other.
-async fn compare_at_start(
+async fn initial_corruption_check(
     options: &Options,
-    founders: &[Member],
-    comparison: &Comparison,
+    initial_members: &[Member],
+    comparison: &HashChecker,
     peers: &Peers,
 ) -> Result<(), StartError> {
-    if !options.corruption.at_start || !founders.is_empty() {
+    if !options.corruption.at_start || !initial_members.is_empty() {
         return Ok(());
     }
     let members = comparison.members.borrow().clone();
     members.rows.iter().for_each(|row| set_addresses(peers, &row.member));
-    comparison.at_start().await.map_err(|found| StartError::Inconsistent(found.to_string()))
+    comparison.initial_check().await.map_err(|err| StartError::Inconsistent(err.to_string()))
 }
 
 /// Starts serving peer requests, and registers the addresses of the initial members.
-fn answer_others(
+fn serve_peers(
     peers: &Peers,
-    ports: Vec<transport::Bound>,
-    (incoming, answers, members): (Incoming, Answers, watch::Receiver<Arc<Members>>),
+    listeners: Vec<transport::BoundListener>,
+    (incoming, handler, members): (RaftService, PeerRequestHandler, watch::Receiver<Arc<Members>>),
     options: &Options,
 ) {
-    let (version, reception) = (options.version.clone(), answers.reception.clone());
-    let handler = Arc::new(Answering {
+    let (version, admin) = (options.version.clone(), handler.admin.clone());
+    let service = Arc::new(RaftHandler {
         incoming,
         call: Box::new(move |from, request| {
-            let answers = answers.clone();
-            async move { answer(&answers, from, request).await }.boxed()
+            let handler = handler.clone();
+            async move { handle_request(&handler, from, request).await }.boxed()
         }),
-        join: Box::new(move |asked| {
-            let reception = reception.clone();
-            async move { reception.join(asked).await }.boxed()
+        join: Box::new(move |req| {
+            let admin = admin.clone();
+            async move { admin.join(req).await }.boxed()
         }),
         members,
-        version: Box::new(move |versions| VersionPage::new(&version, versions).json()),
+        version: Box::new(move |versions| VersionInfo::new(&version, versions).json()),
     });
-    ports.into_iter().for_each(|port| peers.serve(port, handler.clone()));
-    options.founders.iter().for_each(|founder| set_addresses(peers, founder));
+    listeners.into_iter().for_each(|listener| peers.serve(listener, service.clone()));
+    options.initial_members.iter().for_each(|member| set_addresses(peers, member));
 }
 
 /// Returns the tasks that keep peer connections in line with membership and address changes.
@@ -252,28 +261,31 @@ fn connection_jobs(
     members: &watch::Receiver<Arc<Members>>,
 ) -> [BoxFuture<'static, ()>; 3] {
     [
-        address_members(raft.peers().clone(), members.clone(), raft.participants()).boxed(),
-        address_lookup::look_for_members(raft.clone(), members.clone()).boxed(),
+        sync_addresses(raft.peers().clone(), members.clone(), raft.participants()).boxed(),
+        address_lookup::discover_peers(raft.clone(), members.clone()).boxed(),
         raft.history().clone().watch_connections().boxed(),
     ]
 }
 
 /// Spawns the background tasks, which run until the returned token is cancelled.
-fn run_all(
+fn spawn_all(
     background: impl Iterator<Item = BoxFuture<'static, ()>>,
 ) -> (TaskTracker, CancellationToken) {
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-    for work in background {
-        tasks.spawn(stop.clone().run_until_cancelled_owned(work));
+    for task in background {
+        tasks.spawn(stop.clone().run_until_cancelled_owned(task));
     }
     (tasks, stop)
 }
 
-async fn open_ports(peers: &Peers, urls: &[PeerUrl]) -> Result<Vec<transport::Bound>, StartError> {
-    let mut ports = Vec::new();
+async fn bind_peer_urls(
+    peers: &Peers,
+    urls: &[PeerUrl],
+) -> Result<Vec<transport::BoundListener>, StartError> {
+    let mut listeners = Vec::new();
     for url in urls {
         let bound = peers.bind(url).await;
-        ports.push(bound.map_err(|error| StartError::Bind { url: url.to_string(), error })?);
+        listeners.push(bound.map_err(|error| StartError::Bind { url: url.to_string(), error })?);
     }
-    Ok(ports)
+    Ok(listeners)
 }

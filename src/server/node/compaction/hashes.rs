@@ -8,7 +8,7 @@ use crate::{
     state_machine::View,
     storage::{Storage, off_thread},
 };
-use base::{telemetry::METERS, types::Revision};
+use base::{telemetry::METRICS, types::Revision};
 
 /// Computes hashes of the local key space. Cheap to clone.
 #[derive(Clone)]
@@ -29,18 +29,18 @@ impl Hashes {
     /// Fails if the revision is compacted or in the future, or the store cannot be read.
     pub(crate) async fn at(&self, revision: i64) -> Result<(HashKv, Revision), mvcc::Error> {
         let view = View::new(self.storage.snapshot())?;
-        let now = view.keys().revision();
-        if let Some(found) = self.compactions.hash_at(revision) {
-            return Ok((found, now));
+        let current = view.keys().revision();
+        if let Some(hash) = self.compactions.hash_at(revision) {
+            return Ok((hash, current));
         }
-        let begun = Instant::now();
-        let found = off_thread(move || view.keys().hash_kv(revision)).await?;
-        METERS.keys.hash_kv.observe(begun.elapsed());
-        Ok((found, now))
+        let start = Instant::now();
+        let hash = off_thread(move || view.keys().hash_kv(revision)).await?;
+        METRICS.keys.hash_kv.observe(start.elapsed());
+        Ok((hash, current))
     }
 
     /// Returns the cached compaction hashes, oldest first.
-    pub(crate) fn of_compactions(&self) -> Vec<HashKv> {
+    pub(crate) fn compaction_hashes(&self) -> Vec<HashKv> {
         self.compactions.hashes()
     }
 }

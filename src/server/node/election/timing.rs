@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::{
-    membership::{Agreed, Members, Opinion, TIMING_DEFAULT, Verdict, judge},
+    membership::{ClusterTiming, Members, Retune, TIMING_DEFAULT, TimingInput, recommend_timing},
     node::{
-        election::placement::Placement, leadership::while_leading, peer_rpc::request,
+        election::placement::Placement, leadership::leader_ticker, peer_rpc::request,
         proposal::Proposer,
     },
     raft::Raft,
@@ -31,152 +31,152 @@ use crate::{
 use base::{
     proto::{
         command::{TimingSet, command::Operation},
-        peer::{self, TimingAsked, TimingReply},
+        peer::{self, TimingReply, TimingRequest},
     },
     sync::watch,
-    telemetry::METERS,
+    telemetry::METRICS,
     types::{MemberId, Timing},
 };
 
 /// Interval at which the leader polls members, and each member checks for a leader.
-const TURN: Duration = Duration::from_secs(1);
+const TICK: Duration = Duration::from_secs(1);
 
 /// Timeout for a member to report its timing.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for a member to adopt a timing, which involves a disk sync.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay before a failed leadership transfer is retried, since each attempt pauses writes.
-const HAND_OVER_RETRY: Duration = Duration::from_secs(30);
+const TRANSFER_RETRY: Duration = Duration::from_secs(30);
 
 /// Election timeouts without a leader after which a member suspects that its timeout is too short.
 const LEADERLESS_TIMEOUTS: u32 = 5;
 
 /// A member's configured timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TimingRules {
+pub enum TimingPolicy {
     /// Derived from measured round trips.
     Measured,
     /// Requested for the whole cluster. The longest request wins.
-    Wanted(Timing),
+    Preferred(Timing),
     /// Fixed for this member, regardless of the others.
     Fixed(Timing),
 }
 
-impl TimingRules {
+impl TimingPolicy {
     /// Returns the timing to start with.
-    pub(crate) fn first(self, agreed: Option<Agreed>) -> Timing {
+    pub(crate) fn initial(self, agreed: Option<ClusterTiming>) -> Timing {
         match (self, agreed) {
-            (TimingRules::Fixed(timing), _) => timing,
+            (TimingPolicy::Fixed(timing), _) => timing,
             (_, Some(agreed)) => agreed.timing,
-            (TimingRules::Wanted(timing), None) => timing,
-            (TimingRules::Measured, None) => TIMING_DEFAULT,
+            (TimingPolicy::Preferred(timing), None) => timing,
+            (TimingPolicy::Measured, None) => TIMING_DEFAULT,
         }
     }
 
-    fn wanted(self) -> Option<Timing> {
+    fn preferred(self) -> Option<Timing> {
         match self {
-            TimingRules::Measured => None,
-            TimingRules::Wanted(timing) | TimingRules::Fixed(timing) => Some(timing),
+            TimingPolicy::Measured => None,
+            TimingPolicy::Preferred(timing) | TimingPolicy::Fixed(timing) => Some(timing),
         }
     }
 }
 
 /// A member's reported timing and measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Word {
-    in_force: Timing,
+struct TimingReport {
+    active: Timing,
     is_fixed: bool,
-    opinion: Opinion,
+    input: TimingInput,
 }
 
-impl Word {
-    fn from_wire(reply: &TimingReply) -> Option<Word> {
+impl TimingReport {
+    fn from_wire(reply: &TimingReply) -> Option<TimingReport> {
         let timing = |timing: &peer::Timing| Timing {
             heartbeat: Duration::from_millis(timing.heartbeat_ms),
             election: Duration::from_millis(timing.election_ms),
         };
         let round_trip = Some(reply.round_trip_us).filter(|micros| *micros > 0);
-        Some(Word {
-            in_force: timing(reply.in_force.as_ref()?),
+        Some(TimingReport {
+            active: timing(reply.active.as_ref()?),
             is_fixed: reply.is_fixed,
-            opinion: Opinion {
-                wanted: reply.wanted.as_ref().map(timing),
-                round_trip: round_trip.map(Duration::from_micros),
+            input: TimingInput {
+                configured: reply.wanted.as_ref().map(timing),
+                rtt: round_trip.map(Duration::from_micros),
             },
         })
     }
 
     /// Returns whether the member has yet to adopt the agreed timing.
-    fn is_behind(&self, agreed: Agreed) -> bool {
-        !self.is_fixed && self.in_force != agreed.timing
+    fn is_behind(&self, agreed: ClusterTiming) -> bool {
+        !self.is_fixed && self.active != agreed.timing
     }
 }
 
 /// Tunes the election timeout and heartbeat interval. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Timekeeper {
+pub(crate) struct ElectionTimeoutTuner {
     raft: Raft,
-    rules: TimingRules,
+    policy: TimingPolicy,
     members: watch::Receiver<Arc<Members>>,
     placement: Placement,
-    longest_us: Arc<AtomicU64>,
+    max_rtt_us: Arc<AtomicU64>,
 }
 
 /// Leader state carried between ticks.
 #[derive(Default)]
-struct Memory {
+struct TunerState {
     /// A shorter timing that would suffice, and since when.
     shorter: Option<(Timing, Instant)>,
     /// Time of the last failed leadership transfer.
-    refused: Option<Instant>,
+    failed_at: Option<Instant>,
 }
 
-impl Timekeeper {
+impl ElectionTimeoutTuner {
     pub(crate) fn new(
-        rules: TimingRules,
+        policy: TimingPolicy,
         raft: &Raft,
         members: &watch::Receiver<Arc<Members>>,
         placement: &Placement,
-    ) -> Timekeeper {
+    ) -> ElectionTimeoutTuner {
         let (raft, members) = (raft.clone(), members.clone());
-        Timekeeper {
+        ElectionTimeoutTuner {
             raft,
-            rules,
+            policy,
             members,
             placement: placement.clone(),
-            longest_us: Arc::default(),
+            max_rtt_us: Arc::default(),
         }
     }
 
     /// Adopts the agreed timing if requested, and reports this member's timing to the leader.
-    pub(crate) async fn answer(&self, asked: TimingAsked) -> TimingReply {
-        let agreed = self.agreed().filter(|agreed| agreed.version == asked.adopt_version);
+    pub(crate) async fn handle(&self, req: TimingRequest) -> TimingReply {
+        let agreed = self.agreed().filter(|agreed| agreed.version == req.adopt_version);
         if let Some(agreed) = agreed {
             self.adopt(agreed.timing).await;
         }
         TimingReply {
-            in_force: Some(self.in_force()),
-            wanted: self.rules.wanted().map(wire_timing),
+            active: Some(self.active()),
+            wanted: self.policy.preferred().map(wire_timing),
             is_fixed: self.is_fixed(),
-            round_trip_us: self.raft.longest_round_trip().map_or(0, micros),
+            round_trip_us: self.raft.max_voter_rtt().map_or(0, micros),
         }
     }
 
     fn is_fixed(&self) -> bool {
-        matches!(self.rules, TimingRules::Fixed(_))
+        matches!(self.policy, TimingPolicy::Fixed(_))
     }
 
     /// Returns this member's active timing.
-    pub(crate) fn in_force(&self) -> peer::Timing {
+    pub(crate) fn active(&self) -> peer::Timing {
         wire_timing(self.raft.timing())
     }
 
     /// Returns the longest round trip between two voters in microseconds, or 0 if unknown. Valid
     /// only on the leader.
-    pub(crate) fn longest_us(&self) -> u64 {
-        self.longest_us.load(Ordering::Relaxed)
+    pub(crate) fn max_rtt_us(&self) -> u64 {
+        self.max_rtt_us.load(Ordering::Relaxed)
     }
 
     /// Switches to `timing` and returns whether it is now active.
@@ -185,52 +185,52 @@ impl Timekeeper {
         if before == timing || self.is_fixed() {
             return before == timing;
         }
-        let begun = Instant::now();
-        let is_in_force = self.raft.adopt(timing).await;
-        if is_in_force {
-            METERS.timing.changes.inc();
+        let start = Instant::now();
+        let is_active = self.raft.try_set_timing(timing).await;
+        if is_active {
+            METRICS.timing.changes.inc();
             let Timing { heartbeat, election } = timing;
             info!(
                 heartbeat_interval = ?heartbeat, election_timeout = ?election,
-                before = ?before.election, took = ?begun.elapsed(),
+                before = ?before.election, took = ?start.elapsed(),
                 "changed election timing"
             );
         }
-        is_in_force
+        is_active
     }
 
     /// Runs the adaptive failure detector, unless this member's timing is fixed.
-    pub(crate) async fn suspect(self) {
+    pub(crate) async fn run_failure_detector(self) {
         if !self.is_fixed() {
-            self.raft.watch_silence().await;
+            self.raft.run_failure_detector().await;
         }
     }
 
     /// Runs the background loops.
     pub(crate) async fn run(self, proposer: Proposer) {
-        tokio::join!(self.lead(&proposer), self.look_out());
+        tokio::join!(self.leader_loop(&proposer), self.member_loop());
     }
 
-    async fn lead(&self, proposer: &Proposer) {
-        let (mut turns, mut pause) = (while_leading(&self.raft), TURN);
-        while let Some(memory) = turns.when(sleep(pause)).await {
-            pause = if self.turn(memory, proposer).await { Duration::ZERO } else { TURN };
+    async fn leader_loop(&self, proposer: &Proposer) {
+        let (mut ticker, mut delay) = (leader_ticker(&self.raft), TICK);
+        while let Some(state) = ticker.when(sleep(delay)).await {
+            delay = if self.tick(state, proposer).await { Duration::ZERO } else { TICK };
         }
     }
 
     /// Runs on every member: updates the metrics, and lengthens the timing if no leader can be
     /// elected.
-    async fn look_out(&self) {
+    async fn member_loop(&self) {
         let (mut leadership, mut leaderless) = (self.raft.leadership(), None);
         while !self.raft.is_stopped() {
-            METERS.timing.show(self.raft.timing().election, self.raft.longest_round_trip());
+            METRICS.timing.set(self.raft.timing().election, self.raft.max_voter_rtt());
             let leader = leadership.borrow_and_update().leader;
             match leader {
                 Some(_) => leaderless = None,
-                None => self.look_for_reason(*leaderless.get_or_insert_with(Instant::now)).await,
+                None => self.on_leaderless(*leaderless.get_or_insert_with(Instant::now)).await,
             }
             tokio::select! {
-                () = sleep(TURN) => (),
+                () = sleep(TICK) => (),
                 Ok(()) = leadership.changed() => (),
             }
         }
@@ -238,13 +238,13 @@ impl Timekeeper {
 
     /// Lengthens the local timing if round trips are too long for any election to succeed. This is
     /// unilateral, because agreement needs a leader, and lasts until there is one.
-    async fn look_for_reason(&self, since: Instant) {
-        let now = self.raft.timing();
-        let round_trip = self.raft.longest_round_trip();
-        let opinion = Opinion { wanted: None, round_trip };
-        if since.elapsed() >= now.election * LEADERLESS_TIMEOUTS
+    async fn on_leaderless(&self, since: Instant) {
+        let current = self.raft.timing();
+        let round_trip = self.raft.max_voter_rtt();
+        let input = TimingInput { configured: None, rtt: round_trip };
+        if since.elapsed() >= current.election * LEADERLESS_TIMEOUTS
             && !self.is_fixed()
-            && let Verdict::Longer(timing) = judge(now, &[Some(opinion)])
+            && let Retune::Increase(timing) = recommend_timing(current, &[Some(input)])
         {
             warn!(?round_trip, "no leader and high peer latency; increasing election timeout");
             self.adopt(timing).await;
@@ -252,33 +252,33 @@ impl Timekeeper {
     }
 
     /// Runs one leader tick and returns whether to run the next immediately.
-    async fn turn(&self, memory: &mut Memory, proposer: &Proposer) -> bool {
-        let words = self.ask_all().await;
-        let longest = words.values().flatten().filter_map(|word| word.opinion.round_trip).max();
-        self.longest_us.store(longest.map_or(0, micros), Ordering::Relaxed);
+    async fn tick(&self, state: &mut TunerState, proposer: &Proposer) -> bool {
+        let reports = self.poll_all().await;
+        let longest = reports.values().flatten().filter_map(|r| r.input.rtt).max();
+        self.max_rtt_us.store(longest.map_or(0, micros), Ordering::Relaxed);
         let agreed = self.agreed();
-        let now = agreed.map_or(self.raft.timing(), |agreed| agreed.timing);
-        if let Some(timing) = self.decide(now, agreed.is_some(), &words, memory) {
+        let current = agreed.map_or(self.raft.timing(), |agreed| agreed.timing);
+        if let Some(timing) = self.decide(current, agreed.is_some(), &reports, state) {
             let version = agreed.map_or(1, |agreed| agreed.version + 1);
-            return propose(Agreed { version, timing }, proposer).await;
+            return propose(ClusterTiming { version, timing }, proposer).await;
         }
         let Some(agreed) = agreed else { return false };
-        let behind = words.iter().filter_map(|(id, word)| {
-            (*id != self.raft.id() && word.as_ref()?.is_behind(agreed)).then_some(*id)
+        let behind = reports.iter().filter_map(|(id, report)| {
+            (*id != self.raft.id() && report.as_ref()?.is_behind(agreed)).then_some(*id)
         });
         for member in behind {
             // A member cannot accept a leadership transfer while it restarts Raft.
-            let _still = self.placement.hold_still().await;
-            match self.ask(member, agreed.version, ADOPT_TIMEOUT).await {
-                Some(word) if word.is_behind(agreed) => {}
+            let _guard = self.placement.lock_transfers().await;
+            match self.poll(member, agreed.version, ADOPT_TIMEOUT).await {
+                Some(report) if report.is_behind(agreed) => {}
                 Some(_) => return true,
                 // The member may still be restarting, and a second restart could break quorum.
                 None => return false,
             }
         }
-        let is_behind = words.get(&self.raft.id()).copied().flatten();
-        if is_behind.is_some_and(|word| word.is_behind(agreed)) {
-            self.follow(agreed, memory).await;
+        let local = reports.get(&self.raft.id()).copied().flatten();
+        if local.is_some_and(|report| report.is_behind(agreed)) {
+            self.adopt_as_leader(agreed, state).await;
         }
         false
     }
@@ -286,68 +286,73 @@ impl Timekeeper {
     /// Returns the timing to propose, if a change is needed.
     fn decide(
         &self,
-        now: Timing,
+        current: Timing,
         is_agreed: bool,
-        words: &BTreeMap<MemberId, Option<Word>>,
-        memory: &mut Memory,
+        reports: &BTreeMap<MemberId, Option<TimingReport>>,
+        state: &mut TunerState,
     ) -> Option<Timing> {
         let voters = self.raft.voters();
-        let word = |voter: &MemberId| words.get(voter).copied().flatten();
-        let opinions: Vec<_> = voters.iter().map(|id| word(id).map(|word| word.opinion)).collect();
-        let verdict = judge(now, &opinions);
-        let Verdict::Shorter(timing, after) = verdict else {
-            memory.shorter = None;
-            let differs = |word: &Word| !word.is_fixed && word.in_force != now;
+        let report = |voter: &MemberId| reports.get(voter).copied().flatten();
+        let inputs: Vec<_> = voters.iter().map(|id| report(id).map(|r| r.input)).collect();
+        let verdict = recommend_timing(current, &inputs);
+        let Retune::Decrease(timing, after) = verdict else {
+            state.shorter = None;
+            let differs = |report: &TimingReport| !report.is_fixed && report.active != current;
             return match verdict {
-                Verdict::Longer(timing) => Some(timing),
+                Retune::Increase(timing) => Some(timing),
                 // The members' flags differ, and no timing was ever agreed on.
-                _ => (!is_agreed && words.values().flatten().any(differs)).then_some(now),
+                _ => (!is_agreed && reports.values().flatten().any(differs)).then_some(current),
             };
         };
-        let since = match memory.shorter {
-            Some((known, since)) if known == timing => since,
-            _ => memory.shorter.insert((timing, Instant::now())).1,
+        let since = match state.shorter {
+            Some((prev, since)) if prev == timing => since,
+            _ => state.shorter.insert((timing, Instant::now())).1,
         };
         (since.elapsed() >= after).then_some(timing)
     }
 
     /// Steps down so as to adopt the timing as a follower. A sole voter adopts it directly.
-    async fn follow(&self, agreed: Agreed, memory: &mut Memory) {
+    async fn adopt_as_leader(&self, agreed: ClusterTiming, state: &mut TunerState) {
         if self.raft.voters().len() == 1 {
             self.adopt(agreed.timing).await;
         } else if !self.raft.is_sending_snapshot()
-            && memory.refused.is_none_or(|at| at.elapsed() >= HAND_OVER_RETRY)
-            && !self.placement.step_aside().await
+            && state.failed_at.is_none_or(|at| at.elapsed() >= TRANSFER_RETRY)
+            && !self.placement.step_down().await
         {
-            memory.refused = Some(Instant::now());
+            state.failed_at = Some(Instant::now());
         }
     }
 
     /// Returns the report of each member in the Raft configuration; `None` if it does not respond.
-    async fn ask_all(&self) -> BTreeMap<MemberId, Option<Word>> {
+    async fn poll_all(&self) -> BTreeMap<MemberId, Option<TimingReport>> {
         let members = self.raft.voters().into_iter().chain(self.raft.learners());
-        join_all(members.map(async |id| (id, self.ask(id, 0, ANSWER_TIMEOUT).await)))
+        join_all(members.map(async |id| (id, self.poll(id, 0, RPC_TIMEOUT).await)))
             .await
             .into_iter()
             .collect()
     }
 
-    async fn ask(&self, member: MemberId, adopt_version: u64, limit: Duration) -> Option<Word> {
-        let asked = TimingAsked { adopt_version };
+    async fn poll(
+        &self,
+        member: MemberId,
+        adopt_version: u64,
+        limit: Duration,
+    ) -> Option<TimingReport> {
+        let req = TimingRequest { adopt_version };
         if member == self.raft.id() {
-            return Word::from_wire(&self.answer(asked).await);
+            return TimingReport::from_wire(&self.handle(req).await);
         }
-        let reply = request::ask(self.raft.peers(), member, asked, limit).await.ok()?;
-        Word::from_wire(&reply)
+        let reply = request::call(self.raft.peers(), member, req, limit).await.ok()?;
+        TimingReport::from_wire(&reply)
     }
 
-    fn agreed(&self) -> Option<Agreed> {
+    fn agreed(&self) -> Option<ClusterTiming> {
         self.members.borrow().timing
     }
 }
 
 /// Proposes a timing and returns whether it was committed.
-async fn propose(agreed: Agreed, proposer: &Proposer) -> bool {
+async fn propose(agreed: ClusterTiming, proposer: &Proposer) -> bool {
     let set = TimingSet { timing: Some(agreed.to_wire()) };
     match proposer.command(Operation::TimingSet(set)).await {
         Ok(_) => true,

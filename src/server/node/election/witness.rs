@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::{
-    node::{Options, election::placement::Placement, jobs, peer_rpc::leader_client::Leader},
-    raft::{CAUGHT_UP_WITHIN, Leadership, Raft},
+    node::{Options, election::placement::Placement, jobs, peer_rpc::leader_client::LeaderClient},
+    raft::{Leadership, PROMOTE_LAG_MAX, Raft},
     storage::share_of_disk,
 };
 use base::proto::peer::LogShared;
@@ -21,51 +21,55 @@ use base::proto::peer::LogShared;
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Interval at which the leader is polled for the purgeable index.
-const FORGET_TURN: Duration = Duration::from_secs(2);
+const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval between warnings that no member can accept writes.
-const TELL_TURN: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum log size on disk. On a small disk the limit is 1/`LOG_SHARE` of its capacity.
 const LOG_BYTES_MAX: u64 = 8 << 30;
 const LOG_SHARE: u64 = 4;
 
 /// Runs the witness tasks until Raft stops. Returns immediately on other members.
-pub(crate) async fn run(raft: Raft, leader: Leader, placement: Placement) {
+pub(crate) async fn run(raft: Raft, leader: LeaderClient, placement: Placement) {
     if placement.is_witness() {
-        tokio::join!(hand_back(&raft, &placement), forget(&raft, &leader), tell(&raft));
+        tokio::join!(
+            transfer_loop(&raft, &placement),
+            purge_loop(&raft, &leader),
+            warn_loop(&raft)
+        );
     }
 }
 
 /// Transfers leadership to the first voter that is ready for it.
-async fn hand_back(raft: &Raft, placement: &Placement) {
-    while let Some(somebody) = raft.until_relieved().await {
-        let to = placement.successor().unwrap_or(somebody);
-        if !jobs::hand_over(raft, Some(to), raft.timing().election).await {
+async fn transfer_loop(raft: &Raft, placement: &Placement) {
+    while let Some(ready) = raft.wait_for_transferee().await {
+        let to = placement.successor().unwrap_or(ready);
+        if !jobs::transfer_leader(raft, Some(to), raft.timing().election).await {
             sleep(RETRY).await;
         }
     }
 }
 
-async fn forget(raft: &Raft, leader: &Leader) {
+async fn purge_loop(raft: &Raft, leader: &LeaderClient) {
     while !raft.is_stopped() {
-        sleep(FORGET_TURN).await;
-        let asked = leader.ask_while_it_leads(LogShared {}, FORGET_TURN);
+        sleep(PURGE_INTERVAL).await;
+        let call = leader.call_idempotent(LogShared {}, PURGE_INTERVAL);
         // A learner may lack up to this many entries when it becomes a voter.
-        if let Ok(shared) = asked.await
-            && let Some(upto) = shared.upto.checked_sub(CAUGHT_UP_WITHIN)
+        if let Ok(resp) = call.await
+            && let Some(upto) = resp.upto.checked_sub(PROMOTE_LAG_MAX)
         {
             raft.purge(upto).await;
         }
     }
 }
 
-async fn tell(raft: &Raft) {
+async fn warn_loop(raft: &Raft) {
     let mut leadership = raft.leadership();
-    let is_led = |now: &Leadership| now.leader.is_some_and(|leader| leader != raft.id());
-    while leadership.wait_for(|now| !is_led(now)).await.is_ok() {
+    let is_led = |l: &Leadership| l.leader.is_some_and(|leader| leader != raft.id());
+    while leadership.wait_for(|l| !is_led(l)).await.is_ok() {
         loop {
-            match timeout(TELL_TURN, leadership.wait_for(is_led)).await {
+            match timeout(WARN_INTERVAL, leadership.wait_for(is_led)).await {
                 Ok(Ok(_)) => break,
                 // Raft has stopped.
                 Ok(Err(_)) => return,
@@ -81,6 +85,6 @@ async fn tell(raft: &Raft) {
 
 /// Returns the hard limit on a witness's log, which applies even if other members need the entries.
 pub(crate) fn log_bytes_max(options: &Options) -> u64 {
-    let log = options.places.last();
+    let log = options.disk_paths.last();
     log.map_or(LOG_BYTES_MAX, |log| share_of_disk(log, LOG_SHARE, LOG_BYTES_MAX))
 }

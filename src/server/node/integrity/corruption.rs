@@ -17,7 +17,7 @@ use crate::{
     node::{
         Error,
         compaction::hashes::Hashes,
-        leadership::while_leading,
+        leadership::leader_ticker,
         peer_rpc::request,
         proposal::Proposer,
         read::{Freshness, Reader},
@@ -28,7 +28,7 @@ use base::{
     proto::{
         command::command::Operation,
         etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
-        peer::{HashKv, HashKvReply, hash_kv_reply::Trouble},
+        peer::{HashKv, HashKvReply, hash_kv_reply::Failure},
     },
     sync::watch,
     types::{Identity, MemberId, Revision},
@@ -36,7 +36,7 @@ use base::{
 
 /// Schedule of the corruption checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CorruptionRules {
+pub struct CorruptionConfig {
     pub at_start: bool,
     /// Interval between full checks.
     pub period: Option<Duration>,
@@ -51,7 +51,7 @@ pub struct Inconsistent(pub MemberId);
 
 /// Fetches and compares the peers' hashes. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Comparison {
+pub(crate) struct HashChecker {
     pub(crate) identity: Identity,
     pub(crate) hashes: Hashes,
     pub(crate) peers: Peers,
@@ -61,18 +61,18 @@ pub(crate) struct Comparison {
 }
 
 /// A peer's HashKV result.
-struct Answer {
+struct PeerHash {
     member: MemberId,
-    found: Result<Hash, Trouble>,
+    result: Result<Hash, Failure>,
 }
 
-impl Comparison {
+impl HashChecker {
     /// Runs the initial corruption check. Ignores peers that are unreachable, behind, ahead, or
     /// compacted at a different revision.
     ///
     /// # Errors
     /// Fails if a peer has the same compact revision but a different hash.
-    pub(crate) async fn at_start(&self) -> Result<(), Inconsistent> {
+    pub(crate) async fn initial_check(&self) -> Result<(), Inconsistent> {
         let local = self.identity.member;
         info!(
             "local-member-id" = %local,
@@ -87,20 +87,20 @@ impl Comparison {
             }
         };
         let mut differs = false;
-        for Answer { member, found } in self.ask_all(own.hash_revision).await {
-            match found {
+        for PeerHash { member, result } in self.peer_hashes(own.hash_revision).await {
+            match result {
                 Ok(other) if other.hash == own.hash => (),
                 Ok(other) => {
-                    let same_floor = other.compact_revision == floor(&own);
-                    differs |= same_floor;
-                    let message = match same_floor {
+                    let same_compact = other.compact_revision == compact_rev(&own);
+                    differs |= same_compact;
+                    let message = match same_compact {
                         true => "found different hash values from remote peer",
                         false => "found different compact revision values from remote peer",
                     };
                     warn!(
                         "local-member-id" = %local,
                         "local-member-revision" = own.hash_revision,
-                        "local-member-compact-revision" = floor(&own),
+                        "local-member-compact-revision" = compact_rev(&own),
                         "local-member-hash" = own.hash,
                         "remote-peer-id" = %member,
                         "remote-peer-revision" = other.revision,
@@ -109,20 +109,20 @@ impl Comparison {
                         "{message}"
                     );
                 }
-                Err(Trouble::Future) => {
+                Err(Failure::Future) => {
                     warn!("remote-peer-id" = %member, "cannot fetch hash from slow remote peer");
                 }
-                Err(Trouble::Compacted) => warn!(
+                Err(Failure::Compacted) => warn!(
                     "remote-peer-id" = %member,
                     "cannot fetch hash from remote peer; local member is behind"
                 ),
-                Err(Trouble::None | Trouble::Failed) => (),
+                Err(Failure::None | Failure::Failed) => (),
             }
         }
         if differs {
-            let found = Inconsistent(local);
-            error!(error = %found, "checkInitialHashKV failed");
-            return Err(found);
+            let err = Inconsistent(local);
+            error!(error = %err, "checkInitialHashKV failed");
+            return Err(err);
         }
         info!(
             "local-member-id" = %local,
@@ -131,186 +131,186 @@ impl Comparison {
         Ok(())
     }
 
-    async fn ask_all(&self, revision: i64) -> Vec<Answer> {
+    async fn peer_hashes(&self, revision: i64) -> Vec<PeerHash> {
         let ids: Vec<MemberId> = {
             let members = self.members.borrow();
             let ids = members.rows.iter().map(|row| MemberId(row.member.id));
             ids.filter(|id| members.role(*id) != Role::Witness).collect()
         };
         let others = ids.into_iter().filter(|id| *id != self.identity.member);
-        let asked = others.map(|member| async move {
-            Answer { member, found: self.ask(member, revision).await }
+        let calls = others.map(|member| async move {
+            PeerHash { member, result: self.peer_hash(member, revision).await }
         });
-        futures::future::join_all(asked).await
+        futures::future::join_all(calls).await
     }
 
-    async fn ask(&self, member: MemberId, revision: i64) -> Result<Hash, Trouble> {
-        let asked = request::ask(&self.peers, member, HashKv { revision }, self.timeout).await;
-        let reply = asked.map_err(|error| {
+    async fn peer_hash(&self, member: MemberId, revision: i64) -> Result<Hash, Failure> {
+        let result = request::call(&self.peers, member, HashKv { revision }, self.timeout).await;
+        let reply = result.map_err(|error| {
             warn!(
                 "requested-revision" = revision,
                 "remote-peer-id" = %member,
                 %error,
                 "failed hash kv request"
             );
-            Trouble::Failed
+            Failure::Failed
         })?;
-        match reply.trouble() {
-            Trouble::None => Ok(Hash {
+        match reply.failure() {
+            Failure::None => Ok(Hash {
                 hash: reply.hash,
                 revision: reply.revision,
                 compact_revision: reply.compact_revision,
             }),
-            trouble @ (Trouble::Compacted | Trouble::Future | Trouble::Failed) => Err(trouble),
+            status @ (Failure::Compacted | Failure::Future | Failure::Failed) => Err(status),
         }
     }
 }
 
 /// Returns the compact revision in wire form: -1, as in etcd, if the store was never compacted.
-fn floor(hash: &mvcc::HashKv) -> i64 {
+fn compact_rev(hash: &mvcc::HashKv) -> i64 {
     hash.compact_revision.map_or(-1, Revision::get)
 }
 
 /// Handles a peer's HashKV request.
-pub(crate) async fn answer(hashes: &Hashes, revision: i64) -> HashKvReply {
-    let trouble = match hashes.at(revision).await {
-        Ok((found, now)) => {
+pub(crate) async fn handle_hash_kv(hashes: &Hashes, revision: i64) -> HashKvReply {
+    let status = match hashes.at(revision).await {
+        Ok((hash, rev)) => {
             return HashKvReply {
-                trouble: Trouble::None.into(),
-                hash: found.hash,
-                compact_revision: floor(&found),
-                revision: now.get(),
+                failure: Failure::None.into(),
+                hash: hash.hash,
+                compact_revision: compact_rev(&hash),
+                revision: rev.get(),
             };
         }
-        Err(mvcc::Error::Compacted(_)) => Trouble::Compacted,
-        Err(mvcc::Error::FutureRevision(_)) => Trouble::Future,
+        Err(mvcc::Error::Compacted(_)) => Failure::Compacted,
+        Err(mvcc::Error::FutureRevision(_)) => Failure::Future,
         Err(mvcc::Error::Storage(error)) => {
             warn!(%error, "failed to get hashKV");
-            Trouble::Failed
+            Failure::Failed
         }
     };
-    HashKvReply { trouble: trouble.into(), ..HashKvReply::default() }
+    HashKvReply { failure: status.into(), ..HashKvReply::default() }
 }
 
 /// Runs the periodic and compact hash checks on the leader.
-pub(crate) struct Watchman {
-    comparison: Comparison,
-    rules: CorruptionRules,
+pub(crate) struct CorruptionChecker {
+    checker: HashChecker,
+    config: CorruptionConfig,
     reader: Reader,
     proposer: Proposer,
     alarms: watch::Receiver<Arc<Alarms>>,
 }
 
-impl Watchman {
+impl CorruptionChecker {
     pub(crate) fn new(
-        comparison: Comparison,
-        rules: CorruptionRules,
+        checker: HashChecker,
+        config: CorruptionConfig,
         (reader, proposer): (Reader, Proposer),
         alarms: watch::Receiver<Arc<Alarms>>,
-    ) -> Watchman {
-        Watchman { comparison, rules, reader, proposer, alarms }
+    ) -> CorruptionChecker {
+        CorruptionChecker { checker, config, reader, proposer, alarms }
     }
 
     /// Runs the checks whenever this member is the leader, until Raft stops.
     pub(crate) async fn run(self, raft: Raft) {
-        let everything = async {
-            let Some(period) = self.rules.period else { return };
+        let periodic = async {
+            let Some(period) = self.config.period else { return };
             info!(interval = ?period, "enabled corruption checking");
-            let mut turns = while_leading(&raft);
-            while let Some(()) = turns.after(period).await {
-                if let Err(error) = self.compare().await {
+            let mut ticker = leader_ticker(&raft);
+            while let Some(()) = ticker.after(period).await {
+                if let Err(error) = self.periodic_check().await {
                     warn!(%error, "failed to check hash KV");
                 }
             }
         };
         let compactions = async {
-            let Some(period) = self.rules.compaction_period else { return };
+            let Some(period) = self.config.compaction_period else { return };
             let mut checked = 0;
-            let mut turns = while_leading(&raft);
-            while let Some(()) = turns.after(period).await {
-                checked = self.compare_compactions(checked).await;
+            let mut ticker = leader_ticker(&raft);
+            while let Some(()) = ticker.after(period).await {
+                checked = self.compact_hash_check(checked).await;
             }
         };
-        tokio::join!(everything, compactions);
+        tokio::join!(periodic, compactions);
     }
 
-    async fn compare(&self) -> Result<(), Error> {
-        let comparison = &self.comparison;
-        let (before, _) = comparison.hashes.at(0).await?;
-        let answers = comparison.ask_all(before.hash_revision).await;
+    async fn periodic_check(&self) -> Result<(), Error> {
+        let checker = &self.checker;
+        let (before, _) = checker.hashes.at(0).await?;
+        let results = checker.peer_hashes(before.hash_revision).await;
         // Catch up with everything that the peers had applied when they responded.
         self.reader.view(Freshness::Linearizable).await?;
-        let (after, now) = comparison.hashes.at(0).await?;
-        let found = answers.iter().filter_map(|answer| Some((answer.member, answer.found.ok()?)));
-        let found: Vec<(MemberId, Hash)> = found.collect();
-        let member = comparison.identity.member;
-        let own = verdict::Own {
+        let (after, rev) = checker.hashes.at(0).await?;
+        let peers = results.iter().filter_map(|peer| Some((peer.member, peer.result.ok()?)));
+        let peers: Vec<(MemberId, Hash)> = peers.collect();
+        let member = checker.identity.member;
+        let own = verdict::LeaderHashes {
             member,
             before: hash(&before, before.hash_revision),
-            after: hash(&after, now.get()),
+            after: hash(&after, rev.get()),
             after_at: after.hash_revision,
         };
-        if let Some((accused, why)) = verdict::of_everything(&own, &found) {
+        if let Some((corrupt, reason)) = verdict::check_full(&own, &peers) {
             warn!(
-                "leader-revision" = now.get(),
+                "leader-revision" = rev.get(),
                 "leader-compact-revision" = own.after.compact_revision,
                 "leader-hash" = own.before.hash,
-                "follower-peer-id" = %accused,
-                "{why}"
+                "follower-peer-id" = %corrupt,
+                "{reason}"
             );
-            self.raise(accused).await;
+            self.raise_alarm(corrupt).await;
         }
-        info!("number-of-peers-checked" = found.len(), "finished peer corruption check");
+        info!("number-of-peers-checked" = peers.len(), "finished peer corruption check");
         Ok(())
     }
 
     /// Checks the hashes of compactions after revision `checked`, latest first. Returns the latest
     /// revision on which all members agree.
-    async fn compare_compactions(&self, checked: i64) -> i64 {
-        let comparison = &self.comparison;
-        let local = comparison.identity.member;
+    async fn compact_hash_check(&self, checked: i64) -> i64 {
+        let checker = &self.checker;
+        let local = checker.identity.member;
         info!("local-member-id" = %local, "starting compact hash check");
-        let hashes = comparison.hashes.of_compactions();
+        let hashes = checker.hashes.compaction_hashes();
         let due = hashes.iter().rev().filter(|hash| hash.hash_revision > checked);
         let mut count = 0;
         for own in due {
             count += 1;
-            let answers = comparison.ask_all(own.hash_revision).await;
-            if answers.is_empty() {
+            let results = checker.peer_hashes(own.hash_revision).await;
+            if results.is_empty() {
                 continue;
             }
-            let asked = answers.len();
-            let found = answers.into_iter().filter_map(|it| Some((it.member, it.found.ok()?)));
-            let found: Vec<(MemberId, Hash)> = found.collect();
-            match verdict::of_compaction(local, hash(own, own.hash_revision), &found, asked) {
+            let total = results.len();
+            let peers = results.into_iter().filter_map(|p| Some((p.member, p.result.ok()?)));
+            let peers: Vec<(MemberId, Hash)> = peers.collect();
+            match verdict::check_compaction(local, hash(own, own.hash_revision), &peers, total) {
                 Verdict::Same => {
                     info!(
-                        "number-of-peers-checked" = asked,
+                        "number-of-peers-checked" = total,
                         revision = own.hash_revision,
-                        compactRevision = floor(own),
+                        compactRevision = compact_rev(own),
                         "successfully checked hash on whole cluster"
                     );
                     log_finished(count);
                     return own.hash_revision;
                 }
-                Verdict::Unsure { checked } => warn!(
+                Verdict::Incomplete { checked } => warn!(
                     "number-of-peers-checked" = checked,
-                    "number-of-peers" = asked,
+                    "number-of-peers" = total,
                     revision = own.hash_revision,
-                    compactRevision = floor(own),
+                    compactRevision = compact_rev(own),
                     "skipped revision in compaction hash check; was not able to check all peers"
                 ),
-                Verdict::Different(accused) => {
-                    for member in accused {
+                Verdict::Different(corrupt) => {
+                    for member in corrupt {
                         error!(
                             "leader-id" = %local,
                             "leader-revision" = own.hash_revision,
-                            "leader-compact-revision" = floor(own),
+                            "leader-compact-revision" = compact_rev(own),
                             "leader-hash" = own.hash,
                             "peer-ids" = %member,
                             "Detected compaction hash mismatch"
                         );
-                        self.raise(member).await;
+                        self.raise_alarm(member).await;
                     }
                     log_finished(count);
                     return checked;
@@ -321,7 +321,7 @@ impl Watchman {
         checked
     }
 
-    async fn raise(&self, member: MemberId) {
+    async fn raise_alarm(&self, member: MemberId) {
         let alarm = Alarm { kind: Kind::CORRUPT, member };
         if self.alarms.borrow().contains(alarm) {
             return;
@@ -336,8 +336,8 @@ impl Watchman {
     }
 }
 
-fn hash(found: &mvcc::HashKv, revision: i64) -> Hash {
-    Hash { hash: found.hash, revision, compact_revision: floor(found) }
+fn hash(kv: &mvcc::HashKv, revision: i64) -> Hash {
+    Hash { hash: kv.hash, revision, compact_revision: compact_rev(kv) }
 }
 
 fn log_finished(count: usize) {

@@ -8,187 +8,196 @@ use tracing::{error, info, warn};
 
 use crate::{
     node::{
-        Ended,
-        admin::{ANSWER_TIMEOUT, Care},
+        ExitReason,
+        admin::{Admin, RPC_TIMEOUT},
         jobs,
     },
     storage::{self, off_thread},
 };
 use base::{
     kubernetes,
-    proto::care::{Differs, LeaveAsked, care_asked::Question},
-    telemetry::METERS,
+    proto::care::{LeaveRequest, Mismatch, admin_peer_request::Query},
+    telemetry::METRICS,
     types::MemberId,
 };
 
 /// Interval between cheap checks.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between requests for permission to leave.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The first scrub runs after the scrub interval divided by this. Otherwise a frequently restarted
 /// member would never scrub.
-const FIRST_SCRUB_PART: u32 = 24;
+const FIRST_SCRUB_DIVISOR: u32 = 24;
 
 #[derive(Clone)]
-pub(crate) struct Damage {
-    pub(crate) what: String,
+pub(crate) struct Corruption {
+    pub(crate) detail: String,
     /// If false, the other members' data may be at fault instead.
     is_certain: bool,
 }
 
-pub(crate) fn first_scrub(interval: Duration) -> Duration {
-    interval / FIRST_SCRUB_PART
+pub(crate) fn first_scrub_delay(interval: Duration) -> Duration {
+    interval / FIRST_SCRUB_DIVISOR
 }
 
-impl Care {
+impl Admin {
     /// Runs the integrity tasks until Raft stops or this member abandons its data.
-    pub(crate) async fn keep_sound(&self) {
-        let parts = self.parts();
-        METERS.care.damaged.set(0);
-        let looking = async {
-            let Some(is_intact) = &parts.options.is_intact else { return };
-            while !parts.raft.is_stopped() {
-                sleep(LOOK).await;
+    pub(crate) async fn run_integrity(&self) {
+        let deps = self.deps();
+        METRICS.admin.corrupt.set(0);
+        let check_dir = async {
+            let Some(is_intact) = &deps.options.is_intact else { return };
+            while !deps.raft.is_stopped() {
+                sleep(POLL_INTERVAL).await;
                 let is_intact = is_intact.clone();
                 if !off_thread(move || is_intact()).await {
-                    return self
-                        .found("its data directory is gone or was replaced".into(), true);
+                    return self.report("its data directory is gone or was replaced".into(), true);
                 }
             }
         };
-        tokio::join!(looking, self.keep_scrubbing(), self.heal(), self.leave_if_outvoted());
+        tokio::join!(
+            check_dir,
+            self.scrub_loop(),
+            self.leave_if_corrupt(),
+            self.exit_if_diverged()
+        );
     }
 
     /// Scrubs all files periodically, and immediately after a read hits corruption.
-    async fn keep_scrubbing(&self) {
-        let (parts, interval) = (self.parts(), self.parts().settings.scrub_interval);
-        let mut due = Instant::now() + first_scrub(interval);
-        while !interval.is_zero() && !parts.raft.is_stopped() {
-            sleep(LOOK).await;
-            if !storage::take_suspicion() && Instant::now() < due {
+    async fn scrub_loop(&self) {
+        let (deps, interval) = (self.deps(), self.deps().settings.scrub_interval);
+        let mut due = Instant::now() + first_scrub_delay(interval);
+        while !interval.is_zero() && !deps.raft.is_stopped() {
+            sleep(POLL_INTERVAL).await;
+            if !storage::take_corruption_flag() && Instant::now() < due {
                 continue;
             }
-            let (log, storage) = (parts.raft.log(), parts.storage.clone());
-            let snapshot = parts.storage.snapshot();
+            let (log, storage) = (deps.raft.log(), deps.storage.clone());
+            let snapshot = deps.storage.snapshot();
             // Cancels the scan if this task is dropped.
-            let wanted = snapshot.while_wanted();
-            if let Some(what) =
-                off_thread(move || log.damage().or_else(|| storage.damage(snapshot))).await
+            let guard = snapshot.cancel_on_drop();
+            if let Some(detail) =
+                off_thread(move || log.find_corruption().or_else(|| storage.scrub(snapshot))).await
             {
-                return self.found(what, true);
+                return self.report(detail, true);
             }
-            drop(wanted);
+            drop(guard);
             due = Instant::now() + interval;
         }
     }
 
     /// Handles the result of the leader's consistency check.
-    pub(crate) fn differs(&self, differs: &Differs) {
-        if differs.prefixes.is_empty() {
-            if self.0.damage.send_if_modified(|known| known.take_if(|it| !it.is_certain).is_some())
+    pub(crate) fn on_mismatch(&self, mismatch: &Mismatch) {
+        if mismatch.prefixes.is_empty() {
+            if self
+                .0
+                .corruption
+                .send_if_modified(|current| current.take_if(|c| !c.is_certain).is_some())
             {
                 info!("local keys match the majority");
-                METERS.care.damaged.set(0);
+                METRICS.admin.corrupt.set(0);
             }
             return;
         }
-        let shown = |prefix: &bytes::Bytes| match prefix.is_empty() {
+        let display = |prefix: &bytes::Bytes| match prefix.is_empty() {
             true => "other keys".to_owned(),
             false => kubernetes::key(prefix),
         };
-        let prefixes = differs.prefixes.iter().map(shown).collect::<Vec<_>>().join(", ");
-        let (others, revision) = match differs.is_outvoted {
-            true => ("that of the majority", differs.revision),
-            false => ("that of others, and no majority agrees,", differs.revision),
+        let prefixes = mismatch.prefixes.iter().map(display).collect::<Vec<_>>().join(", ");
+        let (others, revision) = match mismatch.is_outvoted {
+            true => ("that of the majority", mismatch.revision),
+            false => ("that of others, and no majority agrees,", mismatch.revision),
         };
-        let what = format!("its data differs from {others} in {prefixes}, at revision {revision}");
-        if differs.is_outvoted {
-            self.0.outvoted.send_replace(Some(what.clone()));
+        let detail =
+            format!("its data differs from {others} in {prefixes}, at revision {revision}");
+        if mismatch.is_outvoted {
+            self.0.divergence.send_replace(Some(detail.clone()));
         }
-        self.found(what, differs.is_outvoted);
+        self.report(detail, mismatch.is_outvoted);
     }
 
     /// Returns whether the local keys differ from the voter majority's. If so, no keys are served.
-    pub fn is_outvoted(&self) -> bool {
-        self.0.outvoted.borrow().is_some()
+    pub fn is_diverged(&self) -> bool {
+        self.0.divergence.borrow().is_some()
     }
 
     /// Waits until this member has diverged, and returns the difference.
-    pub async fn outvoted(&self) -> String {
-        let mut outvoted = self.0.outvoted.subscribe();
-        let what = outvoted.wait_for(Option::is_some).await.ok().and_then(|what| what.clone());
-        what.expect("sender is owned by self")
+    pub async fn wait_diverged(&self) -> String {
+        let mut rx = self.0.divergence.subscribe();
+        let detail = rx.wait_for(Option::is_some).await.ok().and_then(|detail| detail.clone());
+        detail.expect("sender is owned by self")
     }
 
     /// Shuts down a diverged member that cannot rejoin, so that its clients fail over. Quorum is
     /// safe, because a majority of all voters has just agreed without it.
-    async fn leave_if_outvoted(&self) {
-        let parts = self.parts();
-        if parts.options.joins {
+    async fn exit_if_diverged(&self) {
+        let deps = self.deps();
+        if deps.options.can_join {
             return;
         }
-        let what = self.outvoted().await;
-        if parts.raft.leads() {
-            jobs::hand_over(&parts.raft, None, parts.raft.timing().election).await;
+        let detail = self.wait_diverged().await;
+        if deps.raft.is_leader() {
+            jobs::transfer_leader(&deps.raft, None, deps.raft.timing().election).await;
         }
-        parts.end.send_replace(Some(Ended::Diverged(what)));
+        deps.exit.send_replace(Some(ExitReason::Diverged(detail)));
     }
 
-    fn found(&self, what: String, is_certain: bool) {
-        self.0.damage.send_if_modified(|known| {
-            let is_news = known.as_ref().is_none_or(|known| is_certain && !known.is_certain);
-            if is_news {
-                let heals = is_certain && self.parts().options.joins;
-                error!(what, heals, "detected data corruption on this member");
-                METERS.care.damaged.set(1);
-                *known = Some(Damage { what, is_certain });
+    fn report(&self, detail: String, is_certain: bool) {
+        self.0.corruption.send_if_modified(|current| {
+            let is_new = current.as_ref().is_none_or(|current| is_certain && !current.is_certain);
+            if is_new {
+                let rejoins = is_certain && self.deps().options.can_join;
+                error!(what = detail, heals = rejoins, "detected data corruption on this member");
+                METRICS.admin.corrupt.set(1);
+                *current = Some(Corruption { detail, is_certain });
             }
-            is_news
+            is_new
         });
     }
 
     /// Returns whether local corruption is confirmed.
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.0.damage.borrow().as_ref().is_some_and(|damage| damage.is_certain)
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.0.corruption.borrow().as_ref().is_some_and(|corruption| corruption.is_certain)
     }
 
     /// After confirmed corruption, asks the leader for permission to leave and rejoin. The member
     /// keeps running until then, because quorum may depend on it.
-    async fn heal(&self) {
-        let parts = self.parts();
-        if !parts.options.joins {
+    async fn leave_if_corrupt(&self) {
+        let deps = self.deps();
+        if !deps.options.can_join {
             return;
         }
-        let mut damage = self.0.damage.subscribe();
-        drop(damage.wait_for(|it| it.as_ref().is_some_and(|it| it.is_certain)).await);
+        let mut corruption = self.0.corruption.subscribe();
+        drop(corruption.wait_for(|c| c.as_ref().is_some_and(|c| c.is_certain)).await);
         // Try each successor only once, since all of them may be corrupt.
-        let (members, raft, mut said) = (self.members(), &parts.raft, String::new());
-        let mut successors: Vec<MemberId> = members
-            .ids()
-            .filter(|id| *id != raft.id() && members.is_voter_with_keys(*id))
-            .collect();
+        let (members, raft, mut last_error) = (self.members(), &deps.raft, String::new());
+        let mut successors: Vec<MemberId> =
+            members.ids().filter(|id| *id != raft.id() && members.is_data_voter(*id)).collect();
         while !raft.is_stopped() {
             let leader = *raft.leader().borrow();
-            let fit = successors.iter().position(|id| raft.leads() && self.is_connected(*id));
-            if let Some(at) = fit {
-                jobs::hand_over(raft, Some(successors.remove(at)), raft.timing().election).await;
+            let next = successors.iter().position(|id| raft.is_leader() && self.is_connected(*id));
+            if let Some(i) = next {
+                jobs::transfer_leader(raft, Some(successors.remove(i)), raft.timing().election)
+                    .await;
             } else if let Some(leader) = leader {
-                match self.ask(leader, Question::Leave(LeaveAsked {}), ANSWER_TIMEOUT * 3).await {
+                match self.call(leader, Query::Leave(LeaveRequest {}), RPC_TIMEOUT * 3).await {
                     Ok(_) => {
-                        info!("quorum holds without this member; leaving to rejoin with empty data");
-                        parts.end.send_replace(Some(Ended::Damaged));
+                        info!(
+                            "quorum holds without this member; leaving to rejoin with empty data"
+                        );
+                        deps.exit.send_replace(Some(ExitReason::Corrupt));
                         return;
                     }
-                    Err(why) if why.to_string() == said => {}
-                    Err(why) => {
-                        said = why.to_string();
-                        warn!(why = said, "cannot leave yet; running with corrupt data");
+                    Err(err) if err.to_string() == last_error => {}
+                    Err(err) => {
+                        last_error = err.to_string();
+                        warn!(why = last_error, "cannot leave yet; running with corrupt data");
                     }
                 }
             }
-            sleep(ASK_AGAIN).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }

@@ -26,14 +26,14 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use self::{timers::Timers, unapplied::Unapplied};
+use self::{timers::Timers, unapplied::UnappliedRevokes};
 use crate::{
-    lease::{self, ExpiryQueue, Lease, Pace},
+    lease::{self, Cadence, ExpiryQueue, Lease},
     membership::Members,
     migration::Connections,
-    node::lease::NOT_YET,
+    node::lease::TTL_DEFERRED,
     raft::{ProposeError, Raft},
-    state_machine::known_to_every_release,
+    state_machine::baseline_command,
 };
 use base::{
     proto::{
@@ -41,7 +41,7 @@ use base::{
         etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest},
     },
     sync::watch,
-    telemetry::METERS,
+    telemetry::METRICS,
     types::LeaseId,
 };
 
@@ -49,49 +49,49 @@ use base::{
 const REVOKE_MAX: usize = 1000;
 
 /// Interval between checks for due checkpoints, unless a renewal requests one sooner.
-const TELLING_TURN: Duration = Duration::from_millis(100);
+const CHECKPOINT_POLL: Duration = Duration::from_millis(100);
 
 /// Tracks the remaining TTL of leases while this member is the leader. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct LeaseKeeper {
+pub(crate) struct Lessor {
     raft: Raft,
     members: watch::Receiver<Arc<Members>>,
     connections: watch::Receiver<Arc<Connections>>,
     timers: Arc<Mutex<Option<Timers>>>,
     /// Wakes the checkpoint loop when a renewal is waiting for it.
-    asked: Arc<Notify>,
+    wake: Arc<Notify>,
     /// Signalled after each checkpoint attempt, successful or not.
-    told: watch::Sender<()>,
-    unapplied: Arc<tokio::sync::Mutex<Unapplied>>,
+    done: watch::Sender<()>,
+    unapplied: Arc<tokio::sync::Mutex<UnappliedRevokes>>,
 }
 
-impl LeaseKeeper {
+impl Lessor {
     pub(crate) fn new(
         raft: Raft,
         members: watch::Receiver<Arc<Members>>,
         connections: watch::Receiver<Arc<Connections>>,
-    ) -> LeaseKeeper {
-        let (timers, asked, told) = (Arc::default(), Arc::default(), watch::Sender::default());
-        LeaseKeeper { raft, members, connections, timers, asked, told, unapplied: Arc::default() }
+    ) -> Lessor {
+        let (timers, wake, done) = (Arc::default(), Arc::default(), watch::Sender::default());
+        Lessor { raft, members, connections, timers, wake, done, unapplied: Arc::default() }
     }
 
     /// Applies lease table changes to the timers. Called by the apply thread in log order.
-    pub(crate) fn applied(&self, changes: &[lease::Change], now: Instant) {
-        changes.iter().for_each(count);
+    pub(crate) fn on_apply(&self, changes: &[lease::Change], now: Instant) {
+        changes.iter().for_each(record_metrics);
         let mut timers = self.lock();
         let Some(timers) = timers.as_mut() else { return };
         for change in changes {
             match change {
                 lease::Change::Granted(lease) => timers.queue.grant(*lease, now.into_std()),
-                lease::Change::Revoked(id) => timers.queue.forget(*id),
-                lease::Change::Checkpointed(lease) => timers.queue.checkpointed(*lease),
+                lease::Change::Revoked(id) => timers.queue.remove(*id),
+                lease::Change::Checkpointed(lease) => timers.queue.on_checkpoint(*lease),
             }
         }
     }
 
     /// Starts timers for all leases from their stored remaining TTL, on becoming leader. The caller
     /// must pause applying, or a concurrent change to the table would be lost.
-    pub(crate) fn take_over(&self, term: u64, leases: Vec<Lease>, now: Instant) {
+    pub(crate) fn promote(&self, term: u64, leases: Vec<Lease>, now: Instant) {
         let now = now.into_std();
         let mut timers = Timers::new(term, self.raft.timing().election, now);
         timers.queue.promote(&leases, now, timers.extension);
@@ -107,7 +107,7 @@ impl LeaseKeeper {
     pub(crate) async fn watch_interruptions(&self) {
         let (id, mut leadership) = (self.raft.id(), self.raft.leadership());
         loop {
-            if leadership.wait_for(|now| now.leader != Some(id)).await.is_err() {
+            if leadership.wait_for(|l| l.leader != Some(id)).await.is_err() {
                 return;
             }
             {
@@ -118,7 +118,7 @@ impl LeaseKeeper {
                     Some(_) | None => *timers = None,
                 }
             }
-            if leadership.wait_for(|now| now.leader == Some(id)).await.is_err() {
+            if leadership.wait_for(|l| l.leader == Some(id)).await.is_err() {
                 return;
             }
         }
@@ -127,43 +127,43 @@ impl LeaseKeeper {
     /// Calls `f` on the timers if this member is the leader in their term. Also returns `None`
     /// until a new leader has applied its predecessors' entries, and while a source cluster owns
     /// the leases.
-    fn timers<T>(&self, look: impl FnOnce(&mut Timers, std::time::Instant) -> T) -> Option<T> {
-        if !self.connections.borrow().standby.stage().takes_writes() {
+    fn with_timers<T>(&self, f: impl FnOnce(&mut Timers, std::time::Instant) -> T) -> Option<T> {
+        if !self.connections.borrow().standby.stage().accepts_writes() {
             return None;
         }
         let now = Instant::now().into_std();
         let leadership = *self.raft.leadership().borrow();
-        let leads_in = (leadership.leader == Some(self.raft.id())).then_some(leadership.term);
+        let leader_term = (leadership.leader == Some(self.raft.id())).then_some(leadership.term);
         let agreed = self.members.borrow().timing.map(|agreed| agreed.timing.election);
         let mut timers = self.lock();
-        let timers = timers.as_mut()?.in_force(leads_in, now)?;
+        let timers = timers.as_mut()?.active(leader_term, now)?;
         // The next leader uses its own election timeout, which may be a shorter one that this
         // member has yet to adopt.
-        timers.next_extension = agreed.map_or(timers.extension, |it| it.min(timers.extension));
-        Some(look(timers, now))
+        timers.next_extension = agreed.map_or(timers.extension, |t| t.min(timers.extension));
+        Some(f(timers, now))
     }
 
     /// Renews a lease and returns its TTL, or 0 if it is unknown or expired. Returns `None` if
     /// leadership cannot be confirmed.
     pub(crate) async fn renew(&self, id: i64) -> Option<i64> {
         loop {
-            let mut told = self.told.subscribe();
+            let mut done = self.done.subscribe();
             match self.renew_all(&[id]).await?[..] {
-                [ttl_secs] if ttl_secs != NOT_YET => return Some(ttl_secs),
-                _ => drop(timeout(TELLING_TURN, told.changed()).await),
+                [ttl_secs] if ttl_secs != TTL_DEFERRED => return Some(ttl_secs),
+                _ => drop(timeout(CHECKPOINT_POLL, done.changed()).await),
             }
         }
     }
 
-    /// Like `renew` for several leases, but returns [`NOT_YET`] for those that would have to wait.
+    /// Like `renew` for several leases, but returns [`TTL_DEFERRED`] for those that would have to wait.
     pub(crate) async fn renew_all(&self, ids: &[i64]) -> Option<Vec<i64>> {
         // A deposed leader must not give a lease more time than the new one does.
-        let asked = Instant::now().into_std();
+        let start = Instant::now().into_std();
         let index = self.raft.read_index(None).await.ok()?;
         let applied = self.raft.applied();
         if applied.index() < index {
             // A lease must not expire while its renewal waits.
-            self.timers(|timers, now| {
+            self.with_timers(|timers, now| {
                 let ids = ids.iter().filter_map(|id| LeaseId::from_wire(*id));
                 for id in ids {
                     timers.queue.renew(id, now);
@@ -174,25 +174,25 @@ impl LeaseKeeper {
             true => None,
             false => {
                 // Without timers, the index may refer to an uncommitted entry.
-                self.timers(|_, _| ())?;
+                self.with_timers(|_, _| ())?;
                 let mut unapplied = self.unapplied.lock().await;
                 unapplied.read_to(&self.raft, index).await.ok()?;
                 Some(unapplied)
             }
         };
-        let ttls: Vec<i64> = self.timers(|timers, now| {
+        let ttls: Vec<i64> = self.with_timers(|timers, now| {
             // Any leader elected since the request arrived extends every lease by at least this
             // much.
-            let in_time = now.duration_since(asked) < timers.next_extension;
+            let in_time = now.duration_since(start) < timers.next_extension;
             let renew = |id: &i64| match LeaseId::from_wire(*id) {
-                Some(id) => timers.answer(id, now, unapplied.as_deref()),
+                Some(id) => timers.handle_renew(id, now, unapplied.as_deref()),
                 None => 0,
             };
             in_time.then(|| ids.iter().map(renew).collect())
         })??;
-        METERS.leases.renewed.inc_by(ttls.iter().filter(|ttl| **ttl > 0).count() as u64);
-        if ttls.contains(&NOT_YET) {
-            self.asked.notify_one();
+        METRICS.leases.renewed.inc_by(ttls.iter().filter(|ttl| **ttl > 0).count() as u64);
+        if ttls.contains(&TTL_DEFERRED) {
+            self.wake.notify_one();
         }
         Some(ttls)
     }
@@ -208,54 +208,56 @@ impl LeaseKeeper {
     /// leader.
     pub(crate) async fn time_to_live(&self, id: LeaseId) -> Option<Option<(i64, i64)>> {
         self.catch_up().await?;
-        self.timers(|timers, now| timers.queue.time_to_live(id, now))
+        self.with_timers(|timers, now| timers.queue.time_to_live(id, now))
     }
 
     /// Returns all leases in order of expiry, or `None` if this member is not the leader.
     pub(crate) async fn by_deadline(&self) -> Option<Vec<LeaseId>> {
         self.catch_up().await?;
-        self.timers(|timers, _| timers.queue.by_deadline().collect())
+        self.with_timers(|timers, _| timers.queue.by_deadline().collect())
     }
 
     /// Revokes expired leases and returns the time until the next expiry. Returns `None` if there
     /// is none or revoking is not possible now.
-    pub(crate) async fn revoke(&self) -> Option<Duration> {
-        let due = self.timers(|timers, now| {
+    pub(crate) async fn revoke_expired(&self) -> Option<Duration> {
+        let due = self.with_timers(|timers, now| {
             let due: Vec<LeaseId> = timers.queue.due(now).take(REVOKE_MAX).collect();
-            due.iter().for_each(|id| timers.queue.revoking(*id));
+            due.iter().for_each(|id| timers.queue.begin_revoke(*id));
             due
         })?;
         if !due.is_empty() && !self.propose_revocations(&due).await {
             return None;
         }
-        self.timers(|timers, now| {
+        self.with_timers(|timers, now| {
             Some(timers.queue.next_deadline()?.saturating_duration_since(now))
         })?
     }
 
     /// Returns whether all revocations were committed and applied.
     async fn propose_revocations(&self, due: &[LeaseId]) -> bool {
-        METERS.leases.expired.inc_by(due.len() as u64);
+        METRICS.leases.expired.inc_by(due.len() as u64);
         let revocations = due
             .iter()
             .map(|id| encode(Operation::LeaseRevoke(LeaseRevokeRequest { id: id.get() })));
         // Never forwarded: a member that has lost leadership must not revoke.
-        let fates = self.raft.propose(revocations.collect(), Vec::new()).await;
-        let refused = due.iter().zip(&fates);
-        let refused = refused.filter(|(_, fate)| **fate == Err(ProposeError::NotLeader));
-        self.take_back(refused.map(|(id, _)| *id), ExpiryQueue::spared);
-        fates.iter().all(Result::is_ok)
+        let outcomes = self.raft.propose(revocations.collect(), Vec::new()).await;
+        let rejected = due.iter().zip(&outcomes);
+        let rejected = rejected.filter(|(_, res)| **res == Err(ProposeError::NotLeader));
+        self.revert(rejected.map(|(id, _)| *id), ExpiryQueue::abort_revoke);
+        outcomes.iter().all(Result::is_ok)
     }
 
     /// Commits one batch of due checkpoints, and returns whether to call again immediately. Must
     /// not run concurrently; see the module documentation.
-    pub(crate) async fn tell(&self) -> bool {
+    pub(crate) async fn checkpoint(&self) -> bool {
         let applied = self.raft.applied().index();
-        let news = self.timers(|timers, now| (timers.term, timers.news(now, applied)));
-        let Some((term, news)) = news.filter(|(_, news)| !news.is_empty()) else { return false };
+        let batch = self.with_timers(|timers, now| (timers.term, timers.next_batch(now, applied)));
+        let Some((term, batch)) = batch.filter(|(_, batch)| !batch.is_empty()) else {
+            return false;
+        };
         let checkpoint =
-            |(id, left): &(LeaseId, i64)| LeaseCheckpoint { id: id.get(), remaining_ttl: *left };
-        let checkpoints = news.iter().map(checkpoint).collect();
+            |(id, ttl): &(LeaseId, i64)| LeaseCheckpoint { id: id.get(), remaining_ttl: *ttl };
+        let checkpoints = batch.iter().map(checkpoint).collect();
         let command = encode(Operation::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }));
         let committed = self.raft.commit(term, command).await;
         match committed {
@@ -263,47 +265,47 @@ impl LeaseKeeper {
                 // Commit suffices: the next leader applies the entry before it starts its timers.
                 if let Some(timers) = self.lock().as_mut().filter(|timers| timers.term == term) {
                     timers.last_checkpoint = index;
-                    let full = news.iter().filter(|(_, left)| *left == 0);
-                    full.for_each(|(id, _)| timers.queue.full_time_committed(*id));
+                    let full = batch.iter().filter(|(_, ttl)| *ttl == 0);
+                    full.for_each(|(id, _)| timers.queue.clear_checkpoint(*id));
                 }
                 let _ = self.raft.applied().wait_unless_stalled(index).await;
             }
             Err(ProposeError::NotLeader) => {
-                let checkpoints = news.iter().filter(|(_, left)| *left > 0);
-                self.take_back(checkpoints.map(|(id, _)| *id), ExpiryQueue::untold);
+                let checkpoints = batch.iter().filter(|(_, ttl)| *ttl > 0);
+                self.revert(checkpoints.map(|(id, _)| *id), ExpiryQueue::abort_checkpoint);
             }
-            Err(ProposeError::Unknown | ProposeError::Untold) => {}
+            Err(ProposeError::Unknown | ProposeError::Restarted) => {}
         }
-        self.told.send_replace(());
+        self.done.send_replace(());
         committed.is_ok()
     }
 
     /// Waits until a checkpoint may be due.
-    pub(crate) async fn until_asked(&self) {
-        let _ = timeout(TELLING_TURN, self.asked.notified()).await;
+    pub(crate) async fn wait_checkpoint_due(&self) {
+        let _ = timeout(CHECKPOINT_POLL, self.wake.notified()).await;
     }
 
     /// Checkpoints all leases that are not being renewed, before this member gives up leadership.
     /// Returns when done or no longer possible.
-    pub(crate) async fn tell_last(&self) {
-        let mut told = self.told.subscribe();
+    pub(crate) async fn final_checkpoint(&self) {
+        let mut done = self.done.subscribe();
         loop {
-            let has_more = self.timers(|timers, now| {
-                timers.pace = Pace::Last;
-                timers.queue.has_news(now, (Pace::Last, timers.next_extension))
+            let has_more = self.with_timers(|timers, now| {
+                timers.pace = Cadence::Final;
+                timers.queue.checkpoints_pending(now, (Cadence::Final, timers.next_extension))
             });
             if has_more != Some(true) {
                 return;
             }
-            self.asked.notify_one();
-            let _ = timeout(TELLING_TURN, told.changed()).await;
+            self.wake.notify_one();
+            let _ = timeout(CHECKPOINT_POLL, done.changed()).await;
         }
     }
 
     /// Reverts the pending state of leases whose commands were not appended to any log.
-    fn take_back(&self, ids: impl Iterator<Item = LeaseId>, forget: fn(&mut ExpiryQueue, LeaseId)) {
+    fn revert(&self, ids: impl Iterator<Item = LeaseId>, undo: fn(&mut ExpiryQueue, LeaseId)) {
         if let Some(timers) = self.lock().as_mut() {
-            ids.for_each(|id| forget(&mut timers.queue, id));
+            ids.for_each(|id| undo(&mut timers.queue, id));
         }
     }
 
@@ -312,15 +314,15 @@ impl LeaseKeeper {
     }
 }
 
-fn count(change: &lease::Change) {
+fn record_metrics(change: &lease::Change) {
     match change {
         lease::Change::Granted(lease) => {
-            METERS.leases.granted.inc();
+            METRICS.leases.granted.inc();
             #[expect(clippy::cast_precision_loss, reason = "at most 9,000,000,000")]
-            METERS.leases.ttl.add(lease.ttl_secs as f64);
+            METRICS.leases.ttl.add(lease.ttl_secs as f64);
         }
         lease::Change::Revoked(_) => {
-            METERS.leases.revoked.inc();
+            METRICS.leases.revoked.inc();
         }
         lease::Change::Checkpointed(_) => {}
     }
@@ -328,5 +330,5 @@ fn count(change: &lease::Change) {
 
 /// Encodes an internal command, which has no caller waiting for a reply.
 fn encode(operation: Operation) -> Bytes {
-    known_to_every_release(operation).encode_to_vec().into()
+    baseline_command(operation).encode_to_vec().into()
 }

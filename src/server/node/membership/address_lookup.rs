@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::{membership::Members, node::peer_rpc::request, raft::Raft};
 use base::{
     network::PeerUrl,
-    proto::peer::{AddressesAsked, AddressesReply, MemberAddresses},
+    proto::peer::{AddressesReply, AddressesRequest, MemberAddresses},
     sync::watch,
     types::MemberId,
 };
@@ -20,21 +20,21 @@ use base::{
 /// Polling interval while any member is unreachable.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Polls connected peers for the addresses of unreachable members, until Raft stops.
-pub(crate) async fn look_for_members(raft: Raft, members: watch::Receiver<Arc<Members>>) {
+pub(crate) async fn discover_peers(raft: Raft, members: watch::Receiver<Arc<Members>>) {
     while !raft.is_stopped() {
         sleep(INTERVAL).await;
         let listed: Vec<MemberId> = members.borrow().ids().collect();
-        let missing = listed.iter().filter(|id| !raft.silent_for(**id).is_zero());
-        let asked = AddressesAsked { members: missing.map(|id| id.0).collect() };
-        if asked.members.is_empty() {
+        let missing = listed.iter().filter(|id| !raft.unreachable_for(**id).is_zero());
+        let req = AddressesRequest { members: missing.map(|id| id.0).collect() };
+        if req.members.is_empty() {
             continue;
         }
-        let ask = |id| request::ask(raft.peers(), id, asked.clone(), ANSWER_TIMEOUT);
+        let query = |id| request::call(raft.peers(), id, req.clone(), PEER_TIMEOUT);
         // Earlier releases reject this request and are ignored.
-        let replies = join_all(raft.peers().connected_members().into_iter().map(ask)).await;
+        let replies = join_all(raft.peers().connected_members().into_iter().map(query)).await;
         let mut reported: BTreeMap<u64, Vec<PeerUrl>> = BTreeMap::new();
         for member in replies.into_iter().flatten().flat_map(|reply| reply.members) {
             let urls = reported.entry(member.id).or_default();
@@ -51,11 +51,11 @@ pub(crate) async fn look_for_members(raft: Raft, members: watch::Receiver<Arc<Me
 }
 
 /// Returns the addresses of the requested members that this member is connected to.
-pub(crate) fn answer(raft: &Raft, asked: AddressesAsked) -> AddressesReply {
+pub(crate) fn handle(raft: &Raft, req: AddressesRequest) -> AddressesReply {
     let addresses = |id: u64| {
         raft.connected_since(MemberId(id))?;
         let urls = raft.peers().known_addresses(MemberId(id));
         Some(MemberAddresses { id, peer_urls: urls.iter().map(ToString::to_string).collect() })
     };
-    AddressesReply { members: asked.members.into_iter().filter_map(addresses).collect() }
+    AddressesReply { members: req.members.into_iter().filter_map(addresses).collect() }
 }

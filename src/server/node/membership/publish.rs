@@ -7,7 +7,7 @@ use tracing::{debug, warn};
 
 use crate::{
     membership::{self, Labels, Members},
-    node::{Ended, Error, Node, Options},
+    node::{Error, ExitReason, Node, Options},
     raft::{Peers, Raft},
     state_machine::Rejection,
 };
@@ -21,9 +21,9 @@ use base::{
 };
 
 /// The attributes that a member publishes to the cluster.
-pub(crate) struct Introduction {
+pub(crate) struct MemberAttributes {
     /// From the flags. Empty for a member that joined an existing cluster.
-    founders: Vec<Member>,
+    initial_members: Vec<Member>,
     /// True on this member's first start.
     is_new: bool,
     name: String,
@@ -31,64 +31,64 @@ pub(crate) struct Introduction {
     labels: Labels,
     incarnation: u64,
     /// Signalled if the cluster rejects this member's role.
-    ended: watch::Sender<Option<Ended>>,
+    exit: watch::Sender<Option<ExitReason>>,
 }
 
-impl Introduction {
+impl MemberAttributes {
     pub(crate) fn new(
         options: &Options,
         is_new: bool,
-        ended: watch::Sender<Option<Ended>>,
-    ) -> Introduction {
-        Introduction {
-            founders: options.founders.clone(),
+        exit: watch::Sender<Option<ExitReason>>,
+    ) -> MemberAttributes {
+        MemberAttributes {
+            initial_members: options.initial_members.clone(),
             is_new,
             name: options.name.clone(),
             client_urls: options.client_urls.clone(),
             labels: options.labels.clone(),
             incarnation: options.incarnation,
-            ended,
+            exit,
         }
     }
 }
 
 /// Delay before a failed proposal is retried.
-const INTRODUCE_RETRY: Duration = Duration::from_millis(100);
+const PUBLISH_RETRY: Duration = Duration::from_millis(100);
 
 /// Bootstraps the cluster if it is new, then publishes this member's name, client URLs, region,
 /// zone and role.
-pub(crate) async fn introduce(
+pub(crate) async fn publish(
     node: Node,
     raft: Raft,
     mut members: watch::Receiver<Arc<Members>>,
-    introduction: Introduction,
+    attrs: MemberAttributes,
 ) {
-    let Introduction { founders, is_new, name, client_urls, labels, incarnation, ended } =
-        introduction;
+    let MemberAttributes { initial_members, is_new, name, client_urls, labels, incarnation, exit } =
+        attrs;
     if is_new {
-        let ids: Vec<MemberId> = founders.iter().map(|member| MemberId(member.id)).collect();
+        let ids: Vec<MemberId> = initial_members.iter().map(|member| MemberId(member.id)).collect();
         if raft.initialize(&ids).await.is_err() {
             return;
         }
     }
     let id = node.identity.member;
     while !raft.is_stopped() {
-        let known = members.borrow_and_update().clone();
-        let row = known.rows.iter().find(|row| row.member.id == id.0);
+        let current = members.borrow_and_update().clone();
+        let row = current.rows.iter().find(|row| row.member.id == id.0);
         let operation = match row {
             // Every initial member proposes this, and the first wins. It cannot depend on `is_new`:
             // all members may have restarted before they first formed a quorum.
-            None if known.cluster.is_none() && !founders.is_empty() => {
+            None if current.cluster.is_none() && !initial_members.is_empty() => {
                 Operation::Bootstrap(Bootstrap {
                     cluster_id: node.identity.cluster.0,
-                    members: founders.clone(),
+                    members: initial_members.clone(),
                 })
             }
             Some(row)
                 if row.member.name != name
                     || row.member.client_ur_ls != client_urls
                     || row.incarnation != Some(incarnation)
-                    || *known.labels(id) != labels =>
+                    || *current.labels(id) != labels =>
             {
                 Operation::MemberPublish(MemberPublish {
                     id: id.0,
@@ -108,23 +108,23 @@ pub(crate) async fn introduce(
             }
         };
         if let Err(error) = node.proposer.command(operation).await {
-            if let Some(reason) = no_place(&error) {
-                ended.send_replace(Some(Ended::Failed(reason.to_owned())));
+            if let Some(reason) = fatal_reason(&error) {
+                exit.send_replace(Some(ExitReason::Failed(reason.to_owned())));
                 return;
             }
             debug!(%error, "failed to publish member attributes; retrying");
-            tokio::time::sleep(INTRODUCE_RETRY).await;
+            tokio::time::sleep(PUBLISH_RETRY).await;
         }
     }
 }
 
 /// Returns the reason if `error` means that publishing can never succeed.
-fn no_place(error: &Error) -> Option<&'static str> {
+fn fatal_reason(error: &Error) -> Option<&'static str> {
     match error {
-        Error::Rejected(Rejection::Cluster(membership::Rejection::Votes(_))) => {
+        Error::Rejected(Rejection::Cluster(membership::Rejection::AlreadyVoter(_))) => {
             Some("--role=read: this member is registered as a voter")
         }
-        Error::Rejected(Rejection::Cluster(membership::Rejection::NobodyHoldsKeys)) => {
+        Error::Rejected(Rejection::Cluster(membership::Rejection::NoDataVoter)) => {
             Some("--role=witness: no other voter of the cluster holds keys")
         }
         _ => None,
@@ -133,7 +133,7 @@ fn no_place(error: &Error) -> Option<&'static str> {
 
 /// Keeps the transport's peer addresses in sync with the membership list and the Raft
 /// configuration.
-pub(crate) async fn address_members(
+pub(crate) async fn sync_addresses(
     peers: Peers,
     mut members: watch::Receiver<Arc<Members>>,
     mut participants: watch::Receiver<BTreeSet<MemberId>>,

@@ -44,21 +44,21 @@ pub(crate) fn next_step(listed: &Members, raft: &RaftMembers) -> Option<Step> {
     if all.is_empty() {
         return None;
     }
-    let known = || raft.voters.union(&raft.learners);
-    let keeps = |id: &MemberId| all.contains(id) && listed.role(*id) != Role::Witness;
-    let has_keeper = raft.voters.iter().any(keeps);
-    let may_go = |id: &&MemberId| !all.contains(id) && (has_keeper || !raft.voters.contains(id));
-    let remove = known().find(may_go).map(|id| Step::Remove(*id));
+    let in_raft = || raft.voters.union(&raft.learners);
+    let has_keys = |id: &MemberId| all.contains(id) && listed.role(*id) != Role::Witness;
+    let has_data = raft.voters.iter().any(has_keys);
+    let removable = |id: &&MemberId| !all.contains(id) && (has_data || !raft.voters.contains(id));
+    let remove = in_raft().find(removable).map(|id| Step::Remove(*id));
     let promote = || ids(false).find(|id| raft.ready.contains(id)).map(Step::Promote);
     let add =
-        || all.iter().find(|id| !known().any(|raft| raft == *id)).map(|id| Step::AddLearner(*id));
+        || all.iter().find(|id| !in_raft().any(|raft| raft == *id)).map(|id| Step::AddLearner(*id));
     remove.or_else(promote).or_else(add)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::{Labels, Row};
+    use crate::membership::{Labels, MemberRow};
     use base::proto::etcdserverpb::Member;
 
     /// `listed` holds IDs, with suffix `l` for learners and `w` for witnesses. `raft` is `voters |
@@ -66,7 +66,7 @@ mod tests {
     #[track_caller]
     fn check(listed: &str, raft: &str, step: Option<Step>) {
         let id = |word: &str| word.trim_end_matches(['l', 'w']).parse().unwrap();
-        let rows = listed.split_whitespace().map(|word| Row {
+        let rows = listed.split_whitespace().map(|word| MemberRow {
             member: Member { id: id(word), is_learner: word.ends_with('l'), ..Default::default() },
             incarnation: None,
         });
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_follows_the_list_step_by_step() {
+    fn converges_one_step_at_a_time() {
         check("1 2 3", "1 2 3 | |", None);
         check("1 2 3 4", "1 2 3 | |", Some(Step::AddLearner(MemberId(4))));
         check("1 2 3 4", "1 2 3 | 4 |", None);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_voter_with_keys_goes_when_another_one_votes() {
+    fn keeps_last_data_voter_until_replaced() {
         check("2w 3", "1 2 | |", Some(Step::AddLearner(MemberId(3))));
         check("2w 3", "1 2 | 3 |", None);
         check("2w 3", "1 2 | 3 | 3", Some(Step::Promote(MemberId(3))));
@@ -113,14 +113,14 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_its_leader_left_half_done_is_finished_first() {
+    fn finishes_joint_change_first() {
         check("1 2 3", "joint 1 2 3 | |", Some(Step::Finish));
         check("1 2", "joint 1 2 3 | 4 | 4", Some(Step::Finish));
         check("", "joint 1 2 3 | |", Some(Step::Finish));
     }
 
     #[test]
-    fn a_list_that_is_not_there_yet_changes_nothing() {
+    fn ignores_empty_list() {
         check("", "1 2 3 | |", None);
     }
 }

@@ -8,93 +8,93 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
     cutover::CATCH_UP_MAX,
-    error::Trouble,
+    error::MigrationError,
     monitor::probe,
-    router::IN_USE,
-    supervisor::{Post, Posts},
-    sync::Duty,
+    router::IN_USE_WINDOW,
+    supervisor::{MigrationSupervisor, SourceMonitor},
+    sync::SyncTask,
 };
 use crate::{
     migration::{Connections, Rejection},
     node::Freshness,
-    source_client::{Link, Source},
-    state_machine::about,
+    source_client::{Link, SourceClient},
+    state_machine::command_info,
 };
 use base::{
     panics::contain,
     proto::{
         command::command::Operation,
         connect::{
-            ClusterReport, ClustersAnswer, ClustersAsked, ClustersConnectRequest,
-            ClustersDeleteRequest, ClustersListRequest, ClustersResponse, ClustersSwitchRequest,
-            Connection, ConnectionRemove, ConnectionSet, Connectivity, Stage, StageSet, Standby,
-            clusters_asked::Order,
+            ClusterReport, ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest,
+            ClustersResponse, ClustersSwitchRequest, Connection, ConnectionRemove, ConnectionSet,
+            Connectivity, MigrationReply, MigrationRequest, Stage, StageSet, Standby,
+            migration_request::Action,
         },
-        peer::Passed,
+        peer::Forwarded,
     },
-    rate_limit::is_name,
+    rate_limit::is_valid_name,
 };
 
 /// Time for which writes are sampled before the first report.
-const FIRST_OBSERVED: Duration = Duration::from_secs(1);
+const FIRST_SAMPLE: Duration = Duration::from_secs(1);
 
 /// Time that a delete waits for members, and for the reverse sync to finish.
-const DELETION_PATIENCE: Duration = Duration::from_secs(2);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Done = Result<ClustersResponse, Trouble>;
+type AdminResult = Result<ClustersResponse, MigrationError>;
 
-impl Posts {
+impl MigrationSupervisor {
     /// Handles an admin request. Returns `None` if this member is not the leader.
-    pub(super) async fn answer(&self, asked: ClustersAsked) -> Option<ClustersAnswer> {
+    pub(super) async fn handle(&self, msg: MigrationRequest) -> Option<MigrationReply> {
         // Ensures that a new leader has applied the requests handled by its predecessors.
-        self.parts.reader.reach(Freshness::Linearizable, None).await.ok()?;
-        let order = asked.order.filter(|_| self.parts.raft.leads())?;
-        let done = contain(async {
-            match order {
-                Order::Connect(order) => Box::pin(self.connect(order)).await,
-                Order::List(order) => self.list(&order.name, Vec::new()).await,
-                Order::Cutover(order) => Box::pin(self.cutover(order)).await,
-                Order::Rollback(order) => Box::pin(self.rollback(order)).await,
-                Order::Delete(order) => Box::pin(self.delete(order)).await,
+        self.deps.reader.wait_fresh(Freshness::Linearizable, None).await.ok()?;
+        let req = msg.action.filter(|_| self.deps.raft.is_leader())?;
+        let result = contain(async {
+            match req {
+                Action::Connect(req) => Box::pin(self.connect(req)).await,
+                Action::List(req) => self.list(&req.name, Vec::new()).await,
+                Action::Cutover(req) => Box::pin(self.cutover(req)).await,
+                Action::Rollback(req) => Box::pin(self.rollback(req)).await,
+                Action::Delete(req) => Box::pin(self.delete(req)).await,
             }
         });
-        match done.await.unwrap_or_else(|panic| Err(panic.into())) {
+        match result.await.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(response) => {
-                let response = Some(ClustersResponse { run: self.parts.run, ..response });
-                Some(ClustersAnswer { response, refusal: String::new() })
+                let response = Some(ClustersResponse { run: self.deps.run_id, ..response });
+                Some(MigrationReply { response, refusal: String::new() })
             }
-            Err(_) if !self.parts.raft.leads() => None,
-            Err(trouble) => Some(ClustersAnswer { response: None, refusal: trouble.to_string() }),
+            Err(_) if !self.deps.raft.is_leader() => None,
+            Err(err) => Some(MigrationReply { response: None, refusal: err.to_string() }),
         }
     }
 
-    async fn connect(&self, order: ClustersConnectRequest) -> Done {
+    async fn connect(&self, req: ClustersConnectRequest) -> AdminResult {
         let ClustersConnectRequest { name, source, standby, read_only, force, dry_run, prefix } =
-            order;
-        if !is_name(&name) {
-            return Err(Trouble::BadName(name));
+            req;
+        if !is_valid_name(&name) {
+            return Err(MigrationError::BadName(name));
         }
         check_prefix(&prefix, standby)?;
         let mut connection = Connection { name, source, cluster_id: 0 };
-        let source = Source::new(&connection.source.clone().unwrap_or_default())?;
-        let report = probe::look(&Ok(source.clone()), probe::unseen(&connection)).await;
+        let source = SourceClient::new(&connection.source.clone().unwrap_or_default())?;
+        let report = probe::probe(&Ok(source.clone()), probe::initial_report(&connection)).await;
         let is_connected = report.connectivity() == Connectivity::Connected;
         if !is_connected && (standby || !force) {
-            return Err(Trouble::Hindered(report.reason));
+            return Err(MigrationError::Blocked(report.reason));
         }
         connection.cluster_id = report.cluster_id;
-        let known = self.connections().named(&connection.name).map_or(0, |it| it.cluster_id);
-        if !force && ![0, report.cluster_id].contains(&known) {
-            return Err(Trouble::NameTaken(connection.name));
+        let known_id = self.connections().get(&connection.name).map_or(0, |c| c.cluster_id);
+        if !force && ![0, report.cluster_id].contains(&known_id) {
+            return Err(MigrationError::NameTaken(connection.name));
         }
-        if is_connected && self.is_itself(&source.link().await?, &report).await {
-            return Err(Trouble::Itself);
+        if is_connected && self.is_self(&source.link().await?, &report).await {
+            return Err(MigrationError::SameCluster);
         }
-        let report = self.completed(report, &prefix).await?;
-        if let Some(hindrance) =
+        let report = self.fill_report(report, &prefix).await?;
+        if let Some(blocker) =
             report.hindrances.first().filter(|_| standby && report.standby.is_none())
         {
-            return Err(Trouble::Hindered(hindrance.clone()));
+            return Err(MigrationError::Blocked(blocker.clone()));
         }
         let steps = steps::connect(&report, standby.then_some(&*prefix), read_only);
         if dry_run {
@@ -102,81 +102,84 @@ impl Posts {
         }
         let set = ConnectionSet { connection: Some(connection), standby, read_only, prefix };
         let set = Operation::ConnectionSet(Box::new(set));
-        self.parts.formats.require(about(&set).format).await?;
-        self.parts.proposer.command(set).await?;
-        let observed = Instant::now() + FIRST_OBSERVED;
-        let post = self.post(&report.name).ok_or(Rejection::Changed)?;
-        let name = post.report.send_replace(report).name.clone();
-        sleep_until(observed).await;
+        self.deps.formats.require(command_info(&set).format).await?;
+        self.deps.proposer.command(set).await?;
+        let sample_end = Instant::now() + FIRST_SAMPLE;
+        let monitor = self.monitor(&report.name).ok_or(Rejection::StageChanged)?;
+        let name = monitor.report.send_replace(report).name.clone();
+        sleep_until(sample_end).await;
         self.list(&name, Vec::new()).await
     }
 
     /// Returns whether `link` leads to this cluster. Compares run IDs, because clusters with the
     /// same flags have the same cluster ID.
-    async fn is_itself(&self, link: &Link, report: &ClusterReport) -> bool {
-        report.cluster_id == self.parts.identity.cluster.0
+    async fn is_self(&self, link: &Link, report: &ClusterReport) -> bool {
+        report.cluster_id == self.deps.identity.cluster.0
             && link
                 .call(ClustersListRequest::default())
                 .await
-                .is_ok_and(|it| it.run == self.parts.run)
+                .is_ok_and(|resp| resp.run == self.deps.run_id)
     }
 
     /// Reports on the cluster `name`, or on all clusters if `name` is empty.
-    async fn list(&self, name: &str, steps: Vec<String>) -> Done {
-        let posts = if name.is_empty() { self.posts() } else { vec![self.known(name)?] };
+    async fn list(&self, name: &str, steps: Vec<String>) -> AdminResult {
+        let monitors =
+            if name.is_empty() { self.monitors() } else { vec![self.require_monitor(name)?] };
         let mut clusters = Vec::new();
-        for post in posts {
-            clusters.push(self.completed(post.told(), "").await?);
+        for monitor in monitors {
+            clusters.push(self.fill_report(monitor.snapshot(), "").await?);
         }
         Ok(ClustersResponse { clusters, steps, ..ClustersResponse::default() })
     }
 
-    async fn warned(&self, name: &str, steps: Vec<String>, warnings: Vec<String>) -> Done {
+    async fn respond(&self, name: &str, steps: Vec<String>, warnings: Vec<String>) -> AdminResult {
         Ok(ClustersResponse { warnings, ..self.list(name, steps).await? })
     }
 
-    async fn cutover(&self, order: ClustersSwitchRequest) -> Done {
-        let _switching = self.switching.try_lock().map_err(|_| Trouble::Busy)?;
-        let (name, duty) = (&order.name, self.standing(&order.name).await?);
-        if !duty.begun.stage().follows() {
+    async fn cutover(&self, req: ClustersSwitchRequest) -> AdminResult {
+        let _guard = self.stage_lock.try_lock().map_err(|_| MigrationError::Busy)?;
+        let (name, task) = (&req.name, self.ready_task(&req.name).await?);
+        if !task.standby.stage().is_following() {
             return self.list(name, vec![steps::unchanged(name, Stage::Moved)]).await;
         }
-        let (report, link) = self.unhindered(&duty).await?;
-        let checked = duty.check_cutover(&link, Duration::from_millis(order.quiet_ms)).await?;
-        let warnings = self.completed(report.clone(), "").await?.warnings;
-        if order.dry_run {
-            return self.warned(name, steps::cutover(&report, &self.client_urls()), warnings).await;
+        let (report, link) = self.preflight(&task).await?;
+        let checked = task.check_cutover(&link, Duration::from_millis(req.quiet_ms)).await?;
+        let warnings = self.fill_report(report.clone(), "").await?.warnings;
+        if req.dry_run {
+            return self
+                .respond(name, steps::cutover(&report, &self.client_urls()), warnings)
+                .await;
         }
-        let switched = duty.cut_over(&link, checked).await?;
-        self.warned(name, vec![steps::switched(name, Stage::Moved, &switched)], warnings).await
+        let outcome = task.cut_over(&link, checked).await?;
+        self.respond(name, vec![steps::switched(name, Stage::Moved, &outcome)], warnings).await
     }
 
-    async fn rollback(&self, order: ClustersSwitchRequest) -> Done {
-        let _switching = self.switching.try_lock().map_err(|_| Trouble::Busy)?;
-        let duty = self.standing(&order.name).await?;
-        let done = Box::pin(self.roll_back(&duty, &order)).await;
+    async fn rollback(&self, req: ClustersSwitchRequest) -> AdminResult {
+        let _guard = self.stage_lock.try_lock().map_err(|_| MigrationError::Busy)?;
+        let task = self.ready_task(&req.name).await?;
+        let result = Box::pin(self.roll_back(&task, &req)).await;
         // Retry if pushing the users required switching to a new login.
-        match done {
-            Err(_) if self.duty(&order.name).is_some_and(|now| now.given != duty.given) => {
-                Box::pin(self.roll_back(&self.standing(&order.name).await?, &order)).await
+        match result {
+            Err(_) if self.sync_task(&req.name).is_some_and(|new| new.config != task.config) => {
+                Box::pin(self.roll_back(&self.ready_task(&req.name).await?, &req)).await
             }
-            done => done,
+            result => result,
         }
     }
 
-    async fn roll_back(&self, duty: &Duty, order: &ClustersSwitchRequest) -> Done {
-        let ClustersSwitchRequest { ref name, force, dry_run, .. } = *order;
-        if duty.begun.stage().follows() {
+    async fn roll_back(&self, task: &SyncTask, req: &ClustersSwitchRequest) -> AdminResult {
+        let ClustersSwitchRequest { ref name, force, dry_run, .. } = *req;
+        if task.standby.stage().is_following() {
             return self.list(name, vec![steps::unchanged(name, Stage::Following)]).await;
         }
-        let (report, link) = self.unhindered(duty).await?;
-        let checked = match duty.has_prefix() {
-            true => duty.refuse_conflicts(&link).await,
-            false => duty.check_rollback(&link, force).await.map(|()| None),
+        let (report, link) = self.preflight(task).await?;
+        let checked = match task.has_prefix() {
+            true => task.check_conflicts(&link).await,
+            false => task.check_rollback(&link, force).await.map(|()| None),
         };
         let mut warnings = Vec::from_iter(match checked {
-            Err(Trouble::Overwrites(what)) if force => {
-                Some(format!("{what}; --force overwrites that"))
+            Err(MigrationError::Conflict(detail)) if force => {
+                Some(format!("{detail}; --force overwrites that"))
             }
             checked => checked?,
         });
@@ -187,157 +190,160 @@ impl Posts {
                     .to_owned(),
             );
         }
-        let mut steps = match duty.has_prefix() {
-            true => steps::give_back(&report, duty.lead(&link).await?),
+        let mut steps = match task.has_prefix() {
+            true => steps::rollback_prefix(&report, task.source_lag(&link).await?),
             false => steps::rollback(&report),
         };
-        let of_term = duty.term_warning(&link.head().await?);
+        let term_warning = task.term_warning(&link.head().await?);
         if !dry_run {
-            let switched = match duty.has_prefix() {
-                true => duty.give_back(&link, force).await?,
+            let outcome = match task.has_prefix() {
+                true => task.roll_back_prefix(&link, force).await?,
                 false => {
-                    duty.push_users(&link, force).await?;
-                    duty.roll_back(&link).await?
+                    task.push_users(&link, force).await?;
+                    task.roll_back(&link).await?
                 }
             };
-            steps = vec![steps::switched(name, Stage::Following, &switched)];
+            steps = vec![steps::switched(name, Stage::Following, &outcome)];
         }
-        steps.extend(of_term);
-        self.warned(name, steps, warnings).await
+        steps.extend(term_warning);
+        self.respond(name, steps, warnings).await
     }
 
-    async fn delete(&self, order: ClustersDeleteRequest) -> Done {
-        let name = &order.name;
-        self.known(name)?;
-        let is_held = self.connections().standby.name == *name;
-        let _switching =
-            is_held.then(|| self.switching.try_lock().map_err(|_| Trouble::Busy)).transpose()?;
-        let standby = if is_held { self.unfenced().await? } else { Default::default() };
-        let duty = self.duty(name);
-        if let Some(duty) = duty.as_ref().filter(|duty| duty.has_prefix() && !order.force)
-            && duty
-                .passed(
-                    Passed { version: 0, after: i64::MAX, wants_renewals: false },
-                    DELETION_PATIENCE,
+    async fn delete(&self, req: ClustersDeleteRequest) -> AdminResult {
+        let name = &req.name;
+        self.require_monitor(name)?;
+        let is_standby = self.connections().standby.name == *name;
+        let _guard = is_standby
+            .then(|| self.stage_lock.try_lock().map_err(|_| MigrationError::Busy))
+            .transpose()?;
+        let standby = if is_standby { self.unfence().await? } else { Default::default() };
+        let task = self.sync_task(name);
+        if let Some(task) = task.as_ref().filter(|task| task.has_prefix() && !req.force)
+            && task
+                .drain_members(
+                    Forwarded { version: 0, after: i64::MAX, wants_renewals: false },
+                    DELETE_TIMEOUT,
                 )
                 .await
                 .forwards
         {
-            return Err(Trouble::Forwards(name.clone()));
+            return Err(MigrationError::StillForwarding(name.clone()));
         }
-        let leaves_raised = match (standby.stage(), &duty) {
-            (Stage::Following, Some(duty)) => may_leave(duty, order.force).await?,
-            (Stage::Moved, Some(duty)) if !duty.has_prefix() => {
+        let leaves_raised = match (standby.stage(), &task) {
+            (Stage::Following, Some(task)) => check_detach(task, req.force).await?,
+            (Stage::Moved, Some(task)) if !task.has_prefix() => {
                 // Best effort: an unreachable source stays consistent at an earlier revision.
-                let _ = duty.until_replayed(duty.head(), DELETION_PATIENCE).await;
+                let _ = task.wait_synced(task.head(), DELETE_TIMEOUT).await;
                 false
             }
             _ => standby.leaves_raised,
         };
         let steps = steps::delete(name, &standby, leaves_raised);
-        let foreign = duty.as_ref().and_then(|duty| duty.progress.borrow().foreign.clone());
-        let mut warnings =
-            Vec::from_iter(foreign.map(|what| format!("{name} differs from this cluster: {what}")));
-        if order.dry_run {
-            return self.warned(name, steps, warnings).await;
+        let foreign = task.as_ref().and_then(|task| task.progress.borrow().foreign.clone());
+        let mut warnings = Vec::from_iter(
+            foreign.map(|detail| format!("{name} differs from this cluster: {detail}")),
+        );
+        if req.dry_run {
+            return self.respond(name, steps, warnings).await;
         }
-        if let (Stage::Following, Some(duty)) = (standby.stage(), &duty) {
-            duty.restore_full_times().await?;
+        if let (Stage::Following, Some(task)) = (standby.stage(), &task) {
+            task.reset_ttls().await?;
         }
-        let compacted = match duty.as_ref().filter(|_| standby.stage() != Stage::Copying) {
-            Some(duty) => duty.may_have_compaction_key().await.then_some(duty),
+        let compacted = match task.as_ref().filter(|_| standby.stage() != Stage::Copying) {
+            Some(task) => task.may_have_compaction_key().await.then_some(task),
             None => None,
         };
-        self.forget(name, &standby, leaves_raised).await?;
-        if let Some(duty) = compacted {
-            duty.put_compaction_key().await?;
+        self.disconnect(name, &standby, leaves_raised).await?;
+        if let Some(task) = compacted {
+            task.put_compaction_key().await?;
         }
-        if let Some(duty) = duty {
-            warnings.extend(duty.remove_own_user().await);
+        if let Some(task) = task {
+            warnings.extend(task.remove_migration_user().await);
         }
         Ok(ClustersResponse { steps, warnings, ..ClustersResponse::default() })
     }
 
     /// Removes the connection and waits until it is gone.
-    async fn forget(
+    async fn disconnect(
         &self,
         name: &str,
         standby: &Standby,
         leaves_raised: bool,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), MigrationError> {
         match standby.stage() {
             Stage::Watched | Stage::Moved => {
                 let remove =
                     Operation::ConnectionRemove(ConnectionRemove { name: name.to_owned() });
-                self.parts.proposer.command(remove).await?;
+                self.deps.proposer.command(remove).await?;
             }
             Stage::Leaving => {}
             _ => {
                 let (version, to) = (standby.version, Stage::Leaving.into());
-                self.parts.set_stage(StageSet { version, to, revision: 0, leaves_raised }).await?;
+                self.deps.set_stage(StageSet { version, to, revision: 0, leaves_raised }).await?;
             }
         }
         let (mut connections, mut leadership) =
-            (self.parts.connections.clone(), self.parts.raft.leadership());
-        let own = self.parts.identity.member;
+            (self.deps.connections.clone(), self.deps.raft.leadership());
+        let self_id = self.deps.identity.member;
         tokio::select! {
-            _ = connections.wait_for(|now| now.named(name).is_none()) => Ok(()),
-            _ = leadership.wait_for(|now| now.leader != Some(own)) => {
-                Err(Rejection::Changed.into())
+            _ = connections.wait_for(|c| c.get(name).is_none()) => Ok(()),
+            _ = leadership.wait_for(|l| l.leader != Some(self_id)) => {
+                Err(Rejection::StageChanged.into())
             }
         }
     }
 
     /// Lifts any write fence left by an earlier request and returns the standby state.
-    async fn unfenced(&self) -> Result<Standby, Trouble> {
-        self.parts.lift_fence().await?;
+    async fn unfence(&self) -> Result<Standby, MigrationError> {
+        self.deps.lift_fence().await?;
         Ok(self.connections().standby.clone())
     }
 
     /// Returns the sync task of `name` if its stage allows a cutover or rollback.
-    async fn standing(&self, name: &str) -> Result<Duty, Trouble> {
-        self.known(name)?;
-        let duty = self.duty(name).ok_or_else(|| Trouble::NoStandby(name.to_owned()))?;
-        match self.unfenced().await?.stage() {
+    async fn ready_task(&self, name: &str) -> Result<SyncTask, MigrationError> {
+        self.require_monitor(name)?;
+        let task =
+            self.sync_task(name).ok_or_else(|| MigrationError::NoStandby(name.to_owned()))?;
+        match self.unfence().await?.stage() {
             Stage::Copying => Err(Rejection::Copying.into()),
-            Stage::Leaving => Err(Rejection::Changed.into()),
-            _ => Ok(duty),
+            Stage::Leaving => Err(Rejection::StageChanged.into()),
+            _ => Ok(task),
         }
     }
 
     /// Runs the preflight checks on a fresh report, and returns the report and a link.
-    async fn unhindered(&self, duty: &Duty) -> Result<(ClusterReport, Link), Trouble> {
-        let post = self.known(&duty.begun.name)?;
-        post.look().await;
-        let report = self.completed(post.told(), "").await?;
+    async fn preflight(&self, task: &SyncTask) -> Result<(ClusterReport, Link), MigrationError> {
+        let monitor = self.require_monitor(&task.standby.name)?;
+        monitor.probe().await;
+        let report = self.fill_report(monitor.snapshot(), "").await?;
         let reason = Some(&report.reason).filter(|reason| !reason.is_empty());
         // A rollback checks conflicts itself.
-        let conflicts = duty.conflicts();
-        match reason.or(report.hindrances.iter().find(|it| !conflicts.contains(it))) {
-            Some(hindrance) => Err(Trouble::Hindered(hindrance.clone())),
-            None if duty.has_prefix() && !duty.begun.stage().follows() => {
-                Ok((report, duty.source.link_to(&self.connections().source_ids()).await?))
+        let conflicts = task.conflicts();
+        match reason.or(report.hindrances.iter().find(|b| !conflicts.contains(b))) {
+            Some(blocker) => Err(MigrationError::Blocked(blocker.clone())),
+            None if task.has_prefix() && !task.standby.stage().is_following() => {
+                Ok((report, task.source.link_to(&self.connections().source_ids()).await?))
             }
-            None => Ok((report, duty.verified_link().await?)),
+            None => Ok((report, task.verified_link().await?)),
         }
     }
 
-    fn known(&self, name: &str) -> Result<Arc<Post>, Trouble> {
-        self.post(name).ok_or_else(|| Trouble::Unknown(name.to_owned()))
+    fn require_monitor(&self, name: &str) -> Result<Arc<SourceMonitor>, MigrationError> {
+        self.monitor(name).ok_or_else(|| MigrationError::NotFound(name.to_owned()))
     }
 
     fn connections(&self) -> Arc<Connections> {
-        self.parts.connections.borrow().clone()
+        self.deps.connections.borrow().clone()
     }
 
     fn client_urls(&self) -> Vec<String> {
-        let members = self.parts.members.borrow();
+        let members = self.deps.members.borrow();
         members.rows.iter().flat_map(|row| row.member.client_ur_ls.clone()).collect()
     }
 }
 
-fn check_prefix(prefix: &str, standby: bool) -> Result<(), Trouble> {
-    let why = if !prefix.is_empty() && !standby {
+fn check_prefix(prefix: &str, standby: bool) -> Result<(), MigrationError> {
+    let reason = if !prefix.is_empty() && !standby {
         "it requires --standby"
     } else if prefix.contains(char::is_control) {
         "it has a control character"
@@ -346,35 +352,35 @@ fn check_prefix(prefix: &str, standby: bool) -> Result<(), Trouble> {
     } else {
         return Ok(());
     };
-    Err(Trouble::BadPrefix(prefix.to_owned(), why))
+    Err(MigrationError::BadPrefix(prefix.to_owned(), reason))
 }
 
 /// Checks that the standby may become independent, and returns whether its revision must be bumped.
-async fn may_leave(duty: &Duty, force: bool) -> Result<bool, Trouble> {
-    let level = async {
-        let apart = duty.now(Freshness::Any).await?.1.apart;
-        if !apart.is_empty() {
-            return Err(Trouble::Apart(apart));
+async fn check_detach(task: &SyncTask, force: bool) -> Result<bool, MigrationError> {
+    let catch_up = async {
+        let reason = task.state(Freshness::Any).await?.1.divergence;
+        if !reason.is_empty() {
+            return Err(MigrationError::Diverged(reason));
         }
         // Fails fast if the source is down.
-        duty.source.link().await?.head().await?;
-        duty.reach(duty.verified_link().await?.head().await?.revision, CATCH_UP_MAX).await
+        task.source.link().await?.head().await?;
+        task.wait_revision(task.verified_link().await?.head().await?.revision, CATCH_UP_MAX).await
     };
-    let level = timeout(CATCH_UP_MAX, level).await;
-    match level.unwrap_or_else(|_| Err(duty.behind("this standby", CATCH_UP_MAX))) {
+    let catch_up = timeout(CATCH_UP_MAX, catch_up).await;
+    match catch_up.unwrap_or_else(|_| Err(task.lag_error("this standby", CATCH_UP_MAX))) {
         Err(_) if force => return Ok(true),
-        Err(trouble) => return Err(Trouble::Unconfirmed(trouble.to_string())),
+        Err(err) => return Err(MigrationError::Unconfirmed(err.to_string())),
         Ok(()) if force => return Ok(false),
         Ok(()) => {}
     }
-    let after = duty.progress.borrow().revision_ago(IN_USE).unwrap_or(duty.begun.moved_at);
-    match duty
-        .passed(Passed { version: 0, after, wants_renewals: false }, DELETION_PATIENCE)
+    let after = task.progress.borrow().revision_ago(IN_USE_WINDOW).unwrap_or(task.standby.moved_at);
+    match task
+        .drain_members(Forwarded { version: 0, after, wants_renewals: false }, DELETE_TIMEOUT)
         .await
         .revisions
         .is_empty()
     {
         true => Ok(false),
-        false => Err(Trouble::InUse(duty.begun.name.clone())),
+        false => Err(MigrationError::InUse(task.standby.name.clone())),
     }
 }

@@ -44,17 +44,17 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use self::fences::Fences;
+use self::fences::FenceAttempts;
 use super::{
-    Parts,
-    error::Trouble,
-    sync::{Duty, compare::Verdict},
+    MigrationDeps,
+    error::MigrationError,
+    sync::{SyncTask, compare::Verdict},
 };
 use crate::{node::Freshness, source_client::Link};
 use base::proto::{
     command::command::Operation,
     connect::{Stage, StageSet},
-    peer::Passed,
+    peer::Forwarded,
 };
 
 /// Maximum time for which writes are paused. Well below their request timeout.
@@ -69,29 +69,29 @@ pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 /// While the source lags, a rollback alternates short fences with brief gaps. A gap admits the
 /// waiting writes but few others, since clients catching up would undo the source's progress.
 const SHORT_FENCE: Duration = Duration::from_millis(500);
-const BETWEEN_FENCES: Duration = Duration::from_millis(50);
+const FENCE_GAP: Duration = Duration::from_millis(50);
 
 /// Attempts at a comparison, which a concurrent compaction can make inconclusive.
 const COMPARISONS_MAX: usize = 3;
 
 /// Retry delay while a lease is expiring on the source.
-const SETTLING: Duration = Duration::from_millis(10);
+const SETTLE_DELAY: Duration = Duration::from_millis(10);
 
 /// The result of a completed cutover or rollback.
-pub(super) struct Switched {
+pub(super) struct CutoverResult {
     /// The last revision written by the previous side.
     pub(super) revision: i64,
     pub(super) waited: Duration,
 }
 
-impl Parts {
-    pub(super) async fn set_stage(&self, set: StageSet) -> Result<(), Trouble> {
+impl MigrationDeps {
+    pub(super) async fn set_stage(&self, set: StageSet) -> Result<(), MigrationError> {
         self.proposer.command(Operation::StageSet(set)).await?;
         Ok(())
     }
 
     /// Aborts any cutover or rollback in progress. The caller must hold the stage lock.
-    pub(super) async fn lift_fence(&self) -> Result<(), Trouble> {
+    pub(super) async fn lift_fence(&self) -> Result<(), MigrationError> {
         let standby = self.connections.borrow().standby.clone();
         if let Some(to) = standby.stage().unfenced() {
             let set = StageSet { version: standby.version, to: to.into(), ..Default::default() };
@@ -102,41 +102,53 @@ impl Parts {
     }
 }
 
-impl Duty {
+impl SyncTask {
     /// Runs the slow checks for a cutover. Returns the revision up to which direct writes are ruled
     /// out.
-    pub(super) async fn check_cutover(&self, link: &Link, quiet: Duration) -> Result<i64, Trouble> {
-        let there = link.head().await?;
-        self.reach_term(&there).await?;
-        self.reach(there.revision, CATCH_UP_MAX).await?;
-        self.require_same(link).await?;
+    pub(super) async fn check_cutover(
+        &self,
+        link: &Link,
+        quiet: Duration,
+    ) -> Result<i64, MigrationError> {
+        let header = link.head().await?;
+        self.reach_term(&header).await?;
+        self.wait_revision(header.revision, CATCH_UP_MAX).await?;
+        self.verify_in_sync(link).await?;
         if self.has_same_users(link).await? != Some(true) {
             self.copy_users(link).await?;
         }
-        self.refuse_large_values().await?;
+        self.check_value_sizes().await?;
         let after = self.revision_ago(quiet).await?;
         let last = self.head();
-        let known =
-            self.passed(Passed { version: 0, after, wants_renewals: false }, DRAIN_MAX).await;
+        let forwarded = self
+            .drain_members(Forwarded { version: 0, after, wants_renewals: false }, DRAIN_MAX)
+            .await;
         let leases = link.leases().await?.into_iter().collect();
-        self.refuse_compacted(after, &known, quiet).await?;
-        self.refuse_strangers((after, last), known, leases).await?;
-        self.refuse_renewals(link, quiet).await?;
+        self.check_compacted(after, &forwarded, quiet).await?;
+        self.check_direct_writes((after, last), forwarded, leases).await?;
+        self.check_renewals(link, quiet).await?;
         Ok(last)
     }
 
     /// Performs the cutover. `checked` is the result of [`SyncTask::check_cutover`].
-    pub(super) async fn cut_over(&self, link: &Link, checked: i64) -> Result<Switched, Trouble> {
-        let level = |version| async move {
-            let known = self
-                .passed(Passed { version, after: checked, wants_renewals: false }, DRAIN_MAX)
+    pub(super) async fn cut_over(
+        &self,
+        link: &Link,
+        checked: i64,
+    ) -> Result<CutoverResult, MigrationError> {
+        let sync = |version| async move {
+            let forwarded = self
+                .drain_members(
+                    Forwarded { version, after: checked, wants_renewals: false },
+                    DRAIN_MAX,
+                )
                 .await;
             let (last, leases) = loop {
                 let before = link.head().await?.revision;
-                let leases = self.find_last_leases(link, known.silent.is_none()).await?;
+                let leases = self.diff_final_leases(link, forwarded.unreachable.is_none()).await?;
                 let (last, users) = tokio::join!(link.head(), self.has_same_users(link));
                 if users? == Some(false) {
-                    return Err(Trouble::UsersChange);
+                    return Err(MigrationError::UsersChanging);
                 }
                 let last = last?;
                 self.check_term(&last)?;
@@ -144,107 +156,111 @@ impl Duty {
                     (last, Some(leases)) if last == before || self.has_prefix() => {
                         break (last, leases);
                     }
-                    _ => sleep(SETTLING).await,
+                    _ => sleep(SETTLE_DELAY).await,
                 }
             };
-            self.reach(last, FENCE_MAX).await?;
-            self.refuse_strangers((checked, last), known, leases.ids.clone()).await?;
-            self.take_leases(leases).await?;
+            self.wait_revision(last, FENCE_MAX).await?;
+            self.check_direct_writes((checked, last), forwarded, leases.ids.clone()).await?;
+            self.apply_leases(leases).await?;
             Ok(last)
         };
-        self.switch((Stage::Fenced, Stage::Moved), FENCE_MAX, level).await
+        self.with_fence((Stage::Fenced, Stage::Moved), FENCE_MAX, sync).await
     }
 
     /// Runs the slow checks for a rollback.
-    pub(super) async fn check_rollback(&self, link: &Link, force: bool) -> Result<(), Trouble> {
-        self.until_replayed(self.head(), CATCH_UP_MAX).await?;
+    pub(super) async fn check_rollback(
+        &self,
+        link: &Link,
+        force: bool,
+    ) -> Result<(), MigrationError> {
+        self.wait_synced(self.head(), CATCH_UP_MAX).await?;
         if !force {
-            self.refuse_shorter_leases(link).await?;
+            self.check_lease_ttls(link).await?;
         }
-        self.require_same(link).await?;
+        self.verify_in_sync(link).await?;
         // Must be last, because the caller ignores its conflict error under `force`.
         self.push_users(link, false).await
     }
 
-    pub(super) async fn roll_back(&self, link: &Link) -> Result<Switched, Trouble> {
-        let mut fences = Fences::default();
+    pub(super) async fn roll_back(&self, link: &Link) -> Result<CutoverResult, MigrationError> {
+        let mut attempts = FenceAttempts::default();
         loop {
-            match self.roll_back_within(link, SHORT_FENCE).await {
-                Err(Trouble::Behind(..)) => {}
-                done => return done,
+            match self.try_roll_back(link, SHORT_FENCE).await {
+                Err(MigrationError::Behind(..)) => {}
+                result => return result,
             }
             let lag = self.head() - self.progress.borrow().confirmed;
-            self.parts.lift_fence().await?;
-            sleep(BETWEEN_FENCES).await;
-            if !fences.go_on(lag) {
-                return self.roll_back_within(link, FENCE_MAX).await;
+            self.deps.lift_fence().await?;
+            sleep(FENCE_GAP).await;
+            if !attempts.should_retry(lag) {
+                return self.try_roll_back(link, FENCE_MAX).await;
             }
         }
     }
 
     /// Attempts a rollback, giving the source `catch_up` to receive its missing revisions.
-    async fn roll_back_within(
+    async fn try_roll_back(
         &self,
         link: &Link,
-        catching_up: Duration,
-    ) -> Result<Switched, Trouble> {
-        let level = |_| async move {
-            let (view, _) = self.now(Freshness::Any).await?;
+        catch_up: Duration,
+    ) -> Result<CutoverResult, MigrationError> {
+        let sync = |_| async move {
+            let (view, _) = self.state(Freshness::Any).await?;
             let (last, users) = (view.keys().revision().get(), view.auth()?);
             drop(view);
-            if !self.are_pushed(users) {
-                return Err(Trouble::UsersChange);
+            if !self.is_auth_pushed(users) {
+                return Err(MigrationError::UsersChanging);
             }
-            self.until_replayed(last, catching_up).await?;
+            self.wait_synced(last, catch_up).await?;
             link.head().await?;
-            let there = link.leases().await?;
+            let remote = link.leases().await?;
             // A client may have been granted a full TTL just before the fence.
-            link.renew(there.clone()).await?;
-            self.push_leases(link, there).await?;
-            self.push_floor(link, last).await?;
+            link.renew(remote.clone()).await?;
+            self.push_leases(link, remote).await?;
+            self.push_compaction(link, last).await?;
             match link.head().await?.revision == last {
                 true => Ok(last),
-                false => Err(Trouble::Uncompared),
+                false => Err(MigrationError::Inconclusive),
             }
         };
-        self.switch((Stage::FencedBack, Stage::Following), FENCE_MAX, level).await
+        self.with_fence((Stage::FencedBack, Stage::Following), FENCE_MAX, sync).await
     }
 
-    async fn require_same(&self, link: &Link) -> Result<(), Trouble> {
+    async fn verify_in_sync(&self, link: &Link) -> Result<(), MigrationError> {
         for _ in 0..COMPARISONS_MAX {
-            if !self.begun.stage().follows() {
+            if !self.standby.stage().is_following() {
                 let confirmed = self.progress.borrow().confirmed;
-                self.push_floor(link, confirmed).await?;
+                self.push_compaction(link, confirmed).await?;
             }
             if self.compare(link, None).await? == Verdict::Same {
                 return Ok(());
             }
         }
-        Err(Trouble::Uncompared)
+        Err(MigrationError::Inconclusive)
     }
 
     /// Raises `fence`, runs `sync` and moves to stage `to`. `sync` receives the fence's stage
     /// version and returns the last revision of both sides. On failure, the supervisor lifts the
     /// fence.
-    pub(super) async fn switch<F: Future<Output = Result<i64, Trouble>>>(
+    pub(super) async fn with_fence<F: Future<Output = Result<i64, MigrationError>>>(
         &self,
         (fence, to): (Stage, Stage),
         limit: Duration,
-        level: impl FnOnce(u64) -> F,
-    ) -> Result<Switched, Trouble> {
-        let begun = Instant::now();
-        let version = self.now(Freshness::Any).await?.1.version;
-        self.parts.set_stage(StageSet { version, to: fence.into(), ..Default::default() }).await?;
-        let version = self.now(Freshness::Any).await?.1.version;
-        let revision = timeout(limit, Box::pin(level(version))).await;
-        let revision = revision.map_err(|_| Trouble::Slow(limit))??;
+        sync: impl FnOnce(u64) -> F,
+    ) -> Result<CutoverResult, MigrationError> {
+        let start = Instant::now();
+        let version = self.state(Freshness::Any).await?.1.version;
+        self.deps.set_stage(StageSet { version, to: fence.into(), ..Default::default() }).await?;
+        let version = self.state(Freshness::Any).await?.1.version;
+        let revision = timeout(limit, Box::pin(sync(version))).await;
+        let revision = revision.map_err(|_| MigrationError::FenceTimeout(limit))??;
         let set = StageSet { version, to: to.into(), revision, leaves_raised: false };
-        self.parts.set_stage(set).await?;
-        let (name, waited) = (&self.begun.name, begun.elapsed());
+        self.deps.set_stage(set).await?;
+        let (name, waited) = (&self.standby.name, start.elapsed());
         match to {
             Stage::Moved => info!(name, revision, ?waited, "cut over from source cluster"),
             _ => info!(name, revision, ?waited, "rolled back to source cluster"),
         }
-        Ok(Switched { revision, waited })
+        Ok(CutoverResult { revision, waited })
     }
 }

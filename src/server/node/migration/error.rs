@@ -7,15 +7,15 @@ use crate::{
 };
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Trouble {
+pub(super) enum MigrationError {
     #[error("{0}")]
     Source(#[from] source_client::Error),
     #[error("{0}")]
-    Here(Error),
+    Local(Error),
     #[error("{0}")]
     Connection(#[from] migration::Rejection),
     #[error("{0}")]
-    Panicked(#[from] base::panics::Panicked),
+    Panicked(#[from] base::panics::PanicError),
     #[error("this Orrery has an alarm, and accepts no more data; see etcdctl alarm list")]
     Alarm,
     #[error("cannot receive a snapshot: {0}")]
@@ -29,33 +29,33 @@ pub(super) enum Trouble {
     Gap,
     /// The two clusters have different histories.
     #[error("{0}")]
-    Apart(String),
+    Diverged(String),
     #[error("the two sides could not be compared; try again")]
-    Uncompared,
+    Inconclusive,
     #[error("{0} has not caught up within {1:?}{2}")]
     Behind(&'static str, Duration, String),
     #[error("this cluster has the source's id and has not reached its term {0} yet; try again")]
     Term(u64),
     #[error("users or roles are being changed; try again")]
-    UsersChange,
+    UsersChanging,
     #[error(
         "users or roles have changed since the cutover, and etcd 3.4 does not accept password hashes"
     )]
-    UsersUntold,
+    HashesUnsupported,
     #[error("{0}")]
-    Hindered(String),
+    Blocked(String),
     #[error("{0}; if those clients have been moved, try again after --quiet-for")]
-    Strangers(String),
+    DirectWrites(String),
     #[error("--quiet-for cannot be verified: {0}")]
-    Unobserved(String),
+    QuietUnverified(String),
     #[error("{0}; a rollback would overwrite that, and needs --force")]
-    Overwrites(String),
+    Conflict(String),
     #[error(
         "member {0} of this cluster is unresponsive, so the writes that it forwarded are unknown"
     )]
-    Silent(String),
+    MemberDown(String),
     #[error("aborted after {0:?}; writes continue on the original cluster")]
-    Slow(Duration),
+    FenceTimeout(Duration),
     #[error("invalid name {0:?}: use up to 63 letters, digits, dots, hyphens and underscores")]
     BadName(String),
     #[error("invalid prefix {0:?}: {1}")]
@@ -67,15 +67,15 @@ pub(super) enum Trouble {
     #[error(
         "clients write other keys of {0} through this cluster, and would lose access to them; point them at the source, or use --force"
     )]
-    Forwards(String),
+    StillForwarding(String),
     #[error("no cluster is connected as {0}")]
-    Unknown(String),
+    NotFound(String),
     #[error(
         "{0} is the name of another cluster; delete that connection, or replace it with --force"
     )]
     NameTaken(String),
     #[error("these endpoints are this cluster's own")]
-    Itself,
+    SameCluster,
     #[error("{0} is only monitored; connect it with --standby first")]
     NoStandby(String),
     #[error("another operation on this connection is in progress")]
@@ -92,28 +92,30 @@ pub(super) enum Trouble {
     Unconfirmed(String),
 }
 
-impl From<Error> for Trouble {
-    fn from(error: Error) -> Trouble {
+impl From<Error> for MigrationError {
+    fn from(error: Error) -> MigrationError {
         match error {
-            Error::Rejected(Rejection::NoSpace | Rejection::Corrupt) => Trouble::Alarm,
-            Error::Rejected(Rejection::Connection(differs @ migration::Rejection::Differs(_))) => {
-                Trouble::Apart(differs.to_string())
+            Error::Rejected(Rejection::NoSpace | Rejection::Corrupt) => MigrationError::Alarm,
+            Error::Rejected(Rejection::Connection(
+                diff @ migration::Rejection::RevisionMismatch(_),
+            )) => MigrationError::Diverged(diff.to_string()),
+            Error::Rejected(Rejection::Connection(rejection)) => {
+                MigrationError::Connection(rejection)
             }
-            Error::Rejected(Rejection::Connection(rejection)) => Trouble::Connection(rejection),
-            Error::UnknownToSome => Trouble::OldMembers,
-            error => Trouble::Here(error),
+            Error::UnsupportedByPeers => MigrationError::OldMembers,
+            error => MigrationError::Local(error),
         }
     }
 }
 
-impl From<storage::Error> for Trouble {
-    fn from(error: storage::Error) -> Trouble {
-        Trouble::Here(error.into())
+impl From<storage::Error> for MigrationError {
+    fn from(error: storage::Error) -> MigrationError {
+        MigrationError::Local(error.into())
     }
 }
 
-impl From<mvcc::Error> for Trouble {
-    fn from(error: mvcc::Error) -> Trouble {
-        Trouble::Here(error.into())
+impl From<mvcc::Error> for MigrationError {
+    fn from(error: mvcc::Error) -> MigrationError {
+        MigrationError::Local(error.into())
     }
 }

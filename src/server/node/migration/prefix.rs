@@ -13,8 +13,8 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::{
-    error::Trouble,
-    sync::{Duty, compare::Verdict},
+    error::MigrationError,
+    sync::{SyncTask, compare::Verdict},
 };
 use crate::{
     migration::prefix::bounds,
@@ -31,7 +31,7 @@ use base::proto::{
 };
 
 /// Interval between polls of the source.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Page size when comparing keys with their values.
 const PAGE_KEYS: i64 = 500;
@@ -40,100 +40,105 @@ const PAGE_KEYS: i64 = 500;
 struct Comparison {
     /// Request template, without key range or revision.
     page: RangeRequest,
-    revision_here: i64,
-    revision_there: i64,
+    local_rev: i64,
+    source_rev: i64,
     /// Keys modified after this revision count as different, whatever their content.
-    alike_until: i64,
+    shared_rev: i64,
 }
 
-impl Duty {
+impl SyncTask {
     pub(super) fn has_prefix(&self) -> bool {
-        !self.begun.prefix.is_empty()
+        !self.standby.prefix.is_empty()
     }
 
     /// Runs after cutover. Mirrors the source's users, and on each source compaction compacts up to
     /// the local revision at the previous one.
-    pub(super) async fn keep_beside(&self) -> Result<Infallible, Trouble> {
-        let ids = self.parts.connections.borrow().source_ids();
+    pub(super) async fn run_after_prefix_cutover(&self) -> Result<Infallible, MigrationError> {
+        let ids = self.deps.connections.borrow().source_ids();
         let link = self.source.link_to(&ids).await?;
         tokio::select! {
-            ended = self.take_users_and_floors(&link) => ended,
-            ended = self.keep_finding_conflicts(&link) => ended,
+            result = self.follow_metadata(&link) => result,
+            result = self.conflict_loop(&link) => result,
         }
     }
 
-    async fn take_users_and_floors(&self, link: &Link) -> Result<Infallible, Trouble> {
-        let (mut floor, mut head_then) = (link.floor_above(1).await?.unwrap_or(1), None);
+    async fn follow_metadata(&self, link: &Link) -> Result<Infallible, MigrationError> {
+        let (mut compact, mut prev_head) = (link.compact_rev_above(1).await?.unwrap_or(1), None);
         loop {
             link.check_usable()?;
             if self.has_same_users(link).await? == Some(false) {
                 if self.has_older_users(link).await? {
-                    let why =
+                    let reason =
                         "the source has reverted to older users and roles, which are not copied";
-                    return Err(Trouble::Hindered(why.to_owned()));
+                    return Err(MigrationError::Blocked(reason.to_owned()));
                 }
                 self.copy_users(link).await?;
             }
-            if let Some(higher) = link.floor_above(floor).await? {
-                floor = higher;
-                if let Some(revision) = head_then.replace(self.head()) {
+            if let Some(higher) = link.compact_rev_above(compact).await? {
+                compact = higher;
+                if let Some(revision) = prev_head.replace(self.head()) {
                     let compaction = CompactionRequest { revision, physical: false };
-                    match self.parts.proposer.propose(&Caller::default(), compaction).await {
+                    match self.deps.proposer.propose(&Caller::default(), compaction).await {
                         Ok(_) | Err(Error::Rejected(Rejection::Compacted(_))) => {}
                         Err(error) => return Err(error.into()),
                     }
                 }
             }
-            self.untroubled();
-            sleep(LOOK).await;
+            self.clear_error();
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Compares the migrated keys by reading both sides. Used where HashKV cannot be: for a prefix,
     /// or if the compact revisions differ.
-    pub(super) async fn compare_keys(&self, link: &Link, at: i64) -> Result<Verdict, Trouble> {
+    pub(super) async fn compare_keys(
+        &self,
+        link: &Link,
+        at: i64,
+    ) -> Result<Verdict, MigrationError> {
         let page = RangeRequest { limit: PAGE_KEYS, ..RangeRequest::default() };
-        let asked = Comparison { page, revision_here: at, revision_there: at, alike_until: at };
-        match self.differing(link, asked).await?.as_deref() {
+        let params = Comparison { page, local_rev: at, source_rev: at, shared_rev: at };
+        match self.diff_keys(link, params).await?.as_deref() {
             None => Ok(Verdict::Unknown),
             Some([]) => Ok(Verdict::Same),
-            Some([key, ..]) => {
-                Err(Trouble::Apart(format!("{} differs at revision {at}", key.escape_ascii())))
-            }
+            Some([key, ..]) => Err(MigrationError::Diverged(format!(
+                "{} differs at revision {at}",
+                key.escape_ascii()
+            ))),
         }
     }
 
     /// Returns the sorted keys that differ or exist on only one side, or `None` if either side has
     /// compacted the requested revision.
-    async fn differing(
+    async fn diff_keys(
         &self,
         link: &Link,
-        asked: Comparison,
-    ) -> Result<Option<Vec<Bytes>>, Trouble> {
+        params: Comparison,
+    ) -> Result<Option<Vec<Bytes>>, MigrationError> {
         let (key, range_end) = match self.has_prefix() {
-            true => bounds(&self.begun.prefix),
+            true => bounds(&self.standby.prefix),
             false => ("\0".into(), "\0".into()),
         };
-        let (mut page, mut found) = (RangeRequest { key, range_end, ..asked.page }, Vec::new());
+        let (mut page, mut diff) = (RangeRequest { key, range_end, ..params.page }, Vec::new());
         loop {
             let at = |revision| RangeRequest { revision, serializable: true, ..page.clone() };
-            let (view, ours) = (self.now(Freshness::Any).await?.0, at(asked.revision_here));
-            let here = off_thread(move || view.keys().range(&ours));
-            let (here, there) = match tokio::join!(here, link.call(at(asked.revision_there))) {
+            let (view, req) = (self.state(Freshness::Any).await?.0, at(params.local_rev));
+            let local = off_thread(move || view.keys().range(&req));
+            let (local, remote) = match tokio::join!(local, link.call(at(params.source_rev))) {
                 (Err(mvcc::Error::Compacted(_)), _) => return Ok(None),
                 (_, Err(error)) if error.is_compacted() => return Ok(None),
-                (here, there) => (here?, there?),
+                (local, remote) => (local?, remote?),
             };
-            let is_alike = |here: &KeyValue, there: &KeyValue| match page.keys_only {
+            let is_equal = |local: &KeyValue, remote: &KeyValue| match page.keys_only {
                 // The other fields of a keys-only response vary between etcd versions.
-                true => here.mod_revision == there.mod_revision,
-                false => here == there,
-            } && here.mod_revision <= asked.alike_until;
-            match compare_pages([here, there], is_alike, &mut found) {
+                true => local.mod_revision == remote.mod_revision,
+                false => local == remote,
+            } && local.mod_revision <= params.shared_rev;
+            match compare_pages([local, remote], is_equal, &mut diff) {
                 // When comparing values, one difference is enough.
-                Some(_) if !page.keys_only && !found.is_empty() => return Ok(Some(found)),
+                Some(_) if !page.keys_only && !diff.is_empty() => return Ok(Some(diff)),
                 Some(last) => page.key = [&last[..], &[0]].concat().into(),
-                None => return Ok(Some(found)),
+                None => return Ok(Some(diff)),
             }
         }
     }
@@ -142,16 +147,16 @@ impl Duty {
     /// later disappears.
     pub(super) async fn may_have_compaction_key(&self) -> bool {
         let read = RangeRequest { key: COMPACTION_KEY.into(), ..RangeRequest::default() };
-        let found = async { self.source.link().await?.call(read).await };
-        self.has_prefix() && !found.await.is_ok_and(|found| found.count == 0)
+        let resp = async { self.source.link().await?.call(read).await };
+        self.has_prefix() && !resp.await.is_ok_and(|resp| resp.count == 0)
     }
 
     /// Creates the compaction key in a newly independent cluster, with the value for "never
     /// compacted".
-    pub(super) async fn put_compaction_key(&self) -> Result<(), Trouble> {
+    pub(super) async fn put_compaction_key(&self) -> Result<(), MigrationError> {
         let put =
             PutRequest { key: COMPACTION_KEY.into(), value: "0".into(), ..Default::default() };
-        Ok(self.parts.proposer.command(Operation::Put(put)).await.map(drop)?)
+        Ok(self.deps.proposer.command(Operation::Put(put)).await.map(drop)?)
     }
 }
 
@@ -159,8 +164,8 @@ impl Duty {
 /// range, or `None` if there are no more pages.
 fn compare_pages(
     pages: [RangeResponse; 2],
-    is_alike: impl Fn(&KeyValue, &KeyValue) -> bool,
-    found: &mut Vec<Bytes>,
+    is_equal: impl Fn(&KeyValue, &KeyValue) -> bool,
+    diff: &mut Vec<Bytes>,
 ) -> Option<Bytes> {
     let ends = pages.iter().filter(|page| page.more).filter_map(|page| page.kvs.last());
     let last = ends.map(|kv| kv.key.clone()).min();
@@ -170,9 +175,9 @@ fn compare_pages(
             both.entry(&kv.key).or_default()[side] = Some(kv);
         }
     }
-    both.retain(|_, [here, there]| !here.zip(*there).is_some_and(|(a, b)| is_alike(a, b)));
+    both.retain(|_, [local, remote]| !local.zip(*remote).is_some_and(|(a, b)| is_equal(a, b)));
     // Copy the keys so that they do not pin whole pages in memory.
-    found.extend(both.into_keys().map(|key| Bytes::copy_from_slice(key)));
+    diff.extend(both.into_keys().map(|key| Bytes::copy_from_slice(key)));
     last
 }
 
@@ -191,14 +196,14 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_compared_as_far_as_both_reach() {
-        let compared = |here, there| {
-            let mut found = Vec::new();
-            let last = compare_pages([here, there], KeyValue::eq, &mut found);
-            (String::from_utf8(found.concat()).unwrap(), last)
+    fn compares_only_range_covered_by_both_pages() {
+        let compare = |local, remote| {
+            let mut diff = Vec::new();
+            let last = compare_pages([local, remote], KeyValue::eq, &mut diff);
+            (String::from_utf8(diff.concat()).unwrap(), last)
         };
-        assert_eq!(compared(page("abd", false), page("aBc", false)), ("bcd".to_owned(), None));
-        assert_eq!(compared(page("acf", true), page("abc", true)), ("b".into(), Some("c".into())));
-        assert_eq!(compared(page("ab", true), page("", false)), ("ab".into(), Some("b".into())));
+        assert_eq!(compare(page("abd", false), page("aBc", false)), ("bcd".to_owned(), None));
+        assert_eq!(compare(page("acf", true), page("abc", true)), ("b".into(), Some("c".into())));
+        assert_eq!(compare(page("ab", true), page("", false)), ("ab".into(), Some("b".into())));
     }
 }

@@ -22,33 +22,33 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::sync::Duty;
+use super::sync::SyncTask;
 
 /// Time for which a divergence must persist. A spurious mismatch is rechecked within it.
-const SETTLE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Timeout for the rebuild binary.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Delay after an attempt. It doubles each time, since whatever writes to the source may continue.
-const PAUSE: Duration = Duration::from_secs(10);
-const PAUSE_MAX: Duration = Duration::from_secs(3600);
+const BACKOFF: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
 /// Trailing bytes of the binary's output that are included in an error.
 const OUTPUT_BYTES: u64 = 500;
 
 /// Rebuild configuration from the member's flags.
-pub(crate) struct Rebuild {
-    pub(crate) program: PathBuf,
+pub(crate) struct RebuildConfig {
+    pub(crate) binary: PathBuf,
     /// Directory for the temporary snapshot.
     pub(crate) dir: PathBuf,
 }
 
 /// Kills a process group on drop unless disarmed, so that it cannot overlap with the next leader's
 /// rebuild.
-struct Group(Option<Pid>);
+struct KillOnDrop(Option<Pid>);
 
-impl Drop for Group {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             // The group may already have exited.
@@ -57,47 +57,52 @@ impl Drop for Group {
     }
 }
 
-impl Duty {
+impl SyncTask {
     /// Rebuilds the source whenever it diverges. Returns immediately if no binary is configured.
-    pub(super) async fn keep_rebuilding(&self) {
-        let Some(rebuild) = &self.parts.rebuild else { return };
-        let (mut connections, mut pause) = (self.parts.connections.clone(), PAUSE);
-        while connections.wait_for(|now| !now.standby.apart.is_empty()).await.is_ok() {
-            sleep(SETTLE).await;
-            let (name, reason) = (&self.begun.name, connections.borrow().standby.apart.clone());
-            let has_more = self.progress.borrow().foreign.is_some();
-            if reason.is_empty() || has_more || self.examine().await.is_some() {
+    pub(super) async fn rebuild_loop(&self) {
+        let Some(rebuild) = &self.deps.rebuild else { return };
+        let (mut connections, mut pause) = (self.deps.connections.clone(), BACKOFF);
+        while connections.wait_for(|c| !c.standby.divergence.is_empty()).await.is_ok() {
+            sleep(GRACE_PERIOD).await;
+            let (name, reason) =
+                (&self.standby.name, connections.borrow().standby.divergence.clone());
+            let has_writes = self.progress.borrow().foreign.is_some();
+            if reason.is_empty() || has_writes || self.assess_loss().await.is_some() {
                 continue;
             }
             warn!(name, reason, "rebuilding source cluster");
             self.progress.send_modify(|progress| progress.is_rebuilding = true);
-            let trouble = self.rebuild(rebuild, &reason).await.err().map(|it| it.to_string());
-            match &trouble {
+            let failure = self.rebuild(rebuild, &reason).await.err().map(|e| e.to_string());
+            match &failure {
                 None => {
                     info!(name, "rebuilt source cluster");
-                    let in_step = connections.wait_for(|now| now.standby.apart.is_empty());
+                    let in_sync = connections.wait_for(|c| c.standby.divergence.is_empty());
                     // On timeout, the standby state still reports the divergence.
-                    drop(timeout(PAUSE, in_step).await);
+                    drop(timeout(BACKOFF, in_sync).await);
                 }
                 Some(error) => warn!(name, error, ?pause, "failed to rebuild source cluster"),
             }
-            self.progress.send_modify(|it| (it.is_rebuilding, it.not_rebuilt) = (false, trouble));
+            self.progress.send_modify(|p| (p.is_rebuilding, p.rebuild_error) = (false, failure));
             sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
-    async fn rebuild(&self, Rebuild { program, dir }: &Rebuild, reason: &str) -> io::Result<()> {
+    async fn rebuild(
+        &self,
+        RebuildConfig { binary, dir }: &RebuildConfig,
+        reason: &str,
+    ) -> io::Result<()> {
         fs::create_dir_all(dir)?;
         // Overwrites any file left by an earlier leadership.
         let file = std::path::absolute(dir.join("source.db"))?;
-        let urls: Vec<String> = self.source.links().iter().map(|it| it.url().to_string()).collect();
-        let mut command = Command::new(program);
-        command.arg(&file).env("ORRERY_SOURCE", &self.begun.name).env("ORRERY_REASON", reason);
+        let urls: Vec<String> = self.source.links().iter().map(|l| l.url().to_string()).collect();
+        let mut command = Command::new(binary);
+        command.arg(&file).env("ORRERY_SOURCE", &self.standby.name).env("ORRERY_REASON", reason);
         command.env("ORRERY_SOURCE_ENDPOINTS", urls.join(","));
-        let outcome = match self.parts.saver.save_as(file.clone()).await {
+        let outcome = match self.deps.exporter.save_as(file.clone()).await {
             // Recheck for direct writes, since saving can take minutes.
-            Ok(()) => match self.examine().await {
+            Ok(()) => match self.assess_loss().await {
                 None => run(command, dir).await,
                 Some(loss) => Err(io::Error::other(loss)),
             },
@@ -114,16 +119,16 @@ async fn run(mut command: Command, dir: &Path) -> io::Result<()> {
     let mut output = tempfile::tempfile_in(dir)?;
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?);
     let mut child = command.process_group(0).spawn()?;
-    let mut group = Group(child.id().map(|id| Pid::from_raw(id.cast_signed())));
-    let ended = timeout(TIMEOUT, child.wait()).await;
-    let status = ended.map_err(|_| io::Error::other(format!("timed out after {TIMEOUT:?}")))??;
+    let mut group = KillOnDrop(child.id().map(|id| Pid::from_raw(id.cast_signed())));
+    let exit = timeout(TIMEOUT, child.wait()).await;
+    let status = exit.map_err(|_| io::Error::other(format!("timed out after {TIMEOUT:?}")))??;
     group.0 = None;
     if status.success() {
         return Ok(());
     }
-    let mut end = Vec::new();
+    let mut tail = Vec::new();
     output.seek(io::SeekFrom::Start(output.metadata()?.len().saturating_sub(OUTPUT_BYTES)))?;
-    output.take(OUTPUT_BYTES).read_to_end(&mut end)?;
-    let end = String::from_utf8_lossy(&end).replace(char::is_control, " ");
-    Err(io::Error::other(format!("{status}: {}", end.trim())))
+    output.take(OUTPUT_BYTES).read_to_end(&mut tail)?;
+    let tail = String::from_utf8_lossy(&tail).replace(char::is_control, " ");
+    Err(io::Error::other(format!("{status}: {}", tail.trim())))
 }

@@ -12,18 +12,18 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 pub(super) use batch_size::{CHAIN_MAX, ROUND_MAX};
-pub(super) use txns::{changed_at, count_of};
+pub(super) use txns::{mod_revision_is, to_i64};
 
-use self::batch_size::Pace;
+use self::batch_size::Pacer;
 use super::{
-    error::Trouble,
-    sync::{Duty, leases},
+    error::MigrationError,
+    sync::{SyncTask, leases},
 };
 use crate::{
     node::Freshness,
     source_client::{self, Link},
     state_machine::View,
-    storage::{ahead_if, off_thread},
+    storage::{no_yield_if, off_thread},
 };
 use base::{
     proto::{
@@ -35,199 +35,210 @@ use base::{
 
 /// Time for which revisions are batched into a round, unless it fills sooner. A round's fixed cost
 /// on the source, an fsync per member, equals that of about 10 revisions.
-const GATHERING: Duration = Duration::from_millis(50);
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// Interval between polls of the source, and timeout of each wait for a new revision.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The outcome of a round.
 #[derive(Default)]
-struct Sent {
+struct RoundResult {
     /// Number of revisions created on the source.
-    made: usize,
+    applied: usize,
     lacks_lease: bool,
     /// Set if a request exceeded the source's limits.
-    too_much: Option<source_client::Error>,
+    too_large: Option<source_client::Error>,
 }
 
-impl Duty {
-    pub(super) async fn replay(&self) -> Result<Infallible, Trouble> {
-        let id = self.parts.connections.borrow().standby.cluster_id;
+impl SyncTask {
+    pub(super) async fn reverse_sync(&self) -> Result<Infallible, MigrationError> {
+        let id = self.deps.connections.borrow().standby.cluster_id;
         let link = self.source.link_preferring(id).await?;
-        let there = link.head().await?;
+        let header = link.head().await?;
         // Read after the source's revision: another leader may have synced more than is applied
         // locally.
-        let (view, standby) = self.now(Freshness::Linearizable).await?;
-        check_level(&view, there.revision)?;
+        let (view, standby) = self.state(Freshness::Linearizable).await?;
+        check_syncable(&view, header.revision)?;
         drop(view);
-        if !link.is_verified() || there.revision != standby.moved_at {
-            Box::pin(self.verify_replayed(&link, &there, &standby)).await?;
+        if !link.is_verified() || header.revision != standby.moved_at {
+            Box::pin(self.verify_after_cutover(&link, &header, &standby)).await?;
         }
-        self.progress.send_modify(|it| (it.foreign, it.is_examined) = (None, false));
-        self.note_replayed(there.revision);
-        self.untroubled();
+        self.progress.send_modify(|p| (p.foreign, p.is_examined) = (None, false));
+        self.record_synced(header.revision);
+        self.clear_error();
         tokio::select! {
-            ended = self.repeat(&link, there.revision) => ended,
-            ended = self.keep_pushing(&link) => ended,
-            ended = self.keep_comparing(&link) => ended,
-            ended = self.keep_noting(&link) => ended,
+            result = self.sync_loop(&link, header.revision) => result,
+            result = self.push_loop(&link) => result,
+            result = self.compare_loop(&link) => result,
+            result = self.position_loop(&link) => result,
         }
     }
 
     /// Sends all revisions after `done` to the source.
-    async fn repeat(&self, link: &Link, mut done: i64) -> Result<Infallible, Trouble> {
-        let (mut pace, mut begun) = (Pace::default(), Instant::now());
+    async fn sync_loop(&self, link: &Link, mut done: i64) -> Result<Infallible, MigrationError> {
+        let (mut pacer, mut start) = (Pacer::default(), Instant::now());
         loop {
-            if self.reach(done + 1, LOOK).await.is_err() {
+            if self.wait_revision(done + 1, POLL_INTERVAL).await.is_err() {
                 continue;
             }
             // Do not batch under a write fence: no more revisions come, and writes are waiting.
-            if self.parts.connections.borrow().standby.stage() == Stage::Moved {
-                let left = GATHERING.saturating_sub(begun.elapsed());
-                let _ = self.reach(done + count_of(pace.round), left).await;
+            if self.deps.connections.borrow().standby.stage() == Stage::Moved {
+                let left = BATCH_DELAY.saturating_sub(start.elapsed());
+                let _ = self.wait_revision(done + to_i64(pacer.round), left).await;
             }
-            begun = Instant::now();
-            let (view, _) = self.now(Freshness::Any).await?;
-            check_level(&view, done)?;
+            start = Instant::now();
+            let (view, _) = self.state(Freshness::Any).await?;
+            check_syncable(&view, done)?;
             let round =
-                off_thread(move || ahead_if(true, || txns::after(&view, done, pace))).await?;
-            self.fence_unanswered(link, &round.deleted, done).await?;
-            let asked = round.chains.len();
+                off_thread(move || no_yield_if(true, || txns::next_round(&view, done, pacer)))
+                    .await?;
+            self.fence_in_doubt(link, &round.deleted, done).await?;
+            let sent = round.chains.len();
             let calls = round
                 .chains
                 .into_iter()
                 .map(|chain| async move { Ok((link.call(chain.txn).await?, chain.last)) });
-            let sent = Sent::of(join_all(calls).await, done)?;
-            done += count_of(sent.made);
-            match sent.too_much {
-                Some(_) if asked == 1 => {
-                    self.grant_named(link, round.leases).await?;
-                    Box::pin(self.repeat_oversized(link, done + 1)).await?;
-                    (done, pace) = (done + 1, Pace::default());
+            let result = RoundResult::new(join_all(calls).await, done)?;
+            done += to_i64(result.applied);
+            match result.too_large {
+                Some(_) if sent == 1 => {
+                    self.grant_leases(link, round.leases).await?;
+                    Box::pin(self.sync_oversized(link, done + 1)).await?;
+                    (done, pacer) = (done + 1, Pacer::default());
                 }
-                Some(_) => pace.refused(asked),
-                None if sent.lacks_lease => self.grant_named(link, round.leases).await?,
-                None => pace.answered(asked, sent.made),
+                Some(_) => pacer.on_too_large(sent),
+                None if result.lacks_lease => self.grant_leases(link, round.leases).await?,
+                None => pacer.on_round(sent, result.applied),
             }
-            self.note_replayed(done);
+            self.record_synced(done);
         }
     }
 
-    fn note_replayed(&self, revision: i64) {
-        self.progress.send_modify(|now| {
-            (now.replayed, now.confirmed, now.common) = (Some(revision), revision, revision)
+    fn record_synced(&self, revision: i64) {
+        self.progress.send_modify(|p| {
+            (p.synced, p.confirmed, p.common) = (Some(revision), revision, revision)
         });
     }
 
-    async fn grant_named(&self, link: &Link, ids: BTreeSet<LeaseId>) -> Result<(), Trouble> {
-        let (view, _) = self.now(Freshness::Any).await?;
-        let mut named = Vec::new();
+    async fn grant_leases(
+        &self,
+        link: &Link,
+        ids: BTreeSet<LeaseId>,
+    ) -> Result<(), MigrationError> {
+        let (view, _) = self.state(Freshness::Any).await?;
+        let mut grants = Vec::new();
         for id in ids {
-            named
-                .push((id.get(), view.lease(id)?.map_or(leases::ENDED_TTL_SECS, |it| it.ttl_secs)));
+            grants
+                .push((id.get(), view.lease(id)?.map_or(leases::EXPIRED_TTL_SECS, |l| l.ttl_secs)));
         }
-        Ok(leases::grant(link, named).await?)
+        Ok(leases::grant(link, grants).await?)
     }
 
     /// Pushes compactions and users to the source, and checks that it has no revisions of its own.
-    async fn keep_pushing(&self, link: &Link) -> Result<Infallible, Trouble> {
+    async fn push_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
         loop {
             link.check_usable()?;
             let (at, revision) = (Instant::now(), link.head().await?.revision);
-            self.note_look(at, revision);
-            let (view, _) = self.now(Freshness::Linearizable).await?;
-            check_level(&view, revision)?;
+            self.record_poll(at, revision);
+            let (view, _) = self.state(Freshness::Linearizable).await?;
+            check_syncable(&view, revision)?;
             drop(view);
             // Never compact beyond the synced revision, which would hide direct writes.
             let confirmed = self.progress.borrow().confirmed;
-            self.push_floor(link, confirmed).await?;
+            self.push_compaction(link, confirmed).await?;
             // Not fatal for revision sync. A rollback retries and reports the error.
-            if let Err(trouble) = self.push_users(link, false).await {
-                debug!(%trouble, "failed to push users to source cluster");
+            if let Err(err) = self.push_users(link, false).await {
+                debug!(trouble = %err, "failed to push users to source cluster");
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Compacts the source to the local compact revision, unless that is above `revision`.
-    pub(super) async fn push_floor(&self, link: &Link, revision: i64) -> Result<(), Trouble> {
-        let floor = self.now(Freshness::Any).await?.0.keys().floor().map_or(0, Revision::get);
-        if floor <= self.progress.borrow().floor_there || floor > revision {
+    pub(super) async fn push_compaction(
+        &self,
+        link: &Link,
+        revision: i64,
+    ) -> Result<(), MigrationError> {
+        let compact =
+            self.state(Freshness::Any).await?.0.keys().compact_rev().map_or(0, Revision::get);
+        if compact <= self.progress.borrow().pushed_compact || compact > revision {
             return Ok(());
         }
-        match link.call(CompactionRequest { revision: floor, physical: false }).await {
+        match link.call(CompactionRequest { revision: compact, physical: false }).await {
             Err(error) if !error.is_compacted() => return Err(error.into()),
-            Ok(_) | Err(_) => self.progress.send_modify(|progress| progress.floor_there = floor),
+            Ok(_) | Err(_) => {
+                self.progress.send_modify(|progress| progress.pushed_compact = compact)
+            }
         }
         Ok(())
     }
 
     /// Waits until `revision` is synced to the source.
-    pub(super) async fn until_replayed(
+    pub(super) async fn wait_synced(
         &self,
         revision: i64,
         limit: Duration,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), MigrationError> {
         let mut progress = self.progress.subscribe();
-        let replayed =
-            async { progress.wait_for(|now| now.replayed >= Some(revision)).await.is_ok() };
-        timeout(limit, replayed).await.map(drop).map_err(|_| self.behind("the source", limit))
+        let synced = async { progress.wait_for(|p| p.synced >= Some(revision)).await.is_ok() };
+        timeout(limit, synced).await.map(drop).map_err(|_| self.lag_error("the source", limit))
     }
 }
 
 /// Checks that a source at `revision` can be caught up from the local history.
-fn check_level(view: &View, revision: i64) -> Result<(), Trouble> {
-    let (head, floor) =
-        (view.keys().revision().get(), view.keys().floor().map_or(0, Revision::get));
+fn check_syncable(view: &View, revision: i64) -> Result<(), MigrationError> {
+    let (head, compact) =
+        (view.keys().revision().get(), view.keys().compact_rev().map_or(0, Revision::get));
     if revision > head {
-        return Err(of_its_own(head + 1));
+        return Err(diverged_at(head + 1));
     }
-    if revision < floor {
-        let why = format!("it is at revision {revision}, and later ones are compacted here");
-        return Err(Trouble::Apart(why));
+    if revision < compact {
+        let msg = format!("it is at revision {revision}, and later ones are compacted here");
+        return Err(MigrationError::Diverged(msg));
     }
     Ok(())
 }
 
-fn of_its_own(from: i64) -> Trouble {
-    Trouble::Apart(format!(
+fn diverged_at(from: i64) -> MigrationError {
+    MigrationError::Diverged(format!(
         "it has revisions of its own, from {from} on at the latest: a client has written there, \
          or a lease has expired there"
     ))
 }
 
-impl Sent {
+impl RoundResult {
     /// Summarizes a round that started after revision `before`. Each response is paired with the
     /// last revision of its chain.
-    fn of(
-        answers: Vec<Result<(TxnResponse, i64), source_client::Error>>,
+    fn new(
+        responses: Vec<Result<(TxnResponse, i64), source_client::Error>>,
         before: i64,
-    ) -> Result<Sent, Trouble> {
-        let (mut sent, mut newest) = (Sent::default(), before);
-        for answer in answers {
-            match answer {
-                Err(error) if error.lacks_lease() => sent.lacks_lease = true,
+    ) -> Result<RoundResult, MigrationError> {
+        let (mut result, mut newest) = (RoundResult::default(), before);
+        for resp in responses {
+            match resp {
+                Err(error) if error.is_lease_not_found() => result.lacks_lease = true,
                 Err(error) if error.exceeds_limits() => {
-                    sent.too_much = Some(error);
+                    result.too_large = Some(error);
                 }
                 Err(error) => return Err(error.into()),
-                Ok((answer, last)) => {
-                    let there = answer.header.unwrap_or_default().revision;
-                    match txns::made(&answer, last) {
-                        Some(due) if due != there => return Err(of_its_own(due)),
-                        Some(_) => sent.made += 1,
+                Ok((resp, last)) => {
+                    let actual = resp.header.unwrap_or_default().revision;
+                    match txns::applied_revision(&resp, last) {
+                        Some(due) if due != actual => return Err(diverged_at(due)),
+                        Some(_) => result.applied += 1,
                         None => {}
                     }
-                    newest = newest.max(there);
+                    newest = newest.max(actual);
                 }
             }
         }
         // A previous leader's round may have got there first, so force a comparison.
-        let is_stuck = sent.made == 0 && !sent.lacks_lease && sent.too_much.is_none();
-        if is_stuck || newest != before + count_of(sent.made) {
-            return Err(Trouble::Uncompared);
+        let is_stuck = result.applied == 0 && !result.lacks_lease && result.too_large.is_none();
+        if is_stuck || newest != before + to_i64(result.applied) {
+            return Err(MigrationError::Inconclusive);
         }
-        Ok(sent)
+        Ok(result)
     }
 }
 
@@ -238,21 +249,27 @@ mod tests {
 
     /// Evaluates a round after revision 10. Each pair is the revision that a chain created, if any,
     /// and the revision in its response header.
-    fn sent(answers: &[(Option<i64>, i64)]) -> Result<usize, Trouble> {
-        let answer = |&(made, revision): &(Option<i64>, i64)| {
+    fn evaluate(responses: &[(Option<i64>, i64)]) -> Result<usize, MigrationError> {
+        let resp = |&(applied, revision): &(Option<i64>, i64)| {
             let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-            let answer = TxnResponse { header, succeeded: made.is_some(), ..Default::default() };
-            Ok((answer, made.unwrap_or(99)))
+            let resp = TxnResponse { header, succeeded: applied.is_some(), ..Default::default() };
+            Ok((resp, applied.unwrap_or(99)))
         };
-        Sent::of(answers.iter().map(answer).collect(), 10).map(|sent| sent.made)
+        RoundResult::new(responses.iter().map(resp).collect(), 10).map(|result| result.applied)
     }
 
     #[test]
-    fn a_round_counts_only_if_it_has_made_all_that_is_new_at_the_source() {
-        assert!(matches!(sent(&[(Some(12), 12), (None, 10), (Some(11), 11)]), Ok(2)));
-        assert!(matches!(sent(&[(Some(11), 11), (Some(12), 13)]), Err(Trouble::Apart(_))));
-        assert!(matches!(sent(&[(Some(12), 12)]), Err(Trouble::Uncompared)));
-        assert!(matches!(sent(&[(Some(11), 11), (None, 12)]), Err(Trouble::Uncompared)));
-        assert!(matches!(sent(&[(None, 10)]), Err(Trouble::Uncompared)));
+    fn round_must_account_for_all_new_revisions() {
+        assert!(matches!(evaluate(&[(Some(12), 12), (None, 10), (Some(11), 11)]), Ok(2)));
+        assert!(matches!(
+            evaluate(&[(Some(11), 11), (Some(12), 13)]),
+            Err(MigrationError::Diverged(_))
+        ));
+        assert!(matches!(evaluate(&[(Some(12), 12)]), Err(MigrationError::Inconclusive)));
+        assert!(matches!(
+            evaluate(&[(Some(11), 11), (None, 12)]),
+            Err(MigrationError::Inconclusive)
+        ));
+        assert!(matches!(evaluate(&[(None, 10)]), Err(MigrationError::Inconclusive)));
     }
 }

@@ -17,34 +17,34 @@ use tokio::{
 };
 
 use crate::{
-    migration::{Connections, Rejection as Refused},
+    migration::{Connections, Rejection as StandbyError},
     node::{
         Error,
-        auth::Credentials,
+        auth::Authenticator,
         lease::Leases,
         proposal::Proposer,
         read::{Freshness, Reader},
     },
     raft::Raft,
-    source_client::{self, Link, Source},
+    source_client::{self, Link, SourceClient},
     state_machine::Rejection,
 };
 use base::{
     proto::{
         connect::{self, Stage},
-        peer::{Passed, PassedReply},
+        peer::{Forwarded, ForwardedReply},
     },
     sync::watch,
 };
 
 /// Maximum concurrent requests that a member forwards to the source. Further requests wait.
-const AT_SOURCE_MAX: u32 = 4096;
+const INFLIGHT_MAX: u32 = 4096;
 
 /// Number of revisions remembered as written through this member (8 MiB).
-const PASSED_MAX: usize = 1 << 20;
+const REVISIONS_MAX: usize = 1 << 20;
 
 /// A member counts as in use for this long after a client writes through it.
-pub(super) const IN_USE: Duration = Duration::from_secs(15);
+pub(super) const IN_USE_WINDOW: Duration = Duration::from_secs(15);
 
 /// Delay before retrying a request that had no effect on the source.
 const RETRY: Duration = Duration::from_millis(50);
@@ -52,202 +52,204 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Routes each client request to the local Raft log or to the source cluster. Outside a migration
 /// this costs one state check. Cheap to clone.
 #[derive(Clone)]
-pub struct Passage(Arc<Shared>);
+pub struct RequestRouter(Arc<Inner>);
 
-struct Shared {
-    parts: Parts,
+struct Inner {
+    deps: RouterDeps,
     /// The cached source client and the configuration it was built from.
-    source: Mutex<Option<(connect::Source, Source)>>,
+    source: Mutex<Option<(connect::Source, SourceClient)>>,
     /// Read-locked by each forwarded request. Taking the write lock drains them.
-    at_source: Arc<RwLock<()>>,
+    inflight: Arc<RwLock<()>>,
     /// Revisions of the writes forwarded through this member.
-    passed: Mutex<VecDeque<i64>>,
+    revisions: Mutex<VecDeque<i64>>,
     /// Last renewal time of each lease forwarded through this member.
     renewed: Mutex<HashMap<i64, Instant>>,
     /// Time of the last client write to an unmigrated key.
-    forwarded: Mutex<Option<Instant>>,
-    rounds: mpsc::Sender<reads::Waiting>,
+    forwarded_at: Mutex<Option<Instant>>,
+    reads_tx: mpsc::Sender<reads::Waiter>,
     /// Time and result of the last query for the source's revision.
-    seen: Mutex<Option<(Instant, i64)>>,
+    source_rev: Mutex<Option<(Instant, i64)>>,
 }
 
 /// Dependencies of [`RequestRouter`].
-pub(crate) struct Parts {
+pub(crate) struct RouterDeps {
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,
     pub(crate) reader: Reader,
     pub(crate) leases: Leases,
-    pub(crate) credentials: Credentials,
+    pub(crate) auth: Authenticator,
     pub(crate) connections: watch::Receiver<Arc<Connections>>,
     pub(crate) timeout: Duration,
 }
 
-enum Way {
+enum Route {
     /// Holds the version of the stage in which the route was chosen.
-    Here(u64),
-    There(Ticket),
+    Local(u64),
+    Source(ForwardPermit),
 }
 
 /// Allows one request to be forwarded. A write fence waits until all permits are dropped.
-struct Ticket {
+struct ForwardPermit {
     link: Link,
     epoch: u64,
     read_only: bool,
-    _at_source: OwnedRwLockReadGuard<()>,
+    _inflight: OwnedRwLockReadGuard<()>,
 }
 
-impl Passage {
+impl RequestRouter {
     /// Returns the router and the task that batches revision queries for reads.
-    pub(crate) fn new(parts: Parts) -> (Passage, impl Future<Output = ()> + Send + 'static) {
-        let (rounds, inbox) = mpsc::channel(reads::QUEUE_MAX);
-        let at_source = Arc::new(RwLock::with_max_readers((), AT_SOURCE_MAX));
-        let (source, passed, renewed, forwarded, seen) = Default::default();
-        let passage = Passage(Arc::new(Shared {
-            parts,
+    pub(crate) fn new(
+        deps: RouterDeps,
+    ) -> (RequestRouter, impl Future<Output = ()> + Send + 'static) {
+        let (reads_tx, rx) = mpsc::channel(reads::QUEUE_MAX);
+        let inflight = Arc::new(RwLock::with_max_readers((), INFLIGHT_MAX));
+        let (source, revisions, renewed, forwarded_at, source_rev) = Default::default();
+        let router = RequestRouter(Arc::new(Inner {
+            deps,
             source,
-            at_source,
-            passed,
+            inflight,
+            revisions,
             renewed,
-            forwarded,
-            rounds,
-            seen,
+            forwarded_at,
+            reads_tx,
+            source_rev,
         }));
-        (passage.clone(), passage.make_rounds(inbox))
+        (router.clone(), router.run_read_batcher(rx))
     }
 
     /// Returns the locally applied migration stage.
     pub fn stage(&self) -> Stage {
-        self.parts().connections.borrow().standby.stage()
+        self.deps().connections.borrow().standby.stage()
     }
 
     /// Waits until stage version `req.version` is applied and forwarded requests have drained, then
     /// returns the revisions written through this member. Returns `None` on shutdown.
-    pub(crate) async fn passed(&self, asked: Passed) -> Option<PassedReply> {
-        let mut connections = self.parts().connections.clone();
-        connections.wait_for(|now| now.standby.version >= asked.version).await.ok()?;
-        drop(self.0.at_source.write().await);
-        let passed = lock(&self.0.passed);
-        Some(PassedReply {
-            revisions: passed.iter().copied().filter(|it| *it > asked.after).collect(),
-            forwards: lock(&self.0.forwarded).is_some_and(|at| at.elapsed() < IN_USE),
+    pub(crate) async fn drain(&self, req: Forwarded) -> Option<ForwardedReply> {
+        let mut connections = self.deps().connections.clone();
+        connections.wait_for(|c| c.standby.version >= req.version).await.ok()?;
+        drop(self.0.inflight.write().await);
+        let revisions = lock(&self.0.revisions);
+        Some(ForwardedReply {
+            revisions: revisions.iter().copied().filter(|rev| *rev > req.after).collect(),
+            forwards: lock(&self.0.forwarded_at).is_some_and(|at| at.elapsed() < IN_USE_WINDOW),
             renewed: lock(&self.0.renewed)
                 .keys()
                 .copied()
-                .take_while(|_| asked.wants_renewals)
+                .take_while(|_| req.wants_renewals)
                 .collect(),
-            tells_renewals: true,
+            reports_renewals: true,
         })
     }
 
     /// Records that a lease is about to be renewed on the source.
-    pub(super) fn note_renewed(&self, id: i64) {
+    pub(super) fn record_renewal(&self, id: i64) {
         let mut renewed = lock(&self.0.renewed);
         // Evict only when full, so that the cost is amortized like growth.
         if renewed.len() == renewed.capacity() {
-            renewed.retain(|_, at| at.elapsed() < super::sync::follow::LOOKS_KEPT);
-            let kept = renewed.len();
-            renewed.reserve(kept);
+            renewed.retain(|_, at| at.elapsed() < super::sync::follow::POLL_HISTORY);
+            let len = renewed.len();
+            renewed.reserve(len);
         }
         renewed.insert(id, Instant::now());
     }
 
-    fn note_passed(&self, revision: i64) {
-        let mut passed = lock(&self.0.passed);
-        if passed.len() == PASSED_MAX {
-            passed.pop_front();
+    fn record_revision(&self, revision: i64) {
+        let mut revisions = lock(&self.0.revisions);
+        if revisions.len() == REVISIONS_MAX {
+            revisions.pop_front();
         }
-        passed.push_back(revision);
+        revisions.push_back(revision);
     }
 
     /// Chooses a route, waiting while a write fence is up or the source is unreachable.
-    async fn way(&self, deadline: Instant) -> Result<Way, Error> {
-        let mut unreached = None;
-        let way = async {
+    async fn route(&self, deadline: Instant) -> Result<Route, Error> {
+        let mut last_err = None;
+        let route = async {
             loop {
-                match self.try_way().await {
+                match self.try_route().await {
                     Err(Error::Source(error @ source_client::Error::Unsent(_))) => {
-                        unreached = Some(error)
+                        last_err = Some(error)
                     }
                     Ok(None) => continue,
-                    Ok(Some(way)) => return Ok(way),
+                    Ok(Some(route)) => return Ok(route),
                     Err(error) => return Err(error),
                 }
                 sleep(RETRY).await;
             }
         };
-        let way = timeout_at(deadline, way).await;
-        way.unwrap_or_else(|_| Err(unreached.map_or(Error::Timeout, Error::Source)))
+        let route = timeout_at(deadline, route).await;
+        route.unwrap_or_else(|_| Err(last_err.map_or(Error::Timeout, Error::Source)))
     }
 
     /// Returns `None` if the stage changed concurrently.
-    async fn try_way(&self) -> Result<Option<Way>, Error> {
-        let mut connections = self.parts().connections.clone();
-        let unfenced = connections.wait_for(|now| now.standby.stage().unfenced().is_none());
+    async fn try_route(&self) -> Result<Option<Route>, Error> {
+        let mut connections = self.deps().connections.clone();
+        let unfenced = connections.wait_for(|c| c.standby.stage().unfenced().is_none());
         let before = unfenced.await.map_err(|_| Error::Stopped)?.clone();
         let standby = &before.standby;
-        if standby.stage().takes_writes() {
-            return Ok(Some(Way::Here(standby.version)));
+        if standby.stage().accepts_writes() {
+            return Ok(Some(Route::Local(standby.version)));
         }
         // A member that has not yet applied a cutover must not write to the source.
-        self.parts().reader.reach(Freshness::Linearizable, None).await?;
+        self.deps().reader.wait_fresh(Freshness::Linearizable, None).await?;
         let is_same = || connections.borrow().standby.version == standby.version;
         if !is_same() {
             return Ok(None);
         }
         check_follows(&connections.borrow().standby)?;
         let link = self.source_link().await?;
-        let _at_source = self.0.at_source.clone().read_owned().await;
+        let _inflight = self.0.inflight.clone().read_owned().await;
         let (epoch, read_only) = (standby.epoch, standby.read_only);
-        Ok(is_same().then_some(Way::There(Ticket { link, epoch, read_only, _at_source })))
+        Ok(is_same().then_some(Route::Source(ForwardPermit { link, epoch, read_only, _inflight })))
     }
 
     /// Returns a link to the source, never to another cluster at one of its endpoints.
     async fn source_link(&self) -> Result<Link, Error> {
-        let ids = self.parts().connections.borrow().source_ids();
+        let ids = self.deps().connections.borrow().source_ids();
         Ok(self.source()?.link_to(&ids).await?)
     }
 
-    fn source(&self) -> Result<Source, Error> {
-        let connections = self.parts().connections.borrow().clone();
-        let given = connections.named(&connections.standby.name).and_then(|it| it.source.as_ref());
-        let given = given.ok_or_else(|| refused(Refused::Changed))?;
-        let mut kept = lock(&self.0.source);
-        if let Some((_, source)) = kept.as_ref().filter(|(made_from, _)| made_from == given) {
+    fn source(&self) -> Result<SourceClient, Error> {
+        let connections = self.deps().connections.borrow().clone();
+        let config = connections.get(&connections.standby.name).and_then(|c| c.source.as_ref());
+        let config = config.ok_or_else(|| rejected(StandbyError::StageChanged))?;
+        let mut cached = lock(&self.0.source);
+        if let Some((_, source)) = cached.as_ref().filter(|(old, _)| old == config) {
             return Ok(source.clone());
         }
-        Ok(kept.insert((given.clone(), Source::new(given)?)).1.clone())
+        Ok(cached.insert((config.clone(), SourceClient::new(config)?)).1.clone())
     }
 
     /// Waits until the standby state satisfies `has_changed`.
-    async fn until(&self, has_changed: impl Fn(&connect::Standby) -> bool) {
-        let mut connections = self.parts().connections.clone();
-        if connections.wait_for(|now| has_changed(&now.standby)).await.is_err() {
+    async fn wait_for(&self, has_changed: impl Fn(&connect::Standby) -> bool) {
+        let mut connections = self.deps().connections.clone();
+        if connections.wait_for(|c| has_changed(&c.standby)).await.is_err() {
             // The member is stopping; the future raced against this one reports that.
             std::future::pending::<()>().await;
         }
     }
 
     fn deadline(&self) -> Instant {
-        Instant::now() + self.parts().raft.with_elections(self.parts().timeout)
+        Instant::now() + self.deps().raft.plus_failover(self.deps().timeout)
     }
 
-    fn parts(&self) -> &Parts {
-        &self.0.parts
+    fn deps(&self) -> &RouterDeps {
+        &self.0.deps
     }
 }
 
 /// Fails unless the local data is a complete, current mirror of the source.
 fn check_follows(standby: &connect::Standby) -> Result<(), Error> {
     match standby.stage() {
-        Stage::Copying => Err(refused(Refused::Copying)),
-        Stage::Leaving => Err(refused(Refused::Standby)),
-        _ if standby.apart.is_empty() => Ok(()),
-        _ => Err(refused(Refused::Apart(standby.apart.clone()))),
+        Stage::Copying => Err(rejected(StandbyError::Copying)),
+        Stage::Leaving => Err(rejected(StandbyError::Standby)),
+        _ if standby.divergence.is_empty() => Ok(()),
+        _ => Err(rejected(StandbyError::Diverged(standby.divergence.clone()))),
     }
 }
 
-fn refused(why: Refused) -> Error {
-    Error::Rejected(Rejection::Connection(why))
+fn rejected(reason: StandbyError) -> Error {
+    Error::Rejected(Rejection::Connection(reason))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

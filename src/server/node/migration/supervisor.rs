@@ -13,14 +13,14 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use super::{
-    Parts,
+    MigrationDeps,
     monitor::{
         activity::{self, Activity},
         probe,
     },
-    sync::{Duty, rest},
+    sync::{SyncTask, pace},
 };
-use crate::source_client::{self, Source};
+use crate::source_client::{self, SourceClient};
 use base::{
     panics::contain,
     proto::{
@@ -28,67 +28,67 @@ use base::{
         etcdserverpb::WatchResponse,
     },
     sync::watch,
-    telemetry::METERS,
+    telemetry::METRICS,
 };
 
 /// Interval between probes of a source cluster.
-const LOOK: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Minimum interval between key counts.
-const COUNT: Duration = Duration::from_secs(30);
+const COUNT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Interval between checks for an orphaned write fence.
-const FENCE_LOOK: Duration = Duration::from_millis(50);
+const FENCE_POLL: Duration = Duration::from_millis(50);
 
-pub(super) struct Posts {
-    pub(super) parts: Arc<Parts>,
-    manned: Mutex<Manned>,
+pub(super) struct MigrationSupervisor {
+    pub(super) deps: Arc<MigrationDeps>,
+    tasks: Mutex<LeaderTasks>,
     /// Held by the admin request that is changing the stage.
-    pub(super) switching: tokio::sync::Mutex<()>,
+    pub(super) stage_lock: tokio::sync::Mutex<()>,
 }
 
 /// Tasks that run while this member is the leader.
 #[derive(Default)]
-struct Manned {
-    posts: BTreeMap<String, (Arc<Post>, AbortOnDropHandle<()>)>,
-    duty: Option<(Duty, AbortOnDropHandle<()>)>,
+struct LeaderTasks {
+    monitors: BTreeMap<String, (Arc<SourceMonitor>, AbortOnDropHandle<()>)>,
+    sync: Option<(SyncTask, AbortOnDropHandle<()>)>,
 }
 
 /// Monitors one source cluster.
-pub(super) struct Post {
+pub(super) struct SourceMonitor {
     connection: Connection,
     /// Whether the source's revisions are available locally, so that no second watch is needed.
     is_mirrored: bool,
-    pub(super) source: Result<Source, source_client::Error>,
+    pub(super) source: Result<SourceClient, source_client::Error>,
     pub(super) report: watch::Sender<ClusterReport>,
     activity: Mutex<Activity>,
 }
 
-impl Posts {
-    pub(super) fn new(parts: Parts) -> Posts {
-        let (manned, switching) = Default::default();
-        Posts { parts: Arc::new(parts), manned, switching }
+impl MigrationSupervisor {
+    pub(super) fn new(deps: MigrationDeps) -> MigrationSupervisor {
+        let (tasks, stage_lock) = Default::default();
+        MigrationSupervisor { deps: Arc::new(deps), tasks, stage_lock }
     }
 
     /// Starts and stops tasks as leadership and connections change, until Raft stops.
-    pub(super) async fn keep(&self) {
+    pub(super) async fn run(&self) {
         let (mut connections, mut leadership) =
-            (self.parts.connections.clone(), self.parts.raft.leadership());
+            (self.deps.connections.clone(), self.deps.raft.leadership());
         loop {
             let is_fenced = connections.borrow_and_update().standby.stage().unfenced().is_some();
-            let (is_fenced, has_posts) =
-                (is_fenced && self.parts.raft.leads(), !self.posts().is_empty());
-            self.meter();
-            if is_fenced && let Ok(_switching) = self.switching.try_lock() {
+            let (is_fenced, has_monitors) =
+                (is_fenced && self.deps.raft.is_leader(), !self.monitors().is_empty());
+            self.update_metrics();
+            if is_fenced && let Ok(_guard) = self.stage_lock.try_lock() {
                 // Retried on the next iteration if it fails.
-                let _ = self.parts.lift_fence().await;
+                let _ = self.deps.lift_fence().await;
             }
             let changed = tokio::select! {
                 biased;
                 changed = connections.changed() => changed,
                 changed = leadership.changed() => changed,
-                () = sleep(FENCE_LOOK), if is_fenced => Ok(()),
-                () = sleep(LOOK), if has_posts => Ok(()),
+                () = sleep(FENCE_POLL), if is_fenced => Ok(()),
+                () = sleep(PROBE_INTERVAL), if has_monitors => Ok(()),
             };
             if changed.is_err() {
                 return;
@@ -96,77 +96,74 @@ impl Posts {
         }
     }
 
-    fn meter(&self) {
-        let duty = self.manned().duty.as_ref().map(|(duty, _)| duty.clone());
-        METERS
-            .connected
+    fn update_metrics(&self) {
+        let sync = self.tasks().sync.as_ref().map(|(sync, _)| sync.clone());
+        METRICS
+            .migration
             .failing
-            .set(duty.is_some_and(|it| !it.progress.borrow().trouble.is_empty()).into());
-        for post in self.posts() {
-            let report = post.report.borrow().clone();
-            let standby = self.standby_report(&report).map(|it| (it.lag, !it.apart.is_empty()));
+            .set(sync.is_some_and(|s| !s.progress.borrow().error.is_empty()).into());
+        for monitor in self.monitors() {
+            let report = monitor.report.borrow().clone();
+            let standby = self.standby_report(&report).map(|s| (s.lag, !s.apart.is_empty()));
             let is_up = report.connectivity() == Connectivity::Connected;
-            METERS.connected.show(&report.name, is_up, standby);
+            METRICS.migration.set(&report.name, is_up, standby);
         }
     }
 
     /// Returns all monitors, sorted by name.
-    pub(super) fn posts(&self) -> Vec<Arc<Post>> {
-        self.manned().posts.values().map(|(post, _)| post.clone()).collect()
+    pub(super) fn monitors(&self) -> Vec<Arc<SourceMonitor>> {
+        self.tasks().monitors.values().map(|(monitor, _)| monitor.clone()).collect()
     }
 
-    pub(super) fn post(&self, name: &str) -> Option<Arc<Post>> {
-        self.manned().posts.get(name).map(|(post, _)| post.clone())
+    pub(super) fn monitor(&self, name: &str) -> Option<Arc<SourceMonitor>> {
+        self.tasks().monitors.get(name).map(|(monitor, _)| monitor.clone())
     }
 
-    pub(super) fn duty(&self, name: &str) -> Option<Duty> {
-        let duty = self.manned().duty.as_ref().map(|(duty, ..)| duty.clone());
-        duty.filter(|duty| duty.begun.name == name)
+    pub(super) fn sync_task(&self, name: &str) -> Option<SyncTask> {
+        let sync = self.tasks().sync.as_ref().map(|(sync, ..)| sync.clone());
+        sync.filter(|sync| sync.standby.name == name)
     }
 
     /// Reconciles the running tasks with the applied state, and returns them.
-    fn manned(&self) -> MutexGuard<'_, Manned> {
-        let mut manned = self.manned.lock().expect("lock is not poisoned");
-        let now = match self.parts.raft.leads() {
-            true => self.parts.connections.borrow().clone(),
+    fn tasks(&self) -> MutexGuard<'_, LeaderTasks> {
+        let mut tasks = self.tasks.lock().expect("lock is not poisoned");
+        let state = match self.deps.raft.is_leader() {
+            true => self.deps.connections.borrow().clone(),
             false => Arc::default(),
         };
         let is_mirrored = |name: &str| {
-            name == now.standby.name
-                && now.standby.stage() != connect::Stage::Copying
-                && now.standby.prefix.is_empty()
+            name == state.standby.name
+                && state.standby.stage() != connect::Stage::Copying
+                && state.standby.prefix.is_empty()
         };
-        let mut before = std::mem::take(&mut manned.posts);
-        for connection in &now.list {
+        let mut old = std::mem::take(&mut tasks.monitors);
+        for connection in &state.list {
             let (name, is_mirrored) = (&connection.name, is_mirrored(&connection.name));
-            let post = match before.remove(name).filter(|(post, _)| post.connection == *connection)
-            {
-                Some((post, task)) if post.is_mirrored == is_mirrored => (post, task),
-                Some((post, _)) => {
-                    self.start(connection, is_mirrored, post.report.borrow().clone())
-                }
-                None => self.start(connection, is_mirrored, probe::unseen(connection)),
+            let m = match old.remove(name).filter(|(m, _)| m.connection == *connection) {
+                Some((m, task)) if m.is_mirrored == is_mirrored => (m, task),
+                Some((m, _)) => self.start(connection, is_mirrored, m.report.borrow().clone()),
+                None => self.start(connection, is_mirrored, probe::initial_report(connection)),
             };
-            manned.posts.insert(name.clone(), post);
+            tasks.monitors.insert(name.clone(), m);
         }
-        before.keys().for_each(|name| METERS.connected.forget(name));
-        let given = now.named(&now.standby.name).and_then(|it| it.source.as_ref());
-        manned.duty.take_if(|(duty, _)| Some(&*duty.given) != given);
+        old.keys().for_each(|name| METRICS.migration.remove(name));
+        let config = state.get(&state.standby.name).and_then(|c| c.source.as_ref());
+        tasks.sync.take_if(|(sync, _)| Some(&*sync.config) != config);
         // Reuse the client across epochs, so that writes need not wait for a new link to be
         // verified.
-        let before = manned.duty.take_if(|(duty, _)| duty.begun.epoch != now.standby.epoch);
-        if let (None, Some(given)) = (&manned.duty, given)
+        let old = tasks.sync.take_if(|(sync, _)| sync.standby.epoch != state.standby.epoch);
+        if let (None, Some(config)) = (&tasks.sync, config)
             && let Ok(source) =
-                before.map_or_else(|| Source::new(given), |(duty, _)| Ok(duty.source))
+                old.map_or_else(|| SourceClient::new(config), |(sync, _)| Ok(sync.source))
         {
-            let (parts, begun, given) =
-                (self.parts.clone(), now.standby.clone(), Arc::new(given.clone()));
+            let (deps, standby, config) =
+                (self.deps.clone(), state.standby.clone(), Arc::new(config.clone()));
             let (progress, locks) = Default::default();
-            let duty = Duty { parts, begun, source, given, progress, locks };
-            let task = AbortOnDropHandle::new(tokio::spawn(duty.clone().run()));
-            manned.duty = Some((duty, task));
+            let sync = SyncTask { deps, standby, source, config, progress, locks };
+            let task = AbortOnDropHandle::new(tokio::spawn(sync.clone().run()));
+            tasks.sync = Some((sync, task));
         }
-        manned
+        tasks
     }
 
     fn start(
@@ -174,92 +171,90 @@ impl Posts {
         connection: &Connection,
         is_mirrored: bool,
         report: ClusterReport,
-    ) -> (Arc<Post>, AbortOnDropHandle<()>) {
-        let post = Arc::new(Post {
+    ) -> (Arc<SourceMonitor>, AbortOnDropHandle<()>) {
+        let monitor = Arc::new(SourceMonitor {
             connection: connection.clone(),
             is_mirrored,
-            source: Source::new(&connection.source.clone().unwrap_or_default()),
+            source: SourceClient::new(&connection.source.clone().unwrap_or_default()),
             report: watch::Sender::new(report),
             activity: Mutex::new(Activity::new(Instant::now())),
         });
-        let (own, parts) = (post.clone(), self.parts.clone());
+        let (this, deps) = (monitor.clone(), self.deps.clone());
         let task = tokio::spawn(async move {
-            let work =
-                || join3(own.keep_looking(), own.keep_counting(), own.keep_observing(&parts));
+            let work = || join3(this.probe_loop(), this.count_loop(), this.observe_loop(&deps));
             while let Err(panic) = contain(work()).await {
-                own.report.send_modify(|report| {
+                this.report.send_modify(|report| {
                     report.set_connectivity(Connectivity::Offline);
                     report.reason = panic.to_string();
                 });
-                sleep(COUNT).await;
+                sleep(COUNT_INTERVAL).await;
             }
         });
-        (post, AbortOnDropHandle::new(task))
+        (monitor, AbortOnDropHandle::new(task))
     }
 }
 
-impl Post {
+impl SourceMonitor {
     /// Returns the latest report, without blockers or standby state.
-    pub(super) fn told(&self) -> ClusterReport {
+    pub(super) fn snapshot(&self) -> ClusterReport {
         let mut report = self.report.borrow().clone();
-        self.activity().tell(&mut report, Instant::now());
+        self.activity().fill_report(&mut report, Instant::now());
         report
     }
 
-    pub(super) async fn look(&self) {
-        let before = self.report.borrow().clone();
-        let (was, after) =
-            (before.connectivity(), Box::pin(probe::look(&self.source, before)).await);
-        let (name, reason) = (&after.name, &after.reason);
-        match after.connectivity() {
-            now if now == was => {}
+    pub(super) async fn probe(&self) {
+        let old = self.report.borrow().clone();
+        let (prev, new) = (old.connectivity(), Box::pin(probe::probe(&self.source, old)).await);
+        let (name, reason) = (&new.name, &new.reason);
+        match new.connectivity() {
+            now if now == prev => {}
             Connectivity::Connected => info!(name, "source cluster is reachable"),
             _ => warn!(name, reason, "source cluster is unreachable"),
         }
-        self.report.send_replace(after);
+        self.report.send_replace(new);
     }
 
-    async fn keep_looking(&self) {
+    async fn probe_loop(&self) {
         loop {
-            self.look().await;
-            sleep(LOOK).await;
+            self.probe().await;
+            sleep(PROBE_INTERVAL).await;
         }
     }
 
     /// Counts keys periodically. Errors are ignored, since the probe reports their cause.
-    async fn keep_counting(&self) {
+    async fn count_loop(&self) {
         let Ok(source) = &self.source else { return };
         loop {
-            let begun = Instant::now();
+            let start = Instant::now();
             match async { activity::count_keys(&source.link().await?).await }.await {
                 Ok(keys) => {
                     self.activity().keys = Some(keys);
-                    rest(begun, COUNT).await;
+                    pace(start, COUNT_INTERVAL).await;
                 }
-                Err(_) => sleep(LOOK).await,
+                Err(_) => sleep(PROBE_INTERVAL).await,
             }
         }
     }
 
     /// Counts writes. Writes made while no watch is open are missed.
-    async fn keep_observing(&self, parts: &Parts) {
+    async fn observe_loop(&self, deps: &MigrationDeps) {
         loop {
             match &self.source {
-                _ if self.is_mirrored => self.observe_here(parts).await,
-                Ok(source) => drop(self.observe_there(source).await),
+                _ if self.is_mirrored => self.observe_local(deps).await,
+                Ok(source) => drop(self.observe_source(source).await),
                 Err(_) => return,
             }
-            sleep(LOOK).await;
+            sleep(PROBE_INTERVAL).await;
         }
     }
 
-    async fn observe_here(&self, parts: &Parts) {
-        let mut session = parts.hub.watch(source_client::everything(0));
+    async fn observe_local(&self, deps: &MigrationDeps) {
+        let mut session = deps.hub.watch(source_client::watch_all(0));
         while session.next_response().await.is_ok_and(|response| self.count(&response)) {}
     }
 
-    async fn observe_there(&self, source: &Source) -> Result<(), source_client::Error> {
-        let mut events = source.link().await?.watch(source_client::everything(0)).await?;
+    async fn observe_source(&self, source: &SourceClient) -> Result<(), source_client::Error> {
+        let mut events = source.link().await?.watch(source_client::watch_all(0)).await?;
         while self.count(&events.next().await?) {}
         Ok(())
     }
@@ -267,7 +262,7 @@ impl Post {
     /// Counts the events of `response` and returns whether the watch is still open.
     fn count(&self, response: &WatchResponse) -> bool {
         let (mut activity, now) = (self.activity(), Instant::now());
-        response.events.iter().filter_map(|it| it.kv.as_ref()).for_each(|kv| activity.add(kv, now));
+        response.events.iter().filter_map(|e| e.kv.as_ref()).for_each(|kv| activity.add(kv, now));
         !response.canceled
     }
 

@@ -20,24 +20,24 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{Parts, error::Trouble, monitor::direct_renewals::Renewals};
+use super::{MigrationDeps, error::MigrationError, monitor::direct_renewals::RenewalTracker};
 use crate::{
     auth,
-    migration::Rejection as Refused,
+    migration::Rejection as StandbyError,
     node::{Error, Freshness},
-    source_client::{Link, Source},
+    source_client::{Link, SourceClient},
     state_machine::{Rejection, View},
 };
 use base::{
     panics::contain,
     proto::{
         command::command::Operation,
-        connect::{self, ConnectionRemove, Mirror, Recognised, Stage, Standby, mirror::Change},
+        connect::{self, ConnectionRemove, Mirror, SourceState, Stage, Standby, mirror::Change},
     },
     sync::watch,
     types::Revision,
 };
-use limits::Limits;
+use limits::ObservedLimits;
 
 /// Minimum delay before failed work is retried.
 const RETRY: Duration = Duration::from_millis(200);
@@ -47,20 +47,20 @@ const RETRY: Duration = Duration::from_millis(200);
 const RETRY_COSTLY: Duration = Duration::from_secs(10);
 
 /// Minimum retry delay after divergence, since each recheck costs two hashes.
-const RETRY_APART: Duration = Duration::from_secs(1);
+const RETRY_DIVERGED: Duration = Duration::from_secs(1);
 
 /// Rows of an incomplete copy that are deleted per command.
-const DISCARDED_ROWS: u32 = 5000;
+const DISCARD_BATCH: u32 = 5000;
 
 /// Keeps the local cluster and the source in sync. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Duty {
-    pub(super) parts: Arc<Parts>,
+pub(super) struct SyncTask {
+    pub(super) deps: Arc<MigrationDeps>,
     /// The standby state at the start of the epoch or of this leadership.
-    pub(super) begun: Standby,
-    pub(super) source: Source,
+    pub(super) standby: Standby,
+    pub(super) source: SourceClient,
     /// The configuration that `source` was built from.
-    pub(super) given: Arc<connect::Source>,
+    pub(super) config: Arc<connect::Source>,
     pub(super) progress: watch::Sender<Progress>,
     pub(super) locks: Arc<Locks>,
 }
@@ -73,9 +73,9 @@ pub(super) struct Locks {
 }
 
 /// Resumes the leader's clock when following stops.
-struct Following<'a>(&'a Parts);
+struct ClockGuard<'a>(&'a MigrationDeps);
 
-impl Drop for Following<'_> {
+impl Drop for ClockGuard<'_> {
     fn drop(&mut self) {
         self.0.raft.clock().suspend(false);
     }
@@ -84,9 +84,9 @@ impl Drop for Following<'_> {
 /// Sync state observed by this leader; not replicated.
 #[derive(Clone, Default)]
 pub(super) struct Progress {
-    pub(super) trouble: String,
+    pub(super) error: String,
     /// The source's revision at recent polls, oldest first.
-    pub(super) looks: VecDeque<(Instant, i64)>,
+    pub(super) polls: VecDeque<(Instant, i64)>,
     /// The last revision verified as equal, and when, in Unix seconds.
     pub(super) compared: (i64, i64),
     /// Progress of the current snapshot copy.
@@ -95,7 +95,7 @@ pub(super) struct Progress {
     /// Snapshots copied since the standby was last caught up.
     pub(super) copies: u32,
     /// The last local revision synced to the source; `None` while uncertain.
-    pub(super) replayed: Option<i64>,
+    pub(super) synced: Option<i64>,
     /// The last revision confirmed on the source, which need not be compared again.
     pub(super) confirmed: i64,
     /// Like `confirmed`, but retained after the source falls out of sync.
@@ -105,182 +105,191 @@ pub(super) struct Progress {
     pub(super) foreign: Option<String>,
     pub(super) foreign_users: Option<String>,
     pub(super) is_examined: bool,
-    pub(super) renewals: Renewals,
-    pub(super) limits: Limits,
+    pub(super) renewals: RenewalTracker,
+    pub(super) limits: ObservedLimits,
     /// The compact revision and auth state last pushed to the source.
-    pub(super) floor_there: i64,
-    pub(super) users_there: Option<auth::table::State>,
+    pub(super) pushed_compact: i64,
+    pub(super) pushed_users: Option<auth::table::State>,
     /// Whether the operator's rebuild binary is running, and its last error.
     pub(super) is_rebuilding: bool,
-    pub(super) not_rebuilt: Option<String>,
+    pub(super) rebuild_error: Option<String>,
 }
 
 impl Progress {
     /// Returns the source's revision at the latest poll that is at least `age` old.
-    pub(super) fn revision_ago(&self, time: Duration) -> Option<i64> {
-        self.looks.iter().rfind(|(at, _)| at.elapsed() >= time).map(|(_, revision)| *revision)
+    pub(super) fn revision_ago(&self, age: Duration) -> Option<i64> {
+        self.polls.iter().rfind(|(at, _)| at.elapsed() >= age).map(|(_, revision)| *revision)
     }
 }
 
-impl Duty {
+impl SyncTask {
     /// Runs until dropped or until the source is disconnected.
     pub(super) async fn run(self) {
         while let Err(panic) = contain(self.work()).await {
-            self.note(panic.into()).await;
+            self.record_error(panic.into()).await;
             sleep(RETRY_COSTLY).await;
         }
     }
 
     async fn work(&self) {
         fail::fail_point!("standby-job");
-        match self.begun.stage() {
+        match self.standby.stage() {
             Stage::Leaving => {
-                while let Err(trouble) = self.leave().await {
-                    self.note(trouble).await;
+                while let Err(err) = self.leave().await {
+                    self.record_error(err).await;
                     sleep(RETRY).await;
                 }
             }
-            stage if stage.follows() => {
-                let _following = Following(&self.parts);
-                self.again_and_again(|| self.follow()).await;
+            stage if stage.is_following() => {
+                let _guard = ClockGuard(&self.deps);
+                self.retry_forever(|| self.follow()).await;
             }
-            _ if self.has_prefix() => self.again_and_again(|| self.keep_beside()).await,
+            _ if self.has_prefix() => self.retry_forever(|| self.run_after_prefix_cutover()).await,
             _ => {
-                let replay = self.again_and_again(|| self.replay());
-                tokio::join!(replay, self.hold_leases(), self.keep_rebuilding());
+                let sync = self.retry_forever(|| self.reverse_sync());
+                tokio::join!(sync, self.hold_leases(), self.rebuild_loop());
             }
         }
     }
 
-    async fn again_and_again<F>(&self, work: impl Fn() -> F)
+    async fn retry_forever<F>(&self, work: impl Fn() -> F)
     where
-        F: Future<Output = Result<Infallible, Trouble>>,
+        F: Future<Output = Result<Infallible, MigrationError>>,
     {
         loop {
-            let (begun, was_apart) = (Instant::now(), self.is_apart());
-            let Err(trouble) = Box::pin(work()).await;
-            let pause = match trouble {
-                Trouble::Apart(_) => RETRY_APART,
-                Trouble::Alarm | Trouble::Disk(_) | Trouble::Snapshot(_) => RETRY_COSTLY,
+            let (start, was_diverged) = (Instant::now(), self.is_diverged());
+            let Err(err) = Box::pin(work()).await;
+            let delay = match err {
+                MigrationError::Diverged(_) => RETRY_DIVERGED,
+                MigrationError::Alarm | MigrationError::Disk(_) | MigrationError::Snapshot(_) => {
+                    RETRY_COSTLY
+                }
                 _ => RETRY,
             };
             // After a cutover or rollback, the next task reuses the link.
-            if self.parts.connections.borrow().standby.epoch == self.begun.epoch
-                && !matches!(trouble, Trouble::Connection(Refused::Changed))
+            if self.deps.connections.borrow().standby.epoch == self.standby.epoch
+                && !matches!(err, MigrationError::Connection(StandbyError::StageChanged))
             {
-                self.note(trouble).await;
+                self.record_error(err).await;
             }
-            if was_apart && pause == RETRY_APART {
-                rest(begun, pause).await;
+            if was_diverged && delay == RETRY_DIVERGED {
+                pace(start, delay).await;
             } else {
-                sleep(pause).await;
+                sleep(delay).await;
             }
         }
     }
 
-    fn is_apart(&self) -> bool {
-        !self.parts.connections.borrow().standby.apart.is_empty()
+    fn is_diverged(&self) -> bool {
+        !self.deps.connections.borrow().standby.divergence.is_empty()
     }
 
     /// Records an error, logging it if it is new. Only the first cause of divergence is persisted,
     /// since later ones follow from it. If persisting fails, the divergence is detected again.
-    async fn note(&self, trouble: Trouble) {
-        let (name, text) = (&self.begun.name, trouble.to_string());
-        self.parts.raft.clock().suspend(self.begun.stage().follows());
+    async fn record_error(&self, err: MigrationError) {
+        let (name, text) = (&self.standby.name, err.to_string());
+        self.deps.raft.clock().suspend(self.standby.stage().is_following());
         // Force a new link, which will be verified again.
-        self.source.current().iter().for_each(Link::give_up);
-        if matches!(trouble, Trouble::Apart(_))
-            && !self.begun.stage().follows()
+        self.source.current().iter().for_each(Link::invalidate);
+        if matches!(err, MigrationError::Diverged(_))
+            && !self.standby.stage().is_following()
             && !self.has_prefix()
         {
-            self.examine().await;
+            self.assess_loss().await;
         }
         self.progress.send_modify(|progress| {
-            if progress.trouble != text {
+            if progress.error != text {
                 warn!(name, reason = text, "source cluster is out of sync");
             }
-            progress.trouble.clone_from(&text);
-            (progress.replayed, progress.floor_there) = (None, 0);
-            if !matches!(trouble, Trouble::Source(_)) {
+            progress.error.clone_from(&text);
+            (progress.synced, progress.pushed_compact) = (None, 0);
+            if !matches!(err, MigrationError::Source(_)) {
                 progress.confirmed = 0;
             }
         });
-        if matches!(trouble, Trouble::Apart(_)) && !self.is_apart() {
-            let found = Recognised { apart: text, cluster_id: 0, notes: None };
-            let _alone = self.locks.notes.lock().await;
-            let _ = self.mirror(Change::Recognised(found)).await;
+        if matches!(err, MigrationError::Diverged(_)) && !self.is_diverged() {
+            let diverged = SourceState { divergence: text, cluster_id: 0, records: None };
+            let _guard = self.locks.notes.lock().await;
+            let _ = self.mirror(Change::SourceState(diverged)).await;
         }
     }
 
     /// Clears the recorded error.
-    pub(super) fn untroubled(&self) {
+    pub(super) fn clear_error(&self) {
         self.progress.send_if_modified(|progress| {
-            let had_trouble = !std::mem::take(&mut progress.trouble).is_empty();
-            if had_trouble {
-                info!(name = self.begun.name, "source cluster is in sync again");
+            let had_error = !std::mem::take(&mut progress.error).is_empty();
+            if had_error {
+                info!(name = self.standby.name, "source cluster is in sync again");
             }
-            had_trouble
+            had_error
         });
     }
 
-    async fn leave(&self) -> Result<(), Trouble> {
-        while self.now(Freshness::Any).await?.1.copy.is_some() {
-            self.mirror(Change::Discard(DISCARDED_ROWS)).await?;
+    async fn leave(&self) -> Result<(), MigrationError> {
+        while self.state(Freshness::Any).await?.1.copy.is_some() {
+            self.mirror(Change::Discard(DISCARD_BATCH)).await?;
         }
-        let remove = ConnectionRemove { name: self.begun.name.clone() };
-        self.parts.proposer.command(Operation::ConnectionRemove(remove)).await?;
+        let remove = ConnectionRemove { name: self.standby.name.clone() };
+        self.deps.proposer.command(Operation::ConnectionRemove(remove)).await?;
         Ok(())
     }
 
     /// Returns a local view and its standby state. Fails if the epoch has changed.
-    pub(super) async fn now(&self, freshness: Freshness) -> Result<(View, Standby), Trouble> {
-        let view = self.parts.reader.view(freshness).await?;
+    pub(super) async fn state(
+        &self,
+        freshness: Freshness,
+    ) -> Result<(View, Standby), MigrationError> {
+        let view = self.deps.reader.view(freshness).await?;
         let standby = view.standby()?;
-        if standby.epoch != self.begun.epoch {
-            return Err(Refused::Changed.into());
+        if standby.epoch != self.standby.epoch {
+            return Err(StandbyError::StageChanged.into());
         }
         Ok((view, standby))
     }
 
     pub(super) fn head(&self) -> i64 {
-        self.parts.hub.head().get()
+        self.deps.hub.head().get()
     }
 
     /// Waits until the local cluster reaches `revision`.
-    pub(super) async fn reach(&self, revision: i64, limit: Duration) -> Result<(), Trouble> {
+    pub(super) async fn wait_revision(
+        &self,
+        revision: i64,
+        limit: Duration,
+    ) -> Result<(), MigrationError> {
         let freshness = Revision::from_wire(revision).map_or(Freshness::Any, Freshness::AtLeast);
-        let reached = async {
+        let wait = async {
             loop {
-                match self.parts.reader.reach(freshness, None).await {
+                match self.deps.reader.wait_fresh(freshness, None).await {
                     Err(Error::SessionNotAvailable { .. }) => {}
-                    reached => return reached,
+                    result => return result,
                 }
             }
         };
-        Ok(timeout(limit, reached).await.map_err(|_| self.behind("this standby", limit))??)
+        Ok(timeout(limit, wait).await.map_err(|_| self.lag_error("this standby", limit))??)
     }
 
-    pub(super) fn behind(&self, who: &'static str, limit: Duration) -> Trouble {
-        let why = match self.progress.borrow().trouble.as_str() {
+    pub(super) fn lag_error(&self, side: &'static str, limit: Duration) -> MigrationError {
+        let cause = match self.progress.borrow().error.as_str() {
             "" => String::new(),
-            trouble => format!(": {trouble}"),
+            err => format!(": {err}"),
         };
-        Trouble::Behind(who, limit, why)
+        MigrationError::Behind(side, limit, cause)
     }
 
     pub(super) async fn mirror(&self, change: Change) -> Result<(), Error> {
-        let mirror = Box::new(Mirror { epoch: self.begun.epoch, change: Some(change) });
-        self.parts.proposer.command(Operation::Mirror(mirror)).await.map(drop)
+        let mirror = Box::new(Mirror { epoch: self.standby.epoch, change: Some(change) });
+        self.deps.proposer.command(Operation::Mirror(mirror)).await.map(drop)
     }
 
     /// Concurrently proposes changes that each depend on the previous one. They usually enter the
     /// log in order; any that do not are rejected and proposed again.
-    pub(super) async fn mirror_in_order(&self, changes: Vec<Change>) -> Result<(), Trouble> {
-        self.parts.space.admit(changes.iter().map(|it| it.encoded_len() as u64).sum()).await?;
+    pub(super) async fn mirror_in_order(&self, changes: Vec<Change>) -> Result<(), MigrationError> {
+        self.deps.quota.admit(changes.iter().map(|c| c.encoded_len() as u64).sum()).await?;
         let outcomes = join_all(changes.iter().map(|change| self.mirror(change.clone()))).await;
         for (change, outcome) in changes.into_iter().zip(outcomes) {
             match outcome {
-                Err(Error::Rejected(Rejection::Connection(Refused::OutOfTurn))) => {
+                Err(Error::Rejected(Rejection::Connection(StandbyError::OutOfOrder))) => {
                     self.mirror(change).await?;
                 }
                 outcome => outcome?,
@@ -292,6 +301,6 @@ impl Duty {
 
 /// Sleeps between runs of periodic work: at least `min`, and long enough to keep the work at or
 /// below 1/20 of the time.
-pub(super) async fn rest(begun: Instant, least: Duration) {
-    sleep(least.max(begun.elapsed() * 19)).await;
+pub(super) async fn pace(start: Instant, min: Duration) {
+    sleep(min.max(start.elapsed() * 19)).await;
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     node::{
         Error,
-        peer_rpc::request::{self, Question},
+        peer_rpc::request::{self, PeerRequest},
     },
     raft::{Leadership, PeerError, Raft},
 };
@@ -23,7 +23,7 @@ const LEADER_RETRY: Duration = Duration::from_millis(20);
 
 /// The reason a request to the leader failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AskError {
+pub(crate) enum LeaderError {
     /// There is no leader, or the target is no longer the leader. The request had no effect.
     #[error("no leader")]
     NoLeader,
@@ -37,21 +37,21 @@ pub(crate) enum AskError {
 
 /// Sends requests to the current leader. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Leader {
+pub(crate) struct LeaderClient {
     raft: Raft,
-    own: OwnAnswer,
+    local: LocalHandler,
 }
 
 /// Handles this member's own requests while it is the leader.
-pub(crate) type OwnAnswer =
+pub(crate) type LocalHandler =
     Arc<dyn Fn(MemberId, Request) -> BoxFuture<'static, reply::Reply> + Send + Sync>;
 
-impl Leader {
-    pub(crate) fn new(raft: Raft, own: OwnAnswer) -> Leader {
-        Leader { raft, own }
+impl LeaderClient {
+    pub(crate) fn new(raft: Raft, local: LocalHandler) -> LeaderClient {
+        LeaderClient { raft, local }
     }
 
-    pub(crate) fn now(&self) -> Option<MemberId> {
+    pub(crate) fn current(&self) -> Option<MemberId> {
         self.raft.leadership().borrow().leader
     }
 
@@ -61,81 +61,81 @@ impl Leader {
     }
 
     /// Returns whether this member is the leader.
-    pub(crate) fn is_here(&self) -> bool {
-        self.now() == Some(self.raft.id())
+    pub(crate) fn is_local(&self) -> bool {
+        self.current() == Some(self.raft.id())
     }
 
     /// Returns the local applied index.
-    pub(crate) fn applied_here(&self) -> u64 {
+    pub(crate) fn applied_index(&self) -> u64 {
         self.raft.applied().index()
     }
 
     /// See [`Raft::with_elections`].
     pub(crate) fn with_elections(&self, time: Duration) -> Duration {
-        self.raft.with_elections(time)
+        self.raft.plus_failover(time)
     }
 
     /// Like [`LeaderClient::call`], but fails as soon as the leader changes or is lost. Only for
     /// idempotent requests.
-    pub(crate) async fn ask_while_it_leads<Q: Question>(
+    pub(crate) async fn call_idempotent<Q: PeerRequest>(
         &self,
-        question: Q,
+        req: Q,
         timeout: Duration,
-    ) -> Result<Q::Answer, AskError> {
+    ) -> Result<Q::Response, LeaderError> {
         let mut leadership = self.raft.leadership();
-        let asked = leadership.borrow_and_update().leader;
+        let leader = leadership.borrow_and_update().leader;
         tokio::select! {
-            answer = self.ask(question, timeout) => answer,
-            _ = leadership.wait_for(|now| now.leader != asked) => Err(AskError::NoLeader),
+            resp = self.call(req, timeout) => resp,
+            _ = leadership.wait_for(|l| l.leader != leader) => Err(LeaderError::NoLeader),
         }
     }
 
     /// Sends a request to the current leader. The caller handles leader changes.
-    pub(crate) async fn ask<Q: Question>(
+    pub(crate) async fn call<Q: PeerRequest>(
         &self,
-        question: Q,
+        req: Q,
         timeout: Duration,
-    ) -> Result<Q::Answer, AskError> {
-        self.ask_at(self.now().ok_or(AskError::NoLeader)?, question, timeout).await
+    ) -> Result<Q::Response, LeaderError> {
+        self.call_member(self.current().ok_or(LeaderError::NoLeader)?, req, timeout).await
     }
 
     /// Sends a request to `leader`, which may have lost leadership since.
-    pub(crate) async fn ask_at<Q: Question>(
+    pub(crate) async fn call_member<Q: PeerRequest>(
         &self,
         leader: MemberId,
-        question: Q,
+        req: Q,
         timeout: Duration,
-    ) -> Result<Q::Answer, AskError> {
-        let request = question.into_request();
+    ) -> Result<Q::Response, LeaderError> {
+        let request = req.into_request();
         let reply = if leader == self.raft.id() {
-            let answer = (self.own)(leader, request);
-            tokio::time::timeout(timeout, answer).await.map_err(|_| AskError::Timeout)?
+            let resp = (self.local)(leader, request);
+            tokio::time::timeout(timeout, resp).await.map_err(|_| LeaderError::Timeout)?
         } else {
-            match request::call(self.raft.peers(), leader, request, timeout).await {
+            match request::call_raw(self.raft.peers(), leader, request, timeout).await {
                 Ok(reply) => reply,
-                Err(error) if request::is_unknown(&error) => {
-                    return Q::unknown().ok_or(AskError::NoLeader);
+                Err(error) if request::is_unsupported(&error) => {
+                    return Q::if_unsupported().ok_or(LeaderError::NoLeader);
                 }
-                Err(error) => return Err(ask_error(error)),
+                Err(error) => return Err(leader_error(error)),
             }
         };
         match reply {
-            reply::Reply::NotLeader(_) => Err(AskError::NoLeader),
-            reply => Q::answer(reply).ok_or(AskError::ConnectionLost),
+            reply::Reply::NotLeader(_) => Err(LeaderError::NoLeader),
+            reply => Q::from_reply(reply).ok_or(LeaderError::ConnectionLost),
         }
     }
 }
 
 /// Paces retries to the leader: after a leader change, or after a short delay at the latest.
-pub(crate) struct Again<'a> {
+pub(crate) struct LeaderRetry<'a> {
     raft: &'a Raft,
     leadership: watch::Receiver<Leadership>,
     deadline: Instant,
 }
 
-impl Again<'_> {
-    pub(crate) fn until(deadline: Instant, raft: &Raft) -> Again<'_> {
-        Again { raft, leadership: raft.leadership(), deadline }
+impl LeaderRetry<'_> {
+    pub(crate) fn until(deadline: Instant, raft: &Raft) -> LeaderRetry<'_> {
+        LeaderRetry { raft, leadership: raft.leadership(), deadline }
     }
 
     /// Waits until the next attempt is due.
@@ -157,20 +157,20 @@ impl Again<'_> {
     }
 }
 
-fn ask_error(error: PeerError) -> AskError {
+fn leader_error(error: PeerError) -> LeaderError {
     match error {
-        error if error.is_unsent() => AskError::NoLeader,
-        PeerError::TimedOut => AskError::Timeout,
-        _ => AskError::ConnectionLost,
+        error if error.is_unsent() => LeaderError::NoLeader,
+        PeerError::TimedOut => LeaderError::Timeout,
+        _ => LeaderError::ConnectionLost,
     }
 }
 
-impl From<AskError> for Error {
-    fn from(error: AskError) -> Error {
+impl From<LeaderError> for Error {
+    fn from(error: LeaderError) -> Error {
         match error {
-            AskError::NoLeader => Error::NoLeader,
-            AskError::ConnectionLost => Error::LeaderChanged,
-            AskError::Timeout => Error::Timeout,
+            LeaderError::NoLeader => Error::NoLeader,
+            LeaderError::ConnectionLost => Error::LeaderChanged,
+            LeaderError::Timeout => Error::Timeout,
         }
     }
 }

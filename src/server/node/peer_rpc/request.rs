@@ -7,19 +7,19 @@ use prost::Message;
 use crate::raft::{PeerError, Peers};
 use base::{
     proto::{
-        care::{CareAnswer, CareAsked},
-        connect::{ClustersAnswer, ClustersAsked},
+        care::{AdminPeerReply, AdminPeerRequest},
+        connect::{MigrationReply, MigrationRequest},
         peer::{
-            AddressesAsked, AddressesReply, Arrived, ArrivedReply, Campaign, CampaignReply, HashKv,
-            HashKvReply, LeaseOrder, LeaseOrderReply, LeaseRenew, LeaseRenewReply, LeaseTimeToLive,
-            LeaseTimeToLiveReply, LeasesRenew, LeasesRenewReply, LogAsked, LogShared,
-            LogSharedReply, MemberPromote, MemberPromoteReply, MembersSeen, MembersSeenReply,
-            Passed, PassedReply, Propose, ProposeOnce, ProposeReply, ReadIndex, ReadIndexReply,
-            RegionLead, RegionLeadReply, Reply, Request, TimingAsked, TimingReply, Versions,
-            VersionsAsked, reply, request,
+            AddressesReply, AddressesRequest, Announce, AnnounceReply, Campaign, CampaignReply,
+            Forwarded, ForwardedReply, HashKv, HashKvReply, LeaseOrder, LeaseOrderReply,
+            LeaseRenew, LeaseRenewReply, LeaseTimeToLive, LeaseTimeToLiveReply, LeasesRenew,
+            LeasesRenewReply, LogRequest, LogShared, LogSharedReply, MemberHealth,
+            MemberHealthReply, MemberPromote, MemberPromoteReply, Propose, ProposeOnce,
+            ProposeReply, ReadIndex, ReadIndexReply, RegionLead, RegionLeadReply, Reply, Request,
+            TimingReply, TimingRequest, Versions, VersionsRequest, reply, request,
         },
         region::MemberLog,
-        throughput::{UsageAsked, UsageReply},
+        throughput::{UsageReply, UsageRequest},
     },
     types::MemberId,
 };
@@ -28,33 +28,33 @@ use base::{
 pub(crate) const UNKNOWN: &str = "an unknown kind of request";
 
 /// A request to another member, handled in `answer.rs`.
-pub(crate) trait Question: Send {
-    type Answer;
+pub(crate) trait PeerRequest: Send {
+    type Response;
 
     fn into_request(self) -> request::Request;
 
     /// Extracts the response, or returns `None` if `reply` is for another request type.
-    fn answer(reply: reply::Reply) -> Option<Self::Answer>;
+    fn from_reply(reply: reply::Reply) -> Option<Self::Response>;
 
     /// Returns the response to assume if the peer does not support the request, or `None` if that
     /// is an error.
-    fn unknown() -> Option<Self::Answer> {
+    fn if_unsupported() -> Option<Self::Response> {
         None
     }
 }
 
-macro_rules! questions {
-    ($($question:ty => $variant:ident => $answer:ty),* $(,)?) => {$(
-        impl Question for $question {
-            type Answer = $answer;
+macro_rules! peer_requests {
+    ($($request:ty => $variant:ident => $response:ty),* $(,)?) => {$(
+        impl PeerRequest for $request {
+            type Response = $response;
 
             fn into_request(self) -> request::Request {
                 request::Request::$variant(self)
             }
 
-            fn answer(reply: reply::Reply) -> Option<$answer> {
+            fn from_reply(reply: reply::Reply) -> Option<$response> {
                 match reply {
-                    reply::Reply::$variant(answer) => Some(answer),
+                    reply::Reply::$variant(resp) => Some(resp),
                     _ => None,
                 }
             }
@@ -62,7 +62,7 @@ macro_rules! questions {
     )*};
 }
 
-questions!(
+peer_requests!(
     Propose => Propose => ProposeReply,
     ReadIndex => ReadIndex => ReadIndexReply,
     LeaseRenew => LeaseRenew => LeaseRenewReply,
@@ -72,51 +72,51 @@ questions!(
     HashKv => HashKv => HashKvReply,
     MemberPromote => MemberPromote => MemberPromoteReply,
     RegionLead => RegionLead => RegionLeadReply,
-    MembersSeen => MembersSeen => MembersSeenReply,
+    MemberHealth => MemberHealth => MemberHealthReply,
     LogShared => LogShared => LogSharedReply,
     Campaign => Campaign => CampaignReply,
-    TimingAsked => Timing => TimingReply,
-    LogAsked => Log => MemberLog,
-    Arrived => Arrived => ArrivedReply,
-    AddressesAsked => Addresses => AddressesReply,
-    VersionsAsked => Versions => Versions,
-    Passed => Passed => PassedReply,
-    UsageAsked => Usage => UsageReply,
-    Box<CareAsked> => Care => Box<CareAnswer>,
+    TimingRequest => Timing => TimingReply,
+    LogRequest => Log => MemberLog,
+    Announce => Announce => AnnounceReply,
+    AddressesRequest => Addresses => AddressesReply,
+    VersionsRequest => Versions => Versions,
+    Forwarded => Forwarded => ForwardedReply,
+    UsageRequest => Usage => UsageReply,
+    Box<AdminPeerRequest> => Care => Box<AdminPeerReply>,
 );
 
 /// Declares requests that older releases do not support. The response is then `None`, and the
 /// request had no effect.
-macro_rules! newer_questions {
-    ($($question:ty => $variant:ident => $answer:ty),* $(,)?) => {$(
-        impl Question for $question {
-            type Answer = Option<$answer>;
+macro_rules! optional_peer_requests {
+    ($($request:ty => $variant:ident => $response:ty),* $(,)?) => {$(
+        impl PeerRequest for $request {
+            type Response = Option<$response>;
 
             fn into_request(self) -> request::Request {
                 request::Request::$variant(self)
             }
 
-            fn answer(reply: reply::Reply) -> Option<Self::Answer> {
+            fn from_reply(reply: reply::Reply) -> Option<Self::Response> {
                 match reply {
-                    reply::Reply::$variant(answer) => Some(Some(answer)),
+                    reply::Reply::$variant(resp) => Some(Some(resp)),
                     _ => None,
                 }
             }
 
-            fn unknown() -> Option<Self::Answer> {
+            fn if_unsupported() -> Option<Self::Response> {
                 Some(None)
             }
         }
     )*};
 }
 
-newer_questions!(
+optional_peer_requests!(
     ProposeOnce => ProposeOnce => ProposeReply,
-    Box<ClustersAsked> => Clusters => ClustersAnswer,
+    Box<MigrationRequest> => Clusters => MigrationReply,
 );
 
 /// Returns whether `error` means that the peer does not support the request.
-pub(crate) fn is_unknown(error: &PeerError) -> bool {
+pub(crate) fn is_unsupported(error: &PeerError) -> bool {
     matches!(error, PeerError::Failed(failed) if failed.0 == UNKNOWN)
 }
 
@@ -124,25 +124,25 @@ pub(crate) fn is_unknown(error: &PeerError) -> bool {
 ///
 /// # Errors
 /// Fails if no response arrives or the peer does not support the request.
-pub(crate) async fn ask<Q: Question>(
+pub(crate) async fn call<Q: PeerRequest>(
     peers: &Peers,
     member: MemberId,
-    question: Q,
+    req: Q,
     timeout: Duration,
-) -> Result<Q::Answer, PeerError> {
-    let reply = call(peers, member, question.into_request(), timeout).await?;
-    Q::answer(reply).ok_or(PeerError::WrongReply)
+) -> Result<Q::Response, PeerError> {
+    let reply = call_raw(peers, member, req.into_request(), timeout).await?;
+    Q::from_reply(reply).ok_or(PeerError::WrongReply)
 }
 
 /// Like `call`, but returns the untyped reply, which may be `NotLeader`.
-pub(crate) async fn call(
+pub(crate) async fn call_raw(
     peers: &Peers,
     member: MemberId,
     request: request::Request,
     timeout: Duration,
 ) -> Result<reply::Reply, PeerError> {
     let request = Request { request: Some(request) };
-    let answer = peers.call(member, request.encode_to_vec().into(), timeout).await?;
-    let reply = Reply::decode(answer).ok().and_then(|reply| reply.reply);
+    let bytes = peers.call(member, request.encode_to_vec().into(), timeout).await?;
+    let reply = Reply::decode(bytes).ok().and_then(|reply| reply.reply);
     reply.ok_or(PeerError::WrongReply)
 }

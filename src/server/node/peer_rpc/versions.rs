@@ -10,65 +10,65 @@ use crate::{
     raft::{Formats, Raft},
 };
 use base::{
-    proto::peer::{Versions, VersionsAsked},
+    proto::peer::{Versions, VersionsRequest},
     types::{Format, MemberId},
 };
 
 /// Timeout for a response, which may involve a disk write.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Queries the members' versions and reports the local ones. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Programs {
+pub(crate) struct PeerVersions {
     raft: Raft,
     server: Arc<str>,
     formats: Formats,
-    run: u64,
+    run_id: u64,
 }
 
-impl Programs {
+impl PeerVersions {
     /// `server` is the etcd version that this binary is compatible with, including the patch
     /// number. `run_id` distinguishes this process from any other that has run as this member.
-    pub(crate) fn new(raft: &Raft, server: &str, formats: &Formats, run: u64) -> Programs {
-        Programs { raft: raft.clone(), server: server.into(), formats: formats.clone(), run }
+    pub(crate) fn new(raft: &Raft, server: &str, formats: &Formats, run_id: u64) -> PeerVersions {
+        PeerVersions { raft: raft.clone(), server: server.into(), formats: formats.clone(), run_id }
     }
 
     /// Persists the expected format in `req`, if any, and returns the local versions.
-    pub(crate) async fn own(&self, asked: VersionsAsked) -> Versions {
-        let expected = self.formats.expect(Format::from_wire(asked.expect_format)).await;
-        if let Err(error) = expected {
-            let format = asked.expect_format;
+    pub(crate) async fn handle(&self, req: VersionsRequest) -> Versions {
+        let result = self.formats.prepare(Format::from_wire(req.expect_format)).await;
+        if let Err(error) = result {
+            let format = req.expect_format;
             warn!(%error, format, "failed to persist expected command format");
         }
         Versions {
             server: self.server.to_string(),
             format: self.formats.newest().to_wire(),
-            expected_format: self.formats.noted().to_wire(),
-            run: self.run,
+            expected_format: self.formats.persisted().to_wire(),
+            run: self.run_id,
         }
     }
 
     /// Returns each member's versions in list order; `None` if it does not respond.
-    pub(crate) async fn ask_all(
+    pub(crate) async fn query_all(
         &self,
         members: &Members,
-        asked: VersionsAsked,
+        req: VersionsRequest,
     ) -> Vec<Option<Versions>> {
         let ids = members.rows.iter().map(|row| MemberId(row.member.id));
-        futures::future::join_all(ids.map(|id| self.ask(id, asked))).await
+        futures::future::join_all(ids.map(|id| self.query(id, req))).await
     }
 
     /// Returns the run ID of the process at `member`'s address, or `None` if it is unreachable or
     /// runs an older release.
-    pub(crate) async fn run_of(&self, member: MemberId) -> Option<u64> {
-        let answer = self.ask(member, VersionsAsked::default()).await?;
-        Some(answer.run).filter(|run| *run != 0)
+    pub(crate) async fn run_id_of(&self, member: MemberId) -> Option<u64> {
+        let resp = self.query(member, VersionsRequest::default()).await?;
+        Some(resp.run).filter(|run_id| *run_id != 0)
     }
 
-    async fn ask(&self, member: MemberId, asked: VersionsAsked) -> Option<Versions> {
+    async fn query(&self, member: MemberId, req: VersionsRequest) -> Option<Versions> {
         if member == self.raft.id() {
-            return Some(self.own(asked).await);
+            return Some(self.handle(req).await);
         }
-        request::ask(self.raft.peers(), member, asked, ANSWER_TIMEOUT).await.ok()
+        request::call(self.raft.peers(), member, req, RPC_TIMEOUT).await.ok()
     }
 }

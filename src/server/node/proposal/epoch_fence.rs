@@ -17,28 +17,28 @@ const PROCESSES_MAX: usize = 16;
 
 /// The latest connection epoch of each follower process. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Ways(Arc<Mutex<BTreeMap<MemberId, Processes>>>);
+pub(crate) struct EpochFence(Arc<Mutex<BTreeMap<MemberId, Processes>>>);
 
-type Processes = VecDeque<(u64, Way)>;
+type Processes = VecDeque<(u64, ConnectionEpoch)>;
 
 /// The latest connection epoch of one process. Hold the lock while submitting to Raft, so that
 /// proposals of an older epoch precede those of a newer one in the log, or never enter it.
-pub(crate) type Way = Arc<tokio::sync::Mutex<u64>>;
+pub(crate) type ConnectionEpoch = Arc<tokio::sync::Mutex<u64>>;
 
-impl Ways {
+impl EpochFence {
     /// Returns the connection epoch of the process of `member` identified by `process`.
-    pub(crate) fn of(&self, member: MemberId, epoch: u64) -> Way {
+    pub(crate) fn get(&self, member: MemberId, process: u64) -> ConnectionEpoch {
         let mut members = self.0.lock().expect("lock is not poisoned");
         let processes = members.entry(member).or_default();
-        if let Some((_, way)) = processes.iter().find(|(known, _)| *known == epoch) {
-            return way.clone();
+        if let Some((_, epoch)) = processes.iter().find(|(id, _)| *id == process) {
+            return epoch.clone();
         }
         if processes.len() == PROCESSES_MAX {
             processes.pop_front();
         }
-        let way = Way::default();
-        processes.push_back((epoch, way.clone()));
-        way
+        let epoch = ConnectionEpoch::default();
+        processes.push_back((process, epoch.clone()));
+        epoch
     }
 }
 
@@ -47,15 +47,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_process_has_its_own_way() {
-        let ways = Ways::default();
-        *ways.of(MemberId(1), 5).try_lock().unwrap() = 3;
-        assert_eq!(*ways.of(MemberId(1), 5).try_lock().unwrap(), 3);
-        assert_eq!(*ways.of(MemberId(1), 6).try_lock().unwrap(), 0);
-        assert_eq!(*ways.of(MemberId(2), 5).try_lock().unwrap(), 0);
-        for epoch in 7..7 + PROCESSES_MAX as u64 {
-            ways.of(MemberId(1), epoch);
+    fn tracks_epoch_per_process() {
+        let fence = EpochFence::default();
+        *fence.get(MemberId(1), 5).try_lock().unwrap() = 3;
+        assert_eq!(*fence.get(MemberId(1), 5).try_lock().unwrap(), 3);
+        assert_eq!(*fence.get(MemberId(1), 6).try_lock().unwrap(), 0);
+        assert_eq!(*fence.get(MemberId(2), 5).try_lock().unwrap(), 0);
+        for process in 7..7 + PROCESSES_MAX as u64 {
+            fence.get(MemberId(1), process);
         }
-        assert_eq!(*ways.of(MemberId(1), 5).try_lock().unwrap(), 0);
+        assert_eq!(*fence.get(MemberId(1), 5).try_lock().unwrap(), 0);
     }
 }

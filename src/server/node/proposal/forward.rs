@@ -18,12 +18,12 @@ use tokio::{
 
 use crate::{
     node::{
-        peer_rpc::leader_client::{AskError, Leader},
-        proposal::pending::{Doubt, Fate, Replies, Sent},
-        spans::Traced,
+        peer_rpc::leader_client::{LeaderClient, LeaderError},
+        proposal::pending::{PendingProposals, ProposalOutcome, SendEpoch, UncertainReason},
+        spans::BatchTraces,
     },
     raft::Leadership,
-    state_machine::known_to_every_release,
+    state_machine::baseline_command,
 };
 use base::{
     proto::{
@@ -53,42 +53,43 @@ pub(crate) struct Proposal {
 
 /// Sends batches to the leader and handles its responses. Cheap to clone.
 #[derive(Clone)]
-struct Road {
-    leader: Leader,
-    replies: Replies,
+struct ProposalForwarder {
+    leader: LeaderClient,
+    pending: PendingProposals,
     timeout: Duration,
     queue: mpsc::WeakSender<Proposal>,
     /// The latest term whose leader runs a release without [`ProposeOnce`].
-    older: Arc<AtomicU64>,
+    legacy_term: Arc<AtomicU64>,
 }
 
 /// Drains the proposal queue and forwards it to the leader in batches. Batches may overlap, because
 /// the order of concurrent requests does not matter.
 pub(crate) async fn dispatch(
-    mut inbox: mpsc::Receiver<Proposal>,
+    mut rx: mpsc::Receiver<Proposal>,
     queue: mpsc::WeakSender<Proposal>,
-    leader: Leader,
-    replies: Replies,
+    leader: LeaderClient,
+    pending: PendingProposals,
     timeout: Duration,
 ) {
-    let road = Road { leader, replies, timeout, queue, older: Arc::default() };
+    let forwarder =
+        ProposalForwarder { leader, pending, timeout, queue, legacy_term: Arc::default() };
     let mut batch = Vec::with_capacity(BATCH_MAX);
-    let mut under_way = JoinSet::new();
-    while inbox.recv_many(&mut batch, BATCH_MAX).await > 0 {
+    let mut in_flight = JoinSet::new();
+    while rx.recv_many(&mut batch, BATCH_MAX).await > 0 {
         // Tokio runs a task right after the task that woke it. Yield so that other connections can
         // add requests: even the smallest batch costs each member a message and an fsync.
         yield_now().await;
-        batch.extend(std::iter::from_fn(|| inbox.try_recv().ok()).take(BATCH_MAX - batch.len()));
+        batch.extend(std::iter::from_fn(|| rx.try_recv().ok()).take(BATCH_MAX - batch.len()));
         let batch = std::mem::replace(&mut batch, Vec::with_capacity(BATCH_MAX));
-        for part in parts(batch, |proposal| proposal.command.len()) {
-            under_way.spawn(road.clone().hand_over(part));
+        for part in split_batch(batch, |proposal| proposal.command.len()) {
+            in_flight.spawn(forwarder.clone().forward(part));
         }
-        while under_way.try_join_next().is_some() {}
+        while in_flight.try_join_next().is_some() {}
     }
 }
 
 /// Splits a batch into parts of at most [`BATCH_BYTES_MAX`]. A larger item gets its own part.
-fn parts<T>(batch: Vec<T>, len: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+fn split_batch<T>(batch: Vec<T>, len: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut parts = vec![Vec::new()];
     let mut bytes = 0;
     for item in batch {
@@ -104,76 +105,86 @@ fn parts<T>(batch: Vec<T>, len: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     parts
 }
 
-impl Road {
-    async fn hand_over(self, batch: Vec<Proposal>) {
-        let mut traced = Traced::new(batch.iter().map(|proposal| proposal.trace));
+impl ProposalForwarder {
+    async fn forward(self, batch: Vec<Proposal>) {
+        let mut traced = BatchTraces::new(batch.iter().map(|proposal| proposal.trace));
         let (ids, commands): (Vec<u64>, Vec<Bytes>) =
             batch.into_iter().map(|proposal| (proposal.id, proposal.command)).unzip();
         let Leadership { leader: Some(leader), term } = self.leader.leadership() else {
-            return self.settle_all(&ids, None, || Fate::NotProposed);
+            return self.resolve_all(&ids, None, || ProposalOutcome::NotProposed);
         };
-        let forwarding =
-            if traced.is_empty() || self.leader.is_here() { Vec::new() } else { traced.forward() };
+        let spans =
+            if traced.is_empty() || self.leader.is_local() { Vec::new() } else { traced.forward() };
         let propose = Propose { commands, traces: traced.into_wire() };
         let timeout = self.leader.with_elections(self.timeout);
-        let (sent, asked) = if self.older.load(Ordering::Relaxed) >= term {
-            (None, self.leader.ask_at(leader, propose, timeout).await.map(Some))
+        let (sent, result) = if self.legacy_term.load(Ordering::Relaxed) >= term {
+            (None, self.leader.call_member(leader, propose, timeout).await.map(Some))
         } else {
-            let Some(sent) = self.replies.send(&ids, term, leader) else {
-                return self.settle_all(&ids, None, || Fate::NotProposed);
+            let Some(sent) = self.pending.mark_sent(&ids, term, leader) else {
+                return self.resolve_all(&ids, None, || ProposalOutcome::NotProposed);
             };
-            let (epoch, way) = (self.replies.epoch(), sent.way);
-            let applied = Some(self.leader.applied_here());
-            let once = ProposeOnce { propose: Some(propose), term, epoch, way, applied };
-            (Some(sent), self.leader.ask_at(leader, once, timeout).await)
+            let (epoch, conn_epoch) = (self.pending.epoch(), sent.conn_epoch);
+            let applied = Some(self.leader.applied_index());
+            let once = ProposeOnce {
+                propose: Some(propose),
+                term,
+                epoch,
+                connection: conn_epoch,
+                applied,
+            };
+            (Some(sent), self.leader.call_member(leader, once, timeout).await)
         };
-        if let Err(error) = &asked {
-            forwarding.iter().for_each(|span| traces::set_failed(span, &error.to_string()));
+        if let Err(error) = &result {
+            spans.iter().for_each(|span| traces::set_failed(span, &error.to_string()));
         }
-        match asked {
-            Ok(Some(reply)) => self.settle(&ids, sent, &reply),
+        match result {
+            Ok(Some(reply)) => self.resolve(&ids, sent, &reply),
             Ok(None) => {
-                self.older.fetch_max(term, Ordering::Relaxed);
-                self.settle_all(&ids, sent, || Fate::NotProposed);
+                self.legacy_term.fetch_max(term, Ordering::Relaxed);
+                self.resolve_all(&ids, sent, || ProposalOutcome::NotProposed);
             }
-            Err(AskError::ConnectionLost) => self.lose(&ids, sent),
-            Err(AskError::NoLeader) => self.settle_all(&ids, sent, || Fate::NotProposed),
+            Err(LeaderError::ConnectionLost) => self.on_connection_lost(&ids, sent),
+            Err(LeaderError::NoLeader) => {
+                self.resolve_all(&ids, sent, || ProposalOutcome::NotProposed)
+            }
             // Each waiter has its own deadline.
-            Err(AskError::Timeout) => (),
+            Err(LeaderError::Timeout) => (),
         }
     }
 
     /// Resolves the proposals that the leader did not commit; the rest resolve when applied
     /// locally. `sent` is `None` for a leader of an older release. Such a leader may append a
     /// command in any term it leads, so proposals that it lost cannot be retried.
-    fn settle(&self, ids: &[u64], sent: Option<Sent>, reply: &ProposeReply) {
+    fn resolve(&self, ids: &[u64], sent: Option<SendEpoch>, reply: &ProposeReply) {
         if reply.overloaded {
-            return self.settle_all(ids, sent, || Fate::Overloaded);
+            return self.resolve_all(ids, sent, || ProposalOutcome::Overloaded);
         }
-        let settle = |positions: &[u32], fate: fn() -> Fate| {
-            of(ids, positions).for_each(|id| self.replies.settle(id, sent, fate()));
+        let resolve = |positions: &[u32], outcome: fn() -> ProposalOutcome| {
+            ids_at(ids, positions).for_each(|id| self.pending.resolve(id, sent, outcome()));
         };
-        settle(&reply.refused, || Fate::NotProposed);
+        resolve(&reply.refused, || ProposalOutcome::NotProposed);
         match sent {
-            Some(_) => self.replies.doubt(of(ids, &reply.unknown), Doubt::LeaderDeposed),
-            None => settle(&reply.unknown, || Fate::Unknown),
+            Some(_) => {
+                self.pending.uncertain(ids_at(ids, &reply.unknown), UncertainReason::LeaderDeposed)
+            }
+            None => resolve(&reply.unknown, || ProposalOutcome::Unknown),
         }
     }
 
-    fn settle_all(&self, ids: &[u64], sent: Option<Sent>, fate: fn() -> Fate) {
-        ids.iter().for_each(|id| self.replies.settle(*id, sent, fate()));
+    fn resolve_all(&self, ids: &[u64], sent: Option<SendEpoch>, outcome: fn() -> ProposalOutcome) {
+        ids.iter().for_each(|id| self.pending.resolve(*id, sent, outcome()));
     }
 
     /// Handles the loss of the connection that carried `ids`. The leader may have received them.
-    fn lose(&self, ids: &[u64], sent: Option<Sent>) {
+    fn on_connection_lost(&self, ids: &[u64], sent: Option<SendEpoch>) {
         fail::fail_point!("lost-proposals-repeated", |_| {
-            self.settle_all(ids, sent, || Fate::NotProposed);
+            self.resolve_all(ids, sent, || ProposalOutcome::NotProposed);
         });
-        let Some(Sent { way, .. }) = sent else {
-            return self.settle_all(ids, sent, || Fate::ConnectionLost);
+        let Some(SendEpoch { conn_epoch, .. }) = sent else {
+            return self.resolve_all(ids, sent, || ProposalOutcome::ConnectionLost);
         };
-        self.replies.doubt(ids.iter().copied(), Doubt::ConnectionLost);
-        if self.replies.lose(way) {
+        self.pending.uncertain(ids.iter().copied(), UncertainReason::ConnectionLost);
+        if self.pending.advance_conn_epoch(conn_epoch) {
             tokio::spawn(self.clone().probe());
         }
     }
@@ -181,11 +192,11 @@ impl Road {
     /// Proposes a no-op in the new connection epoch until one is applied. Any earlier proposal not
     /// applied by then is lost. The first entry of a new leader proves the same.
     async fn probe(self) {
-        while self.replies.are_in_doubt() {
-            let nothing = Operation::LeaseCheckpoint(LeaseCheckpointRequest::default());
-            let mut command = known_to_every_release(nothing);
-            let id = self.replies.stamp(&mut command);
-            let mut waiter = self.replies.wait(id);
+        while self.pending.has_uncertain() {
+            let noop = Operation::LeaseCheckpoint(LeaseCheckpointRequest::default());
+            let mut command = baseline_command(noop);
+            let id = self.pending.stamp(&mut command);
+            let mut waiter = self.pending.register(id);
             let proposal = Proposal { id, command: command.encode_to_vec().into(), trace: None };
             let Some(queue) = self.queue.upgrade() else { return };
             let sent = queue.send(proposal).await;
@@ -193,8 +204,8 @@ impl Road {
             if sent.is_err() {
                 return;
             }
-            match timeout(self.timeout, waiter.fate()).await {
-                Ok(Fate::Applied(_) | Fate::Unknown) => return,
+            match timeout(self.timeout, waiter.outcome()).await {
+                Ok(ProposalOutcome::Applied(_) | ProposalOutcome::Unknown) => return,
                 Ok(_) | Err(_) => sleep(PROBE_RETRY).await,
             }
         }
@@ -202,8 +213,8 @@ impl Road {
 }
 
 /// Returns the proposal ids at `positions`.
-fn of(ids: &[u64], positions: &[u32]) -> impl Iterator<Item = u64> {
-    positions.iter().filter_map(|at| ids.get(usize::try_from(*at).ok()?).copied())
+fn ids_at(ids: &[u64], positions: &[u32]) -> impl Iterator<Item = u64> {
+    positions.iter().filter_map(|pos| ids.get(usize::try_from(*pos).ok()?).copied())
 }
 
 #[cfg(test)]
@@ -211,10 +222,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_cut_by_its_bytes() {
+    fn splits_batch_by_size() {
         #[track_caller]
         fn check(lengths: &[usize], expected: &[&[usize]]) {
-            assert_eq!(parts(lengths.to_vec(), |length| *length), expected);
+            assert_eq!(split_batch(lengths.to_vec(), |length| *length), expected);
         }
         const HALF: usize = BATCH_BYTES_MAX / 2;
         check(&[1, 2, 3], &[&[1, 2, 3]]);

@@ -53,7 +53,7 @@ operation!(TxnRequest => Txn => TxnResponse);
 operation!(AlarmRequest => Alarm => AlarmResponse);
 operation!(LeaseGrantRequest => LeaseGrant => LeaseGrantResponse);
 
-macro_rules! without_answer {
+macro_rules! header_only_operations {
     ($($request:ty => $variant:ident),* $(,)?) => {$(
         /// The reply is the store revision, for the response header.
         impl Operation for $request {
@@ -70,7 +70,7 @@ macro_rules! without_answer {
     )*};
 }
 
-without_answer!(
+header_only_operations!(
     LeaseRevokeRequest => LeaseRevoke,
     AuthEnableRequest => AuthEnable,
     AuthDisableRequest => AuthDisable,

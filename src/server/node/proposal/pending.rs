@@ -44,8 +44,8 @@ use std::{
 use tokio::sync::oneshot;
 
 use crate::{
-    raft::{Content, Outcome},
-    state_machine::Applied,
+    raft::{EntryType, Outcome},
+    state_machine::ApplyResult,
 };
 use base::{
     proto::command::Command,
@@ -54,9 +54,9 @@ use base::{
 
 /// The outcome of one attempt to propose a command.
 #[derive(Debug)]
-pub(crate) enum Fate {
+pub(crate) enum ProposalOutcome {
     /// Applied locally. Boxed to keep the enum small and cheap to move.
-    Applied(Box<Applied>),
+    Applied(Box<ApplyResult>),
     /// Will never be applied, so a retry is safe.
     NotProposed,
     /// Rejected by an overloaded leader.
@@ -69,54 +69,54 @@ pub(crate) enum Fate {
 
 /// The reason a proposal's outcome is not yet known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Doubt {
+pub(crate) enum UncertainReason {
     LeaderDeposed,
     ConnectionLost,
 }
 
 /// The leader and connection epoch that a proposal was sent with. Later epochs compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Sent {
+pub(crate) struct SendEpoch {
     pub(crate) term: u64,
     pub(crate) leader: u64,
-    pub(crate) way: u64,
+    pub(crate) conn_epoch: u64,
 }
 
 /// The unresolved proposals of this process. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Replies(Arc<Shared>);
+pub(crate) struct PendingProposals(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     member: MemberId,
     epoch: u64,
-    pending: Mutex<Pending>,
+    state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct Pending {
-    last: u64,
+struct State {
+    last_id: u64,
     /// Bounded by the proposer's admission control. An ordered map keeps the wake-up order
     /// deterministic in simulation.
-    waiting: BTreeMap<u64, Waiting>,
+    entries: BTreeMap<u64, Entry>,
     /// The connection epoch for new proposals.
-    way: u64,
+    conn_epoch: u64,
     /// Unapplied proposals of a lower send epoch will never be applied.
-    sealed: Sent,
+    sealed: SendEpoch,
 }
 
-struct Waiting {
-    caller: oneshot::Sender<Fate>,
+struct Entry {
+    tx: oneshot::Sender<ProposalOutcome>,
     /// `None` until sent, or if the leader's release does not fence connection epochs.
-    sent: Option<Sent>,
-    doubt: Option<Doubt>,
+    sent: Option<SendEpoch>,
+    uncertain: Option<UncertainReason>,
     /// A snapshot was installed after the proposal was sent, and may include it.
-    may_be_hidden: bool,
+    maybe_in_snapshot: bool,
 }
 
-impl Replies {
+impl PendingProposals {
     /// `epoch` is the process epoch, which must be unique to each start of this member.
-    pub(crate) fn new(member: MemberId, epoch: u64) -> Replies {
-        Replies(Arc::new(Shared { member, epoch, pending: Mutex::default() }))
+    pub(crate) fn new(member: MemberId, epoch: u64) -> PendingProposals {
+        PendingProposals(Arc::new(Inner { member, epoch, state: Mutex::default() }))
     }
 
     pub(crate) fn epoch(&self) -> u64 {
@@ -125,93 +125,105 @@ impl Replies {
 
     /// Stamps `command` with its origin and a new proposal id, and returns the id.
     pub(crate) fn stamp(&self, command: &mut Command) -> u64 {
-        let mut pending = self.lock();
-        pending.last += 1;
-        command.proposal = pending.last;
+        let mut state = self.lock();
+        state.last_id += 1;
+        command.proposal = state.last_id;
         command.proposer = self.0.member.0;
         command.proposer_epoch = self.0.epoch;
-        pending.last
+        state.last_id
     }
 
     /// Registers a stamped proposal. Dropping the returned waiter unregisters it.
-    pub(crate) fn wait(&self, proposal: u64) -> Waiter {
-        let (caller, fate) = oneshot::channel();
-        let waiting = Waiting { caller, sent: None, doubt: None, may_be_hidden: false };
-        self.lock().waiting.insert(proposal, waiting);
-        Waiter { replies: self.clone(), proposal, fate }
+    pub(crate) fn register(&self, proposal: u64) -> Waiter {
+        let (tx, rx) = oneshot::channel();
+        let entry = Entry { tx, sent: None, uncertain: None, maybe_in_snapshot: false };
+        self.lock().entries.insert(proposal, entry);
+        Waiter { pending: self.clone(), proposal, rx }
     }
 
     /// Records that `proposals` are being sent to `leader` in `term`. Returns `None` if a later
     /// leader is already known, in which case they must not be sent.
-    pub(crate) fn send(&self, proposals: &[u64], term: u64, leader: MemberId) -> Option<Sent> {
-        let mut pending = self.lock();
-        let sent = Sent { term, leader: leader.0, way: pending.way };
-        if sent < pending.sealed {
+    pub(crate) fn mark_sent(
+        &self,
+        proposals: &[u64],
+        term: u64,
+        leader: MemberId,
+    ) -> Option<SendEpoch> {
+        let mut state = self.lock();
+        let sent = SendEpoch { term, leader: leader.0, conn_epoch: state.conn_epoch };
+        if sent < state.sealed {
             return None;
         }
         for proposal in proposals {
-            if let Some(waiting) = pending.waiting.get_mut(proposal) {
-                waiting.sent = Some(sent);
+            if let Some(entry) = state.entries.get_mut(proposal) {
+                entry.sent = Some(sent);
             }
         }
         Some(sent)
     }
 
     /// Records why the outcome of `proposals` is uncertain.
-    pub(crate) fn doubt(&self, proposals: impl IntoIterator<Item = u64>, doubt: Doubt) {
-        let mut pending = self.lock();
+    pub(crate) fn uncertain(
+        &self,
+        proposals: impl IntoIterator<Item = u64>,
+        uncertain: UncertainReason,
+    ) {
+        let mut state = self.lock();
         for proposal in proposals {
-            if let Some(waiting) = pending.waiting.get_mut(&proposal) {
-                waiting.doubt = Some(doubt);
+            if let Some(entry) = state.entries.get_mut(&proposal) {
+                entry.uncertain = Some(uncertain);
             }
         }
     }
 
     /// Starts a new connection epoch after the loss of `conn_epoch`. Returns `false` if a newer one
     /// has already started.
-    pub(crate) fn lose(&self, way: u64) -> bool {
-        let mut pending = self.lock();
-        let is_news = pending.way == way;
-        pending.way += u64::from(is_news);
-        is_news
+    pub(crate) fn advance_conn_epoch(&self, conn_epoch: u64) -> bool {
+        let mut state = self.lock();
+        let is_current = state.conn_epoch == conn_epoch;
+        state.conn_epoch += u64::from(is_current);
+        is_current
     }
 
     /// Returns whether any pending proposal belongs to an older connection epoch.
-    pub(crate) fn are_in_doubt(&self) -> bool {
-        let pending = self.lock();
-        pending.waiting.values().any(|it| it.sent.is_some_and(|sent| sent.way < pending.way))
+    pub(crate) fn has_uncertain(&self) -> bool {
+        let state = self.lock();
+        state
+            .entries
+            .values()
+            .any(|entry| entry.sent.is_some_and(|sent| sent.conn_epoch < state.conn_epoch))
     }
 
     /// Resolves a proposal that is still pending in send epoch `sent`. A late response from a
     /// former leader is ignored if the proposal has been resent since.
-    pub(crate) fn settle(&self, proposal: u64, sent: Option<Sent>, fate: Fate) {
-        let mut pending = self.lock();
-        if pending.waiting.get(&proposal).is_none_or(|waiting| waiting.sent != sent) {
+    pub(crate) fn resolve(&self, proposal: u64, sent: Option<SendEpoch>, outcome: ProposalOutcome) {
+        let mut state = self.lock();
+        if state.entries.get(&proposal).is_none_or(|entry| entry.sent != sent) {
             return;
         }
-        let waiting = pending.waiting.remove(&proposal);
-        drop(pending);
-        if let Some(waiting) = waiting {
+        let entry = state.entries.remove(&proposal);
+        drop(state);
+        if let Some(entry) = entry {
             // The caller may have cancelled.
-            let _ = waiting.caller.send(fate);
+            let _ = entry.tx.send(outcome);
         }
     }
 
     /// Delivers the replies of applied commands that this process proposed, then seals the send
     /// epochs that these entries supersede.
-    pub(crate) fn applied(&self, outcomes: Vec<Outcome>) {
-        let mut upto = Sent::default();
+    pub(crate) fn on_applied(&self, outcomes: Vec<Outcome>) {
+        let mut upto = SendEpoch::default();
         for outcome in outcomes {
             let LogId { term, node, .. } = outcome.id;
-            let mut sent = Sent { term, leader: node, way: 0 };
-            if let Content::Command(origin) = outcome.content
+            let mut sent = SendEpoch { term, leader: node, conn_epoch: 0 };
+            if let EntryType::Command(origin) = outcome.kind
                 && origin.proposer == self.0.member
                 && origin.epoch == self.0.epoch
             {
-                let waiting = self.lock().waiting.remove(&origin.proposal);
-                if let Some(waiting) = waiting {
-                    sent.way = waiting.sent.map_or(0, |sent| sent.way);
-                    let _ = waiting.caller.send(Fate::Applied(Box::new(outcome.applied)));
+                let entry = self.lock().entries.remove(&origin.proposal);
+                if let Some(entry) = entry {
+                    sent.conn_epoch = entry.sent.map_or(0, |sent| sent.conn_epoch);
+                    let _ = entry.tx.send(ProposalOutcome::Applied(Box::new(outcome.applied)));
                 }
             }
             upto = upto.max(sent);
@@ -220,68 +232,72 @@ impl Replies {
     }
 
     /// Resolves all proposals sent before `upto`, which can no longer be applied.
-    fn seal(&self, upto: Sent) {
-        let mut pending = self.lock();
-        if upto <= pending.sealed {
+    fn seal(&self, upto: SendEpoch) {
+        let mut state = self.lock();
+        if upto <= state.sealed {
             return;
         }
-        pending.sealed = upto;
-        let is_lost = |_: &u64, waiting: &mut Waiting| waiting.sent.is_some_and(|it| it < upto);
-        let lost: Vec<Waiting> =
-            pending.waiting.extract_if(.., is_lost).map(|(_, waiting)| waiting).collect();
-        drop(pending);
-        for waiting in lost {
-            let fate = if waiting.may_be_hidden { Fate::Unknown } else { Fate::NotProposed };
-            let _ = waiting.caller.send(fate);
+        state.sealed = upto;
+        let is_lost = |_: &u64, entry: &mut Entry| entry.sent.is_some_and(|sent| sent < upto);
+        let lost: Vec<Entry> =
+            state.entries.extract_if(.., is_lost).map(|(_, entry)| entry).collect();
+        drop(state);
+        for entry in lost {
+            let outcome = if entry.maybe_in_snapshot {
+                ProposalOutcome::Unknown
+            } else {
+                ProposalOutcome::NotProposed
+            };
+            let _ = entry.tx.send(outcome);
         }
     }
 
     /// Records that a snapshot was installed. Proposals stay pending, because they may still be
     /// rejected or be applied after the snapshot.
-    pub(crate) fn replaced(&self) {
-        for waiting in self.lock().waiting.values_mut() {
-            waiting.may_be_hidden |= waiting.sent.is_some();
+    pub(crate) fn on_snapshot(&self) {
+        for entry in self.lock().entries.values_mut() {
+            entry.maybe_in_snapshot |= entry.sent.is_some();
         }
     }
 
     /// Resolves every pending proposal as [`ProposalOutcome::Unknown`].
-    pub(crate) fn forget_all(&self) {
-        let waiting = std::mem::take(&mut self.lock().waiting);
-        for waiting in waiting.into_values() {
-            let _ = waiting.caller.send(Fate::Unknown);
+    pub(crate) fn abort_all(&self) {
+        let entries = std::mem::take(&mut self.lock().entries);
+        for entry in entries.into_values() {
+            let _ = entry.tx.send(ProposalOutcome::Unknown);
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().waiting.len()
+        self.lock().entries.len()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pending> {
-        self.0.pending.lock().expect("lock poisoned")
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().expect("lock poisoned")
     }
 }
 
 /// Receives the outcome of one proposal.
 pub(crate) struct Waiter {
-    replies: Replies,
+    pending: PendingProposals,
     proposal: u64,
-    fate: oneshot::Receiver<Fate>,
+    rx: oneshot::Receiver<ProposalOutcome>,
 }
 
 impl Waiter {
-    pub(crate) async fn fate(&mut self) -> Fate {
-        (&mut self.fate).await.unwrap_or(Fate::Unknown)
+    pub(crate) async fn outcome(&mut self) -> ProposalOutcome {
+        (&mut self.rx).await.unwrap_or(ProposalOutcome::Unknown)
     }
 
     /// Returns the failure, if any, that is delaying the outcome.
-    pub(crate) fn doubt(&self) -> Option<Doubt> {
-        self.replies.lock().waiting.get(&self.proposal)?.doubt
+    pub(crate) fn uncertain_reason(&self) -> Option<UncertainReason> {
+        self.pending.lock().entries.get(&self.proposal)?.uncertain
     }
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.replies.lock().waiting.remove(&self.proposal);
+        self.pending.lock().entries.remove(&self.proposal);
     }
 }
 

@@ -4,28 +4,28 @@ use crate::state_machine::txn_takes_space;
 use base::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 
 /// Cost of a key in addition to its key and value bytes.
-const KEY: u64 = 256;
+const KV_OVERHEAD: u64 = 256;
 
 /// Cost of a lease grant.
 pub const LEASE: u64 = 64;
 
 pub fn put(request: &PutRequest) -> u64 {
-    KEY + request.key.len() as u64 + request.value.len() as u64
+    KV_OVERHEAD + request.key.len() as u64 + request.value.len() as u64
 }
 
 /// Returns the cost of the more expensive branch, or 0 if the transaction needs no space.
 pub fn txn(request: &TxnRequest) -> u64 {
-    if txn_takes_space(request) { both(request) } else { 0 }
+    if txn_takes_space(request) { max_branch(request) } else { 0 }
 }
 
-fn both(request: &TxnRequest) -> u64 {
+fn max_branch(request: &TxnRequest) -> u64 {
     branch(&request.success).max(branch(&request.failure))
 }
 
 fn branch(operations: &[RequestOp]) -> u64 {
     let cost = |operation: &RequestOp| match &operation.request {
         Some(Request::RequestPut(request)) => put(request),
-        Some(Request::RequestTxn(request)) => both(request),
+        Some(Request::RequestTxn(request)) => max_branch(request),
         Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => 0,
     };
     operations.iter().map(cost).sum()
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_costs_what_its_dearer_branch_puts() {
+    fn txn_cost_is_max_of_branches() {
         let check = |success, failure, cost| assert_eq!(txn(&txn_of(success, failure)), cost);
         let range = || Request::RequestRange(RangeRequest::default());
         check(vec![], vec![range()], 0);

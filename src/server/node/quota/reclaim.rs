@@ -5,63 +5,61 @@ use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{Space, UNPOISONED};
+use super::{POISONED, Quota};
 use crate::{
     mvcc::Head,
     node::{Error, uncancelled},
-    storage::{self, Storage, Unit, free_bytes, off_thread},
+    storage::{self, SizeUnit, Storage, free_bytes, off_thread},
 };
 use base::types::Revision;
 
 /// The file size divided by this is the allowance for RocksDB tombstones that are rewritten.
-const MARKERS_SHARE: u64 = 16;
+const TOMBSTONE_DIVISOR: u64 = 16;
 
-impl Space {
+impl Quota {
     /// Reclaims the space of deleted data and waits for completion. Does not block other requests,
     /// and continues if the caller is cancelled.
     ///
     /// # Errors
     /// Fails on an I/O error, or if the disk has too little space to rewrite the files.
     pub async fn defragment(&self) -> Result<(), Error> {
-        let space = self.clone();
+        let quota = self.clone();
         uncancelled(async move {
             // A compaction is acknowledged before this member has removed its revisions.
-            if let Some(floor) = space.compaction_floor() {
-                space.0.reader.compacted(floor).await?;
+            if let Some(rev) = quota.compact_revision() {
+                quota.0.reader.wait_compacted(rev).await?;
             }
-            space.rewrite_files().await
+            quota.rewrite_files().await
         })
         .await
     }
 
     async fn rewrite_files(&self) -> Result<(), Error> {
-        let _alone = self.0.rewriting.acquire().await.map_err(|_| Error::Stopped)?;
+        let _permit = self.0.defrag_lock.acquire().await.map_err(|_| Error::Stopped)?;
         let before = self.0.storage.sizes();
-        let path = self.0.places.first().cloned().unwrap_or_default();
+        let path = self.0.disk_paths.first().cloned().unwrap_or_default();
         info!(
             path = %path.display(),
             "current-db-size-bytes" = before.on_disk,
             "current-db-size-in-use-bytes" = before.in_use,
             "defragmenting"
         );
-        self.check_room_to_defragment().await?;
+        self.check_defrag_space().await?;
         let started = Instant::now();
         self.0.defragmentations.fetch_add(1, Ordering::Relaxed);
         let storage = self.0.storage.clone();
         let done = off_thread(move || storage.reclaim()).await;
         self.0.defragmentations.fetch_sub(1, Ordering::Relaxed);
         if !done? {
-            warn!(
-                "cannot defragment: disk space is low and long-running reads pin obsolete files"
-            );
-            return Err(Error::NoRoomToDefragment);
+            warn!("cannot defragment: disk space is low and long-running reads pin obsolete files");
+            return Err(Error::NoSpaceToDefragment);
         }
-        let rows = self.0.storage.rows();
+        let rows = self.0.storage.row_count();
         self.disks().iter_mut().for_each(|disk| disk.set_rows(rows));
         self.estimate().admitted = u64::MAX;
         let (after, took) = (self.0.storage.sizes(), started.elapsed());
-        if let Some(count) = &*self.0.defragmented.lock().expect(UNPOISONED) {
-            count(took);
+        if let Some(observer) = &*self.0.defrag_observer.lock().expect(POISONED) {
+            observer(took);
         }
         info!(
             path = %path.display(),
@@ -96,53 +94,53 @@ impl Space {
     }
 
     /// Registers a callback that receives the duration of each defragmentation.
-    pub fn count_defragmentations(&self, count: impl Fn(Duration) + Send + Sync + 'static) {
-        *self.0.defragmented.lock().expect(UNPOISONED) = Some(Box::new(count));
+    pub fn observe_defrags(&self, observer: impl Fn(Duration) + Send + Sync + 'static) {
+        *self.0.defrag_observer.lock().expect(POISONED) = Some(Box::new(observer));
     }
 
     /// Waits until the space of compacted revisions is reclaimed. Returns `false` if nothing is
     /// compacted or reclaiming failed. Rewrites files at most once per compaction.
     pub(super) async fn reclaim_compacted(&self) -> bool {
-        let Some(floor) = self.compaction_floor() else { return false };
-        let space = self.clone();
-        let reclaiming = uncancelled(async move {
-            let _alone = space.0.reclaiming.acquire().await.map_err(|_| Error::Stopped)?;
-            if *space.0.reclaimed.lock().expect(UNPOISONED) >= Some(floor) {
+        let Some(rev) = self.compact_revision() else { return false };
+        let quota = self.clone();
+        let task = uncancelled(async move {
+            let _permit = quota.0.reclaim_lock.acquire().await.map_err(|_| Error::Stopped)?;
+            if *quota.0.reclaimed_rev.lock().expect(POISONED) >= Some(rev) {
                 return Ok(());
             }
-            space.0.reader.compacted(floor).await?;
-            *space.0.reclaimed.lock().expect(UNPOISONED) = Some(floor);
-            let done = space.rewrite_files().await;
-            done.inspect_err(|error| warn!(%error, "failed to reclaim compacted revisions"))
+            quota.0.reader.wait_compacted(rev).await?;
+            *quota.0.reclaimed_rev.lock().expect(POISONED) = Some(rev);
+            let result = quota.rewrite_files().await;
+            result.inspect_err(|error| warn!(%error, "failed to reclaim compacted revisions"))
         });
-        reclaiming.await.is_ok()
+        task.await.is_ok()
     }
 
-    fn compaction_floor(&self) -> Option<Revision> {
-        Head::read(&self.0.storage.snapshot()).ok()?.floor
+    fn compact_revision(&self) -> Option<Revision> {
+        Head::read(&self.0.storage.snapshot()).ok()?.compact_rev
     }
 
     /// Checks that there is space for one compaction step, or for all live rows if that is less.
-    async fn check_room_to_defragment(&self) -> Result<(), Error> {
-        let Some(dir) = self.0.places.first() else { return Ok(()) };
+    async fn check_defrag_space(&self) -> Result<(), Error> {
+        let Some(dir) = self.0.disk_paths.first() else { return Ok(()) };
         let files = self.0.storage.file_bytes();
-        let step = Unit::of(dir).compaction_bytes().min(files);
+        let step = SizeUnit::for_dir(dir).compaction_bytes().min(files);
         let Some(free) = free_bytes(dir).ok().filter(|free| *free < step) else { return Ok(()) };
-        let (storage, markers) = (self.0.storage.clone(), files / MARKERS_SHARE);
-        if !off_thread(move || rows_fit(&storage, free.saturating_sub(markers))).await? {
+        let (storage, tombstones) = (self.0.storage.clone(), files / TOMBSTONE_DIVISOR);
+        if !off_thread(move || rows_fit(&storage, free.saturating_sub(tombstones))).await? {
             warn!(free, needed = step, "not enough disk space to defragment");
-            return Err(Error::NoRoomToDefragment);
+            return Err(Error::NoSpaceToDefragment);
         }
         Ok(())
     }
 }
 
 /// Returns whether the live rows take at most `capacity` bytes uncompressed.
-fn rows_fit(storage: &Storage, mut room: u64) -> Result<bool, storage::Error> {
+fn rows_fit(storage: &Storage, mut capacity: u64) -> Result<bool, storage::Error> {
     let snapshot = storage.snapshot();
     for chunk in snapshot.export() {
-        let Some(rest) = room.checked_sub(chunk?.len() as u64) else { return Ok(false) };
-        room = rest;
+        let Some(rest) = capacity.checked_sub(chunk?.len() as u64) else { return Ok(false) };
+        capacity = rest;
     }
     Ok(true)
 }

@@ -2,21 +2,21 @@
 
 use tracing::{info, warn};
 
-use super::Space;
+use super::Quota;
 use crate::{membership::Members, raft::Raft};
 use base::proto::etcdserverpb::alarm_request::AlarmAction;
 
-impl Space {
+impl Quota {
     /// Deactivates the alarms of removed members, if this member is the leader. Uses the same
     /// command as an operator would, so that all releases apply it identically.
     pub(super) async fn disarm_removed(&self, raft: &Raft) {
         let alarms = self.0.alarms.borrow().clone();
-        if !raft.leads() || alarms.iter().next().is_none() {
+        if !raft.is_leader() || alarms.iter().next().is_none() {
             return;
         }
         // Safe to ignore: an unreadable store also fails the next write, which is fatal.
         let Ok(members) = Members::read(&self.0.storage.snapshot()) else { return };
-        let stale: Vec<_> = alarms.iter().filter(|it| members.is_removed(it.member)).collect();
+        let stale: Vec<_> = alarms.iter().filter(|a| members.is_removed(a.member)).collect();
         for alarm in stale {
             let (member, kind) = (alarm.member, alarm.kind.name());
             match self.propose(AlarmAction::Deactivate, alarm).await {

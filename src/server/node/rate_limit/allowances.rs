@@ -10,57 +10,57 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::{priority::Lane, token_bucket::Bucket};
+use super::{priority::Priority, token_bucket::TokenBucket};
 use base::{
     proto::throughput::{Budgets, Container},
-    rate_limit::HEARTBEATS,
+    rate_limit::HEARTBEAT_RATE,
 };
 
 /// Minimum rate of a small allowance in RU/s: enough for the leader elections of 80 controllers.
 const RATE_MIN: u32 = 500;
 
 /// Above the minimum, a small allowance is the tenant's budget divided by this.
-const BUDGET_SHARE: u32 = 4;
+const BUDGET_DIVISOR: u32 = 4;
 
 /// Burst capacity of an allowance in seconds, for example for a control plane restart.
-const STOCK_SECS: f64 = 4.0;
+const BURST_SECS: f64 = 4.0;
 
 /// A node's Lease gets its priority for one read and one renewal per interval. Kubelets renew every
 /// 10 s.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Allowances {
-    buckets: [Bucket; Lane::Ordinary as usize],
+    buckets: [TokenBucket; Priority::Normal as usize],
     /// The start of the current interval, and the hashes of the requests in it.
     renewed: Mutex<(Instant, HashSet<u64>)>,
 }
 
 impl Allowances {
     pub(super) fn new() -> Allowances {
-        let buckets = std::array::from_fn(|_| Bucket::with_stock(STOCK_SECS));
+        let buckets = std::array::from_fn(|_| TokenBucket::with_burst(BURST_SECS));
         Allowances { buckets, renewed: Mutex::new((Instant::now(), HashSet::new())) }
     }
 
     /// Sets the rates. A tenant without a budget is unlimited.
     pub(super) fn configure(&self, budgets: &Budgets, container: &Container) {
-        let small = RATE_MIN.max(container.own() / BUDGET_SHARE);
+        let small = RATE_MIN.max(container.base_rate() / BUDGET_DIVISOR);
         let elections = if budgets.heartbeats > 0 { budgets.heartbeats } else { small };
-        for (lane, rate) in [
-            (Lane::NodeLease, budgets.heartbeats()),
-            (Lane::Heartbeat, elections),
-            (Lane::Lock, elections),
-            (Lane::Deletion, small),
-            (Lane::Lease, small),
-            (Lane::Stream, HEARTBEATS),
-            (Lane::Replay, small),
+        for (priority, rate) in [
+            (Priority::NodeLease, budgets.heartbeats()),
+            (Priority::Heartbeat, elections),
+            (Priority::Lock, elections),
+            (Priority::Deletion, small),
+            (Priority::Lease, small),
+            (Priority::Stream, HEARTBEAT_RATE),
+            (Priority::Replay, small),
         ] {
-            self.buckets[lane as usize].set_rate(container.has_budget().then(|| rate.into()));
+            self.buckets[priority as usize].set_rate(container.has_budget().then(|| rate.into()));
         }
     }
 
     /// Returns the bucket for `priority`, or `None` for [`Priority::Normal`].
-    pub(super) fn of(&self, lane: Lane) -> Option<&Bucket> {
-        self.buckets.get(lane as usize)
+    pub(super) fn get(&self, priority: Priority) -> Option<&TokenBucket> {
+        self.buckets.get(priority as usize)
     }
 
     /// Records `hash`, and returns whether it is new in the current interval.

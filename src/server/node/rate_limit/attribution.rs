@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::tenants::Payers;
 use crate::storage::metering::Work;
-use base::rate_limit::cost::{self, Item, REPLACE, Units};
+use base::rate_limit::cost::{self, OpCost, REPLACE, Units};
 
 /// Cost of each kind of [`Work`] in hundredths of an RU, from its CPU time relative to a get.
 const SCAN: u64 = 200;
@@ -21,42 +21,42 @@ const KIB_WRITTEN: u64 = 200;
 
 /// One tenant's part of the cost of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Line {
-    pub(super) price: Units,
+pub(super) struct TenantCost {
+    pub(super) units: Units,
     pub(super) keys_deleted: u64,
 }
 
 /// Returns the costs by tenant index. Each entry of `work` has a key of the segment it was done in.
-pub(super) fn divide(
+pub(super) fn split(
     payers: &Payers,
-    items: &[Item],
+    items: &[OpCost],
     work: &[(Bytes, Work)],
-) -> BTreeMap<usize, Line> {
-    let mut done: BTreeMap<usize, Work> = BTreeMap::new();
-    work.iter().for_each(|(key, work)| *done.entry(payers.of_key(key)).or_default() += *work);
-    let mut lines: BTreeMap<usize, Line> = BTreeMap::new();
+) -> BTreeMap<usize, TenantCost> {
+    let mut measured: BTreeMap<usize, Work> = BTreeMap::new();
+    work.iter().for_each(|(key, work)| *measured.entry(payers.for_key(key)).or_default() += *work);
+    let mut costs: BTreeMap<usize, TenantCost> = BTreeMap::new();
     for item in items {
-        let tenants = payers.of(item.keys.as_ref());
+        let tenants = payers.for_range(item.keys.as_ref());
         // Split evenly if no work was measured, as when a source cluster served the request.
-        let weights = tenants.iter().map(|at| done.get(at).map_or(0, weight) * 1000 + 1);
+        let weights = tenants.iter().map(|idx| measured.get(idx).map_or(0, weight) * 1000 + 1);
         let total: u128 = weights.clone().sum();
-        for (at, weight) in tenants.iter().zip(weights) {
+        for (idx, weight) in tenants.iter().zip(weights) {
             let part = |whole: u64| ((u128::from(whole) * weight + total / 2) / total) as u64;
-            let line = lines.entry(*at).or_default();
-            line.price += Units(part(item.units.0));
-            line.keys_deleted += part(item.deleted);
+            let cost = costs.entry(*idx).or_default();
+            cost.units += Units(part(item.units.0));
+            cost.keys_deleted += part(item.deleted);
         }
     }
-    for (at, work) in done {
-        let line = lines.entry(at).or_default();
-        line.price = line.price.max(of_work(&work));
-        line.keys_deleted = line.keys_deleted.max(work.keys_deleted);
+    for (idx, work) in measured {
+        let cost = costs.entry(idx).or_default();
+        cost.units = cost.units.max(work_cost(&work));
+        cost.keys_deleted = cost.keys_deleted.max(work.keys_deleted);
     }
-    lines
+    costs
 }
 
 /// Returns the cost of measured work. The cost of a deletion includes finding the key.
-pub(super) fn of_work(work: &Work) -> Units {
+pub(super) fn work_cost(work: &Work) -> Units {
     let bytes = (KIB_READ * work.bytes_read + KIB_WRITTEN * work.bytes_written) / 1024;
     let reading = SCAN * work.scans + ROW * work.rows + SEEK * work.seeks;
     Units((reading + bytes).max(REPLACE * work.keys_deleted))
@@ -64,8 +64,8 @@ pub(super) fn of_work(work: &Work) -> Units {
 
 /// Returns a tenant's weight for splitting the nominal cost of a range that spans tenants.
 fn weight(work: &Work) -> u128 {
-    let listed = cost::listed(true, work.rows as usize, work.bytes_read as usize);
-    u128::from(listed.0 + REPLACE * work.keys_deleted)
+    let nominal = cost::listed(true, work.rows as usize, work.bytes_read as usize);
+    u128::from(nominal.0 + REPLACE * work.keys_deleted)
 }
 
 #[cfg(test)]
@@ -76,31 +76,27 @@ mod tests {
     use crate::node::rate_limit::tenants::Tenants;
 
     /// Returns the costs for `a/`, `b/` and all other keys.
-    fn prices(items: &[(&'static str, &'static str, u64)], rows: [u64; 2]) -> [u64; 3] {
+    fn costs(items: &[(&'static str, &'static str, u64)], rows: [u64; 2]) -> [u64; 3] {
         let budgets = r#"{"containers": [{"name": "a", "prefixes": ["a/"], "throughput": 400},
             {"name": "b", "prefixes": ["b/"], "throughput": 400}]}"#;
         let tenants = Arc::new(Tenants::new(serde_json::from_str(budgets).unwrap(), "", &[]));
         let item = |&(key, end, units): &(&'static str, &'static str, u64)| {
-            Item::new(&key.into(), &end.into(), Units(units))
+            OpCost::new(&key.into(), &end.into(), Units(units))
         };
         let [a, b] = rows.map(|rows| Work { rows, ..Work::default() });
-        let items: Vec<Item> = items.iter().map(item).collect();
-        let lines =
-            divide(&tenants.payers("", None), &items, &[("a/".into(), a), ("b/".into(), b)]);
-        [0, 1, 2].map(|at| lines.get(&at).map_or(0, |line| line.price.0))
+        let items: Vec<OpCost> = items.iter().map(item).collect();
+        let costs = split(&tenants.payers("", None), &items, &[("a/".into(), a), ("b/".into(), b)]);
+        [0, 1, 2].map(|idx| costs.get(&idx).map_or(0, |cost| cost.units.0))
     }
 
     #[test]
-    fn each_tenant_pays_for_its_own_keys() {
-        assert_eq!(
-            prices(&[("x", "", 1), ("b/1", "", 20), ("a/1", "", 300)], [0, 0]),
-            [300, 20, 1]
-        );
-        assert_eq!(prices(&[("a", "z", 4000)], [30, 10]), [3000, 1000, 0]);
+    fn charges_each_tenant_for_own_keys() {
+        assert_eq!(costs(&[("x", "", 1), ("b/1", "", 20), ("a/1", "", 300)], [0, 0]), [300, 20, 1]);
+        assert_eq!(costs(&[("a", "z", 4000)], [30, 10]), [3000, 1000, 0]);
     }
 
     #[test]
-    fn a_scan_that_returns_little_costs_its_work() {
-        assert_eq!(prices(&[("a", "z", 200)], [0, 50_000]), [0, 250_000, 0]);
+    fn selective_scan_is_charged_for_work() {
+        assert_eq!(costs(&[("a", "z", 200)], [0, 50_000]), [0, 250_000, 0]);
     }
 }

@@ -15,37 +15,37 @@ use futures::future::OptionFuture;
 use tokio::time::Instant;
 
 use super::{
-    attribution::{self, Line},
+    attribution::{self, TenantCost},
     estimate::Method,
-    priority::Lane,
+    priority::Priority,
     tenant::Tenant,
     tenants::Payers,
 };
 use crate::{node::Error, storage::metering::Meter};
-use base::rate_limit::cost::{Item, ONE, REPLACE, Units};
+use base::rate_limit::cost::{ONE, OpCost, REPLACE, Units};
 
 /// Maximum cost of a small request: 50 RU. A 4 KiB update costs 36 RU.
-const SMALL: Units = Units(5000);
+const SMALL_COST: Units = Units(5000);
 
 /// The advance that a scan takes from an allowance. Limits how many scans start at once.
-const SMALL_SCAN: f64 = 10.0;
+const SCAN_ADVANCE: f64 = 10.0;
 
 /// The properties of a request that are known at admission.
 pub(super) struct Demand {
     pub(super) method: Method,
-    pub(super) lane: Lane,
-    pub(super) estimate: Vec<Item>,
-    pub(super) floor: Units,
+    pub(super) priority: Priority,
+    pub(super) estimate: Vec<OpCost>,
+    pub(super) min_cost: Units,
     /// The connection hash, and the bytes that the request holds while queued.
-    pub(super) queued_as: (u64, usize),
+    pub(super) flow: (u64, usize),
 }
 
 /// An admitted request whose actual cost has yet to be settled.
 pub struct Charge {
     payers: Payers,
     method: Method,
-    lane: Lane,
-    floor: Units,
+    priority: Priority,
+    min_cost: Units,
     connection: u64,
     meter: Meter,
     /// Keyed by tenant index.
@@ -75,10 +75,10 @@ struct Share {
 enum Source {
     /// Recorded in the metrics only.
     #[default]
-    Nothing,
+    None,
     Budget,
     Allowance {
-        has_passed_queue: bool,
+        bypassed: bool,
     },
 }
 
@@ -88,30 +88,31 @@ impl Charge {
     /// # Errors
     /// Fails if a tenant's queue is full.
     pub(super) async fn acquire(payers: Payers, demand: Demand) -> Result<Charge, Error> {
-        let Demand { method, lane, mut estimate, floor, queued_as } = demand;
+        let Demand { method, priority, mut estimate, min_cost, flow } = demand;
         if estimate.is_empty() {
-            estimate.push(Item::without_keys(ONE));
+            estimate.push(OpCost::without_keys(ONE));
         }
         let mut shares: BTreeMap<usize, Share> = BTreeMap::new();
         for item in &estimate {
-            for at in payers.of(item.keys.as_ref()) {
-                let share = shares.entry(at).or_default();
+            for idx in payers.for_range(item.keys.as_ref()) {
+                let share = shares.entry(idx).or_default();
                 share.estimate += item.units;
                 share.is_scan |= item.is_scan();
             }
         }
         if let Some(largest) = shares.values_mut().max_by_key(|share| share.estimate) {
-            largest.estimate = largest.estimate.max(floor);
+            largest.estimate = largest.estimate.max(min_cost);
         }
-        let (meter, connection) = (Meter::new(payers.tenants.segments.clone()), queued_as.0);
-        let queued_as = Some(queued_as).filter(|_| !payers.tenants.budgets.observe);
+        let (meter, connection) = (Meter::new(payers.tenants.segments.clone()), flow.0);
+        let flow = Some(flow).filter(|_| !payers.tenants.budgets.observe);
         let stage = Stage::Waiting;
-        let mut charge = Charge { payers, method, lane, floor, connection, meter, shares, stage };
-        for (at, share) in &mut charge.shares {
+        let mut charge =
+            Charge { payers, method, priority, min_cost, connection, meter, shares, stage };
+        for (idx, share) in &mut charge.shares {
             let (tenant, heartbeats) =
-                (charge.payers.tenant(*at), charge.payers.tenants.heartbeats());
+                (charge.payers.tenant(*idx), charge.payers.tenants.heartbeats());
             (share.source, share.advance) =
-                share.draw((tenant, heartbeats), lane, queued_as).await?;
+                share.take_advance((tenant, heartbeats), priority, flow).await?;
         }
         charge.stage = Stage::Running;
         Ok(charge)
@@ -128,75 +129,79 @@ impl Charge {
     }
 
     /// Pays for the request, or for the next part of a stream. Returns the cost.
-    pub fn pay(&mut self, items: &[Item]) -> Units {
-        let mut lines = attribution::divide(&self.payers, items, &self.meter.take());
-        let total: Units = lines.values().map(|line| line.price).sum();
-        let missing = Units(std::mem::take(&mut self.floor).0.saturating_sub(total.0));
-        if let Some((at, _)) = self.shares.iter().max_by_key(|(_, share)| share.estimate) {
-            lines.entry(*at).or_default().price += missing;
+    pub fn pay(&mut self, items: &[OpCost]) -> Units {
+        let mut costs = attribution::split(&self.payers, items, &self.meter.take());
+        let total: Units = costs.values().map(|cost| cost.units).sum();
+        let shortfall = Units(std::mem::take(&mut self.min_cost).0.saturating_sub(total.0));
+        if let Some((idx, _)) = self.shares.iter().max_by_key(|(_, share)| share.estimate) {
+            costs.entry(*idx).or_default().units += shortfall;
         }
-        self.settle(lines);
-        total + missing
+        self.settle(costs);
+        total + shortfall
     }
 
     /// Waits until a stream may continue. A stream that has started is never rejected.
-    pub async fn go_on(&self) {
-        let waiting = self.shares.iter().filter(|(_, share)| share.source == Source::Budget);
-        for (at, _) in waiting {
-            let bucket = &self.payers.tenant(*at).bucket;
+    pub async fn throttle(&self) {
+        let budgeted = self.shares.iter().filter(|(_, share)| share.source == Source::Budget);
+        for (idx, _) in budgeted {
+            let bucket = &self.payers.tenant(*idx).bucket;
             if !self.payers.tenants.budgets.observe && !bucket.try_take(0.0) {
                 let _ = bucket.take((self.connection, 0), || 0.0).await;
             }
         }
     }
 
-    fn settle(&mut self, mut lines: BTreeMap<usize, Line>) {
+    fn settle(&mut self, mut costs: BTreeMap<usize, TenantCost>) {
         let is_first = std::mem::replace(&mut self.stage, Stage::Paid) == Stage::Running;
-        for at in self.shares.keys() {
-            lines.entry(*at).or_default();
+        for idx in self.shares.keys() {
+            costs.entry(*idx).or_default();
         }
-        for (at, line) in lines {
+        for (idx, cost) in costs {
             // The request may not have named this tenant, as with the keys of a revoked lease.
-            let unforeseen = Share { source: Source::Budget, ..Share::default() };
+            let implicit = Share { source: Source::Budget, ..Share::default() };
             let (tenant, share) =
-                (self.payers.tenant(at), self.shares.entry(at).or_insert(unforeseen));
-            let (advance, mut own) = (std::mem::take(&mut share.advance), line.price);
-            let mut requests = u64::from(is_first && line.price > Units(0));
+                (self.payers.tenant(idx), self.shares.entry(idx).or_insert(implicit));
+            let (advance, mut counted) = (std::mem::take(&mut share.advance), cost.units);
+            let mut requests = u64::from(is_first && cost.units > Units(0));
             // Deleting a key, with one comparison, was paid for when the key was written.
-            let freed = if self.lane == Lane::Deletion { line.keys_deleted } else { 0 };
-            let owed = Units(line.price.0.saturating_sub(freed * (REPLACE + ONE.0)));
+            let freed = if self.priority == Priority::Deletion { cost.keys_deleted } else { 0 };
+            let owed = Units(cost.units.0.saturating_sub(freed * (REPLACE + ONE.0)));
             match share.source {
-                Source::Nothing => {}
+                Source::None => {}
                 Source::Budget => {
-                    tenant.bucket.correct(owed.get() - advance);
+                    tenant.bucket.adjust(owed.get() - advance);
                     if is_first && share.is_scan {
-                        tenant.scanned(owed);
+                        tenant.record_scan(owed);
                     }
                 }
-                Source::Allowance { has_passed_queue } => {
-                    pay_by_allowance((tenant, self.lane), (owed, advance), has_passed_queue);
-                    if self.lane.is_heartbeat() {
+                Source::Allowance { bypassed } => {
+                    charge_allowance((tenant, self.priority), (owed, advance), bypassed);
+                    if self.priority.is_heartbeat() {
                         let (heartbeats, small) =
-                            (self.payers.tenants.heartbeats(), own.min(SMALL));
-                        heartbeats.count(self.method, std::mem::take(&mut requests), small);
-                        heartbeats.bucket.correct(small.get());
-                        own = Units(own.0 - small.0);
+                            (self.payers.tenants.heartbeats(), counted.min(SMALL_COST));
+                        heartbeats.record(self.method, std::mem::take(&mut requests), small);
+                        heartbeats.bucket.adjust(small.get());
+                        counted = Units(counted.0 - small.0);
                     }
                 }
             }
-            tenant.count(self.method, requests, own);
+            tenant.record(self.method, requests, counted);
         }
     }
 }
 
-fn pay_by_allowance((tenant, lane): (&Tenant, Lane), (owed, advance): (Units, f64), closes: bool) {
-    let Some(allowance) = tenant.allowances.of(lane) else { return };
-    allowance.correct(owed.min(SMALL).get() - advance);
-    if owed > SMALL {
-        let excess = owed.get() - SMALL.get();
-        tenant.bucket.correct(excess);
-        if closes && let Some((rate, budget)) = allowance.rate().zip(tenant.bucket.rate()) {
-            allowance.correct(excess * rate / budget.max(1.0));
+fn charge_allowance(
+    (tenant, priority): (&Tenant, Priority),
+    (owed, advance): (Units, f64),
+    bypassed: bool,
+) {
+    let Some(allowance) = tenant.allowances.get(priority) else { return };
+    allowance.adjust(owed.min(SMALL_COST).get() - advance);
+    if owed > SMALL_COST {
+        let excess = owed.get() - SMALL_COST.get();
+        tenant.bucket.adjust(excess);
+        if bypassed && let Some((rate, budget)) = allowance.rate().zip(tenant.bucket.rate()) {
+            allowance.adjust(excess * rate / budget.max(1.0));
         }
     }
 }
@@ -204,51 +209,51 @@ fn pay_by_allowance((tenant, lane): (&Tenant, Lane), (owed, advance): (Units, f6
 impl Share {
     /// Takes the advance from the allowance or the budget, whichever has tokens first. Without
     /// `flow` (observe mode), only records that the request would have been throttled.
-    async fn draw(
+    async fn take_advance(
         self,
         (tenant, heartbeats): (&Tenant, &Tenant),
-        lane: Lane,
-        queued_as: Option<(u64, usize)>,
+        priority: Priority,
+        flow: Option<(u64, usize)>,
     ) -> Result<(Source, f64), Error> {
-        let (least, allowance) = (self.estimate.get(), tenant.allowances.of(lane));
-        let small = if self.is_scan { least.max(SMALL_SCAN) } else { least };
-        let advance = || if self.is_scan { least.max(tenant.scan_estimate()) } else { least };
-        if allowance.is_some_and(|it| it.try_take(small)) {
-            return Ok((Source::Allowance { has_passed_queue: !tenant.bucket.is_open() }, small));
+        let (min, allowance) = (self.estimate.get(), tenant.allowances.get(priority));
+        let small = if self.is_scan { min.max(SCAN_ADVANCE) } else { min };
+        let advance = || if self.is_scan { min.max(tenant.scan_estimate()) } else { min };
+        if allowance.is_some_and(|b| b.try_take(small)) {
+            return Ok((Source::Allowance { bypassed: !tenant.bucket.is_ready() }, small));
         }
         let units = advance();
         if tenant.bucket.try_take(units) {
             return Ok((Source::Budget, units));
         }
-        tenant.throttled();
-        if lane.is_heartbeat() {
-            heartbeats.throttled();
+        tenant.record_throttle();
+        if priority.is_heartbeat() {
+            heartbeats.record_throttle();
         }
-        let Some(queued_as) = queued_as else { return Ok((Source::Nothing, 0.0)) };
-        let begun = Instant::now();
-        let by_allowance = OptionFuture::from(allowance.map(|it| it.take(queued_as, || small)));
-        let drawn = tokio::select! {
+        let Some(flow) = flow else { return Ok((Source::None, 0.0)) };
+        let start = Instant::now();
+        let by_allowance = OptionFuture::from(allowance.map(|b| b.take(flow, || small)));
+        let taken = tokio::select! {
             biased;
-            Some(Ok(units)) = by_allowance => (Source::Allowance { has_passed_queue: true }, units),
-            Ok(units) = tenant.bucket.take(queued_as, advance) => (Source::Budget, units),
+            Some(Ok(units)) = by_allowance => (Source::Allowance { bypassed: true }, units),
+            Ok(units) = tenant.bucket.take(flow, advance) => (Source::Budget, units),
             else => return Err(Error::TooManyRequests),
         };
-        tenant.meters.waited(begun.elapsed().as_secs_f64());
-        Ok(drawn)
+        tenant.metrics.observe_wait(start.elapsed().as_secs_f64());
+        Ok(taken)
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let mut lines = attribution::divide(&self.payers, &[], &self.meter.take());
+        let mut costs = attribution::split(&self.payers, &[], &self.meter.take());
         if self.stage == Stage::Running {
-            for (at, share) in &self.shares {
-                let line = lines.entry(*at).or_default();
-                line.price = line.price.max(Units((share.advance * 100.0) as u64));
+            for (idx, share) in &self.shares {
+                let cost = costs.entry(*idx).or_default();
+                cost.units = cost.units.max(Units((share.advance * 100.0) as u64));
             }
         }
-        if self.stage != Stage::Paid || !lines.is_empty() {
-            self.settle(lines);
+        if self.stage != Stage::Paid || !costs.is_empty() {
+            self.settle(costs);
         }
     }
 }

@@ -2,15 +2,15 @@
 
 use prost::Message;
 
-use super::priority::{self, Lane};
-use crate::{migration::NamesKeys, mvcc::txn::is_read_only};
+use super::priority::{self, Priority};
+use crate::{migration::KeyedRequest, mvcc::txn::is_read_only};
 use base::{
     proto::etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
         LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
         TxnRequest, WatchCreateRequest, request_op::Request,
     },
-    rate_limit::cost::{self, Item, ONE, Units},
+    rate_limit::cost::{self, ONE, OpCost, Units},
 };
 
 /// Cost of replicating a command, in hundredths of an RU: a fixed part and a part per KiB.
@@ -44,19 +44,19 @@ pub(super) const METHODS: [&str; 8] =
     ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Compact", "Watch", "Lease"];
 
 /// A request that is subject to rate limiting.
-pub trait Priced: Message + Sized {
+pub trait RequestCost: Message + Sized {
     const METHOD: Method;
 
-    fn lane(&self) -> Lane;
+    fn priority(&self) -> Priority;
 
     /// Returns every operation that the request may run, each at its minimum cost.
-    fn estimate(&self) -> Vec<Item> {
-        vec![Item::without_keys(ONE)]
+    fn estimate(&self) -> Vec<OpCost> {
+        vec![OpCost::without_keys(ONE)]
     }
 
     /// Returns the cost that is charged even if the request fails or has no effect.
-    fn floor(&self) -> Units {
-        floor(self, false)
+    fn min_cost(&self) -> Units {
+        min_cost(self, false)
     }
 
     /// Returns whether the request touches only a few individual keys.
@@ -65,20 +65,20 @@ pub trait Priced: Message + Sized {
     }
 }
 
-fn floor(request: &impl Message, is_command: bool) -> Units {
+fn min_cost(request: &impl Message, is_command: bool) -> Units {
     let kib = request.encoded_len() as u64 / 1024;
     Units(if is_command { COMMAND + COMMAND_KIB * kib } else { ONE.0 + REQUEST_KIB * kib })
 }
 
-impl Priced for RangeRequest {
+impl RequestCost for RangeRequest {
     const METHOD: Method = Method::Range;
 
-    fn lane(&self) -> Lane {
-        priority::of_range(self)
+    fn priority(&self) -> Priority {
+        priority::for_range(self)
     }
 
-    fn estimate(&self) -> Vec<Item> {
-        vec![Item::of_range(self, None)]
+    fn estimate(&self) -> Vec<OpCost> {
+        vec![OpCost::for_range(self, None)]
     }
 
     fn is_short(&self) -> bool {
@@ -86,35 +86,35 @@ impl Priced for RangeRequest {
     }
 }
 
-impl Priced for PutRequest {
+impl RequestCost for PutRequest {
     const METHOD: Method = Method::Put;
 
-    fn lane(&self) -> Lane {
-        priority::of_put(self)
+    fn priority(&self) -> Priority {
+        priority::for_put(self)
     }
 
-    fn estimate(&self) -> Vec<Item> {
-        vec![Item::of_put(self, &[], None)]
+    fn estimate(&self) -> Vec<OpCost> {
+        vec![OpCost::for_put(self, &[], None)]
     }
 
-    fn floor(&self) -> Units {
-        floor(self, true)
+    fn min_cost(&self) -> Units {
+        min_cost(self, true)
     }
 }
 
-impl Priced for DeleteRangeRequest {
+impl RequestCost for DeleteRangeRequest {
     const METHOD: Method = Method::DeleteRange;
 
-    fn lane(&self) -> Lane {
-        Lane::Deletion
+    fn priority(&self) -> Priority {
+        Priority::Deletion
     }
 
-    fn estimate(&self) -> Vec<Item> {
-        vec![Item::of_delete(self, None)]
+    fn estimate(&self) -> Vec<OpCost> {
+        vec![OpCost::for_delete(self, None)]
     }
 
-    fn floor(&self) -> Units {
-        floor(self, true)
+    fn min_cost(&self) -> Units {
+        min_cost(self, true)
     }
 
     fn is_short(&self) -> bool {
@@ -122,70 +122,72 @@ impl Priced for DeleteRangeRequest {
     }
 }
 
-impl Priced for TxnRequest {
+impl RequestCost for TxnRequest {
     const METHOD: Method = Method::Txn;
 
-    fn lane(&self) -> Lane {
-        priority::of_txn(self)
+    fn priority(&self) -> Priority {
+        priority::for_txn(self)
     }
 
-    fn estimate(&self) -> Vec<Item> {
+    fn estimate(&self) -> Vec<OpCost> {
         cost::txn(self, None)
     }
 
-    fn floor(&self) -> Units {
-        floor(self, !is_read_only(self)) + Units(OPERATION * operations(self))
+    fn min_cost(&self) -> Units {
+        min_cost(self, !is_read_only(self)) + Units(OPERATION * count_ops(self))
     }
 
     fn is_short(&self) -> bool {
         let (mut keys, mut has_range) = (0, false);
-        self.each_range(&mut |_, end| (keys, has_range) = (keys + 1, has_range || !end.is_empty()));
+        self.visit_ranges(&mut |_, end| {
+            (keys, has_range) = (keys + 1, has_range || !end.is_empty())
+        });
         keys <= SHORT_KEYS && !has_range
     }
 }
 
 /// Counts the operations of both branches, plus the comparisons and operations of nested txns.
-fn operations(txn: &TxnRequest) -> u64 {
-    let each = txn.success.iter().chain(&txn.failure).map(|it| match &it.request {
-        Some(Request::RequestTxn(nested)) => 1 + nested.compare.len() as u64 + operations(nested),
+fn count_ops(txn: &TxnRequest) -> u64 {
+    let counts = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
+        Some(Request::RequestTxn(nested)) => 1 + nested.compare.len() as u64 + count_ops(nested),
         Some(_) | None => 1,
     });
-    each.sum()
+    counts.sum()
 }
 
-impl Priced for WatchCreateRequest {
+impl RequestCost for WatchCreateRequest {
     const METHOD: Method = Method::Watch;
 
-    fn lane(&self) -> Lane {
-        Lane::Stream
+    fn priority(&self) -> Priority {
+        Priority::Stream
     }
 
-    fn estimate(&self) -> Vec<Item> {
-        vec![Item::new(&self.key, &bytes::Bytes::new(), ONE)]
+    fn estimate(&self) -> Vec<OpCost> {
+        vec![OpCost::new(&self.key, &bytes::Bytes::new(), ONE)]
     }
 }
 
-macro_rules! without_keys {
+macro_rules! keyless_requests {
     ($($request:ty: $method:ident, $lane:ident, is_command = $is_command:literal;)*) => {$(
-        impl Priced for $request {
+        impl RequestCost for $request {
             const METHOD: Method = Method::$method;
 
-            fn lane(&self) -> Lane {
-                Lane::$lane
+            fn priority(&self) -> Priority {
+                Priority::$lane
             }
 
-            fn floor(&self) -> Units {
-                floor(self, $is_command)
+            fn min_cost(&self) -> Units {
+                min_cost(self, $is_command)
             }
         }
     )*};
 }
 
-without_keys! {
+keyless_requests! {
     CompactionRequest: Compact, Deletion, is_command = true;
     LeaseGrantRequest: Lease, Lease, is_command = true;
     LeaseRevokeRequest: Lease, Deletion, is_command = true;
     LeaseTimeToLiveRequest: Lease, Lease, is_command = false;
-    LeaseLeasesRequest: Lease, Ordinary, is_command = false;
+    LeaseLeasesRequest: Lease, Normal, is_command = false;
     LeaseKeepAliveRequest: Lease, Stream, is_command = false;
 }

@@ -5,10 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 
-use super::Throughput;
+use super::RateLimiter;
 use crate::{
-    migration::NamesKeys,
-    node::{Error, Freshness, leadership::while_leading},
+    migration::KeyedRequest,
+    node::{Error, Freshness, leadership::leader_ticker},
     state_machine::{
         View,
         prefix_quota::{self, Write},
@@ -24,27 +24,27 @@ use base::{
 /// Interval between attempts to make quotas set by an earlier release exact.
 const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Throughput {
+impl RateLimiter {
     /// Returns whether the state machine enforces every prefix quota.
-    pub(crate) fn are_limits_exact(&self) -> bool {
+    pub(crate) fn are_quotas_exact(&self) -> bool {
         let budgets = self.budgets();
         budgets.limits().is_empty()
-            || budgets.counted.is_some() && self.0.parts.members.borrow().format >= Format::LIMITS
+            || budgets.counted.is_some() && self.0.deps.members.borrow().format >= Format::LIMITS
     }
 
     /// Checks a write against the prefix quotas in the current state.
     ///
     /// # Errors
     /// Fails if the write would exceed a quota, or the state cannot be read.
-    pub(crate) async fn check_limits(&self, write: Write<'_>) -> Result<(), Error> {
+    pub(crate) async fn check_quotas(&self, write: Write<'_>) -> Result<(), Error> {
         let budgets = self.budgets();
         let mut is_limited = false;
         let mut visit = |key: &bytes::Bytes, _: &bytes::Bytes| {
-            is_limited |= budgets.limits().iter().any(|it| key.starts_with(it.prefix.as_bytes()));
+            is_limited |= budgets.limits().iter().any(|q| key.starts_with(q.prefix.as_bytes()));
         };
         match write {
-            Write::Put(put) => put.each_range(&mut visit),
-            Write::Txn(txn) => txn.each_range(&mut visit),
+            Write::Put(put) => put.visit_ranges(&mut visit),
+            Write::Txn(txn) => txn.visit_ranges(&mut visit),
         }
         if !is_limited || self.predict(write, Freshness::Any).await.is_ok() {
             return Ok(());
@@ -54,10 +54,10 @@ impl Throughput {
     }
 
     async fn predict(&self, write: Write<'_>, freshness: Freshness) -> Result<(), Error> {
-        let view = self.0.parts.reader.view(freshness).await?;
+        let view = self.0.deps.reader.view(freshness).await?;
         let budgets = self.budgets();
         let rejection = match write {
-            Write::Txn(txn) if !super::Priced::is_short(txn) => {
+            Write::Txn(txn) if !super::RequestCost::is_short(txn) => {
                 let txn = txn.clone();
                 off_thread(move || prefix_quota::predict(&view, &budgets, Write::Txn(&txn))).await
             }
@@ -67,29 +67,29 @@ impl Throughput {
     }
 
     /// Counts the current usage under the prefixes of `quotas`.
-    pub(super) async fn count(&self, wanted: Vec<Limit>) -> Result<LimitUsage, Error> {
-        let view = self.0.parts.reader.view(Freshness::Linearizable).await?;
+    pub(super) async fn count_usage(&self, quotas: Vec<Limit>) -> Result<LimitUsage, Error> {
+        let view = self.0.deps.reader.view(Freshness::Linearizable).await?;
         let counted = off_thread(move || {
-            let (rows, at) = (view.keys().snapshot(), view.keys().revision());
+            let (rows, rev) = (view.keys().snapshot(), view.keys().revision());
             let before = rate_limit::read(rows)?;
-            let known = prefix_quota::stored(rows, at, &before)?.unwrap_or_default();
-            prefix_quota::count((rows, at), &wanted, (before.limits(), &known.prefixes))
+            let usage = prefix_quota::load(rows, rev, &before)?.unwrap_or_default();
+            prefix_quota::count((rows, rev), &quotas, (before.limits(), &usage.prefixes))
         });
         Ok(counted.await?)
     }
 
     /// On the leader, re-proposes quotas that the state machine does not enforce yet, once all
     /// members support enforcement. Runs until Raft stops.
-    pub(super) async fn upgrade_limits(&self) {
-        let parts = &self.0.parts;
-        let mut turns = while_leading::<()>(&parts.raft);
+    pub(super) async fn upgrade_quotas(&self) {
+        let deps = &self.0.deps;
+        let mut ticker = leader_ticker::<()>(&deps.raft);
         let due = async || {
             // Block on the configuration, so that an idle leader runs no timer.
-            let _ = parts.budgets.clone().wait_for(|_| !self.are_limits_exact()).await;
+            let _ = deps.budgets.clone().wait_for(|_| !self.are_quotas_exact()).await;
             sleep(UPGRADE_INTERVAL).await;
         };
-        while turns.when(due()).await.is_some() {
-            if !self.are_limits_exact() && parts.formats.require(Format::LIMITS).await.is_ok() {
+        while ticker.when(due()).await.is_some() {
+            if !self.are_quotas_exact() && deps.formats.require(Format::LIMITS).await.is_ok() {
                 // A failure is retried on the next tick.
                 let _ = self.set(BudgetsSet::clone(&self.budgets())).await;
             }
@@ -97,15 +97,15 @@ impl Throughput {
     }
 
     fn budgets(&self) -> Arc<BudgetsSet> {
-        self.0.parts.budgets.borrow().clone()
+        self.0.deps.budgets.borrow().clone()
     }
 }
 
 /// Returns the usage under each quota's prefix. Empty if usage has not been counted.
-pub(super) fn stored(view: &View, budgets: &BudgetsSet) -> Result<Vec<Limit>, storage::Error> {
-    let usage = prefix_quota::stored(view.keys().snapshot(), view.keys().revision(), budgets)?;
-    let each = budgets.limits().iter().zip(usage.unwrap_or_default().prefixes);
-    Ok(each
-        .map(|(limit, it)| Limit { prefix: limit.prefix.clone(), keys: it.keys, bytes: it.bytes })
+pub(super) fn quota_usage(view: &View, budgets: &BudgetsSet) -> Result<Vec<Limit>, storage::Error> {
+    let usage = prefix_quota::load(view.keys().snapshot(), view.keys().revision(), budgets)?;
+    let pairs = budgets.limits().iter().zip(usage.unwrap_or_default().prefixes);
+    Ok(pairs
+        .map(|(limit, u)| Limit { prefix: limit.prefix.clone(), keys: u.keys, bytes: u.bytes })
         .collect())
 }

@@ -20,98 +20,104 @@ const BURST_SECS: f64 = 1.0;
 
 /// A tenant's consumption at one member in RU/s, and whether its demand is higher.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Use {
+pub(super) struct Usage {
     pub(super) rate: f64,
-    pub(super) is_hungry: bool,
+    pub(super) saturated: bool,
 }
 
 /// A container's usage at this member and at each peer.
-pub(super) struct Uses<'a> {
+pub(super) struct ContainerUsage<'a> {
     pub(super) container: &'a Container,
-    pub(super) here: Use,
-    pub(super) others: Vec<Use>,
+    pub(super) local: Usage,
+    pub(super) peers: Vec<Usage>,
 }
 
 /// Burst credit by container, in RU. Each member computes it independently.
 #[derive(Default)]
 pub(super) struct Credits(HashMap<String, f64>);
 
-impl From<&TenantUsage> for Use {
-    fn from(usage: &TenantUsage) -> Use {
-        Use { rate: usage.rate, is_hungry: usage.is_hungry }
+impl From<&TenantUsage> for Usage {
+    fn from(usage: &TenantUsage) -> Usage {
+        Usage { rate: usage.rate, saturated: usage.is_hungry }
     }
 }
 
-impl Use {
-    fn wanted(self) -> f64 {
-        if self.is_hungry { f64::INFINITY } else { self.rate }
+impl Usage {
+    fn demand(self) -> f64 {
+        if self.saturated { f64::INFINITY } else { self.rate }
     }
 }
 
-impl Uses<'_> {
+impl ContainerUsage<'_> {
     /// Returns the cluster-wide usage.
-    pub(super) fn total(&self) -> Use {
-        let sum =
-            |a: Use, b: &Use| Use { rate: a.rate + b.rate, is_hungry: a.is_hungry || b.is_hungry };
-        self.others.iter().fold(self.here, sum)
+    pub(super) fn total(&self) -> Usage {
+        let sum = |a: Usage, b: &Usage| Usage {
+            rate: a.rate + b.rate,
+            saturated: a.saturated || b.saturated,
+        };
+        self.peers.iter().fold(self.local, sum)
     }
 }
 
 impl Credits {
     /// Accrues or spends credit for `time` at the given usage.
-    pub(super) fn pass(&mut self, time: Duration, all: &[Uses<'_>]) {
-        let credit = |uses: &Uses<'_>| {
-            let (name, own) = (uses.container.full_name(), f64::from(uses.container.throughput));
+    pub(super) fn advance(&mut self, time: Duration, all: &[ContainerUsage<'_>]) {
+        let credit = |usage: &ContainerUsage<'_>| {
+            let (name, base) = (usage.container.full_name(), f64::from(usage.container.throughput));
             // Anything above the dedicated rate came from the pool.
-            let spent = uses.total().rate.min(self.own(uses.container));
-            let credit = self.0.get(&name).unwrap_or(&0.0) + (own - spent) * time.as_secs_f64();
-            (name, credit.clamp(0.0, own * CREDIT_SECS))
+            let spent = usage.total().rate.min(self.dedicated(usage.container));
+            let credit = self.0.get(&name).unwrap_or(&0.0) + (base - spent) * time.as_secs_f64();
+            (name, credit.clamp(0.0, base * CREDIT_SECS))
         };
         self.0 = all.iter().map(credit).collect();
     }
 
     /// Returns this member's rate in RU/s for each container; `None` means unlimited.
-    pub(super) fn rates(&self, budgets: &Budgets, all: &[Uses<'_>]) -> Vec<Option<f64>> {
-        let beyond = |uses: &Uses<'_>| (uses.total().wanted() - self.own(uses.container)).max(0.0);
-        let beyond: Vec<f64> = all.iter().map(beyond).collect();
-        let rate = |(at, uses): (usize, &Uses<'_>)| {
-            let (container, database) = (uses.container, uses.container.database());
-            let rivals = all.iter().enumerate().filter(|(other, it)| {
+    pub(super) fn rates(&self, budgets: &Budgets, all: &[ContainerUsage<'_>]) -> Vec<Option<f64>> {
+        let excess = |usage: &ContainerUsage<'_>| {
+            (usage.total().demand() - self.dedicated(usage.container)).max(0.0)
+        };
+        let excess: Vec<f64> = all.iter().map(excess).collect();
+        let rate = |(idx, usage): (usize, &ContainerUsage<'_>)| {
+            let (container, pool) = (usage.container, usage.container.database());
+            let others = all.iter().enumerate().filter(|(other, u)| {
                 container.share > 0
-                    && it.container.share > 0
-                    && *other != at
-                    && it.container.database() == database
+                    && u.container.share > 0
+                    && *other != idx
+                    && u.container.database() == pool
             });
-            let rivals = rivals.map(|(other, it)| (beyond[other], f64::from(it.container.share)));
+            let others = others.map(|(other, u)| (excess[other], f64::from(u.container.share)));
             let pooled =
-                part(f64::from(budgets.pool(database)), f64::from(container.share), rivals);
-            let members = uses.others.iter().map(|other| (other.wanted(), 1.0));
-            container.has_budget().then(|| part(self.own(container) + pooled, 1.0, members))
+                fair_share(f64::from(budgets.pool(pool)), f64::from(container.share), others);
+            let members = usage.peers.iter().map(|other| (other.demand(), 1.0));
+            container
+                .has_budget()
+                .then(|| fair_share(self.dedicated(container) + pooled, 1.0, members))
         };
         all.iter().enumerate().map(rate).collect()
     }
 
     /// Returns a container's current rate, including burst credit and excluding the pool.
-    fn own(&self, container: &Container) -> f64 {
+    fn dedicated(&self, container: &Container) -> f64 {
         let credit = self.0.get(&container.full_name()).filter(|_| container.throughput > 0);
-        f64::from(container.own()) + credit.map_or(0.0, |it| (it / BURST_SECS).min(BURST_MAX))
+        f64::from(container.base_rate()) + credit.map_or(0.0, |c| (c / BURST_SECS).min(BURST_MAX))
     }
 }
 
 /// Returns the weighted max-min share of `total` for a consumer with unlimited demand. `others`
 /// yields the (demand, weight) of its competitors.
-fn part(mut total: f64, weight: f64, others: impl Iterator<Item = (f64, f64)>) -> f64 {
+fn fair_share(mut total: f64, weight: f64, others: impl Iterator<Item = (f64, f64)>) -> f64 {
     if weight == 0.0 {
         return 0.0;
     }
     let mut others: Vec<_> = others.collect();
     others.sort_by(|a, b| (a.0 / a.1).total_cmp(&(b.0 / b.1)));
     let mut weights = weight + others.iter().map(|(_, weight)| weight).sum::<f64>();
-    for (wanted, weight) in others {
-        if wanted > total * weight / weights {
+    for (demand, weight) in others {
+        if demand > total * weight / weights {
             break;
         }
-        (total, weights) = (total - wanted, weights - weight);
+        (total, weights) = (total - demand, weights - weight);
     }
     total * weight / weights
 }
@@ -120,10 +126,10 @@ fn part(mut total: f64, weight: f64, others: impl Iterator<Item = (f64, f64)>) -
 mod tests {
     use super::*;
 
-    const HUNGRY: Use = Use { rate: 0.0, is_hungry: true };
+    const SATURATED: Usage = Usage { rate: 0.0, saturated: true };
 
-    fn using(rate: f64) -> Use {
-        Use { rate, is_hungry: false }
+    fn using(rate: f64) -> Usage {
+        Usage { rate, saturated: false }
     }
 
     fn budgets() -> Budgets {
@@ -136,39 +142,39 @@ mod tests {
     }
 
     /// Builds the usage of each container from that of two peers.
-    fn uses(budgets: &Budgets, others: [[Use; 2]; 4]) -> Vec<Uses<'_>> {
-        let uses = |(container, others): (_, [Use; 2])| Uses {
+    fn usage(budgets: &Budgets, peers: [[Usage; 2]; 4]) -> Vec<ContainerUsage<'_>> {
+        let usage = |(container, peers): (_, [Usage; 2])| ContainerUsage {
             container,
-            here: using(0.0),
-            others: others.into(),
+            local: using(0.0),
+            peers: peers.into(),
         };
-        budgets.containers.iter().zip(others).map(uses).collect()
+        budgets.containers.iter().zip(peers).map(usage).collect()
     }
 
     #[test]
-    fn members_and_containers_divide_what_modest_ones_leave() {
+    fn shares_are_max_min_fair() {
         let (budgets, idle) = (budgets(), [using(0.0); 2]);
-        let rates = |others| Credits::default().rates(&budgets, &uses(&budgets, others));
+        let rates = |peers| Credits::default().rates(&budgets, &usage(&budgets, peers));
         assert_eq!(rates([idle; 4]), [Some(900.0), Some(5000.0), Some(4000.0), None]);
-        let all = [HUNGRY; 2];
+        let all = [SATURATED; 2];
         assert_eq!(rates([all; 4]), [Some(300.0), Some(2000.0 / 3.0), Some(1000.0), None]);
-        let rates = rates([[using(100.0), HUNGRY], [using(700.0); 2], idle, idle]);
+        let rates = rates([[using(100.0), SATURATED], [using(700.0); 2], idle, idle]);
         assert_eq!(rates, [Some(400.0), Some(3600.0), Some(3600.0), None]);
     }
 
     #[test]
-    fn idle_time_is_spent_later_within_bounds() {
+    fn burst_credit_is_bounded() {
         let (budgets, idle, mut credits) = (budgets(), [using(0.0); 2], Credits::default());
-        credits.pass(Duration::from_secs(3600), &uses(&budgets, [idle; 4]));
+        credits.advance(Duration::from_secs(3600), &usage(&budgets, [idle; 4]));
         assert_eq!(
-            credits.rates(&budgets, &uses(&budgets, [idle; 4]))[..2],
+            credits.rates(&budgets, &usage(&budgets, [idle; 4]))[..2],
             [Some(3900.0), Some(5000.0)]
         );
-        let bursting = uses(&budgets, [[using(3900.0), using(0.0)], idle, idle, idle]);
-        let is_left = |_: &u32| {
-            credits.pass(Duration::from_secs(1), &bursting);
-            credits.own(&budgets.containers[0]) > 900.0
+        let bursting = usage(&budgets, [[using(3900.0), using(0.0)], idle, idle, idle]);
+        let has_credit = |_: &u32| {
+            credits.advance(Duration::from_secs(1), &bursting);
+            credits.dedicated(&budgets.containers[0]) > 900.0
         };
-        assert_eq!((0..1000).take_while(is_left).count(), 900 * 300 / 3000 - 1);
+        assert_eq!((0..1000).take_while(has_credit).count(), 900 * 300 / 3000 - 1);
     }
 }

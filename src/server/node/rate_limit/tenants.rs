@@ -44,7 +44,7 @@ impl Tenants {
     pub(super) fn new(
         budgets: Budgets,
         region: &str,
-        before: &[(Container, Arc<Tenant>)],
+        prev: &[(Container, Arc<Tenant>)],
     ) -> Tenants {
         let named = |database: &str, name: &str, max_throughput| Container {
             database: database.to_owned(),
@@ -59,33 +59,33 @@ impl Tenants {
         });
         containers.push(named(SYSTEM_DATABASE, ADMINS, 0));
         containers.push(named(SYSTEM_DATABASE, HEARTBEATS, budgets.heartbeats()));
-        let positions = |of: fn(&Container) -> &Vec<String>| -> Vec<(String, usize)> {
-            let each = containers.iter().enumerate();
-            each.flat_map(|(at, it)| of(it).iter().map(move |name| (name.clone(), at))).collect()
+        let positions = |names: fn(&Container) -> &Vec<String>| -> Vec<(String, usize)> {
+            let all = containers.iter().enumerate();
+            all.flat_map(|(idx, c)| names(c).iter().map(move |name| (name.clone(), idx))).collect()
         };
         let admins =
             budgets.admins().into_iter().map(|name| (name.to_owned(), containers.len() - 2));
         // Later entries win: root stops being an admin once it is assigned to a container.
-        let users = admins.clone().chain(positions(|it| &it.users)).collect();
-        let certificates = admins.chain(positions(|it| &it.certificates)).collect();
-        let mut prefixes = positions(|it| &it.prefixes);
-        prefixes.sort_by_key(|(prefix, at)| (containers[*at].has_budget(), prefix.len()));
+        let users = admins.clone().chain(positions(|c| &c.users)).collect();
+        let certificates = admins.chain(positions(|c| &c.certificates)).collect();
+        let mut prefixes = positions(|c| &c.prefixes);
+        prefixes.sort_by_key(|(prefix, idx)| (containers[*idx].has_budget(), prefix.len()));
         let owner = |start: &bytes::Bytes| {
-            prefixes.iter().rfind(|(prefix, _)| start.starts_with(prefix.as_bytes())).map(|it| it.1)
+            prefixes.iter().rfind(|(prefix, _)| start.starts_with(prefix.as_bytes())).map(|p| p.1)
         };
         let segments = segments(&budgets);
         let owners = segments.starts().iter().map(owner).collect();
-        let mut before: BTreeMap<_, _> = before.iter().map(|(_, it)| (&it.name, it)).collect();
+        let mut prev: BTreeMap<_, _> = prev.iter().map(|(_, t)| (&t.name, t)).collect();
         let with_tenant = |container: Container| {
             let name = container.full_name();
-            let tenant = before.remove(&name).cloned().unwrap_or_else(|| Tenant::new(name, region));
+            let tenant = prev.remove(&name).cloned().unwrap_or_else(|| Tenant::new(name, region));
             tenant.allowances.configure(&budgets, &container);
             (container, tenant)
         };
         let list = containers.into_iter().map(with_tenant).collect();
-        for gone in before.into_values() {
-            gone.bucket.set_rate(None);
-            gone.meters.forget();
+        for removed in prev.into_values() {
+            removed.bucket.set_rate(None);
+            removed.metrics.remove();
         }
         Tenants { budgets, list, users, certificates, owners, segments, default }
     }
@@ -106,33 +106,34 @@ impl Tenants {
 
     /// Returns the first candidate with a budget, else the first. Admins have an unlimited budget.
     fn choose(&self, candidates: [Option<usize>; 2]) -> Option<usize> {
-        let has_budget = |at: &usize| *at == self.list.len() - 2 || self.list[*at].0.has_budget();
+        let has_budget =
+            |idx: &usize| *idx == self.list.len() - 2 || self.list[*idx].0.has_budget();
         let mut all = candidates.into_iter().flatten();
         all.clone().find(has_budget).or_else(|| all.next())
     }
 }
 
 impl Payers {
-    pub(super) fn tenant(&self, at: usize) -> &Tenant {
-        &self.tenants.list[at].1
+    pub(super) fn tenant(&self, idx: usize) -> &Tenant {
+        &self.tenants.list[idx].1
     }
 
     /// Returns the tenant that pays for `key`.
-    pub(super) fn of_key(&self, key: &[u8]) -> usize {
-        self.of_segment(self.tenants.segments.of(key))
+    pub(super) fn for_key(&self, key: &[u8]) -> usize {
+        self.for_segment(self.tenants.segments.index_of(key))
     }
 
     /// Returns the tenants that may pay for a range: sorted, distinct and never empty.
-    pub(super) fn of(&self, keys: Option<&KeyRange>) -> Vec<usize> {
+    pub(super) fn for_range(&self, keys: Option<&KeyRange>) -> Vec<usize> {
         // Prefixes are non-empty, so the first segment has no owner.
         let segments = keys.map_or(0..1, |keys| self.tenants.segments.overlapping(keys));
-        let mut all: Vec<usize> = segments.map(|segment| self.of_segment(segment)).collect();
+        let mut all: Vec<usize> = segments.map(|segment| self.for_segment(segment)).collect();
         all.sort_unstable();
         all.dedup();
         all
     }
 
-    fn of_segment(&self, segment: usize) -> usize {
+    fn for_segment(&self, segment: usize) -> usize {
         let tenants = &self.tenants;
         tenants.choose([self.caller, tenants.owners[segment]]).unwrap_or(tenants.default)
     }
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_with_a_budget_counts_and_admins_come_before_prefixes() {
+    fn first_tenant_with_budget_pays_and_admins_precede_prefixes() {
         let budgets = r#"{"containers": [
             {"name": "user", "users": ["u"], "throughput": 400},
             {"name": "counted", "users": ["c"]},
@@ -151,16 +152,16 @@ mod tests {
             {"name": "short", "prefixes": ["/a"], "throughput": 400},
             {"name": "long", "prefixes": ["/a/b"], "throughput": 400}]}"#;
         let tenants = Arc::new(Tenants::new(serde_json::from_str(budgets).unwrap(), "", &[]));
-        let of = |user, certificate, key: &str| {
+        let payer = |user, certificate, key: &str| {
             let payers = tenants.clone().payers(user, certificate);
-            payers.tenant(payers.of_key(key.as_bytes())).name.clone()
+            payers.tenant(payers.for_key(key.as_bytes())).name.clone()
         };
-        assert_eq!(of("u", Some("api"), "/a"), "EtcdDB/user");
-        assert_eq!(of("c", Some("api"), "/a"), "EtcdDB/certificate");
-        assert_eq!(of("c", None, "/a/c"), "EtcdDB/short");
-        assert_eq!(of("", Some("other"), "/a/b/c"), "EtcdDB/long");
-        assert_eq!(of("c", None, "/b"), "EtcdDB/counted");
-        assert_eq!(of("", None, "/b"), "EtcdDB/EtcdData");
-        assert_eq!(of("root", Some("api"), "/a"), "system/admins");
+        assert_eq!(payer("u", Some("api"), "/a"), "EtcdDB/user");
+        assert_eq!(payer("c", Some("api"), "/a"), "EtcdDB/certificate");
+        assert_eq!(payer("c", None, "/a/c"), "EtcdDB/short");
+        assert_eq!(payer("", Some("other"), "/a/b/c"), "EtcdDB/long");
+        assert_eq!(payer("c", None, "/b"), "EtcdDB/counted");
+        assert_eq!(payer("", None, "/b"), "EtcdDB/EtcdData");
+        assert_eq!(payer("root", Some("api"), "/a"), "system/admins");
     }
 }

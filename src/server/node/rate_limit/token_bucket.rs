@@ -20,7 +20,7 @@ use crate::node::Error;
 
 /// Default capacity, in seconds of the rate. More would let a client exceed its budget by rotating
 /// between members.
-const STOCK_SECS: f64 = 0.25;
+const BURST_SECS: f64 = 0.25;
 
 /// Number of flows that connections are hashed into.
 const FLOWS: u64 = 1024;
@@ -31,25 +31,25 @@ const CALL_BYTES: usize = 4 << 10;
 
 /// Minimum sleep of the queue head, after which all requests that have tokens are released
 /// together. Batched writes share Raft rounds and fsyncs, leaving more capacity for other tenants.
-const GRAIN: Duration = Duration::from_millis(25);
+const SLEEP_MIN: Duration = Duration::from_millis(25);
 
 /// Maximum sleep of the queue head, so that it notices rate changes.
-const LOOK: Duration = Duration::from_millis(50);
+const SLEEP_MAX: Duration = Duration::from_millis(50);
 
-pub(super) struct Bucket(Mutex<State>);
+pub(super) struct TokenBucket(Mutex<State>);
 
 /// All amounts are in request units.
 struct State {
     /// Refill rate per second; `None` if unlimited.
     rate: Option<f64>,
     /// Capacity, in seconds of the rate.
-    stock_secs: f64,
-    level: f64,
-    filled: Instant,
+    burst_secs: f64,
+    tokens: f64,
+    refilled_at: Instant,
     /// Tokens taken since the last sample, followed by the debt at that sample.
-    drawn: f64,
-    debt_before: f64,
-    was_short: bool,
+    taken: f64,
+    prev_debt: f64,
+    throttled: bool,
     queue: Queue,
 }
 
@@ -58,78 +58,78 @@ struct State {
 struct Queue {
     /// Keyed by start time and sequence number. Only the head polls the tokens; a waiter is woken
     /// when it becomes the head.
-    waiting: BTreeMap<(u64, u64), Arc<Notify>>,
+    waiters: BTreeMap<(u64, u64), Arc<Notify>>,
     bytes: usize,
-    numbered: u64,
+    seq: u64,
     /// The start time served last, followed by the next start time of each flow.
-    served: u64,
+    vtime: u64,
     next: BTreeMap<u64, u64>,
 }
 
 /// A queued request. Dropping it removes it from the queue.
-struct Waiting<'a> {
-    bucket: &'a Bucket,
-    place: (u64, u64),
+struct Waiter<'a> {
+    bucket: &'a TokenBucket,
+    key: (u64, u64),
     flow: u64,
     bytes: usize,
     /// Virtual time returned to the flow if the request is cancelled.
-    unserved: u64,
-    is_first: Arc<Notify>,
+    refund: u64,
+    wake: Arc<Notify>,
 }
 
-impl Bucket {
-    pub(super) fn new() -> Bucket {
-        Bucket::with_stock(STOCK_SECS)
+impl TokenBucket {
+    pub(super) fn new() -> TokenBucket {
+        TokenBucket::with_burst(BURST_SECS)
     }
 
     /// Creates a bucket that holds up to `burst_secs` seconds of tokens.
-    pub(super) fn with_stock(stock_secs: f64) -> Bucket {
-        Bucket(Mutex::new(State {
+    pub(super) fn with_burst(burst_secs: f64) -> TokenBucket {
+        TokenBucket(Mutex::new(State {
             rate: None,
-            stock_secs,
-            level: 0.0,
-            filled: Instant::now(),
-            drawn: 0.0,
-            debt_before: 0.0,
-            was_short: false,
+            burst_secs,
+            tokens: 0.0,
+            refilled_at: Instant::now(),
+            taken: 0.0,
+            prev_debt: 0.0,
+            throttled: false,
             queue: Queue::default(),
         }))
     }
 
     /// Sets the rate in RU/s. `None` removes the limit and clears any debt.
     pub(super) fn set_rate(&self, rate: Option<f64>) {
-        let mut state = self.filled();
+        let mut state = self.refill();
         if state.rate.is_none() || rate.is_none() {
-            (state.level, state.debt_before) = (rate.unwrap_or(0.0) * state.stock_secs, 0.0);
+            (state.tokens, state.prev_debt) = (rate.unwrap_or(0.0) * state.burst_secs, 0.0);
         }
         state.rate = rate;
     }
 
     /// Returns the capacity, or 0 if unlimited.
-    pub(super) fn stock(&self) -> f64 {
-        let state = self.filled();
-        state.rate.unwrap_or(0.0) * state.stock_secs
+    pub(super) fn capacity(&self) -> f64 {
+        let state = self.refill();
+        state.rate.unwrap_or(0.0) * state.burst_secs
     }
 
     /// Returns the rate in RU/s, or `None` if unlimited.
     pub(super) fn rate(&self) -> Option<f64> {
-        self.filled().rate
+        self.refill().rate
     }
 
     /// Returns whether a request would be admitted without waiting.
-    pub(super) fn is_open(&self) -> bool {
-        self.filled().is_open()
+    pub(super) fn is_ready(&self) -> bool {
+        self.refill().is_ready()
     }
 
     /// Takes `units` if tokens are available and the queue is empty. Returns whether it did.
     pub(super) fn try_take(&self, units: f64) -> bool {
-        let mut state = self.filled();
-        let passes = state.is_open();
-        match passes {
-            true => state.draw(units),
-            false => state.was_short = true,
+        let mut state = self.refill();
+        let ready = state.is_ready();
+        match ready {
+            true => state.consume(units),
+            false => state.throttled = true,
         }
-        passes
+        ready
     }
 
     /// Waits in the queue, then takes and returns `units()`, evaluated at that time.
@@ -141,102 +141,102 @@ impl Bucket {
         (flow, bytes): (u64, usize),
         units: impl Fn() -> f64,
     ) -> Result<f64, Error> {
-        let mut waiting = Waiting::enter(self, (flow % FLOWS, bytes + CALL_BYTES), units())?;
+        let mut waiter = Waiter::enqueue(self, (flow % FLOWS, bytes + CALL_BYTES), units())?;
         loop {
             let units = units();
-            let short_for = {
-                let mut state = self.filled();
-                state.was_short = true;
-                let is_first = state.queue.waiting.keys().next() == Some(&waiting.place);
-                match state.rate.filter(|_| state.level <= 0.0) {
-                    _ if !is_first => None,
+            let delay = {
+                let mut state = self.refill();
+                state.throttled = true;
+                let is_head = state.queue.waiters.keys().next() == Some(&waiter.key);
+                match state.rate.filter(|_| state.tokens <= 0.0) {
+                    _ if !is_head => None,
                     Some(rate) => {
-                        Some(Duration::try_from_secs_f64(-state.level / rate).unwrap_or(LOOK))
+                        Some(Duration::try_from_secs_f64(-state.tokens / rate).unwrap_or(SLEEP_MAX))
                     }
                     None => {
-                        state.draw(units);
-                        (state.queue.served, waiting.unserved) = (waiting.place.0, 0);
+                        state.consume(units);
+                        (state.queue.vtime, waiter.refund) = (waiter.key.0, 0);
                         return Ok(units);
                     }
                 }
             };
-            match short_for {
-                Some(time) => sleep(time.clamp(GRAIN, LOOK)).await,
-                None => waiting.is_first.notified().await,
+            match delay {
+                Some(time) => sleep(time.clamp(SLEEP_MIN, SLEEP_MAX)).await,
+                None => waiter.wake.notified().await,
             }
         }
     }
 
     /// Takes more tokens for an admitted request, or refunds them if `units` is negative.
-    pub(super) fn correct(&self, units: f64) {
-        self.filled().draw(units);
+    pub(super) fn adjust(&self, units: f64) {
+        self.refill().consume(units);
     }
 
     /// Returns the consumption in RU/s since the last sample, and whether demand exceeded the rate.
     /// Debt counts as it is repaid.
-    pub(super) fn read(&self, since: Duration) -> (f64, bool) {
-        let mut state = self.filled();
-        let debt = (-state.level).max(0.0);
-        let paid = std::mem::take(&mut state.drawn) + state.debt_before - debt;
-        state.debt_before = debt;
-        let rate = paid.max(0.0) / since.as_secs_f64().max(f64::EPSILON);
+    pub(super) fn sample(&self, elapsed: Duration) -> (f64, bool) {
+        let mut state = self.refill();
+        let debt = (-state.tokens).max(0.0);
+        let paid = std::mem::take(&mut state.taken) + state.prev_debt - debt;
+        state.prev_debt = debt;
+        let rate = paid.max(0.0) / elapsed.as_secs_f64().max(f64::EPSILON);
         // A burst at a mostly idle member must not take budget from other members.
         let is_exhausted = state.rate.is_some_and(|allowed| rate >= allowed * 0.9);
-        (rate, (std::mem::take(&mut state.was_short) || debt > 0.0) && is_exhausted)
+        (rate, (std::mem::take(&mut state.throttled) || debt > 0.0) && is_exhausted)
     }
 
-    fn filled(&self) -> MutexGuard<'_, State> {
+    fn refill(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(rate) = state.rate {
             let now = Instant::now();
-            let gained = rate * now.duration_since(state.filled).as_secs_f64();
-            (state.level, state.filled) =
-                ((state.level + gained).min(rate * state.stock_secs), now);
+            let gained = rate * now.duration_since(state.refilled_at).as_secs_f64();
+            (state.tokens, state.refilled_at) =
+                ((state.tokens + gained).min(rate * state.burst_secs), now);
         }
         state
     }
 }
 
 impl State {
-    fn is_open(&self) -> bool {
-        self.rate.is_none() || self.queue.waiting.is_empty() && self.level > 0.0
+    fn is_ready(&self) -> bool {
+        self.rate.is_none() || self.queue.waiters.is_empty() && self.tokens > 0.0
     }
 
-    fn draw(&mut self, units: f64) {
-        self.drawn += units;
+    fn consume(&mut self, units: f64) {
+        self.taken += units;
         if self.rate.is_some() {
-            self.level -= units;
+            self.tokens -= units;
         }
     }
 }
 
-impl Waiting<'_> {
-    fn enter(
-        bucket: &Bucket,
+impl Waiter<'_> {
+    fn enqueue(
+        bucket: &TokenBucket,
         (flow, bytes): (u64, usize),
         units: f64,
-    ) -> Result<Waiting<'_>, Error> {
-        let queue = &mut bucket.filled().queue;
+    ) -> Result<Waiter<'_>, Error> {
+        let queue = &mut bucket.refill().queue;
         // An oversized request is accepted if the queue is empty.
         if queue.bytes > 0 && queue.bytes + bytes > QUEUE_BYTES_MAX {
             return Err(Error::TooManyRequests);
         }
-        let (next, unserved) = (queue.next.entry(flow).or_default(), (units * 100.0) as u64);
-        let place = (queue.served.max(*next), queue.numbered);
-        *next = place.0 + unserved;
-        (queue.bytes, queue.numbered) = (queue.bytes + bytes, queue.numbered + 1);
-        let is_first = queue.waiting.entry(place).or_default().clone();
-        Ok(Waiting { bucket, place, flow, bytes, unserved, is_first })
+        let (next, refund) = (queue.next.entry(flow).or_default(), (units * 100.0) as u64);
+        let key = (queue.vtime.max(*next), queue.seq);
+        *next = key.0 + refund;
+        (queue.bytes, queue.seq) = (queue.bytes + bytes, queue.seq + 1);
+        let wake = queue.waiters.entry(key).or_default().clone();
+        Ok(Waiter { bucket, key, flow, bytes, refund, wake })
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let queue = &mut self.bucket.filled().queue;
-        queue.waiting.remove(&self.place);
+        let queue = &mut self.bucket.refill().queue;
+        queue.waiters.remove(&self.key);
         queue.bytes -= self.bytes;
-        queue.next.entry(self.flow).and_modify(|next| *next = next.saturating_sub(self.unserved));
-        match queue.waiting.values().next() {
+        queue.next.entry(self.flow).and_modify(|next| *next = next.saturating_sub(self.refund));
+        match queue.waiters.values().next() {
             Some(first) => first.notify_one(),
             None => *queue = Queue::default(),
         }
@@ -249,50 +249,50 @@ mod tests {
 
     use super::*;
 
-    fn empty(rate: f64) -> Bucket {
-        let bucket = Bucket::new();
+    fn empty(rate: f64) -> TokenBucket {
+        let bucket = TokenBucket::new();
         bucket.set_rate(Some(rate));
-        assert!(bucket.try_take(bucket.stock()));
+        assert!(bucket.try_take(bucket.capacity()));
         bucket
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_pass_at_the_rate_and_a_debt_is_paid_first() {
-        let (bucket, begun) = (empty(1000.0), Instant::now());
-        bucket.correct(2000.0);
+    async fn admits_at_rate_after_repaying_debt() {
+        let (bucket, start) = (empty(1000.0), Instant::now());
+        bucket.adjust(2000.0);
         join_all((0..300).map(|_| bucket.take((0, 0), || 10.0))).await;
-        assert!((4990..=4990 + GRAIN.as_millis()).contains(&begun.elapsed().as_millis()));
-        let (rate, is_hungry) = bucket.read(begun.elapsed());
-        assert_eq!(((rate / 100.0) as u32, is_hungry), (10, true));
+        assert!((4990..=4990 + SLEEP_MIN.as_millis()).contains(&start.elapsed().as_millis()));
+        let (rate, saturated) = bucket.sample(start.elapsed());
+        assert_eq!(((rate / 100.0) as u32, saturated), (10, true));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn those_who_wait_pass_in_groups() {
+    async fn releases_waiters_in_batches() {
         let bucket = empty(10_000.0);
-        let passed = |_| async { bucket.take((0, 0), || 5.0).await.map(|_| Instant::now()) };
-        let mut moments = join_all((0..2000).map(passed)).await;
-        moments.dedup();
-        assert!((39..=41).contains(&moments.len()), "{}", moments.len());
+        let admit = |_| async { bucket.take((0, 0), || 5.0).await.map(|_| Instant::now()) };
+        let mut times = join_all((0..2000).map(admit)).await;
+        times.dedup();
+        assert!((39..=41).contains(&times.len()), "{}", times.len());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_with_cheap_requests_gets_as_much_as_one_with_dear_ones() {
-        let (bucket, begun) = (empty(1000.0), Instant::now());
+    async fn flows_get_equal_share_by_cost() {
+        let (bucket, start) = (empty(1000.0), Instant::now());
         let lists = join_all((0..100).map(|_| bucket.take((1, 0), || 100.0)));
         let writes = async {
             for _ in 0..200 {
                 bucket.take((2, 0), || 5.0).await.unwrap();
             }
-            begun.elapsed()
+            start.elapsed()
         };
         let (_, took) = tokio::join!(lists, writes);
         assert!((1800..2300).contains(&took.as_millis()), "{took:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_full_queue_refuses_and_who_gives_up_leaves_it() {
+    async fn full_queue_rejects_until_waiter_cancels() {
         let bucket = empty(400.0);
-        bucket.correct(1e9);
+        bucket.adjust(1e9);
         let mut first = Box::pin(bucket.take((0, QUEUE_BYTES_MAX), || 1.0));
         assert_eq!((&mut first).now_or_never(), None);
         assert_eq!(bucket.take((1, 0), || 1.0).await, Err(Error::TooManyRequests));

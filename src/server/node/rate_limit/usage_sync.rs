@@ -10,114 +10,125 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Ledger, Parts,
-    shares::{Credits, Use, Uses},
+    LocalUsage, RateLimiterDeps,
+    shares::{ContainerUsage, Credits, Usage},
     tenants::Tenants,
 };
 use crate::{membership::Role, node::peer_rpc::request};
 use base::{
-    proto::throughput::{TenantUsage, UsageAsked},
+    proto::throughput::{TenantUsage, UsageRequest},
     types::MemberId,
 };
 
 /// Interval between polls.
-const ROUND: Duration = Duration::from_millis(250);
+const SYNC_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A peer that takes longer counts as idle. Each side of a partition then gets the whole budget,
 /// but at most one side has a quorum.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The usage of each peer, by tenant name.
-type Heard = Vec<HashMap<String, Use>>;
+type PeerUsage = Vec<HashMap<String, Usage>>;
 
 /// Runs the usage sync until Raft stops. Idles while no rate limits are configured.
-pub(super) async fn run(parts: &Parts, ledger: &Ledger) {
-    let (mut budgets, mut credits, mut heard) =
-        (parts.budgets.clone(), Credits::default(), Heard::new());
+pub(super) async fn run(deps: &RateLimiterDeps, local: &LocalUsage) {
+    let (mut budgets, mut credits, mut peers) =
+        (deps.budgets.clone(), Credits::default(), PeerUsage::new());
     let mut last = Instant::now();
     loop {
-        let now = budgets.borrow_and_update().budgets.clone().unwrap_or_default();
-        let (before, is_on) = (ledger.tenants(), now.is_on());
-        let tenants = Tenants::new(now, &parts.region, before.as_ref().map_or(&[], |it| &it.list));
+        let config = budgets.borrow_and_update().budgets.clone().unwrap_or_default();
+        let (prev, enabled) = (local.tenants(), config.is_enabled());
+        let tenants = Tenants::new(config, &deps.region, prev.as_ref().map_or(&[], |t| &t.list));
         let tenants = Arc::new(tenants);
         // Set the rates before publishing, so that no request sees a new tenant without one.
-        set_rates(&tenants, &credits, &heard);
-        ledger.replace(is_on.then(|| tenants.clone()));
-        if !is_on {
-            tenants.all().for_each(|tenant| tenant.meters.forget());
+        set_rates(&tenants, &credits, &peers);
+        local.replace(enabled.then(|| tenants.clone()));
+        if !enabled {
+            tenants.all().for_each(|tenant| tenant.metrics.remove());
         }
-        if before.is_none() {
-            (last, credits, heard) = (Instant::now(), Credits::default(), Heard::new());
+        if prev.is_none() {
+            (last, credits, peers) = (Instant::now(), Credits::default(), PeerUsage::new());
         }
-        let rounds = async {
+        let sync = async {
             loop {
-                sleep_until(last + ROUND).await;
-                let answers = ask_all(parts, UsageAsked { with_minutes: false }).await;
+                sleep_until(last + SYNC_INTERVAL).await;
+                let results = poll_peers(deps, UsageRequest { with_minutes: false }).await;
                 let by_name = |usage: Vec<TenantUsage>| {
-                    usage.iter().map(|it| (it.name.clone(), it.into())).collect()
+                    usage.iter().map(|t| (t.name.clone(), t.into())).collect()
                 };
-                heard = answers.into_iter().filter_map(Result::ok).map(by_name).collect();
-                let since = std::mem::replace(&mut last, Instant::now()).elapsed();
-                tenants.all().for_each(|tenant| tenant.read(since));
-                credits.pass(since, &uses(&tenants, &heard));
-                set_rates(&tenants, &credits, &heard);
+                peers = results.into_iter().filter_map(Result::ok).map(by_name).collect();
+                let elapsed = std::mem::replace(&mut last, Instant::now()).elapsed();
+                tenants.all().for_each(|tenant| tenant.sample(elapsed));
+                credits.advance(elapsed, &collect_usage(&tenants, &peers));
+                set_rates(&tenants, &credits, &peers);
             }
         };
         tokio::select! {
             biased;
             changed = budgets.changed() => if changed.is_err() { return },
-            () = rounds, if is_on => {}
+            () = sync, if enabled => {}
         }
     }
 }
 
-fn uses<'a>(tenants: &'a Tenants, heard: &Heard) -> Vec<Uses<'a>> {
-    let each = tenants.list.iter().map(|(container, tenant)| Uses {
+fn collect_usage<'a>(tenants: &'a Tenants, peers: &PeerUsage) -> Vec<ContainerUsage<'a>> {
+    let all = tenants.list.iter().map(|(container, tenant)| ContainerUsage {
         container,
-        here: (&tenant.usage(false)).into(),
-        others: heard.iter().filter_map(|member| member.get(&tenant.name).copied()).collect(),
+        local: (&tenant.usage(false)).into(),
+        peers: peers.iter().filter_map(|member| member.get(&tenant.name).copied()).collect(),
     });
-    each.collect()
+    all.collect()
 }
 
-fn set_rates(tenants: &Tenants, credits: &Credits, heard: &Heard) {
-    let all = uses(tenants, heard);
-    for ((tenant, uses), rate) in tenants.all().zip(&all).zip(credits.rates(&tenants.budgets, &all))
+fn set_rates(tenants: &Tenants, credits: &Credits, peers: &PeerUsage) {
+    let all = collect_usage(tenants, peers);
+    for ((tenant, usage), rate) in
+        tenants.all().zip(&all).zip(credits.rates(&tenants.budgets, &all))
     {
         tenant.bucket.set_rate(rate);
-        let (own, most) =
-            (f64::from(uses.container.own()), f64::from(uses.container.max_throughput));
-        let used = uses.total().rate;
-        let provisioned = if most > 0.0 { used.clamp(most / 10.0, most) } else { own };
-        tenant.meters.budget(provisioned, most, if own > 0.0 { 100.0 * used / own } else { 0.0 });
+        let (budget, max) =
+            (f64::from(usage.container.base_rate()), f64::from(usage.container.max_throughput));
+        let used = usage.total().rate;
+        let provisioned = if max > 0.0 { used.clamp(max / 10.0, max) } else { budget };
+        tenant.metrics.set_budget(
+            provisioned,
+            max,
+            if budget > 0.0 { 100.0 * used / budget } else { 0.0 },
+        );
     }
 }
 
 /// Polls every peer that serves clients. Returns its usage, or its name if the request failed.
-async fn ask_all(parts: &Parts, asked: UsageAsked) -> Vec<Result<Vec<TenantUsage>, String>> {
-    let members = parts.members.borrow().clone();
+async fn poll_peers(
+    deps: &RateLimiterDeps,
+    req: UsageRequest,
+) -> Vec<Result<Vec<TenantUsage>, String>> {
+    let members = deps.members.borrow().clone();
     let others = members.rows.iter().filter(|row| {
         let id = MemberId(row.member.id);
-        row.incarnation.is_some() && id != parts.own && members.role(id) != Role::Witness
+        row.incarnation.is_some() && id != deps.local_id && members.role(id) != Role::Witness
     });
     let others: Vec<_> =
         others.map(|row| (MemberId(row.member.id), row.member.name.clone())).collect();
-    let ask = |(id, name)| async move {
-        let answer = request::ask(parts.raft.peers(), id, asked, ANSWER_TIMEOUT).await;
-        answer.map(|reply| reply.tenants).map_err(|_| name)
+    let fetch = |(id, name)| async move {
+        let result = request::call(deps.raft.peers(), id, req, PEER_TIMEOUT).await;
+        result.map(|reply| reply.tenants).map_err(|_| name)
     };
-    join_all(others.into_iter().map(ask)).await
+    join_all(others.into_iter().map(fetch)).await
 }
 
 /// Returns the cluster-wide usage by tenant, and the names of the members that did not respond.
-pub(super) async fn sums(parts: &Parts, ledger: &Ledger) -> (Vec<TenantUsage>, Vec<String>) {
-    let (asked, mut silent) = (UsageAsked { with_minutes: true }, Vec::new());
-    let mut all = ledger.usage(asked).tenants;
+pub(super) async fn cluster_usage(
+    deps: &RateLimiterDeps,
+    local: &LocalUsage,
+) -> (Vec<TenantUsage>, Vec<String>) {
+    let (req, mut unreachable) = (UsageRequest { with_minutes: true }, Vec::new());
+    let mut all = local.report(req).tenants;
     if !all.is_empty() {
-        for answer in ask_all(parts, asked).await {
-            match answer {
+        for result in poll_peers(deps, req).await {
+            match result {
                 Ok(tenants) => all.extend(tenants),
-                Err(name) => silent.push(name),
+                Err(name) => unreachable.push(name),
             }
         }
     }
@@ -133,5 +144,5 @@ pub(super) async fn sums(parts: &Parts, ledger: &Ledger) -> (Vec<TenantUsage>, V
         (sum.name, sum.rate) = (usage.name, sum.rate + usage.rate);
         sum.is_hungry |= usage.is_hungry;
     }
-    (sums.into_values().collect(), silent)
+    (sums.into_values().collect(), unreachable)
 }

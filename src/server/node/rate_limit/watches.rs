@@ -13,16 +13,16 @@ use super::{
     Payer, attribution,
     charge::{Charge, Demand},
     estimate::Method,
-    priority::Lane,
+    priority::Priority,
     tenants::Payers,
 };
 use crate::{
     storage::metering::Meter,
-    watch::{Metering, ReplayTicket},
+    watch::{Metering, ReplayPermit},
 };
 use base::{
     proto::etcdserverpb::WatchResponse,
-    rate_limit::cost::{self, Item, ONE},
+    rate_limit::cost::{self, ONE, OpCost},
     types::KeyRange,
 };
 
@@ -41,65 +41,65 @@ struct Replay {
     /// Separate from the charge's meter, which would bill skipped rows to their own tenants.
     meter: Meter,
     /// The size of the matching events, from [`event_bytes`].
-    found: BTreeMap<usize, (Bytes, usize)>,
+    events: BTreeMap<usize, (Bytes, usize)>,
 }
 
 impl Metering for Payer {
     fn admit(
         &self,
         range: KeyRange,
-        behind: i64,
-    ) -> BoxFuture<'static, Option<Box<dyn ReplayTicket>>> {
-        if !self.ledger.is_on() {
+        lag: i64,
+    ) -> BoxFuture<'static, Option<Box<dyn ReplayPermit>>> {
+        if !self.usage.is_enabled() {
             return std::future::ready(None).boxed();
         }
         let payer = self.clone();
-        let lane = if behind <= RECENT_REVISIONS { Lane::Replay } else { Lane::Ordinary };
-        let waiting = async move {
+        let priority = if lag <= RECENT_REVISIONS { Priority::Replay } else { Priority::Normal };
+        let acquire = async move {
             loop {
-                let (payers, queued_as) = (payer.payers()?, (payer.connection, 0));
-                let estimate = vec![Item { keys: Some(range.clone()), units: ONE, deleted: 0 }];
+                let (payers, flow) = (payer.payers()?, (payer.connection, 0));
+                let estimate = vec![OpCost { keys: Some(range.clone()), units: ONE, deleted: 0 }];
                 let demand =
-                    Demand { method: Method::Watch, lane, estimate, floor: ONE, queued_as };
+                    Demand { method: Method::Watch, priority, estimate, min_cost: ONE, flow };
                 if let Ok(charge) = Charge::acquire(payers.clone(), demand).await {
                     let meter = Meter::new(payers.tenants.segments.clone());
-                    let replay = Replay { charge, payers, range, meter, found: BTreeMap::new() };
-                    return Some(Box::new(replay) as Box<dyn ReplayTicket>);
+                    let replay = Replay { charge, payers, range, meter, events: BTreeMap::new() };
+                    return Some(Box::new(replay) as Box<dyn ReplayPermit>);
                 }
                 sleep(RETRY).await;
             }
         };
         // Spawn a task: a stream is polled only while its client reads, so it could block the
         // queue.
-        AbortOnDropHandle::new(tokio::spawn(waiting)).map(|ticket| ticket.ok().flatten()).boxed()
+        AbortOnDropHandle::new(tokio::spawn(acquire)).map(|ticket| ticket.ok().flatten()).boxed()
     }
 
     fn count(&self, responses: &mut dyn Iterator<Item = &WatchResponse>) {
         let Some(payers) = self.payers() else { return };
         for response in responses {
-            for (at, (_, bytes)) in event_bytes(&payers, &mut [response].into_iter()) {
-                payers.tenant(at).count(Method::Watch, 1, cost::events(bytes));
+            for (idx, (_, bytes)) in event_bytes(&payers, &mut [response].into_iter()) {
+                payers.tenant(idx).record(Method::Watch, 1, cost::events(bytes));
             }
         }
     }
 }
 
-impl ReplayTicket for Replay {
+impl ReplayPermit for Replay {
     fn meter(&self) -> Meter {
         self.meter.clone()
     }
 
-    fn found(&mut self, responses: &mut dyn Iterator<Item = &WatchResponse>) {
-        self.found = event_bytes(&self.payers, responses);
+    fn record(&mut self, responses: &mut dyn Iterator<Item = &WatchResponse>) {
+        self.events = event_bytes(&self.payers, responses);
     }
 }
 
 impl Drop for Replay {
     fn drop(&mut self) {
-        let units = self.meter.take().iter().map(|(_, work)| attribution::of_work(work)).sum();
-        let mut items = vec![Item { keys: Some(self.range.clone()), units, deleted: 0 }];
-        for (key, bytes) in self.found.values() {
-            items.push(Item::new(key, &Bytes::new(), cost::events(*bytes)));
+        let units = self.meter.take().iter().map(|(_, work)| attribution::work_cost(work)).sum();
+        let mut items = vec![OpCost { keys: Some(self.range.clone()), units, deleted: 0 }];
+        for (key, bytes) in self.events.values() {
+            items.push(OpCost::new(key, &Bytes::new(), cost::events(*bytes)));
         }
         self.charge.pay(&items);
     }
@@ -113,7 +113,7 @@ fn event_bytes(
     let mut all = BTreeMap::new();
     for event in responses.flat_map(|response| &response.events) {
         let Some(kv) = &event.kv else { continue };
-        let (_, bytes) = all.entry(payers.of_key(&kv.key)).or_insert_with(|| (kv.key.clone(), 0));
+        let (_, bytes) = all.entry(payers.for_key(&kv.key)).or_insert_with(|| (kv.key.clone(), 0));
         *bytes += event.encoded_len();
     }
     all

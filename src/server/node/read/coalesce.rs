@@ -11,38 +11,38 @@ use tokio::{
 /// Minimum interval between the starts of overlapping rounds. On a LAN a round is shorter than
 /// this, and requests that arrive during it share the next one. Over a WAN, requests would wait for
 /// almost two round trips if rounds did not overlap.
-const APART: Duration = Duration::from_millis(2);
+const OVERLAP_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Maximum number of concurrent rounds: enough for a 250 ms round trip.
-const UNDER_WAY_MAX: usize = 125;
+const IN_FLIGHT_MAX: usize = 125;
 
 /// Calls `round` with batches of requests from `rx` until the channel closes. A request never joins
 /// a round in flight, whose response may predate the request.
-pub(crate) async fn share<T, R: Future<Output = ()>>(
-    mut inbox: mpsc::Receiver<T>,
-    most: usize,
+pub(crate) async fn run<T, R: Future<Output = ()>>(
+    mut rx: mpsc::Receiver<T>,
+    batch_max: usize,
     round: impl Fn(Vec<T>) -> R,
 ) {
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut next = Instant::now();
     loop {
-        let (is_first, is_full) = (under_way.is_empty(), under_way.len() >= UNDER_WAY_MAX);
-        let mut waiting = Vec::new();
-        let come = async {
+        let (is_first, is_full) = (in_flight.is_empty(), in_flight.len() >= IN_FLIGHT_MAX);
+        let mut batch = Vec::new();
+        let recv = async {
             if !is_first {
                 sleep_until(next).await;
             }
-            inbox.recv_many(&mut waiting, most).await
+            rx.recv_many(&mut batch, batch_max).await
         };
         tokio::select! {
             biased;
-            Some(()) = under_way.next() => {}
-            come = come, if !is_full => {
-                if come == 0 {
+            Some(()) = in_flight.next() => {}
+            count = recv, if !is_full => {
+                if count == 0 {
                     return;
                 }
-                next = Instant::now() + APART;
-                under_way.push(round(waiting));
+                next = Instant::now() + OVERLAP_INTERVAL;
+                in_flight.push(round(batch));
             }
         }
     }
@@ -58,39 +58,39 @@ mod tests {
 
     /// Checks the completion time of each request, given its arrival time. All times are in ms.
     #[track_caller]
-    fn check(round_trip_ms: u64, come: &[u64], answered: &[u64]) {
+    fn check(round_trip_ms: u64, arrivals: &[u64], expected: &[u64]) {
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_time().start_paused(true).build().unwrap();
-        let found = runtime.block_on(async {
-            let begin = Instant::now();
-            let (sender, inbox) = mpsc::channel::<oneshot::Sender<()>>(100);
-            tokio::spawn(share(inbox, 100, move |waiting| async move {
+        let actual = runtime.block_on(async {
+            let start = Instant::now();
+            let (sender, rx) = mpsc::channel::<oneshot::Sender<()>>(100);
+            tokio::spawn(run(rx, 100, move |batch| async move {
                 sleep(round_trip_ms as u32 * MS).await;
-                waiting.into_iter().for_each(|waiter| waiter.send(()).unwrap());
+                batch.into_iter().for_each(|waiter| waiter.send(()).unwrap());
             }));
-            let waits = come.iter().map(|after| {
+            let waits = arrivals.iter().map(|after| {
                 let (sender, after) = (sender.clone(), *after as u32 * MS);
                 async move {
                     sleep(after).await;
-                    let (answer, answered) = oneshot::channel();
-                    sender.send(answer).await.unwrap();
-                    answered.await.unwrap();
-                    begin.elapsed().as_millis() as u64
+                    let (done_tx, done_rx) = oneshot::channel();
+                    sender.send(done_tx).await.unwrap();
+                    done_rx.await.unwrap();
+                    start.elapsed().as_millis() as u64
                 }
             });
             futures::future::join_all(waits).await
         });
-        assert_eq!(found, answered, "{round_trip_ms} ms, {come:?}");
+        assert_eq!(actual, expected, "{round_trip_ms} ms, {arrivals:?}");
     }
 
     #[test]
-    fn who_comes_while_a_short_round_is_under_way_waits_for_its_end() {
+    fn requests_during_short_round_share_next() {
         check(1, &[0, 0, 0], &[1, 1, 1]);
         check(2, &[10, 11, 11], &[12, 14, 14]);
     }
 
     #[test]
-    fn nobody_waits_for_much_more_than_one_long_round() {
+    fn long_rounds_overlap() {
         check(200, &[10, 11, 11, 60], &[210, 212, 212, 260]);
         check(200, &[10, 11, 13, 15], &[210, 212, 214, 216]);
     }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::node::read::staleness::Bound;
+use crate::node::read::staleness::StalenessBound;
 use base::types::Level;
 
 /// A consistency level, with its staleness bound if it has one.
@@ -10,7 +10,7 @@ use base::types::Level;
 pub enum Consistency {
     #[default]
     Strong,
-    Bounded(Bound),
+    Bounded(StalenessBound),
     Session,
     Prefix,
     Eventual,
@@ -30,18 +30,18 @@ impl Consistency {
     /// Returns whether `self` gives any guarantee that `other` does not.
     pub fn exceeds(self, other: Consistency) -> bool {
         match (self, other) {
-            (Consistency::Bounded(one), Consistency::Bounded(other)) => {
-                is_tighter(one.time, other.time) || is_tighter(one.revisions, other.revisions)
+            (Consistency::Bounded(this), Consistency::Bounded(other)) => {
+                is_tighter(this.time, other.time) || is_tighter(this.revisions, other.revisions)
             }
-            (one, other) => one.level() > other.level(),
+            (this, other) => this.level() > other.level(),
         }
     }
 }
 
 /// Compares two bounds, where `None` means unbounded.
-fn is_tighter<T: PartialOrd>(one: Option<T>, other: Option<T>) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => one < other,
+fn is_tighter<T: PartialOrd>(this: Option<T>, other: Option<T>) -> bool {
+    match (this, other) {
+        (Some(this), Some(other)) => this < other,
         (Some(_), None) => true,
         (None, _) => false,
     }
@@ -51,7 +51,7 @@ fn is_tighter<T: PartialOrd>(one: Option<T>, other: Option<T>) -> bool {
 impl fmt::Display for Consistency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.level().name())?;
-        let Consistency::Bounded(Bound { time, revisions }) = self else { return Ok(()) };
+        let Consistency::Bounded(StalenessBound { time, revisions }) = self else { return Ok(()) };
         if let Some(time) = time {
             write!(f, ",max-staleness-ms={}", time.as_millis())?;
         }
@@ -69,11 +69,11 @@ mod tests {
     use super::*;
 
     fn bounded(ms: Option<u64>, revisions: Option<u64>) -> Consistency {
-        Consistency::Bounded(Bound { time: ms.map(Duration::from_millis), revisions })
+        Consistency::Bounded(StalenessBound { time: ms.map(Duration::from_millis), revisions })
     }
 
     #[test]
-    fn a_level_exceeds_all_that_are_weaker() {
+    fn level_exceeds_weaker_levels() {
         let strongest_first = [
             Consistency::Strong,
             bounded(Some(0), Some(0)),
@@ -81,16 +81,16 @@ mod tests {
             Consistency::Prefix,
             Consistency::Eventual,
         ];
-        for (at, one) in strongest_first.iter().enumerate() {
-            for (other_at, other) in strongest_first.iter().enumerate() {
-                assert_eq!(one.exceeds(*other), at < other_at, "{one} {other}");
+        for (i, this) in strongest_first.iter().enumerate() {
+            for (j, other) in strongest_first.iter().enumerate() {
+                assert_eq!(this.exceeds(*other), i < j, "{this} {other}");
             }
         }
     }
 
     #[test]
-    fn a_bound_exceeds_another_one_that_is_wider_in_either_way() {
-        for (one, other, expected) in [
+    fn bound_exceeds_bound_wider_in_either_dimension() {
+        for (this, other, expected) in [
             (bounded(Some(5), None), bounded(Some(5), None), false),
             (bounded(Some(4), None), bounded(Some(5), None), true),
             (bounded(Some(6), None), bounded(Some(5), None), false),
@@ -99,7 +99,7 @@ mod tests {
             (bounded(None, Some(10)), bounded(None, Some(9)), false),
             (bounded(None, Some(8)), bounded(None, Some(9)), true),
         ] {
-            assert_eq!(one.exceeds(other), expected, "{one} {other}");
+            assert_eq!(this.exceeds(other), expected, "{this} {other}");
         }
     }
 }

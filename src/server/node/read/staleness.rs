@@ -22,7 +22,7 @@ use tokio::{
 
 /// The maximum staleness of a read. At least one field is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bound {
+pub struct StalenessBound {
     /// The read sees every write acknowledged at least this long before it arrived.
     pub time: Option<Duration>,
     /// Maximum number of revisions behind the latest read index, which is at most `time` old.
@@ -33,16 +33,16 @@ pub struct Bound {
 
 /// Rounds per period of the tightest bound. While the leader responds, the state is at most one
 /// round trip plus one interval old, so a bound of twice the round trip is met without waiting.
-const ROUNDS_IN_BOUND: u32 = 4;
+const ROUNDS_PER_BOUND: u32 = 4;
 
 /// Minimum interval between rounds, however tight the bound: 40 rounds per second.
-const PAUSE_MIN: Duration = Duration::from_millis(25);
+const INTERVAL_MIN: Duration = Duration::from_millis(25);
 
 /// Maximum delay before a failed round is retried, since the leader may be back.
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
 /// Refreshing continues this long after the last bounded read, or for twice its bound if longer.
-const WANTED_FOR: Duration = Duration::from_secs(10);
+const DEMAND_TTL: Duration = Duration::from_secs(10);
 
 /// Maximum number of completed rounds retained. A member that has applied none of them is so far
 /// behind that it does not matter which are dropped.
@@ -57,22 +57,22 @@ struct Round {
 
 /// Tracks the staleness of the local state and schedules refresh rounds. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Beacon(Arc<Shared>);
+pub(crate) struct StalenessTracker(Arc<Inner>);
 
 #[derive(Default)]
-struct Shared {
-    known: Mutex<Known>,
+struct Inner {
+    state: Mutex<State>,
     /// Number of successful rounds.
-    answered: watch::Sender<u64>,
-    wanted: Notify,
+    completed: watch::Sender<u64>,
+    wake: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct State {
     /// Ascending in both `sent` and `index`, because superseded rounds are dropped. As of the last
     /// prune, only the first round may have been applied.
     rounds: VecDeque<Round>,
-    begun: Option<Instant>,
+    last_start: Option<Instant>,
     failed: bool,
     demand: Demand,
 }
@@ -81,50 +81,50 @@ struct Known {
 #[derive(Clone, Copy, Debug, Default)]
 struct Demand {
     /// A bound that applies for the lifetime of the member.
-    standing: Option<Duration>,
+    permanent: Option<Duration>,
     /// The tightest recently requested bound, and its expiry.
-    asked: Option<(Duration, Instant)>,
+    recent: Option<(Duration, Instant)>,
 }
 
 impl Demand {
-    fn ask(&mut self, bound: Duration, now: Instant) {
+    fn request(&mut self, bound: Duration, now: Instant) {
         let is_tightest =
-            self.asked.is_none_or(|(tightest, until)| bound <= tightest || now > until);
+            self.recent.is_none_or(|(tightest, until)| bound <= tightest || now > until);
         if is_tightest {
-            let lasting = WANTED_FOR.max(bound.saturating_mul(2));
+            let ttl = DEMAND_TTL.max(bound.saturating_mul(2));
             // A bound that overflows the clock needs no refresh.
-            self.asked = now.checked_add(lasting).map(|until| (bound, until));
+            self.recent = now.checked_add(ttl).map(|until| (bound, until));
         }
     }
 
     /// Returns the interval between rounds, or `None` if there is no demand.
-    fn pause(&self, now: Instant) -> Option<Duration> {
-        let asked = self.asked.filter(|(_, until)| now <= *until).map(|(bound, _)| bound);
-        let tightest = self.standing.into_iter().chain(asked).min()?;
-        Some((tightest / ROUNDS_IN_BOUND).max(PAUSE_MIN))
+    fn interval(&self, now: Instant) -> Option<Duration> {
+        let recent = self.recent.filter(|(_, until)| now <= *until).map(|(bound, _)| bound);
+        let tightest = self.permanent.into_iter().chain(recent).min()?;
+        Some((tightest / ROUNDS_PER_BOUND).max(INTERVAL_MIN))
     }
 }
 
-impl Known {
+impl State {
     /// Drops all applied rounds except the latest, which supersedes them.
-    fn settle(&mut self, applied: u64) {
+    fn prune(&mut self, applied: u64) {
         while self.rounds.get(1).is_some_and(|second| second.index <= applied) {
             self.rounds.pop_front();
         }
     }
 
-    fn note(&mut self, round: Round, applied: u64) {
-        self.settle(applied);
+    fn record(&mut self, round: Round, applied: u64) {
+        self.prune(applied);
         // Rounds overlap and may complete out of order.
-        let says_more = |one: &Round, other: &Round| {
-            one.sent >= other.sent && (one.index <= other.index || one.index <= applied)
+        let supersedes = |this: &Round, other: &Round| {
+            this.sent >= other.sent && (this.index <= other.index || this.index <= applied)
         };
-        if self.rounds.iter().any(|known| says_more(known, &round)) {
+        if self.rounds.iter().any(|other| supersedes(other, &round)) {
             return;
         }
-        self.rounds.retain(|known| !says_more(&round, known));
-        let at = self.rounds.partition_point(|known| known.sent < round.sent);
-        self.rounds.insert(at, round);
+        self.rounds.retain(|other| !supersedes(&round, other));
+        let pos = self.rounds.partition_point(|other| other.sent < round.sent);
+        self.rounds.insert(pos, round);
         if self.rounds.len() > ROUNDS_MAX {
             // Keep the first, which is applied next, and the last, which gives the current lag.
             self.rounds.remove(ROUNDS_MAX - 1);
@@ -133,108 +133,108 @@ impl Known {
 
     /// Returns the index that must be applied for a read at `arrived` to meet `bound`, or `None` if
     /// no completed round is recent enough.
-    fn target(&self, bound: Bound, arrived: Instant) -> Option<u64> {
+    fn target(&self, bound: StalenessBound, arrived: Instant) -> Option<u64> {
         let newest = self.rounds.back()?;
-        let most = bound.revisions.map_or(0, |missing| newest.index.saturating_sub(missing));
+        let min_index = bound.revisions.map_or(0, |lag| newest.index.saturating_sub(lag));
         let Some(time) = bound.time else {
-            return (newest.sent >= arrived).then_some(most);
+            return (newest.sent >= arrived).then_some(min_index);
         };
         // If the subtraction underflows, every round is recent enough.
         let since = arrived.checked_sub(time);
         let is_recent = |round: &&Round| since.is_none_or(|since| round.sent >= since);
-        let proof = self.rounds.iter().find(is_recent)?;
-        Some(proof.index.max(most))
+        let oldest = self.rounds.iter().find(is_recent)?;
+        Some(oldest.index.max(min_index))
     }
 
     /// Returns when the next round is due, or `None` if there is no demand.
     fn due(&self, now: Instant) -> Option<Instant> {
-        let pause = self.demand.pause(now)?;
-        let pause = if self.failed { pause.min(RETRY_MAX) } else { pause };
+        let interval = self.demand.interval(now)?;
+        let interval = if self.failed { interval.min(RETRY_MAX) } else { interval };
         // A huge bound may overflow the clock.
-        self.begun.map_or(Some(now), |begun| begun.checked_add(pause))
+        self.last_start.map_or(Some(now), |last_start| last_start.checked_add(interval))
     }
 }
 
-impl Beacon {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.known.lock().expect("lock poisoned")
+impl StalenessTracker {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().expect("lock poisoned")
     }
 
     /// Records the start of a round. Pass the returned time to [`Self::end`].
     pub(crate) fn begin(&self) -> Instant {
         let sent = Instant::now();
-        self.known().begun = Some(sent);
+        self.state().last_start = Some(sent);
         sent
     }
 
     /// Records the result of the round started at `sent`. `read_index` is `None` if the round
     /// failed; `applied` is the local applied index.
-    pub(crate) fn end(&self, sent: Instant, answer: Option<u64>, applied: u64) {
-        let mut known = self.known();
-        known.failed = answer.is_none();
-        let Some(index) = answer else { return };
-        known.note(Round { sent: stamp(sent), index }, applied);
-        drop(known);
-        self.0.answered.send_modify(|answered| *answered += 1);
+    pub(crate) fn end(&self, sent: Instant, read_index: Option<u64>, applied: u64) {
+        let mut state = self.state();
+        state.failed = read_index.is_none();
+        let Some(index) = read_index else { return };
+        state.record(Round { sent: stamp(sent), index }, applied);
+        drop(state);
+        self.0.completed.send_modify(|completed| *completed += 1);
     }
 
     /// Returns a channel that changes whenever [`StalenessTracker::target`] may have changed.
-    pub(crate) fn answered(&self) -> watch::Receiver<u64> {
-        self.0.answered.subscribe()
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.0.completed.subscribe()
     }
 
     /// Returns the index that must be applied for a read at `arrived` to meet `bound`, or `None` if
     /// no completed round is recent enough.
-    pub(crate) fn target(&self, bound: Bound, arrived: Instant) -> Option<u64> {
-        self.known().target(bound, arrived)
+    pub(crate) fn target(&self, bound: StalenessBound, arrived: Instant) -> Option<u64> {
+        self.state().target(bound, arrived)
     }
 
     /// Returns an upper bound on the staleness, at `arrived`, of the state at index `applied`.
     /// Returns `None` if no applied round is known.
     pub(crate) fn staleness(&self, applied: u64, arrived: Instant) -> Option<Duration> {
-        let mut known = self.known();
-        known.settle(applied);
-        let proven = known.rounds.front().filter(|round| round.index <= applied)?;
-        Some(arrived.saturating_duration_since(proven.sent))
+        let mut state = self.state();
+        state.prune(applied);
+        let latest = state.rounds.front().filter(|round| round.index <= applied)?;
+        Some(arrived.saturating_duration_since(latest.sent))
     }
 
     /// Requests temporary refreshing, frequent enough to meet `bound`.
-    pub(crate) fn want(&self, bound: Duration) {
+    pub(crate) fn request_refresh(&self, bound: Duration) {
         let now = Instant::now();
-        self.change_demand(now, |demand| demand.ask(bound, now));
+        self.change_demand(now, |demand| demand.request(bound, now));
     }
 
     /// Requests refreshing for the lifetime of the member.
-    pub(crate) fn always_want(&self, bound: Duration) {
+    pub(crate) fn always_refresh(&self, bound: Duration) {
         self.change_demand(Instant::now(), |demand| {
-            demand.standing = demand.standing.into_iter().chain([bound]).min();
+            demand.permanent = demand.permanent.into_iter().chain([bound]).min();
         });
     }
 
     /// Updates the demand, and wakes the refresh loop only if its interval shrank.
     fn change_demand(&self, now: Instant, change: impl FnOnce(&mut Demand)) {
-        let comes_sooner = {
-            let mut known = self.known();
-            let before = known.demand.pause(now);
-            change(&mut known.demand);
-            let after = known.demand.pause(now);
+        let shrank = {
+            let mut state = self.state();
+            let before = state.demand.interval(now);
+            change(&mut state.demand);
+            let after = state.demand.interval(now);
             after.is_some_and(|after| before.is_none_or(|before| after < before))
         };
-        if comes_sooner {
-            self.0.wanted.notify_one();
+        if shrank {
+            self.0.wake.notify_one();
         }
     }
 
     /// Waits until a refresh round is due. Rounds of linearizable reads count too, so this does not
     /// return while they are frequent enough.
-    pub(crate) async fn until_due(&self) {
+    pub(crate) async fn wait_until_due(&self) {
         loop {
             let now = Instant::now();
-            let due = self.known().due(now);
+            let due = self.state().due(now);
             if due.is_some_and(|due| due <= now) {
                 return;
             }
-            let until_due = async {
+            let timer = async {
                 match due {
                     Some(due) => sleep_until(due).await,
                     None => std::future::pending().await,
@@ -242,8 +242,8 @@ impl Beacon {
             };
             tokio::select! {
                 // Recheck: a read may have started a round, or the demand may have expired.
-                () = until_due => {}
-                () = self.0.wanted.notified() => {}
+                () = timer => {}
+                () = self.0.wake.notified() => {}
             }
         }
     }

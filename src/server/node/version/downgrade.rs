@@ -8,7 +8,7 @@ use crate::{
         Error,
         proposal::Proposer,
         read::{Freshness, Reader},
-        version::cancel,
+        version::cancel_downgrade,
     },
     state_machine::Rejection,
 };
@@ -54,13 +54,13 @@ impl Downgrades {
     pub async fn cancel(&self) -> Result<Version, Error> {
         let cluster = self.versions().await?.cluster;
         let cluster = cluster.ok_or(rejected(membership::Rejection::VersionUnknown))?;
-        match self.proposer.command(cancel()).await {
+        match self.proposer.command(cancel_downgrade()).await {
             Err(Error::Rejected(Rejection::Cluster(membership::Rejection::NoDowngrade))) => {
                 let error = "etcdserver: no inflight downgrade job";
                 warn!(error, "failed to cancel downgrade");
                 Ok(cluster)
             }
-            done => done.map(|_| cluster),
+            result => result.map(|_| cluster),
         }
     }
 

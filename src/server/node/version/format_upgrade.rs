@@ -15,12 +15,12 @@ use tracing::{info, warn};
 
 use crate::{
     membership::Members,
-    node::{Error, peer_rpc::versions::Programs, proposal::Proposer},
+    node::{Error, peer_rpc::versions::PeerVersions, proposal::Proposer},
 };
 use base::{
     proto::{
         command::{FormatSet, command::Operation},
-        peer::{Versions, VersionsAsked},
+        peer::{Versions, VersionsRequest},
     },
     sync::watch,
     types::Format,
@@ -28,13 +28,13 @@ use base::{
 
 /// Upgrades the cluster's command format on demand. Cheap to clone.
 #[derive(Clone)]
-pub struct FormatKeeper {
+pub struct FormatUpgrader {
     pub(crate) proposer: Proposer,
     pub(crate) members: watch::Receiver<Arc<Members>>,
-    pub(crate) programs: Programs,
+    pub(crate) versions: PeerVersions,
 }
 
-impl FormatKeeper {
+impl FormatUpgrader {
     /// Ensures that commands of `format` may be proposed.
     ///
     /// # Errors
@@ -43,13 +43,13 @@ impl FormatKeeper {
     pub async fn require(&self, format: Format) -> Result<(), Error> {
         let members = self.members.borrow().clone();
         if members.cluster.is_some() && members.format < format {
-            self.raise(&members, format).await;
+            self.upgrade(&members, format).await;
         }
-        if self.members.borrow().format < format { Err(Error::UnknownToSome) } else { Ok(()) }
+        if self.members.borrow().format < format { Err(Error::UnsupportedByPeers) } else { Ok(()) }
     }
 
-    async fn raise(&self, members: &Members, to: Format) {
-        if !self.is_known_to_all(members, to).await || !self.is_noted_by_all(members, to).await {
+    async fn upgrade(&self, members: &Members, to: Format) {
+        if !self.all_support(members, to).await || !self.prepare_all(members, to).await {
             return;
         }
         let members = members.rows.iter().map(|row| row.member.id).collect();
@@ -60,22 +60,22 @@ impl FormatKeeper {
         }
     }
 
-    async fn is_known_to_all(&self, members: &Members, format: Format) -> bool {
+    async fn all_support(&self, members: &Members, format: Format) -> bool {
         fail::fail_point!("format-not-asked", |_| true);
-        let knows = |answer: &Versions| Format::from_wire(answer.format) >= format;
-        self.ask_all(members, 0).await.is_some_and(|answers| answers.iter().all(knows))
+        let supports = |resp: &Versions| Format::from_wire(resp.format) >= format;
+        self.query_all(members, 0).await.is_some_and(|versions| versions.iter().all(supports))
     }
 
-    async fn is_noted_by_all(&self, members: &Members, format: Format) -> bool {
+    async fn prepare_all(&self, members: &Members, format: Format) -> bool {
         fail::fail_point!("format-not-asked", |_| true);
-        let answers = self.ask_all(members, format.to_wire()).await.unwrap_or_default();
-        let noted = |answer: &Versions| Format::from_wire(answer.expected_format) >= format;
-        !answers.is_empty() && answers.iter().all(noted)
+        let versions = self.query_all(members, format.to_wire()).await.unwrap_or_default();
+        let prepared = |resp: &Versions| Format::from_wire(resp.expected_format) >= format;
+        !versions.is_empty() && versions.iter().all(prepared)
     }
 
     /// Returns the versions of all members, or `None` if any does not respond.
-    async fn ask_all(&self, members: &Members, expect_format: u32) -> Option<Vec<Versions>> {
-        let answers = self.programs.ask_all(members, VersionsAsked { expect_format }).await;
-        answers.into_iter().collect()
+    async fn query_all(&self, members: &Members, expect_format: u32) -> Option<Vec<Versions>> {
+        let versions = self.versions.query_all(members, VersionsRequest { expect_format }).await;
+        versions.into_iter().collect()
     }
 }

@@ -17,7 +17,7 @@ use super::{Applier, BATCH_BYTES_MAX, Job, decode_command};
 use crate::{
     raft::{
         formats::Formats,
-        snapshot::outgoing::{Picture, Pictures},
+        snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
         type_config::{
             BadMembership, OpenEntry, OpenStoredMembership, TypeConfig, decode_membership,
             decode_stored_membership, encode_membership, encode_stored_membership,
@@ -41,10 +41,10 @@ pub(crate) struct ApplyHandle {
     jobs: mpsc::Sender<Job>,
     storage: Storage,
     log: Log,
-    pictures: Pictures,
+    snapshots: OutgoingSnapshots,
     formats: Formats,
     /// Held for as long as an openraft instance can use this handle.
-    _hand: Option<TaskTrackerToken>,
+    _token: Option<TaskTrackerToken>,
 }
 
 impl Applier {
@@ -53,26 +53,26 @@ impl Applier {
     pub(crate) fn split(
         self,
         log: Log,
-        pictures: Pictures,
+        snapshots: OutgoingSnapshots,
     ) -> (ApplyHandle, impl Future<Output = ()> + Send + 'static) {
-        let (jobs, inbox) = mpsc::channel(JOBS_MAX);
+        let (jobs, rx) = mpsc::channel(JOBS_MAX);
         let (storage, formats) = (self.storage.clone(), self.formats.clone());
-        let handle = ApplyHandle { jobs, storage, log, pictures, formats, _hand: None };
-        (handle, self.run(inbox))
+        let handle = ApplyHandle { jobs, storage, log, snapshots, formats, _token: None };
+        (handle, self.run(rx))
     }
 }
 
 impl ApplyHandle {
     /// Returns a handle for one openraft instance. `tracker` counts it for as long as that instance
     /// can modify the state.
-    pub(crate) fn in_hand(&self, hands: &TaskTracker) -> ApplyHandle {
-        ApplyHandle { _hand: Some(hands.token()), ..self.clone() }
+    pub(crate) fn tracked(&self, tracker: &TaskTracker) -> ApplyHandle {
+        ApplyHandle { _token: Some(tracker.token()), ..self.clone() }
     }
 
-    async fn ask<T>(&self, job: impl FnOnce(oneshot::Sender<T>) -> Job) -> io::Result<T> {
-        let (sender, answer) = oneshot::channel();
-        self.jobs.send(job(sender)).await.map_err(|_| stopped())?;
-        answer.await.map_err(|_| stopped())
+    async fn submit<T>(&self, job: impl FnOnce(oneshot::Sender<T>) -> Job) -> io::Result<T> {
+        let (tx, rx) = oneshot::channel();
+        self.jobs.send(job(tx)).await.map_err(|_| stopped())?;
+        rx.await.map_err(|_| stopped())
     }
 }
 
@@ -84,7 +84,7 @@ fn stopped() -> io::Error {
 pub(crate) enum SnapshotData {
     /// A snapshot of the local store, read while it is sent. A witness's snapshot is unusable for
     /// other members.
-    Outgoing(Picture),
+    Outgoing(OutgoingSnapshot),
     /// A received snapshot that is not installed yet.
     Incoming(storage::Import),
 }
@@ -96,8 +96,8 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
     async fn applied_state(
         &mut self,
     ) -> io::Result<(Option<LogIdOf<TypeConfig>>, OpenStoredMembership)> {
-        let position = self.ask(Job::Position).await?;
-        open_position(position)
+        let position = self.submit(Job::Position).await?;
+        position_to_open(position)
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -118,7 +118,7 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
             if batch.is_empty() {
                 return Ok(());
             }
-            self.ask(|done| Job::Apply(batch, done)).await??;
+            self.submit(|done| Job::Apply(batch, done)).await??;
             for responder in responders {
                 responder.send(());
             }
@@ -126,7 +126,7 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
     }
 
     async fn get_snapshot_builder(&mut self) -> Flusher {
-        Flusher { storage: self.storage.clone(), pictures: self.pictures.clone() }
+        Flusher { storage: self.storage.clone(), snapshots: self.snapshots.clone() }
     }
 
     async fn install_snapshot(
@@ -136,8 +136,8 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
     ) -> io::Result<()> {
         let import = match snapshot {
             SnapshotData::Incoming(import) => import,
-            SnapshotData::Outgoing(picture) => {
-                self.storage.copy_of(&picture.store).map_err(io::Error::other)?
+            SnapshotData::Outgoing(outgoing) => {
+                self.storage.import_from(&outgoing.store).map_err(io::Error::other)?
             }
         };
         let position = Position {
@@ -147,19 +147,20 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
         };
         // openraft has just truncated the entries that conflict with the snapshot. Sync the
         // truncation first, or after a power loss they would appear to follow the snapshot.
-        self.log.flushed().await?;
-        self.ask(|done| Job::Install(import, position, done)).await?
+        self.log.flush().await?;
+        self.submit(|done| Job::Install(import, position, done)).await?
     }
 
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
-        let interrupted = self.pictures.interrupted(self.log.state().purged);
-        let picture = interrupted.unwrap_or_else(|| self.pictures.make(self.storage.snapshot()));
-        let meta = snapshot_meta(&picture.store)?;
+        let interrupted = self.snapshots.resumable(self.log.state().purged);
+        let outgoing =
+            interrupted.unwrap_or_else(|| self.snapshots.create(self.storage.snapshot()));
+        let meta = snapshot_meta(&outgoing.store)?;
         Ok(meta.last_log_id.is_some().then(|| SnapshotOf::<TypeConfig, SnapshotData> {
             meta,
-            snapshot: SnapshotData::Outgoing(picture),
+            snapshot: SnapshotData::Outgoing(outgoing),
         }))
     }
 }
@@ -168,7 +169,7 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
 /// is copied only when a member needs it.
 pub(crate) struct Flusher {
     storage: Storage,
-    pictures: Pictures,
+    snapshots: OutgoingSnapshots,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Flusher {
@@ -184,18 +185,18 @@ impl RaftSnapshotBuilder<TypeConfig> for Flusher {
         info!(snapshot_index, "saved snapshot");
         Ok(SnapshotOf::<TypeConfig, SnapshotData> {
             meta,
-            snapshot: SnapshotData::Outgoing(self.pictures.make(snapshot)),
+            snapshot: SnapshotData::Outgoing(self.snapshots.create(snapshot)),
         })
     }
 }
 
 fn snapshot_meta(snapshot: &storage::Snapshot) -> io::Result<SnapshotMetaOf<TypeConfig>> {
     let position = snapshot.position().map_err(io::Error::other)?;
-    let (last_log_id, last_membership) = open_position(position)?;
+    let (last_log_id, last_membership) = position_to_open(position)?;
     Ok(SnapshotMetaOf::<TypeConfig> { last_log_id, last_membership })
 }
 
-pub(crate) fn open_position(
+pub(crate) fn position_to_open(
     position: Position,
 ) -> io::Result<(Option<LogIdOf<TypeConfig>>, OpenStoredMembership)> {
     let membership = match position.membership {

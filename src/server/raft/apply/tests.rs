@@ -1,7 +1,7 @@
 //! Tests of the apply pipeline's validation and notifications.
 
 use super::*;
-use crate::storage::Place;
+use crate::storage::Location;
 use base::proto::{
     command::{ForceNewCluster, command::Operation},
     etcdserverpb::{
@@ -11,13 +11,13 @@ use base::proto::{
 };
 
 #[test]
-fn a_hole_in_the_log_is_not_passed_over() {
+fn rejects_log_gap() {
     #[track_caller]
-    fn check(applied: Option<u64>, entries: &[u64], continues: bool) {
+    fn check(applied: Option<u64>, entries: &[u64], is_ok: bool) {
         let id = |index| LogId { term: 1, node: 1, index };
         let entry = |index: &u64| state_machine::Entry { id: id(*index), payload: Payload::Blank };
         let entries: Vec<_> = entries.iter().map(entry).collect();
-        assert_eq!(check_continues(applied.map(id), &entries).is_ok(), continues);
+        assert_eq!(check_contiguous(applied.map(id), &entries).is_ok(), is_ok);
     }
     check(None, &[0, 1], true);
     check(Some(4), &[5, 6], true);
@@ -27,18 +27,18 @@ fn a_hole_in_the_log_is_not_passed_over() {
 }
 
 fn applier() -> Applier {
-    let storage = Storage::open(Place::Memory).unwrap();
+    let storage = Storage::open(Location::Memory).unwrap();
     let machine = StateMachine::open(storage.clone()).unwrap();
     let hub = WatchHub::new(storage.clone(), machine.revision());
     Applier {
         machine,
         storage,
         hub,
-        applied: Applied::default(),
-        outlet: Box::new(|_| ()),
-        in_force: InForce::default(),
-        gaps: Gaps::Refused,
-        traced: Traced::default(),
+        applied: ApplyProgress::default(),
+        listener: Box::new(|_| ()),
+        auth_cache: AuthCache::default(),
+        gaps: GapPolicy::Reject,
+        tracer: EntryTraces::default(),
         formats: Formats::default(),
         settings: Settings::default(),
     }
@@ -55,11 +55,11 @@ fn recover() -> Operation {
 }
 
 #[test]
-fn a_command_of_a_newer_release_is_not_passed_over() {
-    let check = |command: Command, words: &str| {
+fn rejects_command_from_newer_release() {
+    let check = |command: Command, message: &str| {
         let decoded = decode_command(command.encode_to_vec().into(), &Formats::default());
         let error = decoded.map_err(|error| error.to_string()).unwrap_err();
-        assert_eq!(error, format!("cannot decode command: {words}"));
+        assert_eq!(error, format!("cannot decode command: {message}"));
     };
     let newest = base::types::Format::NEWEST;
     check(
@@ -76,7 +76,7 @@ fn a_command_of_a_newer_release_is_not_passed_over() {
 /// A client may be waiting for revisions that only the lost members had, so its watch must be
 /// canceled.
 #[tokio::test]
-async fn watchers_that_see_a_recovery_by_force_are_told_that_their_history_is_gone() {
+async fn forced_recovery_cancels_watchers_as_compacted() {
     for start_revision in [0, 50] {
         let mut applier = applier();
         let mut session = applier.hub.open(1 << 20);

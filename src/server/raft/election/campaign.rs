@@ -14,7 +14,7 @@ use std::{
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
-use crate::raft::{CAUGHT_UP_WITHIN, Raft, matched, witness::Witnesses};
+use crate::raft::{PROMOTE_LAG_MAX, Raft, matched, witness::Witnesses};
 use base::types::{LogId, MemberId};
 
 /// Duration of an explicit campaign, in election timeouts. Voters reject it for 1 timeout after
@@ -25,19 +25,19 @@ const CAMPAIGN_TIMEOUTS: u32 = 2;
 /// the largest round-trip time.
 const ELECTION_HEARTBEATS: u32 = 2;
 
-const UNPOISONED: &str = "candidacy lock poisoned";
+const POISONED: &str = "candidacy lock poisoned";
 
 /// This member's campaign and leadership transfer state.
 pub(crate) struct Candidacy {
-    campaigns: Arc<AtomicBool>,
-    ordered: Mutex<Option<Order>>,
-    refused: Mutex<Option<Refusal>>,
+    enabled: Arc<AtomicBool>,
+    transfer: Mutex<Option<Transfer>>,
+    rejected: Mutex<Option<RejectedVote>>,
     pub(crate) witnesses: Witnesses,
 }
 
 /// The last leadership transfer that this member started.
 #[derive(Clone, Copy)]
-struct Order {
+struct Transfer {
     /// The term in which this member was the leader.
     term: u64,
     to: MemberId,
@@ -47,17 +47,17 @@ struct Order {
 /// The last log id of the most recently rejected candidate, and the time of the first rejection
 /// that [`Raft::campaign_if_needed`] has not handled yet.
 #[derive(Clone, Copy)]
-struct Refusal {
+struct RejectedVote {
     last: Option<LogId>,
     at: Instant,
 }
 
 impl Candidacy {
-    pub(crate) fn new(campaigns: Arc<AtomicBool>) -> Candidacy {
+    pub(crate) fn new(enabled: Arc<AtomicBool>) -> Candidacy {
         Candidacy {
-            campaigns,
-            ordered: Mutex::default(),
-            refused: Mutex::default(),
+            enabled,
+            transfer: Mutex::default(),
+            rejected: Mutex::default(),
             witnesses: Witnesses::default(),
         }
     }
@@ -73,21 +73,21 @@ pub(crate) struct Follower {
 
 impl Follower {
     /// Returns whether the follower could take over leadership now.
-    pub(crate) fn is_fit(self) -> bool {
-        self.connected && self.lag <= CAUGHT_UP_WITHIN
+    pub(crate) fn is_ready(self) -> bool {
+        self.connected && self.lag <= PROMOTE_LAG_MAX
     }
 }
 
 impl Raft {
     /// Sets whether this member campaigns when there is no leader. It accepts a leadership transfer
     /// either way.
-    pub(crate) fn let_campaign(&self, may: bool) {
-        self.0.candidacy.campaigns.store(may, Ordering::Relaxed);
-        self.0.runs.now().open.runtime_config().elect(may);
+    pub(crate) fn set_may_campaign(&self, enabled: bool) {
+        self.0.candidacy.enabled.store(enabled, Ordering::Relaxed);
+        self.0.supervisor.current().raft.runtime_config().elect(enabled);
     }
 
     pub(crate) fn may_campaign(&self) -> bool {
-        self.0.candidacy.campaigns.load(Ordering::Relaxed)
+        self.0.candidacy.enabled.load(Ordering::Relaxed)
     }
 
     /// Campaigns even if automatic campaigning is disabled, and returns whether this member became
@@ -95,17 +95,18 @@ impl Raft {
     pub(crate) async fn campaign(&self) -> bool {
         let deadline = Instant::now() + self.timing().election * CAMPAIGN_TIMEOUTS;
         let mut leadership = self.leadership();
-        let stays = |leader: MemberId| !self.is_witness(leader);
+        let can_lead = |leader: MemberId| !self.is_witness(leader);
         while Instant::now() < deadline && !self.is_stopped() {
             // Fails only if Raft has stopped, which is reported elsewhere.
-            let _ = self.open().await.trigger().elect(true).await;
+            let _ = self.acquire().await.trigger().elect(true).await;
             // Retry, because voters reject requests just after losing their leader.
-            let turn =
+            let wait =
                 self.timing().heartbeat.min(deadline.saturating_duration_since(Instant::now()));
-            let decided =
-                timeout(turn, leadership.wait_for(|now| now.leader.is_some_and(stays))).await;
-            if let Ok(Ok(now)) = decided {
-                return now.leader == Some(self.id());
+            let elected =
+                timeout(wait, leadership.wait_for(|state| state.leader.is_some_and(can_lead)))
+                    .await;
+            if let Ok(Ok(state)) = elected {
+                return state.leader == Some(self.id());
             }
         }
         false
@@ -113,7 +114,8 @@ impl Raft {
 
     /// Returns the state of all other members, or `None` if this member is not the leader.
     pub(crate) fn followers(&self) -> Option<BTreeMap<MemberId, Follower>> {
-        let (last, matched) = self.look(|metrics| (metrics.last_log_index, matched(metrics)));
+        let (last, matched) =
+            self.with_metrics(|metrics| (metrics.last_log_index, matched(metrics)));
         let last = last.unwrap_or(0);
         let others = matched?.into_iter().filter(|(id, _)| *id != self.0.id);
         let follower = |(id, matched): (MemberId, Option<u64>)| {
@@ -124,70 +126,70 @@ impl Raft {
     }
 
     /// Records the start of a leadership transfer to `to`.
-    pub(crate) fn note_order(&self, to: MemberId) {
-        let term = self.look(|metrics| metrics.current_term);
-        *self.0.candidacy.ordered.lock().expect(UNPOISONED) =
-            Some(Order { term, to, at: Instant::now() });
+    pub(crate) fn record_transfer(&self, to: MemberId) {
+        let term = self.with_metrics(|metrics| metrics.current_term);
+        *self.0.candidacy.transfer.lock().expect(POISONED) =
+            Some(Transfer { term, to, at: Instant::now() });
     }
 
     /// Redirects a leadership transfer whose target has timed out or disconnected. openraft never
     /// aborts a transfer: until another member takes over, this member neither serves as leader nor
     /// campaigns, and the others may have campaigning disabled.
-    pub(crate) async fn order_again(&self) {
-        let order = {
-            let ordered = self.0.candidacy.ordered.lock();
-            *ordered.expect(UNPOISONED)
+    pub(crate) async fn retry_transfer(&self) {
+        let transfer = {
+            let guard = self.0.candidacy.transfer.lock();
+            *guard.expect(POISONED)
         };
-        let is_void = |order: &Order| {
-            let is_gone = self.0.peers.connected(order.to).is_none();
-            is_gone || order.at.elapsed() >= self.timing().election * 2
+        let is_stalled = |transfer: &Transfer| {
+            let is_down = self.0.peers.connected(transfer.to).is_none();
+            is_down || transfer.at.elapsed() >= self.timing().election * 2
         };
-        let Some(order) = order.filter(is_void) else { return };
-        let leads_still = self.look(|metrics| {
-            metrics.current_term == order.term && metrics.current_leader == Some(self.0.id.0)
+        let Some(transfer) = transfer.filter(is_stalled) else { return };
+        let is_leader = self.with_metrics(|metrics| {
+            metrics.current_term == transfer.term && metrics.current_leader == Some(self.0.id.0)
         });
-        if !leads_still {
+        if !is_leader {
             return;
         }
         let voters = self.voters();
         let followers = self.followers().unwrap_or_default().into_iter();
-        let can = followers.filter(|(id, follower)| follower.connected && voters.contains(id));
-        let next = can.min_by_key(|(id, follower)| {
-            (*id == order.to, self.is_witness(*id), follower.lag, *id)
+        let eligible = followers.filter(|(id, follower)| follower.connected && voters.contains(id));
+        let next = eligible.min_by_key(|(id, follower)| {
+            (*id == transfer.to, self.is_witness(*id), follower.lag, *id)
         });
         let Some((next, _)) = next else { return };
-        warn!(from = %order.to, to = %next, "leadership transfer stalled; retrying");
-        self.note_order(next);
+        warn!(from = %transfer.to, to = %next, "leadership transfer stalled; retrying");
+        self.record_transfer(next);
         // Fails only if Raft has stopped, which is reported elsewhere.
-        let _ = self.open().await.trigger().transfer_leader(next.0).await;
+        let _ = self.acquire().await.trigger().transfer_leader(next.0).await;
     }
 
     /// Records a rejected vote request from a candidate whose log ends at `last`.
-    pub(crate) fn note_refusal(&self, last: Option<LogId>) {
-        let mut refused = self.0.candidacy.refused.lock().expect(UNPOISONED);
-        let at = refused.map_or_else(Instant::now, |refusal| refusal.at);
-        *refused = Some(Refusal { last, at });
+    pub(crate) fn record_rejected_vote(&self, last: Option<LogId>) {
+        let mut rejected = self.0.candidacy.rejected.lock().expect(POISONED);
+        let at = rejected.map_or_else(Instant::now, |vote| vote.at);
+        *rejected = Some(RejectedVote { last, at });
     }
 
     /// Breaks an election deadlock on a member that normally does not campaign (a witness, or
     /// because of its region). If it has rejected a candidate with a stale log, there is no leader,
     /// and it can supply the missing entries, it campaigns; otherwise no member might ever win.
     /// Pre-vote protects a healthy leader, and leadership is transferred away afterwards.
-    pub(crate) async fn help(&self) {
-        let refused = {
-            let patience = self.timing().heartbeat * ELECTION_HEARTBEATS;
-            let mut refused = self.0.candidacy.refused.lock().expect(UNPOISONED);
+    pub(crate) async fn campaign_if_needed(&self) {
+        let rejected = {
+            let delay = self.timing().heartbeat * ELECTION_HEARTBEATS;
+            let mut rejected = self.0.candidacy.rejected.lock().expect(POISONED);
             // Wait first, in case the candidate wins without this vote.
-            refused.take_if(|refusal| refusal.at.elapsed() >= patience)
+            rejected.take_if(|vote| vote.at.elapsed() >= delay)
         };
-        let Some(Refusal { last, .. }) = refused else { return };
+        let Some(RejectedVote { last, .. }) = rejected else { return };
         if self.may_campaign() || !self.is_voter() || self.0.leader.borrow().is_some() {
             return;
         }
         let index = |id: Option<LogId>| id.map(|id| id.index);
         // If the entries are purged, the candidate needs a snapshot, which a witness cannot send.
-        let can_help = !self.is_witness(self.id()) || self.purged() <= index(last);
-        if self.last_entry() <= last || !can_help {
+        let can_replicate = !self.is_witness(self.id()) || self.purged() <= index(last);
+        if self.last_entry() <= last || !can_replicate {
             return;
         }
         info!(
@@ -195,6 +197,6 @@ impl Raft {
             "campaigning to replicate entries that a voter lacks"
         );
         // Fails only if Raft has stopped, which is reported elsewhere.
-        let _ = self.open().await.trigger().elect(true).await;
+        let _ = self.acquire().await.trigger().elect(true).await;
     }
 }

@@ -19,10 +19,10 @@ use base::{sync::watch, types::Vote};
 const HEARTBEATS_MIN: u32 = 4;
 
 /// The timeout is this multiple of the longest observed gap.
-const TIMES_LONGEST: u32 = 2;
+const GAP_FACTOR: u32 = 2;
 
 /// An observed gap is remembered for 1 to 2 windows.
-const MEMORY: Duration = Duration::from_mins(10);
+const WINDOW: Duration = Duration::from_mins(10);
 
 /// The timeout is counted in this many steps. A process that was paused advances by only one step
 /// when it resumes, and receives pending messages before the next.
@@ -30,58 +30,58 @@ const STEPS: u32 = 8;
 
 /// Detects an unresponsive leader. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Silence {
-    heard: Arc<Mutex<Heard>>,
+pub(crate) struct FailureDetector {
+    history: Arc<Mutex<ContactHistory>>,
     /// The leader that has exceeded the timeout, if any.
     suspect: watch::Sender<Option<Vote>>,
 }
 
 /// Last contact with recent leaders, and the longest gaps between their messages.
 #[derive(Default)]
-struct Heard {
+struct ContactHistory {
     leader: Option<(Vote, Instant)>,
     /// The previous leader, which keeps sending for a while if it was wrongly suspected.
     former: Option<(Vote, Instant)>,
     /// Start of the window that `max_gap` covers.
     since: Option<Instant>,
-    newer: Duration,
-    older: Duration,
+    max_gap: Duration,
+    prev_max_gap: Duration,
 }
 
-impl Heard {
+impl ContactHistory {
     /// Records a message from the leader with `vote`. Gaps of `election` or more are ignored, since
     /// they indicate a failure rather than jitter.
-    fn hear(&mut self, vote: Vote, now: Instant, election: Duration) {
-        let known = [&mut self.leader, &mut self.former].into_iter().flatten();
-        let Some((_, last)) = known.into_iter().find(|(known, _)| *known == vote) else {
+    fn record(&mut self, vote: Vote, now: Instant, election: Duration) {
+        let leaders = [&mut self.leader, &mut self.former].into_iter().flatten();
+        let Some((_, last)) = leaders.into_iter().find(|(seen, _)| *seen == vote) else {
             if self.leader.is_none_or(|(leader, _)| leader.term < vote.term) {
                 self.former = self.leader.replace((vote, now));
             }
             return;
         };
-        let silence = now - std::mem::replace(last, now);
-        if self.since.is_none_or(|since| now - since >= MEMORY) {
-            (self.since, self.older) = (Some(now), std::mem::take(&mut self.newer));
+        let gap = now - std::mem::replace(last, now);
+        if self.since.is_none_or(|since| now - since >= WINDOW) {
+            (self.since, self.prev_max_gap) = (Some(now), std::mem::take(&mut self.max_gap));
         }
-        if silence < election {
-            self.newer = self.newer.max(silence);
+        if gap < election {
+            self.max_gap = self.max_gap.max(gap);
         }
     }
 
     /// Returns the time without contact after which the leader is suspected.
-    fn bearable(&self, heartbeat: Duration) -> Duration {
+    fn timeout(&self, heartbeat: Duration) -> Duration {
         fail::fail_point!("leader-suspected-early", |_| heartbeat / 20);
-        (heartbeat * HEARTBEATS_MIN).max(self.newer.max(self.older) * TIMES_LONGEST)
+        (heartbeat * HEARTBEATS_MIN).max(self.max_gap.max(self.prev_max_gap) * GAP_FACTOR)
     }
 }
 
-impl Silence {
-    fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock().expect("lock is not poisoned")
+impl FailureDetector {
+    fn history(&self) -> MutexGuard<'_, ContactHistory> {
+        self.history.lock().expect("lock is not poisoned")
     }
 
     /// Waits until `leader` is suspected.
-    pub(crate) async fn of(&self, leader: Vote) {
+    pub(crate) async fn wait_suspected(&self, leader: Vote) {
         // Cannot fail: `self` owns the sender.
         let _ = self.suspect.subscribe().wait_for(|suspect| *suspect == Some(leader)).await;
     }
@@ -89,24 +89,26 @@ impl Silence {
 
 impl Raft {
     /// Records a message from `leader`.
-    pub(crate) fn hear(&self, leader: Vote) {
-        self.0.silence.heard().hear(leader, Instant::now(), self.timing().election);
+    pub(crate) fn record_contact(&self, leader: Vote) {
+        self.0.detector.history().record(leader, Instant::now(), self.timing().election);
     }
 
     /// Runs the failure detector until Raft stops.
-    pub(crate) async fn watch_silence(self) {
-        let silence = &self.0.silence;
-        let (mut steps, mut before) = (0, None);
+    pub(crate) async fn run_failure_detector(self) {
+        let detector = &self.0.detector;
+        let (mut steps, mut prev) = (0, None);
         while !self.is_stopped() {
-            let (leader, bearable) = {
-                let heard = silence.heard();
-                (heard.leader, heard.bearable(self.timing().heartbeat))
+            let (leader, timeout) = {
+                let history = detector.history();
+                (history.leader, history.timeout(self.timing().heartbeat))
             };
-            steps = if leader == before { STEPS.min(steps + 1) } else { 0 };
-            before = leader;
+            steps = if leader == prev { STEPS.min(steps + 1) } else { 0 };
+            prev = leader;
             let suspect = leader.filter(|_| steps == STEPS).map(|(vote, _)| vote);
-            silence.suspect.send_if_modified(|known| std::mem::replace(known, suspect) != suspect);
-            sleep(bearable / STEPS).await;
+            detector
+                .suspect
+                .send_if_modified(|current| std::mem::replace(current, suspect) != suspect);
+            sleep(timeout / STEPS).await;
         }
     }
 }
@@ -122,19 +124,19 @@ mod tests {
     #[track_caller]
     fn check(first: &[u64], second: &[u64], expected_ms: u64) {
         let start = Instant::now();
-        let mut heard = Heard::default();
+        let mut history = ContactHistory::default();
         let mut all: Vec<(u64, u64)> = first.iter().map(|at| (*at, 1)).collect();
         all.extend(second.iter().map(|at| (*at, 2)));
         all.sort_unstable();
         for (at, term) in all {
             let vote = Vote { term, node: term, committed: true };
-            heard.hear(vote, start + Duration::from_millis(at), ELECTION);
+            history.record(vote, start + Duration::from_millis(at), ELECTION);
         }
-        assert_eq!(heard.bearable(HEARTBEAT), Duration::from_millis(expected_ms));
+        assert_eq!(history.timeout(HEARTBEAT), Duration::from_millis(expected_ms));
     }
 
     #[test]
-    fn a_leader_may_be_silent_for_twice_as_long_as_it_was_before() {
+    fn timeout_is_twice_longest_gap() {
         check(&[0, 100, 200, 300], &[], 400);
         check(&[0, 100, 600], &[], 1000);
         // A gap beyond the election timeout is ignored.
@@ -144,7 +146,7 @@ mod tests {
         // The first leader was only slow.
         check(&[0, 100, 900], &[700, 800], 1600);
         // A gap is still remembered after 10 minutes, but not after 20.
-        let minutes = |many: u64| 600 + 60_000 * many;
+        let minutes = |count: u64| 600 + 60_000 * count;
         check(&[0, 600], &[700, minutes(11), minutes(12)], 1200);
         check(&[0, 600], &[700, minutes(11), minutes(22), minutes(23)], 400);
     }

@@ -18,8 +18,8 @@ use tracing::info;
 
 use crate::raft::{
     OpenMetrics, PeerError, Raft,
-    message::{Reply, Request, VacancyReply, VacancyRequest},
-    transport::Link,
+    message::{LeaderLostReply, LeaderLostRequest, Reply, Request},
+    transport::LinkState,
     type_config::{log_id_from_open, log_id_to_open, vote_from_open, vote_to_open},
     witness::Rank,
 };
@@ -28,16 +28,17 @@ use base::types::{LogId, MemberId, Vote};
 impl Raft {
     /// Campaigns whenever the leader is lost and this member is the best successor. Runs until Raft
     /// stops.
-    pub(crate) async fn watch_for_vacancy(self) {
+    pub(crate) async fn run_fast_election(self) {
         let id = self.id();
-        while let Some(vote) = self.until(|metrics| vote_of_another(metrics, id)).await {
-            let superseded = || self.until(|metrics| (held_vote(metrics) != vote).then_some(()));
+        while let Some(vote) = self.wait_metrics(|metrics| followed_vote(metrics, id)).await {
+            let superseded =
+                || self.wait_metrics(|metrics| (current_vote(metrics) != vote).then_some(()));
             tokio::select! {
                 superseded = superseded() => match superseded {
                     Some(()) => continue,
                     None => return,
                 },
-                () = self.lost(vote) => self.succeed(vote).await,
+                () = self.wait_leader_lost(vote) => self.try_fast_election(vote).await,
             }
             // Wait for the election, or for a better successor to notice the loss.
             let _ = timeout(self.timing().heartbeat, superseded()).await;
@@ -45,29 +46,29 @@ impl Raft {
     }
 
     /// Handles another voter's request to confirm that the leader is lost.
-    pub(crate) async fn confirm_vacancy(&self, request: VacancyRequest) -> VacancyReply {
-        let gone = self.lost(request.vote);
+    pub(crate) async fn confirm_leader_lost(&self, request: LeaderLostRequest) -> LeaderLostReply {
+        let lost = self.wait_leader_lost(request.vote);
         // The requester may simply have noticed first.
-        let gone = timeout(self.timing().heartbeat, gone).await.is_ok();
-        let held = self.look(held_vote);
+        let lost = timeout(self.timing().heartbeat, lost).await.is_ok();
+        let vote = self.with_metrics(current_vote);
         // A member that cannot become leader must not outrank one that can.
-        let last = self.last_entry().filter(|_| self.may_succeed());
-        VacancyReply { vacant: gone && held == request.vote, last }
+        let last = self.last_entry().filter(|_| self.may_take_over());
+        LeaderLostReply { lost: lost && vote == request.vote, last }
     }
 
     /// Campaigns if a quorum confirms the loss and this member ranks highest in it.
-    async fn succeed(&self, vote: Vote) {
+    async fn try_fast_election(&self, vote: Vote) {
         let voters = self.voters();
-        if self.is_joint() || !voters.contains(&self.id()) || !self.may_succeed() {
+        if self.is_joint() || !voters.contains(&self.id()) || !self.may_take_over() {
             return;
         }
         let others = voters.iter().copied();
         let others = others.filter(|voter| *voter != self.id() && voter.0 != vote.node);
         let replies = join_all(others.map(async |other| {
             let limit = self.timing().heartbeat * 2;
-            let request = Request::Vacancy(VacancyRequest { vote });
+            let request = Request::LeaderLost(LeaderLostRequest { vote });
             match self.0.peers.request(other, request, limit).await {
-                Ok(Reply::Vacancy(reply)) if reply.vacant => Some(self.rank(reply.last, other)),
+                Ok(Reply::LeaderLost(reply)) if reply.lost => Some(self.rank(reply.last, other)),
                 _ => None,
             }
         }));
@@ -77,34 +78,34 @@ impl Raft {
             return;
         }
         info!(leader = %MemberId(vote.node), "leader is lost; starting fast election");
-        let order = vote_to_open(vote);
-        let order = TransferLeaderRequest::new(order, self.id().0, last.map(log_id_to_open));
+        let from = vote_to_open(vote);
+        let transfer = TransferLeaderRequest::new(from, self.id().0, last.map(log_id_to_open));
         // A rejection is retried. An error means that Raft has stopped, which is reported
         // elsewhere.
-        let _ = self.open().await.handle_transfer_leader(order).await;
+        let _ = self.acquire().await.handle_transfer_leader(transfer).await;
     }
 
     /// Returns whether this member may campaign. A witness may, in order to catch up another voter.
-    fn may_succeed(&self) -> bool {
+    fn may_take_over(&self) -> bool {
         self.may_campaign() || self.is_witness(self.id())
     }
 
     /// Waits until `leader` has exited or is suspected by the failure detector.
-    async fn lost(&self, leader: Vote) {
+    async fn wait_leader_lost(&self, leader: Vote) {
         tokio::select! {
-            () = self.gone(MemberId(leader.node)) => (),
-            () = self.0.silence.of(leader) => (),
+            () = self.wait_exited(MemberId(leader.node)) => (),
+            () = self.0.detector.wait_suspected(leader) => (),
         }
     }
 
     /// Waits until `member` refuses connections, which shows that its process has exited.
-    async fn gone(&self, member: MemberId) {
+    async fn wait_exited(&self, member: MemberId) {
         let Some(mut link) = self.0.peers.link(member) else { return std::future::pending().await };
         let refused = link.wait_for(|link| match link {
-            Link::Down { error: PeerError::Unreachable { kind, .. }, .. } => {
+            LinkState::Down { error: PeerError::Unreachable { kind, .. }, .. } => {
                 *kind == io::ErrorKind::ConnectionRefused
             }
-            Link::Down { .. } | Link::Dialling | Link::Up { .. } => false,
+            LinkState::Down { .. } | LinkState::Dialling | LinkState::Up { .. } => false,
         });
         if refused.await.is_err() {
             // The transport is closed because this member is shutting down.
@@ -114,18 +115,18 @@ impl Raft {
 
     /// Returns the ID of the last entry in the local log.
     pub(crate) fn last_entry(&self) -> Option<LogId> {
-        let metrics = self.0.runs.now().open.data_metrics();
+        let metrics = self.0.supervisor.current().raft.data_metrics();
         metrics.borrow_watched().last_log.as_ref().map(log_id_from_open)
     }
 }
 
-fn held_vote(metrics: &OpenMetrics) -> Vote {
+fn current_vote(metrics: &OpenMetrics) -> Vote {
     vote_from_open(&metrics.vote)
 }
 
 /// Returns the current vote if it is committed and for another member.
-fn vote_of_another(metrics: &OpenMetrics, id: MemberId) -> Option<Vote> {
-    Some(held_vote(metrics)).filter(|vote| vote.committed && vote.node != id.0)
+fn followed_vote(metrics: &OpenMetrics, id: MemberId) -> Option<Vote> {
+    Some(current_vote(metrics)).filter(|vote| vote.committed && vote.node != id.0)
 }
 
 /// Returns whether `this` outranks all voters that confirmed the loss and forms a quorum with them.
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_log_of_a_quorum_succeeds() {
+    fn longest_log_in_quorum_wins() {
         check((7, 2), &[(6, 3)], 3, true);
         check((6, 3), &[(7, 2)], 3, false);
         check((7, 3), &[(7, 2)], 3, true);
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_succeeds_only_with_a_longer_log_and_somebody_to_hand_over_to() {
+    fn witness_needs_longer_log_and_transferee() {
         check((7, 2), &[(7, 8)], 3, true);
         check((7, 8), &[(7, 2)], 3, false);
         check((7, 8), &[(6, 2)], 3, true);

@@ -12,17 +12,17 @@ use openraft::{
 use super::LogStore;
 use crate::{
     raft::{
-        applied::Applied,
-        apply::{Applier, ApplyHandle, Gaps},
-        snapshot::outgoing::Pictures,
+        applied::ApplyProgress,
+        apply::{Applier, ApplyHandle, GapPolicy},
+        snapshot::outgoing::OutgoingSnapshots,
         type_config::{OpenEntry, TypeConfig, log_id_to_open},
     },
     state_machine::{self, Payload, StateMachine},
-    storage::{Place, Storage},
+    storage::{Location, Storage},
     watch::WatchHub,
 };
 use base::{
-    log::{FaultyFiles, Log, Options},
+    log::{FaultyFs, Log, Options},
     types::{LogId, Revision},
 };
 
@@ -30,7 +30,7 @@ struct Builder;
 
 impl StoreBuilder<TypeConfig, LogStore, ApplyHandle> for Builder {
     async fn build(&self) -> Result<((), LogStore, ApplyHandle), StorageError<TypeConfig>> {
-        Ok(build(FaultyFiles::new(1), Storage::open(Place::Memory).unwrap()))
+        Ok(build(FaultyFs::new(1), Storage::open(Location::Memory).unwrap()))
     }
 }
 
@@ -38,35 +38,35 @@ fn options() -> Options {
     Options { dir: "log".into(), group: 0, segment_bytes: 64 << 10, cache_bytes: 16 << 10 }
 }
 
-fn build(files: FaultyFiles, storage: Storage) -> ((), LogStore, ApplyHandle) {
+fn build(files: FaultyFs, storage: Storage) -> ((), LogStore, ApplyHandle) {
     let (log, writer) = Log::open(Arc::new(files), options()).unwrap();
     tokio::spawn(writer.run());
     let applier = Applier {
         machine: StateMachine::open(storage.clone()).unwrap(),
-        in_force: Default::default(),
+        auth_cache: Default::default(),
         storage: storage.clone(),
         hub: WatchHub::new(storage.clone(), Revision::EMPTY_STORE),
-        applied: Applied::default(),
-        outlet: Box::new(drop),
+        applied: ApplyProgress::default(),
+        listener: Box::new(drop),
         settings: crate::settings::Settings::default(),
-        gaps: Gaps::Allowed,
-        traced: Default::default(),
+        gaps: GapPolicy::Allow,
+        tracer: Default::default(),
         formats: Default::default(),
     };
     // The suite purges entries that it never applied.
     let durable = Arc::new(|| Some(LogId { term: u64::MAX, node: u64::MAX, index: u64::MAX }));
-    let (handle, applying) = applier.split(log.clone(), Pictures::new(1));
-    tokio::spawn(applying);
+    let (handle, task) = applier.split(log.clone(), OutgoingSnapshots::new(1));
+    tokio::spawn(task);
     ((), LogStore::new(log, durable, Default::default()), handle)
 }
 
 #[tokio::test]
-async fn openrafts_own_suite_passes() {
+async fn passes_openraft_storage_suite() {
     Suite::test_all(Builder).await.unwrap();
 }
 
 #[tokio::test]
-async fn the_log_is_not_purged_past_what_the_state_would_survive_with() {
+async fn purge_stops_at_durable_index() {
     let (_, mut store, _) = Builder.build().await.unwrap();
     let id = |index| LogId { term: 1, node: 1, index };
     let entry = |index| OpenEntry::new_blank(log_id_to_open(id(index)));
@@ -87,16 +87,16 @@ async fn the_log_is_not_purged_past_what_the_state_would_survive_with() {
 /// Entries that conflict with a snapshot must not reappear after a power loss that follows the
 /// install, or they would seem to continue from the snapshot.
 #[tokio::test]
-async fn what_conflicts_with_a_snapshot_is_gone_for_good_before_that_is_in_force() {
+async fn truncation_is_durable_before_snapshot_install() {
     let id = |term, index| LogId { term, node: 1, index };
-    let other = Storage::open(Place::Memory).unwrap();
+    let other = Storage::open(Location::Memory).unwrap();
     let entry = state_machine::Entry { id: id(2, 5), payload: Payload::Blank };
     StateMachine::open(other.clone()).unwrap().apply(vec![entry]).unwrap();
-    let (_, _, mut leader) = build(FaultyFiles::new(0), other);
+    let (_, _, mut leader) = build(FaultyFs::new(0), other);
     for seed in 0..20 {
-        let files = FaultyFiles::new(seed);
+        let files = FaultyFs::new(seed);
         let (_, mut store, mut machine) =
-            build(files.clone(), Storage::open(Place::Memory).unwrap());
+            build(files.clone(), Storage::open(Location::Memory).unwrap());
         let entries = (0..10).map(|index| OpenEntry::new_blank(log_id_to_open(id(1, index))));
         store.append(entries, IOFlushed::noop()).await.unwrap();
         store.flushed().await.unwrap();

@@ -3,9 +3,10 @@
 use bytes::{Buf, Bytes};
 
 use super::{
-    AppendReply, AppendRequest, ConfirmReply, ConfirmRequest, Error, Failed, Message, Reply,
-    Request, SnapshotEnd, SnapshotHeld, SnapshotPart, SnapshotReply, SnapshotStart, TransferReply,
-    TransferRequest, VacancyReply, VacancyRequest, VoteReply, VoteRequest, kind,
+    AppendReply, AppendRequest, ConfirmReply, ConfirmRequest, Error, LeaderLostReply,
+    LeaderLostRequest, Message, RemoteError, Reply, Request, SnapshotEnd, SnapshotPart,
+    SnapshotProgress, SnapshotReply, SnapshotStart, TransferReply, TransferRequest, VoteReply,
+    VoteRequest, kind,
 };
 use base::{
     log::{Entry, EntryKind},
@@ -13,9 +14,9 @@ use base::{
 };
 
 /// A reader over the remaining bytes of a payload.
-pub(super) struct Fields(pub(super) Bytes);
+pub(super) struct Reader(pub(super) Bytes);
 
-impl Fields {
+impl Reader {
     pub(super) fn message(&mut self, kind: u8) -> Result<Message, Error> {
         Ok(match kind {
             kind::PING => Message::Ping,
@@ -36,8 +37,8 @@ impl Fields {
                 to: MemberId(self.u64()?),
                 last: self.optional_log_id()?,
             })),
-            kind::VACANCY => {
-                Message::Request(Request::Vacancy(VacancyRequest { vote: self.vote()? }))
+            kind::LEADER_LOST => {
+                Message::Request(Request::LeaderLost(LeaderLostRequest { vote: self.vote()? }))
             }
             kind::CONFIRM => {
                 Message::Request(Request::Confirm(ConfirmRequest { vote: self.vote()? }))
@@ -47,7 +48,7 @@ impl Fields {
                 0 => AppendReply::Accepted(self.optional_log_id()?),
                 1 => AppendReply::Conflict(self.log_id()?),
                 2 => AppendReply::HigherVote(self.vote()?),
-                _ => return Err(Error::Value),
+                _ => return Err(Error::InvalidValue),
             })),
             kind::VOTE_REPLY => Message::Reply(Reply::Vote(VoteReply {
                 vote: self.vote()?,
@@ -56,21 +57,21 @@ impl Fields {
             })),
             kind::TRANSFER_REPLY => Message::Reply(Reply::Transfer(match self.u8()? {
                 0 => TransferReply::Accepted,
-                1 => TransferReply::Refused(self.text()?),
-                _ => return Err(Error::Value),
+                1 => TransferReply::Rejected(self.string()?),
+                _ => return Err(Error::InvalidValue),
             })),
             kind::CONFIRM_REPLY => {
-                Message::Reply(Reply::Confirm(ConfirmReply { held: self.bool()? }))
+                Message::Reply(Reply::Confirm(ConfirmReply { confirmed: self.bool()? }))
             }
-            kind::VACANCY_REPLY => Message::Reply(Reply::Vacancy(VacancyReply {
-                vacant: self.bool()?,
+            kind::LEADER_LOST_REPLY => Message::Reply(Reply::LeaderLost(LeaderLostReply {
+                lost: self.bool()?,
                 last: self.optional_log_id()?,
             })),
             kind::CALL_REPLY => Message::Reply(Reply::Call(self.rest())),
             kind::SNAPSHOT_REPLY => {
                 Message::Reply(Reply::Snapshot(SnapshotReply { vote: self.vote()? }))
             }
-            kind::FAILED => Message::Reply(Reply::Failed(Failed(self.text()?))),
+            kind::FAILED => Message::Reply(Reply::Failed(RemoteError(self.string()?))),
             other => Message::Snapshot(self.snapshot_part(other)?),
         })
     }
@@ -82,14 +83,15 @@ impl Fields {
                 last: self.optional_log_id()?,
                 meta: self.rest(),
             }),
-            kind::SNAPSHOT_HELD => {
-                SnapshotPart::Held(SnapshotHeld { checksum: self.u32()?, last_key: self.rest() })
-            }
+            kind::SNAPSHOT_PROGRESS => SnapshotPart::Progress(SnapshotProgress {
+                checksum: self.u32()?,
+                last_key: self.rest(),
+            }),
             kind::SNAPSHOT_CHUNK => SnapshotPart::Chunk(self.rest()),
             kind::SNAPSHOT_END => {
                 SnapshotPart::End(SnapshotEnd { bytes: self.u64()?, crc: self.u32()? })
             }
-            unknown => return Err(Error::Kind(unknown)),
+            unknown => return Err(Error::UnknownKind(unknown)),
         })
     }
 
@@ -97,16 +99,16 @@ impl Fields {
     fn traces(&mut self) -> Result<Vec<(u32, TraceContext)>, Error> {
         let count = self.u32()?;
         if count == 0 {
-            return Err(Error::Value);
+            return Err(Error::InvalidValue);
         }
         let mut traces = Vec::new();
         for _ in 0..count {
             let position = self.u32()?;
             if self.0.len() < TraceContext::BYTES {
-                return Err(Error::Short);
+                return Err(Error::Truncated);
             }
             let context = self.0.split_to(TraceContext::BYTES);
-            traces.push((position, TraceContext::decode(&context).ok_or(Error::Value)?));
+            traces.push((position, TraceContext::decode(&context).ok_or(Error::InvalidValue)?));
         }
         Ok(traces)
     }
@@ -127,11 +129,11 @@ impl Fields {
             0 => EntryKind::Blank,
             1 => EntryKind::Command,
             2 => EntryKind::Membership,
-            _ => return Err(Error::Value),
+            _ => return Err(Error::InvalidValue),
         };
         let length = self.u32()? as usize;
         if length > self.0.len() {
-            return Err(Error::Short);
+            return Err(Error::Truncated);
         }
         Ok(Entry { id, kind, payload: self.0.split_to(length) })
     }
@@ -148,8 +150,8 @@ impl Fields {
         if self.bool()? { self.log_id().map(Some) } else { Ok(None) }
     }
 
-    fn text(&mut self) -> Result<String, Error> {
-        String::from_utf8(self.rest().to_vec()).map_err(|_| Error::Value)
+    fn string(&mut self) -> Result<String, Error> {
+        String::from_utf8(self.rest().to_vec()).map_err(|_| Error::InvalidValue)
     }
 
     fn rest(&mut self) -> Bytes {
@@ -160,19 +162,19 @@ impl Fields {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Error::Value),
+            _ => Err(Error::InvalidValue),
         }
     }
 
     fn u8(&mut self) -> Result<u8, Error> {
-        self.0.try_get_u8().map_err(|_| Error::Short)
+        self.0.try_get_u8().map_err(|_| Error::Truncated)
     }
 
     fn u32(&mut self) -> Result<u32, Error> {
-        self.0.try_get_u32_le().map_err(|_| Error::Short)
+        self.0.try_get_u32_le().map_err(|_| Error::Truncated)
     }
 
     fn u64(&mut self) -> Result<u64, Error> {
-        self.0.try_get_u64_le().map_err(|_| Error::Short)
+        self.0.try_get_u64_le().map_err(|_| Error::Truncated)
     }
 }

@@ -53,7 +53,7 @@ fn request() -> impl Strategy<Value = Request> {
         (vote(), any::<u64>(), last()).prop_map(|(from, to, last)| {
             Request::Transfer(TransferRequest { from, to: MemberId(to), last })
         }),
-        vote().prop_map(|vote| Request::Vacancy(VacancyRequest { vote })),
+        vote().prop_map(|vote| Request::LeaderLost(LeaderLostRequest { vote })),
         vote().prop_map(|vote| Request::Confirm(ConfirmRequest { vote })),
         payload().prop_map(Request::Call),
     ]
@@ -67,13 +67,13 @@ fn reply() -> impl Strategy<Value = Reply> {
         (vote(), any::<bool>(), option::of(log_id()))
             .prop_map(|(vote, granted, last)| Reply::Vote(VoteReply { vote, granted, last })),
         Just(Reply::Transfer(TransferReply::Accepted)),
-        any::<String>().prop_map(|reason| Reply::Transfer(TransferReply::Refused(reason))),
+        any::<String>().prop_map(|reason| Reply::Transfer(TransferReply::Rejected(reason))),
         (any::<bool>(), option::of(log_id()))
-            .prop_map(|(vacant, last)| Reply::Vacancy(VacancyReply { vacant, last })),
-        any::<bool>().prop_map(|held| Reply::Confirm(ConfirmReply { held })),
+            .prop_map(|(lost, last)| Reply::LeaderLost(LeaderLostReply { lost, last })),
+        any::<bool>().prop_map(|confirmed| Reply::Confirm(ConfirmReply { confirmed })),
         payload().prop_map(Reply::Call),
         vote().prop_map(|vote| Reply::Snapshot(SnapshotReply { vote })),
-        any::<String>().prop_map(|reason| Reply::Failed(Failed(reason))),
+        any::<String>().prop_map(|reason| Reply::Failed(RemoteError(reason))),
     ]
 }
 
@@ -87,7 +87,7 @@ fn message() -> impl Strategy<Value = Message> {
             Message::Snapshot(SnapshotPart::Start(SnapshotStart { vote, last, meta }))
         }),
         (any::<u32>(), payload()).prop_map(|(checksum, last_key)| {
-            Message::Snapshot(SnapshotPart::Held(SnapshotHeld { checksum, last_key }))
+            Message::Snapshot(SnapshotPart::Progress(SnapshotProgress { checksum, last_key }))
         }),
         payload().prop_map(|chunk| Message::Snapshot(SnapshotPart::Chunk(chunk))),
         (any::<u64>(), any::<u32>()).prop_map(|(bytes, crc)| {
@@ -104,14 +104,14 @@ fn encoded(message: &Message) -> Bytes {
 
 proptest! {
     #[test]
-    fn messages_come_out_as_they_went_in(message in message()) {
+    fn messages_round_trip(message in message()) {
         let payload = encoded(&message);
         prop_assert!(payload.len() <= message.bytes());
         prop_assert_eq!(Message::decode(message.kind(), payload), Ok(message));
     }
 
     #[test]
-    fn what_decodes_encodes_to_the_same_bytes(kind in 0..22u8, bytes in vec(0..4u8, 0..150)) {
+    fn encoding_is_canonical(kind in 0..22u8, bytes in vec(0..4u8, 0..150)) {
         if let Ok(message) = Message::decode(kind, bytes.clone().into()) {
             prop_assert_eq!(message.kind(), kind);
             prop_assert_eq!(encoded(&message), bytes);
@@ -119,7 +119,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_message_is_an_error_or_another_message(
+    fn corrupt_message_does_not_panic(
         message in message(),
         cut in any::<prop::sample::Index>(),
         flip in any::<prop::sample::Index>(),
@@ -135,7 +135,7 @@ proptest! {
 }
 
 #[test]
-fn an_entry_shares_the_received_frame() {
+fn entry_payload_is_zero_copy() {
     let entry = Entry {
         id: LogId { term: 1, node: 2, index: 3 },
         kind: EntryKind::Command,
@@ -161,18 +161,17 @@ fn check(kind: u8, payload: &'static [u8], expected: Error) {
 }
 
 #[test]
-fn what_is_wrong_is_said() {
-    check(0, b"", Error::Kind(0));
-    check(200, b"", Error::Kind(200));
-    check(kind::PING, b"x", Error::Long);
-    check(kind::SNAPSHOT_END, b"1234567890123", Error::Long);
-    check(kind::SNAPSHOT_END, b"12345678901", Error::Short);
-    check(kind::FAILED, b"\xff", Error::Value);
-    check(kind::TRANSFER_REPLY, b"\x02", Error::Value);
-    check(kind::VOTE_REPLY, &[2; 30], Error::Value);
-    check(kind::APPEND_TRACED, &[0; 4], Error::Value);
-    check(kind::APPEND_TRACED, &[1; 31], Error::Short);
-    const IDS_OF_ZERO: &[u8] =
-        b"\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
-    check(kind::APPEND_TRACED, IDS_OF_ZERO, Error::Value);
+fn reports_specific_decode_errors() {
+    check(0, b"", Error::UnknownKind(0));
+    check(200, b"", Error::UnknownKind(200));
+    check(kind::PING, b"x", Error::TrailingBytes);
+    check(kind::SNAPSHOT_END, b"1234567890123", Error::TrailingBytes);
+    check(kind::SNAPSHOT_END, b"12345678901", Error::Truncated);
+    check(kind::FAILED, b"\xff", Error::InvalidValue);
+    check(kind::TRANSFER_REPLY, b"\x02", Error::InvalidValue);
+    check(kind::VOTE_REPLY, &[2; 30], Error::InvalidValue);
+    check(kind::APPEND_TRACED, &[0; 4], Error::InvalidValue);
+    check(kind::APPEND_TRACED, &[1; 31], Error::Truncated);
+    const ZERO_IDS: &[u8] = b"\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+    check(kind::APPEND_TRACED, ZERO_IDS, Error::InvalidValue);
 }

@@ -13,26 +13,26 @@ use openraft::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Outgoing, Way, open_error, unreachable};
+use super::{NetworkFactory, PeerClient, open_error, unreachable};
 use crate::{
     raft::{
         apply::SnapshotData,
-        message::{self, SnapshotHeld},
-        snapshot::outgoing::{Picture, Pictures},
+        message::{self, SnapshotProgress},
+        snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
         transport::PeerError,
         type_config::{
             TypeConfig, encode_stored_membership, log_id_from_open, vote_from_open, vote_to_open,
         },
-        witness::parcel,
+        witness::snapshot_for,
     },
     storage::{self, Scope},
 };
-use base::{telemetry::METERS, types::LogId};
+use base::{telemetry::METRICS, types::LogId};
 
 /// Number of chunks, about 1 MiB each, that are read ahead of sending.
 const CHUNKS_AHEAD: usize = 2;
 
-impl NetSnapshot<TypeConfig> for Way {
+impl NetSnapshot<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
     async fn full_snapshot(
@@ -42,8 +42,8 @@ impl NetSnapshot<TypeConfig> for Way {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (picture, scope) = parcel(snapshot.snapshot, self.to).map_err(unreachable)?;
-        if self.shared.peers.connected(self.to).is_none() {
+        let (outgoing, scope) = snapshot_for(snapshot.snapshot, self.to).map_err(unreachable)?;
+        if self.network.peers.connected(self.to).is_none() {
             // openraft retries every few milliseconds while the member is down.
             return Err(unreachable("peer is not connected").into());
         }
@@ -52,21 +52,21 @@ impl NetSnapshot<TypeConfig> for Way {
             last: snapshot.meta.last_log_id.as_ref().map(log_id_from_open),
             meta: encode_stored_membership(&snapshot.meta.last_membership),
         };
-        let _under_way = self.shared.pictures.begin_sending();
-        let metered = METERS.snapshots.sent.begin(self.to);
-        let (last, named) = (start.last, (picture.name, start));
-        let store = picture.store.clone();
-        let chunks = move |held| read_chunks(store, scope, held);
-        let Outgoing { peers, pictures, .. } = &self.shared;
-        let sending = peers.send_snapshot(self.to, named, chunks, std::future::pending());
-        match futures::future::select(pin!(sending), pin!(cancel)).await {
+        let _guard = self.network.snapshots.begin_send();
+        let timer = METRICS.snapshots.sent.begin(self.to);
+        let (last, header) = (start.last, (outgoing.id, start));
+        let store = outgoing.store.clone();
+        let chunks = move |progress| read_chunks(store, scope, progress);
+        let NetworkFactory { peers, snapshots, .. } = &self.network;
+        let transfer = peers.send_snapshot(self.to, header, chunks, std::future::pending());
+        match futures::future::select(pin!(transfer), pin!(cancel)).await {
             Either::Left((Ok(reply), _)) => {
-                metered.succeeded();
-                pictures.forget(&picture);
+                timer.finish();
+                snapshots.release(&outgoing);
                 Ok(SnapshotResponse::new(vote_to_open(reply.vote)))
             }
             Either::Left((Err(error), _)) => {
-                keep_or_forget(pictures, picture, last, &error);
+                retain_if_resumable(snapshots, outgoing, last, &error);
                 Err(open_error(error).into())
             }
             Either::Right((closed, _)) => Err(StreamingError::Closed(closed)),
@@ -78,10 +78,15 @@ impl NetSnapshot<TypeConfig> for Way {
 /// receiver that detects an interruption first closes the connection (`peers/serve.rs`), so an
 /// error reply has another cause, such as a full disk or a corrupt chunk. That snapshot might never
 /// be accepted, so the next attempt takes a new one.
-fn keep_or_forget(pictures: &Pictures, picture: Picture, last: Option<LogId>, error: &PeerError) {
+fn retain_if_resumable(
+    snapshots: &OutgoingSnapshots,
+    outgoing: OutgoingSnapshot,
+    last: Option<LogId>,
+    error: &PeerError,
+) {
     match last {
-        Some(last) if is_interruption(error) => pictures.keep(picture, last),
-        _ => pictures.forget(&picture),
+        Some(last) if is_interruption(error) => snapshots.retain(outgoing, last),
+        _ => snapshots.release(&outgoing),
     }
 }
 
@@ -92,14 +97,14 @@ fn is_interruption(error: &PeerError) -> bool {
 
 /// Streams the rows that the receiver lacks. Reads on a blocking thread, a few chunks ahead.
 fn read_chunks(
-    picture: Arc<storage::Snapshot>,
+    store: Arc<storage::Snapshot>,
     scope: Scope,
-    held: SnapshotHeld,
+    progress: SnapshotProgress,
 ) -> ReceiverStream<io::Result<Bytes>> {
     let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
     storage::spawn_off_thread(async move {
-        let SnapshotHeld { checksum, last_key } = held;
-        for chunk in picture.export_of(scope).after((checksum, &last_key)) {
+        let SnapshotProgress { checksum, last_key } = progress;
+        for chunk in store.export_scope(scope).resume((checksum, &last_key)) {
             let chunk = chunk.map_err(io::Error::other);
             if sender.send(chunk).await.is_err() {
                 // The transfer has ended.
@@ -113,20 +118,20 @@ fn read_chunks(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Place, Storage};
+    use crate::storage::{Location, Storage};
 
     #[tokio::test(start_paused = true)]
-    async fn a_picture_that_the_receiver_could_not_take_is_not_sent_again() {
-        let storage = Storage::open(Place::Memory).unwrap();
-        let pictures = Pictures::new(0);
-        let picture = pictures.make(storage.snapshot());
+    async fn discards_snapshot_rejected_by_receiver() {
+        let storage = Storage::open(Location::Memory).unwrap();
+        let snapshots = OutgoingSnapshots::new(0);
+        let outgoing = snapshots.create(storage.snapshot());
         let last = Some(LogId { term: 1, node: 1, index: 7 });
         let is_kept_after = |error: PeerError| {
-            keep_or_forget(&pictures, picture.clone(), last, &error);
-            pictures.are_waited_for()
+            retain_if_resumable(&snapshots, outgoing.clone(), last, &error);
+            snapshots.has_interrupted()
         };
         assert!(is_kept_after(PeerError::Disconnected));
-        let failed = message::Failed("no space left on device".to_owned());
+        let failed = message::RemoteError("no space left on device".to_owned());
         assert!(!is_kept_after(PeerError::Failed(failed)));
     }
 }

@@ -20,96 +20,96 @@ use base::types::LogId;
 /// Time for which both sides retain an interrupted snapshot, and the leader retains the log for a
 /// follower that was catching up. Long enough for a host to restart its network. Retention costs
 /// disk space on both sides.
-pub(crate) const KEPT_FOR: Duration = Duration::from_secs(60);
+pub(crate) const RESUME_WINDOW: Duration = Duration::from_secs(60);
 
 /// A point-in-time snapshot of the store. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Picture {
+pub(crate) struct OutgoingSnapshot {
     pub(crate) store: Arc<storage::Snapshot>,
     /// Unique among this member's snapshots, even across restarts.
-    pub(crate) name: u64,
+    pub(crate) id: u64,
 }
 
 /// Creates snapshots and retains the most recently interrupted one. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Pictures(Arc<Shared>);
+pub(crate) struct OutgoingSnapshots(Arc<Inner>);
 
-struct Shared {
-    next_name: AtomicU64,
-    being_sent: AtomicUsize,
-    interrupted: Mutex<Option<Interrupted>>,
+struct Inner {
+    next_id: AtomicU64,
+    sending: AtomicUsize,
+    interrupted: Mutex<Option<InterruptedSend>>,
 }
 
 /// Counts a transfer as in progress until dropped.
-pub(crate) struct Sending(Arc<Shared>);
+pub(crate) struct SendGuard(Arc<Inner>);
 
-impl Drop for Sending {
+impl Drop for SendGuard {
     fn drop(&mut self) {
-        self.0.being_sent.fetch_sub(1, Ordering::Relaxed);
+        self.0.sending.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-struct Interrupted {
-    picture: Picture,
+struct InterruptedSend {
+    snapshot: OutgoingSnapshot,
     last: LogId,
     /// Identifies this interruption, so that an earlier expiry timer does not remove it.
-    number: u64,
+    seq: u64,
 }
 
-impl Pictures {
+impl OutgoingSnapshots {
     /// `seed` must be random and different on each start.
-    pub(crate) fn new(seed: u64) -> Pictures {
-        let (next_name, being_sent) = (AtomicU64::new(seed), AtomicUsize::new(0));
-        Pictures(Arc::new(Shared { next_name, being_sent, interrupted: Mutex::default() }))
+    pub(crate) fn new(seed: u64) -> OutgoingSnapshots {
+        let (next_id, sending) = (AtomicU64::new(seed), AtomicUsize::new(0));
+        OutgoingSnapshots(Arc::new(Inner { next_id, sending, interrupted: Mutex::default() }))
     }
 
-    pub(crate) fn make(&self, store: storage::Snapshot) -> Picture {
+    pub(crate) fn create(&self, store: storage::Snapshot) -> OutgoingSnapshot {
         // ID 0 means "no ID".
-        let name = self.0.next_name.fetch_add(1, Ordering::Relaxed).max(1);
-        Picture { store: Arc::new(store), name }
+        let id = self.0.next_id.fetch_add(1, Ordering::Relaxed).max(1);
+        OutgoingSnapshot { store: Arc::new(store), id }
     }
 
-    pub(crate) fn begin_sending(&self) -> Sending {
-        self.0.being_sent.fetch_add(1, Ordering::Relaxed);
-        Sending(self.0.clone())
+    pub(crate) fn begin_send(&self) -> SendGuard {
+        self.0.sending.fetch_add(1, Ordering::Relaxed);
+        SendGuard(self.0.clone())
     }
 
-    pub(crate) fn are_being_sent(&self) -> bool {
-        self.0.being_sent.load(Ordering::Relaxed) > 0
+    pub(crate) fn is_sending(&self) -> bool {
+        self.0.sending.load(Ordering::Relaxed) > 0
     }
 
     /// Retains a partially sent snapshot of the state at `last` for `RESUME_WINDOW`.
-    pub(crate) fn keep(&self, picture: Picture, last: LogId) {
-        let number = self.0.next_name.fetch_add(1, Ordering::Relaxed);
-        *self.lock() = Some(Interrupted { picture, last, number });
-        let shared = Arc::downgrade(&self.0);
+    pub(crate) fn retain(&self, snapshot: OutgoingSnapshot, last: LogId) {
+        let seq = self.0.next_id.fetch_add(1, Ordering::Relaxed);
+        *self.lock() = Some(InterruptedSend { snapshot, last, seq });
+        let inner = Arc::downgrade(&self.0);
         tokio::spawn(async move {
-            sleep(KEPT_FOR).await;
-            if let Some(shared) = shared.upgrade() {
-                Pictures(shared).lock().take_if(|kept| kept.number == number);
+            sleep(RESUME_WINDOW).await;
+            if let Some(inner) = inner.upgrade() {
+                OutgoingSnapshots(inner).lock().take_if(|retained| retained.seq == seq);
             }
         });
     }
 
     /// Releases a snapshot whose transfer has completed.
-    pub(crate) fn forget(&self, picture: &Picture) {
-        self.lock().take_if(|kept| kept.picture.name == picture.name);
+    pub(crate) fn release(&self, snapshot: &OutgoingSnapshot) {
+        self.lock().take_if(|retained| retained.snapshot.id == snapshot.id);
     }
 
     /// Returns the interrupted snapshot, provided that the log still has all entries after it.
-    pub(crate) fn interrupted(&self, purged: Option<LogId>) -> Option<Picture> {
-        let kept = self.lock();
-        let kept = kept.as_ref()?;
-        let follows = purged.is_none_or(|purged| purged.index <= kept.last.index);
-        follows.then(|| kept.picture.clone())
+    pub(crate) fn resumable(&self, purged: Option<LogId>) -> Option<OutgoingSnapshot> {
+        let retained = self.lock();
+        let retained = retained.as_ref()?;
+        let contiguous = purged.is_none_or(|purged| purged.index <= retained.last.index);
+        contiguous.then(|| retained.snapshot.clone())
     }
 
-    pub(crate) fn are_waited_for(&self) -> bool {
+    pub(crate) fn has_interrupted(&self) -> bool {
         self.lock().is_some()
     }
 
     /// Ignores poisoning, which is safe because every update is a single assignment.
-    fn lock(&self) -> MutexGuard<'_, Option<Interrupted>> {
+    fn lock(&self) -> MutexGuard<'_, Option<InterruptedSend>> {
         self.0.interrupted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -117,35 +117,35 @@ impl Pictures {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Place, Storage};
+    use crate::storage::{Location, Storage};
 
-    fn at(index: u64) -> LogId {
+    fn log_id(index: u64) -> LogId {
         LogId { term: 1, node: 1, index }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_interrupted_picture_is_gone_on_with_for_a_while() {
-        let storage = Storage::open(Place::Memory).unwrap();
-        let pictures = Pictures::new(0);
-        let picture = pictures.make(storage.snapshot());
-        assert!(pictures.interrupted(None).is_none());
-        pictures.keep(picture.clone(), at(7));
-        let name = |purged| pictures.interrupted(purged).map(|picture| picture.name);
-        assert_eq!([name(None), name(Some(at(7)))], [Some(picture.name); 2]);
-        assert_eq!(name(Some(at(8))), None, "next entry was purged");
+    async fn interrupted_snapshot_is_resumable_until_expiry() {
+        let storage = Storage::open(Location::Memory).unwrap();
+        let snapshots = OutgoingSnapshots::new(0);
+        let snapshot = snapshots.create(storage.snapshot());
+        assert!(snapshots.resumable(None).is_none());
+        snapshots.retain(snapshot.clone(), log_id(7));
+        let id = |purged| snapshots.resumable(purged).map(|snapshot| snapshot.id);
+        assert_eq!([id(None), id(Some(log_id(7)))], [Some(snapshot.id); 2]);
+        assert_eq!(id(Some(log_id(8))), None, "next entry was purged");
 
         // A second interruption restarts the window.
-        sleep(KEPT_FOR / 2).await;
-        pictures.keep(picture.clone(), at(7));
-        sleep(KEPT_FOR * 3 / 4).await;
-        assert_eq!(name(None), Some(picture.name));
-        sleep(KEPT_FOR / 2).await;
-        assert!(!pictures.are_waited_for());
+        sleep(RESUME_WINDOW / 2).await;
+        snapshots.retain(snapshot.clone(), log_id(7));
+        sleep(RESUME_WINDOW * 3 / 4).await;
+        assert_eq!(id(None), Some(snapshot.id));
+        sleep(RESUME_WINDOW / 2).await;
+        assert!(!snapshots.has_interrupted());
 
-        pictures.keep(picture.clone(), at(7));
-        pictures.forget(&pictures.make(storage.snapshot()));
-        assert!(pictures.are_waited_for());
-        pictures.forget(&picture);
-        assert!(!pictures.are_waited_for());
+        snapshots.retain(snapshot.clone(), log_id(7));
+        snapshots.release(&snapshots.create(storage.snapshot()));
+        assert!(snapshots.has_interrupted());
+        snapshots.release(&snapshot);
+        assert!(!snapshots.has_interrupted());
     }
 }

@@ -7,12 +7,12 @@ use futures::StreamExt;
 use tokio::{sync::Mutex, time::sleep};
 use tracing::info;
 
-use super::outgoing::KEPT_FOR;
+use super::outgoing::RESUME_WINDOW;
 use crate::{
     raft::{
-        leadership::Heard,
-        message::SnapshotHeld,
-        transport::{Arriving, SnapshotChunks},
+        leadership::LeaderContact,
+        message::SnapshotProgress,
+        transport::{IncomingSnapshot, SnapshotChunks},
     },
     storage::{Import, Storage, off_thread},
 };
@@ -20,96 +20,97 @@ use base::types::MemberId;
 
 /// Receives one snapshot at a time. Clones share the partial state.
 #[derive(Clone)]
-pub(crate) struct Arrivals {
+pub(crate) struct SnapshotReceiver {
     storage: Storage,
-    heard: Heard,
-    part: Arc<Mutex<Option<Part>>>,
+    contact: LeaderContact,
+    partial: Arc<Mutex<Option<PartialSnapshot>>>,
 }
 
 /// A partially received snapshot.
-struct Part {
-    origin: Origin,
+struct PartialSnapshot {
+    id: TransferId,
     import: Import,
     /// Number of interruptions so far.
     interruptions: u64,
 }
 
 /// The sender and its snapshot id. Id 0 means that the sender cannot resume.
-type Origin = (MemberId, u64);
+type TransferId = (MemberId, u64);
 
-impl Arrivals {
-    pub(crate) fn new(storage: Storage, heard: Heard) -> Arrivals {
-        Arrivals { storage, heard, part: Arc::default() }
+impl SnapshotReceiver {
+    pub(crate) fn new(storage: Storage, contact: LeaderContact) -> SnapshotReceiver {
+        SnapshotReceiver { storage, contact, partial: Arc::default() }
     }
 
     /// Receives a complete snapshot alongside the current state, without installing it.
     ///
     /// # Errors
     /// Fails if the transfer does not complete. The next attempt may be able to resume it.
-    pub(crate) async fn take_in(
+    pub(crate) async fn receive(
         &self,
         from: MemberId,
-        arriving: Arriving,
+        transfer: IncomingSnapshot,
     ) -> Result<Import, String> {
-        let (this, origin) = (self.clone(), (from, arriving.name));
+        let (this, id) = (self.clone(), (from, transfer.id));
         // Use a separate task: this future may be dropped with its connection in the middle of a
         // chunk write.
-        let receiving = tokio::spawn(async move { this.receive(origin, arriving).await });
-        receiving.await.map_err(|_| "member is stopping".to_owned())?
+        let task = tokio::spawn(async move { this.run(id, transfer).await });
+        task.await.map_err(|_| "member is stopping".to_owned())?
     }
 
-    async fn receive(self, origin: Origin, arriving: Arriving) -> Result<Import, String> {
-        let Arriving { held, mut chunks, .. } = arriving;
+    async fn run(self, id: TransferId, transfer: IncomingSnapshot) -> Result<Import, String> {
+        let IncomingSnapshot { progress: progress_tx, mut chunks, .. } = transfer;
         // The lock is contended only while the previous connection is closing.
-        let mut kept = self.part.lock().await;
-        let known = kept.take().filter(|part| part.origin == origin && origin.1 != 0);
-        let (mut import, interruptions) = match known {
-            Some(part) => {
-                info!(from = %origin.0, "resuming interrupted snapshot transfer");
-                (part.import, part.interruptions)
+        let mut slot = self.partial.lock().await;
+        let resumed = slot.take().filter(|partial| partial.id == id && id.1 != 0);
+        let (mut import, interruptions) = match resumed {
+            Some(partial) => {
+                info!(from = %id.0, "resuming interrupted snapshot transfer");
+                (partial.import, partial.interruptions)
             }
             None => {
                 let storage = self.storage.clone();
-                let begun = off_thread(move || storage.begin_import()).await;
-                (begun.map_err(|error| error.to_string())?, 0)
+                let result = off_thread(move || storage.begin_import()).await;
+                (result.map_err(|error| error.to_string())?, 0)
             }
         };
         let (checksum, last_key) = import.progress();
         // Older releases do not request the progress.
-        let _ = held.send(SnapshotHeld { checksum, last_key });
+        let _ = progress_tx.send(SnapshotProgress { checksum, last_key });
         let interrupted = loop {
-            let chunk = match next(&mut chunks).await {
+            let chunk = match next_chunk(&mut chunks).await {
                 Ok(Some(chunk)) => chunk,
                 Ok(None) if import.is_complete() => return Ok(import),
                 Ok(None) => break "snapshot stream is incomplete".to_owned(),
                 Err(error) => break error,
             };
-            let taken = off_thread(move || import.chunk(chunk).map(|()| import));
-            import = taken.await.map_err(|error| error.to_string())?;
-            self.heard.now();
+            let result = off_thread(move || import.chunk(chunk).map(|()| import));
+            import = result.await.map_err(|error| error.to_string())?;
+            self.contact.record();
         };
-        if origin.1 != 0 {
+        if id.1 != 0 {
             let interruptions = interruptions + 1;
-            *kept = Some(Part { origin, import, interruptions });
-            self.forget_later(origin, interruptions);
+            *slot = Some(PartialSnapshot { id, import, interruptions });
+            self.schedule_expiry(id, interruptions);
         }
         Err(interrupted)
     }
 
-    fn forget_later(&self, origin: Origin, interruptions: u64) {
-        let part = Arc::downgrade(&self.part);
+    fn schedule_expiry(&self, id: TransferId, interruptions: u64) {
+        let partial = Arc::downgrade(&self.partial);
         tokio::spawn(async move {
-            sleep(KEPT_FOR).await;
-            if let Some(part) = part.upgrade() {
-                let is_it =
-                    |part: &mut Part| (part.origin, part.interruptions) == (origin, interruptions);
-                drop(part.lock().await.take_if(is_it));
+            sleep(RESUME_WINDOW).await;
+            if let Some(partial) = partial.upgrade() {
+                let is_same = |partial: &mut PartialSnapshot| {
+                    (partial.id, partial.interruptions) == (id, interruptions)
+                };
+                drop(partial.lock().await.take_if(is_same));
             }
         });
     }
 }
 
-async fn next(chunks: &mut SnapshotChunks) -> Result<Option<bytes::Bytes>, String> {
+async fn next_chunk(chunks: &mut SnapshotChunks) -> Result<Option<bytes::Bytes>, String> {
     chunks.next().await.transpose().map_err(|error| error.to_string())
 }
 
@@ -123,42 +124,47 @@ mod tests {
     use crate::{
         raft::{
             message::SnapshotStart,
-            snapshot::outgoing::{Picture, Pictures},
+            snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
             transport::SnapshotError,
         },
-        storage::{Place, tables::Table},
+        storage::{Location, tables::Table},
     };
     use base::types::Vote;
 
     const FROM: MemberId = MemberId(2);
 
     /// Returns a snapshot of about 5 chunks.
-    fn picture() -> Picture {
-        let storage = Storage::open(Place::Memory).unwrap();
+    fn outgoing() -> OutgoingSnapshot {
+        let storage = Storage::open(Location::Memory).unwrap();
         let snapshot = storage.snapshot();
         let mut batch = snapshot.batch();
         for row in 0..40u64 {
             batch.put(Table::Revisions, &row.to_be_bytes(), "x".repeat(100 << 10));
         }
         batch.write().unwrap();
-        Pictures::new(1).make(storage.snapshot())
+        OutgoingSnapshots::new(1).create(storage.snapshot())
     }
 
     /// Sends up to `limit` of the chunks that the receiver lacks. Returns the number sent and
     /// whether the transfer completed.
-    async fn send(arrivals: &Arrivals, picture: &Picture, name: u64, most: usize) -> (usize, bool) {
+    async fn send(
+        receiver: &SnapshotReceiver,
+        outgoing: &OutgoingSnapshot,
+        id: u64,
+        limit: usize,
+    ) -> (usize, bool) {
         let (sender, chunks) = mpsc::channel(1);
-        let (held, told) = oneshot::channel();
+        let (progress_tx, progress_rx) = oneshot::channel();
         let vote = Vote { term: 1, node: 1, committed: true };
         let start = SnapshotStart { vote, last: None, meta: Bytes::new() };
         let chunks = ReceiverStream::new(chunks);
-        let arriving = Arriving { start, name, held, chunks };
+        let transfer = IncomingSnapshot { start, id, progress: progress_tx, chunks };
         let sending = async move {
-            let held = told.await.unwrap();
-            let rest = picture.store.export().after((held.checksum, &held.last_key));
+            let progress = progress_rx.await.unwrap();
+            let rest = outgoing.store.export().resume((progress.checksum, &progress.last_key));
             let mut sent = 0;
             for chunk in rest {
-                if sent == most {
+                if sent == limit {
                     let lost = SnapshotError::Interrupted("connection lost".to_owned());
                     sender.send(Err(lost)).await.unwrap();
                     break;
@@ -168,36 +174,36 @@ mod tests {
             }
             sent
         };
-        let (sent, taken) = tokio::join!(sending, arrivals.take_in(FROM, arriving));
-        (sent, taken.is_ok())
+        let (sent, result) = tokio::join!(sending, receiver.receive(FROM, transfer));
+        (sent, result.is_ok())
     }
 
-    fn arrivals() -> Arrivals {
-        Arrivals::new(Storage::open(Place::Memory).unwrap(), Heard::default())
+    fn receiver() -> SnapshotReceiver {
+        SnapshotReceiver::new(Storage::open(Location::Memory).unwrap(), LeaderContact::default())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_interrupted_snapshot_goes_on_where_it_was() {
-        let (arrivals, picture) = (arrivals(), picture());
-        let all = picture.store.export().count();
-        assert_eq!(send(&arrivals, &picture, 7, 2).await, (2, false));
-        assert_eq!(send(&arrivals, &picture, 7, 1).await, (1, false));
-        assert_eq!(send(&arrivals, &picture, 7, all).await, (all - 3, true));
+    async fn resumes_interrupted_transfer() {
+        let (receiver, outgoing) = (receiver(), outgoing());
+        let total = outgoing.store.export().count();
+        assert_eq!(send(&receiver, &outgoing, 7, 2).await, (2, false));
+        assert_eq!(send(&receiver, &outgoing, 7, 1).await, (1, false));
+        assert_eq!(send(&receiver, &outgoing, 7, total).await, (total - 3, true));
         // After a completed transfer, the next one starts from the beginning.
-        assert_eq!(send(&arrivals, &picture, 7, all).await, (all, true));
+        assert_eq!(send(&receiver, &outgoing, 7, total).await, (total, true));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_same_snapshot_is_gone_on_with_and_only_for_a_while() {
-        let (arrivals, picture) = (arrivals(), picture());
-        let all = picture.store.export().count();
-        send(&arrivals, &picture, 7, 2).await;
-        assert_eq!(send(&arrivals, &picture, 8, all).await, (all, true), "different id");
-        send(&arrivals, &picture, 0, 2).await;
-        assert_eq!(send(&arrivals, &picture, 0, all).await, (all, true), "id 0");
-        send(&arrivals, &picture, 7, 2).await;
-        sleep(KEPT_FOR * 2).await;
-        assert!(arrivals.part.lock().await.is_none(), "partial snapshot must expire");
-        assert_eq!(send(&arrivals, &picture, 7, all).await, (all, true));
+    async fn resume_requires_same_id_and_expires() {
+        let (receiver, outgoing) = (receiver(), outgoing());
+        let total = outgoing.store.export().count();
+        send(&receiver, &outgoing, 7, 2).await;
+        assert_eq!(send(&receiver, &outgoing, 8, total).await, (total, true), "different id");
+        send(&receiver, &outgoing, 0, 2).await;
+        assert_eq!(send(&receiver, &outgoing, 0, total).await, (total, true), "id 0");
+        send(&receiver, &outgoing, 7, 2).await;
+        sleep(RESUME_WINDOW * 2).await;
+        assert!(receiver.partial.lock().await.is_none(), "partial snapshot must expire");
+        assert_eq!(send(&receiver, &outgoing, 7, total).await, (total, true));
     }
 }

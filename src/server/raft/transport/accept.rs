@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::{
-    Handler, Shared,
-    dial::{HANDSHAKE_TIMEOUT, KNOCK},
-    handshake::{self, Answer, Hello, Opening, Refusal},
+    Handler, Inner,
+    dial::{HANDSHAKE_TIMEOUT, PROBE_GROUP},
+    handshake::{self, Hello, HelloReply, Preface, Refusal},
     http, serve,
     wire::{self, Wire},
 };
@@ -31,52 +31,52 @@ pub(super) const HALF_OPEN_MAX: usize = 64;
 
 /// Delay after a failed accept, which would otherwise spin while the process is out of file
 /// descriptors.
-pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A connection that has passed the handshake.
-pub(super) struct Admitted {
+pub(super) struct PeerConnection {
     pub(super) hello: Hello,
     pub(super) wire: Wire,
 }
 
 /// Accepts connections until the transport shuts down.
 pub(super) async fn run(
-    shared: Arc<Shared>,
+    inner: Arc<Inner>,
     mut listener: Box<dyn Listener>,
     tls: bool,
     handler: Arc<dyn Handler>,
 ) {
     let mut half_open: BTreeMap<u64, AbortHandle> = BTreeMap::new();
-    let mut greetings = JoinSet::new();
-    let mut accepted_count = 0;
+    let mut handshakes = JoinSet::new();
+    let mut next_id = 0;
     loop {
         tokio::select! {
-            () = shared.stop.cancelled() => return,
+            () = inner.stop.cancelled() => return,
             accepted = listener.accept_from() => match accepted {
                 Ok((stream, from)) => {
                     if half_open.len() >= HALF_OPEN_MAX {
                         half_open.pop_first().inspect(|(_, oldest)| oldest.abort());
                     }
-                    let (number, handler) = (accepted_count, Arc::clone(&handler));
-                    let shared = Arc::clone(&shared);
-                    let greeting = greetings.spawn(async move {
-                        (number, greet(&shared, stream, from, tls, &*handler).await)
+                    let (id, handler) = (next_id, Arc::clone(&handler));
+                    let inner = Arc::clone(&inner);
+                    let task = handshakes.spawn(async move {
+                        (id, establish(&inner, stream, from, tls, &*handler).await)
                     });
-                    half_open.insert(number, greeting);
-                    accepted_count += 1;
+                    half_open.insert(id, task);
+                    next_id += 1;
                 }
                 Err(error) => {
                     warn!("failed to accept peer connection: {error}");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             },
-            Some(greeted) = greetings.join_next() => {
+            Some(result) = handshakes.join_next() => {
                 // An aborted handshake was already removed from `half_open`.
-                let Ok((number, admitted)) = greeted else { continue };
-                half_open.remove(&number);
-                if let Some(admitted) = admitted {
-                    let connection = connect(Arc::clone(&shared), admitted, Arc::clone(&handler));
-                    shared.tasks.spawn(connection);
+                let Ok((id, conn)) = result else { continue };
+                half_open.remove(&id);
+                if let Some(conn) = conn {
+                    let task = serve_peer(Arc::clone(&inner), conn, Arc::clone(&handler));
+                    inner.tasks.spawn(task);
                 }
             }
         }
@@ -85,116 +85,117 @@ pub(super) async fn run(
 
 /// Runs TLS and the handshake, and returns the connection of an admitted member. Other clients get
 /// an HTTP response, a rejection or no response.
-async fn greet(
-    shared: &Shared,
+async fn establish(
+    inner: &Inner,
     stream: Stream,
     from: Option<SocketAddr>,
     tls: bool,
     handler: &dyn Handler,
-) -> Option<Admitted> {
-    let greeted = timeout(HANDSHAKE_TIMEOUT, async {
+) -> Option<PeerConnection> {
+    let result = timeout(HANDSHAKE_TIMEOUT, async {
         let stream = match tls {
             false => stream,
-            true => match accept_tls(shared, stream, from).await {
+            true => match accept_tls(inner, stream, from).await {
                 Ok(stream) => stream,
                 Err(error) => {
-                    tell_rejected(shared, from, &error);
+                    log_rejected(inner, from, &error);
                     return Ok(None);
                 }
             },
         };
-        hear(shared, stream, handler).await
+        read_hello(inner, stream, handler).await
     });
-    let problem = match greeted.await {
-        Ok(Ok(admitted)) => return admitted,
+    let reason = match result.await {
+        Ok(Ok(conn)) => return conn,
         Ok(Err(error)) => error.to_string(),
         Err(_) => "handshake timed out".to_owned(),
     };
-    if let Some(unsaid) = shared.strangers.allow(from, &problem) {
-        let remote_addr = shown(from);
-        warn!(remote_addr, unsaid, "closed a connection to the peer port: {problem}");
+    if let Some(suppressed) = inner.log_limiter.allow(from, &reason) {
+        let remote_addr = format_addr(from);
+        warn!(remote_addr, unsaid = suppressed, "closed a connection to the peer port: {reason}");
     }
     None
 }
 
 /// Logs a failed TLS handshake with etcd's message.
-fn tell_rejected(shared: &Shared, from: Option<SocketAddr>, error: &io::Error) {
-    let (remote_addr, words) = (shown(from), tls::words(error));
+fn log_rejected(inner: &Inner, from: Option<SocketAddr>, error: &io::Error) {
+    let (remote_addr, reason) = (format_addr(from), tls::go_error(error));
     // A port scan or a load balancer health check.
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        debug!(remote_addr, error = words, "rejected connection on peer endpoint");
-    } else if let Some(unsaid) = shared.strangers.allow(from, &words) {
-        warn!(remote_addr, error = words, unsaid, "rejected connection on peer endpoint");
+        debug!(remote_addr, error = reason, "rejected connection on peer endpoint");
+    } else if let Some(suppressed) = inner.log_limiter.allow(from, &reason) {
+        warn!(
+            remote_addr,
+            error = reason,
+            unsaid = suppressed,
+            "rejected connection on peer endpoint"
+        );
     }
 }
 
 /// Formats a remote address; empty if there is none, as on a Unix socket.
-fn shown(from: Option<SocketAddr>) -> String {
+fn format_addr(from: Option<SocketAddr>) -> String {
     from.map(|from| from.to_string()).unwrap_or_default()
 }
 
-async fn accept_tls(
-    shared: &Shared,
-    stream: Stream,
-    from: Option<SocketAddr>,
-) -> io::Result<Stream> {
+async fn accept_tls(inner: &Inner, stream: Stream, from: Option<SocketAddr>) -> io::Result<Stream> {
     let no_tls = || io::Error::other("TLS is not configured");
-    secured(shared.options.tls.as_ref().ok_or_else(no_tls)?, stream, from).await
+    tls_handshake(inner.options.tls.as_ref().ok_or_else(no_tls)?, stream, from).await
 }
 
-pub(super) async fn secured(
+pub(super) async fn tls_handshake(
     tls: &Tls,
     stream: Stream,
     from: Option<SocketAddr>,
 ) -> io::Result<Stream> {
     let stream = TlsAcceptor::from((tls.server)()).accept(stream).await?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    if let (true, Some(certificate), Some(from)) = (tls.check_address, shown, from) {
+    let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    if let (true, Some(certificate), Some(from)) = (tls.check_address, leaf, from) {
         address::check(certificate, from.ip()).await.map_err(io::Error::other)?;
     }
     Ok(Box::new(stream))
 }
 
-async fn hear(
-    shared: &Shared,
+async fn read_hello(
+    inner: &Inner,
     mut stream: Stream,
     handler: &dyn Handler,
-) -> io::Result<Option<Admitted>> {
+) -> io::Result<Option<PeerConnection>> {
     let mut received = BytesMut::with_capacity(256);
-    let mut is_knock = false;
-    let verdict = loop {
+    let mut is_probe = false;
+    let result = loop {
         if stream.read_buf(&mut received).await? == 0 {
             return Ok(None); // a port scan or a load balancer health check
         }
-        match handshake::opening(&mut received) {
-            Opening::More => (),
-            Opening::Hello(hello) => {
-                is_knock = hello.group == KNOCK;
-                break judge(shared, &hello).map(|()| hello);
+        match handshake::sniff(&mut received) {
+            Preface::Incomplete => (),
+            Preface::Hello(hello) => {
+                is_probe = hello.group == PROBE_GROUP;
+                break check_hello(inner, &hello).map(|()| hello);
             }
-            Opening::NewerHello => break Err(Refusal::NewerFormat),
-            Opening::Text => {
-                http::serve(stream, received, shared.options.identity.cluster, handler).await?;
+            Preface::NewerHello => break Err(Refusal::NewerFormat),
+            Preface::Text => {
+                http::serve(stream, received, inner.options.identity.cluster, handler).await?;
                 return Ok(None);
             }
-            Opening::Garbage => return Err(io::Error::other("unknown protocol")),
+            Preface::Invalid => return Err(io::Error::other("unknown protocol")),
         }
     };
-    if let Ok(hello) = &verdict {
-        shared.options.formats.expect(Format(hello.format)).await?;
+    if let Ok(hello) = &result {
+        inner.options.formats.prepare(Format(hello.format)).await?;
     }
-    let answer = Answer {
-        format: shared.options.formats.newest().0,
-        incarnation: shared.options.identity.incarnation,
-        verdict: verdict.as_ref().map(|_| ()).map_err(Refusal::clone),
+    let reply = HelloReply {
+        format: inner.options.formats.newest().0,
+        incarnation: inner.options.identity.incarnation,
+        result: result.as_ref().map(|_| ()).map_err(Refusal::clone),
     };
-    stream.write_all(&answer.encode()).await?;
+    stream.write_all(&reply.encode()).await?;
     stream.flush().await?;
-    match verdict {
+    match result {
         Ok(hello) => {
-            Ok(Some(Admitted { hello, wire: Wire::new(stream, received, shared.terms()) }))
+            Ok(Some(PeerConnection { hello, wire: Wire::new(stream, received, inner.config()) }))
         }
-        Err(Refusal::WrongGroup) if is_knock => Ok(None),
+        Err(Refusal::WrongGroup) if is_probe => Ok(None),
         Err(refusal) => {
             stream.shutdown().await?;
             Err(io::Error::other(format!("refused a peer: {refusal}")))
@@ -202,11 +203,11 @@ async fn hear(
     }
 }
 
-fn judge(shared: &Shared, hello: &Hello) -> Result<(), Refusal> {
-    let identity = &shared.options.identity;
-    if Format(hello.format) > shared.options.formats.newest() {
+fn check_hello(inner: &Inner, hello: &Hello) -> Result<(), Refusal> {
+    let identity = &inner.options.identity;
+    if Format(hello.format) > inner.options.formats.newest() {
         Err(Refusal::NewerFormat)
-    } else if shared.options.gate.is_former(hello.cluster) {
+    } else if inner.options.gate.is_former(hello.cluster) {
         Err(Refusal::ClusterRecovered)
     } else if hello.cluster != identity.cluster {
         Err(Refusal::WrongCluster)
@@ -215,28 +216,28 @@ fn judge(shared: &Shared, hello: &Hello) -> Result<(), Refusal> {
     } else if hello.group != identity.group {
         Err(Refusal::WrongGroup)
     } else {
-        shared.options.gate.admit(hello.member, hello.incarnation)
+        inner.options.gate.admit(hello.member, hello.incarnation)
     }
 }
 
 /// Serves an admitted connection, replacing the member's previous one on the same lane.
-async fn connect(shared: Arc<Shared>, admitted: Admitted, handler: Arc<dyn Handler>) {
-    let Admitted { hello, wire } = admitted;
-    let meter = shared.meter(hello.member);
-    let wire = wire.metered(&meter);
+async fn serve_peer(inner: Arc<Inner>, conn: PeerConnection, handler: Arc<dyn Handler>) {
+    let PeerConnection { hello, wire } = conn;
+    let metrics = inner.metrics(hello.member);
+    let wire = wire.with_metrics(&metrics);
     let superseded = CancellationToken::new();
-    let number = shared.incoming.enter(&hello, superseded.clone());
-    shared.wake(hello.member);
+    let id = inner.incoming.register(&hello, superseded.clone());
+    inner.wake(hello.member);
     let end = tokio::select! {
-        () = shared.stop.cancelled() => return,
+        () = inner.stop.cancelled() => return,
         () = superseded.cancelled() => None,
-        end = serve::run(&hello, wire, handler, shared.terms()) => Some(end),
+        end = serve::run(&hello, wire, handler, inner.config()) => Some(end),
     };
-    shared.incoming.leave(&hello, number);
+    inner.incoming.unregister(&hello, id);
     match end {
         Some(error) => {
             if !matches!(error, wire::Error::Closed) {
-                meter.received_failures.inc();
+                metrics.received_failures.inc();
             }
             debug!(member = %hello.member, lane = ?hello.lane, "disconnected: {error}");
         }

@@ -8,8 +8,8 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    accept::{ACCEPT_PAUSE, HALF_OPEN_MAX, secured},
-    dial::bounded,
+    accept::{ACCEPT_BACKOFF, HALF_OPEN_MAX, tls_handshake},
+    dial::io_timeout,
     http,
 };
 use base::{
@@ -17,7 +17,7 @@ use base::{
     types::ClusterId,
 };
 
-pub(super) const PAGE: &str = "/orrery/adoption";
+pub(super) const PATH: &str = "/orrery/adoption";
 
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,12 +28,12 @@ pub struct Claim {
     pub member: u64,
     /// Term and index of the last entry in etcd's log.
     pub last: (u64, u64),
-    pub stand: Stand,
+    pub stand: AdoptionVote,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Stand {
+pub enum AdoptionVote {
     #[default]
     Undecided,
     /// An irrevocable vote for this member and, transitively, for the member it votes for.
@@ -44,36 +44,36 @@ pub enum Stand {
 
 /// Serves the claim forever. Connection errors are ignored: they come from an etcd, or the client
 /// retries.
-pub async fn tell_claim(
+pub async fn serve_claim(
     mut listener: Box<dyn Listener>,
     tls: Option<&Tls>,
     cluster: ClusterId,
     claim: &(dyn Fn() -> Claim + Sync),
 ) {
-    let mut open = FuturesUnordered::new();
+    let mut conns = FuturesUnordered::new();
     loop {
         let accepted = tokio::select! {
-            Some(_) = open.next() => continue,
-            accepted = listener.accept_from(), if open.len() < HALF_OPEN_MAX => accepted,
+            Some(_) = conns.next() => continue,
+            accepted = listener.accept_from(), if conns.len() < HALF_OPEN_MAX => accepted,
         };
         match accepted {
-            Ok((stream, from)) => open.push(bounded(TIMEOUT, async move {
+            Ok((stream, from)) => conns.push(io_timeout(TIMEOUT, async move {
                 let stream = match tls {
-                    Some(tls) => secured(tls, stream, from).await?,
+                    Some(tls) => tls_handshake(tls, stream, from).await?,
                     None => stream,
                 };
-                answer(stream, cluster, claim()).await
+                handle(stream, cluster, claim()).await
             })),
-            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
         }
     }
 }
 
-async fn answer(mut stream: Stream, cluster: ClusterId, claim: Claim) -> io::Result<()> {
+async fn handle(mut stream: Stream, cluster: ClusterId, claim: Claim) -> io::Result<()> {
     let mut head = BytesMut::new();
     http::read_head(&mut stream, &mut head).await?;
-    let answer = http::answer(&head, |path| (path == PAGE.as_bytes()).then(|| claim.page()));
-    http::respond(stream, cluster, "", answer).await
+    let resp = http::route(&head, |path| (path == PATH.as_bytes()).then(|| claim.to_json()));
+    http::respond(stream, cluster, "", resp).await
 }
 
 /// Fetches the claim at `url`. Returns `None` unless an adopting or adopted member of `cluster`
@@ -83,13 +83,13 @@ pub async fn fetch_claim(
     tls: Option<&Tls>,
     (cluster, url): (ClusterId, &PeerUrl),
 ) -> Option<Claim> {
-    let response = bounded(TIMEOUT, http::request(network, tls, url, PAGE)).await.ok()?;
-    let page = http::Page::read(&response).ok().filter(|page| page.cluster == cluster)?;
-    serde_json::from_slice(page.body).ok()
+    let response = io_timeout(TIMEOUT, http::request(network, tls, url, PATH)).await.ok()?;
+    let resp = http::Response::parse(&response).ok().filter(|resp| resp.cluster == cluster)?;
+    serde_json::from_slice(resp.body).ok()
 }
 
 impl Claim {
-    pub(super) fn page(self) -> String {
+    pub(super) fn to_json(self) -> String {
         serde_json::to_string(&self).expect("claim is serializable") + "\n"
     }
 }

@@ -12,11 +12,11 @@ use tokio::{
 use tracing::info;
 
 use super::{
-    Link, PeerError,
+    LinkState, PeerError,
     dial::{Backoff, Dialer},
-    error_log::Trouble,
-    rtt::{Patience, RoundTrips},
-    wire::{self, Wire, Writer, quarter, quarters},
+    error_log::LogDeduplicator,
+    rtt::{IdleTimeout, RttWindow},
+    wire::{self, Wire, Writer, quarter, quarter_ticker},
 };
 use crate::raft::message::{Message, Reply, Request};
 use base::{sync::watch, telemetry::Histogram};
@@ -26,7 +26,7 @@ pub(super) const QUEUED_REQUESTS: usize = 1024;
 
 /// Maximum in-flight requests per connection. The receiver runs this many handlers concurrently and
 /// fails any excess, so both sides must use the same value.
-pub(super) const OPEN_REQUESTS: usize = 4096;
+pub(super) const INFLIGHT_MAX: usize = 4096;
 
 /// Ticks between pings; a tick is a quarter of the idle timeout. A pong never waits for disk I/O,
 /// so pings also measure the round-trip time.
@@ -39,41 +39,41 @@ const DEAD_AFTER: u32 = 5;
 const SEARCH_AFTER: u32 = 3;
 
 /// Downtime before dial failures are logged, so that a plain restart causes no warning.
-const TELL_AFTER: Duration = Duration::from_secs(2);
+const LOG_AFTER: Duration = Duration::from_secs(2);
 
 /// A queued request and its reply channel.
-pub(super) struct Pending {
+pub(super) struct QueuedRequest {
     pub(super) request: Request,
-    pub(super) answer: oneshot::Sender<Result<Reply, PeerError>>,
+    pub(super) tx: oneshot::Sender<Result<Reply, PeerError>>,
 }
 
-impl Pending {
+impl QueuedRequest {
     fn fail(self, error: PeerError) {
-        let _ = self.answer.send(Err(error)); // the caller may be gone
+        let _ = self.tx.send(Err(error)); // the caller may be gone
     }
 }
 
-pub(super) struct Lane {
+pub(super) struct ControlLane {
     pub(super) dialer: Dialer,
-    pub(super) queue: mpsc::Receiver<Pending>,
-    pub(super) link: watch::Sender<Link>,
+    pub(super) queue: mpsc::Receiver<QueuedRequest>,
+    pub(super) link: watch::Sender<LinkState>,
     pub(super) backoff: Backoff,
-    pub(super) patience: Patience,
-    pub(super) round_trips: RoundTrips,
+    pub(super) idle_timeout: IdleTimeout,
+    pub(super) round_trips: RttWindow,
     /// Notifies the replication lane that the peer is reachable.
-    pub(super) reached: Arc<Notify>,
+    pub(super) reachable: Arc<Notify>,
     /// Notified on each new connection. Shared by the lanes of all peers.
     pub(super) established: Arc<Notify>,
 }
 
-impl Lane {
+impl ControlLane {
     /// Runs until all request senders are dropped.
     pub(super) async fn run(mut self) {
-        let (mut trouble, mut failures) = (Trouble::default(), 0);
+        let (mut dedup, mut failures) = (LogDeduplicator::default(), 0);
         while !self.queue.is_closed() {
             match self.dial(failures >= SEARCH_AFTER).await {
                 Ok(wire) => {
-                    trouble.is_over();
+                    dedup.reset();
                     failures = 0;
                     info!(member = %self.dialer.target, "connected");
                     // Matches etcd's log line, which startup scripts such as Bitnami's wait for.
@@ -83,25 +83,25 @@ impl Lane {
                         "established TCP streaming connection with remote peer"
                     );
                     let since = Instant::now();
-                    self.link.send_replace(Link::Up { since });
-                    let _connected = self.dialer.meter.connected();
-                    self.reached.notify_one();
+                    self.link.send_replace(LinkState::Up { since });
+                    let _connected = self.dialer.metrics.track_active();
+                    self.reachable.notify_one();
                     self.established.notify_one();
-                    let end = self.converse(wire).await;
-                    info!(member = %self.dialer.target, "disconnected: {end}");
-                    self.link.send_replace(Link::Dialling);
-                    self.backoff.ended(since);
+                    let cause = self.serve(wire).await;
+                    info!(member = %self.dialer.target, "disconnected: {cause}");
+                    self.link.send_replace(LinkState::Dialling);
+                    self.backoff.on_disconnect(since);
                 }
                 Err(error) => {
-                    self.refuse_queued(&error);
-                    self.link.send_if_modified(|link| note_failure(link, &error));
+                    self.fail_queued(&error);
+                    self.link.send_if_modified(|link| record_failure(link, &error));
                     failures += 1;
-                    if self.is_down_for(TELL_AFTER) {
-                        trouble.tell(self.dialer.target, &error);
+                    if self.is_down_for(LOG_AFTER) {
+                        dedup.log(self.dialer.target, &error);
                     }
                 }
             }
-            self.pause().await;
+            self.back_off().await;
         }
     }
 
@@ -109,56 +109,56 @@ impl Lane {
     async fn dial(&mut self, search: bool) -> Result<Wire, PeerError> {
         let down = self.link.borrow().error();
         let dialer = &self.dialer;
-        let dial = async { if search { dialer.search().await } else { dialer.dial().await } };
-        let refuse = refuse_all(&mut self.queue, down);
+        let dial = async { if search { dialer.dial_any().await } else { dialer.dial().await } };
+        let fail_fast = fail_all(&mut self.queue, down);
         tokio::select! {
             result = dial => result,
-            () = refuse => Err(PeerError::Stopped),
+            () = fail_fast => Err(PeerError::Stopped),
         }
     }
 
     fn is_down_for(&self, time: Duration) -> bool {
-        matches!(&*self.link.borrow(), Link::Down { since, .. } if since.elapsed() >= time)
+        matches!(&*self.link.borrow(), LinkState::Down { since, .. } if since.elapsed() >= time)
     }
 
-    async fn pause(&mut self) {
-        let end = self.backoff.next();
+    async fn back_off(&mut self) {
+        let deadline = self.backoff.next();
         let down = self.link.borrow().error();
         tokio::select! {
-            () = self.backoff.wait(end) => (),
-            () = refuse_all(&mut self.queue, down) => (),
+            () = self.backoff.wait(deadline) => (),
+            () = fail_all(&mut self.queue, down) => (),
         }
     }
 
-    fn refuse_queued(&mut self, error: &PeerError) {
+    fn fail_queued(&mut self, error: &PeerError) {
         while let Ok(pending) = self.queue.try_recv() {
             pending.fail(error.clone());
         }
     }
 
     /// Serves a connection until it closes, and returns the cause.
-    async fn converse(&mut self, wire: Wire) -> wire::Error {
+    async fn serve(&mut self, wire: Wire) -> wire::Error {
         let Wire { mut reader, mut writer } = wire;
-        let round_trip = self.dialer.meter.round_trip.clone();
-        let mut open = Open { answers: BTreeMap::new(), next_id: 1, round_trip };
-        let mut pinged: Option<Instant> = None;
-        let (mut silent_ticks, mut unasked_ticks) = (0, 0);
-        let mut ticks = quarters(self.patience.get());
-        let end = loop {
+        let round_trip = self.dialer.metrics.round_trip.clone();
+        let mut inflight = Inflight { requests: BTreeMap::new(), next_id: 1, round_trip };
+        let mut ping_sent: Option<Instant> = None;
+        let (mut idle_ticks, mut ping_ticks) = (0, 0);
+        let mut ticks = quarter_ticker(self.idle_timeout.get());
+        let cause = loop {
             tokio::select! {
                 received = reader.next() => match received {
                     Ok((_, Message::Pong)) => {
-                        silent_ticks = 0;
-                        if let Some(sent) = pinged.take() {
-                            self.round_trips.note(sent.elapsed());
-                            open.returned(Some(sent));
+                        idle_ticks = 0;
+                        if let Some(sent) = ping_sent.take() {
+                            self.round_trips.record(sent.elapsed());
+                            inflight.observe_rtt(Some(sent));
                         }
                     }
                     Ok((id, Message::Reply(reply))) => {
-                        silent_ticks = 0;
-                        open.answer(id, reply);
+                        idle_ticks = 0;
+                        inflight.complete(id, reply);
                     }
-                    Ok((_, message)) => break wire::Error::Misplaced(message.kind()),
+                    Ok((_, message)) => break wire::Error::Unexpected(message.kind()),
                     Err(error) => break error,
                 },
                 drained = writer.drain(), if writer.has_output() => {
@@ -166,37 +166,37 @@ impl Lane {
                         break error.into();
                     }
                 }
-                pending = self.queue.recv(), if writer.has_room() && open.has_room() => {
+                pending = self.queue.recv(), if writer.has_capacity() && inflight.has_capacity() => {
                     let Some(pending) = pending else { break wire::Error::Closed };
-                    open.ask(pending, &mut writer);
-                    while writer.has_room() && open.has_room() {
+                    inflight.send(pending, &mut writer);
+                    while writer.has_capacity() && inflight.has_capacity() {
                         let Ok(pending) = self.queue.try_recv() else { break };
-                        open.ask(pending, &mut writer);
+                        inflight.send(pending, &mut writer);
                     }
                 }
                 _ = ticks.tick() => {
-                    ticks.reset_after(quarter(self.patience.get()));
-                    silent_ticks = if writer.take_advanced() { 0 } else { silent_ticks + 1 };
-                    unasked_ticks += 1;
-                    if silent_ticks >= DEAD_AFTER {
-                        break wire::Error::Silent;
-                    } else if unasked_ticks >= PING_AFTER && pinged.is_none() {
+                    ticks.reset_after(quarter(self.idle_timeout.get()));
+                    idle_ticks = if writer.take_progress() { 0 } else { idle_ticks + 1 };
+                    ping_ticks += 1;
+                    if idle_ticks >= DEAD_AFTER {
+                        break wire::Error::IdleTimeout;
+                    } else if ping_ticks >= PING_AFTER && ping_sent.is_none() {
                         writer.put(0, &Message::Ping);
-                        (pinged, unasked_ticks) = (Some(Instant::now()), 0);
+                        (ping_sent, ping_ticks) = (Some(Instant::now()), 0);
                     }
                 }
             }
         };
-        for asked in open.answers.into_values() {
-            let _ = asked.answer.send(Err(PeerError::Disconnected)); // the caller may be gone
+        for req in inflight.requests.into_values() {
+            let _ = req.tx.send(Err(PeerError::Disconnected)); // the caller may be gone
         }
-        end
+        cause
     }
 }
 
 /// Fails every request with `down` until the queue closes. If `down` is `None`, leaves requests
 /// queued and never returns.
-async fn refuse_all(queue: &mut mpsc::Receiver<Pending>, down: Option<PeerError>) {
+async fn fail_all(queue: &mut mpsc::Receiver<QueuedRequest>, down: Option<PeerError>) {
     let Some(error) = down else { return std::future::pending().await };
     while let Some(pending) = queue.recv().await {
         pending.fail(error.clone());
@@ -205,54 +205,54 @@ async fn refuse_all(queue: &mut mpsc::Receiver<Pending>, down: Option<PeerError>
 
 /// Marks the link as down and returns whether its state changed. Repeating the same error is not a
 /// change.
-fn note_failure(link: &mut Link, error: &PeerError) -> bool {
+fn record_failure(link: &mut LinkState, error: &PeerError) -> bool {
     let since = match link {
-        Link::Down { error: known, .. } if known == error => return false,
-        Link::Down { since, .. } => *since,
-        Link::Dialling | Link::Up { .. } => Instant::now(),
+        LinkState::Down { error: prev, .. } if prev == error => return false,
+        LinkState::Down { since, .. } => *since,
+        LinkState::Dialling | LinkState::Up { .. } => Instant::now(),
     };
-    *link = Link::Down { since, error: error.clone() };
+    *link = LinkState::Down { since, error: error.clone() };
     true
 }
 
 /// In-flight requests on a connection. The map is ordered so that a disconnect fails them in a
 /// deterministic order in simulations.
-struct Open {
-    answers: BTreeMap<u64, Asked>,
+struct Inflight {
+    requests: BTreeMap<u64, InflightRequest>,
     next_id: u64,
     round_trip: Histogram,
 }
 
-struct Asked {
-    answer: oneshot::Sender<Result<Reply, PeerError>>,
+struct InflightRequest {
+    tx: oneshot::Sender<Result<Reply, PeerError>>,
     /// Send time, set only for requests that the peer handles immediately.
-    at: Option<Instant>,
+    sent_at: Option<Instant>,
 }
 
-impl Open {
-    fn has_room(&self) -> bool {
-        self.answers.len() < OPEN_REQUESTS
+impl Inflight {
+    fn has_capacity(&self) -> bool {
+        self.requests.len() < INFLIGHT_MAX
     }
 
-    fn ask(&mut self, pending: Pending, writer: &mut Writer) {
-        if pending.answer.is_closed() {
+    fn send(&mut self, pending: QueuedRequest, writer: &mut Writer) {
+        if pending.tx.is_closed() {
             return; // cancelled while queued
         }
-        let at = is_prompt(&pending.request).then(Instant::now);
+        let sent_at = measures_rtt(&pending.request).then(Instant::now);
         writer.put(self.next_id, &Message::Request(pending.request));
-        self.answers.insert(self.next_id, Asked { answer: pending.answer, at });
+        self.requests.insert(self.next_id, InflightRequest { tx: pending.tx, sent_at });
         self.next_id += 1;
     }
 
-    fn answer(&mut self, id: u64, reply: Reply) {
-        if let Some(Asked { answer, at }) = self.answers.remove(&id) {
-            self.returned(at);
-            let _ = answer.send(Ok(reply)); // the caller may be gone
+    fn complete(&mut self, id: u64, reply: Reply) {
+        if let Some(InflightRequest { tx, sent_at }) = self.requests.remove(&id) {
+            self.observe_rtt(sent_at);
+            let _ = tx.send(Ok(reply)); // the caller may be gone
         }
     }
 
     /// Records the round-trip time of a message sent at `sent`.
-    fn returned(&self, sent: Option<Instant>) {
+    fn observe_rtt(&self, sent: Option<Instant>) {
         if let Some(sent) = sent {
             self.round_trip.observe(sent.elapsed());
         }
@@ -260,9 +260,11 @@ impl Open {
 }
 
 /// Returns whether the reply takes only a network round trip, as for heartbeats.
-fn is_prompt(request: &Request) -> bool {
+fn measures_rtt(request: &Request) -> bool {
     match request {
         Request::Append(_) | Request::Confirm(_) => true,
-        Request::Vote(_) | Request::Transfer(_) | Request::Vacancy(_) | Request::Call(_) => false,
+        Request::Vote(_) | Request::Transfer(_) | Request::LeaderLost(_) | Request::Call(_) => {
+            false
+        }
     }
 }

@@ -12,16 +12,16 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use super::{
-    Gate, Identity, PeerError,
+    Identity, PeerError, PeerFilter,
     addresses::Addresses,
-    error::RefusedAt,
+    error::HandshakeError,
     handshake::{self, FORMAT_OLDEST, Hello, Lane, Refusal},
-    wire::{Terms, Wire},
+    wire::{ConnectionConfig, Wire},
 };
 use crate::raft::Formats;
 use base::{
     network::{Address, Network, PeerUrl, Stream, Tls},
-    telemetry::PeerMeter,
+    telemetry::PeerMetrics,
     tls,
     types::{Format, MemberId},
 };
@@ -35,11 +35,11 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A Raft group that does not exist, used to probe an address. The intended member rejects the
 /// hello with `WrongGroup`; any other member gives a different reason.
-pub(super) const KNOCK: u32 = u32::MAX;
+pub(super) const PROBE_GROUP: u32 = u32::MAX;
 
-const PAUSE_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// A restarted member is reconnected within this time, even if it does not dial first.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Opens connections to one peer on one lane.
 pub(super) struct Dialer {
@@ -49,49 +49,52 @@ pub(super) struct Dialer {
     pub(super) addresses: Arc<Addresses>,
     pub(super) network: Arc<dyn Network>,
     pub(super) tls: Option<Tls>,
-    pub(super) gate: Arc<dyn Gate>,
+    pub(super) gate: Arc<dyn PeerFilter>,
     pub(super) formats: Formats,
-    pub(super) terms: Terms,
-    pub(super) meter: PeerMeter,
+    pub(super) config: ConnectionConfig,
+    pub(super) metrics: PeerMetrics,
 }
 
 impl Dialer {
     /// Connects and handshakes at the first primary address that works.
     pub(super) async fn dial(&self) -> Result<Wire, PeerError> {
-        self.dial_first(&self.addresses.known()).await
+        self.dial_first(&self.addresses.primary()).await
     }
 
     /// Like [`Dialer::dial`], but then also tries the fallback addresses.
-    pub(super) async fn search(&self) -> Result<Wire, PeerError> {
+    pub(super) async fn dial_any(&self) -> Result<Wire, PeerError> {
         match self.dial().await {
-            Err(error) => match self.dial_first(&self.addresses.unknown()).await {
+            Err(error) => match self.dial_first(&self.addresses.secondary()).await {
                 Err(PeerError::Unreachable { kind: io::ErrorKind::NotFound, .. }) => Err(error),
-                Err(other) => Err(error.and(&other)),
-                found => found,
+                Err(other) => Err(error.merge(&other)),
+                result => result,
             },
-            reached => reached,
+            result => result,
         }
     }
 
     /// Returns whether the peer is listening at `url`. Provokes a rejection, because an accepted
     /// connection would replace an existing one.
-    pub(super) async fn knock(mut self, url: &PeerUrl) -> bool {
-        self.terms.group = KNOCK;
-        let answer = self.dial_at(url).await;
-        matches!(answer, Err(PeerError::Refused(RefusedAt { refusal: Refusal::WrongGroup, .. })))
+    pub(super) async fn probe(mut self, url: &PeerUrl) -> bool {
+        self.config.group = PROBE_GROUP;
+        let reply = self.dial_at(url).await;
+        matches!(
+            reply,
+            Err(PeerError::Refused(HandshakeError { refusal: Refusal::WrongGroup, .. }))
+        )
     }
 
     /// Tries `urls` in order until one succeeds.
     async fn dial_first(&self, urls: &[PeerUrl]) -> Result<Wire, PeerError> {
         let mut result = Err(PeerError::unreachable(io::ErrorKind::NotFound, "no address"));
-        for (number, url) in urls.iter().enumerate() {
-            let dialled = self.dial_at(url).await;
-            result = match (result, dialled) {
-                (Err(before), Err(error)) if number > 0 => Err(before.and(&error)),
-                (_, dialled) => dialled,
+        for (i, url) in urls.iter().enumerate() {
+            let attempt = self.dial_at(url).await;
+            result = match (result, attempt) {
+                (Err(prev), Err(error)) if i > 0 => Err(prev.merge(&error)),
+                (_, attempt) => attempt,
             };
             if result.is_ok() {
-                self.addresses.reached(url);
+                self.addresses.on_connect(url);
                 break;
             }
         }
@@ -100,30 +103,30 @@ impl Dialer {
 
     async fn dial_at(&self, url: &PeerUrl) -> Result<Wire, PeerError> {
         let failed = |error: io::Error| {
-            PeerError::unreachable(error.kind(), format!("{url}: {}", tls::words(&error)))
+            PeerError::unreachable(error.kind(), format!("{url}: {}", tls::go_error(&error)))
         };
         let mut stream = connect(&*self.network, self.tls.as_ref(), url).await.map_err(failed)?;
-        let noted = self.formats.noted();
+        let format = self.formats.persisted();
         let hello = Hello {
-            format: if noted > Format::FIRST { noted.0 } else { FORMAT_OLDEST },
+            format: if format > Format::FIRST { format.0 } else { FORMAT_OLDEST },
             cluster: self.identity.cluster,
             member: self.identity.member,
             incarnation: self.identity.incarnation,
             target: self.target,
             lane: self.lane,
-            group: self.terms.group,
+            group: self.config.group,
         };
-        let answer = bounded(HANDSHAKE_TIMEOUT, handshake::introduce(&mut stream, &hello));
-        let answer = answer.await.map_err(failed)?;
-        let here = |refusal| RefusedAt { refusal, url: url.clone() };
-        answer.verdict.map_err(|refusal| {
-            self.gate.refused(self.target, &refusal);
-            PeerError::Refused(here(refusal))
+        let reply = io_timeout(HANDSHAKE_TIMEOUT, handshake::send_hello(&mut stream, &hello));
+        let reply = reply.await.map_err(failed)?;
+        let with_url = |refusal| HandshakeError { refusal, url: url.clone() };
+        reply.result.map_err(|refusal| {
+            self.gate.on_refused(self.target, &refusal);
+            PeerError::Refused(with_url(refusal))
         })?;
-        let admitted = self.gate.admit(self.target, answer.incarnation);
-        admitted.map_err(|refusal| PeerError::Unrecognised(here(refusal)))?;
-        let wire = Wire::new(stream, BytesMut::new(), self.terms);
-        Ok(wire.speaking(answer.format).metered(&self.meter))
+        let admitted = self.gate.admit(self.target, reply.incarnation);
+        admitted.map_err(|refusal| PeerError::Unrecognised(with_url(refusal)))?;
+        let wire = Wire::new(stream, BytesMut::new(), self.config);
+        Ok(wire.with_format(reply.format).with_metrics(&self.metrics))
     }
 }
 
@@ -133,7 +136,7 @@ pub(super) async fn connect(
     tls: Option<&Tls>,
     url: &PeerUrl,
 ) -> io::Result<Stream> {
-    let stream = bounded(CONNECT_TIMEOUT, network.dial_url(url)).await?;
+    let stream = io_timeout(CONNECT_TIMEOUT, network.dial_url(url)).await?;
     if !url.tls {
         return Ok(stream);
     }
@@ -146,11 +149,11 @@ pub(super) async fn connect(
     let name = ServerName::try_from(host.to_owned())
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     let stream = TlsConnector::from(config).connect(name, stream);
-    Ok(Box::new(bounded(HANDSHAKE_TIMEOUT, stream).await?))
+    Ok(Box::new(io_timeout(HANDSHAKE_TIMEOUT, stream).await?))
 }
 
 /// Runs `future`, converting a timeout to an I/O error.
-pub(super) async fn bounded<T>(
+pub(super) async fn io_timeout<T>(
     limit: Duration,
     future: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
@@ -160,46 +163,46 @@ pub(super) async fn bounded<T>(
 /// Exponential dial backoff. Jitter shortens each delay by up to 25%, so that members disconnected
 /// at the same time do not redial in lockstep.
 pub(super) struct Backoff {
-    pause: Duration,
-    random: StdRng,
+    delay: Duration,
+    rng: StdRng,
     wake: Arc<Notify>,
 }
 
 impl Backoff {
     /// `wake` cuts a delay short when the peer is likely to be reachable.
     pub(super) fn new(seed: u64, wake: Arc<Notify>) -> Backoff {
-        Backoff { pause: Duration::ZERO, random: StdRng::seed_from_u64(seed), wake }
+        Backoff { delay: Duration::ZERO, rng: StdRng::seed_from_u64(seed), wake }
     }
 
     /// Resets the delay if the closed connection was long-lived. Otherwise two members that keep
     /// closing each other's connections would busy-loop.
-    pub(super) fn ended(&mut self, since: Instant) {
-        if since.elapsed() >= PAUSE_MAX {
-            self.pause = Duration::ZERO;
+    pub(super) fn on_disconnect(&mut self, since: Instant) {
+        if since.elapsed() >= BACKOFF_MAX {
+            self.delay = Duration::ZERO;
         }
     }
 
     /// Returns the deadline of the current delay, and doubles the next.
     pub(super) fn next(&mut self) -> Instant {
-        let shortened = self.random.random_range(0.75..=1.0);
-        let end = Instant::now() + self.pause.mul_f64(shortened);
-        self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        end
+        let jitter = self.rng.random_range(0.75..=1.0);
+        let deadline = Instant::now() + self.delay.mul_f64(jitter);
+        self.delay = (self.delay * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        deadline
     }
 
     /// Waits until `deadline`, or until woken.
-    pub(super) async fn wait(&self, end: Instant) {
-        self.wait_and(end, std::future::ready(())).await;
+    pub(super) async fn wait(&self, deadline: Instant) {
+        self.wait_and(deadline, std::future::ready(())).await;
     }
 
     /// Waits until `deadline` and then for `condition`, or until woken.
-    pub(super) async fn wait_and(&self, end: Instant, more: impl Future<Output = ()>) {
-        let rested = async {
-            tokio::time::sleep_until(end).await;
-            more.await;
+    pub(super) async fn wait_and(&self, deadline: Instant, condition: impl Future<Output = ()>) {
+        let ready = async {
+            tokio::time::sleep_until(deadline).await;
+            condition.await;
         };
         tokio::select! {
-            () = rested => (),
+            () = ready => (),
             () = self.wake.notified() => (),
         }
     }
@@ -209,30 +212,30 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    fn pauses(backoff: &mut Backoff, count: usize) -> Vec<Duration> {
+    fn delays(backoff: &mut Backoff, count: usize) -> Vec<Duration> {
         (0..count).map(|_| backoff.next() - Instant::now()).collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pauses_grow_from_nothing_to_a_second() {
+    async fn backoff_doubles_up_to_one_second() {
         let mut backoff = Backoff::new(1, Arc::default());
-        let found = pauses(&mut backoff, 8);
-        for (pause, full_ms) in found.iter().zip([0, 50, 100, 200, 400, 800, 1000, 1000]) {
+        let actual = delays(&mut backoff, 8);
+        for (delay, full_ms) in actual.iter().zip([0, 50, 100, 200, 400, 800, 1000, 1000]) {
             let full = Duration::from_millis(full_ms);
-            assert!(*pause <= full && *pause >= full.mul_f64(0.74), "{pause:?} of {full:?}");
+            assert!(*delay <= full && *delay >= full.mul_f64(0.74), "{delay:?} of {full:?}");
         }
-        assert_eq!(found, pauses(&mut Backoff::new(1, Arc::default()), 8), "not deterministic");
+        assert_eq!(actual, delays(&mut Backoff::new(1, Arc::default()), 8), "not deterministic");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_connection_that_lasted_resets_the_pause() {
+    async fn only_long_lived_connection_resets_backoff() {
         let mut backoff = Backoff::new(1, Arc::default());
-        pauses(&mut backoff, 8);
+        delays(&mut backoff, 8);
         let start = Instant::now();
-        backoff.ended(start);
+        backoff.on_disconnect(start);
         assert!(backoff.next() > start);
-        tokio::time::advance(PAUSE_MAX).await;
-        backoff.ended(start);
+        tokio::time::advance(BACKOFF_MAX).await;
+        backoff.on_disconnect(start);
         assert_eq!(backoff.next(), Instant::now());
     }
 }

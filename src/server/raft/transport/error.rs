@@ -3,22 +3,22 @@
 use std::io;
 
 use super::handshake::Refusal;
-use crate::raft::message::Failed;
+use crate::raft::message::RemoteError;
 use base::{network::PeerUrl, types::MemberId};
 
 /// The reason a peer request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     #[error("member {0} has no known address")]
-    Unknown(MemberId),
+    UnknownPeer(MemberId),
     #[error("unreachable: {reason}")]
     Unreachable { kind: io::ErrorKind, reason: String },
     /// The peer rejected this member's handshake.
     #[error("refused by the peer: {0}")]
-    Refused(RefusedAt),
+    Refused(HandshakeError),
     /// This member rejected the peer's identity.
     #[error("refused the peer: {0}")]
-    Unrecognised(RefusedAt),
+    Unrecognised(HandshakeError),
     #[error("message of {bytes} bytes exceeds the limit of {maximum}")]
     TooLarge { bytes: usize, maximum: usize },
     /// The connection closed after the request was submitted. The peer may have received it.
@@ -28,7 +28,7 @@ pub enum PeerError {
     #[error("no reply in time")]
     TimedOut,
     #[error("failed at the peer: {0}")]
-    Failed(Failed),
+    Failed(RemoteError),
     #[error("unexpected reply type")]
     WrongReply,
     /// Replaced by a newer append stream to the same peer.
@@ -36,7 +36,7 @@ pub enum PeerError {
     Superseded,
     /// Reading the local snapshot failed.
     #[error("failed to read snapshot: {0}")]
-    Source(String),
+    SnapshotRead(String),
     #[error("cancelled")]
     Cancelled,
     #[error("stopped")]
@@ -47,7 +47,7 @@ pub enum PeerError {
 /// address field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{refusal}")]
-pub struct RefusedAt {
+pub struct HandshakeError {
     pub(super) refusal: Refusal,
     pub(super) url: PeerUrl,
 }
@@ -59,14 +59,14 @@ impl PeerError {
 
     /// Combines the errors from two addresses. The error kind is kept only if both agree: a process
     /// is known to be gone only if both refuse the connection.
-    pub(super) fn and(self, other: &PeerError) -> PeerError {
+    pub(super) fn merge(self, other: &PeerError) -> PeerError {
         match (self, other) {
             (
                 PeerError::Unreachable { kind, reason },
-                PeerError::Unreachable { kind: its, reason: why },
+                PeerError::Unreachable { kind: other_kind, reason: other_reason },
             ) => {
-                let kind = if kind == *its { kind } else { io::ErrorKind::HostUnreachable };
-                PeerError::unreachable(kind, format!("{reason}; {why}"))
+                let kind = if kind == *other_kind { kind } else { io::ErrorKind::HostUnreachable };
+                PeerError::unreachable(kind, format!("{reason}; {other_reason}"))
             }
             // The error from an address that responded is more informative.
             (PeerError::Unreachable { .. }, other) => other.clone(),
@@ -77,7 +77,7 @@ impl PeerError {
     /// Returns whether the peer certainly did not receive the request.
     pub fn is_unsent(&self) -> bool {
         match self {
-            PeerError::Unknown(_)
+            PeerError::UnknownPeer(_)
             | PeerError::Unreachable { .. }
             | PeerError::Refused(_)
             | PeerError::Unrecognised(_)
@@ -87,7 +87,7 @@ impl PeerError {
             | PeerError::Failed(_)
             | PeerError::WrongReply
             | PeerError::Superseded
-            | PeerError::Source(_)
+            | PeerError::SnapshotRead(_)
             | PeerError::Cancelled
             | PeerError::Stopped => false,
         }

@@ -7,7 +7,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Refusal, SnapshotError};
 use crate::raft::message::{
-    AppendReply, AppendRequest, Failed, Reply, Request, SnapshotHeld, SnapshotReply, SnapshotStart,
+    AppendReply, AppendRequest, RemoteError, Reply, Request, SnapshotProgress, SnapshotReply,
+    SnapshotStart,
 };
 use base::{
     proto::etcdserverpb::Member,
@@ -15,7 +16,7 @@ use base::{
 };
 
 /// Decides which peers may connect.
-pub trait Gate: Send + Sync {
+pub trait PeerFilter: Send + Sync {
     /// Checks a peer's identity, on both incoming and outgoing connections. A member whose
     /// incarnation differs from the recorded one has lost its data and must not rejoin under its
     /// old id.
@@ -27,7 +28,7 @@ pub trait Gate: Send + Sync {
     }
 
     /// Reports that `peer` rejected this member. Called on every dial, about once per second.
-    fn refused(&self, by: MemberId, refusal: &Refusal);
+    fn on_refused(&self, peer: MemberId, refusal: &Refusal);
 }
 
 /// The requests of one append stream, in order.
@@ -37,32 +38,33 @@ pub type AppendRequests = ReceiverStream<AppendRequest>;
 pub type SnapshotChunks = ReceiverStream<Result<Bytes, SnapshotError>>;
 
 /// An incoming snapshot transfer.
-pub struct Arriving {
+pub struct IncomingSnapshot {
     pub start: SnapshotStart,
     /// The sender's snapshot id; 0 if the sender does not request the progress.
-    pub name: u64,
+    pub id: u64,
     /// Reports the progress of an earlier attempt. The sender waits for it before the first chunk.
-    pub held: oneshot::Sender<SnapshotHeld>,
+    pub progress: oneshot::Sender<SnapshotProgress>,
     pub chunks: SnapshotChunks,
 }
 
 /// Handles peer requests. A returned future is dropped when its connection closes.
 pub trait Handler: Send + Sync + 'static {
     /// Handles a request on the control lane. A unary append is a heartbeat.
-    fn answer(&self, from: MemberId, request: Request) -> BoxFuture<'_, Result<Reply, Failed>>;
+    fn handle(&self, from: MemberId, request: Request)
+    -> BoxFuture<'_, Result<Reply, RemoteError>>;
 
     /// Yields one reply per request, in order. The stream ends after a conflict or a higher vote.
     fn append_stream(
         &self,
         from: MemberId,
         requests: AppendRequests,
-    ) -> BoxStream<'_, Result<AppendReply, Failed>>;
+    ) -> BoxStream<'_, Result<AppendReply, RemoteError>>;
 
     fn snapshot(
         &self,
         from: MemberId,
-        arriving: Arriving,
-    ) -> BoxFuture<'_, Result<SnapshotReply, Failed>>;
+        transfer: IncomingSnapshot,
+    ) -> BoxFuture<'_, Result<SnapshotReply, RemoteError>>;
 
     /// Returns the JSON body of `GET /version`.
     fn version(&self) -> String;
@@ -71,7 +73,7 @@ pub trait Handler: Send + Sync + 'static {
     fn members(&self) -> Vec<Member>;
 
     /// Handles a join request. Returns `None` if joining is not supported.
-    fn join(&self, _asked: Bytes) -> Option<BoxFuture<'static, Bytes>> {
+    fn join(&self, _request: Bytes) -> Option<BoxFuture<'static, Bytes>> {
         None
     }
 
@@ -81,7 +83,7 @@ pub trait Handler: Send + Sync + 'static {
     }
 
     /// Returns the cluster's ids from before forced recoveries.
-    fn former(&self) -> Vec<ClusterId> {
+    fn former_ids(&self) -> Vec<ClusterId> {
         Vec::new()
     }
 }

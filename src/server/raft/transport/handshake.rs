@@ -44,7 +44,7 @@ const BODY_BYTES: usize = 4 * 8 + 1 + 4;
 const CRC_BYTES: usize = 4;
 /// Upper bound for the longer hellos of future formats.
 const BODY_BYTES_MAX: usize = 1024;
-const ANSWER_BYTES: usize = 8 + 2 + 1 + 8 + 2;
+const REPLY_BYTES: usize = 8 + 2 + 1 + 8 + 2;
 /// Maximum length of a rejection reason, which is a single sentence.
 const REASON_BYTES_MAX: usize = 1024;
 
@@ -52,7 +52,7 @@ const REASON_BYTES_MAX: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Votes, heartbeats, and requests of the layer above.
-    Urgent = 1,
+    Control = 1,
     /// Log entries.
     Replication = 2,
     Snapshot = 3,
@@ -86,7 +86,7 @@ pub enum Refusal {
     #[error("member has been removed from the cluster")]
     RemovedMember,
     #[error("member's data directory is not the one recorded for its id")]
-    IncarnationDiffers,
+    WrongIncarnation,
     #[error("its connections have a newer format")]
     NewerFormat,
     #[error("the cluster was recovered by force without this member and has a new id")]
@@ -105,7 +105,7 @@ impl Refusal {
             Refusal::WrongGroup => 3,
             Refusal::UnknownMember => 4,
             Refusal::RemovedMember => 5,
-            Refusal::IncarnationDiffers => 6,
+            Refusal::WrongIncarnation => 6,
             Refusal::NewerFormat => 7,
             Refusal::ClusterRecovered => 8,
             Refusal::Other(_) => u8::MAX,
@@ -119,7 +119,7 @@ impl Refusal {
             3 => Refusal::WrongGroup,
             4 => Refusal::UnknownMember,
             5 => Refusal::RemovedMember,
-            6 => Refusal::IncarnationDiffers,
+            6 => Refusal::WrongIncarnation,
             7 => Refusal::NewerFormat,
             8 => Refusal::ClusterRecovered,
             _ => Refusal::Other(reason),
@@ -129,43 +129,43 @@ impl Refusal {
 
 /// The classification of a connection's first bytes.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Opening {
+pub(crate) enum Preface {
     /// More bytes are needed.
-    More,
+    Incomplete,
     Hello(Hello),
     /// A hello that only a newer release can parse.
     NewerHello,
     /// Text, possibly an HTTP request.
     Text,
-    Garbage,
+    Invalid,
 }
 
 /// Classifies the bytes received so far. Consumes a complete hello from `received`.
-pub(crate) fn opening(received: &mut BytesMut) -> Opening {
-    let compared = received.len().min(MAGIC.len());
-    if received[..compared] != MAGIC[..compared] {
+pub(crate) fn sniff(received: &mut BytesMut) -> Preface {
+    let len = received.len().min(MAGIC.len());
+    if received[..len] != MAGIC[..len] {
         let is_text = received.first().is_some_and(u8::is_ascii_uppercase);
-        return if is_text { Opening::Text } else { Opening::Garbage };
+        return if is_text { Preface::Text } else { Preface::Invalid };
     }
     if received.len() < PREFIX_BYTES {
-        return Opening::More;
+        return Preface::Incomplete;
     }
     let mut prefix = &received[MAGIC.len()..];
     let (format, length) = (prefix.get_u16_le(), usize::from(prefix.get_u16_le()));
     if length > BODY_BYTES_MAX {
-        return Opening::Garbage;
+        return Preface::Invalid;
     }
     if received.len() < PREFIX_BYTES + length + CRC_BYTES {
-        return Opening::More;
+        return Preface::Incomplete;
     }
     let hello = received.split_to(PREFIX_BYTES + length).freeze();
     if received.get_u32_le() != crc32c::crc32c(&hello) {
-        return Opening::Garbage;
+        return Preface::Invalid;
     }
     match Hello::decode(format, hello.slice(PREFIX_BYTES..)) {
-        Some(hello) => Opening::Hello(hello),
-        None if format > FORMAT => Opening::NewerHello,
-        None => Opening::Garbage,
+        Some(hello) => Preface::Hello(hello),
+        None if format > FORMAT => Preface::NewerHello,
+        None => Preface::Invalid,
     }
 }
 
@@ -196,7 +196,7 @@ impl Hello {
             incarnation: body.get_u64_le(),
             target: MemberId(body.get_u64_le()),
             lane: match body.get_u8() {
-                1 => Lane::Urgent,
+                1 => Lane::Control,
                 2 => Lane::Replication,
                 3 => Lane::Snapshot,
                 _ => return None,
@@ -209,20 +209,20 @@ impl Hello {
 /// The reply to a hello: the responder's newest format, its incarnation, and whether it accepts the
 /// connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answer {
+pub(crate) struct HelloReply {
     pub(crate) format: u16,
     pub(crate) incarnation: u64,
-    pub(crate) verdict: Result<(), Refusal>,
+    pub(crate) result: Result<(), Refusal>,
 }
 
-impl Answer {
+impl HelloReply {
     pub(crate) fn encode(&self) -> BytesMut {
-        let (code, mut reason) = match &self.verdict {
+        let (code, mut reason) = match &self.result {
             Ok(()) => (0, String::new()),
             Err(refusal) => (refusal.code(), refusal.to_string()),
         };
         reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
-        let mut out = BytesMut::with_capacity(ANSWER_BYTES + reason.len() + CRC_BYTES);
+        let mut out = BytesMut::with_capacity(REPLY_BYTES + reason.len() + CRC_BYTES);
         out.put_slice(MAGIC);
         out.put_u16_le(self.format);
         out.put_u8(code);
@@ -233,30 +233,30 @@ impl Answer {
         out
     }
 
-    async fn read(stream: &mut Stream) -> io::Result<Answer> {
-        let bad = |what| io::Error::new(io::ErrorKind::InvalidData, what);
-        let mut answer = vec![0; ANSWER_BYTES];
-        stream.read_exact(&mut answer).await?;
-        let mut fields = answer.strip_prefix(MAGIC).ok_or_else(|| bad("not a peer port"))?;
+    async fn read(stream: &mut Stream) -> io::Result<HelloReply> {
+        let bad = |message| io::Error::new(io::ErrorKind::InvalidData, message);
+        let mut buf = vec![0; REPLY_BYTES];
+        stream.read_exact(&mut buf).await?;
+        let mut fields = buf.strip_prefix(MAGIC).ok_or_else(|| bad("not a peer port"))?;
         let format = fields.get_u16_le();
         let (code, incarnation) = (fields.get_u8(), fields.get_u64_le());
         let length = usize::from(fields.get_u16_le());
         if length > REASON_BYTES_MAX {
             return Err(bad("handshake reply is too long"));
         }
-        answer.resize(ANSWER_BYTES + length, 0);
-        stream.read_exact(&mut answer[ANSWER_BYTES..]).await?;
-        if stream.read_u32_le().await? != crc32c::crc32c(&answer) {
+        buf.resize(REPLY_BYTES + length, 0);
+        stream.read_exact(&mut buf[REPLY_BYTES..]).await?;
+        if stream.read_u32_le().await? != crc32c::crc32c(&buf) {
             return Err(bad("handshake checksum mismatch"));
         }
-        let verdict = match code {
+        let result = match code {
             0 => Ok(()),
             code => {
-                let reason = String::from_utf8_lossy(&answer[ANSWER_BYTES..]).into_owned();
+                let reason = String::from_utf8_lossy(&buf[REPLY_BYTES..]).into_owned();
                 Err(Refusal::from_wire(code, reason))
             }
         };
-        Ok(Answer { format, incarnation, verdict })
+        Ok(HelloReply { format, incarnation, result })
     }
 }
 
@@ -267,10 +267,10 @@ fn put_crc(out: &mut BytesMut) {
 
 /// Runs the client side of the handshake. The peer sends nothing after the reply until it gets a
 /// request, so no bytes are lost.
-pub(crate) async fn introduce(stream: &mut Stream, hello: &Hello) -> io::Result<Answer> {
+pub(crate) async fn send_hello(stream: &mut Stream, hello: &Hello) -> io::Result<HelloReply> {
     stream.write_all(&hello.encode()).await?;
     stream.flush().await?;
-    Answer::read(stream).await
+    HelloReply::read(stream).await
 }
 
 #[cfg(test)]
@@ -290,93 +290,93 @@ mod tests {
     };
 
     #[track_caller]
-    fn check(mut bytes: BytesMut, expected: Opening) {
-        assert_eq!(opening(&mut bytes), expected);
+    fn check(mut bytes: BytesMut, expected: Preface) {
+        assert_eq!(sniff(&mut bytes), expected);
     }
 
     #[test]
-    fn the_first_bytes_tell_what_a_connection_is() {
-        check(HELLO.encode(), Opening::Hello(HELLO));
-        check(BytesMut::new(), Opening::More);
-        check(b"GET".as_slice().into(), Opening::Text);
-        check(b"\x16\x03\x01".as_slice().into(), Opening::Garbage);
-        check(b"\0orrerx".as_slice().into(), Opening::Garbage);
+    fn classifies_connection_preface() {
+        check(HELLO.encode(), Preface::Hello(HELLO));
+        check(BytesMut::new(), Preface::Incomplete);
+        check(b"GET".as_slice().into(), Preface::Text);
+        check(b"\x16\x03\x01".as_slice().into(), Preface::Invalid);
+        check(b"\0orrerx".as_slice().into(), Preface::Invalid);
         for cut in 0..HELLO.encode().len() {
-            check(HELLO.encode()[..cut].into(), Opening::More);
+            check(HELLO.encode()[..cut].into(), Preface::Incomplete);
         }
     }
 
     #[test]
-    fn a_newer_hello_of_another_length_is_known_as_newer() {
+    fn recognizes_newer_hello_of_different_length() {
         let mut newer = BytesMut::new();
         newer.put_slice(MAGIC);
         newer.put_u16_le(FORMAT + 1);
         newer.put_u16_le(60);
         newer.put_bytes(9, 60);
         put_crc(&mut newer);
-        check(newer, Opening::NewerHello);
+        check(newer, Preface::NewerHello);
     }
 
     #[test]
-    fn what_follows_the_hello_is_kept() {
+    fn preserves_bytes_after_hello() {
         let mut bytes = HELLO.encode();
         bytes.put_slice(b"frames");
-        assert_eq!(opening(&mut bytes), Opening::Hello(HELLO));
+        assert_eq!(sniff(&mut bytes), Preface::Hello(HELLO));
         assert_eq!(bytes, b"frames".as_slice());
     }
 
     #[tokio::test]
-    async fn answers_survive_the_wire() {
+    async fn replies_round_trip() {
         let refusals = [
             Refusal::WrongCluster,
             Refusal::WrongTarget,
             Refusal::WrongGroup,
             Refusal::UnknownMember,
             Refusal::RemovedMember,
-            Refusal::IncarnationDiffers,
+            Refusal::WrongIncarnation,
             Refusal::NewerFormat,
             Refusal::ClusterRecovered,
             Refusal::Other("because".into()),
         ];
-        for verdict in refusals.into_iter().map(Err).chain([Ok(())]) {
-            let answer = Answer { format: 3, incarnation: 7, verdict };
-            let mut stream: Stream = Box::new(delivering(&answer.encode()));
-            assert_eq!(Answer::read(&mut stream).await.unwrap(), answer);
+        for result in refusals.into_iter().map(Err).chain([Ok(())]) {
+            let reply = HelloReply { format: 3, incarnation: 7, result };
+            let mut stream: Stream = Box::new(stream_of(&reply.encode()));
+            assert_eq!(HelloReply::read(&mut stream).await.unwrap(), reply);
         }
     }
 
     #[tokio::test]
-    async fn an_answer_that_is_none_is_an_error() {
+    async fn rejects_invalid_reply() {
         let refusal = Err(Refusal::WrongTarget);
-        let whole = Answer { format: FORMAT, incarnation: 7, verdict: refusal }.encode();
-        let mut damaged = whole.clone();
-        damaged[10] ^= 1;
-        for bytes in [&damaged[..], &whole[..whole.len() - 1], b"HTTP/1.1 400 Bad Request\r\n\r\n"]
+        let valid = HelloReply { format: FORMAT, incarnation: 7, result: refusal }.encode();
+        let mut corrupt = valid.clone();
+        corrupt[10] ^= 1;
+        for bytes in [&corrupt[..], &valid[..valid.len() - 1], b"HTTP/1.1 400 Bad Request\r\n\r\n"]
         {
-            let mut stream: Stream = Box::new(delivering(bytes));
-            Answer::read(&mut stream).await.unwrap_err();
+            let mut stream: Stream = Box::new(stream_of(bytes));
+            HelloReply::read(&mut stream).await.unwrap_err();
         }
     }
 
     /// Returns a stream that yields `bytes` and then EOF.
-    fn delivering(bytes: &[u8]) -> impl base::network::Connection + use<> {
+    fn stream_of(bytes: &[u8]) -> impl base::network::Connection + use<> {
         tokio::io::join(io::Cursor::new(bytes.to_vec()), tokio::io::sink())
     }
 
     proptest! {
         #[test]
         fn random_bytes_are_no_hello(bytes in vec(any::<u8>(), 1..200)) {
-            let mut opened = BytesMut::from(MAGIC.as_slice());
-            opened.put_slice(&bytes);
-            prop_assert!(!matches!(opening(&mut opened), Opening::Hello(_)));
-            prop_assert!(!matches!(opening(&mut bytes.as_slice().into()), Opening::Hello(_)));
+            let mut buf = BytesMut::from(MAGIC.as_slice());
+            buf.put_slice(&bytes);
+            prop_assert!(!matches!(sniff(&mut buf), Preface::Hello(_)));
+            prop_assert!(!matches!(sniff(&mut bytes.as_slice().into()), Preface::Hello(_)));
         }
 
         #[test]
-        fn a_damaged_hello_is_no_hello(bit in 0..(HELLO.encode().len() * 8)) {
+        fn rejects_corrupt_hello(bit in 0..(HELLO.encode().len() * 8)) {
             let mut bytes = HELLO.encode();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            prop_assert!(!matches!(opening(&mut bytes), Opening::Hello(_)));
+            prop_assert!(!matches!(sniff(&mut bytes), Preface::Hello(_)));
         }
     }
 }

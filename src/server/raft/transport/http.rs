@@ -9,8 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{
     Handler,
-    adoption::{self, Claim, Stand},
-    dial::{bounded, connect},
+    adoption::{self, AdoptionVote, Claim},
+    dial::{connect, io_timeout},
     join,
 };
 use base::{
@@ -34,10 +34,10 @@ const STARTED_HEADER: &str = "X-Orrery-Started-Members";
 
 /// A cluster's identity and members, as reported by one member.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Cluster {
+pub struct ClusterInfo {
     pub id: ClusterId,
     /// Cluster ids from before forced recoveries.
-    pub former: Vec<ClusterId>,
+    pub former_ids: Vec<ClusterId>,
     pub members: Vec<Member>,
     /// Members that have started at least once.
     pub started: Vec<MemberId>,
@@ -45,7 +45,7 @@ pub struct Cluster {
 
 /// The JSON form of a member, with etcd's field names.
 #[derive(Serialize, Deserialize)]
-struct Row {
+struct MemberJson {
     id: u64,
     #[serde(rename = "peerURLs", default)]
     peer_urls: Vec<String>,
@@ -57,9 +57,9 @@ struct Row {
     client_urls: Vec<String>,
 }
 
-impl From<Member> for Row {
-    fn from(member: Member) -> Row {
-        Row {
+impl From<Member> for MemberJson {
+    fn from(member: Member) -> MemberJson {
+        MemberJson {
             id: member.id,
             peer_urls: member.peer_ur_ls,
             is_learner: member.is_learner,
@@ -69,8 +69,8 @@ impl From<Member> for Row {
     }
 }
 
-impl From<Row> for Member {
-    fn from(row: Row) -> Member {
+impl From<MemberJson> for Member {
+    fn from(row: MemberJson) -> Member {
         Member {
             id: row.id,
             name: row.name,
@@ -90,13 +90,15 @@ pub(super) async fn serve(
     handler: &dyn Handler,
 ) -> io::Result<()> {
     read_head(&mut stream, &mut received).await?;
-    let former = list(FORMER_HEADER, handler.former().iter().map(ToString::to_string));
-    let started = list(STARTED_HEADER, handler.started().iter().map(|id| format!("{:x}", id.0)));
-    let answer = match join::question(&received).and_then(|asked| handler.join(asked)) {
-        Some(joined) => ("200 OK", join::page(&joined.await)),
-        None => answer(&received, |path| page(path, handler)),
+    let former_ids =
+        list_header(FORMER_HEADER, handler.former_ids().iter().map(ToString::to_string));
+    let started =
+        list_header(STARTED_HEADER, handler.started().iter().map(|id| format!("{:x}", id.0)));
+    let resp = match join::parse_request(&received).and_then(|req| handler.join(req)) {
+        Some(reply) => ("200 OK", join::encode_response(&reply.await)),
+        None => route(&received, |path| render(path, handler)),
     };
-    respond(stream, cluster, &(former + &started), answer).await
+    respond(stream, cluster, &(former_ids + &started), resp).await
 }
 
 pub(super) async fn read_head(stream: &mut Stream, received: &mut BytesMut) -> io::Result<()> {
@@ -126,35 +128,36 @@ pub(super) async fn respond(
 }
 
 /// Formats a comma-separated header line; empty if there are no items.
-fn list(header: &str, items: impl Iterator<Item = String>) -> String {
+fn list_header(header: &str, items: impl Iterator<Item = String>) -> String {
     let items: Vec<String> = items.collect();
     if items.is_empty() { String::new() } else { format!("{header}: {}\r\n", items.join(",")) }
 }
 
-fn page(path: &[u8], handler: &dyn Handler) -> Option<String> {
+fn render(path: &[u8], handler: &dyn Handler) -> Option<String> {
     match path {
         b"/version" => Some(handler.version()),
         b"/members" => {
-            let rows: Vec<Row> = handler.members().into_iter().map(Row::from).collect();
+            let rows: Vec<MemberJson> =
+                handler.members().into_iter().map(MemberJson::from).collect();
             Some(serde_json::to_string(&rows).expect("members are serializable") + "\n")
         }
         // A member with a member list already has the adopted state.
-        _ if path == adoption::PAGE.as_bytes() && !handler.members().is_empty() => {
-            Some(Claim { stand: Stand::Won, ..Claim::default() }.page())
+        _ if path == adoption::PATH.as_bytes() && !handler.members().is_empty() => {
+            Some(Claim { stand: AdoptionVote::Won, ..Claim::default() }.to_json())
         }
         _ => None,
     }
 }
 
 /// Returns the status and body for a request head. `get` maps a path to a body.
-pub(super) fn answer(
+pub(super) fn route(
     head: &[u8],
-    page: impl FnOnce(&[u8]) -> Option<String>,
+    get: impl FnOnce(&[u8]) -> Option<String>,
 ) -> (&'static str, String) {
     let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
-    let mut words = line.split(|byte| *byte == b' ');
-    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    match (page(target.split(|byte| *byte == b'?').next().unwrap_or_default()), method) {
+    let mut parts = line.split(|byte| *byte == b' ');
+    let (method, target) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    match (get(target.split(|byte| *byte == b'?').next().unwrap_or_default()), method) {
         (None, _) => ("404 Not Found", "404 page not found\n".to_owned()),
         (Some(body), b"GET") => ("200 OK", body),
         (Some(_), _) => ("405 Method Not Allowed", "Method Not Allowed\n".to_owned()),
@@ -162,7 +165,7 @@ pub(super) fn answer(
 }
 
 fn head_end(bytes: &[u8]) -> Option<usize> {
-    bytes.windows(4).position(|window| window == b"\r\n\r\n").map(|at| at + 4)
+    bytes.windows(4).position(|window| window == b"\r\n\r\n").map(|i| i + 4)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -170,7 +173,7 @@ pub enum FetchError {
     #[error("{url}: {error}")]
     Io { url: PeerUrl, error: io::Error },
     #[error("{url} is not a member's peer URL: {reason}")]
-    Answer { url: PeerUrl, reason: String },
+    BadResponse { url: PeerUrl, reason: String },
 }
 
 /// Fetches the cluster information from the member at `url`, within a few seconds.
@@ -178,10 +181,10 @@ pub async fn fetch_members(
     network: &dyn Network,
     tls: Option<&Tls>,
     url: &PeerUrl,
-) -> Result<Cluster, FetchError> {
-    let response = bounded(FETCH_TIMEOUT, request(network, tls, url, "/members")).await;
+) -> Result<ClusterInfo, FetchError> {
+    let response = io_timeout(FETCH_TIMEOUT, request(network, tls, url, "/members")).await;
     let response = response.map_err(|error| FetchError::Io { url: url.clone(), error })?;
-    parse(&response).map_err(|reason| FetchError::Answer { url: url.clone(), reason })
+    parse(&response).map_err(|reason| FetchError::BadResponse { url: url.clone(), reason })
 }
 
 /// Sends a GET and returns the raw response.
@@ -200,10 +203,10 @@ pub(super) async fn exchange(
     network: &dyn Network,
     tls: Option<&Tls>,
     url: &PeerUrl,
-    (asked, headers): (&str, &str),
+    (line, headers): (&str, &str),
 ) -> io::Result<Vec<u8>> {
     let mut stream = connect(network, tls, url).await?;
-    let request = format!("{asked} HTTP/1.0\r\nHost: {}\r\n{headers}\r\n", url.address);
+    let request = format!("{line} HTTP/1.0\r\nHost: {}\r\n{headers}\r\n", url.address);
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
     let mut response = Vec::new();
@@ -212,14 +215,14 @@ pub(super) async fn exchange(
 }
 
 /// A complete 200 response from a member.
-pub(super) struct Page<'a> {
+pub(super) struct Response<'a> {
     head: &'a str,
     pub(super) cluster: ClusterId,
     pub(super) body: &'a [u8],
 }
 
-impl Page<'_> {
-    pub(super) fn read(response: &[u8]) -> Result<Page<'_>, String> {
+impl Response<'_> {
+    pub(super) fn parse(response: &[u8]) -> Result<Response<'_>, String> {
         if response.len() > RESPONSE_BYTES_MAX {
             return Err("response is too long".to_owned());
         }
@@ -230,36 +233,38 @@ impl Page<'_> {
         if status != "200" {
             return Err(format!("status {status}"));
         }
-        let cluster = id(field(head, CLUSTER_HEADER).ok_or("no cluster id")?);
+        let cluster = parse_id(header_value(head, CLUSTER_HEADER).ok_or("no cluster id")?);
         let cluster = ClusterId(cluster.ok_or("bad cluster id")?);
-        if field(head, "Content-Length").is_some_and(|length| length != body.len().to_string()) {
+        if header_value(head, "Content-Length")
+            .is_some_and(|length| length != body.len().to_string())
+        {
             return Err("response was cut off".to_owned());
         }
-        Ok(Page { head, cluster, body })
+        Ok(Response { head, cluster, body })
     }
 }
 
-pub(super) fn field<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn header_value<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     let mut fields = head.split("\r\n").skip(1).filter_map(|line| line.split_once(':'));
-    fields.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+    fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
 }
 
-fn id(text: &str) -> Option<u64> {
+fn parse_id(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok()
 }
 
-fn parse(response: &[u8]) -> Result<Cluster, String> {
-    let Page { head, cluster, body } = Page::read(response)?;
+fn parse(response: &[u8]) -> Result<ClusterInfo, String> {
+    let Response { head, cluster, body } = Response::parse(response)?;
     let ids = |name: &str| -> Option<Vec<u64>> {
-        field(head, name).into_iter().flat_map(|ids| ids.split(',')).map(id).collect()
+        header_value(head, name).into_iter().flat_map(|ids| ids.split(',')).map(parse_id).collect()
     };
-    let former = ids(FORMER_HEADER).ok_or("bad former cluster id")?;
+    let former_ids = ids(FORMER_HEADER).ok_or("bad former cluster id")?;
     let started = ids(STARTED_HEADER).ok_or("bad member id")?;
-    let rows: Vec<Row> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+    let rows: Vec<MemberJson> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     let members = rows.into_iter().map(Member::from).collect();
-    Ok(Cluster {
+    Ok(ClusterInfo {
         id: cluster,
-        former: former.into_iter().map(ClusterId).collect(),
+        former_ids: former_ids.into_iter().map(ClusterId).collect(),
         members,
         started: started.into_iter().map(MemberId).collect(),
     })
@@ -270,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_of_members_is_written_as_etcd_writes_it() {
+    fn member_json_matches_etcd() {
         let member = Member {
             id: 9372538179322589801,
             name: "m1".to_owned(),
@@ -287,9 +292,9 @@ mod tests {
         };
         #[track_caller]
         fn check(member: Member, expected: &str) {
-            let json = serde_json::to_string(&Row::from(member.clone())).unwrap();
+            let json = serde_json::to_string(&MemberJson::from(member.clone())).unwrap();
             assert_eq!(json, expected);
-            let row: Row = serde_json::from_str(expected).unwrap();
+            let row: MemberJson = serde_json::from_str(expected).unwrap();
             assert_eq!(Member::from(row), member);
         }
         check(
@@ -303,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_of_members_is_an_error() {
+    fn validates_members_response() {
         #[track_caller]
         fn check(response: &str, reason: &str) {
             let error = parse(response.as_bytes()).unwrap_err();
@@ -316,19 +321,19 @@ mod tests {
         check("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: xyz\r\n\r\n[]", "bad cluster id");
         check("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: 1\r\nContent-Length: 9\r\n\r\n[]", "cut off");
         check("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: 1\r\n\r\n{}", "expected a sequence");
-        let is_parsed = |head: &str, id: u64, former: &[u64], started: &[u64]| {
+        let check_ok = |head: &str, id: u64, former_ids: &[u64], started: &[u64]| {
             let response = format!("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: {head}\r\n\r\n[]");
-            let expected = Cluster {
+            let expected = ClusterInfo {
                 id: ClusterId(id),
-                former: former.iter().copied().map(ClusterId).collect(),
+                former_ids: former_ids.iter().copied().map(ClusterId).collect(),
                 members: Vec::new(),
                 started: started.iter().copied().map(MemberId).collect(),
             };
             assert_eq!(parse(response.as_bytes()), Ok(expected));
         };
-        is_parsed("cdf818194e3a8c32", 0xcdf818194e3a8c32, &[], &[]);
-        is_parsed("3\r\nX-Orrery-Former-Cluster-IDs: a,7", 3, &[10, 7], &[]);
-        is_parsed("3\r\nX-Orrery-Started-Members: b,1", 3, &[], &[11, 1]);
+        check_ok("cdf818194e3a8c32", 0xcdf818194e3a8c32, &[], &[]);
+        check_ok("3\r\nX-Orrery-Former-Cluster-IDs: a,7", 3, &[10, 7], &[]);
+        check_ok("3\r\nX-Orrery-Started-Members: b,1", 3, &[], &[11, 1]);
         check(
             "HTTP/1.1 200 OK\r\nx-etcd-cluster-id: 1\r\nX-Orrery-Former-Cluster-IDs: a,\r\n\r\n[]",
             "bad former cluster id",

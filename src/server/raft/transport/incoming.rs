@@ -10,7 +10,7 @@ use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    error_log::Trouble,
+    error_log::LogDeduplicator,
     handshake::{Hello, Lane},
 };
 use base::types::MemberId;
@@ -18,7 +18,7 @@ use base::types::MemberId;
 /// The open inbound connections. A member that redials has abandoned its previous connection,
 /// possibly unnoticed here, so the new one replaces it.
 #[derive(Default)]
-pub(super) struct Incoming(Mutex<Connections>);
+pub(super) struct InboundConnections(Mutex<Connections>);
 
 #[derive(Default)]
 struct Connections {
@@ -26,25 +26,25 @@ struct Connections {
     count: u64,
 }
 
-impl Incoming {
+impl InboundConnections {
     /// Registers a connection, closes the previous one, and returns the new id. Cancelling `close`
     /// closes the new connection.
-    pub(super) fn enter(&self, hello: &Hello, close: CancellationToken) -> u64 {
+    pub(super) fn register(&self, hello: &Hello, close: CancellationToken) -> u64 {
         let mut connections = self.lock();
         connections.count += 1;
-        let number = connections.count;
-        let entry = (number, close);
+        let id = connections.count;
+        let entry = (id, close);
         if let Some((_, older)) = connections.by_lane.insert((hello.member, hello.lane), entry) {
             older.cancel();
         }
-        number
+        id
     }
 
     /// Removes connection `id`, unless it has been replaced.
-    pub(super) fn leave(&self, hello: &Hello, number: u64) {
+    pub(super) fn unregister(&self, hello: &Hello, id: u64) {
         let mut connections = self.lock();
         let key = (hello.member, hello.lane);
-        if connections.by_lane.get(&key).is_some_and(|(current, _)| *current == number) {
+        if connections.by_lane.get(&key).is_some_and(|(current, _)| *current == id) {
             connections.by_lane.remove(&key);
         }
     }
@@ -67,7 +67,7 @@ impl Incoming {
 
     /// Returns the number of connections ever registered.
     #[cfg(test)]
-    pub(super) fn entered(&self) -> u64 {
+    pub(super) fn total(&self) -> u64 {
         self.lock().count
     }
 
@@ -80,30 +80,30 @@ impl Incoming {
 /// Rate-limits log lines about failed connections: one per reason and address, with rare repeats,
 /// and at most 1 per second overall.
 #[derive(Default)]
-pub(super) struct Seldom(Mutex<Said>);
+pub(super) struct LogRateLimiter(Mutex<LimiterState>);
 
 #[derive(Default)]
-struct Said {
-    reasons: Trouble,
+struct LimiterState {
+    reasons: LogDeduplicator,
     last: Option<Instant>,
-    unsaid: u64,
+    suppressed: u64,
 }
 
-impl Seldom {
+impl LogRateLimiter {
     /// Returns `None` to suppress the line, or else the number suppressed since the last line.
     pub(super) fn allow(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
         let now = Instant::now();
         // Omit the port, which differs for each connection.
         let reason = format!("{:?} {reason}", from.map(|from| from.ip()));
-        let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_early = said.last.is_some_and(|last| now - last < Duration::from_secs(1));
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_early = state.last.is_some_and(|last| now - last < Duration::from_secs(1));
         // A line dropped by the global limit is not recorded, so its next occurrence is logged.
-        if is_early || !said.reasons.is_due(&reason) {
-            said.unsaid += 1;
+        if is_early || !state.reasons.should_log(&reason) {
+            state.suppressed += 1;
             return None;
         }
-        said.last = Some(now);
-        Some(std::mem::take(&mut said.unsaid))
+        state.last = Some(now);
+        Some(std::mem::take(&mut state.suppressed))
     }
 }
 
@@ -112,11 +112,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn each_reason_and_address_gets_one_line_and_another_after_a_while() {
-        let (seldom, mut port) = (Seldom::default(), 0_u16);
+    async fn deduplicates_by_reason_and_address() {
+        let (limiter, mut port) = (LogRateLimiter::default(), 0_u16);
         let mut allow = |host: u8, reason: &str| {
             port += 1;
-            seldom.allow(Some(SocketAddr::from(([10, 0, 0, host], port))), reason)
+            limiter.allow(Some(SocketAddr::from(([10, 0, 0, host], port))), reason)
         };
         let second = Duration::from_secs(1);
         assert_eq!([allow(1, "wrong"), allow(2, "wrong")], [Some(0), None], "rate limit");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 
-use super::{dial::bounded, http};
+use super::{dial::io_timeout, http};
 use base::{
     network::{Network, PeerUrl, Tls},
     tls,
@@ -19,14 +19,14 @@ const HEADER: &str = "X-Orrery-Join";
 const TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Extracts the payload from an HTTP request head, if it is a join request.
-pub(super) fn question(head: &[u8]) -> Option<Bytes> {
+pub(super) fn parse_request(head: &[u8]) -> Option<Bytes> {
     let head = str::from_utf8(head).ok()?.strip_prefix(REQUEST)?.strip_prefix(' ')?;
-    STANDARD.decode(http::field(head, HEADER)?).ok().map(Bytes::from)
+    STANDARD.decode(http::header_value(head, HEADER)?).ok().map(Bytes::from)
 }
 
 /// Encodes a response body as a JSON string.
-pub(super) fn page(answer: &[u8]) -> String {
-    format!("\"{}\"\n", STANDARD.encode(answer))
+pub(super) fn encode_response(response: &[u8]) -> String {
+    format!("\"{}\"\n", STANDARD.encode(response))
 }
 
 /// Sends a join request to `url` and returns the response.
@@ -37,13 +37,14 @@ pub async fn post_join(
     network: &dyn Network,
     tls: Option<&Tls>,
     url: &PeerUrl,
-    question: &[u8],
+    request: &[u8],
 ) -> Result<Bytes, String> {
-    let header = format!("{HEADER}: {}\r\n", STANDARD.encode(question));
-    let response = bounded(TIMEOUT, http::exchange(network, tls, url, (REQUEST, &header))).await;
-    let response = response.map_err(|error| tls::words(&error))?;
-    let strange = |why| format!("not a peer URL of a release that supports --join: {why}");
-    let text: String = serde_json::from_slice(http::Page::read(&response).map_err(strange)?.body)
-        .map_err(|error| strange(error.to_string()))?;
-    STANDARD.decode(text).map(Bytes::from).map_err(|error| strange(error.to_string()))
+    let header = format!("{HEADER}: {}\r\n", STANDARD.encode(request));
+    let response = io_timeout(TIMEOUT, http::exchange(network, tls, url, (REQUEST, &header))).await;
+    let response = response.map_err(|error| tls::go_error(&error))?;
+    let invalid = |reason| format!("not a peer URL of a release that supports --join: {reason}");
+    let text: String =
+        serde_json::from_slice(http::Response::parse(&response).map_err(invalid)?.body)
+            .map_err(|error| invalid(error.to_string()))?;
+    STANDARD.decode(text).map(Bytes::from).map_err(|error| invalid(error.to_string()))
 }

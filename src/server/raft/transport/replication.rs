@@ -19,11 +19,11 @@ use tokio::{
 use tracing::debug;
 
 use super::{
-    Link, PeerError,
+    LinkState, PeerError,
     control::PING_AFTER,
     dial::{Backoff, Dialer},
-    rtt::Patience,
-    wire::{self, Wire, Writer, quarter, quarters},
+    rtt::IdleTimeout,
+    wire::{self, Wire, Writer, quarter, quarter_ticker},
 };
 use crate::raft::message::{AppendReply, AppendRequest, Message, Reply, Request};
 use base::sync::watch;
@@ -38,7 +38,7 @@ pub(super) const WINDOW_BYTES: usize = 8 << 20;
 /// Ticks (quarters of the idle timeout) after which a connection without activity, or a stream with
 /// pending requests and no progress, is dead. See urgent.rs for why ticks are counted instead of
 /// elapsed time.
-const DEAD_AFTER: u32 = 5;
+const TIMEOUT_TICKS: u32 = 5;
 
 /// Capacity of the queue of stream open requests. Each supersedes the previous, so few are needed.
 pub(super) const QUEUED_STREAMS: usize = 4;
@@ -75,7 +75,7 @@ impl Stream for AppendReceiver {
 }
 
 /// A request to open a stream.
-pub(super) type Opening = oneshot::Sender<Result<(AppendSender, AppendReceiver), PeerError>>;
+pub(super) type OpenRequest = oneshot::Sender<Result<(AppendSender, AppendReceiver), PeerError>>;
 
 /// Returns the frame id of a request and its reply.
 pub(super) fn frame_id(stream: u32, request: u32) -> u64 {
@@ -89,11 +89,11 @@ pub(super) fn split_id(id: u64) -> (u32, u32) {
 
 pub(super) struct Lane {
     pub(super) dialer: Dialer,
-    pub(super) queue: mpsc::Receiver<Opening>,
+    pub(super) queue: mpsc::Receiver<OpenRequest>,
     /// State of the control lane, which indicates whether the peer is reachable.
-    pub(super) link: watch::Receiver<Link>,
+    pub(super) link: watch::Receiver<LinkState>,
     pub(super) backoff: Backoff,
-    pub(super) patience: Patience,
+    pub(super) idle_timeout: IdleTimeout,
 }
 
 impl Lane {
@@ -104,46 +104,46 @@ impl Lane {
             let down = match self.dialer.dial().await {
                 Ok(wire) => {
                     let since = Instant::now();
-                    let end = self.converse(wire).await;
-                    debug!(member = %self.dialer.target, "replication disconnected: {end}");
-                    self.backoff.ended(since);
+                    let reason = self.drive(wire).await;
+                    debug!(member = %self.dialer.target, "replication disconnected: {reason}");
+                    self.backoff.on_disconnect(since);
                     None
                 }
                 Err(error) => Some(error),
             };
-            let end = self.backoff.next();
+            let deadline = self.backoff.next();
             let Lane { queue, link, backoff, .. } = &mut self;
             // While the peer is down, leave redialling to the control lane. An inbound connection
             // from the peer also ends the wait, since that lane may be stuck in an earlier attempt.
             let is_up = async {
-                let _ = link.wait_for(|link| !matches!(link, Link::Down { .. })).await;
+                let _ = link.wait_for(|link| !matches!(link, LinkState::Down { .. })).await;
             };
-            let pause = backoff.wait_and(end, is_up);
+            let delay = backoff.wait_and(deadline, is_up);
             tokio::select! {
                 biased;
-                () = refuse_all(queue, down) => (),
-                () = pause => (),
+                () = reject_all(queue, down) => (),
+                () = delay => (),
             }
         }
     }
 
     /// Drives one connection until it closes, and returns the reason.
-    async fn converse(&mut self, wire: Wire) -> wire::Error {
+    async fn drive(&mut self, wire: Wire) -> wire::Error {
         let Wire { mut reader, mut writer } = wire;
-        let mut current = Current { number: 0, active: None };
-        let mut silent_ticks = 0;
-        let mut ticks = quarters(self.patience.get());
-        let end = loop {
+        let mut current = StreamState { stream_id: 0, active: None };
+        let mut idle_ticks = 0;
+        let mut ticks = quarter_ticker(self.idle_timeout.get());
+        let reason = loop {
             tokio::select! {
                 received = reader.next() => match received {
-                    Ok((_, Message::Pong)) => silent_ticks = 0,
+                    Ok((_, Message::Pong)) => idle_ticks = 0,
                     Ok((id, Message::Reply(reply))) => {
-                        silent_ticks = 0;
-                        if let Err(error) = current.take_reply(id, reply) {
+                        idle_ticks = 0;
+                        if let Err(error) = current.on_reply(id, reply) {
                             break error;
                         }
                     }
-                    Ok((_, message)) => break wire::Error::Misplaced(message.kind()),
+                    Ok((_, message)) => break wire::Error::Unexpected(message.kind()),
                     Err(error) => break error,
                 },
                 drained = writer.drain(), if writer.has_output() => {
@@ -151,50 +151,50 @@ impl Lane {
                         break error.into();
                     }
                 }
-                event = current.next(), if writer.has_room() => {
+                event = current.next(), if writer.has_capacity() => {
                     current.handle(event, &mut writer);
-                    while writer.has_room() && current.send_queued(&mut writer) {}
+                    while writer.has_capacity() && current.send_queued(&mut writer) {}
                 }
-                opening = self.queue.recv() => {
-                    let Some(opening) = opening else { break wire::Error::Closed };
+                open = self.queue.recv() => {
+                    let Some(open) = open else { break wire::Error::Closed };
                     current.fail(PeerError::Superseded);
-                    current = Current::open(current.number.wrapping_add(1), opening);
+                    current = StreamState::open(current.stream_id.wrapping_add(1), open);
                 }
                 _ = ticks.tick() => {
-                    ticks.reset_after(quarter(self.patience.get()));
-                    let has_advanced = writer.take_advanced();
-                    silent_ticks = if has_advanced { 0 } else { silent_ticks + 1 };
-                    if silent_ticks >= DEAD_AFTER || current.is_dead(has_advanced) {
-                        break wire::Error::Silent;
+                    ticks.reset_after(quarter(self.idle_timeout.get()));
+                    let has_advanced = writer.take_progress();
+                    idle_ticks = if has_advanced { 0 } else { idle_ticks + 1 };
+                    if idle_ticks >= TIMEOUT_TICKS || current.is_dead(has_advanced) {
+                        break wire::Error::IdleTimeout;
                     }
-                    if silent_ticks == PING_AFTER {
+                    if idle_ticks == PING_AFTER {
                         writer.put(0, &Message::Ping);
                     }
                 }
             }
         };
-        let is_silent = matches!(end, wire::Error::Silent);
-        current.fail(if is_silent { PeerError::TimedOut } else { PeerError::Disconnected });
-        end
+        let timed_out = matches!(reason, wire::Error::IdleTimeout);
+        current.fail(if timed_out { PeerError::TimedOut } else { PeerError::Disconnected });
+        reason
     }
 }
 
 /// Fails open requests with `down` until the queue closes. If the peer is not known to be down,
 /// leaves them queued.
-async fn refuse_all(queue: &mut mpsc::Receiver<Opening>, down: Option<PeerError>) {
+async fn reject_all(queue: &mut mpsc::Receiver<OpenRequest>, down: Option<PeerError>) {
     let Some(error) = down else { return std::future::pending().await };
-    while let Some(opening) = queue.recv().await {
-        let _ = opening.send(Err(error.clone())); // the caller may be gone
+    while let Some(open) = queue.recv().await {
+        let _ = open.send(Err(error.clone())); // the caller may be gone
     }
 }
 
 /// The latest stream on a connection. `active` is `None` once it has ended.
-struct Current {
-    number: u32,
-    active: Option<Active>,
+struct StreamState {
+    stream_id: u32,
+    active: Option<ActiveStream>,
 }
 
-struct Active {
+struct ActiveStream {
     requests: mpsc::Receiver<AppendRequest>,
     /// The sender has been dropped and `requests` is drained.
     complete: bool,
@@ -207,10 +207,10 @@ struct Active {
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
     /// Sequence number of the next request.
-    next: u32,
+    next_request: u32,
     /// Sequence number of the next reply.
-    answered: u32,
-    quiet_ticks: u32,
+    next_reply: u32,
+    stall_ticks: u32,
 }
 
 type Replies = mpsc::Sender<Result<AppendReply, PeerError>>;
@@ -230,14 +230,14 @@ enum Event {
     Abandoned,
 }
 
-impl Current {
-    fn open(number: u32, opening: Opening) -> Current {
+impl StreamState {
+    fn open(stream_id: u32, open: OpenRequest) -> StreamState {
         let (request_sender, requests) = mpsc::channel(QUEUED_REQUESTS);
         let (replies, reply_receiver) = mpsc::channel(WINDOW_MESSAGES + 1); // one for `last`
         let last = replies.clone().try_reserve_owned().expect("new channel has capacity");
         let halves = (AppendSender(request_sender), AppendReceiver(reply_receiver));
-        let is_wanted = opening.send(Ok(halves)).is_ok();
-        let active = is_wanted.then_some(Active {
+        let has_caller = open.send(Ok(halves)).is_ok();
+        let active = has_caller.then_some(ActiveStream {
             requests,
             complete: false,
             replies,
@@ -245,18 +245,18 @@ impl Current {
             last,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            next: 0,
-            answered: 0,
-            quiet_ticks: 0,
+            next_request: 0,
+            next_reply: 0,
+            stall_ticks: 0,
         });
-        Current { number, active }
+        StreamState { stream_id, active }
     }
 
     /// Waits for the next event. Cancel-safe.
     async fn next(&mut self) -> Event {
         let Some(active) = &mut self.active else { return std::future::pending().await };
-        let has_room = active.has_room();
-        let Active { requests, replies, slot, .. } = active;
+        let has_capacity = active.has_capacity();
+        let ActiveStream { requests, replies, slot, .. } = active;
         let request = async {
             if slot.is_none() {
                 let Ok(reserved) = replies.clone().reserve_owned().await else {
@@ -267,7 +267,7 @@ impl Current {
             requests.recv().await.map_or(Event::Complete, Event::Request)
         };
         tokio::select! {
-            event = request, if has_room => event,
+            event = request, if has_capacity => event,
             () = replies.closed() => Event::Abandoned,
         }
     }
@@ -275,7 +275,7 @@ impl Current {
     fn handle(&mut self, event: Event, writer: &mut Writer) {
         let Some(active) = &mut self.active else { return };
         match event {
-            Event::Request(request) => active.send(self.number, request, writer),
+            Event::Request(request) => active.send(self.stream_id, request, writer),
             Event::Complete => active.complete = true,
             Event::Abandoned => self.active = None,
         }
@@ -284,7 +284,7 @@ impl Current {
 
     /// Sends a queued request if possible without waiting. Returns whether it did.
     fn send_queued(&mut self, writer: &mut Writer) -> bool {
-        let Some(active) = self.active.as_mut().filter(|active| active.has_room()) else {
+        let Some(active) = self.active.as_mut().filter(|active| active.has_capacity()) else {
             return false;
         };
         if active.slot.is_none() {
@@ -294,13 +294,13 @@ impl Current {
             return false;
         }
         let Ok(request) = active.requests.try_recv() else { return false };
-        active.send(self.number, request, writer);
+        active.send(self.stream_id, request, writer);
         true
     }
 
-    fn take_reply(&mut self, id: u64, reply: Reply) -> Result<(), wire::Error> {
-        let (number, request) = split_id(id);
-        let Some(active) = self.active.as_mut().filter(|_| number == self.number) else {
+    fn on_reply(&mut self, id: u64, reply: Reply) -> Result<(), wire::Error> {
+        let (stream_id, request) = split_id(id);
+        let Some(active) = self.active.as_mut().filter(|_| stream_id == self.stream_id) else {
             return Ok(()); // late reply to an ended stream
         };
         let reply = match reply {
@@ -311,20 +311,20 @@ impl Current {
             }
             Reply::Vote(_)
             | Reply::Transfer(_)
-            | Reply::Vacancy(_)
+            | Reply::LeaderLost(_)
             | Reply::Confirm(_)
             | Reply::Call(_)
             | Reply::Snapshot(_) => {
-                return Err(wire::Error::Misplaced(Message::Reply(reply).kind()));
+                return Err(wire::Error::Unexpected(Message::Reply(reply).kind()));
             }
         };
-        let is_next = request == active.answered;
+        let is_next = request == active.next_reply;
         let Some(first) = active.in_flight.pop_front().filter(|_| is_next) else {
-            return Err(wire::Error::Misplaced(Message::Reply(Reply::Append(reply)).kind()));
+            return Err(wire::Error::Unexpected(Message::Reply(Reply::Append(reply)).kind()));
         };
-        active.answered = active.answered.wrapping_add(1);
+        active.next_reply = active.next_reply.wrapping_add(1);
         active.in_flight_bytes -= first.bytes;
-        active.quiet_ticks = 0;
+        active.stall_ticks = 0;
         let is_last = ends_stream(&reply);
         first.slot.send(Ok(reply));
         if is_last {
@@ -347,25 +347,28 @@ impl Current {
     /// Counts a tick and returns whether the stream has timed out.
     fn is_dead(&mut self, has_advanced: bool) -> bool {
         let Some(active) = &mut self.active else { return false };
-        let is_quiet = !active.in_flight.is_empty() && !has_advanced;
-        active.quiet_ticks = if is_quiet { active.quiet_ticks + 1 } else { 0 };
-        active.quiet_ticks >= DEAD_AFTER
+        let is_stalled = !active.in_flight.is_empty() && !has_advanced;
+        active.stall_ticks = if is_stalled { active.stall_ticks + 1 } else { 0 };
+        active.stall_ticks >= TIMEOUT_TICKS
     }
 }
 
-impl Active {
-    fn has_room(&self) -> bool {
+impl ActiveStream {
+    fn has_capacity(&self) -> bool {
         !self.complete && self.in_flight_bytes < WINDOW_BYTES
     }
 
-    fn send(&mut self, number: u32, mut request: AppendRequest, writer: &mut Writer) {
-        if !writer.takes_traces() {
+    fn send(&mut self, stream_id: u32, mut request: AppendRequest, writer: &mut Writer) {
+        if !writer.supports_traces() {
             request.traces = Vec::new();
         }
         let slot = self.slot.take().expect("slot is reserved before dequeuing");
         let bytes = request.bytes();
-        writer.put(frame_id(number, self.next), &Message::Request(Request::Append(request)));
-        self.next = self.next.wrapping_add(1);
+        writer.put(
+            frame_id(stream_id, self.next_request),
+            &Message::Request(Request::Append(request)),
+        );
+        self.next_request = self.next_request.wrapping_add(1);
         self.in_flight.push_back(InFlight { bytes, slot });
         self.in_flight_bytes += bytes;
     }

@@ -11,48 +11,48 @@ use std::{
 
 /// Number of samples kept: 15 s with etcd's defaults. Spikes, such as from a busy CPU or a large
 /// message, age out before they affect the median.
-const KEPT: usize = 31;
+const WINDOW: usize = 31;
 
 /// Minimum samples for an estimate, since the first are taken during process startup.
-const FEWEST: usize = 7;
+const SAMPLES_MIN: usize = 7;
 
 /// A sliding window of RTT samples for one peer. Clones share the window.
 #[derive(Clone, Default)]
-pub(super) struct RoundTrips(Arc<Mutex<VecDeque<Duration>>>);
+pub(super) struct RttWindow(Arc<Mutex<VecDeque<Duration>>>);
 
-impl RoundTrips {
-    pub(super) fn note(&self, took: Duration) {
+impl RttWindow {
+    pub(super) fn record(&self, rtt: Duration) {
         // Ignore poisoning: the list is always valid.
-        let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if newest.len() == KEPT {
-            newest.pop_front();
+        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if samples.len() == WINDOW {
+            samples.pop_front();
         }
-        newest.push_back(took);
+        samples.push_back(rtt);
     }
 
     /// Returns the median, or `None` if there are too few samples.
-    pub(super) fn usual(&self) -> Option<Duration> {
-        let newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut sorted: Vec<Duration> = newest.iter().copied().collect();
-        drop(newest);
+    pub(super) fn median(&self) -> Option<Duration> {
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sorted: Vec<Duration> = samples.iter().copied().collect();
+        drop(samples);
         sorted.sort();
-        (sorted.len() >= FEWEST).then(|| sorted[sorted.len() / 2])
+        (sorted.len() >= SAMPLES_MIN).then(|| sorted[sorted.len() / 2])
     }
 }
 
 /// The idle timeout of connections. Updates are visible to all clones.
 #[derive(Clone)]
-pub(super) struct Patience(Arc<AtomicU64>);
+pub(super) struct IdleTimeout(Arc<AtomicU64>);
 
-impl Patience {
-    pub(super) fn new(patience: Duration) -> Patience {
-        let shared = Patience(Arc::default());
-        shared.set(patience);
+impl IdleTimeout {
+    pub(super) fn new(timeout: Duration) -> IdleTimeout {
+        let shared = IdleTimeout(Arc::default());
+        shared.set(timeout);
         shared
     }
 
-    pub(super) fn set(&self, patience: Duration) {
-        let millis = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
+    pub(super) fn set(&self, timeout: Duration) {
+        let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         self.0.store(millis, Ordering::Relaxed);
     }
 
@@ -66,16 +66,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_slow_ones_change_nothing() {
-        let trips = RoundTrips::default();
-        let note = |count, ms| (0..count).for_each(|_| trips.note(Duration::from_millis(ms)));
-        note(FEWEST - 1, 500);
-        assert_eq!(trips.usual(), None);
-        note(KEPT, 20);
-        assert_eq!(trips.usual(), Some(Duration::from_millis(20)));
-        note(KEPT / 2, 900);
-        assert_eq!(trips.usual(), Some(Duration::from_millis(20)));
-        note(1, 900);
-        assert_eq!(trips.usual(), Some(Duration::from_millis(900)), "sustained change");
+    fn median_ignores_short_spikes() {
+        let window = RttWindow::default();
+        let record = |count, ms| (0..count).for_each(|_| window.record(Duration::from_millis(ms)));
+        record(SAMPLES_MIN - 1, 500);
+        assert_eq!(window.median(), None);
+        record(WINDOW, 20);
+        assert_eq!(window.median(), Some(Duration::from_millis(20)));
+        record(WINDOW / 2, 900);
+        assert_eq!(window.median(), Some(Duration::from_millis(20)));
+        record(1, 900);
+        assert_eq!(window.median(), Some(Duration::from_millis(900)), "sustained change");
     }
 }

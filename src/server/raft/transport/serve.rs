@@ -12,15 +12,15 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    Arriving, Handler, SnapshotError,
-    control::OPEN_REQUESTS,
+    Handler, IncomingSnapshot, SnapshotError,
+    control::INFLIGHT_MAX,
     handshake::{Hello, Lane},
     replication::{WINDOW_MESSAGES, ends_stream, frame_id, split_id},
-    snapshot::next,
-    wire::{Error, Reader, Terms, Wire, quarters},
+    snapshot::read_message,
+    wire::{ConnectionConfig, Error, Reader, Wire, quarter_ticker},
 };
 use crate::raft::message::{
-    AppendReply, AppendRequest, Failed, Message, Reply, Request, SnapshotEnd, SnapshotPart,
+    AppendReply, AppendRequest, Message, RemoteError, Reply, Request, SnapshotEnd, SnapshotPart,
     SnapshotStart,
 };
 use base::types::MemberId;
@@ -36,46 +36,46 @@ pub(super) async fn run(
     hello: &Hello,
     wire: Wire,
     handler: Arc<dyn Handler>,
-    terms: Terms,
+    config: ConnectionConfig,
 ) -> Error {
-    let served = match hello.lane {
-        Lane::Urgent => urgent(hello.member, wire, handler, terms).await,
+    let result = match hello.lane {
+        Lane::Control => control(hello.member, wire, handler, config).await,
         Lane::Replication => replication(hello.member, wire, handler).await,
-        Lane::Snapshot => snapshot(hello.member, wire, handler, terms).await,
+        Lane::Snapshot => snapshot(hello.member, wire, handler, config).await,
     };
-    served.err().unwrap_or(Error::Closed)
+    result.err().unwrap_or(Error::Closed)
 }
 
 /// Serves the control lane. Handlers run concurrently, and replies are sent in completion order.
-async fn urgent(
+async fn control(
     from: MemberId,
     wire: Wire,
     handler: Arc<dyn Handler>,
-    terms: Terms,
+    config: ConnectionConfig,
 ) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
     let mut handlers = JoinSet::new();
     loop {
         tokio::select! {
-            received = reader.next(), if writer.has_room() => match received? {
+            received = reader.next(), if writer.has_capacity() => match received? {
                 (id, Message::Ping) => writer.put(id, &Message::Pong),
-                (id, Message::Request(_)) if handlers.len() >= OPEN_REQUESTS => {
-                    let failed = Failed("too many requests at a time".to_owned());
+                (id, Message::Request(_)) if handlers.len() >= INFLIGHT_MAX => {
+                    let failed = RemoteError("too many requests at a time".to_owned());
                     writer.put(id, &Message::Reply(Reply::Failed(failed)));
                 }
                 (id, Message::Request(request)) => {
                     let handler = Arc::clone(&handler);
                     handlers.spawn(async move {
-                        let reply = handler.answer(from, request).await;
+                        let reply = handler.handle(from, request).await;
                         (id, reply.unwrap_or_else(Reply::Failed))
                     });
                 }
-                (_, message) => return Err(Error::Misplaced(message.kind())),
+                (_, message) => return Err(Error::Unexpected(message.kind())),
             },
-            Some(handled) = handlers.join_next(), if writer.has_room() => {
+            Some(joined) = handlers.join_next(), if writer.has_capacity() => {
                 // A panic exits the process, so a join error means the handler was aborted.
-                let Ok((id, reply)) = handled else { continue };
-                writer.put(id, &Message::Reply(within(terms.payload_bytes_max, reply)));
+                let Ok((id, reply)) = joined else { continue };
+                writer.put(id, &Message::Reply(limit_size(config.payload_bytes_max, reply)));
             }
             drained = writer.drain(), if writer.has_output() => drained?,
         }
@@ -83,12 +83,12 @@ async fn urgent(
 }
 
 /// Replaces an oversized reply with an error, so that only the request fails, not the connection.
-fn within(payload_bytes_max: usize, reply: Reply) -> Reply {
+fn limit_size(payload_bytes_max: usize, reply: Reply) -> Reply {
     let bytes = reply.bytes();
     if bytes <= payload_bytes_max {
         return reply;
     }
-    Reply::Failed(Failed(format!("reply of {bytes} bytes is too large")))
+    Reply::Failed(RemoteError(format!("reply of {bytes} bytes is too large")))
 }
 
 /// Serves the replication lane: one stream at a time, with replies in order.
@@ -101,28 +101,28 @@ async fn replication(from: MemberId, wire: Wire, handler: Arc<dyn Handler>) -> R
         tokio::select! {
             received = reader.next() => match received? {
                 (id, Message::Request(Request::Append(request))) => {
-                    let (number, _) = split_id(id);
+                    let (stream_id, _) = split_id(id);
                     let requests = match current.take() {
-                        Some((known, requests)) if known == number => requests,
+                        Some((active, requests)) if active == stream_id => requests,
                         _ => {
                             streams.abort_all();
                             let (requests, receiver) = mpsc::channel(WINDOW_MESSAGES);
                             let (handler, replies) = (Arc::clone(&handler), reply_sender.clone());
-                            streams.spawn(answer_stream(handler, from, number, receiver, replies));
+                            streams.spawn(serve_stream(handler, from, stream_id, receiver, replies));
                             requests
                         }
                     };
                     if let Err(mpsc::error::TrySendError::Full(_)) = requests.try_send(request) {
-                        return Err(Error::Window);
+                        return Err(Error::WindowExceeded);
                     } // if the stream is closed, the sender finds out from the replies
-                    current = Some((number, requests));
+                    current = Some((stream_id, requests));
                 }
                 (id, Message::Ping) => writer.put(id, &Message::Pong),
-                (_, message) => return Err(Error::Misplaced(message.kind())),
+                (_, message) => return Err(Error::Unexpected(message.kind())),
             },
-            Some((id, reply)) = replies.recv(), if writer.has_room() => {
+            Some((id, reply)) = replies.recv(), if writer.has_capacity() => {
                 writer.put(id, &Message::Reply(reply));
-                while writer.has_room() && let Ok((id, reply)) = replies.try_recv() {
+                while writer.has_capacity() && let Ok((id, reply)) = replies.try_recv() {
                     writer.put(id, &Message::Reply(reply));
                 }
             }
@@ -132,31 +132,32 @@ async fn replication(from: MemberId, wire: Wire, handler: Arc<dyn Handler>) -> R
     }
 }
 
-async fn answer_stream(
+async fn serve_stream(
     handler: Arc<dyn Handler>,
     from: MemberId,
-    number: u32,
+    stream_id: u32,
     requests: mpsc::Receiver<AppendRequest>,
     replies: mpsc::Sender<(u64, Reply)>,
 ) {
-    let mut answers = handler.append_stream(from, ReceiverStream::new(requests));
+    let mut results = handler.append_stream(from, ReceiverStream::new(requests));
     let mut request = 0;
     let failed = loop {
-        let answer = answers.next().await;
-        let reply: AppendReply = match answer {
+        let result = results.next().await;
+        let reply: AppendReply = match result {
             Some(Ok(reply)) => reply,
             Some(Err(failed)) => break failed,
-            None => break Failed("the follower ended the stream".to_owned()),
+            None => break RemoteError("the follower ended the stream".to_owned()),
         };
         let is_last = ends_stream(&reply);
-        if replies.send((frame_id(number, request), Reply::Append(reply))).await.is_err() || is_last
+        if replies.send((frame_id(stream_id, request), Reply::Append(reply))).await.is_err()
+            || is_last
         {
             return;
         }
         request = request.wrapping_add(1);
     };
     // Fails only if the connection is already closed.
-    let _ = replies.send((frame_id(number, request), Reply::Failed(failed))).await;
+    let _ = replies.send((frame_id(stream_id, request), Reply::Failed(failed))).await;
 }
 
 /// Receives one snapshot and closes the connection. Sends periodic keepalives meanwhile.
@@ -164,46 +165,46 @@ async fn snapshot(
     from: MemberId,
     wire: Wire,
     handler: Arc<dyn Handler>,
-    terms: Terms,
+    config: ConnectionConfig,
 ) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
-    let mut silence = quarters(terms.dead_after);
-    let (name, start): (u64, SnapshotStart) = match next(&mut reader, &mut silence).await? {
-        (name, Message::Snapshot(SnapshotPart::Start(start))) => (name, start),
-        (_, message) => return Err(Error::Misplaced(message.kind())),
+    let mut ticks = quarter_ticker(config.dead_after);
+    let (id, start): (u64, SnapshotStart) = match read_message(&mut reader, &mut ticks).await? {
+        (id, Message::Snapshot(SnapshotPart::Start(start))) => (id, start),
+        (_, message) => return Err(Error::Unexpected(message.kind())),
     };
     let (chunk_sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
-    let mut fell_silent = false;
+    let mut timed_out = false;
     let receive = async {
-        fell_silent = receive(&mut reader, &mut silence, chunk_sender).await;
+        timed_out = receive(&mut reader, &mut ticks, chunk_sender).await;
         std::future::pending::<()>().await;
     };
-    let (held, told) = oneshot::channel();
-    let beat = async {
-        if name != 0 {
+    let (progress, progress_rx) = oneshot::channel();
+    let keepalive = async {
+        if id != 0 {
             // If the handler fails first, send empty progress; the reply carries the error.
-            let held = told.await.unwrap_or_default();
-            writer.put(0, &Message::Snapshot(SnapshotPart::Held(held)));
+            let progress = progress_rx.await.unwrap_or_default();
+            writer.put(0, &Message::Snapshot(SnapshotPart::Progress(progress)));
         }
-        let mut beats = quarters(terms.dead_after);
+        let mut interval = quarter_ticker(config.dead_after);
         loop {
-            beats.tick().await;
+            interval.tick().await;
             writer.put(0, &Message::Pong);
             if let Err(error) = writer.drain().await {
                 break error;
             }
         }
     };
-    let arriving = Arriving { start, name, held, chunks: ReceiverStream::new(chunks) };
+    let transfer = IncomingSnapshot { start, id, progress, chunks: ReceiverStream::new(chunks) };
     let reply = tokio::select! {
-        reply = handler.snapshot(from, arriving) => reply,
+        reply = handler.snapshot(from, transfer) => reply,
         () = receive => return Err(Error::Closed), // `receive` never completes
-        error = beat => return Err(error.into()),
+        error = keepalive => return Err(error.into()),
     };
-    if fell_silent {
+    if timed_out {
         // Close without replying. An error reply would make the sender discard the snapshot,
         // whereas a closed connection makes it resume.
-        return Err(Error::Silent);
+        return Err(Error::IdleTimeout);
     }
     let reply = reply.map_or_else(Reply::Failed, Reply::Snapshot);
     writer.put(0, &Message::Reply(reply));
@@ -217,37 +218,37 @@ async fn snapshot(
 /// stops reading. Returns whether a sender timeout was reported to the handler.
 async fn receive(
     reader: &mut Reader,
-    silence: &mut Interval,
+    ticks: &mut Interval,
     chunks: mpsc::Sender<Result<Bytes, SnapshotError>>,
 ) -> bool {
-    let mut found = SnapshotEnd::default();
+    let mut totals = SnapshotEnd::default();
     let error = loop {
-        let part = match next(reader, silence).await {
+        let part = match read_message(reader, ticks).await {
             Ok((_, Message::Snapshot(part))) => part,
             Ok((_, Message::Pong)) => continue,
             Ok((_, message)) => {
-                break SnapshotError::Interrupted(Error::Misplaced(message.kind()).to_string());
+                break SnapshotError::Interrupted(Error::Unexpected(message.kind()).to_string());
             }
-            Err(Error::Silent) => break SnapshotError::TimedOut,
+            Err(Error::IdleTimeout) => break SnapshotError::TimedOut,
             Err(error) => break SnapshotError::Interrupted(error.to_string()),
         };
         match part {
             SnapshotPart::Chunk(chunk) => {
-                found.add(&chunk);
+                totals.add(&chunk);
                 if chunks.send(Ok(chunk)).await.is_err() {
                     return false;
                 }
             }
-            SnapshotPart::End(end) if end == found => return false,
+            SnapshotPart::End(end) if end == totals => return false,
             SnapshotPart::End(_) => break SnapshotError::Incomplete,
-            SnapshotPart::Start(_) | SnapshotPart::Held(_) => {
+            SnapshotPart::Start(_) | SnapshotPart::Progress(_) => {
                 break SnapshotError::Interrupted("duplicate snapshot start".to_owned());
             }
         }
     };
-    let fell_silent = error == SnapshotError::TimedOut;
+    let timed_out = error == SnapshotError::TimedOut;
     // The handler may already have failed for another reason.
-    chunks.send(Err(error)).await.is_ok() && fell_silent
+    chunks.send(Err(error)).await.is_ok() && timed_out
 }
 
 #[cfg(test)]
@@ -257,25 +258,28 @@ mod tests {
 
     use super::*;
     use crate::raft::{
-        message::{SnapshotHeld, SnapshotReply},
+        message::{SnapshotProgress, SnapshotReply},
         transport::AppendRequests,
     };
     use base::{proto::etcdserverpb::Member, types::Vote};
 
-    const TERMS: Terms =
-        Terms { group: 0, payload_bytes_max: 1 << 20, dead_after: Duration::from_secs(1) };
+    const CONFIG: ConnectionConfig = ConnectionConfig {
+        group: 0,
+        payload_bytes_max: 1 << 20,
+        dead_after: Duration::from_secs(1),
+    };
 
     fn wires() -> (Wire, Wire) {
         let (near, far) = tokio::io::duplex(1 << 10);
-        let wire = |stream| Wire::new(Box::new(stream), BytesMut::new(), TERMS);
+        let wire = |stream| Wire::new(Box::new(stream), BytesMut::new(), CONFIG);
         (wire(near), wire(far))
     }
 
     /// A handler that only accepts snapshots.
-    struct Taker;
+    struct SnapshotSink;
 
-    impl Handler for Taker {
-        fn answer(&self, _: MemberId, _: Request) -> BoxFuture<'_, Result<Reply, Failed>> {
+    impl Handler for SnapshotSink {
+        fn handle(&self, _: MemberId, _: Request) -> BoxFuture<'_, Result<Reply, RemoteError>> {
             unreachable!()
         }
 
@@ -283,20 +287,20 @@ mod tests {
             &self,
             _: MemberId,
             _: AppendRequests,
-        ) -> BoxStream<'_, Result<AppendReply, Failed>> {
+        ) -> BoxStream<'_, Result<AppendReply, RemoteError>> {
             unreachable!()
         }
 
         fn snapshot(
             &self,
             _: MemberId,
-            arriving: Arriving,
-        ) -> BoxFuture<'_, Result<SnapshotReply, Failed>> {
+            transfer: IncomingSnapshot,
+        ) -> BoxFuture<'_, Result<SnapshotReply, RemoteError>> {
             Box::pin(async move {
-                let Arriving { start, held, mut chunks, .. } = arriving;
-                held.send(SnapshotHeld::default()).unwrap();
+                let IncomingSnapshot { start, progress, mut chunks, .. } = transfer;
+                progress.send(SnapshotProgress::default()).unwrap();
                 while let Some(chunk) = chunks.next().await {
-                    chunk.map_err(|error| Failed(error.to_string()))?;
+                    chunk.map_err(|error| RemoteError(error.to_string()))?;
                 }
                 Ok(SnapshotReply { vote: start.vote })
             })
@@ -313,13 +317,13 @@ mod tests {
 
     /// The sender may only have been paused, or be behind a one-way partition.
     #[tokio::test(start_paused = true)]
-    async fn a_sender_that_fell_silent_is_not_told_that_its_snapshot_failed() {
+    async fn sender_timeout_closes_without_error_reply() {
         let (near, mut far) = wires();
         let vote = Vote { term: 1, node: 1, committed: true };
         let start = SnapshotStart { vote, last: None, meta: Bytes::new() };
         far.writer.put(7, &Message::Snapshot(SnapshotPart::Start(start)));
         far.writer.drain().await.unwrap();
-        let told = async {
+        let reply = async {
             loop {
                 match far.reader.next().await {
                     Ok((_, Message::Reply(reply))) => break Some(reply),
@@ -328,30 +332,30 @@ mod tests {
                 }
             }
         };
-        let receiving = snapshot(MemberId(2), near, Arc::new(Taker), TERMS);
-        let (end, told) = tokio::join!(receiving, told);
-        assert_eq!(told, None);
-        assert!(matches!(end, Err(Error::Silent)), "{end:?}");
+        let receiving = snapshot(MemberId(2), near, Arc::new(SnapshotSink), CONFIG);
+        let (end, reply) = tokio::join!(receiving, reply);
+        assert_eq!(reply, None);
+        assert!(matches!(end, Err(Error::IdleTimeout)), "{end:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_sender_of_which_nothing_is_heard_is_given_up() {
+    async fn idle_sender_times_out() {
         let (mut near, mut far) = wires();
         let (chunks, mut received) = mpsc::channel(QUEUED_CHUNKS);
         let sender = async {
-            let mut beats = quarters(TERMS.dead_after);
+            let mut interval = quarter_ticker(CONFIG.dead_after);
             for _ in 0..100 {
-                beats.tick().await;
+                interval.tick().await;
                 far.writer.put(0, &Message::Pong);
                 far.writer.drain().await.unwrap();
             }
         };
         let begin = tokio::time::Instant::now();
-        let mut silence = quarters(TERMS.dead_after);
-        tokio::join!(receive(&mut near.reader, &mut silence, chunks), sender);
+        let mut ticks = quarter_ticker(CONFIG.dead_after);
+        tokio::join!(receive(&mut near.reader, &mut ticks, chunks), sender);
         assert_eq!(received.recv().await, Some(Err(SnapshotError::TimedOut)));
         let took = begin.elapsed();
-        let heard = Duration::from_secs(25);
-        assert!((heard + Duration::from_secs(4)..heard + Duration::from_secs(5)).contains(&took));
+        let active = Duration::from_secs(25);
+        assert!((active + Duration::from_secs(4)..active + Duration::from_secs(5)).contains(&took));
     }
 }

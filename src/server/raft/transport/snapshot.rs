@@ -8,11 +8,11 @@ use tokio::time::{Interval, timeout};
 
 use super::{
     PeerError,
-    dial::{Dialer, bounded},
-    wire::{self, Reader, Terms, Wire, Writer, quarters},
+    dial::{Dialer, io_timeout},
+    wire::{self, ConnectionConfig, Reader, Wire, Writer, quarter_ticker},
 };
 use crate::raft::message::{
-    Message, Reply, SnapshotEnd, SnapshotHeld, SnapshotPart, SnapshotReply, SnapshotStart,
+    Message, Reply, SnapshotEnd, SnapshotPart, SnapshotProgress, SnapshotReply, SnapshotStart,
 };
 
 /// Timeout for the receiver to accept the next chunk. Writing a chunk takes far less, even on a
@@ -26,16 +26,16 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// `dead_after` regardless of disk progress, because a network can fail in one direction only.
 /// Snapshots are expensive, so the limit is higher than on other connections. As on the control
 /// lane, ticks are counted rather than elapsed time.
-const SILENT_BEATS: u32 = 16;
+const MISSED_KEEPALIVES_MAX: u32 = 16;
 
 /// The sender's ID for a snapshot (0 for none) and the start message.
-type Named = (u64, SnapshotStart);
+type SnapshotHeader = (u64, SnapshotStart);
 
 /// Sends the part of the snapshot that the receiver lacks and waits for the reply.
 pub(super) async fn send<S>(
     dialer: &Dialer,
-    (name, start): Named,
-    chunks: impl FnOnce(SnapshotHeld) -> S + Send,
+    (id, start): SnapshotHeader,
+    chunks: impl FnOnce(SnapshotProgress) -> S + Send,
 ) -> Result<SnapshotReply, PeerError>
 where
     S: Stream<Item = io::Result<Bytes>> + Send + Unpin,
@@ -43,72 +43,73 @@ where
     let snapshot_index = start.last.as_ref().map(|last| last.index);
     let wire = dialer.dial().await?;
     tracing::info!(member = %dialer.target, index = snapshot_index, "sending a snapshot");
-    let reply = send_over(wire, dialer.terms, (name, start), chunks).await?;
+    let reply = send_over(wire, dialer.config, (id, start), chunks).await?;
     tracing::info!(snapshot_index, remote_peer_id = %dialer.target, "sent database snapshot");
     Ok(reply)
 }
 
 async fn send_over<S>(
     wire: Wire,
-    terms: Terms,
-    (name, start): Named,
-    chunks: impl FnOnce(SnapshotHeld) -> S + Send,
+    config: ConnectionConfig,
+    (id, start): SnapshotHeader,
+    chunks: impl FnOnce(SnapshotProgress) -> S + Send,
 ) -> Result<SnapshotReply, PeerError>
 where
     S: Stream<Item = io::Result<Bytes>> + Send + Unpin,
 {
     let Wire { mut reader, mut writer } = wire;
-    send_part(&mut writer, name, SnapshotPart::Start(start), terms.payload_bytes_max).await?;
-    let held = match name {
-        0 => SnapshotHeld::default(),
-        _ => match first_answer(&mut reader, terms.dead_after).await? {
-            Message::Snapshot(SnapshotPart::Held(held)) => held,
+    send_part(&mut writer, id, SnapshotPart::Start(start), config.payload_bytes_max).await?;
+    let resume = match id {
+        0 => SnapshotProgress::default(),
+        _ => match read_first(&mut reader, config.dead_after).await? {
+            Message::Snapshot(SnapshotPart::Progress(resume)) => resume,
             Message::Reply(Reply::Failed(failed)) => return Err(PeerError::Failed(failed)),
             // An older release cannot resume and only sends a keepalive.
-            _ => SnapshotHeld::default(),
+            _ => SnapshotProgress::default(),
         },
     };
-    let chunks = chunks(held);
-    let mut reply = pin!(read_reply(&mut reader, terms.dead_after));
+    let chunks = chunks(resume);
+    let mut reply = pin!(read_reply(&mut reader, config.dead_after));
     tokio::select! {
         // An early reply means that the receiver aborted.
         reply = &mut reply => return reply,
-        sent = send_parts(&mut writer, terms, chunks) => sent?,
+        sent = send_parts(&mut writer, config, chunks) => sent?,
     }
     timeout(INSTALL_TIMEOUT, reply).await.unwrap_or(Err(PeerError::TimedOut))
 }
 
-async fn first_answer(reader: &mut Reader, dead_after: Duration) -> Result<Message, PeerError> {
-    let first = next(reader, &mut quarters(dead_after)).await.map(|(_, message)| message);
+async fn read_first(reader: &mut Reader, dead_after: Duration) -> Result<Message, PeerError> {
+    let first =
+        read_message(reader, &mut quarter_ticker(dead_after)).await.map(|(_, message)| message);
     first.map_err(|error| match error {
-        wire::Error::Silent => PeerError::TimedOut,
+        wire::Error::IdleTimeout => PeerError::TimedOut,
         _ => PeerError::Disconnected,
     })
 }
 
 async fn send_parts(
     writer: &mut Writer,
-    terms: Terms,
+    config: ConnectionConfig,
     mut chunks: impl Stream<Item = io::Result<Bytes>> + Send + Unpin,
 ) -> Result<(), PeerError> {
-    let mut beats = quarters(terms.dead_after);
+    let mut ticker = quarter_ticker(config.dead_after);
     let mut end = SnapshotEnd::default();
     loop {
         let chunk = loop {
             tokio::select! {
                 chunk = chunks.next() => break chunk,
-                _ = beats.tick() => {
+                _ = ticker.tick() => {
                     writer.put(0, &Message::Pong);
                     drain(writer).await?;
                 }
             }
         };
         let Some(chunk) = chunk else { break };
-        let chunk = chunk.map_err(|error| PeerError::Source(error.to_string()))?;
+        let chunk = chunk.map_err(|error| PeerError::SnapshotRead(error.to_string()))?;
         end.add(&chunk);
-        send_part(writer, 0, SnapshotPart::Chunk(chunk), terms.payload_bytes_max).await?;
+        send_part(writer, 0, SnapshotPart::Chunk(chunk), config.payload_bytes_max).await?;
     }
-    send_part(writer, 0, SnapshotPart::End(end), terms.payload_bytes_max).await
+    send_part(writer, 0, SnapshotPart::End(end), config.payload_bytes_max).await
 }
 
 async fn send_part(
@@ -126,7 +127,7 @@ async fn send_part(
 }
 
 async fn drain(writer: &mut Writer) -> Result<(), PeerError> {
-    let drained = bounded(PROGRESS_TIMEOUT, writer.drain()).await;
+    let drained = io_timeout(PROGRESS_TIMEOUT, writer.drain()).await;
     drained.map_err(|error| match error.kind() {
         io::ErrorKind::TimedOut => PeerError::TimedOut,
         _ => PeerError::Disconnected,
@@ -134,14 +135,14 @@ async fn drain(writer: &mut Writer) -> Result<(), PeerError> {
 }
 
 async fn read_reply(reader: &mut Reader, dead_after: Duration) -> Result<SnapshotReply, PeerError> {
-    let mut beats = quarters(dead_after);
+    let mut ticker = quarter_ticker(dead_after);
     let unexpected = loop {
-        match next(reader, &mut beats).await.map(|(_, message)| message) {
+        match read_message(reader, &mut ticker).await.map(|(_, message)| message) {
             Ok(Message::Pong) => (),
             Ok(Message::Reply(Reply::Snapshot(reply))) => return Ok(reply),
             Ok(Message::Reply(Reply::Failed(failed))) => return Err(PeerError::Failed(failed)),
-            Ok(message) => break wire::Error::Misplaced(message.kind()),
-            Err(wire::Error::Silent) => return Err(PeerError::TimedOut),
+            Ok(message) => break wire::Error::Unexpected(message.kind()),
+            Err(wire::Error::IdleTimeout) => return Err(PeerError::TimedOut),
             Err(error) => break error,
         }
     };
@@ -150,18 +151,18 @@ async fn read_reply(reader: &mut Reader, dead_after: Duration) -> Result<Snapsho
 }
 
 /// Returns the peer's next message and its frame ID. Fails after too many missed keepalives.
-pub(super) async fn next(
+pub(super) async fn read_message(
     reader: &mut Reader,
-    beats: &mut Interval,
+    ticker: &mut Interval,
 ) -> Result<(u64, Message), wire::Error> {
     let mut missed = 0;
-    while missed <= SILENT_BEATS {
+    while missed <= MISSED_KEEPALIVES_MAX {
         tokio::select! {
             received = reader.next() => return received,
-            _ = beats.tick() => missed += 1,
+            _ = ticker.tick() => missed += 1,
         }
     }
-    Err(wire::Error::Silent)
+    Err(wire::Error::IdleTimeout)
 }
 
 #[cfg(test)]
@@ -172,19 +173,22 @@ mod tests {
     use super::*;
     use base::types::Vote;
 
-    const TERMS: Terms =
-        Terms { group: 0, payload_bytes_max: 1 << 20, dead_after: Duration::from_secs(1) };
+    const CONFIG: ConnectionConfig = ConnectionConfig {
+        group: 0,
+        payload_bytes_max: 1 << 20,
+        dead_after: Duration::from_secs(1),
+    };
 
     const VOTE: Vote = Vote { term: 1, node: 1, committed: true };
 
-    fn start() -> Named {
+    fn start() -> SnapshotHeader {
         (0, SnapshotStart { vote: VOTE, last: None, meta: Bytes::new() })
     }
 
-    fn wires() -> (Wire, Wire) {
-        let (near, far) = tokio::io::duplex(1 << 10);
-        let wire = |stream| Wire::new(Box::new(stream), BytesMut::new(), TERMS);
-        (wire(near), wire(far))
+    fn wire_pair() -> (Wire, Wire) {
+        let (local, remote) = tokio::io::duplex(1 << 10);
+        let wire = |stream| Wire::new(Box::new(stream), BytesMut::new(), CONFIG);
+        (wire(local), wire(remote))
     }
 
     fn chunks(count: usize) -> impl Stream<Item = io::Result<Bytes>> + Unpin {
@@ -192,57 +196,57 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_receiver_of_which_nothing_is_heard_is_given_up_while_sending_and_afterwards() {
+    async fn times_out_on_unresponsive_receiver() {
         for count in [0, 100] {
-            let (near, _far) = wires();
+            let (local, _remote) = wire_pair();
             let begin = tokio::time::Instant::now();
-            let sent = send_over(near, TERMS, start(), |_| chunks(count)).await;
+            let sent = send_over(local, CONFIG, start(), |_| chunks(count)).await;
             assert_eq!(sent, Err(PeerError::TimedOut));
             assert_eq!(begin.elapsed(), Duration::from_secs(4));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_sender_says_that_it_is_there_while_it_reads() {
-        let (near, mut far) = wires();
-        let reading = Duration::from_secs(60);
-        let slow = stream::once(tokio::time::sleep(reading)).map(|()| Ok(Bytes::new()));
-        let heard = async {
-            let mut beats = 0;
+    async fn sends_keepalives_during_slow_read() {
+        let (local, mut remote) = wire_pair();
+        let read_time = Duration::from_secs(60);
+        let slow = stream::once(tokio::time::sleep(read_time)).map(|()| Ok(Bytes::new()));
+        let receiver = async {
+            let mut pongs = 0;
             loop {
-                match far.reader.next().await.unwrap().1 {
-                    Message::Pong => beats += 1,
-                    Message::Snapshot(SnapshotPart::End(_)) => break beats,
+                match remote.reader.next().await.unwrap().1 {
+                    Message::Pong => pongs += 1,
+                    Message::Snapshot(SnapshotPart::End(_)) => break pongs,
                     _ => (),
                 }
-                far.writer.put(0, &Message::Pong);
-                far.writer.drain().await.unwrap();
+                remote.writer.put(0, &Message::Pong);
+                remote.writer.drain().await.unwrap();
             }
         };
-        let sending = send_over(near, TERMS, start(), |_| Box::pin(slow));
-        let beats = tokio::select! {
+        let sending = send_over(local, CONFIG, start(), |_| Box::pin(slow));
+        let pongs = tokio::select! {
             sent = sending => panic!("unexpected reply: {sent:?}"),
-            beats = heard => beats,
+            pongs = receiver => pongs,
         };
-        assert!((235..=245).contains(&beats), "{beats} in a minute");
+        assert!((235..=245).contains(&pongs), "{pongs} in a minute");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_receiver_that_is_there_may_take_its_time() {
-        let (near, mut far) = wires();
+    async fn waits_for_slow_but_live_receiver() {
+        let (local, mut remote) = wire_pair();
         let install = async {
-            let mut beats = quarters(TERMS.dead_after);
+            let mut ticker = quarter_ticker(CONFIG.dead_after);
             for _ in 0..100 {
-                beats.tick().await;
-                far.writer.put(0, &Message::Pong);
-                far.writer.drain().await.unwrap();
+                ticker.tick().await;
+                remote.writer.put(0, &Message::Pong);
+                remote.writer.drain().await.unwrap();
             }
-            far.writer.put(0, &Message::Reply(Reply::Snapshot(SnapshotReply { vote: VOTE })));
-            far.writer.drain().await.unwrap();
+            remote.writer.put(0, &Message::Reply(Reply::Snapshot(SnapshotReply { vote: VOTE })));
+            remote.writer.drain().await.unwrap();
             std::future::pending::<()>().await;
         };
         let sent = tokio::select! {
-            sent = send_over(near, TERMS, start(), |_| chunks(0)) => sent,
+            sent = send_over(local, CONFIG, start(), |_| chunks(0)) => sent,
             () = install => unreachable!("receiver never returns"),
         };
         assert_eq!(sent, Ok(SnapshotReply { vote: VOTE }));
@@ -250,29 +254,31 @@ mod tests {
 
     /// The receiver reports its resume point; an older release only sends a keepalive.
     #[tokio::test(start_paused = true)]
-    async fn only_what_the_receiver_lacks_is_sent() {
-        let held = SnapshotHeld { checksum: 7, last_key: Bytes::from_static(b"k") };
-        let answers = [Message::Snapshot(SnapshotPart::Held(held.clone())), Message::Pong];
-        for (answer, expected) in answers.iter().zip([held, SnapshotHeld::default()]) {
-            let (near, mut far) = wires();
-            let (name, start) = (9, start().1);
-            let mut told = None;
-            let sending = send_over(near, TERMS, (name, start), |held| {
-                told = Some(held);
+    async fn resumes_from_receiver_position() {
+        let resume = SnapshotProgress { checksum: 7, last_key: Bytes::from_static(b"k") };
+        let responses = [Message::Snapshot(SnapshotPart::Progress(resume.clone())), Message::Pong];
+        for (response, expected) in responses.iter().zip([resume, SnapshotProgress::default()]) {
+            let (local, mut remote) = wire_pair();
+            let (snapshot_id, start) = (9, start().1);
+            let mut reported = None;
+            let sending = send_over(local, CONFIG, (snapshot_id, start), |resume| {
+                reported = Some(resume);
                 chunks(0)
             });
             let receiving = async {
-                let (id, first) = far.reader.next().await.unwrap();
+                let (id, first) = remote.reader.next().await.unwrap();
                 assert!(matches!(first, Message::Snapshot(SnapshotPart::Start(_))));
-                assert_eq!(id, name);
-                far.writer.put(0, answer);
-                far.writer.put(0, &Message::Reply(Reply::Snapshot(SnapshotReply { vote: VOTE })));
-                far.writer.drain().await.unwrap();
-                far
+                assert_eq!(id, snapshot_id);
+                remote.writer.put(0, response);
+                remote
+                    .writer
+                    .put(0, &Message::Reply(Reply::Snapshot(SnapshotReply { vote: VOTE })));
+                remote.writer.drain().await.unwrap();
+                remote
             };
-            let (sent, _far) = tokio::join!(sending, receiving);
+            let (sent, _remote) = tokio::join!(sending, receiving);
             assert_eq!(sent, Ok(SnapshotReply { vote: VOTE }));
-            assert_eq!(told, Some(expected));
+            assert_eq!(reported, Some(expected));
         }
     }
 }

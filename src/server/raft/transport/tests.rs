@@ -15,12 +15,12 @@ use std::{
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::BoxStream};
 use tokio::sync::Semaphore;
 
-use super::{error::RefusedAt, *};
+use super::{error::HandshakeError, *};
 use crate::raft::{
     frame::PAYLOAD_BYTES_MAX,
     message::{
-        AppendReply, AppendRequest, ConfirmReply, ConfirmRequest, Failed, TransferReply,
-        TransferRequest, VacancyReply, VacancyRequest, VoteReply, VoteRequest,
+        AppendReply, AppendRequest, ConfirmReply, ConfirmRequest, LeaderLostReply,
+        LeaderLostRequest, RemoteError, TransferReply, TransferRequest, VoteReply, VoteRequest,
     },
 };
 use base::{
@@ -33,7 +33,7 @@ use base::{
 const CLUSTER: ClusterId = ClusterId(0xc);
 const DEAD_AFTER: Duration = Duration::from_millis(300);
 /// Generous timeout for operations that are expected to complete.
-const LONG: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 const VOTE: Vote = Vote { term: 1, node: 1, committed: true };
 
@@ -58,17 +58,17 @@ struct TestGate {
     refusals: Mutex<Vec<(MemberId, Refusal)>>,
 }
 
-impl Gate for TestGate {
+impl PeerFilter for TestGate {
     fn admit(&self, member: MemberId, incarnation: u64) -> Result<(), Refusal> {
         match (member.0, incarnation) {
             _ if self.removed.lock().unwrap().contains(&member) => Err(Refusal::RemovedMember),
             (100.., _) => Err(Refusal::UnknownMember),
-            (id, incarnation) if incarnation != id * 10 => Err(Refusal::IncarnationDiffers),
+            (id, incarnation) if incarnation != id * 10 => Err(Refusal::WrongIncarnation),
             _ => Ok(()),
         }
     }
 
-    fn refused(&self, by: MemberId, refusal: &Refusal) {
+    fn on_refused(&self, by: MemberId, refusal: &Refusal) {
         self.refusals.lock().unwrap().push((by, refusal.clone()));
     }
 }
@@ -90,25 +90,28 @@ const FAIL_AT: u64 = 1_000_002;
 const END_AT: u64 = 1_000_003;
 
 impl TestHandler {
-    async fn answer(&self, request: &AppendRequest) -> Option<Result<AppendReply, Failed>> {
+    async fn handle_append(
+        &self,
+        request: &AppendRequest,
+    ) -> Option<Result<AppendReply, RemoteError>> {
         let entry = &request.entries[0];
         self.appends_seen.fetch_add(1, Ordering::SeqCst);
         self.bytes_seen.fetch_add(entry.payload.len() as u64, Ordering::SeqCst);
         self.append_permits.acquire().await.unwrap().forget();
         match entry.id.index {
             CONFLICT_AT => Some(Ok(AppendReply::Conflict(entry.id))),
-            FAIL_AT => Some(Err(Failed("as you wish".to_owned()))),
+            FAIL_AT => Some(Err(RemoteError("as you wish".to_owned()))),
             END_AT => None,
             _ => Some(Ok(AppendReply::Accepted(Some(entry.id)))),
         }
     }
 }
 
-async fn answer_call(from: MemberId, request: Bytes) -> Result<Bytes, Failed> {
+async fn handle_call(from: MemberId, request: Bytes) -> Result<Bytes, RemoteError> {
     match &request[..] {
         b"who" => Ok(Bytes::from(from.to_string())),
         b"hang" => std::future::pending().await,
-        b"fail" => Err(Failed("as you wish".to_owned())),
+        b"fail" => Err(RemoteError("as you wish".to_owned())),
         b"slow" => {
             tokio::time::sleep(3 * DEAD_AFTER).await;
             Ok(request)
@@ -119,7 +122,11 @@ async fn answer_call(from: MemberId, request: Bytes) -> Result<Bytes, Failed> {
 }
 
 impl Handler for TestHandler {
-    fn answer(&self, from: MemberId, request: Request) -> BoxFuture<'_, Result<Reply, Failed>> {
+    fn handle(
+        &self,
+        from: MemberId,
+        request: Request,
+    ) -> BoxFuture<'_, Result<Reply, RemoteError>> {
         async move {
             Ok(match request {
                 Request::Vote(request) => {
@@ -130,15 +137,15 @@ impl Handler for TestHandler {
                 Request::Append(request) => Reply::Append(AppendReply::Accepted(request.commit)),
                 Request::Transfer(request) => Reply::Transfer(match request.last {
                     Some(_) => TransferReply::Accepted,
-                    None => TransferReply::Refused("no log".to_owned()),
+                    None => TransferReply::Rejected("no log".to_owned()),
                 }),
-                Request::Vacancy(VacancyRequest { vote }) => {
-                    Reply::Vacancy(VacancyReply { vacant: vote.committed, last: None })
+                Request::LeaderLost(LeaderLostRequest { vote }) => {
+                    Reply::LeaderLost(LeaderLostReply { lost: vote.committed, last: None })
                 }
                 Request::Confirm(ConfirmRequest { vote }) => {
-                    Reply::Confirm(ConfirmReply { held: vote.committed })
+                    Reply::Confirm(ConfirmReply { confirmed: vote.committed })
                 }
-                Request::Call(call) => Reply::Call(answer_call(from, call).await?),
+                Request::Call(call) => Reply::Call(handle_call(from, call).await?),
             })
         }
         .boxed()
@@ -148,32 +155,30 @@ impl Handler for TestHandler {
         &self,
         _: MemberId,
         requests: AppendRequests,
-    ) -> BoxStream<'_, Result<AppendReply, Failed>> {
-        let answers = requests.then(move |request| async move { self.answer(&request).await });
-        answers
-            .take_while(|answer| std::future::ready(answer.is_some()))
-            .map(Option::unwrap)
-            .boxed()
+    ) -> BoxStream<'_, Result<AppendReply, RemoteError>> {
+        let replies =
+            requests.then(move |request| async move { self.handle_append(&request).await });
+        replies.take_while(|reply| std::future::ready(reply.is_some())).map(Option::unwrap).boxed()
     }
 
     fn snapshot(
         &self,
         _: MemberId,
-        arriving: Arriving,
-    ) -> BoxFuture<'_, Result<SnapshotReply, Failed>> {
+        incoming: IncomingSnapshot,
+    ) -> BoxFuture<'_, Result<SnapshotReply, RemoteError>> {
         async move {
-            let Arriving { start, held, mut chunks, .. } = arriving;
-            held.send(SnapshotHeld::default()).unwrap();
+            let IncomingSnapshot { start, progress: resume, mut chunks, .. } = incoming;
+            resume.send(SnapshotProgress::default()).unwrap();
             let mut received = Vec::new();
             if start.meta == "unwanted" {
-                return Err(Failed("unwanted".to_owned()));
+                return Err(RemoteError("unwanted".to_owned()));
             }
             while let Some(chunk) = chunks.next().await {
                 match chunk {
                     Ok(chunk) => received.extend_from_slice(&chunk),
                     Err(error) => {
                         self.snapshots.send(Err(error)).await.unwrap();
-                        return Err(Failed("incomplete".to_owned()));
+                        return Err(RemoteError("incomplete".to_owned()));
                     }
                 }
             }
@@ -214,8 +219,8 @@ impl Node {
             identity: Identity { cluster: CLUSTER, member: id, incarnation, group: 0 },
             network: Arc::new(Sockets),
             tls,
-            gate: Arc::clone(&gate) as Arc<dyn Gate>,
-            dead_after: DEAD_AFTER,
+            gate: Arc::clone(&gate) as Arc<dyn PeerFilter>,
+            idle_timeout: DEAD_AFTER,
             payload_bytes_max: PAYLOAD_BYTES_MAX,
             formats: Formats::default(),
             seed: 1,
@@ -227,19 +232,19 @@ impl Node {
             bytes_seen: AtomicU64::new(0),
             snapshots: sender,
         });
-        let bound = peers.bind(&url.parse().unwrap()).await.unwrap();
-        let url = bound.url.clone();
-        peers.serve(bound, Arc::clone(&handler) as Arc<dyn Handler>);
+        let listener = peers.bind(&url.parse().unwrap()).await.unwrap();
+        let url = listener.url.clone();
+        peers.serve(listener, Arc::clone(&handler) as Arc<dyn Handler>);
         Node { id, peers, url, gate, handler, snapshots }
     }
 
-    fn meet(&self, other: &Node) {
+    fn add_peer(&self, other: &Node) {
         self.peers.set_addresses(other.id, vec![other.url.clone()]);
     }
 
     /// Returns the error that a dialer of this node gets when either side rejects the handshake.
-    fn refused(&self, refusal: Refusal) -> RefusedAt {
-        RefusedAt { refusal, url: self.url.clone() }
+    fn rejection(&self, refusal: Refusal) -> HandshakeError {
+        HandshakeError { refusal, url: self.url.clone() }
     }
 
     /// Sends a call and asserts that it is echoed.
@@ -248,7 +253,7 @@ impl Node {
         let caller = std::panic::Location::caller();
         let (peers, to) = (self.peers.clone(), to.id);
         async move {
-            let reply = peers.call(to, Bytes::from_static(b"echo"), LONG).await;
+            let reply = peers.call(to, Bytes::from_static(b"echo"), TIMEOUT).await;
             assert_eq!(reply, Ok(Bytes::from_static(b"echo")), "called at {caller}");
         }
     }
@@ -257,7 +262,7 @@ impl Node {
 /// Starts two members. Only the first knows the other's address.
 async fn pair() -> (Node, Node) {
     let (one, two) = (Node::start(1).await, Node::start(2).await);
-    one.meet(&two);
+    one.add_peer(&two);
     (one, two)
 }
 
@@ -266,11 +271,11 @@ async fn pair() -> (Node, Node) {
 fn eventually(mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
     let caller = std::panic::Location::caller();
     async move {
-        let waited = timeout(LONG, async {
+        let wait = timeout(TIMEOUT, async {
             while !condition() {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         });
-        waited.await.unwrap_or_else(|_| panic!("timed out waiting at {caller}"));
+        wait.await.unwrap_or_else(|_| panic!("timed out waiting at {caller}"));
     }
 }

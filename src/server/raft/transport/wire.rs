@@ -14,31 +14,31 @@ use crate::raft::{
     frame::{self, Decoder},
     message::{self, Message},
 };
-use base::{network::Stream, telemetry::PeerMeter};
+use base::{network::Stream, telemetry::PeerMetrics};
 
 /// Bytes to coalesce into one write. Larger writes are no cheaper, and later messages cannot
 /// overtake buffered ones.
-const GATHERED_BYTES: usize = 256 << 10;
+const WRITE_BATCH_BYTES: usize = 256 << 10;
 
 /// A write buffer that has grown beyond this size is freed once drained.
-const KEPT_BYTES_MAX: usize = 1 << 20;
+const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 /// Configuration shared by all peer connections of a member.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
+pub(super) struct ConnectionConfig {
     pub(super) group: u32,
     pub(super) payload_bytes_max: usize,
     /// Approximate idle time after which a connection is considered dead.
     pub(super) dead_after: Duration,
 }
 
-pub(super) fn quarter(whole: Duration) -> Duration {
-    (whole / 4).max(Duration::from_millis(1))
+pub(super) fn quarter(period: Duration) -> Duration {
+    (period / 4).max(Duration::from_millis(1))
 }
 
 /// Returns a ticker that fires 4 times per `period`. A late tick delays the following ones.
-pub(super) fn quarters(whole: Duration) -> Interval {
-    let mut ticks = interval(quarter(whole));
+pub(super) fn quarter_ticker(period: Duration) -> Interval {
+    let mut ticks = interval(quarter(period));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }
@@ -55,13 +55,13 @@ pub(super) enum Error {
     #[error("{0}")]
     Message(#[from] message::Error),
     #[error("message for unknown Raft group {0}")]
-    Group(u32),
+    UnknownGroup(u32),
     #[error("unexpected message kind {0} on this lane")]
-    Misplaced(u8),
+    Unexpected(u8),
     #[error("request window exceeded")]
-    Window,
+    WindowExceeded,
     #[error("peer is unresponsive")]
-    Silent,
+    IdleTimeout,
 }
 
 pub(super) struct Wire {
@@ -71,18 +71,18 @@ pub(super) struct Wire {
 
 impl Wire {
     /// Wraps `stream`. `received` holds any bytes already read from it.
-    pub(super) fn new(stream: Stream, received: BytesMut, terms: Terms) -> Wire {
+    pub(super) fn new(stream: Stream, received: BytesMut, config: ConnectionConfig) -> Wire {
         let (read, write) = tokio::io::split(stream);
-        let decoder = Decoder::new(received, terms.payload_bytes_max);
+        let decoder = Decoder::new(received, config.payload_bytes_max);
         Wire {
-            reader: Reader { read, decoder, group: terms.group, bytes: Counter::default() },
+            reader: Reader { read, decoder, group: config.group, bytes: Counter::default() },
             writer: Writer {
                 write,
                 out: BytesMut::new(),
-                group: terms.group,
+                group: config.group,
                 unflushed: false,
-                held_up: false,
-                advanced: false,
+                blocked: false,
+                progressed: false,
                 format: FORMAT_OLDEST,
                 bytes: Counter::default(),
             },
@@ -90,13 +90,13 @@ impl Wire {
     }
 
     /// Sets the format that the peer announced in the handshake.
-    pub(super) fn speaking(mut self, format: u16) -> Wire {
+    pub(super) fn with_format(mut self, format: u16) -> Wire {
         self.writer.format = format;
         self
     }
 
     /// Attributes further traffic to the metrics of `peer`.
-    pub(super) fn metered(mut self, peer: &PeerMeter) -> Wire {
+    pub(super) fn with_metrics(mut self, peer: &PeerMetrics) -> Wire {
         self.reader.bytes = peer.received_bytes.clone();
         self.writer.bytes = peer.sent_bytes.clone();
         self
@@ -116,7 +116,7 @@ impl Reader {
         loop {
             if let Some(frame) = self.decoder.decode()? {
                 if frame.group != self.group {
-                    return Err(Error::Group(frame.group));
+                    return Err(Error::UnknownGroup(frame.group));
                 }
                 return Ok((frame.id, Message::decode(frame.kind, frame.payload)?));
             }
@@ -136,8 +136,8 @@ pub(super) struct Writer {
     /// Written bytes may still be buffered in the stream, as with TLS.
     unflushed: bool,
     /// The last write was partial.
-    held_up: bool,
-    advanced: bool,
+    blocked: bool,
+    progressed: bool,
     /// The format that the peer is known to support.
     format: u16,
     bytes: Counter,
@@ -145,7 +145,7 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Returns whether the peer accepts trace contexts.
-    pub(super) fn takes_traces(&self) -> bool {
+    pub(super) fn supports_traces(&self) -> bool {
         self.format >= FORMAT_TRACED
     }
 
@@ -155,8 +155,8 @@ impl Writer {
     }
 
     /// Returns `false` once the buffer should be drained before adding more messages.
-    pub(super) fn has_room(&self) -> bool {
-        self.out.len() < GATHERED_BYTES
+    pub(super) fn has_capacity(&self) -> bool {
+        self.out.len() < WRITE_BATCH_BYTES
     }
 
     pub(super) fn has_output(&self) -> bool {
@@ -172,14 +172,14 @@ impl Writer {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 written => drop(self.bytes.inc_by(written as u64)),
             }
-            self.advanced |= self.held_up;
-            self.held_up = !self.out.is_empty();
+            self.progressed |= self.blocked;
+            self.blocked = !self.out.is_empty();
         }
         if self.unflushed {
             self.write.flush().await?;
             self.unflushed = false;
         }
-        if self.out.capacity() > KEPT_BYTES_MAX {
+        if self.out.capacity() > RETAINED_BYTES_MAX {
             self.out = BytesMut::new();
         }
         Ok(())
@@ -187,8 +187,8 @@ impl Writer {
 
     /// Returns whether the peer has consumed data since the last call. That is inferred when a
     /// partial write, which means the socket buffers were full, is followed by a successful one.
-    pub(super) fn take_advanced(&mut self) -> bool {
-        std::mem::take(&mut self.advanced)
+    pub(super) fn take_progress(&mut self) -> bool {
+        std::mem::take(&mut self.progressed)
     }
 
     /// Drains the buffer and shuts down the write half.

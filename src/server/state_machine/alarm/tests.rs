@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{
-    state_machine::{Applied, Entry, Payload, StateMachine, View},
-    storage::{Place, Storage},
+    state_machine::{ApplyResult, Entry, Payload, StateMachine, View},
+    storage::{Location, Storage},
 };
 use base::{
     proto::{
@@ -24,11 +24,11 @@ struct Machine {
 
 impl Machine {
     fn new() -> Machine {
-        let storage = Storage::open(Place::Memory).unwrap();
+        let storage = Storage::open(Location::Memory).unwrap();
         Machine { machine: StateMachine::open(storage.clone()).unwrap(), storage, index: 0 }
     }
 
-    fn apply(&mut self, operation: Operation) -> Applied {
+    fn apply(&mut self, operation: Operation) -> ApplyResult {
         self.index += 1;
         let id = LogId { term: 1, node: 1, index: self.index };
         let command = Command { operation: Some(operation), ..Command::default() };
@@ -48,11 +48,11 @@ impl Machine {
     #[track_caller]
     fn check(&mut self, operations: &[Operation], expected: Option<Rejection>) {
         for operation in operations {
-            let refused = match self.apply(operation.clone()).reply {
-                Err(refused @ (Rejection::NoSpace | Rejection::Corrupt)) => Some(refused),
+            let rejection = match self.apply(operation.clone()).reply {
+                Err(rejection @ (Rejection::NoSpace | Rejection::Corrupt)) => Some(rejection),
                 Ok(_) | Err(_) => None,
             };
-            assert_eq!(refused, expected, "{operation:?}");
+            assert_eq!(rejection, expected, "{operation:?}");
         }
     }
 }
@@ -95,7 +95,7 @@ fn kubernetes_compaction() -> TxnRequest {
     TxnRequest { compare: vec![compare], ..txn(vec![put], vec![get("compact_rev_key")]) }
 }
 
-fn grows() -> Vec<Operation> {
+fn growing_ops() -> Vec<Operation> {
     let put_a = || Request::RequestPut(put("a", "1"));
     let nested = Request::RequestTxn(txn(vec![put_a()], Vec::new()));
     vec![
@@ -107,7 +107,7 @@ fn grows() -> Vec<Operation> {
     ]
 }
 
-fn shrinks() -> Vec<Operation> {
+fn shrinking_ops() -> Vec<Operation> {
     vec![
         Operation::DeleteRange(delete("a")),
         Operation::Txn(txn(vec![Request::RequestDeleteRange(delete("a"))], vec![get("a")])),
@@ -121,30 +121,30 @@ const NO_SPACE: i32 = AlarmType::Nospace as i32;
 const CORRUPT: i32 = AlarmType::Corrupt as i32;
 
 #[test]
-fn without_space_what_grows_is_refused_and_what_shrinks_is_not() {
+fn nospace_rejects_only_growing_ops() {
     let mut machine = Machine::new();
-    machine.check(&grows(), None);
+    machine.check(&growing_ops(), None);
     machine.alarm(AlarmAction::Activate, 3, NO_SPACE);
-    machine.check(&grows(), Some(Rejection::NoSpace));
-    machine.check(&shrinks(), None);
+    machine.check(&growing_ops(), Some(Rejection::NoSpace));
+    machine.check(&shrinking_ops(), None);
     machine.alarm(AlarmAction::Deactivate, 3, NO_SPACE);
-    machine.check(&grows(), None);
+    machine.check(&growing_ops(), None);
 }
 
 #[test]
-fn a_corrupt_store_is_not_changed_any_more_but_its_members_may_be() {
+fn corrupt_rejects_writes_but_not_membership_changes() {
     let mut machine = Machine::new();
     machine.alarm(AlarmAction::Activate, 3, NO_SPACE);
     machine.alarm(AlarmAction::Activate, 0, CORRUPT);
-    machine.check(&grows(), Some(Rejection::Corrupt));
-    machine.check(&shrinks(), Some(Rejection::Corrupt));
+    machine.check(&growing_ops(), Some(Rejection::Corrupt));
+    machine.check(&shrinking_ops(), Some(Rejection::Corrupt));
     machine.check(&[Operation::MemberPublish(MemberPublish::default())], None);
     machine.alarm(AlarmAction::Deactivate, 0, CORRUPT);
-    machine.check(&grows(), Some(Rejection::NoSpace));
+    machine.check(&growing_ops(), Some(Rejection::NoSpace));
 }
 
 #[test]
-fn only_the_very_compaction_of_kubernetes_passes_without_space() {
+fn nospace_exempts_only_exact_kubernetes_compaction() {
     #[track_caller]
     fn check(change: impl FnOnce(&mut TxnRequest), takes_space: bool) {
         let mut txn = kubernetes_compaction();
@@ -172,7 +172,7 @@ fn only_the_very_compaction_of_kubernetes_passes_without_space() {
 }
 
 #[test]
-fn alarms_are_listed_by_kind_and_answered_as_etcd_answers_them() {
+fn alarm_responses_match_etcd() {
     use AlarmAction::{Activate, Deactivate, Get};
     let mut machine = Machine::new();
     assert_eq!(machine.alarm(Activate, 5, NO_SPACE), [(5, NO_SPACE)]);
@@ -191,7 +191,7 @@ fn alarms_are_listed_by_kind_and_answered_as_etcd_answers_them() {
 }
 
 #[test]
-fn alarms_are_told_when_they_change_and_are_still_there_after_a_restart() {
+fn alarm_changes_are_reported_and_persisted() {
     let mut machine = Machine::new();
     let activate = || {
         let action = AlarmAction::Activate as i32;
@@ -200,5 +200,5 @@ fn alarms_are_told_when_they_change_and_are_still_there_after_a_restart() {
     assert!(machine.apply(activate()).alarms_changed);
     assert!(!machine.apply(activate()).alarms_changed);
     machine.machine = StateMachine::open(machine.storage.clone()).unwrap();
-    machine.check(&grows(), Some(Rejection::NoSpace));
+    machine.check(&growing_ops(), Some(Rejection::NoSpace));
 }

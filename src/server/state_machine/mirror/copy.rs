@@ -6,15 +6,15 @@
 
 use prost::Message;
 
-use super::{check_alarms, users};
+use super::{apply_users, check_alarms};
 use crate::{
     lease,
-    migration::{self, Rejection as Refused},
+    migration::{self, Rejection as StandbyError},
     mvcc::{
         self, Head,
-        transfer::{self, Stored},
+        transfer::{self, RawVersion},
     },
-    state_machine::{Failure, Rejection, Reply, apply::Effects, command::State},
+    state_machine::{ApplyError, Rejection, Reply, apply::Effects, command::State},
     storage::{Batch, Storage},
 };
 use base::{
@@ -25,7 +25,7 @@ use base::{
     types::{LeaseId, Revision, SubRevision},
 };
 
-pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, Failure> {
+pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, ApplyError> {
     let State { batch, head, alarms, standby, .. } = state;
     check_alarms(alarms)?;
     let mut copy = standby.copy.unwrap_or_default();
@@ -34,19 +34,19 @@ pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, Fai
         number => (part.attempt, number) == (copy.attempt, copy.parts),
     };
     if !is_next || part.rows.iter().any(|row| row.main <= head.revision.get()) {
-        return Err(Refused::OutOfTurn.into());
+        return Err(StandbyError::OutOfOrder.into());
     }
-    let rows: Option<Vec<_>> = part.rows.iter().map(read).collect();
-    for (stored, kv) in rows.ok_or(Rejection::Malformed("invalid snapshot row"))? {
-        let before = mvcc::live(batch, &kv.key, stored.at.main)?;
+    let rows: Option<Vec<_>> = part.rows.iter().map(decode_row).collect();
+    for (raw, kv) in rows.ok_or(Rejection::Malformed("invalid snapshot row"))? {
+        let before = mvcc::live(batch, &kv.key, raw.rev.main)?;
         if let Some(lease) = before.and_then(|before| before.lease) {
             lease::table::detach(batch, lease, &kv.key);
         }
         if let Some(lease) = LeaseId::from_wire(kv.lease) {
             lease::table::attach(batch, lease, &kv.key);
         }
-        transfer::put_decoded(batch, stored, &kv);
-        copy.newest = copy.newest.max(stored.at.main.get());
+        transfer::put_decoded(batch, raw, &kv);
+        copy.newest = copy.newest.max(raw.rev.main.get());
     }
     (copy.attempt, copy.parts) = (part.attempt, part.number + 1);
     (copy.complete, copy.floor) = (copy.complete.max(part.complete), copy.floor.max(part.floor));
@@ -55,35 +55,39 @@ pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, Fai
     Ok(Effects::done())
 }
 
-fn read(row: &CopiedRow) -> Option<(Stored<'_>, KeyValue)> {
-    let at = SubRevision { main: Revision::from_wire(row.main)?, sub: row.sub };
+fn decode_row(row: &CopiedRow) -> Option<(RawVersion<'_>, KeyValue)> {
+    let rev = SubRevision { main: Revision::from_wire(row.main)?, sub: row.sub };
     let kv = KeyValue::decode(row.message.clone()).ok()?;
-    Some((Stored { at, tombstone: row.tombstone, message: &row.message }, kv))
+    Some((RawVersion { rev, tombstone: row.tombstone, message: &row.message }, kv))
 }
 
-pub(super) fn end(end: &CopyEnd, state: State<'_, '_>) -> Result<Effects, Failure> {
+pub(super) fn end(end: &CopyEnd, state: State<'_, '_>) -> Result<Effects, ApplyError> {
     let State { batch, head, rules, standby, index, .. } = state;
     let copy = standby.copy.filter(|copy| (copy.attempt, copy.parts) == (end.attempt, end.parts));
-    let copy = copy.ok_or(Refused::OutOfTurn)?;
+    let copy = copy.ok_or(StandbyError::OutOfOrder)?;
     let revision = Revision::from_wire(end.revision)
         .filter(|revision| *revision >= head.revision)
         .filter(|revision| revision.get() >= copy.newest.max(copy.floor))
-        .ok_or(Refused::OutOfTurn)?;
-    let all = end.users.as_ref().ok_or(Rejection::Malformed("copy has no users"))?;
-    *head = Head { revision, floor: head.floor.max(Revision::from_wire(copy.floor)) };
+        .ok_or(StandbyError::OutOfOrder)?;
+    let auth = end.users.as_ref().ok_or(Rejection::Malformed("copy has no users"))?;
+    *head = Head { revision, compact_rev: head.compact_rev.max(Revision::from_wire(copy.floor)) };
     head.put(batch);
-    batch.forget_counts(revision);
+    batch.reset_counts(revision);
     standby.copy = None;
     if standby.stage() == Stage::Copying {
         (standby.stage, standby.version) = (Stage::Following.into(), index);
     }
     migration::put_standby(batch, standby);
-    Ok(Effects { reply: Reply::Copied, connections_changed: true, ..users(all, batch, rules)? })
+    Ok(Effects {
+        reply: Reply::Copied,
+        connections_changed: true,
+        ..apply_users(auth, batch, rules)?
+    })
 }
 
 /// Deletes up to `rows` rows of an unfinished copy, and restores their lease attachments as of the
 /// head. Clears the copy state once no rows remain.
-pub(super) fn discard(rows: u32, state: State<'_, '_>) -> Result<Effects, Failure> {
+pub(super) fn discard(rows: u32, state: State<'_, '_>) -> Result<Effects, ApplyError> {
     discard_rows(rows, state.batch, *state.head, state.standby)?;
     Ok(Effects::done())
 }

@@ -8,8 +8,8 @@ use prost::Message;
 use super::{Machine, operations, put, range};
 use crate::{
     auth::{Change, Rejection, table},
-    state_machine::{self, Applied, Entry, InForce, Payload, Reply, StateMachine, View},
-    storage::{Place, Storage},
+    state_machine::{self, ApplyResult, AuthCache, Entry, Payload, Reply, StateMachine, View},
+    storage::{Location, Storage},
 };
 use base::{
     proto::{
@@ -98,12 +98,12 @@ fn denied<T>(rejection: Rejection) -> Result<T, state_machine::Rejection> {
 
 impl Machine {
     /// Applies a command as `user`, at the current auth revision.
-    fn apply_as(&mut self, user: &str, operation: Operation) -> Applied {
+    fn apply_as(&mut self, user: &str, operation: Operation) -> ApplyResult {
         let auth_revision = self.view().auth().unwrap().revision;
         self.apply_at(user, auth_revision, operation)
     }
 
-    fn apply_at(&mut self, user: &str, auth_revision: u64, operation: Operation) -> Applied {
+    fn apply_at(&mut self, user: &str, auth_revision: u64, operation: Operation) -> ApplyResult {
         let user = user.to_owned();
         let operation = Some(operation);
         let command = Command { user, auth_revision, operation, ..Command::default() };
@@ -111,7 +111,7 @@ impl Machine {
     }
 
     #[track_caller]
-    fn all(&mut self, operations: impl IntoIterator<Item = Operation>) {
+    fn apply_all(&mut self, operations: impl IntoIterator<Item = Operation>) {
         for operation in operations {
             let text = format!("{operation:?}");
             assert!(self.apply_as("root", operation).reply.is_ok(), "{text}");
@@ -119,7 +119,7 @@ impl Machine {
     }
 
     #[track_caller]
-    fn check_refused(&mut self, operation: Operation, expected: Rejection) {
+    fn check_rejected(&mut self, operation: Operation, expected: Rejection) {
         let before = self.view().auth().unwrap();
         assert_eq!(self.apply_as("root", operation).reply, denied(expected));
         assert_eq!(self.view().auth().unwrap(), before);
@@ -136,16 +136,16 @@ impl Machine {
         }
     }
 
-    fn revision(&self) -> u64 {
+    fn auth_revision(&self) -> u64 {
         self.view().auth().unwrap().revision
     }
 }
 
 /// Returns a store with auth enabled, root, and a user `u` with read-write access to `[a, c)`, read
 /// access to `c` and write access to `w`.
-fn guarded() -> Machine {
+fn with_auth() -> Machine {
     let mut machine = Machine::new();
-    machine.all([
+    machine.apply_all([
         add_user("root"),
         grant_role("root", "root"),
         add_user("u"),
@@ -160,10 +160,10 @@ fn guarded() -> Machine {
 }
 
 #[test]
-fn each_change_makes_an_auth_revision_and_nothing_else_does() {
+fn only_auth_changes_bump_auth_revision() {
     let mut machine = Machine::new();
-    assert_eq!(machine.revision(), 1);
-    for (operation, makes_one) in [
+    assert_eq!(machine.auth_revision(), 1);
+    for (operation, bumps) in [
         (add_user("root"), true),
         (grant_role("root", "root"), true),
         (grant_role("root", "root"), false),
@@ -183,57 +183,57 @@ fn each_change_makes_an_auth_revision_and_nothing_else_does() {
         (disable(), false),
         (Operation::Put(put("a", "1", 0)), false),
     ] {
-        let (before, text) = (machine.revision(), format!("{operation:?}"));
-        machine.all([operation]);
-        assert_eq!(machine.revision() - before, u64::from(makes_one), "{text}");
+        let (before, text) = (machine.auth_revision(), format!("{operation:?}"));
+        machine.apply_all([operation]);
+        assert_eq!(machine.auth_revision() - before, u64::from(bumps), "{text}");
     }
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_and_changes_nothing() {
+fn rejects_invalid_auth_commands() {
     let mut machine = Machine::new();
-    machine.check_refused(enable(), Rejection::RootUserNotFound);
-    machine.all([add_user("root"), add_user("u"), add_role("r")]);
-    machine.check_refused(enable(), Rejection::RootRoleNotGranted);
-    machine.check_refused(authenticate("root", machine.revision()), Rejection::NotEnabled);
-    machine.check_refused(add_user(""), Rejection::UserEmpty);
-    machine.check_refused(add_user("u"), Rejection::UserExists);
-    machine.check_refused(delete_user("z"), Rejection::UserNotFound);
-    machine.check_refused(change_password("z", ""), Rejection::UserNotFound);
-    machine.check_refused(change_password("u", "no base64"), Rejection::NoPasswordUser);
-    machine.check_refused(grant_role("z", "r"), Rejection::UserNotFound);
-    machine.check_refused(grant_role("u", "z"), Rejection::RoleNotFound);
-    machine.check_refused(revoke_role("z", "r"), Rejection::UserNotFound);
-    machine.check_refused(revoke_role("u", "r"), Rejection::RoleNotGranted);
-    machine.check_refused(add_role(""), Rejection::RoleEmpty);
-    machine.check_refused(add_role("r"), Rejection::RoleExists);
-    machine.check_refused(delete_role("z"), Rejection::RoleNotFound);
-    let nothing = AuthRoleGrantPermissionRequest { name: "r".to_owned(), perm: None };
-    machine.check_refused(Operation::RoleGrantPermission(nothing), Rejection::PermissionNotGiven);
+    machine.check_rejected(enable(), Rejection::RootUserNotFound);
+    machine.apply_all([add_user("root"), add_user("u"), add_role("r")]);
+    machine.check_rejected(enable(), Rejection::RootRoleNotGranted);
+    machine.check_rejected(authenticate("root", machine.auth_revision()), Rejection::NotEnabled);
+    machine.check_rejected(add_user(""), Rejection::UserEmpty);
+    machine.check_rejected(add_user("u"), Rejection::UserExists);
+    machine.check_rejected(delete_user("z"), Rejection::UserNotFound);
+    machine.check_rejected(change_password("z", ""), Rejection::UserNotFound);
+    machine.check_rejected(change_password("u", "no base64"), Rejection::NoPasswordUser);
+    machine.check_rejected(grant_role("z", "r"), Rejection::UserNotFound);
+    machine.check_rejected(grant_role("u", "z"), Rejection::RoleNotFound);
+    machine.check_rejected(revoke_role("z", "r"), Rejection::UserNotFound);
+    machine.check_rejected(revoke_role("u", "r"), Rejection::RoleNotGranted);
+    machine.check_rejected(add_role(""), Rejection::RoleEmpty);
+    machine.check_rejected(add_role("r"), Rejection::RoleExists);
+    machine.check_rejected(delete_role("z"), Rejection::RoleNotFound);
+    let empty = AuthRoleGrantPermissionRequest { name: "r".to_owned(), perm: None };
+    machine.check_rejected(Operation::RoleGrantPermission(empty), Rejection::PermissionNotGiven);
     for (key, range_end) in [("", ""), ("", "b"), ("b", "a"), ("b", "b")] {
         let permission = permit("r", Type::Read, key, range_end);
-        machine.check_refused(permission, Rejection::InvalidManagement);
+        machine.check_rejected(permission, Rejection::InvalidManagement);
     }
-    machine.check_refused(permit("z", Type::Read, "a", ""), Rejection::RoleNotFound);
-    machine.check_refused(revoke_permission("z", "a", ""), Rejection::RoleNotFound);
-    machine.check_refused(revoke_permission("r", "a", ""), Rejection::PermissionNotGranted);
+    machine.check_rejected(permit("z", Type::Read, "a", ""), Rejection::RoleNotFound);
+    machine.check_rejected(revoke_permission("z", "a", ""), Rejection::RoleNotFound);
+    machine.check_rejected(revoke_permission("r", "a", ""), Rejection::PermissionNotGranted);
 }
 
 #[test]
 fn root_cannot_be_locked_out() {
-    let mut machine = guarded();
-    machine.all([add_role("root")]);
-    machine.check_refused(delete_user("root"), Rejection::InvalidManagement);
-    machine.check_refused(delete_role("root"), Rejection::InvalidManagement);
-    machine.check_refused(revoke_role("root", "root"), Rejection::InvalidManagement);
-    machine.all([disable(), delete_role("root"), delete_user("root")]);
+    let mut machine = with_auth();
+    machine.apply_all([add_role("root")]);
+    machine.check_rejected(delete_user("root"), Rejection::InvalidManagement);
+    machine.check_rejected(delete_role("root"), Rejection::InvalidManagement);
+    machine.check_rejected(revoke_role("root", "root"), Rejection::InvalidManagement);
+    machine.apply_all([disable(), delete_role("root"), delete_user("root")]);
 }
 
 /// Rows must be byte-identical to those in etcd's buckets.
 #[test]
-fn tables_hold_etcds_own_messages() {
-    let mut machine = guarded();
-    machine.all([Operation::UserAdd(AuthUserAddRequest {
+fn rows_use_etcd_encoding() {
+    let mut machine = with_auth();
+    machine.apply_all([Operation::UserAdd(AuthUserAddRequest {
         name: "n".to_owned(),
         options: Some(UserAddOptions { no_password: true }),
         hashed_password: "c2VjcmV0".to_owned(),
@@ -254,34 +254,39 @@ fn tables_hold_etcds_own_messages() {
 }
 
 #[test]
-fn a_role_is_taken_from_its_users_when_it_goes() {
-    let mut machine = guarded();
-    machine.all([add_role("b"), grant_role("u", "b"), grant_role("u", "root"), delete_role("r")]);
+fn role_delete_revokes_role_from_users() {
+    let mut machine = with_auth();
+    machine.apply_all([
+        add_role("b"),
+        grant_role("u", "b"),
+        grant_role("u", "root"),
+        delete_role("r"),
+    ]);
     assert_eq!(machine.view().user("u").unwrap().unwrap().roles, ["b", "root"]);
 }
 
 #[test]
-fn a_command_is_judged_again_when_it_is_applied() {
-    let mut machine = guarded();
+fn authorizes_commands_at_apply_time() {
+    let mut machine = with_auth();
     let write = |key| Operation::Put(put(key, "1", 0));
     machine.check_as("u", write("a"), Ok(()));
     machine.check_as("u", write("c"), Err(Rejection::PermissionDenied));
     machine.check_as("z", write("a"), Err(Rejection::PermissionDenied));
     machine.check_as("root", write("z"), Ok(()));
-    let (now, old) = (machine.revision(), machine.revision() - 1);
+    let (now, old) = (machine.auth_revision(), machine.auth_revision() - 1);
     assert_eq!(machine.apply_at("u", old, write("a")).reply, denied(Rejection::OldRevision));
     assert_eq!(machine.apply_at("", 0, write("a")).reply, denied(Rejection::UserEmpty));
     assert_eq!(machine.apply_at("", now, write("a")).reply, denied(Rejection::PermissionDenied));
-    machine.all([revoke_role("u", "r")]);
+    machine.apply_all([revoke_role("u", "r")]);
     assert_eq!(machine.apply_at("u", now, write("a")).reply, denied(Rejection::OldRevision));
     machine.check_as("u", write("a"), Err(Rejection::PermissionDenied));
-    machine.all([disable()]);
+    machine.apply_all([disable()]);
     assert!(machine.apply_at("", 0, write("a")).reply.is_ok());
 }
 
 #[test]
-fn what_a_write_shows_must_be_readable() {
-    let mut machine = guarded();
+fn prev_kv_requires_read_permission() {
+    let mut machine = with_auth();
     let put = |key, prev_kv| Operation::Put(PutRequest { prev_kv, ..put(key, "1", 0) });
     machine.check_as("u", put("a", true), Ok(()));
     machine.check_as("u", put("w", false), Ok(()));
@@ -298,7 +303,7 @@ fn what_a_write_shows_must_be_readable() {
 
 /// CVE-2026-33343: nested operations were not checked.
 #[test]
-fn every_operation_of_a_transaction_is_judged_however_deep() {
+fn authorizes_nested_txn_ops() {
     let txn = |success: Vec<Request>, failure: Vec<Request>| TxnRequest {
         compare: vec![super::version_is("a", 0)],
         success: operations(success),
@@ -306,34 +311,31 @@ fn every_operation_of_a_transaction_is_judged_however_deep() {
     };
     let write = |key| Request::RequestPut(put(key, "1", 0));
     let nested = |inner| Request::RequestTxn(inner);
-    let refused = Err(Rejection::PermissionDenied);
+    let deny = Err(Rejection::PermissionDenied);
     for (request, expected) in [
         (txn(vec![write("a")], vec![write("b")]), Ok(())),
-        (txn(vec![write("a")], vec![write("z")]), refused),
+        (txn(vec![write("a")], vec![write("z")]), deny),
         (txn(vec![nested(txn(vec![write("a")], vec![]))], vec![]), Ok(())),
-        (txn(vec![nested(txn(vec![], vec![write("z")]))], vec![]), refused),
-        (
-            txn(vec![], vec![nested(txn(vec![nested(txn(vec![write("z")], vec![]))], vec![]))]),
-            refused,
-        ),
-        (txn(vec![nested(txn(vec![Request::RequestRange(range("w"))], vec![]))], vec![]), refused),
-        (TxnRequest { compare: vec![super::version_is("w", 0)], ..txn(vec![], vec![]) }, refused),
+        (txn(vec![nested(txn(vec![], vec![write("z")]))], vec![]), deny),
+        (txn(vec![], vec![nested(txn(vec![nested(txn(vec![write("z")], vec![]))], vec![]))]), deny),
+        (txn(vec![nested(txn(vec![Request::RequestRange(range("w"))], vec![]))], vec![]), deny),
+        (TxnRequest { compare: vec![super::version_is("w", 0)], ..txn(vec![], vec![]) }, deny),
     ] {
-        guarded().check_as("u", Operation::Txn(request), expected);
+        with_auth().check_as("u", Operation::Txn(request), expected);
     }
 }
 
 #[test]
-fn a_lease_is_of_those_who_may_write_its_keys() {
+fn lease_ops_require_write_access_to_attached_keys() {
     let grant = |id| Operation::LeaseGrant(LeaseGrantRequest { id, ttl: 100 });
     let revoke = |id| Operation::LeaseRevoke(LeaseRevokeRequest { id });
     let attach = |key, lease| Operation::Put(put(key, "1", lease));
-    let mut machine = guarded();
-    machine.all([grant(7), attach("z", 7), grant(8), attach("b", 8), grant(9)]);
-    let refused = Err(Rejection::PermissionDenied);
-    machine.check_as("u", attach("a", 7), refused);
+    let mut machine = with_auth();
+    machine.apply_all([grant(7), attach("z", 7), grant(8), attach("b", 8), grant(9)]);
+    let deny = Err(Rejection::PermissionDenied);
+    machine.check_as("u", attach("a", 7), deny);
     machine.check_as("u", attach("a", 9), Ok(()));
-    machine.check_as("u", revoke(7), refused);
+    machine.check_as("u", revoke(7), deny);
     machine.check_as("u", revoke(8), Ok(()));
     machine.check_as("u", grant(10), Ok(()));
     for operation in [grant(11), revoke(9)] {
@@ -344,10 +346,10 @@ fn a_lease_is_of_those_who_may_write_its_keys() {
 }
 
 #[test]
-fn only_root_compacts_and_manages() {
-    let mut machine = guarded();
-    machine.all([Operation::Put(put("a", "1", 0))]);
-    let refused = Err(Rejection::PermissionDenied);
+fn compact_and_auth_commands_require_root() {
+    let mut machine = with_auth();
+    machine.apply_all([Operation::Put(put("a", "1", 0))]);
+    let deny = Err(Rejection::PermissionDenied);
     let compact = Operation::Compact(CompactionRequest { revision: 1, physical: false });
     for operation in [
         compact,
@@ -363,46 +365,47 @@ fn only_root_compacts_and_manages() {
         permit("r", Type::Read, "z", ""),
         revoke_permission("r", "w", ""),
     ] {
-        machine.check_as("u", operation.clone(), refused);
+        machine.check_as("u", operation.clone(), deny);
         assert_eq!(machine.apply_at("", 0, operation).reply, denied(Rejection::UserEmpty));
     }
     machine.check_as("z", add_user("x"), Err(Rejection::UserNotFound));
 }
 
 #[test]
-fn a_token_is_given_by_the_rules_that_the_password_was_checked_by() {
-    let mut machine = guarded();
-    let now = machine.revision();
-    let given = machine.apply_at("", 0, authenticate("u", now));
+fn authenticate_requires_current_auth_revision() {
+    let mut machine = with_auth();
+    let now = machine.auth_revision();
+    let issued = machine.apply_at("", 0, authenticate("u", now));
     let index = machine.index;
-    assert_eq!(given.reply, Ok(Reply::TokenGiven { index }));
-    let change = Change::TokenGiven { user: "u".to_owned(), secret_digest: "digest".into(), index };
-    assert_eq!(given.auth, [change]);
-    let refused = |machine: &mut Machine, name, revision| {
+    assert_eq!(issued.reply, Ok(Reply::TokenIssued { index }));
+    let change =
+        Change::TokenIssued { user: "u".to_owned(), secret_digest: "digest".into(), index };
+    assert_eq!(issued.auth, [change]);
+    let rejection = |machine: &mut Machine, name, revision| {
         machine.apply_at("", 0, authenticate(name, revision)).reply.unwrap_err()
     };
     let auth = state_machine::Rejection::Auth;
-    assert_eq!(refused(&mut machine, "u", now - 1), auth(Rejection::OldRevision));
-    assert_eq!(refused(&mut machine, "z", now), auth(Rejection::AuthenticationFailed));
+    assert_eq!(rejection(&mut machine, "u", now - 1), auth(Rejection::OldRevision));
+    assert_eq!(rejection(&mut machine, "z", now), auth(Rejection::AuthenticationFailed));
 }
 
 #[test]
-fn whose_tokens_are_void_is_told() {
-    let mut machine = guarded();
-    let logged_out = |name: &str| vec![Change::LoggedOut(name.to_owned())];
-    let told = |machine: &mut Machine, operation| machine.apply_as("root", operation).auth;
-    assert_eq!(told(&mut machine, change_password("u", "")), logged_out("u"));
-    assert_eq!(told(&mut machine, grant_role("u", "root")), []);
-    assert_eq!(told(&mut machine, delete_user("u")), logged_out("u"));
-    assert_eq!(told(&mut machine, disable()), [Change::Disabled]);
-    assert_eq!(told(&mut machine, enable()), [Change::Enabled]);
+fn reports_token_invalidation() {
+    let mut machine = with_auth();
+    let revoked = |name: &str| vec![Change::TokensRevoked(name.to_owned())];
+    let changes = |machine: &mut Machine, operation| machine.apply_as("root", operation).auth;
+    assert_eq!(changes(&mut machine, change_password("u", "")), revoked("u"));
+    assert_eq!(changes(&mut machine, grant_role("u", "root")), []);
+    assert_eq!(changes(&mut machine, delete_user("u")), revoked("u"));
+    assert_eq!(changes(&mut machine, disable()), [Change::Disabled]);
+    assert_eq!(changes(&mut machine, enable()), [Change::Enabled]);
 }
 
 /// Each command sees the auth changes of earlier commands in its batch.
 #[test]
-fn rules_move_along_within_a_batch() {
-    let mut one = guarded();
-    let revision = one.revision();
+fn auth_changes_take_effect_within_batch() {
+    let mut machine = with_auth();
+    let revision = machine.auth_revision();
     let commands = [
         ("root", revision, permit("r", Type::Write, "z", "")),
         ("u", revision, Operation::Put(put("z", "old", 0))),
@@ -413,44 +416,44 @@ fn rules_move_along_within_a_batch() {
     let entries = (1u64..).zip(commands).map(|(number, (user, auth_revision, operation))| {
         let (user, operation) = (user.to_owned(), Some(operation));
         let command = Command { user, auth_revision, operation, ..Command::default() };
-        let id = LogId { term: 1, node: 1, index: one.index + number };
+        let id = LogId { term: 1, node: 1, index: machine.index + number };
         Entry { id, payload: Payload::Command(command) }
     });
     let entries: Vec<Entry> = entries.collect();
-    let applied = one.machine.apply(entries).unwrap();
+    let applied = machine.machine.apply(entries).unwrap();
     let replies: Vec<bool> = applied.iter().map(|applied| applied.reply.is_ok()).collect();
     assert_eq!(replies, [true, false, true, true, true]);
-    assert_eq!(one.get("z").unwrap().value, "1");
+    assert_eq!(machine.get("z").unwrap().value, "1");
 }
 
 #[test]
-fn the_rules_in_force_are_those_of_the_view() {
-    let storage = Storage::open(Place::Memory).unwrap();
-    let in_force = InForce::default();
-    let machine = StateMachine::open_telling(storage.clone(), in_force.clone()).unwrap();
+fn auth_cache_returns_rules_of_view() {
+    let storage = Storage::open(Location::Memory).unwrap();
+    let cache = AuthCache::default();
+    let machine = StateMachine::open_with_cache(storage.clone(), cache.clone()).unwrap();
     let mut machine = Machine { storage: storage.clone(), machine, index: 0 };
-    assert!(in_force.of(&machine.view()).unwrap().is_none());
-    machine.all([add_user("root"), grant_role("root", "root")]);
+    assert!(cache.for_view(&machine.view()).unwrap().is_none());
+    machine.apply_all([add_user("root"), grant_role("root", "root")]);
     let before = machine.view();
-    machine.all([enable()]);
+    machine.apply_all([enable()]);
     let enabled = machine.view();
-    machine.all([add_user("u")]);
-    let rules = |view: &View| in_force.of(view).unwrap().map(|rules| rules.state());
+    machine.apply_all([add_user("u")]);
+    let rules = |view: &View| cache.for_view(view).unwrap().map(|rules| rules.state());
     let state = |enabled, revision| Some(table::State { enabled, revision });
     assert_eq!(rules(&before), state(false, 3));
     assert_eq!(rules(&enabled), state(true, 3));
     assert_eq!(rules(&machine.view()), state(true, 4));
-    assert_eq!(in_force.now(&storage).unwrap().state().revision, 4);
+    assert_eq!(cache.current(&storage).unwrap().state().revision, 4);
     // While the cache is invalidated, the rules are read from the store.
-    in_force.withdraw();
+    cache.invalidate();
     assert_eq!(rules(&enabled), state(true, 3));
-    assert_eq!(in_force.now(&storage).unwrap().state().revision, 4);
-    let reopened = StateMachine::open_telling(storage, in_force.clone());
+    assert_eq!(cache.current(&storage).unwrap().state().revision, 4);
+    let reopened = StateMachine::open_with_cache(storage, cache.clone());
     drop(reopened.unwrap());
     assert_eq!(rules(&machine.view()), state(true, 4));
 }
 
 #[test]
-fn a_user_without_options_has_a_password() {
+fn user_without_options_has_password() {
     assert!(!crate::auth::has_no_password(&User::default()));
 }

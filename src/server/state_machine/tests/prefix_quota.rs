@@ -32,8 +32,8 @@ impl Machine {
     }
 
     fn count(&self) -> LimitUsage {
-        let at = self.machine.revision();
-        prefix_quota::count((&self.storage.snapshot(), at), &nested_limits(), Default::default())
+        let rev = self.machine.revision();
+        prefix_quota::count((&self.storage.snapshot(), rev), &nested_limits(), Default::default())
             .unwrap()
     }
 
@@ -45,11 +45,8 @@ impl Machine {
     }
 
     fn usage(&self) -> Vec<PrefixUsage> {
-        let (rows, at) = (self.storage.snapshot(), self.machine.revision());
-        prefix_quota::stored(&rows, at, &rate_limit::read(&rows).unwrap())
-            .unwrap()
-            .unwrap()
-            .prefixes
+        let (rows, rev) = (self.storage.snapshot(), self.machine.revision());
+        prefix_quota::load(&rows, rev, &rate_limit::read(&rows).unwrap()).unwrap().unwrap().prefixes
     }
 }
 
@@ -67,11 +64,11 @@ fn fits(before: &Model, after: &Model, limit: &Limit) -> bool {
 
 /// Generates a transaction and applies it to `model`. The branch not taken would exceed every
 /// quota.
-fn random_txn(random: &mut StdRng, model: &mut Model) -> TxnRequest {
+fn random_txn(rng: &mut StdRng, model: &mut Model) -> TxnRequest {
     let mut requests = Vec::new();
     for (key, next) in KEYS.into_iter().zip(KEYS[1..].iter().chain(&["zz"])) {
-        let (bytes, lease) = (random.random_range(0..90), random.random_range(0..2));
-        match random.random_range(0..9) {
+        let (bytes, lease) = (rng.random_range(0..90), rng.random_range(0..2));
+        match rng.random_range(0..9) {
             0 | 1 => {
                 model.insert(key, ((key.len() + bytes) as u64, lease));
                 let value = vec![0; bytes].into();
@@ -101,24 +98,23 @@ fn random_txn(random: &mut StdRng, model: &mut Model) -> TxnRequest {
 }
 
 #[test]
-fn exactly_the_writes_that_fit_are_applied_across_restarts_and_compactions() {
-    let (mut machine, mut random) =
-        (Machine::with_format(Format::LIMITS), StdRng::seed_from_u64(1));
-    let (mut model, mut counted, mut refused) = (Model::new(), machine.count(), 0);
+fn quotas_match_model_across_restarts_and_compactions() {
+    let (mut machine, mut rng) = (Machine::with_format(Format::LIMITS), StdRng::seed_from_u64(1));
+    let (mut model, mut counted, mut rejected) = (Model::new(), machine.count(), 0);
     machine.set_limits(Some(counted.clone()));
     machine.grant(1, 60);
     for step in 0..2000 {
         let mut after = model.clone();
-        let reply = machine.apply(Operation::Txn(random_txn(&mut random, &mut after))).reply;
+        let reply = machine.apply(Operation::Txn(random_txn(&mut rng, &mut after))).reply;
         if nested_limits().iter().all(|limit| fits(&model, &after, limit)) {
             assert!(reply.is_ok(), "{step}: {reply:?}");
             model = after;
         } else {
             assert!(matches!(reply, Err(Rejection::OverLimit { .. })), "{step}: {reply:?}");
-            refused += 1;
+            rejected += 1;
         }
         let revision = machine.machine.revision().get();
-        match random.random_range(0..30) {
+        match rng.random_range(0..30) {
             0 => machine.machine = StateMachine::open(machine.storage.clone()).unwrap(),
             1 => drop(
                 machine.apply(Operation::Compact(CompactionRequest { revision, physical: false })),
@@ -135,11 +131,11 @@ fn exactly_the_writes_that_fit_are_applied_across_restarts_and_compactions() {
         let expected: Vec<_> = nested_limits().iter().map(|it| usage_of(&model, it)).collect();
         assert_eq!(machine.usage(), expected, "{step}");
     }
-    assert!((200..1800).contains(&refused), "{refused}");
+    assert!((200..1800).contains(&rejected), "{rejected}");
 }
 
 #[test]
-fn nothing_is_refused_that_a_member_of_an_earlier_release_would_apply() {
+fn quotas_are_not_enforced_before_format_upgrade() {
     for (format, is_counted, keys) in
         [(Format::LIMITS, true, 2), (Format::LIMITS, false, 3), (Format::BUDGETS, true, 3)]
     {
@@ -151,7 +147,7 @@ fn nothing_is_refused_that_a_member_of_an_earlier_release_would_apply() {
 }
 
 #[test]
-fn usage_that_an_earlier_release_has_not_updated_is_counted_again() {
+fn recounts_stale_usage_left_by_older_release() {
     let mut machine = Machine::new();
     machine.set_limits(None);
     let stale = LimitUsage { version: machine.index, ..machine.count() };

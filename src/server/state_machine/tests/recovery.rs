@@ -1,13 +1,13 @@
 //! Tests of forced recovery after quorum loss.
 
-use super::{Compacted, Machine, Rejection, Reply, put, regions::founded, revision};
+use super::{Compaction, Machine, Rejection, Reply, put, regions::bootstrapped, revision};
 use base::{
     proto::{
         command::{AccountSet, ForceNewCluster, command::Operation},
         etcdserverpb::{Member, RangeRequest},
         region::Recovery,
     },
-    region::Account,
+    region::RegionPolicy,
     types::{ClusterId, MemberId},
 };
 
@@ -19,17 +19,17 @@ fn recover(cluster_id: u64, revision: i64) -> Operation {
 }
 
 #[test]
-fn it_is_another_one_and_its_revisions_begin_where_nobody_has_been() {
-    let mut machine = founded(&["eastus", "westus", "japan"]);
+fn recovery_changes_cluster_id_and_bumps_revision() {
+    let mut machine = bootstrapped(&["eastus", "westus", "japan"]);
     machine.put("a", "1", 0);
     machine.put("a", "2", 0);
-    let compacted = |from, to| Ok(Reply::Compact(Compacted { from, to: revision(to) }));
+    let compacted = |from, to| Ok(Reply::Compact(Compaction { from, to: revision(to) }));
     let applied = machine.apply(recover(9, 1000));
     assert_eq!((applied.reply, applied.revision), (compacted(None, 1000), revision(1000)));
     assert!(applied.members_changed && applied.events.is_empty());
     let members = machine.view().members().unwrap();
     assert_eq!(
-        (members.cluster, members.former, members.rows.len()),
+        (members.cluster, members.former_ids, members.rows.len()),
         (Some(ClusterId(9)), vec![ClusterId(7)], 1)
     );
     assert!(members.removed.iter().all(|row| row.member.id != 2));
@@ -51,31 +51,31 @@ fn it_is_another_one_and_its_revisions_begin_where_nobody_has_been() {
 }
 
 #[test]
-fn its_leader_is_where_the_account_wants_it() {
+fn survivor_region_becomes_write_region() {
     #[track_caller]
-    fn check(account: &Account, region: &str, rank: Option<usize>) {
-        let mut machine = founded(&["eastus", region, "japan"]);
-        let set = AccountSet { account: Some(account.to_wire()) };
+    fn check(policy: &RegionPolicy, region: &str, rank: Option<usize>) {
+        let mut machine = bootstrapped(&["eastus", region, "japan"]);
+        let set = AccountSet { account: Some(policy.to_wire()) };
         machine.apply(Operation::AccountSet(set)).reply.unwrap();
         machine.apply(recover(9, 1000)).reply.unwrap();
-        let now = machine.view().account().unwrap().unwrap();
-        assert_eq!(now.rank(region), rank, "{now:?}");
-        assert!(now.version > account.version || rank.is_none());
+        let updated = machine.view().region_policy().unwrap().unwrap();
+        assert_eq!(updated.rank(region), rank, "{updated:?}");
+        assert!(updated.version > policy.version || rank.is_none());
     }
-    let account = |order: &[&str]| {
-        Account::new(order.iter().map(|name| (*name).to_owned()).collect()).unwrap()
+    let policy = |order: &[&str]| {
+        RegionPolicy::new(order.iter().map(|name| (*name).to_owned()).collect()).unwrap()
     };
-    check(&account(&["eastus", "westus", "japan"]), "westus", Some(0));
-    check(&account(&["eastus", "japan"]), "westus", None);
-    let offline = account(&["eastus", "westus"]).with_offline("westus").unwrap();
-    check(&Account { version: 1, ..offline }, "westus", Some(0));
+    check(&policy(&["eastus", "westus", "japan"]), "westus", Some(0));
+    check(&policy(&["eastus", "japan"]), "westus", None);
+    let offline = policy(&["eastus", "westus"]).with_offline("westus").unwrap();
+    check(&RegionPolicy { version: 1, ..offline }, "westus", Some(0));
 }
 
 #[test]
-fn a_recovery_that_says_nothing_is_refused() {
+fn rejects_recovery_without_id_or_revision() {
     let mut machine = Machine::new();
     machine.apply(Operation::Put(put("a", "1", 0)));
-    let refused = Rejection::Malformed("recovery has no id or revision");
-    machine.refused(recover(0, 1000), refused.clone());
-    machine.refused(recover(9, 0), refused);
+    let malformed = Rejection::Malformed("recovery has no id or revision");
+    machine.expect_err(recover(0, 1000), malformed.clone());
+    machine.expect_err(recover(9, 0), malformed);
 }

@@ -10,7 +10,7 @@ use base::{
         command::{AccountSet, Bootstrap, MemberPublish, command::Operation},
         etcdserverpb::{Member, MemberRemoveRequest},
     },
-    region::{self, Account},
+    region::{self, RegionPolicy},
     types::MemberId,
 };
 
@@ -36,13 +36,13 @@ fn publish(id: u64, labels: Option<Labels>) -> Operation {
 }
 
 #[test]
-fn a_member_says_where_it_stands_until_it_says_otherwise_or_is_removed() {
+fn labels_persist_until_republish_or_removal() {
     #[track_caller]
-    fn check(machine: &mut Machine, said: Option<Labels>, changed: bool, known: &Labels) {
-        let applied = machine.apply(publish(1, said));
+    fn check(machine: &mut Machine, published: Option<Labels>, changed: bool, expected: &Labels) {
+        let applied = machine.apply(publish(1, published));
         assert_eq!((applied.members_changed, applied.reply.is_ok()), (changed, true));
         let members = machine.view().members().unwrap();
-        assert_eq!(members.labels(MemberId(1)), known);
+        assert_eq!(members.labels(MemberId(1)), expected);
         assert_eq!(members.labels(MemberId(2)), &Labels::default());
     }
     let mut machine = Machine::new();
@@ -62,7 +62,7 @@ fn a_member_says_where_it_stands_until_it_says_otherwise_or_is_removed() {
 }
 
 /// Bootstraps a cluster with one member in each of `regions`.
-pub(super) fn founded(regions: &[&str]) -> Machine {
+pub(super) fn bootstrapped(regions: &[&str]) -> Machine {
     let mut machine = Machine::new();
     machine.apply(bootstrap(1..=regions.len() as u64));
     for (id, region) in (1..).zip(regions) {
@@ -71,80 +71,80 @@ pub(super) fn founded(regions: &[&str]) -> Machine {
     machine
 }
 
-fn set(account: &Account) -> Operation {
-    Operation::AccountSet(AccountSet { account: Some(account.to_wire()) })
+fn set(policy: &RegionPolicy) -> Operation {
+    Operation::AccountSet(AccountSet { account: Some(policy.to_wire()) })
 }
 
-fn account(order: &[&str]) -> Account {
-    Account::new(order.iter().map(|name| (*name).to_owned()).collect()).unwrap()
+fn policy(order: &[&str]) -> RegionPolicy {
+    RegionPolicy::new(order.iter().map(|name| (*name).to_owned()).collect()).unwrap()
 }
 
 #[track_caller]
-fn takes(machine: &mut Machine, account: &Account) {
-    let applied = machine.apply(set(account));
+fn accepts(machine: &mut Machine, policy: &RegionPolicy) {
+    let applied = machine.apply(set(policy));
     assert!(applied.reply.is_ok() && applied.members_changed, "{applied:?}");
-    assert_eq!(machine.view().account().unwrap().as_ref(), Some(account));
+    assert_eq!(machine.view().region_policy().unwrap().as_ref(), Some(policy));
 }
 
 #[track_caller]
-fn refuses(machine: &mut Machine, account: &Account, rejection: region::Rejection) {
-    let before = machine.view().account().unwrap();
-    machine.refused(set(account), Rejection::Region(rejection));
-    assert_eq!(machine.view().account().unwrap(), before);
+fn rejects(machine: &mut Machine, policy: &RegionPolicy, rejection: region::Rejection) {
+    let before = machine.view().region_policy().unwrap();
+    machine.expect_err(set(policy), Rejection::Region(rejection));
+    assert_eq!(machine.view().region_policy().unwrap(), before);
 }
 
 #[test]
-fn of_two_changes_of_an_account_one_counts() {
-    let mut machine = founded(&["eastus", "westus", "japaneast"]);
-    let first = account(&["eastus", "westus", "japaneast"]);
-    takes(&mut machine, &first);
-    refuses(&mut machine, &first, region::Rejection::Changed);
+fn rejects_stale_policy_version() {
+    let mut machine = bootstrapped(&["eastus", "westus", "japaneast"]);
+    let first = policy(&["eastus", "westus", "japaneast"]);
+    accepts(&mut machine, &first);
+    rejects(&mut machine, &first, region::Rejection::Conflict);
     let (one, other) = (first.with_offline("eastus"), first.with_write_region("japaneast"));
-    takes(&mut machine, &one.unwrap());
-    refuses(&mut machine, &other.unwrap(), region::Rejection::Changed);
+    accepts(&mut machine, &one.unwrap());
+    rejects(&mut machine, &other.unwrap(), region::Rejection::Conflict);
 }
 
 #[test]
-fn an_account_has_regions_where_members_stand_as_long_as_it_names_new_ones() {
-    let mut machine = founded(&["eastus", "westus", "japaneast"]);
+fn validates_placement_only_when_regions_change() {
+    let mut machine = bootstrapped(&["eastus", "westus", "japaneast"]);
     let known = "eastus, japaneast, westus".to_owned();
     let mars = region::Rejection::UnknownRegion { name: "mars".into(), known };
-    refuses(&mut machine, &account(&["eastus", "mars"]), mars);
-    let first = account(&["eastus", "westus", "japaneast"]);
-    takes(&mut machine, &first);
+    rejects(&mut machine, &policy(&["eastus", "mars"]), mars);
+    let first = policy(&["eastus", "westus", "japaneast"]);
+    accepts(&mut machine, &first);
     // A region already in the policy may stay after losing its last member.
     machine.apply(Operation::MemberRemove(MemberRemoveRequest { id: 1 }));
     let moved = first.with_write_region("westus").unwrap();
-    takes(&mut machine, &moved);
+    accepts(&mut machine, &moved);
     let back = moved.with_write_region("eastus").unwrap();
-    refuses(&mut machine, &back, region::Rejection::NoVoter("eastus".into()));
+    rejects(&mut machine, &back, region::Rejection::NoVoter("eastus".into()));
     let fewer = moved.with_locations(vec!["westus".into(), "japaneast".into()]).unwrap();
     let two = region::Rejection::TwoRegions { first: "japaneast".into(), second: "westus".into() };
-    refuses(&mut machine, &fewer, two);
+    rejects(&mut machine, &fewer, two);
 }
 
 #[test]
-fn a_witness_makes_a_third_region_and_never_the_write_region() {
-    let mut machine = founded(&["eastus", "westus", "japaneast"]);
+fn witness_counts_as_third_region_but_not_write_region() {
+    let mut machine = bootstrapped(&["eastus", "westus", "japaneast"]);
     let witness = Labels { role: Role::Witness.into(), ..labels("japaneast", "") };
     machine.apply(publish(3, Some(witness)));
     let all = ["japaneast", "eastus", "westus"];
-    refuses(&mut machine, &account(&all), region::Rejection::NoVoter("japaneast".into()));
-    takes(&mut machine, &account(&["eastus", "westus"]));
+    rejects(&mut machine, &policy(&all), region::Rejection::NoVoter("japaneast".into()));
+    accepts(&mut machine, &policy(&["eastus", "westus"]));
 }
 
 #[test]
-fn an_account_that_makes_no_sense_is_refused() {
-    let mut machine = founded(&["eastus", "westus", "japaneast"]);
+fn rejects_invalid_policy() {
+    let mut machine = bootstrapped(&["eastus", "westus", "japaneast"]);
     let none = Operation::AccountSet(AccountSet { account: None });
-    machine.refused(none, Rejection::Malformed("region policy is missing"));
-    let mut twice = account(&["eastus", "westus"]).to_wire();
-    twice.locations[1].failover_priority = 0;
-    let twice = Operation::AccountSet(AccountSet { account: Some(twice) });
-    assert!(matches!(machine.apply(twice).reply, Err(Rejection::Region(_))));
-    let mut offline = account(&["eastus"]).to_wire();
+    machine.expect_err(none, Rejection::Malformed("region policy is missing"));
+    let mut duplicate = policy(&["eastus", "westus"]).to_wire();
+    duplicate.locations[1].failover_priority = 0;
+    let duplicate = Operation::AccountSet(AccountSet { account: Some(duplicate) });
+    assert!(matches!(machine.apply(duplicate).reply, Err(Rejection::Region(_))));
+    let mut offline = policy(&["eastus"]).to_wire();
     offline.locations[0].offline = true;
     let offline = Operation::AccountSet(AccountSet { account: Some(offline) });
     assert!(matches!(machine.apply(offline).reply, Err(Rejection::Region(_))));
-    assert_eq!(machine.view().account().unwrap(), None);
+    assert_eq!(machine.view().region_policy().unwrap(), None);
 }

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{
-    etcd_format::{self, Received},
-    migration::Rejection as Refused,
+    etcd_format::{self, SourceSnapshot},
+    migration::Rejection as StandbyError,
     mvcc::compaction,
 };
 use base::proto::connect::{
@@ -20,8 +20,8 @@ fn connect(name: &str) -> Operation {
     }))
 }
 
-fn refusal(why: Refused) -> Result<Reply, Rejection> {
-    Err(Rejection::Connection(why))
+fn rejected(reason: StandbyError) -> Result<Reply, Rejection> {
+    Err(Rejection::Connection(reason))
 }
 
 impl Machine {
@@ -37,16 +37,16 @@ impl Machine {
         self.apply(Operation::Mirror(Box::new(Mirror { epoch, change: Some(change) }))).reply
     }
 
-    fn stage(&mut self, to: Stage, revision: i64) -> Result<Reply, Rejection> {
+    fn set_stage(&mut self, to: Stage, revision: i64) -> Result<Reply, Rejection> {
         let version = self.view().standby().unwrap().version;
         let set = StageSet { version, to: to.into(), revision, leaves_raised: false };
         self.apply(Operation::StageSet(set)).reply
     }
 
     /// Copies the source's snapshot, stopping after at most `limit` parts.
-    fn copy(&mut self, source: &Machine, most: usize) {
+    fn copy(&mut self, source: &Machine, limit: usize) {
         let file = tempfile::tempfile().unwrap();
-        let received = Received::open(
+        let received = SourceSnapshot::open(
             etcd_format::save(&source.storage.snapshot(), file).unwrap().0,
             self.view().standby().unwrap().prefix,
         );
@@ -54,15 +54,15 @@ impl Machine {
         let complete = view.standby().unwrap().copy.unwrap_or_default().complete;
         let complete = view.keys().revision().max(Revision::from_wire(complete.max(1)).unwrap());
         let (mut parts, attempt) = (Vec::<CopyPart>::new(), self.index + 1);
-        let mut keep = |part| (parts.push(part), true).1;
+        let mut collect = |part| (parts.push(part), true).1;
         let revision =
-            received.parts((view.keys().snapshot(), complete), attempt, &mut keep).unwrap();
+            received.send_parts((view.keys().snapshot(), complete), attempt, &mut collect).unwrap();
         let count = parts.len();
         parts
             .into_iter()
-            .take(most)
+            .take(limit)
             .for_each(|part| drop(self.mirror(Mirrored::Part(part)).unwrap()));
-        if count <= most {
+        if count <= limit {
             let put = received.leases().unwrap();
             self.mirror(Mirrored::Leases(MirroredLeases { put, gone: Vec::new() })).unwrap();
             let (parts, users) = (count as u64, Some(received.users().unwrap()));
@@ -87,7 +87,7 @@ impl Machine {
     }
 
     /// Formats all client-visible state.
-    fn shown(&self) -> String {
+    fn dump(&self) -> String {
         let (view, key) = (self.view(), Bytes::from("\0"));
         let all = RangeRequest {
             key: key.clone(),
@@ -97,7 +97,7 @@ impl Machine {
         };
         let count =
             view.keys().range(&RangeRequest { count_only: true, ..all.clone() }).unwrap().count;
-        let from = view.keys().floor().unwrap_or(Revision::EMPTY_STORE);
+        let from = view.keys().compact_rev().unwrap_or(Revision::EMPTY_STORE);
         let ranges = [base::types::KeyRange::From(Bytes::new())];
         let history = view.keys().history(&ranges, from, usize::MAX).unwrap().0.len();
         let saved =
@@ -120,26 +120,29 @@ fn revision(revision: i64, key: &'static str, created: i64, version: i64) -> Mir
 }
 
 #[test]
-fn only_an_empty_cluster_becomes_a_standby_and_of_one_source() {
+fn standby_requires_empty_cluster_and_single_source() {
     let mut machine = Machine::new();
     machine.grant(1, 10);
-    assert_eq!(machine.apply(connect("old")).reply, refusal(Refused::OwnData));
+    assert_eq!(machine.apply(connect("old")).reply, rejected(StandbyError::NotEmpty));
     let mut standby = Machine::standby_of(&machine);
-    assert_eq!(standby.apply(connect("new")).reply, refusal(Refused::OtherStandby("old".into())));
+    assert_eq!(
+        standby.apply(connect("new")).reply,
+        rejected(StandbyError::OtherSource("old".into()))
+    );
     assert_eq!(standby.apply(connect("old")).reply, Ok(Reply::Done));
     assert_eq!(standby.view().standby().unwrap().stage(), Stage::Following);
 }
 
 #[test]
-fn a_revision_is_taken_once_in_its_turn_and_if_it_follows() {
+fn mirror_rejects_out_of_order_and_mismatched_revisions() {
     let mut standby = Machine::standby_of(&Machine::new());
-    assert_eq!(standby.mirror(revision(3, "a", 3, 1)), refusal(Refused::OutOfTurn));
+    assert_eq!(standby.mirror(revision(3, "a", 3, 1)), rejected(StandbyError::OutOfOrder));
     assert_eq!(standby.mirror(revision(2, "a", 2, 1)), Ok(Reply::Done));
-    assert_eq!(standby.mirror(revision(2, "a", 2, 1)), refusal(Refused::OutOfTurn));
+    assert_eq!(standby.mirror(revision(2, "a", 2, 1)), rejected(StandbyError::OutOfOrder));
     for (key, created, version) in [("a", 3, 1), ("a", 2, 3), ("b", 2, 2), ("b", 0, 0)] {
         assert_eq!(
             standby.mirror(revision(3, key, created, version)),
-            refusal(Refused::Differs(3))
+            rejected(StandbyError::RevisionMismatch(3))
         );
     }
     let gone = || Mirrored::Leases(MirroredLeases { put: Vec::new(), gone: vec![7] });
@@ -151,29 +154,33 @@ fn a_revision_is_taken_once_in_its_turn_and_if_it_follows() {
 }
 
 #[test]
-fn one_side_takes_writes_and_sides_change_only_at_the_same_revision() {
+fn cutover_and_rollback_require_equal_revisions() {
     let mut standby = Machine::standby_of(&Machine::new());
     let first = standby.view().standby().unwrap().epoch;
     let remove = || Operation::ConnectionRemove(ConnectionRemove { name: "old".into() });
-    assert_eq!(standby.put("a", "", 0).reply, refusal(Refused::Standby));
-    assert_eq!(standby.apply(remove()).reply, refusal(Refused::Changed));
-    assert_eq!(standby.stage(Stage::Moved, 1), refusal(Refused::Changed), "without a fence");
-    standby.stage(Stage::Fenced, 0).unwrap();
-    assert_eq!(standby.stage(Stage::Moved, 2), refusal(Refused::Changed));
+    assert_eq!(standby.put("a", "", 0).reply, rejected(StandbyError::Standby));
+    assert_eq!(standby.apply(remove()).reply, rejected(StandbyError::StageChanged));
+    assert_eq!(
+        standby.set_stage(Stage::Moved, 1),
+        rejected(StandbyError::StageChanged),
+        "without a fence"
+    );
+    standby.set_stage(Stage::Fenced, 0).unwrap();
+    assert_eq!(standby.set_stage(Stage::Moved, 2), rejected(StandbyError::StageChanged));
     standby.mirror(revision(2, "a", 2, 1)).unwrap();
-    standby.stage(Stage::Moved, 2).unwrap();
-    assert_eq!(standby.mirror(revision(3, "b", 3, 1)), refusal(Refused::Changed));
+    standby.set_stage(Stage::Moved, 2).unwrap();
+    assert_eq!(standby.mirror(revision(3, "b", 3, 1)), rejected(StandbyError::StageChanged));
     assert_eq!(standby.put("b", "", 0).revision.get(), 3);
-    standby.stage(Stage::FencedBack, 0).unwrap();
+    standby.set_stage(Stage::FencedBack, 0).unwrap();
     let revoke = Operation::LeaseRevoke(LeaseRevokeRequest { id: 7 });
-    assert_eq!(standby.apply(revoke).reply, refusal(Refused::Standby));
-    standby.stage(Stage::Following, 3).unwrap();
-    let late = Box::new(Mirror { epoch: first, change: Some(revision(4, "c", 4, 1)) });
-    assert_eq!(standby.apply(Operation::Mirror(late)).reply, refusal(Refused::Changed));
+    assert_eq!(standby.apply(revoke).reply, rejected(StandbyError::Standby));
+    standby.set_stage(Stage::Following, 3).unwrap();
+    let stale = Box::new(Mirror { epoch: first, change: Some(revision(4, "c", 4, 1)) });
+    assert_eq!(standby.apply(Operation::Mirror(stale)).reply, rejected(StandbyError::StageChanged));
 }
 
 /// Returns a source and a lagging standby: keys were created, updated and deleted after the copy.
-fn left_behind() -> (Machine, Machine) {
+fn lagging_standby() -> (Machine, Machine) {
     let mut source = Machine::new();
     for id in [1, 2] {
         source.grant(id, 100);
@@ -190,58 +197,61 @@ fn left_behind() -> (Machine, Machine) {
 }
 
 #[test]
-fn a_copy_is_seen_only_when_it_is_finished_by_whichever_attempt() {
-    let (mut source, mut standby) = left_behind();
-    let before = standby.shown();
+fn copy_is_invisible_until_complete() {
+    let (mut source, mut standby) = lagging_standby();
+    let before = standby.dump();
     standby.copy(&source, 1);
-    assert_eq!(standby.shown(), before);
+    assert_eq!(standby.dump(), before);
     source.delete_and_compact("brief");
     standby.copy(&source, usize::MAX);
-    assert_eq!(standby.shown(), source.shown());
+    assert_eq!(standby.dump(), source.dump());
     compaction::finish(&standby.storage).unwrap();
-    assert_eq!(standby.shown(), source.shown());
+    assert_eq!(standby.dump(), source.dump());
     assert_eq!([1, 2].map(|id| standby.lease_keys(id)), [1, 2].map(|id| source.lease_keys(id)));
 }
 
 #[test]
-fn a_copy_that_is_discarded_leaves_the_store_as_it_was() {
-    let (source, mut standby) = left_behind();
-    let before = (standby.shown(), standby.lease_keys(1));
+fn discarding_copy_restores_previous_state() {
+    let (source, mut standby) = lagging_standby();
+    let before = (standby.dump(), standby.lease_keys(1));
     standby.copy(&source, 1);
-    standby.stage(Stage::Leaving, 0).unwrap();
+    standby.set_stage(Stage::Leaving, 0).unwrap();
     let remove = || Operation::ConnectionRemove(ConnectionRemove { name: "old".into() });
     while standby.apply(remove()).reply.is_err() {
         standby.mirror(Mirrored::Discard(2)).unwrap();
     }
-    assert_eq!((standby.shown(), standby.lease_keys(1)), before);
+    assert_eq!((standby.dump(), standby.lease_keys(1)), before);
     assert_eq!(standby.lease_keys(2), [""; 0]);
     (0..4).for_each(|_| drop(standby.put("own", "", 0)));
     assert_eq!((standby.get("brief"), standby.get("gone").is_some()), (None, true));
 }
 
 #[test]
-fn the_standby_of_a_prefix_skips_revisions_and_takes_no_other_keys() {
+fn prefix_standby_skips_revisions_and_rejects_other_keys() {
     let (mut source, mut standby) = (Machine::new(), Machine::new());
     ["kind/a", "other"].into_iter().for_each(|key| drop(source.put(key, "", 0)));
     let Operation::ConnectionSet(mut set) = connect("old") else { panic!() };
     set.prefix = "kind/".to_owned();
     standby.apply(Operation::ConnectionSet(set)).reply.unwrap();
     standby.copy(&source, usize::MAX);
-    assert!(standby.shown().contains("kind/a") && !standby.shown().contains("other"));
-    let nothing = |revision, skipped| {
+    assert!(standby.dump().contains("kind/a") && !standby.dump().contains("other"));
+    let empty = |revision, skipped| {
         Mirrored::Revision(MirroredRevision { revision, skipped, ..MirroredRevision::default() })
     };
-    assert_eq!(standby.mirror(nothing(9, 4)), refusal(Refused::OutOfTurn));
-    assert_eq!(standby.mirror(nothing(9, 5)), Ok(Reply::Done));
-    assert_eq!(standby.mirror(nothing(9, 5)), refusal(Refused::OutOfTurn));
+    assert_eq!(standby.mirror(empty(9, 4)), rejected(StandbyError::OutOfOrder));
+    assert_eq!(standby.mirror(empty(9, 5)), Ok(Reply::Done));
+    assert_eq!(standby.mirror(empty(9, 5)), rejected(StandbyError::OutOfOrder));
 
-    standby.stage(Stage::Fenced, 0).unwrap();
-    assert_eq!(standby.stage(Stage::Moved, 10), refusal(Refused::Changed));
-    standby.stage(Stage::Moved, 8).unwrap();
-    assert_eq!(standby.put("other", "", 0).reply, refusal(Refused::Outside("kind/".into())));
+    standby.set_stage(Stage::Fenced, 0).unwrap();
+    assert_eq!(standby.set_stage(Stage::Moved, 10), rejected(StandbyError::StageChanged));
+    standby.set_stage(Stage::Moved, 8).unwrap();
+    assert_eq!(
+        standby.put("other", "", 0).reply,
+        rejected(StandbyError::OutsidePrefix("kind/".into()))
+    );
     assert_eq!(standby.put("kind/b", "", 0).revision.get(), 10);
-    standby.stage(Stage::FencedBack, 0).unwrap();
-    assert_eq!(standby.stage(Stage::Following, 9), refusal(Refused::Changed));
-    standby.stage(Stage::Following, 50).unwrap();
+    standby.set_stage(Stage::FencedBack, 0).unwrap();
+    assert_eq!(standby.set_stage(Stage::Following, 9), rejected(StandbyError::StageChanged));
+    standby.set_stage(Stage::Following, 50).unwrap();
     assert_eq!(standby.view().keys().revision().get(), 50);
 }

@@ -16,7 +16,7 @@ fn user_key() -> impl Strategy<Value = Vec<u8>> {
 }
 
 #[test]
-fn tables_stand_in_the_order_of_their_numbers() {
+fn tables_are_sorted_by_id() {
     assert!(Table::ALL.is_sorted_by_key(|(table, _)| *table as u8));
     for (table, name) in Table::ALL {
         assert_eq!(table.name(), name);
@@ -25,19 +25,19 @@ fn tables_stand_in_the_order_of_their_numbers() {
 
 proptest! {
     #[test]
-    fn rows_come_back_as_they_were_written(
+    fn rows_round_trip(
         (main, create_revision) in (revision(), revision()),
         sub in 0..i64::MAX,
         version in 1..i64::MAX,
         lease in prop::option::of(lease()),
-        floor in prop::option::of(revision()),
+        compact_rev in prop::option::of(revision()),
         remaining_secs in prop::option::of(1..i64::MAX),
     ) {
-        let at = SubRevision { main, sub };
-        prop_assert_eq!(parse_revision_key(&revision_key(at)), Some(at));
-        let head = HeadRow { revision: main, floor };
+        let rev = SubRevision { main, sub };
+        prop_assert_eq!(parse_revision_key(&revision_key(rev)), Some(rev));
+        let head = HeadRow { revision: main, compact_rev };
         prop_assert_eq!(HeadRow::decode(&head.encode()), Some(head));
-        let compaction = CompactionRow { done: main, target: create_revision, next: at };
+        let compaction = CompactionRow { done: main, target: create_revision, next: rev };
         prop_assert_eq!(CompactionRow::decode(&compaction.encode()), Some(compaction));
         let put = VersionRow::Put { sub, create_revision, version, lease };
         prop_assert_eq!(VersionRow::decode(&put.encode()), Some(put));
@@ -48,40 +48,40 @@ proptest! {
     }
 
     #[test]
-    fn keys_of_versions_come_back_and_sort_by_key_and_then_newest_first(
-        (one, other) in (user_key(), user_key()),
+    fn version_keys_round_trip_and_sort_newest_first(
+        (a, b) in (user_key(), user_key()),
         (early, late) in (revision(), revision()),
     ) {
-        let row = version_key(&escaped(&one), early);
-        let (key, at) = parse_version_key(&row).unwrap();
-        prop_assert_eq!((unescaped(key), at), (Some(one.clone()), early));
-        let expected = one.cmp(&other).then(late.cmp(&early));
-        prop_assert_eq!(row.cmp(&version_key(&escaped(&other), late)), expected);
-        prop_assert!(row < behind(&escaped(&one)));
-        prop_assert_eq!(behind(&escaped(&one)) < escaped(&other), one < other);
+        let row = version_key(&escape(&a), early);
+        let (key, rev) = parse_version_key(&row).unwrap();
+        prop_assert_eq!((unescape(key), rev), (Some(a.clone()), early));
+        let expected = a.cmp(&b).then(late.cmp(&early));
+        prop_assert_eq!(row.cmp(&version_key(&escape(&b), late)), expected);
+        prop_assert!(row < versions_end(&escape(&a)));
+        prop_assert_eq!(versions_end(&escape(&a)) < escape(&b), a < b);
     }
 
     #[test]
-    fn lease_keys_come_back_and_sort_as_numbers(one in lease(), other in lease()) {
-        let row = lease_key(one);
-        prop_assert_eq!(parse_lease_key(&row), Some((one, &[][..])));
-        prop_assert_eq!(lease_key(one).cmp(&lease_key(other)), one.cmp(&other));
+    fn lease_keys_round_trip_and_sort_numerically(a in lease(), b in lease()) {
+        let row = lease_key(a);
+        prop_assert_eq!(parse_lease_key(&row), Some((a, &[][..])));
+        prop_assert_eq!(lease_key(a).cmp(&lease_key(b)), a.cmp(&b));
     }
 
     #[test]
-    fn log_ids_come_back(term: u64, node: u64, index: u64) {
+    fn log_ids_round_trip(term: u64, node: u64, index: u64) {
         let id = LogId { term, node, index };
         let row = encode_log_id(id);
         prop_assert_eq!(decode_log_id(&row), Some((id, &[][..])));
     }
 
     #[test]
-    fn garbage_decodes_to_nothing_or_to_a_row_but_never_panics(
+    fn decoding_never_panics(
         row in prop::collection::vec(any::<u8>(), 0..40),
     ) {
         let _ = (HeadRow::decode(&row), CompactionRow::decode(&row), LeaseRow::decode(&row));
         let _ = (VersionRow::decode(&row), parse_revision_key(&row), decode_log_id(&row));
-        let _ = (parse_version_key(&row), unescaped(&row), parse_lease_key(&row));
+        let _ = (parse_version_key(&row), unescape(&row), parse_lease_key(&row));
         let _ = (parse_member_key(&row), parse_alarm_key(&row));
     }
 }

@@ -4,96 +4,96 @@ use std::{fs, path::Path};
 
 use tempfile::TempDir;
 
-use super::{directory, fill, open, position, rows};
-use crate::storage::{Error, Format, Place, Rows, Storage, tables::Table};
+use super::{crash_image, fill, open, position, rows};
+use crate::storage::{Error, Format, Location, Rows, Storage, tables::Table};
 
 fn open_as(path: &Path, format: Format) -> Storage {
-    Storage::open_as(Place::Directory(path), format).unwrap()
+    Storage::open_as(Location::Directory(path), format).unwrap()
 }
 
 fn format_of(storage: &Storage) -> Format {
-    storage.shared.current.load().families.format()
+    storage.inner.current.load().families.format()
 }
 
-fn current(place: &Path) -> String {
-    fs::read_to_string(place.join("CURRENT")).unwrap()
+fn read_current(dir: &Path) -> String {
+    fs::read_to_string(dir.join("CURRENT")).unwrap()
 }
 
 /// Creates and closes a store with rows before, in and after the revisions table. Returns its
 /// directory and checksum.
-fn stored(format: Format) -> (TempDir, u32) {
-    let place = TempDir::new().unwrap();
-    let storage = open_as(place.path(), format);
+fn create_store(format: Format) -> (TempDir, u32) {
+    let dir = TempDir::new().unwrap();
+    let storage = open_as(dir.path(), format);
     fill(&storage, 1, 10, "old");
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
     batch.put(Table::Leases, b"lease", "row");
     batch.write().unwrap();
-    (place, storage.snapshot().checksum().unwrap())
+    (dir, storage.snapshot().checksum().unwrap())
 }
 
 #[test]
-fn a_converted_store_has_the_same_rows_as_one_that_never_was() {
-    let ((converted, _), (kept, _)) = (stored(Format::One), stored(Format::One));
-    let (two, one) = (open(converted.path()), open_as(kept.path(), Format::One));
-    assert_eq!(current(converted.path()), "state-1 format 2\n");
-    assert_eq!(current(kept.path()), "state-1\n", "must stay readable by release 0.1.0");
+fn conversion_preserves_rows() {
+    let ((converted, _), (original, _)) = (create_store(Format::One), create_store(Format::One));
+    let (two, one) = (open(converted.path()), open_as(original.path(), Format::One));
+    assert_eq!(read_current(converted.path()), "state-1 format 2\n");
+    assert_eq!(read_current(original.path()), "state-1\n", "must stay readable by release 0.1.0");
     // Overwrite the existing rows and append new ones.
     [&two, &one].into_iter().for_each(|storage| fill(storage, 2, 20, "new"));
     drop(two);
     let two = open(converted.path());
     assert_eq!((format_of(&two), format_of(&one)), (Format::Two, Format::One));
     assert_eq!((rows(&two).len(), rows(&two)), (20, rows(&one)));
-    let sent = |storage: &Storage| storage.snapshot().export().collect::<Vec<_>>();
-    assert_eq!(sent(&two), sent(&one), "snapshots must not depend on the format");
+    let export = |storage: &Storage| storage.snapshot().export().collect::<Vec<_>>();
+    assert_eq!(export(&two), export(&one), "snapshots must not depend on the format");
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_conversion_leaves_all_rows_in_either_format() {
+fn conversion_survives_crash_at_any_step() {
     for (from, to) in [(Format::One, Format::Two), (Format::Two, Format::One)] {
-        let ((place, checksum), mut steps) = (stored(from), Vec::new());
-        let mut crash = |step| steps.push((step, directory(place.path())));
-        let storage = Storage::open_observed(Place::Directory(place.path()), to, &mut crash);
+        let ((dir, checksum), mut steps) = (create_store(from), Vec::new());
+        let mut crash = |step| steps.push((step, crash_image(dir.path())));
+        let storage = Storage::open_observed(Location::Directory(dir.path()), to, &mut crash);
         assert_eq!(format_of(&storage.unwrap()), to);
         assert!(steps.len() > 5, "{steps:?}");
         for (step, image) in steps {
             for format in [from, to] {
-                let image = directory(image.path());
+                let image = crash_image(image.path());
                 let storage = open_as(image.path(), format);
                 assert_eq!(storage.snapshot().checksum().unwrap(), checksum, "{step}");
                 assert_eq!(storage.durable(), position(1).applied, "{step}");
                 assert_eq!(format_of(&storage), format, "{step}");
-                assert_eq!(current(image.path()).contains("format"), format == Format::Two);
+                assert_eq!(read_current(image.path()).contains("format"), format == Format::Two);
             }
         }
     }
 }
 
 #[test]
-fn a_later_format_is_named_and_left_alone() {
-    let (place, _) = stored(Format::Two);
-    fs::write(place.path().join("CURRENT"), "state-1 format 3\n").unwrap();
-    let error = Storage::open(Place::Directory(place.path())).unwrap_err().to_string();
+fn rejects_newer_format() {
+    let (dir, _) = create_store(Format::Two);
+    fs::write(dir.path().join("CURRENT"), "state-1 format 3\n").unwrap();
+    let error = Storage::open(Location::Directory(dir.path())).unwrap_err().to_string();
     assert!(error.contains("of format 3; this program reads formats 1 to 2"), "{error}");
 }
 
 #[test]
-fn whichever_file_a_copy_lacks_both_families_open_at_one_moment() {
-    let place = TempDir::new().unwrap();
-    let storage = open(place.path());
-    storage.let_compact(false).unwrap();
+fn column_families_stay_consistent_with_any_sst_missing() {
+    let dir = TempDir::new().unwrap();
+    let storage = open(dir.path());
+    storage.set_auto_compaction(false).unwrap();
     // The third flush writes nothing to the revisions column family.
     let rows_at = [0, 10, 20, 20, 40];
     for (index, written) in (1..).zip([10, 20, 0, 40]) {
         fill(&storage, index, written, "row");
         storage.flush().unwrap();
     }
-    let files = fs::read_dir(place.path().join("state-1")).unwrap().map(|it| it.unwrap().path());
+    let files = fs::read_dir(dir.path().join("state-1")).unwrap().map(|it| it.unwrap().path());
     let mut opened_at = Vec::new();
     for file in files.filter(|file| file.extension().is_some_and(|it| it == "sst")) {
-        let copy = directory(place.path());
+        let copy = crash_image(dir.path());
         fs::remove_file(copy.path().join("state-1").join(file.file_name().unwrap())).unwrap();
-        match Storage::open_earlier(copy.path(), Format::Two, |_| true) {
+        match Storage::open_partial(copy.path(), Format::Two, |_| true) {
             Ok(earlier) => {
                 let index = earlier.durable().unwrap().index as usize;
                 assert_eq!(rows(&earlier).len(), rows_at[index], "without {}", file.display());
@@ -107,13 +107,13 @@ fn whichever_file_a_copy_lacks_both_families_open_at_one_moment() {
 }
 
 #[test]
-fn values_change_levels_without_being_written_again() {
-    let place = TempDir::new().unwrap();
-    let storage = open(place.path());
-    let generation = storage.shared.current.load_full();
+fn revision_ssts_move_between_levels_without_rewrite() {
+    let dir = TempDir::new().unwrap();
+    let storage = open(dir.path());
+    let generation = storage.inner.current.load_full();
     let files = || {
         let mut files = generation.db.live_files().unwrap();
-        files.retain(|file| Some(&*file.column_family_name) == generation.families.second());
+        files.retain(|file| Some(&*file.column_family_name) == generation.families.revisions());
         files
     };
     let mut flushed = Vec::new();

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::open;
 use crate::storage::{
-    Caching, Format, Neighbours, Place, Rows, Storage,
+    Caching, Format, Locality, Location, Rows, Storage,
     tables::{self, Table},
 };
 use base::types::Revision;
@@ -44,8 +44,8 @@ struct Change {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Afterwards {
-    GoOn,
+enum Action {
+    Continue,
     Flush,
     /// Compacts everything into the bottommost level.
     Compact,
@@ -56,13 +56,13 @@ fn revision(number: i64) -> Revision {
     Revision::from_wire(number).unwrap()
 }
 
-fn version_key(key: &[u8], at: i64) -> Vec<u8> {
-    tables::version_key(&tables::escaped(key), revision(at))
+fn version_key(key: &[u8], rev: i64) -> Vec<u8> {
+    tables::version_key(&tables::escape(key), revision(rev))
 }
 
 fn change() -> impl Strategy<Value = Change> {
     let key = || prop::sample::select(&KEYS[..]);
-    let version = (key(), 1..=REVISIONS).prop_map(|(key, at)| version_key(key, at));
+    let version = (key(), 1..=REVISIONS).prop_map(|(key, rev)| version_key(key, rev));
     let row = prop_oneof![
         4 => version.prop_map(|key| (Table::Versions, key)),
         3 => key().prop_map(|key| (Table::Revisions, key.to_vec())),
@@ -75,53 +75,53 @@ fn change() -> impl Strategy<Value = Change> {
     (row, value).prop_map(|((table, key), value)| Change { table, key, value })
 }
 
-fn step() -> impl Strategy<Value = (Vec<Change>, Afterwards)> {
-    let afterwards = prop_oneof![
-        2 => Just(Afterwards::GoOn),
-        3 => Just(Afterwards::Flush),
-        1 => Just(Afterwards::Compact),
-        2 => Just(Afterwards::Reopen),
+fn step() -> impl Strategy<Value = (Vec<Change>, Action)> {
+    let action = prop_oneof![
+        2 => Just(Action::Continue),
+        3 => Just(Action::Flush),
+        1 => Just(Action::Compact),
+        2 => Just(Action::Reopen),
     ];
-    (prop::collection::vec(change(), 0..8), afterwards)
+    (prop::collection::vec(change(), 0..8), action)
 }
 
 /// Checks latest-version lookups, point lookups and scans against the model.
 fn check(rows: &dyn Rows, model: &Model) -> Result<(), TestCaseError> {
     let table = |table: Table| {
-        let of_it = model.range((table as u8, Vec::new())..(table as u8 + 1, Vec::new()));
-        of_it.map(|((_, key), value)| (key.clone(), value.clone())).collect::<Vec<_>>()
+        let entries = model.range((table as u8, Vec::new())..(table as u8 + 1, Vec::new()));
+        entries.map(|((_, key), value)| (key.clone(), value.clone())).collect::<Vec<_>>()
     };
     let versions = table(Table::Versions);
     for key in KEYS {
         // Ascending and descending, since a lookup may be served from the previous result.
-        for at in (1..=REVISIONS).chain((1..=REVISIONS).rev()) {
-            let expected = (1..=at).rev().find_map(|main| {
+        for rev in (1..=REVISIONS).chain((1..=REVISIONS).rev()) {
+            let expected = (1..=rev).rev().find_map(|main| {
                 let row = model.get(&(Table::Versions as u8, version_key(key, main)))?;
                 Some((revision(main), row.clone()))
             });
-            let found = rows.newest_version(&tables::escaped(key), revision(at)).unwrap();
-            prop_assert_eq!(found, expected, "{:?} at {}", key, at);
+            let actual = rows.newest_version(&tables::escape(key), revision(rev)).unwrap();
+            prop_assert_eq!(actual, expected, "{:?} at {}", key, rev);
         }
     }
-    for of in [Table::Versions, Table::Revisions, Table::Leases] {
-        let mut cursor = rows.cursor(of);
+    for id in [Table::Versions, Table::Revisions, Table::Leases] {
+        let mut cursor = rows.cursor(id);
         cursor.seek(&[]).unwrap();
-        let mut walked = Vec::new();
+        let mut scanned = Vec::new();
         while let Some((key, value)) = cursor.row() {
-            walked.push((key.to_vec(), Bytes::copy_from_slice(value)));
+            scanned.push((key.to_vec(), Bytes::copy_from_slice(value)));
             cursor.step().unwrap();
         }
-        prop_assert_eq!(walked, table(of));
+        prop_assert_eq!(scanned, table(id));
     }
-    let beginnings = KEYS.iter().map(|key| tables::escaped(key));
-    for from in beginnings.chain(KEYS.iter().map(|key| version_key(key, REVISIONS / 2))) {
+    let prefixes = KEYS.iter().map(|key| tables::escape(key));
+    for from in prefixes.chain(KEYS.iter().map(|key| version_key(key, REVISIONS / 2))) {
         let mut cursor = rows.cursor(Table::Versions);
         cursor.seek(&from).unwrap();
         let expected = versions.iter().find(|(key, _)| *key >= from);
         let expected = expected.map(|(key, value)| (key.as_slice(), value.as_ref()));
         prop_assert_eq!(cursor.row(), expected, "from {:?}", from);
     }
-    for neighbours in [Neighbours::None, Neighbours::Follow, Neighbours::Precede] {
+    for neighbours in [Locality::None, Locality::NearNext, Locality::NearPrevious] {
         let mut lookups = rows.lookups(Table::Revisions, Caching::Fill);
         // Both directions, so that the locality hint is sometimes right and sometimes wrong.
         for key in KEYS.iter().chain(KEYS.iter().rev()) {
@@ -133,7 +133,7 @@ fn check(rows: &dyn Rows, model: &Model) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-fn note(model: &mut Model, change: &Change) {
+fn update_model(model: &mut Model, change: &Change) {
     let row = (change.table as u8, change.key.clone());
     match &change.value {
         Some(value) => model.insert(row, value.clone()),
@@ -145,23 +145,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn searches_agree_with_a_map_wherever_the_rows_are(
+    fn lookups_match_model(
         steps in prop::collection::vec(step(), 1..12),
     ) {
-        let place = TempDir::new().unwrap();
+        let dir = TempDir::new().unwrap();
         // The first reopen converts the store, with all rows written so far.
-        let mut storage = Storage::open_as(Place::Directory(place.path()), Format::One).unwrap();
+        let mut storage = Storage::open_as(Location::Directory(dir.path()), Format::One).unwrap();
         let mut model = Model::new();
         check(&storage.snapshot(), &model)?;
-        for (changes, afterwards) in steps {
+        for (changes, action) in steps {
             write(&storage, &mut model, &changes)?;
-            match afterwards {
-                Afterwards::GoOn => (),
-                Afterwards::Flush => storage.flush().unwrap(),
-                Afterwards::Compact => assert!(storage.reclaim().unwrap()),
-                Afterwards::Reopen => {
+            match action {
+                Action::Continue => (),
+                Action::Flush => storage.flush().unwrap(),
+                Action::Compact => assert!(storage.reclaim().unwrap()),
+                Action::Reopen => {
                     drop(storage);
-                    storage = open(place.path());
+                    storage = open(dir.path());
                 }
             }
             check(&storage.snapshot(), &model)?;
@@ -179,7 +179,7 @@ fn write(storage: &Storage, model: &mut Model, changes: &[Change]) -> Result<(),
             Some(value) => batch.put(change.table, &change.key, value.clone()),
             None => batch.delete(change.table, &change.key),
         }
-        note(model, change);
+        update_model(model, change);
         check(&batch, model)?;
     }
     batch.write().unwrap();

@@ -17,33 +17,33 @@ pub(super) struct Span<Point, Id> {
 /// root-to-leaf path, every subtree visited contains a match, so k matches cost O((k + 1) log n).
 /// An update costs O(log n). The height also bounds the recursion depth of the functions below.
 #[derive(Debug)]
-pub(super) struct Spans<Point, Id> {
-    root: Branch<Point, Id>,
+pub(super) struct IntervalTree<Point, Id> {
+    root: Link<Point, Id>,
 }
 
-type Branch<Point, Id> = Option<Box<Node<Point, Id>>>;
+type Link<Point, Id> = Option<Box<Node<Point, Id>>>;
 
 /// Indexes into `Node::children`.
-const BEFORE: usize = 0;
-const AFTER: usize = 1;
+const LEFT: usize = 0;
+const RIGHT: usize = 1;
 
 #[derive(Debug)]
 struct Node<Point, Id> {
     span: Span<Point, Id>,
     /// The maximum end in this subtree.
-    reach: Point,
+    max_end: Point,
     /// Height of this subtree; 1 for a leaf.
     height: u8,
-    branches: [Branch<Point, Id>; 2],
+    children: [Link<Point, Id>; 2],
 }
 
-impl<Point, Id> Default for Spans<Point, Id> {
-    fn default() -> Spans<Point, Id> {
-        Spans { root: None }
+impl<Point, Id> Default for IntervalTree<Point, Id> {
+    fn default() -> IntervalTree<Point, Id> {
+        IntervalTree { root: None }
     }
 }
 
-impl<Point: Clone + Ord, Id: Copy + Ord> Spans<Point, Id> {
+impl<Point: Clone + Ord, Id: Copy + Ord> IntervalTree<Point, Id> {
     /// Returns whether the span is new.
     pub(super) fn add(&mut self, span: Span<Point, Id>) -> bool {
         add(&mut self.root, span)
@@ -55,12 +55,12 @@ impl<Point: Clone + Ord, Id: Copy + Ord> Spans<Point, Id> {
     }
 
     /// Calls `visit` for each span that contains `point`.
-    pub(super) fn each_match<Q>(&self, point: &Q, found: &mut impl FnMut(Id))
+    pub(super) fn for_each_match<Q>(&self, point: &Q, visit: &mut impl FnMut(Id))
     where
         Point: Borrow<Q>,
         Q: Ord + ?Sized,
     {
-        each_match(&self.root, point, found);
+        for_each_match(&self.root, point, visit);
     }
 
     #[cfg(test)]
@@ -69,16 +69,16 @@ impl<Point: Clone + Ord, Id: Copy + Ord> Spans<Point, Id> {
     }
 }
 
-fn add<Point: Clone + Ord, Id: Ord>(branch: &mut Branch<Point, Id>, span: Span<Point, Id>) -> bool {
-    let Some(node) = branch else {
-        let (reach, branches) = (span.end.clone(), [None, None]);
-        *branch = Some(Box::new(Node { span, reach, height: 1, branches }));
+fn add<Point: Clone + Ord, Id: Ord>(link: &mut Link<Point, Id>, span: Span<Point, Id>) -> bool {
+    let Some(node) = link else {
+        let (max_end, children) = (span.end.clone(), [None, None]);
+        *link = Some(Box::new(Node { span, max_end, height: 1, children }));
         return true;
     };
     let is_new = match span.cmp(&node.span) {
-        Ordering::Less => add(&mut node.branches[BEFORE], span),
+        Ordering::Less => add(&mut node.children[LEFT], span),
         Ordering::Equal => false,
-        Ordering::Greater => add(&mut node.branches[AFTER], span),
+        Ordering::Greater => add(&mut node.children[RIGHT], span),
     };
     if is_new {
         balance(node);
@@ -86,89 +86,89 @@ fn add<Point: Clone + Ord, Id: Ord>(branch: &mut Branch<Point, Id>, span: Span<P
     is_new
 }
 
-fn remove<Point: Clone + Ord, Id: Ord>(branch: &mut Branch<Point, Id>, span: &Span<Point, Id>) {
-    let Some(node) = branch else { return };
+fn remove<Point: Clone + Ord, Id: Ord>(link: &mut Link<Point, Id>, span: &Span<Point, Id>) {
+    let Some(node) = link else { return };
     match span.cmp(&node.span) {
-        Ordering::Less => remove(&mut node.branches[BEFORE], span),
-        Ordering::Equal => match take_first(&mut node.branches[AFTER]) {
+        Ordering::Less => remove(&mut node.children[LEFT], span),
+        Ordering::Equal => match pop_min(&mut node.children[RIGHT]) {
             Some(next) => node.span = next,
             None => {
-                *branch = node.branches[BEFORE].take();
+                *link = node.children[LEFT].take();
                 return;
             }
         },
-        Ordering::Greater => remove(&mut node.branches[AFTER], span),
+        Ordering::Greater => remove(&mut node.children[RIGHT], span),
     }
     balance(node);
 }
 
-fn take_first<Point: Clone + Ord, Id>(branch: &mut Branch<Point, Id>) -> Option<Span<Point, Id>> {
-    let node = branch.as_mut()?;
-    if let Some(first) = take_first(&mut node.branches[BEFORE]) {
+fn pop_min<Point: Clone + Ord, Id>(link: &mut Link<Point, Id>) -> Option<Span<Point, Id>> {
+    let node = link.as_mut()?;
+    if let Some(first) = pop_min(&mut node.children[LEFT]) {
         balance(node);
         return Some(first);
     }
-    let Node { span, branches: [_, after], .. } = *branch.take()?;
-    *branch = after;
+    let Node { span, children: [_, right], .. } = *link.take()?;
+    *link = right;
     Some(span)
 }
 
-fn each_match<Point, Id, Q>(branch: &Branch<Point, Id>, point: &Q, found: &mut impl FnMut(Id))
+fn for_each_match<Point, Id, Q>(link: &Link<Point, Id>, point: &Q, visit: &mut impl FnMut(Id))
 where
     Point: Borrow<Q>,
     Id: Copy,
     Q: Ord + ?Sized,
 {
-    let Some(node) = branch else { return };
-    if node.reach.borrow() <= point {
+    let Some(node) = link else { return };
+    if node.max_end.borrow() <= point {
         return;
     }
-    each_match(&node.branches[BEFORE], point, found);
+    for_each_match(&node.children[LEFT], point, visit);
     if node.span.start.borrow() <= point {
         if point < node.span.end.borrow() {
-            found(node.span.id);
+            visit(node.span.id);
         }
-        each_match(&node.branches[AFTER], point, found);
+        for_each_match(&node.children[RIGHT], point, visit);
     }
 }
 
 /// Rebalances `node` after one insertion or removal below it. The heights of its children differ by
 /// at most 2 before, and by at most 1 after.
 fn balance<Point: Clone + Ord, Id>(node: &mut Box<Node<Point, Id>>) {
-    for (high, low) in [(BEFORE, AFTER), (AFTER, BEFORE)] {
-        if height(&node.branches[high]) > height(&node.branches[low]) + 1 {
-            if let Some(child) = &mut node.branches[high]
-                && height(&child.branches[low]) > height(&child.branches[high])
+    for (high, low) in [(LEFT, RIGHT), (RIGHT, LEFT)] {
+        if height(&node.children[high]) > height(&node.children[low]) + 1 {
+            if let Some(child) = &mut node.children[high]
+                && height(&child.children[low]) > height(&child.children[high])
             {
-                raise(child, low);
+                rotate(child, low);
             }
-            return raise(node, high);
+            return rotate(node, high);
         }
     }
-    node.measure();
+    node.update();
 }
 
 /// Rotates the child on `side` into the position of `node`.
-fn raise<Point: Clone + Ord, Id>(node: &mut Box<Node<Point, Id>>, side: usize) {
-    let Some(mut raised) = node.branches[side].take() else { return };
-    node.branches[side] = raised.branches[1 - side].take();
-    node.measure();
-    mem::swap(node, &mut raised);
-    node.branches[1 - side] = Some(raised);
-    node.measure();
+fn rotate<Point: Clone + Ord, Id>(node: &mut Box<Node<Point, Id>>, side: usize) {
+    let Some(mut pivot) = node.children[side].take() else { return };
+    node.children[side] = pivot.children[1 - side].take();
+    node.update();
+    mem::swap(node, &mut pivot);
+    node.children[1 - side] = Some(pivot);
+    node.update();
 }
 
-fn height<Point, Id>(branch: &Branch<Point, Id>) -> u8 {
-    branch.as_ref().map_or(0, |node| node.height)
+fn height<Point, Id>(link: &Link<Point, Id>) -> u8 {
+    link.as_ref().map_or(0, |node| node.height)
 }
 
 impl<Point: Clone + Ord, Id> Node<Point, Id> {
     /// Recomputes `height` and `max_end` from the children.
-    fn measure(&mut self) {
-        let [before, after] = &self.branches;
-        self.height = 1 + height(before).max(height(after));
-        let below = [before, after].into_iter().flatten().map(|node| &node.reach);
-        self.reach = below.fold(&self.span.end, Ord::max).clone();
+    fn update(&mut self) {
+        let [left, right] = &self.children;
+        self.height = 1 + height(left).max(height(right));
+        let ends = [left, right].into_iter().flatten().map(|node| &node.max_end);
+        self.max_end = ends.fold(&self.span.end, Ord::max).clone();
     }
 }
 
@@ -186,42 +186,42 @@ mod tests {
 
     /// A point that counts comparisons.
     #[derive(Clone, Debug, PartialEq, Eq)]
-    struct Counted(u32);
+    struct Probe(u32);
 
-    impl Ord for Counted {
-        fn cmp(&self, other: &Counted) -> Ordering {
+    impl Ord for Probe {
+        fn cmp(&self, other: &Probe) -> Ordering {
             COMPARISONS.set(COMPARISONS.get() + 1);
             self.0.cmp(&other.0)
         }
     }
 
-    impl PartialOrd for Counted {
-        fn partial_cmp(&self, other: &Counted) -> Option<Ordering> {
+    impl PartialOrd for Probe {
+        fn partial_cmp(&self, other: &Probe) -> Option<Ordering> {
             Some(self.cmp(other))
         }
     }
 
-    fn span(start: u32, end: u32, id: u8) -> Span<Counted, u8> {
-        Span { start: Counted(start), end: Counted(end), id }
+    fn span(start: u32, end: u32, id: u8) -> Span<Probe, u8> {
+        Span { start: Probe(start), end: Probe(end), id }
     }
 
     /// Checks the invariants of a subtree and returns its height.
-    fn check_node(branch: &Branch<Counted, u8>) -> u8 {
-        let Some(node) = branch else { return 0 };
-        let heights = node.branches.each_ref().map(check_node);
-        assert!(heights[BEFORE].abs_diff(heights[AFTER]) < 2, "unbalanced: {node:?}");
-        assert_eq!(node.height, 1 + heights[BEFORE].max(heights[AFTER]));
-        let below = node.branches.iter().flatten().map(|node| node.reach.0);
-        assert_eq!(node.reach.0, below.fold(node.span.end.0, u32::max));
+    fn check_node(link: &Link<Probe, u8>) -> u8 {
+        let Some(node) = link else { return 0 };
+        let heights = node.children.each_ref().map(check_node);
+        assert!(heights[LEFT].abs_diff(heights[RIGHT]) < 2, "unbalanced: {node:?}");
+        assert_eq!(node.height, 1 + heights[LEFT].max(heights[RIGHT]));
+        let ends = node.children.iter().flatten().map(|node| node.max_end.0);
+        assert_eq!(node.max_end.0, ends.fold(node.span.end.0, u32::max));
         node.height
     }
 
     proptest! {
         #[test]
-        fn it_finds_what_asking_every_span_finds_and_stays_in_balance(
+        fn matches_linear_scan_and_stays_balanced(
             changes in prop::collection::vec((0u8..3, 0u32..20, 0u32..20, 0u8..3), 0..300),
         ) {
-            let (mut spans, mut model) = (Spans::default(), Vec::new());
+            let (mut spans, mut model) = (IntervalTree::default(), Vec::new());
             for (kind, start, end, id) in changes {
                 let span = span(start, end, id);
                 model.retain(|other| *other != span);
@@ -234,42 +234,42 @@ mod tests {
                 check_node(&spans.root);
             }
             for point in 0..20 {
-                let mut found = Vec::new();
-                spans.each_match(&Counted(point), &mut |id| found.push(id));
-                let has_it = |span: &&Span<Counted, u8>| {
+                let mut actual = Vec::new();
+                spans.for_each_match(&Probe(point), &mut |id| actual.push(id));
+                let contains = |span: &&Span<Probe, u8>| {
                     (span.start.0..span.end.0).contains(&point)
                 };
                 let mut expected: Vec<u8> =
-                    model.iter().filter(has_it).map(|span| span.id).collect();
-                found.sort_unstable();
+                    model.iter().filter(contains).map(|span| span.id).collect();
+                actual.sort_unstable();
                 expected.sort_unstable();
-                prop_assert_eq!(found, expected);
+                prop_assert_eq!(actual, expected);
             }
         }
     }
 
     #[test]
-    fn one_wide_span_over_many_narrow_ones_makes_neither_searches_nor_changes_slow() {
+    fn wide_span_keeps_operations_logarithmic() {
         const NARROW: u32 = 10_000;
         const COMPARISONS_MAX: usize = 200;
-        let mut spans = Spans::default();
+        let mut spans = IntervalTree::default();
         for start in 0..NARROW {
             spans.add(span(start, start + 1, 0));
         }
         let wide = span(0, NARROW, 1);
-        let check = |what: &mut dyn FnMut()| {
+        let check = |op: &mut dyn FnMut()| {
             COMPARISONS.set(0);
-            what();
+            op();
             assert!(COMPARISONS.get() < COMPARISONS_MAX, "{} comparisons", COMPARISONS.get());
         };
         check(&mut || assert!(spans.add(wide.clone())));
         for point in [0, 1, NARROW / 2, NARROW - 1] {
-            let mut found = Vec::new();
-            check(&mut || spans.each_match(&Counted(point), &mut |id| found.push(id)));
-            found.sort_unstable();
-            assert_eq!(found, [0, 1]);
+            let mut actual = Vec::new();
+            check(&mut || spans.for_each_match(&Probe(point), &mut |id| actual.push(id)));
+            actual.sort_unstable();
+            assert_eq!(actual, [0, 1]);
         }
         check(&mut || spans.remove(&wide));
-        check(&mut || spans.each_match(&Counted(NARROW), &mut |id| panic!("{id} matched")));
+        check(&mut || spans.for_each_match(&Probe(NARROW), &mut |id| panic!("{id} matched")));
     }
 }

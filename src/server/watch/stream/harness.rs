@@ -1,35 +1,35 @@
 //! Test harness that drives a stream manually and formats its responses as text.
 
 use super::*;
-use crate::watch::{Bounds, WatchHub, feed::FeedBounds, memory::Memory};
+use crate::watch::{Limits, WatchHub, feed::FeedLimits, memory::MemStore};
 use base::proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
 
-pub(super) const BOUNDS: Bounds = Bounds {
-    feed: FeedBounds { batches: 2, bytes: 1 << 20 },
+pub(super) const LIMITS: Limits = Limits {
+    feed: FeedLimits { batches: 2, bytes: 1 << 20 },
     read_bytes: 1 << 20,
-    responses: crate::watch::BOUNDS.responses,
+    responses: crate::watch::LIMITS.responses,
     reads: 1,
 };
 
 /// A stream over its own in-memory store. Each response is formatted as `watch_id @revision
 /// details`. Events appear as `+key=value/mod` or `-key/mod`, followed by any previous value as
 /// `(was value)`.
-pub(super) struct Bench {
-    pub(super) memory: Memory,
+pub(super) struct Harness {
+    pub(super) store: MemStore,
     pub(super) hub: WatchHub,
     pub(super) stream: Stream,
 }
 
-impl Bench {
-    pub(super) fn new() -> Bench {
-        Bench::bounded(BOUNDS)
+impl Harness {
+    pub(super) fn new() -> Harness {
+        Harness::with_limits(LIMITS)
     }
 
-    pub(super) fn bounded(bounds: Bounds) -> Bench {
-        let memory = Memory::default();
-        let hub = memory.bounded_hub(bounds);
+    pub(super) fn with_limits(limits: Limits) -> Harness {
+        let store = MemStore::default();
+        let hub = store.hub_with(limits);
         let stream = Stream::new(hub.subscribe(), 1 << 20);
-        Bench { memory, hub, stream }
+        Harness { store, hub, stream }
     }
 
     pub(super) fn put(&self, key: &str, value: &str) {
@@ -41,12 +41,12 @@ impl Bench {
     }
 
     pub(super) fn write(&self, operations: &[(&str, Option<&str>)]) {
-        self.hub.publish(self.memory.write(operations).into_iter().collect());
+        self.hub.publish(self.store.write(operations).into_iter().collect());
     }
 
     /// Simulates a write that arrives through a snapshot install.
     pub(super) fn install(&self, key: &str, value: &str) {
-        let batch = self.memory.write(&[(key, Some(value))]).unwrap();
+        let batch = self.store.write(&[(key, Some(value))]).unwrap();
         self.hub.reset(batch.revision);
     }
 
@@ -61,7 +61,7 @@ impl Bench {
         self.request(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
     }
 
-    pub(super) fn ask_for_progress(&mut self) {
+    pub(super) fn request_progress(&mut self) {
         self.request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     }
 
@@ -74,11 +74,11 @@ impl Bench {
         let mut responses = Vec::new();
         loop {
             responses.extend(std::iter::from_fn(|| self.stream.next_response()));
-            let lacking = self.stream.advance();
-            if lacking.is_empty() && !self.stream.has_responses() {
+            let batches = self.stream.advance();
+            if batches.is_empty() && !self.stream.has_responses() {
                 return responses;
             }
-            load_previous(&self.memory, &lacking);
+            load_prev_kvs(&self.store, &batches);
         }
     }
 
@@ -86,8 +86,8 @@ impl Bench {
     pub(super) fn receive(&mut self) -> Vec<WatchResponse> {
         let mut responses = self.advance();
         while let Some(read) = self.stream.next_read() {
-            let chunk = read.run(&*self.memory.past()).unwrap();
-            self.stream.read(&read, chunk);
+            let chunk = read.run(&*self.store.state()).unwrap();
+            self.stream.finish_read(&read, chunk);
             responses.extend(self.advance());
         }
         responses
@@ -95,20 +95,20 @@ impl Bench {
 
     #[track_caller]
     pub(super) fn check(&mut self, expected: &[&str]) {
-        let responses: Vec<String> = self.receive().iter().map(line).collect();
+        let responses: Vec<String> = self.receive().iter().map(render).collect();
         assert_eq!(responses, expected);
     }
 }
 
-pub(super) fn load_previous(memory: &Memory, lacking: &[Arc<Published>]) {
-    for published in lacking {
-        let previous = published.look_up(&*memory.past());
-        let load = published.load_previous(|| std::future::ready(previous));
+pub(super) fn load_prev_kvs(store: &MemStore, batches: &[Arc<SharedBatch>]) {
+    for batch in batches {
+        let previous = batch.read_prev_kvs(&*store.state());
+        let load = batch.load_prev_kvs(|| std::future::ready(previous));
         futures::executor::block_on(load).unwrap();
     }
 }
 
-pub(super) fn line(response: &WatchResponse) -> String {
+pub(super) fn render(response: &WatchResponse) -> String {
     let revision = response.header.as_ref().unwrap().revision;
     let mut line = format!("{} @{revision}", response.watch_id);
     let flags = [
@@ -132,8 +132,8 @@ pub(super) fn line(response: &WatchResponse) -> String {
             0 => format!(" -{key}/{}", kv.mod_revision),
             _ => format!(" +{key}={value}/{}", kv.mod_revision),
         };
-        if let Some(before) = &event.prev_kv {
-            line += &format!("(was {})", text(&before.value));
+        if let Some(prev) = &event.prev_kv {
+            line += &format!("(was {})", text(&prev.value));
         }
     }
     line

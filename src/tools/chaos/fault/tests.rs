@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     up::{
         account::Account,
-        plan::{Role, Seat},
+        plan::{MemberSpec, Role},
     },
     wan::matrix::Matrix,
 };
@@ -13,7 +13,7 @@ use crate::{
 /// regions. The tests put the leader in westeurope.
 fn plan() -> Plan {
     let regions = ["eastus", "westeurope", "japaneast"].map(str::to_owned);
-    let seat = |name: &str, region: &str, zone: &str| Seat {
+    let member = |name: &str, region: &str, zone: &str| MemberSpec {
         name: name.to_owned(),
         region: region.to_owned(),
         zone: zone.to_owned(),
@@ -21,34 +21,34 @@ fn plan() -> Plan {
     };
     Plan {
         cluster: "orrery".to_owned(),
-        account: Account::of_regions(&regions),
+        account: Account::from_regions(&regions),
         members: vec![
-            seat("eastus-0", "eastus", "1"),
-            seat("eastus-1", "eastus", "2"),
-            seat("westeurope-0", "westeurope", "1"),
-            seat("japaneast-0", "japaneast", "1"),
+            member("eastus-0", "eastus", "1"),
+            member("eastus-1", "eastus", "2"),
+            member("westeurope-0", "westeurope", "1"),
+            member("japaneast-0", "japaneast", "1"),
         ],
         api_servers: None,
-        matrix: Matrix::built_in().of(&regions),
+        matrix: Matrix::built_in().subset(&regions),
         server: None,
     }
 }
 
-fn broken(target: Target) -> Result<Broken, String> {
-    Broken::of(&target, &plan(), "westeurope-0").map_err(|error| error.to_string())
+fn resolve(target: Target) -> Result<FaultPlan, String> {
+    FaultPlan::resolve(&target, &plan(), "westeurope-0").map_err(|error| error.to_string())
 }
 
 #[track_caller]
-fn check(target: Target, name: &str, killed: &[&str], unable: &[&str], lost_regions: &[&str]) {
-    let broken = broken(target).unwrap();
-    assert_eq!(broken.target, name);
-    assert_eq!(broken.killed, killed);
-    assert_eq!(broken.unable, unable);
-    assert_eq!(broken.lost_regions, lost_regions);
+fn check(target: Target, name: &str, killed: &[&str], down: &[&str], lost_regions: &[&str]) {
+    let resolved = resolve(target).unwrap();
+    assert_eq!(resolved.target, name);
+    assert_eq!(resolved.killed, killed);
+    assert_eq!(resolved.down, down);
+    assert_eq!(resolved.lost_regions, lost_regions);
 }
 
 #[test]
-fn the_leader_is_whoever_leads() {
+fn resolves_leader_placeholder() {
     let leader = || LEADER.to_owned();
     let west = &["westeurope-0"][..];
     check(Target::Kill(leader()), "westeurope-0", west, west, &["westeurope"]);
@@ -57,7 +57,7 @@ fn the_leader_is_whoever_leads() {
 }
 
 #[test]
-fn a_region_is_lost_with_all_its_members_and_a_zone_with_some() {
+fn region_is_lost_only_with_all_members() {
     let east = &["eastus-0", "eastus-1"][..];
     check(Target::LoseRegion("eastus".to_owned()), "eastus", east, east, &["eastus"]);
     check(Target::LoseZone("eastus/2".to_owned()), "eastus/2", &east[1..], &east[1..], &[]);
@@ -65,20 +65,21 @@ fn a_region_is_lost_with_all_its_members_and_a_zone_with_some() {
 }
 
 #[test]
-fn who_is_slow_or_cut_one_way_still_takes_part() {
+fn slow_and_cut_keep_members_available() {
     let slow = Target::Slow("eastus".to_owned(), Duration::from_millis(200));
     check(slow, "eastus", &[], &[], &[]);
     let cut = Target::Cut("eastus".to_owned(), "japaneast".to_owned());
-    let broken = broken(cut).unwrap();
-    let (from, to) = (Part::Region("eastus".to_owned()), Part::Region("japaneast".to_owned()));
-    let fault = Fault { from, to, ways: Ways::One, effect: Effect::Cut };
-    assert_eq!(broken.network, [fault]);
+    let resolved = resolve(cut).unwrap();
+    let (from, to) =
+        (Selector::Region("eastus".to_owned()), Selector::Region("japaneast".to_owned()));
+    let fault = Fault { from, to, ways: Direction::One, effect: Effect::Cut };
+    assert_eq!(resolved.network, [fault]);
 }
 
 #[test]
-fn names_that_are_not_there_are_refused_with_those_that_are() {
+fn unknown_names_list_valid_ones() {
     let name = || "atlantis".to_owned();
-    for (target, words) in [
+    for (target, expected) in [
         (
             Target::Kill(name()),
             "no member \"atlantis\": expected one of eastus-0, eastus-1, westeurope-0, japaneast-0",
@@ -92,11 +93,8 @@ fn names_that_are_not_there_are_refused_with_those_that_are() {
             "no zone \"atlantis\": expected REGION/ZONE, one of eastus/1, eastus/2, westeurope/1, \
              japaneast/1",
         ),
-        (
-            Target::Cut("eastus".to_owned(), "eastus".to_owned()),
-            "cannot cut eastus from itself",
-        ),
+        (Target::Cut("eastus".to_owned(), "eastus".to_owned()), "cannot cut eastus from itself"),
     ] {
-        assert_eq!(broken(target), Err(words.to_owned()));
+        assert_eq!(resolve(target), Err(expected.to_owned()));
     }
 }

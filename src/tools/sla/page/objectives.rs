@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use orrery_plot::{Column, Unit, markup::grouped, table};
 
-use super::{latency, per_cent};
+use super::{latency, percent};
 use crate::sla::{
-    probe::Act,
+    probe::Op,
     summary::{HOUR, Row, Summary},
 };
 use base::types::Level;
@@ -25,22 +25,22 @@ const OBJECTIVES: [Objective; 11] = [
     Objective {
         name: "Availability of reads (worst level)",
         published: "99.999 %",
-        measured: |summary| worst(summary, |row| matches!(row.act, Act::Read(_))),
+        measured: |summary| worst(summary, |row| matches!(row.act, Op::Read(_))),
     },
     Objective {
         name: "Availability of strong reads",
         published: "99.999 %",
-        measured: |summary| worst(summary, |row| row.act == Act::Read(Level::Strong)),
+        measured: |summary| worst(summary, |row| row.act == Op::Read(Level::Strong)),
     },
     Objective {
         name: "Availability of writes",
         published: "99.99 %",
-        measured: |summary| worst(summary, |row| row.act == Act::Write),
+        measured: |summary| worst(summary, |row| row.act == Op::Write),
     },
     Objective {
         name: "Longest write outage across all faults (RTO)",
         published: "up to an hour or more",
-        measured: |summary| longest(summary, Act::Write),
+        measured: |summary| longest(summary, Op::Write),
     },
     Objective {
         name: "Acknowledged writes lost (RPO)",
@@ -50,28 +50,28 @@ const OBJECTIVES: [Objective; 11] = [
     Objective {
         name: "P99 of prefix reads in the client's region",
         published: "below 10 ms",
-        measured: |summary| slowest(summary, Act::Read(Level::Prefix)),
+        measured: |summary| p99(summary, Op::Read(Level::Prefix)),
     },
     Objective {
         name: "P99 of bounded reads in the client's region",
         published: "below 10 ms",
-        measured: |summary| slowest(summary, Act::Read(Level::Bounded)),
+        measured: |summary| p99(summary, Op::Read(Level::Bounded)),
     },
     Objective {
         name: "P99 of writes from all regions",
         published: "2 × the farthest round trip + 10 ms",
-        measured: |summary| slowest(summary, Act::Write),
+        measured: |summary| p99(summary, Op::Write),
     },
     Objective {
         name: "Time with the P99 of local prefix reads below 10 ms",
         published: "99.99 %",
         measured: |summary| {
-            let row = of_all(summary, Act::Read(Level::Prefix))?;
+            let row = overall(summary, Op::Read(Level::Prefix))?;
             let attained = match is_long(summary) {
                 true => row.latency_attainment_hours,
                 false => row.latency_attainment_minutes,
             };
-            attained.map(per_cent)
+            attained.map(percent)
         },
     },
     Objective {
@@ -79,15 +79,15 @@ const OBJECTIVES: [Objective; 11] = [
         published: "99.99 %",
         measured: |summary| {
             let rows = summary.rows.iter().filter(|row| row.region.is_none());
-            Some(per_cent(rows.map(|row| row.throughput).reduce(f64::min)?))
+            Some(percent(rows.map(|row| row.throughput).reduce(f64::min)?))
         },
     },
     Objective {
         name: "Reads that met their consistency level",
         published: "100 %",
         measured: |summary| {
-            let all = summary.consistency.iter().map(|level| level.per_cent());
-            Some(per_cent(all.fold(100.0, f64::min)))
+            let all = summary.consistency.iter().map(|level| level.percent());
+            Some(percent(all.fold(100.0, f64::min)))
         },
     },
 ];
@@ -103,7 +103,7 @@ pub(crate) fn rows(runs: &[&Summary]) -> Vec<Vec<String>> {
     OBJECTIVES.iter().map(row).collect()
 }
 
-pub(super) fn write(html: &mut String, summary: &Summary, beside: Option<&Summary>) {
+pub(super) fn write(html: &mut String, summary: &Summary, other: Option<&Summary>) {
     let _ = writeln!(
         html,
         "<h2>Objectives</h2>\n<p class=\"soft\">For clients in surviving regions, with \
@@ -112,21 +112,21 @@ pub(super) fn write(html: &mut String, summary: &Summary, beside: Option<&Summar
          measured.</p>",
         if is_long(summary) { "hours" } else { "minutes" }
     );
-    let runs: Vec<&Summary> = std::iter::once(summary).chain(beside).collect();
+    let runs: Vec<&Summary> = std::iter::once(summary).chain(other).collect();
     let mut columns = vec![Column::Text("objective"), Column::Number(&summary.run.server)];
-    columns.extend(beside.map(|beside| Column::Number(&beside.run.server)));
+    columns.extend(other.map(|other| Column::Number(&other.run.server)));
     columns.push(Column::Text("Cosmos DB publishes"));
     table(html, &columns, &rows(&runs));
 }
 
 /// Returns the lowest availability among the selected operations, over surviving regions.
-fn worst(summary: &Summary, is_meant: fn(&Row) -> bool) -> Option<String> {
-    let rows = summary.rows.iter().filter(|row| row.region.is_none() && is_meant(row));
-    let of_row = |row: &Row| match is_long(summary) {
+fn worst(summary: &Summary, selected: fn(&Row) -> bool) -> Option<String> {
+    let rows = summary.rows.iter().filter(|row| row.region.is_none() && selected(row));
+    let availability = |row: &Row| match is_long(summary) {
         true => row.availability_hours,
         false => row.availability_minutes,
     };
-    Some(per_cent(rows.map(of_row).reduce(f64::min)?))
+    Some(percent(rows.map(availability).reduce(f64::min)?))
 }
 
 /// Returns whether the run covers the SLA's one-hour window.
@@ -134,17 +134,17 @@ fn is_long(summary: &Summary) -> bool {
     summary.run.seconds >= HOUR as f64
 }
 
-fn longest(summary: &Summary, act: Act) -> Option<String> {
+fn longest(summary: &Summary, op: Op) -> Option<String> {
     let gaps = summary.faults.iter().flat_map(|effect| &effect.longest_gap);
-    let longest = gaps.filter(|(its, _)| *its == act).map(|(_, gap)| *gap).reduce(f64::max)?;
-    Some(Unit::Latency.show(longest))
+    let longest = gaps.filter(|(kind, _)| *kind == op).map(|(_, gap)| *gap).reduce(f64::max)?;
+    Some(Unit::Latency.format(longest))
 }
 
-fn slowest(summary: &Summary, act: Act) -> Option<String> {
-    Some(latency(of_all(summary, act)?.p99))
+fn p99(summary: &Summary, op: Op) -> Option<String> {
+    Some(latency(overall(summary, op)?.p99))
 }
 
 /// Returns the row that aggregates all surviving regions.
-fn of_all(summary: &Summary, act: Act) -> Option<&Row> {
-    summary.rows.iter().find(|row| row.region.is_none() && row.act == act)
+fn overall(summary: &Summary, op: Op) -> Option<&Row> {
+    summary.rows.iter().find(|row| row.region.is_none() && row.act == op)
 }

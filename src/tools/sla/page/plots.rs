@@ -8,7 +8,7 @@ use orrery_plot::{
 };
 
 use crate::sla::{
-    probe::{Act, Probe},
+    probe::{Op, Probe},
     run::History,
     stats::{NANOS, nearest_rank},
 };
@@ -21,45 +21,45 @@ const WINDOWS: f64 = 360.0;
 const FAULT: Colour = "var(--series-4)";
 
 /// Plots latency over time. A second run with the same operations is drawn dashed.
-pub(super) fn latencies(html: &mut String, history: &History, beside: Option<&History>) {
+pub(super) fn latencies(html: &mut String, history: &History, other: Option<&History>) {
     let x = Axis::time(history.run.seconds);
     let backdrop = backdrop(history);
-    let window = Unit::Time.show(window(history));
+    let window = Unit::Time.format(window(history));
     let _ = writeln!(
         html,
         "<h2>Latency in each region</h2>\n<p class=\"soft\">P99 of successful requests in \
          windows of {window} s, by scheduled send time.</p>"
     );
-    for (act, name) in [
-        (Act::Write, "Writes"),
-        (Act::Read(Level::Strong), "Strong reads"),
-        (Act::Read(Level::Bounded), "Bounded reads"),
-        (Act::Read(Level::Prefix), "Prefix reads"),
+    for (op, name) in [
+        (Op::Write, "Writes"),
+        (Op::Read(Level::Strong), "Strong reads"),
+        (Op::Read(Level::Bounded), "Bounded reads"),
+        (Op::Read(Level::Prefix), "Prefix reads"),
     ] {
-        if !history.run.acts.contains(&act) {
+        if !history.run.acts.contains(&op) {
             continue;
         }
-        let beside = beside.filter(|beside| beside.run.acts.contains(&act));
-        let mut chart = latency(history, act, &x, &backdrop);
-        if let Some(beside) = beside {
-            let theirs = series(beside, act).into_iter().map(|series| Series {
-                name: format!("{}, {}", series.name, beside.run.server),
+        let other = other.filter(|other| other.run.acts.contains(&op));
+        let mut chart = latency(history, op, &x, &backdrop);
+        if let Some(other) = other {
+            let dashed = series(other, op).into_iter().map(|series| Series {
+                name: format!("{}, {}", series.name, other.run.server),
                 marks: Marks::Dashes,
                 ..series
             });
-            chart.series.extend(theirs);
+            chart.series.extend(dashed);
         }
         let _ = write!(html, "<h3>{name}</h3>\n{}", chart.figure());
     }
 }
 
 /// Plots request outcomes over time for each region.
-pub(super) fn served(html: &mut String, history: &History) {
+pub(super) fn availability(html: &mut String, history: &History) {
     let x = Axis::time(history.run.seconds);
     let backdrop = backdrop(history);
     html.push_str("<h2>Availability in each region</h2>\n");
-    for (place, region) in history.run.regions.iter().enumerate() {
-        let strips = strips(history, place, &x, &backdrop);
+    for (index, region) in history.run.regions.iter().enumerate() {
+        let strips = strips(history, index, &x, &backdrop);
         let _ = write!(html, "<h3>Clients in {}</h3>\n{}", escape(&region.name), strips.figure());
     }
 }
@@ -77,13 +77,13 @@ fn backdrop(history: &History) -> Backdrop {
         title: fault.name(),
     });
     let bands: Vec<Band> = bands.collect();
-    let named = Entry { name: "a fault".to_owned(), colour: FAULT, swatch: Swatch::Band };
-    let legend = if bands.is_empty() { Vec::new() } else { vec![named] };
+    let entry = Entry { name: "a fault".to_owned(), colour: FAULT, swatch: Swatch::Band };
+    let legend = if bands.is_empty() { Vec::new() } else { vec![entry] };
     Backdrop { bands, rules: Vec::new(), legend }
 }
 
 /// Builds one region's strips: one for writes and one per read level.
-fn strips(history: &History, place: usize, x: &Axis, backdrop: &Backdrop) -> Strips {
+fn strips(history: &History, index: usize, x: &Axis, backdrop: &Backdrop) -> Strips {
     let states = [
         ("all succeeded", "var(--ok)"),
         ("some failed", "var(--info)"),
@@ -92,12 +92,12 @@ fn strips(history: &History, place: usize, x: &Axis, backdrop: &Backdrop) -> Str
     let states =
         states.map(|(name, colour)| Entry { name: name.to_owned(), colour, swatch: Swatch::Area });
     let window = window(history);
-    let row = |act: &Act| {
-        let of_row = |probe: &&Probe| probe.region == place && probe.act == *act;
-        let segments = segments(history.probes.iter().filter(of_row), window);
-        let label = match act {
-            Act::Write => "write",
-            Act::Read(level) => level.name(),
+    let row = |op: &Op| {
+        let in_row = |probe: &&Probe| probe.region == index && probe.act == *op;
+        let segments = segments(history.probes.iter().filter(in_row), window);
+        let label = match op {
+            Op::Write => "write",
+            Op::Read(level) => level.name(),
         };
         Row { label: label.to_owned(), segments }
     };
@@ -115,19 +115,19 @@ fn strips(history: &History, place: usize, x: &Axis, backdrop: &Backdrop) -> Str
 fn segments<'a>(probes: impl Iterator<Item = &'a Probe>, window: f64) -> Vec<Segment> {
     let mut counts: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     for probe in probes {
-        let place = (probe.due as f64 / NANOS as f64 / window) as u64;
-        let (done, all) = counts.entry(place).or_default();
+        let index = (probe.due as f64 / NANOS as f64 / window) as u64;
+        let (done, all) = counts.entry(index).or_default();
         *all += 1;
         *done += u64::from(probe.is_done());
     }
     let mut segments: Vec<Segment> = Vec::new();
-    for (place, (done, all)) in counts {
+    for (index, (done, all)) in counts {
         let state = match done {
             done if done == all => 0,
             0 => 2,
             _ => 1,
         };
-        let (from, to) = (place as f64 * window, (place + 1) as f64 * window);
+        let (from, to) = (index as f64 * window, (index + 1) as f64 * window);
         match segments.last_mut() {
             Some(last) if last.state == state && last.to == from => last.to = to,
             _ => segments.push(Segment {
@@ -136,47 +136,47 @@ fn segments<'a>(probes: impl Iterator<Item = &'a Probe>, window: f64) -> Vec<Seg
                 state,
                 label: String::new(),
                 ink: "var(--ink)",
-                title: format!("from {} s: {done} of {all} succeeded", Unit::Time.show(from)),
+                title: format!("from {} s: {done} of {all} succeeded", Unit::Time.format(from)),
             }),
         }
     }
     segments
 }
 
-fn latency(history: &History, act: Act, x: &Axis, backdrop: &Backdrop) -> Chart {
+fn latency(history: &History, op: Op, x: &Axis, backdrop: &Backdrop) -> Chart {
     Chart {
-        title: format!("P99 of every {act} over time, in each region"),
+        title: format!("P99 of every {op} over time, in each region"),
         height: 220.0,
         x: x.clone(),
         y: Axis::fitted("P99", Scale::Logarithmic, Unit::Latency),
         backdrop: backdrop.clone(),
-        series: series(history, act),
+        series: series(history, op),
     }
 }
 
 /// Returns one latency series per region.
-fn series(history: &History, act: Act) -> Vec<Series> {
+fn series(history: &History, op: Op) -> Vec<Series> {
     let window = window(history);
     let regions = history.run.regions.iter().enumerate();
-    let series = regions.map(|(place, region)| {
-        let of_series =
-            |probe: &&Probe| probe.region == place && probe.act == act && probe.is_done();
-        let mut took: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for probe in history.probes.iter().filter(of_series) {
-            let at = (probe.due as f64 / NANOS as f64 / window) as u64;
-            took.entry(at).or_default().push(probe.took());
+    let series = regions.map(|(index, region)| {
+        let in_series =
+            |probe: &&Probe| probe.region == index && probe.act == op && probe.is_done();
+        let mut samples: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for probe in history.probes.iter().filter(in_series) {
+            let slot = (probe.due as f64 / NANOS as f64 / window) as u64;
+            samples.entry(slot).or_default().push(probe.latency());
         }
         let last = (history.run.seconds / window) as u64;
-        let points = (0..=last).map(|at| {
-            let mut took = took.remove(&at).unwrap_or_default();
-            took.sort_unstable();
-            let p99 = nearest_rank(&took, 0.99);
+        let points = (0..=last).map(|slot| {
+            let mut samples = samples.remove(&slot).unwrap_or_default();
+            samples.sort_unstable();
+            let p99 = nearest_rank(&samples, 0.99);
             let y = p99.map_or(f64::NAN, |nanos| nanos as f64 / NANOS as f64);
-            Point::new((at as f64 + 0.5) * window, y)
+            Point::new((slot as f64 + 0.5) * window, y)
         });
         Series {
             name: region.name.clone(),
-            colour: PALETTE[place % PALETTE.len()],
+            colour: PALETTE[index % PALETTE.len()],
             marks: Marks::Line,
             points: points.collect(),
         }

@@ -26,7 +26,7 @@ fn run(name: &str) -> Run {
         seconds: 60.0,
         regions: vec![region(Some(0)), region(None)],
         round_trips_ms: vec![vec![0.0, 84.0], vec![84.0, 0.0]],
-        acts: vec![Act::Write, Act::Read(Level::Strong)],
+        acts: vec![Op::Write, Op::Read(Level::Strong)],
         rate: 10.0,
         max_staleness_ms: 5000,
         faults: vec![fault],
@@ -37,7 +37,7 @@ fn run(name: &str) -> Run {
     }
 }
 
-fn probe(act: Act, second: u64, outcome: Outcome, counter: u64) -> Probe {
+fn probe(act: Op, second: u64, outcome: Outcome, counter: u64) -> Probe {
     let due = second * NANOS;
     Probe {
         region: 1,
@@ -56,28 +56,28 @@ fn probe(act: Act, second: u64, outcome: Outcome, counter: u64) -> Probe {
 }
 
 #[track_caller]
-fn check(history: &History, beside: Option<&History>, words: &str) {
-    let (summary, beside) = (Summary::of(history), beside.map(|it| (Summary::of(it), it)));
-    let beside = beside.as_ref().map(|(summary, history)| (*history, summary));
-    let html = html((history, &summary), beside);
+fn check(history: &History, other: Option<&History>, expected: &str) {
+    let (summary, other) = (Summary::new(history), other.map(|it| (Summary::new(it), it)));
+    let other = other.as_ref().map(|(summary, history)| (*history, summary));
+    let html = html((history, &summary), other);
     wellformed::check(&html).expect("well-formed");
-    assert!(html.contains(words), "{words}");
+    assert!(html.contains(expected), "{expected}");
     assert!(!html.contains("<script"), "names are escaped");
     assert!(!html.contains("http://") || !html.contains("src="), "nothing is fetched");
 }
 
 #[test]
-fn a_page_is_whole_whatever_the_names_and_however_little_was_probed() {
+fn renders_empty_run_with_hostile_names() {
     let empty = History { run: run(HOSTILE), probes: Vec::new() };
     check(&empty, None, "KEPT");
     check(&empty, Some(&empty), "Details for");
 }
 
 #[test]
-fn a_broken_promise_is_on_the_first_screen() {
+fn shows_violation_in_banner() {
     let probes = vec![
-        probe(Act::Write, 1, Outcome::Done, 1),
-        probe(Act::Read(Level::Strong), 5, Outcome::Done, 0),
+        probe(Op::Write, 1, Outcome::Done, 1),
+        probe(Op::Read(Level::Strong), 5, Outcome::Done, 0),
     ];
     let history = History { run: run("eastus"), probes };
     check(&history, None, "BROKEN");
@@ -85,7 +85,7 @@ fn a_broken_promise_is_on_the_first_screen() {
 }
 
 #[test]
-fn a_share_is_never_rounded_up_to_all() {
-    assert_eq!(per_cent(99.999_9), "99.999 %");
-    assert_eq!(per_cent(100.0), "100 %");
+fn percent_never_rounds_up_to_100() {
+    assert_eq!(percent(99.999_9), "99.999 %");
+    assert_eq!(percent(100.0), "100 %");
 }

@@ -2,14 +2,14 @@
 
 use std::{ffi::OsString, path::PathBuf};
 
-use super::{Component, Plane, binaries::Program, files};
+use super::{Component, ControlPlane, binaries::Binary, files};
 use crate::{
-    cluster_dir::{Output, State},
+    cluster_dir::{ClusterDir, State},
     supervisor,
 };
 
 /// Subnet that API servers advertise, because they reject loopback. Nothing connects to it.
-const ADVERTISED: &str = "192.0.2";
+const ADVERTISE_SUBNET: &str = "192.0.2";
 
 /// Name of the API server certificate. Its key also signs service account tokens.
 const API_SERVER: &str = "apiserver";
@@ -18,34 +18,34 @@ const API_SERVER: &str = "apiserver";
 const NODE_LEASE_SECS: u32 = 20;
 
 /// Returns the `orrery` arguments that run `component` under the supervisor.
-pub(super) fn of(
-    output: &Output,
+pub(super) fn for_component(
+    output: &ClusterDir,
     state: &State,
-    plane: &Plane,
+    plane: &ControlPlane,
     component: Component<'_>,
 ) -> Vec<OsString> {
     let flags = match component.program {
-        Program::ApiServer => api_server(output, state, plane, component),
-        Program::ControllerManager => {
+        Binary::ApiServer => api_server(output, state, plane, component),
+        Binary::ControllerManager => {
             let mut flags = client(output, component);
             flags.push(("root-ca-file", certificate(output, "ca")));
             flags.push(("service-account-private-key-file", key(output, API_SERVER)));
             flags.push(("secure-port", "0".into()));
             flags
         }
-        Program::Scheduler => {
+        Binary::Scheduler => {
             let mut flags = client(output, component);
             flags.push(("secure-port", "0".into()));
             flags
         }
-        Program::Kwok => {
+        Binary::Kwok => {
             let mut flags = client(output, component);
             flags.push(("config", output.path(files::KWOK).into()));
             flags.push(("manage-all-nodes", "true".into()));
             flags.push(("node-lease-duration-seconds", NODE_LEASE_SECS.to_string().into()));
             flags
         }
-        Program::Kubectl => Vec::new(),
+        Binary::Kubectl => Vec::new(),
     };
     let program = plane.programs.path(component.program).into();
     let flags = flags.into_iter().map(|(flag, value)| {
@@ -53,7 +53,7 @@ pub(super) fn of(
         argument.push(value);
         argument
     });
-    [supervisor::WORD.into(), program].into_iter().chain(flags).collect()
+    [supervisor::COMMAND.into(), program].into_iter().chain(flags).collect()
 }
 
 type Flags = Vec<(&'static str, OsString)>;
@@ -61,24 +61,24 @@ type Flags = Vec<(&'static str, OsString)>;
 /// Returns the API server flags. API servers identify themselves by hostname, so several on one
 /// machine log that they take a lease from each other. This is harmless: nothing reads that lease.
 fn api_server(
-    output: &Output,
+    output: &ClusterDir,
     state: &State,
-    plane: &Plane,
+    plane: &ControlPlane,
     Component { master, .. }: Component<'_>,
 ) -> Flags {
     // etcd clients round-robin over their endpoints, so list only the local region's.
     let endpoints = state.endpoints(&master.region);
-    let own = endpoints.into_iter().filter(|endpoint| endpoint.member_region == master.region);
-    let own = own.map(|endpoint| endpoint.url).collect::<Vec<_>>().join(",");
-    let number = plane.masters.iter().position(|it| it == master).unwrap_or_default() + 1;
+    let local = endpoints.into_iter().filter(|endpoint| endpoint.member_region == master.region);
+    let local = local.map(|endpoint| endpoint.url).collect::<Vec<_>>().join(",");
+    let number = plane.masters.iter().position(|m| m == master).unwrap_or_default() + 1;
     vec![
-        ("etcd-servers", own.into()),
+        ("etcd-servers", local.into()),
         ("etcd-cafile", certificate(output, "ca")),
         ("etcd-certfile", certificate(output, output.strong_client())),
         ("etcd-keyfile", key(output, output.strong_client())),
         ("bind-address", "127.0.0.1".into()),
         ("secure-port", master.port.to_string().into()),
-        ("advertise-address", format!("{ADVERTISED}.{number}").into()),
+        ("advertise-address", format!("{ADVERTISE_SUBNET}.{number}").into()),
         ("tls-cert-file", certificate(output, API_SERVER)),
         ("tls-private-key-file", key(output, API_SERVER)),
         ("client-ca-file", certificate(output, "ca")),
@@ -93,19 +93,19 @@ fn api_server(
 }
 
 /// Returns the flags that connect a component to its master's API server.
-fn client(output: &Output, Component { master, .. }: Component<'_>) -> Flags {
+fn client(output: &ClusterDir, Component { master, .. }: Component<'_>) -> Flags {
     let kubeconfig = output.path(files::kubeconfig(&master.region));
     vec![("kubeconfig", kubeconfig.into()), ("master", master.url().into())]
 }
 
-fn certificate(output: &Output, name: &str) -> OsString {
+fn certificate(output: &ClusterDir, name: &str) -> OsString {
     file(output, name, "crt").into()
 }
 
-fn key(output: &Output, name: &str) -> OsString {
+fn key(output: &ClusterDir, name: &str) -> OsString {
     file(output, name, "key").into()
 }
 
-fn file(output: &Output, name: &str, extension: &str) -> PathBuf {
+fn file(output: &ClusterDir, name: &str, extension: &str) -> PathBuf {
     output.path(format!("{name}.{extension}"))
 }

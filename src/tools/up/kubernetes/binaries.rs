@@ -8,10 +8,10 @@ use std::{
 use anyhow::bail;
 use serde::{Deserialize, Serialize};
 
-use base::tool::find_program;
+use base::tool::find_binary;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Program {
+pub(super) enum Binary {
     #[serde(rename = "kube-apiserver")]
     ApiServer,
     #[serde(rename = "kube-controller-manager")]
@@ -25,54 +25,54 @@ pub(super) enum Program {
     Kubectl,
 }
 
-impl Program {
-    const ALL: [Program; 5] = [
-        Program::ApiServer,
-        Program::ControllerManager,
-        Program::Scheduler,
-        Program::Kwok,
-        Program::Kubectl,
+impl Binary {
+    const ALL: [Binary; 5] = [
+        Binary::ApiServer,
+        Binary::ControllerManager,
+        Binary::Scheduler,
+        Binary::Kwok,
+        Binary::Kubectl,
     ];
 
     /// Components that run alongside an API server.
-    pub(super) const CONTROLLERS: [Program; 3] =
-        [Program::ControllerManager, Program::Scheduler, Program::Kwok];
+    pub(super) const CONTROLLERS: [Binary; 3] =
+        [Binary::ControllerManager, Binary::Scheduler, Binary::Kwok];
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Program::ApiServer => "kube-apiserver",
-            Program::ControllerManager => "kube-controller-manager",
-            Program::Scheduler => "kube-scheduler",
-            Program::Kwok => "kwok",
-            Program::Kubectl => "kubectl",
+            Binary::ApiServer => "kube-apiserver",
+            Binary::ControllerManager => "kube-controller-manager",
+            Binary::Scheduler => "kube-scheduler",
+            Binary::Kwok => "kwok",
+            Binary::Kubectl => "kubectl",
         }
     }
 }
 
 /// The path of each binary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Programs(BTreeMap<Program, PathBuf>);
+pub(super) struct Binaries(BTreeMap<Binary, PathBuf>);
 
-impl Programs {
+impl Binaries {
     /// Looks up all binaries in `dir`, or on `PATH` if `dir` is `None`.
     ///
     /// # Errors
     /// Fails with a list of all missing binaries.
-    pub(super) fn find(folder: Option<&Path>) -> anyhow::Result<Programs> {
-        let (mut found, mut missing) = (BTreeMap::new(), Vec::new());
-        for program in Program::ALL {
-            let name = program.name();
-            let file = folder.map_or_else(|| name.into(), |folder| folder.join(name));
-            match find_program(&file) {
-                Some(file) => drop(found.insert(program, file)),
+    pub(super) fn find(dir: Option<&Path>) -> anyhow::Result<Binaries> {
+        let (mut paths, mut missing) = (BTreeMap::new(), Vec::new());
+        for binary in Binary::ALL {
+            let name = binary.name();
+            let file = dir.map_or_else(|| name.into(), |dir| dir.join(name));
+            match find_binary(&file) {
+                Some(file) => drop(paths.insert(binary, file)),
                 None => missing.push(name),
             }
         }
         let missing = missing.join(", ");
-        match folder {
-            _ if missing.is_empty() => Ok(Programs(found)),
-            Some(folder) => {
-                bail!("--kubernetes-programs {}: missing {missing}", folder.display())
+        match dir {
+            _ if missing.is_empty() => Ok(Binaries(paths)),
+            Some(dir) => {
+                bail!("--kubernetes-programs {}: missing {missing}", dir.display())
             }
             None => bail!(
                 "--kubernetes needs binaries that are not on the PATH: {missing}; set their \
@@ -81,18 +81,18 @@ impl Programs {
         }
     }
 
-    pub(super) fn are_there(&self) -> bool {
-        Program::ALL.iter().all(|program| find_program(self.path(*program)).is_some())
+    pub(super) fn all_exist(&self) -> bool {
+        Binary::ALL.iter().all(|binary| find_binary(self.path(*binary)).is_some())
     }
 
-    pub(super) fn path(&self, program: Program) -> &Path {
-        self.0.get(&program).map_or(Path::new(program.name()), PathBuf::as_path)
+    pub(super) fn path(&self, binary: Binary) -> &Path {
+        self.0.get(&binary).map_or(Path::new(binary.name()), PathBuf::as_path)
     }
 
     /// Returns the `kubectl` command to show the user: the bare name if `PATH` resolves it.
     pub(super) fn kubectl(&self) -> &Path {
-        let (name, path) = (Path::new(Program::Kubectl.name()), self.path(Program::Kubectl));
-        if find_program(name).is_some_and(|found| found == path) { name } else { path }
+        let (name, path) = (Path::new(Binary::Kubectl.name()), self.path(Binary::Kubectl));
+        if find_binary(name).is_some_and(|found| found == path) { name } else { path }
     }
 }
 
@@ -103,14 +103,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_that_are_missing_are_named_at_once() {
-        let folder = tempfile::TempDir::new().unwrap();
+    fn reports_all_missing_binaries() {
+        let dir = tempfile::TempDir::new().unwrap();
         let add = |name: &str, mode| {
-            let file = folder.path().join(name);
+            let file = dir.path().join(name);
             fs::write(&file, "#!/bin/sh").unwrap();
             fs::set_permissions(file, PermissionsExt::from_mode(mode)).unwrap();
         };
-        let find = || Programs::find(Some(folder.path()));
+        let find = || Binaries::find(Some(dir.path()));
         for name in ["kube-apiserver", "kube-scheduler", "kubectl"] {
             add(name, 0o755);
         }
@@ -120,13 +120,13 @@ mod tests {
         for name in ["kube-controller-manager", "kwok"] {
             add(name, 0o755);
         }
-        let programs = find().unwrap();
-        assert!(programs.are_there());
-        let kubectl = folder.path().join("kubectl");
-        assert_eq!(programs.kubectl(), kubectl);
+        let binaries = find().unwrap();
+        assert!(binaries.all_exist());
+        let kubectl = dir.path().join("kubectl");
+        assert_eq!(binaries.kubectl(), kubectl);
         fs::remove_file(kubectl).unwrap();
-        assert!(!programs.are_there());
-        let text = serde_json::to_string(&programs).unwrap();
-        assert_eq!(serde_json::from_str::<Programs>(&text).unwrap(), programs);
+        assert!(!binaries.all_exist());
+        let text = serde_json::to_string(&binaries).unwrap();
+        assert_eq!(serde_json::from_str::<Binaries>(&text).unwrap(), binaries);
     }
 }

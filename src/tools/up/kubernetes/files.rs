@@ -5,8 +5,8 @@ use std::{fs, io, path::PathBuf};
 use anyhow::Context;
 use serde_json::{Value, json};
 
-use super::{Master, Plane};
-use crate::cluster_dir::{KUBECONFIG, KUBERNETES, Output, State};
+use super::{ControlPlane, Master};
+use crate::cluster_dir::{ClusterDir, KUBECONFIG, KUBERNETES, State};
 
 /// Path of the kwok configuration, relative to the cluster directory.
 pub(super) const KWOK: &str = "kubernetes/kwok.yaml";
@@ -19,16 +19,20 @@ pub(crate) fn kubeconfig(region: &str) -> PathBuf {
     PathBuf::from(KUBECONFIG).join(format!("kubeconfig.{region}.json"))
 }
 
-pub(super) fn write(output: &Output, state: &State, plane: &Plane) -> anyhow::Result<()> {
-    for folder in [KUBECONFIG, KUBERNETES] {
-        let folder = output.path(folder);
-        fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
+pub(super) fn write(
+    output: &ClusterDir,
+    state: &State,
+    plane: &ControlPlane,
+) -> anyhow::Result<()> {
+    for dir in [KUBECONFIG, KUBERNETES] {
+        let dir = output.path(dir);
+        fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
     }
     output.write(KWOK, STAGES)?;
     for region in state.plan.regions() {
-        let own: Vec<&Master> = plane.masters.iter().filter(|it| it.region == region).collect();
-        if !own.is_empty() {
-            output.write_json(kubeconfig(&region), &content(&state.plan.cluster, &own))?;
+        let local: Vec<&Master> = plane.masters.iter().filter(|m| m.region == region).collect();
+        if !local.is_empty() {
+            output.write_json(kubeconfig(&region), &content(&state.plan.cluster, &local))?;
         }
     }
     Ok(())
@@ -63,29 +67,33 @@ fn content(cluster: &str, masters: &[&Master]) -> Value {
 }
 
 /// Removes the kubeconfigs of regions that no longer have an API server.
-pub(super) fn forget(output: &Output, before: &Plane, now: &Plane) -> anyhow::Result<()> {
-    let is_there = |region: &str| now.masters.iter().any(|master| master.region == region);
-    before.masters.iter().filter(|master| !is_there(&master.region)).try_for_each(|master| {
+pub(super) fn remove_stale(
+    output: &ClusterDir,
+    before: &ControlPlane,
+    after: &ControlPlane,
+) -> anyhow::Result<()> {
+    let has_master = |region: &str| after.masters.iter().any(|master| master.region == region);
+    before.masters.iter().filter(|master| !has_master(&master.region)).try_for_each(|master| {
         let file = output.path(kubeconfig(&master.region));
-        gone(fs::remove_file(&file)).with_context(|| file.display().to_string())
+        ignore_not_found(fs::remove_file(&file)).with_context(|| file.display().to_string())
     })
 }
 
 /// Removes all control plane files.
-pub(crate) fn remove(output: &Output, state: &State) -> anyhow::Result<()> {
+pub(crate) fn remove(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
     let Some(plane) = &state.kubernetes else { return Ok(()) };
-    let folder = output.path(KUBERNETES);
-    gone(fs::remove_dir_all(&folder)).with_context(|| folder.display().to_string())?;
+    let dir = output.path(KUBERNETES);
+    ignore_not_found(fs::remove_dir_all(&dir)).with_context(|| dir.display().to_string())?;
     for master in &plane.masters {
         let file = output.path(kubeconfig(&master.region));
-        gone(fs::remove_file(&file)).with_context(|| file.display().to_string())?;
+        ignore_not_found(fs::remove_file(&file)).with_context(|| file.display().to_string())?;
     }
     // The directory may contain the user's own files.
     let _ = fs::remove_dir(output.path(KUBECONFIG));
     Ok(())
 }
 
-fn gone(result: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),

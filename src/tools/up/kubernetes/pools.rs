@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 
 use crate::up::{
     log::Log,
-    model::{self, number_at, object, text_at},
+    model::{self, get_str, get_u64, object},
 };
 use base::region;
 
 const PROFILES: &str = "agentPoolProfiles";
 
 /// Node count if the API model defines no pools.
-const NODES: u64 = 3;
+const DEFAULT_NODES: u64 = 3;
 
 /// The largest cluster that Kubernetes supports.
 const NODES_MAX: u64 = 5000;
@@ -45,33 +45,33 @@ impl Pool {
     }
 }
 
-pub(super) fn are_described(document: &Value) -> bool {
+pub(super) fn are_defined(document: &Value) -> bool {
     document["properties"].get(PROFILES).is_some()
 }
 
 /// Parses the pools in `document`, or returns the default pool if there are none.
-pub(super) fn of(document: &Value, log: &Log) -> anyhow::Result<Vec<Pool>> {
+pub(super) fn parse(document: &Value, log: &Log) -> anyhow::Result<Vec<Pool>> {
     let Some(profiles) = document["properties"].get(PROFILES) else {
-        return Ok(vec![Pool { name: "agent".to_owned(), count: NODES }]);
+        return Ok(vec![Pool { name: "agent".to_owned(), count: DEFAULT_NODES }]);
     };
     let profiles = profiles.as_array().with_context(|| format!("{PROFILES}: expected a list"))?;
     let mut pools: Vec<Pool> = Vec::new();
-    for (at, profile) in profiles.iter().enumerate() {
-        let at = format!("{PROFILES}[{at}]");
-        let profile = object(profile, &at)?;
-        let missing = |name: &str| model::Error::Missing { at: format!("{at}.{name}") };
-        let name = text_at(profile, &at, "name")?.ok_or_else(|| missing("name"))?;
-        let is_label = region::is_name(name) && !name.starts_with('-');
+    for (i, profile) in profiles.iter().enumerate() {
+        let path = format!("{PROFILES}[{i}]");
+        let profile = object(profile, &path)?;
+        let missing = |name: &str| model::Error::Missing { path: format!("{path}.{name}") };
+        let name = get_str(profile, &path, "name")?.ok_or_else(|| missing("name"))?;
+        let is_label = region::is_valid_name(name) && !name.starts_with('-');
         ensure!(
             is_label && name.len() <= NAME_LENGTH_MAX,
-            "{at}.name {name:?}: {}, no leading -, at most {NAME_LENGTH_MAX} characters",
+            "{path}.name {name:?}: {}, no leading -, at most {NAME_LENGTH_MAX} characters",
             region::NAME_RULE
         );
-        ensure!(pools.iter().all(|pool| pool.name != name), "{at}.name: {name} is listed twice");
-        let count = number_at(profile, &at, "count")?.ok_or_else(|| missing("count"))?;
+        ensure!(pools.iter().all(|pool| pool.name != name), "{path}.name: {name} is listed twice");
+        let count = get_u64(profile, &path, "count")?.ok_or_else(|| missing("count"))?;
         pools.push(Pool { name: name.to_owned(), count });
-        for other in profile.keys().filter(|key| !["name", "count"].contains(&key.as_str())) {
-            log.warn(&format!("apimodel: {at}.{other} is ignored"));
+        for field in profile.keys().filter(|key| !["name", "count"].contains(&key.as_str())) {
+            log.warn(&format!("apimodel: {path}.{field} is ignored"));
         }
     }
     let nodes = pools.iter().fold(0, |sum: u64, pool| sum.saturating_add(pool.count));
@@ -87,14 +87,14 @@ mod tests {
     use super::*;
 
     fn pools(profiles: Value) -> anyhow::Result<Vec<Pool>> {
-        of(&json!({"properties": {PROFILES: profiles}}), &Log::silent())
+        parse(&json!({"properties": {PROFILES: profiles}}), &Log::silent())
     }
 
     #[test]
-    fn nodes_are_named_after_their_pools() {
+    fn names_nodes_after_pool() {
         let names =
             |pools: Vec<Pool>| -> Vec<String> { pools.iter().flat_map(Pool::nodes).collect() };
-        let none = of(&json!({"properties": {}}), &Log::silent()).unwrap();
+        let none = parse(&json!({"properties": {}}), &Log::silent()).unwrap();
         assert_eq!(names(none), ["agent-0", "agent-1", "agent-2"]);
         let two =
             json!([{"name": "linux", "count": 2, "vmSize": "S"}, {"name": "gpu", "count": 1}]);
@@ -102,11 +102,11 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_nodes_is_refused_with_its_place() {
+    fn rejects_invalid_pools_with_field_path() {
         #[track_caller]
-        fn check(profiles: Value, words: &str) {
+        fn check(profiles: Value, expected: &str) {
             let error = pools(profiles).unwrap_err().to_string();
-            assert!(error.starts_with(words), "{error}");
+            assert!(error.starts_with(expected), "{error}");
         }
         check(json!(3), "agentPoolProfiles: expected a list");
         check(json!([3]), "agentPoolProfiles[0]: expected an object, found 3");

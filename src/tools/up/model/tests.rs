@@ -6,17 +6,16 @@ const ARTICLE: &str = include_str!("../../../../tests/fixtures/api-model/article
 const BROKEN: &str = include_str!("../../../../tests/fixtures/api-model/broken.json");
 
 #[test]
-fn the_articles_file_means_what_it_meant() {
-    let model = Model::parse(ARTICLE).unwrap();
+fn parses_aks_engine_example() {
+    let model = ApiModel::parse(ARTICLE).unwrap();
     assert_eq!((model.dns_prefix, model.api_servers, model.account), (None, Some(1), None));
-    let meaningless =
-        ["linuxProfile", "orchestratorProfile.kubernetesConfig", "masterProfile.vmSize"];
-    let expected = meaningless.map(|at| format!("apimodel: {at} is ignored"));
+    let ignored = ["linuxProfile", "orchestratorProfile.kubernetesConfig", "masterProfile.vmSize"];
+    let expected = ignored.map(|path| format!("apimodel: {path} is ignored"));
     assert_eq!(model.warnings, expected);
 }
 
 #[test]
-fn an_account_is_described_as_arm_describes_it() {
+fn parses_arm_account() {
     let text = r#"{"apiVersion": "vlabs", "properties": {
         "masterProfile": {"count": 3, "dnsPrefix": "p", "cosmosEtcd": true},
         "databaseAccount": {
@@ -29,7 +28,7 @@ fn an_account_is_described_as_arm_describes_it() {
             "readOnlyLocations": ["Brazil South"],
             "witnessLocation": "UK South",
             "capabilities": [{"name": "EnableEtcd"}]}}}"#;
-    let model = Model::parse(text).unwrap();
+    let model = ApiModel::parse(text).unwrap();
     let account = model.account.as_ref().unwrap();
     assert_eq!(account.write_regions(), ["eastus", "westeurope"]);
     assert_eq!(account.read_only_locations, ["brazilsouth"]);
@@ -37,39 +36,38 @@ fn an_account_is_described_as_arm_describes_it() {
     assert!(!account.enable_automatic_failover);
     assert_eq!(account.consistency_policy.max_staleness_prefix, Some(100));
     assert_eq!((model.dns_prefix.as_deref(), model.api_servers), (Some("p"), Some(3)));
-    let meaningless =
-        ["databaseAccount.capabilities", "databaseAccount.locations[0].isZoneRedundant"];
-    let expected = meaningless.map(|at| format!("apimodel: {at} is ignored"));
+    let ignored = ["databaseAccount.capabilities", "databaseAccount.locations[0].isZoneRedundant"];
+    let expected = ignored.map(|path| format!("apimodel: {path} is ignored"));
     assert_eq!(model.warnings, expected);
-    let filled_in = model.filled_in("p", 3, account).to_string();
-    let again = Model::parse(&filled_in).unwrap();
-    assert_eq!(again.account.as_ref(), Some(account));
-    assert_eq!(again.location.as_deref(), Some("eastus"));
+    let json = model.with_defaults("p", 3, account).to_string();
+    let reparsed = ApiModel::parse(&json).unwrap();
+    assert_eq!(reparsed.account.as_ref(), Some(account));
+    assert_eq!(reparsed.location.as_deref(), Some("eastus"));
 }
 
 #[test]
-fn what_is_null_is_not_there() {
+fn treats_null_as_absent() {
     let text = r#"{"apiVersion": "vlabs", "location": null, "databaseAccount": null, "properties": {
         "masterProfile": {"cosmosEtcd": true, "dnsPrefix": null, "count": null},
         "databaseAccount": {"locations": [{"locationName": "eastus", "failoverPriority": 0}],
             "consistencyPolicy": null, "enableAutomaticFailover": null,
             "readOnlyLocations": null, "witnessLocation": null}}}"#;
-    let model = Model::parse(text).unwrap();
-    assert_eq!(model.account, Some(Account::of_regions(&["eastus".to_owned()])));
+    let model = ApiModel::parse(text).unwrap();
+    assert_eq!(model.account, Some(Account::from_regions(&["eastus".to_owned()])));
     assert_eq!((model.dns_prefix, model.location, model.api_servers), (None, None, None));
 }
 
 /// Ignoring a misplaced account would create a different cluster than requested.
 #[test]
-fn an_account_in_the_wrong_place_is_refused_and_told_the_right_one() {
+fn rejects_misplaced_account_fields() {
     #[track_caller]
-    fn check(top: &str, properties: &str, at: &str, place: &str) {
+    fn check(top: &str, properties: &str, path: &str, expected: &str) {
         let text = format!(
             r#"{{"apiVersion":"vlabs"{top},
                 "properties":{{"masterProfile":{{"cosmosEtcd":true}}{properties}}}}}"#
         );
-        let error = Model::parse(&text).unwrap_err().to_string();
-        assert_eq!(error, format!("{at} is misplaced: expected at {place}"));
+        let error = ApiModel::parse(&text).unwrap_err().to_string();
+        assert_eq!(error, format!("{path} is misplaced: expected at {expected}"));
     }
     let list = r#""locations":[{"locationName":"eastus","failoverPriority":0}]"#;
     let account = format!(r#","databaseAccount":{{{list}}}"#);
@@ -77,8 +75,8 @@ fn an_account_in_the_wrong_place_is_refused_and_told_the_right_one() {
     let other = account.replace("databaseAccount", "DatabaseAccount");
     check("", &other, "properties.DatabaseAccount", "properties.databaseAccount");
     let deep = format!(r#","linuxProfile":{{"x":[{{{}}}]}}"#, &account[1..]);
-    let at = "properties.linuxProfile.x.databaseAccount";
-    check("", &deep, at, "properties.databaseAccount");
+    let path = "properties.linuxProfile.x.databaseAccount";
+    check("", &deep, path, "properties.databaseAccount");
     let locations = "properties.databaseAccount.locations";
     check("", &format!(",{list}"), "properties.locations", locations);
     // ARM's own nesting.
@@ -97,10 +95,10 @@ fn an_account_in_the_wrong_place_is_refused_and_told_the_right_one() {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_its_place() {
+fn errors_include_field_path() {
     #[track_caller]
     fn check(text: &str, expected: &str) {
-        assert_eq!(Model::parse(text).unwrap_err().to_string(), expected);
+        assert_eq!(ApiModel::parse(text).unwrap_err().to_string(), expected);
     }
     let lines = "line 1, column 14: not valid JSON: trailing characters (expected an opening \
          brace; lines are missing)";
@@ -111,7 +109,7 @@ fn what_is_wrong_is_said_with_its_place() {
     check("{}", "apiVersion is \"\", but only \"vlabs\" is supported");
     check(r#"{"apiVersion":"vlabs"}"#, "properties is missing");
     let properties =
-        |inside: &str| format!(r#"{{"apiVersion":"vlabs","properties":{{{inside}}}}}"#);
+        |fields: &str| format!(r#"{{"apiVersion":"vlabs","properties":{{{fields}}}}}"#);
     check(&properties(""), "masterProfile is missing");
     let not_cosmos = Error::NotCosmos.to_string();
     check(&properties(r#""masterProfile":{}"#), &not_cosmos);
@@ -128,9 +126,9 @@ fn what_is_wrong_is_said_with_its_place() {
         &properties(r#""orchestratorProfile":{"orchestratorType":"Swarm"}"#),
         "orchestratorProfile.orchestratorType is \"Swarm\", but only \"Kubernetes\" is supported",
     );
-    let account = |inside: &str| {
+    let account = |fields: &str| {
         let master = r#""masterProfile":{"cosmosEtcd":true}"#;
-        properties(&format!(r#"{master},"databaseAccount":{{{inside}}}"#))
+        properties(&format!(r#"{master},"databaseAccount":{{{fields}}}"#))
     };
     check(&account(""), "databaseAccount.locations is missing");
     check(&account(r#""locations":null"#), "databaseAccount.locations is missing");

@@ -11,13 +11,13 @@ use tokio::{
 
 use super::{fault, region};
 use crate::wan::{
-    fault::{Effect, Faults, Link, Ways},
-    pipe::{FLIGHT_BYTES_MAX, carry},
+    fault::{Direction, Effect, Faults, Link},
+    pipe::{IN_FLIGHT_BYTES_MAX, forward},
     timer::Timer,
 };
 
 /// Timing tolerance. Each tokio timer fires less than 2 ms late.
-const LATE: Duration = Duration::from_millis(4);
+const SLACK: Duration = Duration::from_millis(4);
 
 const ONE_WAY: Duration = Duration::from_millis(42);
 
@@ -34,9 +34,9 @@ fn connection(faults: &Faults, one_way: Duration) -> (DuplexStream, DuplexStream
     let (far, server) = duplex(SOCKET_BYTES);
     let (from_client, to_client) = tokio::io::split(near);
     let (from_server, to_server) = tokio::io::split(far);
-    let (there, back) = (link(faults, "a", "b", one_way), link(faults, "b", "a", one_way));
-    tokio::spawn(carry(from_client, to_server, Bytes::new(), there, Timer::Coarse));
-    tokio::spawn(carry(from_server, to_client, Bytes::new(), back, Timer::Coarse));
+    let (up, down) = (link(faults, "a", "b", one_way), link(faults, "b", "a", one_way));
+    tokio::spawn(forward(from_client, to_server, Bytes::new(), up, Timer::Coarse));
+    tokio::spawn(forward(from_server, to_client, Bytes::new(), down, Timer::Coarse));
     (client, server)
 }
 
@@ -47,120 +47,120 @@ async fn receive(stream: &mut DuplexStream, expected: &str) {
 }
 
 /// Asserts that nothing arrives for 1 hour.
-async fn stays_silent(stream: &mut DuplexStream) {
+async fn assert_no_data(stream: &mut DuplexStream) {
     let mut byte = [0];
     let hour = Duration::from_secs(3600);
     timeout(hour, stream.read(&mut byte)).await.expect_err("unexpected data");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_round_trip_takes_what_the_matrix_says() {
+async fn round_trip_matches_link_delay() {
     let (mut client, mut server) = connection(&Faults::default(), ONE_WAY);
     for _ in 0..3 {
         let start = Instant::now();
         client.write_all(b"ping").await.unwrap();
         receive(&mut server, "ping").await;
-        assert!((ONE_WAY..ONE_WAY + LATE).contains(&start.elapsed()), "{:?}", start.elapsed());
+        assert!((ONE_WAY..ONE_WAY + SLACK).contains(&start.elapsed()), "{:?}", start.elapsed());
         server.write_all(b"pong").await.unwrap();
         receive(&mut client, "pong").await;
         let expected = ONE_WAY * 2;
-        assert!((expected..expected + LATE).contains(&start.elapsed()), "{:?}", start.elapsed());
+        assert!((expected..expected + SLACK).contains(&start.elapsed()), "{:?}", start.elapsed());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_keep_their_order_when_the_way_gets_shorter() {
+async fn preserves_order_when_delay_drops() {
     let faults = Faults::default();
     let (mut client, mut server) = connection(&faults, ONE_WAY);
     let slow = Effect::Slow { added_ms: 500 };
-    faults.set(fault("a", "b", Ways::One, slow), None).unwrap();
+    faults.set(fault("a", "b", Direction::One, slow), None).unwrap();
     let start = Instant::now();
     client.write_all(b"first").await.unwrap();
-    let slowly = Duration::from_millis(10);
-    tokio::time::sleep(slowly).await;
+    let pause = Duration::from_millis(10);
+    tokio::time::sleep(pause).await;
     faults.clear(None);
     client.write_all(b"second").await.unwrap();
     receive(&mut server, "firstsecond").await;
     // Bytes already in flight are rescheduled with the shorter delay.
-    let expected = slowly + ONE_WAY;
-    assert!((expected..expected + LATE).contains(&start.elapsed()), "{:?}", start.elapsed());
+    let expected = pause + ONE_WAY;
+    assert!((expected..expected + SLACK).contains(&start.elapsed()), "{:?}", start.elapsed());
     server.write_all(b"back").await.unwrap();
     let start = Instant::now();
     receive(&mut client, "back").await;
-    assert!(start.elapsed() < ONE_WAY + LATE, "the reverse direction is unaffected");
+    assert!(start.elapsed() < ONE_WAY + SLACK, "the reverse direction is unaffected");
 }
 
 /// With a 64 KiB window this transfer would take 100 s.
 #[tokio::test(start_paused = true)]
-async fn much_is_on_its_way_at_a_time() {
+async fn sustains_high_bandwidth_delay_product() {
     let one_way = Duration::from_millis(100);
     let (mut client, mut server) = connection(&Faults::default(), one_way);
     let total = 64 << 20;
     let start = Instant::now();
-    let sending = tokio::spawn(async move {
-        let piece = vec![7; 1 << 20];
-        for _ in 0..total / piece.len() {
-            client.write_all(&piece).await.unwrap();
+    let sender = tokio::spawn(async move {
+        let buf = vec![7; 1 << 20];
+        for _ in 0..total / buf.len() {
+            client.write_all(&buf).await.unwrap();
         }
         client
     });
-    let (mut received, mut piece) = (0, vec![0; 1 << 20]);
+    let (mut received, mut buf) = (0, vec![0; 1 << 20]);
     while received < total {
-        let count = server.read(&mut piece).await.unwrap();
-        assert!(count > 0 && piece[..count].iter().all(|byte| *byte == 7));
+        let count = server.read(&mut buf).await.unwrap();
+        assert!(count > 0 && buf[..count].iter().all(|byte| *byte == 7));
         received += count;
     }
-    let flights = total.div_ceil(FLIGHT_BYTES_MAX) as u32;
-    assert!(start.elapsed() < one_way * (flights + 2), "{:?}", start.elapsed());
-    sending.await.unwrap();
+    let windows = total.div_ceil(IN_FLIGHT_BYTES_MAX) as u32;
+    assert!(start.elapsed() < one_way * (windows + 2), "{:?}", start.elapsed());
+    sender.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_holds_bytes_and_tells_nobody_and_then_they_arrive() {
+async fn partition_holds_bytes_until_healed() {
     let faults = Faults::default();
     let (mut client, mut server) = connection(&faults, ONE_WAY);
     client.write_all(b"on its way").await.unwrap();
     tokio::time::sleep(ONE_WAY / 2).await;
-    faults.set(fault("a", "b", Ways::Both, Effect::Cut), None).unwrap();
-    stays_silent(&mut server).await;
+    faults.set(fault("a", "b", Direction::Both, Effect::Cut), None).unwrap();
+    assert_no_data(&mut server).await;
     client.write_all(b", more").await.unwrap();
     server.write_all(b"and back").await.unwrap();
-    stays_silent(&mut client).await;
+    assert_no_data(&mut client).await;
     faults.clear(None);
     receive(&mut server, "on its way, more").await;
     receive(&mut client, "and back").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_one_way_leaves_the_other_open() {
+async fn one_way_partition_leaves_reverse_open() {
     let faults = Faults::default();
     let (mut client, mut server) = connection(&faults, ONE_WAY);
     let lease = Some(Duration::from_secs(7200));
-    faults.set(fault("b", "a", Ways::One, Effect::Cut), lease).unwrap();
+    faults.set(fault("b", "a", Direction::One, Effect::Cut), lease).unwrap();
     client.write_all(b"do you hear me").await.unwrap();
     receive(&mut server, "do you hear me").await;
     server.write_all(b"yes").await.unwrap();
-    stays_silent(&mut client).await;
+    assert_no_data(&mut client).await;
     receive(&mut client, "yes").await; // the lease has expired
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_held_is_bounded() {
+async fn bounds_buffered_bytes() {
     let faults = Faults::default();
     let (mut client, server) = connection(&faults, ONE_WAY);
-    faults.set(fault("a", "b", Ways::One, Effect::Cut), None).unwrap();
-    let (mut sent, piece) = (0, vec![0; SOCKET_BYTES]);
+    faults.set(fault("a", "b", Direction::One, Effect::Cut), None).unwrap();
+    let (mut sent, buf) = (0, vec![0; SOCKET_BYTES]);
     let minute = Duration::from_secs(60);
-    while timeout(minute, client.write_all(&piece)).await.is_ok() {
-        sent += piece.len();
+    while timeout(minute, client.write_all(&buf)).await.is_ok() {
+        sent += buf.len();
     }
-    assert!(sent >= FLIGHT_BYTES_MAX, "{sent}");
-    assert!(sent <= FLIGHT_BYTES_MAX + 4 * SOCKET_BYTES, "{sent}");
+    assert!(sent >= IN_FLIGHT_BYTES_MAX, "{sent}");
+    assert!(sent <= IN_FLIGHT_BYTES_MAX + 4 * SOCKET_BYTES, "{sent}");
     drop(server);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_end_comes_behind_the_last_byte_and_not_through_a_cut() {
+async fn eof_follows_data_and_is_held_by_partition() {
     let faults = Faults::default();
     let (mut client, mut server) = connection(&faults, ONE_WAY);
     let start = Instant::now();
@@ -169,13 +169,13 @@ async fn the_end_comes_behind_the_last_byte_and_not_through_a_cut() {
     let mut text = String::new();
     server.read_to_string(&mut text).await.unwrap();
     assert_eq!(text, "last");
-    assert!((ONE_WAY..ONE_WAY + LATE).contains(&start.elapsed()), "{:?}", start.elapsed());
+    assert!((ONE_WAY..ONE_WAY + SLACK).contains(&start.elapsed()), "{:?}", start.elapsed());
     server.write_all(b"half open").await.unwrap();
     receive(&mut client, "half open").await;
 
-    faults.set(fault("a", "b", Ways::Both, Effect::Cut), None).unwrap();
+    faults.set(fault("a", "b", Direction::Both, Effect::Cut), None).unwrap();
     drop(server); // as if the process were killed
-    stays_silent(&mut client).await;
+    assert_no_data(&mut client).await;
     faults.clear(None);
     assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
 }

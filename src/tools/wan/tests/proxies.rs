@@ -15,27 +15,27 @@ use tokio::{
 };
 
 use crate::wan::{
-    World,
-    control::{self, Answer, Request},
-    fault::{Effect, Fault, Part, Ways},
+    Emulator,
+    control::{self, Request, Response},
+    fault::{Direction, Effect, Fault, Selector},
     matrix::Matrix,
-    topology::{Region, Relay, Seat, Topology},
+    topology::{Member, Region, Relay, Topology},
 };
 
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 
 /// Generous timeout for expected events.
-const LONG: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Regions a and b, with an echo server as the member in b.
 struct Network {
-    world: Arc<World>,
+    wan: Arc<Emulator>,
     echo: u16,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 /// Returns free addresses. All are bound at once, so they are distinct.
-fn free() -> [SocketAddr; 3] {
+fn free_addrs() -> [SocketAddr; 3] {
     let listeners = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     listeners.map(|listener| listener.local_addr().unwrap())
 }
@@ -52,21 +52,21 @@ impl Network {
                 });
             }
         });
-        let folder = TempDir::new().unwrap();
-        let seat = |name: &str, region: &str| Seat {
+        let dir = TempDir::new().unwrap();
+        let member = |name: &str, region: &str| Member {
             name: name.to_owned(),
             region: region.to_owned(),
             zone: "1".to_owned(),
             host: "127.0.0.1".to_owned(),
         };
-        let [a, b, relay] = free();
+        let [a, b, relay] = free_addrs();
         let region = |name: &str, proxy| Region { name: name.to_owned(), proxy };
         let matrix = r#"{"names":["a","b"],"milliseconds":[[1,40],[40,1]]}"#;
         let topology = Topology {
             cluster: "x".to_owned(),
-            control: folder.path().join("wan.sock"),
+            control: dir.path().join("wan.sock"),
             regions: vec![region("a", a), region("b", b)],
-            members: vec![seat("one", "a"), seat("two", "b")],
+            members: vec![member("one", "a"), member("two", "b")],
             relays: vec![Relay {
                 region: "a".to_owned(),
                 member: "two".to_owned(),
@@ -76,24 +76,24 @@ impl Network {
             matrix: Matrix::parse(matrix).unwrap(),
         };
         topology.check().unwrap();
-        let world = World::new(topology);
-        let control = world.listen().await.unwrap();
-        tokio::spawn(control::serve(control, world.clone()));
-        Network { world, echo, _folder: folder }
+        let wan = Emulator::new(topology);
+        let control = wan.listen().await.unwrap();
+        tokio::spawn(control::serve(control, wan.clone()));
+        Network { wan, echo, _dir: dir }
     }
 
     /// Sends a CONNECT to region a's proxy, and returns the stream and the response head.
     async fn connect(&self, target: &str, user: Option<&str>) -> (TcpStream, String) {
-        let mut stream = self.ask(target, user).await;
+        let mut stream = self.send_connect(target, user).await;
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
-            head.push(timeout(LONG, stream.read_u8()).await.expect("no response").unwrap());
+            head.push(timeout(TIMEOUT, stream.read_u8()).await.expect("no response").unwrap());
         }
         (stream, String::from_utf8(head).unwrap())
     }
 
-    async fn ask(&self, target: &str, user: Option<&str>) -> TcpStream {
-        let mut stream = TcpStream::connect(self.world.topology().regions[0].proxy).await.unwrap();
+    async fn send_connect(&self, target: &str, user: Option<&str>) -> TcpStream {
+        let mut stream = TcpStream::connect(self.wan.topology().regions[0].proxy).await.unwrap();
         let user = user.map(|code| format!("Proxy-Authorization: Basic {code}\r\n"));
         let request = format!("CONNECT {target} HTTP/1.1\r\n{}\r\n", user.unwrap_or_default());
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -104,58 +104,58 @@ impl Network {
         format!("two.b.x.test:{}", self.echo)
     }
 
-    async fn order(&self, request: Request) -> Answer {
-        control::ask(&self.world.topology().control, &request).await.unwrap()
+    async fn control(&self, request: Request) -> Response {
+        control::call(&self.wan.topology().control, &request).await.unwrap()
     }
 
-    async fn cut(&self, from: Part, to: Part, ways: Ways) {
+    async fn cut(&self, from: Selector, to: Selector, ways: Direction) {
         let fault = Fault { from, to, ways, effect: Effect::Cut };
-        let answer = self.order(Request::Set { fault, lease_ms: None }).await;
-        assert!(matches!(answer, Answer::Done { .. }), "{answer:?}");
+        let resp = self.control(Request::Set { fault, lease_ms: None }).await;
+        assert!(matches!(resp, Response::Done { .. }), "{resp:?}");
     }
 }
 
-fn member(name: &str) -> Part {
-    Part::Member(name.to_owned())
+fn member(name: &str) -> Selector {
+    Selector::Member(name.to_owned())
 }
 
 /// Base64 of `one:`.
 const ONE: Option<&str> = Some("b25lOg==");
 
-async fn echoes(stream: &mut TcpStream) {
-    let mut word = [0; 4];
+async fn assert_echo(stream: &mut TcpStream) {
+    let mut buf = [0; 4];
     stream.write_all(b"ping").await.unwrap();
-    timeout(LONG, stream.read_exact(&mut word)).await.expect("no echo").unwrap();
-    assert_eq!(&word, b"ping");
+    timeout(TIMEOUT, stream.read_exact(&mut buf)).await.expect("no echo").unwrap();
+    assert_eq!(&buf, b"ping");
 }
 
 #[tokio::test]
-async fn a_member_is_reached_by_its_name_and_each_step_takes_a_round_trip() {
+async fn proxy_resolves_member_and_adds_latency() {
     let network = Network::start().await;
     let start = Instant::now();
     let (mut stream, head) = network.connect(&network.two().to_uppercase(), ONE).await;
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
     assert!(start.elapsed() >= ROUND_TRIP);
     let start = Instant::now();
-    echoes(&mut stream).await;
+    assert_echo(&mut stream).await;
     assert!(start.elapsed() >= ROUND_TRIP);
 }
 
 #[tokio::test]
-async fn a_relay_leads_to_the_member_that_is_far() {
+async fn relay_reaches_remote_member() {
     let network = Network::start().await;
     let start = Instant::now();
-    let mut stream = TcpStream::connect(network.world.topology().relays[0].listen).await.unwrap();
-    echoes(&mut stream).await;
+    let mut stream = TcpStream::connect(network.wan.topology().relays[0].listen).await.unwrap();
+    assert_echo(&mut stream).await;
     assert!(start.elapsed() >= ROUND_TRIP * 2, "one to connect, one for the echo");
 }
 
 #[tokio::test]
-async fn who_cannot_be_reached_is_told_with_its_reason() {
+async fn proxy_reports_connect_errors() {
     let network = Network::start().await;
-    let gone = format!("two.b.x.test:{}", free()[0].port());
+    let closed = format!("two.b.x.test:{}", free_addrs()[0].port());
     let start = Instant::now();
-    let (_, head) = network.connect(&gone, ONE).await;
+    let (_, head) = network.connect(&closed, ONE).await;
     assert!(head.starts_with("HTTP/1.1 502 "), "{head}");
     assert!(head.contains("; error=connection_refused\r\n"), "{head}");
     assert!(start.elapsed() >= ROUND_TRIP, "a refusal takes a round trip");
@@ -169,72 +169,72 @@ async fn who_cannot_be_reached_is_told_with_its_reason() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_cut_off_hangs_and_goes_on_when_it_is_healed() {
+async fn partitioned_member_stalls_until_healed() {
     let network = Network::start().await;
     let (mut old, _) = network.connect(&network.two(), ONE).await;
     let (mut client, _) = network.connect(&network.two(), None).await;
-    network.cut(member("one"), Part::Elsewhere, Ways::Both).await;
+    network.cut(member("one"), Selector::Elsewhere, Direction::Both).await;
     old.write_all(b"ping").await.unwrap();
-    let mut new = network.ask(&network.two(), ONE).await;
-    echoes(&mut client).await; // other clients in the region are unaffected
+    let mut new = network.send_connect(&network.two(), ONE).await;
+    assert_echo(&mut client).await; // other clients in the region are unaffected
     let mut byte = [0];
     for stream in [&mut old, &mut new] {
-        let waiting = timeout(ROUND_TRIP * 3, stream.peek(&mut byte)).await;
-        assert!(waiting.is_err(), "expected no data or EOF: {waiting:?}");
+        let result = timeout(ROUND_TRIP * 3, stream.peek(&mut byte)).await;
+        assert!(result.is_err(), "expected no data or EOF: {result:?}");
     }
-    let Answer::Done { faults } = network.order(Request::Clear { id: None }).await else {
+    let Response::Done { faults } = network.control(Request::Clear { id: None }).await else {
         panic!()
     };
     assert_eq!(faults.len(), 1);
-    let mut word = [0; 4];
-    timeout(LONG, old.read_exact(&mut word)).await.unwrap().unwrap();
+    let mut buf = [0; 4];
+    timeout(TIMEOUT, old.read_exact(&mut buf)).await.unwrap().unwrap();
     let mut status = [0; 13];
-    timeout(LONG, new.read_exact(&mut status)).await.unwrap().unwrap();
+    timeout(TIMEOUT, new.read_exact(&mut status)).await.unwrap().unwrap();
     assert_eq!(&status, b"HTTP/1.1 200 ");
 }
 
 #[tokio::test]
-async fn orders_for_what_is_not_there_are_refused() {
+async fn rejects_faults_on_unknown_targets() {
     let network = Network::start().await;
-    let region = |name: &str| Part::Region(name.to_owned());
-    for (part, words) in [
+    let region = |name: &str| Selector::Region(name.to_owned());
+    for (selector, expected) in [
         (region("c"), "no region \"c\""),
         (member("three"), "no member \"three\""),
-        (Part::Zone("b/2".to_owned()), "no zone \"b/2\""),
+        (Selector::Zone("b/2".to_owned()), "no zone \"b/2\""),
     ] {
-        let (to, ways, effect) = (Part::Elsewhere, Ways::Both, Effect::Cut);
-        let fault = Fault { from: part, to, ways, effect };
-        match network.order(Request::Set { fault, lease_ms: Some(1) }).await {
-            Answer::Refused { error } => assert!(error.starts_with(words), "{error}"),
-            Answer::Done { faults } => panic!("{faults:?}"),
+        let (to, ways, effect) = (Selector::Elsewhere, Direction::Both, Effect::Cut);
+        let fault = Fault { from: selector, to, ways, effect };
+        match network.control(Request::Set { fault, lease_ms: Some(1) }).await {
+            Response::Refused { error } => assert!(error.starts_with(expected), "{error}"),
+            Response::Done { faults } => panic!("{faults:?}"),
         }
     }
-    assert_eq!(network.order(Request::Show {}).await, Answer::Done { faults: Vec::new() });
+    assert_eq!(network.control(Request::Show {}).await, Response::Done { faults: Vec::new() });
 }
 
 /// Added members become reachable, removed ones do not resolve, and open connections survive.
 #[tokio::test]
-async fn another_topology_disturbs_nobody() {
+async fn topology_reload_keeps_connections() {
     let network = Network::start().await;
     let (mut old, _) = network.connect(&network.two(), ONE).await;
-    let before = network.world.topology();
+    let before = network.wan.topology();
     let relay = before.relays[0].listen;
-    let seat = Seat { name: "three".to_owned(), ..before.members[1].clone() };
+    let member = Member { name: "three".to_owned(), ..before.members[1].clone() };
     let topology = Topology {
-        members: vec![before.members[0].clone(), seat],
+        members: vec![before.members[0].clone(), member],
         relays: vec![Relay {
             member: "three".to_owned(),
-            listen: free()[0],
+            listen: free_addrs()[0],
             ..before.relays[0].clone()
         }],
         ..Topology::clone(&before)
     };
-    let answer = network.order(Request::Load { topology: topology.clone() }).await;
-    assert_eq!(answer, Answer::Done { faults: Vec::new() });
+    let resp = network.control(Request::Load { topology: topology.clone() }).await;
+    assert_eq!(resp, Response::Done { faults: Vec::new() });
     let (mut new, _) = network.connect(&network.two().replace("two", "three"), ONE).await;
     let mut relayed = TcpStream::connect(topology.relays[0].listen).await.unwrap();
     for stream in [&mut old, &mut new, &mut relayed] {
-        echoes(stream).await;
+        assert_echo(stream).await;
     }
     let (_, head) = network.connect(&network.two(), ONE).await;
     assert!(head.contains("; error=dns_error\r\n"), "{head}");
@@ -245,15 +245,15 @@ async fn another_topology_disturbs_nobody() {
 
     let _taken = TcpListener::bind(relay).await.unwrap();
     let wrong = Topology { relays: before.relays.clone(), ..topology.clone() };
-    for (topology, words) in [
+    for (topology, expected) in [
         (Topology { regions: Vec::new(), ..topology.clone() }, "unknown region \"a\""),
         (wrong.clone(), "a relay refers to unknown member \"two\""),
         (Topology { members: before.members.clone(), ..wrong }, "relay of a to two at 127.0.0.1"),
     ] {
-        match network.order(Request::Load { topology }).await {
-            Answer::Refused { error } => assert!(error.contains(words), "{error}"),
-            Answer::Done { faults } => panic!("{faults:?}"),
+        match network.control(Request::Load { topology }).await {
+            Response::Refused { error } => assert!(error.contains(expected), "{error}"),
+            Response::Done { faults } => panic!("{faults:?}"),
         }
     }
-    assert_eq!(*network.world.topology(), topology);
+    assert_eq!(*network.wan.topology(), topology);
 }

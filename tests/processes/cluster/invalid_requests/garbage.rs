@@ -10,15 +10,15 @@ use tokio::{
 };
 
 /// Idle connections held open at once. A server must not rely on clients sending data.
-const SILENT_CONNECTIONS: usize = 100;
+const IDLE_CONNECTIONS: usize = 100;
 
 /// Time to wait for a response or a close before disconnecting.
-const PATIENCE: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_millis(200);
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Returns the payloads with their names.
-pub(crate) fn kinds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn payloads() -> Vec<(&'static str, Vec<u8>)> {
     let mut noise = vec![0; 64 << 10];
     StdRng::seed_from_u64(3).fill_bytes(&mut noise);
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
@@ -43,16 +43,16 @@ pub(crate) fn kinds() -> Vec<(&'static str, Vec<u8>)> {
 /// Sends `bytes` and disconnects, ignoring errors.
 pub(crate) async fn send(address: SocketAddr, bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    let _ = timeout(PATIENCE, stream.write_all(bytes)).await;
-    let _ = timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await;
+    let _ = timeout(TIMEOUT, stream.write_all(bytes)).await;
+    let _ = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await;
 }
 
 /// Opens connections that send at most one byte. They stay open until the result is dropped.
-pub(crate) async fn connect_and_stay(address: SocketAddr) -> Vec<TcpStream> {
+pub(crate) async fn open_idle(address: SocketAddr) -> Vec<TcpStream> {
     let mut streams = Vec::new();
-    for at in 0..SILENT_CONNECTIONS {
+    for i in 0..IDLE_CONNECTIONS {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        if at % 2 == 0 {
+        if i % 2 == 0 {
             stream.write_all(b"P").await.unwrap();
         }
         streams.push(stream);

@@ -79,28 +79,28 @@ pub(crate) async fn call(channel: &Channel, method: &str, message: Bytes) -> Res
     let mut grpc = Grpc::new(channel.clone());
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let path: PathAndQuery = method.parse().unwrap();
-    Ok(grpc.unary(Request::new(message), path, AnyBytes).await?.into_inner())
+    Ok(grpc.unary(Request::new(message), path, RawCodec).await?.into_inner())
 }
 
 /// A codec that passes bytes through unchanged.
-struct AnyBytes;
+struct RawCodec;
 
-impl Codec for AnyBytes {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
-    type Encoder = AnyBytes;
-    type Decoder = AnyBytes;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
 
-    fn encoder(&mut self) -> AnyBytes {
-        AnyBytes
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
-    fn decoder(&mut self) -> AnyBytes {
-        AnyBytes
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for AnyBytes {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -110,7 +110,7 @@ impl Encoder for AnyBytes {
     }
 }
 
-impl Decoder for AnyBytes {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 

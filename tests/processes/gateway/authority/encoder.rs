@@ -102,29 +102,29 @@ impl<C: FnMut(usize) -> usize> Encoder<C> {
     }
 
     fn frames(&mut self, stream: u32, mut flags: u8, mut block: &[u8]) -> Vec<u8> {
-        let (mut before, mut padding) = (Vec::new(), Vec::new());
+        let (mut prefix, mut padding) = (Vec::new(), Vec::new());
         if (self.choose)(4) == 3 {
             flags |= 0x8;
             padding.resize((self.choose)(256), 0);
-            before.push(padding.len() as u8);
+            prefix.push(padding.len() as u8);
         }
         if (self.choose)(4) == 3 {
             flags |= 0x20;
-            before.extend([0, 0, 0, 0, 15]);
+            prefix.extend([0, 0, 0, 0, 15]);
         }
         let (mut frames, mut kind, mut cuts) = (Vec::new(), 1, (self.choose)(6).saturating_sub(2));
         loop {
-            let most = block.len().min(FRAME_BYTES_MAX - before.len() - padding.len());
-            let length = if cuts > 0 { (self.choose)(most + 1) } else { most };
+            let max = block.len().min(FRAME_BYTES_MAX - prefix.len() - padding.len());
+            let length = if cuts > 0 { (self.choose)(max + 1) } else { max };
             let (fragment, rest) = block.split_at(length);
             let is_last = rest.is_empty() && cuts == 0;
             flags |= if is_last { 0x4 } else { 0 };
-            frames.extend(frame(kind, flags, stream, &[&before, fragment, &padding].concat()));
+            frames.extend(frame(kind, flags, stream, &[&prefix, fragment, &padding].concat()));
             if is_last {
                 return frames;
             }
             (kind, flags, cuts, block) = (9, 0, cuts.saturating_sub(1), rest);
-            (before, padding) = (Vec::new(), Vec::new());
+            (prefix, padding) = (Vec::new(), Vec::new());
         }
     }
 }
@@ -151,7 +151,7 @@ fn huffman(text: &[u8]) -> Option<Vec<u8>> {
     for character in text {
         let (mut code, mut previous_bits) = (0, 0);
         let bits = HUFFMAN.iter().find_map(|(bits, characters)| {
-            let position = characters.iter().position(|it| it == character);
+            let position = characters.iter().position(|c| c == character);
             code = (code << (bits - previous_bits)) + position.unwrap_or(characters.len());
             previous_bits = *bits;
             position.map(|_| *bits)

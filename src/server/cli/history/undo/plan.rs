@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 use tempfile::SpooledTempFile;
 
-use crate::cli::history::changes::Changed;
+use crate::cli::history::changes::KeyChange;
 use base::proto::mvccpb::KeyValue;
 
 /// Size above which the plan spills to disk.
@@ -29,12 +29,12 @@ pub(super) struct Write {
     pub(super) old: Option<KeyValue>,
     /// The key's mod revision at planning time; 0 if it did not exist.
     #[prost(int64, tag = "3")]
-    pub(super) seen: i64,
+    pub(super) mod_rev: i64,
 }
 
 /// A write's sort rank, and the offset and length of its message. In the file, each message is
 /// preceded by its rank and length.
-type Place = (u64, u64, u64);
+type IndexEntry = (u64, u64, u64);
 
 /// Yields puts in key creation order, then deletes. Kubernetes owners therefore precede their
 /// dependents, which would otherwise be garbage collected.
@@ -42,13 +42,18 @@ pub(super) struct Plan {
     file: SpooledTempFile,
     count: u64,
     /// In reverse order: the next write is last.
-    sorted: Vec<Place>,
-    taken: Option<Place>,
+    sorted: Vec<IndexEntry>,
+    cursor: Option<IndexEntry>,
 }
 
 impl Plan {
     pub(super) fn new() -> Plan {
-        Plan { file: SpooledTempFile::new(MEMORY_BYTES), count: 0, sorted: Vec::new(), taken: None }
+        Plan {
+            file: SpooledTempFile::new(MEMORY_BYTES),
+            count: 0,
+            sorted: Vec::new(),
+            cursor: None,
+        }
     }
 
     /// Returns the total number of writes added.
@@ -57,9 +62,9 @@ impl Plan {
     }
 
     /// Adds a write. Must not be called after [`Plan::take`].
-    pub(super) fn add(&mut self, Changed { key, then, later }: Changed) -> io::Result<()> {
-        let rank = then.as_ref().map_or(u64::MAX, |kv| kv.create_revision.unsigned_abs());
-        let write = Write { key, old: then, seen: later.map_or(0, |kv| kv.mod_revision) };
+    pub(super) fn add(&mut self, KeyChange { key, old, new }: KeyChange) -> io::Result<()> {
+        let rank = old.as_ref().map_or(u64::MAX, |kv| kv.create_revision.unsigned_abs());
+        let write = Write { key, old, mod_rev: new.map_or(0, |kv| kv.mod_revision) };
         let mut record = [rank, write.encoded_len() as u64].map(u64::to_le_bytes).concat();
         write.encode_raw(&mut record);
         self.count += 1;
@@ -71,8 +76,8 @@ impl Plan {
         if self.sorted.is_empty() {
             self.sort_next()?;
         }
-        let Some(place @ (_, offset, length)) = self.sorted.pop() else { return Ok(None) };
-        self.taken = Some(place);
+        let Some(entry @ (_, offset, length)) = self.sorted.pop() else { return Ok(None) };
+        self.cursor = Some(entry);
         let mut message = vec![0; usize::try_from(length).map_err(io::Error::other)?];
         self.file.seek(SeekFrom::Start(offset))?;
         self.file.read_exact(&mut message)?;
@@ -81,21 +86,21 @@ impl Plan {
 
     fn sort_next(&mut self) -> io::Result<()> {
         self.file.rewind()?;
-        let (mut file, mut first, mut offset) =
+        let (mut file, mut heap, mut offset) =
             (BufReader::new(&mut self.file), BinaryHeap::new(), 0);
         for _ in 0..self.count {
             let mut header = [[0; 8]; 2];
             file.read_exact(header.as_flattened_mut())?;
             let [rank, length] = header.map(u64::from_le_bytes);
             offset += size_of_val(&header) as u64;
-            first.extend(Some((rank, offset, length)).filter(|place| Some(*place) > self.taken));
-            if first.len() == SORTED_MAX {
-                first.pop();
+            heap.extend(Some((rank, offset, length)).filter(|entry| Some(*entry) > self.cursor));
+            if heap.len() == SORTED_MAX {
+                heap.pop();
             }
             file.seek_relative(length.cast_signed())?;
             offset += length;
         }
-        self.sorted = first.into_sorted_vec();
+        self.sorted = heap.into_sorted_vec();
         self.sorted.reverse();
         Ok(())
     }
@@ -106,16 +111,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_larger_than_memory_is_in_the_order_of_creation() {
+    fn spilled_plan_keeps_creation_order() {
         let mut plan = Plan::new();
         for (key, create_revision) in (b'a'..).zip([9, 0, 4, 4, 4, 2, 7]) {
             let value = vec![key; MEMORY_BYTES / 4].into();
-            let then = (create_revision > 0).then(|| KeyValue {
+            let old = (create_revision > 0).then(|| KeyValue {
                 create_revision,
                 value,
                 ..Default::default()
             });
-            plan.add(Changed { key: vec![key].into(), then, later: None }).unwrap();
+            plan.add(KeyChange { key: vec![key].into(), old, new: None }).unwrap();
         }
         assert!(plan.file.is_rolled());
         let keys: Vec<u8> =

@@ -24,7 +24,7 @@ use base::{
         mvccpb::KeyValue,
     },
     tool::{
-        client::of_status,
+        client::rpc_failure,
         failure::{Failure, failed},
         report::Report,
     },
@@ -37,10 +37,10 @@ const TXN_BYTES: usize = 512 << 10;
 
 /// Attempts per transaction while the cluster is unavailable, and the delay between them.
 const ATTEMPTS: u32 = 20;
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum keys listed in the error. Standard output lists all of them.
-const NAMED_MAX: usize = 20;
+const LISTED_MAX: usize = 20;
 
 const CHANGED: &str = "skipped because of concurrent changes";
 
@@ -51,19 +51,19 @@ struct Writer<'a> {
     planned: u64,
     done: u64,
     /// The first skipped keys, as (reason, key).
-    left: Vec<(String, String)>,
+    skipped: Vec<(String, String)>,
 }
 
 /// # Errors
 /// Fails if any key was not written. The error lists the keys and reasons.
-pub(super) async fn carry_out(
+pub(super) async fn execute(
     cluster: &Cluster,
     mut plan: Plan,
     mut report: Report,
 ) -> Result<(), Failure> {
-    let (progress, planned) = (Progress::of_keys("writing"), plan.len());
+    let (progress, planned) = (Progress::for_keys("writing"), plan.len());
     progress.print(&report.list("left"));
-    let mut writer = Writer { cluster, progress, report, planned, done: 0, left: Vec::new() };
+    let mut writer = Writer { cluster, progress, report, planned, done: 0, skipped: Vec::new() };
     let mut writes = std::iter::from_fn(|| plan.take().transpose()).peekable();
     while writes.peek().is_some() {
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -73,9 +73,9 @@ pub(super) async fn carry_out(
             batch.push(write);
         }
         if let Err(status) = writer.write(&batch).await {
-            let (why, done) = (of_status(status).message, writer.done);
+            let (reason, done) = (rpc_failure(status).message, writer.done);
             return Err(failed(format!(
-                "{why}, after {done} keys; rerun the command to continue"
+                "{reason}, after {done} keys; rerun the command to continue"
             )));
         }
     }
@@ -93,15 +93,15 @@ impl Writer<'_> {
                         let is_done = has_succeeded
                             || content(self.get(&write.key).await?.as_ref())
                                 == content(write.old.as_ref());
-                        self.note(write, Ok(is_done));
+                        self.record(write, Ok(is_done));
                     }
                 }
-                (Err(status), _) if !is_refusal(&status) => return Err(status),
+                (Err(status), _) if !is_rejection(&status) => return Err(status),
                 (Err(status), [only]) if status.message().contains("large") => {
                     let outcome = self.put_unguarded(only).await;
-                    self.note(only, outcome);
+                    self.record(only, outcome);
                 }
-                (Err(status), [only]) => self.note(only, Err(status)),
+                (Err(status), [only]) => self.record(only, Err(status)),
                 (Err(_), _) => {
                     let (first, second) = part.split_at(part.len() / 2);
                     parts.extend([second, first]);
@@ -115,18 +115,18 @@ impl Writer<'_> {
     /// was therefore written.
     async fn send(&self, writes: &[Write]) -> Result<Vec<bool>, Status> {
         let txn =
-            TxnRequest { success: writes.iter().map(guarded).collect(), ..Default::default() };
+            TxnRequest { success: writes.iter().map(guarded_op).collect(), ..Default::default() };
         let mut attempts = 1..ATTEMPTS;
-        let answer = loop {
+        let resp = loop {
             match self.cluster.kv().txn(txn.clone()).await {
                 Err(status) if is_transient(&status) && attempts.next().is_some() => {
-                    tokio::time::sleep(RETRY).await
+                    tokio::time::sleep(RETRY_DELAY).await
                 }
-                answer => break answer?.into_inner(),
+                resp => break resp?.into_inner(),
             }
         };
-        let answers = answer.responses.into_iter().map(|it| it.response);
-        Ok(answers
+        let responses = resp.responses.into_iter().map(|it| it.response);
+        Ok(responses
             .map(|it| matches!(it, Some(Response::ResponseTxn(txn)) if txn.succeeded))
             .collect())
     }
@@ -134,60 +134,62 @@ impl Writer<'_> {
     /// Writes a value too large to share a request with a compare. If another client writes between
     /// the check and the put, that client's value is put back.
     async fn put_unguarded(&self, write: &Write) -> Result<bool, Status> {
-        let is_as_seen =
-            |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.mod_revision) == write.seen;
-        let (Some(old), true) = (&write.old, is_as_seen(&self.get(&write.key).await?)) else {
+        let is_unchanged =
+            |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.mod_revision) == write.mod_rev;
+        let (Some(old), true) = (&write.old, is_unchanged(&self.get(&write.key).await?)) else {
             return Ok(false);
         };
         let written = self.cluster.kv().put(put(old)).await?.into_inner();
-        let (key, seen) = (write.key.clone(), written.header.unwrap_or_default().revision);
-        let before = RangeRequest { key: key.clone(), revision: seen - 1, ..Default::default() };
+        let (key, mod_rev) = (write.key.clone(), written.header.unwrap_or_default().revision);
+        let before = RangeRequest { key: key.clone(), revision: mod_rev - 1, ..Default::default() };
         let replaced = self.cluster.kv().range(before).await?.into_inner().kvs.pop();
-        if is_as_seen(&replaced) {
+        if is_unchanged(&replaced) {
             return Ok(true);
         }
-        self.send(&[Write { key, old: replaced, seen }]).await.map(|_| false)
+        self.send(&[Write { key, old: replaced, mod_rev }]).await.map(|_| false)
     }
 
     async fn get(&self, key: &Bytes) -> Result<Option<KeyValue>, Status> {
-        let asked = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        Ok(self.cluster.kv().range(asked).await?.into_inner().kvs.pop())
+        let req = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        Ok(self.cluster.kv().range(req).await?.into_inner().kvs.pop())
     }
 
-    fn note(&mut self, write: &Write, outcome: Result<bool, Status>) {
+    fn record(&mut self, write: &Write, outcome: Result<bool, Status>) {
         self.progress.add(1, self.planned);
-        let why = match outcome {
+        let reason = match outcome {
             Ok(true) => return self.done += 1,
             Ok(false) => CHANGED.to_owned(),
             Err(status) => format!("failed to write ({})", status.message()),
         };
         let key = kubernetes::key(&write.key);
         self.progress.print(
-            &self.report.item(format!("left    {key}\n"), || json!({ "key": key, "reason": why })),
+            &self
+                .report
+                .item(format!("left    {key}\n"), || json!({ "key": key, "reason": reason })),
         );
-        if self.left.len() < NAMED_MAX {
-            self.left.push((why, key));
+        if self.skipped.len() < LISTED_MAX {
+            self.skipped.push((reason, key));
         }
     }
 
     fn finish(mut self) -> Result<(), Failure> {
         let text = format!("Keys reverted: {}.\n", self.done);
         self.progress.print(&self.report.fields(text, &json!({ "done": self.done })));
-        self.left.sort();
-        let sentence = |same: &[(String, String)]| {
-            let keys: Vec<&str> = same.iter().map(|(_, key)| key.as_str()).collect();
-            format!("{}: {}", same[0].0, keys.join(", "))
+        self.skipped.sort();
+        let describe = |group: &[(String, String)]| {
+            let keys: Vec<&str> = group.iter().map(|(_, key)| key.as_str()).collect();
+            format!("{}: {}", group[0].0, keys.join(", "))
         };
-        let mut sentences: Vec<_> = self.left.chunk_by(|a, b| a.0 == b.0).map(sentence).collect();
-        let more = self.planned - self.done - self.left.len() as u64;
-        sentences.extend((more > 0).then(|| format!("and {more} more")));
-        if sentences.is_empty() { Ok(()) } else { Err(failed(sentences.join("; "))) }
+        let mut errors: Vec<_> = self.skipped.chunk_by(|a, b| a.0 == b.0).map(describe).collect();
+        let more = self.planned - self.done - self.skipped.len() as u64;
+        errors.extend((more > 0).then(|| format!("and {more} more")));
+        if errors.is_empty() { Ok(()) } else { Err(failed(errors.join("; "))) }
     }
 }
 
 /// Returns whether the transaction was rejected without effect, for a reason that may be specific
 /// to some of its keys.
-fn is_refusal(status: &Status) -> bool {
+fn is_rejection(status: &Status) -> bool {
     let causes = [
         "lease not found",
         "too many operations",
@@ -195,7 +197,7 @@ fn is_refusal(status: &Status) -> bool {
         "permission denied",
         "exceed their limit",
     ];
-    causes.iter().any(|words| status.message().contains(words))
+    causes.iter().any(|cause| status.message().contains(cause))
 }
 
 fn is_transient(status: &Status) -> bool {
@@ -212,11 +214,11 @@ fn put(old: &KeyValue) -> PutRequest {
 }
 
 /// Builds a nested transaction that writes only if the key is unchanged since planning.
-fn guarded(Write { key, old, seen }: &Write) -> RequestOp {
+fn guarded_op(Write { key, old, mod_rev }: &Write) -> RequestOp {
     let unchanged = Compare {
         target: CompareTarget::Mod.into(),
         key: key.clone(),
-        target_union: Some(TargetUnion::ModRevision(*seen)),
+        target_union: Some(TargetUnion::ModRevision(*mod_rev)),
         ..Compare::default()
     };
     let request = match old {

@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 
 use crate::{
     config::Config,
-    etcd_format::{self, LeftBehind, Membership},
+    etcd_format::{self, EtcdDataDir, Membership},
     raft::transport::Claim,
 };
 use base::data_dir::DataDir;
@@ -20,13 +20,13 @@ use base::data_dir::DataDir;
 const MEMBER: &str = "member";
 
 /// The name of etcd's subdirectory after adoption.
-const ASIDE: &str = "etcd-before-orrery";
+const PRESERVED_DIR: &str = "etcd-before-orrery";
 
 /// Holds this member's [`Claim`]. The file is kept, as a record that the member did not bootstrap
 /// its cluster.
 const CLAIM: &str = "adoption.json";
 
-const NOTE: &str = "\
+const MARKER_TEXT: &str = "\
 Orrery has adopted this directory. etcd's files are in etcd-before-orrery, and this
 file keeps etcd from starting: revisions would go backwards, and clients would miss
 events without noticing. Orrery has logged the way back.
@@ -34,16 +34,16 @@ events without noticing. Orrery has logged the way back.
 
 /// Returns whether an adoption was ever started in `dir`.
 pub(in crate::cli) fn is_adopted(dir: &Path) -> bool {
-    dir.join(ASIDE).is_dir() || dir.join(CLAIM).exists()
+    dir.join(PRESERVED_DIR).is_dir() || dir.join(CLAIM).exists()
 }
 
 /// Moves etcd's files aside if `--adopt-etcd-data` is set and they are intact.
 ///
 /// # Errors
 /// Fails without changing anything if the directory cannot be adopted.
-pub(in crate::cli) fn set_aside(config: &Config) -> anyhow::Result<()> {
+pub(in crate::cli) fn preserve_etcd_files(config: &Config) -> anyhow::Result<()> {
     let dir = &config.data_dir;
-    let about = || format!("--adopt-etcd-data: --data-dir {}", dir.display());
+    let context = || format!("--adopt-etcd-data: --data-dir {}", dir.display());
     if !config.settings.adopt_etcd_data {
         if is_adopted(dir) && !DataDir::holds_member(dir) {
             bail!(
@@ -54,47 +54,44 @@ pub(in crate::cli) fn set_aside(config: &Config) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    if let Some(found) = etcd_format::find(dir) {
+    if let Some(etcd) = etcd_format::find(dir) {
         if is_adopted(dir) || DataDir::holds_member(dir) {
-            bail!("{}: contains data of both Orrery and etcd; move one of them away", about());
+            bail!("{}: contains data of both Orrery and etcd; move one of them away", context());
         }
-        let wal = outer_wal_dir(config).unwrap_or(found.wal);
-        let left = LeftBehind { wal, ..found };
-        left.membership(config.settings.max_learners.cast_unsigned()).with_context(about)?;
-        left.check(dir).with_context(about)?;
-        fs::rename(dir.join(MEMBER), dir.join(ASIDE)).with_context(about)?;
+        let wal = external_wal_dir(config).unwrap_or(etcd.wal);
+        let etcd = EtcdDataDir { wal, ..etcd };
+        etcd.membership(config.settings.max_learners.cast_unsigned()).with_context(context)?;
+        etcd.check(dir).with_context(context)?;
+        fs::rename(dir.join(MEMBER), dir.join(PRESERVED_DIR)).with_context(context)?;
     }
-    if dir.join(ASIDE).is_dir() && !dir.join(MEMBER).exists() {
-        write(dir, MEMBER, NOTE.as_bytes()).with_context(about)?;
+    if dir.join(PRESERVED_DIR).is_dir() && !dir.join(MEMBER).exists() {
+        write(dir, MEMBER, MARKER_TEXT.as_bytes()).with_context(context)?;
     }
     Ok(())
 }
 
-pub(super) fn left_behind(config: &Config) -> LeftBehind {
-    let aside = config.data_dir.join(ASIDE);
-    let wal = outer_wal_dir(config).unwrap_or_else(|| aside.join("wal"));
-    LeftBehind { snap: aside.join("snap"), wal }
+pub(super) fn etcd_data_dir(config: &Config) -> EtcdDataDir {
+    let preserved = config.data_dir.join(PRESERVED_DIR);
+    let wal = external_wal_dir(config).unwrap_or_else(|| preserved.join("wal"));
+    EtcdDataDir { snap: preserved.join("snap"), wal }
 }
 
 /// Returns the Raft log directory: a subdirectory of `--wal-dir` if that holds etcd's WAL.
 pub(in crate::cli) fn wal_dir(config: &Config) -> Option<PathBuf> {
     match is_adopted(&config.data_dir) {
-        true => outer_wal_dir(config).map(|dir| dir.join("orrery")),
+        true => external_wal_dir(config).map(|dir| dir.join("orrery")),
         false => config.wal_dir.clone(),
     }
 }
 
 /// Returns `--wal-dir`, unless it lies inside the directory that is moved aside.
-fn outer_wal_dir(config: &Config) -> Option<PathBuf> {
-    let whole = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    config
-        .wal_dir
-        .clone()
-        .filter(|dir| !whole(dir).starts_with(whole(&config.data_dir.join(MEMBER))))
+fn external_wal_dir(config: &Config) -> Option<PathBuf> {
+    let abs = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    config.wal_dir.clone().filter(|dir| !abs(dir).starts_with(abs(&config.data_dir.join(MEMBER))))
 }
 
 /// Loads the claim persisted before a restart, if any.
-pub(super) fn claim(dir: &Path) -> anyhow::Result<Option<Claim>> {
+pub(super) fn load_claim(dir: &Path) -> anyhow::Result<Option<Claim>> {
     let path = dir.join(CLAIM);
     let claim = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -103,7 +100,7 @@ pub(super) fn claim(dir: &Path) -> anyhow::Result<Option<Claim>> {
     claim.with_context(|| path.display().to_string())
 }
 
-pub(super) fn put_claim(dir: &Path, claim: Claim) -> anyhow::Result<()> {
+pub(super) fn save_claim(dir: &Path, claim: Claim) -> anyhow::Result<()> {
     write(dir, CLAIM, &serde_json::to_vec(&claim)?)
         .with_context(|| dir.join(CLAIM).display().to_string())
 }
@@ -120,10 +117,10 @@ fn write(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
 /// Returns a shell command that builds an etcd data directory for this member, next to the current
 /// one and including all writes since adoption. etcd's term restarts there, so a distinct cluster
 /// token gives the cluster a new ID.
-pub(super) fn way_back(config: &Config, membership: &Membership) -> String {
+pub(super) fn rollback_command(config: &Config, membership: &Membership) -> String {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
-    let beside = |ending: &str| quoted(&format!("{}{ending}", dir.display()));
+    let sibling = |suffix: &str| quoted(&format!("{}{suffix}", dir.display()));
     let voters = membership.members.iter().filter(|member| !member.is_learner);
     let urls = voters.flat_map(|it| it.peer_ur_ls.iter().map(|url| format!("{}={url}", it.name)));
     let own = membership.members.iter().find(|member| member.id == membership.identity.member.0);
@@ -141,11 +138,11 @@ pub(super) fn way_back(config: &Config, membership: &Membership) -> String {
         "{downgrade}{etcdctl} snapshot save {file} && etcdutl snapshot restore {file} \
          --data-dir={} --name={} --initial-cluster={} --initial-advertise-peer-urls={} \
          --initial-cluster-token=after-{}",
-        beside("-etcd"),
+        sibling("-etcd"),
         quoted(&own.name),
         quoted(&urls.collect::<Vec<_>>().join(",")),
         quoted(&own.peer_ur_ls.join(",")),
         membership.identity.cluster,
-        file = beside(".db"),
+        file = sibling(".db"),
     )
 }

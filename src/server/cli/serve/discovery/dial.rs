@@ -13,7 +13,7 @@ use crate::config::{Endpoint, Registry};
 use base::tls;
 
 /// TLS and timeout settings for discovery connections.
-pub(crate) struct Dialler {
+pub(crate) struct Dialer {
     tls: Option<Arc<ClientConfig>>,
     dial_timeout: Duration,
     keepalive_time: Duration,
@@ -25,11 +25,11 @@ trait Stream: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin {}
 
 impl<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> Stream for S {}
 
-impl Dialler {
-    pub(crate) fn new(registry: &Registry) -> Result<Dialler, tls::Error> {
+impl Dialer {
+    pub(crate) fn new(registry: &Registry) -> Result<Dialer, tls::Error> {
         // Read the TLS files only if an endpoint needs them.
         let encrypted = registry.endpoints.iter().any(|endpoint| endpoint.tls);
-        Ok(Dialler {
+        Ok(Dialer {
             tls: if encrypted { Some(registry.tls.config()?) } else { None },
             dial_timeout: registry.dial_timeout,
             keepalive_time: registry.keepalive_time,
@@ -49,18 +49,18 @@ impl Dialler {
             .http2_keep_alive_interval(self.keepalive_time)
             .keep_alive_timeout(self.keepalive_timeout);
         let tls = self.tls.clone().filter(|_| endpoint.tls);
-        let to = endpoint.clone();
+        let target = endpoint.clone();
         let connector = service_fn(move |_: Uri| {
-            let (tls, to) = (tls.clone(), to.clone());
-            async move { Ok::<_, io::Error>(TokioIo::new(stream(&to, tls).await?)) }
+            let (tls, target) = (tls.clone(), target.clone());
+            async move { Ok::<_, io::Error>(TokioIo::new(dial(&target, tls).await?)) }
         });
         channel.connect_with_connector(connector).await
     }
 }
 
-async fn stream(to: &Endpoint, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {
-    let stream = TcpStream::connect((to.host.as_str(), to.port)).await?;
+async fn dial(target: &Endpoint, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {
+    let stream = TcpStream::connect((target.host.as_str(), target.port)).await?;
     let Some(config) = tls else { return Ok(Box::new(stream)) };
-    let name = ServerName::try_from(to.host.clone()).map_err(io::Error::other)?;
+    let name = ServerName::try_from(target.host.clone()).map_err(io::Error::other)?;
     Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))
 }

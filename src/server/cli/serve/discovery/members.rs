@@ -1,12 +1,12 @@
 //! Members registered with the discovery service, in registration order.
 
 #[derive(Debug, Default)]
-pub(crate) struct Found {
-    members: Vec<Registered>,
+pub(crate) struct PeerList {
+    members: Vec<Peer>,
 }
 
 #[derive(Debug)]
-struct Registered {
+struct Peer {
     key: String,
     /// In `--initial-cluster` syntax.
     member: String,
@@ -15,28 +15,28 @@ struct Registered {
 
 /// Reason for ignoring a registry entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Ignored {
+pub(crate) enum PeerError {
     #[error("invalid peer info returned from discovery service")]
-    NoMember,
+    Invalid,
     #[error("found duplicate peer from discovery service")]
     Duplicate,
 }
 
-impl Found {
+impl PeerList {
     pub(crate) fn add(
         &mut self,
         key: &str,
         member: &str,
         create_revision: i64,
-    ) -> Result<(), Ignored> {
+    ) -> Result<(), PeerError> {
         if !member.contains('=') {
-            return Err(Ignored::NoMember);
+            return Err(PeerError::Invalid);
         }
-        if self.members.iter().any(|known| known.key == key) {
-            return Err(Ignored::Duplicate);
+        if self.members.iter().any(|peer| peer.key == key) {
+            return Err(PeerError::Duplicate);
         }
-        let registered = Registered { key: key.into(), member: member.into(), create_revision };
-        self.members.push(registered);
+        let peer = Peer { key: key.into(), member: member.into(), create_revision };
+        self.members.push(peer);
         self.members.sort_by_key(|member| member.create_revision);
         Ok(())
     }
@@ -46,7 +46,7 @@ impl Found {
     }
 
     /// Returns whether the member with `key` is, or can still become, one of the first `size`.
-    pub(crate) fn has_room_for(&self, key: &str, size: usize) -> bool {
+    pub(crate) fn admits(&self, key: &str, size: usize) -> bool {
         let mut first = self.members.iter().take(size);
         self.members.len() < size || first.any(|member| member.key == key)
     }
@@ -64,36 +64,36 @@ mod tests {
     use super::*;
 
     /// Builds a list from (name, create revision) pairs.
-    fn found(members: &[(&str, i64)]) -> Found {
-        let mut found = Found::default();
+    fn peers(members: &[(&str, i64)]) -> PeerList {
+        let mut peers = PeerList::default();
         for (name, revision) in members {
-            found
+            peers
                 .add(&format!("/members/{name}"), &format!("{name}=http://{name}:1"), *revision)
                 .unwrap();
         }
-        found
+        peers
     }
 
     #[test]
-    fn the_first_members_to_register_are_the_cluster() {
-        let found = found(&[("a", 9), ("b", 3), ("c", 5)]);
-        assert_eq!(found.cluster(2), "b=http://b:1,c=http://c:1");
-        assert_eq!(found.cluster(3), "b=http://b:1,c=http://c:1,a=http://a:1");
+    fn first_registered_members_form_cluster() {
+        let peers = peers(&[("a", 9), ("b", 3), ("c", 5)]);
+        assert_eq!(peers.cluster(2), "b=http://b:1,c=http://c:1");
+        assert_eq!(peers.cluster(3), "b=http://b:1,c=http://c:1,a=http://a:1");
     }
 
     #[test]
-    fn a_full_cluster_has_room_for_those_who_are_in_it() {
-        let found = found(&[("a", 9), ("b", 3), ("c", 5)]);
-        let room = |name, size| found.has_room_for(&format!("/members/{name}"), size);
-        assert_eq!([room("b", 2), room("c", 2), room("a", 2)], [true, true, false]);
-        assert_eq!([room("new", 3), room("new", 4)], [false, true]);
+    fn full_cluster_admits_only_its_members() {
+        let peers = peers(&[("a", 9), ("b", 3), ("c", 5)]);
+        let admits = |name, size| peers.admits(&format!("/members/{name}"), size);
+        assert_eq!([admits("b", 2), admits("c", 2), admits("a", 2)], [true, true, false]);
+        assert_eq!([admits("new", 3), admits("new", 4)], [false, true]);
     }
 
     #[test]
-    fn what_is_no_member_or_known_already_does_not_count() {
-        let mut found = found(&[("a", 1)]);
-        assert_eq!(found.add("/members/b", "nonsense", 2), Err(Ignored::NoMember));
-        assert_eq!(found.add("/members/a", "a=http://other:1", 2), Err(Ignored::Duplicate));
-        assert_eq!(found.len(), 1);
+    fn ignores_invalid_and_duplicate_peers() {
+        let mut peers = peers(&[("a", 1)]);
+        assert_eq!(peers.add("/members/b", "nonsense", 2), Err(PeerError::Invalid));
+        assert_eq!(peers.add("/members/a", "a=http://other:1", 2), Err(PeerError::Duplicate));
+        assert_eq!(peers.len(), 1);
     }
 }

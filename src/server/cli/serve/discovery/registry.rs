@@ -15,7 +15,7 @@ use tonic::{
 };
 use tracing::{info, warn};
 
-use super::{dial, members::Found};
+use super::{dial, members::PeerList};
 use crate::config::{Endpoint, Registry};
 use base::{
     proto::{
@@ -46,11 +46,11 @@ pub(crate) enum Error {
 
 /// A retryable failure of one attempt.
 #[derive(Debug, thiserror::Error)]
-enum Trouble {
+enum AttemptError {
     #[error("{}", with_causes(.0))]
     Connection(#[from] transport::Error),
     #[error("{}", .0.message())]
-    Answer(#[from] Box<Status>),
+    Rpc(#[from] Box<Status>),
     #[error("request timed out")]
     Timeout(#[from] Elapsed),
     #[error("the token is not valid text")]
@@ -59,9 +59,9 @@ enum Trouble {
     Canceled(String),
 }
 
-impl From<Status> for Trouble {
-    fn from(status: Status) -> Trouble {
-        Trouble::Answer(Box::new(status))
+impl From<Status> for AttemptError {
+    fn from(status: Status) -> AttemptError {
+        AttemptError::Rpc(Box::new(status))
     }
 }
 
@@ -72,33 +72,33 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 }
 
 /// A channel, with an auth token if a user is configured.
-type Connected = (Channel, Option<AsciiMetadataValue>);
+type Connection = (Channel, Option<AsciiMetadataValue>);
 
 /// Runs the discovery protocol for one member.
-pub(crate) struct Meeting<'a> {
+pub(crate) struct DiscoveryClient<'a> {
     registry: &'a Registry,
     /// This member's entry, in `--initial-cluster` syntax.
     member: String,
     own_key: String,
     members_prefix: String,
-    dialler: dial::Dialler,
+    dialer: dial::Dialer,
     /// Failed attempts since the last success.
     failures: u32,
 }
 
-impl<'a> Meeting<'a> {
+impl<'a> DiscoveryClient<'a> {
     pub(crate) fn new(
         registry: &'a Registry,
         id: MemberId,
         member: String,
-    ) -> Result<Meeting<'a>, Error> {
+    ) -> Result<DiscoveryClient<'a>, Error> {
         let members_prefix = format!("/_etcd/registry/{}/members", registry.token);
-        Ok(Meeting {
+        Ok(DiscoveryClient {
             registry,
             member,
             own_key: format!("{members_prefix}/{id}"),
             members_prefix,
-            dialler: dial::Dialler::new(registry)?,
+            dialer: dial::Dialer::new(registry)?,
             failures: 0,
         })
     }
@@ -106,65 +106,62 @@ impl<'a> Meeting<'a> {
     /// Registers this member and waits for the others. Returns the initial cluster in
     /// `--initial-cluster` syntax.
     pub(crate) async fn join(mut self) -> Result<String, Error> {
-        self.see().await?;
-        let register =
-            |kv: Client, meeting: &Meeting<'_>| kv.put(&meeting.own_key, &meeting.member);
-        self.until_done("register member itself", register).await;
+        self.check_cluster().await?;
+        let register = |kv: Client, this: &DiscoveryClient<'_>| kv.put(&this.own_key, &this.member);
+        self.retry("register member itself", register).await;
         info!(
             member_key = self.own_key,
             member_info = self.member,
             "register member itself successfully"
         );
-        let (mut found, size, revision) = self.see().await?;
-        if found.len() < size {
+        let (mut peers, size, revision) = self.check_cluster().await?;
+        if peers.len() < size {
             info!(
                 cluster_size = size,
-                found_peers = found.len(),
+                found_peers = peers.len(),
                 "waiting for peers from discovery service"
             );
         }
         let mut from = revision + 1;
-        while found.len() < size {
-            if let Err(trouble) = self.watch(&mut found, size, &mut from).await {
-                self.back_off("watch for peers", &trouble).await;
+        while peers.len() < size {
+            if let Err(err) = self.watch(&mut peers, size, &mut from).await {
+                self.back_off("watch for peers", &err).await;
             }
         }
         info!(
             cluster_size = size,
-            found_peers = found.len(),
+            found_peers = peers.len(),
             "found all needed peers from discovery service"
         );
-        Ok(found.cluster(size))
+        Ok(peers.cluster(size))
     }
 
     /// Returns the registered members, the expected cluster size, and the revision of the read.
-    async fn see(&mut self) -> Result<(Found, usize, i64), Error> {
+    async fn check_cluster(&mut self) -> Result<(PeerList, usize, i64), Error> {
         let key = format!("/_etcd/registry/{}/_config/size", self.registry.token);
-        let size =
-            self.until_done("cluster status check", |kv, _| kv.get(key.clone(), false)).await;
+        let size = self.retry("cluster status check", |kv, _| kv.get(key.clone(), false)).await;
         let size = size.kvs.first().ok_or(Error::SizeNotFound)?;
         let size = str::from_utf8(&size.value).ok().and_then(|size| size.parse::<usize>().ok());
         let size = size.filter(|size| *size > 0).ok_or(Error::BadSize)?;
         let prefix = self.members_prefix.clone();
-        let listed =
-            self.until_done("cluster status check", |kv, _| kv.get(prefix.clone(), true)).await;
-        let mut found = Found::default();
-        listed.kvs.iter().for_each(|kv| note(&mut found, kv));
-        if !found.has_room_for(&self.own_key, size) {
+        let resp = self.retry("cluster status check", |kv, _| kv.get(prefix.clone(), true)).await;
+        let mut peers = PeerList::default();
+        resp.kvs.iter().for_each(|kv| add_peer(&mut peers, kv));
+        if !peers.admits(&self.own_key, size) {
             return Err(Error::Full);
         }
-        Ok((found, size, listed.header.map_or(0, |header| header.revision)))
+        Ok((peers, size, resp.header.map_or(0, |header| header.revision)))
     }
 
     /// Watches for registrations until there are `size` members or the stream ends.
     async fn watch(
         &mut self,
-        found: &mut Found,
+        peers: &mut PeerList,
         size: usize,
         from: &mut i64,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), AttemptError> {
         let (channel, token) = self.connect().await?;
-        let range_end = end_of_prefix(&self.members_prefix);
+        let range_end = prefix_end(&self.members_prefix);
         let create = WatchCreateRequest {
             key: self.members_prefix.clone().into(),
             range_end,
@@ -176,17 +173,17 @@ impl<'a> Meeting<'a> {
         let requests = futures::stream::once(std::future::ready(create));
         let requests = futures::StreamExt::chain(requests, futures::stream::pending());
         let mut client = WatchClient::new(channel);
-        let mut answers = client.watch(with_token(requests, token.as_ref())).await?.into_inner();
-        while let Some(answer) = answers.message().await? {
-            if answer.canceled {
-                return Err(Trouble::Canceled(answer.cancel_reason));
+        let mut stream = client.watch(with_token(requests, token.as_ref())).await?.into_inner();
+        while let Some(resp) = stream.message().await? {
+            if resp.canceled {
+                return Err(AttemptError::Canceled(resp.cancel_reason));
             }
             self.failures = 0;
-            for event in &answer.events {
-                event.kv.iter().for_each(|kv| note(found, kv));
+            for event in &resp.events {
+                event.kv.iter().for_each(|kv| add_peer(peers, kv));
             }
-            *from = answer.header.map_or(*from, |header| header.revision + 1);
-            if found.len() >= size {
+            *from = resp.header.map_or(*from, |header| header.revision + 1);
+            if peers.len() >= size {
                 return Ok(());
             }
         }
@@ -194,10 +191,10 @@ impl<'a> Meeting<'a> {
     }
 
     /// Retries `attempt` with backoff until it succeeds.
-    async fn until_done<T, F>(
+    async fn retry<T, F>(
         &mut self,
         step: &'static str,
-        attempt: impl Fn(Client, &Meeting<'_>) -> F,
+        attempt: impl Fn(Client, &DiscoveryClient<'_>) -> F,
     ) -> T
     where
         F: Future<Output = Result<T, Status>>,
@@ -206,49 +203,49 @@ impl<'a> Meeting<'a> {
             let once = async {
                 let (channel, token) = self.connect().await?;
                 let client = Client { kv: KvClient::new(channel), token };
-                let done = timeout(self.registry.request_timeout, attempt(client, self)).await?;
-                done.map_err(Trouble::from)
+                let result = timeout(self.registry.request_timeout, attempt(client, self)).await?;
+                result.map_err(AttemptError::from)
             };
             match once.await {
-                Ok(done) => {
+                Ok(result) => {
                     self.failures = 0;
-                    return done;
+                    return result;
                 }
-                Err(trouble) => self.back_off(step, &trouble).await,
+                Err(err) => self.back_off(step, &err).await,
             }
         }
     }
 
-    async fn back_off(&mut self, step: &'static str, trouble: &Trouble) {
+    async fn back_off(&mut self, step: &'static str, err: &AttemptError) {
         self.failures += 1;
         let backoff = Duration::from_secs(1 << self.failures.min(DOUBLINGS_MAX));
         warn!(
-            reason = step, error = %trouble, ?backoff,
+            reason = step, error = %err, ?backoff,
             "retry connecting to discovery service"
         );
         sleep(backoff).await;
     }
 
     /// Connects to the first reachable endpoint.
-    async fn connect(&self) -> Result<Connected, Trouble> {
+    async fn connect(&self) -> Result<Connection, AttemptError> {
         let (last, others) = self.registry.endpoints.split_last().expect("endpoints are not empty");
         for endpoint in others {
             match self.connect_to(endpoint).await {
-                Ok(connected) => return Ok(connected),
-                Err(trouble) => warn!(endpoint = endpoint.host, error = %trouble, "failed to connect"),
+                Ok(conn) => return Ok(conn),
+                Err(err) => warn!(endpoint = endpoint.host, error = %err, "failed to connect"),
             }
         }
         self.connect_to(last).await
     }
 
-    async fn connect_to(&self, endpoint: &Endpoint) -> Result<Connected, Trouble> {
-        let channel = self.dialler.connect(endpoint).await?;
+    async fn connect_to(&self, endpoint: &Endpoint) -> Result<Connection, AttemptError> {
+        let channel = self.dialer.connect(endpoint).await?;
         let Some(user) = &self.registry.user else { return Ok((channel, None)) };
         let request =
             AuthenticateRequest { name: user.name.clone(), password: user.password.clone() };
         let mut client = AuthClient::new(channel.clone());
-        let answered = timeout(self.registry.request_timeout, client.authenticate(request)).await;
-        let token = answered??.into_inner().token.parse::<AsciiMetadataValue>()?;
+        let resp = timeout(self.registry.request_timeout, client.authenticate(request)).await;
+        let token = resp??.into_inner().token.parse::<AsciiMetadataValue>()?;
         Ok((channel, Some(token)))
     }
 }
@@ -265,7 +262,7 @@ impl Client {
         key: String,
         prefix: bool,
     ) -> impl Future<Output = Result<RangeResponse, Status>> {
-        let range_end = if prefix { end_of_prefix(&key) } else { Bytes::new() };
+        let range_end = if prefix { prefix_end(&key) } else { Bytes::new() };
         async move {
             let range = RangeRequest { key: key.into(), range_end, ..Default::default() };
             Ok(self.kv.range(with_token(range, self.token.as_ref())).await?.into_inner())
@@ -289,7 +286,7 @@ fn with_token<T>(message: T, token: Option<&AsciiMetadataValue>) -> Request<T> {
     request
 }
 
-fn end_of_prefix(prefix: &str) -> Bytes {
+fn prefix_end(prefix: &str) -> Bytes {
     // The prefixes used here end with a letter, so the increment cannot overflow.
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -298,10 +295,10 @@ fn end_of_prefix(prefix: &str) -> Bytes {
     Bytes::from(end)
 }
 
-fn note(found: &mut Found, kv: &KeyValue) {
+fn add_peer(peers: &mut PeerList, kv: &KeyValue) {
     let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
     let (member_key, member_info) = (key.trim(), value.trim());
-    match found.add(member_key, member_info, kv.create_revision) {
+    match peers.add(member_key, member_info, kv.create_revision) {
         Ok(()) => info!(member_key, member_info, "found peer from discovery service"),
         Err(error) => warn!(member_key, member_info, "{error}"),
     }

@@ -6,22 +6,22 @@ use std::{collections::BTreeSet, net::IpAddr};
 use hickory_resolver::{TokioResolver, net::NetError, proto::rr::RData};
 use tracing::{info, warn};
 
-use crate::config::{Domain, Place, Url};
+use crate::config::{Domain, Location, Url};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("cannot resolve {host}: {error}")]
     OwnAddress { host: String, error: NetError },
     #[error("error setting up initial cluster: {0}; {1}")]
-    NothingFound(Trouble, Trouble),
+    NoRecords(LookupError, LookupError),
 }
 
 /// Failure to find members under one of the two services.
 #[derive(Debug, thiserror::Error)]
-#[error("error querying DNS SRV records for _{service}: {why}")]
-pub(crate) struct Trouble {
+#[error("error querying DNS SRV records for _{service}: {reason}")]
+pub(crate) struct LookupError {
     service: String,
-    why: String,
+    reason: String,
 }
 
 /// Peer URL schemes and their SRV service names.
@@ -35,17 +35,18 @@ pub(crate) async fn members(
     name: &str,
     advertise: &[Url],
 ) -> Result<Vec<String>, Error> {
-    let mut search = Search { resolver, name, own: own(resolver, advertise).await?, unnamed: 0 };
-    let mut found = Vec::new();
-    let mut troubles = Vec::new();
+    let mut lookup =
+        Lookup { resolver, name, own: resolve_own(resolver, advertise).await?, unnamed: 0 };
+    let mut members = Vec::new();
+    let mut errors = Vec::new();
     for (scheme, service) in SERVICES {
         let service = match domain.service_name.as_str() {
             "" => service.to_owned(),
             suffix => format!("{service}-{suffix}"),
         };
-        let listed = search.service(scheme, &service, &domain.name).await;
-        let error = listed.as_ref().err().cloned().unwrap_or_default();
-        let found_cluster = listed.as_ref().map(|listed| listed.join(",")).unwrap_or_default();
+        let result = lookup.service(scheme, &service, &domain.name).await;
+        let error = result.as_ref().err().cloned().unwrap_or_default();
+        let found_cluster = result.as_ref().map(|peers| peers.join(",")).unwrap_or_default();
         info!(
             service_scheme = scheme,
             service_name = service,
@@ -55,20 +56,20 @@ pub(crate) async fn members(
             error,
             "get cluster for {service} SRV"
         );
-        match listed {
-            Ok(listed) => found.extend(listed),
-            Err(why) => troubles.push(Trouble { service, why }),
+        match result {
+            Ok(peers) => members.extend(peers),
+            Err(reason) => errors.push(LookupError { service, reason }),
         }
     }
-    match <[Trouble; 2]>::try_from(troubles) {
-        Ok([encrypted, plain]) => Err(Error::NothingFound(encrypted, plain)),
-        Err(_) => Ok(found),
+    match <[LookupError; 2]>::try_from(errors) {
+        Ok([encrypted, plain]) => Err(Error::NoRecords(encrypted, plain)),
+        Err(_) => Ok(members),
     }
 }
 
 type Socket = (IpAddr, u16);
 
-struct Search<'a> {
+struct Lookup<'a> {
     resolver: &'a TokioResolver,
     name: &'a str,
     /// This member's advertised addresses, and whether each uses TLS.
@@ -77,7 +78,7 @@ struct Search<'a> {
     unnamed: usize,
 }
 
-impl Search<'_> {
+impl Lookup<'_> {
     async fn service(
         &mut self,
         scheme: &str,
@@ -85,23 +86,23 @@ impl Search<'_> {
         domain: &str,
     ) -> Result<Vec<String>, String> {
         let query = format!("_{service}._tcp.{domain}");
-        let answer = self.resolver.srv_lookup(query).await.map_err(|error| error.to_string())?;
-        let records = answer.answers().iter().filter_map(|record| match &record.data {
+        let resp = self.resolver.srv_lookup(query).await.map_err(|error| error.to_string())?;
+        let records = resp.answers().iter().filter_map(|record| match &record.data {
             RData::SRV(srv) => Some((srv.priority, srv.target.to_utf8(), srv.port)),
             _ => None,
         });
         let mut members = Vec::new();
-        let mut trouble = "no records".to_owned();
+        let mut last_error = "no records".to_owned();
         for (_, target, port) in records.collect::<BTreeSet<_>>() {
             match self.member(scheme, service, target.trim_end_matches('.'), port).await {
                 Ok(member) => members.push(member),
-                Err(why) => {
-                    warn!(error = why, "failed to resolve during SRV discovery");
-                    trouble = why;
+                Err(reason) => {
+                    warn!(error = reason, "failed to resolve during SRV discovery");
+                    last_error = reason;
                 }
             }
         }
-        if members.is_empty() { Err(trouble) } else { Ok(members) }
+        if members.is_empty() { Err(last_error) } else { Ok(members) }
     }
 
     async fn member(
@@ -111,7 +112,7 @@ impl Search<'_> {
         host: &str,
         port: u16,
     ) -> Result<String, String> {
-        let sockets = sockets(self.resolver, host, port).await.map_err(|it| it.to_string())?;
+        let sockets = resolve(self.resolver, host, port).await.map_err(|it| it.to_string())?;
         let url = match host.contains(':') {
             true => format!("{scheme}://[{host}]:{port}"),
             false => format!("{scheme}://{host}:{port}"),
@@ -132,20 +133,23 @@ impl Search<'_> {
     }
 }
 
-async fn own(resolver: &TokioResolver, advertise: &[Url]) -> Result<Vec<(Socket, bool)>, Error> {
+async fn resolve_own(
+    resolver: &TokioResolver,
+    advertise: &[Url],
+) -> Result<Vec<(Socket, bool)>, Error> {
     let mut own = Vec::new();
     for url in advertise {
-        let Place::Tcp { host, port } = &url.place else { continue };
-        let found = sockets(resolver, host, *port).await;
-        let found = found.map_err(|error| Error::OwnAddress { host: host.clone(), error })?;
-        own.extend(found.into_iter().map(|socket| (socket, url.tls)));
+        let Location::Tcp { host, port } = &url.location else { continue };
+        let addrs = resolve(resolver, host, *port).await;
+        let addrs = addrs.map_err(|error| Error::OwnAddress { host: host.clone(), error })?;
+        own.extend(addrs.into_iter().map(|socket| (socket, url.tls)));
     }
     Ok(own)
 }
 
-async fn sockets(resolver: &TokioResolver, host: &str, port: u16) -> Result<Vec<Socket>, NetError> {
-    let found = resolver.lookup_ip(host).await?;
-    Ok(found.iter().map(|address| (address, port)).collect())
+async fn resolve(resolver: &TokioResolver, host: &str, port: u16) -> Result<Vec<Socket>, NetError> {
+    let addrs = resolver.lookup_ip(host).await?;
+    Ok(addrs.iter().map(|address| (address, port)).collect())
 }
 
 #[cfg(test)]

@@ -9,8 +9,10 @@ use tower::ServiceExt;
 
 use super::*;
 use crate::{
-    grpc::{Extent, Metrics, gated, readiness::Readiness, require_leader::Leadership},
-    node::{Error, Serves},
+    grpc::{
+        Metrics, MetricsLevel, intercepted, readiness::Readiness, require_leader::LeaderMonitor,
+    },
+    node::{Error, ServingMode},
     settings::Settings,
 };
 use base::{
@@ -22,60 +24,60 @@ use base::{
     sync::watch,
 };
 
-type Answered<T> = Result<tonic::Response<T>, Status>;
+type RpcResult<T> = Result<tonic::Response<T>, Status>;
 
 /// A KV service whose methods variously return metadata, fail, hang, or return an empty response.
-struct Varied;
+struct MockKv;
 
 #[async_trait]
-impl Kv for Varied {
-    type RangeStreamStream = Messages;
+impl Kv for MockKv {
+    type RangeStreamStream = RangeStream;
 
-    async fn range(&self, request: tonic::Request<RangeRequest>) -> Answered<RangeResponse> {
+    async fn range(&self, request: tonic::Request<RangeRequest>) -> RpcResult<RangeResponse> {
         let count = request.get_ref().key.len() as i64;
-        let mut answer = tonic::Response::new(RangeResponse { count, ..Default::default() });
+        let mut resp = tonic::Response::new(RangeResponse { count, ..Default::default() });
         if let Some(token) = request.metadata().get("token") {
-            answer.metadata_mut().insert("x-token", token.clone());
+            resp.metadata_mut().insert("x-token", token.clone());
         }
-        Ok(answer)
+        Ok(resp)
     }
 
-    async fn range_stream(&self, _: tonic::Request<RangeRequest>) -> Answered<Messages> {
+    async fn range_stream(&self, _: tonic::Request<RangeRequest>) -> RpcResult<RangeStream> {
         Ok(tonic::Response::new(stream::empty().boxed()))
     }
 
-    async fn put(&self, _: tonic::Request<PutRequest>) -> Answered<PutResponse> {
+    async fn put(&self, _: tonic::Request<PutRequest>) -> RpcResult<PutResponse> {
         Err(Error::Timeout.into())
     }
 
     async fn delete_range(
         &self,
         _: tonic::Request<DeleteRangeRequest>,
-    ) -> Answered<DeleteRangeResponse> {
+    ) -> RpcResult<DeleteRangeResponse> {
         std::future::pending().await
     }
 
-    async fn txn(&self, _: tonic::Request<TxnRequest>) -> Answered<TxnResponse> {
+    async fn txn(&self, _: tonic::Request<TxnRequest>) -> RpcResult<TxnResponse> {
         Ok(tonic::Response::new(Default::default()))
     }
 
-    async fn compact(&self, _: tonic::Request<CompactionRequest>) -> Answered<CompactionResponse> {
+    async fn compact(&self, _: tonic::Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
         Ok(tonic::Response::new(Default::default()))
     }
 }
 
 /// A KV request. `None` in the body is a pause.
 #[derive(Clone, Debug)]
-struct Sent {
+struct Case {
     method: &'static str,
     header: (&'static str, &'static str),
     body: Vec<Option<Vec<u8>>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Way {
-    Short,
-    Long,
+enum Path {
+    Fast,
+    Router,
 }
 
 fn framed(message: &impl Message) -> Vec<u8> {
@@ -87,98 +89,98 @@ fn range(key_bytes: usize) -> Vec<u8> {
     framed(&RangeRequest { key: vec![b'k'; key_bytes].into(), ..Default::default() })
 }
 
-fn sent(method: &'static str, parts: &[&[u8]]) -> Sent {
+fn case(method: &'static str, parts: &[&[u8]]) -> Case {
     let body = parts.iter().map(|part| Some(part.to_vec())).collect();
-    Sent { method, header: ("token", "abc.7"), body }
+    Case { method, header: ("token", "abc.7"), body }
 }
 
 /// Sends `case` to the `offered` path. Returns the path that served it, and the observable result:
 /// the response and the metrics.
-async fn make(sent: Sent, offered: Way) -> (Way, Vec<String>) {
+async fn run(case: Case, offered: Path) -> (Path, Vec<String>) {
     let mut registry = Registry::default();
-    let (_leader, nobody) = watch::channel(None);
-    let gate = Arc::new(Gate {
+    let (_leader, no_leader) = watch::channel(None);
+    let interceptor = Arc::new(Interceptor {
         readiness: Readiness {
-            leadership: Leadership::new(nobody, || Duration::from_secs(1)),
-            serves: Arc::new(|| Serves::Everybody),
+            leadership: LeaderMonitor::new(no_leader, || Duration::from_secs(1)),
+            mode: Arc::new(|| ServingMode::Full),
         },
         settings: Settings { max_txn_ops: 1, ..Settings::default() },
-        metrics: Metrics::register(&mut registry, Extent::Basic),
-        let_in: Arc::new(|_, _| Box::pin(async { Ok(()) })),
+        metrics: Metrics::register(&mut registry, MetricsLevel::Basic),
+        authorize: Arc::new(|_, _| Box::pin(async { Ok(()) })),
         stopping: Default::default(),
     });
-    let parts = stream::iter(sent.body).filter_map(async |part| {
+    let parts = stream::iter(case.body).filter_map(async |part| {
         if part.is_none() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         part.map(Ok::<_, Infallible>)
     });
-    let request = Request::post(format!("/etcdserverpb.KV/{}", sent.method))
+    let request = Request::post(format!("/etcdserverpb.KV/{}", case.method))
         .version(http::Version::HTTP_2)
         .header(CONTENT_TYPE, "application/grpc")
-        .header(sent.header.0, sent.header.1);
+        .header(case.header.0, case.header.1);
     let request = request.body(Body::from_stream(parts)).unwrap();
-    let taken = match offered {
-        Way::Short => ShortWay::new(gate.clone(), Arc::new(Varied)).take(request),
-        Way::Long => Err(request),
+    let attempt = match offered {
+        Path::Fast => FastPath::new(interceptor.clone(), Arc::new(MockKv)).try_serve(request),
+        Path::Router => Err(request),
     };
-    let long = gated(Routes::new(KvServer::new(Varied)), gate);
-    let (way, response) = match taken {
-        Ok(response) => (Way::Short, response.await),
-        Err(request) => (Way::Long, long.oneshot(request).await.unwrap()),
+    let router = intercepted(Routes::new(KvServer::new(MockKv)), interceptor);
+    let (path, response) = match attempt {
+        Ok(response) => (Path::Fast, response.await),
+        Err(request) => (Path::Router, router.oneshot(request).await.unwrap()),
     };
     let (head, mut body) = response.into_parts();
     // The router adds a length to an empty body, which HTTP/2 does not need.
     let headers = head.headers.iter().filter(|(name, _)| *name != "content-length");
-    let mut seen: Vec<String> = headers.map(|header| format!("{header:?}")).collect();
+    let mut output: Vec<String> = headers.map(|header| format!("{header:?}")).collect();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
-        seen.push(format!("{frame:?}"));
+        output.push(format!("{frame:?}"));
     }
     drop(body);
     let mut metrics = String::new();
     text::encode(&mut metrics, &registry).unwrap();
-    seen.extend(metrics.lines().filter(|it| !it.ends_with(" 0")).map(str::to_owned));
-    seen.sort();
-    (way, seen)
+    output.extend(metrics.lines().filter(|line| !line.ends_with(" 0")).map(str::to_owned));
+    output.sort();
+    (path, output)
 }
 
-async fn check(sent: Sent, expected: Way) {
-    let (_, long) = make(sent.clone(), Way::Long).await;
-    assert_eq!(make(sent.clone(), Way::Short).await, (expected, long), "{sent:?}");
+async fn check(case: Case, expected: Path) {
+    let (_, baseline) = run(case.clone(), Path::Router).await;
+    assert_eq!(run(case.clone(), Path::Fast).await, (expected, baseline), "{case:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_whole_call_goes_the_short_way_to_the_same_answer() {
+async fn complete_requests_take_fast_path() {
     let (small, empty) = (range(3), framed(&()));
-    for sent in [
-        sent("Range", &[&small]),
-        sent("Range", &[&small[..2], &[], &small[2..], &[]]),
-        sent("Put", &[&empty]),
-        sent("Txn", &[&empty]),
-        Sent { header: ("grpc-timeout", "2S"), ..sent("DeleteRange", &[&empty]) },
+    for case in [
+        case("Range", &[&small]),
+        case("Range", &[&small[..2], &[], &small[2..], &[]]),
+        case("Put", &[&empty]),
+        case("Txn", &[&empty]),
+        Case { header: ("grpc-timeout", "2S"), ..case("DeleteRange", &[&empty]) },
     ] {
-        check(sent, Way::Short).await;
+        check(case, Path::Fast).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_other_call_goes_the_long_way_unharmed() {
+async fn other_requests_fall_back_intact() {
     let (small, large) = (range(3), range(2 * BYTES_MAX));
     let late = vec![Some(small[..6].to_vec()), None, Some(small[6..].to_vec())];
     let many = framed(&TxnRequest { compare: vec![Compare::default(); 129], ..Default::default() });
-    for sent in [
-        Sent { body: late, ..sent("Range", &[]) },
-        sent("Range", &large.chunks(16 << 10).collect::<Vec<_>>()),
-        sent("Range", &[]),
-        sent("Range", &[&small[..6]]),
-        sent("Range", &[&small, &small]),
-        sent("Range", &[&[1], &small[1..]]),
-        sent("Range", &[&[0, 0, 0, 0, 1, 0xff]]),
-        sent("Txn", &[&many]),
-        sent("Compact", &[&framed(&())]),
-        Sent { header: ("hasleader", "true"), ..sent("Range", &[&small]) },
-        Sent { header: ("grpc-encoding", "gzip"), ..sent("Range", &[&small]) },
+    for case in [
+        Case { body: late, ..case("Range", &[]) },
+        case("Range", &large.chunks(16 << 10).collect::<Vec<_>>()),
+        case("Range", &[]),
+        case("Range", &[&small[..6]]),
+        case("Range", &[&small, &small]),
+        case("Range", &[&[1], &small[1..]]),
+        case("Range", &[&[0, 0, 0, 0, 1, 0xff]]),
+        case("Txn", &[&many]),
+        case("Compact", &[&framed(&())]),
+        Case { header: ("hasleader", "true"), ..case("Range", &[&small]) },
+        Case { header: ("grpc-encoding", "gzip"), ..case("Range", &[&small]) },
     ] {
-        check(sent, Way::Long).await;
+        check(case, Path::Router).await;
     }
 }

@@ -65,14 +65,14 @@ fn check(text: &str, is_allowed: bool) {
 }
 
 #[test]
-fn one_branch_puts_a_key_once() {
+fn rejects_duplicate_put() {
     check("", true);
     check("put:a put:b", true);
     check("put:a put:b put:a", false);
 }
 
 #[test]
-fn one_branch_does_not_put_what_it_deletes_in_either_order() {
+fn rejects_put_and_delete_in_either_order() {
     check("put:a del:a", false);
     check("del:a put:a", false);
     check("del:a put:aa put:b", true);
@@ -85,7 +85,7 @@ fn one_branch_does_not_put_what_it_deletes_in_either_order() {
 }
 
 #[test]
-fn deletes_may_overlap_and_an_inverted_range_deletes_nothing() {
+fn allows_overlapping_and_inverted_deletes() {
     check("del:a-d del:b-z del:c del:c-", true);
     check("del:d-b put:c put:d", true);
     check("del:a-c del:c-e put:c", false);
@@ -94,7 +94,7 @@ fn deletes_may_overlap_and_an_inverted_range_deletes_nothing() {
 }
 
 #[test]
-fn nested_transactions_count_for_their_parent() {
+fn nested_txn_conflicts_with_parent() {
     check("put:a ( put:a | )", false);
     check("( put:a | ) put:a", false);
     check("( | put:a ) ( put:a | )", false);
@@ -105,7 +105,7 @@ fn nested_transactions_count_for_their_parent() {
 }
 
 #[test]
-fn the_branches_of_a_nested_transaction_exclude_each_other() {
+fn nested_branches_do_not_conflict() {
     check("( put:a | put:a )", true);
     check("( put:a | del:a )", true);
     check("( put:a | put:a ) put:a", false);
@@ -114,7 +114,7 @@ fn the_branches_of_a_nested_transaction_exclude_each_other() {
 }
 
 /// The model: enumerates every choice of branches, and checks each key separately.
-fn is_allowed_by_the_model(branch: &[Op]) -> bool {
+fn model_allows(branch: &[Op]) -> bool {
     let keys: Vec<String> = ('a'..='f').map(String::from).collect();
     runs(branch).iter().all(|run| {
         keys.iter().all(|key| {
@@ -144,7 +144,7 @@ fn runs(branch: &[Op]) -> Vec<Vec<Op>> {
     })
 }
 
-fn some_branch() -> impl Strategy<Value = Vec<Op>> {
+fn arb_branch() -> impl Strategy<Value = Vec<Op>> {
     let key = || "[a-f]";
     let leaf = prop_oneof![
         3 => key().prop_map(Op::Put),
@@ -161,17 +161,16 @@ fn some_branch() -> impl Strategy<Value = Vec<Op>> {
 
 proptest! {
     #[test]
-    fn it_agrees_with_trying_every_path(branch in some_branch()) {
-        prop_assert_eq!(super::check(&wire(&branch)).is_ok(), is_allowed_by_the_model(&branch));
+    fn matches_brute_force_model(branch in arb_branch()) {
+        prop_assert_eq!(super::check(&wire(&branch)).is_ok(), model_allows(&branch));
     }
 }
 
 #[test]
-fn many_operations_take_no_longer_than_sorting_them() {
-    let many = 100_000;
-    let puts = (0..many).map(|at| Op::Put(format!("put{at:06}")));
-    let deletes =
-        (0..many).map(|at| Op::Delete(format!("del{at:06}"), format!("del{:06}", at + 2)));
+fn check_is_not_quadratic() {
+    let count = 100_000;
+    let puts = (0..count).map(|i| Op::Put(format!("put{i:06}")));
+    let deletes = (0..count).map(|i| Op::Delete(format!("del{i:06}"), format!("del{:06}", i + 2)));
     let flat: Vec<Op> = puts.chain(deletes).collect();
     let deep = flat.chunks(4000).fold(Vec::new(), |inner, chunk| {
         let mut level = chunk.to_vec();

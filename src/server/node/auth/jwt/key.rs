@@ -82,7 +82,7 @@ const fn ecdsa(
 }
 
 impl Method {
-    pub(super) fn named(name: &str) -> Result<Method, Error> {
+    pub(super) fn from_name(name: &str) -> Result<Method, Error> {
         if NOT_SUPPORTED.contains(&name) {
             return Err(Error::NotSupported(name.to_owned()));
         }
@@ -105,13 +105,13 @@ pub(super) enum Key {
     Secret(hmac::Key),
     Pair {
         /// `None` if this member only verifies tokens.
-        private: Option<Private>,
+        private: Option<PrivateKey>,
         public: Vec<u8>,
         verify: &'static dyn VerificationAlgorithm,
     },
 }
 
-pub(super) enum Private {
+pub(super) enum PrivateKey {
     Rsa(Box<RsaKeyPair>, &'static dyn RsaEncoding),
     Ecdsa(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
@@ -153,24 +153,24 @@ impl Key {
                 (&signature::ED25519 as &dyn VerificationAlgorithm, KeyKind::Ed25519)
             }
         };
-        let unfit = |path| Error::Key { path, method: method.name.to_owned() };
+        let bad_key = |path| Error::Key { path, method: method.name.to_owned() };
         let private = match private {
             None => None,
             Some((path, content)) => {
-                Some(Private::read(method.family, &content).ok_or_else(|| unfit(path))?)
+                Some(PrivateKey::read(method.family, &content).ok_or_else(|| bad_key(path))?)
             }
         };
         let public = match public {
             None => None,
             Some((path, content)) => {
                 let public = tls::public_key(&content).filter(|public| public.kind == kind);
-                Some(public.ok_or_else(|| unfit(path))?.bits)
+                Some(public.ok_or_else(|| bad_key(path))?.bits)
             }
         };
-        let of_private = private.as_ref().map(Private::public);
-        let public = match (of_private, public) {
+        let derived = private.as_ref().map(PrivateKey::public);
+        let public = match (derived, public) {
             (None, None) => return Err(Error::MissingKey),
-            (Some(own), Some(given)) if own != given => return Err(Error::KeyMismatch),
+            (Some(derived), Some(given)) if derived != given => return Err(Error::KeyMismatch),
             (Some(public), _) | (None, Some(public)) => public,
         };
         Ok(Key::Pair { private, public, verify })
@@ -194,8 +194,8 @@ impl Key {
     }
 }
 
-impl Private {
-    fn read(family: Family, pem: &[u8]) -> Option<Private> {
+impl PrivateKey {
+    fn read(family: Family, pem: &[u8]) -> Option<PrivateKey> {
         let key = PrivateKeyDer::from_pem_slice(pem).ok()?;
         match family {
             Family::Rsa { sign, .. } => {
@@ -203,15 +203,15 @@ impl Private {
                     PrivateKeyDer::Pkcs1(_) => RsaKeyPair::from_der(key.secret_der()),
                     _ => RsaKeyPair::from_pkcs8(key.secret_der()),
                 };
-                Some(Private::Rsa(Box::new(pair.ok()?), sign))
+                Some(PrivateKey::Rsa(Box::new(pair.ok()?), sign))
             }
             Family::Ecdsa { sign, .. } => {
                 let pair = EcdsaKeyPair::from_private_key_der(sign, key.secret_der());
-                Some(Private::Ecdsa(pair.ok()?))
+                Some(PrivateKey::Ecdsa(pair.ok()?))
             }
             Family::Ed25519 => {
                 let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(key.secret_der());
-                Some(Private::Ed25519(pair.ok()?))
+                Some(PrivateKey::Ed25519(pair.ok()?))
             }
             Family::Hmac(_) => None,
         }
@@ -219,22 +219,22 @@ impl Private {
 
     fn public(&self) -> Vec<u8> {
         match self {
-            Private::Rsa(pair, _) => pair.public_key().as_ref().to_vec(),
-            Private::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
-            Private::Ed25519(pair) => pair.public_key().as_ref().to_vec(),
+            PrivateKey::Rsa(pair, _) => pair.public_key().as_ref().to_vec(),
+            PrivateKey::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
+            PrivateKey::Ed25519(pair) => pair.public_key().as_ref().to_vec(),
         }
     }
 
     fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
-        let random = SystemRandom::new();
+        let rng = SystemRandom::new();
         match self {
-            Private::Rsa(pair, encoding) => {
+            PrivateKey::Rsa(pair, encoding) => {
                 let mut signature = vec![0; pair.public_modulus_len()];
-                pair.sign(*encoding, &random, message, &mut signature).ok()?;
+                pair.sign(*encoding, &rng, message, &mut signature).ok()?;
                 Some(signature)
             }
-            Private::Ecdsa(pair) => Some(pair.sign(&random, message).ok()?.as_ref().to_vec()),
-            Private::Ed25519(pair) => Some(pair.sign(message).as_ref().to_vec()),
+            PrivateKey::Ecdsa(pair) => Some(pair.sign(&rng, message).ok()?.as_ref().to_vec()),
+            PrivateKey::Ed25519(pair) => Some(pair.sign(message).as_ref().to_vec()),
         }
     }
 }

@@ -23,7 +23,7 @@ fn load(sign_method: &str, private: &str, public: &str) -> Jwt {
 }
 
 #[test]
-fn a_signed_token_names_its_user() {
+fn round_trips_with_every_algorithm() {
     for (methods, private, public) in [
         (&["HS256", "HS384", "HS512"][..], "rsa.crt", ""),
         (&["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"], "rsa.key", "rsa.crt"),
@@ -42,16 +42,16 @@ fn a_signed_token_names_its_user() {
             assert!(jwt.verify_at(&token, soon).is_some(), "{method}");
             assert_eq!(jwt.verify_at(&token, unix_now() + TTL * 2), None, "{method}: expired");
             if !public.is_empty() {
-                let checks_only = load(method, "", public);
-                assert_eq!(checks_only.sign("u", 7), None);
-                assert_eq!(checks_only.verify(&token), Some(("u".to_owned(), 7)), "{method}");
+                let verifier = load(method, "", public);
+                assert_eq!(verifier.sign("u", 7), None);
+                assert_eq!(verifier.verify(&token), Some(("u".to_owned(), 7)), "{method}");
             }
         }
     }
 }
 
 #[test]
-fn what_is_not_signed_by_this_key_and_method_is_refused() {
+fn rejects_wrong_key_or_algorithm() {
     let jwt = load("RS256", "rsa.key", "");
     let token = jwt.sign("u", 7).unwrap();
     let (head, signature) = token.rsplit_once('.').unwrap();
@@ -63,12 +63,12 @@ fn what_is_not_signed_by_this_key_and_method_is_refused() {
     // Algorithm confusion (the public key as HMAC secret), and unsigned tokens.
     let forged = load("HS256", "rsa.crt", "").sign("root", 7).unwrap();
     let none = URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#);
-    let of_another = encode(&json!({ "username": "root", "revision": 7 }));
+    let tampered = encode(&json!({ "username": "root", "revision": 7 }));
     for text in [
         forged,
         format!("{none}.{claims}."),
         format!("{none}.{claims}.{signature}"),
-        format!("{header}.{of_another}.{signature}"),
+        format!("{header}.{tampered}.{signature}"),
         format!("{header}.{claims}."),
         format!("{header}.{claims}"),
         format!("{header}.{claims}.{signature}."),
@@ -81,7 +81,7 @@ fn what_is_not_signed_by_this_key_and_method_is_refused() {
 }
 
 #[test]
-fn claims_must_make_sense() {
+fn validates_claims() {
     let jwt = load("HS256", "rsa.crt", "");
     let now = Duration::from_secs(1000);
     let check = |claims: Value, expected: Option<u64>| {
@@ -106,11 +106,11 @@ fn claims_must_make_sense() {
 }
 
 #[test]
-fn keys_that_do_not_fit_are_refused_by_name() {
+fn rejects_unsuitable_keys() {
     #[track_caller]
     fn check(sign_method: &str, private: &str, public: &str, expected: &str) {
         let error = Jwt::load(&files(sign_method, private, public)).unwrap_err();
-        let error = format!("{error} ({})", error.about().unwrap_or_default());
+        let error = format!("{error} ({})", error.detail().unwrap_or_default());
         assert!(error.contains(expected), "{error}");
     }
     check("RS256", "", "", "auth: missing key data");

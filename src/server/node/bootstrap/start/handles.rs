@@ -6,25 +6,25 @@ use futures::{FutureExt, future::BoxFuture};
 
 use crate::{
     node::{
-        Ended, Node, Options,
-        admin::{self, Care, Reception},
+        ExitReason, Node, Options,
+        admin::{self, Admin, AdminRpcHandler},
         admission::Admission,
-        auth::{self, Credentials},
-        bootstrap::{applied_state::Told, peer_requests::Answers},
-        election::{placement::Placement, timing::Timekeeper},
-        lease::{Leases, lessor::LeaseKeeper},
+        auth::{self, Authenticator},
+        bootstrap::{applied_state::AppliedState, peer_requests::PeerRequestHandler},
+        election::{placement::Placement, timing::ElectionTimeoutTuner},
+        lease::{Leases, lessor::Lessor},
         membership::Membership,
-        migration::{self, Clusters, Desk, Passage, PassageParts},
-        peer_rpc::{leader_client::Leader, versions::Programs},
-        proposal::{Proposer, pending::Replies},
-        quota::Space,
-        rate_limit::{self, Ledger, Throughput},
+        migration::{self, MigrationSender, Migrations, RequestRouter, RouterDeps},
+        peer_rpc::{leader_client::LeaderClient, versions::PeerVersions},
+        proposal::{Proposer, pending::PendingProposals},
+        quota::Quota,
+        rate_limit::{self, LocalUsage, RateLimiter},
         read::Reader,
-        recovery::Survivors,
+        recovery::QuorumRecovery,
         region::Regions,
-        snapshot::Saver,
+        snapshot::SnapshotExporter,
         status::StatusHandle,
-        version::{VersionKeeper, downgrade::Downgrades, format_upgrade::FormatKeeper},
+        version::{VersionMonitor, downgrade::Downgrades, format_upgrade::FormatUpgrader},
     },
     raft::Raft,
     storage::Storage,
@@ -35,13 +35,13 @@ use base::sync::watch;
 /// The handles of a member's components, and their background tasks.
 pub(super) struct Handles {
     pub(super) node: Node,
-    pub(super) keeper: LeaseKeeper,
-    pub(super) answers: Answers,
+    pub(super) lessor: Lessor,
+    pub(super) handler: PeerRequestHandler,
     pub(super) placement: Placement,
-    pub(super) leader: Leader,
-    pub(super) timekeeper: Timekeeper,
+    pub(super) leader: LeaderClient,
+    pub(super) tuner: ElectionTimeoutTuner,
     /// The tasks for proposals, reads, lease renewals, migrations and version monitoring.
-    pub(super) work: Vec<BoxFuture<'static, ()>>,
+    pub(super) tasks: Vec<BoxFuture<'static, ()>>,
 }
 
 impl Handles {
@@ -49,50 +49,58 @@ impl Handles {
         options: &Options,
         raft: &Raft,
         storage: &Storage,
-        (watch, end): (WatchHub, watch::Sender<Option<Ended>>),
-        replies: Replies,
-        told: &Told,
+        (watch, exit): (WatchHub, watch::Sender<Option<ExitReason>>),
+        pending: PendingProposals,
+        state: &AppliedState,
     ) -> Handles {
         let timeout = options.request_timeout;
-        let keeper = LeaseKeeper::new(raft.clone(), told.members.clone(), told.connections.clone());
-        let placement = Placement::new(options, raft, &told.members, &told.account);
-        let timekeeper = Timekeeper::new(options.timing, raft, &told.members, &placement);
-        let survivors =
-            Survivors::new(raft, storage, &told.members, options.labels.role(), end.clone());
-        let programs = Programs::new(raft, &options.version, &options.formats, options.epoch);
-        let ((desk, inbox), hashes) = (Desk::new(), told.hashes.clone());
-        let (regions, ledger) =
-            ((placement.clone(), timekeeper.clone(), survivors.clone()), Ledger::default());
-        let asked = (programs.clone(), desk, ledger.clone(), Reception::default());
-        let answers = Answers::new(raft.clone(), keeper.clone(), hashes, regions, asked);
-        let leader = Leader::new(raft.clone(), answers.to_itself());
-        let (members, limits) = (told.members.clone(), (options.settings, timeout, options.seed));
-        let (proposer, proposing) =
-            Proposer::new(raft.clone(), leader.clone(), replies, members, limits);
-        let (state, kept) =
-            ((storage.clone(), watch.clone()), (told.compactions.clone(), told.hashes.clone()));
-        let (reader, reading) = Reader::new(raft.clone(), leader.clone(), state, kept, timeout);
-        let credentials = credentials(options, raft, storage, told, (&proposer, &reader));
-        let membership = membership(options, raft, &leader, (&proposer, &reader), &end);
-        let versions = versions(options, raft, told, (&proposer, &programs));
-        let space = space(options, storage, told, (&proposer, &reader));
-        let (leases, renewing) = Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
-        let (passage, passing) =
-            passage(raft, told, (&proposer, &reader), (&leases, &credentials), timeout);
-        let formats =
-            FormatKeeper { proposer: proposer.clone(), members: told.members.clone(), programs };
-        let priced = priced(options, raft, told, (&proposer, &reader), &formats);
-        let (throughput, pricing) = Throughput::new(priced, ledger);
-        let admission = Admission::new(&credentials, &reader, &space, &passage, &throughput);
-        let cared = cared(options, (raft, storage), told, (&proposer, &reader), end);
-        let (care, caring) = Care::new(cared, &answers.reception);
+        let lessor = Lessor::new(raft.clone(), state.members.clone(), state.migrations.clone());
+        let placement = Placement::new(options, raft, &state.members, &state.policy);
+        let tuner = ElectionTimeoutTuner::new(options.timing, raft, &state.members, &placement);
+        let recovery =
+            QuorumRecovery::new(raft, storage, &state.members, options.labels.role(), exit.clone());
+        let peer_versions =
+            PeerVersions::new(raft, &options.version, &options.formats, options.epoch);
+        let ((migration_tx, migration_rx), hashes) = (MigrationSender::new(), state.hashes.clone());
+        let (regions, usage) =
+            ((placement.clone(), tuner.clone(), recovery.clone()), LocalUsage::default());
+        let services =
+            (peer_versions.clone(), migration_tx, usage.clone(), AdminRpcHandler::default());
+        let handler =
+            PeerRequestHandler::new(raft.clone(), lessor.clone(), hashes, regions, services);
+        let leader = LeaderClient::new(raft.clone(), handler.local_handler());
+        let (members, limits) = (state.members.clone(), (options.settings, timeout, options.seed));
+        let (proposer, propose_task) =
+            Proposer::new(raft.clone(), leader.clone(), pending, members, limits);
+        let (store, history) =
+            ((storage.clone(), watch.clone()), (state.compactions.clone(), state.hashes.clone()));
+        let (reader, read_task) =
+            Reader::new(raft.clone(), leader.clone(), store, history, timeout);
+        let auth = authenticator(options, raft, storage, state, (&proposer, &reader));
+        let membership = membership(options, raft, &leader, (&proposer, &reader), &exit);
+        let versions = versions(options, raft, state, (&proposer, &peer_versions));
+        let quota = quota(options, storage, state, (&proposer, &reader));
+        let (leases, renew_task) =
+            Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
+        let (router, router_task) =
+            router(raft, state, (&proposer, &reader), (&leases, &auth), timeout);
+        let formats = FormatUpgrader {
+            proposer: proposer.clone(),
+            members: state.members.clone(),
+            versions: peer_versions,
+        };
+        let limiter_deps = limiter_deps(options, raft, state, (&proposer, &reader), &formats);
+        let (limiter, limiter_task) = RateLimiter::new(limiter_deps, usage);
+        let admission = Admission::new(&auth, &reader, &quota, &router, &limiter);
+        let admin_deps = admin_deps(options, (raft, storage), state, (&proposer, &reader), exit);
+        let (admin, admin_task) = Admin::new(admin_deps, &handler.admin);
         let node = Node {
-            care,
+            admin,
             downgrades: Downgrades { proposer: proposer.clone(), reader: reader.clone() },
-            throughput,
+            rate_limiter: limiter,
             formats,
-            clusters: Clusters { raft: raft.clone(), leader: leader.clone() },
-            passage,
+            migrations: Migrations { raft: raft.clone(), leader: leader.clone() },
+            router,
             identity: options.identity,
             labels: options.labels.clone(),
             settings: options.settings,
@@ -101,115 +109,123 @@ impl Handles {
             watch,
             leases,
             regions: Regions::new(&admission, &membership, &placement),
-            survivors,
+            recovery,
             membership,
-            saver: Saver::new(storage.clone(), options.state_dir.clone()),
-            status: status(options, raft, storage, told),
-            space,
-            credentials,
+            exporter: SnapshotExporter::new(storage.clone(), options.state_dir.clone()),
+            status: status(options, raft, storage, state),
+            quota,
+            auth,
             admission,
         };
-        let connected = migration::run(connected(options, raft, told, &node), inbox).boxed();
-        let serving = [proposing.boxed(), reading.boxed(), renewing.boxed(), passing, caring];
-        let work = serving.into_iter().chain([versions, connected, pricing.boxed()]).collect();
-        Handles { node, keeper, answers, placement, leader, timekeeper, work }
+        let migration_task =
+            migration::run(migration_deps(options, raft, state, &node), migration_rx).boxed();
+        let serving =
+            [propose_task.boxed(), read_task.boxed(), renew_task.boxed(), router_task, admin_task];
+        let tasks =
+            serving.into_iter().chain([versions, migration_task, limiter_task.boxed()]).collect();
+        Handles { node, lessor, handler, placement, leader, tuner, tasks }
     }
 }
 
-fn passage(
+fn router(
     raft: &Raft,
-    told: &Told,
+    state: &AppliedState,
     (proposer, reader): (&Proposer, &Reader),
-    (leases, credentials): (&Leases, &Credentials),
+    (leases, auth): (&Leases, &Authenticator),
     timeout: Duration,
-) -> (Passage, BoxFuture<'static, ()>) {
-    let (passage, passing) = Passage::new(PassageParts {
+) -> (RequestRouter, BoxFuture<'static, ()>) {
+    let (router, router_task) = RequestRouter::new(RouterDeps {
         raft: raft.clone(),
         proposer: proposer.clone(),
         reader: reader.clone(),
         leases: leases.clone(),
-        credentials: credentials.clone(),
-        connections: told.connections.clone(),
+        auth: auth.clone(),
+        connections: state.migrations.clone(),
         timeout,
     });
-    (passage, passing.boxed())
+    (router, router_task.boxed())
 }
 
-fn priced(
+fn limiter_deps(
     options: &Options,
     raft: &Raft,
-    told: &Told,
+    state: &AppliedState,
     (proposer, reader): (&Proposer, &Reader),
-    formats: &FormatKeeper,
-) -> rate_limit::Parts {
-    rate_limit::Parts {
-        own: options.identity.member,
+    formats: &FormatUpgrader,
+) -> rate_limit::RateLimiterDeps {
+    rate_limit::RateLimiterDeps {
+        local_id: options.identity.member,
         region: options.labels.region.clone(),
         raft: raft.clone(),
         proposer: proposer.clone(),
         reader: reader.clone(),
         formats: formats.clone(),
-        members: told.members.clone(),
-        budgets: told.budgets.clone(),
+        members: state.members.clone(),
+        budgets: state.budgets.clone(),
     }
 }
 
-fn cared(
+fn admin_deps(
     options: &Options,
     (raft, storage): (&Raft, &Storage),
-    told: &Told,
+    state: &AppliedState,
     (proposer, reader): (&Proposer, &Reader),
-    end: watch::Sender<Option<Ended>>,
-) -> admin::Parts {
-    admin::Parts {
-        options: options.care.clone(),
+    exit: watch::Sender<Option<ExitReason>>,
+) -> admin::AdminDeps {
+    admin::AdminDeps {
+        options: options.admin.clone(),
         identity: options.identity,
         incarnation: options.incarnation,
         name: options.name.clone(),
         labels: options.labels.clone(),
         settings: options.settings,
-        places: options.places.clone(),
+        dirs: options.disk_paths.clone(),
         raft: raft.clone(),
         storage: storage.clone(),
         reader: reader.clone(),
         proposer: proposer.clone(),
         formats: options.formats.clone(),
-        members: told.members.clone(),
-        end,
+        members: state.members.clone(),
+        exit,
     }
 }
 
-fn connected(options: &Options, raft: &Raft, told: &Told, node: &Node) -> migration::Parts {
-    let rebuild = options.care.rebuild_source_with.clone().zip(options.care.scratch.clone());
-    migration::Parts {
-        rebuild: rebuild.map(|(program, dir)| migration::Rebuild { program, dir }),
-        compacts: options.care.compacts,
-        saver: node.saver.clone(),
+fn migration_deps(
+    options: &Options,
+    raft: &Raft,
+    state: &AppliedState,
+    node: &Node,
+) -> migration::MigrationDeps {
+    let rebuild = options.admin.rebuild_source_with.clone().zip(options.admin.scratch.clone());
+    migration::MigrationDeps {
+        rebuild: rebuild.map(|(binary, dir)| migration::RebuildConfig { binary, dir }),
+        auto_compacts: options.admin.auto_compacts,
+        exporter: node.exporter.clone(),
         identity: options.identity,
-        run: options.epoch,
+        run_id: options.epoch,
         settings: options.settings,
         dir: options.state_dir.clone(),
         raft: raft.clone(),
         proposer: node.proposer.clone(),
         reader: node.reader.clone(),
         hub: node.watch.clone(),
-        space: node.space.clone(),
+        quota: node.quota.clone(),
         formats: node.formats.clone(),
-        passage: node.passage.clone(),
-        members: told.members.clone(),
-        connections: told.connections.clone(),
+        router: node.router.clone(),
+        members: state.members.clone(),
+        connections: state.migrations.clone(),
     }
 }
 
 fn membership(
     options: &Options,
     raft: &Raft,
-    leader: &Leader,
+    leader: &LeaderClient,
     (proposer, reader): (&Proposer, &Reader),
-    end: &watch::Sender<Option<Ended>>,
+    exit: &watch::Sender<Option<ExitReason>>,
 ) -> Membership {
     Membership {
-        ended: end.subscribe(),
+        exit: exit.subscribe(),
         identity: options.identity,
         raft: raft.clone(),
         leader: leader.clone(),
@@ -220,8 +236,8 @@ fn membership(
     }
 }
 
-fn status(options: &Options, raft: &Raft, storage: &Storage, told: &Told) -> StatusHandle {
-    let lists = (told.members.clone(), told.alarms.clone());
+fn status(options: &Options, raft: &Raft, storage: &Storage, state: &AppliedState) -> StatusHandle {
+    let lists = (state.members.clone(), state.alarms.clone());
     StatusHandle::new(options, raft.clone(), storage.clone(), lists)
 }
 
@@ -229,54 +245,54 @@ fn status(options: &Options, raft: &Raft, storage: &Storage, told: &Told) -> Sta
 fn versions(
     options: &Options,
     raft: &Raft,
-    told: &Told,
-    (proposer, programs): (&Proposer, &Programs),
+    state: &AppliedState,
+    (proposer, peer_versions): (&Proposer, &PeerVersions),
 ) -> BoxFuture<'static, ()> {
-    let versions = VersionKeeper {
+    let versions = VersionMonitor {
         raft: raft.clone(),
         proposer: proposer.clone(),
-        members: told.members.clone(),
+        members: state.members.clone(),
         identity: options.identity,
-        programs: programs.clone(),
+        versions: peer_versions.clone(),
         server: options.version.clone(),
         settings: options.settings,
     };
     versions.run().boxed()
 }
 
-fn space(
+fn quota(
     options: &Options,
     storage: &Storage,
-    told: &Told,
+    state: &AppliedState,
     (proposer, reader): (&Proposer, &Reader),
-) -> Space {
-    Space::new(
+) -> Quota {
+    Quota::new(
         options.identity,
         storage.clone(),
         proposer.clone(),
         reader.clone(),
-        told.alarms.clone(),
-        (options.settings, options.places.clone()),
+        state.alarms.clone(),
+        (options.settings, options.disk_paths.clone()),
     )
 }
 
-fn credentials(
+fn authenticator(
     options: &Options,
     raft: &Raft,
     storage: &Storage,
-    told: &Told,
+    state: &AppliedState,
     (proposer, reader): (&Proposer, &Reader),
-) -> Credentials {
-    Credentials::new(auth::Parts {
+) -> Authenticator {
+    Authenticator::new(auth::AuthDeps {
         options: options.credentials.clone(),
-        tokens: told.authority.tokens.clone(),
-        in_force: told.authority.in_force.clone(),
+        tokens: state.auth.tokens.clone(),
+        cache: state.auth.cache.clone(),
         storage: storage.clone(),
         raft: raft.clone(),
         proposer: proposer.clone(),
         reader: reader.clone(),
         timeout: options.request_timeout,
-        members: told.members.clone(),
-        own: (options.identity.member, options.incarnation),
+        members: state.members.clone(),
+        member: (options.identity.member, options.incarnation),
     })
 }

@@ -8,7 +8,7 @@ use super::Options;
 use crate::{
     membership::Members,
     node::{
-        bootstrap::{metered_fs::MeteredFiles, roles},
+        bootstrap::{metered_fs::MeteredFileSystem, roles},
         recovery,
     },
     raft::StartError,
@@ -17,41 +17,41 @@ use crate::{
     watch::WatchHub,
 };
 use base::{
-    log::{Log, Meter, Writer},
+    log::{Log, LogReader, Writer},
     proto::etcdserverpb::Member,
-    telemetry::METERS,
+    telemetry::METRICS,
     types::{LogId, Version},
 };
 
 /// The open store and Raft log of a member.
-pub(super) struct Opened {
+pub(super) struct OpenedStorage {
     pub(super) storage: Storage,
     pub(super) log: Log,
     pub(super) writer: Writer,
-    pub(super) meter: Meter,
+    pub(super) meter: LogReader,
     pub(super) hub: WatchHub,
     /// Non-empty only on the first start of a member that bootstraps a cluster.
-    pub(super) founders: Vec<Member>,
+    pub(super) initial_members: Vec<Member>,
 }
 
-impl Opened {
-    pub(super) fn open(options: &Options) -> Result<Opened, StartError> {
-        let storage = open_state(options)?.limited_to(roles::scope(options));
-        storage::observe_writes(|took| METERS.disk.commit.observe(took));
+impl OpenedStorage {
+    pub(super) fn open(options: &Options) -> Result<OpenedStorage, StartError> {
+        let storage = open_state(options)?.with_scope(roles::scope(options));
+        storage::observe_writes(|took| METRICS.disk.commit.observe(took));
         let members = Members::read(&storage.snapshot())?;
-        refuse_older(&options.version, members.versions.cluster)?;
+        check_version(&options.version, members.versions.cluster)?;
         roles::check(options, &members)?;
         if let Some(request) = &options.force_new_cluster {
-            recovery::force(options, &storage, request)?;
+            recovery::force_new_cluster(options, &storage, request)?;
         }
-        let files = Arc::new(MeteredFiles(options.files.clone()));
+        let files = Arc::new(MeteredFileSystem(options.files.clone()));
         let (log, writer) = Log::open(files, options.log.clone())?;
         let is_new = log.state().last.is_none() && storage.durable().is_none();
-        let founders = if is_new { options.founders.clone() } else { Vec::new() };
+        let initial_members = if is_new { options.initial_members.clone() } else { Vec::new() };
         let head = StateMachine::open(storage.clone())?.revision();
         let hub = WatchHub::new(storage.clone(), head);
-        let meter = log.meter();
-        Ok(Opened { storage, log, writer, meter, hub, founders })
+        let meter = log.reader();
+        Ok(OpenedStorage { storage, log, writer, meter, hub, initial_members })
     }
 }
 
@@ -59,30 +59,32 @@ impl Opened {
 /// that case, opens an earlier consistent state if the log has all later entries, which are then
 /// replayed as after a crash.
 fn open_state(options: &Options) -> Result<Storage, StartError> {
-    let Some(dir) = &options.state_dir else { return Ok(Storage::open(storage::Place::Memory)?) };
-    let format = Format::of(options.settings.store_format).unwrap_or(Format::NEWEST);
-    let refused = match Storage::open_as(storage::Place::Directory(dir), format) {
+    let Some(dir) = &options.state_dir else {
+        return Ok(Storage::open(storage::Location::Memory)?);
+    };
+    let format = Format::from_number(options.settings.store_format).unwrap_or(Format::NEWEST);
+    let err = match Storage::open_as(storage::Location::Directory(dir), format) {
         Ok(storage) => return Ok(storage),
-        Err(refused) => refused,
+        Err(err) => err,
     };
     let Ok((log, _)) = Log::open(options.files.clone(), options.log.clone()) else {
-        return Err(refused.into());
+        return Err(err.into());
     };
     let purged = log.state().purged;
     drop(log);
     let in_log = |applied: LogId| purged.is_none_or(|purged| purged.index <= applied.index);
-    match Storage::open_earlier(dir, format, in_log) {
+    match Storage::open_partial(dir, format, in_log) {
         Ok(storage) => {
             let applied = storage.durable().map_or(0, |id| id.index);
-            warn!(%refused, applied, "state lacks files; replaying the log from an earlier state");
+            warn!(refused = %err, applied, "state lacks files; replaying the log from an earlier state");
             Ok(storage)
         }
-        Err(_) => Err(refused.into()),
+        Err(_) => Err(err.into()),
     }
 }
 
 /// Rejects a binary older than the cluster version, whose data it may not understand.
-fn refuse_older(server: &str, cluster: Option<Version>) -> Result<(), StartError> {
+fn check_version(server: &str, cluster: Option<Version>) -> Result<(), StartError> {
     match cluster {
         Some(cluster) if Version::parse(server).is_some_and(|server| server < cluster) => {
             Err(StartError::OlderThanCluster { server: server.to_owned(), cluster })

@@ -15,7 +15,7 @@ pub(super) struct Hash {
 
 /// The leader's own hashes, taken before and after polling its peers.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Own {
+pub(super) struct LeaderHashes {
     pub(super) member: MemberId,
     /// At the revision requested from the peers.
     pub(super) before: Hash,
@@ -27,18 +27,18 @@ pub(super) struct Own {
 
 /// Returns the first corrupt member and the reason, or `None` if all are consistent with the
 /// leader.
-pub(super) fn of_everything(
-    own: &Own,
+pub(super) fn check_full(
+    own: &LeaderHashes,
     others: &[(MemberId, Hash)],
 ) -> Option<(MemberId, &'static str)> {
-    let Own { member, before, after, after_at } = *own;
-    let nothing_happened =
+    let LeaderHashes { member, before, after, after_at } = *own;
+    let unchanged =
         after_at == before.revision && after.compact_revision == before.compact_revision;
-    if nothing_happened && after.hash != before.hash {
+    if unchanged && after.hash != before.hash {
         return Some((member, "found hash mismatch"));
     }
     others.iter().find_map(|(member, other)| {
-        let why = if other.revision > after.revision {
+        let reason = if other.revision > after.revision {
             "revision from follower must be less than or equal to leader's"
         } else if other.compact_revision > after.compact_revision {
             "compact revision from follower must be less than or equal to leader's"
@@ -47,7 +47,7 @@ pub(super) fn of_everything(
         } else {
             return None;
         };
-        Some((*member, why))
+        Some((*member, reason))
     })
 }
 
@@ -57,29 +57,29 @@ pub(super) enum Verdict {
     /// All members have the same hash.
     Same,
     /// No mismatch was found, but some members could not be compared.
-    Unsure { checked: usize },
+    Incomplete { checked: usize },
     /// The members that differ from the majority, or member ID 0 if there is no majority.
     Different(Vec<MemberId>),
 }
 
 /// Compares the hashes of one compaction. `peers` includes those that did not respond.
-pub(super) fn of_compaction(
+pub(super) fn check_compaction(
     leader: MemberId,
     own: Hash,
     others: &[(MemberId, Hash)],
-    asked: usize,
+    peers: usize,
 ) -> Verdict {
     let mut by_hash = BTreeMap::from([(own.hash, vec![leader])]);
-    let comparable = others.iter().filter(|(_, it)| it.compact_revision == own.compact_revision);
+    let comparable = others.iter().filter(|(_, h)| h.compact_revision == own.compact_revision);
     let mut checked = 0;
     for (member, other) in comparable {
         by_hash.entry(other.hash).or_default().push(*member);
         checked += 1;
     }
     if by_hash.len() == 1 {
-        return if checked == asked { Verdict::Same } else { Verdict::Unsure { checked } };
+        return if checked == peers { Verdict::Same } else { Verdict::Incomplete { checked } };
     }
-    let members = asked + 1;
+    let members = peers + 1;
     let quorum = members / 2 + 1;
     if !by_hash.values().any(|members| members.len() >= quorum) {
         return Verdict::Different(vec![MemberId(0)]);
@@ -99,15 +99,19 @@ mod tests {
     }
 
     #[test]
-    fn whoever_contradicts_the_leader_is_to_blame() {
+    fn blames_member_that_contradicts_leader() {
         #[track_caller]
-        fn check(after: Hash, others: &[Hash], accused: Option<u64>) {
-            let own =
-                Own { member: LEADER, before: hash(7, 20, 5), after, after_at: after.revision };
+        fn check(after: Hash, others: &[Hash], expected: Option<u64>) {
+            let own = LeaderHashes {
+                member: LEADER,
+                before: hash(7, 20, 5),
+                after,
+                after_at: after.revision,
+            };
             let ids = (2..).map(MemberId);
             let others: Vec<_> = ids.zip(others.iter().copied()).collect();
-            let found = of_everything(&own, &others).map(|(member, _)| member.0);
-            assert_eq!(found, accused);
+            let actual = check_full(&own, &others).map(|(member, _)| member.0);
+            assert_eq!(actual, expected);
         }
         let same = hash(7, 20, 5);
         check(same, &[same, same], None);
@@ -123,19 +127,19 @@ mod tests {
     }
 
     #[test]
-    fn the_minority_is_to_blame_and_without_a_majority_nobody_knows() {
+    fn blames_minority_or_whole_cluster() {
         #[track_caller]
-        fn check(others: &[(u32, i64)], asked: usize, expected: Verdict) {
+        fn check(others: &[(u32, i64)], peers: usize, expected: Verdict) {
             let ids = (2..).map(MemberId);
             let others: Vec<_> =
-                ids.zip(others.iter().map(|(it, floor)| hash(*it, 30, *floor))).collect();
-            assert_eq!(of_compaction(LEADER, hash(7, 20, 5), &others, asked), expected);
+                ids.zip(others.iter().map(|(h, compact)| hash(*h, 30, *compact))).collect();
+            assert_eq!(check_compaction(LEADER, hash(7, 20, 5), &others, peers), expected);
         }
         let different =
             |ids: &[u64]| Verdict::Different(ids.iter().copied().map(MemberId).collect());
         check(&[(7, 5), (7, 5)], 2, Verdict::Same);
-        check(&[(7, 5)], 2, Verdict::Unsure { checked: 1 });
-        check(&[(7, 5), (9, 4)], 2, Verdict::Unsure { checked: 1 });
+        check(&[(7, 5)], 2, Verdict::Incomplete { checked: 1 });
+        check(&[(7, 5), (9, 4)], 2, Verdict::Incomplete { checked: 1 });
         check(&[(7, 5), (9, 5)], 2, different(&[3]));
         check(&[(9, 5), (9, 5)], 2, different(&[1]));
         check(&[(8, 5), (9, 5)], 2, different(&[0]));

@@ -5,16 +5,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::unapplied::Unapplied;
+use super::unapplied::UnappliedRevokes;
 use crate::{
-    lease::{ExpiryQueue, Pace, Renewal},
-    node::lease::NOT_YET,
+    lease::{Cadence, ExpiryQueue, Renewal},
+    node::lease::TTL_DEFERRED,
 };
 use base::types::LeaseId;
 
 /// Interval between scans of all leases for checkpoints. A leader that fails within this time plus
 /// 1 s has checkpointed none of the time that it counted.
-const CHECKPOINT_TURN: Duration = Duration::from_millis(500);
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum leases per checkpoint command.
 const CHECKPOINT_MAX: usize = 1000;
@@ -27,10 +27,10 @@ pub(super) struct Timers {
     /// Time of the last complete checkpoint scan.
     scanned: Instant,
     /// Leases whose checkpoint must be cleared before their renewal is acknowledged.
-    short: BTreeSet<LeaseId>,
+    to_clear: BTreeSet<LeaseId>,
     /// Index of the last checkpoint command committed by this leader.
     pub(super) last_checkpoint: u64,
-    pub(super) pace: Pace,
+    pub(super) pace: Cadence,
     /// Time added to leases after a period without a leader.
     pub(super) extension: Duration,
     /// Lower bound on the extension that the next leader adds.
@@ -45,9 +45,9 @@ impl Timers {
             queue: ExpiryQueue::default(),
             term,
             scanned: now,
-            short: BTreeSet::new(),
+            to_clear: BTreeSet::new(),
             last_checkpoint: 0,
-            pace: Pace::Steady,
+            pace: Cadence::Steady,
             extension,
             next_extension: extension,
             interrupted: false,
@@ -56,8 +56,8 @@ impl Timers {
 
     /// Returns the timers if `leader_term` is their term, extending the leases after an
     /// interruption.
-    pub(super) fn in_force(&mut self, leads_in: Option<u64>, now: Instant) -> Option<&mut Timers> {
-        if leads_in != Some(self.term) {
+    pub(super) fn active(&mut self, leader_term: Option<u64>, now: Instant) -> Option<&mut Timers> {
+        if leader_term != Some(self.term) {
             return None;
         }
         if std::mem::take(&mut self.interrupted) {
@@ -71,54 +71,54 @@ impl Timers {
     fn renew(&mut self, id: LeaseId, now: Instant) -> Option<Renewal> {
         let renewal = self.queue.renew(id, now);
         fail::fail_point!("renewed-untold", |_| Some(renewal));
-        let is_short = matches!(renewal, Renewal::Renewed { .. }) && self.queue.is_short(id);
+        let is_short = matches!(renewal, Renewal::Renewed { .. }) && self.queue.has_checkpoint(id);
         if is_short {
-            self.short.insert(id);
+            self.to_clear.insert(id);
         }
         (!is_short).then_some(renewal)
     }
 
-    /// Renews a lease and returns its TTL, 0 if it is gone, or [`NOT_YET`]. `unapplied` is set
+    /// Renews a lease and returns its TTL, 0 if it is gone, or [`TTL_DEFERRED`]. `unapplied` is set
     /// while the apply loop is stalled.
-    pub(super) fn answer(
+    pub(super) fn handle_renew(
         &mut self,
         id: LeaseId,
         now: Instant,
-        unapplied: Option<&Unapplied>,
+        unapplied: Option<&UnappliedRevokes>,
     ) -> i64 {
         match self.renew(id, now) {
-            _ if unapplied.is_some_and(|unapplied| unapplied.may_end(id)) => NOT_YET,
+            _ if unapplied.is_some_and(|unapplied| unapplied.may_revoke(id)) => TTL_DEFERRED,
             Some(Renewal::Renewed { ttl_secs }) => ttl_secs,
             // Its grant may be among the unapplied entries.
-            Some(Renewal::Unknown) if unapplied.is_some() => NOT_YET,
+            Some(Renewal::NotFound) if unapplied.is_some() => TTL_DEFERRED,
             // An expired lease stays expired, even if its revocation is not applied yet.
-            Some(Renewal::Expired | Renewal::Unknown) => 0,
-            None => NOT_YET,
+            Some(Renewal::Expired | Renewal::NotFound) => 0,
+            None => TTL_DEFERRED,
         }
     }
 
     /// Returns the next batch of checkpoints. A TTL of 0 clears a checkpoint.
-    pub(super) fn news(&mut self, now: Instant, applied: u64) -> Vec<(LeaseId, i64)> {
-        let mut news = Vec::new();
-        while news.len() < CHECKPOINT_MAX
-            && let Some(id) = self.short.pop_first()
+    pub(super) fn next_batch(&mut self, now: Instant, applied: u64) -> Vec<(LeaseId, i64)> {
+        let mut batch = Vec::new();
+        while batch.len() < CHECKPOINT_MAX
+            && let Some(id) = self.to_clear.pop_first()
         {
-            news.push((id, 0));
+            batch.push((id, 0));
         }
         // An earlier checkpoint that is applied late would be mistaken for a new one.
         if applied < self.last_checkpoint {
-            return news;
+            return batch;
         }
-        let checkpoints = self.checkpoints(now, CHECKPOINT_MAX - news.len());
-        checkpoints.iter().for_each(|(id, _)| self.queue.telling(*id));
-        news.extend(checkpoints);
-        news
+        let checkpoints = self.checkpoints(now, CHECKPOINT_MAX - batch.len());
+        checkpoints.iter().for_each(|(id, _)| self.queue.begin_checkpoint(*id));
+        batch.extend(checkpoints);
+        batch
     }
 
     /// Returns up to `max` due checkpoints. Rate-limited because it scans all leases.
     fn checkpoints(&mut self, now: Instant, max: usize) -> Vec<(LeaseId, i64)> {
-        let is_due = now.duration_since(self.scanned) >= CHECKPOINT_TURN;
-        if max == 0 || !is_due && self.pace == Pace::Steady {
+        let is_due = now.duration_since(self.scanned) >= SCAN_INTERVAL;
+        if max == 0 || !is_due && self.pace == Cadence::Steady {
             return Vec::new();
         }
         let checkpoints: Vec<_> =
@@ -136,18 +136,18 @@ mod tests {
     use crate::lease::Lease;
 
     #[test]
-    fn timers_count_only_while_this_member_leads_in_their_term() {
+    fn timers_run_only_while_leader_in_their_term() {
         let start = Instant::now();
         let lease =
             Lease { id: LeaseId::from_wire(1).unwrap(), ttl_secs: 10, remaining_secs: None };
         let mut timers = Timers::new(3, Duration::from_secs(1), start);
         timers.queue.grant(lease, start);
-        assert!(timers.in_force(None, start).is_none());
-        assert!(timers.in_force(Some(4), start).is_none());
+        assert!(timers.active(None, start).is_none());
+        assert!(timers.active(Some(4), start).is_none());
 
         let due = |timers: &mut Timers, secs| {
             let now = start + Duration::from_secs(secs);
-            timers.in_force(Some(3), now).map(|timers| timers.queue.due(now).count())
+            timers.active(Some(3), now).map(|timers| timers.queue.due(now).count())
         };
         assert_eq!(due(&mut timers, 9), Some(0));
         timers.interrupted = true;

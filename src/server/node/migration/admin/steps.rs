@@ -2,7 +2,7 @@
 
 use indicatif::HumanBytes;
 
-use crate::{node::migration::cutover::Switched, state_machine::RAISED_BY};
+use crate::{node::migration::cutover::CutoverResult, state_machine::REVISION_BUMP};
 use base::proto::connect::{ClusterReport, Stage, Standby};
 
 /// `standby` is the prefix to migrate, empty for all keys, or `None` to only monitor.
@@ -32,14 +32,11 @@ pub(super) fn connect(
     steps
 }
 
-pub(super) fn cutover(report: &ClusterReport, ours: &[String]) -> Vec<String> {
-    let (name, ours) = (&report.name, ours.join(", "));
+pub(super) fn cutover(report: &ClusterReport, urls: &[String]) -> Vec<String> {
+    let (name, urls) = (&report.name, urls.join(", "));
     vec![
-        format!("Pause writes at {ours}."),
-        format!(
-            "Sync the last revision of {name}, {} or later, and its leases.",
-            report.revision
-        ),
+        format!("Pause writes at {urls}."),
+        format!("Sync the last revision of {name}, {} or later, and its leases.", report.revision),
         "Resume writes on this cluster.".to_owned(),
         match prefix(report) {
             "" => {
@@ -51,7 +48,7 @@ pub(super) fn cutover(report: &ClusterReport, ours: &[String]) -> Vec<String> {
 }
 
 pub(super) fn rollback(report: &ClusterReport) -> Vec<String> {
-    let (name, revision) = (&report.name, report.standby.as_ref().map_or(0, |it| it.revision));
+    let (name, revision) = (&report.name, report.standby.as_ref().map_or(0, |s| s.revision));
     vec![
         "Pause writes.".to_owned(),
         format!("Sync the last revision, {revision} or later, and the leases to {name}."),
@@ -66,7 +63,7 @@ pub(super) fn rollback(report: &ClusterReport) -> Vec<String> {
 }
 
 /// Returns the steps for rolling back a prefix while the source is `lead` revisions behind.
-pub(super) fn give_back(report: &ClusterReport, lead: i64) -> Vec<String> {
+pub(super) fn rollback_prefix(report: &ClusterReport, lead: i64) -> Vec<String> {
     let (name, prefix) = (&report.name, prefix(report));
     let mut steps = rollback(report);
     steps[0] = format!("Pause writes under {prefix}.");
@@ -81,21 +78,18 @@ fn prefix(report: &ClusterReport) -> &str {
     report.standby.as_ref().map_or("", |standby| &standby.prefix)
 }
 
-pub(super) fn switched(name: &str, to: Stage, switched: &Switched) -> String {
+pub(super) fn switched(name: &str, to: Stage, switched: &CutoverResult) -> String {
     let (revision, waited) = (switched.revision, switched.waited.as_millis());
-    let who = if to == Stage::Moved { "This cluster" } else { name };
-    format!("{who} accepts writes after revision {revision}. They waited for {waited} ms.")
+    let primary = if to == Stage::Moved { "This cluster" } else { name };
+    format!("{primary} accepts writes after revision {revision}. They waited for {waited} ms.")
 }
 
 pub(super) fn unchanged(name: &str, stage: Stage) -> String {
-    format!(
-        "{} already accepts writes.",
-        if stage == Stage::Moved { "This cluster" } else { name }
-    )
+    format!("{} already accepts writes.", if stage == Stage::Moved { "This cluster" } else { name })
 }
 
 pub(super) fn delete(name: &str, standby: &Standby, is_raised: bool) -> Vec<String> {
-    let here = match standby.stage() {
+    let local = match standby.stage() {
         Stage::Watched => None,
         Stage::Copying => Some("Discard the unfinished copy.".to_owned()),
         Stage::Moved if !standby.prefix.is_empty() => {
@@ -103,20 +97,20 @@ pub(super) fn delete(name: &str, standby: &Standby, is_raised: bool) -> Vec<Stri
         }
         Stage::Moved => Some(format!("Stop keeping {name} in sync, which rules out a rollback.")),
         _ if is_raised => Some(format!(
-            "Keep the copy as an independent cluster, with its revision raised by {RAISED_BY} \
+            "Keep the copy as an independent cluster, with its revision raised by {REVISION_BUMP} \
              and its history compacted, so that clients relist."
         )),
         _ => Some("Keep the copy as an independent cluster that accepts writes.".to_owned()),
     };
-    here.into_iter().chain([format!("Disconnect {name}, which keeps its data.")]).collect()
+    local.into_iter().chain([format!("Disconnect {name}, which keeps its data.")]).collect()
 }
 
 /// Explains a divergence and its remedy. `loss` describes data that only the source may have.
-pub(in crate::node::migration) fn apart(standby: &Standby, loss: Option<String>) -> String {
-    let Standby { name, apart, .. } = standby;
+pub(in crate::node::migration) fn diverged(standby: &Standby, loss: Option<String>) -> String {
+    let Standby { name, divergence: apart, .. } = standby;
     let first =
         loss.map_or(String::new(), |loss| format!("{loss}; save what must be kept, and then "));
-    match standby.stage().follows() {
+    match standby.stage().is_following() {
         true => format!(
             "{name} is no longer followed, and the copy is kept as it was: {apart}; `delete \
              --force` makes the copy an independent cluster, and only an empty Orrery can follow \

@@ -20,17 +20,17 @@ use base::{
 };
 
 /// Length of a counting window. Reports cover 1 to 2 windows.
-const PERIOD: Duration = Duration::from_secs(300);
+const WINDOW: Duration = Duration::from_secs(300);
 
 /// Maximum number of keys tracked per window.
 const KEYS_MAX: usize = 10_000;
 
 /// Number of hot keys reported.
-const HOTTEST: usize = 10;
+const HOT_KEYS: usize = 10;
 
 pub(crate) struct Activity {
-    earlier: Option<Counts>,
-    latest: Counts,
+    previous: Option<Counts>,
+    current: Counts,
     /// Latest key count per kind.
     pub(crate) keys: Option<BTreeMap<Bytes, i64>>,
 }
@@ -43,15 +43,15 @@ struct Counts {
 
 impl Activity {
     pub(crate) fn new(now: Instant) -> Activity {
-        Activity { earlier: None, latest: Counts::new(now), keys: None }
+        Activity { previous: None, current: Counts::new(now), keys: None }
     }
 
     /// Records a put, or a delete if the version is 0.
     pub(crate) fn add(&mut self, kv: &KeyValue, now: Instant) {
-        self.turn(now);
-        let Counts { kinds, writes, .. } = &mut self.latest;
+        self.rotate(now);
+        let Counts { kinds, writes, .. } = &mut self.current;
         let prefix = Some(kind_of(&kv.key));
-        let prefix = prefix.filter(|it| kinds.len() < KINDS_MAX || kinds.contains_key(*it));
+        let prefix = prefix.filter(|p| kinds.len() < KINDS_MAX || kinds.contains_key(*p));
         // Copy the prefix so that it does not pin the whole response buffer.
         let kind = kinds.entry(Bytes::copy_from_slice(prefix.unwrap_or_default())).or_default();
         kind.writes += 1;
@@ -68,36 +68,36 @@ impl Activity {
         }
     }
 
-    fn turn(&mut self, now: Instant) {
-        if now - self.latest.since >= PERIOD {
-            self.earlier = Some(std::mem::replace(&mut self.latest, Counts::new(now)));
+    fn rotate(&mut self, now: Instant) {
+        if now - self.current.since >= WINDOW {
+            self.previous = Some(std::mem::replace(&mut self.current, Counts::new(now)));
         }
     }
 
-    pub(crate) fn tell(&mut self, report: &mut ClusterReport, now: Instant) {
-        self.turn(now);
+    pub(crate) fn fill_report(&mut self, report: &mut ClusterReport, now: Instant) {
+        self.rotate(now);
         let mut kinds: BTreeMap<&Bytes, KindOfKeys> = BTreeMap::new();
         let mut writes: HashMap<&Bytes, u64> = HashMap::new();
         for (prefix, keys) in self.keys.iter().flatten() {
             kinds.entry(prefix).or_default().keys = Some(*keys);
         }
-        for counts in self.earlier.iter().chain([&self.latest]) {
-            for (prefix, counted) in &counts.kinds {
+        for counts in self.previous.iter().chain([&self.current]) {
+            for (prefix, stats) in &counts.kinds {
                 let kind = kinds.entry(prefix).or_default();
-                kind.writes += counted.writes;
-                kind.bytes += counted.bytes;
-                kind.growth += counted.growth;
+                kind.writes += stats.writes;
+                kind.bytes += stats.bytes;
+                kind.growth += stats.growth;
             }
             counts.writes.iter().for_each(|(key, count)| *writes.entry(key).or_default() += count);
         }
         let named = |(prefix, kind): (&Bytes, _)| KindOfKeys { prefix: prefix.clone(), ..kind };
         report.kinds = kinds.into_iter().map(named).collect();
         report.kinds.sort_by_key(|kind| Reverse((kind.bytes, kind.keys)));
-        let mut writes: Vec<_> = writes.into_iter().map(|(key, it)| (Reverse(it), key)).collect();
+        let mut writes: Vec<_> = writes.into_iter().map(|(key, n)| (Reverse(n), key)).collect();
         writes.sort_unstable();
         let hot = |(Reverse(writes), key): (_, &Bytes)| HotKey { key: key.clone(), writes };
-        report.hottest = writes.into_iter().take(HOTTEST).map(hot).collect();
-        let observed = now - self.earlier.as_ref().unwrap_or(&self.latest).since;
+        report.hottest = writes.into_iter().take(HOT_KEYS).map(hot).collect();
+        let observed = now - self.previous.as_ref().unwrap_or(&self.current).since;
         report.observed_ms = u64::try_from(observed.as_millis()).unwrap_or(u64::MAX);
     }
 }
@@ -111,27 +111,27 @@ impl Counts {
 /// Counts the keys of each kind with one range request per kind. Each returns the first key after
 /// the previous kind and the number of keys from there on.
 pub(crate) async fn count_keys(link: &Link) -> Result<BTreeMap<Bytes, i64>, source_client::Error> {
-    let all = source_client::everything(0);
+    let all = source_client::watch_all(0);
     let (key, range_end) = (all.key, all.range_end);
     let mut next = RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
     let (mut counts, mut last) = (BTreeMap::<Bytes, i64>::new(), None);
-    for asked in 1.. {
-        let rest = link.call(next.clone()).await?;
+    for reads in 1.. {
+        let resp = link.call(next.clone()).await?;
         if let Some(prefix) = last.take() {
-            *counts.entry(prefix).or_default() -= rest.count;
+            *counts.entry(prefix).or_default() -= resp.count;
         }
-        let Some(first) = rest.kvs.first() else { break };
+        let Some(first) = resp.kvs.first() else { break };
         let prefix =
-            Bytes::copy_from_slice(if asked < KINDS_MAX { kind_of(&first.key) } else { b"" });
-        *counts.entry(prefix.clone()).or_default() += rest.count;
+            Bytes::copy_from_slice(if reads < KINDS_MAX { kind_of(&first.key) } else { b"" });
+        *counts.entry(prefix.clone()).or_default() += resp.count;
         next.key = match prefix.split_last() {
             // A kind's prefix ends with a slash.
             Some((slash, before)) => [before, &[slash + 1]].concat().into(),
-            None if asked < KINDS_MAX => [&first.key[..], &[0]].concat().into(),
+            None if reads < KINDS_MAX => [&first.key[..], &[0]].concat().into(),
             None => break,
         };
         if next.revision == 0 {
-            next.revision = rest.header.unwrap_or_default().revision;
+            next.revision = resp.header.unwrap_or_default().revision;
         }
         (last, next.serializable) = (Some(prefix), true);
     }
@@ -146,14 +146,14 @@ mod tests {
         activity.add(&KeyValue { key: key.into(), version, ..KeyValue::default() }, now);
     }
 
-    fn told(activity: &mut Activity, now: Instant) -> ClusterReport {
+    fn report(activity: &mut Activity, now: Instant) -> ClusterReport {
         let mut report = ClusterReport::default();
-        activity.tell(&mut report, now);
+        activity.fill_report(&mut report, now);
         report
     }
 
     #[test]
-    fn a_hot_key_is_found_among_more_keys_and_kinds_than_are_counted() {
+    fn finds_hot_key_beyond_tracking_limits() {
         let now = Instant::now();
         let mut activity = Activity::new(now);
         for number in 0..3 * KEYS_MAX {
@@ -162,7 +162,7 @@ mod tests {
                 write(&mut activity, "0/hot".to_owned(), 2, now);
             }
         }
-        let report = told(&mut activity, now);
+        let report = report(&mut activity, now);
         assert_eq!(report.hottest[0].key, "0/hot");
         assert!((297..=300).contains(&report.hottest[0].writes), "{:?}", report.hottest[0]);
         assert_eq!(report.kinds.len(), KINDS_MAX + 1);
@@ -170,12 +170,12 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_forgotten_after_two_periods() {
+    fn drops_writes_after_two_windows() {
         let now = Instant::now();
         let mut activity = Activity::new(now);
         write(&mut activity, "a/1".to_owned(), 0, now);
-        assert_eq!(told(&mut activity, now + PERIOD).kinds[0].growth, -1);
-        let later = told(&mut activity, now + PERIOD * 2);
+        assert_eq!(report(&mut activity, now + WINDOW).kinds[0].growth, -1);
+        let later = report(&mut activity, now + WINDOW * 2);
         assert_eq!((later.kinds.len(), later.observed_ms), (0, 300_000));
     }
 }

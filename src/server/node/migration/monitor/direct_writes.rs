@@ -15,8 +15,8 @@ use crate::{
     node::{
         Freshness,
         migration::{
-            error::Trouble,
-            sync::{Duty, follow::LOOKS_KEPT},
+            error::MigrationError,
+            sync::{SyncTask, follow::POLL_HISTORY},
         },
         peer_rpc::request,
     },
@@ -24,7 +24,7 @@ use crate::{
     storage::off_thread,
 };
 use base::{
-    proto::peer::Passed,
+    proto::peer::Forwarded,
     types::{KeyRange, MemberId, Revision},
 };
 
@@ -35,16 +35,16 @@ const READ_BYTES: usize = 4 << 20;
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of keys listed in a message.
-const NAMED_MAX: usize = 3;
+const LISTED_KEYS_MAX: usize = 3;
 
 /// Each Kubernetes API server keeps a key with its address under this prefix.
 const API_SERVERS: &[u8] = b"/registry/masterleases/";
 
 /// The requests that members have forwarded to the source.
-pub(crate) struct Known {
+pub(crate) struct ForwardedRequests {
     pub(crate) revisions: HashSet<i64>,
     /// The name of a member that did not respond, if any.
-    pub(crate) silent: Option<String>,
+    pub(crate) unreachable: Option<String>,
     /// Whether clients have recently written unmigrated keys.
     pub(crate) forwards: bool,
     /// Leases renewed through members; `None` if any responding member cannot report them.
@@ -53,155 +53,161 @@ pub(crate) struct Known {
 
 /// Summary of the revisions written directly to the source.
 #[derive(Default)]
-struct Strangers {
+struct DirectWrites {
     revisions: usize,
     /// Number of revisions by their first key.
     keys: BTreeMap<Bytes, usize>,
 }
 
-impl Duty {
+impl SyncTask {
     /// Returns the source's revision as of `age` ago, waiting until polling covers that period.
-    pub(crate) async fn revision_ago(&self, time: Duration) -> Result<i64, Trouble> {
+    pub(crate) async fn revision_ago(&self, age: Duration) -> Result<i64, MigrationError> {
         let observed =
-            self.progress.borrow().looks.front().map_or(Duration::ZERO, |(at, _)| at.elapsed());
-        if time > LOOKS_KEPT {
-            return Err(Trouble::Unobserved("it must be an hour at most".to_owned()));
+            self.progress.borrow().polls.front().map_or(Duration::ZERO, |(at, _)| at.elapsed());
+        if age > POLL_HISTORY {
+            return Err(MigrationError::QuietUnverified("it must be an hour at most".to_owned()));
         }
-        if time > observed + QUIET_WAIT_MAX {
-            let why =
+        if age > observed + QUIET_WAIT_MAX {
+            let reason =
                 format!("this leader has followed the source for only {} s", observed.as_secs());
-            return Err(Trouble::Unobserved(why));
+            return Err(MigrationError::QuietUnverified(reason));
         }
         let mut progress = self.progress.subscribe();
-        let found = async {
+        let wait = async {
             loop {
-                if let Some(revision) = progress.borrow_and_update().revision_ago(time) {
+                if let Some(revision) = progress.borrow_and_update().revision_ago(age) {
                     return revision;
                 }
                 // Cannot fail: `self` owns the sender.
                 let _ = progress.changed().await;
             }
         };
-        let limit = time.min(QUIET_WAIT_MAX) + Duration::from_secs(5);
-        timeout(limit, found).await.map_err(|_| self.behind("this standby", limit))
+        let limit = age.min(QUIET_WAIT_MAX) + Duration::from_secs(5);
+        timeout(limit, wait).await.map_err(|_| self.lag_error("this standby", limit))
     }
 
     /// Collects the forwarded requests from all members. Each drains its in-flight writes first.
-    pub(crate) async fn passed(&self, asked: Passed, limit: Duration) -> Known {
-        let members = self.parts.members.borrow().clone();
+    pub(crate) async fn drain_members(&self, req: Forwarded, limit: Duration) -> ForwardedRequests {
+        let members = self.deps.members.borrow().clone();
         let serves = |id: MemberId| members.role(id) != Role::Witness;
         let rows = members.rows.iter().filter(|row| row.incarnation.is_some());
         let rows: Vec<_> = rows.filter(|row| serves(MemberId(row.member.id))).collect();
-        let ask = |id| async move {
-            match id == self.parts.identity.member {
-                true => timeout(limit, self.parts.passage.passed(asked)).await.ok().flatten(),
-                false => request::ask(self.parts.raft.peers(), id, asked, limit).await.ok(),
+        let call = |id| async move {
+            match id == self.deps.identity.member {
+                true => timeout(limit, self.deps.router.drain(req)).await.ok().flatten(),
+                false => request::call(self.deps.raft.peers(), id, req, limit).await.ok(),
             }
         };
-        let asking: Vec<_> = rows.iter().map(|row| ask(MemberId(row.member.id))).collect();
-        let mut known = Known {
+        let calls: Vec<_> = rows.iter().map(|row| call(MemberId(row.member.id))).collect();
+        let mut forwarded = ForwardedRequests {
             revisions: HashSet::new(),
-            silent: None,
+            unreachable: None,
             forwards: false,
             renewed: Some(HashSet::new()),
         };
-        for (row, answer) in rows.iter().zip(join_all(asking).await) {
-            match answer {
-                Some(answer) => {
-                    known.revisions.extend(answer.revisions);
-                    known.forwards |= answer.forwards;
-                    known.renewed.take_if(|_| !answer.tells_renewals);
-                    known.renewed.iter_mut().for_each(|all| all.extend(&answer.renewed));
+        for (row, resp) in rows.iter().zip(join_all(calls).await) {
+            match resp {
+                Some(resp) => {
+                    forwarded.revisions.extend(resp.revisions);
+                    forwarded.forwards |= resp.forwards;
+                    forwarded.renewed.take_if(|_| !resp.reports_renewals);
+                    forwarded.renewed.iter_mut().for_each(|all| all.extend(&resp.renewed));
                 }
-                None => known.silent = Some(row.member.name.clone()),
+                None => forwarded.unreachable = Some(row.member.name.clone()),
             }
         }
-        known
+        forwarded
     }
 
     /// Fails if a revision after `after` was not forwarded and is already compacted. Skipped for a
     /// short `quiet`, which targets continuous writers that later revisions reveal anyway.
-    pub(crate) async fn refuse_compacted(
+    pub(crate) async fn check_compacted(
         &self,
         after: i64,
-        known: &Known,
+        forwarded: &ForwardedRequests,
         quiet: Duration,
-    ) -> Result<(), Trouble> {
-        let floor = self.now(Freshness::Any).await?.0.keys().floor().map_or(0, Revision::get);
-        match (after + 1..=floor).find(|it| !known.revisions.contains(it)) {
-            Some(revision) if quiet > QUIET_WAIT_MAX => Err(Trouble::Unobserved(format!(
-                "revision {revision} did not come through this cluster, and has been compacted"
-            ))),
+    ) -> Result<(), MigrationError> {
+        let compact =
+            self.state(Freshness::Any).await?.0.keys().compact_rev().map_or(0, Revision::get);
+        match (after + 1..=compact).find(|rev| !forwarded.revisions.contains(rev)) {
+            Some(revision) if quiet > QUIET_WAIT_MAX => {
+                Err(MigrationError::QuietUnverified(format!(
+                    "revision {revision} did not come through this cluster, and has been compacted"
+                )))
+            }
             Some(_) | None => Ok(()),
         }
     }
 
     /// Fails if a revision in `(after, last]` is neither forwarded nor a lease expiry. `leases` are
     /// the source's leases, listed after `last`.
-    pub(crate) async fn refuse_strangers(
+    pub(crate) async fn check_direct_writes(
         &self,
         (after, last): (i64, i64),
-        known: Known,
+        forwarded: ForwardedRequests,
         leases: HashSet<i64>,
-    ) -> Result<(), Trouble> {
-        let (view, _) = self.now(Freshness::Any).await?;
-        let Known { revisions, silent, .. } = known;
-        let found = off_thread(move || Strangers::find(&view, (after, last), &revisions, &leases));
-        match (found.await?, silent) {
-            (Strangers { revisions: 0, .. }, _) => Ok(()),
-            (_, Some(member)) => Err(Trouble::Silent(member)),
-            (strangers, None) => Err(Trouble::Strangers(strangers.sentence(&self.begun.name))),
+    ) -> Result<(), MigrationError> {
+        let (view, _) = self.state(Freshness::Any).await?;
+        let ForwardedRequests { revisions, unreachable, .. } = forwarded;
+        let scan =
+            off_thread(move || DirectWrites::find(&view, (after, last), &revisions, &leases));
+        match (scan.await?, unreachable) {
+            (DirectWrites { revisions: 0, .. }, _) => Ok(()),
+            (_, Some(member)) => Err(MigrationError::MemberDown(member)),
+            (writes, None) => {
+                Err(MigrationError::DirectWrites(writes.describe(&self.standby.name)))
+            }
         }
     }
 }
 
-impl Strangers {
+impl DirectWrites {
     fn find(
         view: &View,
         (after, last): (i64, i64),
-        known: &HashSet<i64>,
+        forwarded: &HashSet<i64>,
         leases: &HashSet<i64>,
-    ) -> Result<Strangers, mvcc::Error> {
-        let (mut strangers, all) = (Strangers::default(), [KeyRange::From(Bytes::new())]);
-        let floor = view.keys().floor().map_or(0, Revision::get);
-        let mut from = Revision::from_wire(after.max(floor) + 1).expect("revision > 0");
+    ) -> Result<DirectWrites, mvcc::Error> {
+        let (mut writes, all) = (DirectWrites::default(), [KeyRange::From(Bytes::new())]);
+        let compact = view.keys().compact_rev().map_or(0, Revision::get);
+        let mut from = Revision::from_wire(after.max(compact) + 1).expect("revision > 0");
         while from.get() <= last.min(view.keys().revision().get()) {
             let changes;
             (changes, from) = view.keys().history(&all, from, READ_BYTES)?;
             for change in changes {
                 let revision = change.revision.get();
                 if revision > last
-                    || known.contains(&revision)
-                    || ends_lease(view, &change, leases)?
+                    || forwarded.contains(&revision)
+                    || is_lease_expiry(view, &change, leases)?
                 {
                     continue;
                 }
                 let first = change.events.first().and_then(|event| event.kv.as_ref());
-                *strangers
+                *writes
                     .keys
                     .entry(first.map(|kv| kv.key.clone()).unwrap_or_default())
                     .or_default() += 1;
-                strangers.revisions += 1;
+                writes.revisions += 1;
             }
         }
-        Ok(strangers)
+        Ok(writes)
     }
 
     /// Describes the writers by their keys, since etcd does not identify them.
-    fn sentence(&self, name: &str) -> String {
+    fn describe(&self, name: &str) -> String {
         let text = |key: &[u8]| key.escape_ascii().to_string();
         let servers = self.keys.keys().filter_map(|key| key.strip_prefix(API_SERVERS)).map(text);
-        let who = match servers.collect::<Vec<_>>().as_slice() {
+        let writers = match servers.collect::<Vec<_>>().as_slice() {
             [] => "clients write".to_owned(),
             [one] => format!("the API server at {one} writes"),
             several => format!("the API servers at {} write", several.join(", ")),
         };
         let by_count: BTreeSet<_> = self.keys.iter().map(|(key, count)| (count, key)).collect();
         let keys: Vec<_> =
-            by_count.iter().rev().take(NAMED_MAX).map(|(_, key)| text(key)).collect();
-        let more = if self.keys.len() > NAMED_MAX { " and others" } else { "" };
+            by_count.iter().rev().take(LISTED_KEYS_MAX).map(|(_, key)| text(key)).collect();
+        let more = if self.keys.len() > LISTED_KEYS_MAX { " and others" } else { "" };
         format!(
-            "{who} to {name} directly: {} of its latest revisions did not come through this \
+            "{writers} to {name} directly: {} of its latest revisions did not come through this \
              cluster, and changed {}{more}",
             self.revisions,
             keys.join(", ")
@@ -210,9 +216,13 @@ impl Strangers {
 }
 
 /// Returns whether `change` only deletes keys whose lease no longer exists.
-fn ends_lease(view: &View, change: &Change, leases: &HashSet<i64>) -> Result<bool, mvcc::Error> {
+fn is_lease_expiry(
+    view: &View,
+    change: &Change,
+    leases: &HashSet<i64>,
+) -> Result<bool, mvcc::Error> {
     for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
-        let lease = view.keys().before(&kv.key, change.revision)?.map_or(0, |before| before.lease);
+        let lease = view.keys().prev_kv(&kv.key, change.revision)?.map_or(0, |before| before.lease);
         if kv.version != 0 || lease == 0 || leases.contains(&lease) {
             return Ok(false);
         }
@@ -228,11 +238,11 @@ mod tests {
     fn check(keys: &[(&'static str, usize)], expected: &str) {
         let revisions = keys.iter().map(|(_, count)| count).sum();
         let keys = keys.iter().map(|(key, count)| (Bytes::from(*key), *count)).collect();
-        assert_eq!(Strangers { revisions, keys }.sentence("old"), expected);
+        assert_eq!(DirectWrites { revisions, keys }.describe("old"), expected);
     }
 
     #[test]
-    fn writers_are_named_by_their_keys() {
+    fn identifies_writers_by_keys() {
         check(
             &[("a", 1), ("b", 7), ("c", 2), ("d\n", 3)],
             "clients write to old directly: 13 of its latest revisions did not come through this \

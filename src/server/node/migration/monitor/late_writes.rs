@@ -12,8 +12,8 @@ use crate::{
     node::{
         Freshness,
         migration::{
-            error::Trouble,
-            sync::{Duty, compare::Verdict},
+            error::MigrationError,
+            sync::{SyncTask, compare::Verdict},
         },
     },
     source_client::{self, Link},
@@ -25,33 +25,36 @@ use base::{
 };
 
 /// Maximum number of keys listed in a message.
-pub(crate) const NAMED_MAX: usize = 20;
+pub(crate) const LISTED_KEYS_MAX: usize = 20;
 
-impl Duty {
+impl SyncTask {
     /// Returns a message fragment describing the data that replacing an out-of-sync source would
     /// lose, or `None` if provably nothing. Also records the result for the status report.
-    pub(crate) async fn examine(&self) -> Option<String> {
-        let found = Box::pin(self.find_losses()).await;
-        let known = self.progress.borrow().foreign.clone();
-        let loss = found.unwrap_or_else(|why| {
-            known.or(Some(format!("it could not be checked for direct writes ({why})")))
+    pub(crate) async fn assess_loss(&self) -> Option<String> {
+        let result = Box::pin(self.find_losses()).await;
+        let prev = self.progress.borrow().foreign.clone();
+        let loss = result.unwrap_or_else(|err| {
+            prev.or(Some(format!("it could not be checked for direct writes ({err})")))
         });
-        self.progress.send_modify(|it| (it.foreign, it.is_examined) = (loss.clone(), true));
+        self.progress.send_modify(|p| (p.foreign, p.is_examined) = (loss.clone(), true));
         loss
     }
 
-    async fn find_losses(&self) -> Result<Option<String>, Trouble> {
+    async fn find_losses(&self) -> Result<Option<String>, MigrationError> {
         fail::fail_point!("foreign-writes-ignored", |_| Ok(None));
-        let id = self.parts.connections.borrow().standby.cluster_id;
+        let id = self.deps.connections.borrow().standby.cluster_id;
         let link = self.source.link_preferring(id).await?;
-        let there = link.head().await?;
-        if there.cluster_id != id {
-            return Ok(Some(format!("it is another cluster, {:x}", there.cluster_id)));
+        let header = link.head().await?;
+        if header.cluster_id != id {
+            return Ok(Some(format!("it is another cluster, {:x}", header.cluster_id)));
         }
-        let (common, is_proved) = self.common_revision(&link, there.revision).await?;
-        let keys = self.foreign_keys(&link, common, there.revision).await?;
+        let (common, is_proved) = self.common_revision(&link, header.revision).await?;
+        let keys = self.foreign_keys(&link, common, header.revision).await?;
         Ok(if !keys.is_empty() {
-            Some(format!("it has writes that this cluster has no record of, to {}", named(&keys)))
+            Some(format!(
+                "it has writes that this cluster has no record of, to {}",
+                format_keys(&keys)
+            ))
         } else if !is_proved {
             Some("its history cannot rule out direct writes".to_owned())
         } else {
@@ -61,19 +64,23 @@ impl Duty {
 
     /// Returns a revision from which the source's changes can be watched, and whether both sides
     /// provably had the same keys at that revision.
-    async fn common_revision(&self, link: &Link, there: i64) -> Result<(i64, bool), Trouble> {
-        let replayed =
-            self.notes().replayed.max(self.progress.borrow().common).max(self.begun.moved_at);
-        let common = replayed.min(there).max(link.floor_above(1).await?.unwrap_or(0));
-        let is_proved = there == 1
+    async fn common_revision(
+        &self,
+        link: &Link,
+        source_rev: i64,
+    ) -> Result<(i64, bool), MigrationError> {
+        let synced =
+            self.notes().replayed.max(self.progress.borrow().common).max(self.standby.moved_at);
+        let common = synced.min(source_rev).max(link.compact_rev_above(1).await?.unwrap_or(0));
+        let is_proved = source_rev == 1
             || common <= self.head()
                 && match self.compare_keys(link, common).await {
                     Ok(Verdict::Same) => true,
                     Ok(Verdict::Unknown) => {
-                        common == replayed && self.has_new_log(link).await? == Some(false)
+                        common == synced && self.has_new_log(link).await? == Some(false)
                     }
-                    Err(Trouble::Apart(_)) => false,
-                    Err(trouble) => return Err(trouble),
+                    Err(MigrationError::Diverged(_)) => false,
+                    Err(err) => return Err(err),
                 };
         Ok((common, is_proved))
     }
@@ -84,39 +91,41 @@ impl Duty {
         link: &Link,
         common: i64,
         last: i64,
-    ) -> Result<BTreeSet<Bytes>, Trouble> {
+    ) -> Result<BTreeSet<Bytes>, MigrationError> {
         let leases: HashSet<i64> = link.leases().await?.into_iter().chain([0]).collect();
-        let watch = WatchCreateRequest { prev_kv: true, ..source_client::everything(common + 1) };
-        let (mut events, mut found, mut is_done) =
+        let watch = WatchCreateRequest { prev_kv: true, ..source_client::watch_all(common + 1) };
+        let (mut events, mut keys, mut is_done) =
             (link.watch(watch).await?, BTreeSet::new(), common >= last);
-        while !is_done && found.len() <= NAMED_MAX {
+        while !is_done && keys.len() <= LISTED_KEYS_MAX {
             let (response, mut changes) = (events.expect_next().await?, Vec::new());
             if response.compact_revision != 0 {
-                return Err(Trouble::Uncompared);
+                return Err(MigrationError::Inconclusive);
             }
             for event in &response.events {
                 let (kv, lease) = (
                     event.kv.clone().unwrap_or_default(),
-                    event.prev_kv.as_ref().map_or(0, |it| it.lease),
+                    event.prev_kv.as_ref().map_or(0, |prev| prev.lease),
                 );
                 is_done = kv.mod_revision >= last && !response.fragment;
                 changes.extend((kv.version != 0 || leases.contains(&lease)).then_some(kv));
             }
-            found.extend(self.not_from_here(changes, common).await?);
+            keys.extend(self.unmatched_keys(changes, common).await?);
         }
-        Ok(found)
+        Ok(keys)
     }
 
     /// Returns the keys of the source `changes` that match no local write after revision `after`.
-    pub(crate) async fn not_from_here(
+    pub(crate) async fn unmatched_keys(
         &self,
         changes: Vec<KeyValue>,
         after: i64,
-    ) -> Result<Vec<Bytes>, Trouble> {
-        let (view, _) = self.now(Freshness::Any).await?;
+    ) -> Result<Vec<Bytes>, MigrationError> {
+        let (view, _) = self.state(Freshness::Any).await?;
         let foreign = move |kv: KeyValue| {
-            let is_ours = has_version(view.keys(), &kv, after);
-            is_ours.map(|is_ours| (!is_ours).then(|| Bytes::copy_from_slice(&kv.key))).transpose()
+            let is_local = has_version(view.keys(), &kv, after);
+            is_local
+                .map(|is_local| (!is_local).then(|| Bytes::copy_from_slice(&kv.key)))
+                .transpose()
         };
         Ok(off_thread(move || changes.into_iter().filter_map(foreign).collect::<Result<_, _>>())
             .await?)
@@ -125,16 +134,16 @@ impl Duty {
 
 /// Returns whether the key had the same content locally after revision `after`. A synced write
 /// never has a lower revision on the source.
-fn has_version(view: &mvcc::View, theirs: &KeyValue, after: i64) -> Result<bool, mvcc::Error> {
-    let before = Revision::from_wire(theirs.mod_revision.min(view.revision().get()) + 1);
+fn has_version(view: &mvcc::View, remote: &KeyValue, after: i64) -> Result<bool, mvcc::Error> {
+    let before = Revision::from_wire(remote.mod_revision.min(view.revision().get()) + 1);
     let content = |kv: &KeyValue| (kv.version == 0, kv.lease, kv.value.clone());
-    let versions = view.versions(&theirs.key, before)?;
-    Ok(versions.iter().any(|ours| ours.mod_revision > after && content(ours) == content(theirs)))
+    let versions = view.versions(&remote.key, before)?;
+    Ok(versions.iter().any(|local| local.mod_revision > after && content(local) == content(remote)))
 }
 
 /// Formats up to `LISTED_KEYS_MAX` keys for a message.
-pub(crate) fn named<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> String {
+pub(crate) fn format_keys<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> String {
     let mut names = keys.into_iter().map(|key| key.escape_ascii().to_string());
-    let first = names.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    let first = names.by_ref().take(LISTED_KEYS_MAX).collect::<Vec<_>>().join(", ");
     if names.next().is_some() { first + " and others" } else { first }
 }

@@ -11,9 +11,9 @@ const NEWEST: &str = "3.7";
 
 /// The local cluster's inputs to the checks.
 #[derive(Default)]
-pub(crate) struct Here {
+pub(crate) struct LocalState {
     /// The reason this cluster cannot become the source's standby, if any.
-    pub(crate) taken: Option<Rejection>,
+    pub(crate) conflict: Option<Rejection>,
     /// The leader's free disk space and storage quota; `None` once they no longer matter.
     pub(crate) free_bytes: Option<u64>,
     pub(crate) quota_bytes: Option<u64>,
@@ -21,44 +21,44 @@ pub(crate) struct Here {
     pub(crate) copies: u32,
 }
 
-pub(crate) fn find(report: &ClusterReport, here: &Here) -> Vec<String> {
+pub(crate) fn blockers(report: &ClusterReport, local: &LocalState) -> Vec<String> {
     let ClusterReport { name, alarms, members, .. } = report;
-    let mut found = Vec::new();
+    let mut out = Vec::new();
     if !alarms.is_empty() {
         let alarms = alarms.join(" and ");
-        found.push(format!("{name} has an open alarm, {alarms}; remove its cause and disarm it"));
+        out.push(format!("{name} has an open alarm, {alarms}; remove its cause and disarm it"));
     }
     let versions = members.iter().map(|member| &member.version).chain([&report.version]);
-    let known = Version::parse(OLDEST)..=Version::parse(NEWEST);
+    let supported = Version::parse(OLDEST)..=Version::parse(NEWEST);
     let mut versions = versions.filter(|version| !version.is_empty());
-    if let Some(version) = versions.find(|version| !known.contains(&Version::parse(version))) {
-        found.push(format!(
+    if let Some(version) = versions.find(|version| !supported.contains(&Version::parse(version))) {
+        out.push(format!(
             "{name} runs etcd {version}, but migration supports only {OLDEST} to {NEWEST}"
         ));
     }
     if report.lacks_root {
-        found.push(format!(
+        out.push(format!(
             "authentication is enabled at {name}; migration needs a user with the role root"
         ));
     }
-    if here.copies >= COPIES_MAX {
-        found.push(format!(
+    if local.copies >= COPIES_MAX {
+        out.push(format!(
             "{name} compacts faster than it can be copied; let it keep its history for longer"
         ));
     }
-    found.extend(here.taken.as_ref().map(ToString::to_string));
+    out.extend(local.conflict.as_ref().map(ToString::to_string));
     let (file, data) = (report.db_size.unsigned_abs(), report.db_size_in_use.unsigned_abs());
-    if let Some(quota) = here.quota_bytes.filter(|quota| *quota < data) {
+    if let Some(quota) = local.quota_bytes.filter(|quota| *quota < data) {
         let (data, quota) = (HumanBytes(data), HumanBytes(quota));
-        found.push(format!("{name} holds {data}, and --quota-backend-bytes here allows {quota}"));
+        out.push(format!("{name} holds {data}, and --quota-backend-bytes here allows {quota}"));
     }
     // Space for the snapshot file, its parts in the log, and the store.
     let needed = file.saturating_add(data.saturating_mul(2));
-    if let Some(free) = here.free_bytes.filter(|free| *free < needed) {
+    if let Some(free) = local.free_bytes.filter(|free| *free < needed) {
         let (needed, free) = (HumanBytes(needed), HumanBytes(free));
-        found.push(format!("copying {name} needs {needed} of disk, and the leader has {free}"));
+        out.push(format!("copying {name} needs {needed} of disk, and the leader has {free}"));
     }
-    found
+    out
 }
 
 #[cfg(test)]
@@ -77,49 +77,53 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(report: &ClusterReport, here: &Here, expected: &[&str]) {
-        assert_eq!(find(report, here), expected);
+    fn check(report: &ClusterReport, local: &LocalState, expected: &[&str]) {
+        assert_eq!(blockers(report, local), expected);
     }
 
     #[test]
-    fn each_hindrance_is_one_sentence() {
-        let (here, version) =
-            (Here::default(), |it: &str| ClusterReport { version: it.into(), ..report() });
-        check(&version("3.4.23"), &here, &[]);
+    fn reports_each_blocker() {
+        let (local, version) =
+            (LocalState::default(), |v: &str| ClusterReport { version: v.into(), ..report() });
+        check(&version("3.4.23"), &local, &[]);
         check(
             &version("3.8.0-alpha.0"),
-            &here,
+            &local,
             &["old runs etcd 3.8.0-alpha.0, but migration supports only 3.4 to 3.7"],
         );
         check(
             &version("3.3.27"),
-            &here,
+            &local,
             &["old runs etcd 3.3.27, but migration supports only 3.4 to 3.7"],
         );
         let alarmed = ClusterReport { alarms: vec!["NOSPACE".into()], ..report() };
-        check(&alarmed, &here, &["old has an open alarm, NOSPACE; remove its cause and disarm it"]);
+        check(
+            &alarmed,
+            &local,
+            &["old has an open alarm, NOSPACE; remove its cause and disarm it"],
+        );
         let user = ClusterReport { lacks_root: true, ..report() };
         check(
             &user,
-            &here,
+            &local,
             &["authentication is enabled at old; migration needs a user with the role root"],
         );
-        let hasty = "old compacts faster than it can be copied; let it keep its history for longer";
-        check(&report(), &Here { copies: 3, ..Here::default() }, &[hasty]);
-        let room = |free, quota| Here {
+        let msg = "old compacts faster than it can be copied; let it keep its history for longer";
+        check(&report(), &LocalState { copies: 3, ..LocalState::default() }, &[msg]);
+        let space = |free, quota| LocalState {
             free_bytes: Some(free),
             quota_bytes: Some(quota),
-            ..Here::default()
+            ..LocalState::default()
         };
-        check(&report(), &room(7 << 20, 2 << 20), &[]);
+        check(&report(), &space(7 << 20, 2 << 20), &[]);
         check(
             &report(),
-            &room(6 << 20, 2 << 20),
+            &space(6 << 20, 2 << 20),
             &["copying old needs 7.00 MiB of disk, and the leader has 6.00 MiB"],
         );
         check(
             &report(),
-            &room(7 << 20, 1 << 20),
+            &space(7 << 20, 1 << 20),
             &["old holds 2.00 MiB, and --quota-backend-bytes here allows 1.00 MiB"],
         );
     }

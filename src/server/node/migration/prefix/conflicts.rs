@@ -14,9 +14,9 @@ use crate::{
     node::{
         Freshness,
         migration::{
-            error::Trouble,
-            monitor::late_writes::{NAMED_MAX, named},
-            sync::{Duty, rest},
+            error::MigrationError,
+            monitor::late_writes::{LISTED_KEYS_MAX, format_keys},
+            sync::{SyncTask, pace},
         },
     },
     source_client::Link,
@@ -25,89 +25,93 @@ use crate::{
 use base::proto::etcdserverpb::RangeRequest;
 
 /// Minimum interval between scans.
-const PAUSE: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum concurrent key lookups on the source.
-const KEYS_AT_ONCE: usize = 256;
+const CONCURRENCY: usize = 256;
 
-impl Duty {
-    pub(super) async fn keep_finding_conflicts(&self, link: &Link) -> Result<Infallible, Trouble> {
+impl SyncTask {
+    pub(super) async fn conflict_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
         loop {
-            let (begun, found) = (Instant::now(), self.written_there(link, 0).await?);
-            self.progress.send_modify(|it| (it.foreign, it.is_examined) = (found, true));
-            rest(begun, PAUSE).await;
+            let (start, puts) = (Instant::now(), self.direct_puts(link, 0).await?);
+            self.progress.send_modify(|p| (p.foreign, p.is_examined) = (puts, true));
+            pace(start, INTERVAL).await;
         }
     }
 
     /// Rejects a rollback that would undo changes on the source. Only warns if the whole prefix is
     /// gone, as after a cleanup by the operator.
-    pub(in crate::node::migration) async fn refuse_conflicts(
+    pub(in crate::node::migration) async fn check_conflicts(
         &self,
         link: &Link,
-    ) -> Result<Option<String>, Trouble> {
-        let (name, there) = (&self.begun.name, link.head().await?);
-        if !self.is_as_at_cutover(link).await? {
-            return Err(Trouble::Overwrites(format!(
+    ) -> Result<Option<String>, MigrationError> {
+        let (name, header) = (&self.standby.name, link.head().await?);
+        if !self.is_same_history(link).await? {
+            return Err(MigrationError::Conflict(format!(
                 "{name} has been restored or replaced since the cutover, and may hold other keys under {}",
-                self.begun.prefix
+                self.standby.prefix
             )));
         }
-        if let Some(written) = self.written_there(link, there.revision).await? {
-            return Err(Trouble::Overwrites(written));
+        if let Some(written) = self.direct_puts(link, header.revision).await? {
+            return Err(MigrationError::Conflict(written));
         }
-        let differing = self.to_write_back(link, there.revision, self.begun.moved_at).await?;
-        let keys = self.deleted_there(link, differing).await?;
-        let deleted = format!("keys were deleted at {name} after the cutover: {}", named(&keys));
+        let diff = self.dirty_keys(link, header.revision, self.standby.moved_at).await?;
+        let keys = self.direct_deletes(link, diff).await?;
+        let deleted =
+            format!("keys were deleted at {name} after the cutover: {}", format_keys(&keys));
         match link.call(RangeRequest { count_only: true, ..self.whole_prefix() }).await?.count {
             _ if keys.is_empty() => Ok(None),
             0 => Ok(Some(deleted + "; the rollback writes them again")),
-            _ => Err(Trouble::Overwrites(deleted)),
+            _ => Err(MigrationError::Conflict(deleted)),
         }
     }
 
     /// Returns whether the source still has the history that was copied up to the cutover.
-    pub(super) async fn is_as_at_cutover(&self, link: &Link) -> Result<bool, Trouble> {
-        let there = link.head().await?;
-        let is_same =
-            there.cluster_id == self.begun.cluster_id && there.revision >= self.begun.moved_at;
+    pub(super) async fn is_same_history(&self, link: &Link) -> Result<bool, MigrationError> {
+        let header = link.head().await?;
+        let is_same = header.cluster_id == self.standby.cluster_id
+            && header.revision >= self.standby.moved_at;
         Ok(is_same && self.has_new_log(link).await? != Some(true))
     }
 
     /// Returns a message listing the keys put on the source between the cutover and `revision`,
     /// other than by an unfinished rollback.
-    pub(super) async fn written_there(
+    pub(super) async fn direct_puts(
         &self,
         link: &Link,
         revision: i64,
-    ) -> Result<Option<String>, Trouble> {
-        let (moved_at, mut keys) = (self.begun.moved_at, Vec::new());
+    ) -> Result<Option<String>, MigrationError> {
+        let (moved_at, mut keys) = (self.standby.moved_at, Vec::new());
         let mut page = RangeRequest {
             revision,
             min_mod_revision: moved_at + 1,
             limit: PAGE_KEYS,
             ..self.whole_prefix()
         };
-        while keys.len() <= NAMED_MAX {
-            let found = link.call(page.clone()).await?;
-            let last =
-                found.kvs.last().filter(|_| found.more).map(|kv| [&kv.key[..], &[0]].concat());
-            keys.extend(self.not_from_here(found.kvs, moved_at).await?);
+        while keys.len() <= LISTED_KEYS_MAX {
+            let resp = link.call(page.clone()).await?;
+            let last = resp.kvs.last().filter(|_| resp.more).map(|kv| [&kv.key[..], &[0]].concat());
+            keys.extend(self.unmatched_keys(resp.kvs, moved_at).await?);
             let Some(next) = last else { break };
             page.key = next.into();
         }
-        let name = &self.begun.name;
+        let name = &self.standby.name;
         Ok((!keys.is_empty()).then(|| {
-            format!("clients have written at {name} after the cutover, to {}", named(&keys))
+            format!("clients have written at {name} after the cutover, to {}", format_keys(&keys))
         }))
     }
 
     /// Returns those of `keys` that have no lease, existed at cutover, and now exist only locally.
-    async fn deleted_there(&self, link: &Link, keys: Vec<Bytes>) -> Result<Vec<Bytes>, Trouble> {
-        let (view, moved_at) = (self.now(Freshness::Any).await?.0, self.begun.moved_at);
+    async fn direct_deletes(
+        &self,
+        link: &Link,
+        keys: Vec<Bytes>,
+    ) -> Result<Vec<Bytes>, MigrationError> {
+        let (view, moved_at) = (self.state(Freshness::Any).await?.0, self.standby.moved_at);
         let kept = move |key: Bytes| {
             let live = mvcc::live(view.keys().snapshot(), &key, view.keys().revision());
-            live.map(|it| {
-                it.filter(|it| it.create_revision.get() <= moved_at && it.lease.is_none())
+            live.map(|kv| {
+                kv.filter(|kv| kv.create_revision.get() <= moved_at && kv.lease.is_none())
                     .map(|_| key)
             })
             .transpose()
@@ -115,16 +119,16 @@ impl Duty {
         let kept: Vec<Bytes> =
             off_thread(move || keys.into_iter().filter_map(kept).collect::<Result<_, _>>()).await?;
         let mut deleted = Vec::new();
-        for some in kept.chunks(KEYS_AT_ONCE) {
+        for batch in kept.chunks(CONCURRENCY) {
             let count = |key: &Bytes| {
                 link.call(RangeRequest { key: key.clone(), count_only: true, ..Default::default() })
             };
-            let counts: Vec<_> = some.iter().map(count).collect();
+            let counts: Vec<_> = batch.iter().map(count).collect();
             let counts = try_join_all(counts).await?;
             deleted.extend(
-                some.iter().zip(counts).filter(|(_, it)| it.count == 0).map(|(key, _)| key.clone()),
+                batch.iter().zip(counts).filter(|(_, r)| r.count == 0).map(|(key, _)| key.clone()),
             );
-            if deleted.len() > NAMED_MAX {
+            if deleted.len() > LISTED_KEYS_MAX {
                 break;
             }
         }
@@ -132,7 +136,7 @@ impl Duty {
     }
 
     fn whole_prefix(&self) -> RangeRequest {
-        let (key, range_end) = bounds(&self.begun.prefix);
+        let (key, range_end) = bounds(&self.standby.prefix);
         RangeRequest { key, range_end, ..RangeRequest::default() }
     }
 }

@@ -17,10 +17,10 @@ use crate::{
     node::{
         Freshness,
         migration::{
-            cutover::Switched,
-            error::Trouble,
-            reverse_sync::changed_at,
-            sync::{Duty, leases},
+            cutover::CutoverResult,
+            error::MigrationError,
+            reverse_sync::mod_revision_is,
+            sync::{SyncTask, leases},
         },
     },
     source_client::Link,
@@ -38,13 +38,13 @@ use base::proto::{
 /// Each put of this key advances the source by one revision. Its mod revision is also a fencing
 /// token that every rollback write compares, so an abandoned attempt has no effect once another has
 /// started.
-const MARK: &[u8] = b"\0orrery-rollback";
+const MARKER: &[u8] = b"\0orrery-rollback";
 
 /// Maximum revisions by which the source is advanced; about 100 MB of history.
-const OVERTAKEN_MAX: i64 = 1_000_000;
+const ADVANCE_MAX: i64 = 1_000_000;
 
 /// Maximum concurrent marker writes.
-const MARKS_AT_ONCE: usize = 256;
+const PUT_CONCURRENCY: usize = 256;
 
 /// Maximum time for which writes under the prefix are paused.
 const FENCE_MAX: Duration = Duration::from_secs(60);
@@ -57,17 +57,20 @@ const TXN_KEYS: usize = 100;
 const TXN_BYTES: usize = 512 << 10;
 
 /// Maximum concurrent transactions.
-const TXNS_AT_ONCE: usize = 8;
+const TXN_CONCURRENCY: usize = 8;
 
-impl Duty {
+impl SyncTask {
     /// Returns the number of revisions by which the source is behind.
     ///
     /// # Errors
     /// Fails if the gap is too large to close.
-    pub(in crate::node::migration) async fn lead(&self, link: &Link) -> Result<i64, Trouble> {
+    pub(in crate::node::migration) async fn source_lag(
+        &self,
+        link: &Link,
+    ) -> Result<i64, MigrationError> {
         match (self.head() - link.head().await?.revision).max(0) {
-            lead if lead > OVERTAKEN_MAX => Err(Trouble::FarAhead(lead)),
-            lead => Ok(lead),
+            lag if lag > ADVANCE_MAX => Err(MigrationError::FarAhead(lag)),
+            lag => Ok(lag),
         }
     }
 
@@ -78,83 +81,88 @@ impl Duty {
         &self,
         link: &Link,
         revision: i64,
-    ) -> Result<bool, Trouble> {
-        match link.call(RangeRequest { key: MARK.into(), revision, ..Default::default() }).await {
+    ) -> Result<bool, MigrationError> {
+        match link.call(RangeRequest { key: MARKER.into(), revision, ..Default::default() }).await {
             Err(error) if error.is_compacted() => Ok(false),
-            mark => Ok(mark?.kvs.iter().any(|kv| kv.mod_revision == self.begun.moved_at)),
+            mark => Ok(mark?.kvs.iter().any(|kv| kv.mod_revision == self.standby.moved_at)),
         }
     }
 
     /// Returns the keys that differ from the source at `source_rev`, or changed after `shared_rev`.
-    pub(super) async fn to_write_back(
+    pub(super) async fn dirty_keys(
         &self,
         link: &Link,
-        revision_there: i64,
-        alike_until: i64,
-    ) -> Result<Vec<Bytes>, Trouble> {
+        source_rev: i64,
+        shared_rev: i64,
+    ) -> Result<Vec<Bytes>, MigrationError> {
         let page = RangeRequest { limit: PAGE_KEYS, keys_only: true, ..Default::default() };
-        let asked = Comparison { page, revision_here: self.head(), revision_there, alike_until };
-        self.differing(link, asked).await?.ok_or(Trouble::Uncompared)
+        let params = Comparison { page, local_rev: self.head(), source_rev, shared_rev };
+        self.diff_keys(link, params).await?.ok_or(MigrationError::Inconclusive)
     }
 
     /// Rolls the prefix back to the source. With `force`, overwrites direct writes.
-    pub(in crate::node::migration) async fn give_back(
+    pub(in crate::node::migration) async fn roll_back_prefix(
         &self,
         link: &Link,
         force: bool,
-    ) -> Result<Switched, Trouble> {
-        let is_same_cluster = self.is_as_at_cutover(link).await?;
+    ) -> Result<CutoverResult, MigrationError> {
+        let is_same_cluster = self.is_same_history(link).await?;
         // Advance twice, so that little is left to do while writes are paused.
-        self.overtake(link).await?;
-        self.overtake(link).await?;
-        let level = |version| async move {
-            let there = link.head().await?;
-            let mark = self.overtake(link).await?;
+        self.advance_source(link).await?;
+        self.advance_source(link).await?;
+        let sync = |version| async move {
+            let header = link.head().await?;
+            let mark = self.advance_source(link).await?;
             // Ensures that any later attempt, by any leader, has a later marker.
-            let standby = self.now(Freshness::Linearizable).await?.1;
+            let standby = self.state(Freshness::Linearizable).await?.1;
             if standby.version != version {
-                return Err(Rejection::Changed.into());
+                return Err(Rejection::StageChanged.into());
             }
-            if !force && let Some(written) = self.written_there(link, mark).await? {
-                return Err(Trouble::Overwrites(written));
+            if !force && let Some(written) = self.direct_puts(link, mark).await? {
+                return Err(MigrationError::Conflict(written));
             }
-            let alike_until = if is_same_cluster { standby.moved_at } else { 0 };
-            let keys = self.to_write_back(link, mark, alike_until).await?;
+            let shared_rev = if is_same_cluster { standby.moved_at } else { 0 };
+            let keys = self.dirty_keys(link, mark, shared_rev).await?;
             self.grant_missing(link).await?;
-            let parts: Vec<_> = keys.chunks(TXN_KEYS).map(<[Bytes]>::to_vec).collect();
-            let write = |keys| self.write_there(link, mark, keys);
-            stream::iter(parts).map(Ok).try_for_each_concurrent(TXNS_AT_ONCE, write).await?;
-            if_marked(link, mark, vec![deletion(MARK.into())]).await?;
+            let batches: Vec<_> = keys.chunks(TXN_KEYS).map(<[Bytes]>::to_vec).collect();
+            let write = |keys| self.write_back(link, mark, keys);
+            stream::iter(batches).map(Ok).try_for_each_concurrent(TXN_CONCURRENCY, write).await?;
+            fenced_txn(link, mark, vec![deletion(MARKER.into())]).await?;
             if !is_same_cluster {
-                self.recognised(there.cluster_id).await?;
-                self.note_position(link).await?;
+                self.clear_divergence(header.cluster_id).await?;
+                self.record_position(link).await?;
             }
             Ok(mark)
         };
-        self.switch((Stage::FencedBack, Stage::Following), FENCE_MAX, level).await
+        self.with_fence((Stage::FencedBack, Stage::Following), FENCE_MAX, sync).await
     }
 
     /// Advances the source past the current local revision and returns the marker's revision.
-    async fn overtake(&self, link: &Link) -> Result<i64, Trouble> {
-        let mark = || link.call(PutRequest { key: MARK.into(), ..PutRequest::default() });
-        let once = |_| async move { mark().await.map(drop) };
-        let marks = stream::iter(0..self.lead(link).await?).map(Ok);
-        marks.try_for_each_concurrent(MARKS_AT_ONCE, once).await?;
+    async fn advance_source(&self, link: &Link) -> Result<i64, MigrationError> {
+        let mark = || link.call(PutRequest { key: MARKER.into(), ..PutRequest::default() });
+        let put = |_| async move { mark().await.map(drop) };
+        let marks = stream::iter(0..self.source_lag(link).await?).map(Ok);
+        marks.try_for_each_concurrent(PUT_CONCURRENCY, put).await?;
         Ok(mark().await?.header.unwrap_or_default().revision)
     }
 
-    async fn grant_missing(&self, link: &Link) -> Result<(), Trouble> {
-        let there: HashSet<i64> = link.leases().await?.into_iter().collect();
-        let mut here = self.leases_here(Freshness::Any).await?;
-        here.retain(|id, _| !there.contains(id));
-        Ok(leases::grant(link, here.into_iter().collect()).await?)
+    async fn grant_missing(&self, link: &Link) -> Result<(), MigrationError> {
+        let remote: HashSet<i64> = link.leases().await?.into_iter().collect();
+        let mut local = self.local_leases(Freshness::Any).await?;
+        local.retain(|id, _| !remote.contains(id));
+        Ok(leases::grant(link, local.into_iter().collect()).await?)
     }
 
     /// Overwrites `keys` on the source with their local state.
-    async fn write_there(&self, link: &Link, mark: i64, keys: Vec<Bytes>) -> Result<(), Trouble> {
-        let (view, _) = self.now(Freshness::Any).await?;
+    async fn write_back(
+        &self,
+        link: &Link,
+        mark: i64,
+        keys: Vec<Bytes>,
+    ) -> Result<(), MigrationError> {
+        let (view, _) = self.state(Freshness::Any).await?;
         for operations in off_thread(move || txns(&view, keys)).await? {
-            if_marked(link, mark, operations).await?;
+            fenced_txn(link, mark, operations).await?;
         }
         Ok(())
     }
@@ -191,7 +199,7 @@ fn deletion(key: Bytes) -> RequestOp {
 
 /// Executes `success` unless another rollback has started, or a client has written one of the keys
 /// since `mark`.
-async fn if_marked(link: &Link, mark: i64, success: Vec<RequestOp>) -> Result<(), Trouble> {
+async fn fenced_txn(link: &Link, mark: i64, success: Vec<RequestOp>) -> Result<(), MigrationError> {
     let unchanged = |operation: &RequestOp| {
         let (Request::RequestPut(PutRequest { key, .. })
         | Request::RequestDeleteRange(DeleteRangeRequest { key, .. })) =
@@ -199,19 +207,20 @@ async fn if_marked(link: &Link, mark: i64, success: Vec<RequestOp>) -> Result<()
         else {
             return None;
         };
-        Some(Compare { result: CompareResult::Less.into(), ..changed_at(key, mark + 1) })
+        Some(Compare { result: CompareResult::Less.into(), ..mod_revision_is(key, mark + 1) })
     };
-    let compare = success.iter().filter_map(unchanged).chain([changed_at(&MARK.into(), mark)]);
+    let compare =
+        success.iter().filter_map(unchanged).chain([mod_revision_is(&MARKER.into(), mark)]);
     let txn = TxnRequest { compare: compare.collect(), success, failure: Vec::new() };
     let has_succeeded = match (link.call(txn.clone()).await, &txn.success[..]) {
         // The value and the compares together exceed the request limit, so send them separately.
         (Err(error), [RequestOp { request: Some(Request::RequestPut(put)) }])
             if error.exceeds_limits() =>
         {
-            let compared = TxnRequest { compare: txn.compare.clone(), ..Default::default() };
-            link.call(compared).await?.succeeded && link.call(put.clone()).await.map(|_| true)?
+            let guard = TxnRequest { compare: txn.compare.clone(), ..Default::default() };
+            link.call(guard).await?.succeeded && link.call(put.clone()).await.map(|_| true)?
         }
-        (answer, _) => answer?.succeeded,
+        (resp, _) => resp?.succeeded,
     };
-    if has_succeeded { Ok(()) } else { Err(Trouble::Busy) }
+    if has_succeeded { Ok(()) } else { Err(MigrationError::Busy) }
 }

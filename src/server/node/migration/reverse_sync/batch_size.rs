@@ -16,43 +16,43 @@ pub(in crate::node::migration) const ROUND_MAX: usize = 128;
 
 /// Round and chain lengths for the next round, in revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Pace {
+pub(super) struct Pacer {
     pub(super) round: usize,
     pub(super) chain: usize,
     /// The longest chain that the source is not known to reject.
     chain_max: usize,
 }
 
-impl Default for Pace {
-    fn default() -> Pace {
-        Pace::of(CHAIN_MAX, CHAIN_MAX)
+impl Default for Pacer {
+    fn default() -> Pacer {
+        Pacer::new(CHAIN_MAX, CHAIN_MAX)
     }
 }
 
-impl Pace {
+impl Pacer {
     /// Creates a pacer whose chains never exceed `chain`.
-    pub(super) fn of(round: usize, chain: usize) -> Pace {
-        Pace { round, chain, chain_max: chain }
+    pub(super) fn new(round: usize, chain: usize) -> Pacer {
+        Pacer { round, chain, chain_max: chain }
     }
 
     /// Adapts to a round in which the source applied `applied` of `sent` revisions.
-    pub(super) fn answered(&mut self, asked: usize, made: usize) {
-        let missed = asked - made;
+    pub(super) fn on_round(&mut self, sent: usize, applied: usize) {
+        let missed = sent - applied;
         if missed >= self.chain {
             self.chain = (2 * self.chain).min(self.chain_max);
-            self.round = made.max(self.chain_max);
+            self.round = applied.max(self.chain_max);
             return;
         }
         if 2 * missed < self.chain && self.chain > CHAIN_MIN {
             self.chain -= 1;
         }
-        self.round = self.round.max(2 * made).min(ROUND_MAX);
+        self.round = self.round.max(2 * applied).min(ROUND_MAX);
     }
 
     /// Shrinks after the source rejected a chain as too large, in a round of `sent > 1` revisions.
-    pub(super) fn refused(&mut self, asked: usize) {
-        let most = (self.chain.min(asked) / 2).max(1);
-        *self = Pace::of(most, most);
+    pub(super) fn on_too_large(&mut self, sent: usize) {
+        let max = (self.chain.min(sent) / 2).max(1);
+        *self = Pacer::new(max, max);
     }
 }
 
@@ -61,28 +61,28 @@ mod tests {
     use super::*;
 
     /// Returns the lengths after many full rounds, with `applied` modelling the source.
-    fn settled(pace: &mut Pace, made: impl Fn(Pace) -> usize) -> (usize, usize) {
-        (0..40).for_each(|_| pace.answered(pace.round, made(*pace)));
-        (pace.round, pace.chain)
+    fn converge(pacer: &mut Pacer, applied: impl Fn(Pacer) -> usize) -> (usize, usize) {
+        (0..40).for_each(|_| pacer.on_round(pacer.round, applied(*pacer)));
+        (pacer.round, pacer.chain)
     }
 
     #[test]
-    fn order_at_the_source_makes_rounds_long_and_chains_short() {
-        let mut pace = Pace::default();
-        assert_eq!(settled(&mut pace, |pace| pace.round - 1), (ROUND_MAX, CHAIN_MIN));
-        let (round, chain) = settled(&mut pace, |pace| pace.chain);
-        assert!(round <= 2 * CHAIN_MAX && chain >= CHAIN_MAX - 1, "{pace:?}");
-        assert_eq!(settled(&mut pace, |pace| pace.round), (ROUND_MAX, CHAIN_MIN));
+    fn in_order_source_gets_long_rounds_and_short_chains() {
+        let mut pacer = Pacer::default();
+        assert_eq!(converge(&mut pacer, |pacer| pacer.round - 1), (ROUND_MAX, CHAIN_MIN));
+        let (round, chain) = converge(&mut pacer, |pacer| pacer.chain);
+        assert!(round <= 2 * CHAIN_MAX && chain >= CHAIN_MAX - 1, "{pacer:?}");
+        assert_eq!(converge(&mut pacer, |pacer| pacer.round), (ROUND_MAX, CHAIN_MIN));
     }
 
     #[test]
-    fn refusals_end_in_a_round_of_one_and_chains_stay_short() {
-        let mut pace = Pace::default();
+    fn rejections_shrink_round_and_chain_to_one() {
+        let mut pacer = Pacer::default();
         let rounds = [(); 4].map(|()| {
-            pace.refused(pace.round);
-            pace.round
+            pacer.on_too_large(pacer.round);
+            pacer.round
         });
         assert_eq!(rounds, [8, 4, 2, 1]);
-        assert_eq!(settled(&mut pace, |_| 1).1, 1);
+        assert_eq!(converge(&mut pacer, |_| 1).1, 1);
     }
 }

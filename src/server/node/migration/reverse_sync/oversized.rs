@@ -5,12 +5,12 @@
 
 use bytes::Bytes;
 
-use super::{of_its_own, txns};
+use super::{diverged_at, txns};
 use crate::{
     mvcc,
     node::{
         Freshness,
-        migration::{error::Trouble, sync::Duty},
+        migration::{error::MigrationError, sync::SyncTask},
     },
     source_client::{self, Link},
     state_machine::View,
@@ -35,19 +35,23 @@ struct Requests {
     revoked: Option<(i64, Vec<Bytes>)>,
 }
 
-impl Duty {
+impl SyncTask {
     /// Creates `revision`, which must be the source's next.
-    pub(super) async fn repeat_oversized(&self, link: &Link, revision: i64) -> Result<(), Trouble> {
-        let (view, _) = self.now(Freshness::Linearizable).await?;
-        let requests = off_thread(move || Requests::of(&view, revision)).await?;
+    pub(super) async fn sync_oversized(
+        &self,
+        link: &Link,
+        revision: i64,
+    ) -> Result<(), MigrationError> {
+        let (view, _) = self.state(Freshness::Linearizable).await?;
+        let requests = off_thread(move || Requests::new(&view, revision)).await?;
         if link.head().await?.revision != revision - 1 {
-            return Err(Trouble::Uncompared);
+            return Err(MigrationError::Inconclusive);
         }
         match requests.send(link).await {
             Ok(header) if header.unwrap_or_default().revision == revision => Ok(()),
-            Ok(_) => Err(of_its_own(revision)),
+            Ok(_) => Err(diverged_at(revision)),
             Err(error) if error.exceeds_limits() => {
-                Err(Trouble::Apart(format!("it rejects revision {revision}: {error}")))
+                Err(MigrationError::Diverged(format!("it rejects revision {revision}: {error}")))
             }
             Err(error) => Err(error.into()),
         }
@@ -55,7 +59,7 @@ impl Duty {
 }
 
 impl Requests {
-    fn of(view: &View, revision: i64) -> Result<Requests, mvcc::Error> {
+    fn new(view: &View, revision: i64) -> Result<Requests, mvcc::Error> {
         let at = Revision::from_wire(revision).expect("revision is positive");
         let (changes, _) = view.keys().history(&[KeyRange::From(Bytes::new())], at, 1)?;
         let events = changes.into_iter().take(1).flat_map(|change| change.events);
@@ -63,13 +67,13 @@ impl Requests {
         let mut operations = txns::operations(view, at, &kvs, true)?;
         for operation in &mut operations {
             if let Request::RequestPut(put) = operation
-                && view.keys().before(&put.key, at)?.is_some_and(|kv| kv.value == put.value)
+                && view.keys().prev_kv(&put.key, at)?.is_some_and(|kv| kv.value == put.value)
             {
                 (put.value, put.ignore_value) = (Bytes::new(), true);
             }
         }
         let first = kvs.first().filter(|_| kvs.iter().all(|kv| kv.version == 0));
-        let deleted = first.map(|kv| view.keys().before(&kv.key, at)).transpose()?.flatten();
+        let deleted = first.map(|kv| view.keys().prev_kv(&kv.key, at)).transpose()?.flatten();
         let lease = deleted.map(|kv| kv.lease).filter(|lease| *lease != 0);
         Ok(Requests {
             operations,

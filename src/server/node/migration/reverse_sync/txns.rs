@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 
-use super::batch_size::Pace;
+use super::batch_size::Pacer;
 use crate::{
     mvcc::{self, Change},
     state_machine::View,
@@ -66,13 +66,13 @@ pub(super) struct Chain {
 }
 
 /// Builds the round for the revisions after `done`, which the source already has.
-pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::Error> {
+pub(super) fn next_round(view: &View, done: i64, pacer: Pacer) -> Result<Round, mvcc::Error> {
     let from = Revision::from_wire(done + 1).expect("the source has a revision");
     let all = KeyRange::From(Bytes::new());
     let (changes, _) = view.keys().history(&[all], from, ROUND_BYTES)?;
     let (mut links, mut leases, mut created) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-    let (mut turn, mut deleted) = (None, BTreeSet::new());
-    for Change { revision, events } in changes.into_iter().take(pace.round) {
+    let (mut guard, mut deleted) = (None, BTreeSet::new());
+    for Change { revision, events } in changes.into_iter().take(pacer.round) {
         let kvs: Vec<KeyValue> = events.into_iter().filter_map(|event| event.kv).collect();
         let Some(first) = kvs.first() else { break };
         // If a key is created and deleted within a round, its absence does not show whether the
@@ -81,8 +81,9 @@ pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::E
             break;
         }
         created.extend(kvs.iter().filter(|kv| kv.version == 1).map(|kv| kv.key.clone()));
-        let before = view.keys().before(&first.key, revision)?.map_or(0, |kv| kv.mod_revision);
-        let compare = turn.take().into_iter().chain([changed_at(&first.key, before)]).collect();
+        let before = view.keys().prev_kv(&first.key, revision)?.map_or(0, |kv| kv.mod_revision);
+        let compare =
+            guard.take().into_iter().chain([mod_revision_is(&first.key, before)]).collect();
         let mut success = operations(view, revision, &kvs, kvs.len() > OPERATIONS_MAX)?;
         // Fails once the source is compacted up to this revision; see `unanswered.rs`.
         let read = RangeRequest {
@@ -96,57 +97,57 @@ pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::E
         deleted.extend(kvs.iter().filter(|kv| !is_put(kv)).map(|kv| kv.key.clone()));
         links.push(TxnRequest { compare, success, failure: Vec::new() });
         leases.extend(kvs.iter().filter_map(|kv| LeaseId::from_wire(kv.lease)));
-        turn = Some(match kvs.iter().find(|kv| is_put(kv)) {
-            Some(put) => changed_at(&put.key, revision.get()),
-            None => changed_at(&first.key, 0),
+        guard = Some(match kvs.iter().find(|kv| is_put(kv)) {
+            Some(put) => mod_revision_is(&put.key, revision.get()),
+            None => mod_revision_is(&first.key, 0),
         });
     }
-    Ok(Round { chains: chains(&links, done, pace.chain), leases, deleted })
+    Ok(Round { chains: chains(&links, done, pacer.chain), leases, deleted })
 }
 
 /// Builds one chain of up to `max` links per link. The first few chains are identical, so their
 /// order does not matter.
-fn chains(links: &[TxnRequest], done: i64, most: usize) -> Vec<Chain> {
-    let first = fitting(links.iter().take(most));
+fn chains(links: &[TxnRequest], done: i64, max: usize) -> Vec<Chain> {
+    let first = fitting(links.iter().take(max));
     let chain = |end: usize| {
-        let begin = end - fitting(links[..end].iter().rev().take(most));
+        let begin = end - fitting(links[..end].iter().rev().take(max));
         let txn = links[begin..end].iter().cloned().reduce(|earlier, link| TxnRequest {
             failure: nested(vec![Request::RequestTxn(earlier)]),
             ..link
         });
-        Chain { txn: txn.expect("one link fits"), last: done + count_of(end) }
+        Chain { txn: txn.expect("one link fits"), last: done + to_i64(end) }
     };
     (1..=links.len()).map(|end| chain(end.max(first))).collect()
 }
 
 /// Returns how many leading links fit in one request; at least 1.
 fn fitting<'a>(links: impl Iterator<Item = &'a TxnRequest>) -> usize {
-    let (mut bytes, mut allowed) = (0, 0);
+    let (mut bytes, mut ops) = (0, 0);
     let fits = |link: &&TxnRequest| {
-        (bytes, allowed) = (bytes + link.encoded_len(), allowed + allowance(link));
-        bytes <= CHAIN_BYTES && allowed <= OPERATIONS_MAX
+        (bytes, ops) = (bytes + link.encoded_len(), ops + op_count(link));
+        bytes <= CHAIN_BYTES && ops <= OPERATIONS_MAX
     };
     links.take_while(fits).count().max(1)
 }
 
 /// Returns the revision that a chain applied, if any. `last` is the chain's last revision.
-pub(super) fn made(answer: &TxnResponse, last: i64) -> Option<i64> {
-    match answer.responses.first().and_then(|first| first.response.as_ref()) {
-        _ if answer.succeeded => Some(last),
-        Some(Response::ResponseTxn(earlier)) => made(earlier, last - 1),
+pub(super) fn applied_revision(resp: &TxnResponse, last: i64) -> Option<i64> {
+    match resp.responses.first().and_then(|first| first.response.as_ref()) {
+        _ if resp.succeeded => Some(last),
+        Some(Response::ResponseTxn(earlier)) => applied_revision(earlier, last - 1),
         _ => None,
     }
 }
 
 /// Converts a count of revisions to a revision offset.
-pub(in crate::node::migration) fn count_of(revisions: usize) -> i64 {
+pub(in crate::node::migration) fn to_i64(revisions: usize) -> i64 {
     i64::try_from(revisions).expect("a round is short")
 }
 
 /// Returns the operations that `txn` counts against [`OPERATIONS_MAX`], as etcd counts them.
-fn allowance(txn: &TxnRequest) -> usize {
-    let nested = txn.success.iter().chain(&txn.failure).filter_map(|it| match &it.request {
-        Some(Request::RequestTxn(nested)) => Some(allowance(nested)),
+fn op_count(txn: &TxnRequest) -> usize {
+    let nested = txn.success.iter().chain(&txn.failure).filter_map(|op| match &op.request {
+        Some(Request::RequestTxn(nested)) => Some(op_count(nested)),
         _ => None,
     });
     txn.compare.len().max(txn.success.len()).max(txn.failure.len()) + nested.max().unwrap_or(0)
@@ -157,7 +158,7 @@ fn is_put(kv: &KeyValue) -> bool {
 }
 
 /// Returns a compare on the mod revision of `key`; 0 matches a missing key.
-pub(in crate::node::migration) fn changed_at(key: &Bytes, revision: i64) -> Compare {
+pub(in crate::node::migration) fn mod_revision_is(key: &Bytes, revision: i64) -> Compare {
     Compare {
         key: key.clone(),
         target: CompareTarget::Mod.into(),
@@ -172,11 +173,11 @@ pub(super) fn operations(
     view: &View,
     at: Revision,
     kvs: &[KeyValue],
-    merges: bool,
+    merge: bool,
 ) -> Result<Vec<Request>, mvcc::Error> {
     let puts: BTreeSet<&Bytes> = kvs.iter().filter(|kv| is_put(kv)).map(|kv| &kv.key).collect();
     let is_run = |one: &KeyValue, next: &KeyValue| {
-        merges && !is_put(one) && !is_put(next) && one.key < next.key
+        merge && !is_put(one) && !is_put(next) && one.key < next.key
     };
     let mut operations = Vec::new();
     // Stack of candidate runs of adjacent deletes, with the next one on top.
@@ -192,10 +193,10 @@ pub(super) fn operations(
             [_, .., last] => [&last.key[..], &[0]].concat().into(),
             _ => Bytes::new(),
         };
-        let is_whole = range_end.is_empty()
+        let is_exact = range_end.is_empty()
             || puts.range::<&Bytes, _>(&key..&range_end).next().is_none()
                 && count(view, &key, &range_end, at.get() - 1)? == run.len();
-        if is_whole {
+        if is_exact {
             let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
             operations.push(Request::RequestDeleteRange(delete));
         } else {
@@ -215,11 +216,11 @@ fn count(view: &View, key: &Bytes, range_end: &Bytes, revision: i64) -> Result<u
 /// Nests operations in as many levels as etcd's limit requires.
 pub(super) fn nested(operations: Vec<Request>) -> Vec<RequestOp> {
     let operation = |request| RequestOp { request: Some(request) };
-    let most = if operations.len() <= OPERATIONS_MAX { OPERATIONS_MAX } else { NESTED_MAX };
+    let max = if operations.len() <= OPERATIONS_MAX { OPERATIONS_MAX } else { NESTED_MAX };
     let mut level: Vec<RequestOp> = operations.into_iter().map(operation).collect();
-    while level.len() > most {
-        let txn = |some: &[RequestOp]| TxnRequest { success: some.to_vec(), ..Default::default() };
-        level = level.chunks(most).map(txn).map(Request::RequestTxn).map(operation).collect();
+    while level.len() > max {
+        let txn = |ops: &[RequestOp]| TxnRequest { success: ops.to_vec(), ..Default::default() };
+        level = level.chunks(max).map(txn).map(Request::RequestTxn).map(operation).collect();
     }
     level
 }

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Passage, RETRY, Ticket, Way, refused};
+use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
 use crate::{
-    migration::Rejection as Refused,
+    migration::Rejection as StandbyError,
     node::{Error, Freshness, TimeToLive},
     source_client::{self, Link},
     state_machine::View,
@@ -16,95 +16,95 @@ use base::{
     types::LeaseId,
 };
 
-impl Passage {
+impl RequestRouter {
     /// Routed version of [`Leases::keep_alive`](crate::node::Leases::keep_alive).
     pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
-        let there = |link: Link, read_only| async move {
+        let remote = |link: Link, read_only| async move {
             if read_only {
-                return Err(refused(Refused::ReadOnly));
+                return Err(rejected(StandbyError::ReadOnly));
             }
             // Refresh the token first, since a stream does not reauthenticate.
             link.head().await?;
-            self.note_renewed(id.get());
+            self.record_renewal(id.get());
             Ok(link.renew(vec![id.get()]).await?.pop().filter(|ttl| *ttl > 0))
         };
-        self.ask(|| self.parts().leases.keep_alive(id), there, Option::or).await
+        self.dispatch(|| self.deps().leases.keep_alive(id), remote, Option::or).await
     }
 
     /// Routed version of [`Leases::time_to_live`](crate::node::Leases::time_to_live).
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<TimeToLive>, Error> {
-        let there = |link: Link, _| async move {
-            let time = link.call(LeaseTimeToLiveRequest { id: id.get(), keys: false }).await?;
-            let left = TimeToLive { remaining_secs: time.ttl, granted_secs: time.granted_ttl };
-            Ok((time.granted_ttl > 0).then_some(left))
+        let remote = |link: Link, _| async move {
+            let resp = link.call(LeaseTimeToLiveRequest { id: id.get(), keys: false }).await?;
+            let ttl = TimeToLive { remaining_secs: resp.ttl, granted_secs: resp.granted_ttl };
+            Ok((resp.granted_ttl > 0).then_some(ttl))
         };
-        self.ask(|| self.parts().leases.time_to_live(id), there, Option::or).await
+        self.dispatch(|| self.deps().leases.time_to_live(id), remote, Option::or).await
     }
 
     /// Routed version of [`Leases::list`](crate::node::Leases::list).
     pub async fn leases(&self) -> Result<(View, Vec<LeaseId>), Error> {
-        let there = |link: Link, _| async move {
+        let remote = |link: Link, _| async move {
             link.head().await?;
             let ids = link.leases().await?.into_iter().filter_map(LeaseId::from_wire).collect();
-            Ok((self.parts().reader.view(Freshness::Any).await?, ids))
+            Ok((self.deps().reader.view(Freshness::Any).await?, ids))
         };
-        let both = |(view, mut ids): (View, Vec<LeaseId>), (_, there): (View, Vec<LeaseId>)| {
-            let here: HashSet<LeaseId> = ids.iter().copied().collect();
-            ids.extend(there.into_iter().filter(|id| !here.contains(id)));
+        let merge = |(view, mut ids): (View, Vec<LeaseId>), (_, remote): (View, Vec<LeaseId>)| {
+            let local: HashSet<LeaseId> = ids.iter().copied().collect();
+            ids.extend(remote.into_iter().filter(|id| !local.contains(id)));
             (view, ids)
         };
-        self.ask(|| self.parts().leases.list(), there, both).await
+        self.dispatch(|| self.deps().leases.list(), remote, merge).await
     }
 
     /// Routes an idempotent request, retrying if its side stopped owning the leases before the
     /// response arrived. `remote` also receives whether the standby is read-only. After a prefix
     /// cutover both sides own leases, and `merge` combines their responses.
-    async fn ask<T, Here, There>(
+    async fn dispatch<T, L, R>(
         &self,
-        here: impl Fn() -> Here,
-        there: impl Fn(Link, bool) -> There,
-        both: impl FnOnce(T, T) -> T,
+        local: impl Fn() -> L,
+        remote: impl Fn(Link, bool) -> R,
+        merge: impl FnOnce(T, T) -> T,
     ) -> Result<T, Error>
     where
-        Here: Future<Output = Result<T, Error>>,
-        There: Future<Output = Result<T, Error>>,
+        L: Future<Output = Result<T, Error>>,
+        R: Future<Output = Result<T, Error>>,
     {
         if self.stage() == Stage::Watched {
-            return here().await;
+            return local().await;
         }
         let deadline = self.deadline();
-        let asking = async {
+        let call = async {
             loop {
-                let Ticket { link, epoch, read_only, _at_source } = match self.way(deadline).await?
-                {
-                    Way::There(ticket) => ticket,
-                    Way::Here(version) => tokio::select! {
-                        answer = here() => return Ok((answer?, self.has_prefix())),
-                        () = self.until(|now| now.version != version) => continue,
-                    },
-                };
-                match there(link, read_only).await {
+                let ForwardPermit { link, epoch, read_only, _inflight } =
+                    match self.route(deadline).await? {
+                        Route::Source(permit) => permit,
+                        Route::Local(version) => tokio::select! {
+                            resp = local() => return Ok((resp?, self.has_prefix())),
+                            () = self.wait_for(|s| s.version != version) => continue,
+                        },
+                    };
+                match remote(link, read_only).await {
                     Err(Error::Source(
-                        source_client::Error::Unsent(_) | source_client::Error::Lost(_),
+                        source_client::Error::Unsent(_) | source_client::Error::NoResponse(_),
                     )) if Instant::now() < deadline => {}
-                    answer => {
-                        let view = self.parts().reader.view(Freshness::Linearizable).await?;
+                    resp => {
+                        let view = self.deps().reader.view(Freshness::Linearizable).await?;
                         if view.standby()?.epoch == epoch {
-                            return Ok::<_, Error>((answer?, false));
+                            return Ok::<_, Error>((resp?, false));
                         }
                     }
                 }
-                drop(_at_source);
+                drop(_inflight);
                 sleep(RETRY).await;
             }
         };
-        let asking = async {
-            match asking.await? {
-                (answer, false) => Ok(answer),
-                (answer, true) => Ok(both(answer, there(self.link(deadline).await?, false).await?)),
+        let call = async {
+            match call.await? {
+                (resp, false) => Ok(resp),
+                (resp, true) => Ok(merge(resp, remote(self.link(deadline).await?, false).await?)),
             }
         };
         // Boxed because the future is large and rarely used.
-        Box::pin(asking).await
+        Box::pin(call).await
     }
 }

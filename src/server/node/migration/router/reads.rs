@@ -6,25 +6,25 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{Passage, RETRY, check_follows, lock, refused};
+use super::{RETRY, RequestRouter, check_follows, lock, rejected};
 use crate::{
-    migration::Rejection as Refused,
-    node::{Bound, Error, Fresh, Freshness, read::coalesce},
+    migration::Rejection as StandbyError,
+    node::{Error, Freshness, ReadView, StalenessBound, read::coalesce},
 };
 use base::{proto::connect::Stage, types::Revision};
 
 /// Maximum reads queued for the next batch. Further reads block.
 pub(super) const QUEUE_MAX: usize = 4096;
 
-pub(super) type Waiting = oneshot::Sender<Result<i64, Error>>;
+pub(super) type Waiter = oneshot::Sender<Result<i64, Error>>;
 
-impl Passage {
+impl RequestRouter {
     /// Checks that there is data to serve.
     ///
     /// # Errors
     /// Fails during the standby's initial copy.
     pub fn check_readable(&self) -> Result<(), Error> {
-        if self.stage() == Stage::Copying { Err(refused(Refused::Copying)) } else { Ok(()) }
+        if self.stage() == Stage::Copying { Err(rejected(StandbyError::Copying)) } else { Ok(()) }
     }
 
     /// Takes a view that meets `freshness` locally and returns one that also meets it relative to
@@ -32,74 +32,74 @@ impl Passage {
     ///
     /// # Errors
     /// Fails if the source is unreachable or its revision is not mirrored in time.
-    pub async fn freshen(&self, fresh: Fresh, freshness: Freshness) -> Result<Fresh, Error> {
+    pub async fn refresh(&self, read: ReadView, freshness: Freshness) -> Result<ReadView, Error> {
         if self.stage() == Stage::Watched {
-            return Ok(fresh);
+            return Ok(read);
         }
         // Boxed because the future is large and rarely used.
-        Box::pin(self.catch_up(fresh, freshness)).await
+        Box::pin(self.catch_up(read, freshness)).await
     }
 
-    async fn catch_up(&self, fresh: Fresh, freshness: Freshness) -> Result<Fresh, Error> {
+    async fn catch_up(&self, read: ReadView, freshness: Freshness) -> Result<ReadView, Error> {
         // Use the view's stage: a later cutover may have added revisions that the view lacks.
-        let standby = fresh.view.standby()?;
-        if !standby.stage().follows() {
-            return Ok(fresh);
+        let standby = read.view.standby()?;
+        if !standby.stage().is_following() {
+            return Ok(read);
         }
-        let (arrived, revision) = (Instant::now(), fresh.view.keys().revision().get());
-        let seen = lock(&self.0.seen).filter(|(_, seen)| *seen <= revision);
-        let staleness = seen.map(|(asked, _)| arrived.saturating_duration_since(asked));
+        let (arrived, revision) = (Instant::now(), read.view.keys().revision().get());
+        let cached = lock(&self.0.source_rev).filter(|(_, cached)| *cached <= revision);
+        let staleness = cached.map(|(sent, _)| arrived.saturating_duration_since(sent));
         let is_fresh = match freshness {
             Freshness::Any | Freshness::AtLeast(_) => standby.stage() != Stage::Copying,
-            Freshness::Within(Bound { time: Some(time), .. }) => {
-                staleness.is_some_and(|it| it <= time)
+            Freshness::Within(StalenessBound { time: Some(time), .. }) => {
+                staleness.is_some_and(|age| age <= time)
             }
             Freshness::Within(_) | Freshness::Linearizable => false,
         };
         if is_fresh {
-            return Ok(Fresh { view: fresh.view, staleness });
+            return Ok(ReadView { view: read.view, staleness });
         }
-        drop(fresh);
+        drop(read);
         check_follows(&standby)?;
-        let reached = async {
-            let (sender, answer) = oneshot::channel();
-            self.0.rounds.send(sender).await.map_err(|_| Error::Stopped)?;
-            let revision = Revision::from_wire(answer.await.map_err(|_| Error::Stopped)??);
+        let wait = async {
+            let (tx, rx) = oneshot::channel();
+            self.0.reads_tx.send(tx).await.map_err(|_| Error::Stopped)?;
+            let revision = Revision::from_wire(rx.await.map_err(|_| Error::Stopped)??);
             let freshness = revision.map_or(Freshness::Any, Freshness::AtLeast);
-            self.parts().reader.reach(freshness, None).await.map_err(|_| Error::Timeout)
+            self.deps().reader.wait_fresh(freshness, None).await.map_err(|_| Error::Timeout)
         };
         tokio::select! {
-            reached = reached => reached?,
-            () = self.until(|now| now.epoch > standby.epoch) => {}
+            result = wait => result?,
+            () = self.wait_for(|s| s.epoch > standby.epoch) => {}
         }
-        let view = self.parts().reader.view(Freshness::Any).await?;
-        Ok(Fresh { view, staleness: Some(std::time::Duration::ZERO) })
+        let view = self.deps().reader.view(Freshness::Any).await?;
+        Ok(ReadView { view, staleness: Some(std::time::Duration::ZERO) })
     }
 
-    pub(super) async fn make_rounds(self, inbox: mpsc::Receiver<Waiting>) {
-        let round = |waiting: Vec<Waiting>| async {
-            let revision = self.revision_there().await;
+    pub(super) async fn run_read_batcher(self, rx: mpsc::Receiver<Waiter>) {
+        let round = |waiters: Vec<Waiter>| async {
+            let revision = self.source_revision().await;
             // The reader may be gone.
-            waiting.into_iter().for_each(|waiter| drop(waiter.send(revision.clone())));
+            waiters.into_iter().for_each(|waiter| drop(waiter.send(revision.clone())));
         };
-        coalesce::share(inbox, QUEUE_MAX, round).await;
+        coalesce::run(rx, QUEUE_MAX, round).await;
     }
 
     /// Fetches the source's revision, retrying until the request deadline.
-    async fn revision_there(&self) -> Result<i64, Error> {
-        let (deadline, mut failure) = (self.deadline(), Error::Timeout);
+    async fn source_revision(&self) -> Result<i64, Error> {
+        let (deadline, mut last_err) = (self.deadline(), Error::Timeout);
         loop {
-            let asked = Instant::now();
+            let sent = Instant::now();
             let head = async { Ok(self.source_link().await?.head().await?) };
             match timeout_at(deadline, head).await {
                 Ok(Ok(head)) => {
-                    let mut seen = lock(&self.0.seen);
-                    *seen = seen.max(Some((asked, head.revision)));
+                    let mut cached = lock(&self.0.source_rev);
+                    *cached = cached.max(Some((sent, head.revision)));
                     return Ok(head.revision);
                 }
-                Ok(Err(error)) if asked + RETRY < deadline => failure = error,
+                Ok(Err(error)) if sent + RETRY < deadline => last_err = error,
                 Ok(Err(error)) => return Err(error),
-                Err(_) => return Err(failure),
+                Err(_) => return Err(last_err),
             }
             sleep(RETRY).await;
         }

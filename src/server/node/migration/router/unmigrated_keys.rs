@@ -9,11 +9,11 @@ use futures::Stream;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
-use super::{Passage, RETRY, Way, check_follows, lock, refused, writes};
+use super::{RETRY, RequestRouter, Route, check_follows, lock, rejected, writes};
 use crate::{
-    migration::{NamesKeys, Rejection as Refused, Side},
+    migration::{KeyedRequest, Rejection as StandbyError, Side},
     node::{Caller, Error, Freshness, migration::sync::leases},
-    source_client::{self, Answers, Call, Link},
+    source_client::{self, Link, ResponseStream, UnaryRpc},
     state_machine::{COMPACTION_KEY, Rejection, Reply},
 };
 use base::{
@@ -30,44 +30,44 @@ use base::{
 /// Timeout for a read on the source; long enough for a large list.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Passage {
+impl RequestRouter {
     /// Returns whether only a prefix is being migrated.
     pub(crate) fn has_prefix(&self) -> bool {
-        !self.parts().connections.borrow().standby.prefix.is_empty()
+        !self.deps().connections.borrow().standby.prefix.is_empty()
     }
 
     /// Waits until no prefix migration is active, so that all keys are served locally.
-    pub(crate) async fn until_whole(&self) {
-        self.until(|now| now.prefix.is_empty()).await;
+    pub(crate) async fn wait_no_prefix(&self) {
+        self.wait_for(|s| s.prefix.is_empty()).await;
     }
 
     /// Returns the side that owns the keys of `request`, according to the locally applied state.
     ///
     /// # Errors
     /// Fails if the request spans both sides.
-    pub(crate) fn side(&self, request: &impl NamesKeys) -> Result<Side, Error> {
-        request.side(&self.parts().connections.borrow().standby.prefix).map_err(refused)
+    pub(crate) fn side(&self, request: &impl KeyedRequest) -> Result<Side, Error> {
+        request.side(&self.deps().connections.borrow().standby.prefix).map_err(rejected)
     }
 
     /// Checks a request that can only be served from local keys.
     ///
     /// # Errors
     /// Fails if the request includes unmigrated keys.
-    pub(crate) fn check_here(&self, request: &impl NamesKeys) -> Result<(), Error> {
-        request.check_here(&self.parts().connections.borrow().standby.prefix).map_err(refused)
+    pub(crate) fn check_local(&self, request: &impl KeyedRequest) -> Result<(), Error> {
+        request.check_local(&self.deps().connections.borrow().standby.prefix).map_err(rejected)
     }
 
     /// Forwards an already authorized read to the source.
     ///
     /// # Errors
     /// Fails if the source returns an error or is unreachable.
-    pub(crate) async fn read_there<Q: Call>(&self, read: Q) -> Result<Q::Answer, Error> {
+    pub(crate) async fn forward_read<Q: UnaryRpc>(&self, read: Q) -> Result<Q::Response, Error> {
         let deadline = self.deadline();
         loop {
-            match self.link(deadline).await?.call_within(read.clone(), READ_TIMEOUT).await {
-                Err(source_client::Error::Unsent(_) | source_client::Error::Lost(_))
+            match self.link(deadline).await?.call_timeout(read.clone(), READ_TIMEOUT).await {
+                Err(source_client::Error::Unsent(_) | source_client::Error::NoResponse(_))
                     if Instant::now() < deadline => {}
-                answer => return Ok(answer?),
+                resp => return Ok(resp?),
             }
             sleep(RETRY).await;
         }
@@ -77,11 +77,11 @@ impl Passage {
     ///
     /// # Errors
     /// Same as [`RequestRouter::forward_read`].
-    pub(crate) async fn stream_there<Q, A>(
+    pub(crate) async fn forward_stream<Q, A>(
         &self,
         path: &'static str,
         requests: impl Stream<Item = Q> + Send + 'static,
-    ) -> Result<Answers<A>, Error>
+    ) -> Result<ResponseStream<A>, Error>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
@@ -94,17 +94,17 @@ impl Passage {
 
     /// Executes an operation that involves unmigrated keys. Returns `None` if the operation
     /// concerns only the side that accepts writes under the prefix.
-    pub(super) async fn write_outside(
+    pub(super) async fn write_unmigrated(
         &self,
         caller: &Caller,
         operation: &Operation,
     ) -> Result<Option<(Reply, Revision)>, Error> {
         match operation {
             Operation::Put(_) | Operation::DeleteRange(_) | Operation::Txn(_) => {
-                if self.side(operation)? == Side::Here {
+                if self.side(operation)? == Side::Local {
                     return Ok(None);
                 }
-                self.note_forwarded(operation);
+                self.record_forward(operation);
             }
             // The revision is the source's, because API servers read it from a key outside the
             // prefix.
@@ -112,25 +112,25 @@ impl Passage {
             Operation::LeaseGrant(_) => return Ok(None),
             Operation::LeaseRevoke(revoke) => {
                 // Not cancellable: the lease must be revoked on both sides or on neither.
-                let (own, caller, revoke) = (self.clone(), caller.clone(), *revoke);
-                let both = async move { own.revoke(&caller, revoke).await };
+                let (this, caller, revoke) = (self.clone(), caller.clone(), *revoke);
+                let both = async move { this.revoke(&caller, revoke).await };
                 return crate::node::uncancelled(both).await;
             }
-            _ => return Err(refused(Refused::Users)),
+            _ => return Err(rejected(StandbyError::AuthChange)),
         }
-        self.write_there(caller, operation).await.map(Some)
+        self.forward_write(caller, operation).await.map(Some)
     }
 
-    async fn write_there(
+    async fn forward_write(
         &self,
         caller: &Caller,
         operation: &Operation,
     ) -> Result<(Reply, Revision), Error> {
-        if self.parts().connections.borrow().standby.read_only {
-            return Err(refused(Refused::ReadOnly));
+        if self.deps().connections.borrow().standby.read_only {
+            return Err(rejected(StandbyError::ReadOnly));
         }
-        let view = self.parts().reader.view(Freshness::Any).await?;
-        self.parts().credentials.check_command(caller, &view, operation)?;
+        let view = self.deps().reader.view(Freshness::Any).await?;
+        self.deps().auth.check_command(caller, &view, operation)?;
         drop(view);
         let (deadline, mut has_granted) = (self.deadline(), false);
         loop {
@@ -141,36 +141,35 @@ impl Passage {
                 {
                     sleep(RETRY).await;
                 }
-                Err(Error::Source(error)) if error.lacks_lease() && !has_granted => {
-                    self.grant_there(&link, operation).await?;
+                Err(Error::Source(error)) if error.is_lease_not_found() && !has_granted => {
+                    self.grant_on_source(&link, operation).await?;
                     has_granted = true;
                 }
-                answered => {
-                    let answered = answered?;
-                    let revision =
-                        Revision::from_wire(answered.header.unwrap_or_default().revision);
-                    return Ok((answered.reply, revision.ok_or(Error::Timeout)?));
+                resp => {
+                    let resp = resp?;
+                    let revision = Revision::from_wire(resp.header.unwrap_or_default().revision);
+                    return Ok((resp.reply, revision.ok_or(Error::Timeout)?));
                 }
             }
         }
     }
 
     /// Grants local leases on the source, when the first unmigrated key needs them.
-    async fn grant_there(&self, link: &Link, operation: &Operation) -> Result<(), Error> {
-        if self.stage().follows() {
+    async fn grant_on_source(&self, link: &Link, operation: &Operation) -> Result<(), Error> {
+        if self.stage().is_following() {
             return Ok(());
         }
-        let view = self.parts().reader.view(Freshness::Linearizable).await?;
-        let named = match operation {
+        let view = self.deps().reader.view(Freshness::Linearizable).await?;
+        let ids = match operation {
             Operation::Put(put) => vec![put.lease],
             Operation::Txn(txn) => leases_of(txn),
             _ => Vec::new(),
         };
-        let mut known = Vec::new();
-        for id in named.into_iter().filter_map(LeaseId::from_wire) {
-            known.extend(view.lease(id)?.map(|lease| (id.get(), lease.ttl_secs)));
+        let mut grants = Vec::new();
+        for id in ids.into_iter().filter_map(LeaseId::from_wire) {
+            grants.extend(view.lease(id)?.map(|lease| (id.get(), lease.ttl_secs)));
         }
-        Ok(leases::grant(link, known).await?)
+        Ok(leases::grant(link, grants).await?)
     }
 
     /// Revokes a lease on both sides. Returns `None` while the source owns all leases.
@@ -179,44 +178,44 @@ impl Passage {
         caller: &Caller,
         revoke: LeaseRevokeRequest,
     ) -> Result<Option<(Reply, Revision)>, Error> {
-        let asked = LeaseTimeToLiveRequest { id: revoke.id, keys: true };
-        let keys = self.read_there(asked).await?.keys;
-        let view = self.parts().reader.view(Freshness::Any).await?;
+        let req = LeaseTimeToLiveRequest { id: revoke.id, keys: true };
+        let keys = self.forward_read(req).await?.keys;
+        let view = self.deps().reader.view(Freshness::Any).await?;
         for key in keys {
             let delete = Operation::DeleteRange(DeleteRangeRequest { key, ..Default::default() });
-            self.parts().credentials.check_command(caller, &view, &delete)?;
+            self.deps().auth.check_command(caller, &view, &delete)?;
         }
         drop(view);
-        if let Way::There(_) = self.way(self.deadline()).await? {
+        if let Route::Source(_) = self.route(self.deadline()).await? {
             return Ok(None);
         }
         let operation = Operation::LeaseRevoke(revoke);
-        let there = match self.write_there(caller, &operation).await {
-            Err(Error::Source(error)) if error.lacks_lease() => None,
-            there => Some(there?),
+        let remote = match self.forward_write(caller, &operation).await {
+            Err(Error::Source(error)) if error.is_lease_not_found() => None,
+            remote => Some(remote?),
         };
-        match (self.parts().proposer.propose(caller, operation).await, there) {
-            (Err(Error::Rejected(Rejection::LeaseNotFound(_))), Some(there)) => Ok(Some(there)),
+        match (self.deps().proposer.propose(caller, operation).await, remote) {
+            (Err(Error::Rejected(Rejection::LeaseNotFound(_))), Some(remote)) => Ok(Some(remote)),
             // A concurrent rollback may have granted the lease on the source again.
-            (Err(Error::Rejected(Rejection::Connection(Refused::Standby))), _) => Ok(None),
-            (here, _) => here.map(Some),
+            (Err(Error::Rejected(Rejection::Connection(StandbyError::Standby))), _) => Ok(None),
+            (local, _) => local.map(Some),
         }
     }
 
     /// Records a write to an unmigrated key. The compaction key is exempt, because an API server
     /// writes it through this cluster even if it uses it for only one kind.
-    fn note_forwarded(&self, operation: &Operation) {
+    fn record_forward(&self, operation: &Operation) {
         let mut is_needed = false;
-        operation.each_range(&mut |key: &Bytes, _| is_needed |= key != COMPACTION_KEY);
+        operation.visit_ranges(&mut |key: &Bytes, _| is_needed |= key != COMPACTION_KEY);
         if is_needed {
-            *lock(&self.0.forwarded) = Some(Instant::now());
+            *lock(&self.0.forwarded_at) = Some(Instant::now());
         }
     }
 
     /// Returns a link to the source, retrying until `deadline`.
     pub(super) async fn link(&self, deadline: Instant) -> Result<Link, Error> {
         loop {
-            check_follows(&self.parts().connections.borrow().standby)?;
+            check_follows(&self.deps().connections.borrow().standby)?;
             match self.source_link().await {
                 Err(Error::Source(_)) if Instant::now() + RETRY < deadline => sleep(RETRY).await,
                 link => return link,
@@ -226,11 +225,11 @@ impl Passage {
 }
 
 fn leases_of(txn: &TxnRequest) -> Vec<i64> {
-    let named = |request: &Request| match request {
+    let ids = |request: &Request| match request {
         Request::RequestPut(put) => vec![put.lease],
         Request::RequestTxn(nested) => leases_of(nested),
         Request::RequestRange(_) | Request::RequestDeleteRange(_) => Vec::new(),
     };
     let operations = txn.success.iter().chain(&txn.failure);
-    operations.filter_map(|it| it.request.as_ref()).flat_map(named).collect()
+    operations.filter_map(|op| op.request.as_ref()).flat_map(ids).collect()
 }

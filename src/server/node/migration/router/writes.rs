@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Passage, RETRY, Ticket, Way, refused};
+use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
 use crate::{
-    migration::Rejection as Refused,
+    migration::Rejection as StandbyError,
     node::{Caller, Error, Freshness, Operation, uncancelled},
     source_client::{self, Link},
-    state_machine::{Compacted, Rejection, Reply},
+    state_machine::{Compaction, Rejection, Reply},
 };
 use base::{
     proto::{
@@ -21,18 +21,18 @@ use base::{
 };
 
 /// Time that a compaction waits for the source to receive the revisions it removes.
-const COMPACTION_PATIENCE: Duration = Duration::from_secs(2);
+const COMPACTION_WAIT: Duration = Duration::from_secs(2);
 
 /// The result of a write on the source.
-pub(super) struct Answered {
+pub(super) struct SourceReply {
     pub(super) reply: Reply,
     pub(super) header: Option<ResponseHeader>,
-    has_made_revision: bool,
+    is_new_revision: bool,
     /// A change that no watch reports, which must be mirrored explicitly.
-    untold: Option<Change>,
+    change: Option<Change>,
 }
 
-impl Passage {
+impl RequestRouter {
     /// Like [`Proposer::propose`](crate::node::Proposer::propose), on whichever side accepts
     /// writes.
     pub async fn propose<O: Operation>(
@@ -41,7 +41,7 @@ impl Passage {
         operation: O,
     ) -> Result<O::Reply, Error> {
         if self.stage() == Stage::Watched {
-            return self.parts().proposer.propose(caller, operation).await;
+            return self.deps().proposer.propose(caller, operation).await;
         }
         // Boxed because the future is large and rarely used.
         let (reply, revision) = Box::pin(self.write(caller, operation.into_operation())).await?;
@@ -52,11 +52,11 @@ impl Passage {
     ///
     /// # Errors
     /// Same as [`Proposer::propose`](crate::node::Proposer::propose).
-    pub async fn compact_here(&self, compaction: CompactionRequest) -> Result<Revision, Error> {
+    pub async fn compact_local(&self, compaction: CompactionRequest) -> Result<Revision, Error> {
         if self.stage() == Stage::Moved && !self.has_prefix() {
-            self.wait_for_replay(&compaction).await;
+            self.wait_for_sync(&compaction).await;
         }
-        self.parts().proposer.propose(&Caller::default(), compaction).await
+        self.deps().proposer.propose(&Caller::default(), compaction).await
     }
 
     async fn write(
@@ -66,37 +66,37 @@ impl Passage {
     ) -> Result<(Reply, Revision), Error> {
         // Alarms are always local.
         if matches!(operation, command::Operation::Alarm(_)) {
-            return self.parts().proposer.propose(caller, operation).await;
+            return self.deps().proposer.propose(caller, operation).await;
         }
         let deadline = self.deadline();
         loop {
             if self.has_prefix()
-                && let Some(done) = self.write_outside(caller, &operation).await?
+                && let Some(done) = self.write_unmigrated(caller, &operation).await?
             {
                 return Ok(done);
             }
-            let written = match self.way(deadline).await? {
-                Way::Here(_) => {
+            let result = match self.route(deadline).await? {
+                Route::Local(_) => {
                     if let command::Operation::Compact(compaction) = &operation {
-                        self.wait_for_replay(compaction).await;
+                        self.wait_for_sync(compaction).await;
                     }
-                    self.parts().proposer.propose(caller, operation.clone()).await
+                    self.deps().proposer.propose(caller, operation.clone()).await
                 }
-                Way::There(ticket) if ticket.read_only => Err(refused(Refused::ReadOnly)),
-                Way::There(ticket) => {
-                    let view = self.parts().reader.view(Freshness::Any).await?;
-                    self.parts().credentials.check_command(caller, &view, &operation)?;
+                Route::Source(permit) if permit.read_only => Err(rejected(StandbyError::ReadOnly)),
+                Route::Source(permit) => {
+                    let view = self.deps().reader.view(Freshness::Any).await?;
+                    self.deps().auth.check_command(caller, &view, &operation)?;
                     // Not cancellable, so that a write fence waits even if the client is gone.
-                    let passing =
-                        self.clone().pass(ticket, operation.clone(), view.keys().revision());
+                    let forward =
+                        self.clone().forward(permit, operation.clone(), view.keys().revision());
                     drop(view);
-                    uncancelled(passing).await
+                    uncancelled(forward).await
                 }
             };
-            match written {
-                Err(Error::Rejected(Rejection::Connection(Refused::Standby))) => {}
+            match result {
+                Err(Error::Rejected(Rejection::Connection(StandbyError::Standby))) => {}
                 Err(Error::Source(source_client::Error::Unsent(_))) => sleep(RETRY).await,
-                written => return written,
+                result => return result,
             }
             if Instant::now() >= deadline {
                 return Err(Error::Timeout);
@@ -106,30 +106,30 @@ impl Passage {
 
     /// Executes a write on the source and waits until it is applied locally. `before` is a revision
     /// that the source had already reached.
-    async fn pass(
+    async fn forward(
         self,
-        ticket: Ticket,
+        permit: ForwardPermit,
         operation: command::Operation,
         before: Revision,
     ) -> Result<(Reply, Revision), Error> {
-        let Answered { reply, header, has_made_revision, untold } =
-            send(&ticket.link, operation).await?;
+        let SourceReply { reply, header, is_new_revision, change } =
+            send(&permit.link, operation).await?;
         let revision = Revision::from_wire(header.unwrap_or_default().revision);
         // A source that has lost data reuses revision numbers for different writes.
-        let is_ours = |it: &Revision| *it > before || *it == before && !has_made_revision;
-        let revision = revision.filter(is_ours).ok_or(Error::Timeout)?;
-        if has_made_revision {
-            self.note_passed(revision.get());
+        let is_valid = |rev: &Revision| *rev > before || *rev == before && !is_new_revision;
+        let revision = revision.filter(is_valid).ok_or(Error::Timeout)?;
+        if is_new_revision {
+            self.record_revision(revision.get());
         }
         fail::fail_point!("passed-unconfirmed", |_| Ok((reply.clone(), revision)));
-        let view = self.parts().reader.view(Freshness::AtLeast(revision)).await;
+        let view = self.deps().reader.view(Freshness::AtLeast(revision)).await;
         let standby = view.map_err(|_| Error::Timeout)?.standby()?;
-        if standby.epoch != ticket.epoch || !standby.apart.is_empty() {
+        if standby.epoch != permit.epoch || !standby.divergence.is_empty() {
             return Err(Error::Timeout);
         }
-        if let Some(change) = untold {
-            let mirror = Box::new(Mirror { epoch: ticket.epoch, change: Some(change) });
-            let mirrored = self.parts().proposer.command(command::Operation::Mirror(mirror)).await;
+        if let Some(change) = change {
+            let mirror = Box::new(Mirror { epoch: permit.epoch, change: Some(change) });
+            let mirrored = self.deps().proposer.command(command::Operation::Mirror(mirror)).await;
             mirrored.map_err(|_| Error::Timeout)?;
         }
         Ok((reply, revision))
@@ -137,57 +137,59 @@ impl Passage {
 
     /// Waits for reverse sync to pass the compaction, since compacted revisions can no longer be
     /// synced. Does not wait for an unreachable source, or the local store could fill up.
-    async fn wait_for_replay(&self, compaction: &CompactionRequest) {
-        let is_in_step = self.parts().connections.borrow().standby.apart.is_empty();
-        let replayed = async {
+    async fn wait_for_sync(&self, compaction: &CompactionRequest) {
+        let is_in_sync = self.deps().connections.borrow().standby.divergence.is_empty();
+        let synced = async {
             while self.source_link().await?.head().await?.revision < compaction.revision {
                 sleep(RETRY).await;
             }
             Ok::<_, Error>(())
         };
-        if is_in_step {
-            let _ = timeout(COMPACTION_PATIENCE, replayed).await;
+        if is_in_sync {
+            let _ = timeout(COMPACTION_WAIT, synced).await;
         }
     }
 }
 
-pub(super) async fn send(link: &Link, operation: command::Operation) -> Result<Answered, Error> {
-    let of_keys = |header, has_made_revision, reply| Answered {
+pub(super) async fn send(link: &Link, operation: command::Operation) -> Result<SourceReply, Error> {
+    let kv_reply = |header, is_new_revision, reply| SourceReply {
         reply,
         header,
-        has_made_revision,
-        untold: None,
+        is_new_revision,
+        change: None,
     };
-    let told =
-        |header, reply, change| Answered { untold: Some(change), ..of_keys(header, false, reply) };
+    let other = |header, reply, change| SourceReply {
+        change: Some(change),
+        ..kv_reply(header, false, reply)
+    };
     let leases = |put, gone| Change::Leases(MirroredLeases { put, gone });
     Ok(match operation {
         command::Operation::Put(put) => {
-            let answer = link.call(put).await?;
-            of_keys(answer.header, true, Reply::Put(answer))
+            let resp = link.call(put).await?;
+            kv_reply(resp.header, true, Reply::Put(resp))
         }
         command::Operation::DeleteRange(delete) => {
-            let answer = link.call(delete).await?;
-            of_keys(answer.header, answer.deleted > 0, Reply::DeleteRange(answer))
+            let resp = link.call(delete).await?;
+            kv_reply(resp.header, resp.deleted > 0, Reply::DeleteRange(resp))
         }
         command::Operation::Txn(txn) => {
-            let answer = link.call(txn).await?;
-            of_keys(answer.header, has_changed(&answer), Reply::Txn(answer))
+            let resp = link.call(txn).await?;
+            kv_reply(resp.header, has_changed(&resp), Reply::Txn(resp))
         }
         command::Operation::Compact(compaction) => {
-            let to = Revision::from_wire(compaction.revision).unwrap_or(Revision::BEFORE_ALL);
-            let reply = Reply::Compact(Compacted { from: None, to });
-            told(link.call(compaction).await?.header, reply, Change::Floor(compaction.revision))
+            let to = Revision::from_wire(compaction.revision).unwrap_or(Revision::ZERO);
+            let reply = Reply::Compact(Compaction { from: None, to });
+            other(link.call(compaction).await?.header, reply, Change::Floor(compaction.revision))
         }
         command::Operation::LeaseGrant(grant) => {
-            let answer = link.call(grant).await?;
-            let lease = MirroredLease { id: answer.id, ttl_secs: answer.ttl, remaining_secs: 0 };
-            told(answer.header, Reply::LeaseGrant(answer), leases(vec![lease], Vec::new()))
+            let resp = link.call(grant).await?;
+            let lease = MirroredLease { id: resp.id, ttl_secs: resp.ttl, remaining_secs: 0 };
+            other(resp.header, Reply::LeaseGrant(resp), leases(vec![lease], Vec::new()))
         }
         command::Operation::LeaseRevoke(revoke) => {
-            told(link.call(revoke).await?.header, Reply::Done, leases(Vec::new(), vec![revoke.id]))
+            other(link.call(revoke).await?.header, Reply::Done, leases(Vec::new(), vec![revoke.id]))
         }
-        _ => return Err(refused(Refused::Users)),
+        _ => return Err(rejected(StandbyError::AuthChange)),
     })
 }
 

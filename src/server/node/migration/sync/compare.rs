@@ -10,19 +10,19 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{Duty, rest};
+use super::{SyncTask, pace};
 use crate::{
     mvcc,
     node::{
         Freshness,
-        migration::{error::Trouble, monitor::probe::seconds_now},
+        migration::{error::MigrationError, monitor::probe::unix_secs},
     },
     source_client::Link,
     storage::off_thread,
 };
 use base::{
     proto::{
-        connect::{Recognised, mirror::Change},
+        connect::{SourceState, mirror::Change},
         etcdserverpb::{HashKvRequest, HashKvResponse, RangeRequest},
         mvccpb::KeyValue,
     },
@@ -30,7 +30,7 @@ use base::{
 };
 
 /// Minimum interval between comparisons.
-const PAUSE: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Generous, because HashKV scans the source's entire store.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -49,71 +49,85 @@ pub(crate) enum Verdict {
     Unknown,
 }
 
-impl Duty {
-    pub(crate) async fn keep_comparing(&self, link: &Link) -> Result<Infallible, Trouble> {
+impl SyncTask {
+    pub(crate) async fn compare_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
         loop {
-            let begun = Instant::now();
+            let start = Instant::now();
             self.compare(link, None).await?;
-            rest(begun, PAUSE).await;
+            pace(start, INTERVAL).await;
         }
     }
 
     /// Compares at `at`, which both sides must have, or else at the source's latest revision.
-    pub(crate) async fn compare(&self, link: &Link, at: Option<i64>) -> Result<Verdict, Trouble> {
+    pub(crate) async fn compare(
+        &self,
+        link: &Link,
+        at: Option<i64>,
+    ) -> Result<Verdict, MigrationError> {
         // Retry once: etcd's hash of an empty store includes versions that it is still compacting.
         match self.compare_once(link, at).await {
-            Err(Trouble::Apart(_)) => self.compare_once(link, at).await,
+            Err(MigrationError::Diverged(_)) => self.compare_once(link, at).await,
             verdict => verdict,
         }
     }
 
-    async fn compare_once(&self, link: &Link, at: Option<i64>) -> Result<Verdict, Trouble> {
+    async fn compare_once(&self, link: &Link, at: Option<i64>) -> Result<Verdict, MigrationError> {
         // At its compact revision etcd returns a pre-compaction hash, unless the request is for the
         // latest revision (0).
-        let newest = link.head().await?.revision;
-        let asked = at.filter(|at| *at < newest).unwrap_or(0);
-        let patience = if at.is_some() { Duration::ZERO } else { REACH_TIMEOUT };
-        let has = |revision| async move {
-            self.head() >= revision || self.reach(revision, patience).await.is_ok()
+        let latest = link.head().await?.revision;
+        let rev = at.filter(|at| *at < latest).unwrap_or(0);
+        let wait = if at.is_some() { Duration::ZERO } else { REACH_TIMEOUT };
+        let reaches = |revision| async move {
+            self.head() >= revision || self.wait_revision(revision, wait).await.is_ok()
         };
         let (revision, verdict) = if self.has_prefix() {
-            let revision = if asked == 0 { newest } else { asked };
-            match has(revision).await {
+            let revision = if rev == 0 { latest } else { rev };
+            match reaches(revision).await {
                 true => (revision, self.compare_keys(link, revision).await?),
                 false => return Ok(Verdict::Unknown),
             }
         } else {
-            let hash = link.call_within(HashKvRequest { revision: asked }, HASH_TIMEOUT).await;
-            let there = match hash {
+            let hash = link.call_timeout(HashKvRequest { revision: rev }, HASH_TIMEOUT).await;
+            let remote = match hash {
                 Err(error) if error.is_compacted() => return Ok(Verdict::Unknown),
-                there => there?,
+                remote => remote?,
             };
-            let hashed = if asked == 0 { there.header.unwrap_or_default().revision } else { asked };
-            match has(hashed).await {
-                true => (hashed, self.compare_hash(&there, hashed).await?),
+            let hashed = if rev == 0 { remote.header.unwrap_or_default().revision } else { rev };
+            match reaches(hashed).await {
+                true => (hashed, self.compare_hash(&remote, hashed).await?),
                 false => return Ok(Verdict::Unknown),
             }
         };
         if verdict == Verdict::Same {
-            self.progress.send_modify(|progress| progress.compared = (revision, seconds_now()));
+            self.progress.send_modify(|progress| progress.compared = (revision, unix_secs()));
         }
         Ok(verdict)
     }
 
-    async fn compare_hash(&self, there: &HashKvResponse, hashed: i64) -> Result<Verdict, Trouble> {
-        let (view, _) = self.now(Freshness::Any).await?;
-        let floor = Revision::from_wire(there.compact_revision);
-        match off_thread(move || view.keys().hash_as_if(floor, hashed)).await? {
+    async fn compare_hash(
+        &self,
+        remote: &HashKvResponse,
+        hashed: i64,
+    ) -> Result<Verdict, MigrationError> {
+        let (view, _) = self.state(Freshness::Any).await?;
+        let compact_rev = Revision::from_wire(remote.compact_revision);
+        match off_thread(move || view.keys().hash_compacted(compact_rev, hashed)).await? {
             None => Ok(Verdict::Unknown),
-            Some(hash) if hash == there.hash => Ok(Verdict::Same),
-            Some(_) => Err(Trouble::Apart(format!("HashKV differs at revision {hashed}"))),
+            Some(hash) if hash == remote.hash => Ok(Verdict::Same),
+            Some(_) => {
+                Err(MigrationError::Diverged(format!("HashKV differs at revision {hashed}")))
+            }
         }
     }
 
     /// Returns whether the keys last written up to revision `at` match on the source. Returns
     /// `false` if that cannot be determined.
-    pub(crate) async fn has_same_last_writes(&self, link: &Link, at: i64) -> Result<bool, Trouble> {
-        let (view, _) = self.now(Freshness::Any).await?;
+    pub(crate) async fn recent_writes_match(
+        &self,
+        link: &Link,
+        at: i64,
+    ) -> Result<bool, MigrationError> {
+        let (view, _) = self.state(Freshness::Any).await?;
         let sample = off_thread(move || {
             let written = first_changes(view.keys(), at - SAMPLE_REVISIONS, at)?;
             let read = |kv: KeyValue| {
@@ -127,20 +141,20 @@ impl Duty {
             };
             written.into_iter().map(read).collect::<Result<Vec<_>, mvcc::Error>>()
         });
-        let is_same = |(ours, range): (Vec<KeyValue>, RangeRequest)| async move {
-            link.call(range).await.is_ok_and(|theirs| theirs.kvs == ours)
+        let is_same = |(local, range): (Vec<KeyValue>, RangeRequest)| async move {
+            link.call(range).await.is_ok_and(|remote| remote.kvs == local)
         };
         let same = join_all(sample.await?.into_iter().map(is_same)).await;
         Ok(!same.is_empty() && !same.contains(&false))
     }
 
     /// Records that the source shares this cluster's history, clearing any earlier divergence.
-    pub(crate) async fn recognised(&self, cluster_id: u64) -> Result<(), Trouble> {
+    pub(crate) async fn clear_divergence(&self, cluster_id: u64) -> Result<(), MigrationError> {
         Ok(self
-            .mirror(Change::Recognised(Recognised {
-                apart: String::new(),
+            .mirror(Change::SourceState(SourceState {
+                divergence: String::new(),
                 cluster_id,
-                notes: None,
+                records: None,
             }))
             .await?)
     }
@@ -153,18 +167,17 @@ pub(crate) fn first_changes(
     last: i64,
 ) -> Result<Vec<KeyValue>, mvcc::Error> {
     const READ_BYTES: usize = 256 << 10;
-    let after = after.max(view.floor().map_or(0, Revision::get)).max(1);
-    let (mut next, mut found) =
-        (Revision::from_wire(after + 1).expect("revision > 0"), Vec::new());
+    let after = after.max(view.compact_rev().map_or(0, Revision::get)).max(1);
+    let (mut next, mut kvs) = (Revision::from_wire(after + 1).expect("revision > 0"), Vec::new());
     while next.get() <= last.min(view.revision().get()) {
         let changes;
         (changes, next) = view.history(&[KeyRange::From(Bytes::new())], next, READ_BYTES)?;
         let firsts = changes.iter().filter_map(|change| change.events.first()?.kv.as_ref());
-        found.extend(firsts.filter(|kv| kv.mod_revision <= last).map(|kv| KeyValue {
+        kvs.extend(firsts.filter(|kv| kv.mod_revision <= last).map(|kv| KeyValue {
             key: Bytes::copy_from_slice(&kv.key),
             value: Bytes::new(),
             ..*kv
         }));
     }
-    Ok(found)
+    Ok(kvs)
 }

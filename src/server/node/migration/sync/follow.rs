@@ -11,10 +11,10 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
-use super::{Duty, leases, rest};
+use super::{SyncTask, leases, pace};
 use crate::{
-    node::{Freshness, migration::error::Trouble},
-    source_client::{self, Events, Link},
+    node::{Freshness, migration::error::MigrationError},
+    source_client::{self, Link, SourceWatch},
 };
 use base::{
     proto::{
@@ -25,16 +25,16 @@ use base::{
 };
 
 /// Interval between polls of the source.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Retention of polled source revisions.
-pub(crate) const LOOKS_KEPT: Duration = Duration::from_secs(3600);
+pub(crate) const POLL_HISTORY: Duration = Duration::from_secs(3600);
 
 /// Revisions per proposal batch.
-const REVISIONS_AT_ONCE: usize = 256;
+const BATCH_REVISIONS: usize = 256;
 
 /// Number of watch responses to read ahead, each up to 2 MB.
-const RESPONSES_AT_ONCE: usize = 64;
+const READ_AHEAD: usize = 64;
 
 /// Maximum size of a revision in one command. A larger one is copied through a snapshot.
 const REVISION_BYTES_MAX: usize = 32 << 20;
@@ -48,49 +48,49 @@ const COPY_RETRY: Duration = Duration::from_secs(10);
 
 /// Reassembles revisions from possibly fragmented watch responses.
 #[derive(Default)]
-struct Revisions {
+struct RevisionAssembler {
     complete: Vec<MirroredRevision>,
     /// The last revision, if more fragments of it may follow.
-    open: Option<MirroredRevision>,
+    partial: Option<MirroredRevision>,
 }
 
-impl Duty {
-    pub(crate) async fn follow(&self) -> Result<Infallible, Trouble> {
-        let (view, standby) = self.now(Freshness::Linearizable).await?;
+impl SyncTask {
+    pub(crate) async fn follow(&self) -> Result<Infallible, MigrationError> {
+        let (view, standby) = self.state(Freshness::Linearizable).await?;
         let link = self.source.link_preferring(standby.cluster_id).await?;
-        let (ours, there) = (view.keys().revision().get(), link.head().await?);
+        let (local_rev, header) = (view.keys().revision().get(), link.head().await?);
         drop(view);
-        if there.revision < ours {
-            let theirs = there.revision;
-            return Err(Trouble::Apart(format!(
-                "its revision has gone back from {ours} to {theirs}"
+        if header.revision < local_rev {
+            let source_rev = header.revision;
+            return Err(MigrationError::Diverged(format!(
+                "its revision has gone back from {local_rev} to {source_rev}"
             )));
         }
         if !link.is_verified() {
-            if there.revision > ours {
-                self.parts.raft.clock().suspend(true);
+            if header.revision > local_rev {
+                self.deps.raft.clock().suspend(true);
             }
-            Box::pin(self.verify_followed(&link, &there, &standby, ours)).await?;
+            Box::pin(self.verify_followed(&link, &header, &standby, local_rev)).await?;
         }
-        self.reach_term(&there).await?;
+        self.reach_term(&header).await?;
         let mut needs_copy =
             standby.stage() == Stage::Copying || standby.copy.is_some() || !link.is_verified();
         loop {
             if needs_copy {
-                self.parts.raft.clock().suspend(true);
+                self.deps.raft.clock().suspend(true);
                 Box::pin(self.copy(&link)).await?;
             }
-            let Err(trouble) = tokio::select! {
-                ended = self.tail(&link) => ended,
-                ended = self.keep_looking(&link) => ended,
-                ended = self.keep_pulling(&link) => ended,
-                ended = self.keep_comparing(&link) => ended,
-                ended = self.keep_noting(&link) => ended,
-                ended = self.scan_limits() => ended,
+            let Err(err) = tokio::select! {
+                result = self.tail(&link) => result,
+                result = self.poll_loop(&link) => result,
+                result = self.pull_loop(&link) => result,
+                result = self.compare_loop(&link) => result,
+                result = self.position_loop(&link) => result,
+                result = self.scan_limits() => result,
             };
-            needs_copy = matches!(trouble, Trouble::Gap);
+            needs_copy = matches!(err, MigrationError::Gap);
             if !needs_copy {
-                return Err(trouble);
+                return Err(err);
             }
             if self.progress.borrow().copies >= COPIES_MAX {
                 sleep(COPY_RETRY).await;
@@ -98,34 +98,34 @@ impl Duty {
         }
     }
 
-    async fn tail(&self, link: &Link) -> Result<Infallible, Trouble> {
+    async fn tail(&self, link: &Link) -> Result<Infallible, MigrationError> {
         let mut last = self.head();
-        let mut events = link.watch(source_client::everything(last + 1)).await?;
-        let mut revisions = Revisions::default();
+        let mut events = link.watch(source_client::watch_all(last + 1)).await?;
+        let mut revisions = RevisionAssembler::default();
         loop {
             revisions.read(&mut events).await?;
             let mut complete = std::mem::take(&mut revisions.complete);
             // etcd 3.4 silently skips a deletion at its compact revision.
             if complete.first().is_some_and(|first| first.revision > last + 1) {
-                return Err(Trouble::Gap);
+                return Err(MigrationError::Gap);
             }
             if self.has_prefix() {
-                narrow(&mut complete, &self.begun.prefix, &mut last);
+                retain_prefix(&mut complete, &self.standby.prefix, &mut last);
             }
             last = complete.last().map_or(last, |newest| newest.revision);
-            self.note_limits(&complete);
-            let deleted = complete.iter().flat_map(|it| &it.changes).filter(|kv| kv.version == 0);
+            self.observe_limits(&complete);
+            let deleted = complete.iter().flat_map(|rev| &rev.changes).filter(|kv| kv.version == 0);
             let deleted = deleted.map(|kv| kv.key.clone()).collect();
-            self.fence_unanswered(link, &deleted, last).await?;
-            let fitting = complete.iter().take_while(|revision| fits(revision)).count();
+            self.fence_in_doubt(link, &deleted, last).await?;
+            let fitting = complete.iter().take_while(|revision| fits_command(revision)).count();
             let has_gap = complete.drain(fitting..).next().is_some();
             self.add_leases(link, &mut complete).await?;
             let mut changes = complete.into_iter().map(Change::Revision).peekable();
             while changes.peek().is_some() {
-                self.mirror_in_order(changes.by_ref().take(REVISIONS_AT_ONCE).collect()).await?;
+                self.mirror_in_order(changes.by_ref().take(BATCH_REVISIONS).collect()).await?;
             }
             if has_gap {
-                return Err(Trouble::Gap);
+                return Err(MigrationError::Gap);
             }
         }
     }
@@ -136,15 +136,15 @@ impl Duty {
         &self,
         link: &Link,
         revisions: &mut [MirroredRevision],
-    ) -> Result<(), Trouble> {
-        let named = |revision: &MirroredRevision| -> HashSet<LeaseId> {
+    ) -> Result<(), MigrationError> {
+        let lease_ids = |revision: &MirroredRevision| -> HashSet<LeaseId> {
             revision.changes.iter().filter_map(|kv| LeaseId::from_wire(kv.lease)).collect()
         };
-        let ids: HashSet<LeaseId> = revisions.iter().flat_map(named).collect();
+        let ids: HashSet<LeaseId> = revisions.iter().flat_map(lease_ids).collect();
         if ids.is_empty() {
             return Ok(());
         }
-        let (view, _) = self.now(Freshness::Any).await?;
+        let (view, _) = self.state(Freshness::Any).await?;
         let (mut ttls, mut unknown) = (HashMap::new(), Vec::new());
         for id in ids {
             match view.lease(id)? {
@@ -152,117 +152,120 @@ impl Duty {
                 None => unknown.push(id.get()),
             }
         }
-        let asked = leases::times(link, stream::iter(unknown).boxed());
-        let asked: Vec<_> = asked.try_collect().await?;
-        ttls.extend(asked.into_iter().map(|time| (time.id, time.granted_ttl)));
+        let fetched = leases::fetch_ttls(link, stream::iter(unknown).boxed());
+        let fetched: Vec<_> = fetched.try_collect().await?;
+        ttls.extend(fetched.into_iter().map(|resp| (resp.id, resp.granted_ttl)));
         for revision in revisions {
             let lease = |id: LeaseId| {
                 // If the lease has since expired on the source, its keys are about to be deleted.
                 let ttl_secs = ttls.get(&id.get()).copied().unwrap_or_default();
                 MirroredLease { id: id.get(), ttl_secs, remaining_secs: 0 }
             };
-            revision.leases = named(revision).into_iter().map(lease).collect();
+            revision.leases = lease_ids(revision).into_iter().map(lease).collect();
         }
         Ok(())
     }
 
     /// Polls the source's revision and mirrors its compact revision. Also detects a link that has
     /// failed silently.
-    async fn keep_looking(&self, link: &Link) -> Result<Infallible, Trouble> {
+    async fn poll_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
         loop {
             link.check_usable()?;
-            let (at, there) = (Instant::now(), link.head().await?);
-            let revision = there.revision;
-            self.note_look(at, revision);
-            self.reach_term(&there).await?;
-            let floor = self.now(Freshness::Any).await?.0.keys().floor();
-            let floor = floor.map_or(0, Revision::get).max(self.notes().fence_floor).max(1);
-            let floor = link.floor_above(floor).await?;
-            if let Some(floor) = floor.filter(|floor| *floor <= self.head()) {
-                self.mirror(Change::Floor(floor)).await?;
+            let (at, header) = (Instant::now(), link.head().await?);
+            let revision = header.revision;
+            self.record_poll(at, revision);
+            self.reach_term(&header).await?;
+            let compact = self.state(Freshness::Any).await?.0.keys().compact_rev();
+            let compact = compact.map_or(0, Revision::get).max(self.notes().fence_floor).max(1);
+            let compact = link.compact_rev_above(compact).await?;
+            if let Some(compact) = compact.filter(|compact| *compact <= self.head()) {
+                self.mirror(Change::Floor(compact)).await?;
             }
             let before = self.head();
             if before >= revision {
-                self.parts.raft.clock().suspend(false);
+                self.deps.raft.clock().suspend(false);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             // The watch may have skipped a deletion at the compact revision, with no later revision
             // to reveal the gap.
-            if floor == Some(before + 1) && self.reach(before + 1, LOOK * 10).await.is_err() {
-                return Err(Trouble::Gap);
+            if compact == Some(before + 1)
+                && self.wait_revision(before + 1, POLL_INTERVAL * 10).await.is_err()
+            {
+                return Err(MigrationError::Gap);
             }
-            self.parts.raft.clock().suspend(self.head() < revision);
+            self.deps.raft.clock().suspend(self.head() < revision);
             if self.head() >= revision {
-                self.untroubled();
+                self.clear_error();
                 self.progress.send_modify(|progress| progress.copies = 0);
             }
         }
     }
 
-    pub(crate) fn note_look(&self, at: Instant, revision: i64) {
+    pub(crate) fn record_poll(&self, at: Instant, revision: i64) {
         self.progress.send_modify(|progress| {
-            progress.looks.push_back((at, revision));
-            while progress.looks.get(1).is_some_and(|(at, _)| at.elapsed() > LOOKS_KEPT) {
-                progress.looks.pop_front();
+            progress.polls.push_back((at, revision));
+            while progress.polls.get(1).is_some_and(|(at, _)| at.elapsed() > POLL_HISTORY) {
+                progress.polls.pop_front();
             }
         });
     }
 
-    async fn keep_pulling(&self, link: &Link) -> Result<Infallible, Trouble> {
-        self.restore_full_times().await?;
+    async fn pull_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
+        self.reset_ttls().await?;
         loop {
             // Excluded from pacing, since it is slow only when it downloads a snapshot.
             self.pull_users(link).await?;
-            let begun = Instant::now();
+            let start = Instant::now();
             self.pull_leases(link).await?;
-            rest(begun, LOOK).await;
+            pace(start, POLL_INTERVAL).await;
         }
     }
 }
 
-impl Revisions {
+impl RevisionAssembler {
     /// Waits for a response, then also consumes those that are ready.
-    async fn read(&mut self, events: &mut Events) -> Result<(), Trouble> {
+    async fn read(&mut self, events: &mut SourceWatch) -> Result<(), MigrationError> {
         self.add(events.next().await?)?;
-        for _ in 1..RESPONSES_AT_ONCE {
+        for _ in 1..READ_AHEAD {
             let Some(response) = events.next().now_or_never() else { break };
             self.add(response?)?;
         }
         Ok(())
     }
 
-    fn add(&mut self, response: WatchResponse) -> Result<(), Trouble> {
+    fn add(&mut self, response: WatchResponse) -> Result<(), MigrationError> {
         if response.compact_revision != 0 {
-            return Err(Trouble::Gap);
+            return Err(MigrationError::Gap);
         }
         for kv in response.events.iter().filter_map(|event| event.kv.clone()) {
-            self.complete.extend(self.open.take_if(|open| open.revision != kv.mod_revision));
-            let open = self.open.get_or_insert_default();
-            open.revision = kv.mod_revision;
-            open.changes.push(kv);
+            self.complete
+                .extend(self.partial.take_if(|partial| partial.revision != kv.mod_revision));
+            let partial = self.partial.get_or_insert_default();
+            partial.revision = kv.mod_revision;
+            partial.changes.push(kv);
         }
-        self.complete.extend(self.open.take_if(|_| !response.fragment));
+        self.complete.extend(self.partial.take_if(|_| !response.fragment));
         Ok(())
     }
 }
 
 /// Retains only changes under `prefix`, but always keeps the latest revision because reads wait for
 /// it. `last` tracks the last retained revision.
-fn narrow(revisions: &mut Vec<MirroredRevision>, prefix: &str, last: &mut i64) {
-    let newest = revisions.last().map(|it| it.revision);
+fn retain_prefix(revisions: &mut Vec<MirroredRevision>, prefix: &str, last: &mut i64) {
+    let newest = revisions.last().map(|rev| rev.revision);
     revisions.retain_mut(|next| {
         next.changes.retain(|kv| kv.key.starts_with(prefix.as_bytes()));
-        let is_left = !next.changes.is_empty() || Some(next.revision) == newest;
-        if is_left {
+        let keep = !next.changes.is_empty() || Some(next.revision) == newest;
+        if keep {
             (next.skipped, *last) = (next.revision - *last - 1, next.revision);
         }
-        is_left
+        keep
     });
 }
 
 /// Returns whether a revision can be proposed as one command. etcd accepts some transactions that
 /// modify a key twice, which a command cannot do.
-fn fits(revision: &MirroredRevision) -> bool {
+fn fits_command(revision: &MirroredRevision) -> bool {
     let mut keys = HashSet::new();
     revision.encoded_len() <= REVISION_BYTES_MAX
         && revision.changes.iter().all(|kv| keys.insert(&kv.key))
@@ -290,11 +293,11 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_is_complete_only_when_no_fragment_of_it_can_follow() {
-        let mut revisions = Revisions::default();
+    fn reassembles_fragmented_revisions() {
+        let mut revisions = RevisionAssembler::default();
         let mut complete_after = |events: &[i64], fragment| -> Vec<(i64, usize)> {
             revisions.add(response(events, fragment)).unwrap();
-            revisions.complete.drain(..).map(|it| (it.revision, it.changes.len())).collect()
+            revisions.complete.drain(..).map(|rev| (rev.revision, rev.changes.len())).collect()
         };
         assert_eq!(complete_after(&[2, 3, 3], false), [(2, 1), (3, 2)]);
         assert_eq!(complete_after(&[4, 5], true), [(4, 1)]);
@@ -303,9 +306,9 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_that_changes_a_key_twice_is_no_command() {
-        let mut revisions = Revisions::default();
+    fn revision_with_duplicate_key_does_not_fit() {
+        let mut revisions = RevisionAssembler::default();
         revisions.add(response(&[2, 3, 3], false)).unwrap();
-        assert_eq!(revisions.complete.iter().map(fits).collect::<Vec<_>>(), [true, false]);
+        assert_eq!(revisions.complete.iter().map(fits_command).collect::<Vec<_>>(), [true, false]);
     }
 }

@@ -8,12 +8,12 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
-use super::{Duty, compare::Verdict};
+use super::{SyncTask, compare::Verdict};
 use crate::{
-    etcd_format::{Overlap, Received},
+    etcd_format::{Overlap, SourceSnapshot},
     node::{
         Freshness,
-        migration::{cutover::CATCH_UP_MAX, error::Trouble},
+        migration::{cutover::CATCH_UP_MAX, error::MigrationError},
     },
     source_client::Link,
     storage::off_thread,
@@ -25,16 +25,16 @@ use base::proto::{
 
 /// Time that writes and renewals wait for a full comparison when the latest revisions match and
 /// nothing else is suspect. On timeout, the comparison is repeated in the background.
-const WHOLE_COMPARISON_WAIT: Duration = Duration::from_secs(1);
+const FULL_COMPARE_WAIT: Duration = Duration::from_secs(1);
 
 const POLL: Duration = Duration::from_millis(20);
 
 const RESTORED: &str = "it has been restored, or has lost its data";
 
-impl Duty {
+impl SyncTask {
     /// Waits for the sync task to verify a link, and returns it.
-    pub(crate) async fn verified_link(&self) -> Result<Link, Trouble> {
-        let found = async {
+    pub(crate) async fn verified_link(&self) -> Result<Link, MigrationError> {
+        let wait = async {
             loop {
                 match self.source.current().filter(Link::is_verified) {
                     Some(link) => return link,
@@ -42,7 +42,9 @@ impl Duty {
                 }
             }
         };
-        timeout(CATCH_UP_MAX, found).await.map_err(|_| self.behind("the connection", CATCH_UP_MAX))
+        timeout(CATCH_UP_MAX, wait)
+            .await
+            .map_err(|_| self.lag_error("the connection", CATCH_UP_MAX))
     }
 
     /// Verifies a followed source that has reached `local_rev`, the standby's last revision. If the
@@ -51,82 +53,84 @@ impl Duty {
     pub(crate) async fn verify_followed(
         &self,
         link: &Link,
-        there: &ResponseHeader,
+        header: &ResponseHeader,
         standby: &Standby,
-        ours: i64,
-    ) -> Result<(), Trouble> {
-        let is_doubted = self.is_doubted(there, standby, ours)?;
-        if standby.stage() != Stage::Copying && !is_trusting() {
+        local_rev: i64,
+    ) -> Result<(), MigrationError> {
+        let is_suspect = self.is_suspect(header, standby, local_rev)?;
+        if standby.stage() != Stage::Copying && !skips_verification() {
             let has_new_log = self.has_new_log(link).await? == Some(true);
-            let verdict = match self.has_prefix() && self.is_rolling_back_at(link, ours).await? {
-                true => Verdict::Same,
-                false => self.compare_at(link, ours, is_doubted || has_new_log).await?,
-            };
+            let verdict =
+                match self.has_prefix() && self.is_rolling_back_at(link, local_rev).await? {
+                    true => Verdict::Same,
+                    false => self.compare_at(link, local_rev, is_suspect || has_new_log).await?,
+                };
             match verdict {
-                Verdict::Unknown if is_doubted => return Err(apart("it is another cluster")),
+                Verdict::Unknown if is_suspect => return Err(diverged("it is another cluster")),
                 Verdict::Unknown => return Ok(()),
                 Verdict::Same
-                    if (has_new_log || is_doubted) && self.has_older_users(link).await? =>
+                    if (has_new_log || is_suspect) && self.has_older_users(link).await? =>
                 {
-                    return Err(apart(format!("{RESTORED}, and has older users and roles")));
+                    return Err(diverged(format!("{RESTORED}, and has older users and roles")));
                 }
                 Verdict::Same => {}
             }
         }
-        self.accept(link, there, is_doubted).await
+        self.accept(link, header, is_suspect).await
     }
 
     /// Verifies the source after cutover, for reverse sync.
-    pub(crate) async fn verify_replayed(
+    pub(crate) async fn verify_after_cutover(
         &self,
         link: &Link,
-        there: &ResponseHeader,
+        header: &ResponseHeader,
         standby: &Standby,
-    ) -> Result<(), Trouble> {
-        let is_doubted = self.is_doubted(there, standby, there.revision)?;
+    ) -> Result<(), MigrationError> {
+        let is_suspect = self.is_suspect(header, standby, header.revision)?;
         // Revision 1 proves nothing, since every empty cluster has it.
-        if there.revision == 1 && standby.moved_at > 1 {
-            return Err(apart("it is empty"));
+        if header.revision == 1 && standby.moved_at > 1 {
+            return Err(diverged("it is empty"));
         }
         let has_new_log = self.has_new_log(link).await? == Some(true);
-        if self.compare_at(link, there.revision, is_doubted || has_new_log).await?
+        if self.compare_at(link, header.revision, is_suspect || has_new_log).await?
             == Verdict::Unknown
         {
-            return Err(Trouble::Uncompared);
+            return Err(MigrationError::Inconclusive);
         }
-        self.progress.send_modify(|it| (it.common, it.users_there) = (there.revision, None));
-        if has_new_log || is_doubted {
-            self.change_notes(|notes| notes.users = None).await?;
+        self.progress.send_modify(|p| (p.common, p.pushed_users) = (header.revision, None));
+        if has_new_log || is_suspect {
+            self.update_notes(|notes| notes.users = None).await?;
         }
-        self.note_unanswered(there.revision).await?;
-        self.accept(link, there, is_doubted).await
+        self.record_in_doubt(header.revision).await?;
+        self.accept(link, header, is_suspect).await
     }
 
     /// Rejects a snapshot that may lack writes that this standby has.
     pub(crate) async fn verify_snapshot(
         &self,
         link: &Link,
-        file: &Arc<Received>,
-    ) -> Result<(), Trouble> {
-        let (view, standby) = self.now(Freshness::Linearizable).await?;
-        if standby.stage() == Stage::Copying || is_trusting() {
+        file: &Arc<SourceSnapshot>,
+    ) -> Result<(), MigrationError> {
+        let (view, standby) = self.state(Freshness::Linearizable).await?;
+        if standby.stage() == Stage::Copying || skips_verification() {
             return Ok(());
         }
-        let (ours, floor, file) = (view.keys().revision().get(), file.floor, file.clone());
+        let (local_rev, compact, file) =
+            (view.keys().revision().get(), file.compact_rev, file.clone());
         let shared_after = if self.has_prefix() { standby.moved_at } else { 0 };
         let overlap = off_thread(move || file.overlap(view.keys(), shared_after)).await?;
         match (overlap, self.has_new_log(link).await?) {
-            (Overlap::Bumped, _) | (_, Some(true)) => return Err(apart(RESTORED)),
+            (Overlap::Bumped, _) | (_, Some(true)) => return Err(diverged(RESTORED)),
             (Overlap::Conflict(key), _) => {
-                return Err(apart(format!("it has another history of {}", key.escape_ascii())));
+                return Err(diverged(format!("it has another history of {}", key.escape_ascii())));
             }
             _ if link.is_verified() => return Ok(()),
             (Overlap::Complete, _) | (Overlap::Consistent, Some(false)) => {}
             // At most one revision, a deletion, was compacted away.
-            (Overlap::Nothing, Some(false)) if floor <= ours + 1 => {}
+            (Overlap::Disjoint, Some(false)) if compact <= local_rev + 1 => {}
             _ => {
-                return Err(apart(format!(
-                    "it has compacted revision {ours}, so a common history cannot be verified"
+                return Err(diverged(format!(
+                    "it has compacted revision {local_rev}, so a common history cannot be verified"
                 )));
             }
         }
@@ -138,59 +142,63 @@ impl Duty {
     /// # Errors
     /// Fails if the ID is not the one that the operator connected and there is no data at revision
     /// `shared` to compare.
-    fn is_doubted(
+    fn is_suspect(
         &self,
-        there: &ResponseHeader,
+        header: &ResponseHeader,
         standby: &Standby,
         shared: i64,
-    ) -> Result<bool, Trouble> {
-        let connected =
-            self.parts.connections.borrow().named(&standby.name).map(|it| it.cluster_id);
-        let is_other = there.cluster_id != standby.cluster_id;
+    ) -> Result<bool, MigrationError> {
+        let connected = self.deps.connections.borrow().get(&standby.name).map(|c| c.cluster_id);
+        let is_other = header.cluster_id != standby.cluster_id;
         if is_other
             && shared == 1
-            && (connected != Some(there.cluster_id) || standby.copy.is_some())
+            && (connected != Some(header.cluster_id) || standby.copy.is_some())
         {
-            return Err(apart("it is another cluster"));
+            return Err(diverged("it is another cluster"));
         }
-        Ok(is_other || !standby.apart.is_empty())
+        Ok(is_other || !standby.divergence.is_empty())
     }
 
     /// Compares both sides at revision `at` without modifying either.
-    async fn compare_at(&self, link: &Link, at: i64, is_doubted: bool) -> Result<Verdict, Trouble> {
-        let whole = Box::pin(async {
+    async fn compare_at(
+        &self,
+        link: &Link,
+        at: i64,
+        is_suspect: bool,
+    ) -> Result<Verdict, MigrationError> {
+        let full = Box::pin(async {
             match self.compare(link, Some(at)).await? {
                 // Hashes are comparable only if compactions match, so compare the keys.
                 Verdict::Unknown => self.compare_keys(link, at).await,
                 Verdict::Same => Ok(Verdict::Same),
             }
         });
-        if is_doubted || !self.has_same_last_writes(link, at).await? {
-            return whole.await;
+        if is_suspect || !self.recent_writes_match(link, at).await? {
+            return full.await;
         }
-        timeout(WHOLE_COMPARISON_WAIT, whole).await.unwrap_or(Ok(Verdict::Same))
+        timeout(FULL_COMPARE_WAIT, full).await.unwrap_or(Ok(Verdict::Same))
     }
 
     async fn accept(
         &self,
         link: &Link,
-        there: &ResponseHeader,
-        was_doubted: bool,
-    ) -> Result<(), Trouble> {
-        if was_doubted {
-            self.recognised(there.cluster_id).await?;
+        header: &ResponseHeader,
+        was_suspect: bool,
+    ) -> Result<(), MigrationError> {
+        if was_suspect {
+            self.clear_divergence(header.cluster_id).await?;
         }
         link.set_verified();
-        self.note_position(link).await
+        self.record_position(link).await
     }
 }
 
-fn apart(why: impl Into<String>) -> Trouble {
-    Trouble::Apart(why.into())
+fn diverged(reason: impl Into<String>) -> MigrationError {
+    MigrationError::Diverged(reason.into())
 }
 
 /// Test failpoint; always false in a release build.
-fn is_trusting() -> bool {
+fn skips_verification() -> bool {
     fail::fail_point!("source-unproved", |_| true);
     false
 }

@@ -7,11 +7,11 @@
 use bytes::Bytes;
 use tracing::info;
 
-use super::Duty;
+use super::SyncTask;
 use crate::{
     auth::ROOT,
-    node::{Freshness, migration::error::Trouble},
-    source_client::{Link, OWN_USER},
+    node::{Freshness, migration::error::MigrationError},
+    source_client::{Link, MIGRATION_USER},
     storage::off_thread,
 };
 use base::proto::{
@@ -24,7 +24,7 @@ use base::proto::{
 /// bcrypt's minimum. A password of 128 random bits needs no stretching.
 const BCRYPT_COST: u32 = 4;
 
-impl Duty {
+impl SyncTask {
     /// Switches to the dedicated user if syncing `users` would invalidate the login. `is_enabled`
     /// is whether the source has auth enabled.
     ///
@@ -36,48 +36,49 @@ impl Duty {
         link: &Link,
         is_enabled: bool,
         users: &[User],
-    ) -> Result<(), Trouble> {
-        if self.given.user == OWN_USER || self.keeps_login(link, is_enabled, users).await? {
+    ) -> Result<(), MigrationError> {
+        if self.config.user == MIGRATION_USER
+            || self.login_survives(link, is_enabled, users).await?
+        {
             return Ok(());
         }
-        self.now(Freshness::Linearizable).await?;
-        let current = self.parts.connections.borrow().named(&self.begun.name).cloned();
-        if let Some(mut connection) = current.filter(|it| it.source.as_ref() == Some(&*self.given))
-        {
+        self.state(Freshness::Linearizable).await?;
+        let current = self.deps.connections.borrow().get(&self.standby.name).cloned();
+        if let Some(mut connection) = current.filter(|c| c.source.as_ref() == Some(&*self.config)) {
             connection.source = Some(Source {
-                user: OWN_USER.to_owned(),
+                user: MIGRATION_USER.to_owned(),
                 password: format!("{:032x}", rand::random::<u128>()),
-                fallback_user: self.given.user.clone(),
-                fallback_password: self.given.password.clone(),
-                ..(*self.given).clone()
+                fallback_user: self.config.user.clone(),
+                fallback_password: self.config.password.clone(),
+                ..(*self.config).clone()
             });
-            info!(name = connection.name, user = OWN_USER, "adding user on source cluster");
+            info!(name = connection.name, user = MIGRATION_USER, "adding user on source cluster");
             let set = ConnectionSet { connection: Some(connection), ..Default::default() };
-            self.parts.proposer.command(Operation::ConnectionSet(Box::new(set))).await?;
+            self.deps.proposer.command(Operation::ConnectionSet(Box::new(set))).await?;
         }
-        Err(Trouble::UsersChange)
+        Err(MigrationError::UsersChanging)
     }
 
-    async fn keeps_login(
+    async fn login_survives(
         &self,
         link: &Link,
         is_enabled: bool,
         users: &[User],
-    ) -> Result<bool, Trouble> {
+    ) -> Result<bool, MigrationError> {
         let has_root = |roles: &[String]| roles.iter().any(|role| role == ROOT);
-        let admin = |name: &str| users.iter().find(|it| it.name == name && has_root(&it.roles));
-        if !self.given.user.is_empty() {
-            let hash = admin(&self.given.user)
-                .map(|it| String::from_utf8_lossy(&it.password).into_owned());
-            let password = self.given.password.clone();
+        let admin = |name: &str| users.iter().find(|u| u.name == name && has_root(&u.roles));
+        if !self.config.user.is_empty() {
+            let hash =
+                admin(&self.config.user).map(|u| String::from_utf8_lossy(&u.password).into_owned());
+            let password = self.config.password.clone();
             return Ok(off_thread(move || {
-                hash.is_some_and(|it| bcrypt::verify(password, &it).unwrap_or(false))
+                hash.is_some_and(|h| bcrypt::verify(password, &h).unwrap_or(false))
             })
             .await);
         }
         // Without a user, the client certificate could name any of the source's administrators.
         for name in link.call(AuthUserListRequest {}).await?.users {
-            let is_demoted = name != OWN_USER && admin(&name).is_none();
+            let is_demoted = name != MIGRATION_USER && admin(&name).is_none();
             if is_demoted && has_root(&link.call(AuthUserGetRequest { name }).await?.roles) {
                 return Ok(false);
             }
@@ -86,11 +87,11 @@ impl Duty {
     }
 
     /// Returns the dedicated user, if the source needs it in addition to the local users.
-    pub(crate) fn own_user(&self) -> Option<User> {
-        let password = (self.given.user == OWN_USER).then_some(&self.given.password)?;
+    pub(crate) fn migration_user(&self) -> Option<User> {
+        let password = (self.config.user == MIGRATION_USER).then_some(&self.config.password)?;
         let hash = bcrypt::hash_with_result(password, BCRYPT_COST).ok()?;
         Some(User {
-            name: Bytes::from_static(OWN_USER.as_bytes()),
+            name: Bytes::from_static(MIGRATION_USER.as_bytes()),
             password: hash.format_for_version(bcrypt::Version::TwoA).into(),
             roles: vec![ROOT.to_owned()],
             options: None,
@@ -98,16 +99,25 @@ impl Duty {
     }
 
     /// Deletes the dedicated user after the connection is deleted. Returns a warning if that fails.
-    pub(crate) async fn remove_own_user(&self) -> Option<String> {
+    pub(crate) async fn remove_migration_user(&self) -> Option<String> {
         let link = self.source.current().filter(Link::is_verified);
         let remove = async {
             let link = link?;
-            if link.call(AuthUserListRequest {}).await.ok()?.users.iter().any(|it| it == OWN_USER) {
-                link.call(AuthUserDeleteRequest { name: OWN_USER.to_owned() }).await.ok()?;
+            if link
+                .call(AuthUserListRequest {})
+                .await
+                .ok()?
+                .users
+                .iter()
+                .any(|u| u == MIGRATION_USER)
+            {
+                link.call(AuthUserDeleteRequest { name: MIGRATION_USER.to_owned() }).await.ok()?;
             }
             Some(())
         };
-        let stays = remove.await.is_none() && self.given.user == OWN_USER;
-        stays.then(|| format!("{} still has the user {OWN_USER}; delete it there", self.begun.name))
+        let remains = remove.await.is_none() && self.config.user == MIGRATION_USER;
+        remains.then(|| {
+            format!("{} still has the user {MIGRATION_USER}; delete it there", self.standby.name)
+        })
     }
 }

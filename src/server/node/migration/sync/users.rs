@@ -3,12 +3,12 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 
-use super::Duty;
+use super::SyncTask;
 use crate::{
     auth::{self, ROOT},
-    etcd_format::Received,
-    node::{Freshness, migration::error::Trouble},
-    source_client::{self, Link, OWN_USER},
+    etcd_format::SourceSnapshot,
+    node::{Freshness, migration::error::MigrationError},
+    source_client::{self, Link, MIGRATION_USER},
     storage::off_thread,
 };
 use base::proto::{
@@ -23,131 +23,131 @@ use base::proto::{
     },
 };
 
-impl Duty {
+impl SyncTask {
     /// Returns whether the source's users match the local ones. Returns `None` for etcd 3.4, which
     /// does not expose its auth revision, if everything except the passwords is known to match.
-    pub(crate) async fn has_same_users(&self, link: &Link) -> Result<Option<bool>, Trouble> {
-        let (view, _) = self.now(Freshness::Any).await?;
+    pub(crate) async fn has_same_users(&self, link: &Link) -> Result<Option<bool>, MigrationError> {
+        let (view, _) = self.state(Freshness::Any).await?;
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => {}
             status => {
-                let (status, here) = (status?, view.auth()?);
-                let there = (status.enabled, status.auth_revision.max(1));
-                return Ok(Some(there == (here.enabled, here.revision.max(1))));
+                let (status, local) = (status?, view.auth()?);
+                let remote = (status.enabled, status.auth_revision.max(1));
+                return Ok(Some(remote == (local.enabled, local.revision.max(1))));
             }
         }
         let (users, roles) = (view.users()?, view.roles()?);
         drop(view);
         let has_any = !users.is_empty() || !roles.is_empty();
-        let has_same = has_same_rights(link, users, roles).await?;
+        let has_same = same_permissions(link, users, roles).await?;
         Ok(if has_same && has_any { None } else { Some(has_same) })
     }
 
     /// Returns whether the source is known to lack auth changes that this cluster has.
-    pub(crate) async fn has_older_users(&self, link: &Link) -> Result<bool, Trouble> {
-        let here = self.now(Freshness::Any).await?.0.auth()?;
+    pub(crate) async fn has_older_users(&self, link: &Link) -> Result<bool, MigrationError> {
+        let local = self.state(Freshness::Any).await?.0.auth()?;
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => Ok(self.has_new_log(link).await?
                 == Some(true)
                 && self.has_same_users(link).await? == Some(false)),
             // Disabling auth increments the auth revision, but enabling it does not.
             status => Ok(status
-                .map(|it| (it.auth_revision.max(1), it.enabled) < (here.revision, here.enabled))?),
+                .map(|s| (s.auth_revision.max(1), s.enabled) < (local.revision, local.enabled))?),
         }
     }
 
-    pub(crate) async fn pull_users(&self, link: &Link) -> Result<(), Trouble> {
+    pub(crate) async fn pull_users(&self, link: &Link) -> Result<(), MigrationError> {
         match self.has_same_users(link).await? {
             Some(false) => self.copy_users(link).await,
             Some(true) | None => Ok(()),
         }
     }
 
-    pub(crate) async fn copy_users(&self, link: &Link) -> Result<(), Trouble> {
-        let received = self.receive(link).await?;
+    pub(crate) async fn copy_users(&self, link: &Link) -> Result<(), MigrationError> {
+        let snapshot = self.download(link).await?;
         self.progress.send_modify(|progress| progress.received_bytes = 0);
-        let users = off_thread(move || users_of(&received)).await?;
+        let users = off_thread(move || users_of(&snapshot)).await?;
         Ok(self.mirror(Change::Users(users)).await?)
     }
 
     /// Returns whether the auth state `local` has been pushed to the source.
-    pub(crate) fn are_pushed(&self, here: auth::table::State) -> bool {
-        self.progress.borrow().users_there == Some(here)
+    pub(crate) fn is_auth_pushed(&self, local: auth::table::State) -> bool {
+        self.progress.borrow().pushed_users == Some(local)
     }
 
     /// Pushes the local users and roles unless the source's auth revision shows that it has them.
     /// Direct changes on the source are overwritten only with `force`.
-    pub(crate) async fn push_users(&self, link: &Link, force: bool) -> Result<(), Trouble> {
-        let _alone = self.locks.users.lock().await;
-        let (view, _) = self.now(Freshness::Any).await?;
-        let (here, users, roles) = (view.auth()?, view.users()?, view.roles()?);
+    pub(crate) async fn push_users(&self, link: &Link, force: bool) -> Result<(), MigrationError> {
+        let _guard = self.locks.users.lock().await;
+        let (view, _) = self.state(Freshness::Any).await?;
+        let (local, users, roles) = (view.auth()?, view.users()?, view.roles()?);
         drop(view);
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => {
-                let is_same = here.revision == self.begun.moved_at_auth
-                    && (self.are_pushed(here) || has_same_rights(link, users, roles).await?);
+                let is_same = local.revision == self.standby.moved_at_auth
+                    && (self.is_auth_pushed(local) || same_permissions(link, users, roles).await?);
                 if !is_same {
-                    return Err(Trouble::UsersUntold);
+                    return Err(MigrationError::HashesUnsupported);
                 }
             }
             status => {
                 let status = status?;
-                let there =
+                let remote =
                     auth::table::State { enabled: status.enabled, revision: status.auth_revision };
-                Box::pin(self.push_changes(link, [here, there], (users, roles), force)).await?;
+                Box::pin(self.push_changes(link, [local, remote], (users, roles), force)).await?;
             }
         }
-        self.progress.send_modify(|it| (it.users_there, it.foreign_users) = (Some(here), None));
+        self.progress.send_modify(|p| (p.pushed_users, p.foreign_users) = (Some(local), None));
         Ok(())
     }
 
     async fn push_changes(
         &self,
         link: &Link,
-        [here, there]: [auth::table::State; 2],
+        [local, remote]: [auth::table::State; 2],
         (mut users, roles): (Vec<User>, Vec<Role>),
         force: bool,
-    ) -> Result<(), Trouble> {
-        let (epoch, moved_at) = (self.begun.epoch, self.begun.moved_at_auth.max(1));
-        let mut now =
-            PushedUsers { epoch, here: here.revision.max(1), there: there.revision.max(1) };
+    ) -> Result<(), MigrationError> {
+        let (epoch, moved_at) = (self.standby.epoch, self.standby.moved_at_auth.max(1));
+        let mut current =
+            PushedUsers { epoch, local: local.revision.max(1), source: remote.revision.max(1) };
         let pushed = self.notes().users.filter(|pushed| pushed.epoch == epoch);
-        if !force && pushed.is_some_and(|pushed| now.there > pushed.there) {
-            let why =
-                format!("users or roles were changed at {} after the cutover", self.begun.name);
-            self.progress.send_modify(|progress| progress.foreign_users = Some(why.clone()));
-            return Err(Trouble::Overwrites(why));
+        if !force && pushed.is_some_and(|pushed| current.source > pushed.source) {
+            let msg =
+                format!("users or roles were changed at {} after the cutover", self.standby.name);
+            self.progress.send_modify(|progress| progress.foreign_users = Some(msg.clone()));
+            return Err(MigrationError::Conflict(msg));
         }
         let is_changed =
-            now != pushed.unwrap_or(PushedUsers { epoch, here: moved_at, there: moved_at });
-        if is_changed || here.enabled != there.enabled {
-            if here.enabled {
-                self.secure_login(link, there.enabled, &users).await?;
+            current != pushed.unwrap_or(PushedUsers { epoch, local: moved_at, source: moved_at });
+        if is_changed || local.enabled != remote.enabled {
+            if local.enabled {
+                self.secure_login(link, remote.enabled, &users).await?;
             }
             // The next leader must not mistake a partial push for direct changes.
-            self.change_notes(|notes| notes.users = None).await?;
-            if there.enabled && !here.enabled {
+            self.update_notes(|notes| notes.users = None).await?;
+            if remote.enabled && !local.enabled {
                 link.call(AuthDisableRequest {}).await?;
             }
-            users.retain(|user| user.name != OWN_USER);
-            push_all(link, self.own_user().into_iter().chain(users).collect(), roles).await?;
-            if here.enabled && !there.enabled {
+            users.retain(|user| user.name != MIGRATION_USER);
+            push_all(link, self.migration_user().into_iter().chain(users).collect(), roles).await?;
+            if local.enabled && !remote.enabled {
                 link.call(AuthEnableRequest {}).await?;
             }
-            now.there = link.call(AuthStatusRequest {}).await?.auth_revision.max(1);
+            current.source = link.call(AuthStatusRequest {}).await?.auth_revision.max(1);
         }
-        self.change_notes(|notes| notes.users = Some(now)).await
+        self.update_notes(|notes| notes.users = Some(current)).await
     }
 }
 
 /// Returns the users and roles of a snapshot, without the dedicated migration user.
-pub(crate) fn users_of(snapshot: &Received) -> Result<MirroredUsers, Trouble> {
+pub(crate) fn users_of(snapshot: &SourceSnapshot) -> Result<MirroredUsers, MigrationError> {
     let mut all = snapshot.users()?;
-    all.users.retain(|user| user.name != OWN_USER);
+    all.users.retain(|user| user.name != MIGRATION_USER);
     Ok(all)
 }
 
-async fn has_same_rights(
+async fn same_permissions(
     link: &Link,
     users: Vec<User>,
     roles: Vec<Role>,
@@ -164,8 +164,9 @@ async fn has_same_rights(
             return Ok(false);
         }
     }
-    for (role, here) in role_names.into_iter().zip(roles) {
-        if role != ROOT && link.call(AuthRoleGetRequest { role }).await?.perm != here.key_permission
+    for (role, local) in role_names.into_iter().zip(roles) {
+        if role != ROOT
+            && link.call(AuthRoleGetRequest { role }).await?.perm != local.key_permission
         {
             return Ok(false);
         }
@@ -178,10 +179,10 @@ async fn push_all(
     users: Vec<User>,
     roles: Vec<Role>,
 ) -> Result<(), source_client::Error> {
-    let mut other_roles = link.call(AuthRoleListRequest {}).await?.roles;
+    let mut extra_roles = link.call(AuthRoleListRequest {}).await?.roles;
     for role in roles {
         let name = text(&role.name);
-        if other_roles.extract_if(.., |other| *other == name).count() == 0 {
+        if extra_roles.extract_if(.., |other| *other == name).count() == 0 {
             link.call(AuthRoleAddRequest { name: name.clone() }).await?;
         }
         // The root role needs no permissions.
@@ -189,16 +190,16 @@ async fn push_all(
             push_permissions(link, name, role).await?;
         }
     }
-    let mut other_users = link.call(AuthUserListRequest {}).await?.users;
+    let mut extra_users = link.call(AuthUserListRequest {}).await?.users;
     for user in users {
         let name = text(&user.name);
-        let is_there = other_users.extract_if(.., |other| *other == name).count() > 0;
-        push_user(link, user, is_there).await?;
+        let exists = extra_users.extract_if(.., |other| *other == name).count() > 0;
+        push_user(link, user, exists).await?;
     }
-    for name in other_users {
+    for name in extra_users {
         link.call(AuthUserDeleteRequest { name }).await?;
     }
-    for role in other_roles {
+    for role in extra_roles {
         link.call(AuthRoleDeleteRequest { role }).await?;
     }
     Ok(())
@@ -209,15 +210,15 @@ async fn push_permissions(
     name: String,
     role: Role,
 ) -> Result<(), source_client::Error> {
-    let there = link.call(AuthRoleGetRequest { role: name.clone() }).await?.perm;
-    for extra in there.clone() {
+    let remote = link.call(AuthRoleGetRequest { role: name.clone() }).await?.perm;
+    for extra in remote.clone() {
         if !role.key_permission.contains(&extra) {
             let (role, key, range_end) = (name.clone(), extra.key, extra.range_end);
             link.call(AuthRoleRevokePermissionRequest { role, key, range_end }).await?;
         }
     }
     for missing in role.key_permission {
-        if !there.contains(&missing) {
+        if !remote.contains(&missing) {
             let grant = AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(missing) };
             link.call(grant).await?;
         }
@@ -225,9 +226,9 @@ async fn push_permissions(
     Ok(())
 }
 
-async fn push_user(link: &Link, user: User, is_there: bool) -> Result<(), source_client::Error> {
+async fn push_user(link: &Link, user: User, exists: bool) -> Result<(), source_client::Error> {
     let name = text(&user.name);
-    if !is_there {
+    if !exists {
         // UserAdd in etcd ignores a hash and would set an empty password, so use a random one.
         let (name, password) = (name.clone(), format!("{:032x}", rand::random::<u128>()));
         link.call(AuthUserAddRequest {
@@ -238,9 +239,9 @@ async fn push_user(link: &Link, user: User, is_there: bool) -> Result<(), source
         })
         .await?;
     }
-    let there = link.call(AuthUserGetRequest { name: name.clone() }).await?.roles;
+    let remote = link.call(AuthUserGetRequest { name: name.clone() }).await?.roles;
     for role in user.roles.clone() {
-        if !there.contains(&role) {
+        if !remote.contains(&role) {
             link.call(AuthUserGrantRoleRequest { user: name.clone(), role }).await?;
         }
     }
@@ -250,7 +251,7 @@ async fn push_user(link: &Link, user: User, is_there: bool) -> Result<(), source
         link.call(AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() })
             .await?;
     }
-    for role in there {
+    for role in remote {
         if !user.roles.contains(&role) {
             link.call(AuthUserRevokeRoleRequest { name: name.clone(), role }).await?;
         }

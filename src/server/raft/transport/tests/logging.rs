@@ -9,20 +9,20 @@ use tracing::{
 };
 
 use super::*;
-use crate::raft::transport::error_log::Trouble;
+use crate::raft::transport::error_log::LogDeduplicator;
 
 /// Captures each warning as a line of `field=value` pairs.
 #[derive(Clone, Default)]
-struct Lines(Arc<Mutex<Vec<String>>>);
+struct LogCapture(Arc<Mutex<Vec<String>>>);
 
-impl Lines {
+impl LogCapture {
     /// Returns whether any line contains all of `parts`.
-    fn have(&self, parts: &[&str]) -> bool {
+    fn contains(&self, parts: &[&str]) -> bool {
         self.0.lock().unwrap().iter().any(|line| parts.iter().all(|part| line.contains(*part)))
     }
 }
 
-impl Subscriber for Lines {
+impl Subscriber for LogCapture {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= Level::WARN
     }
@@ -49,18 +49,18 @@ impl Subscriber for Lines {
 }
 
 #[tokio::test]
-async fn both_sides_log_the_address_of_the_other_when_one_is_refused() {
-    let lines = Lines::default();
+async fn both_sides_log_remote_address_on_rejection() {
+    let logs = LogCapture::default();
     // Must be global: tracing permanently disables a callsite that is first hit on a thread without
     // a subscriber.
-    tracing::subscriber::set_global_default(lines.clone()).unwrap();
+    tracing::subscriber::set_global_default(logs.clone()).unwrap();
     let two = Node::start(2).await;
     let wiped = Node::start_at(1, 11, "http://127.0.0.1:0", None).await;
-    wiped.meet(&two);
-    let error = wiped.peers.call(two.id, Bytes::new(), LONG).await.unwrap_err();
-    eventually(|| lines.have(&["refused a peer: its data", "remote_addr=\"127.0.0.1:"])).await;
+    wiped.add_peer(&two);
+    let error = wiped.peers.call(two.id, Bytes::new(), TIMEOUT).await.unwrap_err();
+    eventually(|| logs.contains(&["refused a peer: its data", "remote_addr=\"127.0.0.1:"])).await;
 
-    Trouble::default().tell(two.id, &error);
+    LogDeduplicator::default().log(two.id, &error);
     let url = format!("url=\"{}\"", two.url);
-    assert!(lines.have(&["connection rejected by peer", &url]), "{:?}", lines.0);
+    assert!(logs.contains(&["connection rejected by peer", &url]), "{:?}", logs.0);
 }

@@ -29,29 +29,29 @@ fn hello(target: &Node) -> Hello {
         member: MemberId(1),
         incarnation: 10,
         target: target.id,
-        lane: Lane::Urgent,
+        lane: Lane::Control,
         group: 0,
     }
 }
 
 /// Reads until the peer closes the connection. Panics if it stays open.
-async fn rest(stream: &mut (impl Connection + ?Sized)) -> String {
+async fn read_to_end(stream: &mut (impl Connection + ?Sized)) -> String {
     let mut received = Vec::new();
-    let read = timeout(LONG, stream.read_to_end(&mut received)).await;
+    let read = timeout(TIMEOUT, stream.read_to_end(&mut received)).await;
     let _ = read.expect("connection is closed"); // may be a reset
     String::from_utf8_lossy(&received).into_owned()
 }
 
 #[tokio::test]
-async fn a_hello_is_judged() {
+async fn validates_hello() {
     let two = Node::start(2).await;
     let check = async |hello: Hello, expected: Result<(), Refusal>| {
         let mut stream: base::network::Stream = Box::new(dial(&two).await);
-        let answer = handshake::introduce(&mut stream, &hello).await.unwrap();
-        assert_eq!(answer.verdict, expected);
-        assert_eq!(answer.incarnation, 20);
-        if answer.verdict.is_err() {
-            assert_eq!(rest(&mut stream).await, "");
+        let resp = handshake::send_hello(&mut stream, &hello).await.unwrap();
+        assert_eq!(resp.result, expected);
+        assert_eq!(resp.incarnation, 20);
+        if resp.result.is_err() {
+            assert_eq!(read_to_end(&mut stream).await, "");
         }
     };
     let good = hello(&two);
@@ -61,13 +61,13 @@ async fn a_hello_is_judged() {
     check(Hello { group: 1, ..good }, Err(Refusal::WrongGroup)).await;
     check(Hello { format: FORMAT + 1, ..good }, Err(Refusal::NewerFormat)).await;
     check(Hello { member: MemberId(100), ..good }, Err(Refusal::UnknownMember)).await;
-    check(Hello { incarnation: 11, ..good }, Err(Refusal::IncarnationDiffers)).await;
+    check(Hello { incarnation: 11, ..good }, Err(Refusal::WrongIncarnation)).await;
     two.gate.removed.lock().unwrap().insert(MemberId(1));
     check(good, Err(Refusal::RemovedMember)).await;
 }
 
 #[tokio::test]
-async fn a_newer_format_is_told_so() {
+async fn rejects_newer_format_with_reason() {
     let two = Node::start(2).await;
     let mut newer = BytesMut::new();
     newer.put_slice(MAGIC);
@@ -77,28 +77,28 @@ async fn a_newer_format_is_told_so() {
     newer.put_u32_le(crc32c::crc32c(&newer));
     let mut stream = dial(&two).await;
     stream.write_all(&newer).await.unwrap();
-    assert!(rest(&mut stream).await.contains("newer format"));
+    assert!(read_to_end(&mut stream).await.contains("newer format"));
 }
 
 #[tokio::test]
-async fn a_wiped_member_can_not_come_back_under_its_id() {
+async fn rejects_wiped_member_with_same_id() {
     let two = Node::start(2).await;
     let wiped = Node::start_at(1, 11, "http://127.0.0.1:0", None).await;
-    wiped.meet(&two);
-    let call = wiped.peers.call(two.id, Bytes::new(), LONG).await;
-    assert_eq!(call, Err(PeerError::Refused(two.refused(Refusal::IncarnationDiffers))));
-    assert!(wiped.gate.refusals.lock().unwrap().contains(&(two.id, Refusal::IncarnationDiffers)));
+    wiped.add_peer(&two);
+    let call = wiped.peers.call(two.id, Bytes::new(), TIMEOUT).await;
+    assert_eq!(call, Err(PeerError::Refused(two.rejection(Refusal::WrongIncarnation))));
+    assert!(wiped.gate.refusals.lock().unwrap().contains(&(two.id, Refusal::WrongIncarnation)));
 
-    two.meet(&wiped); // outgoing connections reject it too
-    let call = two.peers.call(wiped.id, Bytes::new(), LONG).await;
-    let unrecognised = PeerError::Unrecognised(wiped.refused(Refusal::IncarnationDiffers));
+    two.add_peer(&wiped); // outgoing connections reject it too
+    let call = two.peers.call(wiped.id, Bytes::new(), TIMEOUT).await;
+    let unrecognised = PeerError::Unrecognised(wiped.rejection(Refusal::WrongIncarnation));
     assert_eq!(call, Err(unrecognised.clone()));
     let stream = two.peers.append_stream(wiped.id).await;
     assert_eq!(stream.unwrap_err(), unrecognised);
 }
 
 #[tokio::test]
-async fn garbage_is_dropped_and_harms_nobody() {
+async fn drops_garbage_connections() {
     let (one, two) = pair().await;
     one.echo(&two).await;
     let mut half_hello = BytesMut::from(&MAGIC[..]);
@@ -114,15 +114,15 @@ async fn garbage_is_dropped_and_harms_nobody() {
     for bytes in garbage {
         let mut stream = dial(&two).await;
         let _ = stream.write_all(bytes).await; // may be closed mid-write
-        assert_eq!(rest(&mut stream).await, "");
+        assert_eq!(read_to_end(&mut stream).await, "");
     }
     one.echo(&two).await;
 }
 
 #[tokio::test]
-async fn garbage_after_the_handshake_ends_that_connection_alone() {
+async fn garbage_after_handshake_closes_only_that_connection() {
     let (one, two) = (Node::start(3).await, Node::start(2).await);
-    one.meet(&two);
+    one.add_peer(&two);
     one.echo(&two).await;
     let frame = |group, message: &Message| {
         let mut out = BytesMut::new();
@@ -138,43 +138,43 @@ async fn garbage_after_the_handshake_ends_that_connection_alone() {
     let bad: [&[u8]; 5] =
         [&[0xff; 64], &flipped, &unknown, &frame(7, &Message::Ping), &frame(0, &reply)];
     for bytes in bad {
-        for lane in [Lane::Urgent, Lane::Replication, Lane::Snapshot] {
+        for lane in [Lane::Control, Lane::Replication, Lane::Snapshot] {
             let mut stream: base::network::Stream = Box::new(dial(&two).await);
             let hello = Hello { lane, ..hello(&two) };
-            handshake::introduce(&mut stream, &hello).await.unwrap().verdict.unwrap();
+            handshake::send_hello(&mut stream, &hello).await.unwrap().result.unwrap();
             stream.write_all(bytes).await.unwrap();
-            assert_eq!(rest(&mut stream).await, "");
+            assert_eq!(read_to_end(&mut stream).await, "");
         }
     }
     one.echo(&two).await;
 }
 
 #[tokio::test]
-async fn silent_connections_do_not_keep_members_out() {
+async fn idle_connections_do_not_block_members() {
     let (one, two) = (Node::start(1).await, Node::start(2).await);
-    let mut silent = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..150 {
-        silent.push(dial(&two).await);
+        idle.push(dial(&two).await);
     }
-    one.meet(&two);
+    one.add_peer(&two);
     one.echo(&two).await;
-    let closed = timeout(HANDSHAKE_TIMEOUT / 2, rest(&mut silent[0])).await;
+    let closed = timeout(HANDSHAKE_TIMEOUT / 2, read_to_end(&mut idle[0])).await;
     assert_eq!(closed.as_deref(), Ok(""), "oldest connection is evicted before its timeout");
 }
 
 #[tokio::test]
-async fn a_member_that_dials_anew_takes_the_place_of_its_older_connection() {
+async fn new_connection_replaces_old() {
     let two = Node::start(2).await;
     let mut older: base::network::Stream = Box::new(dial(&two).await);
-    handshake::introduce(&mut older, &hello(&two)).await.unwrap().verdict.unwrap();
+    handshake::send_hello(&mut older, &hello(&two)).await.unwrap().result.unwrap();
     let mut newer: base::network::Stream = Box::new(dial(&two).await);
-    handshake::introduce(&mut newer, &hello(&two)).await.unwrap().verdict.unwrap();
-    assert_eq!(rest(&mut older).await, "");
-    assert_eq!(two.peers.shared.incoming.count(), 1);
+    handshake::send_hello(&mut newer, &hello(&two)).await.unwrap().result.unwrap();
+    assert_eq!(read_to_end(&mut older).await, "");
+    assert_eq!(two.peers.inner.incoming.count(), 1);
 }
 
 #[tokio::test]
-async fn the_port_speaks_http_too() {
+async fn peer_port_serves_http() {
     let two = Node::start(2).await;
     let check = async |request: &str, status: &str, body: &str| {
         let mut stream = dial(&two).await;
@@ -182,7 +182,7 @@ async fn the_port_speaks_http_too() {
         stream.write_all(first.as_bytes()).await.unwrap();
         tokio::task::yield_now().await;
         stream.write_all(second.as_bytes()).await.unwrap();
-        let response = rest(&mut stream).await;
+        let response = read_to_end(&mut stream).await;
         assert!(response.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{response}");
         assert!(response.contains("\r\nX-Etcd-Cluster-ID: c\r\n"), "{response}");
         let length = format!("\r\nContent-Length: {}\r\n", body.len());
@@ -201,7 +201,7 @@ async fn the_port_speaks_http_too() {
 }
 
 #[tokio::test]
-async fn the_list_of_members_can_be_fetched() {
+async fn fetches_member_list() {
     let two = Node::start(2).await;
     let cluster = fetch_members(&Sockets, None, &two.url).await.unwrap();
     assert_eq!((cluster.id, cluster.members), (CLUSTER, two.handler.members()));

@@ -21,7 +21,7 @@ fn never() -> std::future::Pending<()> {
 }
 
 #[tokio::test]
-async fn a_snapshot_arrives_whole() {
+async fn transfers_snapshot_intact() {
     let (one, mut two) = pair().await;
     for count in [0, 1, 200] {
         let sent = one.peers.send_snapshot(two.id, start(""), |_| chunks(count), never()).await;
@@ -33,7 +33,7 @@ async fn a_snapshot_arrives_whole() {
 }
 
 #[tokio::test]
-async fn a_cancelled_snapshot_is_forgotten() {
+async fn cancellation_interrupts_receiver() {
     let (one, mut two) = pair().await;
     let sent = AtomicUsize::new(0);
     let endless = stream::repeat_with(|| {
@@ -43,31 +43,31 @@ async fn a_cancelled_snapshot_is_forgotten() {
     let cancel = eventually(|| sent.load(Ordering::SeqCst) > 10);
     let result = one.peers.send_snapshot(two.id, start(""), |_| endless, cancel).await;
     assert_eq!(result, Err(PeerError::Cancelled));
-    let received = timeout(LONG, two.snapshots.recv()).await.unwrap().unwrap();
+    let received = timeout(TIMEOUT, two.snapshots.recv()).await.unwrap().unwrap();
     assert!(matches!(received, Err(SnapshotError::Interrupted(_))), "{received:?}");
 }
 
 #[tokio::test]
-async fn a_snapshot_that_can_not_be_read_is_forgotten() {
+async fn read_error_interrupts_receiver() {
     let (one, mut two) = pair().await;
     let broken = chunks(3).chain(stream::iter([Err(io::Error::other("bad sector"))]));
     let result = one.peers.send_snapshot(two.id, start(""), |_| broken, never()).await;
-    assert_eq!(result, Err(PeerError::Source("bad sector".to_owned())));
-    let received = timeout(LONG, two.snapshots.recv()).await.unwrap().unwrap();
+    assert_eq!(result, Err(PeerError::SnapshotRead("bad sector".to_owned())));
+    let received = timeout(TIMEOUT, two.snapshots.recv()).await.unwrap().unwrap();
     assert!(matches!(received, Err(SnapshotError::Interrupted(_))), "{received:?}");
 }
 
 #[tokio::test]
-async fn a_receiver_that_gives_up_is_heard_while_chunks_flow() {
+async fn receiver_abort_stops_transfer() {
     let (one, two) = pair().await;
     let endless = stream::repeat_with(|| Ok(Bytes::from(vec![0; 1 << 20])));
     let sent = one.peers.send_snapshot(two.id, start("unwanted"), |_| endless, never());
-    let failed = PeerError::Failed(Failed("unwanted".to_owned()));
-    assert_eq!(timeout(LONG, sent).await.unwrap(), Err(failed));
+    let failed = PeerError::Failed(RemoteError("unwanted".to_owned()));
+    assert_eq!(timeout(TIMEOUT, sent).await.unwrap(), Err(failed));
 }
 
 #[tokio::test]
-async fn requests_go_on_while_a_snapshot_flows() {
+async fn transfer_does_not_block_requests() {
     let (one, two) = pair().await;
     let endless = stream::repeat_with(|| Ok(Bytes::from(vec![0; 1 << 20])));
     let requests = async {
@@ -80,7 +80,7 @@ async fn requests_go_on_while_a_snapshot_flows() {
 }
 
 #[tokio::test]
-async fn nobody_at_the_address_fails_a_snapshot() {
+async fn fails_if_peer_is_unreachable() {
     let (one, two) = pair().await;
     two.peers.shutdown().await;
     let sent = one.peers.send_snapshot(two.id, start(""), |_| chunks(1), never()).await;

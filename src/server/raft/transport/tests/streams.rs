@@ -4,7 +4,7 @@ use tokio::io::AsyncReadExt;
 
 use bytes::BytesMut;
 
-use super::{requests::mute_member, *};
+use super::{requests::stalled_peer, *};
 use crate::raft::{
     frame::Decoder,
     message::Message,
@@ -15,7 +15,7 @@ use crate::raft::{
 };
 
 async fn next(replies: &mut AppendReceiver) -> Option<Result<AppendReply, PeerError>> {
-    timeout(LONG, replies.next()).await.expect("stream yields a reply or closes")
+    timeout(TIMEOUT, replies.next()).await.expect("stream yields a reply or closes")
 }
 
 fn accepted(index: u64) -> Option<Result<AppendReply, PeerError>> {
@@ -35,7 +35,7 @@ async fn fill(sender: &AppendSender, payload_bytes: usize) -> u64 {
 }
 
 #[tokio::test]
-async fn replies_come_in_the_order_of_requests() {
+async fn replies_preserve_request_order() {
     let (one, two) = pair().await;
     let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
     let send = async {
@@ -54,15 +54,15 @@ async fn replies_come_in_the_order_of_requests() {
 }
 
 #[tokio::test]
-async fn a_full_window_holds_up_the_sender() {
+async fn full_window_blocks_sender() {
     let (mut one, two) = pair().await;
-    one.peers = patient(&one).await; // must not time out while blocked
-    one.meet(&two);
+    one.peers = with_long_timeout(&one).await; // must not time out while blocked
+    one.add_peer(&two);
     two.handler.append_permits.forget_permits(Semaphore::MAX_PERMITS);
     let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
     let sent = fill(&sender, 10).await;
-    let most = WINDOW_MESSAGES as u64 + 10;
-    assert!((WINDOW_MESSAGES as u64..=most).contains(&sent), "{sent}");
+    let max = WINDOW_MESSAGES as u64 + 10;
+    assert!((WINDOW_MESSAGES as u64..=max).contains(&sent), "{sent}");
 
     two.handler.append_permits.add_permits(5);
     for index in 0..5 {
@@ -76,19 +76,19 @@ async fn a_full_window_holds_up_the_sender() {
 }
 
 #[tokio::test]
-async fn a_window_is_bounded_in_bytes_too() {
+async fn window_is_bounded_in_bytes() {
     let (mut one, two) = pair().await;
-    one.peers = patient(&one).await;
-    one.meet(&two);
+    one.peers = with_long_timeout(&one).await;
+    one.add_peer(&two);
     two.handler.append_permits.forget_permits(Semaphore::MAX_PERMITS);
     let (sender, _replies) = one.peers.append_stream(two.id).await.unwrap();
-    let (megabyte, most) = (1 << 20, (WINDOW_BYTES >> 20) as u64);
+    let (megabyte, max) = (1 << 20, (WINDOW_BYTES >> 20) as u64);
     let sent = fill(&sender, megabyte).await;
-    assert!((most..=most + 5).contains(&sent), "{sent}");
+    assert!((max..=max + 5).contains(&sent), "{sent}");
 }
 
 #[tokio::test]
-async fn replies_that_nobody_takes_hold_up_the_sender() {
+async fn unread_replies_block_sender() {
     let (one, two) = pair().await;
     let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
     let sent = fill(&sender, 10).await;
@@ -99,14 +99,14 @@ async fn replies_that_nobody_takes_hold_up_the_sender() {
 }
 
 /// Restarts the transport of `node` with a long `dead_after`.
-async fn patient(node: &Node) -> Peers {
+async fn with_long_timeout(node: &Node) -> Peers {
     node.peers.shutdown().await;
     Peers::new(Options {
-        identity: node.peers.shared.options.identity,
+        identity: node.peers.inner.options.identity,
         network: Arc::new(Sockets),
         tls: None,
-        gate: Arc::clone(&node.gate) as Arc<dyn Gate>,
-        dead_after: LONG,
+        gate: Arc::clone(&node.gate) as Arc<dyn PeerFilter>,
+        idle_timeout: TIMEOUT,
         payload_bytes_max: PAYLOAD_BYTES_MAX,
         formats: Default::default(),
         seed: 1,
@@ -114,7 +114,7 @@ async fn patient(node: &Node) -> Peers {
 }
 
 #[tokio::test]
-async fn a_stream_without_replies_is_dead() {
+async fn times_out_without_replies() {
     let (one, two) = pair().await;
     let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
     tokio::time::sleep(2 * DEAD_AFTER).await; // an idle stream does not time out
@@ -125,16 +125,16 @@ async fn a_stream_without_replies_is_dead() {
     let started = Instant::now();
     sender.send(append_request(2, 10)).await.unwrap();
     assert_eq!(next(&mut replies).await, Some(Err(PeerError::TimedOut)));
-    let waited = started.elapsed();
-    assert!(waited >= DEAD_AFTER.mul_f64(0.9) && waited < LONG, "{waited:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed >= DEAD_AFTER.mul_f64(0.9) && elapsed < TIMEOUT, "{elapsed:?}");
     assert_eq!(next(&mut replies).await, None);
     sender.send(append_request(3, 10)).await.unwrap_err();
 }
 
 #[tokio::test]
-async fn a_stream_to_a_mute_member_is_dead() {
+async fn times_out_on_stalled_peer() {
     let one = Node::start(1).await;
-    let (url, accepted) = mute_member(FORMAT, Lane::Replication).await;
+    let (url, accepted) = stalled_peer(FORMAT, Lane::Replication).await;
     one.peers.set_addresses(MemberId(2), vec![url]);
     let (sender, mut replies) = one.peers.append_stream(MemberId(2)).await.unwrap();
     for index in 0..8 {
@@ -145,7 +145,7 @@ async fn a_stream_to_a_mute_member_is_dead() {
 }
 
 #[tokio::test]
-async fn a_conflict_ends_the_stream_and_not_the_connection() {
+async fn conflict_closes_stream_but_not_connection() {
     let (one, two) = pair().await;
     for round in 0..50 {
         let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
@@ -157,25 +157,25 @@ async fn a_conflict_ends_the_stream_and_not_the_connection() {
         assert_eq!(next(&mut replies).await, conflict);
         assert_eq!(next(&mut replies).await, None);
     }
-    assert_eq!(two.peers.shared.incoming.count(), 2, "one connection per lane");
+    assert_eq!(two.peers.inner.incoming.count(), 2, "one connection per lane");
 }
 
 #[tokio::test]
-async fn a_follower_that_fails_or_ends_the_stream_is_heard() {
+async fn reports_follower_failure_or_close() {
     let (one, two) = pair().await;
     for (index, reason) in [(FAIL_AT, "as you wish"), (END_AT, "the follower ended the stream")] {
         let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
         sender.send(append_request(1, 10)).await.unwrap();
         sender.send(append_request(index, 10)).await.unwrap();
         assert_eq!(next(&mut replies).await, accepted(1));
-        let failed = PeerError::Failed(Failed(reason.to_owned()));
+        let failed = PeerError::Failed(RemoteError(reason.to_owned()));
         assert_eq!(next(&mut replies).await, Some(Err(failed)));
         assert_eq!(next(&mut replies).await, None);
     }
 }
 
 #[tokio::test]
-async fn a_newer_stream_takes_the_place_of_an_older() {
+async fn new_stream_supersedes_old() {
     let (one, two) = pair().await;
     let (older, mut older_replies) = one.peers.append_stream(two.id).await.unwrap();
     older.send(append_request(1, 10)).await.unwrap();
@@ -195,16 +195,16 @@ async fn a_newer_stream_takes_the_place_of_an_older() {
 }
 
 #[tokio::test]
-async fn dropping_the_receiver_ends_the_stream() {
+async fn dropping_receiver_closes_stream() {
     let (one, two) = pair().await;
     let (sender, replies) = one.peers.append_stream(two.id).await.unwrap();
     drop(replies);
     let closed = async { while sender.send(append_request(1, 10)).await.is_ok() {} };
-    timeout(LONG, closed).await.expect("sending fails");
+    timeout(TIMEOUT, closed).await.expect("sending fails");
 }
 
 #[tokio::test]
-async fn a_lost_connection_ends_the_stream() {
+async fn disconnect_closes_stream() {
     let (one, two) = pair().await;
     two.handler.append_permits.forget_permits(Semaphore::MAX_PERMITS);
     let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
@@ -229,7 +229,7 @@ async fn a_lost_connection_ends_the_stream() {
 }
 
 #[tokio::test]
-async fn a_large_append_shares_its_frame_and_arrives_whole() {
+async fn delivers_large_append() {
     let (one, two) = pair().await;
     let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
     sender.send(append_request(1, 5 << 20)).await.unwrap();
@@ -238,36 +238,36 @@ async fn a_large_append_shares_its_frame_and_arrives_whole() {
 }
 
 #[tokio::test]
-async fn a_connection_is_there_before_a_stream_and_outlives_silence() {
+async fn connects_eagerly_and_survives_idling() {
     let (one, two) = pair().await;
-    eventually(|| two.peers.shared.incoming.count() == 2).await;
+    eventually(|| two.peers.inner.incoming.count() == 2).await;
     tokio::time::sleep(5 * DEAD_AFTER).await;
     let _stream = one.peers.append_stream(two.id).await.unwrap();
-    assert_eq!(two.peers.shared.incoming.entered(), 2, "one connection per lane");
+    assert_eq!(two.peers.inner.incoming.total(), 2, "one connection per lane");
 }
 
 #[tokio::test]
-async fn a_silent_connection_without_a_stream_is_given_up() {
+async fn closes_unresponsive_idle_connection() {
     let one = Node::start(1).await;
-    let (url, accepted) = mute_member(FORMAT, Lane::Replication).await;
+    let (url, accepted) = stalled_peer(FORMAT, Lane::Replication).await;
     one.peers.set_addresses(MemberId(2), vec![url]);
-    let mut streams = timeout(LONG, accepted).await.unwrap().unwrap();
+    let mut streams = timeout(TIMEOUT, accepted).await.unwrap().unwrap();
     let mut received = Vec::new();
     let closed = streams.last_mut().unwrap().read_to_end(&mut received);
-    timeout(LONG, closed).await.expect("connection is closed").unwrap();
+    timeout(TIMEOUT, closed).await.expect("connection is closed").unwrap();
 }
 
 #[tokio::test]
-async fn traces_go_to_members_that_know_of_them() {
+async fn sends_traces_only_if_format_supports_them() {
     async fn check(format: u16, kind: u8) {
         let one = Node::start(1).await;
-        let (url, accepted) = mute_member(format, Lane::Replication).await;
+        let (url, accepted) = stalled_peer(format, Lane::Replication).await;
         one.peers.set_addresses(MemberId(2), vec![url]);
         let (sender, _replies) = one.peers.append_stream(MemberId(2)).await.unwrap();
         let trace = TraceContext::decode(&[7; TraceContext::BYTES]).unwrap();
         let request = AppendRequest { traces: vec![(0, trace)], ..append_request(1, 10) };
         sender.send(request).await.unwrap();
-        let mut stream = timeout(LONG, accepted).await.unwrap().unwrap().pop().unwrap();
+        let mut stream = timeout(TIMEOUT, accepted).await.unwrap().unwrap().pop().unwrap();
         let mut decoder = Decoder::new(BytesMut::new(), PAYLOAD_BYTES_MAX);
         let appended = async {
             loop {
@@ -278,8 +278,8 @@ async fn traces_go_to_members_that_know_of_them() {
                 }
             }
         };
-        let found = timeout(LONG, appended).await.unwrap();
-        assert_eq!(found, kind, "to a member of format {format}");
+        let actual = timeout(TIMEOUT, appended).await.unwrap();
+        assert_eq!(actual, kind, "to a member of format {format}");
     }
     check(1, 3).await;
     check(2, 20).await;

@@ -12,20 +12,20 @@ use rustls::{
 use super::*;
 
 /// A CA and one leaf certificate, by default for 127.0.0.1.
-struct Authority {
+struct TestCa {
     root: CertificateDer<'static>,
     leaf: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
 }
 
-impl Authority {
-    fn new() -> Authority {
-        let [authority] = Authority::for_hosts(["127.0.0.1"]);
-        authority
+impl TestCa {
+    fn new() -> TestCa {
+        let [ca] = TestCa::for_hosts(["127.0.0.1"]);
+        ca
     }
 
     /// Issues one certificate per host from a single CA.
-    fn for_hosts<const N: usize>(hosts: [&str; N]) -> [Authority; N] {
+    fn for_hosts<const N: usize>(hosts: [&str; N]) -> [TestCa; N] {
         let mut params = CertificateParams::new(vec![]).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
@@ -33,7 +33,7 @@ impl Authority {
             let key = KeyPair::generate().unwrap();
             let params = CertificateParams::new(vec![host.to_owned()]).unwrap();
             let leaf = params.signed_by(&key, &issuer).unwrap();
-            Authority {
+            TestCa {
                 root: issuer.der().clone(),
                 leaf: leaf.der().clone(),
                 key: PrivateKeyDer::try_from(key.serialize_der()).unwrap(),
@@ -42,7 +42,7 @@ impl Authority {
     }
 
     /// Returns a client config that presents this certificate and trusts the CA `trusted`.
-    fn client(&self, trusted: &Authority) -> Arc<ClientConfig> {
+    fn client(&self, trusted: &TestCa) -> Arc<ClientConfig> {
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -83,68 +83,68 @@ async fn start(id: u64, tls: Tls) -> Node {
 }
 
 #[tokio::test]
-async fn members_with_certificates_of_one_authority_talk() {
-    let authority = Authority::new();
-    let (one, two) = (start(1, authority.tls()).await, start(2, authority.tls()).await);
-    one.meet(&two);
+async fn accepts_certificate_from_same_ca() {
+    let ca = TestCa::new();
+    let (one, two) = (start(1, ca.tls()).await, start(2, ca.tls()).await);
+    one.add_peer(&two);
     one.echo(&two).await;
     let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
     sender.send(append_request(1, 3 << 20)).await.unwrap();
     let reply = replies.next().await.unwrap().unwrap();
     assert_eq!(reply, AppendReply::Accepted(Some(log_id(1))));
-    let tls = authority.tls();
+    let tls = ca.tls();
     let cluster = fetch_members(&Sockets, Some(&tls), &two.url).await.unwrap();
     assert_eq!(cluster.id, CLUSTER);
 }
 
 #[tokio::test]
-async fn nobody_gets_in_with_another_certificate_or_none() {
-    let (authority, other) = (Authority::new(), Authority::new());
-    let two = start(2, authority.tls()).await;
+async fn rejects_untrusted_or_missing_certificate() {
+    let (ca, other) = (TestCa::new(), TestCa::new());
+    let two = start(2, ca.tls()).await;
     // Trusts the server, but presents a certificate that the server does not trust.
-    let client = other.client(&authority);
+    let client = other.client(&ca);
     let foreign = Tls { client: Arc::new(move || Arc::clone(&client)), ..other.tls() };
     let one = start(1, foreign).await;
-    one.meet(&two);
-    let error = one.peers.call(two.id, Bytes::new(), LONG).await.unwrap_err();
+    one.add_peer(&two);
+    let error = one.peers.call(two.id, Bytes::new(), TIMEOUT).await.unwrap_err();
     assert!(matches!(error, PeerError::Unreachable { .. }), "{error}");
 
     let three = start(3, other.tls()).await; // does not trust the server
-    three.meet(&two);
-    let error = three.peers.call(two.id, Bytes::new(), LONG).await.unwrap_err();
+    three.add_peer(&two);
+    let error = three.peers.call(two.id, Bytes::new(), TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains("certificate"), "{error}");
 
     let plain = Node::start(4).await;
     plain.peers.set_addresses(two.id, vec![PeerUrl { tls: false, ..two.url.clone() }]);
-    let error = plain.peers.call(two.id, Bytes::new(), LONG).await.unwrap_err();
+    let error = plain.peers.call(two.id, Bytes::new(), TIMEOUT).await.unwrap_err();
     assert!(matches!(error, PeerError::Unreachable { .. }), "{error}");
     plain.peers.set_addresses(MemberId(5), vec![two.url.clone()]);
-    let error = plain.peers.call(MemberId(5), Bytes::new(), LONG).await.unwrap_err();
+    let error = plain.peers.call(MemberId(5), Bytes::new(), TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains("no TLS is configured"), "{error}");
 
-    let good = start(6, authority.tls()).await;
-    good.meet(&two);
+    let good = start(6, ca.tls()).await;
+    good.add_peer(&two);
     good.echo(&two).await;
 }
 
 #[tokio::test]
-async fn a_member_gets_in_only_from_where_its_certificate_says() {
-    let [here, elsewhere] = Authority::for_hosts(["127.0.0.1", "10.9.9.9"]);
-    let strict = start(1, here.tls()).await;
-    let lenient = start(2, Tls { check_address: false, ..here.tls() }).await;
-    let client = elsewhere.client(&here);
-    let stranger = Tls { client: Arc::new(move || Arc::clone(&client)), ..here.tls() };
-    let stranger = start(3, stranger).await;
-    stranger.meet(&lenient);
-    stranger.echo(&lenient).await;
-    stranger.meet(&strict);
-    let error = stranger.peers.call(strict.id, Bytes::new(), LONG).await.unwrap_err();
+async fn checks_source_address_against_certificate() {
+    let [local, remote] = TestCa::for_hosts(["127.0.0.1", "10.9.9.9"]);
+    let strict = start(1, local.tls()).await;
+    let lenient = start(2, Tls { check_address: false, ..local.tls() }).await;
+    let client = remote.client(&local);
+    let mismatched = Tls { client: Arc::new(move || Arc::clone(&client)), ..local.tls() };
+    let mismatched = start(3, mismatched).await;
+    mismatched.add_peer(&lenient);
+    mismatched.echo(&lenient).await;
+    mismatched.add_peer(&strict);
+    let error = mismatched.peers.call(strict.id, Bytes::new(), TIMEOUT).await.unwrap_err();
     assert!(matches!(error, PeerError::Unreachable { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn certificates_can_change_while_members_run() {
-    let (before, after) = (Authority::new(), Authority::new());
+async fn rotates_certificates_at_runtime() {
+    let (before, after) = (TestCa::new(), TestCa::new());
     let client = Arc::new(ArcSwap::new(before.client(&before)));
     let server = Arc::new(ArcSwap::new(before.server()));
     let tls = {
@@ -156,12 +156,12 @@ async fn certificates_can_change_while_members_run() {
         }
     };
     let (one, two) = (start(1, tls.clone()).await, start(2, tls).await);
-    one.meet(&two);
+    one.add_peer(&two);
     one.echo(&two).await;
     client.store(after.client(&after));
     server.store(after.server());
     one.echo(&two).await; // uses the existing connection
     let three = start(3, after.tls()).await;
-    three.meet(&two);
+    three.add_peer(&two);
     three.echo(&two).await;
 }

@@ -5,8 +5,8 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::*;
 use crate::{
-    auth::{Access, Asker, Rules},
-    state_machine::permission::Judge,
+    auth::{Access, AuthInfo, Rules},
+    state_machine::permission::Authorizer,
     storage::tests::bytes_scanned,
 };
 use base::types::KeyRange;
@@ -23,42 +23,42 @@ fn grant(id: i64) -> Operation {
 fn is_permitted(machine: &Machine, lease: i64, access: Access) -> bool {
     let rows = machine.storage.snapshot();
     let rules = Rules::read(&rows).unwrap();
-    let asker = Asker { user: "u", auth_revision: machine.revision() };
-    Judge::new(&rules, asker, &rows).lease_keys(lease, access).is_ok()
+    let caller = AuthInfo { user: "u", auth_revision: machine.auth_revision() };
+    Authorizer::new(&rules, caller, &rows).lease_keys(lease, access).is_ok()
 }
 
 #[test]
-fn a_lease_is_permitted_exactly_if_each_of_its_keys_is() {
+fn lease_check_matches_per_key_checks() {
     for seed in 0..100 {
-        let (mut machine, mut random) = (guarded(), StdRng::seed_from_u64(seed));
-        for _ in 0..random.random_range(0..24) {
-            let kind = *[Type::Read, Type::Write, Type::Readwrite].choose(&mut random).unwrap();
-            let at = random.random_range(0..KEYS.len());
-            let next = KEYS.get(at + random.random_range(1..3)).unwrap_or(&"\0");
-            let end = if random.random_bool(0.7) { "" } else { next };
-            machine.all([permit("r", kind, KEYS[at], end)]);
+        let (mut machine, mut rng) = (with_auth(), StdRng::seed_from_u64(seed));
+        for _ in 0..rng.random_range(0..24) {
+            let kind = *[Type::Read, Type::Write, Type::Readwrite].choose(&mut rng).unwrap();
+            let i = rng.random_range(0..KEYS.len());
+            let next = KEYS.get(i + rng.random_range(1..3)).unwrap_or(&"\0");
+            let end = if rng.random_bool(0.7) { "" } else { next };
+            machine.apply_all([permit("r", kind, KEYS[i], end)]);
         }
-        machine.all((1..=6).map(grant));
-        machine.all(KEYS.map(|key| Operation::Put(put(key, "", random.random_range(0..=6)))));
+        machine.apply_all((1..=6).map(grant));
+        machine.apply_all(KEYS.map(|key| Operation::Put(put(key, "", rng.random_range(0..=6)))));
 
         let rules = Rules::read(&machine.storage.snapshot()).unwrap();
-        let asker = Asker { user: "u", auth_revision: machine.revision() };
+        let caller = AuthInfo { user: "u", auth_revision: machine.auth_revision() };
         for (lease, access) in (1..=6).flat_map(|id| [(id, Access::Read), (id, Access::Write)]) {
             let range = |key| KeyRange::from_wire(key, Bytes::new());
             let mut keys = machine.lease_keys(lease).into_iter();
-            let expected = keys.all(|key| rules.check(asker, access, &range(key)).is_ok());
+            let expected = keys.all(|key| rules.check(caller, access, &range(key)).is_ok());
             assert_eq!(is_permitted(&machine, lease, access), expected, "seed {seed}, {lease}");
         }
     }
 }
 
 #[test]
-fn the_check_reads_no_more_for_a_lease_with_many_permitted_keys() {
+fn lease_check_does_not_scan_permitted_keys() {
     let scanned = |count: usize| {
-        let mut machine = guarded();
-        let attach = |at| PutRequest { key: format!("b{at:04}").into(), ..put("", "", 1) };
-        machine.all([grant(1)]);
-        machine.all((0..count).map(attach).map(Operation::Put));
+        let mut machine = with_auth();
+        let attach = |i| PutRequest { key: format!("b{i:04}").into(), ..put("", "", 1) };
+        machine.apply_all([grant(1)]);
+        machine.apply_all((0..count).map(attach).map(Operation::Put));
         [Access::Read, Access::Write]
             .map(|access| bytes_scanned(|| assert!(is_permitted(&machine, 1, access))))
     };

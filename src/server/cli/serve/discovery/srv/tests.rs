@@ -21,13 +21,13 @@ use super::*;
 /// (`a.example.com = 10.0.0.1`).
 fn record(line: &str) -> Record {
     let name = |text: &str| Name::from_ascii(format!("{text}.")).unwrap();
-    if let Some((of, to)) = line.split_once(" -> ") {
+    if let Some((owner, to)) = line.split_once(" -> ") {
         let (target, port) = to.split_once(':').unwrap();
         let data = SRV::new(0, 0, port.parse().unwrap(), name(target));
-        return Record::from_rdata(name(of), 60, RData::SRV(data));
+        return Record::from_rdata(name(owner), 60, RData::SRV(data));
     }
-    let (of, address) = line.split_once(" = ").unwrap();
-    Record::from_rdata(name(of), 60, RData::A(A(address.parse::<Ipv4Addr>().unwrap())))
+    let (owner, address) = line.split_once(" = ").unwrap();
+    Record::from_rdata(name(owner), 60, RData::A(A(address.parse::<Ipv4Addr>().unwrap())))
 }
 
 /// Serves `zone` until the test ends. Other names get NXDOMAIN.
@@ -37,15 +37,15 @@ async fn serve(socket: UdpSocket, zone: Arc<Vec<Record>>) {
         let (length, from) = socket.recv_from(&mut datagram).await.unwrap();
         let request = Message::from_vec(&datagram[..length]).unwrap();
         let query = request.queries[0].clone();
-        let mut answer = Message::new(request.metadata.id, MessageType::Response, OpCode::Query);
+        let mut resp = Message::new(request.metadata.id, MessageType::Response, OpCode::Query);
         let named = zone.iter().filter(|record| record.name == *query.name());
         if named.clone().next().is_none() {
-            answer.metadata.response_code = ResponseCode::NXDomain;
+            resp.metadata.response_code = ResponseCode::NXDomain;
         }
         let matching = named.filter(|record| record.record_type() == query.query_type());
-        answer.answers.extend(matching.cloned());
-        answer.queries.push(query);
-        socket.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+        resp.answers.extend(matching.cloned());
+        resp.queries.push(query);
+        socket.send_to(&resp.to_vec().unwrap(), from).await.unwrap();
     }
 }
 
@@ -78,73 +78,73 @@ fn check(
     let zone = zone.into_iter().map(str::to_owned).collect::<Vec<_>>();
     async move {
         let zone: Vec<&str> = zone.iter().map(String::as_str).collect();
-        let found = members(&resolver(&zone).await, &domain, "m", &[advertise]).await;
-        match (found, expected) {
-            (Ok(found), Ok(expected)) => assert_eq!(found, expected),
-            (Err(error), Err(words)) => {
+        let actual = members(&resolver(&zone).await, &domain, "m", &[advertise]).await;
+        match (actual, expected) {
+            (Ok(actual), Ok(expected)) => assert_eq!(actual, expected),
+            (Err(error), Err(message)) => {
                 let error = error.to_string();
-                assert!(error.contains(words), "{error}");
+                assert!(error.contains(message), "{error}");
             }
-            (found, expected) => panic!("{found:?}, not {expected:?}"),
+            (actual, expected) => panic!("{actual:?}, not {expected:?}"),
         }
     }
 }
 
 #[tokio::test]
-async fn the_member_at_our_address_is_ours_and_the_others_are_numbered() {
+async fn names_own_record_and_numbers_others() {
     let records = [
         "_etcd-server._tcp.example.com -> c.example.com:2380",
         "_etcd-server._tcp.example.com -> a.example.com:2380",
         "_etcd-server._tcp.example.com -> b.example.com:2380",
     ];
-    let found = [
+    let expected = [
         "0=http://a.example.com:2380",
         "m=http://b.example.com:2380",
         "1=http://c.example.com:2380",
     ];
-    check(&records, "", "http://10.0.0.2:2380", Ok(&found)).await;
-    check(&records, "", "http://b.example.com:2380", Ok(&found)).await;
+    check(&records, "", "http://10.0.0.2:2380", Ok(&expected)).await;
+    check(&records, "", "http://b.example.com:2380", Ok(&expected)).await;
     // A different port means a different member.
-    let found = [
+    let expected = [
         "0=http://a.example.com:2380",
         "1=http://b.example.com:2380",
         "2=http://c.example.com:2380",
     ];
-    check(&records, "", "http://10.0.0.2:2381", Ok(&found)).await;
+    check(&records, "", "http://10.0.0.2:2381", Ok(&expected)).await;
 }
 
 #[tokio::test]
-async fn the_service_says_whether_members_are_reached_with_tls() {
+async fn service_determines_scheme() {
     let records = [
         "_etcd-server-ssl._tcp.example.com -> a.example.com:2380",
         "_etcd-server._tcp.example.com -> b.example.com:2380",
     ];
-    let found = ["m=https://a.example.com:2380", "0=http://b.example.com:2380"];
-    check(&records, "", "https://10.0.0.1:2380", Ok(&found)).await;
+    let expected = ["m=https://a.example.com:2380", "0=http://b.example.com:2380"];
+    check(&records, "", "https://10.0.0.1:2380", Ok(&expected)).await;
     // The member's own record is skipped if its scheme does not match.
-    let found = ["0=http://b.example.com:2380"];
-    check(&records, "", "http://10.0.0.1:2380", Ok(&found)).await;
+    let expected = ["0=http://b.example.com:2380"];
+    check(&records, "", "http://10.0.0.1:2380", Ok(&expected)).await;
 }
 
 #[tokio::test]
-async fn a_service_name_stands_behind_the_service() {
+async fn appends_service_name_suffix() {
     let records = [
         "_etcd-server-two._tcp.example.com -> a.example.com:2380",
         "_etcd-server._tcp.example.com -> b.example.com:2380",
     ];
-    let found = ["m=http://a.example.com:2380"];
-    check(&records, "two", "http://10.0.0.1:2380", Ok(&found)).await;
+    let expected = ["m=http://a.example.com:2380"];
+    check(&records, "two", "http://10.0.0.1:2380", Ok(&expected)).await;
 }
 
 #[tokio::test]
-async fn a_domain_without_members_is_an_error_and_a_host_without_an_address_is_left_out() {
-    let words = "error setting up initial cluster: error querying DNS SRV records for \
+async fn fails_without_records_and_skips_unresolvable_hosts() {
+    let message = "error setting up initial cluster: error querying DNS SRV records for \
                  _etcd-server-ssl";
-    check(&[], "", "http://10.0.0.1:2380", Err(words)).await;
+    check(&[], "", "http://10.0.0.1:2380", Err(message)).await;
     let lost = "_etcd-server._tcp.example.com -> lost.example.com:2380";
     check(&[lost], "", "http://10.0.0.1:2380", Err("_etcd-server: ")).await;
     let records = [lost, "_etcd-server._tcp.example.com -> a.example.com:2380"];
-    let found = ["m=http://a.example.com:2380"];
-    check(&records, "", "http://10.0.0.1:2380", Ok(&found)).await;
+    let expected = ["m=http://a.example.com:2380"];
+    check(&records, "", "http://10.0.0.1:2380", Ok(&expected)).await;
     check(&records, "", "http://nowhere.invalid:2380", Err("cannot resolve nowhere.invalid")).await;
 }

@@ -6,12 +6,12 @@ use base::proto::etcdserverpb::Member;
 
 /// Parses one word per member: its ID, a letter each for name and host, then flags. `l` marks a
 /// learner, each `-` a minute of downtime, `~` a lagging member, and `z` a member in the zone.
-fn cluster(words: &str) -> (Members, Seen) {
-    let (silent, in_step, voters) = Default::default();
+fn cluster(spec: &str) -> (Members, ClusterHealth) {
+    let (down, caught_up, voters) = Default::default();
     let (mut members, minute) = (Members::default(), Duration::from_mins(1));
-    let mut seen = Seen {
-        silent,
-        in_step,
+    let mut health = ClusterHealth {
+        down,
+        caught_up,
         voters,
         is_changing: false,
         replaced_for: None,
@@ -19,49 +19,50 @@ fn cluster(words: &str) -> (Members, Seen) {
         election: minute,
         replace_after: minute * 2,
     };
-    for word in words.split(' ') {
-        let (id, marks) = (MemberId(word[..1].parse().unwrap()), &word[3..]);
+    for word in spec.split(' ') {
+        let (id, flags) = (MemberId(word[..1].parse().unwrap()), &word[3..]);
         let (name, peer_ur_ls) = (word[1..2].to_owned(), vec![format!("http://{}:1", &word[2..3])]);
         let member = Member {
             id: id.0,
             name,
             peer_ur_ls,
-            is_learner: marks.contains('l'),
+            is_learner: flags.contains('l'),
             ..Member::default()
         };
-        seen.voters.extend((!member.is_learner).then_some(id));
-        seen.in_step.extend((!marks.contains('~')).then_some(id));
-        seen.silent
-            .extend(marks.contains('-').then(|| (id, minute * marks.matches('-').count() as u32)));
+        health.voters.extend((!member.is_learner).then_some(id));
+        health.caught_up.extend((!flags.contains('~')).then_some(id));
+        health
+            .down
+            .extend(flags.contains('-').then(|| (id, minute * flags.matches('-').count() as u32)));
         members.labels.extend(
-            marks.contains('z').then(|| (id, Labels { zone: "z".into(), ..Labels::default() })),
+            flags.contains('z').then(|| (id, Labels { zone: "z".into(), ..Labels::default() })),
         );
-        members.rows.push(Row { member, incarnation: Some(1) });
+        members.rows.push(MemberRow { member, incarnation: Some(1) });
     }
-    (members, seen)
+    (members, health)
 }
 
-fn asked(who: &str) -> JoinAsked {
-    let peer_urls = vec![format!("HTTP://{}:1", &who[1..2])];
-    JoinAsked {
+fn request(joiner: &str) -> JoinRequest {
+    let peer_urls = vec![format!("HTTP://{}:1", &joiner[1..2])];
+    JoinRequest {
         id: 9,
-        name: who[..1].into(),
+        name: joiner[..1].into(),
         peer_urls,
-        zone: who[2..].into(),
+        zone: joiner[2..].into(),
         ..Default::default()
     }
 }
 
 /// `joiner` gives the name, host and zone of the joining member.
 #[track_caller]
-fn check(words: &str, who: &str, expected: &str) {
-    let (members, seen) = cluster(words);
-    let step = format!("{:?}", next(&asked(who), &members, &seen));
+fn check(spec: &str, joiner: &str, expected: &str) {
+    let (members, health) = cluster(spec);
+    let step = format!("{:?}", next(&request(joiner), &members, &health));
     assert!(step.contains(expected), "{step}");
 }
 
 #[test]
-fn a_member_that_was_wiped_takes_its_own_place() {
+fn wiped_member_replaces_itself() {
     check("1aa 2bb 3cc-", "cc", "Remove(MemberId(3))");
     check("1aa 2bb", "cc", "Add");
     check("1aa 2bb 9ccl~", "cc", "catching up");
@@ -71,7 +72,7 @@ fn a_member_that_was_wiped_takes_its_own_place() {
 }
 
 #[test]
-fn one_at_another_address_is_in_step_before_its_namesake_goes() {
+fn moved_member_catches_up_before_replacing() {
     check("1aa 2bb 3cc-", "cd", "Add");
     check("1aa 2bb 3cc- 9cdl~", "cd", "catching up");
     check("1aa 2bb 3cc- 9cdl", "cd", "Remove(MemberId(3))");
@@ -79,7 +80,7 @@ fn one_at_another_address_is_in_step_before_its_namesake_goes() {
 }
 
 #[test]
-fn one_of_a_new_name_takes_a_place_in_its_zone_only_after_the_set_time() {
+fn zone_replacement_waits_for_timeout() {
     check("1aa 2bb 3cc-z 9ddl", "ddz", "not yet for --join-replace-after");
     check("1aa 2bb 3cc--z 9ddl", "ddz", "Remove(MemberId(3))");
     check("1aa 2bb 3cc-- 9ddl", "ddz", "Promote");
@@ -87,32 +88,32 @@ fn one_of_a_new_name_takes_a_place_in_its_zone_only_after_the_set_time() {
 }
 
 #[test]
-fn nobody_goes_who_runs_or_whom_the_quorum_needs_and_never_two_at_once() {
+fn removal_requires_downtime_quorum_and_exclusivity() {
     check("1aa 2bb 3cc", "cc", "is still active");
     check("1aa 2bb 3cc-", "bc", "the name of one member and the peer URL of another");
     check("1aa 2bb- 3cc-", "cc", "no quorum");
     check("1aa 2bb 3cc 4dd- 8eel", "dd", "e is joining");
-    let (members, seen) = cluster("1aa 2bb 3cc-");
-    let step = next(&asked("cc"), &members, &Seen { may_replace: false, ..seen });
+    let (members, health) = cluster("1aa 2bb 3cc-");
+    let step = next(&request("cc"), &members, &ClusterHealth { may_replace: false, ..health });
     assert_eq!(step, Step::Wait(TOO_SOON.to_owned()));
 }
 
 #[test]
-fn a_damaged_member_leaves_only_a_cluster_that_is_whole_without_it() {
-    let may = |words| {
-        let (members, seen) = cluster(words);
-        may_leave(MemberId(1), &members, &seen).is_ok()
+fn corrupt_member_leaves_only_healthy_cluster() {
+    let allowed = |spec| {
+        let (members, health) = cluster(spec);
+        may_leave(MemberId(1), &members, &health).is_ok()
     };
-    assert_eq!(["1aa 2bb 3cc", "1aal 2bb"].map(may), [true; 2]);
-    assert_eq!(["1aa 2bb", "1aa 2bb 3cc 4dd 5ee-", "1aa 2bb 3cc 4ddl"].map(may), [false; 3]);
+    assert_eq!(["1aa 2bb 3cc", "1aal 2bb"].map(allowed), [true; 2]);
+    assert_eq!(["1aa 2bb", "1aa 2bb 3cc 4dd 5ee-", "1aa 2bb 3cc 4ddl"].map(allowed), [false; 3]);
 }
 
 #[test]
-fn only_a_silent_learner_that_joined_by_itself_is_removed_and_passed() {
+fn removes_or_skips_only_unreachable_joining_learners() {
     let with_learner = |word: &str, has_joined: bool| {
-        let (mut members, seen) = cluster(&format!("1aa 2bb 3cc {word}"));
+        let (mut members, health) = cluster(&format!("1aa 2bb 3cc {word}"));
         members.rows[3].incarnation.take_if(|_| has_joined);
-        (dead_learner(&members, &seen), alone(&members, &seen, &[]).is_ok())
+        (dead_learner(&members, &health), check_exclusive(&members, &health, &[]).is_ok())
     };
     assert_eq!(with_learner("4ddl-", true), (None, false));
     assert_eq!(with_learner("4ddl--", true), (Some(MemberId(4)), false));
