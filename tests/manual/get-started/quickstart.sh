@@ -1,0 +1,6 @@
+#!/bin/bash
+
+assert_both_keys() {
+    has_value greeting hello
+    has_value foo bar
+}
