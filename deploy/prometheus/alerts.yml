@@ -1,10 +1,11 @@
-# What to be woken for. Names, thresholds and meaning are those of etcd's own alerts, so that runbooks
-# written for them apply; the last group is ours. `make prometheus-test` tries them on real members.
+# Alerting rules. The first group has the names, thresholds and meaning of etcd's alerts, so runbooks
+# written for etcd apply. The second group is specific to Orrery. `runbook` is a path in Orrery's
+# repository. `make prometheus-test` tests the rules against a real cluster.
 #
-# Members are found by their job: any whose name has "etcd" or "orrery" in it. A job is a cluster; with
-# several clusters in one job, aggregate by a label that tells them apart.
+# The rules select jobs whose name contains "etcd" or "orrery", and treat each job as one cluster. If
+# a job contains several clusters, aggregate by a label that distinguishes them.
 #
-# The alert on slow calls needs members that run with --metrics=extensive.
+# etcdGRPCRequestsSlow requires members that run with --metrics=extensive.
 groups:
   - name: etcd
     rules:
@@ -25,8 +26,9 @@ groups:
         annotations:
           summary: Members of {{ $labels.job }} are down.
           description: >-
-            {{ $value }} members of {{ $labels.job }} cannot be scraped, or the others cannot reach them.
-            Nobody notices yet, but the cluster survives fewer failures than it was built for.
+            {{ $value }} members of {{ $labels.job }} are unreachable from Prometheus or their
+            peers. The cluster tolerates fewer failures until they return.
+          runbook: docs/recover/troubleshooting.md#etcdmembersdown
 
       - alert: etcdInsufficientMembers
         expr: |
@@ -36,10 +38,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} has lost its majority."
+          summary: Cluster {{ $labels.job }} has lost its quorum.
           description: >-
-            Only {{ $value }} members of {{ $labels.job }} are there. Without a majority nothing is
-            written, and only reads that may be old are answered.
+            Only {{ $value }} members of {{ $labels.job }} are up. Without a quorum, writes and
+            linearizable reads fail.
+          runbook: docs/recover/troubleshooting.md#etcdinsufficientmembers
 
       - alert: etcdNoLeader
         expr: etcd_server_has_leader{job=~".*(etcd|orrery).*"} == 0
@@ -47,10 +50,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A member of {{ $labels.job }} knows no leader.
+          summary: A member of {{ $labels.job }} has no leader.
           description: >-
-            {{ $labels.instance }} of {{ $labels.job }} knows no leader: it is cut off, or there is
-            none. It serves no writes and no linearizable reads.
+            {{ $labels.instance }} of {{ $labels.job }} is partitioned, or the cluster has no
+            leader. It cannot serve writes or linearizable reads.
+          runbook: docs/recover/troubleshooting.md#etcdnoleader
 
       - alert: etcdHighNumberOfLeaderChanges
         expr: |
@@ -67,10 +71,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Leaders of {{ $labels.job }} change often.
+          summary: The leader of {{ $labels.job }} changes frequently.
           description: >-
-            {{ $value }} changes of leader in {{ $labels.job }} within 15 minutes. Look at the round
-            trips between members, at the time that a sync of the log takes, and at their CPU.
+            {{ $labels.job }} had {{ $value }} leader changes in 15 minutes. Check peer round-trip
+            times, fsync latency and CPU usage.
+          runbook: docs/recover/troubleshooting.md#etcdhighnumberofleaderchanges
 
       - alert: etcdHighNumberOfFailedGRPCRequests
         expr: |
@@ -89,10 +94,11 @@ groups:
         labels:
           severity: warning
         annotations: &failed_calls_annotations
-          summary: Calls to {{ $labels.job }} fail.
+          summary: gRPC requests to {{ $labels.job }} are failing.
           description: >-
-            {{ $value | printf "%.1f" }}% of the calls of {{ $labels.grpc_method }} fail at
+            {{ $value | printf "%.1f" }}% of {{ $labels.grpc_method }} requests fail on
             {{ $labels.instance }} of {{ $labels.job }}.
+          runbook: docs/recover/troubleshooting.md#etcdhighnumberoffailedgrpcrequests
 
       - alert: etcdHighNumberOfFailedGRPCRequests
         expr: |
@@ -126,10 +132,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Calls to {{ $labels.job }} are slow.
+          summary: gRPC requests to {{ $labels.job }} are slow.
           description: >-
-            One in a hundred calls of {{ $labels.grpc_method }} takes longer than
-            {{ $value | humanizeDuration }} at {{ $labels.instance }} of {{ $labels.job }}.
+            The p99 latency of {{ $labels.grpc_method }} is {{ $value | humanizeDuration }} on
+            {{ $labels.instance }} of {{ $labels.job }}.
+          runbook: docs/recover/troubleshooting.md#etcdgrpcrequestsslow
 
       - alert: etcdMemberCommunicationSlow
         expr: |
@@ -141,10 +148,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Members of {{ $labels.job }} answer each other slowly.
+          summary: Peer communication in {{ $labels.job }} is slow.
           description: >-
-            One in a hundred round trips from {{ $labels.instance }} to member {{ $labels.To }} takes
-            longer than {{ $value | humanizeDuration }}. Between regions that may be as it should be.
+            The p99 round-trip time from {{ $labels.instance }} to member {{ $labels.To }} is
+            {{ $value | humanizeDuration }}. This can be normal between regions.
+          runbook: docs/recover/troubleshooting.md#etcdmembercommunicationslow
 
       - alert: etcdHighNumberOfFailedProposals
         expr: rate(etcd_server_proposals_failed_total{job=~".*(etcd|orrery).*"}[15m]) > 5
@@ -152,10 +160,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Writes to {{ $labels.job }} fail.
+          summary: Writes to {{ $labels.job }} are failing.
           description: >-
-            {{ $value | printf "%.1f" }} proposals a second fail at {{ $labels.instance }} of
-            {{ $labels.job }}, mostly for want of a leader.
+            {{ $value | printf "%.1f" }} proposals per second fail on {{ $labels.instance }} of
+            {{ $labels.job }}, usually because there is no leader.
+          runbook: docs/recover/troubleshooting.md#etcdhighnumberoffailedproposals
 
       - alert: etcdHighFsyncDurations
         expr: |
@@ -166,10 +175,11 @@ groups:
         labels:
           severity: warning
         annotations: &sync_annotations
-          summary: The disk of a member of {{ $labels.job }} is slow.
+          summary: A member of {{ $labels.job }} has high fsync latency.
           description: >-
-            One in a hundred syncs of the log takes longer than {{ $value | humanizeDuration }} at
-            {{ $labels.instance }} of {{ $labels.job }}. Writes wait for them.
+            The p99 fsync latency of the Raft log is {{ $value | humanizeDuration }} on
+            {{ $labels.instance }} of {{ $labels.job }}. Writes wait for fsync.
+          runbook: docs/recover/troubleshooting.md#etcdhighfsyncdurations
 
       - alert: etcdHighFsyncDurations
         expr: |
@@ -190,10 +200,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The store of a member of {{ $labels.job }} takes writes slowly.
+          summary: A member of {{ $labels.job }} has high store commit latency.
           description: >-
-            One in a hundred batches takes longer than {{ $value | humanizeDuration }} to be written to
-            the store of {{ $labels.instance }} of {{ $labels.job }}.
+            The p99 latency of writing a batch to the store is {{ $value | humanizeDuration }} on
+            {{ $labels.instance }} of {{ $labels.job }}.
+          runbook: docs/recover/troubleshooting.md#etcdhighcommitdurations
 
       - alert: etcdDatabaseQuotaLowSpace
         expr: |
@@ -205,11 +216,12 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The quota of {{ $labels.job }} is nearly used up.
+          summary: The space quota of {{ $labels.job }} is nearly exhausted.
           description: >-
-            {{ $labels.instance }} of {{ $labels.job }} has used {{ $value | printf "%.0f" }}% of its
-            quota. When it is full there is an alarm, and nothing is written that takes space. Compact
-            and defragment, or raise --quota-backend-bytes.
+            {{ $labels.instance }} of {{ $labels.job }} uses {{ $value | printf "%.0f" }}% of its
+            quota. At 100%, it raises NOSPACE and writes that need space are rejected. Compact and
+            defragment, or raise --quota-backend-bytes.
+          runbook: docs/recover/troubleshooting.md#etcddatabasequotalowspace
 
       - alert: etcdExcessiveDatabaseGrowth
         expr: |
@@ -219,10 +231,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The store of {{ $labels.job }} grows fast.
+          summary: The store of {{ $labels.job }} is growing quickly.
           description: >-
-            As it has grown in the last four hours, the store of {{ $labels.instance }} of
-            {{ $labels.job }} is over its quota within the next four.
+            At the growth rate of the last 4 hours, {{ $labels.instance }} of {{ $labels.job }} will
+            exceed its quota within 4 hours.
+          runbook: docs/recover/troubleshooting.md#etcdexcessivedatabasegrowth
 
       - alert: etcdDatabaseHighFragmentationRatio
         expr: |
@@ -235,10 +248,12 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Much of the store of {{ $labels.job }} is not in use.
+          summary: The store of {{ $labels.job }} is fragmented.
           description: >-
-            Only {{ $value | humanizePercentage }} of what the store of {{ $labels.instance }} of
-            {{ $labels.job }} takes is in use. Files are rewritten in time; etcdctl defrag does it now.
+            Only {{ $value | humanizePercentage }} of the store is in use on {{ $labels.instance }}
+            of {{ $labels.job }}. The space is reclaimed over time, or immediately by etcdctl
+            defrag.
+          runbook: docs/recover/troubleshooting.md#etcddatabasehighfragmentationratio
 
   - name: orrery
     rules:
@@ -248,10 +263,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} has an alarm: {{ $labels.alarm_type }}."
+          summary: Alarm {{ $labels.alarm_type }} is active in {{ $labels.job }}.
           description: >-
-            Member {{ $labels.server_id }} has raised {{ $labels.alarm_type }}. NOSPACE: nothing is
-            written that takes space. CORRUPT: members hold different data.
+            Member {{ $labels.server_id }} has raised {{ $labels.alarm_type }}. NOSPACE: writes that
+            need space are rejected. CORRUPT: members have different data.
+          runbook: docs/recover/troubleshooting.md#orreryalarm
 
       - alert: orrerySlowApply
         expr: rate(etcd_server_slow_apply_total{job=~".*(etcd|orrery).*"}[5m]) > 1
@@ -259,10 +275,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A member of {{ $labels.job }} applies slowly.
+          summary: A member of {{ $labels.job }} applies entries slowly.
           description: >-
-            {{ $value | printf "%.1f" }} entries a second take longer than 0.1 s to apply at
-            {{ $labels.instance }} of {{ $labels.job }}; reads there wait for them.
+            {{ $value | printf "%.1f" }} entries per second take longer than 0.1 s to apply on
+            {{ $labels.instance }} of {{ $labels.job }}. Reads on this member wait for them.
+          runbook: docs/recover/troubleshooting.md#orreryslowapply
 
       - alert: orreryBehind
         expr: |
@@ -273,10 +290,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A member of {{ $labels.job }} is behind.
+          summary: A member of {{ $labels.job }} has an apply backlog.
           description: >-
-            {{ $labels.instance }} of {{ $labels.job }} knows {{ $value }} committed entries that it has
-            not applied; beyond 5,000 members refuse writes.
+            {{ $labels.instance }} of {{ $labels.job }} has {{ $value }} committed entries that it
+            has not applied. Above 5,000, a leader delays new writes and rejects them after 4 s.
+          runbook: docs/recover/troubleshooting.md#orrerybehind
 
       - alert: orreryBackupBehind
         expr: orrery_backup_behind_seconds{job=~".*(etcd|orrery).*"} > 10
@@ -284,10 +302,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The backup of {{ $labels.job }} is behind.
+          summary: The backup of {{ $labels.job }} is lagging.
           description: >-
-            The writes of the last {{ $value | humanizeDuration }} to {{ $labels.job }} could not be
-            restored. `orrery backup status` says why.
+            The last {{ $value | humanizeDuration }} of writes to {{ $labels.job }} are not in the
+            backup. Run `orrery backup status` for the cause.
+          runbook: docs/recover/troubleshooting.md#orrerybackupbehind
 
       - alert: orreryBackupTrialFailed
         expr: orrery_backup_trial_failed{job=~".*(etcd|orrery).*"} > 0
@@ -295,10 +314,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A trial restore of the backup of {{ $labels.job }} has failed.
+          summary: The backup of {{ $labels.job }} failed its restore test.
           description: >-
-            `orrery backup status` says why. Nothing old is deleted from the backup until a trial
-            succeeds.
+            Run `orrery backup status` for the cause. Old backup objects are not deleted until a
+            restore test succeeds.
+          runbook: docs/recover/troubleshooting.md#orrerybackuptrialfailed
 
       - alert: orreryBackupDependsOnLeader
         expr: orrery_backup_unfit_members{job=~".*(etcd|orrery).*"} > 0
@@ -306,10 +326,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Not all members of {{ $labels.job }} could go on with its backup.
+          summary: A leader change could stop the backup of {{ $labels.job }}.
           description: >-
-            {{ $value }} members of {{ $labels.job }} cannot read what the leader has written: they have
-            another target or key, or none.
+            {{ $value }} members of {{ $labels.job }} cannot read the leader's backup. Their backup
+            store or key is different or not configured.
+          runbook: docs/recover/troubleshooting.md#orrerybackupdependsonleader
 
       - alert: orreryBackgroundJobPanicked
         expr: increase(orrery_background_panics_total{job=~".*(etcd|orrery).*"}[10m]) > 0
@@ -317,10 +338,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A background job of {{ $labels.job }} has panicked.
+          summary: A background task of {{ $labels.job }} panicked.
           description: >-
-            The backup, or the work for a connected cluster, has stopped at {{ $labels.instance }}
-            and is being restarted. The member still serves. Its log has the message.
+            A backup or migration task panicked on {{ $labels.instance }} and is being restarted.
+            The member continues to serve. See its log for the panic message.
+          runbook: docs/recover/troubleshooting.md#orrerybackgroundjobpanicked
 
       - alert: orreryStandbyFailing
         expr: orrery_standby_failing{job=~".*(etcd|orrery).*"} > 0
@@ -328,10 +350,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A connected cluster is not in step with {{ $labels.job }}.
+          summary: Cluster {{ $labels.job }} is out of sync with its migration source.
           description: >-
-            There can be no cutover or rollback between {{ $labels.job }} and its source.
-            `orrery cluster show` says why, and names what clients have written at the old cluster.
+            Cutover and rollback are unavailable. Run `orrery migrate show` for the cause and for
+            any direct writes to the source.
+          runbook: docs/recover/troubleshooting.md#orrerystandbyfailing
 
       - alert: orreryMemberDamaged
         expr: orrery_member_damaged{job=~".*(etcd|orrery).*"} > 0
@@ -339,7 +362,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A member of {{ $labels.job }} has damaged data.
+          summary: A member of {{ $labels.job }} has corrupt data.
           description: >-
-            The data of {{ $labels.instance }} of {{ $labels.job }} is damaged or differs from that of
-            others, and has not healed. Its log says where, and what it waits for.
+            The data on {{ $labels.instance }} of {{ $labels.job }} is corrupt or differs from its
+            peers', and the member has not rejoined. Its log shows the affected data and what it is
+            waiting for.
+          runbook: docs/recover/troubleshooting.md#orrerymemberdamaged

@@ -1,5 +1,5 @@
-# A Prometheus for one cluster: put the members' addresses in. Client URLs serve /metrics; with TLS and
-# client certificates, --listen-metrics-urls can serve it elsewhere without.
+# Prometheus configuration for one cluster. Replace the targets with your members' client addresses.
+# If those require client certificates, --listen-metrics-urls can serve /metrics on a port without TLS.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
