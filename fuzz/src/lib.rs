@@ -24,19 +24,19 @@ mod source {
         pub(crate) mod require_leader;
         pub(crate) mod validate;
 
-        pub(crate) use crate::stand_in::{
+        pub(crate) use crate::stubs::{
             ListenerDefault, kv, metrics::Metrics, offload, stats, status,
         };
     }
 
     pub(crate) mod settings;
 
-    pub(crate) use crate::stand_in::{lease, node};
+    pub(crate) use crate::stubs::{lease, node};
 }
 
 mod memory;
 pub mod seeds;
-mod stand_in;
+mod stubs;
 pub mod targets;
 
 // Makes the `crate::` paths in the server's files resolve.

@@ -12,10 +12,11 @@ use crate::{
     raft::{
         frame,
         message::{
-            AppendReply, AppendRequest, Failed, Message, Reply, Request, SnapshotEnd, SnapshotPart,
-            SnapshotReply, SnapshotStart, TransferReply, TransferRequest, VoteReply, VoteRequest,
+            AppendReply, AppendRequest, Message, RemoteError, Reply, Request, SnapshotEnd,
+            SnapshotPart, SnapshotReply, SnapshotStart, TransferReply, TransferRequest, VoteReply,
+            VoteRequest,
         },
-        transport::handshake::{Answer, Hello, Lane, Refusal},
+        transport::handshake::{Hello, HelloReply, Lane, Refusal},
     },
     targets::{
         frame::side,
@@ -182,10 +183,10 @@ pub fn frame() -> Vec<Vec<u8>> {
         Message::Reply(Reply::Append(AppendReply::HigherVote(vote))),
         Message::Reply(Reply::Vote(VoteReply { vote, granted: true, last: None })),
         Message::Reply(Reply::Transfer(TransferReply::Accepted)),
-        Message::Reply(Reply::Transfer(TransferReply::Refused("because".into()))),
+        Message::Reply(Reply::Transfer(TransferReply::Rejected("because".into()))),
         Message::Reply(Reply::Call(resp.encode_to_vec().into())),
         Message::Reply(Reply::Snapshot(SnapshotReply { vote })),
-        Message::Reply(Reply::Failed(Failed("é".into()))),
+        Message::Reply(Reply::Failed(RemoteError("é".into()))),
         Message::Snapshot(SnapshotPart::Start(SnapshotStart {
             vote,
             last: Some(id),
@@ -204,8 +205,8 @@ pub fn frame() -> Vec<Vec<u8>> {
     let (format, incarnation, lane) = (1, 4, Lane::Replication);
     let hello = Hello { format, cluster, member, incarnation, target, lane, group: 0 };
     inputs.push([&[side::INBOUND, 0, 16], &hello.encode()[..], &all].concat());
-    for verdict in [Ok(()), Err(Refusal::UnknownMember), Err(Refusal::Other("why".into()))] {
-        let resp = Answer { format: 2, incarnation: 4, verdict }.encode();
+    for result in [Ok(()), Err(Refusal::UnknownMember), Err(Refusal::Other("why".into()))] {
+        let resp = HelloReply { format: 2, incarnation: 4, result }.encode();
         inputs.push([&[side::OUTBOUND, 1, 7], &resp[..], &all].concat());
     }
     inputs.push([&[side::INBOUND, 0, 4], &b"GET /members HTTP/1.1\r\n\r\n"[..]].concat());

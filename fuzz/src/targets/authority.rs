@@ -14,7 +14,7 @@ mod server {
 
     /// Runs the filter over `input` in chunks of `size` bytes.
     pub(super) fn filtered(input: &[u8], size: usize) -> Vec<u8> {
-        let (mut requests, mut output) = (authority::Requests::default(), Vec::new());
+        let (mut requests, mut output) = (authority::AuthorityFilter::default(), Vec::new());
         let mut space = [0; 1000];
         for chunk in input.chunks(size) {
             output.extend(&chunk[..requests.filter(chunk)]);

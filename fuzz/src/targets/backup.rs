@@ -17,28 +17,32 @@ mod server {
     mod time_lookup;
     mod timeline;
 
-    pub(super) use self::{history::History, replay_range::Goal};
-    use self::{name::Name, replay_range::Stretch, timeline::Line};
-    use crate::stand_in::backup::{Error, Target};
+    pub(super) use self::{history::History, replay_range::RestoreTarget};
+    use self::{name::ObjectName, replay_range::ReplayRange, timeline::BackupTimeline};
+    use crate::stubs::backup::{BackupStore, Error};
     use base::proto::care::BackupChunk;
 
     /// Encrypts a log chunk, applies `change` to the ciphertext, and decrypts it.
-    pub(super) fn reopen(
-        piece: &BackupChunk,
+    pub(super) fn round_trip(
+        chunk: &BackupChunk,
         change: impl FnOnce(&mut Vec<u8>),
     ) -> Option<BackupChunk> {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/token/ec.key");
         let key = encryption::Key::read(file.as_ref()).expect("any long file is a key");
-        let mut object = Vec::from(key.seal("name", piece));
+        let mut object = Vec::from(key.encrypt("name", chunk));
         change(&mut object);
-        key.open("name", object.into()).ok()
+        key.decrypt("name", object.into()).ok()
     }
 
     /// Reads each timeline as the leader and `orrery backup list` do.
-    pub(super) async fn survey(target: &Target) -> Result<(), Error> {
-        for cluster in Line::clusters(target).await? {
-            for line in Line::all(target, cluster).await? {
-                let _ = (line.end().await, line.spans().await, line.last_trial().await);
+    pub(super) async fn read_timelines(store: &BackupStore) -> Result<(), Error> {
+        for cluster in BackupTimeline::clusters(store).await? {
+            for timeline in BackupTimeline::list(store, cluster).await? {
+                let _ = (
+                    timeline.end().await,
+                    timeline.ranges().await,
+                    timeline.last_restore_test().await,
+                );
             }
         }
         Ok(())
@@ -48,9 +52,9 @@ mod server {
 use futures::executor::block_on;
 use prost::Message;
 
-use self::server::{Goal, History};
+use self::server::{History, RestoreTarget};
 use super::Script;
-use crate::{memory, stand_in::backup::Target};
+use crate::{memory, stubs::backup::BackupStore};
 use base::proto::care::{BackupCheckpoint, BackupChunk, BackupEntry, Mark};
 
 /// Script opcodes.
@@ -71,7 +75,7 @@ pub fn run(input: &[u8]) {
 
 fn fuzz_decrypt(mut script: Script<'_>) {
     let (chunk, mut is_changed) = (chunk(1), false);
-    let decrypted = server::reopen(&chunk, |object| {
+    let decrypted = server::round_trip(&chunk, |object| {
         let original = object.clone();
         object.resize(object.len().saturating_add_signed(script.byte().cast_signed().into()), 0);
         object.iter_mut().for_each(|byte| *byte ^= script.byte());
@@ -83,25 +87,25 @@ fn fuzz_decrypt(mut script: Script<'_>) {
 fn fuzz_plan(mut script: Script<'_>) {
     let (kind, value) = (script.byte(), number(&mut script));
     let store = objects(script);
-    let _ = block_on(server::survey(&store));
-    let Ok(history) = block_on(History::choose(&store, &Default::default())) else { return };
-    let goal = match kind % 4 {
-        0 => Goal::Newest,
+    let _ = block_on(server::read_timelines(&store));
+    let Ok(history) = block_on(History::select(&store, &Default::default())) else { return };
+    let target = match kind % 4 {
+        0 => RestoreTarget::Latest,
         1 => {
             let Ok(coverage) = block_on(history.coverage(value.cast_signed())) else { return };
             let Ok(state) = coverage.state(true, "") else { return };
             assert!(state.unix_ms <= value.cast_signed());
-            Goal::Index(state.index)
+            RestoreTarget::Index(state.index)
         }
-        2 => Goal::Revision(value.cast_signed()),
-        _ => Goal::Index(value),
+        2 => RestoreTarget::Revision(value.cast_signed()),
+        _ => RestoreTarget::Index(value),
     };
-    let Ok(plan) = block_on(history.plan(goal)) else { return };
+    let Ok(plan) = block_on(history.plan(target)) else { return };
     let _ = plan.bytes();
-    match goal {
-        Goal::Newest => {}
-        Goal::Revision(revision) => assert!(plan.checkpoint.revision <= revision),
-        Goal::Index(index) => assert_eq!(plan.stretch.end.index, index),
+    match target {
+        RestoreTarget::Latest => {}
+        RestoreTarget::Revision(revision) => assert!(plan.checkpoint.revision <= revision),
+        RestoreTarget::Index(index) => assert_eq!(plan.range.end.index, index),
     }
 }
 
@@ -114,9 +118,10 @@ fn number(script: &mut Script<'_>) -> u64 {
     }
 }
 
-fn objects(mut script: Script<'_>) -> Target {
+fn objects(mut script: Script<'_>) -> BackupStore {
     let timeline_at = |unix_ms: u64| format!("{:016x}/{unix_ms}-t1-{:016x}", 1, 2);
-    let (mut store, mut timeline, mut dir) = (Target::default(), timeline_at(0), String::from("x"));
+    let (mut store, mut timeline, mut dir) =
+        (BackupStore::default(), timeline_at(0), String::from("x"));
     while !script.is_empty() && store.len() < OBJECTS_MAX {
         let step = script.byte() % 4;
         let [first, last, index, revision, unix_ms, bytes] = [(); 6].map(|()| number(&mut script));
@@ -167,6 +172,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ]
         .concat()
     };
-    let backups = (0..4).map(|goal| [vec![1, goal, 4], timeline(1), timeline(10)].concat());
+    let backups = (0..4).map(|target| [vec![1, target, 4], timeline(1), timeline(10)].concat());
     backups.chain([vec![0, 0], vec![0, 0, 1]]).collect()
 }

@@ -14,8 +14,8 @@ mod server {
     #[derive(Debug)]
     enum Error {
         File { path: PathBuf, error: std::io::Error },
-        Log { path: PathBuf, offset: u64, what: String },
-        Gap { path: PathBuf, what: String },
+        Log { path: PathBuf, offset: u64, reason: String },
+        Gap { path: PathBuf, reason: String },
     }
 
     /// Returns the entry indexes and the commit index.

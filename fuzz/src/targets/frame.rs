@@ -18,7 +18,7 @@ use crate::{
     raft::{
         frame::{self, Decoder, Frame, HEADER_BYTES},
         message::{Message, Reply, Request},
-        transport::handshake::{self, Answer, Hello, Lane, MAGIC, Opening, Refusal},
+        transport::handshake::{self, Hello, HelloReply, Lane, MAGIC, Preface, Refusal},
     },
 };
 use base::{
@@ -90,25 +90,25 @@ pub fn run(input: &[u8]) {
 type DecodeResult = (Vec<Frame>, Option<frame::Error>);
 
 /// Accepting side: reads the hello, then frames.
-fn accept(bytes: &[u8], chunk_size: usize, payload_bytes_max: usize) -> (Opening, DecodeResult) {
+fn accept(bytes: &[u8], chunk_size: usize, payload_bytes_max: usize) -> (Preface, DecodeResult) {
     let mut received = BytesMut::new();
     let mut read = 0;
     loop {
-        let opening = handshake::opening(&mut received);
-        match &opening {
-            Opening::More if read < bytes.len() => {
+        let preface = handshake::sniff(&mut received);
+        match &preface {
+            Preface::Incomplete if read < bytes.len() => {
                 let chunk = &bytes[read..bytes.len().min(read.saturating_add(chunk_size))];
                 received.extend_from_slice(chunk);
                 read += chunk.len();
             }
-            Opening::Hello(hello) => {
-                let decoded = handshake::opening(&mut hello.encode());
-                assert_eq!(decoded, opening);
+            Preface::Hello(hello) => {
+                let decoded = handshake::sniff(&mut hello.encode());
+                assert_eq!(decoded, preface);
                 let rest = receive(received, &bytes[read..], chunk_size, payload_bytes_max);
-                return (opening, rest);
+                return (preface, rest);
             }
-            Opening::More | Opening::NewerHello | Opening::Text | Opening::Garbage => {
-                return (opening, DecodeResult::default());
+            Preface::Incomplete | Preface::NewerHello | Preface::Text | Preface::Invalid => {
+                return (preface, DecodeResult::default());
             }
         }
     }
@@ -123,19 +123,19 @@ fn dial(bytes: &[u8], chunk_size: usize, payload_bytes_max: usize) {
     let (decoded, _) = self::read_response(&resp.encode(), usize::MAX);
     let decoded = decoded.expect("re-encoded response must decode");
     // Lossy UTF-8 decoding can lengthen the message, which is then truncated.
-    match (&resp.verdict, &decoded.verdict) {
+    match (&resp.result, &decoded.result) {
         (Err(Refusal::Other(long)), Err(Refusal::Other(cut))) => assert!(long.starts_with(cut)),
-        (verdict, decoded) => assert_eq!(decoded, verdict),
+        (result, decoded) => assert_eq!(decoded, result),
     }
     receive(BytesMut::new(), &rest, chunk_size, payload_bytes_max);
 }
 
-fn read_response(bytes: &[u8], chunk_size: usize) -> (io::Result<Answer>, Vec<u8>) {
+fn read_response(bytes: &[u8], chunk_size: usize) -> (io::Result<HelloReply>, Vec<u8>) {
     let chunks = ChunkedReader { bytes: bytes.to_vec(), read: 0, chunk_size };
     let mut stream: Stream = Box::new(tokio::io::join(chunks, tokio::io::sink()));
     let mut rest = Vec::new();
     let resp = block_on(async {
-        let resp = handshake::introduce(&mut stream, &HELLO).await;
+        let resp = handshake::send_hello(&mut stream, &HELLO).await;
         stream.read_to_end(&mut rest).await.expect("in-memory read");
         resp
     });

@@ -15,12 +15,12 @@ mod server {
     }
 
     pub(super) fn write(kind: &MessageDescriptor, message: Vec<u8>) -> Option<Vec<u8>> {
-        serde_json::to_vec(&json::Json::of(kind, message.into())?).ok()
+        serde_json::to_vec(&json::Json::decode(kind, message.into())?).ok()
     }
 
     /// Parses a stream up to the first malformed request, where the gateway stops reading.
     pub(super) fn stream(kind: &MessageDescriptor, body: &[u8], size: usize) -> Vec<Vec<u8>> {
-        let (mut objects, mut requests) = (json::Objects::default(), Vec::new());
+        let (mut objects, mut requests) = (json::JsonSplitter::default(), Vec::new());
         for chunk in body.chunks(size) {
             objects.push(chunk);
             while let Some(object) = objects.next() {

@@ -25,14 +25,14 @@ use tower::{Layer, ServiceExt, service_fn};
 use super::Script;
 use crate::{
     grpc::{
-        interceptor::{self, Gate, ShortWay},
+        interceptor::{self, FastPath, Interceptor},
         method,
         readiness::Readiness,
-        require_leader::Leadership,
+        require_leader::LeaderMonitor,
         validate,
     },
     memory,
-    node::Serves,
+    node::ServingMode,
     settings::Settings,
 };
 use base::{
@@ -102,14 +102,14 @@ pub fn run(input: &[u8]) {
 
 fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
     let (_leader, receiver) = watch::channel(Some(MemberId(1)));
-    let gate = Arc::new(Gate {
+    let interceptor = Arc::new(Interceptor {
         readiness: Readiness {
-            leadership: Leadership::new(receiver, || Duration::from_secs(1)),
-            serves: Arc::new(|| Serves::Everybody),
+            leadership: LeaderMonitor::new(receiver, || Duration::from_secs(1)),
+            mode: Arc::new(|| ServingMode::Full),
         },
         settings,
         metrics: Default::default(),
-        let_in: Arc::new(|_, _| Box::pin(std::future::ready(Ok(())))),
+        authorize: Arc::new(|_, _| Box::pin(std::future::ready(Ok(())))),
         stopping: CancellationToken::new(),
     });
     let chunks = body.chunks(chunk_bytes).map(|chunk| Ok::<_, Infallible>(chunk.to_vec()));
@@ -129,12 +129,12 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
             Err(status) => status.into_http(),
         })
     });
-    let fast_path = ShortWay::new(gate.clone(), Arc::new(checked::ValidatingKv(settings)));
-    let gated = from_fn_with_state(gate, interceptor::pass).layer(service);
-    let _ = block_on(gated.clone().oneshot(request()));
-    match fast_path.take(request()) {
+    let fast_path = FastPath::new(interceptor.clone(), Arc::new(checked::ValidatingKv(settings)));
+    let intercepted = from_fn_with_state(interceptor, interceptor::intercept).layer(service);
+    let _ = block_on(intercepted.clone().oneshot(request()));
+    match fast_path.try_serve(request()) {
         Ok(response) => drop(block_on(response)),
-        Err(request) => drop(block_on(gated.oneshot(request))),
+        Err(request) => drop(block_on(intercepted.oneshot(request))),
     }
 }
 

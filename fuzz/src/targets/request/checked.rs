@@ -4,7 +4,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use super::{TXN_OPS_FACTOR, assert_round_trip, count_ops};
 use crate::{
-    grpc::{kv::Messages, validate},
+    grpc::{kv::RangeStream, validate},
     settings::Settings,
 };
 use base::proto::etcdserverpb::{
@@ -29,7 +29,7 @@ where
 
 #[async_trait]
 impl Kv for ValidatingKv {
-    type RangeStreamStream = Messages;
+    type RangeStreamStream = RangeStream;
 
     async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         respond(&request, validate::range)
@@ -52,7 +52,7 @@ impl Kv for ValidatingKv {
         respond(&request, |txn| validate::txn(txn, &self.0))
     }
 
-    async fn range_stream(&self, _: Request<RangeRequest>) -> RpcResult<Messages> {
+    async fn range_stream(&self, _: Request<RangeRequest>) -> RpcResult<RangeStream> {
         panic!("streaming call took the fast path")
     }
 

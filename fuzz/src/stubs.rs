@@ -16,7 +16,7 @@ pub(crate) mod node {
     pub(crate) enum Error {}
 
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub(crate) struct Who {
+    pub(crate) struct PresentedCredentials {
         pub(crate) token: Option<String>,
         pub(crate) common_name: Option<Arc<str>>,
         pub(crate) certificate: Option<Arc<str>>,
@@ -25,19 +25,19 @@ pub(crate) mod node {
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     #[allow(dead_code, reason = "matched by the server's code")]
-    pub(crate) enum Serves {
-        Everybody,
-        AsLearner,
-        Nobody,
+    pub(crate) enum ServingMode {
+        Full,
+        Learner,
+        Witness,
         Diverged,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub(crate) enum Standing {
-        Anybody,
+    pub(crate) enum RequiredRole {
+        Any,
         User,
         Root,
-        CurrentRoot,
+        LinearizableRoot,
     }
 }
 
@@ -48,17 +48,18 @@ pub(crate) struct ListenerDefault;
 pub(crate) mod kv {
     use base::proto::etcdserverpb::RangeStreamResponse;
 
-    pub(crate) type Messages = futures::stream::Empty<Result<RangeStreamResponse, tonic::Status>>;
+    pub(crate) type RangeStream =
+        futures::stream::Empty<Result<RangeStreamResponse, tonic::Status>>;
 
     /// Responses are always complete.
     pub(crate) mod large_response {
-        pub(crate) use std::convert::identity as completed;
+        pub(crate) use std::convert::identity as splice;
     }
 }
 
 /// Encodes responses inline instead of offloading.
 pub(crate) mod offload {
-    pub(crate) fn encoded(response: axum::response::Response) -> axum::response::Response {
+    pub(crate) fn encode_large(response: axum::response::Response) -> axum::response::Response {
         response
     }
 }
@@ -75,14 +76,14 @@ pub(crate) mod metrics {
     pub(crate) struct Metrics {
         pub(crate) received_bytes: Counter,
         pub(crate) sent_bytes: Counter,
-        pub(crate) clients: Clients,
+        pub(crate) clients: ClientVersions,
         method: MethodCounters,
     }
 
     #[derive(Clone, Default)]
-    pub(crate) struct Clients;
+    pub(crate) struct ClientVersions;
 
-    impl Clients {
+    impl ClientVersions {
         pub(crate) fn count(&self, _: Option<&HeaderValue>, _: bool) {}
     }
 
@@ -118,7 +119,7 @@ pub(crate) mod status {
     use tonic::{Code, Status};
 
     use crate::{
-        grpc::{error::Refusal, validate::Invalid},
+        grpc::{error::RpcError, validate::Invalid},
         node,
     };
 
@@ -128,9 +129,9 @@ pub(crate) mod status {
         }
     }
 
-    impl From<Refusal> for Status {
-        fn from(refusal: Refusal) -> Status {
-            Status::new(Code::ResourceExhausted, format!("{refusal:?}"))
+    impl From<RpcError> for Status {
+        fn from(error: RpcError) -> Status {
+            Status::new(Code::ResourceExhausted, format!("{error:?}"))
         }
     }
 
@@ -140,11 +141,11 @@ pub(crate) mod status {
         }
     }
 
-    pub(crate) fn answer_too_large(bytes: usize) -> Status {
+    pub(crate) fn response_too_large(bytes: usize) -> Status {
         Status::new(Code::ResourceExhausted, bytes.to_string())
     }
 
-    pub(crate) fn of_body(error: axum::Error) -> Status {
+    pub(crate) fn from_body(error: axum::Error) -> Status {
         Status::from_error(error.into_inner())
     }
 }
@@ -155,11 +156,11 @@ pub(crate) mod stats {
 
     pub(crate) const KV: &str = "etcdserverpb.KV";
 
-    pub(crate) struct Call;
+    pub(crate) struct RequestLog;
 
-    impl Call {
-        pub(crate) fn start(_: (&'static str, &'static str), _: Option<SocketAddr>) -> Call {
-            Call
+    impl RequestLog {
+        pub(crate) fn start(_: (&'static str, &'static str), _: Option<SocketAddr>) -> RequestLog {
+            RequestLog
         }
 
         pub(crate) fn end(self, _: Duration) {}
@@ -175,24 +176,24 @@ pub(crate) mod backup {
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]
     pub(crate) enum Error {
-        Setting(String),
+        Config(String),
         Missing(String),
-        Damaged(String),
-        OtherKey(String),
-        Newer(String),
-        Lacks(String),
+        Corrupt(String),
+        WrongKey(String),
+        NewerFormat(String),
+        NotFound(String),
     }
 
     impl Error {
-        pub(crate) fn is_loss(&self) -> bool {
-            matches!(self, Error::Missing(_) | Error::Damaged(_))
+        pub(crate) fn is_object_lost(&self) -> bool {
+            matches!(self, Error::Missing(_) | Error::Corrupt(_))
         }
     }
 
     #[derive(Clone, Default)]
-    pub(crate) struct Target(Arc<BTreeMap<String, Vec<u8>>>);
+    pub(crate) struct BackupStore(Arc<BTreeMap<String, Vec<u8>>>);
 
-    impl Target {
+    impl BackupStore {
         pub(crate) fn insert(&mut self, name: String, content: &[u8]) {
             Arc::make_mut(&mut self.0).insert(name, content.to_vec());
         }
@@ -207,27 +208,27 @@ pub(crate) mod backup {
 
         pub(crate) async fn get<M: Message + Default>(&self, name: &str) -> Result<M, Error> {
             let content = self.0.get(name).ok_or_else(|| Error::Missing(name.to_owned()))?;
-            M::decode(content.as_slice()).map_err(|_| Error::Damaged(name.to_owned()))
+            M::decode(content.as_slice()).map_err(|_| Error::Corrupt(name.to_owned()))
         }
 
-        pub(crate) async fn list(&self, folder: &str) -> Result<Vec<String>, Error> {
-            let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
+        pub(crate) async fn list(&self, dir: &str) -> Result<Vec<String>, Error> {
+            let prefix = if dir.is_empty() { String::new() } else { format!("{dir}/") };
             let below = self.0.keys().filter_map(|name| name.strip_prefix(&prefix));
             let mut names: Vec<_> = below.filter_map(|rest| rest.split('/').next()).collect();
             names.dedup();
             Ok(names.into_iter().map(str::to_owned).collect())
         }
 
-        pub(crate) async fn size(&self, folder: &str) -> Result<u64, Error> {
-            Ok(self.list(folder).await?.len() as u64)
+        pub(crate) async fn size(&self, dir: &str) -> Result<u64, Error> {
+            Ok(self.list(dir).await?.len() as u64)
         }
 
         pub(crate) async fn put(&self, name: &str, _: impl Message) -> Result<(), Error> {
-            Err(Error::Setting(format!("{name} is read-only")))
+            Err(Error::Config(format!("{name} is read-only")))
         }
 
-        pub(crate) async fn clear(&self, folder: &str) -> Result<(), Error> {
-            Err(Error::Setting(format!("{folder} is read-only")))
+        pub(crate) async fn clear(&self, dir: &str) -> Result<(), Error> {
+            Err(Error::Config(format!("{dir} is read-only")))
         }
     }
 }
