@@ -290,7 +290,7 @@ func TestALimitHoldsWithoutAllMembersAndBecomesExactWithThem(t *testing.T) {
 	must(client.Put(deadline(t), "shop/a", ""))
 	fails(t, doing(client, clientv3.OpPut("shop/b", ""))(deadline(t)), "limit of 1 keys")
 	isExact := func() bool {
-		return slices.ContainsFunc(w.Members, func(m *members.Member) bool { return m.Logged(`in use now","format":6`) > 0 })
+		return slices.ContainsFunc(w.Members, func(m *members.Member) bool { return m.Logged(`activated newer command format","format":6`) > 0 })
 	}
 	expect(t, "exact before", isExact(), false)
 	check(t, away.Start())

@@ -48,7 +48,7 @@ func TestADataDirectoryIsAdoptedAndHandedBack(t *testing.T) {
 	dir, original := m.Argument("--data-dir"), m.Arguments
 	m.Kill()
 	files := contents(t, filepath.Join(dir, "member"))
-	refusesToStart(t, orrery(t), m, "go on here with --adopt-etcd-data")
+	refusesToStart(t, orrery(t), m, "convert it with --adopt-etcd-data")
 
 	m.Arguments = append([]string{}, original...)
 	adopt(t, m)

@@ -36,7 +36,7 @@ func TestVerifyFindsAFlippedBitInAnyObject(t *testing.T) {
 		for _, file := range files {
 			intact := must(os.ReadFile(file))
 			check(t, os.WriteFile(file, append(intact[:len(intact)-1:len(intact)-1], ^intact[len(intact)-1]), 0o600))
-			contains(t, refusal(b.offline().Do("backup", "verify")), filepath.Base(file)+" is damaged")
+			contains(t, refusal(b.offline().Do("backup", "verify")), filepath.Base(file)+" is corrupt")
 			check(t, os.WriteFile(file, intact, 0o600))
 		}
 	}
@@ -61,7 +61,7 @@ func TestAnEarlierStateIsTakenOnlyWithAFlag(t *testing.T) {
 	contains(t, refusal(b.offline().Do("backup", "restore", "--dry-run", future)), "the last covered time is")
 	contains(t, must(b.offline().Do("backup", "restore", "--dry-run", future, "--allow-earlier")), "Found revision 4 ")
 	check(t, os.Remove(must(filepath.Glob(dir + "/*/*/log/*/*-r3-*"))[0]))
-	contains(t, refusal(b.offline().Do("backup", "restore", "--dry-run")), "after a gap", "--allow-earlier")
+	contains(t, refusal(b.offline().Do("backup", "restore", "--dry-run")), "follows a gap", "--allow-earlier")
 	contains(t, must(b.offline().Do("backup", "restore", "--dry-run", "--allow-earlier")), "Found revision 2 ", "Missing: ")
 }
 
@@ -162,7 +162,7 @@ func TestUndoWritesTheLargestValuesUnderAnotherEtcdPrefix(t *testing.T) {
 	must(client.Delete(ctx, "/", clientv3.WithPrefix()))
 	undo := []string{"--namespace=shop", fmt.Sprint("--to=", then), "-y"}
 	contains(t, refusal(c.Tool().Do("undo", undo...)), "there is no namespace shop under /registry/")
-	contains(t, must(c.Tool().Do("undo", append(undo, "--etcd-prefix=kubernetes.io")...)), "Done for 14 ")
+	contains(t, must(c.Tool().Do("undo", append(undo, "--etcd-prefix=kubernetes.io")...)), "Keys reverted: 14.")
 	expect(t, "the value is back", string(must(client.Get(ctx, "/kubernetes.io/configmaps/shop/13")).Kvs[0].Value) == largest, true)
 }
 
@@ -197,7 +197,7 @@ func TestUndoLogsInAgainWhenItsTokenEnds(t *testing.T) {
 		return string(rest[len(rest)-300:]), undo.Wait()
 	}
 	output, err := undoAround("secret")
-	contains(t, output, "Done for 100 ")
+	contains(t, output, "Keys reverted: 100.")
 	check(t, err)
 	expect(t, "keys that came back", must(root.Delete(ctx, "k/", clientv3.WithPrefix())).Deleted, int64(100))
 	contains(t, refusal(undoAround("other")), "authentication failed")

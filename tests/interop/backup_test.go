@@ -188,7 +188,7 @@ func TestATrialFindsDamageAndOnlyWhatIsTooOldIsDeleted(t *testing.T) {
 	parts := func() []string { return must(filepath.Glob(dir + "/*/*/parts/*/*")) }
 	first := parts()[0]
 	check(t, os.WriteFile(first, []byte("rotten"), 0o600))
-	eventually(t, patience, "the trial fails", func() bool { return b.Members[0].Logged("a trial restore of the backup has failed") > 0 })
+	eventually(t, patience, "the trial fails", func() bool { return b.Members[0].Logged("backup restore test failed") > 0 })
 	tried()
 	eventually(t, patience, "the old checkpoint is gone", func() bool { return len(parts()) == 1 && parts()[0] != first })
 	expect(t, "the hash", hashOf(t, b.restored(1, "--bump-revision=0"), 0), hashOf(t, b.client, 0))
@@ -204,5 +204,5 @@ func TestADirectoryThatMembersDoNotShareIsNamed(t *testing.T) {
 	eventually(t, patience, "it is named", func() bool {
 		return strings.Contains(fmt.Sprint(c.Tool().BackupStatus().Troubles), "all members must share it")
 	})
-	contains(t, refusal(c.Tool().Do("upgrade", "check")), "In the way:\n  the backup: m", "Restart with it, one at a time")
+	contains(t, refusal(c.Tool().Do("upgrade", "check")), "Blockers:\n  backup: m", "Restart the members with it, one at a time")
 }

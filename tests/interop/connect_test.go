@@ -39,7 +39,7 @@ func startBrokenWatcher(t *testing.T, size int, failpoints string, flags ...stri
 		m.Environment = []string{"FAILPOINTS=" + failpoints}
 	}
 	check(t, c.Start(flags...))
-	if failpoints != "" && !strings.Contains(c.Members[0].LogEnd(1000), "broken on purpose") {
+	if failpoints != "" && !strings.Contains(c.Members[0].LogEnd(1000), "failpoint enabled") {
 		t.Skip("SKIPPED: this build cannot be broken on purpose")
 	}
 	return &watcher{c, members.Tool{Binary: orrery(t), Flags: []string{
@@ -101,7 +101,7 @@ func TestAClusterIsWatchedOverAndNothingChangesThere(t *testing.T) {
 	before := must(client.Status(ctx, old.Endpoints()[0]))
 	connect := []string{"connect", sourceAt(old.Endpoints()...)}
 	plan := w.order(append(connect, "--dry-run")...).Steps
-	expect(t, "the plan", fmt.Sprint(plan), "[Watch over old at "+old.Endpoints()[0]+".]")
+	expect(t, "the plan", fmt.Sprint(plan), "[Monitor old at "+old.Endpoints()[0]+".]")
 	expect(t, "after a dry run", must(w.Run("list", "-o", "json")), "[]\n")
 
 	first := w.order(connect...)
@@ -115,7 +115,7 @@ func TestAClusterIsWatchedOverAndNothingChangesThere(t *testing.T) {
 		must(client.Put(ctx, "/registry/pods/hot", "v"))
 		return len(r.HottestKeys) == 1 && r.HottestKeys[0].Key == "/registry/pods/hot"
 	})
-	for _, words := range []string{"Status        Connected", "/registry/pods/hot", "Nothing hinders a move."} {
+	for _, words := range []string{"Status        Connected", "/registry/pods/hot", "No migration blockers."} {
 		expect(t, words, strings.Contains(must(w.Run("show", "-n", "old")), words), true)
 	}
 
@@ -135,7 +135,7 @@ func TestAClusterIsWatchedOverAndNothingChangesThere(t *testing.T) {
 	})
 	old.restart(0)
 	w.until("connected again", hasStatus("Connected"))
-	w.refuses("give -y", "delete")
+	w.refuses("pass -y", "delete")
 	w.order("delete", "-y")
 	w.refuses("no cluster is connected as old", "show")
 	rows := strings.Split(must(w.Run("list")), "\n")
@@ -151,16 +151,16 @@ func TestWhatIsWrongWithAConnectionIsSaidAtOnce(t *testing.T) {
 	silent := must(net.Listen("tcp", members.Loopback+":0"))
 	defer silent.Close()
 	w.refuses("connection refused", "connect", sourceAt(closed.Address()))
-	w.refuses("no answer within", "connect", sourceAt(silent.Addr().String()))
-	w.refuses("is no endpoint like", "connect", sourceAt("ftp://"+address))
+	w.refuses("timed out after", "connect", sourceAt(silent.Addr().String()))
+	w.refuses("is not a URL like", "connect", sourceAt("ftp://"+address))
 	w.refuses("try http://", "connect", sourceAt("https://"+address), "--source-cacert="+newAuthority(t).Bundle())
 	w.refuses("--source-cacert: open /missing: no such file", "connect", sourceAt(address), "--source-cacert=/missing")
-	w.refuses("--proxy-http is no URL", "connect", sourceAt(address), "--proxy-http=socks5://"+closed.Address())
+	w.refuses("--proxy-http is not a URL", "connect", sourceAt(address), "--proxy-http=socks5://"+closed.Address())
 	w.refuses("this cluster's own", "connect", sourceAt(w.Endpoints()...))
 	_, err := w.Run("connect", "--name=a b", sourceAt(address))
-	expect(t, "a bad name", strings.Contains(fmt.Sprint(err), "is no name"), true)
+	expect(t, "a bad name", strings.Contains(fmt.Sprint(err), "invalid name"), true)
 	_, err = members.Tool{Binary: orrery(t), Flags: []string{"--endpoints=" + address}}.Run("list")
-	expect(t, "an etcd for the Orrery", strings.Contains(fmt.Sprint(err), "must name an Orrery"), true)
+	expect(t, "an etcd for the Orrery", strings.Contains(fmt.Sprint(err), "must point to an Orrery"), true)
 	expect(t, "by force", w.order("connect", sourceAt(closed.Address()), "--force").ConnectivityStatus, "Offline")
 
 	w.order("connect", sourceAt(address))
@@ -192,7 +192,7 @@ func TestASecureClusterIsReachedThroughAProxyUntilItsCertificateEnds(t *testing.
 	w.refuses("signed by unknown authority", "connect", sourceAt(address), "--source-cacert="+newAuthority(t).Bundle())
 	// Older releases of Go say "bad certificate".
 	w.refuses("remote error: tls: ", "connect", sourceAt(address), trusted)
-	w.refuses("give --source-user", showing(good)...)
+	w.refuses("set --source-user", showing(good)...)
 	w.refuses("authentication failed", showing(good, "--source-user=root:wrong")...)
 	w.refuses("needs a user with the role root", showing(good, "--source-user=app:"+password("app"), "--standby")...)
 

@@ -15,7 +15,7 @@ import (
 	"orrery.invalid/tests/members"
 )
 
-const tookItsPlace = "has taken its place in the cluster"
+const tookItsPlace = "finished joining the cluster"
 
 // prepareHealing is three members, and the flags by which they admit and replace others at once.
 func prepareHealing(t *testing.T) (*cluster, []string) {
@@ -83,7 +83,7 @@ func TestAMemberThatFailsForWantOfItsDirectoryComesBack(t *testing.T) {
 	check(t, os.RemoveAll(m.Argument("--data-dir")))
 	eventually(t, patience, "it fails", func() bool {
 		waits(func(ctx context.Context) error { _, err := client.Put(ctx, "k", "v"); return err })
-		return m.Logged("the member can't go on") > 0
+		return m.Logged("member stopped on a fatal error") > 0
 	})
 	logs(t, m, "joining as a new member")
 	c.restart(2)
@@ -97,7 +97,7 @@ func TestAMemberThatStoresSomethingElseIsOutvotedOnlyByAMajority(t *testing.T) {
 	odd := c.Members[0]
 	odd.Environment = []string{"FAILPOINTS=value-changed=1*return"}
 	check(t, c.StartHealing(append(flags, "--snapshot-count=5", "--snapshot-catchup-entries=1")...))
-	if odd.Logged("broken on purpose") == 0 {
+	if odd.Logged("failpoint enabled") == 0 {
 		t.Skip("this build cannot be broken")
 	}
 	c.Members[2].Kill()
@@ -108,7 +108,7 @@ func TestAMemberThatStoresSomethingElseIsOutvotedOnlyByAMajority(t *testing.T) {
 		contains(t, page(t, m.URL()+"/metrics"), "orrery_member_damaged 1")
 	}
 	must(client.Put(ctx, "writes", "go on"))
-	expect(t, "data that was set aside", odd.Logged("set damaged data aside"), 0)
+	expect(t, "data that was set aside", odd.Logged("quarantined corrupt data"), 0)
 
 	c.restart(2)
 	logs(t, odd, "differs from that of the majority in /registry/pods/")
@@ -138,8 +138,8 @@ func TestWhoMayJoinAndWhosePlaceItTakes(t *testing.T) {
 	expect(t, "it has founded a cluster", early.Logged(members.ReadyLine), 0)
 	check(t, c.Start(flags...))
 	logs(t, early, tookItsPlace)
-	logs(t, newcomer("stranger", "--join-token-file="+must(members.WriteSecret(t.TempDir(), "other"))), "does not have the members' token")
-	logs(t, newcomer("m0"), "has its name or its peer URL, and has not fallen silent")
+	logs(t, newcomer("stranger", "--join-token-file="+must(members.WriteSecret(t.TempDir(), "other"))), "does not match the members' token")
+	logs(t, newcomer("m0"), "has the same name or peer URL, and is still active")
 	c.Members[2].Kill()
 	logs(t, newcomer("heir", "--zone=m2"), tookItsPlace)
 	expect(t, "voters", voters(t, newClient(t, c.Members[0].URL())), "early heir m0 m1")
@@ -174,5 +174,5 @@ func TestAJoinTokenCountsBesideAPeerCA(t *testing.T) {
 	m.Arguments = append(m.Arguments, c.JoinFlag())
 	m.Set("--join-token-file", token())
 	check(t, m.Start())
-	logs(t, m, "does not have the members' token")
+	logs(t, m, "does not match the members' token")
 }

@@ -131,7 +131,7 @@ func TestWhatACutoverWouldBreakIsReportedBefore(t *testing.T) {
 	w.refuses("--quiet-for cannot be verified", "cutover", "--quiet-for=10m")
 	// The deletion counts as a direct write until the leader's next look at the source.
 	eventually(t, patience, "a cutover", func() bool { _, err := w.Run("cutover", "-n", "old", "--quiet-for=0s"); return err == nil })
-	contains(t, fmt.Sprint(w.order("rollback", "--dry-run").Steps), "read-only standby, and refuse writes")
+	contains(t, fmt.Sprint(w.order("rollback", "--dry-run").Steps), "read-only standby, and reject writes")
 }
 
 func TestAStandbyCatchesUpOverACompactionOnlyIfItLosesNothingUnproved(t *testing.T) {
@@ -151,6 +151,6 @@ func TestAStandbyCatchesUpOverACompactionOnlyIfItLosesNothingUnproved(t *testing
 	must(there.Delete(ctx, "second"))
 	must(there.Compact(ctx, must(there.Put(ctx, "third", "v")).Header.Revision, clientv3.WithCompactPhysical()))
 	w.restart(0)
-	w.until("it stops", reports("nothing shows that it has ever had it"))
+	w.until("it stops", reports("a common history cannot be verified"))
 	expect(t, "its keys", etcdctl(t, w.Endpoints(), "", "get", "", "--prefix", "--consistency=s"), "second\nv\n")
 }

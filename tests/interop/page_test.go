@@ -40,7 +40,7 @@ func TestThePageSaysWhetherAllIsWellToThoseWhoMayKnow(t *testing.T) {
 	must(b.client.RoleAdd(ctx, "root"))
 	must(b.client.UserGrantRole(ctx, "root", "root"))
 	must(b.client.AuthEnable(ctx))
-	says("for users with the role root")
+	says("requires the root role")
 	as := func(login string) string { return strings.Replace(url, "://", "://"+login+"@", 1) }
 	for _, refused := range []string{as("ann:secret"), as("root:wrong"), url + "/history?key=a"} {
 		expect(t, refused, must(http.Get(refused)).StatusCode, http.StatusUnauthorized)

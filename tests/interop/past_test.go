@@ -94,16 +94,16 @@ func TestThePastIsShownAndBroughtBackFromHistoryAndFromTheBackup(t *testing.T) {
 
 	undo := []string{"--namespace=shop", "--to=" + then}
 	before := b.shipped()
-	contains(t, refusal(tool.Do("undo", undo...)), "its lease has ended", "its volume pv-1 is gone", "--delete-new", "give -y")
+	contains(t, refusal(tool.Do("undo", undo...)), "its lease has expired", "its volume pv-1 is gone", "--delete-new", "pass -y")
 	expect(t, "the revision without consent", b.shipped(), before)
-	contains(t, must(tool.Do("undo", append(undo, "-y")...)), "Done for 156")
+	contains(t, must(tool.Do("undo", append(undo, "-y")...)), "Keys reverted: 156.")
 	isUndone()
 
 	mishap()
 	must(b.client.Compact(ctx, b.shipped()))
-	contains(t, refusal(tool.Do("undo", undo...)), "has been compacted, so it takes a backup")
+	contains(t, refusal(tool.Do("undo", undo...)), "has been compacted, so a backup is required")
 	contains(t, must(withBackup.Do("history", "/registry/services/specs/shop/web", "--since="+then)), "Z: deleted\n", "Z: created\n    + s\n")
-	contains(t, must(withBackup.Do("undo", append(undo, "-y", "--delete-new")...)), "(from the backup)", "Done for 157")
+	contains(t, must(withBackup.Do("undo", append(undo, "-y", "--delete-new")...)), "(from the backup)", "Keys reverted: 157.")
 	isUndone()
 	expect(t, "the new key", must(b.client.Get(ctx, "/registry/pods/shop/new")).Count, int64(0))
 }
@@ -128,6 +128,6 @@ func TestUndoLeavesAloneWhatChangesMeanwhile(t *testing.T) {
 	if !<-written {
 		t.Skip("the other writer came too late")
 	}
-	contains(t, refusal(output, err), "Done for 199", "left alone: k/199")
+	contains(t, refusal(output, err), "Keys reverted: 199.", "concurrent changes: k/199")
 	expect(t, "its value", string(must(client.Get(ctx, "k/199")).Kvs[0].Value), "newer")
 }

@@ -51,7 +51,7 @@ func TestAPrefixMovesByItselfAndBack(t *testing.T) {
 	for _, key := range []string{"kind/changed", "other/a", "kind/deleted", "kind/kept", "other/b"} {
 		put(there, key, "0")
 	}
-	w.refuses("leave out the last slash", "connect", "--standby", "--prefix=/registry/events/", sourceAt(old.Endpoints()...))
+	w.refuses("omit the last slash", "connect", "--standby", "--prefix=/registry/events/", sourceAt(old.Endpoints()...))
 	w.standBy(sourceAt(old.Endpoints()...), "--prefix=kind/")
 	w.refuses("with another prefix", "connect", "--standby", sourceAt(old.Endpoints()...))
 	here := newClient(t, w.Endpoints()[1])

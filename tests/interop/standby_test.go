@@ -194,7 +194,7 @@ func TestAStandbyKeepsItsCopyWhenTheSourceLosesItsData(t *testing.T) {
 		etcdctl(t, old.Endpoints(), "", "put", "other", "1")
 	}
 	w.refuses("no longer followed", "cutover", "--quiet-for=0s")
-	w.refuses("with --force it goes on alone", "delete", "-y")
+	w.refuses("with --force it becomes independent", "delete", "-y")
 	w.order("delete", "-y", "--force")
 	all := must(newClient(t, w.Endpoints()...).Get(deadline(t), "", clientv3.WithPrefix()))
 	expect(t, "what it has", fmt.Sprintf("%d %s %d", all.Count, all.Kvs[0].Key, all.Header.Revision), "1 precious 1000000002")

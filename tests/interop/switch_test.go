@@ -137,7 +137,7 @@ func TestNoRequestFailsInASwitch(t *testing.T) {
 			l.goesOn()
 			w.order(order...)
 			again := w.order(order...).Steps[0]
-			expect(t, again, strings.HasSuffix(again, "takes the writes already."), true)
+			expect(t, again, strings.HasSuffix(again, "already accepts writes."), true)
 		}
 	}
 	l.goesOn()
@@ -191,7 +191,7 @@ func TestARollbackHoldsBackClientsThatOutrunTheSource(t *testing.T) {
 		l.goesOn()
 	}
 	w.order("rollback")
-	if w.Members[0].Logged("gave up a switch") == 0 {
+	if w.Members[0].Logged("aborted cutover or rollback") == 0 {
 		t.Error("the first fence was enough: the clients have not outrun the source")
 	}
 	l.goesOn()

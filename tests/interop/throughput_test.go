@@ -156,7 +156,7 @@ func TestATenantInDebtHoldsUpNeitherOthersNorAdmins(t *testing.T) {
 	fails(t, err, "permission denied")
 	w.Flags = append(w.Flags, "--user=root:r")
 	_, err = w.Throughput("set -n noisy --users noisy --throughput 450")
-	fails(t, err, "the throughput of EtcdDB/noisy is 450; it must be 400 at least, in steps of 100")
+	fails(t, err, "the throughput of EtcdDB/noisy is 450; it must be at least 400, in steps of 100")
 	file := filepath.Join(t.TempDir(), "budgets.json")
 	check(t, os.WriteFile(file, []byte("\ufeff"+`{"containers": [{"name": "noisy", "users": ["noisy"], "throughput": 400},
 		{"name": "shop", "prefixes": ["shop/"], "throughput": 400}]}`), 0o600))
@@ -234,5 +234,5 @@ func TestCalibrationLeavesNoKeyAndRefusesToMeasureABudget(t *testing.T) {
 	expect(t, "keys", etcdctl(t, w.Endpoints(), "", "get", "", "--prefix"), "")
 	w.set(fmt.Sprint("--throughput ", max(400, found.Budgets/200*100)))
 	_, err := w.Throughput("calibrate --time 100ms")
-	fails(t, err, "requests have waited for a budget meanwhile")
+	fails(t, err, "requests were throttled during calibration")
 }

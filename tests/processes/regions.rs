@@ -318,15 +318,15 @@ async fn cli_lists_regions_and_reports_errors() {
         assert!(out.starts_with(&format!("Error: {msg}")), "{arguments:?}: {out}");
         assert_eq!(status, Some(5));
     }
-    check(&cluster, &["failover", "--to", WEST], "there is no account of regions yet");
-    let two = "voters stand in two regions only, eastus and westeurope: if the one with more of \
-               them is lost, so is the majority, and the other can neither lead nor write; start \
-               a voter, or a witness, in a third region";
+    check(&cluster, &["failover", "--to", WEST], "no region policy is configured");
+    let two = "voters are in only two regions, eastus and westeurope: losing the larger one \
+               loses quorum, and the other cannot elect a leader or accept writes; start \
+               a voter or a witness in a third region";
     check(&cluster, &["configure", "--locations", "eastus=0,westeurope=1"], two);
     check(
         &cluster,
         &["configure", "--locations", "eastus=0,mars=1"],
-        "no member stands in region mars; members stand in: eastus, westeurope",
+        "region mars has no members; known regions: eastus, westeurope",
     );
     check(
         &cluster,
@@ -344,7 +344,10 @@ async fn cli_lists_regions_and_reports_errors() {
     assert_eq!(list["locations"][1]["members"].as_array().unwrap().len(), 2);
     assert_eq!(list["locations"][1]["members"][0]["zone"], "1");
     let table = String::from_utf8(tool(&cluster, &["list"]).stdout).unwrap();
-    assert!(table.contains("no account: `orrery region configure` makes one"), "{table}");
+    assert!(
+        table.contains("no region policy: create one with `orrery region configure`"),
+        "{table}"
+    );
 }
 
 fn with_token<T>(message: T, token: &str) -> Request<T> {

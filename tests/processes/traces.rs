@@ -265,7 +265,7 @@ async fn unreachable_collector_does_not_block() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let cluster = check_nonblocking(closed.local_addr().unwrap()).await;
-    assert_eq!(cluster.log(0).matches("traces cannot be sent").count(), 1, "logged once");
+    assert_eq!(cluster.log(0).matches("failed to export traces").count(), 1, "logged once");
 }
 
 #[tokio::test(flavor = "multi_thread")]

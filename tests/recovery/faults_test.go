@@ -70,7 +70,7 @@ func (w *world) replace(m *members.Member) {
 	}
 	m.Set("--join", strings.Join(urls, ","))
 	w.restart(m)
-	w.until("the member to vote", func() bool { return m.Logged("has taken its place") > 0 })
+	w.until("the member to vote", func() bool { return m.Logged("finished joining the cluster") > 0 })
 }
 
 func clockFile(m *members.Member) string { return m.Log + ".clock" }
@@ -177,7 +177,7 @@ func (w *world) runTwin() {
 	for range 12 {
 		w.call(twin.URL, func(ctx context.Context, c *clientv3.Client) { must(c.Put(ctx, "/app/0", "twin")) })
 	}
-	w.until("the twin's trial restore", func() bool { return twin.Logged("has the same hash") > 0 })
+	w.until("the twin's trial restore", func() bool { return twin.Logged("backup restore test passed") > 0 })
 	w.writeSome()
 	twin.Kill()
 	w.untilShipped()

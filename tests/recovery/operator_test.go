@@ -91,7 +91,7 @@ func (w *world) restoreWith(to moment, flags ...string) bool {
 		flags = append(flags, "--to="+to.text)
 	}
 	output, ok := w.tool(slices.Concat([]string{"backup", "restore"}, flags, w.backup, bootstrapOf(m))...)
-	w.outcome("restore", to, strings.Split(output, "The revision is raised")[0], ok)
+	w.outcome("restore", to, strings.Split(output, "The revision is bumped")[0], ok)
 	dir := m.Argument("--data-dir")
 	if _, err := os.Stat(dir); !ok {
 		if err == nil {

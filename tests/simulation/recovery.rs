@@ -141,7 +141,7 @@ fn run(seed: u64, bump: RevisionBump) -> Outcome {
     // The old members may elect a leader before the survivor rejects them, but must not affect it.
     lost.iter().for_each(|&index| fixture.world.start_member(index));
     for _ in lost {
-        fixture.wait_for_exit("LeftOut");
+        fixture.wait_for_exit("Excluded");
         let exited = lost.into_iter().find(|&i| fixture.world.machine(i).exit_reason().is_some());
         fixture.world.machine(exited.unwrap()).crash(Crash::Kill);
     }

@@ -67,7 +67,7 @@ async fn snapshot_transfer_resumes_over_flaky_link() {
     while !reader.get("after it", Some(local.clone())).await.is_ok_and(|r| r.count() == 1) {
         write("after it").await;
     }
-    assert!(logged("going on with an interrupted snapshot") > 0);
+    assert!(logged("resuming interrupted snapshot transfer") > 0);
     assert_eq!(logged("applied snapshot"), 1, "entries after the snapshot were purged");
 }
 

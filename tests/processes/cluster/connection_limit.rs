@@ -31,7 +31,7 @@ async fn serves_when_idle_connections_exceed_fd_limit() {
     let waits =
         |line: &str| line.strip_prefix("orrery_client_connections_waits_total ")?.parse().ok();
     assert!(metrics.lines().find_map(waits) > Some(0u64), "{metrics}");
-    assert!(cluster.log(0).contains("too many connections of clients"));
+    assert!(cluster.log(0).contains("too many client connections"));
 }
 
 async fn http_get(cluster: &Cluster, path: &str) -> String {

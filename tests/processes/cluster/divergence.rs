@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(50);
 
-const DIVERGED: &str = "the data of this member is not the cluster's";
+const DIVERGED: &str = "this member's data has diverged from the cluster";
 
 /// Writes the key, retrying during elections.
 async fn put(cluster: &Cluster, via: usize, value: &str) {
@@ -280,7 +280,7 @@ async fn member_with_minority_digest_exits() {
     cluster.stop(outlier).await;
     cluster.set_environment(&[("FAILPOINTS", "value-changed=return")]);
     cluster.restart(&[outlier]).await.unwrap();
-    if !cluster.log(outlier).contains("broken on purpose") {
+    if !cluster.log(outlier).contains("failpoint enabled") {
         return testkit::machine::announce("SKIPPED: the server under test has no failpoints");
     }
     put(&cluster, leader, "to be changed").await;

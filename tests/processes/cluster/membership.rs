@@ -368,7 +368,7 @@ async fn leader_transfers_leadership_on_shutdown() {
         cluster.stop(leader).await;
         gaps.push(writer.await.unwrap());
         transfers[leader] += 1;
-        let logged = cluster.log(leader).matches("handed leadership over").count();
+        let logged = cluster.log(leader).matches("transferred leadership").count();
         assert_eq!(logged, transfers[leader]);
         cluster.restart(&[leader]).await.unwrap();
     }

@@ -24,7 +24,7 @@ async fn stalling() -> Option<Cluster> {
     let mut setup = Setup::new(3);
     setup.environment.push(("FAILPOINTS".into(), "apply-stalled=pause;sync-stalled=pause".into()));
     let cluster = setup.start().await;
-    if !cluster.log(0).contains("broken on purpose") {
+    if !cluster.log(0).contains("failpoint enabled") {
         announce("SKIPPED: the server under test has no failpoints");
         return None;
     }

@@ -27,7 +27,7 @@ async fn stale_read_carries_applied_term() {
     cluster.stop(slow).await;
     cluster.set_environment(&[("FAILPOINTS", "apply-stalled=pause")]);
     cluster.restart(&[slow]).await.unwrap();
-    if !cluster.log(slow).contains("broken on purpose") {
+    if !cluster.log(slow).contains("failpoint enabled") {
         return announce("SKIPPED: the server under test has no failpoints");
     }
     let mut lagging = cluster.client(slow).await;

@@ -75,7 +75,7 @@ pub(crate) async fn pin_leader(cluster: &Cluster, regions: &mut Regions) {
 
 /// Waits until the member's log shows that automatic campaigning is disabled.
 pub(crate) async fn wait_passive(cluster: &Cluster, i: usize) {
-    let msg = "whether this member stands for election by itself has changed";
+    let msg = "campaign eligibility changed";
     let start = Instant::now();
     loop {
         let log = cluster.log(i);
@@ -123,7 +123,8 @@ async fn failover_to_paused_member_fails_and_keeps_leader() {
     cluster.pause(&[1]);
     let err = east.failover(failover(WEST, false)).await.unwrap_err();
     // The second error occurs if the pause is detected before the transfer starts.
-    let expected = ["region westeurope did not take over in time", "no voter in region westeurope"];
+    let expected =
+        ["timed out transferring leadership to region westeurope", "no voter in region westeurope"];
     assert!(expected.iter().any(|msg| err.message().starts_with(msg)), "{err}");
     wait_writable(&cluster, 2).await;
     cluster.resume(&[1]);

@@ -24,7 +24,7 @@ use crate::regions::{
 };
 use testkit::members::Cluster;
 
-const EVICTED: &str = "the cluster was recovered by force without this member";
+const EVICTED: &str = "the cluster lost quorum and was recovered by force without this member";
 
 /// The revision bump of a recovery. Exceeds any revision that clients can have seen.
 const REV_BUMP: i64 = 1_000_000_000;
@@ -102,7 +102,7 @@ async fn survivor_recovers_with_revision_bump_and_others_rejoin() {
     let pid = cluster.pid(2);
     let output = tool(&cluster, &["force-recover", "--accept-data-loss"]);
     let out = String::from_utf8(output.stdout).unwrap();
-    assert!(out.starts_with("m2 is a cluster of its own and serves: "), "{out}");
+    assert!(out.starts_with("m2 is serving as a single-member cluster: "), "{out}");
     assert_eq!((output.status.code(), cluster.pid(2)), (Some(0), pid));
 
     let (revision, new_cluster) = put(&cluster, 2).await;
@@ -134,7 +134,7 @@ fn check_dry_run(cluster: &Cluster) {
     let report = tool(cluster, &["force-recover"]);
     let (out, error) = (String::from_utf8(report.stdout), String::from_utf8(report.stderr));
     let (out, error) = (out.unwrap(), error.unwrap());
-    assert!(out.contains("1 of 3 voters answer: no majority; m2 has the most"), "{out}");
+    assert!(out.contains("1 of 3 voters respond: no majority; m2 has the most recent"), "{out}");
     assert!(
         error.starts_with("Error: nothing was changed; --accept-data-loss makes m2"),
         "{error}"
@@ -169,7 +169,7 @@ fn check_live_member_blocks_recovery(cluster: &Cluster) {
     stand_in.kill().unwrap();
     stand_in.wait().unwrap();
     let out = String::from_utf8(output.stderr).unwrap();
-    assert!(out.starts_with("Error: nothing was changed: m0 is not lost, it answers at"), "{out}");
+    assert!(out.starts_with("Error: nothing was changed: m0 is not lost, it responds at"), "{out}");
 }
 
 /// Evicted members can neither restart with their data nor bootstrap the old cluster again.
@@ -185,7 +185,9 @@ async fn check_evicted(cluster: &mut Cluster, stored: &[u64]) {
     for i in [0, 1] {
         cluster.spawn(i);
         assert!(!cluster.wait_exit(i).await.success());
-        assert!(cluster.log(i).contains("exists: it was recovered by force, as http"));
+        let log = cluster.log(i);
+        let error = log.lines().find(|line| line.contains("exists: according to http"));
+        assert!(error.is_some_and(|line| line.contains("it was recovered by force")), "{log}");
     }
     assert_eq!(keys(cluster, 2).await, stored);
 }
@@ -221,7 +223,7 @@ async fn rejects_recovery_while_quorum_responds() {
     let mut cluster = start_three().await;
     let force = ["force-recover", "--accept-data-loss"];
     let (out, status) = run_err(&cluster, &force);
-    assert_eq!(out, "Error: member m0 in eastus leads: there is nothing to recover");
+    assert_eq!(out, "Error: member m0 in eastus is the leader: there is nothing to recover");
     assert_eq!(status, Some(5));
     // Leave two members that do not campaign automatically.
     let mut west = regions(&cluster, 1).await;
@@ -231,7 +233,7 @@ async fn rejects_recovery_while_quorum_responds() {
     wait_leaderless(&cluster, 1).await;
     wait_leaderless(&cluster, 2).await;
     let (out, _) = run_err(&cluster, &force);
-    assert!(out.starts_with("Error: a majority of the voters answers (m"), "{out}");
+    assert!(out.starts_with("Error: a majority of voters is reachable (m"), "{out}");
     assert!(out.contains("m1 in westeurope") && out.contains("m2 in japaneast"), "{out}");
     assert_eq!(west.show(RegionsShowRequest {}).await.unwrap().get_ref().members.len(), 3);
 }
@@ -300,7 +302,7 @@ async fn recovery_picks_freshest_survivor_and_requires_root() {
     check(&cluster, 2, "alice:p", "Error: etcdserver: permission denied");
     check(&cluster, 2, "root:x", "Error: etcdserver: authentication failed");
     // Member 3 has no users yet, but knows that member 2 has a longer log.
-    check(&cluster, 3, "root:p", "m2 is a cluster of its own and serves: ");
+    check(&cluster, 3, "root:p", "m2 is serving as a single-member cluster: ");
     assert!(cluster.wait_exit(3).await.success());
     assert!(cluster.log(3).contains(EVICTED));
 }

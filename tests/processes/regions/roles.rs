@@ -132,7 +132,7 @@ async fn recover_from_replica(cluster: &mut Cluster, reader: usize) {
     let start = Instant::now();
     loop {
         let out = recover(cluster);
-        if out.contains("is a cluster of its own and serves: ") {
+        if out.contains("is serving as a single-member cluster: ") {
             break;
         }
         assert!(start.elapsed() < TIMEOUT, "{out}");
@@ -149,5 +149,5 @@ async fn voter_cannot_restart_as_read_replica() {
     cluster.spawn(2);
     assert_eq!(cluster.wait_exit(2).await.code(), Some(1));
     let log = cluster.log(2);
-    assert!(log.contains("a voter can't stop voting; remove it and add it again"), "{log}");
+    assert!(log.contains("voters cannot be demoted; remove it and add it again"), "{log}");
 }

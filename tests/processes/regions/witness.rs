@@ -73,7 +73,7 @@ async fn witness_catches_up_lagging_voter_after_leader_loss() {
     wait_for(&mut east, "all regions are published", all_published).await;
     // Two regions suffice with a witness in a third, which cannot be the write region.
     let err = east.configure(configure(&[JAPAN, EAST, WEST], None)).await.unwrap_err();
-    let msg = "region japaneast can't be the write region: no voter that could lead stands there";
+    let msg = "region japaneast cannot be the write region: it has no voter that can lead";
     assert_eq!(err.message(), msg);
     let policy = retry_change(async || east.configure(configure(&[EAST, WEST], None)).await).await;
     assert_eq!(priorities(policy), "eastus westeurope");
@@ -91,8 +91,11 @@ async fn witness_catches_up_lagging_voter_after_leader_loss() {
     // The witness campaigns because the voter lacks entries, or because both know that the leader
     // is gone. With a slow disk, it may not see the voter take over.
     let since = Instant::now();
-    let expected = ["standing for election", "leadership over"];
-    while !expected.iter().all(|msg| cluster.log(WITNESS).contains(msg)) {
+    let campaigned = ["campaigning to replicate entries", "starting fast election"];
+    let transferred =
+        ["transferred leadership", "failed to transfer leadership", "leadership transfer stalled"];
+    let logged_any = |msgs: &[&str]| msgs.iter().any(|msg| cluster.log(WITNESS).contains(msg));
+    while !(logged_any(&campaigned) && logged_any(&transferred)) {
         assert!(since.elapsed() < TIMEOUT, "{}", cluster.log(WITNESS));
         sleep(POLL).await;
     }
@@ -143,7 +146,7 @@ async fn witness_rejects_clients_but_serves_status() {
     }
 
     // The role is bound to the data directory.
-    let msg = "and stays so; remove the member from the cluster and add it again";
+    let msg = "and cannot change role; remove the member from the cluster and add it again";
     for (i, role, reason) in [
         (WITNESS, "--role=voter", "belongs to a witness"),
         (1, "--role=witness", "belongs to a member that holds keys"),

@@ -27,20 +27,20 @@ fn rejects_invalid_regions_and_flags() {
         let arguments: Vec<&str> = arguments.split_whitespace().collect();
         rejects(dir.path(), &arguments, msg);
     };
-    rejects("up --regions eastus,westeurope", "start a voter, or a witness, in a third region");
+    rejects("up --regions eastus,westeurope", "start a voter or a witness in a third region");
     rejects(
         "up --regions eastus,atlantis,japaneast",
         "unknown region \"atlantis\": use one of centralus,",
     );
     rejects("up --regions eastus,westus2,southeastasia", "round-trip time between westus2 and");
-    rejects("up --regions eastus,japaneast,eastus", "region eastus is named twice");
+    rejects("up --regions eastus,japaneast,eastus", "region eastus is listed twice");
     rejects("up --members-per-region 0", "0 is not in 1..");
     rejects("up --port 99999", "99999 is not in 0..");
     rejects("up --no-such-flag", "up: unknown flag: --no-such-flag");
     rejects("up --api-model no.json", "up: no.json: No such file");
     rejects(&format!("up --api-model {}", model("broken")), "line 1, column 14: not valid JSON");
-    rejects("verify", "there is nothing; orrery up makes it");
-    rejects("down", "there is nothing; orrery up makes it");
+    rejects("verify", "no cluster found; run orrery up first");
+    rejects("down", "no cluster found; run orrery up first");
     rejects("wan --topology no.json", "wan: no.json: No such file");
 }
 
@@ -69,10 +69,7 @@ fn rejects_invalid_accounts() {
         &[("East US", 0), ("West Europe", 1), ("Japan East", 3)],
         "model.json: no region has failover priority 2",
     );
-    rejects(
-        &[("East US", 0), ("West Europe", 1)],
-        "start a voter, or a witness, in a third region",
-    );
+    rejects(&[("East US", 0), ("West Europe", 1)], "start a voter or a witness in a third region");
     rejects(&[("East US", 0), ("Atlantis", 1), ("Japan East", 2)], "unknown region \"atlantis\"");
     rejects(&[("East US", -1)], "locations[0].failoverPriority: expected a whole number, found -1");
 }
@@ -92,7 +89,7 @@ fn leaves_foreign_directory_untouched() {
     std::fs::create_dir(dir.path().join("_output")).unwrap();
     std::fs::write(dir.path().join("_output/thesis.tex"), "chapter 1").unwrap();
     for command in ["up", "down", "verify"] {
-        rejects(dir.path(), &[command], "was not made by orrery up");
+        rejects(dir.path(), &[command], "was not created by orrery up");
     }
     assert!(dir.path().join("_output/thesis.tex").exists());
 }
@@ -129,7 +126,7 @@ fn rejects_restart_with_bad_files_or_busy_ports() {
     let state = std::fs::read_to_string(cluster.path("orrery.json")).unwrap();
     std::fs::write(cluster.path("orrery.json"), state.replace("\"format\": 1", "\"format\": 9"))
         .unwrap();
-    rejects("format 9 is not known");
+    rejects("unsupported format 9");
     std::fs::write(cluster.path("orrery.json"), state).unwrap();
     cluster.run(&["up"]);
 }

@@ -73,7 +73,7 @@ pub(super) fn inject(cluster: &Cluster, fault: &[&str]) -> (Child, Lines<BufRead
     let mut tool = command(cluster.dir.path(), &[&["chaos"], fault, &["--for", "1h"]].concat());
     let mut tool = tool.stdout(Stdio::piped()).spawn().unwrap();
     let mut out = BufReader::new(tool.stdout.take().unwrap()).lines();
-    assert!(out.next().unwrap().unwrap().contains("in force"));
+    assert!(out.next().unwrap().unwrap().contains("active after"));
     (tool, out)
 }
 
@@ -148,7 +148,7 @@ fn undoes_fault_after_binary_is_replaced() {
     child.current_dir(cluster.dir.path()).args(["chaos", "kill", "eastus2-0", "--for", "2s"]);
     let mut child = child.stdout(Stdio::piped()).spawn().unwrap();
     let mut out = BufReader::new(child.stdout.take().unwrap()).lines();
-    assert!(out.next().unwrap().unwrap().contains("in force"));
+    assert!(out.next().unwrap().unwrap().contains("active after"));
     std::fs::remove_file(&binary).unwrap();
     assert!(out.next().unwrap().unwrap().contains("undone"));
     assert!(child.wait().unwrap().success());
@@ -162,7 +162,7 @@ fn chaos_preserves_quorum_and_down_clears_faults() {
     let (mut child, mut out) = inject(&cluster, &["kill", "centralus-0"]);
     let second = orrery(cluster.dir.path(), &["chaos", "kill", "eastus2-0", "--for", "1s"]);
     let err = text(&second.stderr);
-    assert!(err.contains("1 of 3 members that vote would be left, no majority"), "{err}");
+    assert!(err.contains("1 of 3 voters would be left, no majority"), "{err}");
     cluster.run(&["down", "--keep-data"]);
     assert!(child.wait().unwrap().success());
     assert!(out.next().unwrap().unwrap().contains("undone"));
@@ -190,7 +190,7 @@ fn runs_with_etcd_members() {
     let report = run_sla(&cluster, &[&["switch", "centralus"], &DRILL]);
     check(&report, "etcd 3.", &["prefix", "strong"]);
     let output = orrery(cluster.dir.path(), &["sla", "--levels", "strong,bounded"]);
-    assert!(text(&output.stderr).contains("--levels bounded: members that are no Orrery"));
+    assert!(text(&output.stderr).contains("--levels bounded: supported only by Orrery members"));
     // The cluster still runs etcd when `--server` is omitted.
     cluster.run(&["down", "--keep-data"]);
     cluster.run(&["up"]);

@@ -150,7 +150,7 @@ fn rejected_change_has_no_effect() {
         err.lines().count()
     };
     assert_eq!(rejects(&["--dns-prefix", "other"], "cannot rename cluster orrery to other"), 1);
-    assert_eq!(rejects(&["--regions", "eastus,eastus2"], "two regions only"), 1);
+    assert_eq!(rejects(&["--regions", "eastus,eastus2"], "only two regions"), 1);
     assert_eq!(rejects(&["--regions", "eastus,atlantis,centralus"], "unknown region"), 1);
 }
 

@@ -74,7 +74,7 @@ fn rejects_newer_format() {
     let (dir, _) = create_store(Format::Two);
     fs::write(dir.path().join("CURRENT"), "state-1 format 3\n").unwrap();
     let error = Storage::open(Location::Directory(dir.path())).unwrap_err().to_string();
-    assert!(error.contains("of format 3; this program reads formats 1 to 2"), "{error}");
+    assert!(error.contains("has format 3; this release supports formats 1 to 2"), "{error}");
 }
 
 #[test]
