@@ -1,35 +1,40 @@
-# Everything that is done with this repository is a target here; `make` lists them.
+# `make help` lists the main targets, marked with `##`. See CONTRIBUTING.md for the others.
 
 SHELL := /bin/bash
 
-# Outside the tree, so that clones share what is built. `release` is what people run, `debug` what is being
-# worked on and tested: Cargo.toml says how they differ.
+# Build output is outside the tree, so that checkouts share it. Cargo.toml describes the profiles.
 CACHE := $(HOME)/.cache/orrery
 export CARGO_TARGET_DIR ?= $(CACHE)/target
 ORRERY := $(CARGO_TARGET_DIR)/release/orrery
-# What `make quick` makes: what tests run, where nobody builds another one under its feet.
+# `make quick` copies its binary here, where later cargo builds do not overwrite it.
 QUICK_BIN := $(CACHE)/bin/orrery
 TOOLS := $(CACHE)/tools
 DENY := $(TOOLS)/bin/cargo-deny
 DEB := $(TOOLS)/bin/cargo-deb
 NEXTEST := $(TOOLS)/bin/cargo-nextest
 
-# RocksDB is built by itself, unless somebody has another.
+# RocksDB is built separately, unless ROCKSDB_LIB_DIR provides one.
 OWN_ROCKSDB := $(if $(ROCKSDB_LIB_DIR),,$(filter Linux,$(shell uname -s)))
 ROCKSDB := $(if $(OWN_ROCKSDB),deploy/rocksdb/build.sh '$(CACHE)/rocksdb' >/dev/null,true)
 
-# The three members of `make cluster`, as etcd's own Procfile has them.
+# The members of `make cluster`, modelled on etcd's Procfile.
 CLUSTER := m1=http://127.0.0.1:2380,m2=http://127.0.0.1:22380,m3=http://127.0.0.1:32380
 ENDPOINTS := 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379
 
+# Splits a comma-separated list.
+comma := ,
+split = $(subst $(comma), ,$(1))
+
 .DEFAULT_GOAL := help
-.PHONY: help setup prepare optimised build quick run cluster compose deb deb-test unit-test test test-long rust-tests rust-tests-long
-.PHONY: check deny fuzz simulate simulate-witness simulate-joining
+.PHONY: help setup prepare optimised build quick run cluster compose deb deb-test systemd-test test test-long rust-tests rust-tests-long
+.PHONY: check docs deny fuzz simulate simulate-witness simulate-joining
 
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-26s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+help:
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@printf '\nSUITE: %s\n       %s\n' '$(PAGE_SUITES)' '$(SMALL_SUITES)'
+	@echo 'STEPS: see CONTRIBUTING.md'
 
-setup: prepare ## install what the build needs and is missing
+setup: prepare ## install build dependencies and build RocksDB
 	@$(ROCKSDB)
 
 prepare:
@@ -46,34 +51,34 @@ prepare:
 	  || [ -n "$$LIBCLANG_PATH" ] || missing+=(libclang-dev); \
 	tests/install-packages.sh "$${missing[@]}"
 	@command -v cargo >/dev/null || { \
-	  echo "The build needs Rust: install rustup from https://rustup.rs; it then takes the" >&2; \
-	  echo "release that rust-toolchain.toml names." >&2; exit 1; }
+	  echo "The build needs Rust: install rustup from https://rustup.rs; it installs the" >&2; \
+	  echo "version in rust-toolchain.toml." >&2; exit 1; }
 	@$(if $(OWN_ROCKSDB),deploy/rocksdb/use.sh '$(CACHE)/rocksdb' '$(CARGO_TARGET_DIR)')
 	@tests/share-build.sh '$(CARGO_TARGET_DIR)'
 
-# Builds the library with these flags, and RocksDB beside it: most of ours has use for one core only.
+# Builds the libraries with the given flags in parallel with RocksDB, since they mostly use one core.
 with-rocksdb = $(ROCKSDB) & rocksdb=$$!; cargo build $(1) -p orrery-server -p orrery-tools; built=$$?; wait $$rocksdb && exit $$built
 
-# Leaves the symbols in the binary, so that a second `make run` starts at once.
+# Does not strip the binary, so that a second `make run` starts immediately.
 optimised: prepare
 	@$(call with-rocksdb,--release)
 	cargo build --release --bin orrery
 
-build: optimised ## build the binary that people run
+build: optimised ## build the release binary
 	@deploy/separate-symbols.sh $(ORRERY)
 
-quick: prepare ## build an unoptimised binary for development; it rebuilds in seconds and is several times slower
+quick: prepare ## build a development binary: rebuilds in seconds, runs several times slower
 	@$(call with-rocksdb)
 	cargo build --bin orrery
 	@install -D $(CARGO_TARGET_DIR)/debug/orrery $(QUICK_BIN)
 
-run: optimised ## start one member on 127.0.0.1:2379, with its data in default.orrery/
+run: optimised ## start one member on 127.0.0.1:2379, with data in default.orrery/
 	@etcdctl=$$(tests/find-etcdctl.sh); echo; echo 'Try, in another terminal:'; \
 	echo "  $$etcdctl put greeting hello"; \
 	echo "  $$etcdctl get greeting"; echo
 	@exec $(ORRERY)
 
-cluster: optimised ## start three members on loopback; Ctrl-C stops them all
+cluster: optimised ## start three members on loopback; Ctrl-C stops them
 	@etcdctl=$$(tests/find-etcdctl.sh); echo; echo 'Clients at $(ENDPOINTS). Try, in another terminal:'; \
 	echo "  $$etcdctl --endpoints=$(ENDPOINTS) put greeting hello"; \
 	echo "  $$etcdctl --endpoints=$(ENDPOINTS) endpoint status -w table"; echo
@@ -94,30 +99,33 @@ cluster: optimised ## start three members on loopback; Ctrl-C stops them all
 compose: ## start three members with mutual TLS in containers
 	docker compose -f deploy/compose.yml up --build
 
-deb: setup $(DEB) ## make a Debian package in deploy/out/, and one with the symbols for crash reports
+deb: setup $(DEB) ## build the Debian package and its debug symbols in deploy/out/
 	cargo build --release --bin orrery
 	$(DEB) --no-build --dbgsym --output deploy/out/
 
-deb-test: deb ## install that package in a Debian of its own, run it, remove it (root)
+# Installs, runs and removes the package in an isolated Debian system (root).
+deb-test: deb
 	deploy/test-deb.sh deploy/out/orrery_*.deb
 
-unit-test: deb ## have systemd run a member, in a Debian of its own that it boots (root)
+# Boots an isolated Debian system and runs a member under systemd (root).
+systemd-test: deb
 	deploy/test-unit.sh deploy/out/orrery_*.deb $(PEERS)/etcdctl
 
-test: setup ## what every change must pass: check, then tests; prints how long each step took
+test: setup ## run the lints and tests that every change must pass
 	@tests/everything.sh
 
-test-long: setup ## what takes hours, before something is called done; writes tests/LONG.md (STEPS=... for some)
-	@tests/long.sh $(STEPS)
+test-long: ## run the long tests, which take hours (STEPS=a,b selects some)
+	@tests/long.sh $(call split,$(STEPS))
 
-rust-tests: setup $(NEXTEST) ## the tests in Rust (TESTS=... for some, as nextest's filters have them)
+rust-tests: setup $(NEXTEST) ## run the Rust tests (TESTS=... takes a nextest filter)
 	$(NEXTEST) nextest run --workspace $(if $(TESTS),-E '$(TESTS)')
 
-rust-tests-long: setup $(NEXTEST) ## those of them that are marked `long`
+# Rust tests marked `long`.
+rust-tests-long: setup $(NEXTEST)
 	$(NEXTEST) nextest run --workspace --profile long --run-ignored only
 	PROPTEST_CASES=5000 $(NEXTEST) nextest run --workspace --lib -E 'test(/^bbolt::/)'
 
-check: setup deny ## formatting, lints, documentation, house rules, licences and advisories
+check: setup deny ## check formatting, lints, rustdoc, module layers, licences and advisories
 	cargo fmt --all --check
 	cargo fmt --manifest-path fuzz/Cargo.toml --check
 	tests/check-scripts.sh
@@ -125,12 +133,16 @@ check: setup deny ## formatting, lints, documentation, house rules, licences and
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --document-private-items
 	cargo test --quiet --test tidy
 
-deny: setup $(DENY) ## what may be depended on: licences, sources, and the database of advisories
+docs: setup ## regenerate the reference pages for flags, commands and metrics
+	ORRERY_UPDATE_DOCS=1 cargo test --workspace --test processes reference::
+
+# Checks the licences, sources and security advisories of dependencies.
+deny: setup $(DENY)
 	$(DENY) --log-level error check --hide-inclusion-graph bans licenses sources
 	@if $(DENY) fetch db >/dev/null 2>&1; then $(DENY) check advisories; \
-	else echo 'SKIPPED advisories: their database cannot be fetched'; fi
+	else echo 'SKIPPED advisories: cannot fetch the advisory database'; fi
 
-# Tools are built once, where clones share them, and not optimised: that would take longer than they ever run.
+# Tools are shared between checkouts. Optimizing them would take longer than they ever run.
 INSTALL := env -u CARGO_TARGET_DIR CARGO_PROFILE_DEV_DEBUG=0 cargo install --debug --quiet --locked --root $(TOOLS)
 
 $(DENY):
@@ -142,14 +154,17 @@ $(NEXTEST):
 $(DEB):
 	$(INSTALL) cargo-deb@3.8.0
 
-fuzz: setup ## feed the decoders with garbage, 5 minutes each (SECONDS_EACH=300)
+# Fuzzes each decoder (SECONDS_EACH=300).
+fuzz: setup
 	@SECONDS_EACH='$(or $(SECONDS_EACH),300)' fuzz/run
 
-# For what runs for long enough to repay minutes of compiling. Generic code, such as tokio's, is compiled with the
-# crate that uses it.
+# Optimization for runs long enough to justify minutes of compilation. It also covers generic code, such as
+# tokio's, which is compiled with the crate that instantiates it.
 OPTIMISED := $(foreach crate,orrery orrery-base orrery-server,--config profile.dev.package.$(crate).opt-level=2)
 
-simulate: setup ## three members (WITNESS=1: one of them a witness; JOIN=1: one loses its disk) in one process, with faults, from many seeds (SEEDS=2000) or one (SEED=7)
+# Deterministic simulation of three members with faults, from many seeds (SEEDS=2000) or one (SEED=7).
+# WITNESS=1 makes one member a witness; with JOIN=1, one loses its disk and rejoins.
+simulate: setup
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),2000)' \
 	  cargo test $(OPTIMISED) --test simulation -- --nocapture $(if $(WITNESS),with_witness,$(if $(JOIN),with_rejoin,three_members))
 
@@ -159,4 +174,4 @@ simulate-witness:
 simulate-joining:
 	@$(MAKE) --no-print-directory simulate JOIN=1 SEEDS=$(or $(SEEDS),5000)
 
-include tests/tests.mk
+include tests/tests.mk tests/kubernetes/kubernetes.mk benches/benches.mk

@@ -9,7 +9,7 @@ row() {
     local line
     printf -v line '| %-58s | %9s | %s %-6s | %-6s |' "$1" "$2 $5" "$3" "$4 $5" "$verdict"
     echo "$line"
-    tests/keep-rows.sh "$table" <<<"$line"
+    benches/update-rows.sh "$table" < <(tr -s ' ' <<<"$line")
 }
 
 # The rows that one of the programs in tests/kubernetes prints.
@@ -20,7 +20,7 @@ rows_of() {
     figures=$(flock "${TMPDIR:-/tmp}/orrery-heavy.lock" tests/kubernetes/run.sh "$@") || missed=1
     # The ninth column is the time that the host has withheld.
     awk '{ for (i = 2; i <= 9; i++) all += $i * (NR == 1 ? -1 : 1); withheld = $9 - withheld }
-        END { printf "The host withheld %.0f %% of the time.\n", 100 * withheld / all }' <<<"$before
+        END { printf "CPU steal: %.0f %%\n", 100 * withheld / all }' <<<"$before
 $(head -1 /proc/stat)" >&2
     while IFS=$'\t' read -r what value relation target unit; do
         [ -z "$what" ] || row "$what" "$value" "$relation" "$target" "$unit"
@@ -39,6 +39,6 @@ with_flags() {
 #
 #   compare_puts OTHER ROUNDS
 compare_puts() {
-    make --no-print-directory bench ETCD="$1" ROWS=put ROUNDS="$2" |
-        awk -F ' *[|] *' '{ ratio[$2] = $5 } END { print ratio["per second"], ratio["processor time"] }'
+    make --no-print-directory bench SUITE= ETCD="$1" ROWS=put ROUNDS="$2" |
+        awk -F ' *[|] *' '{ ratio[$2] = $5 } END { print ratio["per second"], ratio["CPU time"] }'
 }

@@ -1,6 +1,6 @@
 #!/bin/bash
-# What every change must pass: `make test`. Each promise is shown once, where that is cheapest; the rest is
-# `make test-long`. What this machine cannot do is skipped, and counted at the end.
+# `make test`: the checks that every change must pass. Each guarantee is tested once, at the cheapest level;
+# `make test-long` has the rest. Steps that this machine cannot run are skipped and listed at the end.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 . tests/steps.sh
@@ -26,16 +26,17 @@ if command -v go >/dev/null; then
     step go-check make --no-print-directory go-check
     step go-helpers make --no-print-directory go-helpers
     step interop make --no-print-directory ORRERY_BIN="$CARGO_TARGET_DIR/debug/orrery" interop
+    step manual make --no-print-directory ORRERY_BIN="$CARGO_TARGET_DIR/debug/orrery" manual-test
     step recovery make --no-print-directory ORRERY_BIN="$CARGO_TARGET_DIR/debug/orrery" recovery SEEDS=10
 else
-    skip "lints of Go, its clientv3, etcdctl and the comparison with etcd: Go is not installed"
+    skip "Go lints, clientv3, etcdctl, the manual and the comparison with etcd: Go is not installed"
 fi
 # What people have: its data, its commands, and members of it beside members of this build.
 cases=${CASES:-../shared/cases}
 if [ ! -x "$cases/run" ]; then
-    skip "the build that people have, beside this one: CASES names no directory with its cases"
+    skip "compatibility with the released build: CASES names no directory with its cases"
 elif ! command -v go >/dev/null; then
-    skip "the build that people have, beside this one: its cases need Go, which is not installed"
+    skip "compatibility with the released build: its cases need Go, which is not installed"
 else
     step released "$cases/run" "$CARGO_TARGET_DIR/debug/orrery" released
 fi

@@ -1,52 +1,48 @@
 #!/bin/bash
-# What takes too long for every change: `make test-long`, after `make test` and before something is called
-# done. It leaves its results in tests/LONG.md, to be committed; a step that is run again replaces its own.
+# `make test-long`: tests that take too long to run for every change. Each step is a make target.
 #
-#   long.sh [STEP...]     all steps, or only these
+#   long.sh [STEP...]     default: all steps except the optional ones
 set -uo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/.." || exit
 . tests/steps.sh
 
-wanted=("$@")
-# A target of make as a step, where it is wanted.
-run() {
-    local name=$1
-    [ "${#wanted[@]}" -eq 0 ] || [[ " ${wanted[*]} " == *" $name "* ]] || return 0
-    step "$name" make --no-print-directory "$@"
+rust_steps=(rust-tests-long simulate simulate-witness simulate-joining fuzz)
+go_steps=(etcd-suite interop-older recovery recovery-broken many-leases kubernetes jetcd clients suites bench-smoke)
+root_steps=(jepsen-smoke deb-test systemd-test compose-test compose-up-test compose-kubernetes-test)
+default=("${rust_steps[@]}" "${go_steps[@]}" "${root_steps[@]}")
+optional=(conformance conformance-fuzz golden prometheus-test cluster-tests cluster-tests-etcd fault-rounds
+    big-restart jepsen-soak)
+
+# contains WORD LIST...
+contains() {
+    [[ " ${*:2} " == *" $1 "* ]]
 }
 
+[ $# -gt 0 ] || set -- "${default[@]}"
+for name; do
+    if ! contains "$name" "${default[@]}" "${optional[@]}"; then
+        echo "unknown step '$name'; valid steps: ${default[*]} ${optional[*]}" | fold -s -w 100 >&2
+        exit 2
+    fi
+done
+
+make --no-print-directory setup || exit
 if [ -z "${PROMETHEUS:-}" ] && prometheus=$(tests/get-prometheus.sh); then
     export PROMETHEUS=$prometheus
 fi
-run rust-tests-long
-run simulate
-run simulate-witness
-run simulate-joining
-run fuzz SECONDS_EACH=60
-if command -v go >/dev/null; then
-    run etcd-suite
-    run interop-older
-    run recovery
-    run recovery-broken
-    run many-leases
-    run kubernetes
-    run jetcd
-    run clients
-    run suites
-    run bench-trial
-else
-    skip "etcd's, Kubernetes' and jetcd's tests, and the trial of the bench: Go is not installed"
-fi
-if [ "$(id -u)" = 0 ]; then
-    run jepsen-smoke SEED=1
-    run deb-test
-    run unit-test
-    run compose-test
-    run compose-up-test
-    run compose-kubernetes-test
-else
-    skip "faults, packages and containers: they need root"
-fi
+for name; do
+    case $name in
+    fuzz) options=(SECONDS_EACH=60) ;;
+    jepsen-smoke) options=(SEED=1) ;;
+    *) options=() ;;
+    esac
+    if contains "$name" "${go_steps[@]}" && ! command -v go >/dev/null; then
+        skip "$name: Go is not installed"
+    elif contains "$name" "${root_steps[@]}" && [ "$(id -u)" != 0 ]; then
+        skip "$name: requires root"
+    else
+        step "$name" make --no-print-directory "$name" "${options[@]}"
+    fi
+done
 
-printf '%s\n' "${times[@]}" | sed 's/|/ | /g; s/.*/| & |/' | tests/keep-rows.sh tests/LONG.md
 finish 'make test-long'

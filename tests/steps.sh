@@ -27,7 +27,7 @@ finish() {
         echo "NOT TESTED HERE, $skipped parts:"
         sed -n 's/^ *SKIPPED /  - /p' "$output"
     fi
-    printf '%s\n' "${times[@]}" | awk -F'|' '{ printf "%s%s %d s", sep, $1, $2; sep = "; " } END { print "" }'
+    printf '%s\n' "${times[@]}" | awk -F'|' 'NF { printf "  %-26s %6d s  %s\n", $1, $2, $3 }'
     echo "$what: $((SECONDS / 60)) min $((SECONDS % 60)) s; $skipped parts skipped; failed: ${failed[*]:-nothing}"
     [ "${#failed[@]}" -eq 0 ]
 }

@@ -1,4 +1,4 @@
-//! Generates the README's chart of a region outage on Orrery and etcd.
+//! Generates the manual's chart of a region outage on Orrery and etcd.
 
 use std::path::Path;
 

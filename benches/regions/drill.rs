@@ -13,7 +13,7 @@ use crate::{
     Config,
     cluster::Cluster,
     report::{Op, Report},
-    results::{Line, Measurement, percent, seconds},
+    results::{Line, percent, seconds},
 };
 
 const READ_SLO: f64 = 99.99;
@@ -39,7 +39,7 @@ const HOUR: Schedule =
     Schedule { name: "drill", total: "60m", before_seconds: 20 * 60, outage: "10m" };
 const MINUTE: Schedule = Schedule { total: "60s", before_seconds: 20, outage: "10s", ..HOUR };
 
-pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
+pub(crate) async fn measure(config: &Config) -> anyhow::Result<Vec<Line>> {
     let (orrery, etcd) = clusters(config).await?;
     let reports = run_both(&orrery, etcd.as_ref(), config.pick(HOUR, MINUTE)).await?;
     println!("  reports saved to {}", report_dir().display());
@@ -97,7 +97,7 @@ async fn run(cluster: &Cluster, schedule: Schedule, name: &str) -> anyhow::Resul
     cluster.report()
 }
 
-fn lines(orrery: &Report, etcd: Option<&Report>) -> anyhow::Result<Measurement> {
+fn lines(orrery: &Report, etcd: Option<&Report>) -> anyhow::Result<Vec<Line>> {
     let served = |report: &Report, op: Op| {
         let row = report.row(None, op)?;
         let per_level = Some((row.availability_hours, row.tally.failed));
@@ -122,21 +122,18 @@ fn lines(orrery: &Report, etcd: Option<&Report>) -> anyhow::Result<Measurement> 
     let (our_writes, writes_text) = writes(orrery)?;
     let minutes = orrery.run.seconds / 60.0;
     let read_line = Line {
-        objective: format!(
-            "availability in {minutes:.0} minutes with the leader's region lost for a sixth of them, \
-             in the other regions: reads"
-        ),
+        objective: format!("leader region down for 1/6 of {minutes:.0} min: read availability"),
         target: format!("≥ {READ_SLO} %"),
         is_met: our_reads.iter().all(|(_, availability)| *availability >= READ_SLO),
         measured: format_reads(our_reads),
         etcd: etcd.map(|etcd| format_reads(reads(etcd))),
     };
     let write_line = Line {
-        objective: "the same: writes".to_owned(),
+        objective: "write availability in the same run".to_owned(),
         target: format!("≥ {WRITE_SLO} %"),
         measured: writes_text,
         is_met: our_writes >= WRITE_SLO,
         etcd: etcd.map(writes).transpose()?.map(|(_, text)| text),
     };
-    Ok(Measurement::new(vec![read_line, write_line]))
+    Ok(vec![read_line, write_line])
 }

@@ -3,12 +3,7 @@
 use anyhow::{Context, ensure};
 use orrery_plot::markup::grouped;
 
-use crate::{
-    Config,
-    cluster::Cluster,
-    report::Op,
-    results::{Line, Measurement},
-};
+use crate::{Config, cluster::Cluster, report::Op, results::Line};
 
 const KINDS: &str = "kill,pause,lose-zone,lose-region,isolate,isolate-member,slow,cut,switch";
 
@@ -17,7 +12,7 @@ const MIN_PER_KIND: usize = 5;
 
 const MIN_MINUTES: f64 = 30.0;
 
-pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
+pub(crate) async fn measure(config: &Config) -> anyhow::Result<Vec<Line>> {
     let cluster = Cluster::up(&[]).await?;
     let drill = ["chaos", "drill", "--kinds", KINDS, "--faults", config.pick("100", "9")];
     let timing = ["--for", config.pick("8s", "3s"), "--settle", config.pick("9s", "2s")];
@@ -50,11 +45,11 @@ pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
         etcd: None,
     };
     let violated = Line {
-        objective: format!("reads that broke their level's promise in these {minutes:.0} minutes"),
+        objective: format!("read consistency violations in these {minutes:.0} minutes"),
         target: "0".to_owned(),
         measured: format!("{violations} of {}", grouped(reads)),
         is_met: violations == 0,
         etcd: None,
     };
-    Ok(Measurement::new(vec![lost, violated]))
+    Ok(vec![lost, violated])
 }

@@ -13,7 +13,7 @@ use crate::{
     Config,
     cluster::Cluster,
     report::{Counts, Gaps, Op},
-    results::{Line, Measurement, seconds},
+    results::{Line, seconds},
 };
 
 /// Writes per second per region. With 3 regions, the resolution is 7 ms.
@@ -47,9 +47,9 @@ struct Case {
     max_below: f64,
 }
 
-pub(crate) async fn switch(config: &Config) -> anyhow::Result<Measurement> {
+pub(crate) async fn switch(config: &Config) -> anyhow::Result<Vec<Line>> {
     let case = Case {
-        objective: "planned switch of the write region: longest write gap, p50 and maximum",
+        objective: "planned switch of the write region: write gap, p50 / max",
         kind: "switch",
         label: "planned switch",
         network: &[],
@@ -59,12 +59,12 @@ pub(crate) async fn switch(config: &Config) -> anyhow::Result<Measurement> {
         p50_below: None,
         max_below: 1.0,
     };
-    Ok(Measurement::new(case.measure(config).await?))
+    case.measure(config).await
 }
 
-pub(crate) async fn kill(config: &Config) -> anyhow::Result<Measurement> {
+pub(crate) async fn kill(config: &Config) -> anyhow::Result<Vec<Line>> {
     let case = Case {
-        objective: "the leader's process killed, regional delays: write gap, p50 and maximum",
+        objective: "leader killed, regional latency: write gap, p50 / max",
         kind: "kill",
         label: "member killed",
         network: &REGIONAL,
@@ -75,12 +75,12 @@ pub(crate) async fn kill(config: &Config) -> anyhow::Result<Measurement> {
         p50_below: Some(0.3),
         max_below: 1.5,
     };
-    Ok(Measurement::new(case.measure(config).await?))
+    case.measure(config).await
 }
 
-pub(crate) async fn isolate(config: &Config) -> anyhow::Result<Measurement> {
+pub(crate) async fn isolate(config: &Config) -> anyhow::Result<Vec<Line>> {
     let regional = Case {
-        objective: "the leader's region isolated, regional delays: write gap, p50 and maximum",
+        objective: "leader region isolated, regional latency: write gap, p50 / max",
         kind: "isolate",
         label: "region isolated",
         network: &REGIONAL,
@@ -91,14 +91,14 @@ pub(crate) async fn isolate(config: &Config) -> anyhow::Result<Measurement> {
         max_below: 1.0,
     };
     let global = Case {
-        objective: "the same at global delays",
+        objective: "leader region isolated, global latency: write gap, p50 / max",
         network: &[],
         duration: Duration::from_secs(12),
         max_below: 2.5,
         ..regional
     };
     let (regional, global) = (regional.measure(config).await?, global.measure(config).await?);
-    Ok(Measurement::new([regional, global].concat()))
+    Ok([regional, global].concat())
 }
 
 /// Client-side results, excluding clients in a lost region.
@@ -135,7 +135,7 @@ impl Case {
             format!("{} of {}", writes.failed, grouped(writes.done + writes.failed))
         };
         let failure_line = Line {
-            objective: "the same: writes that failed".to_owned(),
+            objective: "failed writes during these faults".to_owned(),
             target: "0".to_owned(),
             measured: failed(&orrery),
             is_met: orrery.writes.failed == 0,

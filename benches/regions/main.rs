@@ -22,7 +22,7 @@ use clap::{Parser, ValueEnum};
 use testkit::machine;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::results::{Measurement, Results};
+use crate::results::{Line, Measurement};
 
 #[derive(Parser)]
 struct Args {
@@ -104,12 +104,7 @@ impl Scenario {
         }
     }
 
-    /// Returns whether the scenario appears in the README.
-    fn is_headline(self) -> bool {
-        matches!(self, Scenario::Start | Scenario::Switch | Scenario::Kill)
-    }
-
-    async fn measure(self, config: &Config) -> anyhow::Result<Measurement> {
+    async fn measure(self, config: &Config) -> anyhow::Result<Vec<Line>> {
         match self {
             Scenario::Start => start::measure(config).await,
             Scenario::Switch => gaps::switch(config).await,
@@ -135,9 +130,8 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> anyhow::Result<()> {
-    let results = Results::open()?;
     if args.tables {
-        return results.write_tables();
+        return results::write_page();
     }
     let etcd = args.etcd.map(std::path::absolute).transpose()?;
     let config = Config { is_quick: args.quick, etcd };
@@ -146,7 +140,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     let work = async {
         match args.picture {
             true => diagram::generate(&config).await,
-            false => measure(&args.rows, &config, &results).await,
+            false => measure(&args.rows, &config).await,
         }
     };
     // Dropping the work tears down its clusters.
@@ -157,9 +151,9 @@ async fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-async fn measure(scenarios: &[Scenario], config: &Config, results: &Results) -> anyhow::Result<()> {
+async fn measure(scenarios: &[Scenario], config: &Config) -> anyhow::Result<()> {
     let filter = |scenario: &Scenario| match scenarios {
-        [] => config.is_quick || !results.has(*scenario),
+        [] => config.is_quick || !results::file(*scenario).exists(),
         scenarios => scenarios.contains(scenario),
     };
     let selected: Vec<Scenario> =
@@ -172,12 +166,11 @@ async fn measure(scenarios: &[Scenario], config: &Config, results: &Results) -> 
         }
         let (machine, commit) = (machine::description(), testkit::tool::commit());
         match scenario.measure(config).await {
-            Ok(result) => {
-                let result = result.with_origin(machine, commit);
+            Ok(lines) => {
+                let result = Measurement { machine, commit, lines };
                 result.print();
                 if !config.is_quick {
-                    results.save(scenario, &result)?;
-                    results.write_tables()?;
+                    results::save(scenario, &result)?;
                 }
             }
             // Continue with the remaining scenarios.

@@ -7,7 +7,7 @@ use orrery_plot::markup::grouped;
 use crate::{
     Config,
     cluster::Cluster,
-    results::{Line, Measurement, seconds},
+    results::{Line, seconds},
 };
 use testkit::steady_load::Load;
 
@@ -17,7 +17,7 @@ const FIVE: &str = "eastus,westeurope,japaneast,centralus,uksouth";
 /// Interval between requests in each region.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
+pub(crate) async fn measure(config: &Config) -> anyhow::Result<Vec<Line>> {
     let cluster = Cluster::up(&["--regions", THREE]).await?;
     // Clients know only the initial members, as with a static endpoint list.
     let regions = cluster.connections()?;
@@ -41,12 +41,11 @@ pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
     for reason in &failed {
         println!("  failed: {reason}");
     }
-    Ok(Measurement::new(vec![Line {
-        objective: "three members, five, three again: requests that failed at clients that retry"
-            .to_owned(),
+    Ok(vec![Line {
+        objective: "scaling from 3 to 5 members and back: failures after retries".to_owned(),
         target: "0".to_owned(),
         measured: format!(
-            "{} of {}; {} were repeated; a region's longest write gap was {}",
+            "{} of {}; {} retried; longest write gap in any region {}",
             failed.len(),
             grouped(requests),
             grouped(retried),
@@ -54,5 +53,5 @@ pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
         ),
         is_met: failed.is_empty(),
         etcd: None,
-    }]))
+    }])
 }

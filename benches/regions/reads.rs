@@ -10,7 +10,7 @@ use crate::{
     Config,
     cluster::Cluster,
     report::{Op, Report},
-    results::{Line, Measurement, milliseconds},
+    results::{Line, milliseconds},
 };
 
 /// Allowed latency of a linearizable read on top of its round trips.
@@ -24,7 +24,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(15);
 
 const LOCAL_LEVELS: [Level; 3] = [Level::Bounded, Level::Session, Level::Prefix];
 
-pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
+pub(crate) async fn measure(config: &Config) -> anyhow::Result<Vec<Line>> {
     let cluster = Cluster::up(&[]).await?;
     // Election timing is tuned in the first seconds, which can briefly move the leader.
     tokio::time::sleep(SETTLE_TIME).await;
@@ -35,7 +35,7 @@ pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
     let mut lines = strong(&healthy)?;
     lines.push(local(&healthy)?);
     lines.push(isolated(&cluster, config, &healthy).await?);
-    Ok(Measurement::new(lines))
+    Ok(lines)
 }
 
 /// Evaluates linearizable reads. The region policy places the leader in the first region.
@@ -49,15 +49,15 @@ fn strong(report: &Report) -> anyhow::Result<Vec<Line>> {
         let (objective, round_trip) = match i {
             0 => {
                 let nearest = others(0).fold(f64::INFINITY, f64::min);
-                ("the leader's region: round trip to the nearest quorum", nearest)
+                ("leader region (RTT to the nearest quorum", nearest)
             }
-            _ => ("another region: round trip to the leader", report.run.round_trips_ms[i][0]),
+            _ => ("follower region (RTT to the leader", report.run.round_trips_ms[i][0]),
         };
         let row = report.row(Some(&region.name), Op::Read(Level::Strong));
         let (p50, p99) = row.and_then(|row| row.p50.zip(row.p99)).context("no strong reads")?;
         let max = round_trip + ALLOWANCE_MS;
         lines.push(Line {
-            objective: format!("strong read in {}, {objective} + 2 ms: p50 and p99", region.name),
+            objective: format!("strong read in {}, {objective} + 2 ms): p50 / p99", region.name),
             target: format!("p50 ≤ {max:.0} ms"),
             measured: format!("{} / {}", milliseconds(p50), milliseconds(p99)),
             is_met: p50 as f64 / 1e6 <= max,
@@ -73,7 +73,7 @@ fn local(report: &Report) -> anyhow::Result<Line> {
     let slowest = rows.map(|row| row.p99).collect::<Option<Vec<u64>>>().unwrap_or_default();
     let slowest = slowest.into_iter().max().context("no local reads")?;
     Ok(Line {
-        objective: "bounded, session and prefix reads in any region: the worst p99".to_owned(),
+        objective: "bounded, session and prefix reads in any region: worst p99".to_owned(),
         target: format!("< {LOCAL_MS:.0} ms"),
         measured: milliseconds(slowest),
         is_met: (slowest as f64) < LOCAL_MS * 1e6,
@@ -101,9 +101,7 @@ async fn isolated(cluster: &Cluster, config: &Config, healthy: &Report) -> anyho
     );
     let violations: u64 = report.consistency.iter().map(|level| level.violations).sum();
     Ok(Line {
-        objective: format!(
-            "the same while each region in turn is cut off for {seconds}: not served"
-        ),
+        objective: format!("failed local reads, each region isolated for {seconds} in turn"),
         target: "0".to_owned(),
         measured: format!("{failed} of {}", grouped(done + failed)),
         is_met: failed == 0 && violations == 0,

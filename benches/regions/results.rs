@@ -1,9 +1,6 @@
 //! Prints and saves each scenario's results, and generates the result tables from the saved files.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use anyhow::Context;
 use clap::ValueEnum;
@@ -11,16 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::Scenario;
 
-const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/regions");
-const README: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
+const RESULTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/regions/results");
+const PAGE: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/benchmarks/availability.md");
 
-/// Markers around the generated table in the README.
-const README_BEGIN: &str = "<!-- made by `make region-tables` -->\n";
-const README_END: &str = "<!-- end -->\n";
-
-/// Text before and after the table on the results page.
-const HEADER: &str = include_str!("above.md");
-const FOOTER: &str = include_str!("below.md");
+/// Markers around the generated part of the page. The text outside them is preserved.
+const BEGIN: &str = "<!-- begin generated -->\n";
+const END: &str = "<!-- end generated -->\n";
 
 /// One objective and its measured value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -40,22 +34,14 @@ pub(crate) struct Line {
 pub(crate) struct Measurement {
     /// Machine description, captured before the run.
     #[serde(default)]
-    machine: String,
+    pub(crate) machine: String,
     /// The commit measured. Empty if not recorded.
     #[serde(default)]
-    commit: String,
+    pub(crate) commit: String,
     pub(crate) lines: Vec<Line>,
 }
 
 impl Measurement {
-    pub(crate) fn new(lines: Vec<Line>) -> Measurement {
-        Measurement { machine: String::new(), commit: String::new(), lines }
-    }
-
-    pub(crate) fn with_origin(self, machine: String, commit: String) -> Measurement {
-        Measurement { machine, commit, ..self }
-    }
-
     pub(crate) fn print(&self) {
         for line in &self.lines {
             let verdict = if line.is_met { "met" } else { "MISSED" };
@@ -67,90 +53,45 @@ impl Measurement {
     }
 }
 
-/// Directory of saved results.
-pub(crate) struct Results {
-    dir: PathBuf,
+/// Returns the path of a scenario's saved results.
+pub(crate) fn file(scenario: Scenario) -> PathBuf {
+    PathBuf::from(RESULTS_DIR).join(scenario.name()).with_extension("json")
 }
 
-impl Results {
-    pub(crate) fn open() -> anyhow::Result<Results> {
-        let dir = Path::new(DIR).join("results");
-        fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
-        Ok(Results { dir })
-    }
-
-    fn file(&self, scenario: Scenario) -> PathBuf {
-        self.dir.join(scenario.name()).with_extension("json")
-    }
-
-    pub(crate) fn has(&self, scenario: Scenario) -> bool {
-        self.file(scenario).exists()
-    }
-
-    pub(crate) fn save(&self, scenario: Scenario, result: &Measurement) -> anyhow::Result<()> {
-        let text = serde_json::to_string_pretty(result)? + "\n";
-        fs::write(self.file(scenario), text).context("results")
-    }
-
-    fn read(&self) -> anyhow::Result<Vec<(Scenario, Measurement)>> {
-        let scenarios = Scenario::value_variants().iter().copied().filter(|s| self.has(*s));
-        let read = |scenario: Scenario| {
-            let file = self.file(scenario);
-            let text = fs::read_to_string(&file)?;
-            let result = serde_json::from_str(&text).with_context(|| file.display().to_string())?;
-            Ok((scenario, result))
-        };
-        scenarios.map(read).collect()
-    }
-
-    /// Regenerates the results page and the README's table.
-    pub(crate) fn write_tables(&self) -> anyhow::Result<()> {
-        let results = self.read()?;
-        fs::write(Path::new(DIR).join("RESULTS.md"), page(&results))?;
-        let readme = fs::read_to_string(README)?;
-        let parts = readme.split_once(README_BEGIN).and_then(|(before, rest)| {
-            let (_, after) = rest.split_once(README_END)?;
-            Some((before, after))
-        });
-        let (before, after) = parts.context("README.md: table markers not found")?;
-        let table = headlines(&results);
-        fs::write(README, format!("{before}{README_BEGIN}{table}{README_END}{after}"))?;
-        Ok(())
-    }
+/// Saves a scenario's results and regenerates the page.
+pub(crate) fn save(scenario: Scenario, result: &Measurement) -> anyhow::Result<()> {
+    fs::create_dir_all(RESULTS_DIR).context(RESULTS_DIR)?;
+    fs::write(file(scenario), serde_json::to_string_pretty(result)? + "\n").context("results")?;
+    write_page()
 }
 
-fn page(results: &[(Scenario, Measurement)]) -> String {
-    let (machines, table) = (machines(results), table(results));
-    format!("{HEADER}\n{machines}\n\n{table}\n{FOOTER}")
+/// Regenerates the page's table from the saved results.
+pub(crate) fn write_page() -> anyhow::Result<()> {
+    let mut results = Vec::new();
+    for path in Scenario::value_variants().iter().copied().map(file).filter(|path| path.exists()) {
+        let result = serde_json::from_slice(&fs::read(&path)?);
+        results.push(result.with_context(|| path.display().to_string())?);
+    }
+    let page = fs::read_to_string(PAGE).context(PAGE)?;
+    let (before, rest) = page.split_once(BEGIN).context("results page has no begin marker")?;
+    let (_, after) = rest.split_once(END).context("results page has no end marker")?;
+    let (machines, table) = (machines(&results), table(&results));
+    Ok(fs::write(PAGE, format!("{before}{BEGIN}\n{machines}\n\n{table}\n{END}{after}"))?)
 }
 
-fn machines(results: &[(Scenario, Measurement)]) -> String {
-    let mut machines: Vec<&str> = results.iter().map(|(_, r)| r.machine.as_str()).collect();
-    machines.sort_unstable();
-    machines.dedup();
-    match machines.as_slice() {
+fn machines(results: &[Measurement]) -> String {
+    let machines: BTreeSet<&str> = results.iter().map(|r| r.machine.as_str()).collect();
+    match Vec::from_iter(machines).as_slice() {
         [] => "Nothing has been measured yet.".to_owned(),
         machines => format!("Measured on {}.", machines.join("; ")),
     }
 }
 
-/// Renders the README's table, which omits the targets.
-fn headlines(results: &[(Scenario, Measurement)]) -> String {
-    let mut text = String::from("| | Orrery | etcd |\n| --- | --- | --- |\n");
-    let selected = results.iter().filter(|(s, _)| s.is_headline());
-    for Line { objective, measured, etcd, .. } in selected.flat_map(|(_, r)| &r.lines) {
-        let etcd = etcd.as_deref().unwrap_or_default();
-        text.push_str(&format!("| {objective} | {measured} | {etcd} |\n"));
-    }
-    text.push_str(&format!("\n{}\n", machines(results)));
-    text
-}
-
-fn table(results: &[(Scenario, Measurement)]) -> String {
+fn table(results: &[Measurement]) -> String {
     let mut text = String::from(
         "| | target | measured | | etcd | commit |\n| --- | --- | --- | --- | --- | --- |\n",
     );
-    let lines = results.iter().flat_map(|(_, r)| r.lines.iter().map(|line| (line, &r.commit)));
+    let lines = results.iter().flat_map(|r| r.lines.iter().map(|line| (line, &r.commit)));
     for (line, commit) in lines {
         let Line { objective, target, measured, is_met, etcd } = line;
         let verdict = if *is_met { "met" } else { "**missed**" };

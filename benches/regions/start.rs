@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use crate::{
     Config,
     cluster::Cluster,
-    results::{Line, Measurement, seconds},
+    results::{Line, seconds},
 };
 
 const TARGET: Duration = Duration::from_secs(10);
 
-pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
+pub(crate) async fn measure(config: &Config) -> anyhow::Result<Vec<Line>> {
     let times = config.pick(5, 1);
     let mut longest = Duration::ZERO;
     for _ in 0..times {
@@ -18,11 +18,11 @@ pub(crate) async fn measure(config: &Config) -> anyhow::Result<Measurement> {
         let _cluster = Cluster::up(&[]).await?;
         longest = longest.max(start.elapsed());
     }
-    Ok(Measurement::new(vec![Line {
-        objective: "`orrery up` until a write through every region works".to_owned(),
+    Ok(vec![Line {
+        objective: "`orrery up`: time until every region accepts writes".to_owned(),
         target: format!("< {}", seconds(TARGET.as_secs_f64())),
         measured: format!("{}, the longest of {times}", seconds(longest.as_secs_f64())),
         is_met: longest < TARGET,
         etcd: None,
-    }]))
+    }])
 }

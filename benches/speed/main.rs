@@ -1,5 +1,5 @@
 //! Performance comparison of Orrery and etcd, alternating on one machine (`make bench`). See
-//! `method.md` for the methodology.
+//! `docs/reference/benchmarks/performance.md` for the methodology.
 
 #![expect(clippy::print_stdout, reason = "prints result tables")]
 

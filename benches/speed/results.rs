@@ -14,9 +14,11 @@ use testkit::statistics::quantile;
 
 /// Relative to the repository root.
 const RESULTS_DIR: &str = "benches/speed/results";
-const PAGE: &str = "benches/RESULTS.md";
+const PAGE: &str = "docs/reference/benchmarks/performance.md";
+const CHART: &str = "docs/reference/benchmarks/cpu-time.svg";
 
-const METHOD: &str = include_str!("method.md");
+/// Start of the generated part of the page. The text above it is preserved.
+const MARKER: &str = "<!-- begin generated -->\n";
 
 /// Results of one scenario, and where they were measured.
 #[derive(Serialize, Deserialize)]
@@ -77,7 +79,9 @@ pub(crate) fn save(case: &Scenario, result: &Measurement) -> anyhow::Result<()> 
 
 /// Generates the page and its chart from the saved results.
 pub(crate) fn write_page() -> anyhow::Result<()> {
-    let (mut page, mut groups) = (METHOD.to_owned(), Vec::new());
+    let old = fs::read_to_string(PAGE).context(PAGE)?;
+    let (intro, _) = old.split_once(MARKER).context("results page has no begin marker")?;
+    let (mut page, mut groups) = (format!("{intro}{MARKER}"), Vec::new());
     let (saved, missing): (Vec<&Scenario>, _) =
         SCENARIOS.iter().partition(|case| file(case).exists());
     for case in saved {
@@ -98,13 +102,13 @@ pub(crate) fn write_page() -> anyhow::Result<()> {
     for Scenario { name, title, .. } in missing {
         writeln!(page, "- `{name}`: {title}.")?;
     }
-    fs::write(PathBuf::from(RESULTS_DIR).join("processor-time.svg"), plot(groups).to_svg())?;
+    fs::write(CHART, plot(groups).to_svg())?;
     Ok(fs::write(PAGE, page)?)
 }
 
 /// Returns the bar group for a series, if it measures CPU time per request.
 fn group(case: &Scenario, line: &Series) -> Option<Group> {
-    let part = line.what.strip_suffix("processor time")?.trim_end_matches(": ");
+    let part = line.what.strip_suffix("CPU time")?.trim_end_matches(": ");
     let name = format!("{} {part}", case.name).trim_end().to_owned();
     Some(Group { name, values: vec![try_median(&line.ours), try_median(&line.other)] })
 }

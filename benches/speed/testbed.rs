@@ -220,10 +220,10 @@ impl Run {
             throughput: Metric::new("per second", Unit::Count, stats.per_second()),
             p50: Metric::new("p50", Unit::Seconds, stats.latency(0.5)),
             p99: Metric::new("p99", Unit::Seconds, stats.latency(0.99)),
-            cpu: Metric::new("processor time", Unit::Seconds, members / done),
+            cpu: Metric::new("CPU time", Unit::Seconds, members / done),
             written: Metric::new("written", Unit::Bytes, (written / done).round()),
             memory: Metric::new("memory", Unit::Bytes, self.resident_bytes()),
-            generator: Metric::new("generator busy", Unit::Count, busy),
+            generator: Metric::new("generator CPU load", Unit::Count, busy),
             failed: Metric::new("failed", Unit::Count, stats.failed as f64),
         })
     }

@@ -68,7 +68,7 @@ enum Command {
         runs: PathBuf,
         #[arg(long, default_value = "jepsen/results")]
         results: PathBuf,
-        #[arg(long, default_value = "jepsen/RESULTS.md")]
+        #[arg(long, default_value = "docs/reference/benchmarks/fault-tests.md")]
         summary: PathBuf,
     },
     /// Run a long soak test with all faults.

@@ -1,8 +1,9 @@
-# Kubernetes on the server. tests/tests.mk includes this, and has the variables.
+# Kubernetes tests and benchmarks, described in README.md. Uses the variables of tests/tests.mk.
 
-# Kubernetes' own programs; build.sh makes them if KUBE_BIN does not say where they are.
+# Directory of Kubernetes binaries; build.sh builds them unless KUBE_BIN is set.
 KUBERNETES = $$(tests/kubernetes/build.sh)
-# Takes the lock for what must have the machine for itself, as benches and fault tests do.
+# The load generator takes the machine-wide lock shared by benchmarks and fault tests.
+# LOAD: its flags. RESULTS: a file for its results.
 KUBERNETES_LOAD = peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tests/kubernetes \
 	&& program=$$(mktemp -t orrery-load-XXXXXX) && trap 'rm -f "$$program"' EXIT \
 	&& go build -o "$$program" ./load && "$$program" -server "$$server" \
@@ -10,52 +11,66 @@ KUBERNETES_LOAD = peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tes
 
 .PHONY: kubernetes kubernetes-storage kubernetes-integration kubernetes-up kubernetes-scenario
 .PHONY: kubernetes-scenario-small kubernetes-load kubernetes-connections kubernetes-list-and-watch
-.PHONY: kubernetes-through kubernetes-kubeadm kubernetes-migration kubernetes-regions kubernetes-fields
+.PHONY: kubernetes-control-plane kubernetes-kubeadm kubernetes-migration kubernetes-regions kubernetes-fields
 
-# What is measured beside an etcd is not in it: load, connections, through, list-and-watch, and the large scenario.
-kubernetes: ## everything that Kubernetes' programs and tests can say of the server (half an hour)
+# All Kubernetes tests (30 minutes).
+# The comparisons with etcd are in `make bench SUITE=kubernetes`.
+kubernetes:
 	$(MAKE) kubernetes-kubeadm kubernetes-migration kubernetes-storage kubernetes-integration \
 		kubernetes-scenario-small kubernetes-regions
 
-kubernetes-fields: ## write the names of the fields of Kubernetes' kinds anew, for a new release of it
+# Regenerates the field names of Kubernetes kinds, after a Kubernetes upgrade.
+kubernetes-fields:
 	go run -C tests ./kubernetes/fields >src/base/kubernetes/fields.txt
 
-kubernetes-storage: ## Kubernetes' own tests of its storage, on our server (7 minutes; PACKAGES=storage/etcd3 for some)
+# Kubernetes' storage tests (7 minutes; PACKAGES=storage/etcd3).
+kubernetes-storage:
 	tests/kubernetes/storage.sh $(TESTED_BIN) $(if $(PACKAGES),'$(PACKAGES)')
 
-kubernetes-load: ## what 1,000 and 5,000 nodes ask, and the most nodes, beside etcd (half an hour; LOAD=flags)
+# Load of 1,000 and 5,000 nodes, and the maximum node count (30 minutes).
+kubernetes-load:
 	$(KUBERNETES_LOAD) requests $(LOAD)
 
-kubernetes-connections: ## a member with 600 watches and 2,500 idle connections, beside etcd (5 minutes)
+# 600 watches and 2,500 idle connections per member (5 minutes).
+kubernetes-connections:
 	$(KUBERNETES_LOAD) connections $(LOAD)
 
-kubernetes-list-and-watch: ## a watch while 10,000 objects are listed on its connection, beside etcd (4 minutes)
+# Watch latency while 10,000 objects are listed on the same connection (4 minutes).
+kubernetes-list-and-watch:
 	$(KUBERNETES_LOAD) list-and-watch $(LOAD)
 
-kubernetes-through: ## 1,000 nodes and pods that come and go, through a real control plane, beside etcd (8 minutes)
+# 1,000 nodes and pod churn on a real control plane (8 minutes).
+kubernetes-control-plane:
 	binaries=$(KUBERNETES) && $(KUBERNETES_LOAD) through -binaries "$$binaries" $(LOAD)
 
-kubernetes-migration: ## a real control plane moves from etcd to the server and back (6 minutes; KUBE_BIN=/path)
+# Migrates a control plane from etcd and back (6 minutes).
+kubernetes-migration:
 	peers=$(PEERS) && programs=$(KUBERNETES) && server=$$(realpath $(TESTED_BIN)) && cd tests/kubernetes \
 		&& ORRERY_BIN=$$server ETCD_BIN=$$peers KUBE_BIN=$$programs \
 		go test -count=1 -timeout 30m -v -run Migration ./kubeadm
 
-kubernetes-kubeadm: ## as kubeadm, k3s and RKE2 start, join, copy and roll back members (3 minutes; ORRERY_COPIES=4)
+# Starts, joins, copies and rolls back members as kubeadm, k3s and RKE2 do (3 minutes; ORRERY_COPIES=4).
+kubernetes-kubeadm:
 	server=$$(realpath $(TESTED_BIN)) && cd tests/kubernetes \
 		&& ORRERY_BIN=$$server go test -count=1 -timeout 40m ./kubeadm
 
-kubernetes-integration: ## Kubernetes' own test/integration/etcd, on our server (5 minutes; the first time 10 more)
+# Kubernetes' test/integration/etcd (5 minutes, plus 10 for the first build).
+kubernetes-integration:
 	tests/kubernetes/integration.sh $(TESTED_BIN)
 
-kubernetes-up: ## a control plane with three fake nodes on three members, or on ETCD_ENDPOINTS=...
+# Starts a control plane with three simulated nodes, on three members or on ETCD_ENDPOINTS.
+kubernetes-up:
 	tests/kubernetes/run.sh up -server $(TESTED_BIN)
 
-kubernetes-regions: ## `orrery up --kubernetes` loses its write region, and the control plane goes on (5 minutes)
+# Checks that `orrery up --kubernetes` survives the loss of its write region (5 minutes).
+kubernetes-regions:
 	tests/kubernetes/regions.sh $(TESTED_BIN)
 
-kubernetes-scenario: ## a control plane's life, in calm and under faults, beside etcd (ARGS=-help)
+# Control plane operations with and without faults, on Orrery and etcd (ARGS=-help).
+kubernetes-scenario:
 	tests/kubernetes/run.sh scenario $(ARGS) orrery=$(SHIPPED_BIN) etcd=$(PEERS)/etcd
 
-kubernetes-scenario-small: ## the same in five minutes, on our server alone
+# A smaller scenario, on Orrery only (5 minutes).
+kubernetes-scenario-small:
 	tests/kubernetes/run.sh scenario -nodes 5 -pods 20 -namespaces 4 -objects 20 -customs 600 \
 		-hold 4s -settle 3s -lasting 0s $(ARGS) orrery=$(TESTED_BIN)

@@ -31,7 +31,7 @@ pub(super) async fn measure(env: &Env) -> Metrics {
         let cpu = (run.cpu_seconds()? - before) / total as f64;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let mut all = parse_report(&String::from_utf8_lossy(&output.stdout))?;
-        all.push(Metric::new("processor time", Unit::Seconds, cpu));
+        all.push(Metric::new("CPU time", Unit::Seconds, cpu));
         metrics.extend(all.into_iter().map(|m| m.label(part)));
     }
     Ok(metrics)

@@ -50,8 +50,8 @@ async fn measure(env: &Env, put: impl AsyncFnOnce(&Run) -> anyhow::Result<f64>) 
     let dirtied = dirtied_bytes(process::id())? - dirtied;
     let parity = Target::RatioAtMost(1.0);
     Ok(vec![
-        Metric::new("sent to the disk", Unit::Bytes, disk.written_bytes / puts).target(parity),
-        Metric::new("counted for the processes", Unit::Bytes, dirtied / puts).target(parity),
-        Metric::new("flushes of the disk", Unit::Count, disk.flushes / puts),
+        Metric::new("written, block device", Unit::Bytes, disk.written_bytes / puts).target(parity),
+        Metric::new("written, process I/O", Unit::Bytes, dirtied / puts).target(parity),
+        Metric::new("disk flushes", Unit::Count, disk.flushes / puts),
     ])
 }

@@ -79,11 +79,11 @@ pub(super) async fn cliff(env: &Env) -> Metrics {
         }
         Ok(vec![
             Metric::new("pods stored", Unit::Count, stored as f64),
-            Metric::new("deletions refused", Unit::Count, failed as f64)
+            Metric::new("deletions rejected", Unit::Count, failed as f64)
                 .target(Target::AtMost(0.0)),
-            Metric::new("takes pods again (1: yes)", Unit::Count, writable.into())
+            Metric::new("writable again (1: yes)", Unit::Count, writable.into())
                 .target(Target::AtLeast(1.0)),
-            Metric::new("waited for that", Unit::Seconds, full.elapsed().as_secs_f64()),
+            Metric::new("wait for recovery", Unit::Seconds, full.elapsed().as_secs_f64()),
         ])
     };
     with_renewals(&run, &leases, scenario).await.1
@@ -110,7 +110,7 @@ pub(super) async fn api_server(env: &Env) -> Metrics {
     let (mut writes, listed) = with_renewals(&run, &leases, pods.stream(&connection)).await;
     listed?;
     Ok(vec![
-        Metric::new("the list takes", Unit::Seconds, writes.elapsed.as_secs_f64()),
+        Metric::new("list duration", Unit::Seconds, writes.elapsed.as_secs_f64()),
         Metric::new("writes: p50", Unit::Seconds, writes.latency(0.5)),
         Metric::new("writes: p99", Unit::Seconds, writes.latency(0.99)),
         Metric::new("writes: failed", Unit::Count, writes.failed as f64),

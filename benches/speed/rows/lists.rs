@@ -16,7 +16,7 @@ pub(super) async fn short(env: &Env) -> Metrics {
     let keys = Keys::pods(env.count(10_000), 1024);
     let variants = [
         ("pages of 500", RangeRequest { limit: PAGE_KEYS, ..keys.all() }),
-        ("whole", keys.all()),
+        ("unpaged", keys.all()),
         ("keys only", RangeRequest { keys_only: true, ..keys.all() }),
         ("count only", RangeRequest { count_only: true, ..keys.all() }),
     ];

@@ -62,11 +62,11 @@ async fn measure_during<T>(
     result?;
     let (quiet_p99, busy_p99) = (quiet.latency(0.99), busy.latency(0.99));
     Ok(vec![
-        Metric::new("p99, quiet", Unit::Seconds, quiet_p99),
-        Metric::new("p99, meanwhile", Unit::Seconds, busy_p99),
-        Metric::new("times as much", Unit::Count, busy_p99 / quiet_p99).target(Target::AtMost(2.0)),
+        Metric::new("p99, baseline", Unit::Seconds, quiet_p99),
+        Metric::new("p99, contended", Unit::Seconds, busy_p99),
+        Metric::new("growth factor", Unit::Count, busy_p99 / quiet_p99).target(Target::AtMost(2.0)),
         Metric::new("failed", Unit::Count, (quiet.failed + busy.failed) as f64)
             .target(Target::AtMost(0.0)),
-        Metric::new("the work takes", Unit::Seconds, busy.elapsed.as_secs_f64()),
+        Metric::new("operation time", Unit::Seconds, busy.elapsed.as_secs_f64()),
     ])
 }

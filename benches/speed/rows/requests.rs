@@ -51,7 +51,7 @@ pub(super) async fn put_compacted(env: &Env) -> Metrics {
         Ok(stats)
     };
     let Cost { throughput, p50, p99, cpu, written, .. } = run.cost(load).await?;
-    let rest = Metric::new("compacting the rest", Unit::Seconds, backlog.as_secs_f64());
+    let rest = Metric::new("final compaction", Unit::Seconds, backlog.as_secs_f64());
     Ok(vec![throughput, p50, p99, cpu, written, rest])
 }
 

@@ -113,7 +113,7 @@ async fn costs(env: &Env, (run, keys): &(Run, Keys)) -> anyhow::Result<Costs> {
 
 fn growth(small: Costs, large: Costs) -> Vec<Metric> {
     let compare = |((kind, small), (_, large)): ((&str, Metric), (&str, Metric))| {
-        let growth = Metric::new("times as much", Unit::Count, large.value / small.value);
+        let growth = Metric::new("growth factor", Unit::Count, large.value / small.value);
         [large.label(kind), growth.label(kind).target(Target::AtMost(1.3))]
     };
     small.into_iter().zip(large).flat_map(compare).collect()

@@ -59,7 +59,7 @@ pub(super) async fn watch(env: &Env) -> Metrics {
     let deliveries = (streams * watchers * puts) as f64;
     Ok(vec![
         Metric::new("deliveries per second", Unit::Count, deliveries / elapsed.as_secs_f64()),
-        Metric::new("per processor second", Unit::Count, deliveries / cpu)
+        Metric::new("deliveries per CPU second", Unit::Count, deliveries / cpu)
             .target(Target::RatioAtLeast(3.0)),
         Metric::new("memory per watcher", Unit::Bytes, memory).target(Target::RatioAtMost(0.5)),
     ])
@@ -113,8 +113,8 @@ pub(super) async fn expiry(env: &Env) -> Metrics {
         }
     }
     Ok(vec![
-        Metric::new("late, p50", Unit::Seconds, quantile(&mut lags, 0.5)),
-        Metric::new("late, p99", Unit::Seconds, quantile(&mut lags, 0.99))
+        Metric::new("expiry lag, p50", Unit::Seconds, quantile(&mut lags, 0.5)),
+        Metric::new("expiry lag, p99", Unit::Seconds, quantile(&mut lags, 0.99))
             .target(Target::AtMost(0.1)),
     ])
 }

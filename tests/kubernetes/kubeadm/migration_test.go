@@ -23,7 +23,7 @@ import (
 	"k8s.io/client-go/tools/cache"
 )
 
-// The steps of deploy/kubernetes/README.md, one function for each command.
+// The steps of docs/get-started/kubernetes.md, one function for each command.
 
 // save is `etcdctl snapshot save`.
 func save(n *node, to string) {

@@ -355,7 +355,7 @@ func (o *open) idle(ctx context.Context, c *cluster, at int) error {
 func printHeld(all []*held) {
 	fmt.Print("\nBy member:\n\n")
 	t := &table{}
-	t.row("member", "round", "RSS before, MiB", "RSS, MiB", "without files, MiB", "CPU s",
+	t.row("member", "round", "RSS before, MiB", "RSS, MiB", "anonymous RSS, MiB", "CPU s",
 		"leases p99 ms", "watch p99 ms")
 	for _, m := range all {
 		name := fmt.Sprintf("%s m%d", m.Server, m.Member)
@@ -372,10 +372,10 @@ func printHeld(all []*held) {
 	of := func(m *held) string { return m.Server }
 	add := func(name string, quantity func(*held) float64) { compared(t, name, all, of, quantity) }
 	add("RSS, MiB", func(m *held) float64 { return m.Resident })
-	add("of that for what it holds, MiB", func(m *held) float64 { return m.Resident - m.ResidentBefore })
-	add("without files, MiB", func(m *held) float64 { return m.Anonymous })
+	add("RSS growth, MiB", func(m *held) float64 { return m.Resident - m.ResidentBefore })
+	add("anonymous RSS, MiB", func(m *held) float64 { return m.Anonymous })
 	add("CPU seconds", func(m *held) float64 { return m.CPU })
-	add("CPU seconds of all members to open everything", func(m *held) float64 { return m.OpeningCPU })
+	add("CPU seconds for connection setup, all members", func(m *held) float64 { return m.OpeningCPU })
 	add("lease update p99, ms", func(m *held) float64 { return m.Lease.P99 })
 	add("watch delay p99, ms", func(m *held) float64 { return m.Watch.P99 })
 	t.print(os.Stdout)

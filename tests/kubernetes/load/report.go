@@ -132,7 +132,7 @@ func printOutcomes(all []*outcome, sizes []int) {
 				these = append(these, o)
 			}
 		}
-		fmt.Printf("\n%d nodes, milliseconds from when a request was due:\n\n", nodes)
+		fmt.Printf("\n%d nodes, latency in ms from the scheduled send time:\n\n", nodes)
 		printVerbs(these)
 		fmt.Println()
 		printUse(these)
@@ -190,10 +190,10 @@ func printUse(all []*outcome) {
 	}
 	add("CPU seconds, all members", func(o *outcome) float64 { return o.CPU })
 	add("RSS of the largest member, MiB", func(o *outcome) float64 { return o.Resident })
-	add("of that without files, MiB", func(o *outcome) float64 { return o.Anonymous })
+	add("anonymous RSS, MiB", func(o *outcome) float64 { return o.Anonymous })
 	add("failed requests", func(o *outcome) float64 { return float64(o.Failed) })
-	add("CPU seconds of this program", func(o *outcome) float64 { return o.DriverCPU })
-	add("this program late by at most, ms", func(o *outcome) float64 { return o.Lateness })
+	add("CPU seconds, load generator", func(o *outcome) float64 { return o.DriverCPU })
+	add("maximum load generator lag, ms", func(o *outcome) float64 { return o.Lateness })
 	t.print(os.Stdout)
 	for _, o := range all {
 		if o.WatchFault != "" {

@@ -57,11 +57,11 @@ func (p *passage) verdict() string {
 
 // printPassages fails when ours has not passed.
 func printPassages(all []*passage) error {
-	fmt.Print("\nAt the API servers, by their own metrics, whose first bound is 5 ms (milliseconds):\n\n")
+	fmt.Print("\nAPI request latency in ms, from the API servers' metrics (first bucket: 5 ms):\n\n")
 	printCalls(all, func(p *passage) map[string]call { return p.Served })
-	fmt.Print("\nWhat they asked of the members, likewise:\n\n")
+	fmt.Print("\nStorage request latency in ms, from the same metrics:\n\n")
 	printCalls(all, func(p *passage) map[string]call { return p.Storage })
-	fmt.Print("\nRequests of this program, from when each was due (milliseconds):\n\n")
+	fmt.Print("\nLoad generator requests, latency in ms from the scheduled send time:\n\n")
 	printOwn(all)
 	fmt.Println()
 	printTotals(all)
@@ -154,14 +154,14 @@ func printTotals(all []*passage) {
 			return sum
 		}
 	}
-	add("seconds from nothing to ready nodes", func(p *passage) float64 { return p.Starting })
-	add("answers 500 and above", coded("5"))
-	add("answers 429 (too many requests)", coded("429"))
-	add("answers 409 (conflict)", coded("409"))
-	add("other answers of 400 to 499", func(p *passage) float64 {
+	add("seconds from cold start to ready nodes", func(p *passage) float64 { return p.Starting })
+	add("HTTP 5xx", coded("5"))
+	add("HTTP 429 (too many requests)", coded("429"))
+	add("HTTP 409 (conflict)", coded("409"))
+	add("other HTTP 4xx", func(p *passage) float64 {
 		return coded("4")(p) - coded("409", "429")(p)
 	})
-	add("failed requests of this program", func(p *passage) (sum float64) {
+	add("failed load generator requests", func(p *passage) (sum float64) {
 		for _, count := range p.Errors {
 			sum += float64(count)
 		}
@@ -169,10 +169,10 @@ func printTotals(all []*passage) {
 	})
 	add("nodes that were not ready", func(p *passage) float64 { return float64(len(p.NotReady)) })
 	add("pods that did not run", func(p *passage) float64 { return float64(p.Unborn) })
-	add("pods that did not go", func(p *passage) float64 { return float64(p.Undead) })
+	add("pods that were not deleted", func(p *passage) float64 { return float64(p.Undead) })
 	add("CPU seconds, all members", func(p *passage) float64 { return p.CPU })
 	add("RSS of the largest member, MiB", func(p *passage) float64 { return p.Resident })
 	add("CPU seconds of the API servers", func(p *passage) float64 { return p.PlaneCPU })
-	add("CPU seconds of this program", func(p *passage) float64 { return p.DriverCPU })
+	add("CPU seconds, load generator", func(p *passage) float64 { return p.DriverCPU })
 	t.print(os.Stdout)
 }

@@ -38,8 +38,8 @@ func (r *run) check(ctx context.Context, writing *writing, seen *observers) {
 			usual = max(usual, delays[len(delays)*99/100])
 		}
 	}
-	r.row("a watch shows a write after (p99)", milliseconds(usual))
-	r.row("a watch shows a write after (longest)", milliseconds(longest))
+	r.row("watch latency (p99)", milliseconds(usual))
+	r.row("watch latency (longest)", milliseconds(longest))
 	err := eventually(ctx, patience, func() error {
 		if unseen := seen.storage.unseen(entries); len(unseen) > 0 {
 			return fmt.Errorf("%d acknowledged writes were never shown, such as revision %d",
@@ -58,7 +58,7 @@ func (r *run) check(ctx context.Context, writing *writing, seen *observers) {
 	for _, failed := range append(r.plane.Failed(), r.members.Failed()...) {
 		r.violated("%s", failed)
 	}
-	r.row("the caches' checks against the storage", r.consistencyChecks(ctx))
+	r.row("watch cache consistency checks", r.consistencyChecks(ctx))
 }
 
 func (r *run) listConfigMaps(ctx context.Context, server int) (map[string]*corev1.ConfigMap, error) {
@@ -127,6 +127,6 @@ func (r *run) consistencyChecks(ctx context.Context) string {
 	if outcomes["failure"] > 0 {
 		r.violated("%d caches were not what is stored", outcomes["failure"])
 	}
-	return fmt.Sprintf("%d passed, %d failed, %d not made", outcomes["success"], outcomes["failure"],
+	return fmt.Sprintf("%d passed, %d failed, %d skipped", outcomes["success"], outcomes["failure"],
 		outcomes["error"])
 }

@@ -23,8 +23,8 @@ var everyFault = []fault{
 	{"the leader is killed", true, kill, restart},
 	{"a follower is paused", false, stall, resume},
 	{"the leader is paused", true, stall, resume},
-	{"a follower is cut off", false, cutOff, heal},
-	{"the leader is cut off", true, cutOff, heal},
+	{"a follower is partitioned", false, cutOff, heal},
+	{"the leader is partitioned", true, cutOff, heal},
 	{"everything is compacted", false, compact, compact},
 	{"a member is replaced", false, remove, add},
 	{"the leader is replaced", true, remove, add},
@@ -135,7 +135,7 @@ func (r *run) inflict(ctx context.Context, kind fault, turn int, first bool) err
 	r.say("%s: nothing was acknowledged for %s at the longest; over after %s", kind.name,
 		milliseconds(longest), seconds(back-begun))
 	if first {
-		r.row(kind.name+": longest time without a write", milliseconds(longest))
+		r.row(kind.name+": longest write gap", milliseconds(longest))
 	}
 	return nil
 }

@@ -318,7 +318,7 @@ func writeEvents(ctx context.Context, r *run) error {
 // faults they may live for ever. That is told, and nothing worse; in the end they must be gone.
 func eventsExpire(ctx context.Context, r *run) error {
 	err := r.expired(ctx, r.in("events"))
-	if err != nil && r.phase != "calm" {
+	if err != nil && r.phase != "healthy" {
 		r.say("%s: %v, where leaders change", r.phase, err)
 		return errLate
 	}

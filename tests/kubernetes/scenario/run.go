@@ -25,7 +25,7 @@ const (
 	patience = 90 * time.Second
 )
 
-const startRow = "from nothing to ready nodes"
+const startRow = "from cold start to ready nodes"
 
 // run is the scenario on one server.
 type run struct {
@@ -41,7 +41,7 @@ type run struct {
 	dynamic []*dynamic.DynamicClient
 	etcd    *clientv3.Client
 
-	// What the steps of a phase share: "calm" or "faults".
+	// What the steps of a phase share: "healthy" or "faults".
 	phase string
 	// Where events were written.
 	eventSpaces []string
@@ -64,13 +64,13 @@ func newRun(
 	r.ledger, r.probes = &ledger{begun: r.begun}, &ledger{begun: r.begun}
 	// What happens at the same time as something else has a place of its own in the table.
 	table.expect(startRow)
-	for _, phase := range []string{"calm", "faults"} {
+	for _, phase := range []string{"healthy", "faults"} {
 		for _, step := range everyStep {
 			table.expect(phase + ": " + step.name)
 		}
 	}
 	for _, kind := range everyFault {
-		table.expect(kind.name + ": longest time without a write")
+		table.expect(kind.name + ": longest write gap")
 	}
 	var err error
 	if r.etcd, err = members.Connect(); err != nil {
@@ -127,7 +127,7 @@ func (r *run) all(ctx context.Context) error {
 	defer helping.Wait()
 	defer enough()
 
-	r.steps(ctx, "calm", func() bool { return true })
+	r.steps(ctx, "healthy", func() bool { return true })
 	if r.size.faults {
 		faults := r.startFaults(ctx)
 		r.steps(ctx, "faults", faults.finished)
@@ -184,7 +184,7 @@ func (r *run) summary(phase string, begun time.Time) {
 	since := begun.Sub(r.ledger.begun)
 	acknowledged := r.ledger.count(since)
 	r.row(phase+": writes acknowledged", fmt.Sprint(acknowledged))
-	r.row(phase+": longest time without a write",
+	r.row(phase+": longest write gap",
 		milliseconds(r.probes.longestGap(since, r.probes.now())))
 	r.row(phase+": longest wait of one writer", milliseconds(r.ledger.longestWait(since)))
 	failed, kinds := r.errors.take()
@@ -203,9 +203,9 @@ func (r *run) costs() {
 		cpu = append(cpu, fmt.Sprintf("%.0f", usage.CPU.Seconds()))
 	}
 	r.row("members' memory at the end, MiB", strings.Join(memory, " "))
-	r.row("members' CPU in all, s", strings.Join(cpu, " "))
+	r.row("CPU time per member, s", strings.Join(cpu, " "))
 	for _, name := range []string{"kube-controller-manager", "kube-scheduler", "kwok"} {
-		r.row(name+" ended and was started again", fmt.Sprint(r.plane.Restarts(name)))
+		r.row(name+" restarts", fmt.Sprint(r.plane.Restarts(name)))
 	}
 	r.row("violations", fmt.Sprint(len(r.violations)))
 }
