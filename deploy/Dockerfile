@@ -1,5 +1,5 @@
-# The server's image. By default it builds from source; with `--build-arg BINARY=ready` it takes the
-# binary that lies in deploy/ready/ instead. Needs BuildKit, which builds only the stage in use.
+# Server image. Builds from source by default; `--build-arg BINARY=ready` uses the binary in deploy/ready/
+# instead. Requires BuildKit, which skips the unused stage.
 ARG BINARY=source
 
 FROM rust:1.95-bookworm AS source
@@ -7,7 +7,7 @@ FROM rust:1.95-bookworm AS source
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends libclang-dev \
     && rm -rf /var/lib/apt/lists/*
-# The image's own toolchain, whatever components rust-toolchain.toml asks for.
+# Use the image's toolchain, ignoring the components listed in rust-toolchain.toml.
 ENV RUSTUP_TOOLCHAIN=1.95.0
 WORKDIR /source
 COPY . .
@@ -23,20 +23,19 @@ RUN mkdir /authorities
 FROM ${BINARY} AS binary
 
 FROM debian:bookworm-slim
-# A user to run it as, who needs no more than these directories: volumes that are mounted here for the
-# first time take their owner. The image does not choose that user by itself: etcd's image runs as
-# root, and pods and volumes that were made for it know no other owner.
+# An unprivileged user that needs only these directories; new volumes mounted here inherit their owner. It is
+# not the default user, because etcd's image runs as root and existing pods and volumes rely on that.
 RUN useradd --system --uid 10001 --home-dir /var/lib/orrery orrery \
     && install --directory --owner=orrery --mode=0700 /var/lib/orrery \
     && install --directory --owner=orrery --mode=0755 /certs \
     && install --directory --mode=0700 /var/lib/etcd
 COPY --from=binary /orrery /usr/local/bin/orrery
-# For the clouds' object stores.
+# Root CAs for cloud object stores.
 COPY --from=binary /authorities/ /etc/ssl/certs/
-# The name that pods and scripts call, with the directory and the ports of etcd's image. etcdctl is
-# etcd's own; its image has it.
+# Pods and scripts expect the binary name, directory and ports of etcd's image. etcdctl is not included; use
+# etcd's image for it.
 RUN ln -s orrery /usr/local/bin/etcd
 WORKDIR /var/lib/etcd
 EXPOSE 2379 2380
-# As in etcd's image a command and no entry point: `docker run IMAGE etcd --name ...` works.
+# Like etcd's image, set a command and no entry point, so that `docker run IMAGE etcd --name ...` works.
 CMD ["/usr/local/bin/etcd"]

@@ -1,11 +1,10 @@
-# Three members with mutual TLS for clients and peers; clients on this machine reach them at
-# https://localhost:2379, :22379 and :32379. docs/running.md has the etcdctl lines.
+# Three members with mutual TLS for clients and peers, at https://localhost:2379, :22379 and :32379. See
+# docs/operate/deploy.md.
 #
-# With the profile `kubernetes`, an API server keeps its objects on them, and fake nodes show that it
-# works: kubernetes/README.md.
+# The `kubernetes` profile adds an API server and simulated nodes. See docs/get-started/kubernetes.md.
 #
-# With ORRERY_TRACES=true and the profile `traces`, every request is a trace that
-# http://localhost:16686 shows: docs/traces.md.
+# The `traces` profile, with ORRERY_TRACES=true, shows a trace of every request at http://localhost:16686. See
+# docs/operate/tracing.md.
 
 x-image: &image
   image: orrery
@@ -22,10 +21,10 @@ x-member: &member
     certs:
       condition: service_completed_successfully
   restart: unless-stopped
-  # Longer than a member takes to hand over its leadership and to flush.
+  # Allows time to transfer leadership and flush.
   stop_grace_period: 30s
   healthcheck:
-    # The listener of /health and /metrics is for the container only, and needs no certificate.
+    # The /health and /metrics listener is local to the container and needs no certificate.
     test:
       - CMD
       - bash
@@ -57,11 +56,11 @@ x-environment: &environment
   ETCD_PEER_CLIENT_CERT_AUTH: "true"
   ETCD_ENABLE_DISTRIBUTED_TRACING: ${ORRERY_TRACES:-false}
   ETCD_DISTRIBUTED_TRACING_ADDRESS: jaeger:4317
-  # Of a million.
+  # Samples per million requests.
   ETCD_DISTRIBUTED_TRACING_SAMPLING_RATE: ${ORRERY_TRACES_RATE:-1000000}
 
 services:
-  # Makes the certificates when they are not there yet, and ends.
+  # Generates the certificates if they are missing, then exits.
   certs:
     <<: *image
     container_name: orrery-certs
@@ -105,17 +104,17 @@ services:
     ports: ["127.0.0.1:32379:2379"]
     volumes: [m3:/var/lib/orrery, certs:/certs:ro]
 
-  # Takes traces, keeps them in memory and shows them.
+  # Trace collector and UI, with in-memory storage.
   jaeger:
     image: jaegertracing/jaeger:2.13.0
     container_name: orrery-jaeger
-    # Some releases listen to their own container only.
+    # Some Jaeger releases listen only on localhost by default.
     command: [--set, "receivers.otlp.protocols.grpc.endpoint=0.0.0.0:4317"]
     profiles: [traces]
     ports: ["127.0.0.1:16686:16686"]
     restart: unless-stopped
 
-  # What the API server and its clients need, made like `certs`.
+  # Generates the files for the API server and its clients, like `certs`.
   kubernetes-files:
     <<: *image
     container_name: orrery-kubernetes-files
@@ -141,7 +140,7 @@ services:
       - --service-account-issuer=https://kubernetes.default.svc
       - --service-account-key-file=/kubernetes/peer.crt
       - --service-account-signing-key-file=/kubernetes/peer.key
-      # Its tokens come from a controller that does not run here.
+      # The controller that issues service account tokens does not run here.
       - --disable-admission-plugins=ServiceAccount
     depends_on:
       kubernetes-files:
@@ -157,7 +156,7 @@ services:
     ports: ["127.0.0.1:6443:6443"]
     volumes: [certs:/certs:ro, kubernetes:/kubernetes:ro]
 
-  # Makes the nodes, again and again until the API server takes them.
+  # Creates the nodes, retrying until the API server accepts them.
   kubernetes-nodes:
     image: registry.k8s.io/kubectl:v1.37.1
     container_name: orrery-kubernetes-nodes
@@ -167,7 +166,7 @@ services:
     restart: on-failure
     volumes: [kubernetes:/kubernetes:ro, ./kubernetes/nodes.yaml:/nodes.yaml:ro]
 
-  # Plays their kubelets.
+  # Simulates the nodes' kubelets.
   kwok:
     image: registry.k8s.io/kwok/kwok:v0.8.0
     container_name: orrery-kwok

@@ -1,5 +1,5 @@
-# What kwok does in a kubelet's place: a node that is not ready becomes it, a pod on a node runs at once,
-# and goes when it is to go.
+# kwok stages that simulate a kubelet: nodes become ready, scheduled pods run immediately, and terminating
+# pods are deleted.
 apiVersion: kwok.x-k8s.io/v1alpha1
 kind: Stage
 metadata: {name: node-becomes-ready}

@@ -1,4 +1,4 @@
-# Nodes without machines; kwok has them ready.
+# Simulated nodes, which kwok marks as ready.
 apiVersion: v1
 kind: Node
 metadata: {name: node-1}
