@@ -76,6 +76,9 @@ const STATUS_FILE: &str = "src/server/grpc/status.rs";
 const OTHER_STATUS: &str = "src/server/node";
 
 const BANNED_NAMES: &[&str] = &["util", "utils", "common", "helper", "helpers", "misc", "mod"];
+/// Type names, in lower case, that are metaphors or name no subject. See CONTRIBUTING.md.
+const BANNED_TYPES: &str = "passage doubt fate road watchman whereabouts makings undialled \
+    pictures reception shared parts told known found asked said heard trouble way door care";
 const FILE_LINES_MAX: usize = 500;
 const FUNCTION_LINES_MAX: usize = 70;
 const LINE_COLUMNS_MAX: usize = 100;
@@ -101,6 +104,11 @@ fn check(path: &Path, text: &str) -> Vec<String> {
     }
     if text.lines().count() > FILE_LINES_MAX {
         errors.add(0, format!("over {FILE_LINES_MAX} lines; split the file"));
+    }
+    for (pos, name) in ["struct ", "enum ", "trait "].iter().flat_map(|k| segments_after(text, k)) {
+        if BANNED_TYPES.split(' ').any(|banned| name.eq_ignore_ascii_case(banned)) {
+            errors.add(pos, format!("`{name}`: name the type by its standard term"));
+        }
     }
     check_lines(text, &mut errors);
     check_functions(text, &mut errors);
@@ -206,7 +214,7 @@ fn check_layers(code: &str, errors: &mut Violations<'_>) {
         let allowed = match LAYERS[own].1 {
             ALL => true,
             LOWER => other < own,
-            may_import => may_import.contains(&target),
+            may_import => may_import.split(' ').any(|name| name == target),
         };
         if other != own && !allowed {
             errors.add(pos, format!("`{module}` may not import `{target}`"));
@@ -217,8 +225,9 @@ fn check_layers(code: &str, errors: &mut Violations<'_>) {
 fn check_node_layers(code: &str, errors: &mut Violations<'_>) {
     let Ok(relative) = errors.path.strip_prefix("src/server/node") else { return };
     let first = relative.components().next().map(|part| part.as_os_str().to_string_lossy());
-    let layer = |target: &str| NODE_LAYERS.iter().position(|name| *name == target);
-    let Some(own) = layer(first.unwrap_or_default().trim_end_matches(".rs")) else { return };
+    let layer = |target: &str| NODE_LAYERS.split(' ').position(|name| name == target);
+    let module = first.unwrap_or_default().replace(".rs", "");
+    let Some(own) = layer(&module) else { return };
     let node = fs::read_to_string("src/server/node.rs").unwrap();
     let mut names = segments_after(code, "node::");
     if relative.components().count() == 1 {
@@ -227,10 +236,7 @@ fn check_node_layers(code: &str, errors: &mut Violations<'_>) {
     for (pos, name) in names {
         let target = exporter(&node, name).unwrap_or(name);
         if layer(target).is_some_and(|other| other > own) {
-            errors.add(
-                pos,
-                format!("`{}` is below `{target}`, and may not import it", NODE_LAYERS[own]),
-            );
+            errors.add(pos, format!("`{module}` is below `{target}`, and may not import it"));
         }
     }
 }

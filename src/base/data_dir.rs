@@ -8,7 +8,7 @@ mod restore;
 
 use std::{
     fs::{DirBuilder, File, OpenOptions},
-    io::{self, Write},
+    io,
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
@@ -336,15 +336,8 @@ fn read(path: &Path) -> Result<Option<Metadata>, Error> {
 
 /// Atomically replaces the identity file.
 fn write(dir: &Path, meta: &Metadata) -> io::Result<()> {
-    let tmp = dir.join(format!("{IDENTITY_FILE}.new"));
-    let mut options = OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&tmp)?;
-    let text = serde_json::to_string_pretty(meta)?;
-    file.write_all(text.as_bytes())?;
-    file.write_all(b"\n")?;
-    file.sync_all()?;
-    std::fs::rename(&tmp, dir.join(IDENTITY_FILE))?;
-    File::open(dir)?.sync_all()?;
+    let text = serde_json::to_string_pretty(meta)? + "\n";
+    crate::fs::write_atomic(&dir.join(IDENTITY_FILE), text, 0o600)?;
     // The directory itself may be new, so sync its parent too.
     match dir.canonicalize()?.parent() {
         Some(parent) => File::open(parent)?.sync_all(),

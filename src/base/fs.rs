@@ -1,5 +1,8 @@
-//! The file system abstraction used by the Raft log, and its OS implementation.
+//! File access: the file system trait of the Raft log, and atomic file replacement.
+//!
+//! RocksDB, snapshots in transit and restore tests do not go through the trait.
 
+mod atomic;
 pub(crate) mod faulty;
 pub(crate) mod no_sync;
 
@@ -16,6 +19,8 @@ use nix::{
     errno::Errno,
     fcntl::{FallocateFlags, fallocate},
 };
+
+pub use atomic::{AtomicFile, IfExists, write_atomic};
 
 /// Chunk size for zero-filling when the file system does not support `fallocate`.
 const ZEROS_BYTES: u64 = 1 << 20;
@@ -165,4 +170,11 @@ impl File for fs::File {
     fn sync(&self) -> io::Result<()> {
         self.sync_data()
     }
+}
+
+/// Formats an I/O error like Go: lowercase, without the error number.
+pub fn io_message(error: &io::Error) -> String {
+    let text = error.to_string();
+    let text = text.split(" (os error").next().unwrap_or_default();
+    text.to_lowercase()
 }

@@ -1,5 +1,7 @@
 //! The network abstraction for peer connections: TCP, Unix sockets, or a simulated network.
 
+pub mod dial;
+pub mod http_head;
 mod listen;
 mod proxy_env;
 mod resolve;
@@ -24,7 +26,7 @@ use tokio::{
 pub use listen::listen;
 pub use proxy_env::{Proxies, Proxy};
 pub use resolve::urls_equivalent;
-pub use tunnel::{ProxyNetwork, tunnel};
+pub use tunnel::ProxyNetwork;
 
 /// A normalized peer URL. Equality ignores host name case and IP address notation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -306,6 +308,13 @@ pub async fn remove_stale_socket(path: &Path) -> io::Result<()> {
         tokio::fs::remove_file(path).await?;
     }
     Ok(())
+}
+
+/// Formats a socket or TLS error like Go.
+pub fn describe(error: &io::Error) -> String {
+    error
+        .raw_os_error()
+        .map_or_else(|| crate::tls::go_error(error), |_| crate::fs::io_message(error))
 }
 
 #[cfg(test)]

@@ -282,11 +282,6 @@ impl Versions {
     }
 }
 
-/// Returns a verifier that only checks that the server holds its certificate's private key.
-pub(crate) fn accept_any_server() -> Arc<dyn rustls::client::danger::ServerCertVerifier> {
-    Arc::new(skip_verify::SkipVerifier::new(&provider()))
-}
-
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }

@@ -19,14 +19,8 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
+pub use crate::fs::io_message;
 use failure::{Failure, failed};
-
-/// Formats an I/O error like Go: lowercase, without the error number.
-pub fn io_message(error: &std::io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or_default();
-    text.to_lowercase()
-}
 
 /// Output options.
 #[derive(Debug, Args)]
@@ -55,7 +49,11 @@ pub enum Invocation<A> {
 pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Invocation<A>, Failure> {
     // Otherwise usage lines would start with the first argument instead of the binary name.
     let command = A::command();
-    let name = command.get_name().to_owned();
+    let name = match (command.get_name().split_once(' '), arguments.first()) {
+        // A command may have been invoked by an alias.
+        (Some((binary, _)), Some(invoked)) => format!("{binary} {}", invoked.display()),
+        _ => command.get_name().to_owned(),
+    };
     let matches = command.bin_name(name).try_get_matches_from(arguments);
     match matches.and_then(|matches| A::from_arg_matches(&matches)) {
         Ok(arguments) => Ok(Invocation::Run(arguments)),

@@ -1,16 +1,17 @@
 //! Command-line entry point for the server and for the tools that read and write its files.
 
 mod admin;
-pub(crate) mod backup;
+mod backup;
 mod etcdutl;
-pub(crate) mod history;
+mod history;
 mod new_member;
+mod point_in_time;
 mod progress;
-pub(crate) mod scratch;
+mod scratch;
 mod serve;
-pub(crate) mod session;
+mod session;
 mod snapshot;
-pub(crate) mod upgrade;
+mod upgrade;
 mod version;
 
 pub use crate::config::USAGE;

@@ -2,6 +2,7 @@
 //! validated [`Config`]. No other server module reads the environment.
 
 mod admin;
+mod args;
 mod auth;
 mod cluster;
 mod consistency;
@@ -28,7 +29,7 @@ use std::path::PathBuf;
 pub(crate) use self::help::version;
 pub use admin::{AdminConfig, advice, is_flag};
 pub use auth::{Auth, AuthToken};
-pub use cluster::{ClusterState, InitialCluster};
+pub use cluster::InitialCluster;
 pub use consistency::Defaults;
 pub use discovery::{Discovery, Domain, Endpoint, Registry, User};
 pub use error::Error;
@@ -107,6 +108,15 @@ pub enum Action {
     Serve(Box<Config>, Vec<Warning>),
 }
 
+/// The value of `--initial-cluster-state`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterState {
+    /// Bootstrap a new cluster with these members.
+    New,
+    /// Join a running cluster to which this member has already been added.
+    Existing,
+}
+
 impl Config {
     /// Parses `arguments`, which exclude the binary name, and the process environment.
     pub fn from_args(
@@ -123,10 +133,10 @@ impl Config {
         let environment: Vec<_> = environment.into_iter().collect();
         let proxies = proxies::from_env(&environment);
         let env = CloudEnv::new(environment.iter().cloned());
-        match raw::read(arguments, environment)? {
-            raw::Action::Help => Ok(Action::Print(help::help())),
-            raw::Action::Version => Ok(Action::Print(help::version())),
-            raw::Action::Serve(raw) => {
+        match args::read(arguments, environment)? {
+            args::Action::Help => Ok(Action::Print(help::help())),
+            args::Action::Version => Ok(Action::Print(help::version())),
+            args::Action::Serve(raw) => {
                 let (mut config, warnings) = validate::check(raw)?;
                 config.admin.backup.iter_mut().for_each(|it| it.env = env.clone());
                 Ok(Action::Serve(Box::new(Config { proxies, ..config }), warnings))

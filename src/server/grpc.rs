@@ -188,10 +188,10 @@ fn stream_shutdown(
     stopping: &CancellationToken,
     tasks: &TaskTracker,
 ) -> CancellationToken {
-    let (token, admin) = (stopping.child_token(), node.admin.clone());
+    let (token, integrity) = (stopping.child_token(), node.admin.integrity.clone());
     let trigger = token.clone();
     tasks.spawn(token.clone().run_until_cancelled_owned(async move {
-        admin.wait_diverged().await;
+        integrity.wait_diverged().await;
         trigger.cancel();
     }));
     token
@@ -200,9 +200,9 @@ fn stream_shutdown(
 fn readiness(node: &Node) -> Readiness {
     let (status, timing) = (node.status.clone(), node.status.clone());
     let election_timeout = move || timing.timing().election;
-    let admin = node.admin.clone();
+    let integrity = node.admin.integrity.clone();
     let mode =
-        move || if admin.is_diverged() { ServingMode::Diverged } else { status.serving_mode() };
+        move || if integrity.is_diverged() { ServingMode::Diverged } else { status.serving_mode() };
     Readiness {
         leadership: LeaderMonitor::new(node.status.leader(), election_timeout),
         mode: Arc::new(mode),

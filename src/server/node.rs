@@ -1,36 +1,36 @@
 //! A running member: wires all subsystems together and exposes their handles to the services.
 
 pub mod admin;
+mod admin_rpc;
 mod admission;
 pub mod auth;
 pub mod auto_compaction;
-pub(crate) mod backup;
+mod backup;
 mod bootstrap;
-pub(crate) mod clock;
-pub(crate) mod compaction;
+mod clock;
+mod compaction;
 mod election;
 mod error;
 mod integrity;
-pub(crate) mod jobs;
-pub(crate) mod leadership;
-pub(crate) mod lease;
-pub(crate) mod log_retention;
-pub(crate) mod membership;
+mod leadership;
+mod lease;
+mod log_retention;
+mod membership;
 mod migration;
 mod options;
 mod peer_rpc;
-pub(crate) mod proposal;
-pub(crate) mod queue;
+mod proposal;
+mod queue;
 pub mod quota;
 mod rate_limit;
-pub(crate) mod read;
-pub(crate) mod recovery;
-pub(crate) mod region;
-pub(crate) mod snapshot;
+mod read;
+mod recovery;
+mod region;
+mod snapshot;
 pub(crate) mod spans;
-pub(crate) mod status;
+mod status;
 mod uncancelled;
-pub(crate) mod version;
+mod version;
 
 pub use admin::Admin;
 pub use admission::{Admissible, Admission, Permit};
@@ -122,5 +122,5 @@ pub struct Node {
     pub migrations: Migrations,
     pub rate_limiter: RateLimiter,
     pub formats: FormatUpgrader,
-    pub admin: Admin,
+    pub admin: std::sync::Arc<Admin>,
 }

@@ -9,8 +9,7 @@ mod target;
 use std::{
     ffi::OsString,
     fs::{self, File},
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -242,7 +241,7 @@ impl ClusterDir {
 
     fn write_with_mode(&self, mode: u32, name: impl AsRef<Path>, text: &str) -> anyhow::Result<()> {
         let path = self.path(name);
-        write(&path, text, mode).with_context(|| path.display().to_string())
+        base::fs::write_atomic(&path, text, mode).with_context(|| path.display().to_string())
     }
 
     pub(crate) fn write_json(
@@ -269,17 +268,6 @@ fn is_lock(entry: &fs::DirEntry) -> bool {
 
 fn pretty(value: &impl Serialize) -> serde_json::Result<String> {
     Ok(serde_json::to_string_pretty(value)? + "\n")
-}
-
-/// Writes a file atomically by renaming a temporary file. The umask applies to `mode`.
-fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    let temp = path.with_added_extension("new");
-    // A leftover temporary file may be readable by other users.
-    let _ = fs::remove_file(&temp);
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(&temp)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(temp, path)
 }
 
 /// Reads a JSON file. Returns `None` if it does not exist.

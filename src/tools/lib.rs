@@ -22,11 +22,14 @@ use std::{ffi::OsString, process::ExitCode};
 pub type Tool = fn(Vec<OsString>) -> anyhow::Result<ExitCode>;
 
 /// User-facing tools, by name.
-pub const COMMANDS: [(&str, Tool); 10] = [
+pub const COMMANDS: [(&str, Tool); 13] = [
     ("certs", certs::run),
+    ("migrate", migration::run),
     ("cluster", migration::run),
+    ("rate-limit", rate_limit::run),
     ("throughput", rate_limit::run),
     ("region", region::run),
+    ("recover", region::recover),
     ("chaos", chaos::run),
     ("sla", sla::run),
     ("up", up::run),

@@ -173,6 +173,12 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     }))
 }
 
+/// Runs `orrery recover`, which is short for `orrery region force-recover`.
+pub(super) fn recover(mut arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    arguments.splice(..1, ["region".into(), "force-recover".into()]);
+    run(arguments)
+}
+
 impl Arguments {
     /// Runs the command and returns its output.
     fn run(mut self) -> Result<String, Failure> {

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use super::{is_tests, occurrences, segments_after, visit};
+use super::{exporter, is_tests, occurrences, segments_after, visit};
 
 /// Routes whose handlers take every request through admission.
 const ADMITTED: &[&str] = &["/ui", "/ui/", "/ui/history", "/v3/", "/v3/{*path}"];
@@ -16,8 +16,8 @@ const PUBLIC: &[&str] = &[
     "/version",
     "/metrics",
     "/health",
-    "/{page}",
-    "/{page}/{}",
+    "/{endpoint}",
+    "/{endpoint}/{}",
     "/debug/vars",
     "/debug/pprof/",
     "/debug/pprof/{name}",
@@ -53,7 +53,7 @@ fn services_propose_only_with_permit() {
     let mut callers = Vec::new();
     for dir in ["src/server/grpc", "src/server/http"] {
         for_each_file(dir, |path, code| {
-            if code.contains("passage.propose(") || code.contains(".proposer") {
+            if code.contains("router.propose(") || code.contains(".proposer") {
                 callers.push(path.display().to_string());
             }
         });
@@ -62,18 +62,24 @@ fn services_propose_only_with_permit() {
 }
 
 #[test]
-fn grpc_modules_have_no_import_cycle() {
+fn modules_have_no_import_cycle() {
+    ["grpc", "cli", "cli/serve", "config"].into_iter().for_each(assert_acyclic);
+}
+
+fn assert_acyclic(dir: &str) {
+    let root = format!("src/server/{dir}");
+    let parent = std::fs::read_to_string(format!("{root}.rs")).unwrap();
     let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for_each_file("src/server/grpc", |path, code| {
+    for_each_file(&root, |path, code| {
         let module = path.iter().next().unwrap().to_string_lossy().replace(".rs", "");
-        let mut names = segments_after(code, "grpc::");
+        let mut names = segments_after(code, &format!("{}::", dir.rsplit('/').next().unwrap()));
         if path.iter().count() == 1 {
             names.extend(segments_after(code, "super::"));
         }
-        let deps = names.into_iter().map(|(_, name)| name.to_owned()).filter(|s| *s != module);
-        imports.entry(module.clone()).or_default().extend(deps);
+        let deps = names.iter().map(|(_, name)| exporter(&parent, name).unwrap_or(name).to_owned());
+        imports.entry(module.clone()).or_default().extend(deps.filter(|dep| *dep != module));
     });
-    assert!(imports["lock"].contains("queue"));
+    assert!(imports.values().flatten().any(|dep| imports.contains_key(dep)), "no imports in {dir}");
     while let Some(leaf) = imports
         .iter()
         .find(|(_, used)| used.iter().all(|s| !imports.contains_key(s)))

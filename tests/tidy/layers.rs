@@ -2,30 +2,30 @@
 
 /// Each module of `src/base` and `src/server` with the modules it may import, lowest layer first.
 /// Cargo enforces crate boundaries; imports within `src/tools` are unrestricted.
-pub(crate) const LAYERS: &[(&str, &[&str])] = &[
-    ("types", &[]),
-    ("duration", &[]),
-    ("size", &[]),
-    ("secrets", &[]),
-    ("sync", &[]),
-    ("proto", &["types"]),
-    ("text_encoding", &[]),
-    ("small_file", &["text_encoding"]),
-    ("kubernetes", &[]),
-    ("bbolt", &[]),
-    ("fs", &[]),
-    ("log", &["types", "fs"]),
-    ("tls", &["small_file"]),
-    ("permissions", &[]),
-    ("panics", &[]),
-    ("telemetry", &["types", "permissions", "panics"]),
-    ("region", &["types", "proto"]),
-    ("rate_limit", &["types", "proto"]),
-    ("data_dir", &["types", "proto", "permissions"]),
-    ("network", &["permissions"]),
-    ("tool", &["proto", "tls", "duration", "secrets", "small_file"]),
-    ("settings", &["duration"]),
-    ("storage", &["types", "panics"]),
+pub(crate) const LAYERS: &[(&str, &str)] = &[
+    ("types", ""),
+    ("duration", ""),
+    ("size", ""),
+    ("secrets", ""),
+    ("sync", ""),
+    ("proto", "types"),
+    ("text_encoding", ""),
+    ("small_file", "text_encoding"),
+    ("kubernetes", ""),
+    ("bbolt", ""),
+    ("fs", ""),
+    ("log", "types fs"),
+    ("tls", "fs small_file"),
+    ("permissions", ""),
+    ("panics", ""),
+    ("telemetry", "types permissions panics"),
+    ("region", "types proto"),
+    ("rate_limit", "types proto"),
+    ("data_dir", "fs types proto permissions"),
+    ("network", "fs tls permissions"),
+    ("tool", "fs network proto tls duration secrets small_file"),
+    ("settings", "duration"),
+    ("storage", "fs types panics"),
     ("membership", CORE_PART),
     ("lease", CORE_PART),
     ("mvcc", CORE_PART),
@@ -33,138 +33,44 @@ pub(crate) const LAYERS: &[(&str, &[&str])] = &[
     ("alarm", CORE_PART),
     ("migration", CORE_PART),
     ("state_machine", CORE),
-    (
-        "etcd_format",
-        &[
-            "state_machine",
-            "mvcc",
-            "lease",
-            "auth",
-            "membership",
-            "alarm",
-            "bbolt",
-            "storage",
-            "types",
-            "proto",
-        ],
-    ),
+    ("etcd_format", "state_machine mvcc lease auth membership alarm bbolt storage types proto"),
     ("watch", CORE),
     (
         "raft",
-        &[
-            "state_machine",
-            "watch",
-            "sync",
-            "settings",
-            "storage",
-            "log",
-            "membership",
-            "types",
-            "proto",
-            "network",
-            "tls",
-            "telemetry",
-        ],
+        "state_machine watch sync settings storage log membership types proto \
+    network tls telemetry",
     ),
     (
         "backup",
-        &[
-            "raft",
-            "state_machine",
-            "mvcc",
-            "storage",
-            "log",
-            "text_encoding",
-            "secrets",
-            "small_file",
-            "panics",
-            "types",
-            "proto",
-        ],
+        "raft state_machine mvcc storage log text_encoding secrets small_file panics \
+    types proto",
     ),
-    ("source_client", &["storage", "proto", "network", "tls", "tool"]),
+    ("source_client", "storage proto network tls tool"),
     ("node", LOWER),
     ("grpc", EDGE),
     (
         "http",
-        &[
-            "settings",
-            "grpc",
-            "sync",
-            "kubernetes",
-            "secrets",
-            "node",
-            "proto",
-            "types",
-            "state_machine",
-            "mvcc",
-            "lease",
-            "auth",
-            "membership",
-            "alarm",
-            "watch",
-            "tls",
-            "telemetry",
-        ],
+        "settings grpc sync kubernetes secrets node proto types state_machine mvcc \
+    lease auth membership alarm watch tls telemetry",
     ),
     ("cli", ALL),
     ("config", ALL),
     ("lib", ALL),
 ];
 
-const CORE_PART: &[&str] = &["storage", "types", "proto"];
-const CORE: &[&str] = &[
-    "mvcc",
-    "lease",
-    "auth",
-    "membership",
-    "alarm",
-    "migration",
-    "region",
-    "storage",
-    "types",
-    "proto",
-];
+const CORE_PART: &str = "storage types proto";
+const CORE: &str = "mvcc lease auth membership alarm migration region storage types proto";
 /// The edge imports core modules only for their error enums.
-const EDGE: &[&str] = &[
-    "sync",
-    "settings",
-    "node",
-    "proto",
-    "types",
-    "state_machine",
-    "mvcc",
-    "lease",
-    "auth",
-    "membership",
-    "alarm",
-    "migration",
-    "source_client",
-    "region",
-    "rate_limit",
-    "watch",
-    "tls",
-    "telemetry",
-];
+const EDGE: &str = "sync settings node proto types state_machine mvcc lease auth membership \
+    alarm migration source_client region rate_limit watch tls telemetry";
 /// Wildcard: any module.
-pub(crate) const ALL: &[&str] = &["*"];
+pub(crate) const ALL: &str = "*";
 /// Wildcard: any module listed earlier.
-pub(crate) const LOWER: &[&str] = &["panics", "<"];
+pub(crate) const LOWER: &str = "<";
 
 /// Layers within `node`, lowest first. Each may import only earlier layers. Unlisted modules are
 /// shared by all.
-pub(crate) const NODE_LAYERS: &[&str] = &[
-    "state",
-    "members",
-    "requests",
-    "credentials",
-    "space",
-    "leader",
-    "connect",
-    "rate_limit",
-    "admission",
-    "care",
-    "orders",
-    "upkeep",
-    "start_up",
-];
+pub(crate) const NODE_LAYERS: &str = "\
+    leadership queue spans peer_rpc proposal compaction auto_compaction read auth quota \
+    log_retention snapshot lease version admin_rpc clock integrity membership election recovery \
+    migration rate_limit admission region backup status admin bootstrap";

@@ -33,13 +33,19 @@ fn detects_upward_and_sideways_imports() {
 
 #[test]
 fn detects_upward_imports_in_node() {
-    let path = "src/server/node/requests/read.rs";
-    lint(path, "use crate::node::{Error, members::ask::Leader};", None);
-    let upward = Some("`requests` is below `leader`, and may not import it");
-    lint(path, "use crate::node::{Error, leader::keeper::LeaseKeeper};", upward);
-    lint(path, "use crate::node::{Proposer, TimingRules};", upward);
-    lint("src/server/node/requests.rs", "use super::leader::jobs;", upward);
-    lint("src/server/node/options.rs", "use crate::node::leader::jobs;", None);
+    let path = "src/server/node/read/staleness.rs";
+    lint(path, "use crate::node::{Error, peer_rpc::request};", None);
+    let upward = Some("`read` is below `election`, and may not import it");
+    lint(path, "use crate::node::{Error, election::placement::Placement};", upward);
+    lint(path, "use crate::node::{Proposer, TimingPolicy};", upward);
+    lint("src/server/node/read.rs", "use super::election::timing;", upward);
+    lint("src/server/node/options.rs", "use crate::node::election::timing;", None);
+}
+
+#[test]
+fn detects_banned_type_names() {
+    lint("src/server/node.rs", concat!("struct ", "Told;"), Some("by its standard term"));
+    lint("src/server/node.rs", "struct SharedEvent;", None);
 }
 
 #[test]

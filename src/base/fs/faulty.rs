@@ -14,7 +14,7 @@ use std::{
 
 use nix::errno::Errno;
 
-use crate::log::{File, FileSystem};
+use super::{File, FileSystem};
 
 /// The unit of atomic disk writes.
 const SECTOR_BYTES: usize = 512;

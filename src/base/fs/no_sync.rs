@@ -2,7 +2,7 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use crate::log::{File, FileSystem};
+use super::{File, FileSystem};
 
 /// Skips file and directory syncs. A machine crash can lose or reorder any writes; a process crash
 /// alone loses nothing.

@@ -4,9 +4,11 @@ use std::io;
 
 use bytes::BytesMut;
 use futures::future::BoxFuture;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 
-use super::{Address, Listener, Network, PeerUrl, Proxies, Stream, TunedSockets, proxy_env::Proxy};
+use super::{
+    Address, Listener, Network, PeerUrl, Proxies, Proxy, Stream, TunedSockets, describe, http_head,
+};
 
 /// Maximum size of a proxy's response. Typical responses are a few hundred bytes; Go allows 10 MB.
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
@@ -41,32 +43,24 @@ async fn dial_via(sockets: &TunedSockets, proxy: &Proxy, to: &Address) -> io::Re
         let message = format!("proxy {proxy}: peer proxies support http only");
         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
     }
-    let addr = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
-    tunnel(sockets.dial(&addr).await.map_err(|error| proxy_error(proxy, &error))?, proxy, to).await
+    super::dial::via_proxy(sockets, proxy, None, to).await
 }
 
 /// Reports a proxy failure as `HostUnreachable`, since it does not show that the peer is down.
-fn proxy_error(proxy: &Proxy, error: &io::Error) -> io::Error {
-    io::Error::new(io::ErrorKind::HostUnreachable, format!("proxy {proxy}: {error}"))
+pub(super) fn proxy_error(proxy: &Proxy, error: &io::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::HostUnreachable, format!("proxy {proxy}: {}", describe(error)))
 }
 
 /// Opens a CONNECT tunnel to `to` over a connection to `proxy`. The caller must apply a timeout.
 ///
 /// # Errors
 /// Fails if the tunnel is not established. The error includes the proxy and its response.
-pub async fn tunnel(mut stream: Stream, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
+pub(super) async fn open(mut stream: Stream, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
     let wrap = |error: io::Error| proxy_error(proxy, &error);
     send_connect(&mut stream, proxy, to).await.map_err(wrap)?;
     let mut resp = BytesMut::new();
-    let head = loop {
-        if let Some(end) = resp.windows(4).position(|window| window == b"\r\n\r\n") {
-            break resp.split_to(end + 4);
-        }
-        if resp.len() > RESPONSE_BYTES_MAX || stream.read_buf(&mut resp).await.map_err(wrap)? == 0 {
-            return Err(wrap(io::Error::other("invalid HTTP response")));
-        }
-    };
-    check_response(&String::from_utf8_lossy(&head), proxy)?;
+    let head = http_head::read(&mut stream, &mut resp, RESPONSE_BYTES_MAX).await.map_err(wrap)?;
+    check_response(&head, proxy)?;
     // The dialling side always sends first, so no data may follow the response.
     if !resp.is_empty() {
         return Err(wrap(io::Error::other("unexpected data after response")));
@@ -86,20 +80,15 @@ async fn send_connect(stream: &mut Stream, proxy: &Proxy, to: &Address) -> io::R
 
 /// Checks the CONNECT response. Returns `ConnectionRefused` only if the proxy reports (RFC 9209)
 /// that the peer's host refused the connection, the only failure that proves the process is down.
-fn check_response(head: &str, proxy: &Proxy) -> io::Result<()> {
-    let mut lines = head.split("\r\n");
-    let status = lines.next().unwrap_or_default();
-    let (version, rest) = status.split_once(' ').unwrap_or((status, ""));
-    let code = rest.split(' ').next().unwrap_or_default();
-    if version.starts_with("HTTP/1.") && code.len() == 3 && code.starts_with('2') {
+fn check_response(head: &[u8], proxy: &Proxy) -> io::Result<()> {
+    let (code, headers, _) = http_head::parse_response(head).unwrap_or_default();
+    if (200..300).contains(&code) {
         return Ok(());
     }
-    let fields = lines.filter_map(|line| line.split_once(':'));
-    let mut proxy_status = fields.filter(|(name, _)| name.eq_ignore_ascii_case("proxy-status"));
-    let is_refused = proxy_status.any(|(_, value)| {
-        value.split([';', ',']).any(|part| part.trim() == "error=connection_refused")
-    });
-    let kind = match is_refused {
+    let mut params = headers.values("proxy-status").flat_map(|value| value.split([';', ',']));
+    let head = String::from_utf8_lossy(head);
+    let status = head.lines().next().unwrap_or_default();
+    let kind = match params.any(|param| param.trim() == "error=connection_refused") {
         true => io::ErrorKind::ConnectionRefused,
         false => io::ErrorKind::HostUnreachable,
     };
@@ -108,7 +97,10 @@ fn check_response(head: &str, proxy: &Proxy) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::{TcpListener, TcpStream};
+    use tokio::{
+        io::AsyncReadExt,
+        net::{TcpListener, TcpStream},
+    };
 
     use super::*;
 

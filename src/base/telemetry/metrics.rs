@@ -121,15 +121,15 @@ impl Disk {
     #[rustfmt::skip] // a table
     fn register(&self, registry: &mut Registry) {
         registry.register("etcd_disk_wal_fsync_duration_seconds",
-            "Making log records durable", self.log_sync.clone());
+            "Latency of Raft log fsyncs", self.log_sync.clone());
         registry.register("etcd_disk_wal_write_duration_seconds",
-            "Writing log records", self.log_write.clone());
+            "Latency of Raft log writes", self.log_write.clone());
         registry.register("etcd_disk_wal_write_bytes_total",
             "Bytes written to the log", self.log_bytes.clone());
         registry.register("etcd_disk_backend_commit_duration_seconds",
-            "Writing what a batch of entries changed", self.commit.clone());
+            "Latency of backend commits", self.commit.clone());
         registry.register("etcd_disk_backend_snapshot_duration_seconds",
-            "Making snapshots for clients", self.snapshot.clone());
+            "Time to create a snapshot for a client", self.snapshot.clone());
     }
 }
 
@@ -170,9 +170,9 @@ impl Keys {
         registry.register("etcd_debugging_mvcc_total_put_size_in_bytes",
             "Bytes of the keys and values put", self.put_bytes.clone());
         registry.register("etcd_mvcc_hash_duration_seconds",
-            "Hashing the whole store", self.hash.clone());
+            "Time to hash the whole store", self.hash.clone());
         registry.register("etcd_mvcc_hash_rev_duration_seconds",
-            "Hashing the key space at a revision", self.hash_kv.clone());
+            "Time to hash the key space at a revision", self.hash_kv.clone());
     }
 }
 
@@ -204,9 +204,9 @@ impl Compaction {
         registry.register("etcd_debugging_mvcc_db_compaction_keys",
             "Versions removed by compaction", self.keys.clone());
         registry.register("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-            "Compactions from their beginning to their end", self.total.clone());
+            "Total duration of compactions", self.total.clone());
         registry.register("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-            "Steps of compactions", self.step.clone());
+            "Duration of compaction steps", self.step.clone());
         registry.register("etcd_debugging_mvcc_db_compaction_last",
             "End of the last compaction in seconds since the epoch", self.last.clone());
     }
@@ -241,11 +241,11 @@ impl Leases {
         registry.register("etcd_debugging_lease_revoked",
             "Leases revoked", self.revoked.clone());
         registry.register("etcd_debugging_lease_renewed",
-            "Leases renewed by this member while it led", self.renewed.clone());
+            "Leases renewed by this member as leader", self.renewed.clone());
         registry.register("etcd_debugging_server_lease_expired",
-            "Leases that ran out while this member led", self.expired.clone());
+            "Leases expired by this member as leader", self.expired.clone());
         registry.register("etcd_debugging_lease_ttl_total",
-            "Seconds that leases were granted for", self.ttl.clone());
+            "Granted lease TTLs in seconds", self.ttl.clone());
     }
 }
 
@@ -306,14 +306,14 @@ impl Watch {
         registry.register("etcd_network_server_stream_failures",
             "Streams that failed", self.failures.clone());
         registry.register("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
-            "Handing responses with events to connections", self.sent.clone());
+            "Time to send watch responses with events", self.sent.clone());
         registry.register(
             "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
-            "The same, for each event of a response", self.sent_event.clone());
+            "Time to send watch responses, per event", self.sent_event.clone());
         registry.register("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
-            "Handing over that watchers are created or canceled", self.sent_control.clone());
+            "Time to send watch create and cancel responses", self.sent_control.clone());
         registry.register("etcd_debugging_server_watch_send_loop_progress_duration_seconds",
-            "Handing over how far watchers are", self.sent_progress.clone());
+            "Time to send watch progress notifications", self.sent_progress.clone());
     }
 }
 

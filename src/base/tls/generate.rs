@@ -1,10 +1,9 @@
 //! Certificate generation: self-signed certificates, and a CA that issues others.
 
 use std::{
-    fs::{DirBuilder, OpenOptions},
-    io::Write,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
-    path::{Path, PathBuf},
+    fs::DirBuilder,
+    os::unix::fs::DirBuilderExt,
+    path::Path,
     time::{Duration, SystemTime},
 };
 
@@ -251,21 +250,13 @@ fn ca_params(years: u32) -> Result<CertificateParams, Error> {
 
 /// Writes a file atomically, via a temporary file and a rename.
 pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
-    let mut tmp = path.as_os_str().to_owned();
-    tmp.push(".new");
-    let tmp = PathBuf::from(tmp);
-    let write = || {
-        let _ = std::fs::remove_file(&tmp);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&tmp)?;
-        file.write_all(content.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&tmp, path)
-    };
-    write().map_err(|error| Error::Write { path: path.to_owned(), error })
+    crate::fs::write_atomic(path, content, mode)
+        .map_err(|error| Error::Write { path: path.to_owned(), error })
 }
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

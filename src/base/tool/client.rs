@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::OnceLock,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -11,15 +11,15 @@ use tokio::time::timeout;
 use tonic::{
     Request,
     metadata::{Ascii, MetadataValue},
-    transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity},
+    transport::Channel,
 };
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::{
+    network::dial::GrpcTarget,
     proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
     secrets::redact_url,
-    small_file,
-    tls::{CertPair, accept_any_server},
+    tls::{CertPair, DialFlags, DialTls, Trust},
     tool::{
         failure::{Exit, Failure, failed},
         io_message, password,
@@ -31,6 +31,9 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 /// HTTP/2 keepalive interval and timeout, so that a call to a hung member fails.
 const KEEPALIVE: Duration = Duration::from_secs(30);
+
+/// etcdctl's flags for TLS files.
+pub const TLS_FLAGS: DialFlags = DialFlags { cert: "cert", key: "key", trusted_ca: "cacert" };
 
 /// Endpoints and credentials of the cluster.
 #[derive(Debug, Default, Args)]
@@ -225,54 +228,34 @@ impl Connection {
             false if has_tls => format!("https://{endpoint}"),
             false => format!("http://{endpoint}"),
         };
-        let is_secure = url.starts_with("https");
-        let endpoint = Endpoint::from_shared(url).map_err(|error| fail(causes(&error)))?;
-        let mut endpoint = endpoint
-            .connect_timeout(self.dial_timeout)
+        let tls = url.to_ascii_lowercase().starts_with("https").then(|| self.tls()).transpose()?;
+        let mut target = GrpcTarget::new(&url, tls).map_err(|error| fail(causes(&error)))?;
+        // This timeout is for reconnects. It is longer, so that the one below expires first.
+        target.endpoint = (target.endpoint.connect_timeout(self.dial_timeout.saturating_mul(2)))
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE);
-        if is_secure {
-            let tls_err = |error| interrupted(format!("{}: {}", self.tls_files(), causes(&error)));
-            endpoint = match self.verifies_server() {
-                true => endpoint.tls_config(self.tls()?),
-                false => endpoint.tls_config_with_verifier(self.tls()?, accept_any_server()),
-            }
-            .map_err(tls_err)?;
-        }
-        // `connect_timeout` covers only TCP, and a hung process still accepts connections.
-        let connected = timeout(self.dial_timeout, endpoint.connect()).await;
-        let timed_out =
-            || interrupted(format!("{} timed out", redact_url(&endpoint.uri().to_string())));
-        connected.map_err(|_| timed_out())?.map_err(|error| fail(causes(&error)))
+        let connected = timeout(self.dial_timeout, target.connect()).await;
+        let timed_out = |_| interrupted(format!("{} timed out", redact_url(&url)));
+        connected.map_err(timed_out)?.map_err(|error| fail(causes(&error)))
     }
 
-    fn verifies_server(&self) -> bool {
-        self.insecure_skip_tls_verify != Some(true)
-    }
-
-    /// Formats the TLS file flags that are set, for error messages.
-    fn tls_files(&self) -> String {
-        let files = [("cacert", &self.cacert), ("cert", &self.cert), ("key", &self.key)];
-        let set = files.iter().filter(|(_, file)| !file.is_empty());
-        set.map(|(flag, file)| format!("--{flag}={file}")).collect::<Vec<_>>().join(" ")
-    }
-
-    fn tls(&self) -> Result<ClientTlsConfig, Failure> {
-        let read = |path: &str| {
-            small_file::read_pem(path)
-                .map_err(|error| failed(format!("open {path}: {}", io_message(&error))))
+    fn tls(&self) -> Result<Arc<rustls::ClientConfig>, Failure> {
+        let file = |path: &str| match std::fs::metadata(path) {
+            Ok(_) => Ok(PathBuf::from(path)),
+            Err(error) => Err(failed(format!("open {path}: {}", io_message(&error)))),
         };
-        let mut config = ClientTlsConfig::new();
-        if !self.cacert.is_empty() && self.verifies_server() {
-            config = config.ca_certificate(Certificate::from_pem(read(&self.cacert)?));
-        }
-        match (self.cert.as_str(), self.key.as_str()) {
-            ("", "") => {}
+        let trust = match self.cacert.as_str() {
+            _ if self.insecure_skip_tls_verify == Some(true) => Trust::SkipVerify,
+            "" => Trust::System,
+            path => Trust::File(file(path)?),
+        };
+        let cert = match (self.cert.as_str(), self.key.as_str()) {
+            ("", "") => None,
             ("", _) => return Err(failed("empty string is passed to --cert option")),
             (_, "") => return Err(failed("empty string is passed to --key option")),
-            (cert, key) => config = config.identity(Identity::from_pem(read(cert)?, read(key)?)),
-        }
-        Ok(config)
+            (cert, key) => Some(CertPair { cert: file(cert)?, key: file(key)? }),
+        };
+        DialTls { cert, trust, flags: TLS_FLAGS }.config().map_err(interrupted)
     }
 
     /// Returns the user name and password, if a user is set. The first call may prompt.

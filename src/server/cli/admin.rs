@@ -1,23 +1,15 @@
 //! Backup, recovery and upgrade commands: `backup`, `history`, `diff`, `undo` and `upgrade`.
 
-use std::{ffi::OsString, io::IsTerminal, path::PathBuf, process::ExitCode, time::Duration};
+use std::{ffi::OsString, io::IsTerminal, process::ExitCode};
 
-use chrono::DateTime;
-use clap::{Args, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::backup::{BackupStore, CloudEnv, History, HistoryFilter, RestoreTarget, StoreConfig};
-use base::{
-    proto::{
-        care::{Coverage, Mark},
-        mark::{format_time, now_ms},
-    },
-    tool::{
-        self, Invocation,
-        client::{duration, interrupted},
-        failure::{self, Failure, failed},
-    },
-    types::ClusterId,
+use super::{backup, history, upgrade};
+use base::tool::{
+    self, Invocation,
+    client::interrupted,
+    failure::{self, Failure, failed},
 };
 
 pub(super) const COMMANDS: [&str; 5] = ["backup", "history", "diff", "undo", "upgrade"];
@@ -29,12 +21,12 @@ enum Command {
     #[command(subcommand, disable_help_subcommand = true)]
     Backup(BackupCommand),
     /// Show the change history of a key.
-    History(crate::cli::history::Arguments),
+    History(history::Arguments),
     /// Show the changes between two revisions or points in time.
-    Diff(crate::cli::history::diff::Arguments),
+    Diff(history::diff::Arguments),
     /// Revert keys to an earlier revision or time by writing their old values. Shows the plan
     /// first.
-    Undo(crate::cli::history::undo::Arguments),
+    Undo(history::undo::Arguments),
     /// Prepare a rolling upgrade to the version of this binary.
     #[command(subcommand, disable_help_subcommand = true)]
     Upgrade(UpgradeCommand),
@@ -44,75 +36,23 @@ enum Command {
 enum BackupCommand {
     /// List the restorable time and revision ranges. Needs neither the encryption key nor a running
     /// cluster.
-    List(crate::cli::backup::List),
+    List(backup::List),
     /// Show the backup lag and health of a running cluster. Exits with status 1 if the backup is
     /// unhealthy.
-    Status(crate::cli::backup::Status),
+    Status(backup::Status),
     /// Restore the backup to the data directory of a new cluster's member, or to an etcd snapshot
     /// file.
-    Restore(crate::cli::backup::restore::Arguments),
+    Restore(backup::restore::Arguments),
     /// Verify the backup: read every object, restore into a temporary directory, and check the
     /// result.
-    Verify(crate::cli::backup::verify::Arguments),
+    Verify(backup::verify::Arguments),
 }
 
 #[derive(Debug, Subcommand)]
 enum UpgradeCommand {
     /// Check that a running cluster can be upgraded, and show the restart order and how to roll
     /// back. Exits with status 1 if the upgrade is blocked.
-    Check(crate::cli::upgrade::Arguments),
-}
-
-/// Flags that locate a backup. They read the same environment variables as the server.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Backup options")]
-pub(crate) struct BackupArgs {
-    /// URL of the backup store, as in the members' --backup-to.
-    #[arg(long, value_name = "URL", env = "ETCD_BACKUP_TO", alias = "backup-to")]
-    #[arg(hide_env_values = true)]
-    pub(super) backup: Option<String>,
-
-    /// Path to the backup encryption key.
-    #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_KEY_FILE")]
-    pub(super) backup_key_file: Option<PathBuf>,
-
-    /// Path to a file of NAME=VALUE object store credentials, if they are not in the environment.
-    #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_CREDENTIALS_FILE")]
-    backup_credentials_file: Option<PathBuf>,
-
-    /// Fetch object store credentials from the cloud instance metadata service.
-    #[arg(long, env = "ETCD_BACKUP_METADATA_SERVICE", value_parser = clap::builder::BoolishValueParser::new())]
-    backup_metadata_service: bool,
-
-    /// How long to retry while the object store is busy.
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5m")]
-    backup_timeout: Duration,
-
-    /// Cluster ID to use if the backup holds several clusters; see `orrery backup list`.
-    #[arg(long, value_name = "ID", value_parser = cluster_id)]
-    pub(super) cluster: Option<ClusterId>,
-
-    /// History ID to use if several histories share a cluster ID; see `orrery backup list`.
-    #[arg(long, value_name = "ID", value_parser = parse_hex)]
-    pub(super) history: Option<u64>,
-}
-
-/// Controls what happens if the requested state is unavailable.
-#[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Fallback {
-    /// Use the nearest earlier state if the requested time is not covered or the end of the backup
-    /// is missing.
-    #[arg(long)]
-    pub(super) allow_earlier: bool,
-}
-
-/// A revision or time given on the command line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PointInTime {
-    Revision(i64),
-    /// Unix time in milliseconds by the local clock, and the age in milliseconds if the time was
-    /// relative.
-    Time(i64, Option<i64>),
+    Check(upgrade::Arguments),
 }
 
 /// Runs a command. `arguments` must start with one of [`COMMANDS`].
@@ -159,82 +99,6 @@ impl Command {
     }
 }
 
-impl Fallback {
-    /// Resolves `point` to a restore target in `history`.
-    pub(super) async fn resolve(
-        self,
-        history: &History,
-        point: PointInTime,
-    ) -> Result<RestoreTarget, Failure> {
-        match point {
-            PointInTime::Revision(revision) => Ok(RestoreTarget::Revision(revision)),
-            PointInTime::Time(unix_ms, _) => {
-                let coverage = history.coverage(unix_ms).await.map_err(failed)?;
-                Ok(RestoreTarget::Index(self.state(&coverage, "the backup")?.index))
-            }
-        }
-    }
-
-    /// Like [`Coverage::state`], but warns when falling back to an earlier state.
-    pub(super) fn state(self, coverage: &Coverage, source: &str) -> Result<Mark, Failure> {
-        let mark = coverage.state(self.allow_earlier, source).map_err(failed)?;
-        if coverage.states.is_empty() {
-            let (requested, actual) = (format_time(coverage.unix_ms), format_time(mark.unix_ms));
-            eprintln!("Warning: {requested} is not covered by {source}; using {actual}.");
-        }
-        Ok(mark)
-    }
-}
-
-impl BackupArgs {
-    pub(super) fn selector(&self) -> HistoryFilter {
-        HistoryFilter { cluster: self.cluster, id: self.history, owner: None }
-    }
-
-    /// Opens the backup store. `reason` starts the error message if `--backup` is not set.
-    pub(super) fn open(&self, reason: &str) -> Result<BackupStore, Failure> {
-        let url = self
-            .backup
-            .clone()
-            .ok_or_else(|| failed(format!("{reason}; specify a backup with --backup")))?;
-        let access = StoreConfig {
-            url,
-            key_file: self.backup_key_file.clone(),
-            credentials_file: self.backup_credentials_file.clone(),
-            metadata_service: self.backup_metadata_service,
-            env: CloudEnv::new(tool::env_vars()),
-        };
-        access.warnings().iter().for_each(|warning| eprintln!("Warning: {warning}."));
-        let store = BackupStore::open(&access).map_err(failed)?;
-        Ok(store.with_retry(self.backup_timeout, |error| eprintln!("Waiting for {error}")))
-    }
-}
-
-fn cluster_id(text: &str) -> Result<ClusterId, String> {
-    parse_hex(text).map(ClusterId)
-}
-
-fn parse_hex(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|_| "expected hexadecimal digits".to_owned())
-}
-
-/// Parses a revision, an RFC 3339 time, or a duration before now.
-pub(super) fn parse_point(text: &str) -> Result<PointInTime, String> {
-    if let Ok(revision @ 1..) = text.parse() {
-        return Ok(PointInTime::Revision(revision));
-    }
-    // Go accepts the duration `0` without a unit, but here a plain number is a revision.
-    if text.parse::<i64>().is_err()
-        && let Ok(ago) = duration(text.trim_end_matches(" ago"))
-    {
-        let ago_ms = ago.as_millis().try_into().unwrap_or(i64::MAX);
-        return Ok(PointInTime::Time(now_ms().saturating_sub(ago_ms), Some(ago_ms)));
-    }
-    let expected = "expected a revision, a time with its zone such as 2026-12-20T14:03:07Z, or an age such as 10m";
-    let time = DateTime::parse_from_rfc3339(text).map_err(|_| expected)?;
-    Ok(PointInTime::Time(time.timestamp_millis(), None))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -242,27 +106,5 @@ mod tests {
     #[test]
     fn argument_names_are_unique() {
         <Command as clap::CommandFactory>::command().debug_assert();
-    }
-
-    #[test]
-    fn parses_revisions_zoned_times_and_ages() {
-        assert_eq!(parse_point("17"), Ok(PointInTime::Revision(17)));
-        for text in
-            ["1970-01-01T00:01:00Z", "1970-01-01 02:01:00+02:00", "1970-01-01t00:01:00.000z"]
-        {
-            assert_eq!(parse_point(text), Ok(PointInTime::Time(60_000, None)), "{text}");
-        }
-        let before = now_ms() - 600_000;
-        assert!(
-            matches!(parse_point("10m ago"), Ok(PointInTime::Time(it, Some(600_000))) if (before..=now_ms() - 600_000).contains(&it))
-        );
-        for (text, seconds) in [("1h30m", 5400), ("1m30s", 90), ("2d", 172_800)] {
-            assert!(
-                matches!(parse_point(text), Ok(PointInTime::Time(_, Some(it))) if it == seconds * 1000)
-            );
-        }
-        for text in ["0", "-5", "1h30", "1h-5m", "1970-01-01T00:01:00", "yesterday", ""] {
-            assert!(parse_point(text).is_err(), "{text}");
-        }
     }
 }

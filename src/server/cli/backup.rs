@@ -7,7 +7,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::{admin::BackupArgs, history::reader::Cluster};
+use super::{history::reader::Cluster, point_in_time::BackupArgs};
 use crate::backup::{History, RestorableRange};
 use base::{
     proto::{

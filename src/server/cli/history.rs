@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::json;
 use tonic::Code;
 
-use super::admin::{BackupArgs, Fallback, PointInTime, parse_point};
+use super::point_in_time::{BackupArgs, Fallback, PointInTime, parse_point};
 use crate::{
     backup::{self, ReplayRange, RestoreTarget},
     state_machine::ApplyResult,

@@ -1,18 +1,19 @@
 //! Process lifecycle of a member: startup checks, restarts, signal handling and shutdown.
 
-pub(crate) mod adopt;
-pub(crate) mod auto_rejoin;
-pub(crate) mod consistency;
-pub(crate) mod credentials;
-pub(crate) mod discovery;
-pub(crate) mod exit;
-pub(crate) mod features;
+mod adopt;
+mod auto_rejoin;
+mod consistency;
+mod credentials;
+mod discovery;
+mod exit;
+mod features;
 pub(crate) mod identity;
-pub(crate) mod listeners;
-pub(crate) mod maintenance;
-pub(crate) mod member;
-pub(crate) mod ports;
-pub(crate) mod wal_dir;
+mod listeners;
+mod maintenance;
+mod member;
+mod peer_dialer;
+mod ports;
+mod wal_dir;
 
 use std::{
     convert::Infallible, future::Future, net::IpAddr, path::Path, process::ExitCode, time::Duration,

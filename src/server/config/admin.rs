@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use super::{
     Error, Url,
     flags::{self, Effect},
-    raw::RawConfig,
+    raw::{RawConfig, urls},
     removed::{self, Successor},
-    validate,
 };
 use crate::backup::StoreConfig;
 
@@ -40,7 +39,7 @@ pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
     if backup.as_ref().is_some_and(|backup| backup.key_file.is_none()) {
         return Err(Error::NoBackupKey);
     }
-    let join = validate::urls(raw, "join", Url::parse_advertised, Url::to_string)?;
+    let join = urls(raw, "join", Url::parse_advertised, Url::to_string)?;
     if !join.is_empty() && raw.settings().force_new_cluster {
         return Err(Error::JoinForced);
     }

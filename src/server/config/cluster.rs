@@ -2,17 +2,9 @@
 
 use std::collections::HashSet;
 
-use super::{Discovery, Error, Url};
+use super::{ClusterState, Discovery, Error, Url};
 use crate::membership::Role;
 use base::network::{PeerUrl, urls_equivalent};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterState {
-    /// Bootstrap a new cluster with these members.
-    New,
-    /// Join a running cluster to which this member has already been added.
-    Existing,
-}
 
 /// The `--initial-cluster*` flags. Only relevant until the member has data.
 #[derive(Clone, Debug, PartialEq)]

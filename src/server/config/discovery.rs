@@ -163,15 +163,13 @@ fn endpoint(text: &str, tls: bool) -> Result<Endpoint, Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::raw, *};
+    use super::{super::args, *};
 
     fn discovery(arguments: &str) -> Result<Discovery, Error> {
         let arguments = arguments.split_whitespace().map(Into::into);
-        match raw::read(arguments, []).unwrap() {
-            raw::Action::Serve(raw) => Discovery::parse(&raw),
-            raw::Action::Help | raw::Action::Version => {
-                panic!("{arguments:?}", arguments = "no config")
-            }
+        match args::read(arguments, []).unwrap() {
+            args::Action::Serve(raw) => Discovery::parse(&raw),
+            args::Action::Help | args::Action::Version => panic!("no config"),
         }
     }
 

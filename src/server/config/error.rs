@@ -72,7 +72,7 @@ pub enum Error {
     ElectionTooShort { election_ms: u64, heartbeat_ms: u64 },
     #[error(
         "--election-timeout[{0}ms] is too long, and should be set less than {max}ms",
-        max = super::timing::ELECTION_MS_MAX
+        max = super::flags::ELECTION_MS_MAX
     )]
     ElectionTooLong(u64),
     #[error("invalid value {value:?} for --{flag}: {reason}")]

@@ -10,9 +10,15 @@ use Section::{
     Auth, Clustering, Features, Logging, Member, Monitoring, Recovery, Security, Tracing,
 };
 
-use super::{removed::REMOVED, timing};
+use super::removed::REMOVED;
 pub(crate) use crate::settings::{Effect, Flag, Kind, Section};
 use crate::settings::{Settings, flag};
+
+/// etcd's maximum `--election-timeout`, in milliseconds.
+pub(super) const ELECTION_MS_MAX: u64 = 50_000;
+
+/// Valid values of `--timing`.
+pub(crate) const TIMING_PRESETS: &[&str] = &["auto", "lan", "regional", "global"];
 
 /// Returns all flags listed by `--help`.
 pub(crate) fn all() -> impl Iterator<Item = &'static Flag> {
@@ -204,7 +210,7 @@ const ORRERY_FLAGS: &[Flag] = &[
          --listen-client-urls."),
     flag(Member, "identity-consistency", Text, "", Active,
         "Default read consistency per user or client certificate common name, as NAME=LEVEL,..."),
-    flag(Clustering, "timing", Choice(timing::PRESETS), "auto", Active,
+    flag(Clustering, "timing", Choice(TIMING_PRESETS), "auto", Active,
         "Cluster-wide heartbeat and election timeout preset: auto (from measured latency), lan, regional or global."),
     flag(Clustering, "region", Label, "", Active,
         "Region of this member, such as eastus. May contain a-z, 0-9 and -."),

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     Error, ListenUrl, Listeners, Url,
-    raw::RawConfig,
-    validate::{extra_listeners, urls},
+    raw::{RawConfig, urls},
 };
 use crate::grpc::MetricsLevel;
 
@@ -23,8 +22,11 @@ pub struct Http {
     pub metrics: MetricsLevel,
 }
 
-pub(super) fn http(raw: &RawConfig, clients: &Listeners) -> Result<Http, Error> {
-    let listen = extra_listeners(raw, "listen-client-http-urls", clients)?;
+pub(super) fn http(
+    raw: &RawConfig,
+    listen: Vec<ListenUrl>,
+    clients: &Listeners,
+) -> Result<Http, Error> {
     let conflicts =
         |listen: &&ListenUrl| clients.listen.iter().any(|it| it.address == listen.address);
     // Port 0 never conflicts.

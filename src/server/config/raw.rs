@@ -1,23 +1,15 @@
 //! Raw settings from flags and environment variables, or from a config file. Each value is checked
-//! against its flag's kind. The parser is hand-written to behave exactly like Go's `flag` package.
+//! against its flag's kind.
 
-use std::{collections::BTreeMap, ffi::OsString, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf};
 
 use super::{
-    Error, Features, Warning, file,
+    Error, Features, Warning,
     flags::{self, Effect, Flag, Kind},
     removed::{self, REMOVED, Successor},
-    value,
+    url, value,
 };
 use crate::settings::{Settings, number};
-
-/// The action requested by the command line.
-#[derive(Debug)]
-pub(crate) enum Action {
-    Help,
-    Version,
-    Serve(RawConfig),
-}
 
 /// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,59 +31,6 @@ pub(crate) struct RawConfig {
 /// Terminates each item of a list from a config file, where an item may be empty or contain a
 /// comma.
 const LIST_TERMINATOR: &str = "\u{1f}";
-
-/// Parses the arguments after the binary name in the forms that Go's `flag` package accepts:
-/// `--flag value`, `--flag=value`, either with a single dash, and `--flag` for a boolean.
-pub(crate) fn read(
-    arguments: impl IntoIterator<Item = OsString>,
-    environment: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Action, Error> {
-    let mut raw = RawConfig::default();
-    let (mut version, mut file) = (false, String::new());
-    let mut arguments = arguments.into_iter().map(|argument| {
-        argument.into_string().map_err(|arg| Error::NotUtf8(arg.to_string_lossy().into_owned()))
-    });
-    let mut rest = None;
-    while let Some(argument) = arguments.next() {
-        let argument = argument?;
-        let name = match argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) {
-            None | Some("") if argument == "--" => break,
-            None | Some("") => {
-                rest = Some(argument);
-                break;
-            }
-            Some(name) if name.starts_with(['-', '=']) => return Err(Error::BadSyntax(argument)),
-            Some(name) => name,
-        };
-        let (name, value) = match name.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_owned())),
-            None => (name, None),
-        };
-        let mut value_of = |name: &str| match value.clone() {
-            Some(value) => Ok(value),
-            None => arguments.next().ok_or_else(|| Error::NoValue(name.to_owned()))?,
-        };
-        match name {
-            "help" | "h" => return Ok(Action::Help),
-            "version" => version = parse_bool("version", value.as_deref().unwrap_or("true"))?,
-            "config-file" => file = value_of(name)?,
-            _ => {
-                let flag = flags::find(name).filter(|flag| flag.effect != Effect::FileOnly);
-                let flag = flag.ok_or_else(|| Error::UnknownFlag(name.to_owned()))?;
-                let value = match value {
-                    None if flag.kind.is_boolean() => "true".to_owned(),
-                    Some(_) | None => value_of(name)?,
-                };
-                raw.set(flag, value, &Origin::Flag)?;
-            }
-        }
-    }
-    match rest.map_or_else(|| arguments.next().transpose(), |rest| Ok(Some(rest)))? {
-        Some(rest) => Err(Error::NotAFlag(rest)),
-        None if version => Ok(Action::Version),
-        None => raw.complete(file, environment).map(Action::Serve),
-    }
-}
 
 impl RawConfig {
     /// Creates an empty configuration to be filled from the file at `path`.
@@ -142,28 +81,9 @@ impl RawConfig {
         )
     }
 
-    /// Merges in the environment, or replaces all settings with the config file if one is given.
-    fn complete(
-        mut self,
-        file: String,
-        environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<RawConfig, Error> {
-        let variables = etcd_env(environment)?;
-        let env_path = variables.get(CONFIG_FILE).filter(|_| file.is_empty());
-        let path = env_path.cloned().unwrap_or(file);
-        if path.is_empty() {
-            self.read_env(variables)?;
-        } else {
-            self = file::read(&path)?;
-        }
-        self.map_removed_flags()?;
-        self.warn_ineffective_flags();
-        Ok(self)
-    }
-
     /// Applies `ETCD_*` environment variables. As in etcd, setting both a flag and its variable is
     /// an error, and an unknown variable is only a warning.
-    fn read_env(&mut self, variables: BTreeMap<String, String>) -> Result<(), Error> {
+    pub(super) fn read_env(&mut self, variables: BTreeMap<String, String>) -> Result<(), Error> {
         let flags = flags::all().chain(REMOVED.iter().map(|removed| &removed.flag));
         let by_variable: BTreeMap<String, &'static Flag> =
             flags.map(|flag| (flag.env_var(), flag)).collect();
@@ -182,7 +102,7 @@ impl RawConfig {
     }
 
     /// Copies the value of each removed flag to its successor, unless the successor is set.
-    fn map_removed_flags(&mut self) -> Result<(), Error> {
+    pub(super) fn map_removed_flags(&mut self) -> Result<(), Error> {
         let mut gates = Vec::new();
         for removed in REMOVED {
             let Some(value) = self.set.get(removed.flag.name).cloned() else { continue };
@@ -213,7 +133,7 @@ impl RawConfig {
         Ok(())
     }
 
-    fn warn_ineffective_flags(&mut self) {
+    pub(super) fn warn_ineffective_flags(&mut self) {
         for (name, value) in &self.set {
             let flag = flags::find(name).expect(IN_TABLE);
             let is_default = || value::equal(flag.kind, value, flag.default);
@@ -278,30 +198,32 @@ impl RawConfig {
 const CHECKED: &str = "values are checked when they are set, defaults by a test";
 const IN_TABLE: &str = "flag is in the flag table";
 
-const CONFIG_FILE: &str = "ETCD_CONFIG_FILE";
+pub(super) const CONFIG_FILE: &str = "ETCD_CONFIG_FILE";
 
-/// Collects the `ETCD_*` environment variables.
-fn etcd_env(
-    environment: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<BTreeMap<String, String>, Error> {
-    let mut vars = BTreeMap::new();
-    for (name, value) in environment {
-        let Ok(name) = name.into_string() else { continue };
-        if name.starts_with("ETCD_") {
-            let value = value.into_string().map_err(|_| Error::NotUtf8(name.clone()))?;
-            vars.insert(name, value);
-        }
-    }
-    Ok(vars)
+/// Parses a flag's URLs, sorted and deduplicated.
+pub(super) fn urls<T>(
+    raw: &RawConfig,
+    flag: &'static str,
+    parse: impl Fn(&str) -> Result<T, url::Error>,
+    text: impl Fn(&T) -> String,
+) -> Result<Vec<T>, Error> {
+    parse_urls(raw, flag, parse, text).map_err(|reason| Error::BadUrls { flag, reason })
 }
 
-fn parse_bool(flag: &'static str, value: &str) -> Result<bool, Error> {
-    number::bool(value).ok_or_else(|| Error::BadBool {
-        flag,
-        value: value.to_owned(),
-        reason: "parse error".to_owned(),
-    })
+pub(super) fn parse_urls<T>(
+    raw: &RawConfig,
+    flag: &'static str,
+    parse: impl Fn(&str) -> Result<T, url::Error>,
+    text: impl Fn(&T) -> String,
+) -> Result<Vec<T>, url::Error> {
+    let value = match raw.text(flag) {
+        // etcd treats an empty URL list as unset.
+        "" => flags::find(flag).map_or("", |flag| flag.default),
+        value => value,
+    };
+    let parts = value.split(',').filter(|_| !value.is_empty());
+    let mut urls = parts.map(parse).collect::<Result<Vec<T>, url::Error>>()?;
+    urls.sort_by_cached_key(&text);
+    urls.dedup_by_key(|url| text(url));
+    Ok(urls)
 }
-
-#[cfg(test)]
-mod tests;

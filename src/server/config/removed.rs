@@ -8,10 +8,8 @@ use features::Gate::{
     SetMemberLocalAddr, StopGRPCServiceOnDefrag, TxnModeWriteWithSharedBuffer,
 };
 
-use super::{
-    features,
-    flags::{self, Effect, Kind, Section},
-};
+use super::features;
+use crate::settings::{self, Effect, Kind, Section};
 
 /// The replacement of a removed flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +22,7 @@ pub(crate) enum Successor {
 }
 
 pub(crate) struct RemovedFlag {
-    pub(crate) flag: flags::Flag,
+    pub(crate) flag: settings::Flag,
     pub(crate) successor: Successor,
 }
 
@@ -49,7 +47,7 @@ pub(crate) fn find(name: &str) -> Option<&'static RemovedFlag> {
 const fn removed(name: &'static str, kind: Kind, successor: Successor) -> RemovedFlag {
     let (section, effect) = (Section::Unsafe, Effect::Removed);
     RemovedFlag {
-        flag: flags::Flag { name, section, kind, default: "", effect, help: "" },
+        flag: settings::Flag { name, section, kind, default: "", effect, help: "" },
         successor,
     }
 }

@@ -3,15 +3,13 @@
 
 use std::time::Duration;
 
-use super::{Error, Warning, raw::RawConfig};
+use super::{
+    Error, Warning,
+    flags::{ELECTION_MS_MAX, TIMING_PRESETS},
+    raw::RawConfig,
+};
 use crate::node::TimingPolicy;
 use base::types::Timing;
-
-/// etcd's maximum `--election-timeout`, in milliseconds.
-pub(super) const ELECTION_MS_MAX: u64 = 50_000;
-
-/// Valid values of `--timing`.
-pub(crate) const PRESETS: &[&str] = &["auto", "lan", "regional", "global"];
 
 const HEARTBEAT: &str = "heartbeat-interval";
 const ELECTION: &str = "election-timeout";
@@ -31,7 +29,7 @@ pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Tim
         "global" => preset(250),
         other => {
             let (setting, value) = ("timing".to_owned(), other.to_owned());
-            let reason = format!("expected one of {}", PRESETS.join(", "));
+            let reason = format!("expected one of {}", TIMING_PRESETS.join(", "));
             return Err(Error::BadValue { setting, value, reason });
         }
     };

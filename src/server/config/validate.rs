@@ -9,7 +9,9 @@ use security::{CLIENTS, ListenerFlags, PEERS};
 
 use super::{
     ClusterState, Config, Discovery, Error, Features, InitialCluster, ListenUrl, Listeners, Url,
-    Warning, admin, auth, consistency, http, raw::RawConfig, services, timing, url,
+    Warning, admin, auth, consistency, http,
+    raw::{RawConfig, parse_urls, urls},
+    services, timing,
 };
 use crate::{
     membership::{Labels, Role},
@@ -35,7 +37,8 @@ pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
     let name = raw.text("name").to_owned();
     let peers = listeners(&raw, &PEERS, &mut warnings)?;
     let clients = listeners(&raw, &CLIENTS, &mut warnings)?;
-    let http = http::http(&raw, &clients)?;
+    let http_listen = extra_listeners(&raw, "listen-client-http-urls", &clients)?;
+    let http = http::http(&raw, http_listen, &clients)?;
     let metrics_listen = extra_listeners(&raw, METRICS, &clients)?;
     // With a config file, etcd falls back to the default advertised URL.
     if raw.is_set("listen-client-urls")
@@ -103,34 +106,6 @@ fn data_dir(raw: &RawConfig, name: &str) -> String {
     }
 }
 
-/// Parses a flag's URLs, sorted and deduplicated.
-pub(super) fn urls<T>(
-    raw: &RawConfig,
-    flag: &'static str,
-    parse: impl Fn(&str) -> Result<T, url::Error>,
-    text: impl Fn(&T) -> String,
-) -> Result<Vec<T>, Error> {
-    parse_urls(raw, flag, parse, text).map_err(|reason| Error::BadUrls { flag, reason })
-}
-
-fn parse_urls<T>(
-    raw: &RawConfig,
-    flag: &'static str,
-    parse: impl Fn(&str) -> Result<T, url::Error>,
-    text: impl Fn(&T) -> String,
-) -> Result<Vec<T>, url::Error> {
-    let value = match raw.text(flag) {
-        // etcd treats an empty URL list as unset.
-        "" => super::flags::find(flag).map_or("", |flag| flag.default),
-        value => value,
-    };
-    let parts = value.split(',').filter(|_| !value.is_empty());
-    let mut urls = parts.map(parse).collect::<Result<Vec<T>, url::Error>>()?;
-    urls.sort_by_cached_key(&text);
-    urls.dedup_by_key(|url| text(url));
-    Ok(urls)
-}
-
 fn listen_urls(raw: &RawConfig, flag: &'static str) -> Result<Vec<ListenUrl>, Error> {
     urls(raw, flag, ListenUrl::parse, |listen| listen.url.to_string())
 }
@@ -185,7 +160,7 @@ fn no_certificate(names: &ListenerFlags, url: &Url) -> Error {
 }
 
 /// Parses additional listeners that share the client-facing server certificate.
-pub(super) fn extra_listeners(
+fn extra_listeners(
     raw: &RawConfig,
     flag: &'static str,
     clients: &Listeners,

@@ -13,7 +13,7 @@ use base::proto::care::{
 };
 
 pub(crate) struct AdminService {
-    admin: node::Admin,
+    admin: std::sync::Arc<node::Admin>,
     header: Header,
 }
 
@@ -40,7 +40,7 @@ impl care_server::Care for AdminService {
         &self,
         request: Request<ResolveRequest>,
     ) -> Result<Response<Coverage>, Status> {
-        Ok(Response::new(self.admin.resolve(request.into_inner()).await?))
+        Ok(Response::new(self.admin.clock.resolve(request.into_inner()).await?))
     }
 
     async fn moment(&self, request: Request<MomentRequest>) -> Result<Response<Mark>, Status> {

@@ -51,7 +51,7 @@ impl From<node::Error> for Status {
             // etcd has no equivalent.
             Error::UnsupportedByPeers => (
                 Code::FailedPrecondition,
-                "etcdserver: request is not supported by all members; upgrade those on an older release",
+                "etcdserver: not all members know this kind of request; upgrade those of an older release",
             ),
             // etcd defines this as ResourceExhausted, but sends it without a code.
             Error::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
@@ -82,7 +82,7 @@ impl From<node::Error> for Status {
             }
             Error::Storage(error) => from_storage(&error),
             Error::NoSpaceToSave => {
-                (Code::ResourceExhausted, "etcdserver: not enough disk space to save a snapshot")
+                (Code::ResourceExhausted, "etcdserver: no room on the disk to save a snapshot")
             }
             Error::Save(error) => from_storage(&error),
             // etcd has no equivalent.
@@ -191,19 +191,19 @@ fn from_cluster(rejection: &membership::Rejection) -> (Code, &'static str) {
              it has started",
         ),
         // Only members' own proposals get these. etcd has no equivalents.
-        Rejection::AlreadyVoter(_) => (Code::FailedPrecondition, "etcdserver: member is a voter"),
+        Rejection::AlreadyVoter(_) => (Code::FailedPrecondition, "etcdserver: the member votes"),
         Rejection::WrongIncarnation(_) => {
-            (Code::FailedPrecondition, "etcdserver: member has a different data directory")
+            (Code::FailedPrecondition, "etcdserver: the member's data directory is another one")
         }
         // Only the leader's own proposals get these.
         Rejection::VersionChanged => {
             (Code::FailedPrecondition, "etcdserver: the cluster version has changed")
         }
         Rejection::TimingChanged => {
-            (Code::FailedPrecondition, "etcdserver: the election timing has changed")
+            (Code::FailedPrecondition, "etcdserver: the timing of elections has changed")
         }
         Rejection::FormatUnconfirmed => {
-            (Code::FailedPrecondition, "etcdserver: format not confirmed by all members")
+            (Code::FailedPrecondition, "etcdserver: not all members were asked for their format")
         }
         Rejection::VersionUnknown => {
             (Code::FailedPrecondition, "etcdserver: cluster version not found during downgrade")

@@ -70,7 +70,7 @@ pub(super) fn checker(node: &Node) -> Checker {
 
 async fn run_check(check: Check, node: &Node) -> Result<(), String> {
     match check {
-        Check::DataCorruption | Check::Alarms { .. } if node.admin.is_diverged() => {
+        Check::DataCorruption | Check::Alarms { .. } if node.admin.integrity.is_diverged() => {
             Err("the data of this member differs from the cluster's".to_owned())
         }
         Check::Leader => {

@@ -10,20 +10,20 @@ mod restore_test;
 mod status;
 mod timelines;
 
-use std::{collections::VecDeque, convert::Infallible, time::Duration};
+use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 pub(crate) use status::CHECK_TIMEOUT;
 
-use super::admin::Admin;
+use super::{admin_rpc::AdminContext, clock::ClusterClock, integrity::Integrity};
 use crate::{
     backup::{self, BackupStore, BackupTimeline, ObjectName},
     membership::Role,
     storage::Snapshot,
 };
-use base::{panics::contain, proto::care::Mark, telemetry::METRICS};
+use base::{panics::contain, proto::care::Mark, sync::watch, telemetry::METRICS};
 
 /// Interval between log chunks while entries are being applied.
 const TICK: Duration = Duration::from_millis(250);
@@ -34,7 +34,7 @@ const RETRY_AFTER_PANIC: Duration = Duration::from_secs(10);
 
 /// Upload progress of the current leadership.
 #[derive(Clone, Default)]
-pub(crate) struct Progress {
+struct Progress {
     /// `None` while this member is not the leader.
     leader_since: Option<Instant>,
     timeline: Option<BackupTimeline>,
@@ -65,34 +65,51 @@ enum UploadKind {
 
 /// Uploads to one timeline during one leadership.
 struct Uploader<'a> {
-    admin: &'a Admin,
+    backup: &'a Backup,
     timeline: BackupTimeline,
     term: u64,
     /// Start time, and the history's [`backup::TimelineEnd::uptime_ms`] at that time.
     start: (Instant, u64),
 }
 
-impl Admin {
+/// Runs the continuous backup while this member is the leader.
+pub(crate) struct Backup {
+    ctx: Arc<AdminContext>,
+    clock: ClusterClock,
+    integrity: Integrity,
+    progress: watch::Sender<Progress>,
+}
+
+impl Backup {
+    pub(crate) fn new(
+        ctx: &Arc<AdminContext>,
+        clock: &ClusterClock,
+        integrity: &Integrity,
+    ) -> Self {
+        let (ctx, clock, integrity) = (ctx.clone(), clock.clone(), integrity.clone());
+        Backup { ctx, clock, integrity, progress: Default::default() }
+    }
+
     /// Runs the backup tasks until Raft stops.
-    pub(crate) async fn run_backup(&self) {
-        let deps = self.deps();
-        let store = deps.options.backup.as_ref().filter(|_| deps.labels.role() != Role::Witness);
+    pub(crate) async fn run(&self) {
+        let ctx = &self.ctx;
+        let store = ctx.options.backup.as_ref().filter(|_| ctx.labels.role() != Role::Witness);
         let Some(store) = store else { return };
         let leading = async {
-            let (mut leadership, self_id) = (deps.raft.leadership(), Some(deps.raft.id()));
+            let (mut leadership, self_id) = (ctx.raft.leadership(), Some(ctx.raft.id()));
             while let Ok(held) = leadership.wait_for(|l| l.leader == self_id).await.map(|l| *l) {
                 let progress =
                     Progress { leader_since: Some(Instant::now()), ..Progress::default() };
-                self.0.backup.send_replace(progress);
+                self.progress.send_replace(progress);
                 tokio::select! {
                     biased;
                     () = async { drop(leadership.wait_for(|l| *l != held).await) } => {}
                     never = self.upload_loop(store, held.term) => match never {},
                 }
-                self.0.backup.send_replace(Progress::default());
+                self.progress.send_replace(Progress::default());
             }
         };
-        tokio::join!(leading, self.run_log_retention(), self.run_backup_metrics());
+        tokio::join!(leading, self.run_log_retention(), self.run_metrics());
     }
 
     async fn upload_loop(&self, store: &BackupStore, term: u64) -> Infallible {
@@ -118,12 +135,13 @@ impl Admin {
             (timeline.checkpoints().await?.pop(), timeline.last_restore_test().await?);
         let (to, is_new) = (store.url(), checkpoint.is_none());
         info!(to, line = timeline.name(), revision = end.revision, is_new, "uploading backup");
-        self.0.backup.send_modify(|p| {
+        self.progress.send_modify(|p| {
             (p.uploaded, p.checkpoint, p.last_test) = (Some(end), checkpoint, test);
             (p.timeline, p.loss) = (Some(timeline.clone()), None);
         });
         self.record_result(UploadKind::Log, Ok(()));
-        let uploader = Uploader { admin: self, timeline, term, start: (Instant::now(), uptime_ms) };
+        let uploader =
+            Uploader { backup: self, timeline, term, start: (Instant::now(), uptime_ms) };
         tokio::select! {
             biased;
             loss = uploader.wait_for(|p| p.loss.clone()) => Err(loss),
@@ -135,16 +153,16 @@ impl Admin {
 
     /// Returns a snapshot of the store and its mark, stamped with the current time.
     fn marked_snapshot(&self) -> Result<(Snapshot, Mark), backup::Error> {
-        let snapshot = self.deps().storage.snapshot();
+        let snapshot = self.ctx.storage.snapshot();
         let mark = backup::mark(&snapshot)?.expect("a leader has applied an entry");
-        Ok((snapshot, mark.with_stamp(Some(&self.deps().raft.clock().now()))))
+        Ok((snapshot, mark.with_stamp(Some(&self.ctx.raft.clock().now()))))
     }
 
     /// Records an upload result, and logs transitions between failing and healthy.
     fn record_result(&self, kind: UploadKind, outcome: Result<(), &backup::Error>) {
         let error = outcome.err().map(ToString::to_string).unwrap_or_default();
         METRICS.admin.backup_failures.inc_by(outcome.is_err().into());
-        self.0.backup.send_if_modified(|progress| {
+        self.progress.send_if_modified(|progress| {
             let prev = std::mem::replace(&mut progress.errors[kind as usize], error.clone());
             match (prev.is_empty(), error.is_empty()) {
                 (true, false) => warn!(error, "backup is falling behind"),
@@ -171,7 +189,7 @@ impl Uploader<'_> {
         let mut delay = RETRY / 16;
         loop {
             let outcome = attempt().await;
-            self.admin.record_result(kind, outcome.as_ref().map(drop));
+            self.backup.record_result(kind, outcome.as_ref().map(drop));
             match outcome {
                 Ok(done) => return done,
                 Err(_) => sleep(delay).await,
@@ -182,7 +200,7 @@ impl Uploader<'_> {
 
     /// Waits until `f` returns a value for the current progress.
     async fn wait_for<T>(&self, f: impl Fn(&Progress) -> Option<T>) -> T {
-        let mut progress = self.admin.0.backup.subscribe();
+        let mut progress = self.backup.progress.subscribe();
         loop {
             if let Some(value) = f(&progress.borrow_and_update()) {
                 return value;

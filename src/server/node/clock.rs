@@ -3,13 +3,13 @@
 //! The leader's timestamps in the log are the only source of time. Other members can withhold
 //! confirmation of the leader's clock, which makes a time unknown, but they never adjust it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::admin::{Admin, AdminRpcError, RPC_TIMEOUT};
+use super::admin_rpc::{AdminContext, AdminRpcError, RPC_TIMEOUT};
 use crate::{
     membership::Role,
     node::{Error, Freshness},
@@ -21,6 +21,7 @@ use base::{
         },
         mark::now_ms,
     },
+    sync::watch,
     types::MemberId,
 };
 
@@ -33,10 +34,22 @@ const STEP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between comparisons of a confirmed clock.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
-impl Admin {
+/// Checks the local clock against the voters', and resolves points in time. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct ClusterClock {
+    ctx: Arc<AdminContext>,
+    /// Whether other members' clocks disagree with the local clock and no quorum confirms it.
+    pub(super) drifts: watch::Sender<bool>,
+}
+
+impl ClusterClock {
+    pub(crate) fn new(ctx: &Arc<AdminContext>) -> Self {
+        ClusterClock { ctx: ctx.clone(), drifts: Default::default() }
+    }
+
     /// Periodically compares the local clock with the voters' clocks until Raft stops.
-    pub(crate) async fn run_clock_check(&self) {
-        let (raft, mut confirmed) = (&self.deps().raft, None::<(Instant, u32)>);
+    pub(crate) async fn run(&self) {
+        let (raft, mut confirmed) = (&self.ctx.raft, None::<(Instant, u32)>);
         while !raft.is_stopped() {
             let reading = raft.clock().now();
             let steps = reading.clock.unwrap_or_default().steps;
@@ -52,7 +65,7 @@ impl Admin {
                 raft.clock().confirm(&reading, is_confirmed);
                 confirmed = is_confirmed.then(|| (Instant::now(), steps));
                 let drifts = !is_confirmed && votes.contains(&Some(false));
-                match (*self.0.clock_drifts.send_replace(drifts), drifts) {
+                match (*self.drifts.send_replace(drifts), drifts) {
                     (false, true) => {
                         warn!("local clock differs from other members' clocks")
                     }
@@ -67,11 +80,11 @@ impl Admin {
     /// Returns whether `member`'s clock agrees with the local one, or `None` without a response.
     /// Earlier releases lack this RPC and count as agreeing.
     async fn clock_agrees(&self, member: MemberId) -> Option<bool> {
-        if !self.is_connected(member) {
+        if !self.ctx.is_connected(member) {
             return None;
         }
         let sent = now_ms();
-        match self.call(member, Query::Clock(ClockRequest {}), RPC_TIMEOUT).await {
+        match self.ctx.call(member, Query::Clock(ClockRequest {}), RPC_TIMEOUT).await {
             Ok(resp) => {
                 Some((sent - DRIFT_MAX_MS..=now_ms() + DRIFT_MAX_MS).contains(&resp.now?.unix_ms))
             }
@@ -84,22 +97,23 @@ impl Admin {
     ///
     /// # Errors
     /// Fails if no leader responds.
-    pub async fn resolve(&self, req: ResolveRequest) -> Result<Coverage, Error> {
-        let deps = self.deps();
-        deps.reader.wait_fresh(Freshness::Linearizable, None).await?;
-        let leader = (*deps.raft.leader().borrow()).ok_or(Error::Timeout)?;
-        let now = match self.call(leader, Query::Clock(ClockRequest {}), RPC_TIMEOUT * 3).await {
+    pub(crate) async fn resolve(&self, req: ResolveRequest) -> Result<Coverage, Error> {
+        let ctx = &self.ctx;
+        ctx.reader.wait_fresh(Freshness::Linearizable, None).await?;
+        let leader = (*ctx.raft.leader().borrow()).ok_or(Error::Timeout)?;
+        let now = match self.ctx.call(leader, Query::Clock(ClockRequest {}), RPC_TIMEOUT * 3).await
+        {
             Ok(resp) => resp.now,
             Err(AdminRpcError::Unsupported) => None,
             Err(_) => return Err(Error::Timeout),
         };
-        deps.reader.wait_fresh(Freshness::Linearizable, None).await?;
+        ctx.reader.wait_fresh(Freshness::Linearizable, None).await?;
         let unix_ms = match (req.ago_ms, now.filter(|c| c.clock.is_some_and(|c| c.is_confirmed))) {
             (Some(ago), Some(now)) => now.unix_ms.saturating_sub(ago),
             _ => req.unix_ms,
         };
-        let req = CoverageRequest { unix_ms, now, index: deps.raft.applied().index() };
-        let responses = self.broadcast(Query::Coverage(req), RPC_TIMEOUT).await;
+        let req = CoverageRequest { unix_ms, now, index: ctx.raft.applied().index() };
+        let responses = self.ctx.broadcast(Query::Coverage(req), RPC_TIMEOUT).await;
         let responses = responses.into_iter().filter_map(|(_, resp)| resp.ok()?.coverage);
         // A member that installed a snapshot may cover fewer times, but never disagrees.
         let best = responses.max_by_key(|c| (c.states.len(), std::cmp::Reverse(c.first_index)));
@@ -108,8 +122,8 @@ impl Admin {
 
     /// Returns the local coverage for `req`.
     pub(crate) async fn coverage(&self, req: CoverageRequest) -> Result<Coverage, Error> {
-        let applied = self.deps().raft.applied();
-        if self.deps().labels.role() == Role::Witness {
+        let applied = self.ctx.raft.applied();
+        if self.ctx.labels.role() == Role::Witness {
             return Err(Error::Refused("a witness holds no keys".to_owned()));
         }
         let result = tokio::time::timeout(RPC_TIMEOUT, applied.wait(req.index)).await;

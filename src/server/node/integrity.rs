@@ -1,5 +1,30 @@
 //! Corruption detection: scrubbing, digest comparison and etcd's hash checks.
 
-pub(crate) mod consistency_check;
+mod consistency_check;
 pub(crate) mod corruption;
-pub(crate) mod scrub;
+mod scrub;
+
+use std::sync::Arc;
+
+use super::admin_rpc::AdminContext;
+use base::sync::watch;
+
+/// Tracks whether this member's data is corrupt or has diverged. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Integrity {
+    ctx: Arc<AdminContext>,
+    corruption: watch::Sender<Option<scrub::Corruption>>,
+    /// Describes how the local keys differ from the voter majority's, if they do.
+    divergence: watch::Sender<Option<String>>,
+}
+
+impl Integrity {
+    pub(crate) fn new(ctx: &Arc<AdminContext>) -> Self {
+        Self { ctx: ctx.clone(), corruption: Default::default(), divergence: Default::default() }
+    }
+
+    /// Describes the confirmed or suspected corruption, if any.
+    pub(crate) fn corruption(&self) -> Option<String> {
+        self.corruption.borrow().as_ref().map(|corruption| corruption.detail.clone())
+    }
+}

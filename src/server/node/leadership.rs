@@ -1,8 +1,9 @@
-//! Ticker for leader-only background jobs. All such jobs wait for leadership here.
+//! Leadership transfer, and the ticker in which all leader-only background jobs wait.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
+use tracing::{info, warn};
 
 use crate::raft::{Leadership, Raft};
 use base::{sync::watch, types::MemberId};
@@ -59,6 +60,19 @@ impl<State: Default> LeaderTicker<State> {
         }
         Some(is_leader)
     }
+}
+
+/// Transfers leadership to `to`, or else to the best successor. Returns whether it succeeded.
+pub(crate) async fn transfer_leader(raft: &Raft, to: Option<MemberId>, election: Duration) -> bool {
+    let Some(successor) = to.or_else(|| raft.transferee()) else { return false };
+    match raft.transfer_leader(successor, election).await {
+        Ok(()) => info!(to = %successor, "transferred leadership"),
+        Err(error) => {
+            warn!(%error, "failed to transfer leadership");
+            return false;
+        }
+    }
+    true
 }
 
 #[cfg(test)]

@@ -2,19 +2,17 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use rustls::{ClientConfig, pki_types::ServerName};
+use rustls::ClientConfig;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::timeout,
 };
-use tokio_rustls::TlsConnector;
 
 use super::Error;
 use base::{
-    network::{self, Address, Network, PeerUrl, Proxies, Proxy, Sockets, Stream},
+    network::{Network, PeerUrl, Proxies, Sockets, Stream, describe, dial},
     proto::connect::Source,
     tls::{self, InlineTls},
-    tool::io_message,
 };
 
 /// Covers the proxy, TCP and TLS handshakes: several intercontinental round trips.
@@ -57,30 +55,30 @@ impl Dialer {
     pub(super) async fn dial(&self, url: &PeerUrl) -> Result<(Stream, Option<i64>), ConnectError> {
         let connect = async {
             let stream = match self.proxies.for_url_explicit(url) {
-                Some(proxy) => self.dial_proxy(proxy, &url.address).await?,
+                Some(proxy) => {
+                    let tls = self.proxy_tls.clone().filter(|_| proxy.scheme == "https");
+                    dial::via_proxy(&Sockets, proxy, tls, &url.address).await?
+                }
                 None => Sockets.dial(&url.address).await?,
             };
-            match (&url.address, &self.source_tls) {
-                (Address::Tcp { host, .. }, Some(tls)) if url.tls => {
-                    tls_handshake(stream, host, tls).await
+            let Some(tls) = self.source_tls.clone().filter(|_| url.tls) else {
+                return io::Result::Ok((stream, None));
+            };
+            let stream = dial::handshake(stream, &url.address, tls).await;
+            let stream = stream.map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                    io::Error::other("connection closed during TLS handshake; try http://")
                 }
-                _ => Ok((stream, None)),
-            }
+                _ => error,
+            })?;
+            let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let expiry = leaf.and_then(|certificate| tls::x509::expiry(certificate));
+            Ok((Box::new(stream) as Stream, expiry))
         };
         match timeout(DIAL_TIMEOUT, connect).await {
             Ok(result) => result.map_err(|error| ConnectError(describe(&error))),
             Err(_) => Err(ConnectError(format!("connect timed out after {DIAL_TIMEOUT:?}"))),
         }
-    }
-
-    async fn dial_proxy(&self, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
-        let proxy_err = |error| io::Error::other(format!("proxy {proxy}: {}", describe(&error)));
-        let addr = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
-        let mut stream = Sockets.dial(&addr).await.map_err(proxy_err)?;
-        if let Some(tls) = self.proxy_tls.as_ref().filter(|_| proxy.scheme == "https") {
-            stream = tls_handshake(stream, &proxy.host, tls).await.map_err(proxy_err)?.0;
-        }
-        network::tunnel(stream, proxy, to).await
     }
 
     /// Inspects the first bytes from an endpoint that accepts connections but fails RPCs, and
@@ -100,26 +98,4 @@ impl Dialer {
             Ok(_) | Err(_) => Some("endpoint does not speak plain gRPC; try https://".to_owned()),
         }
     }
-}
-
-async fn tls_handshake(
-    stream: Stream,
-    host: &str,
-    config: &Arc<ClientConfig>,
-) -> io::Result<(Stream, Option<i64>)> {
-    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let stream = TlsConnector::from(config.clone()).connect(name, stream).await;
-    let stream = stream.map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-            io::Error::other("connection closed during TLS handshake; try http://")
-        }
-        _ => error,
-    })?;
-    let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let expiry = leaf.and_then(|certificate| tls::x509::expiry(certificate));
-    Ok((Box::new(stream), expiry))
-}
-
-fn describe(error: &io::Error) -> String {
-    if error.raw_os_error().is_some() { io_message(error) } else { tls::go_error(error) }
 }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use super::{Error, Format, engine::files_error};
+use base::fs::{AtomicFile, IfExists};
 
 const CURRENT: &str = "CURRENT";
 const CURRENT_NEXT: &str = "CURRENT.next";
@@ -96,19 +97,14 @@ impl Directory {
             // First make the generation's own directory entry durable.
             File::open(&self.path)?.sync_all()?;
             step("generation named");
-            let mut file = File::create(&next)?;
+            let mut temp = AtomicFile::create(&next, 0o600)?;
+            let file = &mut temp.file;
             step("next CURRENT created");
             match format {
                 Format::One => writeln!(file, "{PREFIX}{number}")?,
                 Format::Two => writeln!(file, "{PREFIX}{number}{FORMAT_TAG}{}", format as u64)?,
             }
-            file.sync_all()?;
-            step("next CURRENT written");
-            fs::rename(&next, self.path.join(CURRENT))?;
-            step("CURRENT renamed");
-            File::open(&self.path)?.sync_all()?;
-            step("CURRENT durable");
-            Ok(())
+            temp.commit(&self.path.join(CURRENT), IfExists::Replace, &mut *step)
         };
         replace().map_err(|error| files_error(&self.path, &error))
     }

@@ -246,7 +246,7 @@ fn import_is_atomic_at_every_crash_point() {
 
     let mut renamed = false;
     for (step, image) in images {
-        renamed |= step == "CURRENT renamed";
+        renamed |= step == "renamed";
         let reopened = open(image.path());
         let expected = if renamed { (&new, position(7)) } else { (&old, position(3)) };
         assert_eq!(rows(&reopened), *expected.0, "{step}");

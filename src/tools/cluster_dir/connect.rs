@@ -1,18 +1,19 @@
 //! Client endpoints of a local cluster, by region, and connections to them.
 
-use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
+use std::{net::Ipv4Addr, time::Duration};
 
 use anyhow::{Context, anyhow};
 use serde::Serialize;
 use tokio::time::timeout;
-use tonic::{
-    Code, Status,
-    transport::{self, Certificate, Channel, ClientTlsConfig, Identity},
-};
+use tonic::{Code, Status, transport::Channel};
 
 use super::{ClusterDir, State};
 use crate::up::plan::{MemberSpec, Role};
-use base::tls::{CertPair, Mismatch, Usage};
+use base::{
+    network::dial::GrpcTarget,
+    tls::{CertPair, DialTls, Mismatch, Trust, Usage},
+    tool::client::TLS_FLAGS,
+};
 
 /// Allows for several intercontinental round trips; a TLS connection needs 3.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -154,13 +155,11 @@ impl ClusterDir {
         Ok(pair)
     }
 
-    fn endpoint(&self, url: &str) -> anyhow::Result<transport::Endpoint> {
-        let read = |path: PathBuf| fs::read(&path).with_context(|| path.display().to_string());
-        let CertPair { cert, key } = self.strong_pair()?;
-        let client = Identity::from_pem(read(cert)?, read(key)?);
-        let ca = Certificate::from_pem(read(self.path(CA_FILE))?);
-        let tls = ClientTlsConfig::new().ca_certificate(ca).identity(client);
-        let endpoint = transport::Endpoint::from_shared(url.to_owned())?;
-        Ok(endpoint.tls_config(tls)?.connect_timeout(CONNECT_TIMEOUT))
+    fn endpoint(&self, url: &str) -> anyhow::Result<GrpcTarget> {
+        let (cert, trust) = (Some(self.strong_pair()?), Trust::File(self.path(CA_FILE)));
+        let tls = DialTls { cert, trust, flags: TLS_FLAGS }.config()?;
+        let mut target = GrpcTarget::new(url, url.starts_with("https").then_some(tls))?;
+        target.endpoint = target.endpoint.connect_timeout(CONNECT_TIMEOUT);
+        Ok(target)
     }
 }

@@ -226,7 +226,7 @@ mod tests {
         let (east, west, japan) = ("eastus", "westeurope", "japaneast");
         check(&[(east, 0), (west, 1), (japan, 2)], "");
         check(&[(east, 0)], "");
-        check(&[], "an account needs locations");
+        check(&[], "a region policy needs locations");
         check(&[(east, 0), (west, 2), (japan, 3)], "no region has failover priority 1");
         check(
             &[(east, 0), (west, 1), ("atlantis", 2)],
@@ -236,7 +236,7 @@ mod tests {
             &[("westus2", 0), (east, 1), ("southeastasia", 2)],
             "between westus2 and southeastasia",
         );
-        check(&[(east, 0), (west, 1)], "voters stand in two regions only, eastus and westeurope");
+        check(&[(east, 0), (west, 1)], "voters are in only two regions, eastus and westeurope");
     }
 
     #[test]

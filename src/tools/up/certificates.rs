@@ -174,7 +174,7 @@ mod tests {
         copy("etcdclient.key");
         assert_rejected("etcdclient.key is not the key of");
         copy("etcdclient.crt");
-        assert_rejected("etcdclient.crt does not come from");
+        assert_rejected("etcdclient.crt does not verify against");
         for name in ["etcdclient.crt", "etcdclient.key", "etcdpeer1.key"] {
             std::fs::remove_file(path(&one, name)).unwrap();
         }

@@ -442,13 +442,13 @@ mod tests {
             let error = format!("{:#}", plan(args).unwrap_err());
             assert!(error.contains(expected) && !error.contains('\n'), "{args}: {error}");
         }
-        check("--regions eastus,westeurope", "--regions: voters stand in two regions only");
+        check("--regions eastus,westeurope", "--regions: voters are in only two regions");
         check("--regions eastus,westeurope", "in a third region; --witness REGION starts one");
         check("--witness eastus", "witness in eastus: the region already has members");
-        check("--read-regions japaneast", "region japaneast is named twice");
+        check("--read-regions japaneast", "region japaneast is listed twice");
         check("--read-regions atlantis", "unknown region \"atlantis\"");
-        check("--regions eastus --witness uksouth", "voters stand in two regions only");
-        check("--regions eastus,eastus,japaneast", "--regions: region eastus is named twice");
+        check("--regions eastus --witness uksouth", "voters are in only two regions");
+        check("--regions eastus,eastus,japaneast", "--regions: region eastus is listed twice");
         check("--location atlantis", "--location: unknown region \"atlantis\"");
         check(
             "--regions eastus,westeurope,uksouth --location japaneast",

@@ -66,7 +66,7 @@ mod tests {
         assert_eq!(nodes(&[false]), Outcome::Failed("none of 1 nodes is Ready".to_owned()));
         assert_eq!(nodes(&[]), Outcome::Failed("none of 0 nodes is Ready".to_owned()));
         let missing = outcome(Err(kubectl::Error::Missing.into()));
-        assert_eq!(missing, Outcome::Skipped("there is no kubectl".to_owned()));
+        assert_eq!(missing, Outcome::Skipped("kubectl not found".to_owned()));
         let failed = outcome(Err(kubectl::Error::Failed("refused".to_owned()).into()));
         assert_eq!(failed, Outcome::Failed("refused".to_owned()));
     }

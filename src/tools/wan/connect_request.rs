@@ -3,7 +3,9 @@
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::AsyncRead;
+
+use base::network::http_head;
 
 /// Maximum size of a request head. Orrery and Go both send about 150 bytes.
 const HEAD_BYTES_MAX: usize = 8 << 10;
@@ -53,41 +55,26 @@ pub(super) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Option<(Result<Connect, ProxyError>, Bytes)> {
     let mut received = BytesMut::new();
-    loop {
-        if let Some(end) = received.windows(4).position(|window| window == b"\r\n\r\n") {
-            let head = received.split_to(end + 4);
-            return Some((parse(&String::from_utf8_lossy(&head)), received.freeze()));
-        }
-        if received.len() > HEAD_BYTES_MAX {
-            let err = ProxyError::new("431 Request Header Fields Too Large", "too long");
-            return Some((Err(err), Bytes::new()));
-        }
-        if stream.read_buf(&mut received).await.unwrap_or(0) == 0 {
-            return None;
-        }
-    }
+    let result = match http_head::read(stream, &mut received, HEAD_BYTES_MAX).await {
+        Ok(head) => parse(&head),
+        Err(_) if received.len() <= HEAD_BYTES_MAX => return None,
+        Err(_) => Err(ProxyError::new("431 Request Header Fields Too Large", "too long")),
+    };
+    Some((result, received.freeze()))
 }
 
-fn parse(head: &str) -> Result<Connect, ProxyError> {
+fn parse(head: &[u8]) -> Result<Connect, ProxyError> {
     let bad = |text: &str| ProxyError::new("400 Bad Request", text);
-    let mut lines = head.split("\r\n");
-    let mut parts = lines.next().unwrap_or_default().split(' ');
-    let (method, target) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    if !parts.next().is_some_and(|version| version.starts_with("HTTP/1.")) {
-        return Err(bad("not an HTTP/1 request"));
-    }
+    let (method, target, headers) =
+        http_head::parse_request(head).ok_or_else(|| bad("not an HTTP/1 request"))?;
     if method != "CONNECT" {
         let text = "only CONNECT is supported; use https:// URLs";
         return Err(ProxyError::new("405 Method Not Allowed", text));
     }
     let (host, port) = target.rsplit_once(':').ok_or_else(|| bad("expected host:port"))?;
     let port = port.parse().map_err(|_| bad("expected host:port"))?;
-    let mut fields = lines.filter_map(|line| line.split_once(':'));
-    let field = fields.find(|(name, _)| name.eq_ignore_ascii_case("proxy-authorization"));
-    let user = match field {
-        None => None,
-        Some((_, value)) => Some(user(value.trim()).ok_or_else(|| bad("expected Basic"))?),
-    };
+    let field = headers.values("proxy-authorization").next();
+    let user = field.map(|value| user(value).ok_or_else(|| bad("expected Basic"))).transpose()?;
     Ok(Connect { host: host.to_owned(), port, user })
 }
 

@@ -59,13 +59,13 @@ impl Operations {
     #[rustfmt::skip] // a table
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("etcd_server_apply_duration_seconds",
-            "Applying entries; those applied with one write share its time evenly",
+            "Apply latency per entry; a batch's time is split evenly",
             self.apply.family.clone());
         registry.register("etcd_server_request_duration_seconds",
-            "Requests from their arrival to their outcome", self.request.family.clone());
+            "End-to-end request latency", self.request.family.clone());
         registry.register("etcd_server_range_duration_seconds",
-            "Reading ranges", self.range.family.clone());
-        registry.register("etcd_server_slow_apply", "Entries that took long to apply", self.slow.clone());
+            "Latency of range reads", self.range.family.clone());
+        registry.register("etcd_server_slow_apply", "Slow applies", self.slow.clone());
     }
 }
 

@@ -102,21 +102,21 @@ impl Peers {
 
     #[rustfmt::skip] // a table
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_network_known_peers", "Members that are known", self.known.clone());
+        registry.register("etcd_network_known_peers", "Known peers", self.known.clone());
         registry.register("etcd_network_active_peers",
-            "Members with a connection", self.active.clone());
+            "Connected peers", self.active.clone());
         registry.register("etcd_network_disconnected_peers",
-            "Connections to members that ended", self.disconnected.clone());
+            "Peer disconnections", self.disconnected.clone());
         registry.register("etcd_network_peer_sent_bytes",
             "Bytes sent to members", self.sent_bytes.clone());
         registry.register("etcd_network_peer_received_bytes",
             "Bytes received from members", self.received_bytes.clone());
         registry.register("etcd_network_peer_sent_failures",
-            "Requests to members that failed on the way", self.sent_failures.clone());
+            "Failed sends to peers", self.sent_failures.clone());
         registry.register("etcd_network_peer_received_failures",
-            "Connections of members that ended in the middle", self.received_failures.clone());
+            "Failed receives from peers", self.received_failures.clone());
         registry.register("etcd_network_peer_round_trip_time_seconds",
-            "Round trips to members", self.round_trip.clone());
+            "Round-trip time to peers", self.round_trip.clone());
     }
 }
 
@@ -216,20 +216,20 @@ impl Snapshots {
         registry.register("etcd_network_snapshot_send_failures",
             "Snapshots that could not be sent", sent.failures.clone());
         registry.register("etcd_network_snapshot_send_total_duration_seconds",
-            "Sending snapshots", sent.duration.clone());
+            "Time to send a snapshot", sent.duration.clone());
         registry.register("etcd_network_snapshot_receive_inflights_total",
             "Snapshots being received", received.inflight.clone());
         registry.register("etcd_network_snapshot_receive_success",
             "Snapshots received", received.successes.clone());
         registry.register("etcd_network_snapshot_receive_failures",
-            "Snapshots of which not all was received", received.failures.clone());
+            "Failed snapshot receives", received.failures.clone());
         registry.register("etcd_network_snapshot_receive_total_duration_seconds",
-            "Receiving snapshots", received.duration.clone());
+            "Time to receive a snapshot", received.duration.clone());
         registry.register("etcd_server_snapshot_apply_in_progress_total",
-            "Snapshots being put in force", applying.clone());
+            "Snapshots being installed", applying.clone());
         registry.register("etcd_snap_db_save_total_duration_seconds",
-            "Received snapshots until they are in force", save_time.clone());
+            "Time to receive and install a snapshot", save_time.clone());
         registry.register("etcd_snap_db_fsync_duration_seconds",
-            "Making received snapshots durable", sync_time.clone());
+            "Time to fsync a received snapshot", sync_time.clone());
     }
 }

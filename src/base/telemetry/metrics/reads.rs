@@ -29,9 +29,9 @@ impl Reads {
     #[rustfmt::skip] // a table
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("etcd_server_slow_read_indexes",
-            "Read indexes that did not come in time", self.slow_rounds.clone());
+            "Read index requests that timed out", self.slow_rounds.clone());
         registry.register("etcd_server_read_indexes_failed",
-            "Read indexes that could not be asked for", self.failed_rounds.clone());
+            "Failed read index requests", self.failed_rounds.clone());
         registry.register("orrery_freshness_rounds",
             "Number of background read index requests for bounded-staleness reads", self.refresh_rounds.clone());
         registry.register("orrery_reads",

@@ -14,20 +14,20 @@ use super::mark_json;
 use crate::{
     backup::{History, Restore, RestorePlan, RestoreTarget},
     cli::{
-        admin::{BackupArgs, Fallback, PointInTime, parse_point},
+        history::reader::restore,
         new_member::NewMember,
-        progress::Progress,
+        point_in_time::{BackupArgs, Fallback, PointInTime, parse_point},
         scratch::Scratch,
     },
     etcd_format::{self, Bump, ClusterSpec},
     membership::ids,
-    migration,
-    state_machine::{self, REVISION_BUMP},
+    state_machine::REVISION_BUMP,
     storage::{Location, Storage, off_thread},
 };
 use base::{
     data_dir::RestoreDir,
-    proto::{connect::Stage, mark::format_time},
+    fs::{AtomicFile, IfExists},
+    proto::mark::format_time,
     tool::{
         Output,
         failure::{Failure, failed},
@@ -37,10 +37,10 @@ use base::{
     types::{ClusterId, Identity, MemberId, Revision},
 };
 
-const KUBERNETES_ADVICE: &str = "Stop all API servers and any remaining old members before starting \
-     the new members.\nStart the API servers once the new cluster has a quorum. Then restart \
-     controller managers,\nschedulers and kubelets, which may have cached state that was rolled \
-     back.\n";
+const KUBERNETES_ADVICE: &str = "\
+Stop all API servers and any remaining old members before starting the new members.
+Start the API servers once the new cluster has a quorum. Then restart controller managers,
+schedulers and kubelets, which may have cached state that was rolled back.\n";
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -205,34 +205,13 @@ impl Arguments {
         let scratch = Scratch::new(Some(&parent))?;
         let storage = scratch.storage()?;
         let (_, revision) = self.restore_into(plan, spec, &storage, report).await?;
-        let temp = tempfile::NamedTempFile::new_in(scratch.path()).map_err(write_error)?;
+        let temp =
+            AtomicFile::create(&scratch.path().join("snapshot"), 0o600).map_err(write_error)?;
         let save = move || {
-            etcd_format::save_portable(&storage.snapshot(), temp.as_file(), temp.as_file())
-                .map(|_| temp)
+            etcd_format::save_portable(&storage.snapshot(), &temp.file, &temp.file).map(|_| temp)
         };
         let temp = off_thread(save).await.map_err(failed)?;
-        temp.persist_noclobber(file).map_err(|error| write_error(error.error))?;
+        temp.commit(file, IfExists::Fail, drop).map_err(write_error)?;
         Ok(revision)
     }
-}
-
-/// Restores `plan` into `storage`, showing a progress bar if it takes long.
-pub(crate) async fn restore(plan: &RestorePlan, storage: &Storage) -> Result<Restore, Failure> {
-    let (mut progress, total) = (Progress::new("restoring"), plan.bytes());
-    let result = Restore::run(plan, storage.clone(), &mut |bytes| progress.add(bytes, total)).await;
-    drop(progress);
-    let result = result.map_err(failed)?;
-    result
-        .skipped
-        .iter()
-        .for_each(|reason| eprintln!("Warning: {reason}; using an earlier checkpoint."));
-    let standby = migration::standby(&storage.snapshot()).map_err(failed)?;
-    if standby.stage() == Stage::Copying {
-        return Err(failed("the cluster was still copying its source then; choose another time"));
-    }
-    if standby.copy.is_some() {
-        let storage = storage.clone();
-        off_thread(move || state_machine::discard_copy(&storage)).await.map_err(failed)?;
-    }
-    Ok(result)
 }

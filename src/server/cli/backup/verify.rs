@@ -9,12 +9,12 @@ use super::mark_json;
 use crate::{
     backup::{BackupTimeline, Error, History, ObjectName, Restore, RestorePlan, RestoreTarget},
     cli::{
-        admin::BackupArgs,
         history::{
             changes::Changes,
             reader::{Cluster, State},
             scope::prefix_range,
         },
+        point_in_time::BackupArgs,
         progress::Progress,
         scratch::Scratch,
     },

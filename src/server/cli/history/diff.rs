@@ -8,7 +8,7 @@ use super::{
     reader::{Cluster, StateResolver},
     scope::Scope,
 };
-use crate::cli::admin::{BackupArgs, Fallback, PointInTime, parse_point};
+use crate::cli::point_in_time::{BackupArgs, Fallback, PointInTime, parse_point};
 use base::{
     kubernetes,
     proto::mvccpb::KeyValue,

@@ -5,18 +5,20 @@ use bytes::Bytes;
 use tonic::Code;
 
 use crate::{
-    backup::{BackupTimeline, History, HistoryFilter, Restore},
+    backup::{BackupTimeline, History, HistoryFilter, Restore, RestorePlan},
     cli::{
-        admin::{BackupArgs, Fallback, PointInTime},
-        backup::restore::restore,
+        point_in_time::{BackupArgs, Fallback, PointInTime},
+        progress::Progress,
         scratch::Scratch,
         session::Session,
     },
-    mvcc,
+    migration, mvcc, state_machine,
+    storage::{Storage, off_thread},
 };
 use base::{
     proto::{
         care::{CareStatusRequest, Coverage, MemberCare, ResolveRequest, care_client::CareClient},
+        connect::Stage,
         etcdserverpb::{
             RangeRequest, RangeResponse, StatusRequest, StatusResponse, kv_client::KvClient,
             maintenance_client::MaintenanceClient,
@@ -273,4 +275,25 @@ impl std::fmt::Display for State<'_> {
         let origin = if let State::Restored(_) = self { " (from the backup)" } else { "" };
         write!(f, "revision {}{origin}", self.revision())
     }
+}
+
+/// Restores `plan` into `storage`, showing a progress bar if it takes long.
+pub(crate) async fn restore(plan: &RestorePlan, storage: &Storage) -> Result<Restore, Failure> {
+    let (mut progress, total) = (Progress::new("restoring"), plan.bytes());
+    let result = Restore::run(plan, storage.clone(), &mut |bytes| progress.add(bytes, total)).await;
+    drop(progress);
+    let result = result.map_err(failed)?;
+    result
+        .skipped
+        .iter()
+        .for_each(|reason| eprintln!("Warning: {reason}; using an earlier checkpoint."));
+    let standby = migration::standby(&storage.snapshot()).map_err(failed)?;
+    if standby.stage() == Stage::Copying {
+        return Err(failed("the cluster was still copying its source then; choose another time"));
+    }
+    if standby.copy.is_some() {
+        let storage = storage.clone();
+        off_thread(move || state_machine::discard_copy(&storage)).await.map_err(failed)?;
+    }
+    Ok(result)
 }

@@ -15,7 +15,7 @@ use super::{
     reader::{Cluster, State, StateResolver},
     scope::Scope,
 };
-use crate::cli::admin::{BackupArgs, Fallback, PointInTime, parse_point};
+use crate::cli::point_in_time::{BackupArgs, Fallback, PointInTime, parse_point};
 use base::{
     kubernetes::{self, field},
     proto::{

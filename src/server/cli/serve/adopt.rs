@@ -19,7 +19,7 @@ use tracing::{info, warn};
 pub(super) use etcd_files::{is_adopted, preserve_etcd_files, wal_dir};
 
 use self::selection::Action;
-use super::identity::PeerDialer;
+use super::peer_dialer::PeerDialer;
 use crate::{
     config::Config,
     etcd_format::{self, ClusterSpec, EtcdDataDir, Membership, Origin, Source},

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use nix::unistd::{AccessFlags, access};
 use tracing::warn;
 
-use super::{adopt, identity::PeerDialer, member::log_options};
+use super::{adopt, peer_dialer::PeerDialer, wal_dir::log_options};
 use crate::{
     backup::BackupStore,
     config::Config,

@@ -1,40 +1,20 @@
 //! Determines the member and cluster IDs: from the data directory, or else from the flags and the
 //! other members.
 
-use std::sync::Arc;
-
 use anyhow::Context;
 
-use super::{adopt, auto_rejoin};
+use super::{adopt, auto_rejoin, peer_dialer::PeerDialer};
 use crate::{
     config::{ClusterState, Config, InitialCluster},
     membership::{Role, ids},
-    raft::{
-        StartError,
-        transport::{ClusterInfo, fetch_members},
-    },
+    raft::{StartError, transport::ClusterInfo},
 };
 use base::{
     data_dir::DataDir,
-    network::{Network, PeerUrl, Tls, UrlError, urls_equivalent},
+    network::urls_equivalent,
     proto::{command::ForceNewCluster, etcdserverpb::Member},
     types::{Identity, MemberId},
 };
-
-/// Network and TLS settings for connecting to peers.
-pub(super) struct PeerDialer {
-    pub(super) network: Arc<dyn Network>,
-    pub(super) tls: Option<Tls>,
-}
-
-impl PeerDialer {
-    /// Fetches the membership from the peer at `url`.
-    async fn fetch_cluster(&self, url: &str) -> Result<ClusterInfo, String> {
-        let url: PeerUrl = url.parse().map_err(|error: UrlError| error.to_string())?;
-        let fetched = fetch_members(&*self.network, self.tls.as_ref(), &url).await;
-        fetched.map_err(|error| error.to_string())
-    }
-}
 
 /// This member's identity, and the initial members to bootstrap with.
 pub(super) struct Bootstrap {

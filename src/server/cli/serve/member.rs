@@ -9,10 +9,12 @@ use tracing::{info, warn};
 
 use super::{
     adopt, consistency, discovery, features,
-    identity::{Bootstrap, PeerDialer, force_new_cluster, identify},
+    identity::{Bootstrap, force_new_cluster, identify},
     listeners::ClientServices,
     maintenance,
+    peer_dialer::PeerDialer,
     ports::Ports,
+    wal_dir::log_options,
 };
 use crate::{
     config::{self, Config, Location},
@@ -28,10 +30,6 @@ use base::{
     tls::{ClientTls, ServerTls},
     types::Format,
 };
-
-/// Size of the cache of recent log entries. It lets the state machine and slightly lagging
-/// followers be served without disk reads.
-const LOG_CACHE_BYTES: usize = 16 << 20;
 
 /// TLS configuration for client and peer connections; `None` means plaintext.
 pub(super) struct Tls {
@@ -226,11 +224,6 @@ fn options(
         formats: formats(data_dir),
         seed: rand::random(),
     })
-}
-
-pub(super) fn log_options(data_dir: &DataDir) -> log::Options {
-    let segment_bytes = crate::storage::SizeUnit::for_dir(&data_dir.log()).times(2);
-    log::Options { dir: data_dir.log(), group: 0, segment_bytes, cache_bytes: LOG_CACHE_BYTES }
 }
 
 /// Returns the newest format that this binary supports and the format recorded in the data

@@ -14,7 +14,14 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use base::data_dir::{DataDir, LOST_AND_FOUND, is_quarantined};
+use base::{
+    data_dir::{DataDir, LOST_AND_FOUND, is_quarantined},
+    log,
+};
+
+/// Size of the cache of recent log entries. It lets the state machine and slightly lagging
+/// followers be served without disk reads.
+const LOG_CACHE_BYTES: usize = 16 << 20;
 
 /// Holds the data directory's incarnation, in hex.
 const OWNER_FILE: &str = "member";
@@ -110,6 +117,12 @@ fn check_owner(target: &Path, owner: &str) -> anyhow::Result<()> {
             format!("--wal-dir {}: this member's log is missing", target.display())
         }),
     }
+}
+
+/// Returns the options for opening the Raft log of `data_dir`.
+pub(super) fn log_options(data_dir: &DataDir) -> log::Options {
+    let segment_bytes = crate::storage::SizeUnit::for_dir(&data_dir.log()).times(2);
+    log::Options { dir: data_dir.log(), group: 0, segment_bytes, cache_bytes: LOG_CACHE_BYTES }
 }
 
 #[cfg(test)]

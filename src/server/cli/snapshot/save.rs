@@ -1,9 +1,7 @@
 //! `snapshot save`: downloads a snapshot from a member, like `etcdctl snapshot save`.
 
 use std::{
-    fs::{self, File, OpenOptions},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
     path::Path,
 };
 
@@ -12,6 +10,7 @@ use tonic::{Request, transport::Channel};
 
 use crate::cli::progress::Progress;
 use base::{
+    fs::{AtomicFile, IfExists, io_message},
     proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},
     tool::{
         client::{Connection, interrupted, rpc_failure},
@@ -52,44 +51,9 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
 async fn save(arguments: &Arguments, file: &Path) -> Result<String, Failure> {
     let channel = connect(&arguments.connection).await?;
     let part = file.with_added_extension("part");
-    let written = write(arguments, channel, &part).await;
-    let (version, bytes) = match written {
-        Ok(written) => written,
-        Err(failure) => {
-            // Best effort: a leftover is recognizable by its `.part` suffix.
-            let _ = fs::remove_file(&part);
-            return Err(failure);
-        }
-    };
-    if bytes % 512 != DIGEST_BYTES {
-        let _ = fs::remove_file(&part);
-        return Err(interrupted(format!("sha256 checksum not found [bytes: {bytes}]")));
-    }
-    let renamed = fs::rename(&part, file).and_then(|()| {
-        let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
-        File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
-    });
     let (from, to) = (part.display(), file.display());
-    renamed.map_err(|error| interrupted(format!("could not rename {from} to {to} ({error})")))?;
-    Ok(version)
-}
-
-async fn write(
-    arguments: &Arguments,
-    channel: Channel,
-    part: &Path,
-) -> Result<(String, u64), Failure> {
-    // An existing file may be readable by other users. If it cannot be removed, the open below
-    // reports the error.
-    let _ = fs::remove_file(part);
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part);
-    let mut file = file.map_err(|error| {
-        interrupted(format!(
-            "could not open {} ({})",
-            part.display(),
-            base::tool::io_message(&error)
-        ))
-    })?;
+    let mut temp = AtomicFile::create(&part, 0o600)
+        .map_err(|error| interrupted(format!("could not open {from} ({})", io_message(&error))))?;
     let mut request = Request::new(SnapshotRequest {});
     if let Some(token) = arguments.connection.token(channel.clone()).await? {
         request.metadata_mut().insert("token", token);
@@ -101,12 +65,20 @@ async fn write(
     let write_error = |error: io::Error| interrupted(format!("could not write snapshot: {error}"));
     while let Some(message) = stream.message().await.map_err(rpc_failure)? {
         version = message.version;
-        file.write_all(&message.blob).map_err(write_error)?;
+        temp.file.write_all(&message.blob).map_err(write_error)?;
         bytes += message.blob.len() as u64;
         progress.set(bytes, bytes + message.remaining_bytes);
     }
-    file.sync_all().map_err(|error| interrupted(format!("could not fsync snapshot: {error}")))?;
-    Ok((version, bytes))
+    // Sync before the commit, because etcdctl reports this failure separately.
+    temp.file
+        .sync_all()
+        .map_err(|error| interrupted(format!("could not fsync snapshot: {error}")))?;
+    if bytes % 512 != DIGEST_BYTES {
+        return Err(interrupted(format!("sha256 checksum not found [bytes: {bytes}]")));
+    }
+    let renamed = temp.commit(file, IfExists::Replace, drop);
+    renamed.map_err(|error| interrupted(format!("could not rename {from} to {to} ({error})")))?;
+    Ok(version)
 }
 
 async fn connect(connection: &Connection) -> Result<Channel, Failure> {

@@ -66,7 +66,7 @@ impl Admin {
     /// # Errors
     /// Fails if the store cannot be read.
     pub async fn overview(&self) -> Result<Overview, Error> {
-        let view = self.deps().reader.view(Freshness::Any).await?;
+        let view = self.ctx.reader.view(Freshness::Any).await?;
         let revision = view.keys().revision().get();
         let (members, hot, stats) =
             tokio::join!(self.status(), off_thread(move || hot_keys(view.keys())), self.stats());
@@ -74,13 +74,13 @@ impl Admin {
     }
 
     async fn stats(&self) -> Option<Arc<KeyspaceStats>> {
-        let StatsCollector { last, due } = &self.0.stats;
+        let StatsCollector { last, due } = &self.stats;
         if let Ok(mut due) = due.clone().try_lock_owned()
             && due.is_none_or(|due| due <= Instant::now())
         {
             let (snapshot, last, start) =
-                (self.deps().storage.snapshot(), last.clone(), Instant::now());
-            let raft = self.deps().raft.clone();
+                (self.ctx.storage.snapshot(), last.clone(), Instant::now());
+            let raft = self.ctx.raft.clone();
             tokio::spawn(async move {
                 let _guard = snapshot.cancel_on_drop();
                 // Read errors are ignored here; more critical readers report them.

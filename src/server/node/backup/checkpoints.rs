@@ -20,7 +20,7 @@ const PART_ATTEMPTS: usize = 8;
 
 impl Uploader<'_> {
     pub(super) async fn checkpoint_loop(&self) -> Infallible {
-        let progress = &self.admin.0.backup;
+        let progress = &self.backup.progress;
         let last = progress.borrow().checkpoint;
         let mut base_cost = progress.borrow().cost;
         let mut inherited = 0;
@@ -30,7 +30,7 @@ impl Uploader<'_> {
                 .await;
             inherited = names.iter().map(|name| cost(name.bytes)).sum();
         }
-        let min_bytes = self.admin.deps().settings.backup_checkpoint_bytes;
+        let min_bytes = self.backup.ctx.settings.backup_checkpoint_bytes;
         loop {
             let is_due = |p: &super::Progress| {
                 let is_outgrown =
@@ -45,9 +45,9 @@ impl Uploader<'_> {
     }
 
     async fn checkpoint(&self) -> Result<ObjectName, Error> {
-        let (snapshot, mark) = self.admin.marked_snapshot()?;
+        let (snapshot, mark) = self.backup.marked_snapshot()?;
         // The state may be silently corrupt, unlike the checksummed log, whose upload continues.
-        self.admin.confirm_data(&mark).await.map_err(Error::NotFound)?;
+        self.backup.integrity.confirm_data(&mark).await.map_err(Error::NotFound)?;
         let (from, membership) = snapshot.position()?.membership.unzip();
         let dir = ObjectName::at(&mark, self.term);
         let (parts, bytes) = match self.put_parts(&dir, snapshot).await {

@@ -62,9 +62,8 @@ impl Uploader<'_> {
             let mut uploads = chunks.map_ok(put).try_buffered(INFLIGHT_CHUNKS_MAX).boxed();
             while let Some((last, cost)) = uploads.try_next().await? {
                 end = last;
-                self.admin
-                    .0
-                    .backup
+                self.backup
+                    .progress
                     .send_modify(|p| (p.uploaded, p.cost) = (Some(end), p.cost + cost));
             }
         }
@@ -86,7 +85,7 @@ impl Uploader<'_> {
         &self,
         mut cursor: Cursor,
     ) -> Result<Option<((BackupChunk, ObjectName, Mark), Cursor)>, Error> {
-        let (raft, after) = (&self.admin.deps().raft, cursor.end);
+        let (raft, after) = (&self.backup.ctx.raft, cursor.end);
         if cursor.chunks == CHUNKS_PER_DIR {
             return Ok(None);
         }
@@ -94,7 +93,8 @@ impl Uploader<'_> {
             sleep_until(cursor.due).await;
             let applied = raft.applied().wait(after.index + 1).await;
             applied.map_err(|_| Error::Unreachable("the member is stopping".to_owned()))?;
-            (cursor.applied, cursor.due) = (self.admin.marked_snapshot()?.1, Instant::now() + TICK);
+            (cursor.applied, cursor.due) =
+                (self.backup.marked_snapshot()?.1, Instant::now() + TICK);
         }
         let (log, applied) = (raft.log(), cursor.applied);
         let Batch { entries, mut end, is_clock_change } =
@@ -113,7 +113,7 @@ impl Uploader<'_> {
             after: Some(after),
             entries,
             marks: Vec::from_iter(rev_mark.map(|mark| Mark { unix_ms: end.unix_ms, ..mark })),
-            durable_index: Some(self.admin.0.backup.borrow().uploaded.map_or(0, |m| m.index)),
+            durable_index: Some(self.backup.progress.borrow().uploaded.map_or(0, |m| m.index)),
             uptime_ms: self.uptime_ms(),
         };
         let name =

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::Admin;
-use crate::{node::admin::RPC_TIMEOUT, storage::free_bytes};
+use super::Backup;
+use crate::{node::admin_rpc::RPC_TIMEOUT, storage::free_bytes};
 use base::{
     proto::care::{CareStatusRequest, MemberCare, admin_peer_request::Query},
     types::LogId,
@@ -18,18 +18,18 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RETAINED_BYTES_MAX: u64 = 512 << 20;
 const FREE_SPACE_DIVISOR: u64 = 4;
 
-impl Admin {
+impl Backup {
     /// Advances the log retention point until Raft stops.
     pub(super) async fn run_log_retention(&self) {
-        let (deps, mut point) = (self.deps(), LogId { term: 0, node: 0, index: 0 });
-        while !deps.raft.is_stopped() {
-            let free = deps.dirs.last().and_then(|dir| free_bytes(dir).ok());
+        let (ctx, mut point) = (&self.ctx, LogId { term: 0, node: 0, index: 0 });
+        while !ctx.raft.is_stopped() {
+            let free = ctx.dirs.last().and_then(|dir| free_bytes(dir).ok());
             let limit = RETAINED_BYTES_MAX.min(free.unwrap_or(u64::MAX) / FREE_SPACE_DIVISOR);
-            deps.raft.retain_log_after(
-                Some(point).filter(|id| deps.raft.log().bytes_after(id.index) <= limit),
+            ctx.raft.retain_log_after(
+                Some(point).filter(|id| ctx.raft.log().bytes_after(id.index) <= limit),
             );
             sleep(INTERVAL).await;
-            let local = self.0.backup.borrow().uploaded;
+            let local = self.progress.borrow().uploaded;
             let uploaded = match local {
                 None => self.leader_status().await.and_then(|leader| leader.backup?.shipped),
                 local => local,
@@ -40,8 +40,8 @@ impl Admin {
     }
 
     async fn leader_status(&self) -> Option<MemberCare> {
-        let leader = (*self.deps().raft.leader().borrow())?;
+        let leader = (*self.ctx.raft.leader().borrow())?;
         let req = Query::Status(CareStatusRequest::default());
-        self.call(leader, req, RPC_TIMEOUT).await.ok()?.status
+        self.ctx.call(leader, req, RPC_TIMEOUT).await.ok()?.status
     }
 }

@@ -10,7 +10,7 @@ use super::{UploadKind, Uploader};
 use crate::{
     backup::{Error, ObjectName, Restore, RestorePlan, RestoreTarget, Retention},
     membership::Role,
-    node::admin::AdminRpcError,
+    node::admin_rpc::AdminRpcError,
     storage::{Location, Snapshot, Storage, free_bytes, off_thread},
 };
 use base::proto::{care::admin_peer_request::Query, mark::now_ms};
@@ -29,7 +29,7 @@ const DAY_MS: u64 = 86_400_000;
 impl Uploader<'_> {
     pub(super) async fn restore_test_loop(&self) -> Infallible {
         let (progress, interval) =
-            (&self.admin.0.backup, self.admin.deps().settings.backup_trial_interval);
+            (&self.backup.progress, self.backup.ctx.settings.backup_trial_interval);
         let mut failed_at: Option<Instant> = None;
         loop {
             self.check_access(&self.wait_for(|p| p.checkpoint).await).await;
@@ -48,24 +48,25 @@ impl Uploader<'_> {
 
     /// Checks that the objects exist and that every potential leader can read the last checkpoint.
     async fn check_access(&self, checkpoint: &ObjectName) {
-        let (admin, mut unfit) = (self.admin, Vec::new());
-        if admin.check_objects().await.is_err() {
+        let (backup, mut unfit) = (self.backup, Vec::new());
+        if backup.check_objects().await.is_err() {
             return;
         }
-        let members = admin.members();
-        for (id, resp) in admin
+        let members = backup.ctx.members();
+        for (id, resp) in backup
+            .ctx
             .broadcast(Query::Read(self.timeline.checkpoint_path(checkpoint)), CHECK_INTERVAL)
             .await
         {
             match resp {
                 Ok(_) | Err(AdminRpcError::NoResponse) => {}
-                Err(_) if id == admin.deps().raft.id() || members.role(id) != Role::Voter => {}
+                Err(_) if id == backup.ctx.raft.id() || members.role(id) != Role::Voter => {}
                 Err(reason) => {
-                    unfit.push(format!("{} cannot continue backup: {reason}", admin.name_of(id)))
+                    unfit.push(format!("{} cannot continue backup: {reason}", members.name(id)))
                 }
             }
         }
-        admin.0.backup.send_modify(|progress| {
+        backup.progress.send_modify(|progress| {
             for reason in unfit.iter().filter(|reason| !progress.unfit.contains(reason)) {
                 error!(why = reason, "backup could stop after a leader change");
             }
@@ -75,7 +76,7 @@ impl Uploader<'_> {
 
     /// Runs a restore test and prunes if it passes. Returns whether it passed.
     async fn test_and_prune(&self) -> bool {
-        let progress = &self.admin.0.backup;
+        let progress = &self.backup.progress;
         let (test, checkpoint) = match self.restore_test().await {
             Ok(names) => names,
             Err(error) => {
@@ -91,11 +92,12 @@ impl Uploader<'_> {
         };
         info!(revision = test.revision, "backup restore test passed");
         progress.send_modify(|p| (p.last_test, p.test_error) = (Some(test), String::new()));
-        let retain_ms = self.admin.deps().settings.backup_retention_days.saturating_mul(DAY_MS);
+        let retain_ms = self.backup.ctx.settings.backup_retention_days.saturating_mul(DAY_MS);
         let prune = async {
             self.timeline.put_restore_test(&test).await?;
-            let (_, now) = self.admin.marked_snapshot()?;
-            let is_confirmed = self.admin.confirm_data(&now).await.map_err(Error::NotFound)?;
+            let (_, now) = self.backup.marked_snapshot()?;
+            let is_confirmed =
+                self.backup.integrity.confirm_data(&now).await.map_err(Error::NotFound)?;
             match self.uptime_ms().checked_sub(retain_ms).filter(|_| is_confirmed) {
                 Some(since_uptime_ms) => {
                     let since_ms = now.unix_ms.saturating_sub_unsigned(retain_ms);
@@ -106,14 +108,14 @@ impl Uploader<'_> {
                 None => Ok(()),
             }
         };
-        self.admin.record_result(UploadKind::Checkpoints, prune.await.as_ref().map(drop));
+        self.backup.record_result(UploadKind::Checkpoints, prune.await.as_ref().map(drop));
         true
     }
 
     /// Restores the current state and compares hashes. Returns the names of that state and of the
     /// checkpoint used.
     async fn restore_test(&self) -> Result<(ObjectName, ObjectName), Error> {
-        let (snapshot, mark) = self.admin.marked_snapshot()?;
+        let (snapshot, mark) = self.backup.marked_snapshot()?;
         let expected = hash(snapshot).await?;
         self.wait_for(|p| p.uploaded.filter(|m| m.index >= mark.index)).await;
         let plan =
@@ -142,7 +144,7 @@ impl Uploader<'_> {
     fn scratch_dir(&self, bytes: u64) -> Result<tempfile::TempDir, Error> {
         let no_space =
             |reason: &dyn std::fmt::Display| Error::Config(format!("no scratch space: {reason}"));
-        let scratch = self.admin.deps().options.scratch.as_ref();
+        let scratch = self.backup.ctx.options.scratch.as_ref();
         let dir = scratch.ok_or_else(|| no_space(&"there is no directory"))?.join("trial");
         // Remove leftovers from a killed process.
         let _ = fs::remove_dir_all(&dir);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::{Admin, TICK, UploadKind};
+use super::{Backup, TICK, UploadKind};
 use crate::{backup, node::Error};
 use base::{
     panics::contain,
@@ -23,12 +23,12 @@ const PENDING_MAX: usize = 4096;
 const CLOCK_DRIFT: &str = "the leader's clock differs from the other members', so its writes can be \
                       restored only by revision";
 
-impl Admin {
+impl Backup {
     /// Tracks the age of pending entries and updates the metrics until Raft stops.
-    pub(super) async fn run_backup_metrics(&self) {
-        let raft = &self.deps().raft;
+    pub(super) async fn run_metrics(&self) {
+        let raft = &self.ctx.raft;
         while !raft.is_stopped() {
-            self.0.backup.send_if_modified(|progress| {
+            self.progress.send_if_modified(|progress| {
                 let (applied, pending) = (raft.applied().index(), &mut progress.pending);
                 let is_full = pending.len() == PENDING_MAX;
                 match pending.back_mut() {
@@ -38,7 +38,7 @@ impl Admin {
                 pending.retain(|(index, _)| progress.uploaded.is_none_or(|m| m.index < *index));
                 false
             });
-            let (status, metrics) = (self.backup_status().unwrap_or_default(), &METRICS.admin);
+            let (status, metrics) = (self.status().unwrap_or_default(), &METRICS.admin);
             metrics.backup_lag.set(Duration::from_millis(status.behind_ms).as_secs_f64());
             metrics.restore_test_time.set(status.trial.map_or(0, |mark| mark.unix_ms / 1000));
             metrics.restore_test_failed.set((!status.trial_trouble.is_empty()).into());
@@ -48,8 +48,8 @@ impl Admin {
     }
 
     /// Returns `None` unless this member is uploading the backup.
-    pub(crate) fn backup_status(&self) -> Option<BackupStatus> {
-        let progress = self.0.backup.borrow();
+    pub(crate) fn status(&self) -> Option<BackupStatus> {
+        let progress = self.progress.borrow();
         let leader_since = progress.leader_since?;
         let checkpoint = progress.checkpoint.filter(|_| progress.loss.is_none()).map(|c| c.mark());
         let uploaded =
@@ -59,11 +59,11 @@ impl Admin {
         });
         let lag = pending_since.map_or(Duration::ZERO, |since| since.elapsed());
         let error = progress.errors.iter().find(|e| !e.is_empty()).cloned();
-        let drift = self.0.clock_drifts.borrow().then(|| CLOCK_DRIFT.to_owned());
+        let drift = self.clock.drifts.borrow().then(|| CLOCK_DRIFT.to_owned());
         Some(BackupStatus {
             shipped: uploaded,
             behind_ms: lag.as_millis().try_into().unwrap_or(u64::MAX),
-            trouble: error.or_else(|| self.suspicion()).or(drift).unwrap_or_default(),
+            trouble: error.or_else(|| self.integrity.suspicion()).or(drift).unwrap_or_default(),
             checkpoint,
             checkpoint_bytes: progress.checkpoint.map_or(0, |name| name.bytes),
             trial: progress.last_test.map(|name| name.mark()),
@@ -74,10 +74,10 @@ impl Admin {
         })
     }
 
-    /// Like `backup_status`, but also checks the store, unless log uploads are already failing.
-    pub(crate) async fn checked_backup_status(&self) -> Option<BackupStatus> {
-        let status = BackupStatus { is_checked: true, ..self.backup_status()? };
-        if !self.0.backup.borrow().errors[UploadKind::Log as usize].is_empty() {
+    /// Like `status`, but also checks the store, unless log uploads are already failing.
+    pub(crate) async fn checked_status(&self) -> Option<BackupStatus> {
+        let status = BackupStatus { is_checked: true, ..self.status()? };
+        if !self.progress.borrow().errors[UploadKind::Log as usize].is_empty() {
             return Some(status);
         }
         Some(match timeout(CHECK_TIMEOUT, contain(self.check_objects())).await {
@@ -97,7 +97,7 @@ impl Admin {
     pub(super) async fn check_objects(&self) -> Result<(), backup::Error> {
         fail::fail_point!("backup-unchecked", |_| Ok(()));
         let current = || {
-            let progress = self.0.backup.borrow();
+            let progress = self.progress.borrow();
             Some((progress.timeline.clone()?, progress.checkpoint?, progress.uploaded?.index))
         };
         while let Some((timeline, checkpoint, last)) = current() {
@@ -106,7 +106,7 @@ impl Admin {
                 Err(_) if current().is_some_and(|(_, latest, _)| latest != checkpoint) => {}
                 Err(error) if error.is_object_lost() => {
                     warn!(%error, "last backup checkpoint is missing or corrupt");
-                    self.0.backup.send_modify(|progress| progress.loss = Some(error.clone()));
+                    self.progress.send_modify(|progress| progress.loss = Some(error.clone()));
                     return Err(error);
                 }
                 result => return result,
@@ -116,8 +116,8 @@ impl Admin {
     }
 
     /// Verifies that this member can read a checkpoint written by the leader.
-    pub(crate) async fn read_backup(&self, name: &str) -> Result<(), Error> {
-        let reason = match &self.deps().options.backup {
+    pub(crate) async fn check_readable(&self, name: &str) -> Result<(), Error> {
+        let reason = match &self.ctx.options.backup {
             None => "member has no --backup-to".to_owned(),
             Some(store) => match store.get::<BackupCheckpoint>(name).await {
                 Ok(_) => return Ok(()),

@@ -3,7 +3,7 @@
 
 use tracing::warn;
 
-use super::Admin;
+use super::Backup;
 use crate::{
     backup::{self, BackupStore, BackupTimeline, Error, TimelineEnd},
     membership::history,
@@ -24,17 +24,17 @@ enum Relation {
     Conflicts,
 }
 
-impl Admin {
+impl Backup {
     /// Returns the latest timeline and its end if the log continues it, or else starts a new
     /// timeline.
     pub(super) async fn open_timeline(
         &self,
         store: &BackupStore,
     ) -> Result<(BackupTimeline, TimelineEnd), Error> {
-        let deps = self.deps();
-        let (mut members, self_id) = (deps.members.clone(), deps.identity.member);
+        let ctx = &self.ctx;
+        let (mut members, self_id) = (ctx.members.clone(), ctx.identity.member);
         // If the member stops during the wait, the next call fails.
-        drop(members.wait_for(|members| members.has_incarnation(self_id, deps.incarnation)).await);
+        drop(members.wait_for(|members| members.has_incarnation(self_id, ctx.incarnation)).await);
         self.catch_up().await?;
         let (mut identity, latest) = self.own_timelines(store).await?;
         let (mut uptime_ms, earliest_ms) = (0, latest.as_ref().map_or(0, |t| t.start_ms + 1));
@@ -42,7 +42,7 @@ impl Admin {
             let end = match timeline.end().await {
                 // An earlier attempt wrote only the history record.
                 Ok(None)
-                    if self.0.backup.borrow().loss.is_none() && timeline.is_empty().await? =>
+                    if self.progress.borrow().loss.is_none() && timeline.is_empty().await? =>
                 {
                     return Ok((
                         timeline,
@@ -57,7 +57,7 @@ impl Admin {
             };
             if let Some(end) = end {
                 match self.relation(&end).await? {
-                    Relation::Continues if self.0.backup.borrow().loss.is_none() => {
+                    Relation::Continues if self.progress.borrow().loss.is_none() => {
                         return Ok((timeline, end));
                     }
                     Relation::Continues | Relation::Purged => uptime_ms = end.uptime_ms,
@@ -68,7 +68,7 @@ impl Admin {
         let (_, mark) = self.marked_snapshot()?;
         let start = Mark { unix_ms: mark.unix_ms.max(earliest_ms), ..mark };
         let mut timeline =
-            BackupTimeline::new(store, deps.identity.cluster, &start, deps.incarnation);
+            BackupTimeline::new(store, ctx.identity.cluster, &start, ctx.incarnation);
         let identity = identity.unwrap_or_else(|| timeline.implied_history());
         timeline.put_history(identity).await?;
         timeline.history = Some(identity);
@@ -81,9 +81,9 @@ impl Admin {
         &self,
         store: &BackupStore,
     ) -> Result<(Option<HistoryIdentity>, Option<BackupTimeline>), Error> {
-        let owner = history::owner(&self.deps().storage.snapshot())?;
-        let last = self.0.backup.borrow().timeline.as_ref().map(BackupTimeline::name);
-        let mut timelines = BackupTimeline::list(store, self.deps().identity.cluster).await?;
+        let owner = history::owner(&self.ctx.storage.snapshot())?;
+        let last = self.progress.borrow().timeline.as_ref().map(BackupTimeline::name);
+        let mut timelines = BackupTimeline::list(store, self.ctx.identity.cluster).await?;
         timelines.retain(|t| t.belongs_to(&owner) || t.history.is_none() && Some(t.name()) == last);
         let identity = (timelines.iter().find_map(|t| t.history))
             .or(owner.history.filter(|h| h.id != 0))
@@ -100,7 +100,7 @@ impl Admin {
     async fn relation(&self, end: &TimelineEnd) -> Result<Relation, Error> {
         // A later leader may have uploaded entries that this member has not applied yet.
         self.catch_up().await?;
-        let (log, id, applied) = (self.deps().raft.log(), end.mark.id(), self.marked_snapshot()?.1);
+        let (log, id, applied) = (self.ctx.raft.log(), end.mark.id(), self.marked_snapshot()?.1);
         let read = move || (log.entries(id.index..id.index + 1, 0), log.continues_from(id));
         let (entries, continues) = off_thread(read).await;
         let differs = entries.unwrap_or_default().first().is_some_and(|local| {
@@ -118,19 +118,19 @@ impl Admin {
     /// Starts a new history, so that writes found only in the backup are not attributed to this
     /// cluster.
     async fn branch(&self, from: &BackupTimeline) -> Result<HistoryIdentity, Error> {
-        let (deps, parent) = (self.deps(), from.history.unwrap_or_default());
+        let (ctx, parent) = (&self.ctx, from.history.unwrap_or_default());
         let (id, origin) = (rand::random(), Origin::DiskCopy.into());
         let history = HistoryIdentity { id, origin, parent: parent.id, ..Default::default() };
-        let member = self.members().get(deps.identity.member).map(|row| row.member.clone());
+        let member = self.ctx.members().get(ctx.identity.member).map(|row| row.member.clone());
         let publish = MemberPublish {
-            id: deps.identity.member.0,
-            name: deps.name.clone(),
+            id: ctx.identity.member.0,
+            name: ctx.name.clone(),
             client_urls: member.unwrap_or_default().client_ur_ls,
-            incarnation: deps.incarnation,
-            labels: Some(deps.labels.clone()),
+            incarnation: ctx.incarnation,
+            labels: Some(ctx.labels.clone()),
             history: Some(Box::new(history)),
         };
-        let result = deps.proposer.command(Operation::MemberPublish(publish)).await;
+        let result = ctx.proposer.command(Operation::MemberPublish(publish)).await;
         result.map_err(|error| Error::Unreachable(error.to_string()))?;
         warn!(
             history = history.name(),
@@ -141,7 +141,7 @@ impl Admin {
     }
 
     async fn catch_up(&self) -> Result<(), Error> {
-        let result = self.deps().reader.wait_fresh(Freshness::Linearizable, None).await;
+        let result = self.ctx.reader.wait_fresh(Freshness::Linearizable, None).await;
         result.map_err(|error| Error::Unreachable(error.to_string()))
     }
 }

@@ -21,8 +21,10 @@ use crate::{
         },
         election::{placement::Placement, witness},
         integrity::corruption::{CorruptionChecker, HashChecker},
-        jobs,
+        leadership::transfer_leader,
+        lease::lessor,
         lease::lessor::Lessor,
+        membership::reconcile,
         membership::{
             address_lookup,
             peer_address::AddressAnnouncer,
@@ -104,8 +106,8 @@ impl RunningNode {
         let checker = CorruptionChecker::new(comparison, options.corruption, access, state.alarms);
         let peer_jobs = connection_jobs(&raft, &members);
         let jobs = [
-            jobs::run_lessor(handles.lessor.clone(), raft.clone()).boxed(),
-            jobs::reconcile_members(raft.clone(), members.clone()).boxed(),
+            lessor::run(handles.lessor.clone(), raft.clone()).boxed(),
+            reconcile::run(raft.clone(), members.clone()).boxed(),
             roles::retain_log(&options, raft.clone(), storage.clone(), meter, &handles.node.quota),
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
             state.compactions.run(storage, raft.clone()).boxed(),
@@ -184,7 +186,7 @@ impl RunningNode {
         // over.
         let _ = tokio::time::timeout(election, self.lessor.final_checkpoint()).await;
         let to = self.placement.successor();
-        jobs::transfer_leader(&self.raft, to, election).await;
+        transfer_leader(&self.raft, to, election).await;
     }
 
     /// Stops Raft, the transport and all tasks. Transfer leadership first.

@@ -15,7 +15,11 @@ use tracing::{info, warn};
 
 use crate::{
     membership::{Labels, Members, Role},
-    node::{Options, jobs, leadership::leader_ticker, proposal::Proposer},
+    node::{
+        Options,
+        leadership::{leader_ticker, transfer_leader},
+        proposal::Proposer,
+    },
     raft::{Follower, Raft},
 };
 use base::{
@@ -147,7 +151,7 @@ impl Placement {
     /// Transfers leadership to another voter and returns whether it succeeded.
     pub(crate) async fn step_down(&self) -> bool {
         let _guard = self.lock_transfers().await;
-        jobs::transfer_leader(&self.0.raft, self.successor(), self.timeout()).await
+        transfer_leader(&self.0.raft, self.successor(), self.timeout()).await
     }
 
     /// Returns the transferee for a stopping leader, following the region policy if possible.

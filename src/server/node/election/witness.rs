@@ -11,7 +11,10 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::{
-    node::{Options, election::placement::Placement, jobs, peer_rpc::leader_client::LeaderClient},
+    node::{
+        Options, election::placement::Placement, leadership::transfer_leader,
+        peer_rpc::leader_client::LeaderClient,
+    },
     raft::{Leadership, PROMOTE_LAG_MAX, Raft},
     storage::share_of_disk,
 };
@@ -45,7 +48,7 @@ pub(crate) async fn run(raft: Raft, leader: LeaderClient, placement: Placement) 
 async fn transfer_loop(raft: &Raft, placement: &Placement) {
     while let Some(ready) = raft.wait_for_transferee().await {
         let to = placement.successor().unwrap_or(ready);
-        if !jobs::transfer_leader(raft, Some(to), raft.timing().election).await {
+        if !transfer_leader(raft, Some(to), raft.timing().election).await {
             sleep(RETRY).await;
         }
     }

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::scrub::first_scrub_delay;
+use super::{Integrity, scrub::first_scrub_delay};
 use crate::{
     backup,
     membership::{Members, Role},
     mvcc::{Head, View},
-    node::{Error, admin::Admin, leadership::leader_ticker},
+    node::{Error, leadership::leader_ticker},
     storage::off_thread,
 };
 use base::{
@@ -37,11 +37,11 @@ const OVERLAP: i64 = 10_000;
 
 type Digest = Vec<KindDigest>;
 
-impl Admin {
+impl Integrity {
     /// Runs the periodic checks until Raft stops.
     pub(crate) async fn run_consistency_check(&self) {
-        let (raft, settings) = (&self.deps().raft, self.deps().settings);
-        if settings.digest_interval.is_zero() || self.deps().labels.role() == Role::Witness {
+        let (raft, settings) = (&self.ctx.raft, self.ctx.settings);
+        if settings.digest_interval.is_zero() || self.ctx.labels.role() == Role::Witness {
             return;
         }
         let changes = async {
@@ -82,7 +82,7 @@ impl Admin {
 
     /// Returns a request for a full digest at the current revision, and the compact revision.
     fn digest_request(&self) -> Option<(DigestRequest, i64)> {
-        let snapshot = self.deps().storage.snapshot();
+        let snapshot = self.ctx.storage.snapshot();
         let mark = backup::mark(&snapshot).ok()??;
         let compact_rev = Head::read(&snapshot).ok()?.compact_rev.map_or(0, Revision::get);
         Some((
@@ -97,10 +97,10 @@ impl Admin {
     /// # Errors
     /// Fails with the reason if the local data is suspect.
     pub(crate) async fn confirm_data(&self, at: &Mark) -> Result<bool, String> {
-        let (members, self_id) = (self.members(), self.deps().raft.id());
+        let (members, self_id) = (self.ctx.members(), self.ctx.raft.id());
         let others: Vec<MemberId> =
             members.ids().filter(|id| *id != self_id && members.is_data_voter(*id)).collect();
-        let is_confirmed = others.is_empty() || self.deps().settings.digest_interval.is_zero() || {
+        let is_confirmed = others.is_empty() || self.ctx.settings.digest_interval.is_zero() || {
             let req = DigestRequest { index: at.index, revision: at.revision, after: None };
             let digests = self.compare(req, KEYS_TIMEOUT).await;
             digests.contains_key(&self_id)
@@ -111,22 +111,22 @@ impl Admin {
 
     /// Returns the backup status message if the local data is suspect.
     pub(crate) fn suspicion(&self) -> Option<String> {
-        let detail = self.0.corruption.borrow().as_ref()?.detail.clone();
+        let detail = self.corruption()?;
         Some(format!("checkpoints and pruning are suspended on the leader, since {detail}"))
     }
 
     /// Collects digests, notifies members of the result, and returns the digests received.
     async fn compare(&self, req: DigestRequest, limit: Duration) -> BTreeMap<MemberId, Digest> {
-        let responses = self.broadcast(Query::Digest(req), limit).await;
+        let responses = self.ctx.broadcast(Query::Digest(req), limit).await;
         let digests = responses.into_iter().filter_map(|(id, r)| Some((id, r.ok()?.digest)));
         let digests: BTreeMap<MemberId, Digest> = digests.collect();
-        let mut reports = find_mismatches(&self.members(), &digests);
+        let mut reports = find_mismatches(&self.ctx.members(), &digests);
         if req.after.is_none() {
-            reports.extend(find_matches(&self.members(), &digests));
+            reports.extend(find_matches(&self.ctx.members(), &digests));
         }
         for (member, diff) in reports {
             let notify = Query::Mismatch(Mismatch { revision: req.revision, ..diff });
-            if let Err(error) = self.call(member, notify, CHANGES_TIMEOUT).await {
+            if let Err(error) = self.ctx.call(member, notify, CHANGES_TIMEOUT).await {
                 debug!(%member, %error, "failed to notify member of digest mismatch");
             }
         }
@@ -135,13 +135,13 @@ impl Admin {
 
     /// Computes the local digest for `req`.
     pub(crate) async fn digest(&self, req: DigestRequest) -> Result<Digest, Error> {
-        let deps = self.deps();
-        if deps.labels.role() == Role::Witness {
+        let ctx = &self.ctx;
+        if ctx.labels.role() == Role::Witness {
             return Err(Error::Refused("a witness holds no keys".to_owned()));
         }
-        let applied = timeout(CATCH_UP_TIMEOUT, deps.raft.applied().wait(req.index)).await;
+        let applied = timeout(CATCH_UP_TIMEOUT, ctx.raft.applied().wait(req.index)).await;
         applied.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
-        let (view, at) = (View::new(deps.storage.snapshot())?, req.revision);
+        let (view, at) = (View::new(ctx.storage.snapshot())?, req.revision);
         let _guard = view.snapshot().cancel_on_drop();
         Ok(off_thread(move || match req.after {
             Some(after) => view.digest_changes(after, at),

@@ -6,12 +6,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
+use super::Integrity;
 use crate::{
-    node::{
-        ExitReason,
-        admin::{Admin, RPC_TIMEOUT},
-        jobs,
-    },
+    node::{ExitReason, admin_rpc::RPC_TIMEOUT, leadership::transfer_leader},
     storage::{self, off_thread},
 };
 use base::{
@@ -42,14 +39,14 @@ pub(crate) fn first_scrub_delay(interval: Duration) -> Duration {
     interval / FIRST_SCRUB_DIVISOR
 }
 
-impl Admin {
+impl Integrity {
     /// Runs the integrity tasks until Raft stops or this member abandons its data.
-    pub(crate) async fn run_integrity(&self) {
-        let deps = self.deps();
+    pub(crate) async fn run(&self) {
+        let ctx = &self.ctx;
         METRICS.admin.corrupt.set(0);
         let check_dir = async {
-            let Some(is_intact) = &deps.options.is_intact else { return };
-            while !deps.raft.is_stopped() {
+            let Some(is_intact) = &ctx.options.is_intact else { return };
+            while !ctx.raft.is_stopped() {
                 sleep(POLL_INTERVAL).await;
                 let is_intact = is_intact.clone();
                 if !off_thread(move || is_intact()).await {
@@ -67,15 +64,15 @@ impl Admin {
 
     /// Scrubs all files periodically, and immediately after a read hits corruption.
     async fn scrub_loop(&self) {
-        let (deps, interval) = (self.deps(), self.deps().settings.scrub_interval);
+        let (ctx, interval) = (&self.ctx, self.ctx.settings.scrub_interval);
         let mut due = Instant::now() + first_scrub_delay(interval);
-        while !interval.is_zero() && !deps.raft.is_stopped() {
+        while !interval.is_zero() && !ctx.raft.is_stopped() {
             sleep(POLL_INTERVAL).await;
             if !storage::take_corruption_flag() && Instant::now() < due {
                 continue;
             }
-            let (log, storage) = (deps.raft.log(), deps.storage.clone());
-            let snapshot = deps.storage.snapshot();
+            let (log, storage) = (ctx.raft.log(), ctx.storage.clone());
+            let snapshot = ctx.storage.snapshot();
             // Cancels the scan if this task is dropped.
             let guard = snapshot.cancel_on_drop();
             if let Some(detail) =
@@ -92,7 +89,6 @@ impl Admin {
     pub(crate) fn on_mismatch(&self, mismatch: &Mismatch) {
         if mismatch.prefixes.is_empty() {
             if self
-                .0
                 .corruption
                 .send_if_modified(|current| current.take_if(|c| !c.is_certain).is_some())
             {
@@ -113,19 +109,19 @@ impl Admin {
         let detail =
             format!("its data differs from {others} in {prefixes}, at revision {revision}");
         if mismatch.is_outvoted {
-            self.0.divergence.send_replace(Some(detail.clone()));
+            self.divergence.send_replace(Some(detail.clone()));
         }
         self.report(detail, mismatch.is_outvoted);
     }
 
     /// Returns whether the local keys differ from the voter majority's. If so, no keys are served.
-    pub fn is_diverged(&self) -> bool {
-        self.0.divergence.borrow().is_some()
+    pub(crate) fn is_diverged(&self) -> bool {
+        self.divergence.borrow().is_some()
     }
 
     /// Waits until this member has diverged, and returns the difference.
-    pub async fn wait_diverged(&self) -> String {
-        let mut rx = self.0.divergence.subscribe();
+    pub(crate) async fn wait_diverged(&self) -> String {
+        let mut rx = self.divergence.subscribe();
         let detail = rx.wait_for(Option::is_some).await.ok().and_then(|detail| detail.clone());
         detail.expect("sender is owned by self")
     }
@@ -133,22 +129,22 @@ impl Admin {
     /// Shuts down a diverged member that cannot rejoin, so that its clients fail over. Quorum is
     /// safe, because a majority of all voters has just agreed without it.
     async fn exit_if_diverged(&self) {
-        let deps = self.deps();
-        if deps.options.can_join {
+        let ctx = &self.ctx;
+        if ctx.options.can_join {
             return;
         }
         let detail = self.wait_diverged().await;
-        if deps.raft.is_leader() {
-            jobs::transfer_leader(&deps.raft, None, deps.raft.timing().election).await;
+        if ctx.raft.is_leader() {
+            transfer_leader(&ctx.raft, None, ctx.raft.timing().election).await;
         }
-        deps.exit.send_replace(Some(ExitReason::Diverged(detail)));
+        ctx.exit.send_replace(Some(ExitReason::Diverged(detail)));
     }
 
     fn report(&self, detail: String, is_certain: bool) {
-        self.0.corruption.send_if_modified(|current| {
+        self.corruption.send_if_modified(|current| {
             let is_new = current.as_ref().is_none_or(|current| is_certain && !current.is_certain);
             if is_new {
-                let rejoins = is_certain && self.deps().options.can_join;
+                let rejoins = is_certain && self.ctx.options.can_join;
                 error!(what = detail, heals = rejoins, "detected data corruption on this member");
                 METRICS.admin.corrupt.set(1);
                 *current = Some(Corruption { detail, is_certain });
@@ -159,35 +155,35 @@ impl Admin {
 
     /// Returns whether local corruption is confirmed.
     pub(crate) fn is_corrupt(&self) -> bool {
-        self.0.corruption.borrow().as_ref().is_some_and(|corruption| corruption.is_certain)
+        self.corruption.borrow().as_ref().is_some_and(|corruption| corruption.is_certain)
     }
 
     /// After confirmed corruption, asks the leader for permission to leave and rejoin. The member
     /// keeps running until then, because quorum may depend on it.
     async fn leave_if_corrupt(&self) {
-        let deps = self.deps();
-        if !deps.options.can_join {
+        let ctx = &self.ctx;
+        if !ctx.options.can_join {
             return;
         }
-        let mut corruption = self.0.corruption.subscribe();
+        let mut corruption = self.corruption.subscribe();
         drop(corruption.wait_for(|c| c.as_ref().is_some_and(|c| c.is_certain)).await);
         // Try each successor only once, since all of them may be corrupt.
-        let (members, raft, mut last_error) = (self.members(), &deps.raft, String::new());
+        let (members, raft, mut last_error) = (self.ctx.members(), &ctx.raft, String::new());
         let mut successors: Vec<MemberId> =
             members.ids().filter(|id| *id != raft.id() && members.is_data_voter(*id)).collect();
         while !raft.is_stopped() {
             let leader = *raft.leader().borrow();
-            let next = successors.iter().position(|id| raft.is_leader() && self.is_connected(*id));
+            let next =
+                successors.iter().position(|id| raft.is_leader() && self.ctx.is_connected(*id));
             if let Some(i) = next {
-                jobs::transfer_leader(raft, Some(successors.remove(i)), raft.timing().election)
-                    .await;
+                transfer_leader(raft, Some(successors.remove(i)), raft.timing().election).await;
             } else if let Some(leader) = leader {
-                match self.call(leader, Query::Leave(LeaveRequest {}), RPC_TIMEOUT * 3).await {
+                match self.ctx.call(leader, Query::Leave(LeaveRequest {}), RPC_TIMEOUT * 3).await {
                     Ok(_) => {
                         info!(
                             "quorum holds without this member; leaving to rejoin with empty data"
                         );
-                        deps.exit.send_replace(Some(ExitReason::Corrupt));
+                        ctx.exit.send_replace(Some(ExitReason::Corrupt));
                         return;
                     }
                     Err(err) if err.to_string() == last_error => {}

@@ -45,6 +45,12 @@ use base::{
     types::LeaseId,
 };
 
+/// Maximum interval between checks for expired leases; below the minimum lease TTL.
+const LEASE_TICK: Duration = Duration::from_millis(100);
+
+/// Minimum interval between checks, so that leases expiring together are revoked in one batch.
+const LEASE_TICK_MIN: Duration = Duration::from_millis(5);
+
 /// Maximum leases revoked per batch. The rest follow on the next tick.
 const REVOKE_MAX: usize = 1000;
 
@@ -331,4 +337,25 @@ fn record_metrics(change: &lease::Change) {
 /// Encodes an internal command, which has no caller waiting for a reply.
 fn encode(operation: Operation) -> Bytes {
     baseline_command(operation).encode_to_vec().into()
+}
+
+/// Revokes expired leases and checkpoints the rest while this member is the leader.
+pub(crate) async fn run(lessor: Lessor, raft: Raft) {
+    let revoke_loop = async {
+        while !raft.is_stopped() {
+            let next = lessor.revoke_expired().await.unwrap_or(LEASE_TICK);
+            if !next.is_zero() {
+                tokio::time::sleep(next.clamp(LEASE_TICK_MIN, LEASE_TICK)).await;
+            }
+        }
+    };
+    let checkpoint_loop = async {
+        while !raft.is_stopped() {
+            if !lessor.checkpoint().await {
+                lessor.wait_checkpoint_due().await;
+            }
+        }
+    };
+    // Run concurrently, because a proposal blocks for as long as there is no quorum.
+    tokio::join!(revoke_loop, checkpoint_loop, lessor.watch_interruptions());
 }

@@ -4,11 +4,9 @@
 
 mod rules;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use prost::Message;
-use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -17,7 +15,8 @@ use crate::{
     membership::{Members, Role},
     node::{
         Error, Freshness,
-        admin::{Admin, AdminRpcHandler, RPC_TIMEOUT},
+        admin_rpc::{AdminContext, RPC_TIMEOUT},
+        integrity::Integrity,
         leadership::leader_ticker,
     },
     raft::transport::post_join,
@@ -44,43 +43,14 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Election timeouts within which a member that was allowed to leave shows as disconnected.
 const LEAVE_ELECTIONS: u32 = 3;
 
-/// Authentication required to join through this member.
-#[derive(Clone, Debug, Default)]
-pub struct JoinPolicy {
-    /// Whether the peer ports require a certificate from the peer CA.
-    pub by_certificate: bool,
-    /// The join token, hashed by [`JoinPolicy::digest`].
-    pub token: Option<Bytes>,
-}
-
 /// The leader's recent join and leave decisions.
 #[derive(Default)]
-pub(crate) struct JoinState {
+struct JoinState {
     /// When a voter was last removed, and the member that replaced it.
     replaced: Option<(Instant, MemberId)>,
     left: Option<(Instant, MemberId)>,
     /// Time and term of the first leave request in this term.
     first_request: Option<(Instant, u64)>,
-}
-
-impl JoinPolicy {
-    /// Returns the hash that represents `token` in a join request.
-    pub fn digest(token: &[u8]) -> Bytes {
-        Bytes::copy_from_slice(&Sha256::digest(token))
-    }
-
-    fn check(&self, presented: &[u8]) -> Result<(), String> {
-        // Hash both again so that the comparison's timing leaks nothing.
-        let is_valid = |token: &Bytes| JoinPolicy::digest(token) == JoinPolicy::digest(presented);
-        match &self.token {
-            Some(token) if is_valid(token) => Ok(()),
-            Some(_) => Err("--join-token-file does not match the members' token".to_owned()),
-            None if self.by_certificate => Ok(()),
-            None => Err("the contacted member has neither --peer-trusted-ca-file nor \
-                 --join-token-file, and rejects all joins"
-                .to_owned()),
-        }
-    }
 }
 
 /// Sends join requests to `urls` in turn until this member is added. Retries indefinitely.
@@ -108,38 +78,37 @@ pub async fn request_join(
     }
 }
 
-impl AdminRpcHandler {
-    /// Handles an encoded join request from the peer port and returns the encoded response.
-    pub(crate) async fn join(&self, req: Bytes) -> Bytes {
-        let resp = async {
-            let admin = self.admin().ok_or_else(|| Error::Stopped.to_string())?;
-            let req = JoinRequest::decode(req).map_err(|error| error.to_string())?;
-            admin.deps().options.join_policy.check(&req.token)?;
-            admin.forward_join(JoinRequest { token: Bytes::new(), ..req }).await
-        };
-        let resp = resp.await.unwrap_or_else(|waiting| JoinReply { cluster_id: 0, waiting });
-        resp.encode_to_vec().into()
-    }
+/// Drives joins: this member's own, and on the leader those of others.
+pub(crate) struct JoinCoordinator {
+    ctx: Arc<AdminContext>,
+    integrity: Integrity,
+    state: tokio::sync::Mutex<JoinState>,
 }
 
-impl Admin {
+impl JoinCoordinator {
+    pub(crate) fn new(ctx: &Arc<AdminContext>, integrity: &Integrity) -> Self {
+        Self { ctx: ctx.clone(), integrity: integrity.clone(), state: Default::default() }
+    }
+
     /// Repeats the join request as a learner until this member has its final role.
     pub(crate) async fn finish_join(&self) {
-        let (deps, mut last, mut requested) = (self.deps(), String::new(), false);
-        let self_id = deps.identity.member;
-        while deps.options.can_join && !deps.raft.is_stopped() {
-            if let Some(row) = self.members().get(self_id).filter(|row| row.incarnation.is_some()) {
+        let (ctx, mut last, mut requested) = (&self.ctx, String::new(), false);
+        let self_id = ctx.identity.member;
+        while ctx.options.can_join && !ctx.raft.is_stopped() {
+            if let Some(row) =
+                self.ctx.members().get(self_id).filter(|row| row.incarnation.is_some())
+            {
                 if !row.member.is_learner && !requested {
                     return;
                 }
                 requested = true;
                 let req =
-                    deps.labels.join_request(self_id, &deps.name, row.member.peer_ur_ls.clone());
+                    ctx.labels.join_request(self_id, &ctx.name, row.member.peer_ur_ls.clone());
                 let reason =
                     self.forward_join(req).await.map_or_else(|reason| reason, |r| r.waiting);
                 if reason.is_empty() {
                     // Only then can the cluster tolerate the loss of another member.
-                    deps.raft.wait_voter_status(self_id, deps.labels.role() != Role::Read).await;
+                    ctx.raft.wait_voter_status(self_id, ctx.labels.role() != Role::Read).await;
                     return info!("finished joining the cluster");
                 }
                 if std::mem::replace(&mut last, reason) != last {
@@ -152,9 +121,9 @@ impl Admin {
 
     /// Removes learners that became unreachable while joining. Runs until Raft stops.
     pub(crate) async fn remove_dead_learners(&self) {
-        let mut ticker = leader_ticker::<()>(&self.deps().raft);
+        let mut ticker = leader_ticker::<()>(&self.ctx.raft);
         while ticker.after(LEARNER_CHECK_INTERVAL).await.is_some() {
-            let (state, members) = (self.0.joins.lock().await, self.members());
+            let (state, members) = (self.state.lock().await, self.ctx.members());
             if rules::dead_learner(&members, &self.health(&members, &state)).is_none() {
                 continue;
             }
@@ -163,24 +132,24 @@ impl Admin {
             if let Some(id) = rules::dead_learner(&members, &self.health(&members, &state)) {
                 warn!(member = %id, name = members.name(id), "removing a learner that stopped joining");
                 let remove = Operation::MemberRemove(MemberRemoveRequest { id: id.0 });
-                if let Err(error) = self.deps().proposer.command(remove).await {
+                if let Err(error) = self.ctx.proposer.command(remove).await {
                     warn!(member = %id, %error, "failed to remove a learner");
                 }
             }
         }
     }
 
-    async fn forward_join(&self, req: JoinRequest) -> Result<JoinReply, String> {
-        let leader = (*self.deps().raft.leader().borrow()).ok_or("the cluster has no leader")?;
-        let resp = self.call(leader, Query::Join(req), STEP_TIMEOUT).await;
+    pub(crate) async fn forward_join(&self, req: JoinRequest) -> Result<JoinReply, String> {
+        let leader = (*self.ctx.raft.leader().borrow()).ok_or("the cluster has no leader")?;
+        let resp = self.ctx.call(leader, Query::Join(req), STEP_TIMEOUT).await;
         Ok(resp.map_err(|reason| format!("the leader: {reason}"))?.join.unwrap_or_default())
     }
 
     /// Executes the next step for a joining member. Leader only.
     pub(crate) async fn join_step(&self, req: &JoinRequest) -> Result<JoinReply, Error> {
-        let mut state = self.0.joins.lock().await;
+        let mut state = self.state.lock().await;
         let members = self.members_as_leader().await?;
-        let (id, name, deps) = (MemberId(req.id), &req.name, self.deps());
+        let (id, name, ctx) = (MemberId(req.id), &req.name, &self.ctx);
         let mut is_listed = members.get(id).is_some();
         let waiting = match rules::next(req, &members, &self.health(&members, &state)) {
             Step::Wait(reason) => reason,
@@ -188,7 +157,7 @@ impl Admin {
             Step::Remove(old) => {
                 let old_name = members.name(old);
                 warn!(member = %old, name = old_name, by = %id, "replacing member with joining member");
-                deps.proposer
+                ctx.proposer
                     .command(Operation::MemberRemove(MemberRemoveRequest { id: old.0 }))
                     .await?;
                 METRICS.admin.replacements.inc();
@@ -204,28 +173,28 @@ impl Admin {
                     Member { id: id.0, name, peer_ur_ls, is_learner: true, ..Member::default() };
                 // The join rules already allow only one learner at a time.
                 let add = MemberAdd { member: Some(member), max_learners: u64::MAX, strict: false };
-                deps.proposer.command(Operation::MemberAdd(add)).await?;
+                ctx.proposer.command(Operation::MemberAdd(add)).await?;
                 is_listed = true;
                 rules::CATCHING_UP.to_owned()
             }
             Step::Promote => {
                 info!(member = %id, name, "promoting joined member");
-                deps.proposer
+                ctx.proposer
                     .command(Operation::MemberPromote(MemberPromoteRequest { id: id.0 }))
                     .await?;
                 String::new()
             }
         };
-        Ok(JoinReply { cluster_id: if is_listed { deps.identity.cluster.0 } else { 0 }, waiting })
+        Ok(JoinReply { cluster_id: if is_listed { ctx.identity.cluster.0 } else { 0 }, waiting })
     }
 
     /// Decides on the leader whether a corrupt member may discard its data. If approved, the member
     /// does so immediately.
     pub(crate) async fn approve_leave(&self, member: MemberId) -> Result<(), Error> {
-        let mut state = self.0.joins.lock().await;
-        let (members, raft) = (self.members_as_leader().await?, &self.deps().raft);
+        let mut state = self.state.lock().await;
+        let (members, raft) = (self.members_as_leader().await?, &self.ctx.raft);
         let reject = |reason: &str| Err(Error::Refused(reason.to_owned()));
-        if self.is_corrupt() {
+        if self.integrity.is_corrupt() {
             return reject("the leader's data is corrupt");
         }
         rules::may_leave(member, &members, &self.health(&members, &state))
@@ -241,11 +210,11 @@ impl Admin {
         if since.elapsed() < election || state.left.is_some_and(is_leaving) {
             return reject("another member may be leaving");
         }
-        let all = self.status().await;
+        let all = self.ctx.status().await;
         let differs = |m: &base::proto::care::MemberCare| {
             (&m.release, m.format) != (&all[0].release, all[0].format)
         };
-        let connected = members.ids().filter(|id| self.is_connected(*id)).count();
+        let connected = members.ids().filter(|id| self.ctx.is_connected(*id)).count();
         if all.len() < connected || all.iter().any(differs) {
             return reject("cannot confirm that all members run the same release");
         }
@@ -257,18 +226,18 @@ impl Admin {
     /// Returns the membership from a linearizable read. Fails unless this member is a non-witness
     /// leader.
     async fn members_as_leader(&self) -> Result<Members, Error> {
-        let deps = self.deps();
-        let view = tokio::time::timeout(RPC_TIMEOUT * 2, deps.reader.view(Freshness::Linearizable));
+        let ctx = &self.ctx;
+        let view = tokio::time::timeout(RPC_TIMEOUT * 2, ctx.reader.view(Freshness::Linearizable));
         let members = view.await.map_err(|_| Error::Timeout)??.members()?;
-        match deps.raft.is_leader() && deps.labels.role() != Role::Witness {
+        match ctx.raft.is_leader() && ctx.labels.role() != Role::Witness {
             true => Ok(members),
             false => Err(Error::NotLeader),
         }
     }
 
     fn health(&self, members: &Members, state: &JoinState) -> ClusterHealth {
-        let (raft, settings) = (&self.deps().raft, self.deps().settings);
-        let down = members.ids().filter(|id| !self.is_connected(*id));
+        let (raft, settings) = (&self.ctx.raft, self.ctx.settings);
+        let down = members.ids().filter(|id| !self.ctx.is_connected(*id));
         let is_recent = |(at, _): &(Instant, _)| at.elapsed() < settings.join_replace_interval;
         ClusterHealth {
             down: down.map(|id| (id, raft.unreachable_for(id))).collect(),

@@ -1,14 +1,23 @@
 //! Reconciliation of the Raft configuration with the membership list. The leader takes one step per
 //! tick, since Raft allows one change at a time, and derives each step from the current state.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use crate::membership::{Members, Role};
-use base::types::MemberId;
+use tracing::{info, warn};
+
+use crate::{
+    membership::{Members, Role},
+    node::leadership::{leader_ticker, transfer_leader},
+    raft::Raft,
+};
+use base::{sync::watch, types::MemberId};
+
+/// Interval between comparisons of the Raft configuration with the membership list.
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A change that moves the Raft configuration towards the membership list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+enum Step {
     /// Adds a listed member. Even a voter starts as a learner.
     AddLearner(MemberId),
     /// Promotes a listed voter that has caught up.
@@ -21,18 +30,18 @@ pub(crate) enum Step {
 
 /// The Raft configuration on the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RaftMembers {
-    pub(crate) voters: BTreeSet<MemberId>,
-    pub(crate) learners: BTreeSet<MemberId>,
+struct RaftMembers {
+    voters: BTreeSet<MemberId>,
+    learners: BTreeSet<MemberId>,
     /// Learners that are connected and have caught up.
-    pub(crate) ready: BTreeSet<MemberId>,
+    ready: BTreeSet<MemberId>,
     /// Whether the configuration is joint.
-    pub(crate) joint: bool,
+    joint: bool,
 }
 
 /// Returns the next step, if any. Removals come first, because a removed member may be blocking
 /// additions. The last data-bearing voter holds the only copy, so it stays until another one votes.
-pub(crate) fn next_step(listed: &Members, raft: &RaftMembers) -> Option<Step> {
+fn next_step(listed: &Members, raft: &RaftMembers) -> Option<Step> {
     let ids = |learner: bool| {
         let rows = listed.rows.iter().filter(move |row| row.member.is_learner == learner);
         rows.map(|row| MemberId(row.member.id))
@@ -53,6 +62,40 @@ pub(crate) fn next_step(listed: &Members, raft: &RaftMembers) -> Option<Step> {
     let add =
         || all.iter().find(|id| !in_raft().any(|raft| raft == *id)).map(|id| Step::AddLearner(*id));
     remove.or_else(promote).or_else(add)
+}
+
+/// Reconciles the Raft configuration with the membership list while this member is the leader.
+pub(crate) async fn run(raft: Raft, members: watch::Receiver<Arc<Members>>) {
+    let mut ticker = leader_ticker(&raft);
+    while let Some(()) = ticker.after(RECONCILE_INTERVAL).await {
+        // A witness leads only temporarily, and leaves this to its successor.
+        if raft.is_witness(raft.id()) {
+            continue;
+        }
+        let learners = raft.learners();
+        let connected = |id: &MemberId| raft.connected_for(*id, Duration::ZERO);
+        let ready = raft.caught_up().intersection(&learners).copied().filter(connected).collect();
+        let (joint, election) = (raft.is_joint(), raft.timing().election);
+        let current = RaftMembers { voters: raft.voters(), learners, ready, joint };
+        let step = next_step(&members.borrow(), &current);
+        let result = match step {
+            None => continue,
+            Some(Step::AddLearner(id)) => raft.add_learner(id).await,
+            Some(Step::Promote(id)) => raft.add_voter(id).await,
+            // Transfer leadership first, so that the removal causes no election timeout.
+            Some(Step::Remove(id))
+                if id == raft.id() && transfer_leader(&raft, None, election).await =>
+            {
+                continue;
+            }
+            Some(Step::Remove(id)) => raft.remove(id).await,
+            Some(Step::Finish) => raft.leave_joint().await,
+        };
+        match result {
+            Ok(()) => info!(?step, "changed Raft membership"),
+            Err(error) => warn!(?step, %error, "failed to change Raft membership; retrying"),
+        }
+    }
 }
 
 #[cfg(test)]

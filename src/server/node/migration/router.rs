@@ -162,7 +162,7 @@ impl RequestRouter {
     }
 
     /// Chooses a route, waiting while a write fence is up or the source is unreachable.
-    async fn route(&self, deadline: Instant) -> Result<Route, Error> {
+    async fn select_route(&self, deadline: Instant) -> Result<Route, Error> {
         let mut last_err = None;
         let route = async {
             loop {

@@ -13,7 +13,7 @@ use super::{
     http,
 };
 use base::{
-    network::{Listener, Network, PeerUrl, Stream, Tls},
+    network::{Listener, Network, PeerUrl, Stream, Tls, http_head},
     types::ClusterId,
 };
 
@@ -70,9 +70,8 @@ pub async fn serve_claim(
 }
 
 async fn handle(mut stream: Stream, cluster: ClusterId, claim: Claim) -> io::Result<()> {
-    let mut head = BytesMut::new();
-    http::read_head(&mut stream, &mut head).await?;
-    let resp = http::route(&head, |path| (path == PATH.as_bytes()).then(|| claim.to_json()));
+    let head = http_head::read(&mut stream, &mut BytesMut::new(), http::REQUEST_BYTES_MAX).await?;
+    let resp = http::route(&head, |path| (path == PATH).then(|| claim.to_json()));
     http::respond(stream, cluster, "", resp).await
 }
 

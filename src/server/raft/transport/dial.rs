@@ -4,12 +4,10 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use rustls::pki_types::ServerName;
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
 };
-use tokio_rustls::TlsConnector;
 
 use super::{
     Identity, PeerError, PeerFilter,
@@ -20,7 +18,7 @@ use super::{
 };
 use crate::raft::Formats;
 use base::{
-    network::{Address, Network, PeerUrl, Stream, Tls},
+    network::{Network, PeerUrl, Stream, Tls, dial},
     telemetry::PeerMetrics,
     tls,
     types::{Format, MemberId},
@@ -142,13 +140,7 @@ pub(super) async fn connect(
     }
     let no_tls = || io::Error::new(io::ErrorKind::InvalidInput, "no TLS is configured");
     let config = (tls.ok_or_else(no_tls)?.client)();
-    let host = match &url.address {
-        Address::Tcp { host, .. } => host.as_str(),
-        Address::Unix(_) => "localhost",
-    };
-    let name = ServerName::try_from(host.to_owned())
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-    let stream = TlsConnector::from(config).connect(name, stream);
+    let stream = dial::handshake(stream, &url.address, config);
     Ok(Box::new(io_timeout(HANDSHAKE_TIMEOUT, stream).await?))
 }
 

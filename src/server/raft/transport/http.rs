@@ -14,13 +14,13 @@ use super::{
     join,
 };
 use base::{
-    network::{Network, PeerUrl, Stream, Tls},
+    network::{Network, PeerUrl, Stream, Tls, http_head},
     proto::etcdserverpb::Member,
     types::{ClusterId, MemberId},
 };
 
 /// Maximum size of a request head. Orrery and curl both send about 100 bytes.
-const REQUEST_BYTES_MAX: usize = 8 << 10;
+pub(super) const REQUEST_BYTES_MAX: usize = 8 << 10;
 /// Enough for a list of 1,000 members with their URLs.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Overall timeout for fetching the member list.
@@ -89,25 +89,16 @@ pub(super) async fn serve(
     cluster: ClusterId,
     handler: &dyn Handler,
 ) -> io::Result<()> {
-    read_head(&mut stream, &mut received).await?;
+    let head = http_head::read(&mut stream, &mut received, REQUEST_BYTES_MAX).await?;
     let former_ids =
         list_header(FORMER_HEADER, handler.former_ids().iter().map(ToString::to_string));
     let started =
         list_header(STARTED_HEADER, handler.started().iter().map(|id| format!("{:x}", id.0)));
-    let resp = match join::parse_request(&received).and_then(|req| handler.join(req)) {
+    let resp = match join::parse_request(&head).and_then(|req| handler.join(req)) {
         Some(reply) => ("200 OK", join::encode_response(&reply.await)),
-        None => route(&received, |path| render(path, handler)),
+        None => route(&head, |path| render(path, handler)),
     };
     respond(stream, cluster, &(former_ids + &started), resp).await
-}
-
-pub(super) async fn read_head(stream: &mut Stream, received: &mut BytesMut) -> io::Result<()> {
-    while head_end(received).is_none() {
-        if received.len() > REQUEST_BYTES_MAX || stream.read_buf(received).await? == 0 {
-            return Err(io::Error::other("invalid HTTP request"));
-        }
-    }
-    Ok(())
 }
 
 /// Writes a response and closes the connection. `headers` consists of complete lines.
@@ -133,16 +124,16 @@ fn list_header(header: &str, items: impl Iterator<Item = String>) -> String {
     if items.is_empty() { String::new() } else { format!("{header}: {}\r\n", items.join(",")) }
 }
 
-fn render(path: &[u8], handler: &dyn Handler) -> Option<String> {
+fn render(path: &str, handler: &dyn Handler) -> Option<String> {
     match path {
-        b"/version" => Some(handler.version()),
-        b"/members" => {
+        "/version" => Some(handler.version()),
+        "/members" => {
             let rows: Vec<MemberJson> =
                 handler.members().into_iter().map(MemberJson::from).collect();
             Some(serde_json::to_string(&rows).expect("members are serializable") + "\n")
         }
         // A member with a member list already has the adopted state.
-        _ if path == adoption::PATH.as_bytes() && !handler.members().is_empty() => {
+        adoption::PATH if !handler.members().is_empty() => {
             Some(Claim { stand: AdoptionVote::Won, ..Claim::default() }.to_json())
         }
         _ => None,
@@ -152,20 +143,14 @@ fn render(path: &[u8], handler: &dyn Handler) -> Option<String> {
 /// Returns the status and body for a request head. `get` maps a path to a body.
 pub(super) fn route(
     head: &[u8],
-    get: impl FnOnce(&[u8]) -> Option<String>,
+    get: impl FnOnce(&str) -> Option<String>,
 ) -> (&'static str, String) {
-    let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
-    let mut parts = line.split(|byte| *byte == b' ');
-    let (method, target) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    match (get(target.split(|byte| *byte == b'?').next().unwrap_or_default()), method) {
+    let (method, target, _) = http_head::parse_request(head).unwrap_or_default();
+    match (target.split('?').next().and_then(get), method) {
         (None, _) => ("404 Not Found", "404 page not found\n".to_owned()),
-        (Some(body), b"GET") => ("200 OK", body),
+        (Some(body), "GET") => ("200 OK", body),
         (Some(_), _) => ("405 Method Not Allowed", "Method Not Allowed\n".to_owned()),
     }
-}
-
-fn head_end(bytes: &[u8]) -> Option<usize> {
-    bytes.windows(4).position(|window| window == b"\r\n\r\n").map(|i| i + 4)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -216,7 +201,7 @@ pub(super) async fn exchange(
 
 /// A complete 200 response from a member.
 pub(super) struct Response<'a> {
-    head: &'a str,
+    headers: http_head::Headers<'a>,
     pub(super) cluster: ClusterId,
     pub(super) body: &'a [u8],
 }
@@ -226,27 +211,17 @@ impl Response<'_> {
         if response.len() > RESPONSE_BYTES_MAX {
             return Err("response is too long".to_owned());
         }
-        let (head, body) = response.split_at(head_end(response).ok_or("not HTTP")?);
-        let head = str::from_utf8(head).map_err(|_| "not HTTP")?;
-        let status =
-            head.lines().next().and_then(|line| line.split(' ').nth(1)).ok_or("not HTTP")?;
-        if status != "200" {
+        let (status, headers, body) = http_head::parse_response(response).ok_or("not HTTP")?;
+        if status != 200 {
             return Err(format!("status {status}"));
         }
-        let cluster = parse_id(header_value(head, CLUSTER_HEADER).ok_or("no cluster id")?);
+        let cluster = parse_id(headers.values(CLUSTER_HEADER).next().ok_or("no cluster id")?);
         let cluster = ClusterId(cluster.ok_or("bad cluster id")?);
-        if header_value(head, "Content-Length")
-            .is_some_and(|length| length != body.len().to_string())
-        {
+        if headers.values("Content-Length").any(|length| length != body.len().to_string()) {
             return Err("response was cut off".to_owned());
         }
-        Ok(Response { head, cluster, body })
+        Ok(Response { headers, cluster, body })
     }
-}
-
-pub(super) fn header_value<'a>(head: &'a str, name: &str) -> Option<&'a str> {
-    let mut fields = head.split("\r\n").skip(1).filter_map(|line| line.split_once(':'));
-    fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
 }
 
 fn parse_id(text: &str) -> Option<u64> {
@@ -254,9 +229,9 @@ fn parse_id(text: &str) -> Option<u64> {
 }
 
 fn parse(response: &[u8]) -> Result<ClusterInfo, String> {
-    let Response { head, cluster, body } = Response::parse(response)?;
+    let Response { headers, cluster, body } = Response::parse(response)?;
     let ids = |name: &str| -> Option<Vec<u64>> {
-        header_value(head, name).into_iter().flat_map(|ids| ids.split(',')).map(parse_id).collect()
+        headers.values(name).flat_map(|ids| ids.split(',')).map(parse_id).collect()
     };
     let former_ids = ids(FORMER_HEADER).ok_or("bad former cluster id")?;
     let started = ids(STARTED_HEADER).ok_or("bad member id")?;

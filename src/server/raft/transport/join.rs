@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{dial::io_timeout, http};
 use base::{
-    network::{Network, PeerUrl, Tls},
+    network::{Network, PeerUrl, Tls, http_head},
     tls,
 };
 
@@ -20,8 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Extracts the payload from an HTTP request head, if it is a join request.
 pub(super) fn parse_request(head: &[u8]) -> Option<Bytes> {
-    let head = str::from_utf8(head).ok()?.strip_prefix(REQUEST)?.strip_prefix(' ')?;
-    STANDARD.decode(http::header_value(head, HEADER)?).ok().map(Bytes::from)
+    let (method, target, headers) = http_head::parse_request(head)?;
+    let is_join = REQUEST.split_once(' ') == Some((method, target));
+    STANDARD.decode(headers.values(HEADER).next().filter(|_| is_join)?).ok().map(Bytes::from)
 }
 
 /// Encodes a response body as a JSON string.

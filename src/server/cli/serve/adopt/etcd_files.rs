@@ -1,8 +1,8 @@
 //! On-disk state of an adoption: etcd's preserved files and this member's claim.
 
 use std::{
-    fs::{self, File},
-    io::{self, Write},
+    fs::{self},
+    io::{self},
     path::{Path, PathBuf},
 };
 
@@ -65,7 +65,8 @@ pub(in crate::cli) fn preserve_etcd_files(config: &Config) -> anyhow::Result<()>
         fs::rename(dir.join(MEMBER), dir.join(PRESERVED_DIR)).with_context(context)?;
     }
     if dir.join(PRESERVED_DIR).is_dir() && !dir.join(MEMBER).exists() {
-        write(dir, MEMBER, MARKER_TEXT.as_bytes()).with_context(context)?;
+        base::fs::write_atomic(&dir.join(MEMBER), MARKER_TEXT.as_bytes(), 0o600)
+            .with_context(context)?;
     }
     Ok(())
 }
@@ -101,17 +102,8 @@ pub(super) fn load_claim(dir: &Path) -> anyhow::Result<Option<Claim>> {
 }
 
 pub(super) fn save_claim(dir: &Path, claim: Claim) -> anyhow::Result<()> {
-    write(dir, CLAIM, &serde_json::to_vec(&claim)?)
+    base::fs::write_atomic(&dir.join(CLAIM), serde_json::to_vec(&claim)?, 0o600)
         .with_context(|| dir.join(CLAIM).display().to_string())
-}
-
-/// Writes a file atomically and durably.
-fn write(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let mut file = tempfile::NamedTempFile::new_in(dir)?;
-    file.write_all(content)?;
-    file.as_file().sync_all()?;
-    file.persist(dir.join(name))?;
-    File::open(dir)?.sync_all()
 }
 
 /// Returns a shell command that builds an etcd data directory for this member, next to the current

@@ -1,16 +1,15 @@
 //! Connections to the v3 discovery service.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tonic::transport::{self, Channel, Uri};
-use tower::service_fn;
+use rustls::ClientConfig;
+use tonic::transport::{self, Channel};
 
 use crate::config::{Endpoint, Registry};
-use base::tls;
+use base::{
+    network::{Address, dial::GrpcTarget},
+    tls,
+};
 
 /// TLS and timeout settings for discovery connections.
 pub(crate) struct Dialer {
@@ -19,11 +18,6 @@ pub(crate) struct Dialer {
     keepalive_time: Duration,
     keepalive_timeout: Duration,
 }
-
-/// A plaintext or TLS byte stream.
-trait Stream: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin {}
-
-impl<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> Stream for S {}
 
 impl Dialer {
     pub(crate) fn new(registry: &Registry) -> Result<Dialer, tls::Error> {
@@ -38,29 +32,12 @@ impl Dialer {
     }
 
     pub(crate) async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, transport::Error> {
-        let host = match endpoint.host.contains(':') {
-            true => format!("[{}]", endpoint.host),
-            false => endpoint.host.clone(),
-        };
-        // The scheme only affects request headers; the connector handles TLS.
-        let channel = Channel::from_shared(format!("http://{host}:{}", endpoint.port))
-            .unwrap_or_else(|_| Channel::from_static("http://invalid"))
-            .connect_timeout(self.dial_timeout)
+        let address = Address::Tcp { host: endpoint.host.clone(), port: endpoint.port };
+        let tls = self.tls.clone().filter(|_| endpoint.tls);
+        let mut target = GrpcTarget::new(&format!("http://{address}"), tls)?;
+        target.endpoint = (target.endpoint.connect_timeout(self.dial_timeout))
             .http2_keep_alive_interval(self.keepalive_time)
             .keep_alive_timeout(self.keepalive_timeout);
-        let tls = self.tls.clone().filter(|_| endpoint.tls);
-        let target = endpoint.clone();
-        let connector = service_fn(move |_: Uri| {
-            let (tls, target) = (tls.clone(), target.clone());
-            async move { Ok::<_, io::Error>(TokioIo::new(dial(&target, tls).await?)) }
-        });
-        channel.connect_with_connector(connector).await
+        target.connect().await
     }
-}
-
-async fn dial(target: &Endpoint, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {
-    let stream = TcpStream::connect((target.host.as_str(), target.port)).await?;
-    let Some(config) = tls else { return Ok(Box::new(stream)) };
-    let name = ServerName::try_from(target.host.clone()).map_err(io::Error::other)?;
-    Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))
 }

@@ -7,7 +7,8 @@ use futures::{FutureExt, future::BoxFuture};
 use crate::{
     node::{
         ExitReason, Node, Options,
-        admin::{self, Admin, AdminRpcHandler},
+        admin::{Admin, AdminRpcHandler},
+        admin_rpc::AdminContext,
         admission::Admission,
         auth::{self, Authenticator},
         bootstrap::{applied_state::AppliedState, peer_requests::PeerRequestHandler},
@@ -92,8 +93,8 @@ impl Handles {
         let limiter_deps = limiter_deps(options, raft, state, (&proposer, &reader), &formats);
         let (limiter, limiter_task) = RateLimiter::new(limiter_deps, usage);
         let admission = Admission::new(&auth, &reader, &quota, &router, &limiter);
-        let admin_deps = admin_deps(options, (raft, storage), state, (&proposer, &reader), exit);
-        let (admin, admin_task) = Admin::new(admin_deps, &handler.admin);
+        let admin_ctx = admin_ctx(options, (raft, storage), state, (&proposer, &reader), exit);
+        let (admin, admin_task) = Admin::new(admin_ctx, &handler.admin);
         let node = Node {
             admin,
             downgrades: Downgrades { proposer: proposer.clone(), reader: reader.clone() },
@@ -165,14 +166,14 @@ fn limiter_deps(
     }
 }
 
-fn admin_deps(
+fn admin_ctx(
     options: &Options,
     (raft, storage): (&Raft, &Storage),
     state: &AppliedState,
     (proposer, reader): (&Proposer, &Reader),
     exit: watch::Sender<Option<ExitReason>>,
-) -> admin::AdminDeps {
-    admin::AdminDeps {
+) -> AdminContext {
+    AdminContext {
         options: options.admin.clone(),
         identity: options.identity,
         incarnation: options.incarnation,
@@ -187,6 +188,7 @@ fn admin_deps(
         formats: options.formats.clone(),
         members: state.members.clone(),
         exit,
+        local: Default::default(),
     }
 }
 

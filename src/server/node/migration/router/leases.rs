@@ -76,7 +76,7 @@ impl RequestRouter {
         let call = async {
             loop {
                 let ForwardPermit { link, epoch, read_only, _inflight } =
-                    match self.route(deadline).await? {
+                    match self.select_route(deadline).await? {
                         Route::Source(permit) => permit,
                         Route::Local(version) => tokio::select! {
                             resp = local() => return Ok((resp?, self.has_prefix())),

@@ -186,7 +186,7 @@ impl RequestRouter {
             self.deps().auth.check_command(caller, &view, &delete)?;
         }
         drop(view);
-        if let Route::Source(_) = self.route(self.deadline()).await? {
+        if let Route::Source(_) = self.select_route(self.deadline()).await? {
             return Ok(None);
         }
         let operation = Operation::LeaseRevoke(revoke);

@@ -75,7 +75,7 @@ impl RequestRouter {
             {
                 return Ok(done);
             }
-            let result = match self.route(deadline).await? {
+            let result = match self.select_route(deadline).await? {
                 Route::Local(_) => {
                     if let command::Operation::Compact(compaction) = &operation {
                         self.wait_for_sync(compaction).await;

@@ -3,6 +3,12 @@
 use std::time::Duration;
 
 use super::*;
+use crate::config::{
+    Warning,
+    flags::Kind,
+    removed::{REMOVED, Successor},
+    value,
+};
 
 fn parse(arguments: &str, environment: &[(&str, &str)]) -> Result<Action, Error> {
     read(

@@ -1,0 +1,104 @@
+//! Outgoing connections: the connect, proxy and TLS steps shared by peers, migration, discovery
+//! and the tools. Timeouts and retries are left to the callers.
+
+use std::{io, sync::Arc};
+
+use http::Uri;
+use hyper_util::rt::TokioIo;
+use rustls::{ClientConfig, pki_types::ServerName};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tonic::transport::{self, Channel, Endpoint};
+use tower::{service_fn, util::BoxService};
+
+use super::{Address, Network, Proxy, Sockets, Stream, tunnel};
+
+/// A TLS configuration, or `None` for plaintext.
+pub type OptionalTls = Option<Arc<ClientConfig>>;
+
+/// Connects to `to`, over TLS if configured.
+async fn connect(network: &dyn Network, to: &Address, tls: OptionalTls) -> io::Result<Stream> {
+    let stream = network.dial(to).await?;
+    let Some(config) = tls else { return Ok(stream) };
+    Ok(Box::new(handshake(stream, to, config).await?))
+}
+
+/// Opens a tunnel to `to` through `proxy`. `tls` applies to the connection to the proxy.
+///
+/// # Errors
+/// Fails if the tunnel is not established. The error includes the proxy and its response.
+pub async fn via_proxy(
+    network: &dyn Network,
+    proxy: &Proxy,
+    tls: OptionalTls,
+    to: &Address,
+) -> io::Result<Stream> {
+    let addr = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
+    let stream = connect(network, &addr, tls).await;
+    tunnel::open(stream.map_err(|error| tunnel::proxy_error(proxy, &error))?, proxy, to).await
+}
+
+/// Runs the TLS handshake with the server at `to`. A Unix socket has the name `localhost`.
+///
+/// # Errors
+/// Fails if the host is not a valid server name or the handshake fails.
+pub async fn handshake(
+    stream: Stream,
+    to: &Address,
+    config: Arc<ClientConfig>,
+) -> io::Result<TlsStream<Stream>> {
+    let host = if let Address::Tcp { host, .. } = to { host } else { "localhost" };
+    let name = ServerName::try_from(host.to_owned())
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+    TlsConnector::from(config).connect(name, stream).await
+}
+
+/// The destination of a gRPC channel.
+pub struct GrpcTarget {
+    /// The channel's settings, for the caller to adjust.
+    pub endpoint: Endpoint,
+    address: Address,
+    tls: OptionalTls,
+}
+
+impl GrpcTarget {
+    /// Parses an `http`, `https` or `unix` URL.
+    ///
+    /// # Errors
+    /// Fails if the URL is malformed.
+    pub fn new(url: &str, tls: OptionalTls) -> Result<GrpcTarget, transport::Error> {
+        let uri = Endpoint::from_shared(url.to_owned())?.uri().clone();
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let port = uri.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
+        let address = match url.strip_prefix("unix://") {
+            Some(path) => Address::Unix(path.into()),
+            None => Address::Tcp { host, port },
+        };
+        // tonic would add its own TLS to an `https` endpoint, so the URL only sets the headers.
+        Ok(GrpcTarget {
+            endpoint: Endpoint::from_static("http://unused").origin(uri),
+            address,
+            tls,
+        })
+    }
+
+    /// Connects now. The channel reconnects after a failure.
+    ///
+    /// # Errors
+    /// Fails if the first connection cannot be established.
+    pub async fn connect(&self) -> Result<Channel, transport::Error> {
+        self.endpoint.connect_with_connector(self.connector()).await
+    }
+
+    /// Returns a channel that connects on first use.
+    pub fn connect_lazy(&self) -> Channel {
+        self.endpoint.connect_with_connector_lazy(self.connector())
+    }
+
+    fn connector(&self) -> BoxService<Uri, TokioIo<Stream>, io::Error> {
+        let target = (self.address.clone(), self.tls.clone());
+        BoxService::new(service_fn(move |_| {
+            let (address, tls) = target.clone();
+            async move { connect(&Sockets, &address, tls).await.map(TokioIo::new) }
+        }))
+    }
+}

@@ -1,0 +1,127 @@
+//! Admin RPCs, through which members coordinate backup, integrity checks, clock checks and joins.
+//!
+//! None of these requires a new command format: callers skip members of older releases that do not
+//! support a request.
+
+mod options;
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use futures::future::{BoxFuture, join_all};
+
+pub use options::{JoinPolicy, Options};
+
+use super::{Error, ExitReason, Proposer, Reader, peer_rpc::request};
+use crate::{
+    membership::{Labels, Members},
+    raft::{Formats, Raft},
+    settings::Settings,
+    storage::Storage,
+};
+use base::{
+    proto::care::{AdminPeerReply, AdminPeerRequest, MemberCare, admin_peer_request::Query},
+    sync::watch,
+    types::{Identity, MemberId},
+};
+
+/// Timeout for peer requests that are served from memory.
+pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Serves admin RPCs on this member.
+pub(crate) trait AdminService: Send + Sync {
+    /// Returns the reply to a query from member `from`, which may be the local member.
+    fn handle(&self, from: MemberId, query: Query) -> BoxFuture<'_, Result<AdminPeerReply, Error>>;
+}
+
+/// The member's components that admin tasks use, and their client for admin RPCs.
+pub(crate) struct AdminContext {
+    pub(crate) options: Options,
+    pub(crate) identity: Identity,
+    pub(crate) incarnation: u64,
+    pub(crate) name: String,
+    pub(crate) labels: Labels,
+    pub(crate) settings: Settings,
+    /// The data and log directories.
+    pub(crate) dirs: Vec<PathBuf>,
+    pub(crate) raft: Raft,
+    pub(crate) storage: Storage,
+    pub(crate) reader: Reader,
+    pub(crate) proposer: Proposer,
+    pub(crate) formats: Formats,
+    pub(crate) members: watch::Receiver<Arc<Members>>,
+    pub(crate) exit: watch::Sender<Option<ExitReason>>,
+    /// Serves calls to the local member. Weak, because the service owns this context.
+    pub(crate) local: OnceLock<Weak<dyn AdminService>>,
+}
+
+/// The reason an admin RPC to a member failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AdminRpcError {
+    /// Peers match on this message, so it must not change.
+    #[error("its release does not know this")]
+    Unsupported,
+    #[error("no response")]
+    NoResponse,
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl AdminContext {
+    pub(super) fn members(&self) -> Arc<Members> {
+        self.members.borrow().clone()
+    }
+
+    pub(super) fn is_connected(&self, id: MemberId) -> bool {
+        let raft = &self.raft;
+        id == raft.id() || raft.connected_for(id, Duration::ZERO)
+    }
+
+    /// Returns the status of each member that responds.
+    pub(super) async fn status(&self) -> Vec<MemberCare> {
+        let responses = self.broadcast(Query::Status(Default::default()), RPC_TIMEOUT).await;
+        responses.into_iter().filter_map(|(_, resp)| resp.ok()?.status).collect()
+    }
+
+    /// Sends a request to `member`, which may be the local member.
+    pub(super) async fn call(
+        &self,
+        member: MemberId,
+        request: Query,
+        timeout: Duration,
+    ) -> Result<AdminPeerReply, AdminRpcError> {
+        let raft = &self.raft;
+        if member == raft.id() {
+            let local =
+                self.local.get().and_then(Weak::upgrade).ok_or(AdminRpcError::NoResponse)?;
+            let resp = tokio::time::timeout(timeout, local.handle(member, request)).await;
+            let resp = resp.map_err(|_| AdminRpcError::NoResponse)?;
+            return resp.map_err(|error| AdminRpcError::Failed(error.to_string()));
+        }
+        let req = Box::new(AdminPeerRequest { query: Some(request) });
+        match request::call(raft.peers(), member, req, timeout).await {
+            Ok(resp) if resp.error.is_empty() => Ok(*resp),
+            Ok(resp) if resp.error.ends_with(&AdminRpcError::Unsupported.to_string()) => {
+                Err(AdminRpcError::Unsupported)
+            }
+            Ok(resp) => Err(AdminRpcError::Failed(resp.error)),
+            Err(error) if request::is_unsupported(&error) => Err(AdminRpcError::Unsupported),
+            Err(_) => Err(AdminRpcError::NoResponse),
+        }
+    }
+
+    /// Sends a request to all connected members.
+    pub(super) async fn broadcast(
+        &self,
+        request: Query,
+        timeout: Duration,
+    ) -> Vec<(MemberId, Result<AdminPeerReply, AdminRpcError>)> {
+        let ids = self.members().ids().filter(|id| self.is_connected(*id)).collect::<Vec<_>>();
+        let request = &request;
+        let call = |id| async move { (id, self.call(id, request.clone(), timeout).await) };
+        join_all(ids.into_iter().map(call)).await
+    }
+}
