@@ -31,6 +31,9 @@ func inParallel(t *testing.T, count int, do func(int) error) {
 	}
 }
 
+// h2 closes a connection that has too many small unread frames, which costs a client with 10,000 leases half of them
+// unless the server reads its streams ahead.
+//
 // ORRERY_MANY is the number of leases and of watches; `make many-leases` sets it to 100,000.
 func TestOneConnectionKeepsManyLeasesAndWatchesOverALeadersLoss(t *testing.T) {
 	t.Run("connected to a follower", func(t *testing.T) { keepsManyLeasesAndWatches(t, false) })

@@ -15,6 +15,7 @@ import (
 )
 
 // Patroni takes an answer with the same cluster id and a lower term for that of a stale member.
+// So adoption must derive the term as etcd does, and not restart at 0 (Patroni issue 3318).
 func expectNoLowerTerm(t *testing.T, c *cluster, before *pb.ResponseHeader) {
 	t.Helper()
 	for _, m := range c.Members {

@@ -290,6 +290,7 @@ func TestANodeIsResetAndJoinsAgain(t *testing.T) {
 }
 
 // What is answered must hold: a promoted member votes, and one that was removed is not missed.
+// Responding before Raft's voter set has changed loses the quorum if a member stops right afterwards.
 func TestTheLeaderMayGoOnceTheThirdMemberIsPromoted(t *testing.T) {
 	nodes := growTo(t, newest, 3)
 	nodes[0].stop(syscall.SIGKILL)
