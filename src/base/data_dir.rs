@@ -51,7 +51,7 @@ pub struct DataDir {
 }
 
 /// Contents of the identity file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Metadata {
     /// The format required to open the directory. See [`IdentityFile`].
     format: u32,
@@ -160,18 +160,7 @@ impl DataDir {
         let meta = match check_token(path, token)? {
             Some(meta) => meta,
             None => {
-                let incarnation = rand::random();
-                let token = token.value.to_owned();
-                let meta = Metadata {
-                    format: MEMBER_FORMAT,
-                    incarnation,
-                    token,
-                    witness: false,
-                    member: None,
-                    advertised: Vec::new(),
-                    recovering: None,
-                    formerly: Vec::new(),
-                };
+                let meta = Metadata::new(token.value);
                 write(path, &meta).map_err(io_err)?;
                 meta
             }
@@ -235,16 +224,11 @@ impl DataDir {
 
     /// Persists the member's identity, or verifies it if one is already stored.
     pub fn bind(&mut self, identity: Identity) -> Result<(), Error> {
-        let path = &self.path;
+        let path = self.path.clone();
         match self.identity() {
             Some(found) if found == identity => Ok(()),
-            Some(found) => {
-                Err(Error::MemberMismatch { path: path.clone(), found, given: identity })
-            }
-            None => {
-                let member = Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 };
-                self.persist(Metadata { member: Some(member), ..self.meta.clone() })
-            }
+            Some(found) => Err(Error::MemberMismatch { path, found, given: identity }),
+            None => self.persist(Metadata { member: Some(identity.into()), ..self.meta.clone() }),
         }
     }
 
@@ -269,7 +253,19 @@ impl DataDir {
     }
 }
 
+impl From<Identity> for Ids {
+    fn from(identity: Identity) -> Ids {
+        Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 }
+    }
+}
+
 impl Metadata {
+    /// Returns the metadata of a new, unbound directory, with a random incarnation.
+    fn new(token: &str) -> Metadata {
+        let token = token.to_owned();
+        Metadata { format: MEMBER_FORMAT, incarnation: rand::random(), token, ..Self::default() }
+    }
+
     fn identity(&self) -> Option<Identity> {
         let next = self.recovering.map(|next| next.cluster_id);
         self.member.map(|ids| Identity {
@@ -289,10 +285,8 @@ pub fn has_etcd_log(dir: &Path) -> bool {
 /// `member/wal`, which may instead hold our own log because of `--wal-dir`.
 fn reject_etcd_dir(path: &Path) -> Result<(), Error> {
     let member = path.join("member");
-    if has_etcd_log(&member.join("wal"))
-        || member.join("snap/db").exists()
-        || path.join("snap/db").exists()
-    {
+    let has_store = |dir: &Path| dir.join("snap/db").exists();
+    if has_etcd_log(&member.join("wal")) || has_store(&member) || has_store(path) {
         return Err(Error::EtcdData(path.to_owned()));
     }
     Ok(())
@@ -302,11 +296,8 @@ fn reject_etcd_dir(path: &Path) -> Result<(), Error> {
 fn check_token(path: &Path, token: Token<'_>) -> Result<Option<Metadata>, Error> {
     let Some(meta) = read(path)? else { return Ok(None) };
     if token.is_set && token.value != meta.token {
-        return Err(Error::TokenMismatch {
-            path: path.to_owned(),
-            found: meta.token,
-            given: token.value.to_owned(),
-        });
+        let given = token.value.to_owned();
+        return Err(Error::TokenMismatch { path: path.to_owned(), found: meta.token, given });
     }
     Ok(Some(meta))
 }
@@ -323,10 +314,8 @@ fn read(path: &Path) -> Result<Option<Metadata>, Error> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(Error::Io { path: path.to_owned(), error }),
     };
-    let unreadable = |error: serde_json::Error| Error::Unreadable {
-        path: path.to_owned(),
-        reason: error.to_string(),
-    };
+    let unreadable =
+        |err: serde_json::Error| Error::Unreadable { path: path.into(), reason: err.to_string() };
     let FormatOnly { format } = serde_json::from_str(&text).map_err(unreadable)?;
     if format > u64::from(FORMAT) {
         return Err(Error::UnsupportedFormat { path: path.to_owned(), found: format });
@@ -348,16 +337,12 @@ fn write(dir: &Path, meta: &Metadata) -> io::Result<()> {
 /// Locks the directory with `flock`, which the kernel releases however the process exits.
 fn lock_dir(path: &Path) -> Result<Flock<File>, Error> {
     let mut options = OpenOptions::new();
-    let file = options
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .open(path.join(LOCK_FILE))
-        .map_err(|error| Error::Io { path: path.to_owned(), error })?;
+    options.write(true).create(true).truncate(false).mode(0o600);
+    let io_err = |error| Error::Io { path: path.to_owned(), error };
+    let file = options.open(path.join(LOCK_FILE)).map_err(io_err)?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| match error {
         nix::errno::Errno::EWOULDBLOCK => Error::InUse(path.to_owned()),
-        error => Error::Io { path: path.to_owned(), error: error.into() },
+        error => io_err(error.into()),
     })
 }
 

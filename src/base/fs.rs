@@ -145,8 +145,7 @@ impl File for fs::File {
                 }
                 Ok(())
             }
-            Err(errno) => Err(errno.into()),
-            Ok(()) => Ok(()),
+            result => result.map_err(io::Error::from),
         }
     }
 

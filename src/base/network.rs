@@ -234,18 +234,11 @@ impl Network for TunedSockets {
 }
 
 async fn dial_from(local_ip: IpAddr, addr: SocketAddr) -> io::Result<TcpStream> {
-    let socket = socket_for(addr)?;
+    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     if local_ip.is_ipv4() == addr.is_ipv4() {
         socket.bind(SocketAddr::new(local_ip, 0))?;
     }
     socket.connect(addr).await
-}
-
-fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
-    match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4(),
-        SocketAddr::V6(_) => TcpSocket::new_v6(),
-    }
 }
 
 /// Disables Nagle's algorithm, so that votes and heartbeats do not wait for earlier ACKs.

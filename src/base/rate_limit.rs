@@ -134,13 +134,11 @@ impl Budgets {
         self.containers.iter().try_for_each(|container| container.check(self))?;
         let all =
             |list: fn(&Container) -> &Vec<String>| self.containers.iter().flat_map(list).cloned();
+        let admins = || self.admins.clone();
         check_distinct("database", self.databases.iter().map(|db| db.name.clone()))?;
         check_distinct("container", self.containers.iter().map(Container::full_name))?;
-        check_distinct("user or admin", all(|c| &c.users).chain(self.admins.clone()))?;
-        check_distinct(
-            "certificate or admin",
-            all(|c| &c.certificates).chain(self.admins.clone()),
-        )?;
+        check_distinct("user or admin", all(|c| &c.users).chain(admins()))?;
+        check_distinct("certificate or admin", all(|c| &c.certificates).chain(admins()))?;
         check_distinct("prefix", all(|c| &c.prefixes))?;
         check_distinct("limited prefix", self.limits.iter().map(|l| l.prefix.clone()))
     }

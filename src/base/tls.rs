@@ -143,7 +143,7 @@ impl FlagNames {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Matches etcd's message.
-    #[error("open {path}: {why}", path = path.display(), why = read::reason(error))]
+    #[error("open {path}: {reason}", path = path.display(), reason = read::reason(error))]
     Read { flag: &'static str, path: PathBuf, error: std::io::Error },
     #[error("--{flag} {path}: {reason}", path = path.display())]
     Content { flag: &'static str, path: PathBuf, reason: String },

@@ -63,19 +63,13 @@ pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Invocation<A>, Failu
             }
             ErrorKind::UnknownArgument => {
                 let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-                Err(failed(format!(
-                    "unknown flag: {}{}",
-                    flag.unwrap_or_default(),
-                    suggestion(&error)
-                )))
+                let flag = flag.unwrap_or_default();
+                Err(failed(format!("unknown flag: {flag}{}", suggestion(&error))))
             }
             ErrorKind::InvalidSubcommand => {
                 let name = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
-                Err(failed(format!(
-                    "unknown command {:?}{}",
-                    name.unwrap_or_default(),
-                    suggestion(&error)
-                )))
+                let name = name.unwrap_or_default();
+                Err(failed(format!("unknown command {name:?}{}", suggestion(&error))))
             }
             _ => {
                 let text = error.to_string();
@@ -89,10 +83,8 @@ pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Invocation<A>, Failu
 
 /// Returns a "did you mean" suffix for an unknown flag or command, or an empty string.
 pub fn suggestion(error: &clap::Error) -> String {
-    let similar = match error
-        .get(ContextKind::SuggestedSubcommand)
-        .or(error.get(ContextKind::SuggestedArg))
-    {
+    let subcommand = error.get(ContextKind::SuggestedSubcommand);
+    let similar = match subcommand.or(error.get(ContextKind::SuggestedArg)) {
         Some(ContextValue::String(name)) => Some(name),
         // The most similar is last.
         Some(ContextValue::Strings(names)) => names.last(),

@@ -51,16 +51,16 @@ impl Database {
     pub fn open(file: File) -> Result<Database, Error> {
         let bytes = file.metadata()?.len();
         let first = read_meta(&file, 0)?;
-        let (first, page_bytes) = match first {
-            Ok(meta) => (Ok(meta), meta.page_bytes),
-            Err(reason) => {
+        let page_bytes = match first {
+            Ok(meta) => meta.page_bytes,
+            Err(_) => {
                 // The first meta is invalid, so find the page size by probing for the second.
                 let mut size = PAGE_BYTES_MIN;
                 let has_meta = |size: u32| matches!(read_meta(&file, size.into()), Ok(Ok(_)));
                 while size < PAGE_BYTES_MAX && !has_meta(size) {
                     size *= 2;
                 }
-                (Err(reason), size)
+                size
             }
         };
         let second = read_meta(&file, page_bytes.into())?;

@@ -223,20 +223,20 @@ impl Element {
     /// Returns the size of the key and value.
     fn data_bytes(&self) -> usize {
         match self {
-            Element::Leaf { key_bytes, value_bytes, .. } => {
+            Self::Leaf { key_bytes, value_bytes, .. } => {
                 *key_bytes as usize + *value_bytes as usize
             }
-            Element::Branch { key_bytes, .. } => *key_bytes as usize,
+            Self::Branch { key_bytes, .. } => *key_bytes as usize,
         }
     }
 
     /// Appends the element to `out`. `offset` is the distance from the element to its key.
     fn encode(&self, offset: u32, out: &mut Vec<u8>) {
         let words = match self {
-            Element::Leaf { flags, key_bytes, value_bytes } => {
+            Self::Leaf { flags, key_bytes, value_bytes } => {
                 [*flags, offset, *key_bytes, *value_bytes]
             }
-            Element::Branch { key_bytes, id } => {
+            Self::Branch { key_bytes, id } => {
                 let [low, high] = [*id as u32, (*id >> 32) as u32];
                 [offset, *key_bytes, low, high]
             }

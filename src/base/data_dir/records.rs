@@ -16,7 +16,7 @@ pub struct IdentityFile {
     state: Arc<Mutex<State>>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 struct State {
     format: Format,
     advertised: Vec<String>,
@@ -63,11 +63,11 @@ impl IdentityFile {
         self.write(meta, &state)
     }
 
-    fn update(&self, update: impl FnOnce(&mut State)) -> Result<(), Error> {
+    fn update(&self, modify: impl FnOnce(&mut State)) -> Result<(), Error> {
         let mut state = self.lock();
         let mut new = state.clone();
-        update(&mut new);
-        let changed = (new.format, &new.advertised) != (state.format, &state.advertised);
+        modify(&mut new);
+        let changed = new != *state;
         if changed && let Some(meta) = read(&self.path)? {
             self.write(&meta, &new)?;
             *state = new;

@@ -55,10 +55,8 @@ impl DataDir {
 
     /// Returns the pending recovery, if any. [`DataDir::identity`] already reflects it.
     pub fn recovery(&self) -> Option<Recovery> {
-        self.meta.recovering.map(|PendingRecovery { cluster_id, revision }| Recovery {
-            cluster_id,
-            revision: revision.cast_signed(),
-        })
+        let PendingRecovery { cluster_id, revision } = self.meta.recovering?;
+        Some(Recovery { cluster_id, revision: revision.cast_signed() })
     }
 
     /// Marks the recovery as complete, once it is in the Raft log.
@@ -66,10 +64,7 @@ impl DataDir {
         let Some(PendingRecovery { cluster_id, .. }) = self.meta.recovering else { return Ok(()) };
         let member = self.meta.member.map(|ids| Ids { cluster_id, ..ids });
         let formerly = self.meta.former_ids().into_iter().map(FormerId).collect();
-        let meta = Metadata { member, recovering: None, formerly, ..self.meta.clone() };
-        self.file.replace(&meta)?;
-        self.meta = meta;
-        Ok(())
+        self.persist(Metadata { member, recovering: None, formerly, ..self.meta.clone() })
     }
 }
 
@@ -99,10 +94,8 @@ mod tests {
         // The recovery stays pending across restarts.
         for _ in 0..2 {
             let mut dir = open();
-            assert_eq!(
-                (dir.identity(), dir.recovery()),
-                (Some(identity(u64::MAX)), Some(recovery))
-            );
+            assert_eq!(dir.identity(), Some(identity(u64::MAX)));
+            assert_eq!(dir.recovery(), Some(recovery));
             dir.bind(identity(u64::MAX)).unwrap();
         }
         open().finish_recovery().unwrap();

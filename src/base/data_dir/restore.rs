@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Error, IDENTITY_FILE, Ids, MEMBER_FORMAT, Metadata, write};
+use super::{Error, IDENTITY_FILE, Metadata, write};
 use crate::types::Identity;
 
 /// Marker file, created before the first change and removed after the last.
@@ -44,17 +44,7 @@ impl RestoreDir {
         let _marker = File::create_new(path.join(MARKER)).map_err(io_err)?;
         // If locking is unsupported, no other process can take the lock either.
         let _ = _marker.try_lock();
-        let member = Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 };
-        let meta = Metadata {
-            format: MEMBER_FORMAT,
-            incarnation: rand::random(),
-            token: token.to_owned(),
-            witness: false,
-            member: Some(member),
-            advertised: Vec::new(),
-            recovering: None,
-            formerly: Vec::new(),
-        };
+        let meta = Metadata { member: Some(identity.into()), ..Metadata::new(token) };
         let dir = RestoreDir { path: path.to_owned(), created, finished: false, meta, _marker };
         File::open(path).and_then(|dir| dir.sync_all()).map_err(io_err)?;
         write(path, &dir.meta).map_err(io_err)?;
@@ -76,8 +66,7 @@ impl RestoreDir {
 
     /// Replaces the identity passed to [`RestoreDir::begin`].
     pub fn bind(&mut self, identity: Identity) -> Result<(), Error> {
-        self.meta.member =
-            Some(Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 });
+        self.meta.member = Some(identity.into());
         write(&self.path, &self.meta).map_err(|error| Error::Io { path: self.path.clone(), error })
     }
 

@@ -115,10 +115,7 @@ fn rejects_other_token_or_newer_format() {
 #[test]
 fn witness_role_is_permanent_and_raises_format() {
     let tmp = TempDir::new().unwrap();
-    let format = || match read(tmp.path()) {
-        Ok(Some(meta)) => meta.format,
-        other => panic!("{other:?}"),
-    };
+    let format = || read(tmp.path()).unwrap().unwrap().format;
     let mut dir = DataDir::open(tmp.path(), DEFAULT).unwrap();
     let mut formats = vec![format()];
     for role in [Role::Witness, Role::Read, Role::Witness] {
@@ -139,7 +136,7 @@ fn witness_role_is_permanent_and_raises_format() {
 #[test]
 fn required_format_survives_other_writes() {
     let tmp = TempDir::new().unwrap();
-    let format = || read(tmp.path()).map_err(|error| error.to_string()).unwrap().unwrap().format;
+    let format = || read(tmp.path()).unwrap().unwrap().format;
     let mut dir = DataDir::open(tmp.path(), DEFAULT).unwrap();
     let file = dir.identity_file();
     assert_eq!((file.format(), format()), (Format::FIRST, 1));
@@ -151,10 +148,8 @@ fn required_format_survives_other_writes() {
     let newer = Format(Format::NEWEST.0 + 1);
     file.require_format(newer).unwrap();
     let text = std::fs::read_to_string(tmp.path().join(IDENTITY_FILE)).unwrap();
-    assert!(
-        text.contains(&format!(r#""format": {newer}"#)) && text.contains("recovering"),
-        "{text}"
-    );
+    assert!(text.contains(&format!(r#""format": {newer}"#)), "{text}");
+    assert!(text.contains("recovering"), "{text}");
     drop(dir);
     let error = DataDir::open(tmp.path(), DEFAULT).unwrap_err().to_string();
     assert!(error.ends_with("start a newer release"), "{error}");

@@ -36,6 +36,7 @@ pub enum Fault {
 #[derive(Clone)]
 pub struct FaultyFs(Arc<Mutex<Disk>>);
 
+#[derive(Clone, Default)]
 struct Disk {
     rng: u64,
     inodes: BTreeMap<u64, Inode>,
@@ -84,20 +85,7 @@ struct Handle {
 
 impl FaultyFs {
     pub fn new(seed: u64) -> FaultyFs {
-        FaultyFs(Arc::new(Mutex::new(Disk {
-            rng: seed,
-            inodes: BTreeMap::new(),
-            next_inode: 0,
-            names: BTreeMap::new(),
-            durable_names: BTreeMap::new(),
-            pending_names: Vec::new(),
-            operations: 0,
-            fault: None,
-            torn: false,
-            powered: true,
-            limit: None,
-            boots: 0,
-        })))
+        FaultyFs(Arc::new(Mutex::new(Disk { rng: seed, powered: true, ..Disk::default() })))
     }
 
     /// Returns the number of mutating operations so far. Reads, listings and opens are not counted.
@@ -164,15 +152,9 @@ impl FaultyFs {
     /// Returns an independent copy with the same unsynced data and RNG state.
     pub fn fork(&self) -> FaultyFs {
         let disk = self.disk();
-        let mut inodes = disk.inodes.clone();
-        inodes.values_mut().for_each(|inode| inode.handles = 0);
-        FaultyFs(Arc::new(Mutex::new(Disk {
-            inodes,
-            names: disk.names.clone(),
-            durable_names: disk.durable_names.clone(),
-            pending_names: disk.pending_names.clone(),
-            ..*disk
-        })))
+        let mut fork = disk.clone();
+        fork.inodes.values_mut().for_each(|inode| inode.handles = 0);
+        FaultyFs(Arc::new(Mutex::new(fork)))
     }
 
     fn disk(&self) -> MutexGuard<'_, Disk> {

@@ -72,11 +72,11 @@ fn bytes<'a>(fields: &[(u64, Wire<'a>)], number: u64) -> &'a [u8] {
     if let Some(Wire::Bytes(bytes)) = find(fields, number) { bytes } else { &[] }
 }
 
-fn walk((path, depth): (&str, usize), message: &str, msg: &[(u64, Wire<'_>)], out: &mut Fields) {
+fn walk((path, depth): (&str, usize), ty: &str, fields: &[(u64, Wire<'_>)], out: &mut Fields) {
     let mut counts: HashMap<u64, usize> = HashMap::new();
-    for (number, value) in msg {
+    for (number, value) in fields {
         let unknown = format!("#{number}");
-        let (name, kind) = SCHEMA.get(&(message, *number)).copied().unwrap_or((&unknown, ""));
+        let (name, kind) = SCHEMA.get(&(ty, *number)).copied().unwrap_or((&unknown, ""));
         let (path, count) = (join_path(path, name), counts.entry(*number).or_default());
         let i = std::mem::replace(count, *count + 1);
         match (kind.split_at_checked(2), value) {

@@ -108,14 +108,9 @@ mod tests {
 
     fn entries(term: u64, indexes: Range<u64>) -> Vec<Entry> {
         let id = |index| LogId { term, node: 1, index };
-        let payload = Bytes::from_static(&[7; 100]);
-        indexes
-            .map(|index| Entry {
-                id: id(index),
-                kind: EntryKind::Command,
-                payload: payload.clone(),
-            })
-            .collect()
+        let payload = || Bytes::from_static(&[7; 100]);
+        let entry = |index| Entry { id: id(index), kind: EntryKind::Command, payload: payload() };
+        indexes.map(entry).collect()
     }
 
     #[track_caller]

@@ -1,8 +1,8 @@
 //! Index from log entries to their location on disk, with one extent per entry record.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
-use super::record::RECORD_HEADER_BYTES;
+use super::{record::RECORD_HEADER_BYTES, segment::Segment};
 
 /// The location of one entry record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,8 +91,16 @@ impl Extents {
         (index < extent.end()).then_some(*extent)
     }
 
+    /// Removes and returns the oldest segments without live entries, never the active segment.
+    pub fn take_obsolete(&self, segments: &mut VecDeque<Arc<Segment>>) -> Vec<Arc<Segment>> {
+        let needed = self.oldest_sequence().unwrap_or(u64::MAX);
+        let sealed = segments.len().saturating_sub(1);
+        let count = segments.iter().take(sealed).take_while(|s| s.sequence < needed).count();
+        segments.drain(..count).collect()
+    }
+
     /// Returns the sequence number of the segment with the oldest entry.
-    pub fn oldest_sequence(&self) -> Option<u64> {
+    fn oldest_sequence(&self) -> Option<u64> {
         self.records.front().map(|extent| extent.sequence)
     }
 }
@@ -110,10 +118,8 @@ mod tests {
         let mut extents = Extents::default();
         extents.push(extent(1, 10, 1));
         extents.push(extent(11, 5, 1));
-        assert_eq!(
-            [0, 9, 10, 14, 15].map(|index| extents.bytes_after(index)),
-            [128, 128, 64, 64, 0]
-        );
+        let bytes = [0, 9, 10, 14, 15].map(|index| extents.bytes_after(index));
+        assert_eq!(bytes, [128, 128, 64, 64, 0]);
     }
 
     #[test]
@@ -134,20 +140,16 @@ mod tests {
         extents.push(extent(1, 10, 1));
         extents.push(extent(11, 10, 1));
         extents.push(extent(21, 10, 2));
-        #[track_caller]
-        fn check(extents: &Extents, bytes_max: u64, expected: Option<u64>) {
-            assert_eq!(extents.purge_target(bytes_max), expected);
-        }
-        check(&extents, 192, None);
-        check(&extents, 191, Some(10));
-        check(&extents, 128, Some(10));
-        check(&extents, 64, Some(20));
-        check(&extents, 0, Some(30));
+        assert_eq!(extents.purge_target(192), None);
+        assert_eq!(extents.purge_target(191), Some(10));
+        assert_eq!(extents.purge_target(128), Some(10));
+        assert_eq!(extents.purge_target(64), Some(20));
+        assert_eq!(extents.purge_target(0), Some(30));
         extents.drop_before(11);
-        check(&extents, 128, None);
+        assert_eq!(extents.purge_target(128), None);
         extents.truncate(21);
-        check(&extents, 64, None);
-        check(&extents, 63, Some(20));
+        assert_eq!(extents.purge_target(64), None);
+        assert_eq!(extents.purge_target(63), Some(20));
     }
 
     #[test]

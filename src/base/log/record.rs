@@ -86,47 +86,45 @@ enum Kind {
     Mark = 6,
 }
 
-/// Appends a record to `buffer` and returns the updated checksum chain.
-pub fn encode(buffer: &mut Vec<u8>, chain: u32, group: u32, record: &Record) -> u32 {
+/// Appends a record to `buf` and returns the updated checksum chain.
+pub fn encode(buf: &mut Vec<u8>, chain: u32, group: u32, record: &Record) -> u32 {
     match record {
-        Record::Entries(entries) => encode_entries(buffer, chain, group, entries),
-        Record::Vote(vote) => put_frame(buffer, chain, group, Kind::Vote, |buffer| {
-            put_vote(buffer, Some(*vote));
+        Record::Entries(entries) => encode_entries(buf, chain, group, entries),
+        Record::Vote(vote) => put_frame(buf, chain, group, Kind::Vote, |buf| {
+            put_vote(buf, Some(*vote));
         }),
         Record::TruncateAfter(last) => {
-            put_frame(buffer, chain, group, Kind::TruncateAfter, |buffer| put_log_id(buffer, *last))
+            put_frame(buf, chain, group, Kind::TruncateAfter, |buf| put_log_id(buf, *last))
         }
         Record::PurgeTo(upto) => {
-            put_frame(buffer, chain, group, Kind::PurgeTo, |buffer| put_log_id(buffer, Some(*upto)))
+            put_frame(buf, chain, group, Kind::PurgeTo, |buf| put_log_id(buf, Some(*upto)))
         }
         Record::Committed(committed) => {
-            put_frame(buffer, chain, group, Kind::Committed, |buffer| {
-                put_log_id(buffer, *committed)
-            })
+            put_frame(buf, chain, group, Kind::Committed, |buf| put_log_id(buf, *committed))
         }
-        Record::Mark(mark) => put_frame(buffer, chain, group, Kind::Mark, |buffer| {
-            let start = buffer.len();
-            buffer.put_u64_le(mark.salt);
-            buffer.put_u64_le(mark.offset);
-            buffer.put_u64_le(mark.durable);
-            buffer.put_u32_le(mark_checksum(&buffer[start..]));
-            buffer.put_u32_le(0);
+        Record::Mark(mark) => put_frame(buf, chain, group, Kind::Mark, |buf| {
+            let start = buf.len();
+            buf.put_u64_le(mark.salt);
+            buf.put_u64_le(mark.offset);
+            buf.put_u64_le(mark.durable);
+            buf.put_u32_le(mark_checksum(&buf[start..]));
+            buf.put_u32_le(0);
         }),
     }
 }
 
 /// Like [`encode`] for [`Record::Entries`], but borrows the entries.
-pub fn encode_entries(buffer: &mut Vec<u8>, chain: u32, group: u32, entries: &[Entry]) -> u32 {
-    buffer.reserve(entries_size(entries));
-    put_frame(buffer, chain, group, Kind::Entries, |buffer| {
-        buffer.put_u32_le(entries.len() as u32);
+pub fn encode_entries(buf: &mut Vec<u8>, chain: u32, group: u32, entries: &[Entry]) -> u32 {
+    buf.reserve(entries_size(entries));
+    put_frame(buf, chain, group, Kind::Entries, |buf| {
+        buf.put_u32_le(entries.len() as u32);
         for Entry { id, kind, payload } in entries {
-            buffer.put_u64_le(id.term);
-            buffer.put_u64_le(id.node);
-            buffer.put_u64_le(id.index);
-            buffer.put_u8(*kind as u8);
-            buffer.put_u32_le(payload.len() as u32);
-            buffer.put_slice(payload);
+            buf.put_u64_le(id.term);
+            buf.put_u64_le(id.node);
+            buf.put_u64_le(id.index);
+            buf.put_u8(*kind as u8);
+            buf.put_u32_le(payload.len() as u32);
+            buf.put_slice(payload);
         }
     })
 }
@@ -232,11 +230,11 @@ fn decode_entries(payload: &Bytes) -> Result<Vec<Entry>, Malformed> {
     if rest.is_empty() { Ok(entries) } else { Err(Malformed) }
 }
 
-pub fn put_log_id(buffer: &mut Vec<u8>, id: Option<LogId>) {
-    buffer.put_u8(id.is_some().into());
+pub fn put_log_id(buf: &mut Vec<u8>, id: Option<LogId>) {
+    buf.put_u8(id.is_some().into());
     let LogId { term, node, index } = id.unwrap_or(LogId { term: 0, node: 0, index: 0 });
     for number in [term, node, index] {
-        buffer.put_u64_le(number);
+        buf.put_u64_le(number);
     }
 }
 
@@ -251,10 +249,10 @@ pub fn take_log_id(bytes: &mut &[u8]) -> Result<Option<LogId>, Malformed> {
     }
 }
 
-pub fn put_vote(buffer: &mut Vec<u8>, vote: Option<Vote>) {
-    buffer.put_u8(vote.map_or(0, |vote| if vote.committed { 2 } else { 1 }));
-    buffer.put_u64_le(vote.map_or(0, |vote| vote.term));
-    buffer.put_u64_le(vote.map_or(0, |vote| vote.node));
+pub fn put_vote(buf: &mut Vec<u8>, vote: Option<Vote>) {
+    buf.put_u8(vote.map_or(0, |vote| if vote.committed { 2 } else { 1 }));
+    buf.put_u64_le(vote.map_or(0, |vote| vote.term));
+    buf.put_u64_le(vote.map_or(0, |vote| vote.node));
 }
 
 pub fn take_vote(bytes: &mut &[u8]) -> Result<Option<Vote>, Malformed> {
@@ -275,11 +273,8 @@ fn take_mark(payload: &[u8]) -> Option<SyncMark> {
     let (salt, offset, durable) = (rest.get_u64_le(), rest.get_u64_le(), rest.get_u64_le());
     let intact = rest.get_u32_le() == mark_checksum(&payload[..24]) && rest.get_u32_le() == 0;
     // A mark cannot cover bytes that follow it.
-    (intact && durable <= offset && offset < i64::MAX as u64).then_some(SyncMark {
-        salt,
-        offset,
-        durable,
-    })
+    let is_valid = intact && durable <= offset && offset < i64::MAX as u64;
+    is_valid.then_some(SyncMark { salt, offset, durable })
 }
 
 /// Returns the rotated CRC32C. Any bytes followed by their plain CRC32C have the same effect on the
@@ -290,24 +285,24 @@ fn mark_checksum(fields: &[u8]) -> u32 {
 
 /// Appends a record: header, the payload written by `put_payload`, and padding.
 fn put_frame(
-    buffer: &mut Vec<u8>,
+    buf: &mut Vec<u8>,
     chain: u32,
     group: u32,
     kind: Kind,
     put_payload: impl FnOnce(&mut Vec<u8>),
 ) -> u32 {
-    let start = buffer.len();
-    buffer.put_bytes(0, 8);
-    buffer.put_u32_le(group);
-    buffer.put_u8(kind as u8);
-    buffer.put_bytes(0, 3);
-    put_payload(buffer);
-    let length = buffer.len() - start - RECORD_HEADER_BYTES;
+    let start = buf.len();
+    buf.put_bytes(0, 8);
+    buf.put_u32_le(group);
+    buf.put_u8(kind as u8);
+    buf.put_bytes(0, 3);
+    put_payload(buf);
+    let length = buf.len() - start - RECORD_HEADER_BYTES;
     let size = (RECORD_HEADER_BYTES + length).next_multiple_of(ALIGNMENT);
-    buffer.resize(start + size, 0);
-    buffer[start..start + 4].copy_from_slice(&(length as u32).to_le_bytes());
-    let chain = checksum(&buffer[start..], chain);
-    buffer[start + 4..start + 8].copy_from_slice(&chain.to_le_bytes());
+    buf.resize(start + size, 0);
+    buf[start..start + 4].copy_from_slice(&(length as u32).to_le_bytes());
+    let chain = checksum(&buf[start..], chain);
+    buf[start + 4..start + 8].copy_from_slice(&chain.to_le_bytes());
     chain
 }
 
@@ -318,14 +313,8 @@ fn checksum(record: &[u8], chain: u32) -> u32 {
 
 impl Kind {
     fn from_disk(raw: u8) -> Option<Kind> {
-        let all = [
-            Kind::Entries,
-            Kind::Vote,
-            Kind::TruncateAfter,
-            Kind::PurgeTo,
-            Kind::Committed,
-            Kind::Mark,
-        ];
+        use Kind::{Committed, Entries, Mark, PurgeTo, TruncateAfter, Vote};
+        let all = [Entries, Vote, TruncateAfter, PurgeTo, Committed, Mark];
         all.into_iter().find(|kind| *kind as u8 == raw)
     }
 }
@@ -350,11 +339,8 @@ mod tests {
     use super::*;
 
     fn log_id() -> impl Strategy<Value = LogId> {
-        (any::<u64>(), any::<u64>(), 0..u64::MAX - 10).prop_map(|(term, node, index)| LogId {
-            term,
-            node,
-            index,
-        })
+        let fields = (any::<u64>(), any::<u64>(), 0..u64::MAX - 10);
+        fields.prop_map(|(term, node, index)| LogId { term, node, index })
     }
 
     fn entries() -> impl Strategy<Value = Vec<Entry>> {
@@ -387,12 +373,12 @@ mod tests {
     proptest! {
         #[test]
         fn round_trip(records in prop::collection::vec(record(), 0..6), seed: u32) {
-            let mut buffer = Vec::new();
+            let mut buf = Vec::new();
             let mut chain = seed;
             for record in &records {
-                chain = encode(&mut buffer, chain, 3, record);
+                chain = encode(&mut buf, chain, 3, record);
             }
-            let (mut rest, mut decoded, mut crc) = (Bytes::from(buffer), Vec::new(), seed);
+            let (mut rest, mut decoded, mut crc) = (Bytes::from(buf), Vec::new(), seed);
             while let Some(frame) = parse_frame(&rest, crc) {
                 prop_assert_eq!(frame.group, 3);
                 decoded.push(frame.decode().unwrap());
@@ -415,34 +401,32 @@ mod tests {
         }
 
         #[test]
-        fn verifies_only_with_matching_chain(
-            record in record(), chain: u32, other: u32,
-        ) {
-            let mut buffer = Vec::new();
-            encode(&mut buffer, chain, 0, &record);
-            prop_assert_eq!(parse_frame(&Bytes::from(buffer), other).is_some(), chain == other);
+        fn verifies_only_with_matching_chain(record in record(), chain: u32, other: u32) {
+            let mut buf = Vec::new();
+            encode(&mut buf, chain, 0, &record);
+            prop_assert_eq!(parse_frame(&Bytes::from(buf), other).is_some(), chain == other);
         }
     }
 
     #[test]
     fn sync_mark_requires_matching_offset_and_salt() {
-        let mut buffer = vec![0xEE; 64];
+        let mut buf = vec![0xEE; 64];
         let mark = SyncMark { salt: 77, offset: 512 + 64, durable: 560 };
-        encode(&mut buffer, 5, 0, &Record::Mark(mark));
-        assert_eq!(buffer.len(), 64 + MARK_BYTES);
-        assert_eq!(find_marks(&buffer, 512, 77).collect::<Vec<_>>(), [mark]);
-        assert_eq!(find_marks(&buffer, 520, 77).count(), 0, "wrong offset");
-        assert_eq!(find_marks(&buffer, 512, 78).count(), 0, "wrong salt");
-        buffer[64 + 40] ^= 1;
-        assert_eq!(find_marks(&buffer, 512, 77).count(), 0, "corrupt");
+        encode(&mut buf, 5, 0, &Record::Mark(mark));
+        assert_eq!(buf.len(), 64 + MARK_BYTES);
+        assert_eq!(find_marks(&buf, 512, 77).collect::<Vec<_>>(), [mark]);
+        assert_eq!(find_marks(&buf, 520, 77).count(), 0, "wrong offset");
+        assert_eq!(find_marks(&buf, 512, 78).count(), 0, "wrong salt");
+        buf[64 + 40] ^= 1;
+        assert_eq!(find_marks(&buf, 512, 77).count(), 0, "corrupt");
     }
 
     #[test]
     fn stale_sync_mark_breaks_chain() {
         let encoded = |salt| {
-            let mut buffer = Vec::new();
-            encode(&mut buffer, 5, 0, &Record::Mark(SyncMark { salt, offset: 512, durable: 512 }));
-            buffer
+            let mut buf = Vec::new();
+            encode(&mut buf, 5, 0, &Record::Mark(SyncMark { salt, offset: 512, durable: 512 }));
+            buf
         };
         let (mut mixed, old) = (encoded(1), encoded(2));
         mixed[8..].copy_from_slice(&old[8..]);

@@ -132,7 +132,7 @@ pub(super) fn recover(dir: &mut LogDir) -> Result<RecoveredLog, Error> {
     }
     drop(newest);
     dir.remove(stale)?;
-    dir.retire(replay.take_obsolete(&mut segments))?;
+    dir.retire(replay.extents.take_obsolete(&mut segments))?;
     dir.maintain_spares()?;
     let Replay { mut meta, extents, .. } = replay;
     let state = &mut meta.state;
@@ -338,14 +338,6 @@ impl Replay {
         }
         Ok(())
     }
-
-    /// Removes and returns the oldest segments that hold no live entries.
-    fn take_obsolete(&self, segments: &mut VecDeque<Arc<Segment>>) -> Vec<Arc<Segment>> {
-        let needed = self.extents.oldest_sequence().unwrap_or(u64::MAX);
-        let sealed = segments.len().saturating_sub(1);
-        let count = segments.iter().take(sealed).take_while(|s| s.sequence < needed).count();
-        segments.drain(..count).collect()
-    }
 }
 
 /// A read-ahead buffer over a segment file.
@@ -474,9 +466,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn arbitrary_segments_never_panic(
-            one in file(1), two in prop::option::of(file(2)),
-        ) {
+        fn arbitrary_segments_never_panic(one in file(1), two in prop::option::of(file(2))) {
             let (files, dir) = (FaultyFs::new(1), PathBuf::from("/log"));
             for (sequence, bytes) in [(1, Some(one)), (2, two)] {
                 if let Some(bytes) = bytes {

@@ -131,9 +131,7 @@ impl Header {
         let intact = checksum.get_u32_le() == crc32c(body);
         body.advance(MAGIC.len());
         match body.get_u32_le() {
-            FORMAT if intact => {
-                Header::decode_fields(body).map_err(|Malformed| HeaderError::Corrupt)
-            }
+            FORMAT if intact => Self::decode_fields(body).map_err(|Malformed| HeaderError::Corrupt),
             FORMAT | 0 => Err(HeaderError::Corrupt),
             // Another format may keep its checksum elsewhere.
             other => Err(HeaderError::Format(other)),
@@ -177,10 +175,8 @@ impl HeaderError {
     pub fn with_path(self, path: &Path) -> Error {
         let file = path.to_owned();
         match self {
-            HeaderError::Corrupt => {
-                Error::Corrupt { file, offset: 0, reason: "invalid segment header" }
-            }
-            HeaderError::Format(found) => Error::Format { file, found, supported: FORMAT },
+            Self::Corrupt => Error::Corrupt { file, offset: 0, reason: "invalid segment header" },
+            Self::Format(found) => Error::Format { file, found, supported: FORMAT },
         }
     }
 }

@@ -200,7 +200,7 @@ impl LogCore {
     }
 
     pub fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let mut out = EntryCollector { entries: Vec::new(), bytes: 0, bytes_max: max_bytes };
+        let mut out = EntryCollector { entries: Vec::new(), bytes: 0, max_bytes };
         let mut next = range.start;
         let mut generation = None;
         loop {
@@ -291,7 +291,8 @@ impl LogCore {
             }
         }
         inner.cache.set_durable(durable_seq);
-        inner.take_obsolete()
+        let Inner { extents, segments, .. } = &mut *inner;
+        extents.take_obsolete(segments)
     }
 
     /// Marks the writer as stopped, which fails all queued and future requests.
@@ -338,15 +339,6 @@ impl Inner {
             generation: self.generation,
         })
     }
-
-    /// Removes and returns the oldest segments without live entries, never the active segment.
-    fn take_obsolete(&mut self) -> Vec<Arc<Segment>> {
-        let oldest_needed = self.extents.oldest_sequence().unwrap_or(u64::MAX);
-        let is_obsolete = |segment: &Arc<Segment>| segment.sequence < oldest_needed;
-        let sealed = self.segments.len().saturating_sub(1);
-        let count = self.segments.iter().take(sealed).take_while(|s| is_obsolete(s)).count();
-        self.segments.drain(..count).collect()
-    }
 }
 
 impl RecordLocation {
@@ -366,14 +358,14 @@ impl RecordLocation {
 struct EntryCollector {
     entries: Vec<Entry>,
     bytes: usize,
-    bytes_max: usize,
+    max_bytes: usize,
 }
 
 impl EntryCollector {
     /// Adds an entry, or returns `None` if it exceeds the limit. The first entry always fits.
     fn push(&mut self, entry: &Entry) -> Option<()> {
         self.bytes = self.bytes.saturating_add(entry.payload.len());
-        if self.bytes > self.bytes_max && !self.entries.is_empty() {
+        if self.bytes > self.max_bytes && !self.entries.is_empty() {
             return None;
         }
         self.entries.push(entry.clone());

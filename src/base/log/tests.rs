@@ -62,10 +62,15 @@ fn segments(fs: &FaultyFs) -> Vec<PathBuf> {
     names.iter().map(|name| Path::new(DIR).join(name)).collect()
 }
 
+fn empty_log() -> (FaultyFs, TestLog) {
+    let fs = FaultyFs::new(1);
+    let log = TestLog::open(&fs, options(0)).unwrap();
+    (fs, log)
+}
+
 /// Returns a log of acknowledged batches in 2 segments, as left by a killed process.
 fn populated_log() -> (FaultyFs, State, Vec<Entry>) {
-    let fs = FaultyFs::new(1);
-    let mut t = TestLog::open(&fs, options(0)).unwrap();
+    let (fs, mut t) = empty_log();
     for index in 1..=5 {
         t.append(vec![entry(1, index, 700)]);
         t.flush();
@@ -95,15 +100,13 @@ fn bit_flip_is_detected_or_harmless() {
             corrupt.set_content(&path, flipped);
             match TestLog::open(&corrupt, options(0)) {
                 Err(Error::Corrupt { file, .. }) => {
-                    // A flip in the format number looks like a newer format.
                     assert_eq!(file, path);
                     rejected += 1;
                 }
+                // A flip in the format number looks like a newer format.
                 Err(Error::Format { .. }) => rejected += 1,
                 Err(error) => panic!("{error}"),
-                Ok(t) => {
-                    assert_eq!((t.log.state(), t.entries()), (state, entries.clone()));
-                }
+                Ok(t) => assert_eq!((t.log.state(), t.entries()), (state, entries.clone())),
             }
         }
     }
@@ -128,8 +131,7 @@ fn detects_corruption_in_last_acknowledged_record() {
 
 #[test]
 fn recovered_records_count_as_acknowledged() {
-    let fs = FaultyFs::new(1);
-    let mut t = TestLog::open(&fs, options(0)).unwrap();
+    let (fs, mut t) = empty_log();
     fs.fail_after(2, Fault::Io); // write, fsync, mark
     t.append(vec![entry(1, 1, 100)]);
     t.pool.run_until_stalled();
@@ -144,8 +146,7 @@ fn recovered_records_count_as_acknowledged() {
 
 #[test]
 fn tolerates_torn_batch_at_any_offset() {
-    let fs = FaultyFs::new(1);
-    let mut t = TestLog::open(&fs, options(0)).unwrap();
+    let (fs, mut t) = empty_log();
     t.append(vec![entry(1, 1, 100)]);
     t.flush();
     let path = segments(&fs).remove(0);
@@ -177,8 +178,7 @@ fn tolerates_torn_batch_at_any_offset() {
 /// where the next record is expected.
 #[test]
 fn ignores_stale_records_in_recycled_segment() {
-    let fs = FaultyFs::new(1);
-    let mut t = TestLog::open(&fs, options(0)).unwrap();
+    let (fs, mut t) = empty_log();
     // Four such batches fill a segment.
     for index in 1..=8 {
         t.append(vec![entry(1, index, 700)]);
@@ -297,8 +297,7 @@ fn byte_limit_returns_at_least_one_entry() {
 
 #[test]
 fn rejects_non_contiguous_append() {
-    let fs = FaultyFs::new(1);
-    let mut t = TestLog::open(&fs, options(0)).unwrap();
+    let (_, mut t) = empty_log();
     t.append(vec![entry(1, 1, 1), entry(1, 2, 1)]);
     t.append(vec![entry(1, 4, 1)]);
     t.pool.run_until_stalled();
@@ -309,8 +308,7 @@ fn rejects_non_contiguous_append() {
 
 #[test]
 fn write_failure_is_permanent() {
-    let fs = FaultyFs::new(1);
-    let mut t = TestLog::open(&fs, options(0)).unwrap();
+    let (fs, mut t) = empty_log();
     t.append(vec![entry(1, 1, 1)]);
     t.flush();
     fs.fail_after(1, Fault::Io); // the fsync
@@ -336,8 +334,7 @@ fn reports_failure_of_write_without_callback() {
     let writes: [fn(&Log); 2] =
         [|log| log.purge(id(1, 1)), |log| log.truncate_after(Some(id(1, 1)))];
     for write in writes {
-        let fs = FaultyFs::new(1);
-        let mut t = TestLog::open(&fs, options(0)).unwrap();
+        let (fs, mut t) = empty_log();
         t.append(vec![entry(1, 1, 1), entry(1, 2, 1)]);
         t.flush();
         let reader = t.log.reader();
@@ -351,26 +348,19 @@ fn reports_failure_of_write_without_callback() {
 
 #[test]
 fn stopped_writer_fails_queued_and_new_requests() {
-    let fs = FaultyFs::new(1);
-    let mut t = TestLog::open(&fs, options(0)).unwrap();
+    let (_, mut t) = empty_log();
     t.append(vec![entry(1, 1, 1)]);
     t.pool = LocalPool::new();
     t.append(vec![entry(1, 2, 1)]);
     let results = t.results.lock().unwrap();
     assert_eq!(results.iter().filter(|result| result.is_err()).count(), 2);
-    assert!(
-        t.log
-            .save_vote(Vote { term: 1, node: 1, committed: false })
-            .now_or_never()
-            .unwrap()
-            .is_err()
-    );
+    let vote = Vote { term: 1, node: 1, committed: false };
+    assert!(t.log.save_vote(vote).now_or_never().unwrap().is_err());
 }
 
 #[test]
 fn uses_spare_segment_on_full_disk() {
-    let fs = FaultyFs::new(1);
-    let mut t = TestLog::open(&fs, options(0)).unwrap();
+    let (fs, mut t) = empty_log();
     fs.set_limit(Some(0));
     for index in 1..=8 {
         t.append(vec![entry(1, index, 700)]);
@@ -385,8 +375,7 @@ fn uses_spare_segment_on_full_disk() {
 
 #[test]
 fn recycles_segments_and_accepts_oversized_entry() {
-    let fs = FaultyFs::new(1);
-    let mut t = TestLog::open(&fs, options(0)).unwrap();
+    let (fs, mut t) = empty_log();
     for index in 1..=100 {
         t.append(vec![entry(1, index, if index == 50 { 50_000 } else { 700 })]);
         t.flush();

@@ -47,12 +47,7 @@ struct Batch {
 }
 
 impl Writer {
-    pub fn new(
-        core: Arc<LogCore>,
-        dir: LogDir,
-        active: ActiveSegment,
-        meta: LogMetadata,
-    ) -> Writer {
+    pub fn new(core: Arc<LogCore>, dir: LogDir, active: ActiveSegment, meta: LogMetadata) -> Self {
         let batch = Batch { chain: active.tail.chain, ..Batch::default() };
         Writer { core, dir, active, meta, batch }
     }
@@ -80,9 +75,7 @@ impl Writer {
                     self.try_step(|writer| writer.append(&entries, seq));
                     self.batch.callbacks.push(callback);
                 }
-                Request::TruncateAfter(last) => {
-                    self.try_step(|writer| writer.truncate_after(last));
-                }
+                Request::TruncateAfter(last) => self.try_step(|writer| writer.truncate_after(last)),
                 Request::PurgeTo(upto) => self.try_step(|writer| writer.purge(upto)),
                 Request::Vote(vote, callback) => {
                     self.try_step(|writer| {

@@ -74,11 +74,8 @@ impl GrpcTarget {
             None => Address::Tcp { host, port },
         };
         // tonic would add its own TLS to an `https` endpoint, so the URL only sets the headers.
-        Ok(GrpcTarget {
-            endpoint: Endpoint::from_static("http://unused").origin(uri),
-            address,
-            tls,
-        })
+        let endpoint = Endpoint::from_static("http://unused").origin(uri);
+        Ok(GrpcTarget { endpoint, address, tls })
     }
 
     /// Connects now. The channel reconnects after a failure.

@@ -53,11 +53,8 @@ enum NoProxy {
 impl Proxies {
     /// Parses the values of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. Empty means unset.
     pub fn parse(https: &str, http: &str, no_proxy: &str) -> Proxies {
-        Proxies {
-            https: Proxy::parse(https),
-            http: Proxy::parse(http),
-            no_proxy: parse_no_proxy(no_proxy),
-        }
+        let no_proxy = parse_no_proxy(no_proxy);
+        Proxies { https: Proxy::parse(https), http: Proxy::parse(http), no_proxy }
     }
 
     /// Like [`Proxies::parse`], but for flag values, which must be valid.

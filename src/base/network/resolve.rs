@@ -8,9 +8,7 @@ use super::{Address, PeerUrl};
 /// resolved, which can block for the resolver's full timeout.
 pub fn urls_equivalent<T: AsRef<str>>(left: &[T], right: &[T]) -> bool {
     let covers = |urls: &[T], targets: &[T]| {
-        targets
-            .iter()
-            .all(|target| urls.iter().any(|url| is_equivalent(url.as_ref(), target.as_ref())))
+        targets.iter().all(|b| urls.iter().any(|a| is_equivalent(a.as_ref(), b.as_ref())))
     };
     left.len() == right.len() && covers(left, right) && covers(right, left)
 }
@@ -19,9 +17,7 @@ fn is_equivalent(a: &str, b: &str) -> bool {
     if a == b {
         return true;
     }
-    let (Ok(a), Ok(b)) = (a.parse::<PeerUrl>(), b.parse::<PeerUrl>()) else {
-        return false;
-    };
+    let (Ok(a), Ok(b)) = (a.parse::<PeerUrl>(), b.parse::<PeerUrl>()) else { return false };
     a == b || a.tls == b.tls && resolve_to_same(&a.address, &b.address)
 }
 

@@ -174,14 +174,13 @@ mod tests {
             ("SSH-2.0-x\r\n\r\n", HostUnreachable, "SSH-2.0-x"),
         ] {
             let address = proxy(REQUEST, response).await;
-            let error = dial(&address, "https://m1.test:2380").await.map(|_| ()).unwrap_err();
+            let error = dial(&address, "https://m1.test:2380").await.err().unwrap();
             check(error, kind, expected);
         }
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let error =
-            dial(&closed.to_string(), "https://m1.test:2380").await.map(|_| ()).unwrap_err();
+        let error = dial(&closed.to_string(), "https://m1.test:2380").await.err().unwrap();
         check(error, HostUnreachable, "onnection refused");
-        let error = dial("socks5://p:1", "https://m1.test:2380").await.map(|_| ()).unwrap_err();
+        let error = dial("socks5://p:1", "https://m1.test:2380").await.err().unwrap();
         check(error, Unsupported, "http only");
     }
 

@@ -90,14 +90,7 @@ impl Labels {
     /// Builds a join request with these labels, leaving the token unset.
     pub fn join_request(&self, id: MemberId, name: &str, peer_urls: Vec<String>) -> JoinRequest {
         let Labels { region, zone, role } = self.clone();
-        JoinRequest {
-            id: id.0,
-            name: name.to_owned(),
-            peer_urls,
-            region,
-            zone,
-            role,
-            ..Default::default()
-        }
+        let name = name.to_owned();
+        JoinRequest { id: id.0, name, peer_urls, region, zone, role, ..Default::default() }
     }
 }

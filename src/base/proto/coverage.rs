@@ -57,10 +57,11 @@ impl Coverage {
             ([only], _) => Ok(*only),
             ([], Some(before)) if allow_earlier => Ok(before),
             ([], before) => {
-                let nearest = match [before, self.after].map(|m| m.map(|m| format_time(m.unix_ms)))
-                {
+                let times = [before, self.after].map(|m| m.map(|m| format_time(m.unix_ms)));
+                let nearest = match times {
                     [Some(before), Some(after)] => format!(
-                        "; the nearest covered times are {before}, which --allow-earlier uses, and {after}"
+                        "; the nearest covered times are {before}, which --allow-earlier uses, \
+                         and {after}"
                     ),
                     [Some(last), None] => {
                         format!("; the last covered time is {last}, which --allow-earlier uses")

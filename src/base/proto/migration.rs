@@ -7,22 +7,20 @@ use super::command::{Source, Stage};
 impl Stage {
     /// Returns true if this cluster applies client writes locally.
     pub fn accepts_writes(self) -> bool {
-        matches!(self, Stage::Watched | Stage::Moved)
+        matches!(self, Self::Watched | Self::Moved)
     }
 
     /// Returns true if the source is authoritative and this cluster copies from it.
     pub fn is_following(self) -> bool {
-        matches!(self, Stage::Copying | Stage::Following | Stage::Fenced)
+        matches!(self, Self::Copying | Self::Following | Self::Fenced)
     }
 
     /// Returns the stage to revert to if a cutover or rollback is aborted; `None` if not fenced.
     pub fn unfenced(self) -> Option<Stage> {
         match self {
-            Stage::Fenced => Some(Stage::Following),
-            Stage::FencedBack => Some(Stage::Moved),
-            Stage::Watched | Stage::Copying | Stage::Following | Stage::Moved | Stage::Leaving => {
-                None
-            }
+            Self::Fenced => Some(Self::Following),
+            Self::FencedBack => Some(Self::Moved),
+            Self::Watched | Self::Copying | Self::Following | Self::Moved | Self::Leaving => None,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The base cost of a request in request units (RU), computed from the request and response alone.
-//! The server charges more if the storage work costs more. docs/throughput.md has both tables.
+//! The server charges more if the storage work costs more. Both tables are in
+//! docs/reference/request-units.md.
 
 use std::{
     fmt,
@@ -50,39 +51,29 @@ pub struct OpCost {
 impl OpCost {
     /// Creates a cost for a key or range in wire notation.
     pub fn new(key: &Bytes, range_end: &Bytes, units: Units) -> OpCost {
-        OpCost {
-            keys: Some(KeyRange::from_wire(key.clone(), range_end.clone())),
-            units,
-            deleted: 0,
-        }
+        let keys = Some(KeyRange::from_wire(key.clone(), range_end.clone()));
+        OpCost { keys, units, deleted: 0 }
     }
 
     pub fn without_keys(units: Units) -> OpCost {
         OpCost { keys: None, units, deleted: 0 }
     }
 
-    pub fn for_range(request: &RangeRequest, response: Option<&RangeResponse>) -> OpCost {
-        OpCost::new(&request.key, &request.range_end, response.map_or(ONE, |r| range(request, r)))
+    pub fn for_range(req: &RangeRequest, resp: Option<&RangeResponse>) -> OpCost {
+        OpCost::new(&req.key, &req.range_end, resp.map_or(ONE, |r| range(req, r)))
     }
 
     /// See [`put`] for `compares`.
-    pub fn for_put(
-        request: &PutRequest,
-        compares: &[Compare],
-        response: Option<&PutResponse>,
-    ) -> OpCost {
-        let returned = keys(true, response.map_or(&[], |r| r.prev_kv.as_slice()));
-        OpCost::new(&request.key, &Bytes::new(), put(request, compares) + returned)
+    pub fn for_put(req: &PutRequest, compares: &[Compare], resp: Option<&PutResponse>) -> OpCost {
+        let returned = keys(true, resp.map_or(&[], |r| r.prev_kv.as_slice()));
+        OpCost::new(&req.key, &Bytes::new(), put(req, compares) + returned)
     }
 
-    pub fn for_delete(
-        request: &DeleteRangeRequest,
-        response: Option<&DeleteRangeResponse>,
-    ) -> OpCost {
-        let deleted = response.map_or(0, |r| r.deleted.unsigned_abs());
-        let returned = keys(true, response.map_or(&[], |r| &r.prev_kvs));
+    pub fn for_delete(req: &DeleteRangeRequest, resp: Option<&DeleteRangeResponse>) -> OpCost {
+        let deleted = resp.map_or(0, |r| r.deleted.unsigned_abs());
+        let returned = keys(true, resp.map_or(&[], |r| &r.prev_kvs));
         let units = Units(REPLACE * deleted).max(ONE) + returned;
-        OpCost { deleted, ..OpCost::new(&request.key, &request.range_end, units) }
+        OpCost { deleted, ..OpCost::new(&req.key, &req.range_end, units) }
     }
 
     /// Returns true if the operation can touch more than one key.
@@ -92,14 +83,14 @@ impl OpCost {
 }
 
 /// Returns the cost of a read. Keys streamed after `resp` are charged separately by [`listed`].
-pub fn range(request: &RangeRequest, resp: &RangeResponse) -> Units {
-    let factor = read_factor(request.serializable);
-    if request.range_end.is_empty() {
+pub fn range(req: &RangeRequest, resp: &RangeResponse) -> Units {
+    let factor = read_factor(req.serializable);
+    if req.range_end.is_empty() {
         let bytes = resp.kvs.first().map_or(0, |kv| kv.key.len() + kv.value.len());
         return Units(ONE.0 * size_factor(bytes) * factor);
     }
-    let counted = if request.count_only { resp.count.unsigned_abs() } else { 0 };
-    Units((ONE.0 + COUNTED * counted) * factor) + keys(request.serializable, &resp.kvs)
+    let counted = if req.count_only { resp.count.unsigned_abs() } else { 0 };
+    Units((ONE.0 + COUNTED * counted) * factor) + keys(req.serializable, &resp.kvs)
 }
 
 /// Returns the cost of returning `kvs` from a range.
@@ -113,32 +104,31 @@ pub fn listed(serializable: bool, keys: usize, bytes: usize) -> Units {
 }
 
 /// Returns the cost of a put. The transaction's `compares` may show that the key already exists.
-pub fn put(request: &PutRequest, compares: &[Compare]) -> Units {
+pub fn put(req: &PutRequest, compares: &[Compare]) -> Units {
     let exists = |compare: &Compare| {
         use TargetUnion::{CreateRevision, ModRevision, Version};
-        compare.key == request.key
+        compare.key == req.key
             && matches!(
                 compare.target_union,
                 Some(ModRevision(1..) | CreateRevision(1..) | Version(1..))
             )
     };
     let per_kib = if compares.iter().any(exists) { REPLACE } else { CREATE };
-    Units(per_kib * size_factor(request.key.len() + request.value.len()))
+    Units(per_kib * size_factor(req.key.len() + req.value.len()))
 }
 
 /// Returns the costs of a transaction's comparisons and operations. Without a response, includes
 /// both branches at their minimum cost.
-pub fn txn(request: &TxnRequest, response: Option<&TxnResponse>) -> Vec<OpCost> {
-    let compares = &request.compare;
-    let mut items: Vec<_> =
+pub fn txn(req: &TxnRequest, resp: Option<&TxnResponse>) -> Vec<OpCost> {
+    let compares = &req.compare;
+    let mut costs: Vec<_> =
         compares.iter().map(|c| OpCost::new(&c.key, &c.range_end, ONE)).collect();
-    let branches = [(&request.success, true), (&request.failure, false)];
-    let taken =
-        branches.iter().filter(|(_, success)| response.is_none_or(|r| r.succeeded == *success));
+    let branches = [(&req.success, true), (&req.failure, false)];
+    let taken = branches.iter().filter(|(_, success)| resp.is_none_or(|r| r.succeeded == *success));
     for (i, operation) in taken.flat_map(|(operations, _)| operations.iter().enumerate()) {
         macro_rules! result {
             ($kind:ident) => {
-                match response.and_then(|it| it.responses.get(i)?.response.as_ref()) {
+                match resp.and_then(|resp| resp.responses.get(i)?.response.as_ref()) {
                     Some(Response::$kind(result)) => Some(result),
                     _ => None,
                 }
@@ -146,19 +136,19 @@ pub fn txn(request: &TxnRequest, response: Option<&TxnResponse>) -> Vec<OpCost> 
         }
         match &operation.request {
             Some(Request::RequestRange(req)) => {
-                items.push(OpCost::for_range(req, result!(ResponseRange)))
+                costs.push(OpCost::for_range(req, result!(ResponseRange)))
             }
             Some(Request::RequestPut(req)) => {
-                items.push(OpCost::for_put(req, compares, result!(ResponsePut)))
+                costs.push(OpCost::for_put(req, compares, result!(ResponsePut)))
             }
             Some(Request::RequestDeleteRange(req)) => {
-                items.push(OpCost::for_delete(req, result!(ResponseDeleteRange)));
+                costs.push(OpCost::for_delete(req, result!(ResponseDeleteRange)));
             }
-            Some(Request::RequestTxn(req)) => items.extend(txn(req, result!(ResponseTxn))),
+            Some(Request::RequestTxn(req)) => costs.extend(txn(req, result!(ResponseTxn))),
             None => {}
         }
     }
-    items
+    costs
 }
 
 /// Returns the cost of a watch response with `bytes` of events.
@@ -228,9 +218,9 @@ mod tests {
             let target_union = Some(TargetUnion::ModRevision(revision));
             let compare = vec![Compare { key: "k".into(), target_union, ..Compare::default() }];
             let success = vec![RequestOp { request: Some(Request::RequestPut(put_req(500))) }];
-            let request = TxnRequest { compare, success, failure: Vec::new() };
+            let req = TxnRequest { compare, success, failure: Vec::new() };
             let total = |resp: Option<&TxnResponse>| {
-                txn(&request, resp).iter().map(|op| op.units).sum::<Units>()
+                txn(&req, resp).iter().map(|op| op.units).sum::<Units>()
             };
             [None, Some(&TxnResponse::default())].map(|resp| total(resp).to_string())
         };
@@ -242,19 +232,14 @@ mod tests {
         let kv = KeyValue { key: "k".into(), value: vec![0; 2039].into(), ..KeyValue::default() };
         let cost = |range_end: &'static str, serializable, keys: usize| {
             let (range_end, count_only) = (range_end.into(), keys == 0);
-            let request =
-                RangeRequest { range_end, serializable, count_only, ..Default::default() };
+            let req = RangeRequest { range_end, serializable, count_only, ..Default::default() };
             let resp =
                 RangeResponse { kvs: vec![kv.clone(); keys], count: 300, ..Default::default() };
-            range(&request, &resp).to_string()
+            range(&req, &resp).to_string()
         };
-        assert_eq!(
-            [cost("", true, 0), cost("", true, 1), cost("", false, 1)],
-            ["1.00", "2.00", "4.00"]
-        );
-        assert_eq!(
-            [cost("z", true, 0), cost("z", true, 100), cost("z", false, 100)],
-            ["4.00", "206.00", "412.00"]
-        );
+        let gets = [cost("", true, 0), cost("", true, 1), cost("", false, 1)];
+        assert_eq!(gets, ["1.00", "2.00", "4.00"]);
+        let lists = [cost("z", true, 0), cost("z", true, 100), cost("z", false, 100)];
+        assert_eq!(lists, ["4.00", "206.00", "412.00"]);
     }
 }

@@ -90,9 +90,7 @@ impl RegionPolicy {
         if let Some(unknown) = order.iter().find(|name| self.location(name).is_none()) {
             return Err(Rejection::NotInPolicy(unknown.clone()));
         }
-        if let Some(missing) =
-            self.locations.iter().find(|location| !order.contains(&location.name))
-        {
+        if let Some(missing) = self.locations.iter().find(|loc| !order.contains(&loc.name)) {
             return Err(Rejection::MissingRegion(missing.name.clone()));
         }
         self.with_locations(order)

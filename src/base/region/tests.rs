@@ -17,9 +17,7 @@ fn policy(order: &[&str]) -> RegionPolicy {
 
 /// Formats the regions in priority order, prefixing offline ones with `-`.
 fn order(policy: &RegionPolicy) -> String {
-    let show = |location: &Location| {
-        format!("{}{}", if location.offline { "-" } else { "" }, location.name)
-    };
+    let show = |loc: &Location| format!("{}{}", if loc.offline { "-" } else { "" }, loc.name);
     policy.locations.iter().map(show).collect::<Vec<_>>().join(" ")
 }
 
@@ -115,10 +113,8 @@ fn policy_changes_match_cosmos_db() {
     let switched = first.with_write_region(JAPAN).unwrap();
     assert_eq!(order(&switched), "japaneast eastus westeurope");
     let lost = first.with_offline(EAST).unwrap();
-    assert_eq!(
-        (order(&lost).as_str(), lost.write_region()),
-        ("westeurope japaneast -eastus", WEST)
-    );
+    assert_eq!(order(&lost), "westeurope japaneast -eastus");
+    assert_eq!(lost.write_region(), WEST);
     let back = lost.with_online(EAST).unwrap();
     assert_eq!(order(&back), "westeurope japaneast eastus");
     assert_eq!((first.version, switched.version, back.version), (1, 2, 3));
@@ -145,16 +141,10 @@ fn parse_members(spec: &str) -> Vec<MemberView<'_>> {
         let (id, region, time) = (parts.next(), parts.next(), parts.next());
         let (id, region, time) = (id.unwrap(), region.unwrap(), time.unwrap());
         let secs = Duration::from_secs(time[1..].parse().unwrap());
-        MemberView {
-            id: MemberId(id[..1].parse().unwrap()),
-            region,
-            can_lead: !id.ends_with('l'),
-            health: if time.starts_with('+') {
-                Health::Healthy(secs)
-            } else {
-                Health::Unhealthy(secs)
-            },
-        }
+        let health = if time.starts_with('+') { Health::Healthy } else { Health::Unhealthy };
+        let can_lead = !id.ends_with('l');
+        let id = MemberId(id[..1].parse().unwrap());
+        MemberView { id, region, can_lead, health: health(secs) }
     };
     spec.split(' ').map(member).collect()
 }

@@ -57,8 +57,7 @@ pub fn check_locations(
 ) -> Result<(), Rejection> {
     let known: BTreeSet<&str> =
         members.iter().map(|m| m.region).filter(|region| !region.is_empty()).collect();
-    if let Some(unknown) = locations.iter().find(|location| !known.contains(location.name.as_str()))
-    {
+    if let Some(unknown) = locations.iter().find(|loc| !known.contains(loc.name.as_str())) {
         let known = known.into_iter().collect::<Vec<_>>().join(", ");
         let known = if known.is_empty() { "none (see --region)".to_owned() } else { known };
         return Err(Rejection::UnknownRegion { name: unknown.name.clone(), known });

@@ -10,10 +10,7 @@ impl RegionPolicy {
     /// Fails if the message is not a valid policy.
     pub fn from_wire(message: &wire::Account) -> Result<RegionPolicy, Rejection> {
         let priorities = message.locations.iter();
-        let priorities = priorities.map(|location| {
-            let name = location.location_name.as_str();
-            (name, location.failover_priority)
-        });
+        let priorities = priorities.map(|loc| (loc.location_name.as_str(), loc.failover_priority));
         let order = sort_by_priority(priorities)?;
         let offline = |name: &str| {
             message.locations.iter().any(|loc| loc.location_name == name && loc.offline)

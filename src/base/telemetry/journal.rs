@@ -9,7 +9,6 @@ const IDENTIFIER: &str = "orrery";
 
 pub(super) struct Journal {
     socket: UnixDatagram,
-    identifier: String,
 }
 
 impl Journal {
@@ -24,7 +23,7 @@ impl Journal {
         socket.connect(path)?;
         // A stalled journal must not block the member.
         socket.set_nonblocking(true)?;
-        Ok(Journal { socket, identifier: IDENTIFIER.to_owned() })
+        Ok(Journal { socket })
     }
 
     /// Sends a line. Fails if it exceeds the datagram size or the socket buffer is full.
@@ -32,7 +31,7 @@ impl Journal {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let mut message = Vec::with_capacity(line.len() + 128);
         put_field(&mut message, "PRIORITY", priority(level).as_bytes());
-        put_field(&mut message, "SYSLOG_IDENTIFIER", self.identifier.as_bytes());
+        put_field(&mut message, "SYSLOG_IDENTIFIER", IDENTIFIER.as_bytes());
         put_field(&mut message, "PACKAGE", package(line).as_bytes());
         put_field(&mut message, "MESSAGE", line);
         self.socket.send(&message).map(drop)

@@ -174,13 +174,8 @@ pub fn end(span: Span) {
 }
 
 fn to_otel(context: TraceContext) -> SpanContext {
-    SpanContext::new(
-        TraceId::from_bytes(context.trace),
-        SpanId::from_bytes(context.span),
-        TraceFlags::SAMPLED,
-        context.is_remote,
-        TraceState::NONE,
-    )
+    let (trace, span) = (TraceId::from_bytes(context.trace), SpanId::from_bytes(context.span));
+    SpanContext::new(trace, span, TraceFlags::SAMPLED, context.is_remote, TraceState::NONE)
 }
 
 fn set_parent(span: &Span, parent: SpanContext) {
@@ -217,9 +212,9 @@ mod tests {
 
     #[test]
     fn creates_no_spans_when_disabled() {
-        assert!(child("a part").is_none());
+        assert!(child("child").is_none());
         assert_eq!(current(), None);
         let parent = TraceContext::decode(&[7; TraceContext::BYTES]).unwrap();
-        assert!(follow(parent, "what follows", Kind::Internal).is_none());
+        assert!(follow(parent, "follower", Kind::Internal).is_none());
     }
 }

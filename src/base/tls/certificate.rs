@@ -27,7 +27,7 @@ pub(super) fn hosts(certificate: &CertificateDer<'_>) -> Option<Hosts> {
     Some(hosts)
 }
 
-fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
+pub(super) fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }

@@ -60,10 +60,7 @@ impl CertificateAuthority {
         common_name: &str,
         years: u32,
     ) -> Result<CertificateAuthority, Error> {
-        let files = CertPair {
-            cert: dir.join(format!("{name}.crt")),
-            key: dir.join(format!("{name}.key")),
-        };
+        let files = named_pair(dir, name);
         let is_new = !files.cert.exists() && !files.key.exists();
         if is_new {
             let key_pair = KeyPair::generate()?;
@@ -86,10 +83,8 @@ impl CertificateAuthority {
 
     fn open(files: &CertPair, years: u32, is_new: bool) -> Result<CertificateAuthority, Error> {
         let certified = read::pair("", "", files, &provider())?;
-        let invalid = |reason: &str| {
-            let (path, reason) = (files.cert.clone(), reason.to_owned());
-            Error::InvalidCa { path, reason }
-        };
+        let invalid =
+            |reason: &str| Error::InvalidCa { path: files.cert.clone(), reason: reason.to_owned() };
         let certificate = certified.cert.first().and_then(|first| Certificate::parse(first));
         let certificate = certificate.ok_or_else(|| invalid("x509: malformed certificate"))?;
         if !certificate.may_issue() {
@@ -145,10 +140,7 @@ impl CertificateAuthority {
         params.use_authority_key_identifier_extension = self.has_key_identifier;
         let key = KeyPair::generate()?;
         let certificate = self.fix_issuer(params.signed_by(&key, &self.issuer)?.der())?;
-        let pair = CertPair {
-            cert: dir.join(format!("{name}.crt")),
-            key: dir.join(format!("{name}.key")),
-        };
+        let pair = named_pair(dir, name);
         write(&pair.key, &key.serialize_pem(), 0o600)?;
         write(&pair.cert, &pem(&certificate), 0o644)?;
         Ok(pair)
@@ -184,6 +176,10 @@ impl CertificateAuthority {
     }
 }
 
+fn named_pair(dir: &Path, name: &str) -> CertPair {
+    CertPair { cert: dir.join(format!("{name}.crt")), key: dir.join(format!("{name}.key")) }
+}
+
 fn pem(certificate: &[u8]) -> String {
     let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
     pem::encode_config(&Pem::new("CERTIFICATE", certificate), config)
@@ -208,11 +204,8 @@ pub(super) fn self_signed(dir: &Path, hosts: &[String], years: u32) -> Result<Ce
     if pair.cert.exists() && pair.key.exists() {
         return Ok(pair);
     }
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .map_err(|error| Error::Write { path: dir.to_owned(), error })?;
+    let io_err = |error| Error::Write { path: dir.to_owned(), error };
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_err)?;
     let key = KeyPair::generate()?;
     let mut params = params(hosts, years, Usage::Both)?;
     params.distinguished_name.push(DnType::OrganizationName, "orrery");
@@ -256,7 +249,6 @@ pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> 
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

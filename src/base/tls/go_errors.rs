@@ -56,10 +56,8 @@ fn cert_message(error: &CertificateError) -> Option<String> {
         CertificateError::Other(other) => return Some(other.to_string()),
         CertificateError::NotValidForNameContext { expected, presented } => {
             let names = presented.join(", ");
-            return Some(format!(
-                "x509: certificate is valid for {names}, not {}",
-                expected.to_str()
-            ));
+            let host = expected.to_str();
+            return Some(format!("x509: certificate is valid for {names}, not {host}"));
         }
         _ => return None,
     };

@@ -19,28 +19,28 @@ pub enum Mismatch {
     #[error("{key} is not the key of {cert}", key = .0.key.display(), cert = .0.cert.display())]
     Key(CertPair),
     #[error(
-        "{cert} does not verify against {authority}: {reason}",
+        "{cert} does not verify against {ca}: {reason}",
         cert = pair.cert.display(),
-        authority = authority.display()
+        ca = ca.display()
     )]
-    Ca { pair: CertPair, authority: PathBuf, reason: String },
+    Ca { pair: CertPair, ca: PathBuf, reason: String },
 }
 
 impl CertPair {
     /// Verifies that the key matches the certificate, and that the certificate chains to
-    /// `authority` and is currently valid for `usage`.
+    /// `ca` and is currently valid for `usage`.
     ///
     /// # Errors
     /// Fails with the names of the files that do not match.
-    pub fn verify(&self, authority: &Path, usage: Usage) -> Result<(), Mismatch> {
+    pub fn verify(&self, ca: &Path, usage: Usage) -> Result<(), Mismatch> {
         let provider = provider();
         let certified =
             read::pair("cert", "key", self, &provider).map_err(|error| match error {
                 Error::KeyMismatch { .. } => Mismatch::Key(self.clone()),
                 error => Mismatch::Unreadable(error),
             })?;
-        let certificates = read::roots("cacert", authority)?;
-        let store = TrustStore { roots: certificates, crls: Vec::new() };
+        let roots = read::roots("cacert", ca)?;
+        let store = TrustStore { roots, crls: Vec::new() };
         let verifier = Verifier::new(store, AllowList::All, &provider);
         let purposes: &[Purpose] = match usage {
             Usage::Server => &[Purpose::Server],
@@ -50,8 +50,8 @@ impl CertPair {
         let Some((leaf, chain)) = certified.cert.split_first() else { return Ok(()) };
         for purpose in purposes {
             verifier.verify(leaf, chain, *purpose, UnixTime::now()).map_err(|error| {
-                let (pair, authority) = (self.clone(), authority.to_owned());
-                Mismatch::Ca { pair, authority, reason: error.to_string() }
+                let (pair, ca) = (self.clone(), ca.to_owned());
+                Mismatch::Ca { pair, ca, reason: error.to_string() }
             })?;
         }
         Ok(())
@@ -68,11 +68,10 @@ mod tests {
     #[test]
     fn detects_mismatched_files() {
         let (one, two) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let usages = [("server", Usage::Server), ("client", Usage::Client), ("both", Usage::Both)];
         for dir in [&one, &two] {
             let ca = CertificateAuthority::open_or_create(dir.path(), 1).unwrap();
-            for (name, usage) in
-                [("server", Usage::Server), ("client", Usage::Client), ("both", Usage::Both)]
-            {
+            for (name, usage) in usages {
                 ca.issue(dir.path(), name, &["m1".to_owned()], usage).unwrap();
             }
         }
@@ -86,9 +85,7 @@ mod tests {
             let err = err.err().map(|e| e.to_string()).unwrap_or_default();
             assert!(err.contains(expected) && err.is_empty() == expected.is_empty(), "{err}");
         }
-        for (name, usage) in
-            [("server", Usage::Server), ("client", Usage::Client), ("both", Usage::Both)]
-        {
+        for (name, usage) in usages {
             check(&pair(&one, name, name), &one, usage, "");
             check(&pair(&one, name, name), &two, usage, "does not verify");
         }

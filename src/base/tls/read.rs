@@ -1,9 +1,6 @@
 //! Loading of certificates, private keys and CRLs.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::Path};
 
 use rustls::{
     crypto::CryptoProvider,
@@ -52,12 +49,8 @@ pub(super) fn parse_pair(
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, Error> {
     let chain = parse_certs(cert_flag, &pair.cert, cert)?;
-    certified_key(
-        (cert_flag, key_flag),
-        pair,
-        (chain, parse_key(key_flag, &pair.key, key)?),
-        provider,
-    )
+    let key = parse_key(key_flag, &pair.key, key)?;
+    certified_key((cert_flag, key_flag), pair, (chain, key), provider)
 }
 
 fn certified_key(
@@ -114,12 +107,10 @@ pub(super) fn system_roots(flag: &'static str) -> Result<Vec<Certificate>, Error
 /// Loads CRLs. etcd accepts only DER; PEM is also accepted here.
 pub(super) fn crls(flag: &'static str, path: &Path) -> Result<Vec<Crl>, Error> {
     let bytes = read_file(flag, path)?;
-    let lists = sections(flag, path, &bytes, "CRL")?;
-    let lists = if lists.is_empty() {
-        vec![CertificateRevocationListDer::from(bytes.as_slice())]
-    } else {
-        lists
-    };
+    let mut lists = sections(flag, path, &bytes, "CRL")?;
+    if lists.is_empty() {
+        lists.push(CertificateRevocationListDer::from(bytes.as_slice()));
+    }
     let unreadable = || bad_file(flag, path, "x509: malformed crl".to_owned());
     lists.iter().map(Crl::parse).collect::<Option<_>>().ok_or_else(unreadable)
 }
@@ -233,9 +224,9 @@ fn malformed(number: usize) -> String {
 }
 
 fn read_file(flag: &'static str, path: &Path) -> Result<Vec<u8>, Error> {
-    crate::small_file::read_pem(path).map_err(|error: io::Error| Error::Read {
+    crate::small_file::read_pem(path).map_err(|error| Error::Read {
         flag,
-        path: PathBuf::from(path),
+        path: path.into(),
         error,
     })
 }
@@ -249,5 +240,5 @@ pub(super) fn reason(error: &io::Error) -> String {
 }
 
 fn bad_file(flag: &'static str, path: &Path, reason: String) -> Error {
-    Error::Content { flag, path: PathBuf::from(path), reason }
+    Error::Content { flag, path: path.into(), reason }
 }

@@ -42,9 +42,7 @@ impl TestPki {
             flags: FlagNames::PEERS,
         }
     }
-}
 
-impl TestPki {
     /// Returns a signed CRL that revokes `pair`.
     fn crl(&self, pair: &CertPair) -> String {
         let key = std::fs::read_to_string(self.dir.path().join("ca.key")).unwrap();
@@ -120,7 +118,8 @@ fn connect_with(
     Ok(client)
 }
 
-/// A certificate may have expired or been revoked since the previous session.
+/// A resumed session presents no certificate, so resumption readmits a client or peer whose
+/// certificate has since expired or been revoked.
 #[test]
 fn disables_session_resumption() {
     let pki = TestPki::new();
@@ -147,11 +146,15 @@ fn disables_session_resumption() {
     }
 }
 
+/// Loads both configurations and completes a handshake.
+fn dial(server: &TlsInfo, client: &TlsInfo) -> Result<(), String> {
+    let server = ServerTls::load(server, &[]).unwrap();
+    handshake(&server, &ClientTls::load(client, &[]).unwrap()).map(drop)
+}
+
 #[track_caller]
 fn assert_rejected(server: &TlsInfo, client: &TlsInfo, prefix: &str) {
-    let server = ServerTls::load(server, &[]).unwrap();
-    let client = ClientTls::load(client, &[]).unwrap();
-    let error = handshake(&server, &client).unwrap_err();
+    let error = dial(server, client).unwrap_err();
     assert!(error.starts_with(prefix), "{error}");
 }
 
@@ -196,8 +199,7 @@ fn dials_with_separate_client_cert() {
     let pki = TestPki::new();
     let client = Some(pki.issue("client", Usage::Client));
     let files = TlsInfo { client, ..pki.files(pki.issue("server", Usage::Server)) };
-    let server = ServerTls::load(&files, &[]).unwrap();
-    handshake(&server, &ClientTls::load(&files, &[]).unwrap()).unwrap();
+    dial(&files, &files).unwrap();
 }
 
 #[test]
@@ -226,8 +228,7 @@ fn auto_cert_verifies_when_trusted() {
     let automatic =
         TlsInfo::automatic(dir.path(), &hosts, 1, protocol, FlagNames::CLIENTS).unwrap();
     let trust = Trust::File(automatic.server.cert.clone());
-    let client = ClientTls::load(&TlsInfo { trust, ..automatic.clone() }, &[]).unwrap();
-    handshake(&ServerTls::load(&automatic, &[]).unwrap(), &client).unwrap();
+    dial(&automatic, &TlsInfo { trust, ..automatic.clone() }).unwrap();
 }
 
 #[test]
@@ -310,11 +311,8 @@ fn rotates_ca_without_restart() {
     handshake(&server, &old_client).unwrap();
     handshake(&server, &new_client).unwrap();
 
-    for (from, to) in
-        [(&renewed.server.cert, &files.server.cert), (&renewed.server.key, &files.server.key)]
-    {
-        std::fs::copy(from, to).unwrap();
-    }
+    std::fs::copy(&renewed.server.cert, &files.server.cert).unwrap();
+    std::fs::copy(&renewed.server.key, &files.server.key).unwrap();
     std::fs::write(&trusted, &new_ca).unwrap();
     handshake(&server, &new_client).unwrap();
     let foreign = old.files(old.issue("other", Usage::Both));
@@ -332,10 +330,6 @@ fn enforces_allowed_cns_in_both_directions() {
         ..pki.files(pair.clone())
     };
     let (open1, open2) = (pki.files(m1.clone()), pki.files(m2.clone()));
-    let dial = |server: &TlsInfo, client: &TlsInfo| {
-        let server = ServerTls::load(server, &[]).unwrap();
-        handshake(&server, &ClientTls::load(client, &[]).unwrap())
-    };
     dial(&allowing(&m1, &["m3", "m2"]), &open2).unwrap();
     let error = dial(&allowing(&m1, &["m3"]), &open2).unwrap_err();
     assert!(error.contains("client certificate authentication failed"), "{error}");
@@ -360,8 +354,7 @@ fn enforces_allowed_hostnames() {
     ] {
         let allowed = AllowList::Hosts(allowed.iter().map(|host| (*host).to_owned()).collect());
         let server = TlsInfo { allowed: allowed.clone(), ..pki.files(pair.clone()) };
-        let server = ServerTls::load(&server, &[]).unwrap();
-        let result = handshake(&server, &ClientTls::load(&client, &[]).unwrap());
+        let result = dial(&server, &client);
         assert_eq!(result.is_ok(), accepted, "{allowed:?}: {result:?}");
     }
 }
@@ -373,8 +366,7 @@ fn client_rejects_revoked_server_cert() {
     let crl = pki.dir.path().join("revoked.pem");
     std::fs::write(&crl, pki.crl(&peer)).unwrap();
     let with_crl = TlsInfo { crl: Some(crl), ..pki.files(other) };
-    let server = ServerTls::load(&pki.files(peer), &[]).unwrap();
-    let error = handshake(&server, &ClientTls::load(&with_crl, &[]).unwrap()).unwrap_err();
+    let error = dial(&pki.files(peer), &with_crl).unwrap_err();
     assert!(error.starts_with("client") && error.contains("Revoked"), "{error}");
 }
 
@@ -391,18 +383,12 @@ fn selects_tls12_suites_by_go_name() {
     };
     let (one, other) =
         ("TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305");
-    let dial = |server: &TlsInfo, client: &TlsInfo| {
-        let server = ServerTls::load(server, &[]).unwrap();
-        handshake(&server, &ClientTls::load(client, &[]).unwrap()).is_ok()
-    };
     let only_12 = Versions::Only12;
-    assert!(dial(&with(&[one], only_12), &with(&[other, one], only_12)));
-    assert!(!dial(&with(&[one], only_12), &with(&[other], only_12)));
-    assert!(dial(&with(&[one], Versions::Both), &with(&[other], Versions::Both)), "TLS 1.3");
-    assert_eq!(
-        suites(&[one, "TLS_RSA_WITH_AES_128_CBC_SHA"]).unwrap_err(),
-        "TLS_RSA_WITH_AES_128_CBC_SHA"
-    );
+    dial(&with(&[one], only_12), &with(&[other, one], only_12)).unwrap();
+    dial(&with(&[one], only_12), &with(&[other], only_12)).unwrap_err();
+    dial(&with(&[one], Versions::Both), &with(&[other], Versions::Both)).expect("TLS 1.3");
+    let insecure = "TLS_RSA_WITH_AES_128_CBC_SHA";
+    assert_eq!(suites(&[one, insecure]).unwrap_err(), insecure);
 }
 
 #[test]

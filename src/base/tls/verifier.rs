@@ -32,11 +32,7 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    pub(super) fn new(
-        store: TrustStore,
-        allowed: AllowList,
-        provider: &CryptoProvider,
-    ) -> Verifier {
+    pub(super) fn new(store: TrustStore, allowed: AllowList, provider: &CryptoProvider) -> Self {
         let names = store.roots.iter().map(|ca| ca.subject.clone());
         let hints = names.map(DistinguishedName::from).collect();
         Verifier { store, allowed, signatures: SigVerifier::new(provider), hints }

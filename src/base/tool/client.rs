@@ -55,14 +55,9 @@ pub struct Connection {
     key: String,
 
     /// Skip server certificate verification. Anyone on the network can then intercept the password.
-    #[arg(
-        long,
-        global = true,
-        env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY",
-        hide_possible_values = true
-    )]
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
-    #[arg(value_parser = boolean)]
+    #[arg(long, global = true, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "BOOL", value_parser = boolean, hide_possible_values = true)]
     insecure_skip_tls_verify: Option<bool>,
 
     /// User to authenticate as. Prompts for the password if it is not supplied.
@@ -84,13 +79,8 @@ pub struct Connection {
     login: OnceLock<(String, String)>,
 
     /// Timeout for establishing a connection, such as 2s.
-    #[arg(
-        long,
-        global = true,
-        env = "ETCDCTL_DIAL_TIMEOUT",
-        value_parser = duration,
-        default_value = "2s"
-    )]
+    #[arg(long, global = true, env = "ETCDCTL_DIAL_TIMEOUT")]
+    #[arg(value_parser = duration, default_value = "2s")]
     dial_timeout: Duration,
 
     /// Timeout for the whole command, such as 30s. Unlimited by default.
@@ -174,16 +164,11 @@ impl Connection {
     ) -> Result<T, Failure> {
         // Prompt for the password first, so that typing does not count against the timeout.
         self.login()?;
-        match self.command_timeout {
-            None => command.await,
-            Some(limit) => match timeout(limit, command).await {
-                Ok(result) => result,
-                Err(_) => Err(interrupted(format!(
-                    "context deadline exceeded ({})",
-                    self.redacted_endpoints().join(", ")
-                ))),
-            },
-        }
+        let Some(limit) = self.command_timeout else { return command.await };
+        timeout(limit, command).await.map_err(|_| {
+            let endpoints = self.redacted_endpoints().join(", ");
+            interrupted(format!("context deadline exceeded ({endpoints})"))
+        })?
     }
 
     /// Connects to the first endpoint that has a leader, or else to the first that responds.
@@ -279,10 +264,8 @@ impl Connection {
         let Some((name, password)) = self.login()? else { return Ok(None) };
         let request = AuthenticateRequest { name: name.into(), password: password.into() };
         let token = authenticate(channel, request).await.map_err(rpc_failure)?;
-        token
-            .map(|t| t.parse())
-            .transpose()
-            .map_err(|_| interrupted("the token is not valid ASCII"))
+        let token = token.map(|token| token.parse()).transpose();
+        token.map_err(|_| interrupted("the token is not valid ASCII"))
     }
 
     /// Returns an interceptor that authenticates calls as the configured user, if any.
@@ -313,10 +296,7 @@ pub async fn authenticate(
 pub struct TokenAuth(Option<MetadataValue<Ascii>>);
 
 impl tonic::service::Interceptor for TokenAuth {
-    fn call(
-        &mut self,
-        mut request: tonic::Request<()>,
-    ) -> Result<tonic::Request<()>, tonic::Status> {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, tonic::Status> {
         if let Some(token) = self.0.clone() {
             request.metadata_mut().insert("token", token);
         }

@@ -7,7 +7,7 @@ use std::fmt;
 ///
 /// A member rejects an unknown format or stops, because skipping a command would make its data
 /// diverge. A newer format is therefore used only after every member has persisted that it expects
-/// it (`node/leader/formats.rs`). `proto/orrery/command.proto` lists what each format adds.
+/// it (`format_upgrade.rs`). `proto/orrery/command.proto` lists what each format adds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Format(pub u16);
 

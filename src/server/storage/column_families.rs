@@ -68,7 +68,7 @@ impl Families {
 
     /// Returns the families for a new database.
     pub(super) fn for_new(format: Format) -> Families {
-        Families((format == Format::Two).then(|| RevisionsCf::from(REVISIONS.to_vec())))
+        Families((format == Format::Two).then(|| RevisionsCf::new(REVISIONS.to_vec())))
     }
 
     /// Returns the families that upgrade `db` from format 1 to format 2.
@@ -80,7 +80,7 @@ impl Families {
         rows.seek_to_last();
         rows.status().map_err(engine_error)?;
         let from = rows.key().map_or(REVISIONS.to_vec(), |last| [last, &[0]].concat());
-        Ok(Families(Some(RevisionsCf::from(from))))
+        Ok(Families(Some(RevisionsCf::new(from))))
     }
 
     pub(super) fn format(&self) -> Format {
@@ -108,10 +108,8 @@ impl Families {
 
     /// Returns the handles of all families. `db` must have been opened with them.
     pub(super) fn all<'a>(&'a self, db: &'a DB) -> impl Iterator<Item = &'a ColumnFamily> {
-        [DEFAULT_COLUMN_FAMILY_NAME]
-            .into_iter()
-            .chain(self.revisions())
-            .map(|name| handle(db, name))
+        let names = [DEFAULT_COLUMN_FAMILY_NAME].into_iter().chain(self.revisions());
+        names.map(|name| handle(db, name))
     }
 }
 
@@ -121,7 +119,7 @@ pub(super) fn handle<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
 }
 
 impl RevisionsCf {
-    fn from(from: Vec<u8>) -> RevisionsCf {
+    fn new(from: Vec<u8>) -> RevisionsCf {
         let digits: String = from.iter().map(|byte| format!("{byte:02x}")).collect();
         RevisionsCf { name: format!("{NAME_PREFIX}{digits}"), from }
     }

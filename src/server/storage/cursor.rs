@@ -85,16 +85,8 @@ impl<'a> Cursor<'a> {
     ) -> Cursor<'a> {
         let end = end.key(table);
         let stored = RawIterator::new(snapshot, caching, Some(end.clone()));
-        Cursor {
-            snapshot,
-            table,
-            end,
-            stored,
-            overlay,
-            pending: NO_OVERLAY.range::<[u8], _>(..),
-            next_pending: None,
-            pos: Pos::End,
-        }
+        let pending = NO_OVERLAY.range::<[u8], _>(..);
+        Cursor { snapshot, table, end, stored, overlay, pending, next_pending: None, pos: Pos::End }
     }
 
     /// Moves to the first row at or after `key`.

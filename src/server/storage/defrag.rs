@@ -46,12 +46,8 @@ impl Generation {
                 if low_disk.is_some_and(|dir| !self.wait_for_readers(dir)) {
                     return Ok(false);
                 }
-                self.db.compact_range_cf_opt(
-                    column_families::handle(&self.db, name),
-                    from,
-                    to,
-                    &options,
-                );
+                let family = column_families::handle(&self.db, name);
+                self.db.compact_range_cf_opt(family, from, to, &options);
                 self.check_background()?;
                 from = to;
             }

@@ -95,10 +95,8 @@ mod tests {
     #[test]
     fn unit_scales_down_below_4_gib() {
         let unit = |mib: u64| SizeUnit::for_size(mib << 20).times(1) >> 10;
-        assert_eq!(
-            [0, 1, 128, 600, 4096, 1 << 20].map(unit),
-            [32768, 256, 1024, 4800, 32768, 32768]
-        );
+        let units = [0, 1, 128, 600, 4096, 1 << 20].map(unit);
+        assert_eq!(units, [32768, 256, 1024, 4800, 32768, 32768]);
     }
 
     #[test]

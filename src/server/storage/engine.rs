@@ -159,11 +159,8 @@ impl Engine {
 
     fn open(&self, options: &Options, path: PathBuf, number: u64) -> Result<Generation, Error> {
         let families = Families::list(options, &path)?;
-        let db = DB::open_cf_descriptors(
-            options,
-            &path,
-            self.tuning.descriptors(&families, self.format),
-        );
+        let cfs = self.tuning.descriptors(&families, self.format);
+        let db = DB::open_cf_descriptors(options, &path, cfs);
         let db = db.map_err(|error| files_error(&path, &error))?;
         let generation = Generation::new(db, families, Some(path), number);
         generation.check_format()?;

@@ -48,12 +48,7 @@ struct FileGuard {
 
 impl Generation {
     /// `path` is `None` for an in-memory generation.
-    pub(super) fn new(
-        db: DB,
-        families: Families,
-        path: Option<PathBuf>,
-        number: u64,
-    ) -> Generation {
+    pub(super) fn new(db: DB, families: Families, path: Option<PathBuf>, number: u64) -> Self {
         Generation {
             db,
             files: FileGuard { path, retired: AtomicBool::new(false) },
@@ -168,7 +163,7 @@ impl Generation {
     }
 
     /// Returns the directory, or `None` for an in-memory generation.
-    pub(super) fn path(&self) -> Option<&std::path::Path> {
+    pub(super) fn path(&self) -> Option<&Path> {
         self.files.path.as_deref()
     }
 

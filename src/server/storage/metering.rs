@@ -164,7 +164,7 @@ pub fn record(key: &[u8], work: Work) {
     record_in(work, |segments| segments.index_of(key));
 }
 
-/// Records work on a key in [`tables::escaped`] form.
+/// Records work on a key in [`tables::escape`] form.
 pub fn record_escaped(key: &[u8], work: Work) {
     record_in(work, |segments| segments.escaped[1..].partition_point(|start| **start <= *key));
 }

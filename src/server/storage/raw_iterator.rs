@@ -31,14 +31,14 @@ impl<'a> RawIterator<'a> {
 
     /// Seeks to the first row at or after `key`.
     pub(super) fn seek(&mut self, key: &[u8]) {
-        let span = self.snapshot.generation().families.range_of(key);
-        if self.current.as_ref().is_none_or(|(current, _)| *current != span) {
-            self.current = Some((span, self.iterator(span)));
+        let range = self.snapshot.generation().families.range_of(key);
+        if self.current.as_ref().is_none_or(|(current, _)| *current != range) {
+            self.current = Some((range, self.iterator(range)));
         }
         if let Some((_, iter)) = &mut self.current {
             iter.seek(key);
         }
-        self.advance_span();
+        self.advance_range();
     }
 
     /// Advances to the next row, if the iterator is valid.
@@ -46,7 +46,7 @@ impl<'a> RawIterator<'a> {
         if let Some((_, iter)) = &mut self.current {
             iter.next();
         }
-        self.advance_span();
+        self.advance_range();
     }
 
     /// Returns the current key and value, or `None` at the end or after an error.
@@ -65,8 +65,8 @@ impl<'a> RawIterator<'a> {
         self.current.as_ref().map_or(Ok(()), |(_, iter)| iter.status().map_err(engine_error))
     }
 
-    /// Moves to the next column family span if the current one is exhausted.
-    fn advance_span(&mut self) {
+    /// Moves to the next column family range if the current one is exhausted.
+    fn advance_range(&mut self) {
         if let Some((FamilyRange { end: Some(next), .. }, iter)) = &self.current
             && !iter.valid()
             && self.end.as_deref().is_none_or(|end| *next < end)
@@ -76,15 +76,15 @@ impl<'a> RawIterator<'a> {
         }
     }
 
-    fn iterator(&self, span: FamilyRange<'_>) -> DBRawIterator<'a> {
+    fn iterator(&self, range: FamilyRange<'_>) -> DBRawIterator<'a> {
         let mut options: ReadOptions = self.snapshot.options();
         options.set_total_order_seek(true);
         options.fill_cache(self.caching == Caching::Fill);
         options.set_max_skippable_internal_keys(self.skip_limit);
-        if let Some(end) = span.end.into_iter().chain(self.end.as_deref()).min() {
+        if let Some(end) = range.end.into_iter().chain(self.end.as_deref()).min() {
             options.set_iterate_upper_bound(end);
         }
         let db = &self.snapshot.generation().db;
-        db.raw_iterator_cf_opt(column_families::handle(db, span.family), options)
+        db.raw_iterator_cf_opt(column_families::handle(db, range.family), options)
     }
 }

@@ -66,11 +66,7 @@ impl ReadPoint {
 }
 
 impl Snapshot {
-    pub(super) fn new(
-        point: Arc<ReadPoint>,
-        scope: Scope,
-        latest: Weak<ReadPointCache>,
-    ) -> Snapshot {
+    pub(super) fn new(point: Arc<ReadPoint>, scope: Scope, latest: Weak<ReadPointCache>) -> Self {
         Snapshot { point, scope, latest, cancelled: OnceLock::new() }
     }
 

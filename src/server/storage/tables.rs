@@ -1,8 +1,8 @@
 //! The on-disk schema: all tables and their key and value encodings.
 //!
-//! The first byte of a full key is its table id; `families.rs` maps keys to column families. All
-//! ids here are stored on disk and must never change. Integers in keys are big-endian, so that rows
-//! sort numerically; integers in values are LEB128 varints.
+//! The first byte of a full key is its table id; `column_families.rs` maps keys to column families.
+//! All ids here are stored on disk and must never change. Integers in keys are big-endian, so that
+//! rows sort numerically; integers in values are LEB128 varints.
 
 use crate::storage::Error;
 use base::types::{LeaseId, LogId, MemberId, Revision, SubRevision};
@@ -224,10 +224,7 @@ impl VersionRow {
                 put_varint(&mut row, sub);
             }
             VersionRow::Put { sub, create_revision, version, lease } => {
-                row.push(match lease {
-                    None => VersionRow::PUT,
-                    Some(_) => VersionRow::PUT_WITH_LEASE,
-                });
+                row.push(if lease.is_some() { Self::PUT_WITH_LEASE } else { Self::PUT });
                 put_varint(&mut row, sub);
                 put_varint(&mut row, create_revision.get());
                 put_varint(&mut row, version);

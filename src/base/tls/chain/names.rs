@@ -2,7 +2,7 @@
 
 use x509_parser::asn1_rs::{Any, Class, Tag};
 
-use crate::tls::der;
+use crate::tls::{certificate::parse_ip, der};
 
 /// Maximum number of name constraint comparisons per certificate. A client with its own
 /// intermediate CA could otherwise force millions.
@@ -77,12 +77,8 @@ impl Name {
     }
 
     fn email(text: &str) -> Name {
-        match mailbox(text) {
-            Some((mailbox, domain)) => {
-                Name::Email { mailbox: mailbox.to_owned(), domain: domain.to_owned() }
-            }
-            None => Name::Invalid(text.to_owned()),
-        }
+        let Some((mailbox, domain)) = mailbox(text) else { return Name::Invalid(text.to_owned()) };
+        Name::Email { mailbox: mailbox.to_owned(), domain: domain.to_owned() }
     }
 
     fn dns(text: &str) -> Name {
@@ -231,16 +227,8 @@ impl Subtree {
     }
 
     fn matches_subject(&self, subject: &[u8]) -> Option<bool> {
-        match self {
-            Subtree::Subject(prefix) => {
-                Some(der::content(subject).is_some_and(|name| name.starts_with(prefix)))
-            }
-            Subtree::IpRange { .. }
-            | Subtree::Dns(_)
-            | Subtree::Email(_)
-            | Subtree::Mailbox { .. }
-            | Subtree::Uri(_) => None,
-        }
+        let Subtree::Subject(prefix) = self else { return None };
+        Some(der::content(subject).is_some_and(|name| name.starts_with(prefix)))
     }
 }
 
@@ -254,9 +242,7 @@ fn ascii(bytes: &[u8]) -> Option<&str> {
 }
 
 fn format_ip(bytes: &[u8]) -> String {
-    let v4 = <[u8; 4]>::try_from(bytes).map(std::net::IpAddr::from);
-    let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(std::net::IpAddr::from));
-    address.map(|address| address.to_string()).unwrap_or_default()
+    parse_ip(bytes).map(|ip| ip.to_string()).unwrap_or_default()
 }
 
 /// Splits an email address. Quoted local parts are rejected; TLS certificates do not use them.
@@ -280,12 +266,8 @@ fn constraint(text: &str) -> Option<String> {
 
 fn is_within(domain: &str, base: &str) -> bool {
     let (domain, base) = (domain.to_ascii_lowercase(), base.to_ascii_lowercase());
-    match domain.strip_suffix(&base) {
-        Some(rest) => {
-            rest.is_empty() || rest.ends_with('.') || base.is_empty() || base.starts_with('.')
-        }
-        None => false,
-    }
+    let Some(rest) = domain.strip_suffix(&base) else { return false };
+    rest.is_empty() || rest.ends_with('.') || base.is_empty() || base.starts_with('.')
 }
 
 /// Returns true if a wildcard such as `*.example.com` can match a `base` such as `bad.example.com`.

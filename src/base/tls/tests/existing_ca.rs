@@ -36,15 +36,10 @@ fn issued_certs_chain_to_external_ca() {
             let mut roots = RootCertStore::empty();
             roots.add(CertificateDer::from_pem_file(&ca).unwrap()).unwrap();
             let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
-            let certificate = CertificateDer::from_pem_file(&pair.cert).unwrap();
+            let cert = CertificateDer::from_pem_file(&pair.cert).unwrap();
             let host = ServerName::try_from(HOST).unwrap();
-            let verified = verifier.build().unwrap().verify_server_cert(
-                &certificate,
-                &[],
-                &host,
-                &[],
-                UnixTime::now(),
-            );
+            let verifier = verifier.build().unwrap();
+            let verified = verifier.verify_server_cert(&cert, &[], &host, &[], UnixTime::now());
             verified.unwrap_or_else(|error| panic!("{form}: {error}"));
         }
     }

@@ -76,9 +76,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_never_panics(
-        row in prop::collection::vec(any::<u8>(), 0..40),
-    ) {
+    fn decoding_never_panics(row in prop::collection::vec(any::<u8>(), 0..40)) {
         let _ = (HeadRow::decode(&row), CompactionRow::decode(&row), LeaseRow::decode(&row));
         let _ = (VersionRow::decode(&row), parse_revision_key(&row), decode_log_id(&row));
         let _ = (parse_version_key(&row), unescape(&row), parse_lease_key(&row));

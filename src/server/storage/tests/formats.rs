@@ -88,9 +88,9 @@ fn column_families_stay_consistent_with_any_sst_missing() {
         fill(&storage, index, written, "row");
         storage.flush().unwrap();
     }
-    let files = fs::read_dir(dir.path().join("state-1")).unwrap().map(|it| it.unwrap().path());
+    let files = fs::read_dir(dir.path().join("state-1")).unwrap().map(|file| file.unwrap().path());
     let mut opened_at = Vec::new();
-    for file in files.filter(|file| file.extension().is_some_and(|it| it == "sst")) {
+    for file in files.filter(|file| file.extension().is_some_and(|ext| ext == "sst")) {
         let copy = crash_image(dir.path());
         fs::remove_file(copy.path().join("state-1").join(file.file_name().unwrap())).unwrap();
         match Storage::open_partial(copy.path(), Format::Two, |_| true) {

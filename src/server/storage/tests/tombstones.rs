@@ -12,7 +12,7 @@ use crate::{
 };
 use base::types::{LeaseId, Revision};
 
-/// More tombstones than a seek skips before it aborts.
+/// Far more tombstones than a bounded seek may skip.
 const TOMBSTONES: usize = 1000;
 
 /// Returns the number of tombstones that RocksDB skips during `work`.
@@ -28,21 +28,21 @@ fn escaped(number: usize) -> Vec<u8> {
     tables::escape(format!("key {number:06}").as_bytes())
 }
 
-fn change(storage: &Storage, change: impl FnOnce(&mut Batch<'_>)) {
+fn write_batch(storage: &Storage, build: impl FnOnce(&mut Batch<'_>)) {
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
-    change(&mut batch);
+    build(&mut batch);
     batch.write().unwrap();
 }
 
 /// Returns a store in which `keys` version rows were written, flushed and then deleted.
 fn store_with_tombstones(keys: usize) -> Storage {
     let storage = Storage::open(Location::Memory).unwrap();
-    change(&storage, |batch| {
+    write_batch(&storage, |batch| {
         (0..keys).for_each(|number| batch.put(Table::Versions, &version_key(number), "row"));
     });
     storage.flush().unwrap();
-    change(&storage, |batch| {
+    write_batch(&storage, |batch| {
         (0..keys).for_each(|number| batch.delete(Table::Versions, &version_key(number)));
     });
     storage
@@ -76,6 +76,9 @@ fn check(rows: &dyn Rows, max_skipped: u64) {
     }
 }
 
+/// To find that a key is absent, an unbounded seek skips every tombstone up to the next live row.
+/// Refilling a deleted prefix of 300,000 keys then blocks all writes for 14 to 26 s per transaction
+/// of 100 puts.
 #[test]
 fn seek_stops_skipping_tombstones_at_upper_bound() {
     let storage = store_with_tombstones(TOMBSTONES);
@@ -94,9 +97,9 @@ fn seek_stops_skipping_tombstones_at_upper_bound() {
 fn lease_key_scan_is_bounded_to_its_lease() {
     let storage = Storage::open(Location::Memory).unwrap();
     let leases = || (1..=TOMBSTONES as i64).filter_map(LeaseId::from_wire);
-    change(&storage, |batch| leases().for_each(|id| table::attach(batch, id, b"key")));
+    write_batch(&storage, |batch| leases().for_each(|id| table::attach(batch, id, b"key")));
     storage.flush().unwrap();
-    change(&storage, |batch| leases().for_each(|id| table::detach(batch, id, b"key")));
+    write_batch(&storage, |batch| leases().for_each(|id| table::detach(batch, id, b"key")));
     let (snapshot, first) = (storage.snapshot(), leases().next().unwrap());
     let skipped = count_skipped(|| assert_eq!(table::keys(&snapshot, first).unwrap(), [""; 0]));
     assert!(skipped <= 1, "{skipped}");
@@ -116,7 +119,7 @@ fn tombstone_runs_trigger_compaction() {
     assert_eq!(scan(), TOMBSTONE_THRESHOLD as u64);
     // The first write marks the memtable for flushing; the second triggers the flush.
     for _ in 0..2 {
-        change(&storage, |batch| batch.put(Table::Leases, b"any", "row"));
+        write_batch(&storage, |batch| batch.put(Table::Leases, b"any", "row"));
     }
     let options = WaitForCompactOptions::default();
     storage.inner.current.load().db.wait_for_compact(&options).unwrap();
