@@ -66,12 +66,7 @@ pub enum Swatch {
 impl Axis {
     /// Returns an axis of elapsed seconds, from 0 to `end`.
     pub fn time(end: f64) -> Axis {
-        Axis {
-            label: "time (s)".to_owned(),
-            scale: Scale::Linear,
-            unit: Unit::Time,
-            range: Some((0.0, end)),
-        }
+        Axis { range: Some((0.0, end)), ..Axis::fitted("time (s)", Scale::Linear, Unit::Time) }
     }
 
     /// Returns an axis whose range is fitted to the data.

@@ -107,14 +107,8 @@ pub(super) struct Arguments {
     kubernetes_programs: Option<PathBuf>,
 
     /// Directory for the cluster's data, certificates and logs.
-    #[arg(
-        long,
-        short = 'o',
-        value_name = "DIR",
-        default_value = cluster_dir::DIRECTORY,
-        alias = "output-directory"
-    )]
-    #[arg(visible_alias = "dir")]
+    #[arg(long, short = 'o', value_name = "DIR", default_value = cluster_dir::DIRECTORY)]
+    #[arg(alias = "output-directory", visible_alias = "dir")]
     output: PathBuf,
 
     /// Accepted for aks-engine compatibility. Missing parts are always created, and data is never
@@ -323,11 +317,8 @@ fn bring_up(
         runtime.block_on(launch::load_topology(output, &state))?;
     }
     let result = runtime.block_on(members::reconcile(output, &mut state, log));
-    let account = match is_changing {
-        true => result.context(unfinished)?,
-        false => result?,
-    };
-    if matches!(account, bootstrap::PolicyStatus::Created | bootstrap::PolicyStatus::Existing) {
+    let policy = if is_changing { result.context(unfinished)? } else { result? };
+    if matches!(policy, bootstrap::PolicyStatus::Created | bootstrap::PolicyStatus::Existing) {
         match runtime.block_on(bootstrap::place_leader(output, &state)) {
             Ok(region) => log.info(&format!("The leader is in {region}")),
             // Not fatal: the cluster still serves requests.
@@ -354,7 +345,7 @@ async fn start(
     launcher.start(output, state)?;
     let latency = launcher.wait(output, state, regions).await?;
     let latency =
-        latency.iter().map(|(region, latency)| format!("{region} in {} ms", latency.as_millis()));
+        latency.iter().map(|(region, time)| format!("{region} in {} ms", time.as_millis()));
     let latency = latency.collect::<Vec<_>>().join(", ");
     log.info(&format!("Test write succeeded in every region: {latency}"));
     Ok(())
@@ -381,8 +372,8 @@ fn next_steps(output: &Path, state: &State) -> String {
     text.push_str(&format!(
         "\nCross-region endpoints, with emulated latency: {dir}/{endpoints}\n\nNext steps:\n  . \
          {dir}/{environment}\n  etcdctl --cert={dir}/etcdclient.crt --key={dir}/etcdclient.key \
-         --endpoints={url} put /registry/greeting hello\n  {kubectl}orrery verify{dir_flag}\n  orrery \
-         down{dir_flag}\n",
+         --endpoints={url} put /registry/greeting hello\n  {kubectl}orrery verify{dir_flag}\n  \
+         orrery down{dir_flag}\n",
         endpoints = cluster_dir::ENDPOINTS,
         environment = cluster_dir::ENVIRONMENT,
         kubectl = kubernetes::next_step(output, state),

@@ -25,14 +25,8 @@ use base::tool::{
 #[command(name = "orrery verify")]
 struct Arguments {
     /// Cluster directory created by orrery up.
-    #[arg(
-        long,
-        short = 'o',
-        value_name = "DIR",
-        default_value = cluster_dir::DIRECTORY,
-        alias = "output-directory"
-    )]
-    #[arg(visible_alias = "dir")]
+    #[arg(long, short = 'o', value_name = "DIR", default_value = cluster_dir::DIRECTORY)]
+    #[arg(alias = "output-directory", visible_alias = "dir")]
     output: PathBuf,
 
     /// Output format.

@@ -45,6 +45,7 @@ use self::{
 };
 use base::{
     network::remove_stale_socket,
+    small_file::read_text,
     telemetry,
     tool::{Invocation, parse},
 };
@@ -97,35 +98,28 @@ fn read(args: &Arguments) -> anyhow::Result<Topology> {
     let text = read_text(path).with_context(context)?;
     let mut topology: Topology = serde_json::from_str(&text).with_context(context)?;
     if let Some(path) = &args.matrix {
-        let matrix = self::read_text(path).and_then(|text| Ok(Matrix::parse(&text)?));
-        topology.matrix = matrix.with_context(|| path.display().to_string())?;
+        let context = || path.display().to_string();
+        let text = read_text(path).with_context(context)?;
+        topology.matrix = Matrix::parse(&text).with_context(context)?;
     }
     topology.check().with_context(context)?;
     // The socket path is relative to the topology file, not the working directory.
-    let dir = path.parent().unwrap_or(std::path::Path::new("")).to_owned();
+    let dir = path.parent().unwrap_or(Path::new("")).to_owned();
     topology.control = dir.join(&topology.control);
     Ok(topology)
 }
 
-/// Reads a hand-edited text file in any supported encoding.
-pub(crate) fn read_text(path: &Path) -> anyhow::Result<String> {
-    Ok(base::small_file::read_text(path)?)
-}
-
 async fn serve(topology: Topology) -> anyhow::Result<()> {
-    let (mut stop, mut interrupt) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut stop = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let wan = Emulator::new(topology);
     let (control, topology) = (wan.listen().await?, wan.topology());
-    telemetry::log_always(
-        "info",
-        "WAN emulator started",
-        &Map::from_iter([
-            ("regions".to_owned(), Value::from(topology.regions.len())),
-            ("members".to_owned(), Value::from(topology.members.len())),
-            ("control".to_owned(), Value::from(topology.control.display().to_string())),
-        ]),
-    );
+    let fields = Map::from_iter([
+        ("regions".to_owned(), Value::from(topology.regions.len())),
+        ("members".to_owned(), Value::from(topology.members.len())),
+        ("control".to_owned(), Value::from(topology.control.display().to_string())),
+    ]);
+    telemetry::log_always("info", "WAN emulator started", &fields);
     tokio::select! {
         _ = stop.recv() => (),
         _ = interrupt.recv() => (),

@@ -37,6 +37,12 @@ impl Response {
     }
 }
 
+/// Sends a GET without extra headers and reads the whole response.
+pub async fn get(address: SocketAddr, path: &str) -> Response {
+    let request = Request { method: "GET", path, headers: Vec::new(), body: "", lines: usize::MAX };
+    send(address, &request).await
+}
+
 pub async fn send(address: SocketAddr, request: &Request<'_>) -> Response {
     exchange(TcpStream::connect(address).await.unwrap(), address, request).await
 }

@@ -22,3 +22,10 @@ pub fn orrery() -> PathBuf {
     let target_dir = exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
     target_dir.expect("executable has a parent directory").join("orrery")
 }
+
+/// Wraps `message` in a gRPC request that carries an auth token.
+pub fn with_token<T>(message: T, token: &str) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("token", token.parse().unwrap());
+    request
+}

@@ -19,6 +19,7 @@ use nix::{
 };
 use tempfile::TempDir;
 use tokio::time::sleep;
+use tonic::transport::Channel;
 
 use crate::port::Port;
 
@@ -81,9 +82,8 @@ impl Setup {
             .status();
         assert!(status.unwrap().success(), "orrery certs failed");
         let file = |name: &str| path_str(&dir.join(name)).to_owned();
-        for (prefix, name, ca) in
-            [("", "server", "client-ca.crt"), ("peer-", "peer", "peer-ca.crt")]
-        {
+        let listeners = [("", "server", "client-ca.crt"), ("peer-", "peer", "peer-ca.crt")];
+        for (prefix, name, ca) in listeners {
             setup.flags.extend([
                 format!("--{prefix}cert-file={}", file(&format!("{name}.crt"))),
                 format!("--{prefix}key-file={}", file(&format!("{name}.key"))),
@@ -284,7 +284,7 @@ impl Cluster {
         fs::remove_dir_all(&self.members[i].data_dir).unwrap();
     }
 
-    /// Waits for a member to exit on its own.
+    /// Waits for a member to exit.
     pub async fn wait_exit(&mut self, i: usize) -> ExitStatus {
         let start = Instant::now();
         let process = self.members[i].process.as_mut().expect("member was started");
@@ -350,13 +350,7 @@ impl Cluster {
     /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(&mut self, i: usize) {
         self.members[i].signal(Signal::SIGTERM);
-        let start = Instant::now();
-        let process = self.members[i].process.as_mut().expect("member is running");
-        while process.try_wait().unwrap().is_none() {
-            assert!(start.elapsed() < STOP_TIMEOUT, "member {i} did not stop");
-            sleep(POLL).await;
-        }
-        self.members[i].process = None;
+        self.wait_exit(i).await;
     }
 
     /// Starts stopped members and waits until they are ready.
@@ -448,6 +442,11 @@ impl Cluster {
         let endpoints = [self.members[i].client_port.url()];
         let client = Client::connect(endpoints, Some(self.client_options())).await;
         client.expect("the endpoint is a URL")
+    }
+
+    /// Opens a plaintext gRPC channel to one member.
+    pub async fn channel(&self, i: usize) -> Channel {
+        Channel::from_shared(self.endpoint(i)).unwrap().connect().await.unwrap()
     }
 
     /// Returns the connection options for this cluster, without user credentials.

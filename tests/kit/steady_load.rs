@@ -1,4 +1,4 @@
-//! A fixed-rate load generator that retries on `Unavailable` and records the outcomes.
+//! Background load: a fixed-rate generator that retries on `Unavailable`, and a sequential writer.
 
 use std::{
     error::Error,
@@ -9,8 +9,7 @@ use std::{
 use base::proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 use tokio::{
     sync::watch,
-    task::JoinHandle,
-    task::JoinSet,
+    task::{JoinHandle, JoinSet},
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 use tonic::{Code, Status, transport::Channel};
@@ -145,4 +144,52 @@ fn is_unavailable(status: &Status) -> bool {
     let cause = status.source();
     let is_transport = cause.is_some_and(|cause| cause.is::<tonic::transport::Error>());
     status.code() == Code::Unavailable || is_transport
+}
+
+/// Writes distinct keys sequentially, without retries, until stopped.
+pub struct Writer {
+    stop: watch::Sender<bool>,
+    task: JoinHandle<WriteStats>,
+}
+
+/// Write outcomes as seen by a [`Writer`].
+#[derive(Default)]
+pub struct WriteStats {
+    /// Sequence numbers of the acknowledged writes, in ascending order.
+    pub acknowledged: Vec<u64>,
+    pub longest_gap: Duration,
+    pub failed: Vec<String>,
+}
+
+impl Writer {
+    /// Starts writing. Each key is `prefix` followed by an 8-digit sequence number.
+    pub fn start(mut client: etcd_client::Client, prefix: &str) -> Writer {
+        let prefix = prefix.to_owned();
+        let (stop, stopped) = watch::channel(false);
+        let task = tokio::spawn(async move {
+            let mut stats = WriteStats::default();
+            let mut last = Instant::now();
+            for number in 0.. {
+                if *stopped.borrow() {
+                    break;
+                }
+                match client.put(format!("{prefix}{number:08}"), "", None).await {
+                    Ok(_) => {
+                        stats.acknowledged.push(number);
+                        stats.longest_gap = stats.longest_gap.max(last.elapsed());
+                        last = Instant::now();
+                    }
+                    Err(error) => stats.failed.push(error.to_string()),
+                }
+            }
+            stats
+        });
+        Writer { stop, task }
+    }
+
+    /// Stops writing and waits for the in-flight request.
+    pub async fn stop(self) -> WriteStats {
+        self.stop.send_replace(true);
+        self.task.await.expect("writer task panicked")
+    }
 }

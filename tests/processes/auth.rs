@@ -12,22 +12,11 @@ use base::proto::etcdserverpb::{
     AuthenticateRequest, LeaseGrantRequest, PutRequest, RangeRequest, auth_client::AuthClient,
     kv_client::KvClient, lease_client::LeaseClient,
 };
-use members::{Cluster, Setup};
-use testkit::members;
-use tonic::{Code, Request, Status, transport::Channel};
+use testkit::{members::Setup, with_token};
+use tonic::{Code, Status, transport::Channel};
 
 const PASSWORD: &str = "a-password-that-stands-nowhere";
 const NEW_PASSWORD: &str = "another-one-that-stands-nowhere";
-
-async fn channel(cluster: &Cluster, i: usize) -> Channel {
-    Channel::from_shared(cluster.endpoint(i)).unwrap().connect().await.unwrap()
-}
-
-fn with_token<T>(message: T, token: &str) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("token", token.parse().unwrap());
-    request
-}
 
 /// Adds root and enables authentication.
 async fn enable(auth: &mut AuthClient<Channel>) {
@@ -66,11 +55,11 @@ fn files(dir: &Path) -> Vec<Vec<u8>> {
 #[tokio::test]
 async fn token_is_valid_on_all_members() {
     let cluster = Setup::new(3).start().await;
-    let mut auth = AuthClient::new(channel(&cluster, 0).await);
+    let mut auth = AuthClient::new(cluster.channel(0).await);
     enable(&mut auth).await;
     let mut clients = Vec::new();
     for i in cluster.indices() {
-        clients.push(KvClient::new(channel(&cluster, i).await));
+        clients.push(KvClient::new(cluster.channel(i).await));
     }
     for _ in 0..20 {
         let token = login(&mut auth, PASSWORD).await.unwrap();
@@ -96,7 +85,7 @@ async fn passwords_and_tokens_are_never_logged_or_stored() {
     setup.flags = vec!["--log-level=debug".to_owned()];
     let data_dir = setup.data_dirs[0].clone();
     let mut cluster = setup.start().await;
-    let mut auth = AuthClient::new(channel(&cluster, 0).await);
+    let mut auth = AuthClient::new(cluster.channel(0).await);
     enable(&mut auth).await;
     let token = login(&mut auth, PASSWORD).await.unwrap();
     let (name, password) = ("root".to_owned(), NEW_PASSWORD.to_owned());
@@ -127,10 +116,10 @@ async fn passwords_and_tokens_are_never_logged_or_stored() {
 #[tokio::test]
 async fn leases_expire_with_auth_and_restart_invalidates_tokens() {
     let mut cluster = Setup::new(1).start().await;
-    let mut auth = AuthClient::new(channel(&cluster, 0).await);
-    let mut kv = KvClient::new(channel(&cluster, 0).await);
+    let mut auth = AuthClient::new(cluster.channel(0).await);
+    let mut kv = KvClient::new(cluster.channel(0).await);
     let grant = LeaseGrantRequest { ttl: 1, id: 7 };
-    LeaseClient::new(channel(&cluster, 0).await).lease_grant(grant).await.unwrap();
+    LeaseClient::new(cluster.channel(0).await).lease_grant(grant).await.unwrap();
     kv.put(put("k", 7)).await.unwrap();
     enable(&mut auth).await;
     let token = login(&mut auth, PASSWORD).await.unwrap();
@@ -141,10 +130,10 @@ async fn leases_expire_with_auth_and_restart_invalidates_tokens() {
     }
     cluster.stop(0).await;
     cluster.restart(&[0]).await.unwrap();
-    let mut kv = KvClient::new(channel(&cluster, 0).await);
+    let mut kv = KvClient::new(cluster.channel(0).await);
     let err = get(&mut kv, &token, false).await.unwrap_err();
     assert_eq!(err.message(), "etcdserver: invalid auth token");
-    let mut auth = AuthClient::new(channel(&cluster, 0).await);
+    let mut auth = AuthClient::new(cluster.channel(0).await);
     let token = login(&mut auth, PASSWORD).await.unwrap();
     assert_eq!(get(&mut kv, &token, false).await.unwrap(), 0);
 }

@@ -1,7 +1,7 @@
 //! Fault tests with real processes on loopback: members are killed, paused and lose power while
 //! clients write.
 //!
-//! `ORRERY_BIN` selects the server under test. etcd passes the same tests, which validates them.
+//! `ORRERY_BIN` selects the server under test. Tests of shared behaviour also pass on etcd.
 //! `ORRERY_FAULT_ROUNDS` sets how often each fault is repeated.
 
 mod address_change;

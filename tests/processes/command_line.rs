@@ -130,10 +130,8 @@ fn leftover_unix_socket_does_not_block_restart() {
 fn locks_data_dir_and_stops_on_signal() {
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         let dir = TempDir::new().unwrap();
-        let mut member = Member::start(
-            dir.path(),
-            &["--wal-dir", "elsewhere", "--backend-bbolt-freelist-type", "array"],
-        );
+        let flags = ["--wal-dir", "elsewhere", "--backend-bbolt-freelist-type", "array"];
+        let mut member = Member::start(dir.path(), &flags);
         let seen = member.wait_for("starting member");
         assert_eq!(seen[0]["msg"], "flag has no effect here");
         assert_eq!(seen[0]["about"], "--backend-bbolt-freelist-type");
@@ -164,11 +162,7 @@ fn clean_run_logs_zap_format_without_errors() {
                 log-outputs: [stderr, logs/member.log]\n\
                 enable-log-rotation: true\n";
     std::fs::write(&config, text).unwrap();
-    let mut command = orrery(dir.path());
-    let mut child =
-        command.arg("--config-file").arg(&config).stderr(Stdio::piped()).spawn().unwrap();
-    let lines = BufReader::new(child.stderr.take().unwrap()).lines();
-    let mut member = Member { child, lines };
+    let mut member = Member::spawn(orrery(dir.path()).arg("--config-file").arg(&config));
     let mut seen = member.wait_for("ready to serve client requests");
     member.signal(Signal::SIGTERM);
     seen.extend(member.lines.by_ref().map(|line| {
@@ -331,7 +325,8 @@ async fn sets_reports_and_downgrades_cluster_version() {
     assert_eq!(lines.last().unwrap()["new-storage-version"], "3.7.0");
 }
 
-/// Process exit must not race with closing the store.
+/// The process must wait for the apply thread to close the store. If exit races with it, about 1 in
+/// 400 stops ends with SIGABRT.
 #[test]
 fn stops_cleanly_right_after_start() {
     start_and_stop(5);

@@ -17,12 +17,8 @@ use members::{Cluster, Setup};
 use testkit::{http, members};
 use tonic::{Code, Request, Response, Status, metadata::MetadataMap, transport::Channel};
 
-async fn channel(cluster: &Cluster, i: usize) -> Channel {
-    Channel::from_shared(cluster.endpoint(i)).unwrap().connect().await.unwrap()
-}
-
 async fn kv(cluster: &Cluster, i: usize) -> KvClient<Channel> {
-    KvClient::new(channel(cluster, i).await)
+    KvClient::new(cluster.channel(i).await)
 }
 
 /// Wraps `message` in a request. `headers` is a comma-separated list of `name: value` metadata.
@@ -123,7 +119,7 @@ async fn invalid_metadata_fails_reads_but_not_writes() {
         assert_rejected(kv.range(with(get(), headers)).await, code, msg);
         assert_rejected(kv.txn(with(get_in_txn(), headers)).await, code, msg);
         assert_rejected(kv.range_stream(with(get(), headers)).await, code, msg);
-        let mut watch = WatchClient::new(channel(&cluster, 0).await);
+        let mut watch = WatchClient::new(cluster.channel(0).await);
         let none = || stream::pending::<WatchRequest>();
         assert_rejected(watch.watch(with(none(), headers)).await, code, msg);
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
@@ -194,7 +190,7 @@ async fn listener_level_is_default_and_cap() {
     let committed = kv.range(with(get(), "x-consistency: latest-committed")).await.unwrap();
     assert_eq!(header(committed.metadata(), "x-staleness-ms"), Some("0"));
     // Locks ignore the consistency level.
-    let mut locks = LockClient::new(channel(&cluster, 0).await);
+    let mut locks = LockClient::new(cluster.channel(0).await);
     let lock = LockRequest { name: "l".into(), lease: 0 };
     locks.lock(with(lock, "x-consistency: eventual")).await.unwrap();
     // The gateway uses the same listener, and so the same cap.
@@ -207,9 +203,7 @@ async fn listener_level_is_default_and_cap() {
     };
     let resp = http::send(cluster.client_address(0), &request).await;
     assert_eq!(resp.status, 400, "{resp:?}");
-    let metrics =
-        http::Request { method: "GET", path: "/metrics", headers: vec![], body: "", ..request };
-    let metrics = http::send(cluster.client_address(0), &metrics).await.body;
+    let metrics = http::get(cluster.client_address(0), "/metrics").await.body;
     for line in
         ["orrery_reads_total{level=\"bounded\"} 3", "orrery_reads_total{level=\"prefix\"} 1"]
     {
@@ -220,7 +214,7 @@ async fn listener_level_is_default_and_cap() {
 #[tokio::test]
 async fn identity_has_own_default_level() {
     let cluster = one_member(&["--identity-consistency=reports=prefix".to_owned()]).await;
-    let mut auth = AuthClient::new(channel(&cluster, 0).await);
+    let mut auth = AuthClient::new(cluster.channel(0).await);
     for name in ["root", "reports"] {
         let (user, role, name) = (name.to_owned(), "root".to_owned(), name.to_owned());
         let add = AuthUserAddRequest { name, password: "p".to_owned(), ..Default::default() };

@@ -17,8 +17,7 @@ use etcd_client::{
     AlarmAction, AlarmOptions, AlarmType, Client, Error, GetOptions, LeaseGrantOptions,
     LeaseTimeToLiveOptions, Permission, PermissionType, PutOptions, UserAddOptions, WatchOptions,
 };
-use members::{Cluster, Setup};
-use testkit::members;
+use testkit::members::{Cluster, Setup};
 
 /// The format that this build writes, except on witnesses. Changing it requires a fixture of the
 /// old format.

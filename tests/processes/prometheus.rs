@@ -8,7 +8,6 @@
 use std::{
     collections::BTreeSet,
     env, fs,
-    io::Write as _,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -22,8 +21,8 @@ use nix::{
     sys::statvfs::statvfs,
 };
 use serde_json::Value;
-use testkit::{http, members};
-use tokio::{net::TcpSocket, sync::Mutex, time::sleep};
+use testkit::{http, machine::announce, members, port::Port};
+use tokio::{sync::Mutex, time::sleep};
 
 /// The scrape job name.
 const JOB: &str = "orrery";
@@ -205,16 +204,14 @@ async fn alerts_on_frequent_leader_changes() {
 
 /// Returns `$PROMETHEUS` or the binary on `PATH`. Prints a skip notice if there is neither.
 fn find_prometheus() -> Option<PathBuf> {
-    let from_env =
-        env::var_os("PROMETHEUS").filter(|from_env| !from_env.is_empty()).map(PathBuf::from);
+    let from_env = env::var_os("PROMETHEUS").filter(|path| !path.is_empty()).map(PathBuf::from);
     let installed = || {
         let dirs = env::split_paths(&env::var_os("PATH")?).collect::<Vec<_>>();
         dirs.into_iter().map(|dir| dir.join("prometheus")).find(|p| p.is_file())
     };
     let path = from_env.or_else(installed);
     if path.is_none() {
-        let text = "SKIPPED Prometheus: not found (apt-get install prometheus, or set PROMETHEUS)";
-        let _ = writeln!(std::io::stderr(), "{text}");
+        announce("SKIPPED Prometheus: not found (apt-get install prometheus, or set PROMETHEUS)");
     }
     path
 }
@@ -248,8 +245,7 @@ async fn traffic(cluster: &Cluster) -> tokio::task::JoinHandle<()> {
 struct Prometheus {
     address: SocketAddr,
     process: Child,
-    /// Bound but never listening, to reserve the port.
-    _reservation: TcpSocket,
+    _port: Port,
     _dir: tempfile::TempDir,
 }
 
@@ -291,10 +287,8 @@ impl Prometheus {
             targets.join("\", \"")
         );
         fs::write(file("prometheus.yml"), config).unwrap();
-        let reservation = TcpSocket::new_v4().unwrap();
-        reservation.set_reuseaddr(true).unwrap();
-        reservation.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
-        let address = reservation.local_addr().unwrap();
+        let port = Port::reserve("http");
+        let address = port.address;
         let log_path = file("log");
         let log = fs::File::create(&log_path).unwrap();
         let process = Command::new(binary)
@@ -306,7 +300,7 @@ impl Prometheus {
             .stderr(log)
             .spawn()
             .unwrap();
-        let mut prometheus = Prometheus { address, process, _reservation: reservation, _dir: dir };
+        let mut prometheus = Prometheus { address, process, _port: port, _dir: dir };
         prometheus.wait_ready(&log_path).await;
         prometheus
     }
@@ -314,7 +308,7 @@ impl Prometheus {
     async fn wait_ready(&mut self, log: &Path) {
         let start = Instant::now();
         while tokio::net::TcpStream::connect(self.address).await.is_err()
-            || http::send(self.address, &get("/-/ready")).await.status != 200
+            || http::get(self.address, "/-/ready").await.status != 200
         {
             let output = || fs::read_to_string(log).unwrap();
             let status = self.process.try_wait().unwrap();
@@ -343,7 +337,7 @@ impl Prometheus {
     }
 
     async fn get(&self, path: &str) -> Value {
-        let resp = http::send(self.address, &get(path)).await;
+        let resp = http::get(self.address, path).await;
         assert_eq!(resp.status, 200, "{path}: {}", resp.body);
         serde_json::from_str::<Value>(&resp.body).unwrap()["data"].take()
     }
@@ -449,10 +443,6 @@ impl Prometheus {
             Err(error) => Some(format!("{name}: {error}: {expression}")),
         }
     }
-}
-
-fn get(path: &str) -> http::Request<'_> {
-    http::Request { method: "GET", path, headers: Vec::new(), body: "", lines: usize::MAX }
 }
 
 /// Adds `bool` to each comparison, so that the expression returns all series rather than only those

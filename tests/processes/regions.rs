@@ -9,10 +9,6 @@ mod witness;
 
 use std::{
     process::Command,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
     time::{Duration, Instant},
 };
 
@@ -29,11 +25,11 @@ use base::proto::{
     },
 };
 use eligibility::wait_passive;
-use etcd_client::{Client, GetOptions};
+use etcd_client::GetOptions;
 use members::{Cluster, Setup};
-use testkit::members;
-use tokio::{task::JoinHandle, time::sleep};
-use tonic::{Code, Request, Response, Status, transport::Channel};
+use testkit::{members, steady_load::Writer, with_token};
+use tokio::time::sleep;
+use tonic::{Code, Response, Status, transport::Channel};
 
 const EAST: &str = "eastus";
 const WEST: &str = "westeurope";
@@ -59,12 +55,8 @@ fn setup(regions: &[&str]) -> Setup {
 
 type Regions = RegionsClient<Channel>;
 
-async fn channel(cluster: &Cluster, i: usize) -> Channel {
-    Channel::from_shared(cluster.endpoint(i)).unwrap().connect().await.unwrap()
-}
-
 async fn regions(cluster: &Cluster, i: usize) -> Regions {
-    RegionsClient::new(channel(cluster, i).await)
+    RegionsClient::new(cluster.channel(i).await)
 }
 
 fn locations(order: &[&str]) -> Vec<Location> {
@@ -76,13 +68,9 @@ fn locations(order: &[&str]) -> Vec<Location> {
     (0..).zip(order).map(location).collect()
 }
 
-fn configure(order: &[&str], automatic: Option<bool>) -> RegionsConfigureRequest {
-    let enable_automatic_failover = automatic;
-    RegionsConfigureRequest {
-        locations: locations(order),
-        enable_automatic_failover,
-        failback: None,
-    }
+fn configure(order: &[&str], enable_automatic_failover: Option<bool>) -> RegionsConfigureRequest {
+    let locations = locations(order);
+    RegionsConfigureRequest { locations, enable_automatic_failover, failback: None }
 }
 
 fn failover(to: &str, force: bool) -> RegionsFailoverRequest {
@@ -123,7 +111,14 @@ async fn wait_for(
 }
 
 async fn wait_leader_in(regions: &mut Regions, region: &str) -> RegionsShowResponse {
-    wait_for(regions, &format!("led from {region}"), |status| status.leader_region == region).await
+    let label = format!("the leader is in {region}");
+    wait_for(regions, &label, |status| status.leader_region == region).await
+}
+
+/// Waits until every member has published its region.
+async fn wait_published(regions: &mut Regions) {
+    let all_published = |s: &RegionsShowResponse| s.members.iter().all(|m| !m.region.is_empty());
+    wait_for(regions, "all regions are published", all_published).await;
 }
 
 /// Starts one member in each of 3 regions, with the leader in the first.
@@ -141,53 +136,6 @@ async fn start_three() -> Cluster {
     assert_eq!(priorities(policy), "eastus westeurope japaneast");
     wait_leader_in(&mut east, EAST).await;
     cluster
-}
-
-/// Writes keys sequentially until stopped.
-struct Writer {
-    stop: Arc<AtomicBool>,
-    task: JoinHandle<WriteStats>,
-}
-
-struct WriteStats {
-    acknowledged: Vec<u64>,
-    longest_gap: Duration,
-    failed: Vec<String>,
-}
-
-impl Writer {
-    fn start(mut client: Client) -> Writer {
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
-        let task = tokio::spawn(async move {
-            let mut stats = WriteStats {
-                acknowledged: Vec::new(),
-                longest_gap: Duration::ZERO,
-                failed: Vec::new(),
-            };
-            let mut last = Instant::now();
-            for number in 0.. {
-                if stopped.load(Ordering::Relaxed) {
-                    break;
-                }
-                match client.put(format!("w{number:08}"), "", None).await {
-                    Ok(_) => {
-                        stats.acknowledged.push(number);
-                        stats.longest_gap = stats.longest_gap.max(last.elapsed());
-                        last = Instant::now();
-                    }
-                    Err(error) => stats.failed.push(error.to_string()),
-                }
-            }
-            stats
-        });
-        Writer { stop, task }
-    }
-
-    async fn stop(self) -> WriteStats {
-        self.stop.store(true, Ordering::Relaxed);
-        self.task.await.unwrap()
-    }
 }
 
 async fn keys(cluster: &Cluster, i: usize) -> Vec<u64> {
@@ -227,7 +175,7 @@ async fn planned_failover_loses_no_writes() {
     let cluster = start_three().await;
     let mut japan = regions(&cluster, 2).await;
     for i in [1, 2] {
-        let writer = Writer::start(cluster.client(i).await);
+        let writer = Writer::start(cluster.client(i).await, "w");
         for to in [WEST, JAPAN, EAST] {
             let policy = fail_over(&mut japan, to).await;
             assert_eq!(policy.unwrap().locations[0].location_name, to);
@@ -248,7 +196,7 @@ async fn planned_failover_loses_no_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_region_fails_over_without_failback() {
     let mut cluster = start_three().await;
-    let writer = Writer::start(cluster.client(1).await);
+    let writer = Writer::start(cluster.client(1).await, "w");
     cluster.kill(&[0]);
     let mut west = regions(&cluster, 1).await;
     let is_replaced = |status: &RegionsShowResponse| {
@@ -256,7 +204,7 @@ async fn lost_region_fails_over_without_failback() {
         policy.is_some_and(|policy| policy.locations[0].location_name == WEST)
             && status.leader_region == WEST
     };
-    let after = wait_for(&mut west, "replaced", is_replaced).await;
+    let after = wait_for(&mut west, "the write region is replaced", is_replaced).await;
     assert_eq!(priorities(after.account), "westeurope eastus japaneast");
     let stats = writer.stop().await;
     println!("longest gap {:?}, failed {:?}", stats.longest_gap, stats.failed);
@@ -265,7 +213,7 @@ async fn lost_region_fails_over_without_failback() {
         status.members.iter().any(|m| m.region == EAST && m.connected && m.lag == 0)
             && status.leader_region == WEST
     };
-    let back = wait_for(&mut west, "back", is_back).await;
+    let back = wait_for(&mut west, "eastus has caught up", is_back).await;
     assert_eq!(priorities(back.account), "westeurope eastus japaneast");
     let stored = keys(&cluster, 0).await;
     assert!(stats.acknowledged.iter().all(|number| stored.contains(number)));
@@ -309,9 +257,7 @@ fn tool_at(endpoints: &str, arguments: &[&str]) -> std::process::Output {
 async fn cli_lists_regions_and_reports_errors() {
     let cluster = setup(&[EAST, WEST, WEST]).start().await;
     let mut client = regions(&cluster, 0).await;
-    let all_published =
-        |status: &RegionsShowResponse| status.members.iter().all(|m| !m.region.is_empty());
-    wait_for(&mut client, "all regions are published", all_published).await;
+    wait_published(&mut client).await;
     #[track_caller]
     fn check(cluster: &Cluster, arguments: &[&str], msg: &str) {
         let (out, status) = run_err(cluster, arguments);
@@ -350,12 +296,6 @@ async fn cli_lists_regions_and_reports_errors() {
     );
 }
 
-fn with_token<T>(message: T, token: &str) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("token", token.parse().unwrap());
-    request
-}
-
 async fn add_user(auth: &mut AuthClient<Channel>, name: &str) -> Result<(), Status> {
     let (name, password) = (name.to_owned(), "p".to_owned());
     auth.user_add(AuthUserAddRequest { name, password, ..Default::default() }).await.map(drop)
@@ -378,7 +318,7 @@ async fn retry_auth(mut call: impl AsyncFnMut() -> Result<(), Status>) {
 
 /// Enables authentication, with the users root and alice.
 async fn enable_auth(cluster: &Cluster, i: usize) -> AuthClient<Channel> {
-    let mut auth = AuthClient::new(channel(cluster, i).await);
+    let mut auth = AuthClient::new(cluster.channel(i).await);
     retry_auth(async || add_user(&mut auth, "root").await).await;
     retry_auth(async || add_user(&mut auth, "alice").await).await;
     let grant = AuthUserGrantRoleRequest { user: "root".to_owned(), role: "root".to_owned() };

@@ -15,8 +15,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tonic::transport::Channel;
 
 use collector::{Collector, SpanData};
-use members::{Cluster, Setup};
-use testkit::members;
+use testkit::members::{Cluster, Setup};
 
 /// Trace and parent IDs from the W3C Trace Context example.
 const TRACE: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
@@ -61,11 +60,7 @@ fn with_trace<T>(message: T, trace: u128, is_sampled: bool) -> tonic::Request<T>
 }
 
 fn put(key: &str) -> PutRequest {
-    PutRequest {
-        key: key.to_owned().into(),
-        value: "value".to_owned().into(),
-        ..Default::default()
-    }
+    PutRequest { key: key.to_owned().into(), value: "value".into(), ..Default::default() }
 }
 
 #[track_caller]

@@ -64,6 +64,12 @@ impl Cluster {
         text(&output.stdout)
     }
 
+    #[track_caller]
+    fn assert_healthy(&self) {
+        let report = self.run(&["verify"]);
+        assert!(report.contains("All checks passed."), "{report}");
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join("_output").join(name)
     }
@@ -159,8 +165,7 @@ fn up_verify_restart_and_down() {
     cluster.run(&["down", "--keep-data"]);
     assert!(pids.values().all(|pid| !is_running(*pid)));
     cluster.run(&["up"]);
-    let report = cluster.run(&["verify"]);
-    assert!(report.contains("All checks passed."), "{report}");
+    cluster.assert_healthy();
 
     let pids = cluster.processes();
     std::fs::write(cluster.path("mine"), "a person's").unwrap();

@@ -17,7 +17,6 @@ use super::{
     check::Registers,
     journal,
     keys::Keys,
-    probe::Probe,
     prober::{self, Endpoints, Plan, Prober},
     run::{History, Region, Run},
     terminal,
@@ -44,8 +43,8 @@ pub(super) async fn probe_all(
     journal::has_open_faults(output)?;
     let pools = connect_regions(output, state, &regions).await?;
     let results = Arc::new(Mutex::new(Vec::new()));
-    let (start, unix) =
-        (Instant::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+    let start = Instant::now();
+    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let keys = Arc::new(Keys::new(&format!("{:x}", unix.as_millis()), regions.len()));
     let stop = watch::Sender::new(false);
     let mut probers = tokio::task::JoinSet::new();
@@ -72,8 +71,7 @@ pub(super) async fn probe_all(
     }
     display.abort();
     let seconds = elapsed.as_secs_f64();
-    let mut probes: Vec<Probe> =
-        std::mem::take(&mut *results.lock().unwrap_or_else(PoisonError::into_inner));
+    let mut probes = std::mem::take(&mut *results.lock().unwrap_or_else(PoisonError::into_inner));
     probes.sort_by_key(|probe| probe.due);
     let channels: Vec<Channel> = pools.iter().flat_map(|pool| pool.members()).cloned().collect();
     let last = prober::read_all(&channels, &keys, FINAL_READ_TIMEOUT).await;

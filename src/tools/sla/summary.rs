@@ -132,7 +132,7 @@ fn rows(history: &History) -> Vec<Row> {
     let run = &history.run;
     let mut rows = Vec::new();
     for act in &run.acts {
-        let probes: Vec<&Probe> = history.surviving().filter(|it| it.act == *act).collect();
+        let probes: Vec<&Probe> = history.surviving().filter(|probe| probe.act == *act).collect();
         rows.push(row(None, *act, &probes, run));
     }
     for (index, region) in run.regions.iter().enumerate() {
@@ -175,8 +175,7 @@ fn nanos(seconds: f64) -> u64 {
 
 /// Returns the sorted success times of each operation, for clients in surviving regions.
 fn successes(history: &History) -> Vec<(Op, Vec<u64>)> {
-    let mut all: Vec<(Op, Vec<u64>)> =
-        history.run.acts.iter().map(|act| (*act, Vec::new())).collect();
+    let mut all: Vec<_> = history.run.acts.iter().map(|act| (*act, Vec::new())).collect();
     for probe in history.surviving().filter(|probe| probe.is_done()) {
         if let Some((_, ended)) = all.iter_mut().find(|(act, _)| *act == probe.act) {
             ended.push(probe.ended);
@@ -225,8 +224,8 @@ fn gaps(faults: &[Effect]) -> Vec<Gaps> {
 
 fn consistency(probes: &[Probe], violations: &[Violation]) -> Vec<LevelStats> {
     let stats = |level: Level| {
-        let reads = probes.iter().filter(|it| it.act == Op::Read(level) && it.is_done()).count();
-        let violations = violations.iter().filter(|it| it.level == level).count();
+        let reads = probes.iter().filter(|p| p.act == Op::Read(level) && p.is_done()).count();
+        let violations = violations.iter().filter(|violation| violation.level == level).count();
         LevelStats { level, reads: reads as u64, violations: violations as u64 }
     };
     let all = Level::ALL.into_iter().map(stats);

@@ -12,8 +12,9 @@ use tokio::time::{Instant, sleep};
 use super::{
     page::{self, objectives},
     probe::Probe,
+    run::Run,
     stats::{NANOS, Tally},
-    summary::Summary,
+    summary::{Gaps, Summary},
 };
 use base::tool::table::{self, Column};
 
@@ -27,12 +28,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(
-        duration: Duration,
-        start: Instant,
-        probes: Arc<Mutex<Vec<Probe>>>,
-    ) -> Progress {
-        Progress { duration, start, probes }
+    pub(super) fn new(duration: Duration, start: Instant, probes: Arc<Mutex<Vec<Probe>>>) -> Self {
+        Self { duration, start, probes }
     }
 
     /// Updates the display until the task is aborted. Without a terminal, prints one line at the
@@ -90,17 +87,14 @@ pub(super) fn table(summary: &Summary) -> String {
     ];
     let mut text = table::table(columns, rows) + "\n" + &objectives(summary);
     if !summary.gaps.is_empty() {
-        text.push('\n');
-        text.push_str(&gaps(summary));
-        text.push('\n');
+        let _ = writeln!(text, "\n{}", gaps(summary));
     }
     for level in &summary.consistency {
         let (name, reads, violations) = (level.level.name(), level.reads, level.violations);
         let _ = writeln!(text, "{name}: {violations} of {reads} reads violated the level");
     }
-    let run = &summary.run;
-    let _ =
-        writeln!(text, "acknowledged writes lost: {} (keys not read: {})", run.lost, run.unread);
+    let Run { lost, unread, .. } = &summary.run;
+    let _ = writeln!(text, "acknowledged writes lost: {lost} (keys not read: {unread})");
     text
 }
 
@@ -116,14 +110,8 @@ fn objectives(summary: &Summary) -> String {
 
 fn gaps(summary: &Summary) -> String {
     let latency = |seconds: f64| page::latency(Some((seconds * NANOS as f64) as u64));
-    let rows = summary.gaps.iter().map(|gaps| {
-        [
-            gaps.what.clone(),
-            gaps.act.to_string(),
-            gaps.faults.to_string(),
-            latency(gaps.p50),
-            latency(gaps.max),
-        ]
+    let rows = summary.gaps.iter().map(|Gaps { what, act, faults, p50, max }| {
+        [what.clone(), act.to_string(), faults.to_string(), latency(*p50), latency(*max)]
     });
     let columns = [
         Column::left("FAULT"),

@@ -91,14 +91,6 @@ impl Level {
     }
 }
 
-impl ConsistencyPolicy {
-    pub(crate) const STRONG: ConsistencyPolicy = ConsistencyPolicy {
-        default_consistency_level: Level::Strong,
-        max_staleness_prefix: None,
-        max_interval_in_seconds: None,
-    };
-}
-
 impl Account {
     /// Creates an account from region names in priority order.
     pub(crate) fn from_regions(names: &[String]) -> Account {
@@ -128,8 +120,8 @@ impl Account {
     ) -> Result<(), Error> {
         let priorities =
             self.locations.iter().map(|loc| (loc.location_name.as_str(), loc.failover_priority));
-        let account = region::RegionPolicy::new(region::sort_by_priority(priorities)?)?;
-        let mut names: Vec<&String> = account.locations.iter().map(|loc| &loc.name).collect();
+        let policy = region::RegionPolicy::new(region::sort_by_priority(priorities)?)?;
+        let mut names: Vec<&String> = policy.locations.iter().map(|loc| &loc.name).collect();
         for name in &self.read_only_locations {
             if names.contains(&name) {
                 return Err(region::Rejection::DuplicateRegion(name.clone()).into());
@@ -152,7 +144,7 @@ impl Account {
                 return Err(Error::RoundTrip((*other).clone(), (*region).clone()));
             }
         }
-        let result = region::check_locations(&account.locations, members);
+        let result = region::check_locations(&policy.locations, members);
         result.map_err(|err| match err {
             region::Rejection::TwoRegions { .. } if self.witness_location.is_none() => {
                 Error::TwoRegions(err)
@@ -164,6 +156,12 @@ impl Account {
 }
 
 impl ConsistencyPolicy {
+    pub(crate) const STRONG: Self = Self {
+        default_consistency_level: Level::Strong,
+        max_staleness_prefix: None,
+        max_interval_in_seconds: None,
+    };
+
     /// Returns the server flag that makes this the default read consistency, or `None` for strong
     /// consistency, which is etcd's default.
     pub(crate) fn flag(&self) -> Option<String> {
@@ -173,11 +171,9 @@ impl ConsistencyPolicy {
             Level::ConsistentPrefix => "prefix".to_owned(),
             Level::Eventual => "eventual".to_owned(),
             Level::BoundedStaleness => {
-                let milliseconds = self.max_interval_in_seconds.unwrap_or_default() * 1000;
+                let ms = self.max_interval_in_seconds.unwrap_or_default() * 1000;
                 let revisions = self.max_staleness_prefix.unwrap_or_default();
-                format!(
-                    "bounded,max-staleness-ms={milliseconds},max-staleness-revisions={revisions}"
-                )
+                format!("bounded,max-staleness-ms={ms},max-staleness-revisions={revisions}")
             }
         };
         Some(format!("--default-consistency={level}"))
@@ -188,12 +184,9 @@ impl ConsistencyPolicy {
             return Ok(());
         }
         let in_range = |value: Option<u64>, max| value.is_some_and(|n| (1..=max).contains(&n));
-        match in_range(self.max_staleness_prefix, STALENESS_PREFIX_MAX)
-            && in_range(self.max_interval_in_seconds, STALENESS_SECONDS_MAX)
-        {
-            true => Ok(()),
-            false => Err(Error::Staleness),
-        }
+        let is_valid = in_range(self.max_staleness_prefix, STALENESS_PREFIX_MAX)
+            && in_range(self.max_interval_in_seconds, STALENESS_SECONDS_MAX);
+        if is_valid { Ok(()) } else { Err(Error::Staleness) }
     }
 }
 
@@ -209,16 +202,15 @@ mod tests {
         Account { locations: locations.collect(), ..Account::from_regions(&[]) }
     }
 
+    fn voter(region: &str) -> MemberLocation<'_> {
+        MemberLocation { member: "", region, is_voter: true }
+    }
+
     #[test]
     fn validates_regions_and_priorities() {
         #[track_caller]
         fn check(locations: &[(&str, u32)], expected: &str) {
-            let members = locations.iter().map(|(region, _)| MemberLocation {
-                member: "",
-                region,
-                is_voter: true,
-            });
-            let members: Vec<MemberLocation<'_>> = members.collect();
+            let members: Vec<_> = locations.iter().map(|(region, _)| voter(region)).collect();
             let result = account(locations).check(&Matrix::built_in(), &members);
             let msg = result.err().map(|err| err.to_string()).unwrap_or_default();
             assert!(msg.contains(expected) && msg.is_empty() == expected.is_empty(), "{msg}");
@@ -249,8 +241,7 @@ mod tests {
                 max_staleness_prefix: prefix,
                 max_interval_in_seconds: seconds,
             };
-            let member = MemberLocation { member: "", region: "eastus", is_voter: true };
-            assert_eq!(account.check(&Matrix::built_in(), &[member]).is_ok(), is_valid);
+            assert_eq!(account.check(&Matrix::built_in(), &[voter("eastus")]).is_ok(), is_valid);
         }
         check(Some(100), Some(5), true);
         check(None, Some(5), false);

@@ -115,8 +115,7 @@ pub(super) async fn update_policy(
 pub(super) async fn place_leader(output: &ClusterDir, state: &State) -> anyhow::Result<String> {
     let placement = async {
         loop {
-            let resp = output.try_members(state, show).await;
-            if let Ok(resp) = resp {
+            if let Ok(resp) = output.try_members(state, show).await {
                 let write = resp.account.as_ref().map_or("", write_region);
                 let leader = resp.members.iter().find(|member| member.id == resp.leader);
                 if leader.is_some_and(|m| m.region == write && !state.is_leaving(&m.name)) {
@@ -133,18 +132,17 @@ pub(super) async fn place_leader(output: &ClusterDir, state: &State) -> anyhow::
 }
 
 /// Returns `state` with the cluster's current region priorities, which operators may have changed.
-pub(crate) async fn refresh_priorities(output: &ClusterDir, state: State) -> State {
+pub(crate) async fn refresh_priorities(output: &ClusterDir, mut state: State) -> State {
     let resp = match state.plan.server {
         None => output.try_members(&state, show).await.ok(),
         Some(_) => None,
     };
-    let Some(account) = resp.and_then(|resp| resp.account) else { return state };
+    let Some(policy) = resp.and_then(|resp| resp.account) else { return state };
     let location = |location: Location| super::account::Location {
         location_name: location.location_name,
         failover_priority: location.failover_priority,
     };
-    let mut state = state;
-    state.plan.account.locations = account.locations.into_iter().map(location).collect();
+    state.plan.account.locations = policy.locations.into_iter().map(location).collect();
     state
 }
 
@@ -152,8 +150,8 @@ async fn show(channel: Channel) -> anyhow::Result<RegionsShowResponse> {
     Ok(RegionsClient::new(channel).show(RegionsShowRequest {}).await?.into_inner())
 }
 
-fn write_region(account: &PolicyProto) -> &str {
-    let online = account.locations.iter().find(|location| !location.offline);
+fn write_region(policy: &PolicyProto) -> &str {
+    let online = policy.locations.iter().find(|location| !location.offline);
     online.map_or("", |location| &location.location_name)
 }
 
@@ -166,11 +164,10 @@ async fn transfer_leader(
 ) -> anyhow::Result<()> {
     let leader = resp.members.iter().find(|member| member.id == resp.leader);
     let leader = leader.context("no leader")?;
-    let mut members = resp.members.iter();
     let can_lead = |m: &&RegionMember| {
         m.region == region && !m.is_learner && m.connected && !state.is_leaving(&m.name)
     };
-    let target = members.find(can_lead);
+    let target = resp.members.iter().find(can_lead);
     let request = MoveLeaderRequest { target_id: target.context("no eligible member")?.id };
     let endpoints = state.endpoints(&leader.region);
     let endpoint = endpoints.iter().find(|endpoint| endpoint.member == leader.name);

@@ -133,16 +133,13 @@ fn check(dir: &Path, specs: &[CertSpec]) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
     use tempfile::TempDir;
 
     use super::*;
-    use crate::up::{Arguments, log::Log, plan::Plan, ports::Ports};
+    use crate::up::{plan::Plan, ports::Ports};
 
     fn state(arguments: &str) -> State {
-        let arguments = std::iter::once("up").chain(arguments.split_whitespace());
-        let arguments = Arguments::try_parse_from(arguments).unwrap();
-        let (plan, _) = Plan::resolve(&arguments, None, &Log::silent()).unwrap();
+        let plan = Plan::from_flags(arguments, None).unwrap();
         State::new("test".to_owned(), plan, Ports::default())
     }
 

@@ -76,10 +76,7 @@ impl State {
         check(&self.plan, target)?;
         let locations = |plan: &Plan| plan.account.locations.clone();
         let pending = self.change.as_ref().is_some_and(|change| change.moves_locations);
-        let change = Change {
-            plan: target.clone(),
-            moves_locations: pending || locations(current) != locations(target),
-        };
+        let moves_locations = pending || locations(current) != locations(target);
         let merged = self.plan.merge(target);
         let mut count = 0;
         self.with_plan(merged.clone(), || {
@@ -91,7 +88,7 @@ impl State {
         let new = state.plan.members.iter().filter(|m| !has_member(&self.plan, &m.name));
         let new: Vec<String> = new.map(|m| m.name.clone()).collect();
         state.joining.extend(new);
-        state.change = Some(change);
+        state.change = Some(Change { plan: target.clone(), moves_locations });
         Ok(state)
     }
 
@@ -112,10 +109,7 @@ impl State {
     /// unused ones.
     fn with_plan(&self, plan: Plan, next: impl FnMut() -> u16) -> State {
         let ports = self.ports.reassign(&self.plan.members, &self.plan.regions(), &plan, next);
-        let before = |m: &MemberSpec| {
-            let i = self.plan.members.iter().position(|old| old.name == m.name)?;
-            Some(self.certificate(i))
-        };
+        let before = |m: &MemberSpec| self.plan.position(&m.name).map(|i| self.certificate(i));
         let kept: Vec<Option<usize>> = plan.members.iter().map(before).collect();
         let mut free = (0..).filter(|number| !kept.contains(&Some(*number)));
         let certificates =
@@ -157,10 +151,8 @@ fn check(plan: &Plan, target: &Plan) -> anyhow::Result<()> {
         "cannot change consistencyPolicy: it is a flag of the running members; run orrery down \
          first, or use another --output"
     );
-    let changes_role = |new: &&MemberSpec| {
-        let mut members = plan.members.iter();
-        members.any(|m| m.name == new.name && m.role != new.role)
-    };
+    let changes_role =
+        |new: &&MemberSpec| plan.members.iter().any(|m| m.name == new.name && m.role != new.role);
     if let Some(m) = target.members.iter().find(changes_role) {
         bail!(
             "cannot change the role of members in {}: remove the region first, then add it back \

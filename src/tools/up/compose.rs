@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, ensure};
 use tokio::time::sleep;
 
 use super::launch;
@@ -55,10 +55,8 @@ fn compose() -> anyhow::Result<Command> {
         return Ok(command);
     }
     let is_installed = capture(Command::new("docker-compose").arg("version")).is_ok();
-    match is_installed {
-        true => Ok(Command::new("docker-compose")),
-        false => bail!("neither `docker compose` nor docker-compose was found"),
-    }
+    ensure!(is_installed, "neither `docker compose` nor docker-compose was found");
+    Ok(Command::new("docker-compose"))
 }
 
 /// Returns a Compose command for this cluster's project.

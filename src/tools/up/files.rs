@@ -69,10 +69,7 @@ pub(super) fn topology(state: &State) -> Topology {
     let State { plan, ports, .. } = state;
     let local = |port: u16| (state.address(), port).into();
     let regions = plan.regions().into_iter().zip(&ports.proxies);
-    let port_of = |member: &str| {
-        let i = plan.members.iter().position(|m| m.name == member);
-        i.map(|i| ports.members[i].client)
-    };
+    let port_of = |member: &str| plan.position(member).map(|i| ports.members[i].client);
     let relays = ports.relays.iter().filter_map(|relay| {
         let (region, member) = (relay.region.clone(), relay.member.clone());
         Some(Relay { region, port: port_of(&member)?, member, listen: local(relay.port) })

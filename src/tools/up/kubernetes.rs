@@ -64,7 +64,7 @@ struct Master {
 /// A control plane process on one master.
 #[derive(Clone, Copy, Debug)]
 struct Component<'a> {
-    program: Binary,
+    binary: Binary,
     master: &'a Master,
 }
 
@@ -81,16 +81,16 @@ impl Master {
 impl Component<'_> {
     /// Returns the process name.
     fn name(&self) -> String {
-        format!("{}-{}", self.program.name(), self.master.name)
+        format!("{}-{}", self.binary.name(), self.master.name)
     }
 }
 
 impl ControlPlane {
     fn components(&self) -> impl Iterator<Item = Component<'_>> {
         let servers = self.masters.iter();
-        let servers = servers.map(|master| Component { program: Binary::ApiServer, master });
+        let servers = servers.map(|master| Component { binary: Binary::ApiServer, master });
         let controllers = self.masters.iter().take(CONTROLLERS).flat_map(|master| {
-            Binary::CONTROLLERS.into_iter().map(move |program| Component { program, master })
+            Binary::CONTROLLERS.into_iter().map(move |binary| Component { binary, master })
         });
         servers.chain(controllers)
     }
@@ -116,7 +116,7 @@ impl ControlPlane {
 
     /// Checks that the ports of stopped API servers are free.
     fn check_ports(&self, output: &ClusterDir) -> anyhow::Result<()> {
-        let servers = self.components().filter(|c| c.program == Binary::ApiServer);
+        let servers = self.components().filter(|c| c.binary == Binary::ApiServer);
         for component in servers {
             if output.running(&component.name())?.is_none() {
                 let Master { port, region, .. } = component.master;
@@ -286,18 +286,13 @@ pub(super) fn next_step(dir: &Path, state: &State) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
 
     #[track_caller]
     fn check(arguments: &str, api_servers: Option<u64>, expected: &[(&str, &str)]) {
-        let arguments = std::iter::once("up").chain(arguments.split_whitespace());
-        let arguments = Arguments::try_parse_from(arguments).unwrap();
-        let (plan, _) = Plan::resolve(&arguments, None, &Log::silent()).unwrap();
+        let plan = Plan::from_flags(arguments, None).unwrap();
         let masters = masters(&Plan { api_servers, ..plan });
-        let actual: Vec<(&str, &str)> =
-            masters.iter().map(|m| (m.name.as_str(), m.zone.as_str())).collect();
+        let actual: Vec<_> = masters.iter().map(|m| (m.name.as_str(), m.zone.as_str())).collect();
         assert_eq!(actual, expected);
     }
 

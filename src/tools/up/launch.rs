@@ -14,10 +14,7 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    bootstrap::is_auth_error,
-    certificates, compose, files,
-    plan::{MemberSpec, Plan},
-    ports::MemberPorts,
+    bootstrap::is_auth_error, certificates, compose, files, plan::MemberSpec, ports::MemberPorts,
 };
 use crate::{
     cluster_dir::{self, ClusterDir, STRONG_CLIENT, State, TOPOLOGY, stop},
@@ -164,10 +161,9 @@ pub(super) fn early_exit_error(
 
 /// Returns the command-line arguments of a member or of the WAN emulator.
 pub(super) fn arguments(output: &ClusterDir, state: &State, name: &str) -> Vec<OsString> {
-    let index = state.plan.members.iter().position(|m| m.name == name);
-    match index {
+    match state.plan.position(name) {
         Some(i) => member_arguments(output, state, i),
-        None => wan_arguments(output),
+        None => vec!["wan".into(), "--topology".into(), output.path(TOPOLOGY).into()],
     }
 }
 
@@ -191,12 +187,8 @@ pub(super) fn proxy(state: &State, name: &str) -> Option<String> {
     Some(format!("http://{name}@{host}:{}", state.ports.proxies[i]))
 }
 
-fn wan_arguments(output: &ClusterDir) -> Vec<OsString> {
-    vec!["wan".into(), "--topology".into(), output.path(TOPOLOGY).into()]
-}
-
 fn member_arguments(output: &ClusterDir, state: &State, i: usize) -> Vec<OsString> {
-    let Plan { members, .. } = &state.plan;
+    let members = &state.plan.members;
     let member = &members[i];
     // `--initial-cluster` lists the existing members plus this one.
     let is_listed = |other: &usize| *other == i || !state.is_joining(&members[*other].name);
@@ -253,14 +245,8 @@ fn server_flags(state: &State, member: &MemberSpec) -> Vec<String> {
     // In containers, peer connections come from the WAN emulator's address, which is in no SAN.
     let any_address = state.is_contained.then(|| "--peer-skip-client-san-verification".to_owned());
     let role = member.role.flag().map(str::to_owned);
-    labels
-        .into_iter()
-        .chain(default)
-        .chain(strong)
-        .chain(role)
-        .chain(any_address)
-        .chain(["--enable-ui".to_owned()])
-        .collect()
+    let optional = [default, strong, role, any_address].into_iter().flatten();
+    labels.into_iter().chain(optional).chain(["--enable-ui".to_owned()]).collect()
 }
 
 /// Loads the current topology into the WAN emulator, retrying until it is listening.

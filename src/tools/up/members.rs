@@ -61,13 +61,7 @@ pub(super) fn quarantine(
     state: &State,
     name: &str,
 ) -> anyhow::Result<Option<PathBuf>> {
-    if let Some(instance) = output.running(name)? {
-        stop(&[instance], EXIT_TIMEOUT);
-    }
-    if state.is_contained {
-        // The old container would restart with its old configuration.
-        let _ = engine(["rm", "--force", &compose::container(state, name).container]);
-    }
+    stop_member(output, state, name)?;
     let data = output.path(cluster_dir::DATA);
     let candidates = (1..).map(|number| data.join(format!("{name}.lost{number}")));
     let dest = candidates.into_iter().find(|path| !path.exists()).unwrap_or_default();
@@ -78,6 +72,18 @@ pub(super) fn quarantine(
     }
 }
 
+/// Stops a member and removes its container, if it has one.
+fn stop_member(output: &ClusterDir, state: &State, name: &str) -> anyhow::Result<()> {
+    if let Some(instance) = output.running(name)? {
+        stop(&[instance], EXIT_TIMEOUT);
+    }
+    if state.is_contained {
+        // The old container would restart with its old configuration.
+        let _ = engine(["rm", "--force", &compose::container(state, name).container]);
+    }
+    Ok(())
+}
+
 /// Rejects a change that would lose quorum.
 ///
 /// # Errors
@@ -86,9 +92,8 @@ pub(super) async fn check_quorum(output: &ClusterDir, state: &State) -> anyhow::
     let members = list(output, state).await.context("cannot list the cluster's members")?;
     let voters = members.iter().filter(|member| !member.is_learner);
     let probes = voters.map(|member| async {
-        let i = state.plan.members.iter().position(|m| m.name == member.name);
         // Members added outside `orrery up` cannot be probed; assume they are live.
-        let status = match i {
+        let status = match state.plan.position(&member.name) {
             Some(i) => timeout(STATUS_TIMEOUT, wait_leader(output, &state.client_url(i))).await,
             None => Ok(Ok(())),
         };
@@ -182,7 +187,7 @@ async fn retry<T>(limit: Duration, op: impl AsyncFn() -> anyhow::Result<T>) -> a
 
 /// Adds a member, first as a learner so that it counts towards quorum only once it has caught up.
 async fn join(output: &ClusterDir, state: &mut State, name: &str) -> anyhow::Result<()> {
-    let i = state.plan.members.iter().position(|m| m.name == name).context("no member")?;
+    let i = state.plan.position(name).context("no member")?;
     let url = state.peer_url(i);
     // A witness has no data to catch up on, so it joins as a voter.
     let is_learner = state.plan.members[i].role != Role::Witness;
@@ -266,7 +271,7 @@ async fn wait_exit(
 
 /// Transfers leadership away from a member, removes it, stops its process and deletes its files.
 async fn leave(output: &ClusterDir, state: &State, name: &str) -> anyhow::Result<()> {
-    let i = state.plan.members.iter().position(|m| m.name == name).context("no member")?;
+    let i = state.plan.position(name).context("no member")?;
     let url = state.peer_url(i);
     // Best effort: a leader also transfers leadership when it is removed, as etcd always does.
     if state.plan.server.is_none() {
@@ -281,12 +286,7 @@ async fn leave(output: &ClusterDir, state: &State, name: &str) -> anyhow::Result
         call.await.map(drop)
     };
     retry(CHANGE_TIMEOUT, remove).await?;
-    if let Some(instance) = output.running(name)? {
-        stop(&[instance], EXIT_TIMEOUT);
-    }
-    if state.is_contained {
-        let _ = engine(["rm", "--force", &compose::container(state, name).container]);
-    }
+    stop_member(output, state, name)?;
     let certificate = certificates::peer(state.certificate(i));
     for file in [format!("{certificate}.crt"), format!("{certificate}.key")] {
         remove_all(&output.path(&file))?;

@@ -25,8 +25,10 @@ const FIELD_PATHS: &[(&str, &str)] = &[
     ("maxIntervalInSeconds", "properties.databaseAccount.consistencyPolicy"),
 ];
 
+type Object = Map<String, Value>;
+
 /// A parsed API model file.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 pub(super) struct ApiModel {
     pub(super) dns_prefix: Option<String>,
     /// The write region.
@@ -61,8 +63,7 @@ pub(super) enum Error {
 
 impl ApiModel {
     pub(super) fn parse(text: &str) -> Result<ApiModel, Error> {
-        let document: Value =
-            serde_json::from_str(text).map_err(|error| syntax_error(&error, text))?;
+        let document = serde_json::from_str(text).map_err(|error| syntax_error(&error, text))?;
         crate::rate_limit::check_duplicates(text).map_err(|error| syntax_error(&error, text))?;
         let document = without_nulls(document);
         check_paths(&document, "")?;
@@ -70,12 +71,8 @@ impl ApiModel {
         let top = object(&document, "the file")?;
         let version = get_str(top, "", "apiVersion")?.unwrap_or_default();
         if version != "vlabs" {
-            let path = "apiVersion";
-            return Err(Error::Unsupported {
-                path,
-                found: format!("{version:?}"),
-                expected: "\"vlabs\"",
-            });
+            let found = format!("{version:?}");
+            return Err(Error::Unsupported { path: "apiVersion", found, expected: "\"vlabs\"" });
         }
         reader.warn_unknown(top, "", &["apiVersion", "properties", "location"]);
         let properties = required(top, "", "properties")?;
@@ -113,14 +110,7 @@ impl ApiModel {
                 "masterProfile": { "cosmosEtcd": true },
             },
         });
-        ApiModel {
-            dns_prefix: None,
-            location: None,
-            api_servers: None,
-            account: None,
-            warnings: Vec::new(),
-            document,
-        }
+        ApiModel { document, ..ApiModel::default() }
     }
 
     /// Returns the document with all defaults filled in.
@@ -158,9 +148,7 @@ fn without_nulls(value: Value) -> Value {
 fn check_paths(value: &Value, path: &str) -> Result<(), Error> {
     match value {
         Value::Object(object) => object.iter().try_for_each(|(key, value)| {
-            let mut fields = FIELD_PATHS.iter();
-            let known = fields.find(|(name, _)| name.eq_ignore_ascii_case(key));
-            match known {
+            match FIELD_PATHS.iter().find(|(name, _)| name.eq_ignore_ascii_case(key)) {
                 Some((name, parent)) if name != key || *parent != path => {
                     Err(Error::Misplaced { path: join(path, key), expected: join(parent, name) })
                 }
@@ -190,14 +178,14 @@ struct Reader {
 
 impl Reader {
     /// Adds a warning for each field that is not in `known`.
-    fn warn_unknown(&mut self, object: &Map<String, Value>, path: &str, known: &[&str]) {
+    fn warn_unknown(&mut self, object: &Object, path: &str, known: &[&str]) {
         for name in object.keys().filter(|name| !known.contains(&name.as_str())) {
             let path = join(path, name);
             self.warnings.push(format!("apimodel: {path} is ignored"));
         }
     }
 
-    fn orchestrator(&mut self, properties: &Map<String, Value>) -> Result<(), Error> {
+    fn orchestrator(&mut self, properties: &Object) -> Result<(), Error> {
         let Some(profile) = properties.get("orchestratorProfile") else { return Ok(()) };
         let path = "orchestratorProfile";
         let profile = object(profile, path)?;
@@ -213,10 +201,7 @@ impl Reader {
         Ok(())
     }
 
-    fn master(
-        &mut self,
-        properties: &Map<String, Value>,
-    ) -> Result<(Option<String>, Option<u64>), Error> {
+    fn master(&mut self, properties: &Object) -> Result<(Option<String>, Option<u64>), Error> {
         let path = "masterProfile";
         let profile = object(required(properties, "", path)?, path)?;
         match profile.get("cosmosEtcd") {
@@ -233,7 +218,7 @@ impl Reader {
         Ok((prefix.map(str::to_owned), count))
     }
 
-    fn account(&mut self, block: &Map<String, Value>) -> Result<Account, Error> {
+    fn account(&mut self, block: &Object) -> Result<Account, Error> {
         let path = "databaseAccount";
         let known = [
             "locations",
@@ -273,11 +258,8 @@ impl Reader {
                 true
             }
             Some(other) => {
-                return Err(type_error(
-                    &join(path, "enableAutomaticFailover"),
-                    "true or false",
-                    other,
-                ));
+                let path = join(path, "enableAutomaticFailover");
+                return Err(type_error(&path, "true or false", other));
             }
         };
         let consistency_policy = self.consistency(block)?;
@@ -291,7 +273,7 @@ impl Reader {
         })
     }
 
-    fn consistency(&mut self, block: &Map<String, Value>) -> Result<ConsistencyPolicy, Error> {
+    fn consistency(&mut self, block: &Object) -> Result<ConsistencyPolicy, Error> {
         let path = "databaseAccount.consistencyPolicy";
         let Some(policy) = block.get("consistencyPolicy") else {
             return Ok(ConsistencyPolicy::STRONG);
@@ -334,31 +316,25 @@ fn type_error(path: &str, expected: &'static str, found: &Value) -> Error {
     Error::Type { path: path.to_owned(), expected, found }
 }
 
-pub(super) fn object<'a>(value: &'a Value, path: &str) -> Result<&'a Map<String, Value>, Error> {
+pub(super) fn object<'a>(value: &'a Value, path: &str) -> Result<&'a Object, Error> {
     value.as_object().ok_or_else(|| type_error(path, "an object", value))
 }
 
-fn required<'a>(
-    object: &'a Map<String, Value>,
-    path: &str,
-    name: &str,
-) -> Result<&'a Value, Error> {
+fn required<'a>(object: &'a Object, path: &str, name: &str) -> Result<&'a Value, Error> {
     object.get(name).ok_or_else(|| Error::Missing { path: join(path, name) })
 }
 
 pub(super) fn get_str<'a>(
-    object: &'a Map<String, Value>,
+    object: &'a Object,
     path: &str,
     name: &str,
 ) -> Result<Option<&'a str>, Error> {
-    let value = object.get(name);
-    value
-        .map(|v| v.as_str().ok_or_else(|| type_error(&join(path, name), "a string", v)))
-        .transpose()
+    let Some(value) = object.get(name) else { return Ok(None) };
+    value.as_str().map(Some).ok_or_else(|| type_error(&join(path, name), "a string", value))
 }
 
 /// Reads a list of region names.
-fn get_names(object: &Map<String, Value>, path: &str, name: &str) -> Result<Vec<String>, Error> {
+fn get_names(object: &Object, path: &str, name: &str) -> Result<Vec<String>, Error> {
     let Some(value) = object.get(name) else { return Ok(Vec::new()) };
     let list = value.as_array().map(|list| list.iter().map(Value::as_str));
     let names = list.and_then(|list| list.collect::<Option<Vec<&str>>>());
@@ -366,15 +342,9 @@ fn get_names(object: &Map<String, Value>, path: &str, name: &str) -> Result<Vec<
     Ok(names.into_iter().map(location_name).collect())
 }
 
-pub(super) fn get_u64(
-    object: &Map<String, Value>,
-    path: &str,
-    name: &str,
-) -> Result<Option<u64>, Error> {
-    let value = object.get(name);
-    value
-        .map(|v| v.as_u64().ok_or_else(|| type_error(&join(path, name), "a whole number", v)))
-        .transpose()
+pub(super) fn get_u64(object: &Object, path: &str, name: &str) -> Result<Option<u64>, Error> {
+    let Some(value) = object.get(name) else { return Ok(None) };
+    value.as_u64().map(Some).ok_or_else(|| type_error(&join(path, name), "a whole number", value))
 }
 
 #[cfg(test)]

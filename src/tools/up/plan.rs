@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{Arguments, account::Account, log::Log, model::ApiModel};
 use crate::wan::{
-    self,
     matrix::{Matrix, location_name},
     topology::host_name,
 };
 use base::{
     region::{self, MemberLocation},
+    small_file::read_text,
     tool::find_binary,
 };
 
@@ -92,11 +92,8 @@ impl MemberSpec {
     }
 
     fn location(&self) -> MemberLocation<'_> {
-        MemberLocation {
-            member: &self.name,
-            region: &self.region,
-            is_voter: self.role != Role::Read,
-        }
+        let is_voter = self.role != Role::Read;
+        MemberLocation { member: &self.name, region: &self.region, is_voter }
     }
 }
 
@@ -167,10 +164,23 @@ impl Plan {
         Ok((Plan { members, matrix, api_servers, account, cluster, server }, model))
     }
 
+    /// Resolves a plan from the flags of `orrery up`.
+    #[cfg(test)]
+    pub(super) fn from_flags(flags: &str, current: Option<&Plan>) -> anyhow::Result<Plan> {
+        let args = std::iter::once("up").chain(flags.split_whitespace());
+        let args: Arguments = clap::Parser::try_parse_from(args).unwrap();
+        Plan::resolve(&args, current, &Log::silent()).map(|(plan, _)| plan)
+    }
+
+    /// Returns the index of the member called `name`.
+    pub(super) fn position(&self, name: &str) -> Option<usize> {
+        self.members.iter().position(|member| member.name == name)
+    }
+
     /// Returns this plan extended with the members and regions of `other`.
     pub(super) fn merge(&self, other: &Plan) -> Plan {
         let mut members = self.members.clone();
-        let is_new = |m: &&MemberSpec| !self.members.iter().any(|old| old.name == m.name);
+        let is_new = |m: &&MemberSpec| self.position(&m.name).is_none();
         members.extend(other.members.iter().filter(is_new).cloned());
         Plan { members, matrix: self.matrix.merge(&other.matrix), ..self.clone() }
     }
@@ -191,8 +201,7 @@ impl Plan {
     /// Like `regions`, but excludes the witness region.
     pub(crate) fn serving_regions(&self) -> Vec<String> {
         let serves = |region: &String| {
-            let mut members = self.members.iter();
-            members.any(|m| m.region == *region && m.role != Role::Witness)
+            self.members.iter().any(|m| m.region == *region && m.role != Role::Witness)
         };
         self.regions().into_iter().filter(serves).collect()
     }
@@ -258,14 +267,14 @@ fn server(path: &Path) -> anyhow::Result<PathBuf> {
 }
 
 pub(super) fn read(path: &Path) -> anyhow::Result<ApiModel> {
-    let text = wan::read_text(path).with_context(|| path.display().to_string())?;
+    let text = read_text(path).with_context(|| path.display().to_string())?;
     ApiModel::parse(&text).with_context(|| path.display().to_string())
 }
 
 fn matrix(args: &Arguments, current: Option<&Plan>) -> anyhow::Result<Matrix> {
     if let Some(path) = &args.matrix {
         let context = || format!("--matrix {}", path.display());
-        let text = wan::read_text(path).with_context(context)?;
+        let text = read_text(path).with_context(context)?;
         return Matrix::parse(&text).with_context(context);
     }
     let (built_in, custom) = (Matrix::built_in(), current.map(|plan| &plan.matrix));
@@ -293,9 +302,8 @@ fn dns_prefix(
 ) -> anyhow::Result<String> {
     let explicit = args.dns_prefix.clone().filter(|prefix| !prefix.is_empty());
     let explicit = explicit.or_else(|| model.dns_prefix.clone());
-    let prefix = explicit
-        .or_else(|| Some(current?.cluster.clone()))
-        .unwrap_or(DEFAULT_DNS_PREFIX.to_owned());
+    let default = current.map_or(DEFAULT_DNS_PREFIX, |plan| &plan.cluster);
+    let prefix = explicit.unwrap_or_else(|| default.to_owned());
     if model.dns_prefix.is_none() && args.api_model.is_some() {
         log.warn(&format!("apimodel: missing masterProfile.dnsPrefix will use {prefix:?}"));
     }
@@ -354,14 +362,10 @@ fn account(
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
 
     fn plan(args: &str) -> anyhow::Result<Plan> {
-        let args = std::iter::once("up").chain(args.split_whitespace());
-        let args = Arguments::try_parse_from(args).unwrap();
-        Plan::resolve(&args, None, &Log::silent()).map(|(plan, _)| plan)
+        Plan::from_flags(args, None)
     }
 
     #[track_caller]
@@ -413,8 +417,7 @@ mod tests {
         let regions = ["eastus", "westeurope", "uksouth"];
         check(two, &regions, &["eastus-0", "westeurope-0", "uksouth-0"]);
         let plan = plan(&format!("{two} --read-regions JapanEast --members-per-region 2")).unwrap();
-        let roles: Vec<(&str, Role)> =
-            plan.members.iter().map(|m| (m.name.as_str(), m.role)).collect();
+        let roles: Vec<_> = plan.members.iter().map(|m| (m.name.as_str(), m.role)).collect();
         let expected = [
             ("eastus-0", Role::Voter),
             ("eastus-1", Role::Voter),

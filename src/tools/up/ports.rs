@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::plan::{MemberSpec, Plan};
@@ -139,9 +139,7 @@ impl Ports {
         let last = assigned.chain(others).max().unwrap_or(FIRST_PORT);
         let free = (last..=u16::MAX).skip(1).filter(|port| reserve(&[*port]));
         let ports: Vec<u16> = free.take(count).collect();
-        if ports.len() < count {
-            bail!("cannot find {count} free ports above {last}; try --port 0");
-        }
+        ensure!(ports.len() == count, "cannot find {count} free ports above {last}; try --port 0");
         Ok(ports)
     }
 

@@ -83,9 +83,8 @@ impl Connections {
         let first = self.regions.first().map(|(region, _)| region.clone()).unwrap_or_default();
         let last = self.regions.last().map(|(region, _)| region.clone()).unwrap_or_default();
         let mut checks = vec![run_check("keys without values", &first, self.keys_only()).await];
-        for i in 0..self.regions.len() {
-            let region = self.regions[i].0.clone();
-            checks.push(run_check("write and read", &region, self.write_and_read(i)).await);
+        for (i, (region, _)) in self.regions.iter().enumerate() {
+            checks.push(run_check("write and read", region, self.write_and_read(i)).await);
         }
         checks.push(run_check("lock", &last, self.lock()).await);
         checks.push(run_check("lease", &last, self.lease()).await);

@@ -123,18 +123,14 @@ impl Emulator {
 
 impl Topology {
     fn check_selector(&self, selector: &Selector) -> Result<(), String> {
-        let mut members = self.members.iter();
+        let mut zones = self.members.iter().map(|m| format!("{}/{}", m.region, m.zone));
         match selector {
             Selector::Elsewhere => Ok(()),
             Selector::Region(name) if self.regions.iter().any(|r| r.name == *name) => Ok(()),
             Selector::Region(name) => Err(format!("no region {name:?}")),
-            Selector::Member(name) if members.any(|m| m.name == *name) => Ok(()),
+            Selector::Member(name) if self.member(name).is_some() => Ok(()),
             Selector::Member(name) => Err(format!("no member {name:?}")),
-            Selector::Zone(name)
-                if members.any(|m| format!("{}/{}", m.region, m.zone) == *name) =>
-            {
-                Ok(())
-            }
+            Selector::Zone(name) if zones.any(|zone| zone == *name) => Ok(()),
             Selector::Zone(name) => Err(format!("no zone {name:?}: expected REGION/ZONE")),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use tokio::{io::AsyncReadExt, net::TcpStream, time::Instant};
 
 use super::{
@@ -82,8 +82,7 @@ impl Route {
         let (from_client, to_client) = client.into_split();
         let (from_target, to_target) = target.into_split();
         let up = pipe::forward(from_client, to_target, early.freeze(), up, Timer::fine());
-        let down =
-            pipe::forward(from_target, to_client, BytesMut::new().freeze(), down, Timer::fine());
+        let down = pipe::forward(from_target, to_client, Bytes::new(), down, Timer::fine());
         // A write error means that end is gone. The other direction still delivers its last bytes.
         let _ = tokio::join!(up, down);
     }

@@ -68,9 +68,7 @@ pub(super) async fn serve(listener: TcpListener, addr: SocketAddr, wan: Arc<Emul
 
 /// Accepts connections. Never returns in practice.
 async fn accept_loop(listener: &TcpListener, kind: &Listener, wan: &Arc<Emulator>) {
-    loop {
-        let permit = wan.connections.clone().acquire_owned().await;
-        let Ok(permit) = permit else { return };
+    while let Ok(permit) = wan.connections.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(ACCEPT_BACKOFF).await;
             continue;
@@ -110,24 +108,21 @@ impl Listener {
 }
 
 async fn proxy(region: &str, mut stream: TcpStream, wan: &Emulator) -> io::Result<()> {
-    let Ok(Some((connect, early))) =
-        timeout(HEAD_TIMEOUT, connect_request::read(&mut stream)).await
-    else {
-        return Ok(());
-    };
+    let head = timeout(HEAD_TIMEOUT, connect_request::read(&mut stream)).await;
+    let Ok(Some((connect, early))) = head else { return Ok(()) };
     let mut early = BytesMut::from(early);
-    let result = match connect.and_then(|connect| resolve(region, &connect, wan)) {
+    let route = match connect.and_then(|connect| resolve(region, &connect, wan)) {
         Err(err) => return reject(stream, &err).await,
-        Ok(route) => (route.open(wan, &mut stream, &mut early).await, route),
+        Ok(route) => route,
     };
-    match result {
-        (DialResult::Connected(target), route) => {
+    match route.open(wan, &mut stream, &mut early).await {
+        DialResult::Connected(target) => {
             stream.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n").await?;
             route.forward(wan, stream, target, early).await;
             Ok(())
         }
-        (DialResult::Failed(err), _) => reject(stream, &err).await,
-        (DialResult::ClientClosed, _) => Ok(()),
+        DialResult::Failed(err) => reject(stream, &err).await,
+        DialResult::ClientClosed => Ok(()),
     }
 }
 

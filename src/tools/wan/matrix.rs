@@ -136,9 +136,7 @@ impl Matrix {
         let row = |from: &String| regions.iter().map(|to| cell(from, to)).collect();
         Matrix { names: regions.to_vec(), milliseconds: regions.iter().map(row).collect() }
     }
-}
 
-impl Matrix {
     /// Returns a pair of regions for which the two matrices have different round-trip times.
     pub(crate) fn conflict(&self, other: &Matrix) -> Option<(&str, &str)> {
         let pairs = self.names.iter().flat_map(|from| self.names.iter().map(move |to| (from, to)));
@@ -199,10 +197,8 @@ mod tests {
         let matrix = Matrix::parse(matrix).unwrap();
         assert_eq!(matrix.round_trip("b", "a"), Some(Duration::from_micros(12_500)));
         assert_eq!(matrix.round_trip("a", "a"), Some(Duration::from_micros(500)));
-        assert_eq!(
-            matrix.subset(&["a".to_owned(), "b".to_owned()]).round_trip("b", "b"),
-            Some(Duration::from_millis(1))
-        );
+        let subset = matrix.subset(&["a".to_owned(), "b".to_owned()]);
+        assert_eq!(subset.round_trip("b", "b"), Some(Duration::from_millis(1)));
         #[track_caller]
         fn rejects(text: &str, expected: &str) {
             let error = Matrix::parse(text).unwrap_err().to_string();

@@ -95,16 +95,14 @@ impl Topology {
             name: name.to_owned(),
             region: region.to_owned(),
         };
-        for member in &self.members {
-            if !has_region(&member.region) {
-                return Err(missing("member", &member.name, &member.region));
-            }
+        if let Some(member) = self.members.iter().find(|member| !has_region(&member.region)) {
+            return Err(missing("member", &member.name, &member.region));
         }
         for relay in &self.relays {
             if !has_region(&relay.region) {
                 return Err(missing("relay to", &relay.member, &relay.region));
             }
-            if !self.members.iter().any(|member| member.name == relay.member) {
+            if self.member(&relay.member).is_none() {
                 return Err(Error::Member(relay.member.clone()));
             }
         }

@@ -74,6 +74,8 @@ async fn moved_follower_catches_up_and_updates_peer_url() {
     assert_eq!(row.peer_urls(), [manual_url]);
 }
 
+/// The members never find each other if the addresses from `--initial-cluster` are dropped when
+/// they arrive before those from the member list.
 #[tokio::test]
 async fn recovers_when_all_members_move() {
     let mut cluster = Cluster::start(3).await;
@@ -142,6 +144,8 @@ async fn lists_only_reachable_new_addresses() {
     wait_listed_at(&cluster, 0, 2, &served).await;
 }
 
+/// Two processes on copies of one member's data could both vote, and so elect two leaders. Peers
+/// tell them apart by a per-process number and reject the second, which exits.
 #[tokio::test]
 async fn rejects_duplicate_member_process() {
     let mut cluster = Cluster::start(3).await;

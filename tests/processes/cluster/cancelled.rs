@@ -47,6 +47,8 @@ async fn wait_queue_len(client: &mut Client, name: &str, count: i64) {
     }
 }
 
+/// A call that is dropped after proposing its key must still delete it, or the key blocks the
+/// queue.
 #[tokio::test]
 async fn cancelled_lock_or_campaign_leaves_queue() {
     let cluster = Cluster::start(3).await;
@@ -67,6 +69,8 @@ async fn cancelled_lock_or_campaign_leaves_queue() {
     wait_queue_len(&mut client, "election/", 1).await;
 }
 
+/// A put that is dropped midway through raising NOSPACE must not keep the member from ever raising
+/// it again.
 #[tokio::test]
 async fn cancelled_put_does_not_suppress_nospace_alarm() {
     let mut setup = Setup::new(3);

@@ -111,10 +111,8 @@ mod tests {
         assert_eq!(diverged(&history, &[history.to_vec()]), Vec::<String>::new());
         assert_eq!(diverged(&history, &[vec![change(2), change(4)]]).len(), 1);
         assert_eq!(diverged(&history, &[vec![change(2), change(3)]]).len(), 1);
-        assert_eq!(
-            diverged(&history, &[vec![change(2), change(2), change(3), change(4)]]).len(),
-            1
-        );
+        let duplicated = vec![change(2), change(2), change(3), change(4)];
+        assert_eq!(diverged(&history, &[duplicated]).len(), 1);
         assert_eq!(diverged(&history, &[vec![change(3), change(2), change(4)]]).len(), 1);
     }
 }

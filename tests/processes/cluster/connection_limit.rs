@@ -2,10 +2,7 @@
 
 use tokio::net::TcpStream;
 
-use testkit::{
-    http::{Request, send},
-    members::{Cluster, Setup},
-};
+use testkit::{http, members::Setup};
 
 const OPEN_FILES: u32 = 400;
 
@@ -19,22 +16,18 @@ async fn serves_when_idle_connections_exceed_fd_limit() {
     let cluster = setup.start().await;
     let mut client = cluster.client(0).await;
     client.put("before", "the crowd", None).await.unwrap();
+    let addr = cluster.client_address(0);
     let mut idle = Vec::new();
     for _ in 0..OPEN_FILES + 100 {
-        idle.push(TcpStream::connect(cluster.client_address(0)).await.unwrap());
+        idle.push(TcpStream::connect(addr).await.unwrap());
     }
     for _ in 0..WRITTEN_MEBIBYTES {
         client.put("key", vec![0; 1 << 20], None).await.unwrap();
     }
-    assert!(http_get(&cluster, "/health").await.contains(r#""health":"true""#));
-    let metrics = http_get(&cluster, "/metrics").await;
+    assert!(http::get(addr, "/health").await.body.contains(r#""health":"true""#));
+    let metrics = http::get(addr, "/metrics").await.body;
     let waits =
         |line: &str| line.strip_prefix("orrery_client_connections_waits_total ")?.parse().ok();
     assert!(metrics.lines().find_map(waits) > Some(0u64), "{metrics}");
     assert!(cluster.log(0).contains("too many client connections"));
-}
-
-async fn http_get(cluster: &Cluster, path: &str) -> String {
-    let request = Request { method: "GET", path, headers: Vec::new(), body: "", lines: usize::MAX };
-    send(cluster.client_address(0), &request).await.body
 }

@@ -19,7 +19,7 @@ const FLUSH_WAIT: Duration = Duration::from_secs(2);
 
 /// Starts 3 members with 10 keys. Returns `None` if the server under test may use another storage
 /// engine.
-async fn cluster(flags: &[&str]) -> Option<(Cluster, Vec<std::path::PathBuf>)> {
+async fn cluster(flags: &[&str]) -> Option<Cluster> {
     if std::env::var_os("ORRERY_BIN").is_some() {
         return None;
     }
@@ -29,13 +29,12 @@ async fn cluster(flags: &[&str]) -> Option<(Cluster, Vec<std::path::PathBuf>)> {
     setup.flags.push("--snapshot-count=1".to_owned());
     // These tests cover etcd's checks. Orrery's digest check would stop the member first.
     setup.flags.push("--digest-interval=0s".to_owned());
-    let data_dirs = setup.data_dirs.clone();
     let cluster = setup.start().await;
     let mut client = cluster.client(0).await;
     for round in 0..10 {
         client.put(format!("key{round}"), "value", None).await.unwrap();
     }
-    Some((cluster, data_dirs))
+    Some(cluster)
 }
 
 /// Flips one bit of the latest revision in a stopped member's store.
@@ -57,11 +56,11 @@ fn corrupt(data_dir: &Path) {
 }
 
 /// Stops a follower, corrupts its store and returns its index.
-async fn corrupt_follower(cluster: &mut Cluster, data_dirs: &[std::path::PathBuf]) -> usize {
+async fn corrupt_follower(cluster: &mut Cluster) -> usize {
     let victim = (cluster.leader().await + 1) % 3;
     sleep(FLUSH_WAIT).await;
     cluster.stop(victim).await;
-    corrupt(&data_dirs[victim]);
+    corrupt(cluster.data_dir(victim));
     victim
 }
 
@@ -78,8 +77,8 @@ async fn wait_corrupt_alarm(client: &mut Client) -> Vec<u64> {
 }
 
 async fn assert_detected(flags: &[&str], compacts: bool) {
-    let Some((mut cluster, data_dirs)) = cluster(flags).await else { return };
-    let victim = corrupt_follower(&mut cluster, &data_dirs).await;
+    let Some(mut cluster) = cluster(flags).await else { return };
+    let victim = corrupt_follower(&mut cluster).await;
     cluster.restart(&[victim]).await.unwrap();
     let id = cluster.client(victim).await.status().await.unwrap().header().unwrap().member_id();
     let leader = cluster.leader().await;
@@ -110,8 +109,8 @@ async fn compact_hash_check_detects_corruption() {
 #[tokio::test]
 async fn initial_check_stops_corrupt_member() {
     let flags = ["--feature-gates=InitialCorruptCheck=true"];
-    let Some((mut cluster, data_dirs)) = cluster(&flags).await else { return };
-    let victim = corrupt_follower(&mut cluster, &data_dirs).await;
+    let Some(mut cluster) = cluster(&flags).await else { return };
+    let victim = corrupt_follower(&mut cluster).await;
     cluster.restart(&[victim]).await.unwrap_err();
     let log = cluster.log(victim);
     assert!(log.contains("found different hash values from remote peer"), "{log}");
@@ -121,7 +120,7 @@ async fn initial_check_stops_corrupt_member() {
 #[tokio::test]
 async fn initial_check_passes_on_healthy_members() {
     let flags = ["--experimental-initial-corrupt-check=true"];
-    let Some((mut cluster, _)) = cluster(&flags).await else { return };
+    let Some(mut cluster) = cluster(&flags).await else { return };
     let follower = (cluster.leader().await + 1) % 3;
     cluster.stop(follower).await;
     cluster.restart(&[follower]).await.unwrap();

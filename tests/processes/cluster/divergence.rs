@@ -1,5 +1,8 @@
 //! Tests of members whose data has diverged from the cluster: reverted to an older disk image, or
 //! restored from a different snapshot.
+//!
+//! Unless members compare histories, a reverted member hangs silently, and members restored from
+//! different snapshots serve different data (etcd issues 13509 and 9096).
 
 use std::{
     fs,

@@ -8,6 +8,7 @@ use base::proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use prost::Message;
 use tokio::time::timeout;
 use tonic::{Streaming, transport::Channel};
@@ -31,10 +32,7 @@ async fn watch(channel: &Channel, create: WatchCreateRequest) -> Streaming<Watch
     let create =
         WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: true, ..create };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let requests = futures::StreamExt::chain(
-        futures::stream::once(async { request }),
-        futures::stream::pending(),
-    );
+    let requests = stream::iter([request]).chain(stream::pending());
     let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let mut responses = client.watch(requests).await.unwrap().into_inner();
     assert!(responses.message().await.unwrap().expect("stream closed").created);
@@ -86,11 +84,8 @@ async fn write(channel: &Channel) -> i64 {
     }
     let both = [put(0), put(1)].map(|put| RequestOp { request: Some(Request::RequestPut(put)) });
     kv.txn(TxnRequest { success: both.to_vec(), ..TxnRequest::default() }).await.unwrap();
-    let everything = DeleteRangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
-        ..DeleteRangeRequest::default()
-    };
+    let everything =
+        DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
     let deleted = kv.delete_range(everything).await.unwrap().into_inner();
     assert_eq!(usize::try_from(deleted.deleted), Ok(KEYS));
     deleted.header.unwrap().revision
@@ -121,7 +116,7 @@ async fn fragments_large_revisions_only_on_request() {
     let mut setup = Setup::new(1);
     setup.flags = vec![format!("--max-request-bytes={REQUEST_BYTES_MAX}")];
     let cluster = setup.start().await;
-    let channel = Channel::from_shared(cluster.endpoint(0)).unwrap().connect().await.unwrap();
+    let channel = cluster.channel(0).await;
     let create = |fragment, start_revision| WatchCreateRequest {
         fragment,
         start_revision,
@@ -141,11 +136,8 @@ async fn fragments_large_revisions_only_on_request() {
     }
     // With previous values, the transaction is 4 MiB and the delete 6 MiB.
     for batches in [&fragmented, &late_fragmented] {
-        assert!(
-            batches.last().unwrap().0 >= 3,
-            "delete has {} fragments",
-            batches.last().unwrap().0
-        );
+        let (parts, _) = batches.last().unwrap();
+        assert!(*parts >= 3, "delete has {parts} fragments");
     }
     assert!(fragmented[KEYS].0 >= 2, "transaction has {} fragments", fragmented[KEYS].0);
     for batches in [&whole, &late_whole] {

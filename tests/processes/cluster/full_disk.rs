@@ -147,6 +147,8 @@ async fn delete_quarter(size: usize, mebibytes: u32, value_bytes: usize) {
     full.defragment_and_disarm().await;
 }
 
+/// Defragmentation must work in steps that fit into the disk reserve. Rewriting all files at once
+/// needs as much free space as they occupy, so even a 600 MiB disk could not be freed once full.
 #[tokio::test]
 async fn partial_delete_frees_space_after_restart() {
     Box::pin(delete_quarter(3, 200, 100_000)).await;

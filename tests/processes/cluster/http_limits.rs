@@ -8,6 +8,9 @@ use tokio::{
 
 use testkit::members::Cluster;
 
+/// A limit that closes connections silently is hard to diagnose. For example, h2 closes a
+/// connection with too many small unread frames, which without read-ahead costs a client with
+/// 10,000 leases half of them. `make many-leases` covers that load.
 #[tokio::test]
 async fn logs_limit_that_closed_connection() {
     let cluster = Cluster::start(1).await;

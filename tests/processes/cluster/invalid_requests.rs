@@ -14,7 +14,7 @@ use base::proto::etcdserverpb::{
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::timeout;
-use tonic::{Code, Status, transport::Channel};
+use tonic::{Code, Status};
 
 use self::raw_call::{KV_PUT, KV_RANGE, KV_TXN, UNARY_METHODS, call};
 use testkit::members::Cluster;
@@ -27,11 +27,6 @@ const MUTATIONS: u64 = 300;
 
 /// Exceeds any decoder's recursion limit.
 const NESTED_TXNS: usize = 2000;
-
-async fn connect(cluster: &Cluster, i: usize) -> Channel {
-    let endpoint = format!("http://{}", cluster.client_address(i));
-    Channel::from_shared(endpoint).unwrap().connect().await.unwrap()
-}
 
 /// Asserts that the member still serves valid requests from another client.
 async fn assert_serves(cluster: &Cluster, i: usize, after: &str) {
@@ -79,7 +74,7 @@ fn puts(count: usize) -> TxnRequest {
 #[tokio::test]
 async fn invalid_kv_requests_get_etcd_codes() {
     let cluster = Cluster::start(1).await;
-    let mut kv = KvClient::new(connect(&cluster, 0).await);
+    let mut kv = KvClient::new(cluster.channel(0).await);
     let put_cases = [
         ("no key", put(""), Code::InvalidArgument),
         ("unknown lease", PutRequest { lease: 7, ..put("a") }, Code::NotFound),
@@ -115,7 +110,7 @@ async fn invalid_kv_requests_get_etcd_codes() {
 #[tokio::test]
 async fn invalid_lease_requests_get_etcd_codes() {
     let cluster = Cluster::start(1).await;
-    let mut leases = LeaseClient::new(connect(&cluster, 0).await);
+    let mut leases = LeaseClient::new(cluster.channel(0).await);
     let grants = [
         ("too long", i64::MAX, 0, Code::OutOfRange),
         ("negative TTL is raised to the minimum", -1, 0, Code::Ok),
@@ -136,7 +131,7 @@ async fn invalid_lease_requests_get_etcd_codes() {
 #[tokio::test]
 async fn accepts_binary_keys() {
     let cluster = Cluster::start(1).await;
-    let mut kv = KvClient::new(connect(&cluster, 0).await);
+    let mut kv = KvClient::new(cluster.channel(0).await);
     for key in [&b"\0"[..], b"\0\0\0", b"a\0b", b"\xff\xfe\x80", b"\xc3\x28"] {
         let request = PutRequest { value: Bytes::from_static(key), ..put(key) };
         kv.put(request).await.unwrap();
@@ -149,7 +144,7 @@ async fn accepts_binary_keys() {
 #[tokio::test]
 async fn rejects_oversized_requests() {
     let cluster = Cluster::start(1).await;
-    let mut kv = KvClient::new(connect(&cluster, 0).await);
+    let mut kv = KvClient::new(cluster.channel(0).await);
     let over_limit = code_of(kv.txn(puts(129))).await;
     assert_code("129 operations", over_limit, Code::InvalidArgument);
     let at_limit = code_of(kv.txn(puts(128))).await;
@@ -171,7 +166,7 @@ async fn rejects_oversized_requests() {
 #[tokio::test]
 async fn ignores_empty_watch_requests() {
     let cluster = Cluster::start(1).await;
-    let mut watches = WatchClient::new(connect(&cluster, 0).await);
+    let mut watches = WatchClient::new(cluster.channel(0).await);
     let create = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
     let create = watch_request::RequestUnion::CreateRequest(create);
     let unions = [None, None, Some(create), None];
@@ -184,12 +179,8 @@ async fn ignores_empty_watch_requests() {
 #[tokio::test]
 async fn cancels_watch_with_negative_revision() {
     let cluster = Cluster::start(1).await;
-    let mut watches = WatchClient::new(connect(&cluster, 0).await);
-    let create = WatchCreateRequest {
-        key: Bytes::from_static(b"a"),
-        start_revision: -1,
-        ..WatchCreateRequest::default()
-    };
+    let mut watches = WatchClient::new(cluster.channel(0).await);
+    let create = WatchCreateRequest { key: "a".into(), start_revision: -1, ..Default::default() };
     let union = watch_request::RequestUnion::CreateRequest(create);
     let requests = tokio_stream::iter([WatchRequest { request_union: Some(union) }]);
     let mut responses = watches.watch(requests).await.unwrap().into_inner();
@@ -201,7 +192,7 @@ async fn cancels_watch_with_negative_revision() {
 #[tokio::test]
 async fn responds_to_mutated_messages() {
     let cluster = Cluster::start(1).await;
-    let channel = connect(&cluster, 0).await;
+    let channel = cluster.channel(0).await;
     let seed = mutation::seed();
     println!("seed {seed}");
     for (method, valid) in UNARY_METHODS {
@@ -217,7 +208,7 @@ async fn responds_to_mutated_messages() {
 #[tokio::test]
 async fn rejects_malformed_protobuf() {
     let cluster = Cluster::start(1).await;
-    let channel = connect(&cluster, 0).await;
+    let channel = cluster.channel(0).await;
     let mut nested = TxnRequest::default().encode_to_vec();
     for _ in 0..NESTED_TXNS {
         // A `TxnRequest` with one operation in field 2, which holds the inner one in field 4.

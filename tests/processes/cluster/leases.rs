@@ -93,9 +93,8 @@ async fn check_mass_expiry(max: i64, last_second: u64) {
     };
     assert!(client.leases().await.unwrap().leases().is_empty());
     announce(&format!(
-        "{leases} leases granted in {grant_time:.1?}, all expired after {:.1?}; {writes} concurrent \
-         writes, slowest {slowest:.1?}",
-        end
+        "{leases} leases granted in {grant_time:.1?}, all expired after {end:.1?}; {writes} \
+         concurrent writes, slowest {slowest:.1?}"
     ));
 }
 

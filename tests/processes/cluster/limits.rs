@@ -10,6 +10,7 @@ use base::proto::{
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use prost::Message;
 use tonic::{Code, Status, transport::Channel};
 
@@ -32,7 +33,7 @@ async fn start() -> (Cluster, Channel) {
         format!("--max-txn-ops={TXN_OPERATIONS_MAX}"),
     ];
     let cluster = setup.start().await;
-    let channel = Channel::from_shared(cluster.endpoint(0)).unwrap().connect().await.unwrap();
+    let channel = cluster.channel(0).await;
     (cluster, channel)
 }
 
@@ -76,10 +77,7 @@ fn value_is(value: Bytes) -> Compare {
 async fn watch(channel: &Channel, key: Bytes) -> Result<Option<WatchResponse>, Status> {
     let create = WatchCreateRequest { key, ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let requests = futures::StreamExt::chain(
-        futures::stream::once(async { request }),
-        futures::stream::pending(),
-    );
+    let requests = stream::iter([request]).chain(stream::pending());
     let mut responses = WatchClient::new(channel.clone()).watch(requests).await?.into_inner();
     responses.message().await
 }

@@ -46,6 +46,8 @@ async fn hundred_lists_of_1_gib_use_under_512_mib() {
     }
 }
 
+/// Pages must be limited by bytes. Reading up to 256 values before their size is known makes these
+/// 20 lists of 48 values of 1 MiB take 1.2 GiB.
 #[tokio::test]
 async fn large_lists_use_bounded_memory_and_release_it() {
     check(Load { lists: 20, store_bytes: 48 << 20, value_bytes: 1 << 20 }, 256).await;

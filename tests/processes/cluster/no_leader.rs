@@ -7,6 +7,7 @@ use base::proto::etcdserverpb::{
     WatchRequest, WatchResponse, kv_client::KvClient, lease_client::LeaseClient,
     maintenance_client::MaintenanceClient, watch_client::WatchClient, watch_request::RequestUnion,
 };
+use futures::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
@@ -32,10 +33,7 @@ fn range() -> RangeRequest {
 async fn watch(channel: &Channel, strict: bool) -> Result<Streaming<WatchResponse>, Status> {
     let create = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let requests = futures::StreamExt::chain(
-        futures::stream::once(async { request }),
-        futures::stream::pending(),
-    );
+    let requests = stream::iter([request]).chain(stream::pending());
     let request = if strict { require_leader(requests) } else { Request::new(requests) };
     let mut responses = WatchClient::new(channel.clone()).watch(request).await?.into_inner();
     let created = responses.message().await?.expect("stream closed");
@@ -56,8 +54,7 @@ async fn check_leader_loss(keep_leader: bool) {
     let leader = cluster.leader().await;
     let survivor = if keep_leader { leader } else { (leader + 1) % 3 };
     let others: Vec<usize> = cluster.indices().into_iter().filter(|i| *i != survivor).collect();
-    let channel =
-        Channel::from_shared(cluster.endpoint(survivor)).unwrap().connect().await.unwrap();
+    let channel = cluster.channel(survivor).await;
     let mut strict_watch = watch(&channel, true).await.unwrap();
     let mut plain_watch = watch(&channel, false).await.unwrap();
     let mut kv = KvClient::new(channel.clone());
@@ -74,7 +71,7 @@ async fn check_leader_loss(keep_leader: bool) {
     let sent_at = Instant::now();
     assert_no_leader("a range", kv.range(require_leader(range())).await);
     assert_no_leader("a new watch", watch(&channel, true).await);
-    let keep_alive = futures::stream::pending::<LeaseKeepAliveRequest>();
+    let keep_alive = stream::pending::<LeaseKeepAliveRequest>();
     let result =
         LeaseClient::new(channel.clone()).lease_keep_alive(require_leader(keep_alive)).await;
     let result = match result {

@@ -14,6 +14,7 @@ fn is_admitted(url: &str, certificates: &Path, name: &str) -> bool {
     curl.current_dir(certificates).output().unwrap().status.success()
 }
 
+/// If one CA signs for both peers and clients, `etcdclient.crt` suffices to join as a voter.
 #[tokio::test]
 async fn only_shared_ca_admits_clients_as_peers_and_warns() {
     for is_shared in [false, true] {

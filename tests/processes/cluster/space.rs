@@ -206,12 +206,8 @@ async fn full_disk_raises_alarm_without_crash() {
     // Wait for one disk check, which creates the reserve file.
     sleep(Duration::from_secs(1)).await;
     let filler = disk.path().join("filler");
-    tokio::task::spawn_blocking({
-        let filler = filler.clone();
-        move || fill_disk(&filler)
-    })
-    .await
-    .unwrap();
+    let path = filler.clone();
+    tokio::task::spawn_blocking(move || fill_disk(&path)).await.unwrap();
     wait_alarms(&mut client, 1).await;
     assert_no_space(client.put("key", "value", None).await);
     for round in 0..200 {

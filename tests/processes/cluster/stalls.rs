@@ -85,6 +85,8 @@ async fn renew_on_all(cluster: &Cluster, trigger: &'static str) {
     futures::future::join_all(renewal).await;
 }
 
+/// If renewals wait for apply while lease timers run, deleting 600,000 keys expires other clients'
+/// leases. The leader instead reads unapplied revocations from its log.
 #[tokio::test]
 async fn renews_during_apply_stall_under_load() {
     let Some(cluster) = stalling().await else { return };
@@ -98,6 +100,9 @@ async fn renews_during_cluster_wide_fsync_stall() {
     renew_on_all(&cluster, "stall-sync").await;
 }
 
+/// openraft responds to a heartbeat only after earlier entries are synced, so with 7 s syncs a
+/// follower would report no leader and its clients' leases would expire. The follower therefore
+/// responds after a tenth of the election timeout.
 #[tokio::test]
 async fn renews_on_follower_with_stalled_fsync() {
     let Some(mut cluster) = Box::pin(one_stalling(1)).await else { return };

@@ -1,23 +1,15 @@
 //! Tests of changing the election timing of a running cluster under load.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use etcd_client::{Client, GetOptions};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    task::JoinHandle,
-    time::sleep,
-};
+use etcd_client::GetOptions;
+use tokio::time::sleep;
 
-use testkit::members::{Cluster, Setup};
+use testkit::{
+    http,
+    members::{Cluster, Setup},
+    steady_load::Writer,
+};
 
 /// Ample time for the members to agree and switch one at a time.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,13 +21,8 @@ const CHANGES: &str = "orrery_timing_changes_total";
 
 /// Returns the value of a member's metric.
 async fn metric(cluster: &Cluster, i: usize, name: &str) -> f64 {
-    let mut socket = TcpStream::connect(cluster.client_address(i)).await.unwrap();
-    let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    socket.write_all(request.as_bytes()).await.unwrap();
-    let mut body = String::new();
-    socket.read_to_string(&mut body).await.unwrap();
-    let mut lines = body.lines();
-    let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    let body = http::get(cluster.client_address(i), "/metrics").await.body;
+    let value = body.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.unwrap_or_else(|| panic!("no {name} in {body}")).parse().unwrap()
 }
 
@@ -55,47 +42,6 @@ async fn wait_for_timeouts(cluster: &Cluster, expected: [f64; 3]) {
     }
 }
 
-/// Writes distinct keys sequentially.
-struct Writer {
-    stop: Arc<AtomicBool>,
-    task: JoinHandle<WriteStats>,
-}
-
-#[derive(Default)]
-struct WriteStats {
-    acknowledged: BTreeSet<String>,
-    failed: Vec<String>,
-    longest: Duration,
-}
-
-impl Writer {
-    fn start(mut client: Client, name: usize) -> Writer {
-        let stop = Arc::new(AtomicBool::new(false));
-        let is_stopped = stop.clone();
-        let task = tokio::spawn(async move {
-            let mut stats = WriteStats::default();
-            for number in 0.. {
-                if is_stopped.load(Ordering::Relaxed) {
-                    break;
-                }
-                let (key, start) = (format!("{name}/{number:08}"), Instant::now());
-                match client.put(key.clone(), "", None).await {
-                    Ok(_) => drop(stats.acknowledged.insert(key)),
-                    Err(error) => stats.failed.push(error.to_string()),
-                }
-                stats.longest = stats.longest.max(start.elapsed());
-            }
-            stats
-        });
-        Writer { stop, task }
-    }
-
-    async fn stop(self) -> WriteStats {
-        self.stop.store(true, Ordering::Relaxed);
-        self.task.await.unwrap()
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn timing_change_fails_no_request() {
     let mut setup = Setup::new(3);
@@ -104,7 +50,7 @@ async fn timing_change_fails_no_request() {
     wait_for_timeouts(&cluster, [1.0; 3]).await;
     let mut writers = Vec::new();
     for i in [0, 1] {
-        writers.push(Writer::start(cluster.client(i).await, i));
+        writers.push(Writer::start(cluster.client(i).await, &format!("{i}/")));
     }
     // The longest timeout that any member requests wins, both when it rises and when it falls.
     for (timing, election) in [("global", 2.5), ("regional", 1.0)] {
@@ -120,11 +66,12 @@ async fn timing_change_fails_no_request() {
     for (i, writer) in writers.into_iter().enumerate() {
         let stats = writer.stop().await;
         let count = stats.acknowledged.len();
-        println!("{count} writes at m{i}, the longest took {:?}", stats.longest);
+        println!("{count} writes at m{i}, longest gap {:?}", stats.longest_gap);
         assert_eq!(stats.failed, [""; 0]);
         let resp = cluster.client(2).await.get(format!("{i}/"), Some(all.clone())).await.unwrap();
         let keys = resp.kvs().iter().map(|kv| kv.key_str().unwrap().to_owned());
-        assert!(keys.collect::<BTreeSet<_>>() == stats.acknowledged, "lost or spurious keys");
+        let expected = stats.acknowledged.iter().map(|number| format!("{i}/{number:08}"));
+        assert!(keys.eq(expected), "lost or spurious keys");
     }
 }
 

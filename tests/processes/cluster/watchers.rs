@@ -93,7 +93,7 @@ async fn watch_all(cluster: &Cluster) -> WatchStream {
 async fn write_and_watch(cluster: &Cluster, value: &str) {
     let mut stream = watch_all(cluster).await;
     wait_created(&mut stream).await;
-    let reader = async { read(&mut stream, value).await };
+    let reader = read(&mut stream, value);
     let writer = async {
         let mut client = cluster.client(0).await;
         for number in 0..WRITES {

@@ -130,23 +130,18 @@ async fn user_command(
             let password = rest.iter().find(|word| **word != "no_password");
             let options = no_password.then_some(UserAddOptions { no_password });
             let password = password.map(owned).unwrap_or_default();
-            plain!(auth.user_add(AuthUserAddRequest {
-                name: owned(name),
-                password,
-                options,
-                ..Default::default()
-            }))
+            let name = owned(name);
+            let request = AuthUserAddRequest { name, password, options, ..Default::default() };
+            plain!(auth.user_add(request))
         }
         ["user_delete", name] => {
             plain!(auth.user_delete(AuthUserDeleteRequest { name: owned(name) }))
         }
         ["user_change_password", name, rest @ ..] => {
             let password = rest.first().map(owned).unwrap_or_default();
-            plain!(auth.user_change_password(AuthUserChangePasswordRequest {
-                name: owned(name),
-                password,
-                ..Default::default()
-            }))
+            let name = owned(name);
+            let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
+            plain!(auth.user_change_password(request))
         }
         ["user_get", name] => {
             let user = auth.user_get(AuthUserGetRequest { name: owned(name) }).await?.into_inner();

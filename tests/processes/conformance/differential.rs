@@ -227,7 +227,7 @@ fn normalize(request: &Request, mut resp: Lines) -> Lines {
 impl Difference {
     /// Formats the differing exchanges.
     fn text(&self) -> String {
-        format!("etcd:\n{}\nours:\n{}", text(&self.etcd), text(&self.orrery))
+        format!("etcd:\n{}\nOrrery:\n{}", text(&self.etcd), text(&self.orrery))
     }
 
     /// Renders a script with etcd's responses, preceded by Orrery's differing ones as prose.

@@ -5,9 +5,8 @@ use base::{
     proto::{
         command::{Command, command::Operation},
         etcdserverpb::{
-            CompactionRequest, HashKvResponse, LeaseGrantRequest, LeaseLeasesResponse,
-            LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-            ResponseHeader,
+            HashKvResponse, LeaseGrantRequest, LeaseLeasesResponse, LeaseRevokeRequest,
+            LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
         },
     },
     types::{LeaseId, LogId, Revision},
@@ -52,9 +51,7 @@ impl Machine {
             Request::Put(put) => Operation::Put(put),
             Request::Delete(delete) => Operation::DeleteRange(delete),
             Request::Txn(txn) => Operation::Txn(txn),
-            Request::Compact(CompactionRequest { revision, physical }) => {
-                Operation::Compact(CompactionRequest { revision, physical })
-            }
+            Request::Compact(compact) => Operation::Compact(compact),
             // The proposer assigns the ID and enforces the minimum TTL.
             Request::Grant(LeaseGrantRequest { id: 0, .. }) => return None,
             Request::Grant(grant) => Operation::LeaseGrant(grant),

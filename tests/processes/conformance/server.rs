@@ -8,7 +8,7 @@ use std::{
 
 use base::proto::{
     etcdserverpb::{
-        AlarmRequest, CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseKeepAliveRequest,
+        AlarmRequest, DeleteRangeRequest, HashKvRequest, LeaseKeepAliveRequest,
         LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, RangeRequest,
         RangeResponse, ResponseHeader, StatusRequest, WatchCancelRequest, WatchProgressRequest,
         alarm_request::AlarmAction, kv_client::KvClient, lease_client::LeaseClient,
@@ -222,8 +222,7 @@ impl Server {
                 let txn = self.kv().txn(txn).await?.into_inner();
                 self.check_header(txn.header.as_ref(), fmt.txn(&txn))
             }
-            Request::Compact(CompactionRequest { revision, physical }) => {
-                let compact = CompactionRequest { revision, physical };
+            Request::Compact(compact) => {
                 let compact = self.kv().compact(compact).await?.into_inner();
                 self.check_header(compact.header.as_ref(), fmt.header_only(compact.header.as_ref()))
             }

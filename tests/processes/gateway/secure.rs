@@ -82,8 +82,8 @@ impl Client<'_> {
     }
 }
 
-const CN_ERROR: &str = "CommonName of client sending a request against gateway will be ignored and not \
-                     used as expected";
+const CN_ERROR: &str = "CommonName of client sending a request against gateway will be ignored \
+                        and not used as expected";
 
 /// Checks authentication on a server started with `--auth-token=tokens`.
 async fn check(binary: PathBuf, tokens: &str) {

@@ -56,7 +56,7 @@ async fn forced_online_recovers_from_losing_last_region() {
     }
     wait_leader_in(&mut west, EAST).await;
     cluster.kill(&[0]);
-    wait_for(&mut west, "without a leader", |status| status.leader == 0).await;
+    wait_for(&mut west, "there is no leader", |status| status.leader == 0).await;
     let err = west.failover(failover(WEST, true)).await.unwrap_err();
     assert_eq!(err.message(), "region westeurope is offline: bring it online first");
     let policy = retry_change(async || west.online(online(WEST, true)).await).await;

@@ -11,7 +11,7 @@ use base::proto::{
         PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
         kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
-    region::{RegionsShowRequest, RegionsShowResponse},
+    region::RegionsShowRequest,
 };
 use futures::{StreamExt, stream};
 use tempfile::TempDir;
@@ -19,8 +19,9 @@ use tokio::time::sleep;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::regions::{
-    EAST, JAPAN, POLL, TIMEOUT, WEST, Writer, channel, eligibility::pin_leader, enable_auth, keys,
+    EAST, JAPAN, POLL, TIMEOUT, WEST, Writer, eligibility::pin_leader, enable_auth, keys,
     priorities, regions, run_err, setup, start_three, tool, tool_at, wait_for, wait_leader_in,
+    wait_published,
 };
 use testkit::members::Cluster;
 
@@ -39,7 +40,7 @@ async fn read(cluster: &Cluster, i: usize, token: Option<&str>) -> Result<String
     if let Some(token) = token {
         request.metadata_mut().insert(TOKEN, token.parse().unwrap());
     }
-    let resp = KvClient::new(channel(cluster, i).await).range(request).await?;
+    let resp = KvClient::new(cluster.channel(i).await).range(request).await?;
     Ok(resp.metadata().get(TOKEN).unwrap().to_str().unwrap().to_owned())
 }
 
@@ -53,7 +54,7 @@ async fn watch(cluster: &Cluster, i: usize, start_revision: i64) -> Streaming<Wa
     };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(all)) };
     let requests = stream::once(async { create }).chain(stream::pending());
-    let mut watch = WatchClient::new(channel(cluster, i).await).watch(requests).await.unwrap();
+    let mut watch = WatchClient::new(cluster.channel(i).await).watch(requests).await.unwrap();
     assert!(watch.get_mut().message().await.unwrap().unwrap().created);
     watch.into_inner()
 }
@@ -61,7 +62,7 @@ async fn watch(cluster: &Cluster, i: usize, start_revision: i64) -> Streaming<Wa
 /// Writes a key. Returns the new revision and the cluster ID.
 async fn put(cluster: &Cluster, i: usize) -> (i64, u64) {
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
-    let resp = KvClient::new(channel(cluster, i).await).put(put).await.unwrap();
+    let resp = KvClient::new(cluster.channel(i).await).put(put).await.unwrap();
     let header = resp.into_inner().header.unwrap();
     (header.revision, header.cluster_id)
 }
@@ -76,14 +77,14 @@ pub(crate) async fn wait_writable(cluster: &Cluster, i: usize) {
 
 async fn wait_leaderless(cluster: &Cluster, i: usize) {
     let mut regions = regions(cluster, i).await;
-    wait_for(&mut regions, "without a leader", |status| status.leader == 0).await;
+    wait_for(&mut regions, "there is no leader", |status| status.leader == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn survivor_recovers_with_revision_bump_and_others_rejoin() {
     let mut cluster = start_three().await;
     let (_, old_cluster) = put(&cluster, 2).await;
-    let writer = Writer::start(cluster.client(0).await);
+    let writer = Writer::start(cluster.client(0).await, "w");
     while keys(&cluster, 2).await.len() < 100 {
         sleep(POLL).await;
     }
@@ -267,9 +268,7 @@ async fn recovery_picks_freshest_survivor_and_requires_root() {
     let mut cluster = setup(&[EAST, WEST, JAPAN, JAPAN]).start().await;
     // Member 3 must know all members but miss the later writes. So the leader must be a member that
     // is killed, or it would catch member 3 up.
-    let all_published =
-        |status: &RegionsShowResponse| status.members.iter().all(|m| !m.region.is_empty());
-    wait_for(&mut regions(&cluster, 3).await, "regions are published", all_published).await;
+    wait_published(&mut regions(&cluster, 3).await).await;
     // Stop cleanly, so that the member persists its state.
     cluster.stop(3).await;
     Box::pin(make_leader(&cluster, 0)).await;

@@ -61,7 +61,7 @@ async fn read_replica_serves_while_isolated_and_never_votes() {
     let is_listed = |s: &RegionsShowResponse| {
         s.members.iter().any(|m| m.id == id && m.role() == Role::Read && m.region == WESTUS)
     };
-    wait_for(&mut local, "known as a reader", is_listed).await;
+    wait_for(&mut local, "the replica is listed", is_listed).await;
 
     // The replica serves the whole API, including linearizable reads.
     let mut client = cluster.client(reader).await;
@@ -90,7 +90,7 @@ async fn read_replica_serves_while_isolated_and_never_votes() {
 
     // Isolate the replica.
     cluster.pause(&[0, 1, 2]);
-    wait_for(&mut local, "without a leader", |s| s.leader == 0).await;
+    wait_for(&mut local, "there is no leader", |s| s.leader == 0).await;
     let stale = || Some(GetOptions::new().with_serializable());
     assert_eq!(client.get("k", stale()).await.unwrap().kvs()[0].value_str().unwrap(), "3");
     let from_start = WatchOptions::new().with_start_revision(1);
@@ -98,7 +98,7 @@ async fn read_replica_serves_while_isolated_and_never_votes() {
     assert_eq!(next_value(&mut history).await, "1");
     assert!(client.get("k", None).await.is_err(), "linearizable read without a quorum");
     cluster.resume(&[0, 1, 2]);
-    wait_for(&mut local, "led again", |s| s.leader != 0).await;
+    wait_for(&mut local, "there is a leader", |s| s.leader != 0).await;
     // A resumed leader may only now learn that it has been replaced.
     let start = Instant::now();
     while let Err(error) = cluster.client(2).await.put("k", "4", None).await {
@@ -108,7 +108,7 @@ async fn read_replica_serves_while_isolated_and_never_votes() {
 
     // One voter and a replica are not a quorum of 3 voters.
     cluster.kill(&[0, 1]);
-    wait_for(&mut local, "without a leader", |s| s.leader == 0).await;
+    wait_for(&mut local, "there is no leader", |s| s.leader == 0).await;
     // The only way to show that no election happens is to wait longer than one takes.
     sleep(ELECTION * 6).await;
     let now = local.show(RegionsShowRequest {}).await.unwrap().into_inner();

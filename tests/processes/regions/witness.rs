@@ -13,7 +13,7 @@ use tokio::{
 
 use super::{
     EAST, JAPAN, POLL, REGIONS, TIMEOUT, WEST, configure, fail_over, members::Cluster, priorities,
-    regions, retry_change, setup, wait_for, wait_leader_in,
+    regions, retry_change, setup, wait_for, wait_leader_in, wait_published,
 };
 
 const WITNESS: usize = 2;
@@ -68,9 +68,7 @@ async fn http_get(cluster: &Cluster, i: usize, path: &str) -> String {
 async fn witness_catches_up_lagging_voter_after_leader_loss() {
     let mut cluster = start().await;
     let mut east = regions(&cluster, 0).await;
-    let all_published =
-        |s: &RegionsShowResponse| s.members.iter().all(|member| !member.region.is_empty());
-    wait_for(&mut east, "all regions are published", all_published).await;
+    wait_published(&mut east).await;
     // Two regions suffice with a witness in a third, which cannot be the write region.
     let err = east.configure(configure(&[JAPAN, EAST, WEST], None)).await.unwrap_err();
     let msg = "region japaneast cannot be the write region: it has no voter that can lead";
@@ -123,7 +121,7 @@ async fn witness_rejects_clients_but_serves_status() {
         assert!(err.to_lowercase().contains("unavailable"), "{err}");
     }
     let mut local = regions(&cluster, WITNESS).await;
-    wait_for(&mut local, "with a leader", |s| s.leader != 0).await;
+    wait_for(&mut local, "there is a leader", |s| s.leader != 0).await;
     let status = client.status().await.unwrap();
     assert!(status.leader() != 0 && !status.is_learner() && status.errors().is_empty());
     let id = status.header().unwrap().member_id();
@@ -132,7 +130,7 @@ async fn witness_rejects_clients_but_serves_status() {
     assert_eq!((witness.name(), witness.client_urls().len()), ("m2", 0));
     let is_listed =
         |s: &RegionsShowResponse| s.members.iter().any(|m| m.id == id && m.role() == Role::Witness);
-    wait_for(&mut local, "known as a witness", is_listed).await;
+    wait_for(&mut local, "the witness is listed", is_listed).await;
     for (path, status, msg) in [
         ("/health", "200 OK", r#""health":"true""#),
         ("/livez", "200 OK", "ok"),

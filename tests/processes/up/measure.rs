@@ -116,8 +116,7 @@ fn undoes_fault_after_injector_is_killed() {
     kill(Pid::from_raw(child.id() as i32), Signal::SIGTERM).unwrap();
     assert!(out.next().unwrap().unwrap().contains("undone"));
     assert!(child.wait().unwrap().success());
-    let summary = cluster.run(&["verify"]);
-    assert!(summary.contains("All checks passed."), "{summary}");
+    cluster.assert_healthy();
 }
 
 /// Both the foreground command and the injector are killed.
@@ -134,8 +133,7 @@ fn up_undoes_orphaned_fault() {
         std::thread::sleep(Duration::from_millis(5));
     }
     cluster.run(&["up"]);
-    let summary = cluster.run(&["verify"]);
-    assert!(summary.contains("All checks passed."), "{summary}");
+    cluster.assert_healthy();
 }
 
 /// Simulates an upgrade during the fault.
@@ -185,8 +183,7 @@ fn region_list_skips_hung_member() {
 fn runs_with_etcd_members() {
     let Some(binary) = etcd::find_binary("etcd") else { return };
     let cluster = Cluster::up(&[&REGIONS[..], &["--server", binary.to_str().unwrap()]].concat());
-    let summary = cluster.run(&["verify"]);
-    assert!(summary.contains("All checks passed."), "{summary}");
+    cluster.assert_healthy();
     let report = run_sla(&cluster, &[&["switch", "centralus"], &DRILL]);
     check(&report, "etcd 3.", &["prefix", "strong"]);
     let output = orrery(cluster.dir.path(), &["sla", "--levels", "strong,bounded"]);
@@ -194,5 +191,5 @@ fn runs_with_etcd_members() {
     // The cluster still runs etcd when `--server` is omitted.
     cluster.run(&["down", "--keep-data"]);
     cluster.run(&["up"]);
-    assert!(cluster.run(&["verify"]).contains("All checks passed."));
+    cluster.assert_healthy();
 }

@@ -1,15 +1,12 @@
 //! Tests for applying successive plans to one cluster.
 
-use clap::Parser;
 use serde_json::json;
 
 use super::*;
-use crate::up::{Arguments, log::Log, ports::Ports};
+use crate::up::{account::Level, ports::Ports};
 
 fn plan(arguments: &str, current: Option<&Plan>) -> Plan {
-    let arguments = std::iter::once("up").chain(arguments.split_whitespace());
-    let arguments = Arguments::try_parse_from(arguments).unwrap();
-    Plan::resolve(&arguments, current, &Log::silent()).unwrap().0
+    Plan::from_flags(arguments, current).unwrap()
 }
 
 fn cluster(arguments: &str) -> State {
@@ -60,7 +57,7 @@ fn remaining_members_keep_ports_and_certificates() {
     assert_eq!((&changed.plan, &changed.change), (&five, &None));
     assert_eq!(changed.certificates, [3, 1, 0, 2, 4]);
     let port = |state: &State, name: &str| {
-        let i = state.plan.members.iter().position(|m| m.name == name).unwrap();
+        let i = state.plan.position(name).unwrap();
         (state.ports.members[i], state.endpoints("japaneast").len())
     };
     assert_eq!(port(&changed, "eastus-0").0, three.ports.members[0]);
@@ -122,8 +119,7 @@ fn rejects_unsupported_changes() {
     let expected = "the matrix has 12 ms between eastus and westeurope, but the cluster uses 84 ms";
     check(&three, &other, expected);
     let mut other = three.plan.clone();
-    other.account.consistency_policy.default_consistency_level =
-        super::super::account::Level::Session;
+    other.account.consistency_policy.default_consistency_level = Level::Session;
     check(&three, &other, "cannot change consistencyPolicy");
 }
 
@@ -133,11 +129,8 @@ fn change_must_preserve_quorum() {
     fn check(first: &str, second: &str, down: &[&str], expected: Option<&str>) {
         let first = cluster(first);
         let next = first.begin_change(&plan(second, Some(&first.plan)), Some(0)).unwrap();
-        let voters = first.plan.members.iter().map(|m| {
-            let name = m.name.clone();
-            let is_live = !down.contains(&name.as_str());
-            (name, is_live)
-        });
+        let voters = names(&first.plan).into_iter();
+        let voters = voters.map(|name| (name.to_owned(), !down.contains(&name)));
         let lost = quorum_loss(&next, &voters.collect::<Vec<_>>());
         assert_eq!(lost.is_some(), expected.is_some(), "{lost:?}");
         assert!(lost.unwrap_or_default().contains(expected.unwrap_or_default()));

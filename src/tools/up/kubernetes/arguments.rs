@@ -1,8 +1,8 @@
 //! Command-line arguments of the control plane components.
 
-use std::{ffi::OsString, path::PathBuf};
+use std::ffi::OsString;
 
-use super::{Component, ControlPlane, binaries::Binary, files};
+use super::{Component, ControlPlane, Master, binaries::Binary, files};
 use crate::{
     cluster_dir::{ClusterDir, State},
     supervisor,
@@ -17,29 +17,29 @@ const API_SERVER: &str = "apiserver";
 /// Time until the standby kwok takes over a node. Kubernetes declares a node lost after 50 s.
 const NODE_LEASE_SECS: u32 = 20;
 
-/// Returns the `orrery` arguments that run `component` under the supervisor.
+/// Returns the `orrery` arguments that run a component under the supervisor.
 pub(super) fn for_component(
     output: &ClusterDir,
     state: &State,
     plane: &ControlPlane,
-    component: Component<'_>,
+    Component { binary, master }: Component<'_>,
 ) -> Vec<OsString> {
-    let flags = match component.program {
-        Binary::ApiServer => api_server(output, state, plane, component),
+    let flags = match binary {
+        Binary::ApiServer => api_server(output, state, plane, master),
         Binary::ControllerManager => {
-            let mut flags = client(output, component);
+            let mut flags = client(output, master);
             flags.push(("root-ca-file", certificate(output, "ca")));
             flags.push(("service-account-private-key-file", key(output, API_SERVER)));
             flags.push(("secure-port", "0".into()));
             flags
         }
         Binary::Scheduler => {
-            let mut flags = client(output, component);
+            let mut flags = client(output, master);
             flags.push(("secure-port", "0".into()));
             flags
         }
         Binary::Kwok => {
-            let mut flags = client(output, component);
+            let mut flags = client(output, master);
             flags.push(("config", output.path(files::KWOK).into()));
             flags.push(("manage-all-nodes", "true".into()));
             flags.push(("node-lease-duration-seconds", NODE_LEASE_SECS.to_string().into()));
@@ -47,25 +47,20 @@ pub(super) fn for_component(
         }
         Binary::Kubectl => Vec::new(),
     };
-    let program = plane.programs.path(component.program).into();
+    let binary = plane.programs.path(binary).into();
     let flags = flags.into_iter().map(|(flag, value)| {
         let mut argument = OsString::from(format!("--{flag}="));
         argument.push(value);
         argument
     });
-    [supervisor::COMMAND.into(), program].into_iter().chain(flags).collect()
+    [supervisor::COMMAND.into(), binary].into_iter().chain(flags).collect()
 }
 
 type Flags = Vec<(&'static str, OsString)>;
 
 /// Returns the API server flags. API servers identify themselves by hostname, so several on one
 /// machine log that they take a lease from each other. This is harmless: nothing reads that lease.
-fn api_server(
-    output: &ClusterDir,
-    state: &State,
-    plane: &ControlPlane,
-    Component { master, .. }: Component<'_>,
-) -> Flags {
+fn api_server(output: &ClusterDir, state: &State, plane: &ControlPlane, master: &Master) -> Flags {
     // etcd clients round-robin over their endpoints, so list only the local region's.
     let endpoints = state.endpoints(&master.region);
     let local = endpoints.into_iter().filter(|endpoint| endpoint.member_region == master.region);
@@ -93,19 +88,15 @@ fn api_server(
 }
 
 /// Returns the flags that connect a component to its master's API server.
-fn client(output: &ClusterDir, Component { master, .. }: Component<'_>) -> Flags {
+fn client(output: &ClusterDir, master: &Master) -> Flags {
     let kubeconfig = output.path(files::kubeconfig(&master.region));
     vec![("kubeconfig", kubeconfig.into()), ("master", master.url().into())]
 }
 
 fn certificate(output: &ClusterDir, name: &str) -> OsString {
-    file(output, name, "crt").into()
+    output.path(format!("{name}.crt")).into()
 }
 
 fn key(output: &ClusterDir, name: &str) -> OsString {
-    file(output, name, "key").into()
-}
-
-fn file(output: &ClusterDir, name: &str, extension: &str) -> PathBuf {
-    output.path(format!("{name}.{extension}"))
+    output.path(format!("{name}.key")).into()
 }

@@ -26,25 +26,20 @@ pub(super) enum Binary {
 }
 
 impl Binary {
-    const ALL: [Binary; 5] = [
-        Binary::ApiServer,
-        Binary::ControllerManager,
-        Binary::Scheduler,
-        Binary::Kwok,
-        Binary::Kubectl,
-    ];
+    const ALL: [Self; 5] =
+        [Self::ApiServer, Self::ControllerManager, Self::Scheduler, Self::Kwok, Self::Kubectl];
 
     /// Components that run alongside an API server.
-    pub(super) const CONTROLLERS: [Binary; 3] =
-        [Binary::ControllerManager, Binary::Scheduler, Binary::Kwok];
+    pub(super) const CONTROLLERS: [Self; 3] =
+        [Self::ControllerManager, Self::Scheduler, Self::Kwok];
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Binary::ApiServer => "kube-apiserver",
-            Binary::ControllerManager => "kube-controller-manager",
-            Binary::Scheduler => "kube-scheduler",
-            Binary::Kwok => "kwok",
-            Binary::Kubectl => "kubectl",
+            Self::ApiServer => "kube-apiserver",
+            Self::ControllerManager => "kube-controller-manager",
+            Self::Scheduler => "kube-scheduler",
+            Self::Kwok => "kwok",
+            Self::Kubectl => "kubectl",
         }
     }
 }
@@ -71,9 +66,7 @@ impl Binaries {
         let missing = missing.join(", ");
         match dir {
             _ if missing.is_empty() => Ok(Binaries(paths)),
-            Some(dir) => {
-                bail!("--kubernetes-programs {}: missing {missing}", dir.display())
-            }
+            Some(dir) => bail!("--kubernetes-programs {}: missing {missing}", dir.display()),
             None => bail!(
                 "--kubernetes needs binaries that are not on the PATH: {missing}; set their \
                  location with --kubernetes-programs DIR"

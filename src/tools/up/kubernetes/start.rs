@@ -46,7 +46,7 @@ pub(super) async fn start(
     let mut started = Vec::new();
     let startup = async {
         // Start one API server first, so that they do not all initialize storage concurrently.
-        let server = Component { program: Binary::ApiServer, master: first };
+        let server = Component { binary: Binary::ApiServer, master: first };
         start_all(output, state, plane, iter::once(server), &mut started)?;
         let serving = wait_ready(output, state, first, probe);
         fail_on_exit(output, &mut started, serving).await?;

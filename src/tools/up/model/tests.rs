@@ -103,8 +103,8 @@ fn errors_include_field_path() {
     let lines = "line 1, column 14: not valid JSON: trailing characters (expected an opening \
          brace; lines are missing)";
     check(BROKEN, lines);
-    let open = "line 1, column 22: not valid JSON: EOF while parsing an object";
-    check(r#"{"apiVersion":"vlabs""#, &open.replace("22", "21"));
+    let open = "line 1, column 21: not valid JSON: EOF while parsing an object";
+    check(r#"{"apiVersion":"vlabs""#, open);
     check("[]", "the file: expected an object, found a list");
     check("{}", "apiVersion is \"\", but only \"vlabs\" is supported");
     check(r#"{"apiVersion":"vlabs"}"#, "properties is missing");

@@ -59,7 +59,7 @@ impl Network {
             zone: "1".to_owned(),
             host: "127.0.0.1".to_owned(),
         };
-        let [a, b, relay] = free_addrs();
+        let [a, b, listen] = free_addrs();
         let region = |name: &str, proxy| Region { name: name.to_owned(), proxy };
         let matrix = r#"{"names":["a","b"],"milliseconds":[[1,40],[40,1]]}"#;
         let topology = Topology {
@@ -67,12 +67,7 @@ impl Network {
             control: dir.path().join("wan.sock"),
             regions: vec![region("a", a), region("b", b)],
             members: vec![member("one", "a"), member("two", "b")],
-            relays: vec![Relay {
-                region: "a".to_owned(),
-                member: "two".to_owned(),
-                listen: relay,
-                port: echo,
-            }],
+            relays: vec![Relay { region: "a".into(), member: "two".into(), listen, port: echo }],
             matrix: Matrix::parse(matrix).unwrap(),
         };
         topology.check().unwrap();
@@ -220,13 +215,10 @@ async fn topology_reload_keeps_connections() {
     let before = network.wan.topology();
     let relay = before.relays[0].listen;
     let member = Member { name: "three".to_owned(), ..before.members[1].clone() };
+    let listen = free_addrs()[0];
     let topology = Topology {
         members: vec![before.members[0].clone(), member],
-        relays: vec![Relay {
-            member: "three".to_owned(),
-            listen: free_addrs()[0],
-            ..before.relays[0].clone()
-        }],
+        relays: vec![Relay { member: "three".to_owned(), listen, ..before.relays[0].clone() }],
         ..Topology::clone(&before)
     };
     let resp = network.control(Request::Load { topology: topology.clone() }).await;
