@@ -85,6 +85,8 @@ use base::proto::{
     v3lockpb::lock_server::LockServer,
 };
 
+type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
+
 /// The entry points to the gRPC services.
 #[derive(Clone)]
 pub struct GrpcRoutes {

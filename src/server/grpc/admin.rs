@@ -1,9 +1,9 @@
 //! The `orrery.Care` admin service: member and backup status, point-in-time lookup and key history.
 
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, async_trait};
 
 use crate::{
-    grpc::header::Header,
+    grpc::{RpcResult, header::Header},
     node::{self, Freshness, Node},
 };
 use base::proto::care::{
@@ -24,11 +24,8 @@ pub(crate) fn service(node: &Node, header: &Header) -> CareServer<AdminService> 
 
 #[async_trait]
 impl care_server::Care for AdminService {
-    async fn status(
-        &self,
-        request: Request<CareStatusRequest>,
-    ) -> Result<Response<CareStatusResponse>, Status> {
-        let members = match request.get_ref().check_backup {
+    async fn status(&self, req: Request<CareStatusRequest>) -> RpcResult<CareStatusResponse> {
+        let members = match req.get_ref().check_backup {
             true => self.admin.checked_status().await?,
             false => self.admin.status().await,
         };
@@ -36,21 +33,15 @@ impl care_server::Care for AdminService {
         Ok(Response::new(CareStatusResponse { header, members }))
     }
 
-    async fn resolve(
-        &self,
-        request: Request<ResolveRequest>,
-    ) -> Result<Response<Coverage>, Status> {
-        Ok(Response::new(self.admin.clock.resolve(request.into_inner()).await?))
+    async fn resolve(&self, req: Request<ResolveRequest>) -> RpcResult<Coverage> {
+        Ok(Response::new(self.admin.clock.resolve(req.into_inner()).await?))
     }
 
-    async fn moment(&self, request: Request<MomentRequest>) -> Result<Response<Mark>, Status> {
-        Ok(Response::new(self.admin.mark_at(request.get_ref().unix_ms).await.unwrap_or_default()))
+    async fn moment(&self, req: Request<MomentRequest>) -> RpcResult<Mark> {
+        Ok(Response::new(self.admin.mark_at(req.get_ref().unix_ms).await.unwrap_or_default()))
     }
 
-    async fn history(
-        &self,
-        request: Request<HistoryRequest>,
-    ) -> Result<Response<HistoryResponse>, Status> {
-        Ok(Response::new(self.admin.history(request.into_inner(), Freshness::Linearizable).await?))
+    async fn history(&self, req: Request<HistoryRequest>) -> RpcResult<HistoryResponse> {
+        Ok(Response::new(self.admin.history(req.into_inner(), Freshness::Linearizable).await?))
     }
 }

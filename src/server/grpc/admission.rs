@@ -4,7 +4,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
 use crate::{
-    grpc::{credentials, validate::Invalid},
+    grpc::{RpcResult, credentials, validate::Invalid},
     node::{Admissible, Admission, Error, Permit},
 };
 use base::rate_limit::cost::{OpCost, Units};
@@ -52,13 +52,13 @@ impl CallAdmission {
 }
 
 /// Runs an admitted RPC, and charges for it if rate limiting is enabled. `items` computes the
-/// nominal cost of a success. The cost is added to the response metadata, and as [`Units`] to its
+/// base cost of a success. The cost is added to the response metadata, and as [`Units`] to its
 /// extensions.
-pub(crate) async fn run_charged<A, F: Future<Output = Result<Response<A>, Status>>>(
+pub(crate) async fn run_charged<A, F: Future<Output = RpcResult<A>>>(
     mut permit: Permit,
     call: impl FnOnce(Permit) -> F,
     items: impl FnOnce(&Response<A>) -> Vec<OpCost>,
-) -> Result<Response<A>, Status> {
+) -> RpcResult<A> {
     let Some(mut charge) = permit.charge.take() else { return call(permit).await };
     let mut outcome = charge.meter().scope(Box::pin(call(permit))).await;
     let cost = charge.pay(&outcome.as_ref().map(items).unwrap_or_default());

@@ -9,6 +9,7 @@ use tonic::{Request, Response, Status, async_trait, metadata::MetadataMap};
 
 use crate::{
     grpc::{
+        RpcResult,
         admission::{CallAdmission, run_charged, set_cost},
         kv::{RangeStream, large_response},
         stats::LoggedKv,
@@ -25,8 +26,6 @@ use base::{
     },
     rate_limit::cost::{self, OpCost, Units},
 };
-
-type RpcResult<A> = Result<Response<A>, Status>;
 
 #[derive(Clone)]
 pub(crate) struct AdmittedKv {
@@ -151,7 +150,7 @@ fn must_settle(permit: &Permit, command: &impl RequestCost) -> bool {
     permit.charge.is_some() && !command.is_short()
 }
 
-/// Returns a function that computes the nominal cost. Clones the request only if it is charged.
+/// Returns a function that computes the base cost. Clones the request only if it is charged.
 fn cost_fn<Q: Clone, A>(
     permit: &Permit,
     request: &Request<Q>,

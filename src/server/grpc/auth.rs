@@ -4,11 +4,11 @@
 //! Reads are linearizable, as in etcd, and checked in the same view.
 
 use bytes::Bytes;
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, async_trait};
 
 use crate::{
     auth::Rejection,
-    grpc::{credentials, header::Header, metrics::Proposals},
+    grpc::{RpcResult, credentials, header::Header, metrics::Proposals},
     node::{Admission, Authenticator, Error, Freshness, Operation, PresentedCredentials, Reader},
     state_machine::View,
 };
@@ -45,84 +45,75 @@ pub(crate) struct Auth {
 
 #[async_trait]
 impl auth_server::Auth for Auth {
-    async fn auth_enable(
-        &self,
-        request: Request<AuthEnableRequest>,
-    ) -> Result<Response<AuthEnableResponse>, Status> {
-        let header = self.change(request).await?;
+    async fn auth_enable(&self, req: Request<AuthEnableRequest>) -> RpcResult<AuthEnableResponse> {
+        let header = self.change(req).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
     async fn auth_disable(
         &self,
-        request: Request<AuthDisableRequest>,
-    ) -> Result<Response<AuthDisableResponse>, Status> {
-        let header = self.change(request).await?;
+        req: Request<AuthDisableRequest>,
+    ) -> RpcResult<AuthDisableResponse> {
+        let header = self.change(req).await?;
         Ok(Response::new(AuthDisableResponse { header }))
     }
 
     async fn user_delete(
         &self,
-        request: Request<AuthUserDeleteRequest>,
-    ) -> Result<Response<AuthUserDeleteResponse>, Status> {
-        let header = self.change(request).await?;
+        req: Request<AuthUserDeleteRequest>,
+    ) -> RpcResult<AuthUserDeleteResponse> {
+        let header = self.change(req).await?;
         Ok(Response::new(AuthUserDeleteResponse { header }))
     }
 
     async fn user_grant_role(
         &self,
-        request: Request<AuthUserGrantRoleRequest>,
-    ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
-        let header = self.change(request).await?;
+        req: Request<AuthUserGrantRoleRequest>,
+    ) -> RpcResult<AuthUserGrantRoleResponse> {
+        let header = self.change(req).await?;
         Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
 
     async fn user_revoke_role(
         &self,
-        request: Request<AuthUserRevokeRoleRequest>,
-    ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
-        let header = self.change(request).await?;
+        req: Request<AuthUserRevokeRoleRequest>,
+    ) -> RpcResult<AuthUserRevokeRoleResponse> {
+        let header = self.change(req).await?;
         Ok(Response::new(AuthUserRevokeRoleResponse { header }))
     }
 
-    async fn role_add(
-        &self,
-        request: Request<AuthRoleAddRequest>,
-    ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        let header = self.change(request).await?;
+    async fn role_add(&self, req: Request<AuthRoleAddRequest>) -> RpcResult<AuthRoleAddResponse> {
+        let header = self.change(req).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }
 
     async fn role_delete(
         &self,
-        request: Request<AuthRoleDeleteRequest>,
-    ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
-        let header = self.change(request).await?;
+        req: Request<AuthRoleDeleteRequest>,
+    ) -> RpcResult<AuthRoleDeleteResponse> {
+        let header = self.change(req).await?;
         Ok(Response::new(AuthRoleDeleteResponse { header }))
     }
 
     async fn role_grant_permission(
         &self,
-        request: Request<AuthRoleGrantPermissionRequest>,
-    ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
-        let header = self.change(request).await?;
+        req: Request<AuthRoleGrantPermissionRequest>,
+    ) -> RpcResult<AuthRoleGrantPermissionResponse> {
+        let header = self.change(req).await?;
         Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 
     async fn role_revoke_permission(
         &self,
-        request: Request<AuthRoleRevokePermissionRequest>,
-    ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
-        let header = self.change(request).await?;
+        req: Request<AuthRoleRevokePermissionRequest>,
+    ) -> RpcResult<AuthRoleRevokePermissionResponse> {
+        let header = self.change(req).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
 
-    async fn user_add(
-        &self,
-        request: Request<AuthUserAddRequest>,
-    ) -> Result<Response<AuthUserAddResponse>, Status> {
-        self.require_root(&request).await?;
-        let (creds, add) = (credentials::extract(&request), request.into_inner());
+    async fn user_add(&self, req: Request<AuthUserAddRequest>) -> RpcResult<AuthUserAddResponse> {
+        self.require_root(&req).await?;
+        let (creds, add) = (credentials::extract(&req), req.into_inner());
         let add = self.auth.hash_user_add(add).await?;
         let header = self.change_as(&creds, add).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
@@ -130,10 +121,10 @@ impl auth_server::Auth for Auth {
 
     async fn user_change_password(
         &self,
-        request: Request<AuthUserChangePasswordRequest>,
-    ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        self.require_root(&request).await?;
-        let (creds, change) = (credentials::extract(&request), request.into_inner());
+        req: Request<AuthUserChangePasswordRequest>,
+    ) -> RpcResult<AuthUserChangePasswordResponse> {
+        self.require_root(&req).await?;
+        let (creds, change) = (credentials::extract(&req), req.into_inner());
         let change = self.auth.hash_password_change(change).await?;
         let header = self.change_as(&creds, change).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
@@ -141,17 +132,14 @@ impl auth_server::Auth for Auth {
 
     async fn authenticate(
         &self,
-        request: Request<AuthenticateRequest>,
-    ) -> Result<Response<AuthenticateResponse>, Status> {
-        let AuthenticateRequest { name, password } = request.into_inner();
+        req: Request<AuthenticateRequest>,
+    ) -> RpcResult<AuthenticateResponse> {
+        let AuthenticateRequest { name, password } = req.into_inner();
         let (token, revision) = self.auth.authenticate(&name, &password).await?;
         Ok(Response::new(AuthenticateResponse { header: self.header.at(revision), token }))
     }
 
-    async fn auth_status(
-        &self,
-        _: Request<AuthStatusRequest>,
-    ) -> Result<Response<AuthStatusResponse>, Status> {
+    async fn auth_status(&self, _: Request<AuthStatusRequest>) -> RpcResult<AuthStatusResponse> {
         let view = self.view().await?;
         let state = view.auth().map_err(Error::from)?;
         Ok(Response::new(AuthStatusResponse {
@@ -161,12 +149,8 @@ impl auth_server::Auth for Auth {
         }))
     }
 
-    async fn user_get(
-        &self,
-        request: Request<AuthUserGetRequest>,
-    ) -> Result<Response<AuthUserGetResponse>, Status> {
-        let (creds, AuthUserGetRequest { name }) =
-            (credentials::extract(&request), request.into_inner());
+    async fn user_get(&self, req: Request<AuthUserGetRequest>) -> RpcResult<AuthUserGetResponse> {
+        let (creds, AuthUserGetRequest { name }) = (credentials::extract(&req), req.into_inner());
         let view = self.view().await?;
         self.admission.check(&creds, &view, |authz| authz.self_or_root(&name)).await?;
         let user = view.user(&name).map_err(Error::from)?;
@@ -177,21 +161,18 @@ impl auth_server::Auth for Auth {
 
     async fn user_list(
         &self,
-        request: Request<AuthUserListRequest>,
-    ) -> Result<Response<AuthUserListResponse>, Status> {
+        req: Request<AuthUserListRequest>,
+    ) -> RpcResult<AuthUserListResponse> {
         let view = self.view().await?;
-        self.admission.check(&credentials::extract(&request), &view, |authz| authz.root()).await?;
+        self.admission.check(&credentials::extract(&req), &view, |authz| authz.root()).await?;
         let users = view.users().map_err(Error::from)?.into_iter();
         let users = users.map(|user| lossy_string(&user.name)).collect();
         Ok(Response::new(AuthUserListResponse { header: self.header_of(&view), users }))
     }
 
-    async fn role_get(
-        &self,
-        request: Request<AuthRoleGetRequest>,
-    ) -> Result<Response<AuthRoleGetResponse>, Status> {
+    async fn role_get(&self, req: Request<AuthRoleGetRequest>) -> RpcResult<AuthRoleGetResponse> {
         let (creds, AuthRoleGetRequest { role: name }) =
-            (credentials::extract(&request), request.into_inner());
+            (credentials::extract(&req), req.into_inner());
         let view = self.view().await?;
         self.admission.check(&creds, &view, |authz| authz.role_or_root(&name)).await?;
         let role = view.role(&name).map_err(Error::from)?;
@@ -202,10 +183,10 @@ impl auth_server::Auth for Auth {
 
     async fn role_list(
         &self,
-        request: Request<AuthRoleListRequest>,
-    ) -> Result<Response<AuthRoleListResponse>, Status> {
+        req: Request<AuthRoleListRequest>,
+    ) -> RpcResult<AuthRoleListResponse> {
         let view = self.view().await?;
-        self.admission.check(&credentials::extract(&request), &view, |authz| authz.root()).await?;
+        self.admission.check(&credentials::extract(&req), &view, |authz| authz.root()).await?;
         let roles = view.roles().map_err(Error::from)?.into_iter();
         let roles = roles.map(|role| lossy_string(&role.name)).collect();
         Ok(Response::new(AuthRoleListResponse { header: self.header_of(&view), roles }))
@@ -213,33 +194,30 @@ impl auth_server::Auth for Auth {
 }
 
 impl Auth {
-    async fn change<O>(&self, request: Request<O>) -> Result<Option<ResponseHeader>, Error>
+    async fn change<O>(&self, req: Request<O>) -> Result<Option<ResponseHeader>, Error>
     where
         O: Operation<Reply = Revision>,
     {
-        let creds = credentials::extract(&request);
-        self.change_as(&creds, request.into_inner()).await
+        let creds = credentials::extract(&req);
+        self.change_as(&creds, req.into_inner()).await
     }
 
-    async fn change_as<O>(
+    async fn change_as(
         &self,
         creds: &PresentedCredentials,
-        change: O,
-    ) -> Result<Option<ResponseHeader>, Error>
-    where
-        O: Operation<Reply = Revision>,
-    {
+        change: impl Operation<Reply = Revision>,
+    ) -> Result<Option<ResponseHeader>, Error> {
         let permit = self.admission.admit_root(creds).await?;
         Ok(self.header.at(self.proposals.propose(&permit, change).await?))
     }
 
     /// Authorizes the caller before a password is hashed, so that only root can trigger that CPU
     /// cost.
-    async fn require_root<T>(&self, request: &Request<T>) -> Result<(), Error> {
+    async fn require_root<T>(&self, req: &Request<T>) -> Result<(), Error> {
         if !self.auth.is_enabled()? {
             return Ok(());
         }
-        let creds = credentials::extract(request);
+        let creds = credentials::extract(req);
         let view = self.reader.view(Freshness::Linearizable).await?;
         self.admission.check(&creds, &view, |authz| authz.root()).await
     }

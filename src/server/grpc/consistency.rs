@@ -234,8 +234,7 @@ impl ReadPolicy {
         let parsed = ConsistencyHeaders::parse(headers)?;
         if let Some(token) = parsed.token {
             let Inner { identity, status, .. } = &*self.0;
-            token
-                .check(identity.cluster, status.epoch(), |cluster| status.is_former_id(cluster))?;
+            token.check(identity.cluster, status.epoch(), |id| status.is_former_id(id))?;
         }
         Ok(parsed)
     }

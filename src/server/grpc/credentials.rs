@@ -85,13 +85,8 @@ mod tests {
         let mut extensions = Extensions::new();
         extensions.insert(CommonName("root".into()));
         let creds = from_http(&HeaderMap::new(), &for_gateway(&extensions));
-        assert_eq!(
-            creds,
-            PresentedCredentials {
-                certificate: Some("root".into()),
-                ..PresentedCredentials::default()
-            }
-        );
+        let certificate = Some("root".into());
+        assert_eq!(creds, PresentedCredentials { certificate, ..PresentedCredentials::default() });
     }
 
     #[test]

@@ -7,6 +7,7 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::grpc::{
+    RpcResult,
     error::LockError,
     local_client::{Client, Services},
     queue::{self, Queue, created_at, first_kv, get, put, single_key},
@@ -26,32 +27,23 @@ pub(crate) struct Election {
 
 #[async_trait]
 impl election_server::Election for Election {
-    async fn campaign(
-        &self,
-        request: Request<CampaignRequest>,
-    ) -> Result<Response<CampaignResponse>, Status> {
-        let client = self.services.client(&request);
-        let resp = campaign(&client, request.into_inner()).await.map_err(status::strip_code)?;
+    async fn campaign(&self, req: Request<CampaignRequest>) -> RpcResult<CampaignResponse> {
+        let client = self.services.client(&req);
+        let resp = campaign(&client, req.into_inner()).await.map_err(status::strip_code)?;
         Ok(client.respond(resp))
     }
 
-    async fn proclaim(
-        &self,
-        request: Request<ProclaimRequest>,
-    ) -> Result<Response<ProclaimResponse>, Status> {
-        let client = self.services.client(&request);
-        let ProclaimRequest { leader, value } = request.into_inner();
+    async fn proclaim(&self, req: Request<ProclaimRequest>) -> RpcResult<ProclaimResponse> {
+        let client = self.services.client(&req);
+        let ProclaimRequest { leader, value } = req.into_inner();
         let leader = resume(&client, leader).await.map_err(status::strip_code)?;
         let resp = proclaim(&client, &leader, value).await.map_err(status::strip_code)?;
         Ok(client.respond(ProclaimResponse { header: resp.header }))
     }
 
-    async fn leader(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Response<LeaderResponse>, Status> {
-        let client = self.services.client(&request);
-        let oldest = Queue::new(&client, &request.into_inner().name).oldest();
+    async fn leader(&self, req: Request<LeaderRequest>) -> RpcResult<LeaderResponse> {
+        let client = self.services.client(&req);
+        let oldest = Queue::new(&client, &req.into_inner().name).oldest();
         let range = client.range(oldest).await.map_err(status::strip_code)?;
         let leader = range.kvs.into_iter().next().ok_or(LockError::NoLeader)?;
         Ok(client.respond(LeaderResponse { header: range.header, kv: Some(leader) }))
@@ -59,21 +51,15 @@ impl election_server::Election for Election {
 
     type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
 
-    async fn observe(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Response<Self::ObserveStream>, Status> {
-        let client = self.services.client(&request);
-        let queue = Queue::new(&client, &request.into_inner().name);
+    async fn observe(&self, req: Request<LeaderRequest>) -> RpcResult<Self::ObserveStream> {
+        let client = self.services.client(&req);
+        let queue = Queue::new(&client, &req.into_inner().name);
         Ok(Response::new(Box::pin(observe::leaders(queue))))
     }
 
-    async fn resign(
-        &self,
-        request: Request<ResignRequest>,
-    ) -> Result<Response<ResignResponse>, Status> {
-        let client = self.services.client(&request);
-        let leader = request.into_inner().leader;
+    async fn resign(&self, req: Request<ResignRequest>) -> RpcResult<ResignResponse> {
+        let client = self.services.client(&req);
+        let leader = req.into_inner().leader;
         let leader = resume(&client, leader).await.map_err(status::strip_code)?;
         let resp = queue::leave(client.clone(), leader.key, leader.rev).await;
         Ok(client.respond(ResignResponse { header: resp.map_err(status::strip_code)?.header }))
@@ -82,8 +68,8 @@ impl election_server::Election for Election {
 
 /// Waits to be elected. Unlike Lock, does not check that the winner's lease is still alive: the
 /// leader finds out on Proclaim, and observers see that its key is gone.
-async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignResponse, Status> {
-    let CampaignRequest { name, lease, value } = request;
+async fn campaign(client: &Client, req: CampaignRequest) -> Result<CampaignResponse, Status> {
+    let CampaignRequest { name, lease, value } = req;
     let lease = queue::session(client, lease).await?;
     let queue = Queue::new(client, &name);
     let key = queue.key(lease);
@@ -112,13 +98,9 @@ async fn proclaim(
     leader: &LeaderKey,
     value: Bytes,
 ) -> Result<TxnResponse, Status> {
-    let resp = client
-        .txn(TxnRequest {
-            compare: vec![created_at(&leader.key, leader.rev)],
-            success: vec![put(&leader.key, value, leader.lease)],
-            failure: Vec::new(),
-        })
-        .await?;
+    let compare = vec![created_at(&leader.key, leader.rev)];
+    let success = vec![put(&leader.key, value, leader.lease)];
+    let resp = client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?;
     if resp.succeeded { Ok(resp) } else { Err(LockError::NotLeader.into()) }
 }
 

@@ -49,10 +49,6 @@ impl Header {
 }
 
 fn build(identity: Identity, raft_term: u64, revision: i64) -> ResponseHeader {
-    ResponseHeader {
-        cluster_id: identity.cluster.0,
-        member_id: identity.member.0,
-        revision,
-        raft_term,
-    }
+    let Identity { cluster, member } = identity;
+    ResponseHeader { cluster_id: cluster.0, member_id: member.0, revision, raft_term }
 }

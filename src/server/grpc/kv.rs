@@ -17,6 +17,7 @@ use self::{
 };
 use crate::{
     grpc::{
+        RpcResult,
         consistency::{ReadMetadata, ReadPolicy, ReadRequirement},
         credentials,
         header::Header,
@@ -60,10 +61,7 @@ pub(crate) struct Kv {
 impl Kv {
     /// Serves a Range. In-process callers must read at most one key, because a large response gets
     /// its keys only when it is written to the wire.
-    pub(crate) async fn range(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<RangeResponse>, Status> {
+    pub(crate) async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
         let (creds, range) = (credentials::extract(&request), request.into_inner());
         if !required.is_local() {
@@ -86,7 +84,7 @@ impl Kv {
     pub(crate) async fn range_stream(
         &self,
         request: Request<RangeRequest>,
-    ) -> Result<Response<RangeStream>, Status> {
+    ) -> RpcResult<RangeStream> {
         let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
         let (creds, range) = (credentials::extract(&request), request.into_inner());
         validate::range_stream(&range)?;
@@ -108,7 +106,7 @@ impl Kv {
         &self,
         permit: &Permit,
         request: Request<PutRequest>,
-    ) -> Result<Response<PutResponse>, Status> {
+    ) -> RpcResult<PutResponse> {
         let put = request.into_inner();
         let mut response = self.proposals.propose(permit, put).await?;
         self.header.fill(&mut response.header);
@@ -119,7 +117,7 @@ impl Kv {
         &self,
         permit: &Permit,
         request: Request<DeleteRangeRequest>,
-    ) -> Result<Response<DeleteRangeResponse>, Status> {
+    ) -> RpcResult<DeleteRangeResponse> {
         let delete = request.into_inner();
         let mut response = self.proposals.propose(permit, delete).await?;
         self.header.fill(&mut response.header);
@@ -130,18 +128,15 @@ impl Kv {
         &self,
         permit: &Permit,
         request: Request<TxnRequest>,
-    ) -> Result<Response<TxnResponse>, Status> {
+    ) -> RpcResult<TxnResponse> {
         // A transaction that may write goes through the log, so consistency levels do not apply.
-        let required = match is_serializable(request.get_ref()) {
-            Some(serializable) => Some(self.policy.for_read(&request, serializable).await?),
-            None => None,
-        };
-        let Some(required) = required else {
+        let Some(serializable) = is_serializable(request.get_ref()) else {
             let txn = request.into_inner();
             let mut response = self.proposals.propose(permit, txn).await?;
             self.header.fill(&mut response.header);
             return Ok(offload::respond(response));
         };
+        let required = self.policy.for_read(&request, serializable).await?;
         let (creds, txn) = (credentials::extract(&request), request.into_inner());
         if self.router.side(&txn)? == Side::Source {
             return Box::pin(self.source_txn(&creds, txn)).await;
@@ -158,7 +153,7 @@ impl Kv {
         &self,
         permit: &Permit,
         request: Request<CompactionRequest>,
-    ) -> Result<Response<CompactionResponse>, Status> {
+    ) -> RpcResult<CompactionResponse> {
         let compact = request.into_inner();
         let revision = self.proposals.propose(permit, compact).await?;
         if compact.physical && !self.router.has_prefix() {

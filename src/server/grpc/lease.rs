@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use crate::{
     auth::Access,
     grpc::{
+        RpcResult,
         admission::{CallAdmission, run_charged},
         credentials,
         header::Header,
@@ -41,15 +42,12 @@ pub(crate) struct Lease {
 
 #[async_trait]
 impl lease_server::Lease for Lease {
-    async fn lease_grant(
-        &self,
-        request: Request<LeaseGrantRequest>,
-    ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let permit = self.calls.admit(&request, Ok(())).await?;
+    async fn lease_grant(&self, req: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
+        let permit = self.calls.admit(&req, Ok(())).await?;
         let call = |permit| async move {
             // Validate after admission: in etcd, an alarm takes precedence over an oversized TTL.
-            validate::lease_grant(request.get_ref())?;
-            let mut response = self.proposals.propose(&permit, request.into_inner()).await?;
+            validate::lease_grant(req.get_ref())?;
+            let mut response = self.proposals.propose(&permit, req.into_inner()).await?;
             self.header.fill(&mut response.header);
             Ok(Response::new(response))
         };
@@ -58,11 +56,11 @@ impl lease_server::Lease for Lease {
 
     async fn lease_revoke(
         &self,
-        request: Request<LeaseRevokeRequest>,
-    ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let permit = self.calls.admit(&request, validate::lease_revoke(request.get_ref())).await?;
+        req: Request<LeaseRevokeRequest>,
+    ) -> RpcResult<LeaseRevokeResponse> {
+        let permit = self.calls.admit(&req, validate::lease_revoke(req.get_ref())).await?;
         let call = |permit| async move {
-            let revision = self.proposals.propose(&permit, request.into_inner()).await?;
+            let revision = self.proposals.propose(&permit, req.into_inner()).await?;
             Ok(Response::new(LeaseRevokeResponse { header: self.header.at(revision) }))
         };
         run_charged(permit, call, |_| Vec::new()).await
@@ -72,38 +70,33 @@ impl lease_server::Lease for Lease {
 
     async fn lease_keep_alive(
         &self,
-        request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let (service, creds) = (self.clone(), credentials::extract(&request));
+        req: Request<Streaming<LeaseKeepAliveRequest>>,
+    ) -> RpcResult<Self::LeaseKeepAliveStream> {
+        let (service, creds) = (self.clone(), credentials::extract(&req));
         let on_error = |_: &Status| METRICS.watch.stream_failed("lease-keepalive");
         let renew = move |id| {
             let (service, creds) = (service.clone(), creds.clone());
             async move { service.renew(&creds, id).await }
         };
-        let requests = request.into_inner().inspect_err(on_error);
+        let requests = req.into_inner().inspect_err(on_error);
         Ok(Response::new(keep_alive::responses(requests, renew).boxed()))
     }
 
     async fn lease_time_to_live(
         &self,
-        request: Request<LeaseTimeToLiveRequest>,
-    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let permit = self.calls.admit(&request, Ok(())).await?;
-        run_charged(
-            permit,
-            |_| self.time_to_live(request),
-            |r| list_cost(r, r.get_ref().keys.len()),
-        )
-        .await
+        req: Request<LeaseTimeToLiveRequest>,
+    ) -> RpcResult<LeaseTimeToLiveResponse> {
+        let permit = self.calls.admit(&req, Ok(())).await?;
+        run_charged(permit, |_| self.time_to_live(req), |r| list_cost(r, r.get_ref().keys.len()))
+            .await
     }
 
     async fn lease_leases(
         &self,
-        request: Request<LeaseLeasesRequest>,
-    ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let permit = self.calls.admit(&request, Ok(())).await?;
-        run_charged(permit, |_| self.list(request), |r| list_cost(r, r.get_ref().leases.len()))
-            .await
+        req: Request<LeaseLeasesRequest>,
+    ) -> RpcResult<LeaseLeasesResponse> {
+        let permit = self.calls.admit(&req, Ok(())).await?;
+        run_charged(permit, |_| self.list(req), |r| list_cost(r, r.get_ref().leases.len())).await
     }
 }
 
@@ -125,9 +118,9 @@ impl Lease {
 
     async fn time_to_live(
         &self,
-        request: Request<LeaseTimeToLiveRequest>,
-    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let (creds, req) = (credentials::extract(&request), request.into_inner());
+        req: Request<LeaseTimeToLiveRequest>,
+    ) -> RpcResult<LeaseTimeToLiveResponse> {
+        let (creds, req) = (credentials::extract(&req), req.into_inner());
         let LeaseTimeToLiveRequest { id, keys: with_keys } = req;
         let (ttl, keys) = match LeaseId::from_wire(id) {
             Some(id) => {
@@ -150,11 +143,8 @@ impl Lease {
         Ok(Response::new(response))
     }
 
-    async fn list(
-        &self,
-        request: Request<LeaseLeasesRequest>,
-    ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let creds = credentials::extract(&request);
+    async fn list(&self, req: Request<LeaseLeasesRequest>) -> RpcResult<LeaseLeasesResponse> {
+        let creds = credentials::extract(&req);
         let (view, ids) = self.router.leases().await?;
         let check = |authz: Authorizer<'_>| {
             authz.user()?;

@@ -1,9 +1,10 @@
 //! The Lock service (`v3lockpb`): a mutex that is held until it is unlocked or its lease expires.
 
 use bytes::Bytes;
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Status, async_trait};
 
 use crate::grpc::{
+    RpcResult,
     error::LockError,
     local_client::{Client, Services},
     queue::{self, Queue, created_at, first_kv, get, put, single_key},
@@ -20,20 +21,17 @@ pub(crate) struct Lock {
 
 #[async_trait]
 impl lock_server::Lock for Lock {
-    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let client = self.services.client(&request);
-        let LockRequest { name, lease } = request.into_inner();
+    async fn lock(&self, req: Request<LockRequest>) -> RpcResult<LockResponse> {
+        let client = self.services.client(&req);
+        let LockRequest { name, lease } = req.into_inner();
         let locked = lock(&client, &name, lease).await.map_err(status::strip_code)?;
         Ok(client.respond(locked))
     }
 
     /// Deletes the given key, whether or not it belongs to a lock.
-    async fn unlock(
-        &self,
-        request: Request<UnlockRequest>,
-    ) -> Result<Response<UnlockResponse>, Status> {
-        let client = self.services.client(&request);
-        let deleted = client.delete(request.into_inner().key).await.map_err(status::strip_code)?;
+    async fn unlock(&self, req: Request<UnlockRequest>) -> RpcResult<UnlockResponse> {
+        let client = self.services.client(&req);
+        let deleted = client.delete(req.into_inner().key).await.map_err(status::strip_code)?;
         Ok(client.respond(UnlockResponse { header: deleted.header }))
     }
 }

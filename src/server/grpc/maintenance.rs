@@ -10,8 +10,8 @@ use tracing::{info, warn};
 use crate::{
     alarm::{Alarm, Kind},
     grpc::{
-        credentials, downgrade::downgrade, header::Header, metrics::Proposals, offload::offload,
-        snapshot, version,
+        RpcResult, credentials, downgrade::downgrade, header::Header, metrics::Proposals,
+        offload::offload, snapshot, version,
     },
     node::{
         self, Admission, Downgrades, Error, Freshness, Membership, Node, Quota, Reader,
@@ -64,16 +64,13 @@ impl Maintenance {
 
 #[async_trait]
 impl maintenance_server::Maintenance for Maintenance {
-    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+    async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
         let header = self.header.latest().await?;
         Ok(Response::new(StatusResponse { header, ..status_response(&self.status.current()) }))
     }
 
-    async fn hash_kv(
-        &self,
-        request: Request<HashKvRequest>,
-    ) -> Result<Response<HashKvResponse>, Status> {
-        let (result, rev) = self.reader.hash_kv(request.into_inner().revision).await?;
+    async fn hash_kv(&self, req: Request<HashKvRequest>) -> RpcResult<HashKvResponse> {
+        let (result, rev) = self.reader.hash_kv(req.into_inner().revision).await?;
         let header = self.header.at(rev);
         Ok(Response::new(HashKvResponse {
             header,
@@ -85,21 +82,15 @@ impl maintenance_server::Maintenance for Maintenance {
     }
 
     /// The response has no header, as in etcd.
-    async fn move_leader(
-        &self,
-        request: Request<MoveLeaderRequest>,
-    ) -> Result<Response<MoveLeaderResponse>, Status> {
-        self.membership.move_leader(MemberId(request.into_inner().target_id)).await?;
+    async fn move_leader(&self, req: Request<MoveLeaderRequest>) -> RpcResult<MoveLeaderResponse> {
+        self.membership.move_leader(MemberId(req.into_inner().target_id)).await?;
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
     /// Listing alarms is linearizable, as in etcd, where it goes through the log.
-    async fn alarm(
-        &self,
-        request: Request<AlarmRequest>,
-    ) -> Result<Response<AlarmResponse>, Status> {
-        let (creds, request) = (credentials::extract(&request), request.into_inner());
-        let action = AlarmAction::try_from(request.action);
+    async fn alarm(&self, req: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
+        let (creds, req) = (credentials::extract(&req), req.into_inner());
+        let action = AlarmAction::try_from(req.action);
         let role = match action {
             Ok(AlarmAction::Get) => RequiredRole::User,
             Ok(AlarmAction::Activate | AlarmAction::Deactivate) | Err(_) => {
@@ -111,12 +102,12 @@ impl maintenance_server::Maintenance for Maintenance {
             Ok(AlarmAction::Get) => {
                 let view = self.reader.view(Freshness::Linearizable).await?;
                 let alarms = view.alarms().map_err(Error::from)?;
-                let alarms = alarms.list(Kind::from_wire(request.alarm));
+                let alarms = alarms.list(Kind::from_wire(req.alarm));
                 AlarmResponse { header: self.header.at(view.keys().revision()), alarms }
             }
             Ok(AlarmAction::Activate | AlarmAction::Deactivate) => {
                 let permit = self.admission.admit_root(&creds).await?;
-                self.proposals.propose(&permit, request).await?
+                self.proposals.propose(&permit, req).await?
             }
             Err(_) => AlarmResponse { header: self.header.latest().await?, alarms: Vec::new() },
         };
@@ -125,10 +116,7 @@ impl maintenance_server::Maintenance for Maintenance {
     }
 
     /// The response has no header, as in etcd.
-    async fn defragment(
-        &self,
-        _: Request<DefragmentRequest>,
-    ) -> Result<Response<DefragmentResponse>, Status> {
+    async fn defragment(&self, _: Request<DefragmentRequest>) -> RpcResult<DefragmentResponse> {
         info!("starting defragment");
         self.quota.defragment().await.inspect_err(|error| warn!(%error, "failed to defragment"))?;
         info!("finished defragment");
@@ -136,7 +124,7 @@ impl maintenance_server::Maintenance for Maintenance {
     }
 
     /// The hash depends on the local storage layout, so it is not comparable between members.
-    async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+    async fn hash(&self, _: Request<HashRequest>) -> RpcResult<HashResponse> {
         let view = self.reader.view(Freshness::Any).await?;
         let header = self.header.at(view.keys().revision());
         let start = Instant::now();
@@ -147,21 +135,15 @@ impl maintenance_server::Maintenance for Maintenance {
 
     type SnapshotStream = ReceiverStream<Result<SnapshotResponse, Status>>;
 
-    async fn snapshot(
-        &self,
-        _: Request<SnapshotRequest>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
+    async fn snapshot(&self, _: Request<SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
         // Best effort: a snapshot is needed most when there is no quorum.
         let _ = timeout(CATCH_UP_MAX, self.reader.wait_fresh(Freshness::Linearizable, None)).await;
         self.router.check_readable()?;
         Ok(Response::new(snapshot::stream(self.exporter.save().await?)))
     }
 
-    async fn downgrade(
-        &self,
-        request: Request<DowngradeRequest>,
-    ) -> Result<Response<DowngradeResponse>, Status> {
-        let version = downgrade(&self.downgrades, request.get_ref()).await?;
+    async fn downgrade(&self, req: Request<DowngradeRequest>) -> RpcResult<DowngradeResponse> {
+        let version = downgrade(&self.downgrades, req.get_ref()).await?;
         let header = self.header.latest().await?;
         Ok(Response::new(DowngradeResponse { header, version }))
     }
@@ -248,10 +230,8 @@ mod tests {
         let expected = StatusResponse { leader: 9, errors: Vec::new(), ..expected };
         assert_eq!(status_response(&with_leader), expected);
         let target = Version::parse("3.6");
-        let downgrading = node::Status {
-            versions: Versions { cluster: target, downgrade: target },
-            ..with_leader
-        };
+        let versions = Versions { cluster: target, downgrade: target };
+        let downgrading = node::Status { versions, ..with_leader };
         let info = DowngradeInfo { enabled: true, target_version: "3.6.0".to_owned() };
         let storage_version = "3.6.0".to_owned();
         let expected = StatusResponse { storage_version, downgrade_info: Some(info), ..expected };

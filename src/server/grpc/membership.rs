@@ -1,9 +1,9 @@
 //! The Cluster service. Its response headers carry no revision, as it does not touch the key space.
 
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, async_trait};
 
 use crate::{
-    grpc::{credentials, header::Header, validate},
+    grpc::{RpcResult, credentials, header::Header, validate},
     node::{Admission, Membership, RequiredRole},
 };
 use base::{
@@ -23,11 +23,8 @@ pub(crate) struct Cluster {
 
 #[async_trait]
 impl cluster_server::Cluster for Cluster {
-    async fn member_add(
-        &self,
-        request: Request<MemberAddRequest>,
-    ) -> Result<Response<MemberAddResponse>, Status> {
-        let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+    async fn member_add(&self, req: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
+        let MemberAddRequest { peer_ur_ls, is_learner } = req.into_inner();
         let urls = validate::member_urls(&peer_ur_ls)?;
         let (member, members) = self.membership.add(urls, is_learner).await?;
         let header = self.header.without_revision();
@@ -36,18 +33,18 @@ impl cluster_server::Cluster for Cluster {
 
     async fn member_remove(
         &self,
-        request: Request<MemberRemoveRequest>,
-    ) -> Result<Response<MemberRemoveResponse>, Status> {
-        let members = self.membership.remove(MemberId(request.into_inner().id)).await?;
+        req: Request<MemberRemoveRequest>,
+    ) -> RpcResult<MemberRemoveResponse> {
+        let members = self.membership.remove(MemberId(req.into_inner().id)).await?;
         let header = self.header.without_revision();
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }
 
     async fn member_update(
         &self,
-        request: Request<MemberUpdateRequest>,
-    ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
+        req: Request<MemberUpdateRequest>,
+    ) -> RpcResult<MemberUpdateResponse> {
+        let MemberUpdateRequest { id, peer_ur_ls } = req.into_inner();
         let urls = match validate::member_urls(&peer_ur_ls) {
             Ok(urls) => urls,
             Err(invalid) => {
@@ -61,12 +58,9 @@ impl cluster_server::Cluster for Cluster {
         Ok(Response::new(MemberUpdateResponse { header, members }))
     }
 
-    async fn member_list(
-        &self,
-        request: Request<MemberListRequest>,
-    ) -> Result<Response<MemberListResponse>, Status> {
-        let creds = credentials::extract(&request);
-        let members = self.membership.list(request.into_inner().linearizable).await?;
+    async fn member_list(&self, req: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
+        let creds = credentials::extract(&req);
+        let members = self.membership.list(req.into_inner().linearizable).await?;
         // Check after the read, which may have applied an `AuthEnable`.
         self.admission.require(&creds, RequiredRole::User).await?;
         let header = self.header.without_revision();
@@ -75,9 +69,9 @@ impl cluster_server::Cluster for Cluster {
 
     async fn member_promote(
         &self,
-        request: Request<MemberPromoteRequest>,
-    ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let members = self.membership.promote(MemberId(request.into_inner().id)).await?;
+        req: Request<MemberPromoteRequest>,
+    ) -> RpcResult<MemberPromoteResponse> {
+        let members = self.membership.promote(MemberId(req.into_inner().id)).await?;
         let header = self.header.without_revision();
         Ok(Response::new(MemberPromoteResponse { header, members }))
     }

@@ -56,6 +56,10 @@ pub(crate) struct Method {
 }
 
 impl Method {
+    const fn on_learner(self, learner: Learner) -> Method {
+        Method { learner, ..self }
+    }
+
     pub(crate) fn is_txn(&self) -> bool {
         self.service == KV && self.name == "Txn"
     }
@@ -90,7 +94,7 @@ const fn method(service: &'static str, name: &'static str, kind: Kind, access: A
 
 const USER: Access = Access::Needs(RequiredRole::User);
 const ROOT: Access = Access::Needs(RequiredRole::Root);
-const CURRENT_ROOT: Access = Access::Needs(RequiredRole::LinearizableRoot);
+const LINEARIZABLE_ROOT: Access = Access::Needs(RequiredRole::LinearizableRoot);
 
 const KV: &str = "etcdserverpb.KV";
 const WATCH: &str = "etcdserverpb.Watch";
@@ -107,7 +111,7 @@ const CARE: &str = "orrery.Care";
 const HEALTH: &str = "grpc.health.v1.Health";
 
 pub(crate) const ALL: &[Method] = &[
-    Method { learner: Learner::PerRequest, ..method(KV, "Range", Kind::Unary, Access::Dynamic) },
+    method(KV, "Range", Kind::Unary, Access::Dynamic).on_learner(Learner::PerRequest),
     method(KV, "RangeStream", Kind::ServerStream, Access::Dynamic),
     method(KV, "Put", Kind::Unary, Access::Dynamic),
     method(KV, "DeleteRange", Kind::Unary, Access::Dynamic),
@@ -119,22 +123,19 @@ pub(crate) const ALL: &[Method] = &[
     method(LEASE, "LeaseKeepAlive", Kind::BidiStream, Access::Dynamic),
     method(LEASE, "LeaseTimeToLive", Kind::Unary, USER),
     method(LEASE, "LeaseLeases", Kind::Unary, Access::Dynamic),
-    method(CLUSTER, "MemberAdd", Kind::Unary, CURRENT_ROOT),
-    method(CLUSTER, "MemberRemove", Kind::Unary, CURRENT_ROOT),
-    method(CLUSTER, "MemberUpdate", Kind::Unary, CURRENT_ROOT),
+    method(CLUSTER, "MemberAdd", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CLUSTER, "MemberRemove", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CLUSTER, "MemberUpdate", Kind::Unary, LINEARIZABLE_ROOT),
     method(CLUSTER, "MemberList", Kind::Unary, Access::Dynamic),
-    method(CLUSTER, "MemberPromote", Kind::Unary, CURRENT_ROOT),
+    method(CLUSTER, "MemberPromote", Kind::Unary, LINEARIZABLE_ROOT),
     method(MAINTENANCE, "Alarm", Kind::Unary, Access::Dynamic),
-    Method { learner: Learner::Allowed, ..method(MAINTENANCE, "Status", Kind::Unary, USER) },
-    Method { learner: Learner::Allowed, ..method(MAINTENANCE, "Defragment", Kind::Unary, ROOT) },
+    method(MAINTENANCE, "Status", Kind::Unary, USER).on_learner(Learner::Allowed),
+    method(MAINTENANCE, "Defragment", Kind::Unary, ROOT).on_learner(Learner::Allowed),
     method(MAINTENANCE, "Hash", Kind::Unary, ROOT),
     method(MAINTENANCE, "HashKV", Kind::Unary, ROOT),
-    Method {
-        learner: Learner::Allowed,
-        ..method(MAINTENANCE, "Snapshot", Kind::ServerStream, ROOT)
-    },
+    method(MAINTENANCE, "Snapshot", Kind::ServerStream, ROOT).on_learner(Learner::Allowed),
     method(MAINTENANCE, "MoveLeader", Kind::Unary, ROOT),
-    method(MAINTENANCE, "Downgrade", Kind::Unary, CURRENT_ROOT),
+    method(MAINTENANCE, "Downgrade", Kind::Unary, LINEARIZABLE_ROOT),
     method(AUTH, "AuthEnable", Kind::Unary, Access::Dynamic),
     method(AUTH, "AuthDisable", Kind::Unary, Access::Dynamic),
     method(AUTH, "AuthStatus", Kind::Unary, Access::Needs(RequiredRole::Any)),
@@ -159,32 +160,26 @@ pub(crate) const ALL: &[Method] = &[
     method(ELECTION, "Leader", Kind::Unary, Access::Dynamic),
     method(ELECTION, "Observe", Kind::ServerStream, Access::Dynamic),
     method(ELECTION, "Resign", Kind::Unary, Access::Dynamic),
-    Method { learner: Learner::Allowed, ..method(REGIONS, "Show", Kind::Unary, USER) },
+    method(REGIONS, "Show", Kind::Unary, USER).on_learner(Learner::Allowed),
     method(REGIONS, "SetPriorities", Kind::Unary, Access::Dynamic),
     method(REGIONS, "Failover", Kind::Unary, Access::Dynamic),
     method(REGIONS, "Offline", Kind::Unary, Access::Dynamic),
     method(REGIONS, "Online", Kind::Unary, Access::Dynamic),
     method(REGIONS, "Configure", Kind::Unary, Access::Dynamic),
-    Method {
-        learner: Learner::Allowed,
-        ..method(REGIONS, "ForceRecover", Kind::Unary, Access::Dynamic)
-    },
-    method(CLUSTERS, "Add", Kind::Unary, CURRENT_ROOT),
-    method(CLUSTERS, "List", Kind::Unary, CURRENT_ROOT),
-    method(CLUSTERS, "Cutover", Kind::Unary, CURRENT_ROOT),
-    method(CLUSTERS, "Rollback", Kind::Unary, CURRENT_ROOT),
-    method(CLUSTERS, "Delete", Kind::Unary, CURRENT_ROOT),
-    method(THROUGHPUT, "Show", Kind::Unary, CURRENT_ROOT),
-    method(THROUGHPUT, "Set", Kind::Unary, CURRENT_ROOT),
+    method(REGIONS, "ForceRecover", Kind::Unary, Access::Dynamic).on_learner(Learner::Allowed),
+    method(CLUSTERS, "Add", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CLUSTERS, "List", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CLUSTERS, "Cutover", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CLUSTERS, "Rollback", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CLUSTERS, "Delete", Kind::Unary, LINEARIZABLE_ROOT),
+    method(THROUGHPUT, "Show", Kind::Unary, LINEARIZABLE_ROOT),
+    method(THROUGHPUT, "Set", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "Status", Kind::Unary, ROOT),
     method(CARE, "Resolve", Kind::Unary, ROOT),
     method(CARE, "Moment", Kind::Unary, ROOT),
-    method(CARE, "History", Kind::Unary, CURRENT_ROOT),
-    Method { learner: Learner::Allowed, ..method(HEALTH, "Check", Kind::Unary, Access::Open) },
-    Method {
-        learner: Learner::Allowed,
-        ..method(HEALTH, "Watch", Kind::ServerStream, Access::Open)
-    },
+    method(CARE, "History", Kind::Unary, LINEARIZABLE_ROOT),
+    method(HEALTH, "Check", Kind::Unary, Access::Open).on_learner(Learner::Allowed),
+    method(HEALTH, "Watch", Kind::ServerStream, Access::Open).on_learner(Learner::Allowed),
 ];
 
 /// Splits a `/service/method` path. Returns `None` for any other form.
@@ -222,10 +217,8 @@ mod tests {
         assert_eq!(with(ROOT), [&local[..], &["Status", "Resolve", "Moment"]].concat());
         let quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
         let migration = ["Add", "List", "Cutover", "Rollback", "Delete"];
-        assert_eq!(
-            with(CURRENT_ROOT),
-            [&quorum[..], &migration, &["Show", "Set", "History"]].concat()
-        );
+        let linearizable = [&quorum[..], &migration, &["Show", "Set", "History"]].concat();
+        assert_eq!(with(LINEARIZABLE_ROOT), linearizable);
         let kv = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch"];
         let leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm"];
         let auth = [

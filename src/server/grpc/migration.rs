@@ -1,9 +1,9 @@
 //! The `orrery.Clusters` migration service. Its response headers carry no revision.
 
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, async_trait};
 
 use crate::{
-    grpc::header::Header,
+    grpc::{RpcResult, header::Header},
     node::{self, Node},
 };
 use base::proto::connect::{
@@ -23,34 +23,32 @@ pub(crate) fn service(node: &Node, header: &Header) -> ClustersServer<MigrationS
     ClustersServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
 }
 
-type RpcResult = Result<Response<ClustersResponse>, Status>;
-
 #[async_trait]
 impl clusters_server::Clusters for MigrationService {
-    async fn add(&self, request: Request<ClustersConnectRequest>) -> RpcResult {
-        self.request(Action::Connect(request.into_inner())).await
+    async fn add(&self, req: Request<ClustersConnectRequest>) -> RpcResult<ClustersResponse> {
+        self.request(Action::Connect(req.into_inner())).await
     }
 
-    async fn list(&self, request: Request<ClustersListRequest>) -> RpcResult {
-        self.request(Action::List(request.into_inner())).await
+    async fn list(&self, req: Request<ClustersListRequest>) -> RpcResult<ClustersResponse> {
+        self.request(Action::List(req.into_inner())).await
     }
 
-    async fn cutover(&self, request: Request<ClustersSwitchRequest>) -> RpcResult {
-        self.request(Action::Cutover(request.into_inner())).await
+    async fn cutover(&self, req: Request<ClustersSwitchRequest>) -> RpcResult<ClustersResponse> {
+        self.request(Action::Cutover(req.into_inner())).await
     }
 
-    async fn rollback(&self, request: Request<ClustersSwitchRequest>) -> RpcResult {
-        self.request(Action::Rollback(request.into_inner())).await
+    async fn rollback(&self, req: Request<ClustersSwitchRequest>) -> RpcResult<ClustersResponse> {
+        self.request(Action::Rollback(req.into_inner())).await
     }
 
-    async fn delete(&self, request: Request<ClustersDeleteRequest>) -> RpcResult {
-        self.request(Action::Delete(request.into_inner())).await
+    async fn delete(&self, req: Request<ClustersDeleteRequest>) -> RpcResult<ClustersResponse> {
+        self.request(Action::Delete(req.into_inner())).await
     }
 }
 
 impl MigrationService {
-    async fn request(&self, request: Action) -> RpcResult {
-        let response = self.migrations.request(request).await?;
+    async fn request(&self, action: Action) -> RpcResult<ClustersResponse> {
+        let response = self.migrations.request(action).await?;
         Ok(Response::new(ClustersResponse { header: self.header.without_revision(), ..response }))
     }
 }

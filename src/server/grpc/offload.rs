@@ -98,9 +98,8 @@ pub(crate) fn encode_large(response: axum::response::Response) -> axum::response
     response.map(|mut body| {
         let frames = tokio::task::spawn_blocking(move || {
             let mut frames = Frames::new();
-            let mut next = || {
-                block_on(std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)))
-            };
+            let mut next =
+                || block_on(std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)));
             while let Some(frame) = next() {
                 frames.push(frame);
             }
@@ -125,10 +124,10 @@ impl HttpBody for EncodedBody {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if let Some(task) = &mut self.task {
-            let frames = ready!(Pin::new(task).poll(context));
+            let frames = ready!(Pin::new(task).poll(cx));
             self.task = None;
             self.frames = frames.map_err(axum::Error::new)?.into_iter();
         }

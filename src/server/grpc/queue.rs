@@ -95,14 +95,12 @@ impl Queue {
     async fn wait_predecessors(&self, created: i64) -> Result<(), Status> {
         loop {
             // A local read suffices: this member has applied `created`, and so all older keys.
-            let older = self
-                .client
-                .range(RangeRequest {
-                    max_create_revision: created - 1,
-                    serializable: true,
-                    ..self.first_by_create_rev(SortOrder::Descend)
-                })
-                .await?;
+            let predecessor = RangeRequest {
+                max_create_revision: created - 1,
+                serializable: true,
+                ..self.first_by_create_rev(SortOrder::Descend)
+            };
+            let older = self.client.range(predecessor).await?;
             let Some(last) = older.kvs.into_iter().next() else { return Ok(()) };
             let revision = older.header.map_or(0, |header| header.revision);
             wait_delete(self.client.watch(delete_watch(last.key, revision + 1))).await?;
@@ -133,13 +131,9 @@ fn lease_suffix(lease: i64) -> String {
     format!("{sign}{:x}", lease.unsigned_abs())
 }
 
-fn delete_watch(key: Bytes, from: i64) -> WatchCreateRequest {
-    WatchCreateRequest {
-        key,
-        start_revision: from,
-        filters: vec![FilterType::Noput.into()],
-        ..WatchCreateRequest::default()
-    }
+fn delete_watch(key: Bytes, start_revision: i64) -> WatchCreateRequest {
+    let filters = vec![FilterType::Noput.into()];
+    WatchCreateRequest { key, start_revision, filters, ..WatchCreateRequest::default() }
 }
 
 /// Waits until a [`delete_watch`] fires or is cancelled by compaction. Either way, the caller must

@@ -1,9 +1,9 @@
 //! The `orrery.Throughput` rate limit service. Its response headers carry no revision.
 
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, async_trait};
 
 use crate::{
-    grpc::header::Header,
+    grpc::{RpcResult, header::Header},
     node::{self, Node},
 };
 use base::proto::throughput::{
@@ -21,17 +21,15 @@ pub(crate) fn service(node: &Node, header: &Header) -> ThroughputServer<RateLimi
     ThroughputServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
 }
 
-type RpcResult = Result<Response<ThroughputResponse>, Status>;
-
 #[async_trait]
 impl throughput_server::Throughput for RateLimitService {
-    async fn show(&self, _: Request<ThroughputShowRequest>) -> RpcResult {
+    async fn show(&self, _: Request<ThroughputShowRequest>) -> RpcResult<ThroughputResponse> {
         let resp = self.limiter.show(node::Freshness::Linearizable).await?;
         Ok(Response::new(ThroughputResponse { header: self.header.without_revision(), ..resp }))
     }
 
-    async fn set(&self, request: Request<BudgetsSet>) -> RpcResult {
-        self.limiter.set(request.into_inner()).await?;
+    async fn set(&self, req: Request<BudgetsSet>) -> RpcResult<ThroughputResponse> {
+        self.limiter.set(req.into_inner()).await?;
         self.show(Request::new(ThroughputShowRequest {})).await
     }
 }

@@ -1,9 +1,9 @@
 //! The Regions service. Its response headers carry no revision, as it does not touch the key space.
 
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, async_trait};
 
 use crate::{
-    grpc::{credentials, header::Header},
+    grpc::{RpcResult, credentials, header::Header},
     node::{self, Admission, Node, QuorumRecovery},
 };
 use base::proto::region::{
@@ -31,14 +31,11 @@ pub(crate) fn service(node: &Node, header: &Header, max_len: usize) -> RegionsSe
     RegionsServer::new(regions).max_decoding_message_size(max_len)
 }
 
-type ChangeResult = Result<Response<RegionsChangeResponse>, Status>;
+type ChangeResult = RpcResult<RegionsChangeResponse>;
 
 #[async_trait]
 impl regions_server::Regions for Regions {
-    async fn show(
-        &self,
-        _: Request<RegionsShowRequest>,
-    ) -> Result<Response<RegionsShowResponse>, Status> {
+    async fn show(&self, _: Request<RegionsShowRequest>) -> RpcResult<RegionsShowResponse> {
         let resp = self.regions.show().await?;
         Ok(Response::new(RegionsShowResponse { header: self.header.without_revision(), ..resp }))
     }
@@ -71,7 +68,7 @@ impl regions_server::Regions for Regions {
     async fn force_recover(
         &self,
         request: Request<RegionsForceRecoverRequest>,
-    ) -> Result<Response<RegionsForceRecoverResponse>, Status> {
+    ) -> RpcResult<RegionsForceRecoverResponse> {
         let (creds, request) = (credentials::extract(&request), request.into_inner());
         self.admission.require_root(&creds, &request.user, &request.password).await?;
         let report = self.recovery.recover(request.accept_data_loss).await?;
@@ -82,8 +79,8 @@ impl regions_server::Regions for Regions {
 
 impl Regions {
     fn respond(&self, policy: Result<Account, node::Error>) -> ChangeResult {
-        let policy = Some(policy?);
+        let account = Some(policy?);
         let header = self.header.without_revision();
-        Ok(Response::new(RegionsChangeResponse { header, account: policy }))
+        Ok(Response::new(RegionsChangeResponse { header, account }))
     }
 }

@@ -8,11 +8,12 @@ use std::{
 };
 
 use prost::Message;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use tracing::{debug, warn};
 
 use crate::{
     grpc::{
+        RpcResult,
         credentials::remote,
         kv::{Kv, large_response},
     },
@@ -60,12 +61,12 @@ impl RequestLog {
     pub(crate) fn start(
         (service, method): (&'static str, &'static str),
         remote: Option<SocketAddr>,
-    ) -> RequestLog {
-        RequestLog { start: Instant::now(), remote, service, method }
+    ) -> Self {
+        Self { start: Instant::now(), remote, service, method }
     }
 
-    fn for_kv<T>(method: &'static str, request: &Request<T>) -> RequestLog {
-        RequestLog::start((KV, method), remote(request.extensions()))
+    fn for_kv<T>(method: &'static str, request: &Request<T>) -> Self {
+        Self::start((KV, method), remote(request.extensions()))
     }
 
     /// Logs an RPC that has no request or response statistics.
@@ -149,10 +150,7 @@ pub(crate) struct LoggedKv {
 }
 
 impl LoggedKv {
-    pub(crate) async fn range(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<RangeResponse>, Status> {
+    pub(crate) async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         let call = RequestLog::for_kv("Range", &request);
         let req = request.get_ref().clone();
         let resp = self.kv.range(request).await;
@@ -176,7 +174,7 @@ impl LoggedKv {
         &self,
         permit: &Permit,
         request: Request<PutRequest>,
-    ) -> Result<Response<PutResponse>, Status> {
+    ) -> RpcResult<PutResponse> {
         let call = RequestLog::for_kv("Put", &request);
         let req = request.get_ref().clone();
         let resp = self.kv.put(permit, request).await;
@@ -194,7 +192,7 @@ impl LoggedKv {
         &self,
         permit: &Permit,
         request: Request<DeleteRangeRequest>,
-    ) -> Result<Response<DeleteRangeResponse>, Status> {
+    ) -> RpcResult<DeleteRangeResponse> {
         let call = RequestLog::for_kv("DeleteRange", &request);
         let req = request.get_ref().clone();
         let resp = self.kv.delete_range(permit, request).await;
@@ -212,7 +210,7 @@ impl LoggedKv {
         &self,
         permit: &Permit,
         request: Request<TxnRequest>,
-    ) -> Result<Response<TxnResponse>, Status> {
+    ) -> RpcResult<TxnResponse> {
         let call = RequestLog::for_kv("Txn", &request);
         let req = request.get_ref().clone();
         let resp = self.kv.txn(permit, request).await;
@@ -244,7 +242,7 @@ impl LoggedKv {
         &self,
         permit: &Permit,
         request: Request<CompactionRequest>,
-    ) -> Result<Response<CompactionResponse>, Status> {
+    ) -> RpcResult<CompactionResponse> {
         let call = RequestLog::for_kv("Compact", &request);
         let resp = self.kv.compact(permit, request).await;
         call.end(self.settings.warning_unary_request_duration);
@@ -256,18 +254,15 @@ fn size(message: &impl Message) -> i64 {
     message.encoded_len() as i64
 }
 
-fn response_size<T: Message>(resp: &Result<Response<T>, Status>) -> i64 {
+fn response_size<T: Message>(resp: &RpcResult<T>) -> i64 {
     resp.as_ref().map_or(0, |resp| large_response::encoded_len(resp) as i64)
 }
 
 fn describe<T>(
-    resp: &Result<Response<T>, Status>,
+    resp: &RpcResult<T>,
     text: impl Fn(&Response<T>) -> String,
 ) -> Result<String, String> {
-    match resp {
-        Ok(resp) => Ok(text(resp)),
-        Err(status) => Err(status.message().to_owned()),
-    }
+    resp.as_ref().map(text).map_err(|status| status.message().to_owned())
 }
 
 fn range_summary(resp: &Response<RangeResponse>) -> String {

@@ -57,8 +57,8 @@ impl From<node::Error> for Status {
             Error::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
             Error::RequestTooLarge => REQUEST_TOO_LARGE,
             Error::TooStale(age) => return too_stale(age),
-            Error::SessionNotAvailable { requested, current: newest } => {
-                return session_unavailable(requested, newest);
+            Error::SessionNotAvailable { requested, current } => {
+                return session_unavailable(requested, current);
             }
             Error::Stopped => STOPPED,
             Error::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
@@ -121,10 +121,10 @@ fn from_pair((code, text): (Code, String)) -> Status {
     Status::new(code, text)
 }
 
-fn session_unavailable(requested: Revision, newest: Revision) -> Status {
+fn session_unavailable(requested: Revision, current: Revision) -> Status {
     let text = format!(
         "etcdserver: read session not available: revision {requested} was asked for, and this member \
-         is at {newest}"
+         is at {current}"
     );
     Status::new(Code::Unavailable, text)
 }

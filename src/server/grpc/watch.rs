@@ -135,27 +135,27 @@ async fn admit_watcher(
 }
 
 /// The state of one watch stream.
-struct StreamState<R, J> {
+struct StreamState<R, A> {
     session: WatchSession,
     split: Option<Box<SplitStream>>,
     /// `None` once the client has half-closed the stream; it still receives responses.
     requests: Option<R>,
     interval: Interval,
-    admit: J,
+    admit: A,
 }
 
 /// Returns the response stream, which runs until it fails or is dropped.
-fn responses<R, F, J>(
+fn responses<R, F, A>(
     (session, split): (WatchSession, Option<Box<SplitStream>>),
     requests: R,
     interval: Interval,
     fill: F,
-    admit: J,
+    admit: A,
 ) -> impl Stream<Item = Result<WatchResponse, Status>>
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
     F: Fn(&mut Option<ResponseHeader>),
-    J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
+    A: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
 {
     let state = StreamState { session, split, requests: Some(requests), interval, admit };
     // Boxed because the state is moved several times per batch.
@@ -195,10 +195,10 @@ where
     })
 }
 
-impl<R, J> StreamState<R, J>
+impl<R, A> StreamState<R, A>
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
-    J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
+    A: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
 {
     /// Waits for a response, and returns it with all others that are ready.
     async fn next_responses(&mut self) -> Result<VecDeque<WatchResponse>, Status> {
@@ -307,11 +307,7 @@ mod tests {
     }
 
     fn create(key: &'static str, progress_notify: bool) -> Result<WatchRequest, Status> {
-        let create = WatchCreateRequest {
-            key: key.into(),
-            progress_notify,
-            ..WatchCreateRequest::default()
-        };
+        let create = WatchCreateRequest { key: key.into(), progress_notify, ..Default::default() };
         Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
     }
 

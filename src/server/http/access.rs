@@ -23,19 +23,15 @@ pub enum AllowList {
 
 impl AllowList {
     /// Builds the set from a flag's values. `*` or an empty list allows every name.
-    pub fn new(names: impl IntoIterator<Item = String>) -> AllowList {
+    pub fn new(names: impl IntoIterator<Item = String>) -> Self {
         let names: BTreeSet<String> = names.into_iter().collect();
-        if names.is_empty() || names.contains("*") {
-            AllowList::Any
-        } else {
-            AllowList::Only(names)
-        }
+        if names.is_empty() || names.contains("*") { Self::Any } else { Self::Only(names) }
     }
 
     fn allows(&self, name: &str) -> bool {
         match self {
-            AllowList::Any => true,
-            AllowList::Only(names) => names.contains(name),
+            Self::Any => true,
+            Self::Only(names) => names.contains(name),
         }
     }
 }
@@ -104,10 +100,8 @@ async fn check_access(State(guard): State<Arc<Guard>>, mut request: Request) -> 
     } else if let Some(path) = clean_path(request.uri().path()) {
         redirect(request.uri(), &path)
     } else {
-        match routes.clone().oneshot(request).await {
-            Ok(response) => response,
-            Err(never) => match never {},
-        }
+        let Ok(response) = routes.clone().oneshot(request).await;
+        response
     };
     if let Some(origin) = origin {
         let headers = response.headers_mut();

@@ -33,20 +33,14 @@ pub(super) struct CoalescingWriter<S> {
 }
 
 impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
-    pub(super) fn new(socket: S, client: Option<SocketAddr>) -> CoalescingWriter<S> {
+    pub(super) fn new(socket: S, client: Option<SocketAddr>) -> Self {
         let last_write = LastWrite::new(client);
-        CoalescingWriter {
-            socket,
-            buf: BytesMut::new(),
-            is_http2: None,
-            defer_flush: false,
-            last_write,
-        }
+        Self { socket, buf: BytesMut::new(), is_http2: None, defer_flush: false, last_write }
     }
 
-    fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.buf.is_empty() {
-            match ready!(Pin::new(&mut self.socket).poll_write(context, &self.buf))? {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.buf))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.buf.advance(written),
             }
@@ -58,7 +52,7 @@ impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
     fn poll_write_vectored(
         self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
@@ -67,7 +61,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
         this.is_http2 = this.is_http2.or_else(first);
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         if this.buf.len() + bytes > BUFFER_BYTES_MAX {
-            ready!(this.poll_drain(context))?;
+            ready!(this.poll_drain(cx))?;
         }
         let is_data = this.is_http2 == Some(true) && parts.len() > 1;
         if let ([frames], Some(true)) = (parts, this.is_http2) {
@@ -75,7 +69,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
         }
         this.defer_flush = is_data && bytes <= BUFFER_BYTES_MAX;
         if this.buf.is_empty() && !this.defer_flush {
-            return Pin::new(&mut this.socket).poll_write_vectored(context, parts);
+            return Pin::new(&mut this.socket).poll_write_vectored(cx, parts);
         }
         this.buf.reserve(bytes);
         parts.iter().for_each(|part| this.buf.extend_from_slice(part));
@@ -84,40 +78,40 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
 
     fn poll_write(
         self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn is_write_vectored(&self) -> bool {
         self.socket.is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if std::mem::take(&mut self.defer_flush) {
-            context.waker().wake_by_ref();
+            cx.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
-        ready!(self.poll_drain(context))?;
+        ready!(self.poll_drain(cx))?;
         self.buf = BytesMut::new();
-        Pin::new(&mut self.socket).poll_flush(context)
+        Pin::new(&mut self.socket).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.last_write.log_limit();
-        ready!(self.poll_drain(context))?;
-        Pin::new(&mut self.socket).poll_shutdown(context)
+        ready!(self.poll_drain(cx))?;
+        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for CoalescingWriter<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_read(context, buffer)
+        Pin::new(&mut self.socket).poll_read(cx, buffer)
     }
 }
 

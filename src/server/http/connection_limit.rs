@@ -144,7 +144,7 @@ impl ConnectionLimiter {
         if last_warned.is_none_or(|last| last.elapsed() >= WARN_INTERVAL) {
             *last_warned = Some(Instant::now());
             tracing::warn!(
-                limit = limit,
+                limit,
                 "too many client connections for the limit of open files; new connections must \
                  wait"
             );

@@ -49,10 +49,10 @@ impl InlineExecutor {
     /// RPCs are polled first, because a connection with much to write exhausts tokio's cooperative
     /// budget for the task.
     pub(super) async fn run<C: Future>(&mut self, mut connection: Pin<&mut C>) -> C::Output {
-        std::future::poll_fn(|context| {
+        std::future::poll_fn(|cx| {
             loop {
-                let preempted = self.poll_slice(context);
-                if let Poll::Ready(outcome) = connection.as_mut().poll(context) {
+                let preempted = self.poll_slice(cx);
+                if let Poll::Ready(outcome) = connection.as_mut().poll(cx) {
                     return Poll::Ready(outcome);
                 }
                 if !self.take_started() && !preempted {
@@ -72,9 +72,9 @@ impl InlineExecutor {
     }
 
     /// Polls the ready RPCs for one time slice. Returns whether the slice ran out.
-    fn poll_slice(&mut self, context: &mut Context<'_>) -> bool {
+    fn poll_slice(&mut self, cx: &mut Context<'_>) -> bool {
         let start = Instant::now();
-        while let Poll::Ready(Some(())) = self.in_flight.poll_next_unpin(context) {
+        while let Poll::Ready(Some(())) = self.in_flight.poll_next_unpin(cx) {
             if start.elapsed() > TIME_SLICE {
                 return true;
             }

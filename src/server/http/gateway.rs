@@ -33,11 +33,8 @@ const JSON_EXPANSION: usize = 3;
 
 /// Builds the gateway's routes on top of `grpc`, whose message limit is `message_bytes_max`.
 pub(super) fn router(grpc: Router, message_bytes_max: usize) -> Router {
-    let gateway = Arc::new(Gateway {
-        grpc,
-        methods: methods(),
-        json_bytes_max: message_bytes_max.saturating_mul(JSON_EXPANSION),
-    });
+    let json_bytes_max = message_bytes_max.saturating_mul(JSON_EXPANSION);
+    let gateway = Arc::new(Gateway { grpc, methods: methods(), json_bytes_max });
     Router::new().route("/v3/", any(handle)).route("/v3/{*path}", any(handle)).with_state(gateway)
 }
 

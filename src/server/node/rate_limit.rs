@@ -1,9 +1,9 @@
 //! Per-tenant rate limiting.
 //!
 //! The rate limits are replicated, but usage is not. Each member keeps a token bucket per tenant
-//! (`bucket.rs`), exchanges usage with its peers, and derives its share of each budget from that
-//! (`shares.rs`). A throttled request waits before it has any effect, so the store's guarantees
-//! hold just as they do for a slow client.
+//! (`token_bucket.rs`), exchanges usage with its peers, and derives its share of each budget from
+//! that (`shares.rs`). A throttled request waits before it has any effect, so the store's
+//! guarantees hold just as they do for a slow client.
 
 mod allowances;
 mod attribution;
@@ -194,14 +194,8 @@ impl RateLimiter {
         let active = rate_limit::read(view.keys().snapshot())?;
         let stored = prefix_quota::quota_usage(&view, &active)?;
         drop(view);
-        let (tenants, unreachable) = usage_sync::cluster_usage(deps, usage).await;
-        Ok(ThroughputResponse {
-            header: None,
-            in_force: Some(active),
-            tenants,
-            silent: unreachable,
-            stored,
-        })
+        let (tenants, silent) = usage_sync::cluster_usage(deps, usage).await;
+        Ok(ThroughputResponse { header: None, in_force: Some(active), tenants, silent, stored })
     }
 
     /// Replaces the rate limits and prefix quotas.

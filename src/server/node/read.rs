@@ -261,13 +261,13 @@ impl Reader {
         loop {
             let applied = self.raft.applied().index();
             // The hub's revision is published before the applied index advances.
-            let newest = self.hub.head();
-            if newest >= revision {
+            let current = self.hub.head();
+            if current >= revision {
                 return Ok(());
             }
             timeout_at(deadline, self.raft.applied().wait(applied + 1))
                 .await
-                .map_err(|_| Error::SessionNotAvailable { requested: revision, current: newest })?
+                .map_err(|_| Error::SessionNotAvailable { requested: revision, current })?
                 .map_err(|_| Error::Stopped)?;
         }
     }
@@ -357,7 +357,7 @@ impl ReadIndexBatcher {
             }
         };
         let held =
-            held.map(|VoteReport { voter: by, term, node }| HeldVote { member: by.0, term, node });
+            held.map(|VoteReport { voter, term, node }| HeldVote { member: voter.0, term, node });
         let timeout = self.raft.plus_failover(self.timeout);
         let result = self.leader.call_idempotent(ReadIndex { traces, held }, timeout).await;
         let index = result.map(|reply| reply.index);

@@ -67,8 +67,8 @@ impl Regions {
         admission: &Admission,
         membership: &Membership,
         placement: &Placement,
-    ) -> Regions {
-        Regions {
+    ) -> Self {
+        Self {
             admission: admission.clone(),
             membership: membership.clone(),
             placement: placement.clone(),
@@ -346,8 +346,8 @@ fn existing(policy: Option<&RegionPolicy>) -> Result<&RegionPolicy, Rejection> {
 }
 
 fn order(locations: &[wire::Location]) -> Result<Vec<String>, Error> {
-    let priority = |location: &'_ wire::Location| location.failover_priority;
-    let priorities = locations.iter().map(|loc| (loc.location_name.as_str(), priority(loc)));
+    let priorities =
+        locations.iter().map(|loc| (loc.location_name.as_str(), loc.failover_priority));
     sort_by_priority(priorities).map_err(rejected)
 }
 

@@ -194,10 +194,8 @@ mod tests {
     fn cancelled_save_holds_slot_until_written() {
         let runtime = Builder::new_multi_thread().max_blocking_threads(1).build().unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let exporter = SnapshotExporter::new(
-            Storage::open(Location::Memory).unwrap(),
-            Some(dir.path().to_owned()),
-        );
+        let storage = Storage::open(Location::Memory).unwrap();
+        let exporter = SnapshotExporter::new(storage, Some(dir.path().to_owned()));
         // The only blocking thread is busy, so the file is not written yet.
         let (release, released) = mpsc::channel::<()>();
         runtime.spawn_blocking(move || released.recv());

@@ -175,12 +175,8 @@ impl VersionMonitor {
 
     /// Returns the lowest member version, or `None` if any member does not respond.
     async fn min_version(&self) -> Option<Version> {
-        self.member_versions()
-            .await
-            .into_iter()
-            .collect::<Option<Vec<Version>>>()?
-            .into_iter()
-            .min()
+        let versions: Option<Vec<Version>> = self.member_versions().await.into_iter().collect();
+        versions?.into_iter().min()
     }
 
     /// Returns each member's version; `None` if it does not respond.

@@ -29,12 +29,8 @@ fn read(
     serializable: bool,
 ) -> Result<ReadRequirement, ConsistencyError> {
     let headers = headers(text);
-    resolve(
-        &ConsistencyHeaders::parse(&headers)?,
-        default,
-        serializable,
-        metadata::timeout(&headers),
-    )
+    let parsed = ConsistencyHeaders::parse(&headers)?;
+    resolve(&parsed, default, serializable, metadata::timeout(&headers))
 }
 
 #[track_caller]
@@ -202,13 +198,8 @@ fn invalid_header_errors_name_header_and_value() {
         let err = read(text, Consistency::Strong, false).unwrap_err().to_string();
         assert_eq!(err, expected, "{text}");
     }
-    check(
-        "x-consistency: strong, x-ms-consistency-level: Strong",
-        Consistency::Strong,
-        false,
-        Level::Strong,
-        Freshness::Linearizable,
-    );
+    let repeated = "x-consistency: strong, x-ms-consistency-level: Strong";
+    check(repeated, Consistency::Strong, false, Level::Strong, Freshness::Linearizable);
     let mut binary = HeaderMap::new();
     binary.insert("x-consistency", HeaderValue::from_bytes(&[0xff, 0xfe]).unwrap());
     assert_eq!(ConsistencyHeaders::parse(&binary), Err(ConsistencyError::NotText("x-consistency")));
@@ -226,8 +217,8 @@ fn session_token_combines_with_other_levels() {
         assert_eq!(req.min_rev, Revision::from_wire(8), "{text}");
     }
     assert_eq!(read("x-min-revision: 8", Consistency::Strong, false).unwrap().min_rev, None);
-    let prefix_by_default = read("x-min-revision: 8", bounded(Some(1), None), false).unwrap();
-    assert_eq!(prefix_by_default.freshness, at_least(8));
+    let bounded_by_default = read("x-min-revision: 8", bounded(Some(1), None), false).unwrap();
+    assert_eq!(bounded_by_default.freshness, at_least(8));
     let token =
         ConsistencyHeaders::parse(&headers("x-ms-session-token: a:1:8")).unwrap().token.unwrap();
     assert_eq!(token.check(ClusterId(10), 0, |_| false), Err(ConsistencyError::OtherEpoch));

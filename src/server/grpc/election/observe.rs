@@ -109,12 +109,9 @@ impl Observer {
     }
 }
 
-fn watch(client: &Client, leader: &KeyValue, revision: i64) -> WatchSession {
-    client.watch(WatchCreateRequest {
-        key: leader.key.clone(),
-        start_revision: revision,
-        ..WatchCreateRequest::default()
-    })
+fn watch(client: &Client, leader: &KeyValue, start_revision: i64) -> WatchSession {
+    let key = leader.key.clone();
+    client.watch(WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() })
 }
 
 /// Returns `None` if the watch has failed or was cancelled.

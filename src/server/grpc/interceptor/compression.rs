@@ -122,7 +122,7 @@ impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), RpcError> + Unpin> HttpBody for 
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         while !self.done {
             match self.next_message() {
@@ -133,7 +133,7 @@ impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), RpcError> + Unpin> HttpBody for 
                     return Poll::Ready(Some(Err(Box::new(Status::from(err)))));
                 }
             }
-            match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.buffer.extend_from_slice(&data),
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),

@@ -140,10 +140,10 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> PeekedBody<B> {
     fn new(mut body: B) -> PeekedBody<B> {
         let (mut frames, mut bytes) = (VecDeque::new(), 0);
         // A no-op waker suffices: the next reader registers its own.
-        let mut context = Context::from_waker(Waker::noop());
+        let mut cx = Context::from_waker(Waker::noop());
         while !body.is_end_stream() {
             let polled = match bytes < BYTES_MAX {
-                true => Pin::new(&mut body).poll_frame(&mut context),
+                true => Pin::new(&mut body).poll_frame(&mut cx),
                 false => Poll::Pending,
             };
             let Poll::Ready(frame) = polled else { return PeekedBody { frames, rest: Some(body) } };
@@ -178,10 +178,10 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Peek
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match (self.frames.pop_front(), &mut self.rest) {
-            (None, Some(rest)) => Pin::new(rest).poll_frame(context).map_err(Into::into),
+            (None, Some(rest)) => Pin::new(rest).poll_frame(cx).map_err(Into::into),
             (frame, _) => Poll::Ready(frame),
         }
     }

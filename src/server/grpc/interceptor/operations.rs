@@ -32,11 +32,8 @@ const FAILURE: u64 = 3;
 const NESTED: u64 = 4;
 
 /// Buffers the request, and returns it if it is within the limit.
-pub(super) async fn check_request(
-    request: Request,
-    settings: &Settings,
-) -> Result<Request, Status> {
-    let (parts, body) = request.into_parts();
+pub(super) async fn check_request(req: Request, settings: &Settings) -> Result<Request, Status> {
+    let (parts, body) = req.into_parts();
     let bytes = body::to_bytes(body, PREFIX + settings.message_bytes_max())
         .await
         .map_err(status::from_body)?;
@@ -189,14 +186,13 @@ mod tests {
         prost::encode_length_delimiter(twice.len(), &mut message).unwrap();
         message.extend(twice);
         let decoded = TxnRequest::decode(&message[..]).unwrap();
-        assert_eq!(
-            decoded.success,
-            [RequestOp { request: Some(request_op::Request::RequestTxn(txn(0, 200, 0))) }]
-        );
+        let merged = RequestOp { request: Some(request_op::Request::RequestTxn(txn(0, 200, 0))) };
+        assert_eq!(decoded.success, [merged]);
         assert_eq!(error_code(&message).await, Some(Code::InvalidArgument));
     }
 
-    /// A second message must not bypass the count of the first.
+    /// A second message after a transaction can hide operations from the limit, because the
+    /// decoder reads it too. It must be dropped without being decoded.
     #[tokio::test]
     async fn drops_second_message() {
         let first = [0, 0, 0, 0, 2, 0x1a, 0];

@@ -91,7 +91,7 @@ impl HttpBody for ReadAhead {
 
     fn poll_frame(
         self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let mut state = self.queue.lock();
         if !state.bytes.is_empty() {
@@ -106,7 +106,7 @@ impl HttpBody for ReadAhead {
         match &mut state.end {
             Some(end) => Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err)),
             None => {
-                state.waker = Some(context.waker().clone());
+                state.waker = Some(cx.waker().clone());
                 Poll::Pending
             }
         }

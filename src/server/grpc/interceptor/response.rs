@@ -27,10 +27,8 @@ pub(super) struct Call {
 impl Call {
     pub(super) fn start(interceptor: Arc<Interceptor>, index: usize, headers: &HeaderMap) -> Call {
         let is_stream = method::ALL[index].kind.is_stream();
-        interceptor
-            .metrics
-            .clients
-            .count(http_header::find(headers, "client-api-version"), is_stream);
+        let version = http_header::find(headers, "client-api-version");
+        interceptor.metrics.clients.count(version, is_stream);
         let method = interceptor.metrics.method(index);
         method.started.inc();
         let start = method.begin();
@@ -45,13 +43,8 @@ impl Call {
             return response;
         }
         offload::encode_large(large_response::splice(response)).map(|body| {
-            Body::new(ResponseBody {
-                body,
-                call: self,
-                abort,
-                frames: FrameScanner::default(),
-                done: false,
-            })
+            let frames = FrameScanner::default();
+            Body::new(ResponseBody { body, call: self, abort, frames, done: false })
         })
     }
 }
@@ -110,17 +103,17 @@ impl HttpBody for ResponseBody {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if self.done {
             return Poll::Ready(None);
         }
         if let Some(abort) = &mut self.abort
-            && let Poll::Ready(reason) = abort.as_mut().poll(context)
+            && let Poll::Ready(reason) = abort.as_mut().poll(cx)
         {
             return Poll::Ready(Some(Ok(self.abort(reason))));
         }
-        let polled = Pin::new(&mut self.body).poll_frame(context);
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let Poll::Ready(Some(Ok(frame))) = &polled {
             self.inspect(frame);
         }

@@ -12,7 +12,7 @@ use tower::ServiceExt;
 
 use super::*;
 use crate::{
-    grpc::{MetricsLevel, intercepted, require_leader::LeaderMonitor},
+    grpc::{MetricsLevel, RpcResult, intercepted, require_leader::LeaderMonitor},
     node::ServingMode,
 };
 use base::{
@@ -27,6 +27,7 @@ use base::{
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 const WATCH: &str = "/grpc.health.v1.Health/Watch";
 const LOCK: &str = "/v3lockpb.Lock/Lock";
+
 fn settings() -> Settings {
     Settings { max_request_bytes: 100, ..Settings::default() }
 }
@@ -68,17 +69,11 @@ struct BusyLock;
 
 #[tonic::async_trait]
 impl lock_server::Lock for BusyLock {
-    async fn lock(
-        &self,
-        _: tonic::Request<LockRequest>,
-    ) -> Result<tonic::Response<LockResponse>, Status> {
+    async fn lock(&self, _: tonic::Request<LockRequest>) -> RpcResult<LockResponse> {
         std::future::pending().await
     }
 
-    async fn unlock(
-        &self,
-        _: tonic::Request<UnlockRequest>,
-    ) -> Result<tonic::Response<UnlockResponse>, Status> {
+    async fn unlock(&self, _: tonic::Request<UnlockRequest>) -> RpcResult<UnlockResponse> {
         Ok(tonic::Response::new(UnlockResponse::default()))
     }
 }
@@ -298,11 +293,8 @@ async fn learner_serves_only_local_rpcs() {
         assert_eq!(server.status(call(path, 0)).await, rejected, "{path}");
     }
     assert_eq!(server.status(call(CHECK, 0)).await.0, Code::Ok, "learners serve health checks");
-    let served: Vec<&str> = method::ALL
-        .iter()
-        .filter(|method| is_served(method, ServingMode::Learner))
-        .map(|method| method.name)
-        .collect();
+    let served = method::ALL.iter().filter(|method| is_served(method, ServingMode::Learner));
+    let served: Vec<&str> = served.map(|method| method.name).collect();
     let expected =
         ["Range", "Status", "Defragment", "Snapshot", "Show", "ForceRecover", "Check", "Watch"];
     assert_eq!(served, expected);
@@ -381,8 +373,8 @@ async fn connection_survives_oversized_message() {
     let shutdown = CancellationToken::new();
     let listener = crate::http::Listener::Tcp(listener);
     let settings = crate::http::HttpConfig::from(&Settings::default());
-    let (services, limiter) =
-        (server.router.clone().into(), crate::http::ConnectionLimiter::new(100));
+    let services = server.router.clone().into();
+    let limiter = crate::http::ConnectionLimiter::new(100);
     let serving = crate::http::serve(listener, services, settings, limiter, shutdown.clone());
     let serving = tokio::spawn(serving);
     let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect().await.unwrap();

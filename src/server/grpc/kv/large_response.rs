@@ -20,10 +20,10 @@ use futures::{
 use hyper::body::{Body as HttpBody, Bytes, Frame};
 use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tonic::{Response, Status};
+use tonic::Response;
 
 use crate::{
-    grpc::{offload, status},
+    grpc::{RpcResult, offload, status},
     mvcc::{self, Pager},
     node,
     state_machine::View,
@@ -183,21 +183,18 @@ impl PagedRead<RangeResponse> {
     pub(super) fn into_response(
         self,
         views: impl FnOnce() -> OpenView,
-    ) -> Result<Response<RangeResponse>, Status> {
+    ) -> RpcResult<RangeResponse> {
         let PagedRead { response, mut deferred } = self;
         let Some(keys) = deferred.pop().flatten() else { return Ok(offload::respond(response)) };
-        let (deferred, parts) =
-            (Arc::new([(keys.count, keys.bytes)]), range_parts(&response, keys));
+        let deferred = Arc::new([(keys.count, keys.bytes)]);
+        let parts = range_parts(&response, keys);
         defer(response, deferred, PartQueue { parts: parts.into(), views: views() })
     }
 }
 
 impl PagedRead<TxnResponse> {
     /// Builds the response. [`splice`] adds the deferred keys later.
-    pub(super) fn into_response(
-        self,
-        views: impl FnOnce() -> OpenView,
-    ) -> Result<Response<TxnResponse>, Status> {
+    pub(super) fn into_response(self, views: impl FnOnce() -> OpenView) -> RpcResult<TxnResponse> {
         let PagedRead { response, deferred: all } = self;
         if all.iter().all(Option::is_none) {
             return Ok(offload::respond(response));
@@ -226,7 +223,7 @@ fn defer<T: Message>(
     response: T,
     deferred: Arc<[(usize, usize)]>,
     parts: PartQueue,
-) -> Result<Response<T>, Status> {
+) -> RpcResult<T> {
     let bytes: usize = parts.parts.iter().map(Part::bytes).sum();
     if u32::try_from(bytes).is_err() {
         return Err(status::response_too_large(bytes));
@@ -334,11 +331,8 @@ struct BodyStream(Body);
 impl Stream for BodyStream {
     type Item = FrameOrError;
 
-    fn poll_next(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<FrameOrError>> {
-        Pin::new(&mut self.0).poll_frame(context)
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<FrameOrError>> {
+        Pin::new(&mut self.0).poll_frame(cx)
     }
 }
 
@@ -349,10 +343,7 @@ impl HttpBody for StreamBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<FrameOrError>> {
-        self.0.poll_next_unpin(context)
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<FrameOrError>> {
+        self.0.poll_next_unpin(cx)
     }
 }

@@ -1,5 +1,5 @@
-//! RangeStream responses, read at the client's pace. Every message has keys; only the last has the
-//! header, the count and `more`.
+//! RangeStream responses, read at the client's pace. The keys are spread over the messages; only
+//! the last has the header, the count and `more`.
 
 use std::{iter::Peekable, vec};
 

@@ -31,11 +31,8 @@ mod tests {
     }
 
     fn list() -> Request {
-        Request::RequestRange(RangeRequest {
-            key: "a".into(),
-            range_end: "b".into(),
-            ..Default::default()
-        })
+        let range = RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
+        Request::RequestRange(range)
     }
 
     fn txn(success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {

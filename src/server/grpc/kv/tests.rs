@@ -34,13 +34,13 @@ fn storage(keys: usize) -> Storage {
 fn put(storage: &Storage, keys: usize) {
     let snapshot = storage.snapshot();
     let (head, mut batch) = (Head::read(&snapshot).unwrap(), snapshot.batch());
-    let mut edit = WriteTxn::new(&mut batch, head);
+    let mut txn = WriteTxn::new(&mut batch, head);
     for number in 0..keys {
         let key = Bytes::from(format!("key{number:04}"));
-        let previous = edit.live(&key).unwrap();
-        edit.put(key, vec![b'v'; number % 7 * 5000].into(), None, previous);
+        let previous = txn.live(&key).unwrap();
+        txn.put(key, vec![b'v'; number % 7 * 5000].into(), None, previous);
     }
-    edit.finish();
+    txn.finish();
     batch.write().unwrap();
 }
 
@@ -122,10 +122,8 @@ async fn splices_txn_ranges_in_order() {
     let full = view(&storage).keys().txn(&request).unwrap();
     let read = large_response::read_txn(view(&storage), &request).unwrap();
     let resp = read.into_response(|| views(&storage)).unwrap();
-    assert_eq!(
-        [0, 1, 2, 3, 4].map(|range| large_response::deferred_keys(&resp, range)),
-        [0, 100, 0, 70, 0]
-    );
+    let deferred = [0, 1, 2, 3, 4].map(|range| large_response::deferred_keys(&resp, range));
+    assert_eq!(deferred, [0, 100, 0, 70, 0]);
     assert!(wire_body(resp).await == framed(&full));
 }
 

@@ -1,11 +1,11 @@
 //! Reads of keys that remain in the source cluster when only a prefix is migrated.
 
 use futures::{StreamExt, stream};
-use tonic::{Response, Status};
+use tonic::Response;
 
 use super::{Kv, RangeStream};
 use crate::{
-    grpc::offload,
+    grpc::{RpcResult, offload},
     node::{Error, Freshness, PresentedCredentials},
     source_client::ResponseStream,
     state_machine::{Authorizer, AuthzError},
@@ -19,7 +19,7 @@ impl Kv {
         &self,
         creds: &PresentedCredentials,
         range: RangeRequest,
-    ) -> Result<Response<RangeResponse>, Status> {
+    ) -> RpcResult<RangeResponse> {
         self.authorize(creds, |authz| authz.range(&range)).await?;
         let mut response = self.router.forward_read(range).await?;
         self.header.fill(&mut response.header);
@@ -30,7 +30,7 @@ impl Kv {
         &self,
         creds: &PresentedCredentials,
         txn: TxnRequest,
-    ) -> Result<Response<TxnResponse>, Status> {
+    ) -> RpcResult<TxnResponse> {
         self.authorize(creds, |authz| authz.txn(&txn)).await?;
         let mut response = self.router.forward_read(txn).await?;
         self.header.fill(&mut response.header);
@@ -41,7 +41,7 @@ impl Kv {
         &self,
         creds: &PresentedCredentials,
         range: RangeRequest,
-    ) -> Result<Response<RangeStream>, Status> {
+    ) -> RpcResult<RangeStream> {
         self.authorize(creds, |authz| authz.range(&range)).await?;
         let path = "/etcdserverpb.KV/RangeStream";
         let upstream = self.router.forward_stream(path, stream::iter([range])).await?;

@@ -27,6 +27,10 @@ fn operations(requests: impl IntoIterator<Item = Request>) -> Vec<RequestOp> {
     requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect()
 }
 
+fn txn_with(request: Request) -> TxnRequest {
+    TxnRequest { success: operations([request]), ..Default::default() }
+}
+
 fn gets(count: usize) -> Vec<RequestOp> {
     operations((0..count).map(|_| Request::RequestRange(get("k"))))
 }
@@ -63,10 +67,8 @@ fn range_stream_rejects_sorts_and_filters() {
     check(range_stream(&sorted(SortOrder::Descend, SortTarget::Key)), Some(Invalid::StreamSorted));
     check(range_stream(&sorted(SortOrder::Ascend, SortTarget::Mod)), Some(Invalid::StreamSorted));
     check(range_stream(&sorted(SortOrder::None, SortTarget::Value)), None);
-    check(
-        range_stream(&RangeRequest { max_create_revision: 1, ..get("k") }),
-        Some(Invalid::StreamFiltered),
-    );
+    let filtered = RangeRequest { max_create_revision: 1, ..get("k") };
+    check(range_stream(&filtered), Some(Invalid::StreamFiltered));
     check(range_stream(&get("")), Some(Invalid::EmptyKey));
 }
 
@@ -75,10 +77,8 @@ fn put_requires_key_and_rejects_ignored_fields() {
     let check = |request: PutRequest, expected| check(put(&request, &LIMITS), expected);
     check(set("k"), None);
     check(set(""), Some(Invalid::EmptyKey));
-    check(
-        PutRequest { value: "v".into(), ignore_value: true, ..set("k") },
-        Some(Invalid::ValueProvided),
-    );
+    let with_value = PutRequest { value: "v".into(), ignore_value: true, ..set("k") };
+    check(with_value, Some(Invalid::ValueProvided));
     check(PutRequest { lease: 1, ignore_lease: true, ..set("k") }, Some(Invalid::LeaseProvided));
     check(PutRequest { lease: -1, ignore_value: true, ..set("k") }, None);
     check(PutRequest { value: "v".into(), lease: 1, ..set("k") }, None);
@@ -98,14 +98,9 @@ fn size_limit_is_inclusive() {
     let overhead = sized(900).encoded_len() - 900 + ENTRY_OVERHEAD_BYTES + 2;
     let at_limit = sized(LIMITS.max_request_bytes - overhead);
     check(put(&at_limit, &LIMITS), None);
-    check(
-        put(&sized(LIMITS.max_request_bytes - overhead + 1), &LIMITS),
-        Some(Invalid::RequestTooLarge),
-    );
-    let txn_of = |value| TxnRequest {
-        success: operations([Request::RequestPut(sized(value))]),
-        ..Default::default()
-    };
+    let over_limit = sized(LIMITS.max_request_bytes - overhead + 1);
+    check(put(&over_limit, &LIMITS), Some(Invalid::RequestTooLarge));
+    let txn_of = |value| txn_with(Request::RequestPut(sized(value)));
     check(size(&txn_of(900), &LIMITS), None);
     check(size(&txn_of(1000), &LIMITS), Some(Invalid::RequestTooLarge));
     let delete = DeleteRangeRequest { key: vec![7; 1000].into(), ..Default::default() };
@@ -146,14 +141,11 @@ fn nested_txn_gets_remaining_ops() {
 /// Builds a transaction nested `times` deep.
 fn nested(times: usize) -> TxnRequest {
     let innermost = TxnRequest { compare: compares(1), success: gets(1), ..Default::default() };
-    (0..times).fold(innermost, |inner, _| TxnRequest {
-        success: operations([Request::RequestTxn(inner)]),
-        ..Default::default()
-    })
+    (0..times).fold(innermost, |inner, _| txn_with(Request::RequestTxn(inner)))
 }
 
-/// An accepted transaction must still decode when wrapped in a command, or members could not read
-/// their log.
+/// A transaction nested 49 times decodes as a request, but exceeds the decoder's depth limit inside
+/// its command, and would stop every member that applies it. Nesting is therefore limited to 32.
 #[test]
 fn accepted_txn_decodes_from_log() {
     let limits = Settings { max_txn_ops: 1000, max_request_bytes: 1 << 20, ..*LIMITS };
@@ -186,10 +178,7 @@ fn validates_both_branches() {
         let faulty = vec![RequestOp { request }];
         let in_success = TxnRequest { success: faulty.clone(), ..Default::default() };
         let in_failure = TxnRequest { failure: faulty, ..Default::default() };
-        let nested = TxnRequest {
-            success: operations([Request::RequestTxn(in_failure.clone())]),
-            ..Default::default()
-        };
+        let nested = txn_with(Request::RequestTxn(in_failure.clone()));
         for request in [in_success, in_failure, nested] {
             check(txn(&request, &LIMITS), Some(expected));
         }
@@ -212,14 +201,8 @@ fn error_precedence_matches_etcd() {
         Invalid::EmptyKey,
     );
     let large = PutRequest { value: vec![7; 2000].into(), ..set("z") };
-    check(
-        TxnRequest {
-            success: twice(),
-            failure: operations([Request::RequestPut(large)]),
-            ..Default::default()
-        },
-        Invalid::DuplicateKey,
-    );
+    let failure = operations([Request::RequestPut(large)]);
+    check(TxnRequest { success: twice(), failure, ..Default::default() }, Invalid::DuplicateKey);
 }
 
 #[test]

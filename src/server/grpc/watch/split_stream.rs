@@ -39,16 +39,12 @@ pub(super) struct SplitStream {
 
 impl SplitStream {
     /// Returns `None` if this cluster owns all keys.
-    pub(super) fn new(router: &RequestRouter) -> Option<Box<SplitStream>> {
+    pub(super) fn new(router: &RequestRouter) -> Option<Box<Self>> {
         router.has_prefix().then(|| {
             let (router, watchers) = (router.clone(), BTreeMap::new());
-            Box::new(SplitStream {
-                router,
-                watchers,
-                next_id: FIRST_ID,
-                upstream: None,
-                create_pending: false,
-            })
+            let split =
+                Self { router, watchers, next_id: FIRST_ID, upstream: None, create_pending: false };
+            Box::new(split)
         })
     }
 

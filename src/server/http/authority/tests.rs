@@ -65,8 +65,8 @@ fn removes_invalid_authority_in_every_representation() {
 #[test]
 fn reindexes_after_removed_entry() {
     // The client's table becomes 62 `c: d`, 63 `:authority: #`, 64 `a: b`.
-    let (first, first_kept) =
-        (b"\x40\x01a\x01b\x41\x01#\x40\x01c\x01d", b"\x40\x01a\x01b\x40\x01c\x01d");
+    let first = b"\x40\x01a\x01b\x41\x01#\x40\x01c\x01d";
+    let first_kept = b"\x40\x01a\x01b\x40\x01c\x01d";
     let then =
         |input: &[u8], expected: &[u8]| check_blocks(&[first, input], &[first_kept, expected]);
     then(b"\xbe\xbf\xc0", b"\xbe\xbf");

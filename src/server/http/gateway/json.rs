@@ -163,21 +163,15 @@ mod tests {
             assert_parses("RangeRequest", json, foo.clone());
         }
         let sorted = pb::RangeRequest { sort_order: 2, keys_only: true, ..Default::default() };
-        assert_parses(
-            "RangeRequest",
-            r#"{"sort_order":"DESCEND","keysOnly":true}"#,
-            sorted.clone(),
-        );
+        let json = r#"{"sort_order":"DESCEND","keysOnly":true}"#;
+        assert_parses("RangeRequest", json, sorted.clone());
         assert_parses("RangeRequest", r#"{"sortOrder":2,"keys_only":true}"#, sorted);
         let binary = pb::RangeRequest { key: vec![0xff, 0xef].into(), ..Default::default() };
         for json in [r#"{"key":"/+8="}"#, r#"{"key":"_-8="}"#, r#"{"key":"_-8"}"#] {
             assert_parses("RangeRequest", json, binary.clone());
         }
-        assert_parses(
-            "LeaseGrantRequest",
-            r#"{"TTL":"-1","ID":7}"#,
-            pb::LeaseGrantRequest { ttl: -1, id: 7 },
-        );
+        let grant = pb::LeaseGrantRequest { ttl: -1, id: 7 };
+        assert_parses("LeaseGrantRequest", r#"{"TTL":"-1","ID":7}"#, grant);
     }
 
     #[test]

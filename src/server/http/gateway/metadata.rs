@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
-use base64::{Engine, engine::general_purpose};
+use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine};
 use tonic::{Code, metadata::MetadataMap};
 
 use super::error::GatewayError;
@@ -93,11 +93,8 @@ pub(super) fn from_request(headers: &HeaderMap) -> Result<MetadataMap, GatewayEr
 }
 
 fn check_base64(name: &HeaderName, value: &HeaderValue) -> Result<(), GatewayError> {
-    let engine = if value.len().is_multiple_of(4) {
-        general_purpose::STANDARD
-    } else {
-        general_purpose::STANDARD_NO_PAD
-    };
+    let engine =
+        if value.len().is_multiple_of(4) { BASE64_STANDARD } else { BASE64_STANDARD_NO_PAD };
     match engine.decode(value) {
         Ok(_) => Ok(()),
         Err(error) => {

@@ -98,13 +98,11 @@ struct ForwardPermit {
 
 impl RequestRouter {
     /// Returns the router and the task that batches revision queries for reads.
-    pub(crate) fn new(
-        deps: RouterDeps,
-    ) -> (RequestRouter, impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn new(deps: RouterDeps) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (reads_tx, rx) = mpsc::channel(reads::QUEUE_MAX);
         let inflight = Arc::new(RwLock::with_max_readers((), INFLIGHT_MAX));
         let (source, revisions, renewed, forwarded_at, source_rev) = Default::default();
-        let router = RequestRouter(Arc::new(Inner {
+        let router = Self(Arc::new(Inner {
             deps,
             source,
             inflight,

@@ -72,8 +72,8 @@ impl MigrationSupervisor {
 
     /// Starts and stops tasks as leadership and connections change, until Raft stops.
     pub(super) async fn run(&self) {
-        let (mut connections, mut leadership) =
-            (self.deps.connections.clone(), self.deps.raft.leadership());
+        let mut connections = self.deps.connections.clone();
+        let mut leadership = self.deps.raft.leadership();
         loop {
             let is_fenced = connections.borrow_and_update().standby.stage().unfenced().is_some();
             let (is_fenced, has_monitors) =
@@ -98,10 +98,8 @@ impl MigrationSupervisor {
 
     fn update_metrics(&self) {
         let sync = self.tasks().sync.as_ref().map(|(sync, _)| sync.clone());
-        METRICS
-            .migration
-            .failing
-            .set(sync.is_some_and(|s| !s.progress.borrow().error.is_empty()).into());
+        let is_failing = sync.is_some_and(|s| !s.progress.borrow().error.is_empty());
+        METRICS.migration.failing.set(is_failing.into());
         for monitor in self.monitors() {
             let report = monitor.report.borrow().clone();
             let standby = self.standby_report(&report).map(|s| (s.lag, !s.apart.is_empty()));
@@ -139,12 +137,12 @@ impl MigrationSupervisor {
         let mut old = std::mem::take(&mut tasks.monitors);
         for connection in &state.list {
             let (name, is_mirrored) = (&connection.name, is_mirrored(&connection.name));
-            let m = match old.remove(name).filter(|(m, _)| m.connection == *connection) {
+            let entry = match old.remove(name).filter(|(m, _)| m.connection == *connection) {
                 Some((m, task)) if m.is_mirrored == is_mirrored => (m, task),
                 Some((m, _)) => self.start(connection, is_mirrored, m.report.borrow().clone()),
                 None => self.start(connection, is_mirrored, probe::initial_report(connection)),
             };
-            tasks.monitors.insert(name.clone(), m);
+            tasks.monitors.insert(name.clone(), entry);
         }
         old.keys().for_each(|name| METRICS.migration.remove(name));
         let config = state.get(&state.standby.name).and_then(|c| c.source.as_ref());

@@ -39,6 +39,8 @@ use base::{
 };
 use limits::ObservedLimits;
 
+type Result<T, E = MigrationError> = std::result::Result<T, E>;
+
 /// Minimum delay before failed work is retried.
 const RETRY: Duration = Duration::from_millis(200);
 
@@ -68,7 +70,7 @@ pub(super) struct SyncTask {
 /// Locks for state that both background work and admin requests modify.
 #[derive(Default)]
 pub(super) struct Locks {
-    pub(super) notes: Mutex<()>,
+    pub(super) records: Mutex<()>,
     pub(super) users: Mutex<()>,
 }
 
@@ -101,9 +103,10 @@ pub(super) struct Progress {
     /// Like `confirmed`, but retained after the source falls out of sync.
     pub(super) common: i64,
     /// Message fragments describing changes made directly on the source since cutover; see
-    /// `foreign.rs`.
+    /// `monitor/late_writes.rs`.
     pub(super) foreign: Option<String>,
     pub(super) foreign_users: Option<String>,
+    /// Whether the source has been checked for such changes.
     pub(super) is_examined: bool,
     pub(super) renewals: RenewalTracker,
     pub(super) limits: ObservedLimits,
@@ -154,7 +157,7 @@ impl SyncTask {
 
     async fn retry_forever<F>(&self, work: impl Fn() -> F)
     where
-        F: Future<Output = Result<Infallible, MigrationError>>,
+        F: Future<Output = Result<Infallible>>,
     {
         loop {
             let (start, was_diverged) = (Instant::now(), self.is_diverged());
@@ -209,7 +212,7 @@ impl SyncTask {
         });
         if matches!(err, MigrationError::Diverged(_)) && !self.is_diverged() {
             let diverged = SourceState { divergence: text, cluster_id: 0, records: None };
-            let _guard = self.locks.notes.lock().await;
+            let _guard = self.locks.records.lock().await;
             let _ = self.mirror(Change::SourceState(diverged)).await;
         }
     }
@@ -225,7 +228,7 @@ impl SyncTask {
         });
     }
 
-    async fn leave(&self) -> Result<(), MigrationError> {
+    async fn leave(&self) -> Result<()> {
         while self.state(Freshness::Any).await?.1.copy.is_some() {
             self.mirror(Change::Discard(DISCARD_BATCH)).await?;
         }
@@ -235,10 +238,7 @@ impl SyncTask {
     }
 
     /// Returns a local view and its standby state. Fails if the epoch has changed.
-    pub(super) async fn state(
-        &self,
-        freshness: Freshness,
-    ) -> Result<(View, Standby), MigrationError> {
+    pub(super) async fn state(&self, freshness: Freshness) -> Result<(View, Standby)> {
         let view = self.deps.reader.view(freshness).await?;
         let standby = view.standby()?;
         if standby.epoch != self.standby.epoch {
@@ -252,11 +252,7 @@ impl SyncTask {
     }
 
     /// Waits until the local cluster reaches `revision`.
-    pub(super) async fn wait_revision(
-        &self,
-        revision: i64,
-        limit: Duration,
-    ) -> Result<(), MigrationError> {
+    pub(super) async fn wait_revision(&self, revision: i64, limit: Duration) -> Result<()> {
         let freshness = Revision::from_wire(revision).map_or(Freshness::Any, Freshness::AtLeast);
         let wait = async {
             loop {
@@ -284,7 +280,7 @@ impl SyncTask {
 
     /// Concurrently proposes changes that each depend on the previous one. They usually enter the
     /// log in order; any that do not are rejected and proposed again.
-    pub(super) async fn mirror_in_order(&self, changes: Vec<Change>) -> Result<(), MigrationError> {
+    pub(super) async fn mirror_in_order(&self, changes: Vec<Change>) -> Result<()> {
         self.deps.quota.admit(changes.iter().map(|c| c.encoded_len() as u64).sum()).await?;
         let outcomes = join_all(changes.iter().map(|change| self.mirror(change.clone()))).await;
         for (change, outcome) in changes.into_iter().zip(outcomes) {

@@ -70,7 +70,7 @@ impl LeaderClient {
         self.raft.applied().index()
     }
 
-    /// See [`Raft::with_elections`].
+    /// See [`Raft::plus_failover`].
     pub(crate) fn with_elections(&self, time: Duration) -> Duration {
         self.raft.plus_failover(time)
     }

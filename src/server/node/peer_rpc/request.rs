@@ -27,7 +27,7 @@ use base::{
 /// The error for an unsupported request. Every release sends and matches this exact text.
 pub(crate) const UNKNOWN: &str = "an unknown kind of request";
 
-/// A request to another member, handled in `answer.rs`.
+/// A request to another member, handled in `bootstrap/peer_requests.rs`.
 pub(crate) trait PeerRequest: Send {
     type Response;
 

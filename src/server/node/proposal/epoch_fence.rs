@@ -2,7 +2,8 @@
 //!
 //! A follower that loses its connection to the leader does not know which proposals arrived. It
 //! starts a new connection epoch, and retries them once an entry from that epoch is applied. The
-//! leader rejects older epochs from then on, so a retried proposal cannot be applied twice.
+//! leader rejects older epochs as soon as it sees the new one, so a retried proposal cannot be
+//! applied twice.
 
 use std::{
     collections::{BTreeMap, VecDeque},

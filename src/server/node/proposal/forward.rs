@@ -123,15 +123,9 @@ impl ProposalForwarder {
             let Some(sent) = self.pending.mark_sent(&ids, term, leader) else {
                 return self.resolve_all(&ids, None, || ProposalOutcome::NotProposed);
             };
-            let (epoch, conn_epoch) = (self.pending.epoch(), sent.conn_epoch);
+            let (epoch, connection) = (self.pending.epoch(), sent.conn_epoch);
             let applied = Some(self.leader.applied_index());
-            let once = ProposeOnce {
-                propose: Some(propose),
-                term,
-                epoch,
-                connection: conn_epoch,
-                applied,
-            };
+            let once = ProposeOnce { propose: Some(propose), term, epoch, connection, applied };
             (Some(sent), self.leader.call_member(leader, once, timeout).await)
         };
         if let Err(error) = &result {

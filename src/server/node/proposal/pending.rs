@@ -27,7 +27,7 @@
 //! 2. A proposal is appended only by the leader and in the term that it was sent to, and (term,
 //!    leader) never decreases along the log.
 //! 3. Once a leader has seen a connection epoch, it rejects proposals of older connection epochs
-//!    from the same process (`leader/ways.rs`).
+//!    from the same process (`epoch_fence.rs`).
 //! 4. A proposal is retried only if it was never sent, the leader rejected it, or its send epoch is
 //!    sealed. By 2 and 3, it is therefore applied at most once.
 //! 5. A snapshot can hide that a proposal was applied. If one was installed after the proposal was
@@ -115,8 +115,8 @@ struct Entry {
 
 impl PendingProposals {
     /// `epoch` is the process epoch, which must be unique to each start of this member.
-    pub(crate) fn new(member: MemberId, epoch: u64) -> PendingProposals {
-        PendingProposals(Arc::new(Inner { member, epoch, state: Mutex::default() }))
+    pub(crate) fn new(member: MemberId, epoch: u64) -> Self {
+        Self(Arc::new(Inner { member, epoch, state: Mutex::default() }))
     }
 
     pub(crate) fn epoch(&self) -> u64 {
@@ -141,37 +141,28 @@ impl PendingProposals {
         Waiter { pending: self.clone(), proposal, rx }
     }
 
-    /// Records that `proposals` are being sent to `leader` in `term`. Returns `None` if a later
-    /// leader is already known, in which case they must not be sent.
-    pub(crate) fn mark_sent(
-        &self,
-        proposals: &[u64],
-        term: u64,
-        leader: MemberId,
-    ) -> Option<SendEpoch> {
+    /// Records that proposals `ids` are being sent to `leader` in `term`. Returns `None` if a
+    /// later leader is already known, in which case they must not be sent.
+    pub(crate) fn mark_sent(&self, ids: &[u64], term: u64, leader: MemberId) -> Option<SendEpoch> {
         let mut state = self.lock();
         let sent = SendEpoch { term, leader: leader.0, conn_epoch: state.conn_epoch };
         if sent < state.sealed {
             return None;
         }
-        for proposal in proposals {
-            if let Some(entry) = state.entries.get_mut(proposal) {
+        for id in ids {
+            if let Some(entry) = state.entries.get_mut(id) {
                 entry.sent = Some(sent);
             }
         }
         Some(sent)
     }
 
-    /// Records why the outcome of `proposals` is uncertain.
-    pub(crate) fn uncertain(
-        &self,
-        proposals: impl IntoIterator<Item = u64>,
-        uncertain: UncertainReason,
-    ) {
+    /// Records why the outcome of proposals `ids` is uncertain.
+    pub(crate) fn uncertain(&self, ids: impl IntoIterator<Item = u64>, reason: UncertainReason) {
         let mut state = self.lock();
-        for proposal in proposals {
-            if let Some(entry) = state.entries.get_mut(&proposal) {
-                entry.uncertain = Some(uncertain);
+        for id in ids {
+            if let Some(entry) = state.entries.get_mut(&id) {
+                entry.uncertain = Some(reason);
             }
         }
     }
@@ -188,10 +179,8 @@ impl PendingProposals {
     /// Returns whether any pending proposal belongs to an older connection epoch.
     pub(crate) fn has_uncertain(&self) -> bool {
         let state = self.lock();
-        state
-            .entries
-            .values()
-            .any(|entry| entry.sent.is_some_and(|sent| sent.conn_epoch < state.conn_epoch))
+        let is_older = |sent: SendEpoch| sent.conn_epoch < state.conn_epoch;
+        state.entries.values().any(|entry| entry.sent.is_some_and(is_older))
     }
 
     /// Resolves a proposal that is still pending in send epoch `sent`. A late response from a

@@ -42,14 +42,10 @@ mod tests {
     }
 
     fn txn_of(success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
-        let operations = |requests: Vec<Request>| {
+        let ops = |requests: Vec<Request>| {
             requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect()
         };
-        TxnRequest {
-            compare: Vec::new(),
-            success: operations(success),
-            failure: operations(failure),
-        }
+        TxnRequest { compare: Vec::new(), success: ops(success), failure: ops(failure) }
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Splits the cost of a request among the tenants whose keys it touched.
 //!
-//! Each tenant pays the nominal cost of its part, or the cost of the measured work on its keys if
+//! Each tenant pays the base cost of its part, or the cost of the measured work on its keys if
 //! that is higher. For example, `get /shop --prefix --limit 1 --sort-by VALUE` reads 50,000 values
-//! of tenant `/shop/` and returns one. The nominal cost is 2.74 RU; the work costs about 14,000 RU.
+//! of tenant `/shop/` and returns one. At about 330 bytes per key and value, the base cost is
+//! 2.74 RU and the work costs about 14,000 RU.
 
 use std::collections::BTreeMap;
 
@@ -62,10 +63,10 @@ pub(super) fn work_cost(work: &Work) -> Units {
     Units((reading + bytes).max(REPLACE * work.keys_deleted))
 }
 
-/// Returns a tenant's weight for splitting the nominal cost of a range that spans tenants.
+/// Returns a tenant's weight for splitting the base cost of a range that spans tenants.
 fn weight(work: &Work) -> u128 {
-    let nominal = cost::listed(true, work.rows as usize, work.bytes_read as usize);
-    u128::from(nominal.0 + REPLACE * work.keys_deleted)
+    let base = cost::listed(true, work.rows as usize, work.bytes_read as usize);
+    u128::from(base.0 + REPLACE * work.keys_deleted)
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@
 //! 1. A request that is cancelled while queued costs nothing.
 //! 2. A request that is cancelled later costs its advance, or its work so far if that is more.
 //! 3. An allowance pays at most [`SMALL_COST`] per request, and the budget pays the rest. If the
-//!    request bypassed the budget's queue, the allowance is also blocked for as long as the budget
-//!    takes to cover that excess.
+//!    request bypassed the budget's queue, the allowance also loses as many seconds of its rate as
+//!    the budget takes to cover that excess.
 
 use std::collections::BTreeMap;
 
@@ -109,8 +109,8 @@ impl Charge {
         let mut charge =
             Charge { payers, method, priority, min_cost, connection, meter, shares, stage };
         for (idx, share) in &mut charge.shares {
-            let (tenant, heartbeats) =
-                (charge.payers.tenant(*idx), charge.payers.tenants.heartbeats());
+            let tenant = charge.payers.tenant(*idx);
+            let heartbeats = charge.payers.tenants.heartbeats();
             (share.source, share.advance) =
                 share.take_advance((tenant, heartbeats), priority, flow).await?;
         }
@@ -159,8 +159,8 @@ impl Charge {
         for (idx, cost) in costs {
             // The request may not have named this tenant, as with the keys of a revoked lease.
             let implicit = Share { source: Source::Budget, ..Share::default() };
-            let (tenant, share) =
-                (self.payers.tenant(idx), self.shares.entry(idx).or_insert(implicit));
+            let tenant = self.payers.tenant(idx);
+            let share = self.shares.entry(idx).or_insert(implicit);
             let (advance, mut counted) = (std::mem::take(&mut share.advance), cost.units);
             let mut requests = u64::from(is_first && cost.units > Units(0));
             // Deleting a key, with one comparison, was paid for when the key was written.
@@ -175,10 +175,10 @@ impl Charge {
                     }
                 }
                 Source::Allowance { bypassed } => {
-                    charge_allowance((tenant, self.priority), (owed, advance), bypassed);
+                    charge_allowance(tenant, self.priority, owed, advance, bypassed);
                     if self.priority.is_heartbeat() {
-                        let (heartbeats, small) =
-                            (self.payers.tenants.heartbeats(), counted.min(SMALL_COST));
+                        let heartbeats = self.payers.tenants.heartbeats();
+                        let small = counted.min(SMALL_COST);
                         heartbeats.record(self.method, std::mem::take(&mut requests), small);
                         heartbeats.bucket.adjust(small.get());
                         counted = Units(counted.0 - small.0);
@@ -191,8 +191,10 @@ impl Charge {
 }
 
 fn charge_allowance(
-    (tenant, priority): (&Tenant, Priority),
-    (owed, advance): (Units, f64),
+    tenant: &Tenant,
+    priority: Priority,
+    owed: Units,
+    advance: f64,
     bypassed: bool,
 ) {
     let Some(allowance) = tenant.allowances.get(priority) else { return };

@@ -168,12 +168,12 @@ impl RequestCost for WatchCreateRequest {
 }
 
 macro_rules! keyless_requests {
-    ($($request:ty: $method:ident, $lane:ident, is_command = $is_command:literal;)*) => {$(
+    ($($request:ty: $method:ident, $priority:ident, is_command = $is_command:literal;)*) => {$(
         impl RequestCost for $request {
             const METHOD: Method = Method::$method;
 
             fn priority(&self) -> Priority {
-                Priority::$lane
+                Priority::$priority
             }
 
             fn min_cost(&self) -> Units {

@@ -166,10 +166,8 @@ mod tests {
     fn burst_credit_is_bounded() {
         let (budgets, idle, mut credits) = (budgets(), [using(0.0); 2], Credits::default());
         credits.advance(Duration::from_secs(3600), &usage(&budgets, [idle; 4]));
-        assert_eq!(
-            credits.rates(&budgets, &usage(&budgets, [idle; 4]))[..2],
-            [Some(3900.0), Some(5000.0)]
-        );
+        let rates = credits.rates(&budgets, &usage(&budgets, [idle; 4]));
+        assert_eq!(rates[..2], [Some(3900.0), Some(5000.0)]);
         let bursting = usage(&budgets, [[using(3900.0), using(0.0)], idle, idle, idle]);
         let has_credit = |_: &u32| {
             credits.advance(Duration::from_secs(1), &bursting);

@@ -41,11 +41,7 @@ pub(super) struct Payers {
 
 impl Tenants {
     /// Builds the tenants. Those that exist in `prev` keep their usage and debt.
-    pub(super) fn new(
-        budgets: Budgets,
-        region: &str,
-        prev: &[(Container, Arc<Tenant>)],
-    ) -> Tenants {
+    pub(super) fn new(budgets: Budgets, region: &str, prev: &[(Container, Arc<Tenant>)]) -> Self {
         let named = |database: &str, name: &str, max_throughput| Container {
             database: database.to_owned(),
             name: name.to_owned(),
@@ -87,7 +83,7 @@ impl Tenants {
             removed.bucket.set_rate(None);
             removed.metrics.remove();
         }
-        Tenants { budgets, list, users, certificates, owners, segments, default }
+        Self { budgets, list, users, certificates, owners, segments, default }
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Tenant>> {

@@ -46,8 +46,9 @@ struct State {
     burst_secs: f64,
     tokens: f64,
     refilled_at: Instant,
-    /// Tokens taken since the last sample, followed by the debt at that sample.
+    /// Tokens taken since the last sample.
     taken: f64,
+    /// The debt at the last sample.
     prev_debt: f64,
     throttled: bool,
     queue: Queue,
@@ -61,8 +62,9 @@ struct Queue {
     waiters: BTreeMap<(u64, u64), Arc<Notify>>,
     bytes: usize,
     seq: u64,
-    /// The start time served last, followed by the next start time of each flow.
+    /// The start time served last.
     vtime: u64,
+    /// The next start time of each flow.
     next: BTreeMap<u64, u64>,
 }
 

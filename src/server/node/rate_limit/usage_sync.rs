@@ -82,19 +82,15 @@ fn collect_usage<'a>(tenants: &'a Tenants, peers: &PeerUsage) -> Vec<ContainerUs
 
 fn set_rates(tenants: &Tenants, credits: &Credits, peers: &PeerUsage) {
     let all = collect_usage(tenants, peers);
-    for ((tenant, usage), rate) in
-        tenants.all().zip(&all).zip(credits.rates(&tenants.budgets, &all))
-    {
+    let rates = credits.rates(&tenants.budgets, &all);
+    for ((tenant, usage), rate) in tenants.all().zip(&all).zip(rates) {
         tenant.bucket.set_rate(rate);
-        let (budget, max) =
-            (f64::from(usage.container.base_rate()), f64::from(usage.container.max_throughput));
+        let budget = f64::from(usage.container.base_rate());
+        let max = f64::from(usage.container.max_throughput);
         let used = usage.total().rate;
         let provisioned = if max > 0.0 { used.clamp(max / 10.0, max) } else { budget };
-        tenant.metrics.set_budget(
-            provisioned,
-            max,
-            if budget > 0.0 { 100.0 * used / budget } else { 0.0 },
-        );
+        let percent = if budget > 0.0 { 100.0 * used / budget } else { 0.0 };
+        tenant.metrics.set_budget(provisioned, max, percent);
     }
 }
 

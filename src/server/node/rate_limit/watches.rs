@@ -71,7 +71,7 @@ impl Metering for Payer {
         };
         // Spawn a task: a stream is polled only while its client reads, so it could block the
         // queue.
-        AbortOnDropHandle::new(tokio::spawn(acquire)).map(|ticket| ticket.ok().flatten()).boxed()
+        AbortOnDropHandle::new(tokio::spawn(acquire)).map(|permit| permit.ok().flatten()).boxed()
     }
 
     fn count(&self, responses: &mut dyn Iterator<Item = &WatchResponse>) {

@@ -32,7 +32,8 @@ pub struct StalenessBound {
 }
 
 /// Rounds per period of the tightest bound. While the leader responds, the state is at most one
-/// round trip plus one interval old, so a bound of twice the round trip is met without waiting.
+/// round trip plus one interval old, or two round trips if that is more. A bound of twice the round
+/// trip is thus met without waiting, unless [`INTERVAL_MIN`] exceeds the round trip.
 const ROUNDS_PER_BOUND: u32 = 4;
 
 /// Minimum interval between rounds, however tight the bound: 40 rounds per second.

@@ -1,7 +1,7 @@
 //! Command format upgrades. A newer format is activated only when a feature needs it and all
 //! members support it. Until then, any member can be rolled back to an older release.
 //!
-//! 1. The leader checks that every member supports the format.
+//! 1. The member that needs the format checks that every member supports it.
 //! 2. Each member durably records that such commands may arrive. From then on, an older binary
 //!    refuses to open its data directory and to accept its connections.
 //! 3. A command activates the format. It lists the prepared members, so that one that joined in the

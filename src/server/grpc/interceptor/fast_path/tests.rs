@@ -10,7 +10,8 @@ use tower::ServiceExt;
 use super::*;
 use crate::{
     grpc::{
-        Metrics, MetricsLevel, intercepted, readiness::Readiness, require_leader::LeaderMonitor,
+        Metrics, MetricsLevel, RpcResult, intercepted, readiness::Readiness,
+        require_leader::LeaderMonitor,
     },
     node::{Error, ServingMode},
     settings::Settings,
@@ -23,8 +24,6 @@ use base::{
     },
     sync::watch,
 };
-
-type RpcResult<T> = Result<tonic::Response<T>, Status>;
 
 /// A KV service whose methods variously return metadata, fail, hang, or return an empty response.
 struct MockKv;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{SyncTask, pace};
+use super::{Result, SyncTask, pace};
 use crate::{
     mvcc,
     node::{
@@ -50,7 +50,7 @@ pub(crate) enum Verdict {
 }
 
 impl SyncTask {
-    pub(crate) async fn compare_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
+    pub(crate) async fn compare_loop(&self, link: &Link) -> Result<Infallible> {
         loop {
             let start = Instant::now();
             self.compare(link, None).await?;
@@ -59,11 +59,7 @@ impl SyncTask {
     }
 
     /// Compares at `at`, which both sides must have, or else at the source's latest revision.
-    pub(crate) async fn compare(
-        &self,
-        link: &Link,
-        at: Option<i64>,
-    ) -> Result<Verdict, MigrationError> {
+    pub(crate) async fn compare(&self, link: &Link, at: Option<i64>) -> Result<Verdict> {
         // Retry once: etcd's hash of an empty store includes versions that it is still compacting.
         match self.compare_once(link, at).await {
             Err(MigrationError::Diverged(_)) => self.compare_once(link, at).await,
@@ -71,7 +67,7 @@ impl SyncTask {
         }
     }
 
-    async fn compare_once(&self, link: &Link, at: Option<i64>) -> Result<Verdict, MigrationError> {
+    async fn compare_once(&self, link: &Link, at: Option<i64>) -> Result<Verdict> {
         // At its compact revision etcd returns a pre-compaction hash, unless the request is for the
         // latest revision (0).
         let latest = link.head().await?.revision;
@@ -104,11 +100,7 @@ impl SyncTask {
         Ok(verdict)
     }
 
-    async fn compare_hash(
-        &self,
-        remote: &HashKvResponse,
-        hashed: i64,
-    ) -> Result<Verdict, MigrationError> {
+    async fn compare_hash(&self, remote: &HashKvResponse, hashed: i64) -> Result<Verdict> {
         let (view, _) = self.state(Freshness::Any).await?;
         let compact_rev = Revision::from_wire(remote.compact_revision);
         match off_thread(move || view.keys().hash_compacted(compact_rev, hashed)).await? {
@@ -122,21 +114,13 @@ impl SyncTask {
 
     /// Returns whether the keys last written up to revision `at` match on the source. Returns
     /// `false` if that cannot be determined.
-    pub(crate) async fn recent_writes_match(
-        &self,
-        link: &Link,
-        at: i64,
-    ) -> Result<bool, MigrationError> {
+    pub(crate) async fn recent_writes_match(&self, link: &Link, at: i64) -> Result<bool> {
         let (view, _) = self.state(Freshness::Any).await?;
         let sample = off_thread(move || {
             let written = first_changes(view.keys(), at - SAMPLE_REVISIONS, at)?;
-            let read = |kv: KeyValue| {
-                let range = RangeRequest {
-                    key: kv.key,
-                    revision: at,
-                    serializable: true,
-                    ..Default::default()
-                };
+            let read = |KeyValue { key, .. }| {
+                let range =
+                    RangeRequest { key, revision: at, serializable: true, ..Default::default() };
                 Ok((view.keys().range(&range)?.kvs, range))
             };
             written.into_iter().map(read).collect::<Result<Vec<_>, mvcc::Error>>()
@@ -149,14 +133,9 @@ impl SyncTask {
     }
 
     /// Records that the source shares this cluster's history, clearing any earlier divergence.
-    pub(crate) async fn clear_divergence(&self, cluster_id: u64) -> Result<(), MigrationError> {
-        Ok(self
-            .mirror(Change::SourceState(SourceState {
-                divergence: String::new(),
-                cluster_id,
-                records: None,
-            }))
-            .await?)
+    pub(crate) async fn clear_divergence(&self, cluster_id: u64) -> Result<()> {
+        let state = SourceState { divergence: String::new(), cluster_id, records: None };
+        Ok(self.mirror(Change::SourceState(state)).await?)
     }
 }
 

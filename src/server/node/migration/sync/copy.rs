@@ -6,7 +6,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tracing::info;
 
-use super::{SyncTask, users::users_of};
+use super::{Result, SyncTask, users::users_of};
 use crate::{
     etcd_format::SourceSnapshot,
     node::{Freshness, migration::error::MigrationError},
@@ -22,7 +22,7 @@ use base::{
 const BATCH_PARTS: usize = 8;
 
 impl SyncTask {
-    pub(crate) async fn copy(&self, link: &Link) -> Result<(), MigrationError> {
+    pub(crate) async fn copy(&self, link: &Link) -> Result<()> {
         self.deps.quota.check_alarm(1).await?;
         info!(name = self.standby.name, "copying snapshot of source cluster");
         self.progress.send_modify(|progress| progress.copied_bytes = 0);
@@ -61,7 +61,7 @@ impl SyncTask {
         Ok(())
     }
 
-    pub(crate) async fn download(&self, link: &Link) -> Result<SourceSnapshot, MigrationError> {
+    pub(crate) async fn download(&self, link: &Link) -> Result<SourceSnapshot> {
         let dir = self.deps.dir.as_deref().ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
         let report = |bytes| self.progress.send_modify(|progress| progress.received_bytes = bytes);
         let file = link.snapshot(dir, report).await??;
@@ -70,10 +70,7 @@ impl SyncTask {
     }
 
     /// Proposes all parts and returns their count.
-    async fn propose_parts(
-        &self,
-        mut parts: mpsc::Receiver<CopyPart>,
-    ) -> Result<u64, MigrationError> {
+    async fn propose_parts(&self, mut parts: mpsc::Receiver<CopyPart>) -> Result<u64> {
         let (mut count, mut batch) = (0, Vec::new());
         while parts.recv_many(&mut batch, BATCH_PARTS).await > 0 {
             let bytes: usize = batch.iter().map(Message::encoded_len).sum();

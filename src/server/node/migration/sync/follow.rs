@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
-use super::{SyncTask, leases, pace};
+use super::{Result, SyncTask, leases, pace};
 use crate::{
     node::{Freshness, migration::error::MigrationError},
     source_client::{self, Link, SourceWatch},
@@ -55,7 +55,7 @@ struct RevisionAssembler {
 }
 
 impl SyncTask {
-    pub(crate) async fn follow(&self) -> Result<Infallible, MigrationError> {
+    pub(crate) async fn follow(&self) -> Result<Infallible> {
         let (view, standby) = self.state(Freshness::Linearizable).await?;
         let link = self.source.link_preferring(standby.cluster_id).await?;
         let (local_rev, header) = (view.keys().revision().get(), link.head().await?);
@@ -98,7 +98,7 @@ impl SyncTask {
         }
     }
 
-    async fn tail(&self, link: &Link) -> Result<Infallible, MigrationError> {
+    async fn tail(&self, link: &Link) -> Result<Infallible> {
         let mut last = self.head();
         let mut events = link.watch(source_client::watch_all(last + 1)).await?;
         let mut revisions = RevisionAssembler::default();
@@ -132,11 +132,7 @@ impl SyncTask {
 
     /// Attaches leases to the revisions that use them. A key copied without its lease would never
     /// expire if the source were lost.
-    async fn add_leases(
-        &self,
-        link: &Link,
-        revisions: &mut [MirroredRevision],
-    ) -> Result<(), MigrationError> {
+    async fn add_leases(&self, link: &Link, revisions: &mut [MirroredRevision]) -> Result<()> {
         let lease_ids = |revision: &MirroredRevision| -> HashSet<LeaseId> {
             revision.changes.iter().filter_map(|kv| LeaseId::from_wire(kv.lease)).collect()
         };
@@ -168,7 +164,7 @@ impl SyncTask {
 
     /// Polls the source's revision and mirrors its compact revision. Also detects a link that has
     /// failed silently.
-    async fn poll_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
+    async fn poll_loop(&self, link: &Link) -> Result<Infallible> {
         loop {
             link.check_usable()?;
             let (at, header) = (Instant::now(), link.head().await?);
@@ -210,7 +206,7 @@ impl SyncTask {
         });
     }
 
-    async fn pull_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
+    async fn pull_loop(&self, link: &Link) -> Result<Infallible> {
         self.reset_ttls().await?;
         loop {
             // Excluded from pacing, since it is slow only when it downloads a snapshot.
@@ -224,7 +220,7 @@ impl SyncTask {
 
 impl RevisionAssembler {
     /// Waits for a response, then also consumes those that are ready.
-    async fn read(&mut self, events: &mut SourceWatch) -> Result<(), MigrationError> {
+    async fn read(&mut self, events: &mut SourceWatch) -> Result<()> {
         self.add(events.next().await?)?;
         for _ in 1..READ_AHEAD {
             let Some(response) = events.next().now_or_never() else { break };
@@ -233,13 +229,12 @@ impl RevisionAssembler {
         Ok(())
     }
 
-    fn add(&mut self, response: WatchResponse) -> Result<(), MigrationError> {
+    fn add(&mut self, response: WatchResponse) -> Result<()> {
         if response.compact_revision != 0 {
             return Err(MigrationError::Gap);
         }
         for kv in response.events.iter().filter_map(|event| event.kv.clone()) {
-            self.complete
-                .extend(self.partial.take_if(|partial| partial.revision != kv.mod_revision));
+            self.complete.extend(self.partial.take_if(|rev| rev.revision != kv.mod_revision));
             let partial = self.partial.get_or_insert_default();
             partial.revision = kv.mod_revision;
             partial.changes.push(kv);
@@ -280,16 +275,12 @@ mod tests {
     };
 
     fn response(revisions: &[i64], fragment: bool) -> WatchResponse {
-        let event = |mod_revision: &i64| {
-            let kv =
-                KeyValue { key: "k".into(), mod_revision: *mod_revision, ..Default::default() };
+        let event = |&mod_revision: &i64| {
+            let kv = KeyValue { key: "k".into(), mod_revision, ..Default::default() };
             SharedEvent::new(Event { kv: Some(kv), ..Event::default() })
         };
-        WatchResponse {
-            events: revisions.iter().map(event).collect(),
-            fragment,
-            ..Default::default()
-        }
+        let events = revisions.iter().map(event).collect();
+        WatchResponse { events, fragment, ..Default::default() }
     }
 
     #[test]

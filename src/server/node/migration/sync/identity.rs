@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
-use super::{SyncTask, compare::Verdict};
+use super::{Result, SyncTask, compare::Verdict};
 use crate::{
     etcd_format::{Overlap, SourceSnapshot},
     node::{
@@ -33,7 +33,7 @@ const RESTORED: &str = "it has been restored, or has lost its data";
 
 impl SyncTask {
     /// Waits for the sync task to verify a link, and returns it.
-    pub(crate) async fn verified_link(&self) -> Result<Link, MigrationError> {
+    pub(crate) async fn verified_link(&self) -> Result<Link> {
         let wait = async {
             loop {
                 match self.source.current().filter(Link::is_verified) {
@@ -42,9 +42,8 @@ impl SyncTask {
                 }
             }
         };
-        timeout(CATCH_UP_MAX, wait)
-            .await
-            .map_err(|_| self.lag_error("the connection", CATCH_UP_MAX))
+        let link = timeout(CATCH_UP_MAX, wait).await;
+        link.map_err(|_| self.lag_error("the connection", CATCH_UP_MAX))
     }
 
     /// Verifies a followed source that has reached `local_rev`, the standby's last revision. If the
@@ -56,7 +55,7 @@ impl SyncTask {
         header: &ResponseHeader,
         standby: &Standby,
         local_rev: i64,
-    ) -> Result<(), MigrationError> {
+    ) -> Result<()> {
         let is_suspect = self.is_suspect(header, standby, local_rev)?;
         if standby.stage() != Stage::Copying && !skips_verification() {
             let has_new_log = self.has_new_log(link).await? == Some(true);
@@ -85,21 +84,20 @@ impl SyncTask {
         link: &Link,
         header: &ResponseHeader,
         standby: &Standby,
-    ) -> Result<(), MigrationError> {
+    ) -> Result<()> {
         let is_suspect = self.is_suspect(header, standby, header.revision)?;
         // Revision 1 proves nothing, since every empty cluster has it.
         if header.revision == 1 && standby.moved_at > 1 {
             return Err(diverged("it is empty"));
         }
         let has_new_log = self.has_new_log(link).await? == Some(true);
-        if self.compare_at(link, header.revision, is_suspect || has_new_log).await?
-            == Verdict::Unknown
-        {
+        let verdict = self.compare_at(link, header.revision, is_suspect || has_new_log).await?;
+        if verdict == Verdict::Unknown {
             return Err(MigrationError::Inconclusive);
         }
         self.progress.send_modify(|p| (p.common, p.pushed_users) = (header.revision, None));
         if has_new_log || is_suspect {
-            self.update_notes(|notes| notes.users = None).await?;
+            self.update_records(|records| records.users = None).await?;
         }
         self.record_in_doubt(header.revision).await?;
         self.accept(link, header, is_suspect).await
@@ -110,7 +108,7 @@ impl SyncTask {
         &self,
         link: &Link,
         file: &Arc<SourceSnapshot>,
-    ) -> Result<(), MigrationError> {
+    ) -> Result<()> {
         let (view, standby) = self.state(Freshness::Linearizable).await?;
         if standby.stage() == Stage::Copying || skips_verification() {
             return Ok(());
@@ -142,12 +140,7 @@ impl SyncTask {
     /// # Errors
     /// Fails if the ID is not the one that the operator connected and there is no data at revision
     /// `shared` to compare.
-    fn is_suspect(
-        &self,
-        header: &ResponseHeader,
-        standby: &Standby,
-        shared: i64,
-    ) -> Result<bool, MigrationError> {
+    fn is_suspect(&self, header: &ResponseHeader, standby: &Standby, shared: i64) -> Result<bool> {
         let connected = self.deps.connections.borrow().get(&standby.name).map(|c| c.cluster_id);
         let is_other = header.cluster_id != standby.cluster_id;
         if is_other
@@ -160,12 +153,7 @@ impl SyncTask {
     }
 
     /// Compares both sides at revision `at` without modifying either.
-    async fn compare_at(
-        &self,
-        link: &Link,
-        at: i64,
-        is_suspect: bool,
-    ) -> Result<Verdict, MigrationError> {
+    async fn compare_at(&self, link: &Link, at: i64, is_suspect: bool) -> Result<Verdict> {
         let full = Box::pin(async {
             match self.compare(link, Some(at)).await? {
                 // Hashes are comparable only if compactions match, so compare the keys.
@@ -179,12 +167,7 @@ impl SyncTask {
         timeout(FULL_COMPARE_WAIT, full).await.unwrap_or(Ok(Verdict::Same))
     }
 
-    async fn accept(
-        &self,
-        link: &Link,
-        header: &ResponseHeader,
-        was_suspect: bool,
-    ) -> Result<(), MigrationError> {
+    async fn accept(&self, link: &Link, header: &ResponseHeader, was_suspect: bool) -> Result<()> {
         if was_suspect {
             self.clear_divergence(header.cluster_id).await?;
         }

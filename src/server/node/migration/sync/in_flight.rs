@@ -11,14 +11,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use tracing::info;
 
-use super::{SyncTask, compare::first_changes};
+use super::{Result, SyncTask, compare::first_changes};
 use crate::{
     node::{
         Freshness,
-        migration::{
-            error::MigrationError,
-            reverse_sync::{CHAIN_MAX, ROUND_MAX, to_i64},
-        },
+        migration::reverse_sync::{CHAIN_MAX, ROUND_MAX, to_i64},
     },
     source_client::Link,
     storage::off_thread,
@@ -30,17 +27,17 @@ const TRACKED_MAX: usize = 1024;
 
 impl SyncTask {
     /// Records the key creations that may be in flight to a source at revision `rev`.
-    pub(crate) async fn record_in_doubt(&self, rev: i64) -> Result<(), MigrationError> {
+    pub(crate) async fn record_in_doubt(&self, rev: i64) -> Result<()> {
         let (view, standby) = self.state(Freshness::Any).await?;
         // A round has one request per revision, so none is still in flight.
         if rev >= view.keys().revision().get() {
             return Ok(());
         }
-        let (after, last) =
-            (standby.moved_at.max(rev - to_i64(CHAIN_MAX)), rev + to_i64(ROUND_MAX));
+        let after = standby.moved_at.max(rev - to_i64(CHAIN_MAX));
+        let last = rev + to_i64(ROUND_MAX);
         let changes = off_thread(move || first_changes(view.keys(), after, last)).await?;
-        self.update_notes(|notes| {
-            let all = &mut notes.in_flight;
+        self.update_records(|records| {
+            let all = &mut records.in_flight;
             all.extend(changes.into_iter().filter(|kv| kv.version == 1));
             all.sort_by_key(|kv| kv.mod_revision);
             all.dedup();
@@ -56,12 +53,12 @@ impl SyncTask {
         link: &Link,
         deleted: &BTreeSet<Bytes>,
         reached: i64,
-    ) -> Result<(), MigrationError> {
+    ) -> Result<()> {
         let connections = self.deps.connections.borrow().clone();
-        let mut in_doubt = connections.standby.records.iter().flat_map(|notes| &notes.in_flight);
+        let mut in_doubt = connections.standby.records.iter().flat_map(|r| &r.in_flight);
         let newest = in_doubt.rfind(|kv| kv.mod_revision <= reached && deleted.contains(&kv.key));
         let Some(revision) = newest.map(|kv| kv.mod_revision) else { return Ok(()) };
-        self.update_notes(|notes| notes.fence_floor = notes.fence_floor.max(revision)).await?;
+        self.update_records(|r| r.fence_floor = r.fence_floor.max(revision)).await?;
         match link.call(CompactionRequest { revision, physical: false }).await {
             Ok(_) => info!(
                 name = self.standby.name,
@@ -70,6 +67,6 @@ impl SyncTask {
             Err(error) if error.is_compacted() => {}
             Err(error) => return Err(error.into()),
         }
-        self.update_notes(|notes| notes.in_flight.retain(|kv| kv.mod_revision > revision)).await
+        self.update_records(|r| r.in_flight.retain(|kv| kv.mod_revision > revision)).await
     }
 }

@@ -14,7 +14,7 @@ use futures::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::SyncTask;
+use super::{Result, SyncTask};
 use crate::{
     node::{Freshness, migration::error::MigrationError},
     source_client::{self, Link},
@@ -82,15 +82,12 @@ pub(crate) struct LeaseDiff {
 
 impl SyncTask {
     /// Returns the granted TTL of each local lease.
-    pub(crate) async fn local_leases(
-        &self,
-        freshness: Freshness,
-    ) -> Result<HashMap<i64, i64>, MigrationError> {
+    pub(crate) async fn local_leases(&self, freshness: Freshness) -> Result<HashMap<i64, i64>> {
         let leases = self.state(freshness).await?.0.leases()?;
         Ok(leases.into_iter().map(|lease| (lease.id.get(), lease.ttl_secs)).collect())
     }
 
-    pub(crate) async fn pull_leases(&self, link: &Link) -> Result<(), MigrationError> {
+    pub(crate) async fn pull_leases(&self, link: &Link) -> Result<()> {
         let (diff, mut ttls) = self.diff_leases(link).await?;
         self.renewals(|tracker| tracker.retain(|id| diff.ids.contains(id)));
         ttls.retain(|id, _| diff.ids.contains(id));
@@ -111,8 +108,8 @@ impl SyncTask {
         ids: BoxStream<'_, i64>,
     ) -> Result<Vec<(LeaseTimeToLiveResponse, bool)>, source_client::Error> {
         let query = |id| async move {
-            let (sent, resp) =
-                (Instant::now(), link.call(LeaseTimeToLiveRequest { id, keys: false }).await?);
+            let sent = Instant::now();
+            let resp = link.call(LeaseTimeToLiveRequest { id, keys: false }).await?;
             let resp = LeaseTimeToLiveResponse { id, ..resp };
             let is_renewed = self.renewals(|tracker| tracker.observe(sent, &resp));
             Ok((resp, is_renewed))
@@ -122,7 +119,7 @@ impl SyncTask {
 
     /// Clears the remaining TTLs that a cutover left in the lease table. A standby does not see
     /// renewals, so every lease must get its full TTL on failover.
-    pub(crate) async fn reset_ttls(&self) -> Result<(), MigrationError> {
+    pub(crate) async fn reset_ttls(&self) -> Result<()> {
         let leases = self.state(Freshness::Any).await?.0.leases()?;
         let shortened = leases.iter().filter(|lease| lease.remaining_secs.is_some());
         let put = shortened.map(|lease| full_ttl(lease.id.get(), lease.ttl_secs)).collect();
@@ -132,7 +129,7 @@ impl SyncTask {
     /// Rejects a rollback that would expire a lease early, because its ID was granted again with a
     /// longer TTL while the source still has the old lease. A lease without keys is replaced
     /// instead.
-    pub(crate) async fn check_lease_ttls(&self, link: &Link) -> Result<(), MigrationError> {
+    pub(crate) async fn check_lease_ttls(&self, link: &Link) -> Result<()> {
         let ttls = self.local_leases(Freshness::Any).await?;
         let remote: Vec<_> =
             fetch_ttls(link, stream::iter(ttls.clone().into_keys()).boxed()).try_collect().await?;
@@ -149,10 +146,7 @@ impl SyncTask {
     }
 
     /// Returns the difference from the source, and the TTLs of the local leases.
-    async fn diff_leases(
-        &self,
-        link: &Link,
-    ) -> Result<(LeaseDiff, HashMap<i64, i64>), MigrationError> {
+    async fn diff_leases(&self, link: &Link) -> Result<(LeaseDiff, HashMap<i64, i64>)> {
         // Read local leases first, so that a concurrent grant is not mistaken for a revoked lease.
         let local = self.local_leases(Freshness::Any).await?;
         link.head().await?;
@@ -171,7 +165,7 @@ impl SyncTask {
         &self,
         link: &Link,
         no_renewals: bool,
-    ) -> Result<Option<LeaseDiff>, MigrationError> {
+    ) -> Result<Option<LeaseDiff>> {
         let (mut diff, mut ttls) = self.diff_leases(link).await?;
         ttls.retain(|id, _| diff.ids.contains(id));
         ttls.extend(diff.put.iter().map(|lease| (lease.id, lease.ttl_secs)));
@@ -196,7 +190,7 @@ impl SyncTask {
         Ok((!link.renew(expiring).await?.contains(&0)).then_some(diff))
     }
 
-    pub(crate) async fn apply_leases(&self, diff: LeaseDiff) -> Result<(), MigrationError> {
+    pub(crate) async fn apply_leases(&self, diff: LeaseDiff) -> Result<()> {
         self.mirror_leases(diff.put, diff.gone).await
     }
 
@@ -204,7 +198,7 @@ impl SyncTask {
         &self,
         put: Vec<MirroredLease>,
         gone: Vec<i64>,
-    ) -> Result<(), MigrationError> {
+    ) -> Result<()> {
         let (mut put, mut gone) = (put.chunks(BATCH_LEASES), gone.chunks(BATCH_LEASES));
         loop {
             let put = put.next().unwrap_or_default().to_vec();
@@ -231,7 +225,7 @@ impl SyncTask {
 
     /// Runs one renewal round. `due` holds each lease's next renewal time, a quarter of its TTL
     /// after the last.
-    async fn hold_once(&self, due: &mut HashMap<i64, Instant>) -> Result<(), MigrationError> {
+    async fn hold_once(&self, due: &mut HashMap<i64, Instant>) -> Result<()> {
         let link = self.verified_link().await?;
         let (now, remote) = (Instant::now(), link.leases().await?);
         *due = remote.iter().map(|id| (*id, due.get(id).copied().unwrap_or(now))).collect();
@@ -261,11 +255,7 @@ impl SyncTask {
 
     /// Grants the local leases that the source lacks. Revokes the leases in `remote` that are gone
     /// locally and no longer have keys on the source.
-    pub(crate) async fn push_leases(
-        &self,
-        link: &Link,
-        remote: Vec<i64>,
-    ) -> Result<(), MigrationError> {
+    pub(crate) async fn push_leases(&self, link: &Link, remote: Vec<i64>) -> Result<()> {
         // Read after the source's list: if the epoch is unchanged, no client granted any of those
         // leases.
         let mut local = self.local_leases(Freshness::Linearizable).await?;

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::SyncTask;
+use super::{Result, SyncTask};
 use crate::{
     mvcc,
     node::{
@@ -49,20 +49,18 @@ fn is_large(kv: &KeyValue, bytes_max: usize) -> bool {
 
 impl SyncTask {
     /// Scans all current values once per snapshot copy. Returns only on error.
-    pub(crate) async fn scan_limits(&self) -> Result<Infallible, MigrationError> {
+    pub(crate) async fn scan_limits(&self) -> Result<Infallible> {
         if !self.progress.borrow().limits.is_scanned {
-            let (view, bytes_max) =
-                (self.state(Freshness::Any).await?.0, self.deps.settings.max_request_bytes);
+            let view = self.state(Freshness::Any).await?.0;
+            let bytes_max = self.deps.settings.max_request_bytes;
             let _guard = view.keys().snapshot().cancel_on_drop();
             let scan = off_thread(move || {
                 let all =
                     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
                 let (mut pages, mut limits) = (view.keys().pages(&all)?, ObservedLimits::default());
                 while !pages.is_done() {
-                    view.keys()
-                        .next_page(&mut pages)?
-                        .iter()
-                        .for_each(|kv| limits.add(kv, bytes_max));
+                    let page = view.keys().next_page(&mut pages)?;
+                    page.iter().for_each(|kv| limits.add(kv, bytes_max));
                 }
                 Ok::<_, mvcc::Error>(limits.large)
             });
@@ -87,7 +85,7 @@ impl SyncTask {
     }
 
     /// Rejects a cutover if any value is too large to update locally.
-    pub(crate) async fn check_value_sizes(&self) -> Result<(), MigrationError> {
+    pub(crate) async fn check_value_sizes(&self) -> Result<()> {
         let mut progress = self.progress.subscribe();
         let scanned = async { progress.wait_for(|p| p.limits.is_scanned).await.is_ok() };
         timeout(SCAN_WAIT, scanned).await.map_err(|_| self.lag_error("this standby", SCAN_WAIT))?;
@@ -104,10 +102,8 @@ impl SyncTask {
             keys.extend(current.is_some_and(|kv| is_large(&kv, bytes_max)).then_some(key));
         }
         Ok((!keys.is_empty()).then(|| {
-            format!(
-                "--max-request-bytes here, {bytes_max}, is too small to update {}",
-                format_keys(&keys)
-            )
+            let keys = format_keys(&keys);
+            format!("--max-request-bytes here, {bytes_max}, is too small to update {keys}")
         }))
     }
 

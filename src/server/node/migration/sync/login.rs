@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use tracing::info;
 
-use super::SyncTask;
+use super::{Result, SyncTask};
 use crate::{
     auth::ROOT,
     node::{Freshness, migration::error::MigrationError},
@@ -36,7 +36,7 @@ impl SyncTask {
         link: &Link,
         is_enabled: bool,
         users: &[User],
-    ) -> Result<(), MigrationError> {
+    ) -> Result<()> {
         if self.config.user == MIGRATION_USER
             || self.login_survives(link, is_enabled, users).await?
         {
@@ -59,22 +59,16 @@ impl SyncTask {
         Err(MigrationError::UsersChanging)
     }
 
-    async fn login_survives(
-        &self,
-        link: &Link,
-        is_enabled: bool,
-        users: &[User],
-    ) -> Result<bool, MigrationError> {
+    async fn login_survives(&self, link: &Link, is_enabled: bool, users: &[User]) -> Result<bool> {
         let has_root = |roles: &[String]| roles.iter().any(|role| role == ROOT);
         let admin = |name: &str| users.iter().find(|u| u.name == name && has_root(&u.roles));
         if !self.config.user.is_empty() {
             let hash =
                 admin(&self.config.user).map(|u| String::from_utf8_lossy(&u.password).into_owned());
             let password = self.config.password.clone();
-            return Ok(off_thread(move || {
-                hash.is_some_and(|h| bcrypt::verify(password, &h).unwrap_or(false))
-            })
-            .await);
+            let verify =
+                move || hash.is_some_and(|h| bcrypt::verify(password, &h).unwrap_or(false));
+            return Ok(off_thread(verify).await);
         }
         // Without a user, the client certificate could name any of the source's administrators.
         for name in link.call(AuthUserListRequest {}).await?.users {
@@ -103,14 +97,8 @@ impl SyncTask {
         let link = self.source.current().filter(Link::is_verified);
         let remove = async {
             let link = link?;
-            if link
-                .call(AuthUserListRequest {})
-                .await
-                .ok()?
-                .users
-                .iter()
-                .any(|u| u == MIGRATION_USER)
-            {
+            let users = link.call(AuthUserListRequest {}).await.ok()?.users;
+            if users.iter().any(|u| u == MIGRATION_USER) {
                 link.call(AuthUserDeleteRequest { name: MIGRATION_USER.to_owned() }).await.ok()?;
             }
             Some(())

@@ -4,8 +4,8 @@ use std::{convert::Infallible, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
-use super::SyncTask;
-use crate::{node::migration::error::MigrationError, source_client::Link};
+use super::{Result, SyncTask};
+use crate::source_client::Link;
 use base::proto::{
     connect::{SourcePosition, SourceRecords, SourceState, mirror::Change},
     etcdserverpb::StatusRequest,
@@ -25,52 +25,48 @@ impl SyncTask {
     }
 
     /// Applies `change` to the metadata and replicates the result if it differs.
-    pub(crate) async fn update_notes(
+    pub(crate) async fn update_records(
         &self,
         change: impl FnOnce(&mut SourceRecords),
-    ) -> Result<(), MigrationError> {
-        let _guard = self.locks.notes.lock().await;
+    ) -> Result<()> {
+        let _guard = self.locks.records.lock().await;
         let standby = self.deps.connections.borrow().standby.clone();
         let before = standby.records.unwrap_or_default();
-        let mut notes = before.clone();
-        change(&mut notes);
-        if notes != before {
-            let (apart, cluster_id) = (standby.divergence, standby.cluster_id);
-            self.mirror(Change::SourceState(SourceState {
-                divergence: apart,
-                cluster_id,
-                records: Some(notes),
-            }))
-            .await?;
+        let mut records = before.clone();
+        change(&mut records);
+        if records != before {
+            let (divergence, cluster_id) = (standby.divergence, standby.cluster_id);
+            let state = SourceState { divergence, cluster_id, records: Some(records) };
+            self.mirror(Change::SourceState(state)).await?;
         }
         Ok(())
     }
 
     /// Records a lower bound on the source's Raft position.
-    pub(crate) async fn record_position(&self, link: &Link) -> Result<(), MigrationError> {
+    pub(crate) async fn record_position(&self, link: &Link) -> Result<()> {
         // Read the index first, so that concurrent writes can only lower the surplus.
         let index = link.call(StatusRequest {}).await?.raft_applied_index;
         let head = link.head().await?;
         let surplus = index.cast_signed().saturating_sub(head.revision);
         let (position, synced) =
             (SourcePosition { term: head.raft_term, surplus }, self.progress.borrow().common);
-        self.update_notes(|n| (n.position, n.replayed) = (Some(position), synced)).await
+        self.update_records(|r| (r.position, r.replayed) = (Some(position), synced)).await
     }
 
-    pub(crate) async fn position_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
+    pub(crate) async fn position_loop(&self, link: &Link) -> Result<Infallible> {
         let start = Instant::now();
         loop {
             sleep(INTERVAL).await;
             self.record_position(link).await?;
             if start.elapsed() > IN_DOUBT_TTL {
-                self.update_notes(|notes| notes.in_flight.clear()).await?;
+                self.update_records(|records| records.in_flight.clear()).await?;
             }
         }
     }
 
     /// Returns whether the source's Raft log was reset since its position was recorded, as by a
     /// restore or data loss. Returns `None` if no position is recorded.
-    pub(crate) async fn has_new_log(&self, link: &Link) -> Result<Option<bool>, MigrationError> {
+    pub(crate) async fn has_new_log(&self, link: &Link) -> Result<Option<bool>> {
         let Some(recorded) = self.notes().position else { return Ok(None) };
         // Read the revision first, so that concurrent writes can only raise the surplus.
         let revision = link.head().await?.revision;

@@ -3,7 +3,7 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 
-use super::SyncTask;
+use super::{Result, SyncTask};
 use crate::{
     auth::{self, ROOT},
     etcd_format::SourceSnapshot,
@@ -26,7 +26,7 @@ use base::proto::{
 impl SyncTask {
     /// Returns whether the source's users match the local ones. Returns `None` for etcd 3.4, which
     /// does not expose its auth revision, if everything except the passwords is known to match.
-    pub(crate) async fn has_same_users(&self, link: &Link) -> Result<Option<bool>, MigrationError> {
+    pub(crate) async fn has_same_users(&self, link: &Link) -> Result<Option<bool>> {
         let (view, _) = self.state(Freshness::Any).await?;
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => {}
@@ -44,7 +44,7 @@ impl SyncTask {
     }
 
     /// Returns whether the source is known to lack auth changes that this cluster has.
-    pub(crate) async fn has_older_users(&self, link: &Link) -> Result<bool, MigrationError> {
+    pub(crate) async fn has_older_users(&self, link: &Link) -> Result<bool> {
         let local = self.state(Freshness::Any).await?.0.auth()?;
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => Ok(self.has_new_log(link).await?
@@ -56,14 +56,14 @@ impl SyncTask {
         }
     }
 
-    pub(crate) async fn pull_users(&self, link: &Link) -> Result<(), MigrationError> {
+    pub(crate) async fn pull_users(&self, link: &Link) -> Result<()> {
         match self.has_same_users(link).await? {
             Some(false) => self.copy_users(link).await,
             Some(true) | None => Ok(()),
         }
     }
 
-    pub(crate) async fn copy_users(&self, link: &Link) -> Result<(), MigrationError> {
+    pub(crate) async fn copy_users(&self, link: &Link) -> Result<()> {
         let snapshot = self.download(link).await?;
         self.progress.send_modify(|progress| progress.received_bytes = 0);
         let users = off_thread(move || users_of(&snapshot)).await?;
@@ -77,7 +77,7 @@ impl SyncTask {
 
     /// Pushes the local users and roles unless the source's auth revision shows that it has them.
     /// Direct changes on the source are overwritten only with `force`.
-    pub(crate) async fn push_users(&self, link: &Link, force: bool) -> Result<(), MigrationError> {
+    pub(crate) async fn push_users(&self, link: &Link, force: bool) -> Result<()> {
         let _guard = self.locks.users.lock().await;
         let (view, _) = self.state(Freshness::Any).await?;
         let (local, users, roles) = (view.auth()?, view.users()?, view.roles()?);
@@ -107,7 +107,7 @@ impl SyncTask {
         [local, remote]: [auth::table::State; 2],
         (mut users, roles): (Vec<User>, Vec<Role>),
         force: bool,
-    ) -> Result<(), MigrationError> {
+    ) -> Result<()> {
         let (epoch, moved_at) = (self.standby.epoch, self.standby.moved_at_auth.max(1));
         let mut current =
             PushedUsers { epoch, local: local.revision.max(1), source: remote.revision.max(1) };
@@ -125,7 +125,7 @@ impl SyncTask {
                 self.secure_login(link, remote.enabled, &users).await?;
             }
             // The next leader must not mistake a partial push for direct changes.
-            self.update_notes(|notes| notes.users = None).await?;
+            self.update_records(|records| records.users = None).await?;
             if remote.enabled && !local.enabled {
                 link.call(AuthDisableRequest {}).await?;
             }
@@ -136,12 +136,12 @@ impl SyncTask {
             }
             current.source = link.call(AuthStatusRequest {}).await?.auth_revision.max(1);
         }
-        self.update_notes(|notes| notes.users = Some(current)).await
+        self.update_records(|records| records.users = Some(current)).await
     }
 }
 
 /// Returns the users and roles of a snapshot, without the dedicated migration user.
-pub(crate) fn users_of(snapshot: &SourceSnapshot) -> Result<MirroredUsers, MigrationError> {
+pub(crate) fn users_of(snapshot: &SourceSnapshot) -> Result<MirroredUsers> {
     let mut all = snapshot.users()?;
     all.users.retain(|user| user.name != MIGRATION_USER);
     Ok(all)
@@ -231,13 +231,8 @@ async fn push_user(link: &Link, user: User, exists: bool) -> Result<(), source_c
     if !exists {
         // UserAdd in etcd ignores a hash and would set an empty password, so use a random one.
         let (name, password) = (name.clone(), format!("{:032x}", rand::random::<u128>()));
-        link.call(AuthUserAddRequest {
-            name,
-            password,
-            options: user.options,
-            ..Default::default()
-        })
-        .await?;
+        let options = user.options;
+        link.call(AuthUserAddRequest { name, password, options, ..Default::default() }).await?;
     }
     let remote = link.call(AuthUserGetRequest { name: name.clone() }).await?.roles;
     for role in user.roles.clone() {
