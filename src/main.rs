@@ -20,21 +20,21 @@ fn main() -> ExitCode {
     })
 }
 
-fn run(mut arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+fn run(mut args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     if tool::binary_name() == ETCDUTL {
         base::permissions::restrict_umask();
-        return server::cli::etcdutl(arguments);
+        return server::cli::etcdutl(args);
     }
-    if arguments.first().is_some_and(|first| first == "help") {
-        arguments.remove(0);
-        if arguments.first().is_none_or(|first| first == "help") {
+    if args.first().is_some_and(|first| first == "help") {
+        args.remove(0);
+        if args.first().is_none_or(|first| first == "help") {
             return Ok(tool::print(server::cli::USAGE));
         }
-        arguments.push("--help".into());
+        args.push("--help".into());
     }
-    let command = arguments.first().and_then(|first| first.to_str());
+    let command = args.first().and_then(|first| first.to_str());
     match command.and_then(tools::find) {
-        Some(tool) => tool(arguments),
-        None => server::cli::run(arguments, &tools::COMMANDS.map(|(name, _)| name)),
+        Some(tool) => tool(args),
+        None => server::cli::run(args, &tools::COMMANDS.map(|(name, _)| name)),
     }
 }

@@ -35,18 +35,18 @@ const USAGE_EXIT: u8 = 2;
 ///
 /// # Errors
 /// Fails if the command is unknown or the tool fails.
-pub fn run(arguments: Vec<OsString>, other_commands: &[&'static str]) -> anyhow::Result<ExitCode> {
+pub fn run(args: Vec<OsString>, other_commands: &[&'static str]) -> anyhow::Result<ExitCode> {
     base::permissions::restrict_umask();
-    match arguments.first().and_then(|first| first.to_str()) {
-        Some("snapshot") => return snapshot::run(arguments),
-        Some("version") => return version::run(arguments),
-        Some(name) if admin::COMMANDS.contains(&name) => return admin::run(arguments),
+    match args.first().and_then(|first| first.to_str()) {
+        Some("snapshot") => return snapshot::run(args),
+        Some("version") => return version::run(args),
+        Some(name) if admin::COMMANDS.contains(&name) => return admin::run(args),
         Some(name) if name.starts_with(char::is_alphabetic) => {
             return Err(unknown_command(name, other_commands));
         }
         Some(_) | None => {}
     }
-    match Config::from_args(arguments) {
+    match Config::from_args(args) {
         Ok(Action::Print(text)) => Ok(print(&text)),
         Ok(Action::Serve(config, warnings)) => Ok(serve::run(*config, &warnings)),
         Err(error) => Ok(report_config_error(&error)),
@@ -79,8 +79,8 @@ fn report_config_error(error: &config::Error) -> ExitCode {
         return ExitCode::FAILURE;
     }
     fields.insert("error".to_owned(), error.to_string().into());
-    if let Some(subject) = error.setting() {
-        fields.insert("about".to_owned(), subject.into());
+    if let Some(setting) = error.setting() {
+        fields.insert("about".to_owned(), setting.into());
     }
     telemetry::log_always("warn", "failed to verify flags", &fields);
     ExitCode::FAILURE

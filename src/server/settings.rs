@@ -22,7 +22,7 @@ trait Scalar: Default + PartialEq {
 /// flag.
 macro_rules! settings {
     ($($section:ident {
-        $($name:ident: $type:ty = $default:literal $(or $meant:literal)?, $help:literal;)*
+        $($name:ident: $type:ty = $default:literal $(or $zero:literal)?, $help:literal;)*
     })*) => {
         /// The numeric, boolean and duration settings of a member.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ macro_rules! settings {
             pub(crate) fn read<'a>(text: impl Fn(&str) -> &'a str) -> Settings {
                 let mut flags = Settings::FLAGS.iter().map(|flag| text(flag.name));
                 Settings {
-                    $($($name: value(flags.next(), None$(.or(Some($meant)))?),)*)*
+                    $($($name: value(flags.next(), None$(.or(Some($zero)))?),)*)*
                 }
             }
         }
@@ -302,8 +302,9 @@ mod tests {
 
     #[test]
     fn zero_selects_fallback_value() {
-        let is_bool =
-            |name: &str| Settings::FLAGS.iter().any(|it| it.name == name && it.kind == Kind::Bool);
+        let is_bool = |name: &str| {
+            Settings::FLAGS.iter().any(|flag| flag.name == name && flag.kind == Kind::Bool)
+        };
         let settings = Settings::read(|name| if is_bool(name) { "false" } else { "0" });
         assert_eq!(settings.quota_backend_bytes, 2 << 30);
         assert_eq!(settings.compaction_sleep_interval, Duration::from_millis(10));

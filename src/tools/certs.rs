@@ -43,29 +43,22 @@ struct Arguments {
 const SHARED_CA: &str = "warning: one CA signs for peers and clients, so a client's certificate \
                          can join the cluster as a voter; see --separate-peer-ca";
 
-/// Runs the command. `arguments` must start with `certs`.
-pub(crate) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let arguments = match parse(arguments).map_err(|it| anyhow!("certs: {}", it.message))? {
+/// Runs the command. `args` must start with `certs`.
+pub(crate) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let args = match parse(args).map_err(|err| anyhow!("certs: {}", err.message))? {
         Invocation::Print(text) => return Ok(base::tool::print(&text)),
-        Invocation::Run(arguments) => arguments,
+        Invocation::Run(args) => args,
     };
-    let issued = generate(&arguments).context("certs")?;
-    Ok(base::tool::print(&format!(
-        "{} certificates issued in {}\n",
-        issued,
-        arguments.out.display()
-    )))
+    let issued = generate(&args).context("certs")?;
+    Ok(base::tool::print(&format!("{issued} certificates issued in {}\n", args.out.display())))
 }
 
 /// Issues the missing or outdated certificates and returns their number, excluding CAs.
-fn generate(arguments: &Arguments) -> anyhow::Result<usize> {
-    let out = &arguments.out;
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o755)
-        .create(out)
-        .with_context(|| format!("--out {}", out.display()))?;
-    let cas = CaSet::open_or_create(out, arguments.years, arguments.separate_peer_ca)?;
+fn generate(args: &Arguments) -> anyhow::Result<usize> {
+    let out = &args.out;
+    let created = DirBuilder::new().recursive(true).mode(0o755).create(out);
+    created.with_context(|| format!("--out {}", out.display()))?;
+    let cas = CaSet::open_or_create(out, args.years, args.separate_peer_ca)?;
     if cas.is_shared() {
         eprintln!("{SHARED_CA}");
     }
@@ -76,7 +69,7 @@ fn generate(arguments: &Arguments) -> anyhow::Result<usize> {
         ("etcdclient", Usage::Client, cas.clients()),
     ] {
         // Clients are identified by common name, so they need no SANs.
-        let hosts = if usage == Usage::Client { &[] } else { arguments.hosts.as_slice() };
+        let hosts = if usage == Usage::Client { &[] } else { args.hosts.as_slice() };
         let bad_issuer = ca.has_wrong_issuer(&out.join(format!("{name}.crt")));
         // The user has added their own peer CA, but the peer certificate is still from the client
         // CA.
@@ -138,7 +131,7 @@ mod tests {
     fn trusted(out: &Path) -> [String; 3] {
         ["ca.crt", CLIENT_CA_FILE, PEER_CA_FILE].map(|ca| {
             let is_trusted = |name: &&str| {
-                let [cert, key] = ["crt", "key"].map(|it| out.join(format!("{name}.{it}")));
+                let [cert, key] = ["crt", "key"].map(|ext| out.join(format!("{name}.{ext}")));
                 CertPair { cert, key }.verify(&out.join(ca), Usage::Client).is_ok()
             };
             let names = ["server", "peer", "etcdclient"].into_iter().filter(is_trusted);
@@ -151,10 +144,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         for _ in 0..2 {
             generate(&arguments(dir.path(), &["m1"])).unwrap();
-            assert_eq!(
-                trusted(dir.path()),
-                ["server peer etcdclient", "server etcdclient", "peer"]
-            );
+            let expected = ["server peer etcdclient", "server etcdclient", "peer"];
+            assert_eq!(trusted(dir.path()), expected);
         }
     }
 

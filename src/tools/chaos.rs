@@ -44,13 +44,8 @@ struct Arguments {
     output: PathBuf,
 
     /// Duration of the fault, such as 500ms, 30s or 10m. At most 24h.
-    #[arg(
-        long = "for",
-        global = true,
-        value_name = "DURATION",
-        value_parser = duration,
-        default_value = "30s"
-    )]
+    #[arg(long = "for", global = true, value_name = "DURATION", default_value = "30s")]
+    #[arg(value_parser = duration)]
     lasting: Duration,
 
     /// Inject the fault even if the cluster loses quorum.
@@ -139,26 +134,23 @@ enum FaultCommand {
     },
 }
 
-/// Runs the command. `arguments` must start with `chaos`.
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let raw_args = arguments.clone();
-    let arguments: Arguments =
-        match parse(arguments).map_err(|it| anyhow!("chaos: {}", it.message))? {
-            Invocation::Print(text) => return Ok(base::tool::print(&text)),
-            Invocation::Run(arguments) => arguments,
-        };
+/// Runs the command. `args` must start with `chaos`.
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let raw_args = args.clone();
+    let args: Arguments = match parse(args).map_err(|err| anyhow!("chaos: {}", err.message))? {
+        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Run(args) => args,
+    };
     ensure!(
-        !arguments.lasting.is_zero() && arguments.lasting <= DURATION_MAX,
+        !args.lasting.is_zero() && args.lasting <= DURATION_MAX,
         "chaos: --for must be greater than 0 and at most 24h"
     );
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("chaos: cannot start the runtime")?;
-    match arguments.in_person {
-        true => runtime.block_on(inject(&arguments)).context("chaos")?,
-        false => {
-            return runtime.block_on(spawn_worker(&arguments.output, raw_args)).context("chaos");
-        }
+    if !args.in_person {
+        return runtime.block_on(spawn_worker(&args.output, raw_args)).context("chaos");
     }
+    runtime.block_on(inject(&args)).context("chaos")?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -175,11 +167,11 @@ async fn spawn_worker(dir: &Path, raw_args: Vec<OsString>) -> anyhow::Result<Exi
     let output = ClusterDir::new(dir)?;
     output.load_state()?;
     let record = output.record(&format!("{WORKER_PREFIX}{}", std::process::id()));
-    let arguments = raw_args.into_iter().chain(["--in-person".into()]);
-    let mut command = tokio::process::Command::from(detached::command(&record, arguments));
+    let args = raw_args.into_iter().chain(["--in-person".into()]);
+    let mut command = tokio::process::Command::from(detached::command(&record, args));
     let mut child = command.stdout(Stdio::inherit()).stderr(Stdio::inherit()).spawn()?;
-    let (mut stop, mut interrupt) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut stop = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
@@ -200,18 +192,18 @@ async fn spawn_worker(dir: &Path, raw_args: Vec<OsString>) -> anyhow::Result<Exi
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn inject(arguments: &Arguments) -> anyhow::Result<()> {
-    let output = ClusterDir::new(&arguments.output)?;
+async fn inject(args: &Arguments) -> anyhow::Result<()> {
+    let output = ClusterDir::new(&args.output)?;
     let state = output.load_state()?;
     let mut stop = signal(SignalKind::terminate())?;
     let injector = inject::Injector {
         output: &output,
         state: &state,
         members: Members::new(&output, &state)?,
-        duration: arguments.lasting,
-        without_majority: arguments.without_majority,
+        duration: args.lasting,
+        without_majority: args.without_majority,
     };
-    match &arguments.what {
+    match &args.what {
         Command::Drill(drill) => drill.run(&injector, &mut stop).await,
         Command::One(cmd) => {
             let fault = injector.plan(target(cmd)).await?;

@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -118,7 +118,7 @@ impl State {
 }
 
 impl ClusterDir {
-    pub(crate) fn new(dir: &Path) -> anyhow::Result<ClusterDir> {
+    pub(crate) fn new(dir: &Path) -> Result<ClusterDir> {
         let dir = std::path::absolute(dir).with_context(|| dir.display().to_string())?;
         let output = ClusterDir { dir };
         let socket = output.path(CONTROL);
@@ -147,7 +147,7 @@ impl ClusterDir {
     }
 
     /// Returns the names of all process records, whether or not the process is running.
-    pub(crate) fn record_names(&self) -> anyhow::Result<Vec<String>> {
+    pub(crate) fn record_names(&self) -> Result<Vec<String>> {
         let dir = self.path(RUNNING);
         let entries = match fs::read_dir(&dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -159,7 +159,7 @@ impl ClusterDir {
     }
 
     /// Returns the named process or container if it is running.
-    pub(crate) fn running(&self, name: &str) -> anyhow::Result<Option<Instance>> {
+    pub(crate) fn running(&self, name: &str) -> Result<Option<Instance>> {
         let instance: Option<Instance> = read(&self.record(name))?;
         Ok(instance.filter(Instance::is_running))
     }
@@ -168,7 +168,7 @@ impl ClusterDir {
     pub(crate) fn all_running(
         &self,
         names: impl IntoIterator<Item = impl AsRef<str>>,
-    ) -> anyhow::Result<Vec<Instance>> {
+    ) -> Result<Vec<Instance>> {
         let running = names.into_iter().map(|name| self.running(name.as_ref()).transpose());
         running.flatten().collect()
     }
@@ -177,20 +177,16 @@ impl ClusterDir {
     ///
     /// # Errors
     /// Fails if the directory was not created by `orrery up`, or was created by a newer release.
-    pub(crate) fn state(&self) -> anyhow::Result<Option<State>> {
-        let state: Option<State> = read(&self.path(STATE))?;
-        if let Some(state) = &state {
-            ensure!(
-                state.format == FORMAT,
-                "{}: unsupported format {}",
-                self.path(STATE).display(),
-                state.format
-            );
-            return Ok(Some(state.clone()));
+    pub(crate) fn state(&self) -> Result<Option<State>> {
+        let path = self.path(STATE);
+        if let Some(state) = read::<State>(&path)? {
+            let format = state.format;
+            ensure!(format == FORMAT, "{}: unsupported format {format}", path.display());
+            return Ok(Some(state));
         }
         match fs::read_dir(&self.dir) {
             // An `orrery up` that failed validation leaves only the lock file.
-            Ok(mut entries) => match entries.find(|it| !it.as_ref().is_ok_and(is_lock)) {
+            Ok(mut entries) => match entries.find(|entry| !entry.as_ref().is_ok_and(is_lock)) {
                 Some(_) => bail!(
                     "{} was not created by orrery up: it has no {STATE}; choose another --output",
                     self.dir.display()
@@ -203,52 +199,47 @@ impl ClusterDir {
     }
 
     /// Loads the state and fails if there is none.
-    pub(crate) fn load_state(&self) -> anyhow::Result<State> {
+    pub(crate) fn load_state(&self) -> Result<State> {
         let missing = || format!("{}: no cluster found; run orrery up first", self.dir.display());
         self.state()?.with_context(missing)
     }
 
     /// Takes the lock that guards starting and stopping processes. Fails if it is held.
-    pub(crate) fn lock(&self) -> anyhow::Result<Flock<File>> {
+    pub(crate) fn lock(&self) -> Result<Flock<File>> {
         self.lock_with(FlockArg::LockExclusiveNonblock)
     }
 
     /// Takes the lock, waiting if it is held.
-    pub(crate) fn lock_blocking(&self) -> anyhow::Result<Flock<File>> {
+    pub(crate) fn lock_blocking(&self) -> Result<Flock<File>> {
         self.lock_with(FlockArg::LockExclusive)
     }
 
-    fn lock_with(&self, mode: FlockArg) -> anyhow::Result<Flock<File>> {
+    fn lock_with(&self, mode: FlockArg) -> Result<Flock<File>> {
         let path = self.path(LOCK);
         let file = File::create(&path).with_context(|| path.display().to_string())?;
         Flock::lock(file, mode).map_err(|(_, error)| match error {
-            nix::errno::Errno::EWOULDBLOCK => anyhow::anyhow!(
-                "{}: another orrery up or down is running there",
-                self.dir.display()
-            ),
+            nix::errno::Errno::EWOULDBLOCK => {
+                anyhow!("{}: another orrery up or down is running there", self.dir.display())
+            }
             error => anyhow::Error::new(error).context(path.display().to_string()),
         })
     }
 
     /// Reads a JSON file. Returns `None` if it does not exist.
-    pub(crate) fn read_json<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
+    pub(crate) fn read_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         read(&self.path(name))
     }
 
-    pub(crate) fn write(&self, name: impl AsRef<Path>, text: &str) -> anyhow::Result<()> {
+    pub(crate) fn write(&self, name: impl AsRef<Path>, text: &str) -> Result<()> {
         self.write_with_mode(MODE_PUBLIC, name, text)
     }
 
-    fn write_with_mode(&self, mode: u32, name: impl AsRef<Path>, text: &str) -> anyhow::Result<()> {
+    fn write_with_mode(&self, mode: u32, name: impl AsRef<Path>, text: &str) -> Result<()> {
         let path = self.path(name);
         base::fs::write_atomic(&path, text, mode).with_context(|| path.display().to_string())
     }
 
-    pub(crate) fn write_json(
-        &self,
-        name: impl AsRef<Path>,
-        value: &impl Serialize,
-    ) -> anyhow::Result<()> {
+    pub(crate) fn write_json(&self, name: impl AsRef<Path>, value: &impl Serialize) -> Result<()> {
         self.write(name, &pretty(value)?)
     }
 
@@ -257,7 +248,7 @@ impl ClusterDir {
         &self,
         name: impl AsRef<Path>,
         value: &impl Serialize,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         self.write_with_mode(MODE_PRIVATE, name, &pretty(value)?)
     }
 }
@@ -271,7 +262,7 @@ fn pretty(value: &impl Serialize) -> serde_json::Result<String> {
 }
 
 /// Reads a JSON file. Returns `None` if it does not exist.
-fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
+fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let context = || path.display().to_string();
     match fs::read_to_string(path) {
         Ok(text) => serde_json::from_str(&text).with_context(context).map(Some),

@@ -19,19 +19,19 @@ pub(super) const COMMAND: &str = "detached";
 const SELF_EXE: &str = "/proc/self/exe";
 
 /// Builds a command that starts a new session, writes its process identity to `record`, and runs
-/// this binary with `arguments`.
-pub(super) fn command(record: &Path, arguments: impl IntoIterator<Item = OsString>) -> Command {
-    command_for(&current_exe(), record, arguments)
+/// this binary with `args`.
+pub(super) fn command(record: &Path, args: impl IntoIterator<Item = OsString>) -> Command {
+    command_for(&current_exe(), record, args)
 }
 
 /// Like [`command`], but runs `binary`.
 pub(super) fn command_for(
     binary: &Path,
     record: &Path,
-    arguments: impl IntoIterator<Item = OsString>,
+    args: impl IntoIterator<Item = OsString>,
 ) -> Command {
     let mut command = Command::new(current_exe());
-    command.stdin(Stdio::null()).arg(COMMAND).arg(record).arg(binary).args(arguments);
+    command.stdin(Stdio::null()).arg(COMMAND).arg(record).arg(binary).args(args);
     command
 }
 
@@ -41,7 +41,7 @@ pub(super) fn logged_command(
     output: &ClusterDir,
     name: &str,
     binary: Option<&Path>,
-    arguments: impl IntoIterator<Item = OsString>,
+    args: impl IntoIterator<Item = OsString>,
 ) -> anyhow::Result<Command> {
     let path = output.log(name);
     let context = || path.display().to_string();
@@ -50,8 +50,8 @@ pub(super) fn logged_command(
     let record = output.record(name);
     let _ = fs::remove_file(&record);
     let mut command = match binary {
-        Some(binary) => command_for(binary, &record, arguments),
-        None => self::command(&record, arguments),
+        Some(binary) => command_for(binary, &record, args),
+        None => self::command(&record, args),
     };
     // Clear the environment, because inherited ETCD_* variables would act as flags.
     command.env_clear().stdout(log.try_clone()?).stderr(log);
@@ -65,10 +65,10 @@ pub(super) fn current_exe() -> PathBuf {
     path.unwrap_or_else(|| SELF_EXE.into())
 }
 
-/// Runs the subcommand. `arguments` are its name, the record file, a binary and that binary's
+/// Runs the subcommand. `args` are its name, the record file, a binary and that binary's
 /// arguments.
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let [_, record, binary, rest @ ..] = arguments.as_slice() else {
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let [_, record, binary, rest @ ..] = args.as_slice() else {
         bail!("{COMMAND}: expected a file and a program")
     };
     nix::unistd::setsid().with_context(|| format!("{COMMAND}: setsid failed"))?;

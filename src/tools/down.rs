@@ -24,14 +24,8 @@ const REVERT_TIMEOUT: Duration = Duration::from_secs(60);
 #[command(name = "orrery down")]
 struct Arguments {
     /// Cluster directory created by `orrery up`.
-    #[arg(
-        long,
-        short = 'o',
-        value_name = "DIR",
-        default_value = cluster_dir::DIRECTORY,
-        alias = "output-directory"
-    )]
-    #[arg(visible_alias = "dir")]
+    #[arg(long, short = 'o', value_name = "DIR", default_value = cluster_dir::DIRECTORY)]
+    #[arg(alias = "output-directory", visible_alias = "dir")]
     output: PathBuf,
 
     /// Stop the processes but keep all files, so that `orrery up` can resume the cluster.
@@ -39,15 +33,14 @@ struct Arguments {
     keep_data: bool,
 }
 
-/// Runs the command. `arguments` must start with `down`.
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let arguments: Arguments =
-        match parse(arguments).map_err(|it| anyhow!("down: {}", it.message))? {
-            Invocation::Print(text) => return Ok(base::tool::print(&text)),
-            Invocation::Run(arguments) => arguments,
-        };
-    let output = ClusterDir::new(&arguments.output).context("down")?;
-    let text = down(&output, arguments.keep_data).context("down")?;
+/// Runs the command. `args` must start with `down`.
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let args: Arguments = match parse(args).map_err(|err| anyhow!("down: {}", err.message))? {
+        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Run(args) => args,
+    };
+    let output = ClusterDir::new(&args.output).context("down")?;
+    let text = down(&output, args.keep_data).context("down")?;
     Ok(base::tool::print(&text))
 }
 
@@ -58,14 +51,11 @@ pub(super) fn down(output: &ClusterDir, keep_data: bool) -> anyhow::Result<Strin
     let lock = output.lock()?;
     // Read the state under the lock, because the previous holder may have changed it.
     let state = output.load_state()?;
-    let counts = stop_all(output, &state)?;
-    let mut text = format!(
-        "stopped {} {}",
-        counts.0,
-        if state.is_contained { "containers" } else { "processes" }
-    );
-    if counts.1 > 0 {
-        text.push_str(&format!(" ({} had to be killed)", counts.1));
+    let (stopped, killed) = stop_all(output, &state)?;
+    let kind = if state.is_contained { "containers" } else { "processes" };
+    let mut text = format!("stopped {stopped} {kind}");
+    if killed > 0 {
+        text.push_str(&format!(" ({killed} had to be killed)"));
     }
     let dir = output.dir().display();
     if keep_data {

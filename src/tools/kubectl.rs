@@ -95,7 +95,7 @@ fn parse(nodes: &[u8]) -> anyhow::Result<Vec<Node>> {
         let mut conditions = conditions.into_iter().flatten();
         Node {
             name: node["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
-            is_ready: conditions.any(|it| it["type"] == "Ready" && it["status"] == "True"),
+            is_ready: conditions.any(|cond| cond["type"] == "Ready" && cond["status"] == "True"),
         }
     };
     Ok(nodes["items"].as_array().into_iter().flatten().map(node).collect())

@@ -60,7 +60,7 @@ enum Command {
         planned: PlanArgs,
         /// Refuse to cut over if a client wrote or renewed a lease directly on the source within
         /// this period (at most 1h). kube-apiserver writes every 10 seconds.
-        #[arg(long, value_name = "TIME", value_parser = duration, default_value = "15s")]
+        #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "15s")]
         quiet_for: Duration,
     },
     /// Reverse a cutover: make the source the primary and this cluster its standby again.
@@ -124,7 +124,7 @@ struct Connect {
     source: source::Flags,
 }
 
-/// Runs the command. `arguments` must start with `cluster`.
+/// Runs the command. `arguments` must start with `migrate` or `cluster`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     failure::finish(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
@@ -214,10 +214,8 @@ impl Command {
 async fn send(connection: &Connection, req: Action) -> Result<ClustersResponse, Failure> {
     let channel: Channel = connection.dial_any().await.map_err(|failure| {
         let endpoints = connection.redacted_endpoints().join(",");
-        Failure {
-            message: format!("cannot reach Orrery at {endpoints}: {}", failure.message),
-            ..failure
-        }
+        let message = format!("cannot reach Orrery at {endpoints}: {}", failure.message);
+        Failure { message, ..failure }
     })?;
     let user = connection.interceptor(channel.clone()).await?;
     let mut client = ClustersClient::with_interceptor(channel, user);
@@ -241,10 +239,8 @@ async fn send(connection: &Connection, req: Action) -> Result<ClustersResponse, 
         ),
         Code::Unknown | Code::Unavailable | Code::Cancelled if mutates => {
             let Failure { exit, message } = rpc_failure(status);
-            Failure::new(
-                exit,
-                format!("{message}; it may have taken effect, see `orrery cluster list`"),
-            )
+            let message = format!("{message}; it may have taken effect, see `orrery cluster list`");
+            Failure::new(exit, message)
         }
         _ => rpc_failure(status),
     })

@@ -58,12 +58,12 @@ enum Command {
     /// Writes and then deletes keys under /orrery-calibrate/.
     Calibrate {
         /// Duration of each of the three phases: writes, reads and lists.
-        #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5s")]
+        #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "5s")]
         time: Duration,
     },
 }
 
-/// Runs the command. `arguments` must start with `throughput`.
+/// Runs the command. `arguments` must start with `rate-limit` or `throughput`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     failure::finish(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
@@ -112,11 +112,11 @@ async fn apply(
         let resp = client.show(ThroughputShowRequest {}).await.map_err(to_failure)?.into_inner();
         let BudgetsSet { budgets, version, .. } = resp.in_force.clone().unwrap_or_default();
         let before = budgets.unwrap_or_default();
-        let after = change.map_or_else(|| Ok(before.clone()), |it| it.apply(before.clone()))?;
+        let after = change.map_or_else(|| Ok(before.clone()), |c| c.apply(before.clone()))?;
         if after == before {
             return Ok(resp);
         }
-        let users = |it: &Budgets| it.containers.iter().flat_map(|it| it.users.clone()).collect();
+        let users = |b: &Budgets| b.containers.iter().flat_map(|c| c.users.clone()).collect();
         let [old, new]: [BTreeSet<String>; 2] = [&before, &after].map(users);
         if new != old
             && let Ok(list) = auth.user_list(AuthUserListRequest {}).await

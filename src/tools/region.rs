@@ -15,7 +15,7 @@ use std::{
 };
 
 use clap::{Parser, Subcommand, ValueEnum};
-use tonic::{Code, Status, transport::Channel};
+use tonic::{Code, Status, service::interceptor::InterceptedService, transport::Channel};
 
 use super::cluster_dir;
 use base::{
@@ -58,7 +58,7 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum AnyCommand {
     #[command(flatten)]
-    Account(Command),
+    Policy(Command),
     /// Recover from a permanent loss of quorum by making a surviving member a new single-member
     /// cluster. Without --accept-data-loss, only reports the survivors and their log positions.
     ForceRecover(ForceRecover),
@@ -140,13 +140,8 @@ struct Configure {
     locations: Vec<String>,
 
     /// Whether the next region takes over automatically when the write region is lost.
-    #[arg(
-        long,
-        value_name = "true|false",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "true"
-    )]
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
     enable_automatic_failover: Option<bool>,
 
     /// Whether a lost write region regains leadership automatically after it recovers.
@@ -155,7 +150,7 @@ struct Configure {
 
     /// How long a recovered region must be healthy before --failback=automatic returns leadership
     /// to it.
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5m")]
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "5m")]
     failback_after: Duration,
 }
 
@@ -189,7 +184,7 @@ impl Arguments {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(failed)?;
         let req = match self.command {
-            AnyCommand::Account(command) => command.request(connection)?,
+            AnyCommand::Policy(command) => command.request(connection)?,
             AnyCommand::ForceRecover(recover) => {
                 return runtime.block_on(connection.with_timeout(recover.run(connection, format)));
             }
@@ -204,6 +199,8 @@ impl Arguments {
         }))
     }
 }
+
+type Client = RegionsClient<InterceptedService<Channel, TokenAuth>>;
 
 /// A request to the Regions service.
 #[derive(Debug, PartialEq)]
@@ -280,14 +277,7 @@ fn locations(pairs: &[String]) -> Result<Vec<Location>, Failure> {
 }
 
 impl Request {
-    async fn send<I>(
-        self,
-        mut client: RegionsClient<tonic::service::interceptor::InterceptedService<Channel, I>>,
-        format: Format,
-    ) -> Result<String, Failure>
-    where
-        I: tonic::service::Interceptor,
-    {
+    async fn send(self, mut client: Client, format: Format) -> Result<String, Failure> {
         let start = Instant::now();
         let forced = self.is_forced();
         let resp = match self {
@@ -315,7 +305,7 @@ impl Request {
     fn edit_regions(&self, policy: Option<Account>) -> Result<RegionsConfigureRequest, Failure> {
         let missing = "there is no region policy yet; create one with `orrery region configure`";
         let current = policy.ok_or_else(|| interrupted(missing))?.locations;
-        let mut names: Vec<String> = current.into_iter().map(|it| it.location_name).collect();
+        let mut names: Vec<String> = current.into_iter().map(|loc| loc.location_name).collect();
         match self {
             Request::Add(name) if names.contains(name) => {
                 return Err(interrupted(format!("region {name} is already in the policy")));

@@ -72,11 +72,11 @@ struct Arguments {
     report: PathBuf,
 
     /// Build the report from a saved history (FILE.jsonl) instead of probing.
-    #[arg(long, value_name = "HISTORY")]
+    #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
 
     /// Saved history of another server's run, to compare with in the report.
-    #[arg(long, value_name = "HISTORY")]
+    #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
 
     /// Output format (table, json).
@@ -95,15 +95,14 @@ fn levels(text: &str) -> Result<Levels, String> {
     }
 }
 
-/// Runs the command. `arguments` must start with `sla`.
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let arguments: Arguments =
-        match parse(arguments).map_err(|it| anyhow!("sla: {}", it.message))? {
-            Invocation::Print(text) => return Ok(base::tool::print(&text)),
-            Invocation::Run(arguments) => arguments,
-        };
-    let summary = build_report(&arguments).context("sla")?;
-    let text = match arguments.write_out {
+/// Runs the command. `args` must start with `sla`.
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let args: Arguments = match parse(args).map_err(|err| anyhow!("sla: {}", err.message))? {
+        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Run(args) => args,
+    };
+    let summary = build_report(&args).context("sla")?;
+    let text = match args.write_out {
         Format::Table => terminal::table(&summary),
         Format::Json => serde_json::to_string_pretty(&summary)? + "\n",
     };
@@ -111,36 +110,36 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     Ok(if summary.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn build_report(arguments: &Arguments) -> anyhow::Result<Summary> {
+fn build_report(args: &Arguments) -> anyhow::Result<Summary> {
     ensure!(
-        (RATE_MIN..=RATE_MAX).contains(&arguments.rate),
+        (RATE_MIN..=RATE_MAX).contains(&args.rate),
         "--rate {}: must be between {RATE_MIN} and {RATE_MAX} requests per second",
-        arguments.rate
+        args.rate
     );
-    ensure!(arguments.lasting >= Duration::from_secs(1), "--for: at least 1s");
-    let other = arguments.beside.as_deref().map(load_history).transpose()?;
+    ensure!(args.lasting >= Duration::from_secs(1), "--for: at least 1s");
+    let other = args.beside.as_deref().map(load_history).transpose()?;
     let other = other.map(|other| (Summary::new(&other), other));
-    let history = match &arguments.from {
+    let history = match &args.from {
         Some(file) => load_history(file)?,
         None => {
-            ClusterDir::new(&arguments.output)?.load_state()?;
+            ClusterDir::new(&args.output)?.load_state()?;
             // Fail before the run if the history is not writable. An earlier history is kept until
             // the run ends.
-            let path = arguments.report.with_added_extension("jsonl");
+            let path = args.report.with_added_extension("jsonl");
             let opened = fs::File::options().create(true).append(true).open(&path);
             opened.with_context(|| path.display().to_string())?;
-            let history = probe(arguments)?;
-            write(&arguments.report, "jsonl", &history.to_lines()?)?;
+            let history = probe(args)?;
+            write(&args.report, "jsonl", &history.to_lines()?)?;
             history
         }
     };
     let summary = Summary::new(&history);
-    write(&arguments.report, "json", &serde_json::to_string_pretty(&summary)?)?;
+    write(&args.report, "json", &serde_json::to_string_pretty(&summary)?)?;
     let run = (&history, &summary);
     let other = other.as_ref().map(|(summary, history)| (history, summary));
     let runs: Vec<_> = std::iter::once(run).chain(other).collect();
-    write(&arguments.report, "svg", &diagram::svg(&runs, diagram::Width::Wide))?;
-    write(&arguments.report, "html", &page::html(run, other))?;
+    write(&args.report, "svg", &diagram::svg(&runs, diagram::Width::Wide))?;
+    write(&args.report, "html", &page::html(run, other))?;
     Ok(summary)
 }
 
@@ -155,12 +154,12 @@ fn write(report: &Path, extension: &str, text: &str) -> anyhow::Result<()> {
     fs::write(&file, text).with_context(|| file.display().to_string())
 }
 
-fn probe(arguments: &Arguments) -> anyhow::Result<History> {
-    let output = ClusterDir::new(&arguments.output)?;
+fn probe(args: &Arguments) -> anyhow::Result<History> {
+    let output = ClusterDir::new(&args.output)?;
     let state = output.load_state()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
-    let levels = match (&arguments.levels, &state.plan.server) {
+    let levels = match (&args.levels, &state.plan.server) {
         (None, None) => Level::ALL.into_iter().rev().collect(),
         (None, Some(_)) => ETCD_LEVELS.to_vec(),
         (Some(Levels(levels)), server) => {
@@ -173,9 +172,9 @@ fn probe(arguments: &Arguments) -> anyhow::Result<History> {
     };
     let plan = Plan {
         ops: [Op::Write].into_iter().chain(levels.into_iter().map(Op::Read)).collect(),
-        rate: arguments.rate,
-        duration: arguments.lasting,
-        max_staleness: arguments.max_staleness,
+        rate: args.rate,
+        duration: args.lasting,
+        max_staleness: args.max_staleness,
     };
     runtime.block_on(runner::probe_all(&output, &state, plan))
 }

@@ -55,13 +55,13 @@ enum UpgradeCommand {
     Check(upgrade::Arguments),
 }
 
-/// Runs a command. `arguments` must start with one of [`COMMANDS`].
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::finish(tool::parse::<Command>(arguments).and_then(|parsed| match parsed {
+/// Runs a command. `args` must start with one of [`COMMANDS`].
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    failure::finish(tool::parse::<Command>(args).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
         Invocation::Run(command) => {
             // Reads FAILPOINTS; a no-op except in test builds.
-            let _failures = fail::FailScenario::setup();
+            let _failpoints = fail::FailScenario::setup();
             tokio::runtime::Runtime::new().map_err(failed)?.block_on(command.run_until_signal())
         }
     }))

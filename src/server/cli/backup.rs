@@ -46,16 +46,16 @@ impl List {
         let mut rows = Vec::new();
         for history in &histories {
             for timeline in &history.timelines {
-                let (spans, missing) = timeline.ranges().await.map_err(failed)?;
+                let (ranges, missing) = timeline.ranges().await.map_err(failed)?;
                 let name = history.identity.name();
                 missing.iter().for_each(|gap| eprintln!("Missing in history {name}: {gap}."));
-                rows.extend(spans.into_iter().map(|span| Row { history, span }));
+                rows.extend(ranges.into_iter().map(|range| Row { history, range }));
             }
         }
         if rows.is_empty() {
             return Err(failed(format!("{} has nothing that can be restored", store.url())));
         }
-        rows.sort_by_key(|row| row.span.newest.unix_ms);
+        rows.sort_by_key(|row| row.range.newest.unix_ms);
         let columns =
             ["CLUSTER", "FROM", "TO", "REVISIONS", "CHECKPOINTS", "SIZE", "HISTORY", "ORIGIN"];
         Ok(match self.output.format {
@@ -68,21 +68,21 @@ impl List {
 /// One restorable range.
 struct Row<'a> {
     history: &'a History,
-    span: RestorableRange,
+    range: RestorableRange,
 }
 
 impl Row<'_> {
     fn bytes(&self) -> u64 {
-        self.span.checkpoints.last().map_or(0, |name| name.bytes)
+        self.range.checkpoints.last().map_or(0, |name| name.bytes)
     }
 
     fn json(&self) -> Value {
-        let Row { history: History { cluster, identity, .. }, span } = self;
+        let Row { history: History { cluster, identity, .. }, range } = self;
         json!({
             "cluster": cluster.to_string(),
-            "from": mark_json(Some(span.checkpoints[0].mark())),
-            "to": mark_json(Some(span.newest.mark())),
-            "checkpoints": span.checkpoints.len(),
+            "from": mark_json(Some(range.checkpoints[0].mark())),
+            "to": mark_json(Some(range.newest.mark())),
+            "checkpoints": range.checkpoints.len(),
             "bytes": self.bytes(),
             "history": identity.name(),
             "origin": identity.describe_origin(),
@@ -90,13 +90,13 @@ impl Row<'_> {
     }
 
     fn cells(&self) -> [String; 8] {
-        let (from, to) = (self.span.checkpoints[0], self.span.newest);
+        let (from, to) = (self.range.checkpoints[0], self.range.newest);
         [
             self.history.cluster.to_string(),
             format_time(from.unix_ms),
             format_time(to.unix_ms),
             format!("{} to {}", from.revision, to.revision),
-            self.span.checkpoints.len().to_string(),
+            self.range.checkpoints.len().to_string(),
             HumanBytes(self.bytes()).to_string(),
             self.history.identity.name(),
             self.history.identity.describe_origin(),
@@ -106,30 +106,27 @@ impl Row<'_> {
 
 impl Status {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let members = Cluster::connect(&self.connection)
-            .await?
-            .status(CareStatusRequest { check_backup: true })
-            .await?;
+        let req = CareStatusRequest { check_backup: true };
+        let members = Cluster::connect(&self.connection).await?.status(req).await?;
         let members = members.ok_or_else(|| {
             failed("--endpoints must point to an Orrery release that supports backups")
         })?;
-        let Some((leader, status)) = members.iter().find_map(|it| Some((it, it.backup.as_ref()?)))
+        let Some((leader, status)) = members.iter().find_map(|m| Some((m, m.backup.as_ref()?)))
         else {
-            return Err(failed(match members.iter().any(|it| !it.backup_to.is_empty()) {
+            return Err(failed(match members.iter().any(|m| !m.backup_to.is_empty()) {
                 true => "backup is not running: there is no leader, or it has no --backup-to",
                 false => "backup is not configured: no member has --backup-to",
             }));
         };
-        let BackupStatus {
-            shipped: uploaded, behind_ms, checkpoint, checkpoint_bytes, trial, ..
-        } = *status;
+        let BackupStatus { shipped, behind_ms, checkpoint, checkpoint_bytes, trial, .. } = *status;
         let (url, behind, errors) = (&leader.backup_to, behind_ms as f64 / 1e3, status.problems());
         print(&match self.output.format {
             Format::Json => format!(
                 "{:#}\n",
                 json!({
-                    "target": url, "leader": leader.name, "restorable": mark_json(uploaded), "behindSeconds": behind,
-                    "checkpoint": mark_json(checkpoint), "trial": mark_json(trial), "troubles": errors,
+                    "target": url, "leader": leader.name, "restorable": mark_json(shipped),
+                    "behindSeconds": behind, "checkpoint": mark_json(checkpoint),
+                    "trial": mark_json(trial), "troubles": errors,
                     "history": status.history.map(|history| history.name()),
                 })
             ),
@@ -137,7 +134,7 @@ impl Status {
                 "Target:      {url}, written by {}\nRestorable:  {}\nBehind:      {behind:.1} s\n\
                  Checkpoint:  {} ({})\nLast trial:  {}\n",
                 leader.name,
-                format_mark(uploaded),
+                format_mark(shipped),
                 format_mark(checkpoint),
                 HumanBytes(checkpoint_bytes),
                 format_mark(trial)
@@ -158,8 +155,6 @@ fn format_mark(mark: Option<Mark>) -> String {
 }
 
 pub(crate) fn mark_json(mark: Option<Mark>) -> Value {
-    mark.map_or(
-        Value::Null,
-        |mark| json!({ "revision": mark.revision, "time": format_time(mark.unix_ms) }),
-    )
+    let Some(mark) = mark else { return Value::Null };
+    json!({ "revision": mark.revision, "time": format_time(mark.unix_ms) })
 }

@@ -69,17 +69,17 @@ enum Command {
     },
 }
 
-/// Runs an etcdutl command. `arguments` exclude the binary name.
-pub fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let arguments = [vec!["etcdutl".into()], arguments].concat();
-    failure::finish(parse(arguments).and_then(|parsed| match parsed {
+/// Runs an etcdutl command. `args` exclude the binary name.
+pub fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let args = [vec!["etcdutl".into()], args].concat();
+    failure::finish(parse(args).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
-        Invocation::Run(arguments) => execute(arguments),
+        Invocation::Run(args) => execute(args),
     }))
 }
 
-fn execute(arguments: Arguments) -> Result<String, Failure> {
-    let Arguments { output, command, timeout: _ } = arguments;
+fn execute(args: Arguments) -> Result<String, Failure> {
+    let Arguments { output, command, timeout: _ } = args;
     match command {
         Command::Snapshot(offline) => offline.run(&output),
         Command::Hashkv { files, rev } => match files.as_slice() {
@@ -97,9 +97,7 @@ fn execute(arguments: Arguments) -> Result<String, Failure> {
                  automatically, or immediately on `etcdctl defrag`\n"
             ))
         }
-        Command::Migrate { data_dir, target_version, force: _ } => {
-            migrate(&data_dir, &target_version)
-        }
+        Command::Migrate { data_dir, target_version, .. } => migrate(&data_dir, &target_version),
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) struct Arguments {
 
     /// Show versions since a revision, a time such as 2026-12-20T14:03:07Z, or an age such as 10m.
     /// Compacted versions are read from the backup [default: all versions in the cluster].
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
     since: Option<PointInTime>,
 
     #[command(flatten)]
@@ -66,27 +66,21 @@ type Versions = BTreeMap<i64, KeyVersion>;
 
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let (cluster, key) =
-            (Cluster::connect(&self.connection).await?, Bytes::from(self.key.clone()));
+        let cluster = Cluster::connect(&self.connection).await?;
+        let key = Bytes::from(self.key.clone());
         let (mut versions, compact_rev) = fetch_versions(&cluster, &key).await?;
         let mut text = String::new();
         if let Some(start) = self.start_state(&cluster, compact_rev).await? {
-            let current = start
-                .range(RangeRequest { key: key.clone(), ..Default::default() })
-                .await?
-                .kvs
-                .pop();
+            let req = RangeRequest { key: key.clone(), ..Default::default() };
+            let current = start.range(req).await?.kvs.pop();
             let first = current.as_ref().map_or(start.revision() + 1, |kv| kv.mod_revision);
             versions = versions.split_off(&first);
-            versions.extend(
-                current
-                    .filter(|_| !versions.contains_key(&first))
-                    .map(|kv| (first, KeyVersion { kv: Some(kv), unix_ms: 0 })),
-            );
+            if let Some(kv) = current {
+                versions.entry(first).or_insert(KeyVersion { kv: Some(kv), unix_ms: 0 });
+            }
             if let State::Restored(mut restored) = start {
-                versions.extend(
-                    replay_versions(&mut restored, &key, compact_rev).await.map_err(failed)?,
-                );
+                let replayed = replay_versions(&mut restored, &key, compact_rev).await;
+                versions.extend(replayed.map_err(failed)?);
             }
         } else if compact_rev > 0 {
             text = format!(
@@ -168,9 +162,8 @@ async fn replay_versions(
 ) -> Result<Versions, backup::Error> {
     let (timeline, mut versions) = (&restored.timeline, Versions::new());
     let from = restored.restoration.reached;
-    let range =
-        ReplayRange::find(timeline, from, RestoreTarget::Revision(compact_rev.max(from.revision)))
-            .await?;
+    let target = RestoreTarget::Revision(compact_rev.max(from.revision));
+    let range = ReplayRange::find(timeline, from, target).await?;
     let mut on_apply = |applied: &ApplyResult, unix_ms| {
         let changed = applied.events.iter().filter_map(|event| event.kv.as_ref());
         for kv in changed.filter(|kv| kv.key == key) {

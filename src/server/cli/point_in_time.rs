@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use chrono::DateTime;
-use clap::Args;
+use clap::{Args, builder::BoolishValueParser};
 
 use crate::backup::{BackupStore, CloudEnv, History, HistoryFilter, RestoreTarget, StoreConfig};
 use base::{
@@ -37,11 +37,11 @@ pub(crate) struct BackupArgs {
     backup_credentials_file: Option<PathBuf>,
 
     /// Fetch object store credentials from the cloud instance metadata service.
-    #[arg(long, env = "ETCD_BACKUP_METADATA_SERVICE", value_parser = clap::builder::BoolishValueParser::new())]
+    #[arg(long, env = "ETCD_BACKUP_METADATA_SERVICE", value_parser = BoolishValueParser::new())]
     backup_metadata_service: bool,
 
     /// How long to retry while the object store is busy.
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5m")]
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "5m")]
     backup_timeout: Duration,
 
     /// Cluster ID to use if the backup holds several clusters; see `orrery backup list`.
@@ -105,19 +105,18 @@ impl BackupArgs {
 
     /// Opens the backup store. `reason` starts the error message if `--backup` is not set.
     pub(super) fn open(&self, reason: &str) -> Result<BackupStore, Failure> {
-        let url = self
-            .backup
-            .clone()
-            .ok_or_else(|| failed(format!("{reason}; specify a backup with --backup")))?;
-        let access = StoreConfig {
+        let Some(url) = self.backup.clone() else {
+            return Err(failed(format!("{reason}; specify a backup with --backup")));
+        };
+        let config = StoreConfig {
             url,
             key_file: self.backup_key_file.clone(),
             credentials_file: self.backup_credentials_file.clone(),
             metadata_service: self.backup_metadata_service,
             env: CloudEnv::new(tool::env_vars()),
         };
-        access.warnings().iter().for_each(|warning| eprintln!("Warning: {warning}."));
-        let store = BackupStore::open(&access).map_err(failed)?;
+        config.warnings().iter().for_each(|warning| eprintln!("Warning: {warning}."));
+        let store = BackupStore::open(&config).map_err(failed)?;
         Ok(store.with_retry(self.backup_timeout, |error| eprintln!("Waiting for {error}")))
     }
 }
@@ -160,13 +159,12 @@ mod tests {
             assert_eq!(parse_point(text), Ok(PointInTime::Time(60_000, None)), "{text}");
         }
         let before = now_ms() - 600_000;
-        assert!(
-            matches!(parse_point("10m ago"), Ok(PointInTime::Time(it, Some(600_000))) if (before..=now_ms() - 600_000).contains(&it))
-        );
+        let point = parse_point("10m ago");
+        let Ok(PointInTime::Time(unix_ms, Some(600_000))) = point else { panic!("{point:?}") };
+        assert!((before..=now_ms() - 600_000).contains(&unix_ms));
         for (text, seconds) in [("1h30m", 5400), ("1m30s", 90), ("2d", 172_800)] {
-            assert!(
-                matches!(parse_point(text), Ok(PointInTime::Time(_, Some(it))) if it == seconds * 1000)
-            );
+            let point = parse_point(text);
+            assert!(matches!(point, Ok(PointInTime::Time(_, Some(ms))) if ms == seconds * 1000));
         }
         for text in ["0", "-5", "1h30", "1h-5m", "1970-01-01T00:01:00", "yesterday", ""] {
             assert!(parse_point(text).is_err(), "{text}");

@@ -27,9 +27,8 @@ impl Scratch {
     pub(crate) fn new(parent: Option<&Path>) -> Result<Scratch, Failure> {
         let mut builder = tempfile::Builder::new();
         builder.prefix(PREFIX).permissions(Permissions::from_mode(0o700));
-        let dir = parent
-            .map_or_else(|| builder.tempdir(), |it| builder.tempdir_in(it))
-            .map_err(failed)?;
+        let dir = parent.map_or_else(|| builder.tempdir(), |parent| builder.tempdir_in(parent));
+        let dir = dir.map_err(failed)?;
         let scratch = Scratch { lock: File::open(dir.path()).map_err(failed)?, path: dir.keep() };
         if scratch.lock.try_lock().is_ok() {
             // A failed cleanup must not block a restore.
@@ -51,7 +50,7 @@ impl Scratch {
         let owner = self.lock.metadata()?.uid();
         for entry in fs::read_dir(self.path.with_file_name(""))?.flatten() {
             let is_ours = entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes())
-                && entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == owner);
+                && entry.metadata().is_ok_and(|meta| meta.is_dir() && meta.uid() == owner);
             // An empty directory may be new and not yet locked.
             if is_ours
                 && fs::read_dir(entry.path())?.next().is_some()
@@ -66,9 +65,8 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if !(0..REMOVE_ATTEMPTS)
-            .any(|_| fs::remove_dir_all(&self.path).is_ok() || !self.path.exists())
-        {
+        let try_remove = || fs::remove_dir_all(&self.path).is_ok() || !self.path.exists();
+        if !(0..REMOVE_ATTEMPTS).any(|_| try_remove()) {
             eprintln!("Warning: failed to remove {}, which is not encrypted.", self.path.display());
         }
     }
@@ -82,11 +80,8 @@ mod tests {
     fn removes_only_abandoned_directories() {
         let parent = tempfile::tempdir().unwrap();
         let running = Scratch::new(Some(parent.path())).unwrap();
-        let dirs = [
-            running.path(),
-            &parent.path().join(format!("{PREFIX}x")),
-            &parent.path().join("other"),
-        ];
+        let abandoned = parent.path().join(format!("{PREFIX}x"));
+        let dirs = [running.path(), &abandoned, &parent.path().join("other")];
         dirs.iter().for_each(|dir| fs::create_dir_all(dir.join("data")).unwrap());
         drop(Scratch::new(Some(parent.path())).unwrap());
         assert_eq!(dirs.map(Path::exists), [true, false, true]);

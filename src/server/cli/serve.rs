@@ -19,7 +19,7 @@ use std::{
     convert::Infallible, future::Future, net::IpAddr, path::Path, process::ExitCode, time::Duration,
 };
 
-use anyhow::Context;
+use anyhow::{Context, Result};
 use sd_notify::NotifyState;
 use serde_json::Map;
 use tokio::{
@@ -82,11 +82,7 @@ fn offending_setting(error: &anyhow::Error) -> Option<String> {
     from_tls().or_else(from_jwt).or_else(from_config)
 }
 
-fn start(
-    config: Config,
-    warnings: &[Warning],
-    traces: Option<Exporter>,
-) -> anyhow::Result<ExitCode> {
+fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Result<ExitCode> {
     for warning in warnings {
         if warning.level() == telemetry::Level::Info {
             info!(about = warning.setting(), "{warning}");
@@ -112,17 +108,15 @@ fn start(
     check_ports(&config)?;
     adopt::preserve_etcd_files(&config)?;
     // Reads FAILPOINTS; a no-op except in test builds.
-    let _failures = fail::FailScenario::setup();
+    let _failpoints = fail::FailScenario::setup();
     for (name, action) in fail::list() {
         warn!(name, what = action, "failpoint enabled by FAILPOINTS");
     }
     loop {
         auto_rejoin::quarantine_if_corrupt(&config, CheckDepth::Quick)?;
         let action = run_member(&config, credentials.clone(), traces.is_some());
-        let has_failed = action
-            .as_ref()
-            .ok()
-            .is_none_or(|action| *action == ExitAction::Exit(ExitCode::FAILURE));
+        let failure = ExitAction::Exit(ExitCode::FAILURE);
+        let has_failed = action.as_ref().ok().is_none_or(|action| *action == failure);
         if has_failed && auto_rejoin::quarantine_if_corrupt(&config, CheckDepth::Full)? {
             continue;
         }
@@ -146,11 +140,7 @@ fn start(
 
 /// Runs a member once, from opening its data directory to joining its last thread, so that all
 /// resources are free for a restart.
-fn run_member(
-    config: &Config,
-    credentials: Credentials,
-    is_traced: bool,
-) -> anyhow::Result<ExitAction> {
+fn run_member(config: &Config, credentials: Credentials, is_traced: bool) -> Result<ExitAction> {
     let token = Token { value: &config.initial.token, is_set: config.token_is_set };
     let mut data_dir = DataDir::open(&config.data_dir, token)?;
     reject_diverged(config, &data_dir)?;
@@ -168,33 +158,26 @@ fn run_member(
     }
     base::tool::raise_fd_limit();
     warn_unsafe_flags(config);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = runtime.context("cannot start the runtime")?;
     let threads = Threads::default();
-    let server = serve(
-        config.clone(),
-        data_dir,
-        (tls, credentials, auto_rejoin::options(config)?),
-        threads.clone(),
-    );
-    let action = runtime.block_on(server);
+    let secrets = (tls, credentials, auto_rejoin::options(config)?);
+    let action = runtime.block_on(serve(config.clone(), data_dir, secrets, threads.clone()));
     drop(runtime);
     threads.join();
     action
 }
 
 /// Creates the trace exporter, if tracing is enabled.
-fn trace_exporter(config: &Config) -> anyhow::Result<Option<Exporter>> {
+fn trace_exporter(config: &Config) -> Result<Option<Exporter>> {
     let Some(tracing) = &config.tracing else { return Ok(None) };
-    let destination = ExportConfig {
+    let export = ExportConfig {
         address: tracing.address.clone(),
         service_name: tracing.service_name.clone(),
         instance_id: tracing.instance_id.clone(),
         member: config.name.clone(),
     };
-    let exporter = Exporter::new(destination).with_context(|| {
+    let exporter = Exporter::new(export).with_context(|| {
         format!("--distributed-tracing-address={}: invalid collector address", tracing.address)
     })?;
     Ok(Some(exporter))
@@ -227,7 +210,7 @@ async fn serve(
     data_dir: DataDir,
     secrets: (Tls, Credentials, admin::Options),
     threads: Threads,
-) -> anyhow::Result<ExitAction> {
+) -> Result<ExitAction> {
     let mut signals = signal_channel().context("failed to install signal handlers")?;
     log_config(&config, &data_dir);
     let server = tokio::select! {
@@ -237,16 +220,12 @@ async fn serve(
             return Ok(ExitAction::Exit(ExitCode::SUCCESS));
         }
     };
-    let action = wait_for_shutdown(
-        signals,
-        async {
-            let action = supervise(&server).await;
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, server.close()).await;
-            action
-        },
-        || server.stop(),
-    )
-    .await;
+    let stopped = async {
+        let action = supervise(&server).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, server.close()).await;
+        action
+    };
+    let action = wait_for_shutdown(signals, stopped, || server.stop()).await;
     info!("member stopped");
     Ok(action)
 }
@@ -321,7 +300,7 @@ fn check_files(config: &Config) -> Result<(), tls::Error> {
 
 /// Checks that the ports are free before anything is written. They are bound again when the member
 /// starts.
-fn check_ports(config: &Config) -> anyhow::Result<()> {
+fn check_ports(config: &Config) -> Result<()> {
     for (flag, urls) in [
         ("--listen-client-urls", &config.clients.listen),
         ("--listen-peer-urls", &config.peers.listen),

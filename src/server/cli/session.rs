@@ -44,7 +44,7 @@ impl Session {
             Arc::new(AuthenticateRequest { name: name.into(), password: password.into() })
         });
         let session = Session { channel, login, token: watch::Sender::new(None) };
-        let failure = |error: BoxError| error.downcast().map_or_else(failed, |it| rpc_failure(*it));
+        let failure = |error: BoxError| error.downcast().map_or_else(failed, |s| rpc_failure(*s));
         session.log_in().await.map_err(failure)?;
         Ok(session)
     }
@@ -71,7 +71,7 @@ impl Session {
         let response = self.send(request.clone()).await?;
         // Safe to retry: a request rejected for its token had no effect.
         let is_stale = Status::from_header_map(response.headers())
-            .is_some_and(|status| REAUTH_ERRORS.iter().any(|it| status.message().ends_with(it)));
+            .is_some_and(|status| REAUTH_ERRORS.iter().any(|err| status.message().ends_with(err)));
         if !is_stale || self.login.is_none() {
             return Ok(response);
         }

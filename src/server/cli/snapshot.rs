@@ -64,17 +64,19 @@ pub(super) enum Offline {
     Restore(restore::Arguments),
 }
 
-/// Runs the command. `arguments` must start with `snapshot`.
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::finish(parse(arguments).and_then(|parsed| match parsed {
+/// Runs the command. `args` must start with `snapshot`.
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    failure::finish(parse(args).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
-        Invocation::Run(Arguments { command: Command::Save(arguments), .. }) => {
-            save::run(arguments)
-        }
-        Invocation::Run(Arguments { command: Command::Offline(offline), output }) => {
-            offline.run(&output)
-        }
+        Invocation::Run(args) => execute(args),
     }))
+}
+
+fn execute(args: Arguments) -> Result<String, Failure> {
+    match args.command {
+        Command::Save(args) => save::run(args),
+        Command::Offline(offline) => offline.run(&args.output),
+    }
 }
 
 impl Offline {
@@ -82,7 +84,7 @@ impl Offline {
     pub(super) fn run(self, output: &Output) -> Result<String, Failure> {
         match self {
             Offline::Status { files } => status(&files, output),
-            Offline::Restore(arguments) => restore::run(arguments),
+            Offline::Restore(args) => restore::run(args),
         }
     }
 }
@@ -92,9 +94,7 @@ fn status(files: &[String], output: &Output) -> Result<String, Failure> {
         let message = "snapshot status requires exactly one argument";
         return Err(Failure::new(Exit::BadArguments, message));
     };
-    if let Err(error) = std::fs::metadata(file) {
-        return Err(failed(format!("stat {file}: {}", io_message(&error))));
-    }
+    stat(file)?;
     let format = show::Format::parse(&output.write_out)?;
     let database = open(file)?;
     let mut progress = Progress::new("reading");
@@ -112,9 +112,7 @@ fn status(files: &[String], output: &Output) -> Result<String, Failure> {
 /// `etcdutl hashkv`: computes HashKV of a snapshot file.
 pub(super) fn hash_kv(file: &str, revision: i64, output: &Output) -> Result<String, Failure> {
     let format = show::Format::parse(&output.write_out)?;
-    if let Err(error) = std::fs::metadata(file) {
-        return Err(failed(format!("stat {file}: {}", io_message(&error))));
-    }
+    stat(file)?;
     let hash = etcd_format::hash_kv(&open(file)?, revision).map_err(|error| match error {
         etcd_format::Error::Mvcc(crate::mvcc::Error::Compacted(_)) => {
             failed("mvcc: required revision has been compacted")
@@ -125,6 +123,10 @@ pub(super) fn hash_kv(file: &str, revision: i64, output: &Output) -> Result<Stri
         error => failed(error),
     })?;
     format.hash_kv(&hash)
+}
+
+fn stat(file: &str) -> Result<std::fs::Metadata, Failure> {
+    std::fs::metadata(file).map_err(|error| failed(format!("stat {file}: {}", io_message(&error))))
 }
 
 fn open(file: &str) -> Result<Database, Failure> {

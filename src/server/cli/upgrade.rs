@@ -53,11 +53,8 @@ impl Arguments {
             _ => rpc_failure(status),
         })?;
         let statuses = cluster.status(Default::default()).await?.unwrap_or_default();
-        let check = UpgradeCheck {
-            regions: regions.into_inner(),
-            statuses,
-            alarms: cluster.initial_status.errors,
-        };
+        let alarms = cluster.initial_status.errors;
+        let check = UpgradeCheck { regions: regions.into_inner(), statuses, alarms };
         let blockers = check.blockers();
         let mut report = Report::new(self.output.format);
         print(&report.fields(check.report(&blockers), &check.json(&blockers)));
@@ -86,16 +83,8 @@ impl UpgradeCheck {
                 blockers.push(format!("{name} is {} entries behind", member.lag));
             }
         }
-        for MemberCare {
-            name,
-            noted_format,
-            store_format,
-            flags,
-            damage: corruption,
-            backup,
-            ..
-        } in &self.statuses
-        {
+        for status in &self.statuses {
+            let MemberCare { name, noted_format, store_format, flags, damage, backup, .. } = status;
             if Format::from_wire(*noted_format) > Format::NEWEST
                 || storage::Format::from_number((*store_format).into()).is_none()
             {
@@ -103,17 +92,12 @@ impl UpgradeCheck {
                     "this binary cannot open the data of {name}: written by a newer release"
                 ));
             }
-            let unknown = flags.iter().filter(|flag| !config::is_flag(flag));
-            blockers
-                .extend(unknown.map(|flag| {
-                    format!("{name} has --{flag}, which this binary does not support")
-                }));
-            blockers.extend(
-                (!corruption.is_empty()).then(|| format!("{name} is corrupt: {corruption}")),
-            );
-            blockers.extend(
-                backup.iter().flat_map(|it| it.problems()).map(|err| format!("backup: {err}")),
-            );
+            for flag in flags.iter().filter(|flag| !config::is_flag(flag)) {
+                blockers.push(format!("{name} has --{flag}, which this binary does not support"));
+            }
+            blockers.extend((!damage.is_empty()).then(|| format!("{name} is corrupt: {damage}")));
+            let problems = backup.iter().flat_map(|backup| backup.problems());
+            blockers.extend(problems.map(|problem| format!("backup: {problem}")));
         }
         blockers
     }
@@ -126,13 +110,8 @@ impl UpgradeCheck {
                 notes.push(format!("{name} does not report its flags; all 0.1.0 flags are valid"));
                 continue;
             };
-            notes.extend(
-                status
-                    .flags
-                    .iter()
-                    .filter_map(|flag| config::advice(flag))
-                    .map(|it| format!("{name}: {it}")),
-            );
+            let advice = status.flags.iter().filter_map(|flag| config::advice(flag));
+            notes.extend(advice.map(|advice| format!("{name}: {advice}")));
         }
         if self.regions.members.iter().filter(|member| !member.is_learner).count() < 3 {
             notes.push("with fewer than three voters, writes stop while one restarts".to_owned());
@@ -147,27 +126,19 @@ impl UpgradeCheck {
     /// that matter least to the quorum go first.
     fn restart_order(&self) -> Vec<&RegionMember> {
         let mut members: Vec<_> = self.regions.members.iter().collect();
-        members.sort_by_key(|it| {
-            (it.id == self.regions.leader, !it.is_learner, it.role() != Role::Witness, &it.name)
+        members.sort_by_key(|m| {
+            (m.id == self.regions.leader, !m.is_learner, m.role() != Role::Witness, &m.name)
         });
         members
     }
 
     fn rollback_advice(&self) -> String {
         let store = storage::Format::NEWEST as u32;
-        let converts =
-            |it: &&RegionMember| self.status(it).is_none_or(|status| status.store_format < store);
-        let converted: Vec<_> = self
-            .restart_order()
-            .into_iter()
-            .filter(converts)
-            .map(RegionMember::display_name)
-            .collect();
-        let formats = self
-            .regions
-            .members
-            .iter()
-            .map(|it| self.status(it).map_or(Format::FIRST, |it| Format::from_wire(it.format)));
+        let mut members = self.restart_order();
+        members.retain(|m| self.status(m).is_none_or(|status| status.store_format < store));
+        let converted: Vec<_> = members.into_iter().map(RegionMember::display_name).collect();
+        let statuses = self.regions.members.iter().map(|member| self.status(member));
+        let formats = statuses.map(|s| s.map_or(Format::FIRST, |s| Format::from_wire(s.format)));
         let mut text = "To roll back, do the same with the old binary.\n".to_owned();
         if !converted.is_empty() {
             text += &format!(
@@ -197,10 +168,10 @@ impl UpgradeCheck {
             json!({
                 "name": member.display_name(),
                 "role": member.role_name(self.regions.leader),
-                "version": status.map(|it| &it.release),
-                "commandFormat": status.map(|it| it.format),
-                "commandFormatInUse": status.map(|it| it.noted_format),
-                "storeFormat": status.map(|it| it.store_format),
+                "version": status.map(|status| &status.release),
+                "commandFormat": status.map(|status| status.format),
+                "commandFormatInUse": status.map(|status| status.noted_format),
+                "storeFormat": status.map(|status| status.store_format),
             })
         };
         json!({
@@ -221,28 +192,23 @@ impl UpgradeCheck {
             [
                 member.display_name(),
                 member.role_name(self.regions.leader).to_owned(),
-                cell(|it| it.release.clone()),
-                cell(|it| format!("{} of {}", it.noted_format, it.format)),
-                cell(|it| it.store_format.to_string()),
+                cell(|status| status.release.clone()),
+                cell(|status| format!("{} of {}", status.noted_format, status.format)),
+                cell(|status| status.store_format.to_string()),
             ]
         };
         let list = |title: &str, lines: &[String]| match lines {
             [] => String::new(),
-            _ => format!(
-                "{title}:\n{}",
-                lines.iter().map(|line| format!("  {line}\n")).collect::<String>()
-            ),
+            _ => format!("{title}:\n  {}\n", lines.join("\n  ")),
         };
         let order: Vec<_> =
             self.restart_order().into_iter().map(RegionMember::display_name).collect();
+        let columns = ["MEMBER", "ROLE", "RELEASE", "COMMANDS", "STORE"].map(Column::left);
         format!(
             "{}\nThis binary: release {}, commands up to format {}, store format \
              {}.\n{}{}Restart the members with it, one at a time: {}. Run this check again after \
              each.\n{}",
-            table(
-                ["MEMBER", "ROLE", "RELEASE", "COMMANDS", "STORE"].map(Column::left),
-                self.restart_order().into_iter().map(row)
-            ),
+            table(columns, self.restart_order().into_iter().map(row)),
             env!("CARGO_PKG_VERSION"),
             Format::NEWEST,
             storage::Format::NEWEST as u32,

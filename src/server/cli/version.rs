@@ -19,13 +19,11 @@ struct Arguments {
     output: Output,
 }
 
-/// Runs the command. `arguments` must start with `version`.
-pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::finish(parse(arguments).map(|parsed| match parsed {
+/// Runs the command. `args` must start with `version`.
+pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    failure::finish(parse::<Arguments>(args).map(|parsed| match parsed {
         Invocation::Print(text) => text,
-        Invocation::Run(Arguments { output }) if output.format == Format::Table => {
-            config::version()
-        }
+        Invocation::Run(args) if args.output.format == Format::Table => config::version(),
         Invocation::Run(_) => format!("{:#}\n", json()),
     }))
 }

@@ -44,14 +44,10 @@ pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
         return Err(Error::JoinForced);
     }
     // Prefix `./` so that the executable is never looked up in PATH.
-    let rebuild_source_with = file("rebuild-source-with").map(|it| Path::new(".").join(it));
-    Ok(AdminConfig {
-        backup,
-        join,
-        join_token_file: file("join-token-file"),
-        rebuild_source_with,
-        set_flags: raw.set_flags(),
-    })
+    let rebuild_source_with = file("rebuild-source-with").map(|path| Path::new(".").join(path));
+    let join_token_file = file("join-token-file");
+    let set_flags = raw.set_flags();
+    Ok(AdminConfig { backup, join, join_token_file, rebuild_source_with, set_flags })
 }
 
 /// Returns whether this binary accepts the flag.

@@ -17,11 +17,7 @@ pub struct InitialCluster {
 
 impl InitialCluster {
     /// Parses `name=url,name=url,...`.
-    pub(crate) fn parse(
-        text: &str,
-        state: ClusterState,
-        token: String,
-    ) -> Result<InitialCluster, Error> {
+    pub(crate) fn parse(text: &str, state: ClusterState, token: String) -> Result<Self, Error> {
         let mut members: Vec<(String, Vec<Url>)> = Vec::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (name, url) = part.split_once('=').unwrap_or((part, ""));
@@ -45,10 +41,7 @@ impl InitialCluster {
     /// Fails if the name or a URL is missing from one of the flags, or if a URL is duplicated.
     pub fn check(&self, name: &str, advertise: &[Url]) -> Result<(), Error> {
         let Some((_, own)) = self.members.iter().find(|(member, _)| member == name) else {
-            return Err(Error::NameNotInCluster {
-                name: name.to_owned(),
-                cluster: self.to_string(),
-            });
+            return Err(Error::NameNotInCluster { name: name.into(), cluster: self.to_string() });
         };
         if self.state == ClusterState::New {
             if let Some(missing) = missing(name, own, advertise) {
@@ -119,9 +112,7 @@ fn difference(a: &[Url], b: &[Url]) -> String {
     }
     let mut pairs = a.iter().zip(b);
     match pairs.find(|(a, b)| !same_addr(a, b)) {
-        Some((a, b)) => {
-            format!("resolved urls: {:?} != {:?}", a.as_str(), b.as_str())
-        }
+        Some((a, b)) => format!("resolved urls: {:?} != {:?}", a.as_str(), b.as_str()),
         None => String::new(),
     }
 }

@@ -105,7 +105,7 @@ fn parse_levels(text: &str) -> Result<Vec<(Option<String>, Consistency)>, String
         };
         levels.push((name, parse_level(level)?));
     }
-    match levels.iter().find(|(_, it)| *it == Consistency::Bounded(StalenessBound::default())) {
+    match levels.iter().find(|(_, c)| *c == Consistency::Bounded(StalenessBound::default())) {
         Some(_) => {
             Err(format!("bounded must be followed by {STALENESS_MS} or {STALENESS_REVISIONS}"))
         }

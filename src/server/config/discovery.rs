@@ -101,7 +101,7 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
         (Some(cert), Some(key)) => Some(tls::CertPair { cert, key }),
         (None, None) => None,
         (Some(_), None) | (None, Some(_)) => {
-            return Err(Error::IncompleteKeyPair {
+            return Err(Error::PartialKeyPair {
                 cert_flag: "discovery-cert",
                 key_flag: "discovery-key",
                 cert: raw.text("discovery-cert").to_owned(),
@@ -183,7 +183,7 @@ mod tests {
     fn check_endpoints(arguments: &str, endpoints: &[(&str, u16, bool)]) -> Registry {
         let Ok(Discovery::Registry(registry)) = discovery(arguments) else { panic!("{arguments}") };
         let actual = registry.endpoints.iter();
-        let actual: Vec<_> = actual.map(|it| (it.host.as_str(), it.port, it.tls)).collect();
+        let actual: Vec<_> = actual.map(|e| (e.host.as_str(), e.port, e.tls)).collect();
         assert_eq!(actual, endpoints, "{arguments}");
         *registry
     }
@@ -225,18 +225,14 @@ mod tests {
         );
         assert_eq!(registry.tls.trust, tls::Trust::System);
         assert_eq!(registry.user, None);
-        check_endpoints(
-            &format!("{token}=a:1 --discovery-insecure-transport=false"),
-            &[("a", 1, true)],
-        );
+        let args = format!("{token}=a:1 --discovery-insecure-transport=false");
+        check_endpoints(&args, &[("a", 1, true)]);
         check_endpoints(&format!("{token}=http://a:1 --discovery-cacert=c"), &[("a", 1, false)]);
-        let registry = check_endpoints(
-            &format!(
-                "{token}=a:1 --discovery-cert=c --discovery-key=k --discovery-user=u \
-                 --discovery-password=secret --discovery-insecure-skip-tls-verify"
-            ),
-            &[("a", 1, true)],
+        let args = format!(
+            "{token}=a:1 --discovery-cert=c --discovery-key=k --discovery-user=u \
+             --discovery-password=secret --discovery-insecure-skip-tls-verify"
         );
+        let registry = check_endpoints(&args, &[("a", 1, true)]);
         assert_eq!(registry.tls.trust, tls::Trust::SkipVerify);
         assert!(!format!("{registry:?}").contains("secret"));
         let half = "KeyFile and CertFile must both be present[key: , cert: c]";

@@ -146,12 +146,12 @@ pub enum Error {
     #[error("TLS key/cert ({flags}) must be provided for {kind} {url} with HTTPS scheme")]
     NoCertificate { kind: &'static str, url: String, flags: String },
     #[error("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")]
-    IncompleteKeyPair { cert_flag: &'static str, key_flag: &'static str, cert: String, key: String },
+    PartialKeyPair { cert_flag: &'static str, key_flag: &'static str, cert: String, key: String },
     #[error(
         "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, cert: \
          {cert}]"
     )]
-    IncompleteClientKeyPair {
+    PartialClientKeyPair {
         cert_flag: &'static str,
         key_flag: &'static str,
         cert: String,
@@ -218,26 +218,17 @@ impl Error {
 
     /// Returns the offending setting, if etcd's message does not name it.
     pub fn setting(&self) -> Option<String> {
-        if let Error::Shadowed(variable) = self {
-            return Some(variable.clone());
-        }
-        if let Error::BadUrls { flag, .. } = self {
-            return Some(format!("--{flag}"));
-        }
-        if let Error::BadInFile { key, .. } = self {
-            return Some((*key).to_owned());
-        }
-        if let Error::NameNotInCluster { cluster, .. } = self {
-            return Some(format!("--initial-cluster={cluster}"));
-        }
-        if let Error::BadAuthToken(reason) = self {
-            return Some(format!("--auth-token: {reason}"));
-        }
-        if let Error::IncompleteKeyPair { cert_flag, key_flag, .. }
-        | Error::IncompleteClientKeyPair { cert_flag, key_flag, .. } = self
-        {
-            return Some(format!("--{cert_flag}, --{key_flag}"));
-        }
-        None
+        Some(match self {
+            Error::Shadowed(variable) => variable.clone(),
+            Error::BadUrls { flag, .. } => format!("--{flag}"),
+            Error::BadInFile { key, .. } => (*key).to_owned(),
+            Error::NameNotInCluster { cluster, .. } => format!("--initial-cluster={cluster}"),
+            Error::BadAuthToken(reason) => format!("--auth-token: {reason}"),
+            Error::PartialKeyPair { cert_flag, key_flag, .. }
+            | Error::PartialClientKeyPair { cert_flag, key_flag, .. } => {
+                format!("--{cert_flag}, --{key_flag}")
+            }
+            _ => return None,
+        })
     }
 }

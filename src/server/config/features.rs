@@ -132,11 +132,8 @@ impl Features {
                 Some((name, value)) => (name.trim(), value.trim()),
                 None => return Err(Error::NoValue(part.trim().to_owned())),
             };
-            let on = number::bool(value).ok_or_else(|| Error::NotABool {
-                name: name.to_owned(),
-                value: value.to_owned(),
-            })?;
-            pairs.push((name, on));
+            let invalid = || Error::NotABool { name: name.to_owned(), value: value.to_owned() };
+            pairs.push((name, number::bool(value).ok_or_else(invalid)?));
         }
         let mut features = Features::default();
         for (stage, all) in [(Stage::Alpha, "AllAlpha"), (Stage::Beta, "AllBeta")] {
@@ -164,10 +161,8 @@ impl Features {
             format!("{name}=true|false ({stage} - default={default})")
         };
         let features = Features::default();
-        let mut lines: Vec<String> = Gate::ALL
-            .iter()
-            .map(|gate| line(gate.name(), gate.stage(), features.is_on(*gate)))
-            .collect();
+        let gate_line = |gate: &Gate| line(gate.name(), gate.stage(), features.is_on(*gate));
+        let mut lines: Vec<String> = Gate::ALL.iter().map(gate_line).collect();
         lines.push(line("AllAlpha", Stage::Alpha, false));
         lines.push(line("AllBeta", Stage::Beta, false));
         lines.sort();
@@ -202,23 +197,20 @@ mod tests {
 
     #[test]
     fn names_and_defaults_match_etcd() {
-        let lines = Features::help();
-        assert_eq!(
-            lines,
-            [
-                "AllAlpha=true|false (ALPHA - default=false)",
-                "AllBeta=true|false (BETA - default=false)",
-                "CompactHashCheck=true|false (ALPHA - default=false)",
-                "FastLeaseKeepAlive=true|false (BETA - default=true)",
-                "InitialCorruptCheck=true|false (ALPHA - default=false)",
-                "LeaseCheckpoint=true|false (ALPHA - default=false)",
-                "LeaseCheckpointPersist=true|false (ALPHA - default=false)",
-                "PriorityRequest=true|false (ALPHA - default=false)",
-                "SetMemberLocalAddr=true|false (ALPHA - default=false)",
-                "StopGRPCServiceOnDefrag=true|false (ALPHA - default=false)",
-                "TxnModeWriteWithSharedBuffer=true|false (BETA - default=true)",
-            ]
-        );
+        let expected = [
+            "AllAlpha=true|false (ALPHA - default=false)",
+            "AllBeta=true|false (BETA - default=false)",
+            "CompactHashCheck=true|false (ALPHA - default=false)",
+            "FastLeaseKeepAlive=true|false (BETA - default=true)",
+            "InitialCorruptCheck=true|false (ALPHA - default=false)",
+            "LeaseCheckpoint=true|false (ALPHA - default=false)",
+            "LeaseCheckpointPersist=true|false (ALPHA - default=false)",
+            "PriorityRequest=true|false (ALPHA - default=false)",
+            "SetMemberLocalAddr=true|false (ALPHA - default=false)",
+            "StopGRPCServiceOnDefrag=true|false (ALPHA - default=false)",
+            "TxnModeWriteWithSharedBuffer=true|false (BETA - default=true)",
+        ];
+        assert_eq!(Features::help(), expected);
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub(super) fn http(
     clients: &Listeners,
 ) -> Result<Http, Error> {
     let conflicts =
-        |listen: &&ListenUrl| clients.listen.iter().any(|it| it.address == listen.address);
+        |listen: &&ListenUrl| clients.listen.iter().any(|other| other.address == listen.address);
     // Port 0 never conflicts.
     if let Some(listen) = listen.iter().find(conflicts).filter(|listen| !listen.is_ephemeral()) {
         return Err(Error::ListenerConflict(listen.url.to_string()));
@@ -87,13 +87,10 @@ mod tests {
 
     #[test]
     fn parses_http_flags() {
-        let http = read(
-            "--listen-client-http-urls=http://127.0.0.1:2381 --enable-grpc-gateway=false \
-             --cors=http://a:80,https://b:443 --host-whitelist=x,y --enable-pprof \
-             --metrics=extensive",
-        )
-        .unwrap()
-        .http;
+        let args = "--listen-client-http-urls=http://127.0.0.1:2381 --enable-grpc-gateway=false \
+                    --cors=http://a:80,https://b:443 --host-whitelist=x,y --enable-pprof \
+                    --metrics=extensive";
+        let http = read(args).unwrap().http;
         assert_eq!(http.listen[0].url.as_str(), "http://127.0.0.1:2381");
         assert!(!http.gateway && http.pprof);
         assert_eq!(http.cors.into_iter().collect::<Vec<_>>(), ["http://a:80", "https://b:443"]);

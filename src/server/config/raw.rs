@@ -35,11 +35,8 @@ const LIST_TERMINATOR: &str = "\u{1f}";
 impl RawConfig {
     /// Creates an empty configuration to be filled from the file at `path`.
     pub(crate) fn for_file(path: &str) -> RawConfig {
-        RawConfig {
-            file: Some(path.into()),
-            warnings: vec![Warning::FileLoaded(path.to_owned())],
-            ..RawConfig::default()
-        }
+        let warnings = vec![Warning::FileLoaded(path.to_owned())];
+        RawConfig { file: Some(path.into()), warnings, ..RawConfig::default() }
     }
 
     pub(crate) fn set(
@@ -59,9 +56,7 @@ impl RawConfig {
                     Error::BadBool { flag: flag.name, value, reason }
                 }
                 Origin::Flag => Error::BadFlag { flag: flag.name, value, reason },
-                Origin::Env(variable) => {
-                    Error::BadEnvVar { variable: variable.clone(), value, reason }
-                }
+                Origin::Env(name) => Error::BadEnvVar { variable: name.clone(), value, reason },
                 Origin::File if flag.kind == Kind::Urls => {
                     Error::BadUrlsInFile { key: flag.name, reason }
                 }
@@ -74,11 +69,8 @@ impl RawConfig {
 
     /// Sets a list flag from a YAML sequence.
     pub(crate) fn set_list(&mut self, flag: &'static Flag, items: &[String]) -> Result<(), Error> {
-        self.set(
-            flag,
-            items.iter().flat_map(|item| [item.as_str(), LIST_TERMINATOR]).collect(),
-            &Origin::File,
-        )
+        let value = items.iter().flat_map(|item| [item.as_str(), LIST_TERMINATOR]).collect();
+        self.set(flag, value, &Origin::File)
     }
 
     /// Applies `ETCD_*` environment variables. As in etcd, setting both a flag and its variable is
@@ -89,9 +81,7 @@ impl RawConfig {
             flags.map(|flag| (flag.env_var(), flag)).collect();
         for (name, value) in variables {
             match by_variable.get(&name) {
-                Some(flag) if self.set.contains_key(flag.name) => {
-                    return Err(Error::Shadowed(name));
-                }
+                Some(flag) if self.is_set(flag.name) => return Err(Error::Shadowed(name)),
                 Some(_) if value.is_empty() => {}
                 Some(flag) => self.set(flag, value, &Origin::Env(name))?,
                 None if name == CONFIG_FILE => {}

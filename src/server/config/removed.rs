@@ -46,10 +46,8 @@ pub(crate) fn find(name: &str) -> Option<&'static RemovedFlag> {
 
 const fn removed(name: &'static str, kind: Kind, successor: Successor) -> RemovedFlag {
     let (section, effect) = (Section::Unsafe, Effect::Removed);
-    RemovedFlag {
-        flag: settings::Flag { name, section, kind, default: "", effect, help: "" },
-        successor,
-    }
+    let flag = settings::Flag { name, section, kind, default: "", effect, help: "" };
+    RemovedFlag { flag, successor }
 }
 
 #[rustfmt::skip] // table layout

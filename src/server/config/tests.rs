@@ -42,6 +42,12 @@ fn defaults_to_single_loopback_member() {
 #[test]
 fn parses_auth_token_and_bcrypt_cost() {
     let simple = |secs| AuthToken::Simple { ttl: Duration::from_secs(secs) };
+    let jwt = |method: &str, public: Option<&str>, private: &str, mins| AuthToken::Jwt {
+        sign_method: method.to_owned(),
+        public_key: public.map(Into::into),
+        private_key: Some(private.into()),
+        ttl: Duration::from_mins(mins),
+    };
     for (arguments, token, bcrypt_cost) in [
         ("", simple(300), 10),
         ("--auth-token simple --auth-token-ttl 7 --bcrypt-cost 4", simple(7), 4),
@@ -49,24 +55,10 @@ fn parses_auth_token_and_bcrypt_cost() {
         ("--auth-token=", AuthToken::None, 10),
         (
             "--auth-token jwt,pub-key=a.crt,priv-key=a.key,sign-method=RS256,ttl=10m",
-            AuthToken::Jwt {
-                sign_method: "RS256".to_owned(),
-                public_key: Some("a.crt".into()),
-                private_key: Some("a.key".into()),
-                ttl: Duration::from_mins(10),
-            },
+            jwt("RS256", Some("a.crt"), "a.key", 10),
             10,
         ),
-        (
-            "--auth-token jwt,sign-method=HS256,priv-key=k",
-            AuthToken::Jwt {
-                sign_method: "HS256".to_owned(),
-                public_key: None,
-                private_key: Some("k".into()),
-                ttl: Duration::from_mins(5),
-            },
-            10,
-        ),
+        ("--auth-token jwt,sign-method=HS256,priv-key=k", jwt("HS256", None, "k", 5), 10),
     ] {
         assert_eq!(config(arguments).auth, Auth { token, bcrypt_cost }, "{arguments}");
     }
@@ -143,14 +135,9 @@ fn rejects_invalid_urls() {
         "--listen-client-urls http://127.0.0.1:0",
         "--advertise-client-urls is required when --listen-client-urls is set explicitly",
     );
-    rejects(
-        "--listen-peer-urls http://example.com:1",
-        "expected IP in URL for binding (http://example.com:1)",
-    );
-    rejects(
-        "--listen-metrics-urls http://example.com:1",
-        "expected IP in URL for binding (http://example.com:1)",
-    );
+    let expected = "expected IP in URL for binding (http://example.com:1)";
+    rejects("--listen-peer-urls http://example.com:1", expected);
+    rejects("--listen-metrics-urls http://example.com:1", expected);
     rejects(
         "--initial-advertise-peer-urls http://:1",
         r#"--initial-advertise-peer-urls "http://:1" must be "host:port" (unexpected empty host (http://:1))"#,
@@ -212,9 +199,8 @@ fn ignores_tls_files_without_https_listener() {
     assert_eq!(config.clients.tls, tls::Source::None);
     let plain = Warning::TlsUnused("--listen-client-urls http://localhost:2379".to_owned());
     assert_eq!(warnings, std::slice::from_ref(&plain));
-    let (config, warnings) =
-        read("--auto-tls --cert-file a --key-file b --listen-metrics-urls https://127.0.0.1:0")
-            .unwrap();
+    let args = "--auto-tls --cert-file a --key-file b --listen-metrics-urls https://127.0.0.1:0";
+    let (config, warnings) = read(args).unwrap();
     assert!(matches!(config.clients.tls, tls::Source::Files(_)));
     assert_eq!(warnings, [Warning::AutoTlsUnused("auto-tls"), plain]);
 }
@@ -280,9 +266,9 @@ fn timing_errors_match_etcd() {
 #[test]
 fn etcd_timing_flags_override_preset() {
     #[track_caller]
-    fn check(arguments: &str, rules: fn(Timing) -> TimingPolicy, times_ms: [u64; 2]) {
+    fn check(arguments: &str, policy: fn(Timing) -> TimingPolicy, times_ms: [u64; 2]) {
         let [heartbeat, election] = times_ms.map(Duration::from_millis);
-        assert_eq!(config(arguments).timing, rules(Timing { heartbeat, election }), "{arguments}");
+        assert_eq!(config(arguments).timing, policy(Timing { heartbeat, election }), "{arguments}");
     }
     assert_eq!(config("--timing=auto").timing, TimingPolicy::Measured);
     check("--timing lan", TimingPolicy::Preferred, [50, 500]);
@@ -422,7 +408,7 @@ fn help_lists_all_flags_and_version_matches_etcd() {
     let lines: Vec<&str> = version.lines().collect();
     assert_eq!(lines[0], "etcd Version: 3.7.0");
     let names: Vec<&str> =
-        lines[1..].iter().filter_map(|it| Some(it.split_once(": ")?.0)).collect();
+        lines[1..].iter().filter_map(|line| Some(line.split_once(": ")?.0)).collect();
     assert_eq!(names, ["Git SHA", "Go Version", "Go OS/Arch"]);
 }
 
@@ -469,11 +455,9 @@ fn parses_tracing_flags_when_enabled() {
                  --distributed-tracing-instance-id=one --distributed-tracing-sampling-rate=1000000";
     assert_eq!(tracing(&format!("{on} {flags}")), Some(all));
     for (rate, reason) in [("-1", "must be positive"), ("1000001", "must be less than 1000000")] {
-        rejects(
-            &format!("{on} --distributed-tracing-sampling-rate={rate}"),
-            &format!(
-                "distributed tracing configurition is not valid: (tracing sampling rate {reason})"
-            ),
+        let expected = format!(
+            "distributed tracing configurition is not valid: (tracing sampling rate {reason})"
         );
+        rejects(&format!("{on} --distributed-tracing-sampling-rate={rate}"), &expected);
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Tim
         TimingPolicy::Preferred(Timing { heartbeat, election: heartbeat * 10 })
     };
     // A value from a config file has not been validated yet.
-    let rules = match name {
+    let policy = match name {
         "auto" => TimingPolicy::Measured,
         "lan" => preset(50),
         "regional" => preset(100),
@@ -34,7 +34,7 @@ pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Tim
         }
     };
     if !raw.is_set(HEARTBEAT) && !raw.is_set(ELECTION) {
-        return Ok(rules);
+        return Ok(policy);
     }
     if raw.is_set("timing") {
         warnings.push(Warning::TimingUnused(name.to_owned()));

@@ -273,7 +273,7 @@ fn features(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Features, Er
     if features.lease_checkpoint_persist && !features.lease_checkpoint {
         return Err(Error::CheckpointPersist);
     }
-    warnings
-        .extend(features.changed().filter(|gate| !gate.has_effect()).map(Warning::GateNoEffect));
+    let inert = features.changed().filter(|gate| !gate.has_effect());
+    warnings.extend(inert.map(Warning::GateNoEffect));
     Ok(features)
 }

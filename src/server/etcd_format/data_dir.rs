@@ -43,8 +43,8 @@ impl EtcdDataDir {
         let OpenDataDir { database, wal, .. } = self.open()?;
         load::check(&database)?;
         if replay::depends_on_state(&wal.entries)? {
-            let trial = scratch_dir(scratch)?;
-            let storage = Storage::open(Location::Directory(trial.path()))?;
+            let dir = scratch_dir(scratch)?;
+            let storage = Storage::open(Location::Directory(dir.path()))?;
             load::import(&database, &wal.entries, &storage, &mut |_, _| ())?;
         }
         Ok(())

@@ -24,20 +24,20 @@ use base::{
     types::{ClusterId, LogId, Revision, SubRevision},
 };
 
-/// Tables and meta keys that belong to the old cluster: its members, cluster-wide settings and
-/// migrations.
-const CLUSTER_STATE: ([Table; 4], [MetaKey; 7]) = (
-    [Table::Members, Table::RemovedMembers, Table::MemberLabels, Table::Connections],
-    [
-        MetaKey::ClusterVersion,
-        MetaKey::Downgrade,
-        MetaKey::RegionPolicy,
-        MetaKey::Timing,
-        MetaKey::CommandFormat,
-        MetaKey::FormerClusters,
-        MetaKey::Standby,
-    ],
-);
+/// Tables that belong to the old cluster: its members and migrations.
+const CLUSTER_TABLES: [Table; 4] =
+    [Table::Members, Table::RemovedMembers, Table::MemberLabels, Table::Connections];
+
+/// Meta keys that belong to the old cluster: its cluster-wide settings and standby state.
+const CLUSTER_META_KEYS: [MetaKey; 7] = [
+    MetaKey::ClusterVersion,
+    MetaKey::Downgrade,
+    MetaKey::RegionPolicy,
+    MetaKey::Timing,
+    MetaKey::CommandFormat,
+    MetaKey::FormerClusters,
+    MetaKey::Standby,
+];
 
 /// Amount to add to the revision, so that clients never see it decrease. All earlier revisions are
 /// marked compacted.
@@ -98,7 +98,7 @@ pub fn reset_cluster(
 ) -> Result<RestoreResult, Error> {
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
-    for table in CLUSTER_STATE.0 {
+    for table in CLUSTER_TABLES {
         let mut rows = snapshot.cursor(table);
         rows.seek(&[])?;
         while let Some((key, _)) = rows.row() {
@@ -106,7 +106,7 @@ pub fn reset_cluster(
             rows.step()?;
         }
     }
-    CLUSTER_STATE.1.iter().for_each(|row| batch.delete(Table::Meta, &row.key()));
+    CLUSTER_META_KEYS.iter().for_each(|row| batch.delete(Table::Meta, &row.key()));
     batch.write()?;
     let term = snapshot.position()?.applied.map_or(0, |id| id.term);
     finalize(storage, term.max(table::min_term(&snapshot)?), bump, spec)

@@ -93,9 +93,8 @@ pub(super) fn check(database: &Database) -> Result<(), Error> {
 pub(super) fn meta_number(database: &Database, name: &str) -> Result<u64, Error> {
     let meta = database.load_bucket(names::META)?;
     let bytes = meta.get(name.as_bytes()).map_or(&[0; 8][..], Vec::as_slice).try_into();
-    bytes
-        .map(u64::from_be_bytes)
-        .map_err(|_| row_error(names::META, format!("{name} is not a number")))
+    let invalid = |_| row_error(names::META, format!("{name} is not a number"));
+    bytes.map(u64::from_be_bytes).map_err(invalid)
 }
 
 /// Loads everything except the old cluster's identity and membership.
@@ -104,10 +103,10 @@ fn load(
     storage: &Storage,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(), Error> {
-    let (compacted, is_compacted) = compact_revision(database)?;
+    let (compact_rev, is_compacted) = compact_revision(database)?;
     let newest = load_keys(database, storage, progress)?;
-    let revision = newest.into_iter().chain(compacted).fold(Revision::EMPTY_STORE, Ord::max);
-    let head = Head { revision, compact_rev: compacted };
+    let revision = newest.into_iter().chain(compact_rev).fold(Revision::EMPTY_STORE, Ord::max);
+    let head = Head { revision, compact_rev };
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
     transfer::put_head(&mut batch, head, is_compacted);

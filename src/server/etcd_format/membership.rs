@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 
-use self::list::{Change, List};
+use self::list::{Change, List, Rules};
 use super::{
     Error, EtcdDataDir, names,
     raft_snapshot::{self, RaftState},
@@ -65,7 +65,7 @@ impl EtcdDataDir {
         let ids = ids.ok_or_else(|| gap("has no member ID"))?;
         let cluster = opened.database.load_bucket(names::CLUSTER)?;
         let version = cluster.get(names::CLUSTER_VERSION.as_bytes());
-        let version = version.and_then(|it| Version::parse(str::from_utf8(it).ok()?));
+        let version = version.and_then(|bytes| Version::parse(str::from_utf8(bytes).ok()?));
         let is_old = version.is_some_and(|version| version < BUCKET_SINCE);
 
         let (snapshot, bucket) = (raft_snapshot::load(self)?, read_bucket(&opened.database)?);
@@ -79,11 +79,7 @@ impl EtcdDataDir {
                     |reason| gap(&format!("follows a snapshot that cannot be read: {reason}"));
                 (v2_store::read(&snapshot.store).map_err(unreadable)?, &snapshot.entries)
             };
-        let rules = if is_old {
-            list::Rules::Old { bucket_ids }
-        } else {
-            list::Rules::New { max_learners }
-        };
+        let rules = if is_old { Rules::Old { bucket_ids } } else { Rules::New { max_learners } };
         for entry in entries {
             list.apply(entry, &rules)?;
         }
@@ -91,11 +87,10 @@ impl EtcdDataDir {
         if !list.members.contains_key(&ids.member_id) {
             return Err(gap("belongs to a member that is not in its cluster"));
         }
+        let identity =
+            Identity { cluster: ClusterId(ids.cluster_id), member: MemberId(ids.member_id) };
         Ok(Membership {
-            identity: Identity {
-                cluster: ClusterId(ids.cluster_id),
-                member: MemberId(ids.member_id),
-            },
+            identity,
             members: list.members.into_values().collect(),
             removed: list.removed.into_iter().collect(),
             last: opened.wal.last,

@@ -54,11 +54,11 @@ pub(super) fn replay(machine: &mut StateMachine, entries: &[Entry]) -> Result<()
 pub(super) fn depends_on_state(entries: &[Entry]) -> Result<bool, Error> {
     let is_compound = |branch: &[RequestOp]| {
         branch.len() > 1
-            || branch.iter().any(|it| matches!(it.request, Some(Request::RequestTxn(_))))
+            || branch.iter().any(|op| matches!(op.request, Some(Request::RequestTxn(_))))
     };
     let mut depends = false;
     for entry in entries {
-        if let Some(Operation::Txn(txn)) = command(entry)?.and_then(|it| it.operation) {
+        if let Some(Operation::Txn(txn)) = command(entry)?.and_then(|cmd| cmd.operation) {
             depends |= is_compound(&txn.success) || is_compound(&txn.failure);
         }
     }
@@ -107,9 +107,7 @@ fn command(entry: &Entry) -> Result<Option<Command>, Error> {
         Ok(request) => request,
         // A v2 request, which etcd 3.5 and older use for member attributes.
         Err(_) if is_v2_request(&entry.data) => return Ok(None),
-        Err(error) => {
-            return Err(Error::Entry { index: entry.index, reason: error.to_string() });
-        }
+        Err(error) => return Err(Error::Entry { index: entry.index, reason: error.to_string() }),
     };
     let RequestHeader { username, auth_revision, .. } = request.header.clone().unwrap_or_default();
     let command = |operation| Command {
@@ -144,40 +142,29 @@ fn is_v2_request(mut data: &[u8]) -> bool {
 
 /// Extracts the operation, testing the fields in the same order as etcd.
 fn operation(request: InternalRaftRequest) -> Option<Operation> {
-    let InternalRaftRequest {
-        put,
-        delete_range,
-        txn,
-        compaction,
-        lease_grant,
-        lease_revoke,
-        lease_checkpoint,
-        alarm,
-        ..
-    } = &request;
-    if put.is_some() {
+    if request.put.is_some() {
         return request.put.map(Operation::Put);
     }
-    if delete_range.is_some() {
+    if request.delete_range.is_some() {
         return request.delete_range.map(Operation::DeleteRange);
     }
-    if txn.is_some() {
+    if request.txn.is_some() {
         return request.txn.map(Operation::Txn);
     }
-    if compaction.is_some() {
+    if request.compaction.is_some() {
         return request.compaction.map(Operation::Compact);
     }
-    if lease_grant.is_some() {
+    if request.lease_grant.is_some() {
         return request.lease_grant.map(clamp_ttl).map(Operation::LeaseGrant);
     }
-    if lease_revoke.is_some() {
+    if request.lease_revoke.is_some() {
         // No lease has ID 0, so revoking it is a no-op in etcd.
-        return request.lease_revoke.filter(|it| it.id != 0).map(Operation::LeaseRevoke);
+        return request.lease_revoke.filter(|req| req.id != 0).map(Operation::LeaseRevoke);
     }
-    if lease_checkpoint.is_some() {
+    if request.lease_checkpoint.is_some() {
         return request.lease_checkpoint.map(Operation::LeaseCheckpoint);
     }
-    match alarm {
+    match &request.alarm {
         Some(alarm) => alarm_op(alarm),
         None => auth_op(request),
     }

@@ -93,14 +93,9 @@ fn export(storage: &Storage) -> Vec<u8> {
 }
 
 fn cluster() -> ClusterSpec {
-    let member = Member { id: 5, name: "new".into(), ..Member::default() };
+    let members = vec![Member { id: 5, name: "new".into(), ..Member::default() }];
     let origin = Origin::Restore { unix_ms: 0 };
-    ClusterSpec {
-        cluster: ClusterId(4),
-        members: vec![member],
-        membership: "voters".into(),
-        origin,
-    }
+    ClusterSpec { cluster: ClusterId(4), members, membership: "voters".into(), origin }
 }
 
 fn database(bytes: &[u8]) -> Database {

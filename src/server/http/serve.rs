@@ -170,13 +170,13 @@ impl From<Router> for ServiceSet {
 pub async fn serve(
     listener: Listener,
     services: ServiceSet,
-    settings: HttpConfig,
+    config: HttpConfig,
     limiter: ConnectionLimiter,
     shutdown: CancellationToken,
 ) {
     let connections = TaskTracker::new();
     let abort = CancellationToken::new();
-    let server = Server { services, settings, shutdown: shutdown.clone(), abort: abort.clone() };
+    let server = Server { services, config, shutdown: shutdown.clone(), abort: abort.clone() };
     while let Some(accepted) = shutdown.run_until_cancelled(listener.next(&limiter)).await {
         match accepted {
             Ok((socket, slot)) => {
@@ -251,7 +251,7 @@ impl Listener {
 #[derive(Clone)]
 struct Server {
     services: ServiceSet,
-    settings: HttpConfig,
+    config: HttpConfig,
     shutdown: CancellationToken,
     abort: CancellationToken,
 }
@@ -343,7 +343,7 @@ impl Server {
         let slot = socket.slot().clone();
         let service = ConnService { svc, addr, client, slot: slot.clone() };
         let spawner = Spawner::default();
-        let builder = builder(self.settings, spawner.clone());
+        let builder = builder(self.config, spawner.clone());
         let mut rpcs = InlineExecutor::new(spawner);
         let socket = TokioIo::new(CoalescingWriter::new(socket.with_authority_filter(), addr));
         let connection = builder.serve_connection_with_upgrades(socket, service);
@@ -419,7 +419,7 @@ fn is_probe(request: &Request<Incoming>) -> bool {
 const REJECTED: &str = "rejected connection on client endpoint";
 
 /// Configures a server that detects HTTP/2 or HTTP/1.1 from the client's first bytes.
-fn builder(settings: HttpConfig, spawner: Spawner) -> Builder<Spawner> {
+fn builder(config: HttpConfig, spawner: Spawner) -> Builder<Spawner> {
     let mut builder = Builder::new(spawner);
     // As in etcd, idle connections do not time out.
     builder
@@ -432,14 +432,14 @@ fn builder(settings: HttpConfig, spawner: Spawner) -> Builder<Spawner> {
         .http2()
         .timer(TokioTimer::new())
         .max_header_list_size(HEADER_BYTES_MAX)
-        .max_concurrent_streams(settings.streams_max)
+        .max_concurrent_streams(config.streams_max)
         .max_pending_accept_reset_streams(HTTP2_RESETS_PENDING_MAX)
         // h2 counts these over a connection's lifetime, so a long-lived one would hit any limit.
         .max_local_error_reset_streams(None)
         .initial_stream_window_size(HTTP2_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(HTTP2_CONNECTION_WINDOW_BYTES)
-        .keep_alive_interval(settings.ping_after)
-        .keep_alive_timeout(settings.ping_timeout);
+        .keep_alive_interval(config.ping_after)
+        .keep_alive_timeout(config.ping_timeout);
     builder
 }
 

@@ -24,7 +24,7 @@ enum ReadAhead {
     Empty,
     /// A peeked byte.
     Byte(u8),
-    Requests(Box<AuthorityFilter>),
+    Filter(Box<AuthorityFilter>),
 }
 
 impl<S: AsyncRead + Unpin> AcceptedSocket<S> {
@@ -47,13 +47,13 @@ impl<S: AsyncRead + Unpin> AcceptedSocket<S> {
         Ok(Some(byte[0]))
     }
 
-    /// Strips invalid `:authority` headers from incoming requests. See [`Requests`].
+    /// Strips invalid `:authority` headers from incoming requests. See [`AuthorityFilter`].
     pub(super) fn with_authority_filter(mut self) -> AcceptedSocket<S> {
-        let mut requests = Box::new(AuthorityFilter::default());
+        let mut filter = Box::new(AuthorityFilter::default());
         if let ReadAhead::Byte(byte) = self.ahead {
-            requests.push(&[byte]);
+            filter.push(&[byte]);
         }
-        self.ahead = ReadAhead::Requests(requests);
+        self.ahead = ReadAhead::Filter(filter);
         self
     }
 }
@@ -61,66 +61,66 @@ impl<S: AsyncRead + Unpin> AcceptedSocket<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for AcceptedSocket<S> {
     fn poll_read(
         self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let AcceptedSocket { socket, ahead, .. } = self.get_mut();
         let mut socket = Pin::new(socket);
         match ahead {
-            ReadAhead::Byte(byte) if buffer.remaining() > 0 => {
-                buffer.put_slice(&[*byte]);
+            ReadAhead::Byte(byte) if buf.remaining() > 0 => {
+                buf.put_slice(&[*byte]);
                 *ahead = ReadAhead::Empty;
                 return Poll::Ready(Ok(()));
             }
-            ReadAhead::Requests(requests) => {
-                let start = buffer.filled().len();
-                requests.read(buffer);
-                while buffer.filled().len() == start {
-                    ready!(socket.as_mut().poll_read(context, buffer))?;
-                    if buffer.filled().len() == start {
+            ReadAhead::Filter(authority) => {
+                let start = buf.filled().len();
+                authority.read(buf);
+                while buf.filled().len() == start {
+                    ready!(socket.as_mut().poll_read(cx, buf))?;
+                    if buf.filled().len() == start {
                         break; // EOF
                     }
-                    let unchanged = requests.filter(&buffer.filled()[start..]);
-                    buffer.set_filled(start + unchanged);
-                    requests.read(buffer);
+                    let unchanged = authority.filter(&buf.filled()[start..]);
+                    buf.set_filled(start + unchanged);
+                    authority.read(buf);
                 }
-                if requests.is_finished() {
+                if authority.is_finished() {
                     *ahead = ReadAhead::Empty;
                 }
                 return Poll::Ready(Ok(()));
             }
             ReadAhead::Empty | ReadAhead::Byte(_) => {}
         }
-        socket.poll_read(context, buffer)
+        socket.poll_read(cx, buf)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for AcceptedSocket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(context, bytes)
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(context, bufs)
+        Pin::new(&mut self.socket).poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
         self.socket.is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(context)
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }

@@ -22,11 +22,7 @@ fn router_failing(failures: &[(Check, &str)]) -> Router {
         .collect();
     let checker: Checker = Arc::new(move |check| {
         let name = match &check {
-            Check::Alarms { excluded: overlooked }
-                if overlooked.contains(&"NOSPACE".to_owned()) =>
-            {
-                "".into()
-            }
+            Check::Alarms { excluded } if excluded.contains(&"NOSPACE".to_owned()) => "".into(),
             Check::Alarms { .. } => "Alarms".to_owned(),
             other => format!("{other:?}"),
         };
@@ -46,19 +42,10 @@ async fn body(response: Response) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-#[track_caller]
-fn check(
-    failures: &[(Check, &str)],
-    path: &'static str,
-    status: u16,
-    expected: &'static str,
-) -> impl Future<Output = ()> {
-    let router = router_failing(failures);
-    async move {
-        let response = send(&router, "GET", path).await;
-        assert_eq!(response.status().as_u16(), status, "{path}");
-        assert_eq!(body(response).await, expected, "{path}");
-    }
+async fn check(failures: &[(Check, &str)], path: &str, status: u16, expected: &str) {
+    let response = send(&router_failing(failures), "GET", path).await;
+    assert_eq!(response.status().as_u16(), status, "{path}");
+    assert_eq!(body(response).await, expected, "{path}");
 }
 
 const HEALTHY: &str = "{\"health\":\"true\",\"reason\":\"\"}";
@@ -117,12 +104,8 @@ async fn skips_excluded_checks() {
             Box::pin(async { Ok(()) })
         }
     });
-    send(
-        &health::router(checker, HealthMetrics::default()),
-        "GET",
-        "/readyz?exclude=linearizable_read",
-    )
-    .await;
+    let router = health::router(checker, HealthMetrics::default());
+    send(&router, "GET", "/readyz?exclude=linearizable_read").await;
     let expected = [Check::DataCorruption, Check::SerializableRead, Check::NonLearner];
     assert_eq!(*executed.lock().unwrap(), expected);
 }

@@ -18,6 +18,7 @@ use axum::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Deserialize;
 
+use self::overview::PageData;
 use crate::{
     grpc::request_credentials,
     http::{get_only, text},
@@ -40,22 +41,22 @@ pub(super) fn router(node: &Node) -> Router {
 /// Authenticates by client certificate or token, as for gRPC, or by HTTP Basic authentication.
 async fn require_root(State(node): State<Node>, request: Request, next: Next) -> Response {
     let creds = request_credentials(request.headers(), request.extensions());
-    let basic =
-        creds.token.as_deref().and_then(|it| STANDARD.decode(it.strip_prefix("Basic ")?).ok());
+    let basic = creds
+        .token
+        .as_deref()
+        .and_then(|token| STANDARD.decode(token.strip_prefix("Basic ")?).ok());
     let login = String::from_utf8(basic.unwrap_or_default()).unwrap_or_default();
     let (name, password) = login.split_once(':').unwrap_or_default();
     let mut response = match node.admission.require_root(&creds, name, password).await {
         Ok(()) => next.run(request).await,
         Err(_) => {
-            let denied =
-                text(StatusCode::UNAUTHORIZED, "This page requires the root role.\n".to_owned());
-            ([(header::WWW_AUTHENTICATE, r#"Basic realm="Orrery", charset="UTF-8""#)], denied)
-                .into_response()
+            let challenge = (header::WWW_AUTHENTICATE, r#"Basic realm="Orrery", charset="UTF-8""#);
+            let message = "This page requires the root role.\n".to_owned();
+            ([challenge], text(StatusCode::UNAUTHORIZED, message)).into_response()
         }
     };
-    for (name, value) in
-        [(header::CONTENT_SECURITY_POLICY, CSP), (header::CACHE_CONTROL, "no-store")]
-    {
+    let headers = [(header::CONTENT_SECURITY_POLICY, CSP), (header::CACHE_CONTROL, "no-store")];
+    for (name, value) in headers {
         response.headers_mut().insert(name, header::HeaderValue::from_static(value));
     }
     response
@@ -68,13 +69,8 @@ async fn overview(State(node): State<Node>) -> Response {
         node.rate_limiter.show(Freshness::Any)
     );
     respond(result.map(|(regions, admin, throughput)| {
-        overview::page(&overview::PageData {
-            status: node.status.current(),
-            identity: node.identity,
-            regions,
-            admin,
-            throughput,
-        })
+        let status = node.status.current();
+        overview::page(&PageData { status, identity: node.identity, regions, admin, throughput })
     }))
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::signal::unix::Signal as Signals;
 
@@ -42,11 +42,7 @@ pub(super) struct Drill {
 impl Drill {
     /// Cycles through the fault kinds. Half of the faults target the leader, or all with
     /// `--leader`. Faults that would lose quorum are skipped.
-    pub(super) async fn run(
-        &self,
-        injector: &Injector<'_>,
-        stop: &mut Signals,
-    ) -> anyhow::Result<()> {
+    pub(super) async fn run(&self, injector: &Injector<'_>, stop: &mut Signals) -> Result<()> {
         let kinds = if self.kinds.is_empty() { &Kind::ALL[..] } else { &self.kinds[..] };
         let mut rng = StdRng::seed_from_u64(self.seed);
         let (mut done, mut skipped) = (0, 0);
@@ -87,11 +83,8 @@ impl Drill {
             Some(_) | None => LEADER.to_owned(),
         };
         let members: Vec<String> = plan.members.iter().map(|member| member.name.clone()).collect();
-        let zones: Vec<String> = plan
-            .members
-            .iter()
-            .map(|member| format!("{}/{}", member.region, member.zone))
-            .collect();
+        let zones = plan.members.iter().map(|member| format!("{}/{}", member.region, member.zone));
+        let zones: Vec<String> = zones.collect();
         let regions = plan.regions();
         match kind {
             Kind::Kill => Target::Kill(pick(members.choose(rng))),

@@ -56,7 +56,7 @@ impl Kind {
 pub(super) const LEADER: &str = "leader";
 
 /// A fault with all names resolved.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FaultPlan {
     /// Description for the output and the journal, such as "member killed".
     pub(super) label: &'static str,
@@ -89,11 +89,7 @@ pub(super) enum TargetError {
 
 impl FaultPlan {
     /// Resolves `target`, given the name of the current leader.
-    pub(super) fn resolve(
-        target: &Target,
-        plan: &Plan,
-        leader: &str,
-    ) -> Result<FaultPlan, TargetError> {
+    pub(super) fn resolve(target: &Target, plan: &Plan, leader: &str) -> Result<Self, TargetError> {
         let cluster = Cluster { plan, leader };
         Ok(match target {
             Target::Kill(name) => {
@@ -164,20 +160,11 @@ impl FaultPlan {
 }
 
 fn base(label: &'static str, target: String) -> FaultPlan {
-    FaultPlan {
-        label,
-        target,
-        killed: Vec::new(),
-        paused: Vec::new(),
-        network: Vec::new(),
-        switched_to: None,
-        down: Vec::new(),
-        lost_regions: Vec::new(),
-    }
+    FaultPlan { label, target, ..FaultPlan::default() }
 }
 
-fn partition(part: Selector) -> Fault {
-    Fault { from: part, to: Selector::Elsewhere, ways: Direction::Both, effect: Effect::Cut }
+fn partition(from: Selector) -> Fault {
+    Fault { from, to: Selector::Elsewhere, ways: Direction::Both, effect: Effect::Cut }
 }
 
 struct Cluster<'a> {
@@ -217,13 +204,11 @@ impl Cluster<'_> {
         };
         let inside = specs.iter().filter(|spec| zone(spec) == target);
         let members: Vec<String> = inside.map(|spec| spec.name.clone()).collect();
-        match members.is_empty() {
-            true => Err(TargetError::Zone {
-                name: name.to_owned(),
-                all: join_names(specs.iter().map(zone)),
-            }),
-            false => Ok((target, members)),
+        if members.is_empty() {
+            let all = join_names(specs.iter().map(zone));
+            return Err(TargetError::Zone { name: name.to_owned(), all });
         }
+        Ok((target, members))
     }
 
     fn members_in(&self, region: &str) -> Vec<String> {
@@ -234,7 +219,7 @@ impl Cluster<'_> {
     /// Returns the regions whose members are all in `members`.
     fn lost_regions(&self, members: &[String]) -> Vec<String> {
         let is_lost =
-            |region: &String| self.members_in(region).iter().all(|it| members.contains(it));
+            |region: &String| self.members_in(region).iter().all(|name| members.contains(name));
         self.plan.regions().into_iter().filter(is_lost).collect()
     }
 }

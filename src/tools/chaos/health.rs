@@ -129,7 +129,7 @@ impl Members {
         while Instant::now() < deadline {
             let statuses = self.statuses().await;
             let leaders = self.0.iter().zip(statuses).filter_map(|((name, _), status)| {
-                let status = status.filter(|it| it.leader == it.id)?;
+                let status = status.filter(|status| status.leader == status.id)?;
                 Some((status.term, name))
             });
             if let Some((_, leader)) = leaders.max() {
@@ -155,7 +155,7 @@ impl Members {
                 return Ok(());
             }
             if now > deadline {
-                let down = self.0.iter().zip(&statuses).filter(|(_, it)| it.is_none());
+                let down = self.0.iter().zip(&statuses).filter(|(_, status)| status.is_none());
                 let down: Vec<&str> = down.map(|((name, _), _)| name.as_str()).collect();
                 match down.as_slice() {
                     [] => bail!("the members did not converge"),
@@ -170,19 +170,15 @@ impl Members {
 /// Returns `None` unless all members respond and report the same leader.
 fn agreement(statuses: &[Option<RaftStatus>]) -> Option<Agreement> {
     let statuses: Vec<RaftStatus> = statuses.iter().copied().collect::<Option<_>>()?;
-    let leader = statuses.iter().find(|it| it.leader == it.id)?;
-    let agree = statuses.iter().all(|it| it.leader == leader.id);
-    let applied = statuses.iter().map(|it| it.applied).min()?;
+    let leader = statuses.iter().find(|status| status.leader == status.id)?;
+    let agree = statuses.iter().all(|status| status.leader == leader.id);
+    let applied = statuses.iter().map(|status| status.applied).min()?;
     agree.then_some(Agreement { leader: leader.id, last: leader.last, applied })
 }
 
 impl StablePeriod {
     /// Continues the period, restarts it if the leader changed, or ends it.
-    fn next(
-        prev: Option<StablePeriod>,
-        agreement: Option<Agreement>,
-        now: Instant,
-    ) -> Option<StablePeriod> {
+    fn next(prev: Option<Self>, agreement: Option<Agreement>, now: Instant) -> Option<Self> {
         let agreement = agreement?;
         let ongoing = prev.filter(|stable| stable.initial.leader == agreement.leader);
         Some(ongoing.unwrap_or(StablePeriod { start: now, initial: agreement }))
@@ -218,10 +214,8 @@ mod tests {
         let agreement = |leader, last, applied| Agreement { leader, last, applied };
         let stable = StablePeriod::next(None, Some(agreement(1, 10, 4)), start).unwrap();
         let later = start + 5 * SECOND;
-        assert_eq!(
-            StablePeriod::next(Some(stable), Some(agreement(1, 20, 9)), later),
-            Some(stable)
-        );
+        let next = StablePeriod::next(Some(stable), Some(agreement(1, 20, 9)), later);
+        assert_eq!(next, Some(stable));
         assert!(!stable.is_complete(agreement(1, 20, 9), later, 5 * SECOND));
         assert!(!stable.is_complete(agreement(1, 20, 10), later, 6 * SECOND));
         assert!(stable.is_complete(agreement(1, 20, 10), later, 5 * SECOND));

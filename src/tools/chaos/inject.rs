@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use tokio::{signal::unix::Signal as Signals, time::sleep};
 use tonic::Code;
@@ -61,7 +61,7 @@ impl Injector<'_> {
     ///
     /// # Errors
     /// Fails if a name is unknown, there is no leader, or the fault would lose quorum.
-    pub(super) async fn plan(&self, target: Target) -> anyhow::Result<FaultPlan> {
+    pub(super) async fn plan(&self, target: Target) -> Result<FaultPlan> {
         let leader = self.members.leader().await?;
         let mut plan = FaultPlan::resolve(&target, &self.state.plan, &leader)?;
         let voters = self.state.plan.members.iter().filter(|spec| spec.role != Role::Read);
@@ -90,11 +90,7 @@ impl Injector<'_> {
     }
 
     /// Injects the fault, waits, and reverts it. The fault is reverted even if a step fails.
-    pub(super) async fn run_fault(
-        &self,
-        plan: FaultPlan,
-        stop: &mut Signals,
-    ) -> anyhow::Result<EndReason> {
+    pub(super) async fn run_fault(&self, plan: FaultPlan, stop: &mut Signals) -> Result<EndReason> {
         let (start, unix) = (Instant::now(), unix_ms());
         let faults = match self.inject(&plan).await {
             Ok(faults) => faults,
@@ -126,7 +122,7 @@ impl Injector<'_> {
     }
 
     /// Injects the fault and returns the IDs of its network faults.
-    async fn inject(&self, plan: &FaultPlan) -> anyhow::Result<Vec<u64>> {
+    async fn inject(&self, plan: &FaultPlan) -> Result<Vec<u64>> {
         let mut faults = Vec::new();
         for fault in &plan.network {
             let lease_ms = Some((self.duration + LEASE_MARGIN).as_millis() as u64);
@@ -146,7 +142,7 @@ impl Injector<'_> {
 
     /// Requests the failover from a member of the target region, which is closest to the new
     /// leader.
-    async fn failover(&self, region: &str) -> anyhow::Result<()> {
+    async fn failover(&self, region: &str) -> Result<()> {
         let specs = &self.state.plan.members;
         let spec = specs.iter().find(|spec| spec.region == region);
         let member = &spec.context("the region has no member")?.name;
@@ -168,7 +164,7 @@ impl Injector<'_> {
     }
 
     /// Transfers leadership with `MoveLeader`, which etcd accepts only on the leader.
-    async fn move_leader(&self, member: &str) -> anyhow::Result<()> {
+    async fn move_leader(&self, member: &str) -> Result<()> {
         let leader = self.members.leader().await?;
         if leader == member {
             return Ok(());
@@ -180,15 +176,14 @@ impl Injector<'_> {
         Ok(())
     }
 
-    async fn revert(&self, plan: &FaultPlan, faults: &[u64]) -> anyhow::Result<()> {
+    async fn revert(&self, plan: &FaultPlan, faults: &[u64]) -> Result<()> {
         for instance in self.output.all_running(&plan.paused)? {
             instance.signal(Signal::SIGCONT);
         }
         let cleared = clear(self.output, faults.iter().map(|id| Some(*id))).await;
         if !plan.killed.is_empty() || self.output.running(NETWORK)?.is_none() {
-            start_missing(self.output, |name| {
-                name == NETWORK || plan.killed.iter().any(|it| it == name)
-            })?;
+            let was_killed = |name: &str| plan.killed.iter().any(|killed| killed == name);
+            start_missing(self.output, |name| name == NETWORK || was_killed(name))?;
         }
         if !plan.killed.is_empty() {
             // The fault lasts until the restarted members respond.
@@ -202,7 +197,7 @@ impl Injector<'_> {
         plan: &FaultPlan,
         from_unix_ms: u64,
         until_unix_ms: Option<u64>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let entry = Entry {
             what: plan.label.to_owned(),
             target: plan.target.clone(),
@@ -215,7 +210,7 @@ impl Injector<'_> {
 }
 
 /// Reverts the faults of all workers: restores the network and restarts all members.
-pub(super) async fn revert_all(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
+pub(super) async fn revert_all(output: &ClusterDir, state: &State) -> Result<()> {
     let cleared = clear_all(output, state).await;
     start_missing(output, |_| true)?;
     cleared
@@ -223,14 +218,14 @@ pub(super) async fn revert_all(output: &ClusterDir, state: &State) -> anyhow::Re
 
 /// Clears the faults of workers that died before reverting them. The caller restarts any killed
 /// processes.
-pub(crate) async fn clear_leftovers(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
+pub(crate) async fn clear_leftovers(output: &ClusterDir, state: &State) -> Result<()> {
     if journal::has_open_faults(output)? && super::running_workers(output)?.is_empty() {
         clear_all(output, state).await?;
     }
     Ok(())
 }
 
-async fn clear_all(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
+async fn clear_all(output: &ClusterDir, state: &State) -> Result<()> {
     let cleared = clear(output, [None]).await;
     for name in state.processes() {
         if let Some(instance) = output.running(name)? {
@@ -241,7 +236,7 @@ async fn clear_all(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
     cleared
 }
 
-async fn wan_request(output: &ClusterDir, request: &Request) -> anyhow::Result<Vec<ActiveFault>> {
+async fn wan_request(output: &ClusterDir, request: &Request) -> Result<Vec<ActiveFault>> {
     let socket = output.path(CONTROL);
     let context = || format!("{}: the simulated WAN is not responding", socket.display());
     match control::call(&socket, request).await.with_context(context)? {
@@ -252,10 +247,7 @@ async fn wan_request(output: &ClusterDir, request: &Request) -> anyhow::Result<V
 
 /// Clears network faults by ID; `None` clears all. Succeeds if the WAN process has exited, because
 /// its faults end with it.
-async fn clear(
-    output: &ClusterDir,
-    ids: impl IntoIterator<Item = Option<u64>>,
-) -> anyhow::Result<()> {
+async fn clear(output: &ClusterDir, ids: impl IntoIterator<Item = Option<u64>>) -> Result<()> {
     for id in ids {
         if let Err(error) = wan_request(output, &Request::Clear { id }).await {
             // A process that was just killed may still appear to be running.
@@ -267,13 +259,13 @@ async fn clear(
 }
 
 /// Starts only the selected processes, because others may be down due to another fault.
-fn start_missing(output: &ClusterDir, selected: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+fn start_missing(output: &ClusterDir, selected: impl Fn(&str) -> bool) -> Result<()> {
     let _lock = output.lock_blocking()?;
     // The previous lock holder may have changed the cluster.
     let state = &output.load_state()?;
-    let mut started = Launcher::default();
-    started.find_stopped(output, state, &selected)?;
-    started.start(output, state)?;
+    let mut launcher = Launcher::default();
+    launcher.find_stopped(output, state, &selected)?;
+    launcher.start(output, state)?;
     kubernetes::start_missing(output, state, &selected)
 }
 

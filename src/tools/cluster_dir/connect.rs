@@ -79,7 +79,7 @@ impl State {
         let State { plan, ports, .. } = self;
         let relay = |member: &str| {
             let mut relays = ports.relays.iter();
-            relays.find(|it| it.region == region && it.member == member).map(|it| it.port)
+            relays.find(|r| r.region == region && r.member == member).map(|r| r.port)
         };
         let members = plan.members.iter().zip(&ports.members);
         let members = members.filter(|(spec, _)| self.serves(spec));

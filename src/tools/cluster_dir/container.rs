@@ -34,16 +34,14 @@ impl Container {
     pub(crate) fn log_tail(&self) -> String {
         let mut command = Command::new(ENGINE);
         let output = command.args(["logs", "--tail=20", &self.container]).output();
-        let bytes = output.map(|it| [it.stdout, it.stderr].concat()).unwrap_or_default();
+        let bytes = output.map(|out| [out.stdout, out.stderr].concat()).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 }
 
 /// Runs a Docker command and returns its stdout.
-pub(crate) fn engine<S: AsRef<OsStr>>(
-    arguments: impl IntoIterator<Item = S>,
-) -> anyhow::Result<String> {
-    capture(Command::new(ENGINE).args(arguments))
+pub(crate) fn engine<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> anyhow::Result<String> {
+    capture(Command::new(ENGINE).args(args))
 }
 
 /// Runs `command` and returns its stdout. On failure, the error is the last line of its stderr.

@@ -48,7 +48,7 @@ pub(crate) fn stop(running: &[Instance], timeout: Duration) -> usize {
     while Instant::now() < deadline && running.iter().any(Instance::is_running) {
         sleep(POLL_INTERVAL);
     }
-    let alive: Vec<Instance> = running.iter().filter(|it| it.is_running()).cloned().collect();
+    let alive: Vec<Instance> = running.iter().filter(|i| i.is_running()).cloned().collect();
     kill(&alive);
     alive.len()
 }

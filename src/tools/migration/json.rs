@@ -21,9 +21,9 @@ pub(super) fn single(report: Option<&ClusterReport>, steps: &[String]) -> String
 fn cluster(report: &ClusterReport) -> Value {
     let certificates = report.certificates.iter();
     let certificates =
-        certificates.map(|it| json!({ "of": it.of, "expirationTime": time(it.end) }));
+        certificates.map(|cert| json!({ "of": cert.of, "expirationTime": time(cert.end) }));
     let hottest =
-        report.hottest.iter().map(|it| json!({ "key": key(&it.key), "writes": it.writes }));
+        report.hottest.iter().map(|hot| json!({ "key": key(&hot.key), "writes": hot.writes }));
     json!({
         "name": report.name,
         "connectivityStatus": connectivity(report),

@@ -59,8 +59,8 @@ pub(super) fn list(clusters: &[ClusterReport]) -> String {
     let (left, right) = (Column::left, Column::right);
     let row = |report: &ClusterReport| {
         let standby = report.standby.as_ref();
-        let reasons = standby.into_iter().flat_map(|it| [&it.apart, &it.trouble]);
-        let reason = [&report.reason].into_iter().chain(reasons).find(|it| !it.is_empty());
+        let reasons = standby.into_iter().flat_map(|standby| [&standby.apart, &standby.trouble]);
+        let reason = [&report.reason].into_iter().chain(reasons).find(|text| !text.is_empty());
         [
             report.name.clone(),
             connectivity(report).to_owned(),
@@ -69,7 +69,7 @@ pub(super) fn list(clusters: &[ClusterReport]) -> String {
             report.members.len().to_string(),
             size(report.db_size),
             report.revision.to_string(),
-            standby.map(|it| it.lag.to_string()).unwrap_or_default(),
+            standby.map(|standby| standby.lag.to_string()).unwrap_or_default(),
             reason.cloned().unwrap_or_default(),
         ]
     };

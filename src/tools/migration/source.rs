@@ -69,7 +69,7 @@ impl Flags {
         let has_tls = self.source_cacert.is_some() || self.source_cert.is_some();
         let endpoints = self.source_endpoints.iter().map(|endpoint| endpoint.trim());
         Ok(Source {
-            endpoints: endpoints.filter(|it| !it.is_empty()).map(|it| url(it, has_tls)).collect(),
+            endpoints: endpoints.filter(|ep| !ep.is_empty()).map(|ep| url(ep, has_tls)).collect(),
             authorities: read_pem(self.source_cacert.as_deref())?,
             certificate: read_pem(self.source_cert.as_deref())?,
             key: read_pem(self.source_key.as_deref())?,

@@ -75,7 +75,9 @@ pub(super) async fn run(
     let min = rates.iter().map(|(_, _, units)| *units).min().unwrap_or(0);
     let budgets = min * 8 / 10 / 100 * 100;
     if format == Format::Json {
-        let kinds = rates.iter().map(|(name, requests, units)| json!({ "name": name, "requests": requests, "requestUnits": units }));
+        let kinds = rates.iter().map(|(name, requests, units)| {
+            json!({ "name": name, "requests": requests, "requestUnits": units })
+        });
         let all =
             json!({ "kinds": kinds.collect::<Vec<_>>(), "requestUnits": min, "budgets": budgets });
         return Ok(format!("{all:#}\n"));
@@ -83,10 +85,8 @@ pub(super) async fn run(
     let row = |(name, requests, units): &(&str, u64, u64)| {
         [(*name).to_owned(), HumanCount(*requests).to_string(), HumanCount(*units).to_string()]
     };
-    let rows = table(
-        [Column::left("KIND"), Column::right("A SECOND"), Column::right("RU/S")],
-        rates.iter().map(row),
-    );
+    let columns = [Column::left("KIND"), Column::right("A SECOND"), Column::right("RU/S")];
+    let rows = table(columns, rates.iter().map(row));
     Ok(format!(
         "{rows}\nBudgets and pools should add up to {budgets} RU/s at most: 80 % of the lowest \
          rate.\n"
@@ -96,9 +96,9 @@ pub(super) async fn run(
 /// Returns the number of requests throttled in the last hour, over all tenants.
 async fn throttled(connection: &Connection) -> Result<u64, Failure> {
     let resp = apply(connection, None).await?;
-    let observes = resp.in_force.and_then(|it| it.budgets).is_some_and(|it| it.observe);
+    let observes = resp.in_force.and_then(|set| set.budgets).is_some_and(|budgets| budgets.observe);
     let minutes = resp.tenants.iter().flat_map(|tenant| &tenant.minutes);
-    Ok(minutes.map(|it| it.throttled).filter(|_| !observes).sum())
+    Ok(minutes.map(|minute| minute.throttled).filter(|_| !observes).sum())
 }
 
 /// Returns the requests and request units per second for each kind.

@@ -98,10 +98,10 @@ impl Flags {
 
     fn change_container(&self, budgets: &mut Budgets) -> Result<(), Failure> {
         let database =
-            self.database.clone().filter(|it| it != DEFAULT_DATABASE).unwrap_or_default();
+            self.database.clone().filter(|name| name != DEFAULT_DATABASE).unwrap_or_default();
         let name = self.container.clone().unwrap_or_else(|| DEFAULT_CONTAINER.to_owned());
         let new = Container { database, name, ..Container::default() };
-        let index = budgets.containers.iter().position(|it| it.full_name() == new.full_name());
+        let index = budgets.containers.iter().position(|c| c.full_name() == new.full_name());
         if self.remove {
             let index = index
                 .ok_or_else(|| failed(format!("there is no container {}", new.full_name())))?;
@@ -110,7 +110,7 @@ impl Flags {
         }
         let lists = [&self.users, &self.certificates, &self.prefixes];
         let rates = [self.throughput, self.max_throughput, self.share];
-        if lists.iter().all(|it| it.is_none()) && rates.iter().all(Option::is_none) {
+        if lists.iter().all(|list| list.is_none()) && rates.iter().all(Option::is_none) {
             return Ok(());
         }
         let container = entry(&mut budgets.containers, index, new);
@@ -149,11 +149,11 @@ impl Change {
         flags.change_container(&mut budgets)?;
         if let Some(pool) = flags.pool {
             let name = flags.database.clone().unwrap_or_else(|| DEFAULT_DATABASE.to_owned());
-            let index = budgets.databases.iter().position(|it| it.name == name);
+            let index = budgets.databases.iter().position(|db| db.name == name);
             entry(&mut budgets.databases, index, Database { name, pool }).pool = pool;
         }
         if let Some(prefix) = flags.limit.clone() {
-            let index = budgets.limits.iter().position(|it| it.prefix == prefix);
+            let index = budgets.limits.iter().position(|limit| limit.prefix == prefix);
             let limit = entry(&mut budgets.limits, index, Limit { prefix, keys: 0, bytes: 0 });
             limit.keys = flags.max_keys.unwrap_or(limit.keys);
             limit.bytes = flags.max_bytes.unwrap_or(limit.bytes);
@@ -162,13 +162,12 @@ impl Change {
         budgets.heartbeats = flags.heartbeats.unwrap_or(budgets.heartbeats);
         replace(&mut budgets.admins, &flags.admins);
         // Drop empty entries, which would otherwise keep request metering enabled.
-        budgets.databases.retain(|it| it.pool > 0);
-        budgets.limits.retain(|it| it.keys > 0 || it.bytes > 0);
-        budgets.containers.retain(|it| {
-            *it != Container { name: DEFAULT_CONTAINER.to_owned(), ..Default::default() }
-        });
+        budgets.databases.retain(|db| db.pool > 0);
+        budgets.limits.retain(|limit| limit.keys > 0 || limit.bytes > 0);
+        let empty = Container { name: DEFAULT_CONTAINER.to_owned(), ..Default::default() };
+        budgets.containers.retain(|container| *container != empty);
         let source =
-            flags.file.as_ref().map(|it| format!("{}: ", it.display())).unwrap_or_default();
+            flags.file.as_ref().map(|path| format!("{}: ", path.display())).unwrap_or_default();
         budgets.check().map_err(|err| failed(format!("{source}{err}")))?;
         Ok(budgets)
     }
@@ -186,7 +185,7 @@ fn entry<T>(list: &mut Vec<T>, index: Option<usize>, new: T) -> &mut T {
 fn replace(list: &mut Vec<String>, values: &Option<Vec<String>>) {
     if let Some(values) = values {
         *list =
-            values.iter().map(|name| name.trim().to_owned()).filter(|it| !it.is_empty()).collect();
+            values.iter().map(|name| name.trim().to_owned()).filter(|s| !s.is_empty()).collect();
     }
 }
 
@@ -225,9 +224,7 @@ mod tests {
             "--limit /a --max-keys 0 --max-bytes 0",
         ];
         assert_eq!(after(&[set, unset].concat()), Ok(Budgets::default()));
-        assert_eq!(
-            after(&["-n gone --remove"]),
-            Err("there is no container EtcdDB/gone".to_owned())
-        );
+        let error = after(&["-n gone --remove"]).unwrap_err();
+        assert_eq!(error, "there is no container EtcdDB/gone");
     }
 }

@@ -47,8 +47,8 @@ pub(super) fn read(path: &Path) -> Result<Budgets, Failure> {
         true => small_file::read_from(std::io::stdin()),
         false => small_file::read(path),
     };
-    let budgets =
-        bytes.map_err(|it| io_message(&it)).and_then(|it| parse(&text_encoding::decode(&it)?));
+    let bytes = bytes.map_err(|err| io_message(&err));
+    let budgets = bytes.and_then(|bytes| parse(&text_encoding::decode(&bytes)?));
     budgets.map_err(|err| failed(format!("{}: {}", path.display(), truncate(err))))
 }
 
@@ -69,7 +69,7 @@ fn parse(text: &str) -> Result<Budgets, String> {
 /// Parses a configuration embedded in another JSON document.
 pub(super) fn from_json(json: &Value) -> Result<Budgets, String> {
     check_objects(json)?;
-    serde_path_to_error::deserialize(json).map(normalize).map_err(|it| truncate(it.to_string()))
+    serde_path_to_error::deserialize(json).map(normalize).map_err(|err| truncate(err.to_string()))
 }
 
 /// Rejects an API model with a duplicate field in its rate limits. [`from_json`] detects all other
@@ -101,9 +101,8 @@ fn check_objects(budgets: &Value) -> Result<(), String> {
         return Err(r#"expected an object such as {"containers": [...]}"#.to_owned());
     }
     for list in ["databases", "containers", "limits"] {
-        if let Some(index) =
-            budgets[list].as_array().and_then(|it| it.iter().position(Value::is_array))
-        {
+        let items = budgets[list].as_array();
+        if let Some(index) = items.and_then(|items| items.iter().position(Value::is_array)) {
             return Err(format!("{list}[{index}]: expected an object"));
         }
     }
@@ -112,14 +111,14 @@ fn check_objects(budgets: &Value) -> Result<(), String> {
 
 /// Trims whitespace around names, and warns about entries that have no effect.
 fn normalize(mut budgets: Budgets) -> Budgets {
-    let names = budgets.containers.iter_mut().flat_map(|it| [&mut it.users, &mut it.certificates]);
+    let names = budgets.containers.iter_mut().flat_map(|c| [&mut c.users, &mut c.certificates]);
     for name in names.chain([&mut budgets.admins]).flatten() {
         *name = name.trim().to_owned();
     }
-    if let Some(index) = budgets.limits.iter().position(|it| it.keys == 0 && it.bytes == 0) {
+    if let Some(index) = budgets.limits.iter().position(|l| l.keys == 0 && l.bytes == 0) {
         eprintln!("Warning: limits[{index}] has neither keys nor bytes, so it limits nothing.");
     }
-    if let Some(index) = budgets.databases.iter().position(|it| it.pool == 0) {
+    if let Some(index) = budgets.databases.iter().position(|db| db.pool == 0) {
         eprintln!("Warning: databases[{index}] has no pool, so it has no effect.");
     }
     budgets

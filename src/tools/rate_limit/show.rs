@@ -21,10 +21,13 @@ const BAR_COUNT: usize = 20;
 const BAR_MINUTES: usize = 3;
 
 pub(super) fn json(resp: &ThroughputResponse) -> String {
-    let minute = |it: &MinuteOfUsage| json!({ "requestUnits": Units(it.hundredths).get(), "requests": it.requests, "throttled": it.throttled });
-    let tenant = |it: &TenantUsage| {
-        let minutes: Value = it.minutes.iter().map(minute).collect();
-        json!({ "name": it.name, "rate": it.rate.round(), "minutes": minutes })
+    let minute = |minute: &MinuteOfUsage| {
+        let units = Units(minute.hundredths).get();
+        json!({ "requestUnits": units, "requests": minute.requests, "throttled": minute.throttled })
+    };
+    let tenant = |usage: &TenantUsage| {
+        let minutes: Value = usage.minutes.iter().map(minute).collect();
+        json!({ "name": usage.name, "rate": usage.rate.round(), "minutes": minutes })
     };
     let all = json!({
         "budgets": budgets(resp),
@@ -52,38 +55,35 @@ pub(super) fn tables(resp: &ThroughputResponse) -> String {
         right(waited),
     ];
     // A newly created container may not have usage data yet.
-    let unused = budgets
-        .containers
-        .iter()
-        .map(|it| TenantUsage { name: it.full_name(), ..Default::default() });
-    let unused = unused.filter(|it| resp.tenants.iter().all(|used| used.name != it.name));
+    let names = budgets.containers.iter().map(Container::full_name);
+    let unused = names.filter(|name| resp.tenants.iter().all(|usage| usage.name != *name));
+    let unused = unused.map(|name| TenantUsage { name, ..Default::default() });
     let tenants = resp.tenants.iter().cloned().chain(unused);
     let mut parts = vec![table(columns, tenants.map(|usage| tenant(&budgets, &usage)))];
     if !budgets.limits.is_empty() {
-        let rows = budgets.limits.iter().map(|it| limit(it, &resp.stored));
+        let rows = budgets.limits.iter().map(|quota| limit(quota, &resp.stored));
         parts.push(table([left("PREFIX"), right("KEYS"), right("BYTES")], rows));
     }
-    let pools = budgets
-        .databases
-        .iter()
-        .map(|it| format!("The pool of {} has {} RU/s.\n", it.name, it.pool));
-    let missing = resp
-        .silent
-        .iter()
-        .map(|name| format!("Member {name} did not respond; its usage is missing.\n"));
-    let observed = budgets.observe.then(|| "Observe mode: nothing is throttled.\n".to_owned());
-    parts.extend(
-        Some(pools.chain(missing).chain(observed).collect::<String>()).filter(|it| !it.is_empty()),
-    );
+    let mut notes = String::new();
+    for db in &budgets.databases {
+        notes += &format!("The pool of {} has {} RU/s.\n", db.name, db.pool);
+    }
+    for name in &resp.silent {
+        notes += &format!("Member {name} did not respond; its usage is missing.\n");
+    }
+    if budgets.observe {
+        notes += "Observe mode: nothing is throttled.\n";
+    }
+    parts.extend((!notes.is_empty()).then_some(notes));
     parts.join("\n")
 }
 
 fn budgets(resp: &ThroughputResponse) -> Budgets {
-    resp.in_force.as_ref().and_then(|it| it.budgets.clone()).unwrap_or_default()
+    resp.in_force.as_ref().and_then(|set| set.budgets.clone()).unwrap_or_default()
 }
 
 fn tenant(budgets: &Budgets, usage: &TenantUsage) -> [String; 7] {
-    let container = budgets.containers.iter().find(|it| it.full_name() == usage.name);
+    let container = budgets.containers.iter().find(|c| c.full_name() == usage.name);
     let (matches, budget) = match (container, usage.name.split_once('/')) {
         (Some(container), _) => (selectors(container), budget(container)),
         (None, Some((SYSTEM_DATABASE, "admins"))) => {
@@ -95,15 +95,15 @@ fn tenant(budgets: &Budgets, usage: &TenantUsage) -> [String; 7] {
         (None, _) => ("all others".to_owned(), "none".to_owned()),
     };
     let sum = |field: fn(&MinuteOfUsage) -> u64| usage.minutes.iter().map(field).sum::<u64>();
-    let waited = 100.0 * sum(|it| it.throttled) as f64
-        / sum(|it| it.requests).max(sum(|it| it.throttled)).max(1) as f64;
+    let throttled = sum(|minute| minute.throttled);
+    let waited = 100.0 * throttled as f64 / sum(|m| m.requests).max(throttled).max(1) as f64;
     [
         usage.name.clone(),
         matches,
         budget,
         format!("{:.0}", usage.rate),
         sparkline(&usage.minutes),
-        HumanCount(sum(|it| it.hundredths) / 100).to_string(),
+        HumanCount(sum(|minute| minute.hundredths) / 100).to_string(),
         format!("{waited:.1} %"),
     ]
 }
@@ -113,7 +113,7 @@ fn selectors(container: &Container) -> String {
         [("user ", &container.users), ("CN=", &container.certificates), ("", &container.prefixes)];
     let named = kinds
         .into_iter()
-        .flat_map(|(kind, names)| names.iter().map(move |it| format!("{kind}{it}")));
+        .flat_map(|(kind, names)| names.iter().map(move |name| format!("{kind}{name}")));
     let all: Vec<String> =
         named.chain(container.is_default().then(|| "all others".to_owned())).collect();
     match all.split_at_checked(NAMES_SHOWN) {
@@ -135,10 +135,8 @@ fn budget(container: &Container) -> String {
 
 /// Renders a sparkline, oldest first, scaled to the tenant's own peak.
 fn sparkline(minutes: &[MinuteOfUsage]) -> String {
-    let mut sums: Vec<u64> = minutes
-        .chunks(BAR_MINUTES)
-        .map(|chunk| chunk.iter().map(|it| it.hundredths).sum())
-        .collect();
+    let total = |chunk: &[MinuteOfUsage]| chunk.iter().map(|minute| minute.hundredths).sum();
+    let mut sums: Vec<u64> = minutes.chunks(BAR_MINUTES).map(total).collect();
     sums.resize(BAR_COUNT, 0);
     let max = sums.iter().copied().max().unwrap_or(0);
     let bar = |sum: &u64| match *sum {
@@ -149,15 +147,15 @@ fn sparkline(minutes: &[MinuteOfUsage]) -> String {
 }
 
 fn limit(limit: &Limit, stored: &[Limit]) -> [String; 3] {
-    let stored = stored.iter().find(|it| it.prefix == limit.prefix);
+    let stored = stored.iter().find(|usage| usage.prefix == limit.prefix);
     let cell = |part: fn(&Limit) -> u64, text: fn(u64) -> String| {
-        let stored = stored.map_or("?".to_owned(), |it| text(part(it)));
+        let stored = stored.map_or("?".to_owned(), |usage| text(part(usage)));
         if part(limit) == 0 { stored } else { format!("{stored} of {}", text(part(limit))) }
     };
     [
         limit.prefix.clone(),
-        cell(|it| it.keys, |keys| HumanCount(keys).to_string()),
-        cell(|it| it.bytes, |bytes| HumanBytes(bytes).to_string()),
+        cell(|limit| limit.keys, |keys| HumanCount(keys).to_string()),
+        cell(|limit| limit.bytes, |bytes| HumanBytes(bytes).to_string()),
     ]
 }
 

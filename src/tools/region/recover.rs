@@ -246,7 +246,8 @@ fn format_result(
          revision: {seen} before, {} now; all earlier revisions are compacted\n\
          may be lost: writes that the lost members acknowledged after revision {seen} and that \
          never reached {name}\n\
-         the other members must rejoin with empty data directories: see docs/regions.md\n",
+         the other members must rejoin with empty data directories: see \
+         docs/recover/disaster-recovery.md\n",
         log.committed,
         report.committed,
         recovery.revision,
@@ -394,7 +395,8 @@ m2 is serving as a single-member cluster: abc, epoch 1
 entries known to be committed: 41 before, 47 now
 revision: 32 before, 1000000036 now; all earlier revisions are compacted
 may be lost: writes that the lost members acknowledged after revision 32 and that never reached m2
-the other members must rejoin with empty data directories: see docs/regions.md
+the other members must rejoin with empty data directories: see \
+docs/recover/disaster-recovery.md
 ";
         assert_eq!(output, expected);
         let json = render(&report(), Some(recovery), Format::Json).unwrap();

@@ -204,7 +204,8 @@ impl Region<'_> {
     }
 
     fn state(&self, resp: &RegionsShowResponse) -> &'static str {
-        let is_write = resp.account.as_ref().is_some_and(|it| write_region(it) == self.name);
+        let is_write =
+            resp.account.as_ref().is_some_and(|policy| write_region(policy) == self.name);
         let serves = self.members.iter().any(|member| member.role() != Role::Witness);
         match self.location {
             Some(location) if location.offline => "offline",
@@ -295,9 +296,9 @@ fn write_region(policy: &Account) -> &str {
 
 /// Formats the priorities as `eastus=0, westeurope=1`.
 fn priorities(policy: &Account) -> String {
-    let priority = |it: &Location| {
-        let offline = if it.offline { " (offline)" } else { "" };
-        format!("{}={}{offline}", it.location_name, it.failover_priority)
+    let priority = |location: &Location| {
+        let offline = if location.offline { " (offline)" } else { "" };
+        format!("{}={}{offline}", location.location_name, location.failover_priority)
     };
     policy.locations.iter().map(priority).collect::<Vec<_>>().join(", ")
 }

@@ -6,9 +6,9 @@ use base::proto::region::{RegionMember, RegionsShowResponse, RegionsTiming, Role
 fn request(args: &str) -> Result<Request, Failure> {
     let arguments = ["region"].into_iter().chain(args.split(' ')).map(OsString::from).collect();
     match parse::<Arguments>(arguments)? {
-        Invocation::Run(Arguments {
-            command: AnyCommand::Account(command), connection, ..
-        }) => command.request(&connection),
+        Invocation::Run(Arguments { command: AnyCommand::Policy(command), connection, .. }) => {
+            command.request(&connection)
+        }
         Invocation::Run(other) => panic!("{other:?}"),
         Invocation::Print(text) => panic!("{text}"),
     }
@@ -35,10 +35,8 @@ fn parses_arguments_into_requests() {
     let args = format!("{args} --user root:p");
     assert_eq!(request(&args), set(both.clone(), forced("root", "p")));
     let failover = RegionsFailoverRequest { location_name: "westus".into(), force: None };
-    assert_eq!(
-        request("failover --to westus --endpoints a:1,b:2"),
-        Ok(Request::Failover(failover))
-    );
+    let args = "failover --to westus --endpoints a:1,b:2";
+    assert_eq!(request(args), Ok(Request::Failover(failover)));
     let configure = RegionsConfigureRequest {
         locations: both,
         enable_automatic_failover: Some(false),
@@ -66,14 +64,8 @@ fn usage_errors_are_one_line() {
 }
 
 fn member(id: u64, region: &str, connected: bool, lag: u64) -> RegionMember {
-    RegionMember {
-        id,
-        name: format!("m{id}"),
-        region: region.to_owned(),
-        connected,
-        lag,
-        ..RegionMember::default()
-    }
+    let name = format!("m{id}");
+    RegionMember { id, name, region: region.to_owned(), connected, lag, ..RegionMember::default() }
 }
 
 #[test]
@@ -120,10 +112,8 @@ heartbeats every 250 ms, election timeout 2500 ms; longest round trip 226.4 ms
     assert_eq!(json["locations"][3]["members"][0]["role"], "read");
     assert_eq!(json["locations"][2]["offline"], true);
     assert_eq!(json["locations"][3]["failoverPriority"], serde_json::Value::Null);
-    assert_eq!(
-        (&json["writeRegion"], &json["failbackAfterMs"]),
-        (&"westus".into(), &60_000.into())
-    );
+    assert_eq!(json["writeRegion"], "westus");
+    assert_eq!(json["failbackAfterMs"], 60_000);
     assert_eq!(json["leader"]["region"], "eastus");
     assert_eq!(json["timing"]["electionTimeoutMs"], 2500);
     assert_eq!(json["timing"]["longestRoundTripMs"], 226.4);
@@ -131,10 +121,8 @@ heartbeats every 250 ms, election timeout 2500 ms; longest round trip 226.4 ms
 
 #[test]
 fn prints_policy_after_change() {
-    let policy = Account {
-        locations: vec![location("westus", 0), location("eastus", 1)],
-        ..Account::default()
-    };
+    let locations = vec![location("westus", 0), location("eastus", 1)];
+    let policy = Account { locations, ..Account::default() };
     let output = Format::Table.policy(&policy, Duration::from_millis(312)).unwrap();
     assert_eq!(output, "write region westus; westus=0, eastus=1 (312 ms)\n");
 }

@@ -259,19 +259,15 @@ mod tests {
     #[test]
     fn bounded_read_may_lag_within_bound() {
         check(vec![read_at(Level::Bounded, 14 * SECOND, 1)], &[]);
-        check(
-            vec![read_at(Level::Bounded, 16 * SECOND, 1)],
-            &["key 0 was 1, and 2 had been acknowledged"],
-        );
+        let stale = read_at(Level::Bounded, 16 * SECOND, 1);
+        check(vec![stale], &["key 0 was 1, and 2 had been acknowledged"]);
     }
 
     #[test]
     fn detects_read_of_unwritten_value() {
         check(vec![read_at(Level::Eventual, 21 * SECOND, 3)], &[]);
-        check(
-            vec![read_at(Level::Eventual, 5 * SECOND, 2)],
-            &["key 0 was 2, and only 1 had been written"],
-        );
+        let unwritten = read_at(Level::Eventual, 5 * SECOND, 2);
+        check(vec![unwritten], &["key 0 was 2, and only 1 had been written"]);
     }
 
     #[test]

@@ -201,7 +201,7 @@ fn region(svg: &mut String, history: &History, index: usize, layout: &Layout, mu
             layout.left - 8.0,
             top + 10.5
         );
-        let probes = history.probes.iter().filter(|it| it.region == index && it.act == *op);
+        let probes = history.probes.iter().filter(|p| p.region == index && p.act == *op);
         let windows = windows(probes, length);
         // Later layers cover earlier ones.
         let shares: [(&str, Share); 3] = [

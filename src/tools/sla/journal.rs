@@ -125,7 +125,7 @@ mod tests {
         let entries = vec![entry(104_000, 106_000), entry(90_000, 99_000), entry(101_000, 102_000)];
         let entries = [entries, vec![entry(110_000, 111_000)]].concat();
         let faults = faults(entries, 100.0, 10.0);
-        let times: Vec<(f64, f64)> = faults.iter().map(|it| (it.from, it.until)).collect();
+        let times: Vec<(f64, f64)> = faults.iter().map(|fault| (fault.from, fault.until)).collect();
         assert_eq!(times, [(1.0, 2.0), (4.0, 6.0)]);
     }
 
@@ -141,7 +141,7 @@ mod tests {
         let entries = merge(lines.to_vec());
         assert_eq!(entries, [entry(101_000, Some(103_000)), entry(102_000, None)]);
         let faults = faults(entries, 100.0, 10.0);
-        let times: Vec<(f64, f64)> = faults.iter().map(|it| (it.from, it.until)).collect();
+        let times: Vec<(f64, f64)> = faults.iter().map(|fault| (fault.from, fault.until)).collect();
         assert_eq!(times, [(1.0, 3.0), (2.0, 10.0)]);
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct Keys {
 struct State {
     count: usize,
     /// Idle keys of each region, least recently written first.
-    free: Vec<std::collections::VecDeque<IdleKey>>,
+    idle: Vec<std::collections::VecDeque<IdleKey>>,
     /// Keys that have not been retired.
     active: Vec<usize>,
 }
@@ -34,8 +34,8 @@ struct State {
 impl Keys {
     /// Creates an empty key set. `run` makes its key names unique.
     pub(crate) fn new(run: &str, regions: usize) -> Keys {
-        let free = vec![std::collections::VecDeque::new(); regions];
-        let state = State { count: 0, free, active: Vec::new() };
+        let idle = vec![std::collections::VecDeque::new(); regions];
+        let state = State { count: 0, idle, active: Vec::new() };
         Keys { run: run.to_owned(), state: Mutex::new(state) }
     }
 
@@ -51,11 +51,11 @@ impl Keys {
     /// ones, then reuses the least recently written, so that writes rotate over many keys.
     pub(crate) fn take(&self, region: usize, pool: usize) -> IdleKey {
         let mut state = self.lock();
-        let waiting = state.free.get(region).map_or(0, std::collections::VecDeque::len);
-        if waiting >= pool.max(1)
-            && let Some(free) = state.free[region].pop_front()
+        let idle_count = state.idle.get(region).map_or(0, std::collections::VecDeque::len);
+        if idle_count >= pool.max(1)
+            && let Some(idle) = state.idle[region].pop_front()
         {
-            return free;
+            return idle;
         }
         let key = state.count;
         state.count += 1;
@@ -66,8 +66,8 @@ impl Keys {
     /// Releases a key after its write was acknowledged.
     pub(crate) fn release(&self, region: usize, written: IdleKey) {
         let next = IdleKey { counter: written.counter + 1, ..written };
-        if let Some(free) = self.lock().free.get_mut(region) {
-            free.push_back(next);
+        if let Some(idle) = self.lock().idle.get_mut(region) {
+            idle.push_back(next);
         }
     }
 

@@ -52,19 +52,15 @@ fn details(html: &mut String, history: &History, summary: &Summary) {
 }
 
 fn title(summary: &Summary) -> String {
-    let regions: Vec<&str> = summary.run.regions.iter().map(|it| it.name.as_str()).collect();
+    let regions: Vec<&str> = summary.run.regions.iter().map(|r| r.name.as_str()).collect();
     format!("Availability of {} in {}", summary.run.server, regions.join(", "))
 }
 
 fn header(html: &mut String, summary: &Summary) {
     let run = &summary.run;
     let _ = writeln!(html, "<h1>{}</h1>", escape(&title(summary)));
-    let requests: u64 = summary
-        .rows
-        .iter()
-        .filter(|row| row.region.is_some())
-        .map(|row| row.tally.total() + row.tally.excluded)
-        .sum();
+    let regional = summary.rows.iter().filter(|row| row.region.is_some());
+    let requests: u64 = regional.map(|row| row.tally.total() + row.tally.excluded).sum();
     let _ = writeln!(
         html,
         "<p class=\"soft\">{} · {} requests in {} · {} per second of each kind from each region \
@@ -160,25 +156,21 @@ fn rows(html: &mut String, summary: &Summary) {
         Column::Number("p99"),
         Column::Number("max"),
     ];
-    let cells: Vec<Vec<String>> = summary
-        .rows
-        .iter()
-        .map(|row| {
-            vec![
-                row.region.as_deref().map_or("<em>surviving regions</em>".to_owned(), escape),
-                row.act.to_string(),
-                grouped(row.tally.done),
-                grouped(row.tally.failed),
-                percent(row.availability_minutes),
-                percent(row.availability_hours),
-                failures(row.failures_at_most),
-                latency(row.p50),
-                latency(row.p99),
-                latency(row.max),
-            ]
-        })
-        .collect();
-    table(html, &columns, &cells);
+    let cells = summary.rows.iter().map(|row| {
+        vec![
+            row.region.as_deref().map_or("<em>surviving regions</em>".to_owned(), escape),
+            row.act.to_string(),
+            grouped(row.tally.done),
+            grouped(row.tally.failed),
+            percent(row.availability_minutes),
+            percent(row.availability_hours),
+            failures(row.failures_at_most),
+            latency(row.p50),
+            latency(row.p99),
+            latency(row.max),
+        ]
+    });
+    table(html, &columns, &cells.collect::<Vec<_>>());
     if summary.run.seconds < HOUR as f64 {
         html.push_str(
             "<p class=\"soft\">The run was shorter than the SLA's one-hour window, so the hourly \
@@ -211,29 +203,25 @@ fn faults(html: &mut String, summary: &Summary) {
         Column::Text("longest time without a success, of clients elsewhere (RTO)"),
         Column::Number("writes lost (RPO)"),
     ];
-    let cells: Vec<Vec<String>> = summary
-        .faults
-        .iter()
-        .map(|effect| {
-            let fault = &effect.fault;
-            let gap = |(op, gap): &(Op, f64)| format!("{op} {}", Unit::Latency.format(*gap));
-            let gaps: Vec<String> = effect.longest_gap.iter().map(gap).collect();
-            vec![
-                Unit::Time.format(fault.from),
-                escape(&fault.name()),
-                Unit::Latency.format(fault.until - fault.from),
-                gaps.join(" · "),
-                grouped(effect.lost),
-            ]
-        })
-        .collect();
-    if cells.is_empty() {
+    let cells = summary.faults.iter().map(|effect| {
+        let fault = &effect.fault;
+        let gap = |(op, gap): &(Op, f64)| format!("{op} {}", Unit::Latency.format(*gap));
+        let gaps: Vec<String> = effect.longest_gap.iter().map(gap).collect();
+        vec![
+            Unit::Time.format(fault.from),
+            escape(&fault.name()),
+            Unit::Latency.format(fault.until - fault.from),
+            gaps.join(" · "),
+            grouped(effect.lost),
+        ]
+    });
+    if summary.faults.is_empty() {
         html.push_str("<p>No faults were injected.</p>\n");
         return;
     }
     gaps(html, summary);
     html.push_str("<details><summary>Individual faults</summary>\n");
-    table(html, &columns, &cells);
+    table(html, &columns, &cells.collect::<Vec<_>>());
     html.push_str("</details>\n");
 }
 
@@ -245,20 +233,16 @@ fn gaps(html: &mut String, summary: &Summary) {
         Column::Number("p50"),
         Column::Number("max"),
     ];
-    let cells: Vec<Vec<String>> = summary
-        .gaps
-        .iter()
-        .map(|gaps| {
-            vec![
-                escape(&gaps.what),
-                gaps.act.to_string(),
-                gaps.faults.to_string(),
-                Unit::Latency.format(gaps.p50),
-                Unit::Latency.format(gaps.max),
-            ]
-        })
-        .collect();
-    table(html, &columns, &cells);
+    let cells = summary.gaps.iter().map(|gaps| {
+        vec![
+            escape(&gaps.what),
+            gaps.act.to_string(),
+            gaps.faults.to_string(),
+            Unit::Latency.format(gaps.p50),
+            Unit::Latency.format(gaps.max),
+        ]
+    });
+    table(html, &columns, &cells.collect::<Vec<_>>());
 }
 
 fn violations(html: &mut String, summary: &Summary) {
@@ -272,20 +256,16 @@ fn violations(html: &mut String, summary: &Summary) {
         Column::Text("level"),
         Column::Text("what was read"),
     ];
-    let region = |index: usize| summary.run.regions.get(index).map(|it| escape(&it.name));
-    let cells: Vec<Vec<String>> = summary
-        .violations
-        .iter()
-        .map(|violation| {
-            vec![
-                Unit::Time.format(violation.sent as f64 / NANOS as f64),
-                region(violation.region).unwrap_or_default(),
-                violation.level.name().to_owned(),
-                escape(&violation.text),
-            ]
-        })
-        .collect();
-    table(html, &columns, &cells);
+    let region = |index: usize| summary.run.regions.get(index).map(|r| escape(&r.name));
+    let cells = summary.violations.iter().map(|violation| {
+        vec![
+            Unit::Time.format(violation.sent as f64 / NANOS as f64),
+            region(violation.region).unwrap_or_default(),
+            violation.level.name().to_owned(),
+            escape(&violation.text),
+        ]
+    });
+    table(html, &columns, &cells.collect::<Vec<_>>());
 }
 
 /// Renders the methodology section.

@@ -138,13 +138,13 @@ impl Prober {
         let member = self.endpoints.members[index].clone();
         let probe = match op {
             Op::Write => {
-                let free = self.keys.take(self.region, KEYS);
-                let probe = self.timed(op, due, free.key, None, self.write(member, free)).await;
+                let idle = self.keys.take(self.region, KEYS);
+                let probe = self.timed(op, due, idle.key, None, self.write(member, idle)).await;
                 match probe.outcome {
-                    Outcome::Done => self.keys.release(self.region, free),
-                    Outcome::Failed | Outcome::Excluded => self.keys.retire(free),
+                    Outcome::Done => self.keys.release(self.region, idle),
+                    Outcome::Failed | Outcome::Excluded => self.keys.retire(idle),
                 }
-                Probe { counter: Some(free.counter), ..probe }
+                Probe { counter: Some(idle.counter), ..probe }
             }
             Op::Read(level) => {
                 let Some(key) = self.keys.pick(&mut rand::rng()) else { return };
@@ -194,15 +194,15 @@ impl Prober {
         }
     }
 
-    async fn write(&self, member: Channel, free: IdleKey) -> Result<Response, Status> {
-        let mut value = free.counter.to_string().into_bytes();
+    async fn write(&self, member: Channel, idle: IdleKey) -> Result<Response, Status> {
+        let mut value = idle.counter.to_string().into_bytes();
         // Pad with spaces, which readers trim.
         value.resize(VALUE_BYTES, b' ');
-        let key = Bytes::from(self.keys.name(free.key));
+        let key = Bytes::from(self.keys.name(idle.key));
         let request = PutRequest { key, value: value.into(), ..PutRequest::default() };
         let resp = KvClient::new(member).put(request).await?.into_inner();
         let revision = resp.header.map_or(0, |header| header.revision);
-        Ok(Response { revision, counter: free.counter })
+        Ok(Response { revision, counter: idle.counter })
     }
 
     async fn read(

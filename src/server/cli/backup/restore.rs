@@ -49,7 +49,7 @@ pub(crate) struct Arguments {
 
     /// Point to restore to: a revision, a time such as 2026-12-20T14:03:07Z, or an age such as 10m
     /// [default: the latest state].
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
     to: Option<PointInTime>,
 
     #[command(flatten)]
@@ -181,8 +181,8 @@ impl Arguments {
         });
         print(&report.fields(self.summary(plan, &result, spec.members.len()), &json));
         let cluster = self.cluster_id(&spec, plan, result.reached.index);
-        let (storage, bump) =
-            (storage.clone(), (self.bump_revision > 0).then_some(Bump(self.bump_revision)));
+        let storage = storage.clone();
+        let bump = (self.bump_revision > 0).then_some(Bump(self.bump_revision));
         let finalize =
             move || etcd_format::reset_cluster(&storage, bump, &ClusterSpec { cluster, ..spec });
         let outcome = off_thread(finalize).await.map_err(failed)?;

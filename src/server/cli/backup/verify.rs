@@ -40,10 +40,8 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     backup: BackupArgs,
 
-    #[command(
-        flatten,
-        next_help_heading = "Connection options (to compare with a running cluster)"
-    )]
+    #[command(flatten)]
+    #[command(next_help_heading = "Connection options (to compare with a running cluster)")]
     connection: Connection,
 }
 
@@ -75,27 +73,21 @@ impl Arguments {
             let cluster = Cluster::connect(&self.connection).await?;
             let member = cluster.member().await?;
             selector = cluster.selector(&self.backup, member.as_ref());
-            live_prefix = Some(member.and_then(|it| it.standby_prefix).unwrap_or_default());
+            live_prefix = Some(member.and_then(|member| member.standby_prefix).unwrap_or_default());
         }
         let history = History::select(&store, &selector).await.map_err(failed)?;
         let (scratch, progress) = (Scratch::new(None)?, Progress::new("verifying"));
         print(&report.list("checks"));
-        let mut verifier = Verifier {
-            report,
-            storage: scratch.storage()?,
-            progress,
-            bytes: 0,
-            expected: None,
-            problems: 0,
-        };
+        let storage = scratch.storage()?;
+        let mut verifier =
+            Verifier { report, storage, progress, bytes: 0, expected: None, problems: 0 };
         let last = Box::pin(verifier.history(&history)).await.map_err(failed)?;
         let (name, bytes, problems) =
             (history.identity.name(), HumanBytes(verifier.bytes), verifier.problems);
         drop(verifier);
-        let to = mark_json(last.as_ref().map(|it| it.reached));
-        print(
-            &report.fields(String::new(), &json!({ "history": name, "bytes": bytes.0, "to": to })),
-        );
+        let to = mark_json(last.as_ref().map(|state| state.reached));
+        let json = json!({ "history": name, "bytes": bytes.0, "to": to });
+        print(&report.fields(String::new(), &json));
         let (Some(last), 0) = (last, problems) else {
             return Err(failed(format!("history {name} has failed verification; see above")));
         };
@@ -108,15 +100,10 @@ impl Arguments {
         // Reconnect, because the token may have expired.
         let cluster = Cluster::connect(&self.connection).await?;
         let live = State::Live(&cluster, restored.revision());
-        match Changes::new([&restored, &live], &[prefix_range(prefix.as_bytes())])
-            .await?
-            .next()
-            .await?
-        {
-            Some(it) => Err(failed(format!(
-                "{} differs from the cluster's at {live}",
-                kubernetes::key(&it.key)
-            ))),
+        let ranges = [prefix_range(prefix.as_bytes())];
+        let change = Changes::new([&restored, &live], &ranges).await?.next().await?;
+        match change.map(|change| kubernetes::key(&change.key)) {
+            Some(key) => Err(failed(format!("{key} differs from the cluster's at {live}"))),
             None => Ok(format!("{summary}. The cluster has the same keys at that revision.\n")),
         }
     }
@@ -134,13 +121,10 @@ impl Verifier<'_> {
         let mut timelines = Vec::new();
         for timeline in &history.timelines {
             let checkpoints = timeline.checkpoints().await?;
-            let chunks =
-                timeline.chunks_after(checkpoints.first().map_or(u64::MAX, |it| it.last)).await?;
-            self.bytes = checkpoints
-                .iter()
-                .chain(&chunks)
-                .map(|it| it.bytes)
-                .fold(self.bytes, u64::saturating_add);
+            let start = checkpoints.first().map_or(u64::MAX, |name| name.last);
+            let chunks = timeline.chunks_after(start).await?;
+            let sizes = checkpoints.iter().chain(&chunks).map(|name| name.bytes);
+            self.bytes = sizes.fold(self.bytes, u64::saturating_add);
             timelines.push((timeline, checkpoints, chunks.iter().map(|name| name.last).max()));
         }
         let mut last = None;
@@ -158,10 +142,8 @@ impl Verifier<'_> {
                 let next = checkpoints.get(i + 1).filter(|next| Some(next.last) <= log_end);
                 let target =
                     next.map_or(RestoreTarget::Latest, |next| RestoreTarget::Index(next.last));
-                let (result, from) = (
-                    self.verify_checkpoint(timeline, *checkpoint, target).await,
-                    checkpoint.mark(),
-                );
+                let result = self.verify_checkpoint(timeline, *checkpoint, target).await;
+                let from = checkpoint.mark();
                 match &result {
                     Ok(state) => self.report_check("ok", &format!("{from} to {}", state.reached)),
                     Err(error @ (Error::Unreachable(_) | Error::Config(_) | Error::Storage(_))) => {
@@ -202,5 +184,5 @@ impl Verifier<'_> {
 
 async fn digest(storage: &Storage) -> Result<u64, Error> {
     let snapshot = storage.snapshot();
-    off_thread(move || state_digest(&snapshot)).await.map_err(|it| Error::NotFound(it.to_string()))
+    off_thread(move || state_digest(&snapshot)).await.map_err(|e| Error::NotFound(e.to_string()))
 }

@@ -83,7 +83,7 @@ impl<'a> Changes<'a> {
             let heads = self.sides.iter().filter_map(|side| side.page.front());
             let Some(key) = heads.map(|kv| &kv.key).min().cloned() else { return Ok(None) };
             let [old, new] =
-                self.sides.each_mut().map(|it| it.page.pop_front_if(|kv| kv.key == key));
+                self.sides.each_mut().map(|side| side.page.pop_front_if(|kv| kv.key == key));
             if content(old.as_ref()) != content(new.as_ref()) {
                 return Ok(Some(KeyChange { key, old, new }));
             }
@@ -104,11 +104,8 @@ impl Reader<'_> {
             State::Restored(restored) => {
                 // Yield so that signals are handled.
                 tokio::task::yield_now().await;
-                let mut pages = self
-                    .pages
-                    .take()
-                    .map_or_else(|| restored.view.pages(range), Ok)
-                    .map_err(failed)?;
+                let pages = self.pages.take().map_or_else(|| restored.view.pages(range), Ok);
+                let mut pages = pages.map_err(failed)?;
                 self.page = restored.view.next_page(&mut pages).map_err(failed)?.into();
                 self.pages = Some(pages).filter(|pages| !pages.is_done());
                 self.pages.is_some()
@@ -118,10 +115,10 @@ impl Reader<'_> {
                 let bytes_max = if self.limit > 1 { PAGE_BYTES_MAX } else { usize::MAX };
                 let page = match cluster.kv().max_decoding_message_size(bytes_max).range(req).await
                 {
-                    Err(it)
+                    Err(status)
                         if self.limit > 1
-                            && it.code() == Code::OutOfRange
-                            && it.message().contains("too large") =>
+                            && status.code() == Code::OutOfRange
+                            && status.message().contains("too large") =>
                     {
                         self.limit = (self.limit / 8).max(1);
                         return Ok(());

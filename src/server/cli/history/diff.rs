@@ -22,11 +22,11 @@ pub(crate) struct Arguments {
 
     /// Start of the comparison: a revision, a time such as 2026-12-20T14:03:07Z, or an age such as
     /// 10m.
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
     from: PointInTime,
 
     /// End of the comparison, in the same forms as --from [default: now].
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
     to: Option<PointInTime>,
 
     #[command(flatten)]

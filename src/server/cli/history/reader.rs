@@ -69,11 +69,8 @@ impl Cluster {
     pub(crate) async fn connect(connection: &Connection) -> Result<Cluster, Failure> {
         let channel = connection.dial_any().await?;
         let session = Session::open(channel, connection.login()?).await?;
-        let initial_status = MaintenanceClient::new(session.clone())
-            .status(StatusRequest {})
-            .await
-            .map_err(rpc_failure)?;
-        Ok(Cluster { session, initial_status: initial_status.into_inner() })
+        let status = MaintenanceClient::new(session.clone()).status(StatusRequest {}).await;
+        Ok(Cluster { session, initial_status: status.map_err(rpc_failure)?.into_inner() })
     }
 
     pub(crate) fn kv(&self) -> KvClient<Session> {
@@ -97,11 +94,9 @@ impl Cluster {
 
     /// Returns the admin status of the connected member.
     pub(crate) async fn member(&self) -> Result<Option<MemberCare>, Failure> {
-        let (all, id) = (
-            self.status(Default::default()).await?,
-            self.initial_status.header.unwrap_or_default().member_id,
-        );
-        Ok(all.into_iter().flatten().find(|member| member.id == id))
+        let members = self.status(Default::default()).await?;
+        let id = self.initial_status.header.unwrap_or_default().member_id;
+        Ok(members.into_iter().flatten().find(|member| member.id == id))
     }
 
     /// Selects this cluster's own history in a backup, unless flags select another.
@@ -112,11 +107,10 @@ impl Cluster {
     ) -> HistoryFilter {
         let own = Some(ClusterId(self.initial_status.header.unwrap_or_default().cluster_id));
         match backup.selector() {
-            HistoryFilter { id: None, cluster, .. } if cluster.or(own) == own => HistoryFilter {
-                cluster: own,
-                id: None,
-                owner: member.and_then(|it| it.owner.clone()),
-            },
+            HistoryFilter { id: None, cluster, .. } if cluster.or(own) == own => {
+                let owner = member.and_then(|member| member.owner.clone());
+                HistoryFilter { cluster: own, id: None, owner }
+            }
             explicit => explicit,
         }
     }
@@ -132,10 +126,9 @@ impl<'a> StateResolver<'a> {
         fallback: Fallback,
     ) -> Result<StateResolver<'a>, Failure> {
         let member = cluster.member().await?;
-        let MemberCare { name, damage: corruption, standby_prefix, .. } =
-            member.clone().unwrap_or_default();
-        if !corruption.is_empty() {
-            return Err(failed(format!("the data of member {name} may be corrupt: {corruption}")));
+        let MemberCare { name, damage, standby_prefix, .. } = member.clone().unwrap_or_default();
+        if !damage.is_empty() {
+            return Err(failed(format!("the data of member {name} may be corrupt: {damage}")));
         }
         if let Some(migrated) = standby_prefix.filter(|migrated| !prefix.starts_with(migrated)) {
             return Err(failed(format!(
@@ -157,9 +150,8 @@ impl<'a> StateResolver<'a> {
                 self.at_time(ResolveRequest { unix_ms, ago_ms }).await?
             }
         };
-        if state.revision() == 1
-            && self.member.as_ref().is_some_and(|it| it.standby_prefix.is_some())
-        {
+        let is_standby = self.member.as_ref().is_some_and(|member| member.standby_prefix.is_some());
+        if state.revision() == 1 && is_standby {
             return Err(failed(
                 "this cluster had not copied its source's keys at that time; specify a revision",
             ));
@@ -171,7 +163,7 @@ impl<'a> StateResolver<'a> {
     pub(crate) async fn predates_time_index(&self, point: PointInTime) -> bool {
         let PointInTime::Time(unix_ms, ago_ms) = point else { return false };
         let coverage = self.cluster.admin().resolve(ResolveRequest { unix_ms, ago_ms }).await;
-        coverage.is_ok_and(|it| it.get_ref().states.is_empty() && it.get_ref().before.is_none())
+        coverage.is_ok_and(|r| r.get_ref().states.is_empty() && r.get_ref().before.is_none())
     }
 
     async fn at_time(&self, req: ResolveRequest) -> Result<State<'a>, Failure> {
@@ -186,13 +178,11 @@ impl<'a> StateResolver<'a> {
         let is_future = coverage.before.is_some() && coverage.after.is_none();
         let may_be_in_backup = coverage.states.is_empty() && !is_future;
         if may_be_in_backup && (self.backup.backup.is_some() || coverage.before.is_none()) {
+            let first = coverage.after.map(|mark| format_time(mark.unix_ms));
             let reason = format!(
                 "the cluster cannot map {}{} to a revision, so a revision or a backup is required",
                 format_time(coverage.unix_ms),
-                coverage.after.map_or(String::new(), |it| format!(
-                    " (the first covered time is {})",
-                    format_time(it.unix_ms)
-                ))
+                first.map_or(String::new(), |time| format!(" (the first covered time is {time})"))
             );
             return self.read_backup(PointInTime::Time(coverage.unix_ms, None), &reason).await;
         }
@@ -200,12 +190,8 @@ impl<'a> StateResolver<'a> {
     }
 
     async fn at_revision(&self, revision: i64) -> Result<State<'a>, Failure> {
-        let probe = RangeRequest {
-            key: self.probe.clone(),
-            revision,
-            count_only: true,
-            ..Default::default()
-        };
+        let key = self.probe.clone();
+        let probe = RangeRequest { key, revision, count_only: true, ..Default::default() };
         match self.cluster.kv().range(probe).await {
             Ok(resp) if revision == 0 => {
                 Ok(State::Live(self.cluster, resp.get_ref().header.unwrap_or_default().revision))
@@ -228,10 +214,9 @@ impl<'a> StateResolver<'a> {
             history.plan(self.fallback.resolve(&history, point).await?).await.map_err(failed)?;
         let scratch = Scratch::new(None)?;
         let restoration = Box::pin(restore(&plan, &scratch.storage()?)).await?;
-        restoration
-            .missing
-            .iter()
-            .for_each(|missing| eprintln!("Missing in the backup: {missing}."));
+        for missing in &restoration.missing {
+            eprintln!("Missing in the backup: {missing}.");
+        }
         State::restored(restoration, plan.timeline(), scratch)
     }
 }
@@ -244,12 +229,8 @@ impl State<'_> {
         _scratch: Scratch,
     ) -> Result<Self, Failure> {
         let view = mvcc::View::new(restoration.storage().snapshot()).map_err(failed)?;
-        Ok(State::Restored(Box::new(RestoredState {
-            view,
-            restoration,
-            timeline: timeline.clone(),
-            _scratch,
-        })))
+        let state = RestoredState { view, restoration, timeline: timeline.clone(), _scratch };
+        Ok(State::Restored(Box::new(state)))
     }
 
     pub(crate) fn revision(&self) -> i64 {
@@ -283,10 +264,9 @@ pub(crate) async fn restore(plan: &RestorePlan, storage: &Storage) -> Result<Res
     let result = Restore::run(plan, storage.clone(), &mut |bytes| progress.add(bytes, total)).await;
     drop(progress);
     let result = result.map_err(failed)?;
-    result
-        .skipped
-        .iter()
-        .for_each(|reason| eprintln!("Warning: {reason}; using an earlier checkpoint."));
+    for reason in &result.skipped {
+        eprintln!("Warning: {reason}; using an earlier checkpoint.");
+    }
     let standby = migration::standby(&storage.snapshot()).map_err(failed)?;
     if standby.stage() == Stage::Copying {
         return Err(failed("the cluster was still copying its source then; choose another time"));

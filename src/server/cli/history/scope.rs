@@ -68,9 +68,9 @@ impl Scope {
     async fn ranges(&self, states: [&State<'_>; 2]) -> Result<Vec<RangeRequest>, Failure> {
         let prefix = self.prefix().into_bytes();
         let Some(namespace) = &self.namespace else { return Ok(vec![prefix_range(&prefix)]) };
-        let (mut all, more) =
+        let (mut all, new_kinds) =
             tokio::try_join!(kinds(states[0], &prefix), kinds(states[1], &prefix))?;
-        all.extend(more);
+        all.extend(new_kinds);
         if all.remove(SERVICES.0) {
             all.extend(SERVICES.1.map(<[u8]>::to_vec));
         }

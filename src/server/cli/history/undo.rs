@@ -40,7 +40,7 @@ pub(crate) struct Arguments {
     output: Output,
 
     /// Point to revert to: a revision, a time such as 2026-12-20T14:03:07Z, or an age such as 10m.
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
     to: PointInTime,
 
     #[command(flatten)]
@@ -148,8 +148,8 @@ async fn warning(
     if !old.key.starts_with(registry.as_bytes()) {
         return Ok(None);
     }
-    let (fields, deletion) =
-        (kubernetes::fields(&old.key, &old.value), "metadata.deletionTimestamp");
+    let fields = kubernetes::fields(&old.key, &old.value);
+    let deletion = "metadata.deletionTimestamp";
     let is_terminating =
         |kv: &KeyValue| field(&kubernetes::fields(&kv.key, &kv.value), deletion).is_some();
     Ok(match (field(&fields, "kind"), field(&fields, "spec.volumeName")) {
@@ -161,11 +161,8 @@ async fn warning(
         }
         (Some("PersistentVolumeClaim"), Some(volume)) => {
             let key = format!("{registry}persistentvolumes/{volume}").into();
-            let is_gone = now
-                .range(RangeRequest { key, count_only: true, ..Default::default() })
-                .await?
-                .count
-                == 0;
+            let req = RangeRequest { key, count_only: true, ..Default::default() };
+            let is_gone = now.range(req).await?.count == 0;
             is_gone.then(|| format!("its volume {volume} is gone and will not be restored"))
         }
         _ => None,

@@ -3,7 +3,7 @@
 //!
 //! etcd's files are moved aside first, so that its log stops growing. The members then elect the
 //! one with the most up-to-date log in a majority, which therefore holds every acknowledged write
-//! (`choice.rs`). The winner imports its files; the others start empty and receive the state
+//! (`selection.rs`). The winner imports its files; the others start empty and receive the state
 //! through Raft. Every step can be interrupted and resumes at the next start.
 
 mod etcd_files;
@@ -97,13 +97,13 @@ async fn elect(
     claim: &watch::Sender<Claim>,
 ) -> anyhow::Result<bool> {
     let Membership { identity, members, .. } = membership;
-    let voters: Vec<u64> = members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
+    let voters: Vec<u64> = members.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
     let others = members.iter().filter(|member| member.id != identity.member.0);
     // A member that was down for a long time may know the current members only from its flags.
     let configured = config.initial.members.iter().filter(|(name, _)| *name != config.name);
     let configured = configured.flat_map(|(_, urls)| urls).map(ToString::to_string);
     let urls: BTreeSet<String> =
-        others.flat_map(|it| it.peer_ur_ls.clone()).chain(configured).collect();
+        others.flat_map(|member| member.peer_ur_ls.clone()).chain(configured).collect();
     let urls: Vec<PeerUrl> = urls.iter().filter_map(|url| url.parse().ok()).collect();
     let mut last_log = Instant::now();
     loop {
@@ -133,8 +133,8 @@ async fn elect(
         if last_log.elapsed() >= LOG_INTERVAL {
             let is_up = |id| id == own.member || claims.iter().any(|claim| claim.member == id);
             // A member that has never started has no name.
-            let missing = members.iter().filter(|it| !is_up(it.id)).map(|it| match &*it.name {
-                "" => it.peer_ur_ls.join(","),
+            let missing = members.iter().filter(|m| !is_up(m.id)).map(|m| match &*m.name {
+                "" => m.peer_ur_ls.join(","),
                 name => name.to_owned(),
             });
             let missing = missing.collect::<Vec<_>>().join(",");
@@ -152,8 +152,8 @@ async fn import(
     membership: &Membership,
 ) -> anyhow::Result<()> {
     let (state, members) = (data_dir.state(), membership.members.clone());
-    let voters = members.iter().filter(|it| !it.is_learner).map(|it| MemberId(it.id));
-    let restored = ClusterSpec {
+    let voters = members.iter().filter(|m| !m.is_learner).map(|m| MemberId(m.id));
+    let spec = ClusterSpec {
         cluster: membership.identity.cluster,
         membership: raft::initial_membership(voters),
         members,
@@ -167,7 +167,7 @@ async fn import(
             Ok(()) | Err(_) => {}
         }
         let storage = Storage::open_as(Location::Directory(&state), format)?;
-        etcd_format::restore(Source::DataDir(&etcd), &storage, None, &restored, &mut |_, _| ())
+        etcd_format::restore(Source::DataDir(&etcd), &storage, None, &spec, &mut |_, _| ())
     });
     let revision = imported.await.context("--adopt-etcd-data")?.revision.get();
     info!(revision, "adopted this member's etcd data");

@@ -33,7 +33,7 @@ const TOKEN_BYTES_MIN: usize = 16;
 
 /// Builds the backup, join and source rebuild options from the flags and the files they name.
 pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
-    for warning in config.admin.backup.iter().flat_map(|access| access.warnings()) {
+    for warning in config.admin.backup.iter().flat_map(|store| store.warnings()) {
         warn!("{warning}");
     }
     let backup = config.admin.backup.as_ref().map(BackupStore::open).transpose()?;
@@ -42,13 +42,13 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         _ => false,
     };
     let by_certificate = has_peer_ca && config.peers.listen.iter().all(|listen| listen.url.tls);
-    let (policy, joins) =
-        (JoinPolicy { by_certificate, token: token(config)? }, config.admin.joins());
+    let join_policy = JoinPolicy { by_certificate, token: token(config)? };
+    let can_join = config.admin.joins();
     ensure!(
-        !joins || policy.by_certificate || policy.token.is_some(),
+        !can_join || by_certificate || join_policy.token.is_some(),
         "--join needs --peer-trusted-ca-file, with https at all peer URLs, or --join-token-file"
     );
-    if policy.by_certificate && clients_may_join(config) {
+    if by_certificate && clients_may_join(config) {
         warn!(
             "one CA is trusted for peers and clients, so a client's certificate can join the \
              cluster as a voter; use a separate --peer-trusted-ca-file, or set \
@@ -62,8 +62,8 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
     Ok(admin::Options {
         auto_compacts: config.auto_compaction.is_some(),
         backup,
-        can_join: joins,
-        join_policy: policy,
+        can_join,
+        join_policy,
         rebuild_source_with: config.admin.rebuild_source_with.clone(),
         flags: config.admin.set_flags.clone(),
         ..Default::default()
@@ -72,11 +72,8 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
 
 /// Returns whether the peer listeners would accept client certificates.
 fn clients_may_join(config: &Config) -> bool {
-    let (tls::Source::Files(peers), tls::Source::Files(clients)) =
-        (&config.peers.tls, &config.clients.tls)
-    else {
-        return false;
-    };
+    let tls::Source::Files(peers) = &config.peers.tls else { return false };
+    let tls::Source::Files(clients) = &config.clients.tls else { return false };
     match (&peers.trust, &clients.trust, &peers.allowed) {
         (tls::Trust::File(peer_ca), tls::Trust::File(client_ca), tls::AllowList::All) => {
             tls::have_common_ca(peer_ca, client_ca)
@@ -164,8 +161,8 @@ fn find_corruption(config: &Config, depth: CheckDepth) -> Option<String> {
     if let Some(reason) = data_dir.divergence().filter(|_| !config.settings.force_new_cluster) {
         return Some(reason);
     }
-    let (has_log, has_state) =
-        (data_dir.log().symlink_metadata().is_ok(), data_dir.state().exists());
+    let has_log = data_dir.log().symlink_metadata().is_ok();
+    let has_state = data_dir.state().exists();
     if data_dir.identity().is_none() {
         let log_files = adopt::wal_dir(config).and_then(|dir| fs::read_dir(dir).ok());
         let is_segment = |name: std::ffi::OsString| name.to_string_lossy().ends_with(".log");
@@ -187,10 +184,8 @@ fn find_corruption(config: &Config, depth: CheckDepth) -> Option<String> {
     };
     if !has_log {
         // A freshly restored state has term 0 and no log yet.
-        return storage
-            .durable()
-            .filter(|id| id.term > 0)
-            .map(|_| "Raft log is missing".to_owned());
+        let needs_log = storage.durable().is_some_and(|id| id.term > 0);
+        return needs_log.then(|| "Raft log is missing".to_owned());
     }
     match Log::open(Arc::new(log::OsFs), log_options(&data_dir)) {
         Err(error @ (log::Error::Corrupt { .. } | log::Error::Missing { .. })) => {

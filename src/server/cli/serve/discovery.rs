@@ -5,7 +5,7 @@ mod members;
 mod registry;
 mod srv;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use hickory_resolver::TokioResolver;
 use tracing::{info, warn};
 
@@ -22,12 +22,8 @@ pub(super) async fn discover(config: &mut Config) -> anyhow::Result<()> {
         Discovery::None => return Ok(()),
         Discovery::Srv(domain) => {
             let resolver = TokioResolver::builder_tokio().and_then(|builder| builder.build());
-            from_dns(
-                &resolver.context("failed to read the DNS resolver configuration")?,
-                domain,
-                config,
-            )
-            .await?
+            let resolver = resolver.context("failed to read the DNS resolver configuration")?;
+            from_dns(&resolver, domain, config).await?
         }
         Discovery::Registry(registry) => from_registry(registry, config).await?,
     };
@@ -66,10 +62,8 @@ async fn from_registry(registry: &Registry, config: &Config) -> anyhow::Result<I
     let urls = own.members.iter().flat_map(|(_, urls)| urls).map(ToString::to_string);
     let id = ids::member_id(&urls.collect::<Vec<_>>(), &own.token, None);
     let joined = async { DiscoveryClient::new(registry, id, own.to_string())?.join().await }.await;
-    let members =
-        joined.map_err(|error| anyhow::anyhow!("failed to join discovery cluster ({error})"))?;
+    let members = joined.map_err(|error| anyhow!("failed to join discovery cluster ({error})"))?;
     let (state, token) = (own.state, own.token.clone());
-    InitialCluster::parse(&members, state, token).map_err(|_| {
-        anyhow::anyhow!("failed to join discovery cluster (discovery: invalid peer URL)")
-    })
+    InitialCluster::parse(&members, state, token)
+        .map_err(|_| anyhow!("failed to join discovery cluster (discovery: invalid peer URL)"))
 }

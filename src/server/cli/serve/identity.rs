@@ -43,10 +43,10 @@ pub(super) async fn identify(
     let own = members.iter().find(|member| member.name == config.name);
     if let Some(identity) = data_dir.identity() {
         // Resume a bootstrap that was interrupted.
-        let new = config.initial.state == ClusterState::New
+        let is_new = config.initial.state == ClusterState::New
             && ids::cluster_id(members.iter().map(|member| MemberId(member.id)))
                 == identity.cluster;
-        return Ok(Bootstrap { identity, members: if new { members } else { Vec::new() } });
+        return Ok(Bootstrap { identity, members: if is_new { members } else { Vec::new() } });
     }
     let own = own.context("--name is not in --initial-cluster")?.clone();
     match config.initial.state {
@@ -77,12 +77,8 @@ pub(super) fn force_new_cluster(
     let peer_ur_ls = config.peers.advertise.iter().map(ToString::to_string).collect();
     let (id, name) = (identity.member.0, config.name.clone());
     let member = Some(Member { id, name, peer_ur_ls, ..Member::default() });
-    let request = ForceNewCluster {
-        member,
-        cluster_id: identity.cluster.0,
-        recovery,
-        history_id: rand::random(),
-    };
+    let cluster_id = identity.cluster.0;
+    let request = ForceNewCluster { member, cluster_id, recovery, history_id: rand::random() };
     (config.settings.force_new_cluster || recovery.is_some()).then_some(request)
 }
 
@@ -110,7 +106,7 @@ async fn check_not_bootstrapped(
         for url in &other.peer_ur_ls {
             // Assume that an unreachable member has not started yet.
             let Ok(cluster) = dialer.fetch_cluster(url).await else { continue };
-            let mut own = cluster.members.iter().filter(|it| it.id == identity.member.0);
+            let mut own = cluster.members.iter().filter(|member| member.id == identity.member.0);
             if cluster.id == identity.cluster && own.any(|member| has_started(&cluster, member)) {
                 return Err(already_bootstrapped(identity.member, config));
             }

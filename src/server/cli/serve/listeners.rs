@@ -39,24 +39,21 @@ impl ClientServices<'_> {
         url: &Url,
         is_secure: bool,
     ) -> ListenerServices {
-        let none = http::empty_router;
+        let empty = http::empty_router;
         let services = match self.config.consistency.for_listener(url) {
             Some(default) => self.services.clone().with_default(ListenerDefault(default)),
             None => self.services.clone(),
         };
+        let router = || self.http_router(&services.router, is_secure);
         match kind {
-            ListenerKind::Clients if self.config.http.listen.is_empty() => ListenerServices {
-                http: self.http_router(&services.router, is_secure),
-                grpc: services,
-            },
-            ListenerKind::Clients => ListenerServices { grpc: services, http: none() },
-            ListenerKind::Http => ListenerServices {
-                grpc: none().into(),
-                http: self.http_router(&services.router, is_secure),
-            },
+            ListenerKind::Clients if self.config.http.listen.is_empty() => {
+                ListenerServices { http: router(), grpc: services }
+            }
+            ListenerKind::Clients => ListenerServices { grpc: services, http: empty() },
+            ListenerKind::Http => ListenerServices { grpc: empty().into(), http: router() },
             ListenerKind::Metrics => {
                 let router = http::metrics_router(self.node, self.metrics.clone());
-                ListenerServices { grpc: none().into(), http: router.merge(none()) }
+                ListenerServices { grpc: empty().into(), http: router.merge(empty()) }
             }
         }
     }

@@ -161,8 +161,8 @@ fn transport(tls: PeerTls) -> PeerTransport {
 }
 
 fn network(config: &Config) -> Arc<dyn Network> {
-    let from = if config.features.set_member_local_addr { local_address(config) } else { None };
-    let sockets = TunedSockets { reuse_port: config.settings.socket_reuse_port, local_ip: from };
+    let local_ip = if config.features.set_member_local_addr { local_address(config) } else { None };
+    let sockets = TunedSockets { reuse_port: config.settings.socket_reuse_port, local_ip };
     Arc::new(ProxyNetwork { sockets, proxies: config.proxies.clone() })
 }
 

@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use super::listeners::{ClientServices, ListenerKind};
 use crate::{
     config::{Address, Config, ListenUrl, Location, Url},
-    http::{self, ConnectionLimiter, ServiceSet, TlsSource},
+    http::{self, ConnectionLimiter, Listener, ServiceSet, TlsSource},
 };
 use base::{
     network::{listen, remove_stale_socket},
@@ -44,7 +44,7 @@ struct Port {
     address: Address,
     /// URLs as given in the flag; two if the port accepts both TLS and plaintext.
     urls: Vec<Url>,
-    listener: http::Listener,
+    listener: Listener,
 }
 
 impl Ports {
@@ -92,11 +92,11 @@ impl Ports {
         shutdown: &CancellationToken,
     ) {
         let tls = tls.map(|tls| Arc::new(move || tls.current()) as TlsSource);
-        let settings = http::HttpConfig::from(&clients.config.settings);
+        let config = http::HttpConfig::from(&clients.config.settings);
         for port in self.bound {
             let services = port.services(clients, tls.as_ref());
             let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());
-            listeners.spawn(http::serve(port.listener, services, settings, limiter, shutdown));
+            listeners.spawn(http::serve(port.listener, services, config, limiter, shutdown));
         }
     }
 }
@@ -114,10 +114,8 @@ impl Port {
         let mut services = ServiceSet::default();
         for url in &self.urls {
             let tls = tls.filter(|_| url.tls);
-            let bound = self
-                .listener
-                .local_port()
-                .map_or_else(|| url.to_string(), |port| with_port(url, port));
+            let port = self.listener.local_port();
+            let bound = port.map_or_else(|| url.to_string(), |port| with_port(url, port));
             info!(url = bound, "listening for clients");
             log_serving(&bound, tls.is_some());
             let service = clients.for_listener(self.kind, url, tls.is_some());
@@ -130,17 +128,15 @@ impl Port {
     }
 }
 
-async fn socket(address: &Address, reuse_port: bool) -> std::io::Result<http::Listener> {
+async fn socket(address: &Address, reuse_port: bool) -> std::io::Result<Listener> {
     Ok(match address {
-        Address::Tcp(address) => {
-            http::Listener::Tcp(TcpListener::from_std(listen(*address, reuse_port)?)?)
-        }
+        Address::Tcp(addr) => Listener::Tcp(TcpListener::from_std(listen(*addr, reuse_port)?)?),
         Address::Unix(path) => {
             remove_stale_socket(path).await?;
             let socket = UnixSocket::new_stream()?;
             socket.bind(path)?;
             base::permissions::unrestrict(path)?;
-            http::Listener::Unix(socket.listen(BACKLOG)?)
+            Listener::Unix(socket.listen(BACKLOG)?)
         }
     })
 }
@@ -155,18 +151,14 @@ fn with_port(url: &Url, port: u16) -> String {
     }
 }
 
-const TRAFFIC: &str = "grpc+http";
-
 /// Logs etcd's message, which operators and tests search for.
 fn log_serving(url: &str, secure: bool) {
+    let traffic = "grpc+http";
     let address = url.split_once("://").map_or("", |(_, address)| address);
     if secure {
-        info!(traffic = TRAFFIC, address, "serving client traffic securely");
+        info!(traffic, address, "serving client traffic securely");
     } else {
-        info!(
-            traffic = TRAFFIC,
-            address, "serving client traffic insecurely; this is strongly discouraged!"
-        );
+        info!(traffic, address, "serving client traffic insecurely; this is strongly discouraged!");
     }
 }
 

@@ -86,7 +86,7 @@ fn create_dir(dir: &Path) -> anyhow::Result<PathBuf> {
 /// Returns whether `dir` is empty, ignoring quarantined data and `lost+found`.
 fn is_empty(dir: &Path) -> io::Result<bool> {
     let is_ignored = |name: std::ffi::OsString| name == LOST_AND_FOUND || is_quarantined(&name);
-    Ok(fs::read_dir(dir)?.all(|entry| entry.is_ok_and(|it| is_ignored(it.file_name()))))
+    Ok(fs::read_dir(dir)?.all(|entry| entry.is_ok_and(|entry| is_ignored(entry.file_name()))))
 }
 
 /// Claims `wal_dir` and links to it. It may already contain this member's owner file from an

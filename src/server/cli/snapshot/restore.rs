@@ -71,37 +71,37 @@ pub(crate) struct Arguments {
 
 /// Runs the restore. Arguments are validated before anything is written, and a later failure leaves
 /// no files behind.
-pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
-    let [file] = arguments.files.as_slice() else {
+pub(super) fn run(args: Arguments) -> Result<String, Failure> {
+    let [file] = args.files.as_slice() else {
         let message = "snapshot restore requires exactly one argument";
         return Err(Failure::new(Exit::BadArguments, message));
     };
-    if (arguments.bump_revision > 0) != arguments.mark_compacted {
+    if (args.bump_revision > 0) != args.mark_compacted {
         let message = "--mark-compacted required if --revision-bump > 0";
         return Err(Failure::new(Exit::BadArguments, message));
     }
-    let (identity, spec) = arguments.member.cluster()?;
-    let data_dir = arguments.member.data_dir();
-    let wal_dir = Path::new(&arguments.wal_dir);
+    let (identity, spec) = args.member.cluster()?;
+    let data_dir = args.member.data_dir();
+    let wal_dir = Path::new(&args.wal_dir);
     if wal_dir.exists() && !RestoreDir::is_new_volume(wal_dir) {
-        return Err(failed(format!("wal-dir {:?} exists", arguments.wal_dir)));
+        return Err(failed(format!("wal-dir {:?} exists", args.wal_dir)));
     }
-    let etcd = find_etcd_dir(file, arguments.source_wal_dir.clone());
+    let etcd = find_etcd_dir(file, args.source_wal_dir.clone());
     match &etcd {
         Some(etcd) => diagnose::check_wal(etcd)?,
         None => diagnose::check_file(file)?,
     }
-    let token = arguments.member.initial_cluster_token.as_str();
+    let token = args.member.initial_cluster_token.as_str();
     let restoring = RestoreDir::begin(&data_dir, token, identity).map_err(failed)?;
     log_info("restoring snapshot", file, &data_dir);
     let source = match &etcd {
         Some(etcd) => Source::DataDir(etcd),
         None => {
-            verify(file, arguments.skip_hash_check)?;
+            verify(file, args.skip_hash_check)?;
             Source::File(Path::new(file))
         }
     };
-    let bump = arguments.mark_compacted.then_some(Bump(arguments.bump_revision));
+    let bump = args.mark_compacted.then_some(Bump(args.bump_revision));
     let outcome = restore_into(source, &restoring, bump, &spec).map_err(failed)?;
     restoring.finish().map_err(failed)?;
     outcome.warnings().for_each(|warning| eprintln!("{}\twarn\t{warning}", telemetry::now()));
@@ -156,15 +156,11 @@ fn verify(path: &str, skip: bool) -> Result<(), Failure> {
         progress.set(done, length);
     }
     let actual: [u8; DIGEST_BYTES as usize] = digest.finalize().into();
-    match actual == expected {
-        true => Ok(()),
-        false => {
-            let numbers =
-                |bytes: &[u8]| bytes.iter().map(u8::to_string).collect::<Vec<_>>().join(" ");
-            let (expected, actual) = (numbers(&expected), numbers(&actual));
-            Err(failed(format!("expected sha256 [{expected}], got [{actual}]")))
-        }
+    if actual == expected {
+        return Ok(());
     }
+    let numbers = |bytes: &[u8]| bytes.iter().map(u8::to_string).collect::<Vec<_>>().join(" ");
+    Err(failed(format!("expected sha256 [{}], got [{}]", numbers(&expected), numbers(&actual))))
 }
 
 /// Logs a line in etcdutl's format, which operators and scripts search for.

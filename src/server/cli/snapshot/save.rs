@@ -31,15 +31,15 @@ pub(super) struct Arguments {
     connection: Connection,
 }
 
-pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
-    let [file] = arguments.files.as_slice() else {
+pub(super) fn run(args: Arguments) -> Result<String, Failure> {
+    let [file] = args.files.as_slice() else {
         let message = "snapshot save expects one argument <filename>";
         return Err(Failure::new(Exit::BadArguments, message));
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
-    let download = save(&arguments, Path::new(file));
-    let version = runtime.block_on(arguments.connection.with_timeout(download))?;
+    let download = save(&args, Path::new(file));
+    let version = runtime.block_on(args.connection.with_timeout(download))?;
     let mut text = format!("Snapshot saved at {file}\n");
     if !version.is_empty() {
         text.push_str(&format!("Server version {version}\n"));
@@ -48,14 +48,14 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
 }
 
 /// Saves the snapshot and returns the version that the member reports.
-async fn save(arguments: &Arguments, file: &Path) -> Result<String, Failure> {
-    let channel = connect(&arguments.connection).await?;
+async fn save(args: &Arguments, file: &Path) -> Result<String, Failure> {
+    let channel = connect(&args.connection).await?;
     let part = file.with_added_extension("part");
     let (from, to) = (part.display(), file.display());
     let mut temp = AtomicFile::create(&part, 0o600)
         .map_err(|error| interrupted(format!("could not open {from} ({})", io_message(&error))))?;
     let mut request = Request::new(SnapshotRequest {});
-    if let Some(token) = arguments.connection.token(channel.clone()).await? {
+    if let Some(token) = args.connection.token(channel.clone()).await? {
         request.metadata_mut().insert("token", token);
     }
     let resp = MaintenanceClient::new(channel).snapshot(request).await;
@@ -70,9 +70,8 @@ async fn save(arguments: &Arguments, file: &Path) -> Result<String, Failure> {
         progress.set(bytes, bytes + message.remaining_bytes);
     }
     // Sync before the commit, because etcdctl reports this failure separately.
-    temp.file
-        .sync_all()
-        .map_err(|error| interrupted(format!("could not fsync snapshot: {error}")))?;
+    let synced = temp.file.sync_all();
+    synced.map_err(|error| interrupted(format!("could not fsync snapshot: {error}")))?;
     if bytes % 512 != DIGEST_BYTES {
         return Err(interrupted(format!("sha256 checksum not found [bytes: {bytes}]")));
     }

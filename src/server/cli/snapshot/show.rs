@@ -110,11 +110,11 @@ fn table<const COLUMNS: usize>(headings: [&str; COLUMNS], values: [String; COLUM
         format!("{left}{}{right}\n", parts.join(middle))
     };
     let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
-    let centred = |(heading, width): (&&str, &usize)| format!("{heading:^width$}");
+    let centered = |(heading, width): (&&str, &usize)| format!("{heading:^width$}");
     let right = |(value, width): (&String, &usize)| format!("{value:>width$}");
     [
         rule("┌", "┬", "┐"),
-        line(headings.iter().zip(&widths).map(centred).collect()),
+        line(headings.iter().zip(&widths).map(centered).collect()),
         rule("├", "┼", "┤"),
         line(values.iter().zip(&widths).map(right).collect()),
         rule("└", "┴", "┘"),

@@ -7,12 +7,7 @@ use crate::{etcd_format::Status, mvcc::HashKv};
 fn fails(args: &[&str], exit: Exit, message: &str) {
     let arguments = [&["snapshot"], args].concat().into_iter().map(OsString::from).collect();
     let failure = match parse::<Arguments>(arguments) {
-        Ok(Invocation::Run(Arguments { command: Command::Save(arguments), .. })) => {
-            save::run(arguments).unwrap_err()
-        }
-        Ok(Invocation::Run(Arguments { command: Command::Offline(offline), output })) => {
-            offline.run(&output).unwrap_err()
-        }
+        Ok(Invocation::Run(args)) => execute(args).unwrap_err(),
         Ok(Invocation::Print(text)) => panic!("{text}"),
         Err(failure) => failure,
     };
@@ -61,11 +56,9 @@ fn explains_paths_that_are_not_snapshots() {
         "no etcd WAL in ROOT/data/member/wal; if etcd ran with --wal-dir, pass that directory as \
          --source-wal-dir",
     );
-    let file = format!(
-        "{} is an etcd data directory; its database file is member/snap/db",
-        path_of("data")
-    );
-    fails(&["status", &path_of("data")], Exit::Error, &file);
+    let data = path_of("data");
+    let expected = format!("{data} is an etcd data directory; its database file is member/snap/db");
+    fails(&["status", &data], Exit::Error, &expected);
     std::fs::create_dir(path_of("ours")).unwrap();
     std::fs::write(path_of("ours/orrery.json"), "").unwrap();
     let save = "is a data directory; use `orrery snapshot save` on a running member";
@@ -92,13 +85,8 @@ fn formats_sizes_like_etcd() {
 
 #[test]
 fn renders_every_output_format() {
-    let status = Status {
-        hash: 0xcafe,
-        revision: 7,
-        total_keys: 3,
-        total_bytes: 24576,
-        version: "3.7.0".to_owned(),
-    };
+    let version = "3.7.0".to_owned();
+    let status = Status { hash: 0xcafe, revision: 7, total_keys: 3, total_bytes: 24576, version };
     let render = |format: &str| show::Format::parse(format).unwrap().status(&status);
     assert_eq!(render("simple").unwrap(), "cafe, 7, 3, 25 kB, 3.7.0\n");
     let json = r#"{"hash":51966,"revision":7,"totalKey":3,"totalSize":24576,"version":"3.7.0"}"#;

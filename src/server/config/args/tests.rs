@@ -11,10 +11,8 @@ use crate::config::{
 };
 
 fn parse(arguments: &str, environment: &[(&str, &str)]) -> Result<Action, Error> {
-    read(
-        arguments.split_whitespace().map(OsString::from),
-        environment.iter().map(|(name, value)| (name.into(), value.into())),
-    )
+    let env = environment.iter().map(|(name, value)| (name.into(), value.into()));
+    read(arguments.split_whitespace().map(OsString::from), env)
 }
 
 fn raw(arguments: &str, environment: &[(&str, &str)]) -> RawConfig {
@@ -102,16 +100,10 @@ fn value_errors_match_etcd() {
     check("v2-deprecation", "foo", r#"invalid value "foo""#);
     check("feature-gates", "Foo=true", "unrecognized feature gate: Foo");
     check("cors", "foo", "URL scheme must be http, https, unix, or unixs: foo");
-    check(
-        "max-concurrent-streams",
-        "99999999999",
-        r#"strconv.ParseUint: parsing "99999999999": value out of range"#,
-    );
-    check(
-        "listen-peer-urls",
-        "127.0.0.1:2380",
-        r#"parse "127.0.0.1:2380": first path segment in URL cannot contain colon"#,
-    );
+    let reason = r#"strconv.ParseUint: parsing "99999999999": value out of range"#;
+    check("max-concurrent-streams", "99999999999", reason);
+    let reason = r#"parse "127.0.0.1:2380": first path segment in URL cannot contain colon"#;
+    check("listen-peer-urls", "127.0.0.1:2380", reason);
     rejects("--auto-tls=yes", r#"invalid boolean value "yes" for -auto-tls: parse error"#);
     let error = parse("", &[("ETCD_AUTO_TLS", "yes")]).unwrap_err();
     assert_eq!(error.to_string(), r#"invalid value "yes" for ETCD_AUTO_TLS: parse error"#);
@@ -181,11 +173,9 @@ fn maps_removed_flag_to_successor() {
 
 #[test]
 fn explicit_gate_overrides_removed_flag() {
-    let raw = raw(
-        "--experimental-initial-corrupt-check=true --feature-gates=InitialCorruptCheck=false",
-        &[],
-    );
-    assert!(!raw.features().initial_corrupt_check);
+    let args =
+        "--experimental-initial-corrupt-check=true --feature-gates=InitialCorruptCheck=false";
+    assert!(!raw(args, &[]).features().initial_corrupt_check);
 }
 
 #[test]

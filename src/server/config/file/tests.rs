@@ -168,10 +168,8 @@ fn type_errors_match_etcd() {
         rejects(text, &format!("{prefix}{detail}"));
     };
     let field = "into Go struct field configYAML.Config.";
-    check(
-        "watch-progress-notify-interval: soon\n",
-        &format!("string {field}watch-progress-notify-interval of type time.Duration"),
-    );
+    let detail = format!("string {field}watch-progress-notify-interval of type time.Duration");
+    check("watch-progress-notify-interval: soon\n", &detail);
     let heartbeat = format!("{field}heartbeat-interval of type uint");
     check("heartbeat-interval: fast\n", &format!("string {heartbeat}"));
     check("heartbeat-interval: -1\n", &format!("number -1 {heartbeat}"));
@@ -184,10 +182,8 @@ fn type_errors_match_etcd() {
     let outputs = format!("{field}log-outputs of type ");
     check("name: 5\nlog-outputs: stderr\n", &format!("string {outputs}[]string"));
     check("log-outputs: [a, yes]\n", &format!("bool {outputs}string"));
-    check(
-        "max-concurrent-streams: 99999999999\n",
-        &format!("number 99999999999 {field}max-concurrent-streams of type uint32"),
-    );
+    let detail = format!("number 99999999999 {field}max-concurrent-streams of type uint32");
+    check("max-concurrent-streams: 99999999999\n", &detail);
     check("max-wals: 1e+21\n", &format!("number 1e+21 {field}max-wals of type uint"));
     check(
         "peer-transport-security: a\n",
@@ -199,10 +195,8 @@ fn type_errors_match_etcd() {
         "array into Go struct field securityConfig.configJSON.client-transport-security.cert-file \
          of type string",
     );
-    check(
-        "socket-options: 5\n",
-        &format!("number {field}socket-options of type transport.SocketOpts"),
-    );
+    let detail = format!("number {field}socket-options of type transport.SocketOpts");
+    check("socket-options: 5\n", &detail);
     check(
         "socket-options: {reuse-port: 5}\n",
         "number into Go struct field SocketOpts.Config.socket-options.reuse-port of type bool",
@@ -238,6 +232,8 @@ fn validation_errors_match_etcd() {
     assert_eq!(missing, "open /no/such: no such file or directory");
 }
 
+/// A parser that ignores `<<` drops a `client-cert-auth` that comes from a shared section, so the
+/// member accepts clients without certificates.
 #[test]
 fn applies_merge_keys() {
     let shared = "x-auth: &auth {client-cert-auth: true, trusted-ca-file: ca}\n\
@@ -252,7 +248,7 @@ fn applies_merge_keys() {
         assert_eq!(files.trust, base::tls::Trust::File("ca".into()));
         let allowed = match names {
             [] => base::tls::AllowList::All,
-            names => base::tls::AllowList::Names(names.iter().map(|it| (*it).to_owned()).collect()),
+            names => base::tls::AllowList::Names(names.iter().map(ToString::to_string).collect()),
         };
         assert_eq!(files.allowed, allowed);
     }
@@ -305,16 +301,11 @@ fn rejects_unknown_tls_key() {
     let known = "cert-file, key-file, client-cert-file, client-key-file, client-cert-auth, \
                  trusted-ca-file, auto-tls, allowed-cn, allowed-hostname, \
                  skip-client-san-verification, crl-file";
-    rejects(
-        "client-transport-security: {ca-file: ca}\n",
-        &format!("client-transport-security: unknown key \"ca-file\"; valid keys: {known}"),
-    );
-    rejects(
-        "peer-transport-security: {peer-client-cert-auth: true}\n",
-        &format!(
-            "peer-transport-security: unknown key \"peer-client-cert-auth\"; valid keys: {known}"
-        ),
-    );
+    let unknown =
+        |side, key| format!("{side}-transport-security: unknown key {key:?}; valid keys: {known}");
+    rejects("client-transport-security: {ca-file: ca}\n", &unknown("client", "ca-file"));
+    let expected = unknown("peer", "peer-client-cert-auth");
+    rejects("peer-transport-security: {peer-client-cert-auth: true}\n", &expected);
     // From etcd 3.2's sample file.
     config("client-transport-security: {ca-file: , cert-file: ''}\n");
     let names = config(

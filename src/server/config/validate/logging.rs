@@ -68,13 +68,9 @@ fn rotation(raw: &RawConfig, outputs: &[String]) -> Result<Rotation, Error> {
         return Err(Error::RotationWithoutOneFile);
     }
     let parsed = serde_json::from_str::<Value>(raw.text("log-rotation-config-json"));
-    let value = parsed.map_err(|error| {
-        let message = if error.is_eof() {
-            "unexpected end of JSON input".to_owned()
-        } else {
-            error.to_string()
-        };
-        Error::RotationNotJson(message)
+    let value = parsed.map_err(|error| match error.is_eof() {
+        true => Error::RotationNotJson("unexpected end of JSON input".to_owned()),
+        false => Error::RotationNotJson(error.to_string()),
     })?;
     let fields = match value {
         Value::Object(fields) => fields,
@@ -107,20 +103,14 @@ fn field<'a>(fields: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
 
 /// Reads an integer field. A negative value is treated as 0 (no limit).
 fn int_field(fields: &Map<String, Value>, name: &str) -> Result<u64, Error> {
-    match field(fields, name) {
-        None => Ok(0),
-        Some(value) => match value.as_i64() {
-            Some(number) => Ok(u64::try_from(number).unwrap_or(0)),
-            None => Err(wrong_type(value, name, "int")),
-        },
-    }
+    let Some(value) = field(fields, name) else { return Ok(0) };
+    let number = value.as_i64().ok_or_else(|| wrong_type(value, name, "int"))?;
+    Ok(u64::try_from(number).unwrap_or(0))
 }
 
 fn bool_field(fields: &Map<String, Value>, name: &str) -> Result<bool, Error> {
-    match field(fields, name) {
-        None => Ok(false),
-        Some(value) => value.as_bool().ok_or_else(|| wrong_type(value, name, "bool")),
-    }
+    let Some(value) = field(fields, name) else { return Ok(false) };
+    value.as_bool().ok_or_else(|| wrong_type(value, name, "bool"))
 }
 
 fn wrong_type(value: &Value, name: &str, expected: &str) -> Error {

@@ -60,7 +60,7 @@ pub(crate) fn source(
         (Some(cert), Some(key)) => Some(tls::CertPair { cert, key }),
         (None, None) => None,
         (Some(_), None) | (None, Some(_)) => {
-            return Err(Error::IncompleteKeyPair {
+            return Err(Error::PartialKeyPair {
                 cert_flag: flags.cert,
                 key_flag: flags.key,
                 cert: text(flags.cert),
@@ -72,7 +72,7 @@ pub(crate) fn source(
         (Some(cert), Some(key)) => Some(tls::CertPair { cert, key }),
         (None, None) => None,
         (Some(_), None) | (None, Some(_)) => {
-            return Err(Error::IncompleteClientKeyPair {
+            return Err(Error::PartialClientKeyPair {
                 cert_flag: flags.client_cert,
                 key_flag: flags.client_key,
                 cert: text(flags.client_cert),
@@ -109,11 +109,7 @@ fn validity_years(raw: &RawConfig) -> Result<u32, Error> {
         Ok(0) if raw.file.is_some() => Ok(1),
         Ok(0) => Err(Error::NoValidity),
         Ok(years) if years <= 1_000 => Ok(years),
-        Ok(_) | Err(_) => Err(Error::OutOfRange {
-            flag,
-            value: raw.text(flag).to_owned(),
-            reason: "expected at most 1000 years",
-        }),
+        Ok(_) | Err(_) => Err(super::out_of_range(raw, flag, "expected at most 1000 years")),
     }
 }
 
@@ -152,9 +148,7 @@ fn versions(raw: &RawConfig) -> Result<tls::Versions, Error> {
         }
     }
     match (min, max) {
-        ("TLS1.3", "TLS1.2") => {
-            Err(Error::TlsVersions { min: min.to_owned(), max: max.to_owned() })
-        }
+        ("TLS1.3", "TLS1.2") => Err(Error::TlsVersions { min: min.into(), max: max.into() }),
         ("TLS1.3", _) => Ok(tls::Versions::Only13),
         (_, "TLS1.2") => Ok(tls::Versions::Only12),
         _ => Ok(tls::Versions::Both),

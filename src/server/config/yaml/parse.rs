@@ -87,11 +87,8 @@ impl SafeInput {
             scalar = scalar.replace(GAP, ",");
         }
         let is_block = matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
-        if self.added_newline
-            && is_block
-            && end.index == self.text.len() as u64
-            && scalar.ends_with('\n')
-        {
+        let is_last = end.index == self.text.len() as u64;
+        if self.added_newline && is_block && is_last && scalar.ends_with('\n') {
             scalar.pop();
         }
         scalar

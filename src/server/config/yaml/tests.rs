@@ -40,6 +40,8 @@ fn json(value: Value<'_>) -> String {
     }
 }
 
+/// Any difference from etcd's reader can silently drop a setting. For example, ignoring a merge key
+/// loses `client-cert-auth`, so the member accepts clients without certificates.
 #[test]
 fn matches_etcd_golden_file() {
     for line in GOLDEN.lines() {

@@ -93,11 +93,8 @@ impl Change {
                 _ => serde_json::from_slice(&change.context).ok()?,
             };
             let is_promotion = json.is_promote;
-            Some(Change {
-                kind,
-                member: Member { id: change.member_id, ..json.into() },
-                is_promotion,
-            })
+            let member = Member { id: change.member_id, ..json.into() };
+            Some(Change { kind, member, is_promotion })
         };
         let reason = "unsupported configuration change";
         read().ok_or_else(|| Error::Entry { index: entry.index, reason: reason.to_owned() })
@@ -115,7 +112,7 @@ impl List {
         let id = member.id;
         let others = self.members.values().filter(|other| other.id != id);
         let url_taken =
-            others.flat_map(|it| &it.peer_ur_ls).any(|it| member.peer_ur_ls.contains(it));
+            others.flat_map(|other| &other.peer_ur_ls).any(|url| member.peer_ur_ls.contains(url));
         let allowed = !member.is_learner || self.can_add_learner(id, rules);
         match (kind, self.members.get_mut(&id)) {
             _ if self.removed.contains(&id) => {}
@@ -142,8 +139,9 @@ impl List {
         let mut learners = self.members.values().filter(|member| member.is_learner);
         match rules {
             Rules::New { max_learners } => (learners.count() as u64) < *max_learners,
-            Rules::Old { bucket_ids } => learners
-                .all(|it| self.updated_learners.contains(&it.id) && bucket_ids.contains(&id)),
+            Rules::Old { bucket_ids } => {
+                learners.all(|m| self.updated_learners.contains(&m.id) && bucket_ids.contains(&id))
+            }
         }
     }
 

@@ -45,9 +45,9 @@ fn after(rules: &Rules, changes: &str) -> List {
 
 /// Formats each member's ID, name and URLs, with `?` after a learner.
 fn render(list: &List) -> String {
-    let members = list.members.values().map(|it| {
-        let mark = if it.is_learner { "?" } else { "" };
-        format!("{}{}{}{mark}", it.id, it.name, it.peer_ur_ls.concat())
+    let members = list.members.values().map(|member| {
+        let mark = if member.is_learner { "?" } else { "" };
+        format!("{}{}{}{mark}", member.id, member.name, member.peer_ur_ls.concat())
     });
     members.collect::<Vec<_>>().join(" ")
 }
@@ -85,7 +85,7 @@ fn ignores_changes_that_etcd_rejects() {
 fn voters_must_match_raft_config() {
     let reconciled = |rules, changes, voters: &[u64]| {
         let (mut list, possible) = (after(rules, changes), BTreeSet::from_iter(voters.to_vec()));
-        list.reconcile(voters, &possible).map(|()| render(&list)).map_err(|it| it.to_string())
+        list.reconcile(voters, &possible).map(|()| render(&list)).map_err(|err| err.to_string())
     };
     assert_eq!(reconciled(&NEW, "learner 2 b", &[1, 2]).unwrap(), "1a 2b");
     assert_eq!(reconciled(&NEW, "learner 2 b, update 2 c", &[1]).unwrap(), "1a 2c?");

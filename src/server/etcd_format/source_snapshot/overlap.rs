@@ -54,10 +54,8 @@ impl SourceSnapshot {
             }
             Ok(overlap >= Overlap::Disjoint)
         })?;
-        Ok(outdated
-            .pop_first()
-            .filter(|_| overlap >= Overlap::Disjoint)
-            .map_or(overlap, Overlap::Conflict))
+        let conflict = outdated.pop_first().filter(|_| overlap >= Overlap::Disjoint);
+        Ok(conflict.map_or(overlap, Overlap::Conflict))
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{
     storage::Storage,
 };
 use base::proto::{
-    etcddisk,
+    etcddisk::{self, InternalRaftRequest},
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
         CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
@@ -54,14 +54,14 @@ impl Fixture {
         self.log.extend(vec![0; padding]);
     }
 
-    fn entry(&mut self, index: u64, request: etcddisk::InternalRaftRequest) {
+    fn entry(&mut self, index: u64, request: InternalRaftRequest) {
         let data = request.encode_to_vec().into();
         self.record(2, etcddisk::Entry { r#type: 0, term: 3, index, data }.encode_to_vec());
     }
 
     fn put(&mut self, index: u64, key: &'static str) {
         let put = PutRequest { key: key.into(), ..PutRequest::default() };
-        self.entry(index, etcddisk::InternalRaftRequest { put: Some(put), ..Default::default() });
+        self.entry(index, InternalRaftRequest { put: Some(put), ..Default::default() });
     }
 
     fn commit(&mut self, commit: u64) {
@@ -83,11 +83,7 @@ impl Fixture {
 /// Returns the live keys, separated by spaces.
 fn keys(storage: &Storage) -> String {
     let view = View::new(storage.snapshot()).unwrap();
-    let request = base::proto::etcdserverpb::RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
-        ..Default::default()
-    };
+    let request = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let kvs = view.range(&request).unwrap().kvs;
     kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key)).collect::<Vec<_>>().join(" ")
 }
@@ -104,10 +100,8 @@ fn fixture() -> Fixture {
 fn replays_wal_after_consistent_index() {
     let mut etcd = fixture();
     etcd.put(10, "new");
-    etcd.record(
-        2,
-        etcddisk::Entry { r#type: 1, term: 3, index: 11, ..Default::default() }.encode_to_vec(),
-    );
+    let conf_change = etcddisk::Entry { r#type: 1, term: 3, index: 11, ..Default::default() };
+    etcd.record(2, conf_change.encode_to_vec());
     etcd.put(12, "replaced");
     etcd.put(12, "newer");
     etcd.commit(12);
@@ -123,10 +117,8 @@ fn skips_v2_and_cluster_requests() {
     let attributes = b"\x08\x05\x12\x03PUT\x1a\x1a/0/members/8e9e/attributes\"\x02{}";
     let data = Bytes::from_static(attributes);
     etcd.record(2, etcddisk::Entry { r#type: 0, term: 3, index: 10, data }.encode_to_vec());
-    let version = etcddisk::InternalRaftRequest {
-        cluster_version_set: Some("x".into()),
-        ..Default::default()
-    };
+    let version =
+        InternalRaftRequest { cluster_version_set: Some("x".into()), ..Default::default() };
     etcd.entry(11, version);
     etcd.put(12, "new");
     etcd.commit(12);
@@ -134,12 +126,9 @@ fn skips_v2_and_cluster_requests() {
 }
 
 /// Attributes a request to a user, at the auth revision at which authentication was enabled.
-fn as_user(
-    username: &str,
-    request: etcddisk::InternalRaftRequest,
-) -> etcddisk::InternalRaftRequest {
+fn as_user(username: &str, request: InternalRaftRequest) -> InternalRaftRequest {
     let header = etcddisk::RequestHeader { id: 1, username: username.into(), auth_revision: 5 };
-    etcddisk::InternalRaftRequest { header: Some(header), ..request }
+    InternalRaftRequest { header: Some(header), ..request }
 }
 
 #[test]
@@ -150,10 +139,7 @@ fn replays_auth_changes_like_etcd() {
         hashed_password: "cGFzc3dvcmQ=".into(),
         ..AuthUserAddRequest::default()
     };
-    let add = |name| etcddisk::InternalRaftRequest {
-        auth_user_add: Some(add(name)),
-        ..Default::default()
-    };
+    let add = |name| InternalRaftRequest { auth_user_add: Some(add(name)), ..Default::default() };
     let role = AuthRoleAddRequest { name: "root".into() };
     let grant = AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
     let put = PutRequest { key: "denied".into(), ..PutRequest::default() };
@@ -161,19 +147,13 @@ fn replays_auth_changes_like_etcd() {
     let requests = [
         add("root"),
         add("other"),
-        etcddisk::InternalRaftRequest { auth_role_add: Some(role), ..Default::default() },
-        etcddisk::InternalRaftRequest { auth_user_grant_role: Some(grant), ..Default::default() },
-        etcddisk::InternalRaftRequest {
-            auth_enable: Some(AuthEnableRequest {}),
-            ..Default::default()
-        },
-        as_user("other", etcddisk::InternalRaftRequest { put: Some(put), ..Default::default() }),
+        InternalRaftRequest { auth_role_add: Some(role), ..Default::default() },
+        InternalRaftRequest { auth_user_grant_role: Some(grant), ..Default::default() },
+        InternalRaftRequest { auth_enable: Some(AuthEnableRequest {}), ..Default::default() },
+        as_user("other", InternalRaftRequest { put: Some(put), ..Default::default() }),
         as_user("other", add("denied")),
         // etcd authorizes compactions before proposing them.
-        as_user(
-            "",
-            etcddisk::InternalRaftRequest { compaction: Some(compact), ..Default::default() },
-        ),
+        as_user("", InternalRaftRequest { compaction: Some(compact), ..Default::default() }),
         as_user("root", add("late")),
     ];
     for (index, request) in (10..).zip(requests) {
@@ -223,11 +203,8 @@ fn reads_multiple_wal_files() {
     let dir = etcd.write("0000000000000001-000000000000000b.wal");
     let source = Source::DataDir(&dir);
     assert_eq!(keys(&import(source, None).unwrap()), "b c d new newer");
-    fs::rename(
-        dir.wal.join("0000000000000001-000000000000000b.wal"),
-        dir.wal.join("0000000000000002-000000000000000b.wal"),
-    )
-    .unwrap();
+    let second = dir.wal.join("0000000000000001-000000000000000b.wal");
+    fs::rename(second, dir.wal.join("0000000000000002-000000000000000b.wal")).unwrap();
     assert!(import(source, None).unwrap_err().to_string().contains("is missing a file before"));
     assert_ne!(checksum, 0);
 }
@@ -301,10 +278,7 @@ fn hashes_plaintext_passwords_of_etcd_3_4() {
     let mut etcd = fixture();
     let add =
         AuthUserAddRequest { name: "u".into(), password: "secret".into(), ..Default::default() };
-    etcd.entry(
-        10,
-        etcddisk::InternalRaftRequest { auth_user_add: Some(add), ..Default::default() },
-    );
+    etcd.entry(10, InternalRaftRequest { auth_user_add: Some(add), ..Default::default() });
     let user = auth::table::user(&etcd.restore().unwrap().snapshot(), "u").unwrap().unwrap();
     assert!(bcrypt::verify("secret", str::from_utf8(&user.password).unwrap()).unwrap());
 }
@@ -313,14 +287,12 @@ fn hashes_plaintext_passwords_of_etcd_3_4() {
 fn check_predicts_import_failure() {
     let (mut etcd, scratch) = (fixture(), TempDir::new().unwrap());
     let mut check = |index, keys: [&'static str; 2]| {
-        let put = |key: &'static str| RequestOp {
-            request: Some(Request::RequestPut(PutRequest {
-                key: key.into(),
-                ..Default::default()
-            })),
+        let put = |key: &'static str| {
+            let put = PutRequest { key: key.into(), ..Default::default() };
+            RequestOp { request: Some(Request::RequestPut(put)) }
         };
         let txn = Some(TxnRequest { success: keys.map(put).to_vec(), ..Default::default() });
-        etcd.entry(index, etcddisk::InternalRaftRequest { txn, ..Default::default() });
+        etcd.entry(index, InternalRaftRequest { txn, ..Default::default() });
         etcd.write("0000000000000000-0000000000000000.wal").check(scratch.path())
     };
     check(10, ["a", "b"]).unwrap();

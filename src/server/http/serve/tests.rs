@@ -59,8 +59,8 @@ async fn start_with(services: ServiceSet, limiter: ConnectionLimiter) -> TestSer
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shutdown = CancellationToken::new();
-    let settings = HttpConfig::from(&Settings::default());
-    let serving = serve(Listener::Tcp(listener), services, settings, limiter, shutdown.clone());
+    let config = HttpConfig::from(&Settings::default());
+    let serving = serve(Listener::Tcp(listener), services, config, limiter, shutdown.clone());
     TestServer { address, shutdown, task: tokio::spawn(serving) }
 }
 
@@ -241,14 +241,9 @@ async fn serves_unix_socket() {
     let path: &Path = &dir.path().join("socket");
     let listener = Listener::Unix(UnixListener::bind(path).unwrap());
     let shutdown = CancellationToken::new();
-    let (services, limiter) = (router().into(), ConnectionLimiter::new(100));
-    let serving = serve(
-        listener,
-        services,
-        HttpConfig::from(&Settings::default()),
-        limiter,
-        shutdown.clone(),
-    );
+    let config = HttpConfig::from(&Settings::default());
+    let limiter = ConnectionLimiter::new(100);
+    let serving = serve(listener, router().into(), config, limiter, shutdown.clone());
     let serving = tokio::spawn(serving);
     check_page(&get(UnixStream::connect(path).await.unwrap(), "/page").await);
     shutdown.cancel();
@@ -283,6 +278,8 @@ async fn shutdown_aborts_after_drain_timeout() {
     assert!(stream.message().await.is_err());
 }
 
+/// Without a connection limit, 600 idle clients exhaust a limit of 400 file descriptors, and the
+/// member exits when it cannot open its next log segment. Clients wait for a slot instead.
 #[tokio::test(start_paused = true)]
 async fn idle_connections_do_not_block_new_clients() {
     let server = start_with(router().into(), ConnectionLimiter::new(4)).await;

@@ -28,25 +28,16 @@ impl Severity {
 }
 
 /// Returns all findings, most severe first.
-pub(super) fn findings(
-    PageData { status, regions, admin, throughput, .. }: &PageData,
-) -> Vec<(Severity, String)> {
+pub(super) fn findings(data: &PageData) -> Vec<(Severity, String)> {
+    let PageData { status, regions, admin, throughput, .. } = data;
     let mut findings = Vec::new();
+    let mut error = |text: String| findings.push((Severity::Bad, text));
     if !regions.leader_answered {
-        findings.push((
-            Severity::Bad,
-            "This member cannot reach a leader: writes fail and reads may be stale.".to_owned(),
-        ));
+        error("This member cannot reach a leader: writes fail and reads may be stale.".to_owned());
     }
     for alarm in status.alarms.iter() {
-        findings.push((
-            Severity::Bad,
-            format!(
-                "Member {} has an active {} alarm: writes are rejected.",
-                alarm.member,
-                alarm.kind.name()
-            ),
-        ));
+        let kind = alarm.kind.name();
+        error(format!("Member {} has an active {kind} alarm: writes are rejected.", alarm.member));
     }
     let mut warn = |text: String| findings.push((Severity::Warn, text));
     for member in regions.members.iter().filter(|_| regions.leader_answered) {
@@ -62,19 +53,16 @@ pub(super) fn findings(
         if !member.damage.is_empty() {
             warn(format!("{} has corrupt data: {}.", member.name, member.damage));
         }
-        member
-            .backup
-            .iter()
-            .flat_map(|it| it.problems())
-            .for_each(|err| warn(format!("Backup: {err}.")));
+        for problem in member.backup.iter().flat_map(|backup| backup.problems()) {
+            warn(format!("Backup: {problem}."));
+        }
     }
-    let configured = admin.members.iter().any(|it| !it.backup_to.is_empty());
-    if configured && regions.leader_answered && admin.members.iter().all(|it| it.backup.is_none()) {
+    let configured = admin.members.iter().any(|m| !m.backup_to.is_empty());
+    if configured && regions.leader_answered && admin.members.iter().all(|m| m.backup.is_none()) {
         warn("Backup is configured on other members but not running on the leader.".to_owned());
     }
-    let percent = u64::try_from(status.quota_bytes)
-        .ok()
-        .and_then(|quota| (status.sizes.on_disk * 100).checked_div(quota));
+    let quota = u64::try_from(status.quota_bytes).ok();
+    let percent = quota.and_then(|quota| (status.sizes.on_disk * 100).checked_div(quota));
     if let Some(percent @ FULL_PERCENT..) = percent {
         warn(format!("The store uses {percent} % of its quota."));
     }

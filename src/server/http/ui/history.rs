@@ -12,7 +12,7 @@ const LINES_MAX: usize = 200;
 /// Renders the page. Without a history it shows only the search form.
 pub(super) fn page(key: &[u8], history: Option<&HistoryResponse>) -> String {
     let mut body = format!(
-        r#"<header><a href="/ui">Orrery</a></header><section><h1>The history of a key</h1>
+        r#"<header><a href="/ui">Orrery</a></header><section><h1>Key history</h1>
 <form><input name="key" value="{}" aria-label="Key" placeholder="/registry/pods/default/web"
 autocapitalize="off" required><button>Show</button></form></section>"#,
         escape(&String::from_utf8_lossy(key))
@@ -42,11 +42,9 @@ fn changes(version: &KeyVersion, prev: Option<&KeyVersion>) -> String {
 }
 
 fn footer(key: &[u8], history: &HistoryResponse) -> String {
-    let oldest = history.versions.last().and_then(|it| it.kv.as_ref()).map(|kv| kv.mod_revision);
+    let oldest = history.versions.last().and_then(|v| v.kv.as_ref()).map(|kv| kv.mod_revision);
     match (oldest, history.compact_revision) {
-        (Some(oldest), compact_rev) if oldest > compact_rev => {
-            key_link(key, oldest, "Older versions")
-        }
+        (Some(rev), compact_rev) if rev > compact_rev => key_link(key, rev, "Older versions"),
         (_, 0) => "There are no more versions.".to_owned(),
         (_, compact_rev) => format!(
             "Versions before revision {compact_rev} are compacted. <code>orrery history --since</code> \

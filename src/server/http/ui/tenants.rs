@@ -18,13 +18,13 @@ pub(super) fn cards(resp: &ThroughputResponse) -> String {
     }
     let mut tenants: Vec<&TenantUsage> = resp.tenants.iter().collect();
     tenants.sort_by(|a, b| b.rate.total_cmp(&a.rate));
-    let tenants = tenants.into_iter().take(ROWS_MAX).map(|it| {
-        let throttled = HumanCount(it.minutes.iter().map(|minute| minute.throttled).sum());
-        [escape(&it.name), format!("{:.0}", it.rate), throttled.to_string()]
+    let tenants = tenants.into_iter().take(ROWS_MAX).map(|tenant| {
+        let throttled = HumanCount(tenant.minutes.iter().map(|minute| minute.throttled).sum());
+        [escape(&tenant.name), format!("{:.0}", tenant.rate), throttled.to_string()]
     });
-    let limits = fullest(resp).map(|(percent, it)| {
-        let stored = format!("{} keys, {}", HumanCount(it.keys), HumanBytes(it.bytes));
-        [format!("{}<small>{stored}</small>", escape(&it.prefix)), format!("{percent}&nbsp;%")]
+    let limits = fullest(resp).map(|(percent, usage)| {
+        let stored = format!("{} keys, {}", HumanCount(usage.keys), HumanBytes(usage.bytes));
+        [format!("{}<small>{stored}</small>", escape(&usage.prefix)), format!("{percent}&nbsp;%")]
     });
     card(("Tenants", ""), ["name", "RU/s", "throttled in an hour"], tenants)
         + &card(("Storage limits", "None configured."), ["prefix", "used"], limits)
@@ -33,8 +33,8 @@ pub(super) fn cards(resp: &ThroughputResponse) -> String {
 /// Returns a warning for each prefix at or near its quota.
 pub(super) fn warnings(resp: &ThroughputResponse) -> impl Iterator<Item = String> {
     let full = fullest(resp).filter(|(percent, _)| *percent >= FULL_PERCENT);
-    full.map(|(percent, it)| {
-        format!("The keys under {} are at {percent} % of their limit.", it.prefix)
+    full.map(|(percent, usage)| {
+        format!("The keys under {} are at {percent} % of their limit.", usage.prefix)
     })
 }
 
@@ -42,10 +42,11 @@ pub(super) fn warnings(resp: &ThroughputResponse) -> impl Iterator<Item = String
 /// quota, whichever is higher.
 fn fullest(resp: &ThroughputResponse) -> impl Iterator<Item = (u64, &Limit)> {
     let percent = |used: u64, limit| (used * 100).checked_div(limit).unwrap_or(0);
-    let pairs = resp.in_force.iter().flat_map(|it| it.limits()).zip(&resp.stored);
-    let mut all: Vec<_> = pairs
-        .map(|(limit, it)| (percent(it.keys, limit.keys).max(percent(it.bytes, limit.bytes)), it))
-        .collect();
+    let highest = |usage: &Limit, limit: &Limit| {
+        percent(usage.keys, limit.keys).max(percent(usage.bytes, limit.bytes))
+    };
+    let pairs = resp.in_force.iter().flat_map(|config| config.limits()).zip(&resp.stored);
+    let mut all: Vec<_> = pairs.map(|(limit, usage)| (highest(usage, limit), usage)).collect();
     all.sort_by_key(|(percent, _)| std::cmp::Reverse(*percent));
     all.into_iter().take(ROWS_MAX)
 }

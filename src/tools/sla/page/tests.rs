@@ -57,7 +57,7 @@ fn probe(act: Op, second: u64, outcome: Outcome, counter: u64) -> Probe {
 
 #[track_caller]
 fn check(history: &History, other: Option<&History>, expected: &str) {
-    let (summary, other) = (Summary::new(history), other.map(|it| (Summary::new(it), it)));
+    let (summary, other) = (Summary::new(history), other.map(|h| (Summary::new(h), h)));
     let other = other.as_ref().map(|(summary, history)| (*history, summary));
     let html = html((history, &summary), other);
     wellformed::check(&html).expect("well-formed");

@@ -48,12 +48,8 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new() -> Plan {
-        Plan {
-            file: SpooledTempFile::new(MEMORY_BYTES),
-            count: 0,
-            sorted: Vec::new(),
-            cursor: None,
-        }
+        let file = SpooledTempFile::new(MEMORY_BYTES);
+        Plan { file, count: 0, sorted: Vec::new(), cursor: None }
     }
 
     /// Returns the total number of writes added.
@@ -115,16 +111,13 @@ mod tests {
         let mut plan = Plan::new();
         for (key, create_revision) in (b'a'..).zip([9, 0, 4, 4, 4, 2, 7]) {
             let value = vec![key; MEMORY_BYTES / 4].into();
-            let old = (create_revision > 0).then(|| KeyValue {
-                create_revision,
-                value,
-                ..Default::default()
-            });
+            let kv = KeyValue { create_revision, value, ..Default::default() };
+            let old = (create_revision > 0).then_some(kv);
             plan.add(KeyChange { key: vec![key].into(), old, new: None }).unwrap();
         }
         assert!(plan.file.is_rolled());
         let keys: Vec<u8> =
-            std::iter::from_fn(|| plan.take().unwrap()).map(|it| it.key[0]).collect();
+            std::iter::from_fn(|| plan.take().unwrap()).map(|write| write.key[0]).collect();
         assert_eq!(keys, b"fcdegab");
     }
 }

@@ -74,9 +74,8 @@ pub(super) async fn execute(
         }
         if let Err(status) = writer.write(&batch).await {
             let (reason, done) = (rpc_failure(status).message, writer.done);
-            return Err(failed(format!(
-                "{reason}, after {done} keys; rerun the command to continue"
-            )));
+            let message = format!("{reason}, after {done} keys; rerun the command to continue");
+            return Err(failed(message));
         }
     }
     writer.finish()
@@ -125,10 +124,8 @@ impl Writer<'_> {
                 resp => break resp?.into_inner(),
             }
         };
-        let responses = resp.responses.into_iter().map(|it| it.response);
-        Ok(responses
-            .map(|it| matches!(it, Some(Response::ResponseTxn(txn)) if txn.succeeded))
-            .collect())
+        let succeeded = |resp| matches!(resp, Some(Response::ResponseTxn(txn)) if txn.succeeded);
+        Ok(resp.responses.into_iter().map(|op| succeeded(op.response)).collect())
     }
 
     /// Writes a value too large to share a request with a compare. If another client writes between
@@ -162,11 +159,8 @@ impl Writer<'_> {
             Err(status) => format!("failed to write ({})", status.message()),
         };
         let key = kubernetes::key(&write.key);
-        self.progress.print(
-            &self
-                .report
-                .item(format!("left    {key}\n"), || json!({ "key": key, "reason": reason })),
-        );
+        let json = || json!({ "key": key, "reason": reason });
+        self.progress.print(&self.report.item(format!("left    {key}\n"), json));
         if self.skipped.len() < LISTED_MAX {
             self.skipped.push((reason, key));
         }
@@ -205,12 +199,8 @@ fn is_transient(status: &Status) -> bool {
 }
 
 fn put(old: &KeyValue) -> PutRequest {
-    PutRequest {
-        key: old.key.clone(),
-        value: old.value.clone(),
-        lease: old.lease,
-        ..Default::default()
-    }
+    let KeyValue { key, value, lease, .. } = old.clone();
+    PutRequest { key, value, lease, ..Default::default() }
 }
 
 /// Builds a nested transaction that writes only if the key is unchanged since planning.

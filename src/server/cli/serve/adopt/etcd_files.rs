@@ -1,8 +1,7 @@
 //! On-disk state of an adoption: etcd's preserved files and this member's claim.
 
 use std::{
-    fs::{self},
-    io::{self},
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -29,7 +28,7 @@ const CLAIM: &str = "adoption.json";
 const MARKER_TEXT: &str = "\
 Orrery has adopted this directory. etcd's files are in etcd-before-orrery, and this
 file keeps etcd from starting: revisions would go backwards, and clients would miss
-events without noticing. Orrery has logged the way back.
+events without noticing. Orrery has logged the rollback command.
 ";
 
 /// Returns whether an adoption was ever started in `dir`.
@@ -114,7 +113,7 @@ pub(super) fn rollback_command(config: &Config, membership: &Membership) -> Stri
     let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     let sibling = |suffix: &str| quoted(&format!("{}{suffix}", dir.display()));
     let voters = membership.members.iter().filter(|member| !member.is_learner);
-    let urls = voters.flat_map(|it| it.peer_ur_ls.iter().map(|url| format!("{}={url}", it.name)));
+    let urls = voters.flat_map(|m| m.peer_ur_ls.iter().map(|url| format!("{}={url}", m.name)));
     let own = membership.members.iter().find(|member| member.id == membership.identity.member.0);
     let own = own.cloned().unwrap_or_default();
     let endpoint = config.clients.advertise.first().map(ToString::to_string).unwrap_or_default();

@@ -49,11 +49,8 @@ pub(super) fn next(own: Claim, others: &[Claim], voters: &[u64]) -> Action {
         let mut chain = std::iter::successors(Some(**claim), voted_for).take(voters.len());
         chain.any(|claim| claim.member == own.member)
     };
-    if present.iter().filter(backs_self).count() >= majority {
-        Action::Import
-    } else {
-        Action::Wait
-    }
+    let votes = present.iter().filter(backs_self).count();
+    if votes >= majority { Action::Import } else { Action::Wait }
 }
 
 #[cfg(test)]
@@ -90,7 +87,7 @@ mod tests {
             let mut claims: Vec<Claim> = (1..=seed % 5 + 1).map(claim).collect();
             run_election(&mut rng, &mut claims);
             let winners: Vec<&Claim> =
-                claims.iter().filter(|it| it.stand == AdoptionVote::Won).collect();
+                claims.iter().filter(|claim| claim.stand == AdoptionVote::Won).collect();
             assert_eq!(winners.len(), 1, "{seed}: {claims:?}");
             let behind = claims.iter().filter(|claim| claim.last <= winners[0].last).count();
             assert!(behind > claims.len() / 2, "{seed}: {claims:?}");
@@ -111,9 +108,7 @@ mod tests {
         let ahead = Claim { member: 1, last: (2, 11), stand: AdoptionVote::Undecided };
         let promoted = Claim { member: 2, last: (2, 10), stand: AdoptionVote::Undecided };
         assert_eq!(next(promoted, &[ahead], &[1]), Action::VoteFor(1));
-        assert_eq!(
-            next(ahead, &[Claim { stand: AdoptionVote::For(1), ..promoted }], &[1, 2]),
-            Action::Import
-        );
+        let voted = Claim { stand: AdoptionVote::For(1), ..promoted };
+        assert_eq!(next(ahead, &[voted], &[1, 2]), Action::Import);
     }
 }

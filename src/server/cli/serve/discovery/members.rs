@@ -10,7 +10,7 @@ struct Peer {
     key: String,
     /// In `--initial-cluster` syntax.
     member: String,
-    create_revision: i64,
+    create_rev: i64,
 }
 
 /// Reason for ignoring a registry entry.
@@ -27,7 +27,7 @@ impl PeerList {
         &mut self,
         key: &str,
         member: &str,
-        create_revision: i64,
+        create_rev: i64,
     ) -> Result<(), PeerError> {
         if !member.contains('=') {
             return Err(PeerError::Invalid);
@@ -35,9 +35,9 @@ impl PeerList {
         if self.members.iter().any(|peer| peer.key == key) {
             return Err(PeerError::Duplicate);
         }
-        let peer = Peer { key: key.into(), member: member.into(), create_revision };
+        let peer = Peer { key: key.into(), member: member.into(), create_rev };
         self.members.push(peer);
-        self.members.sort_by_key(|member| member.create_revision);
+        self.members.sort_by_key(|peer| peer.create_rev);
         Ok(())
     }
 
@@ -48,13 +48,13 @@ impl PeerList {
     /// Returns whether the member with `key` is, or can still become, one of the first `size`.
     pub(crate) fn admits(&self, key: &str, size: usize) -> bool {
         let mut first = self.members.iter().take(size);
-        self.members.len() < size || first.any(|member| member.key == key)
+        self.members.len() < size || first.any(|peer| peer.key == key)
     }
 
     /// Returns the first `size` members as an `--initial-cluster` value. More may have registered
     /// concurrently.
     pub(crate) fn cluster(&self, size: usize) -> String {
-        let first = self.members.iter().take(size).map(|member| member.member.as_str());
+        let first = self.members.iter().take(size).map(|peer| peer.member.as_str());
         first.collect::<Vec<_>>().join(",")
     }
 }
@@ -67,9 +67,8 @@ mod tests {
     fn peers(members: &[(&str, i64)]) -> PeerList {
         let mut peers = PeerList::default();
         for (name, revision) in members {
-            peers
-                .add(&format!("/members/{name}"), &format!("{name}=http://{name}:1"), *revision)
-                .unwrap();
+            let member = format!("{name}=http://{name}:1");
+            peers.add(&format!("/members/{name}"), &member, *revision).unwrap();
         }
         peers
     }

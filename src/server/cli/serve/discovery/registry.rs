@@ -87,11 +87,7 @@ pub(crate) struct DiscoveryClient<'a> {
 }
 
 impl<'a> DiscoveryClient<'a> {
-    pub(crate) fn new(
-        registry: &'a Registry,
-        id: MemberId,
-        member: String,
-    ) -> Result<DiscoveryClient<'a>, Error> {
+    pub(crate) fn new(registry: &'a Registry, id: MemberId, member: String) -> Result<Self, Error> {
         let members_prefix = format!("/_etcd/registry/{}/members", registry.token);
         Ok(DiscoveryClient {
             registry,
@@ -109,31 +105,22 @@ impl<'a> DiscoveryClient<'a> {
         self.check_cluster().await?;
         let register = |kv: Client, this: &DiscoveryClient<'_>| kv.put(&this.own_key, &this.member);
         self.retry("register member itself", register).await;
-        info!(
-            member_key = self.own_key,
-            member_info = self.member,
-            "register member itself successfully"
-        );
-        let (mut peers, size, revision) = self.check_cluster().await?;
-        if peers.len() < size {
-            info!(
-                cluster_size = size,
-                found_peers = peers.len(),
-                "waiting for peers from discovery service"
-            );
+        let (member_key, member_info) = (&self.own_key, &self.member);
+        info!(member_key, member_info, "register member itself successfully");
+        let (mut peers, cluster_size, revision) = self.check_cluster().await?;
+        let found_peers = peers.len();
+        if found_peers < cluster_size {
+            info!(cluster_size, found_peers, "waiting for peers from discovery service");
         }
         let mut from = revision + 1;
-        while peers.len() < size {
-            if let Err(err) = self.watch(&mut peers, size, &mut from).await {
+        while peers.len() < cluster_size {
+            if let Err(err) = self.watch(&mut peers, cluster_size, &mut from).await {
                 self.back_off("watch for peers", &err).await;
             }
         }
-        info!(
-            cluster_size = size,
-            found_peers = peers.len(),
-            "found all needed peers from discovery service"
-        );
-        Ok(peers.cluster(size))
+        let found_peers = peers.len();
+        info!(cluster_size, found_peers, "found all needed peers from discovery service");
+        Ok(peers.cluster(cluster_size))
     }
 
     /// Returns the registered members, the expected cluster size, and the revision of the read.
@@ -191,11 +178,7 @@ impl<'a> DiscoveryClient<'a> {
     }
 
     /// Retries `attempt` with backoff until it succeeds.
-    async fn retry<T, F>(
-        &mut self,
-        step: &'static str,
-        attempt: impl Fn(Client, &DiscoveryClient<'_>) -> F,
-    ) -> T
+    async fn retry<T, F>(&mut self, step: &'static str, attempt: impl Fn(Client, &Self) -> F) -> T
     where
         F: Future<Output = Result<T, Status>>,
     {
@@ -219,10 +202,7 @@ impl<'a> DiscoveryClient<'a> {
     async fn back_off(&mut self, step: &'static str, err: &AttemptError) {
         self.failures += 1;
         let backoff = Duration::from_secs(1 << self.failures.min(DOUBLINGS_MAX));
-        warn!(
-            reason = step, error = %err, ?backoff,
-            "retry connecting to discovery service"
-        );
+        warn!(reason = step, error = %err, ?backoff, "retry connecting to discovery service");
         sleep(backoff).await;
     }
 
@@ -257,16 +237,10 @@ struct Client {
 }
 
 impl Client {
-    fn get(
-        mut self,
-        key: String,
-        prefix: bool,
-    ) -> impl Future<Output = Result<RangeResponse, Status>> {
+    async fn get(mut self, key: String, prefix: bool) -> Result<RangeResponse, Status> {
         let range_end = if prefix { prefix_end(&key) } else { Bytes::new() };
-        async move {
-            let range = RangeRequest { key: key.into(), range_end, ..Default::default() };
-            Ok(self.kv.range(with_token(range, self.token.as_ref())).await?.into_inner())
-        }
+        let range = RangeRequest { key: key.into(), range_end, ..Default::default() };
+        Ok(self.kv.range(with_token(range, self.token.as_ref())).await?.into_inner())
     }
 
     fn put(mut self, key: &str, value: &str) -> impl Future<Output = Result<(), Status>> + use<> {

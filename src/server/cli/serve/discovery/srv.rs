@@ -112,7 +112,7 @@ impl Lookup<'_> {
         host: &str,
         port: u16,
     ) -> Result<String, String> {
-        let sockets = resolve(self.resolver, host, port).await.map_err(|it| it.to_string())?;
+        let sockets = resolve(self.resolver, host, port).await.map_err(|err| err.to_string())?;
         let url = match host.contains(':') {
             true => format!("{scheme}://[{host}]:{port}"),
             false => format!("{scheme}://{host}:{port}"),

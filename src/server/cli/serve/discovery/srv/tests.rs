@@ -65,28 +65,15 @@ const HOSTS: [&str; 3] =
     ["a.example.com = 10.0.0.1", "b.example.com = 10.0.0.2", "c.example.com = 10.0.0.3"];
 
 /// Checks the result of discovery for a member `m` that advertises `advertise`.
-#[track_caller]
-fn check(
-    records: &[&str],
-    service_name: &str,
-    advertise: &str,
-    expected: Result<&[&str], &str>,
-) -> impl Future<Output = ()> {
+async fn check(records: &[&str], suffix: &str, advertise: &str, expected: Result<&[&str], &str>) {
     let zone: Vec<&str> = records.iter().chain(&HOSTS).copied().collect();
-    let domain = Domain { name: "example.com".to_owned(), service_name: service_name.to_owned() };
+    let domain = Domain { name: "example.com".to_owned(), service_name: suffix.to_owned() };
     let advertise = Url::parse_advertised(advertise).unwrap();
-    let zone = zone.into_iter().map(str::to_owned).collect::<Vec<_>>();
-    async move {
-        let zone: Vec<&str> = zone.iter().map(String::as_str).collect();
-        let actual = members(&resolver(&zone).await, &domain, "m", &[advertise]).await;
-        match (actual, expected) {
-            (Ok(actual), Ok(expected)) => assert_eq!(actual, expected),
-            (Err(error), Err(message)) => {
-                let error = error.to_string();
-                assert!(error.contains(message), "{error}");
-            }
-            (actual, expected) => panic!("{actual:?}, not {expected:?}"),
-        }
+    let actual = members(&resolver(&zone).await, &domain, "m", &[advertise]).await;
+    match (actual, expected) {
+        (Ok(actual), Ok(expected)) => assert_eq!(actual, expected),
+        (Err(error), Err(message)) => assert!(error.to_string().contains(message), "{error}"),
+        (actual, expected) => panic!("{actual:?}, not {expected:?}"),
     }
 }
 
