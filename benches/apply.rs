@@ -64,11 +64,8 @@ fn measure(
                 next += size;
                 store.borrow_mut().entries(range.map(&operation))
             };
-            bencher.iter_batched(
-                entries,
-                |entries| store.borrow_mut().apply(entries),
-                BatchSize::PerIteration,
-            );
+            let apply = |entries| store.borrow_mut().apply(entries);
+            bencher.iter_batched(entries, apply, BatchSize::PerIteration);
         });
     }
 }

@@ -21,8 +21,8 @@ pub(crate) async fn measure(config: &Config) -> anyhow::Result<Vec<Line>> {
     let writes = report.row(None, Op::Write).context("nothing was written")?.tally.done;
     let kinds: Vec<usize> =
         report.gaps.iter().filter(|g| g.act == Op::Write).map(|g| g.faults).collect();
-    let (faults, min): (usize, usize) =
-        (kinds.iter().sum(), kinds.iter().copied().min().unwrap_or_default());
+    let faults: usize = kinds.iter().sum();
+    let min = kinds.iter().copied().min().unwrap_or_default();
     let minutes = report.run.seconds / 60.0;
     if !config.is_quick {
         ensure!(min >= MIN_PER_KIND, "a fault kind occurred only {min} times");

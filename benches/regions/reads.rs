@@ -95,10 +95,8 @@ async fn isolated(cluster: &Cluster, config: &Config, healthy: &Report) -> anyho
     let report = cluster.probe_during(&reads, partitions).await?;
     let rows = report.rows.iter().filter(|row| row.region.is_some());
     let rows: Vec<_> = rows.filter(|row| matches!(row.act, Op::Read(_))).collect();
-    let (done, failed): (u64, u64) = (
-        rows.iter().map(|row| row.tally.done).sum(),
-        rows.iter().map(|row| row.tally.failed).sum(),
-    );
+    let done: u64 = rows.iter().map(|row| row.tally.done).sum();
+    let failed: u64 = rows.iter().map(|row| row.tally.failed).sum();
     let violations: u64 = report.consistency.iter().map(|level| level.violations).sum();
     Ok(Line {
         objective: format!("failed local reads, each region isolated for {seconds} in turn"),

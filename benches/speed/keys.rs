@@ -20,6 +20,7 @@ use base::proto::etcdserverpb::{
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
+const DELETE_RANGE: &str = "/etcdserverpb.KV/DeleteRange";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// List page size, as used by kubectl.
@@ -151,15 +152,12 @@ impl Keys {
         let RangeRequest { key, range_end, .. } = self.all();
         let request = DeleteRangeRequest { key, range_end, prev_kv: false };
         // The delete is still applied if the request times out.
-        ignore_timeout(
-            run.connection(0).unary::<()>("/etcdserverpb.KV/DeleteRange", &request).await,
-        )?;
+        ignore_timeout(run.connection(0).unary::<()>(DELETE_RANGE, &request).await)?;
         let count = RangeRequest { count_only: true, ..self.all() };
         for member in run.cluster.indices() {
             let RangeResponse { count: left, .. } = loop {
-                if let Some(resp) =
-                    ignore_timeout(run.connection(member).unary(RANGE, &count).await)?
-                {
+                let result = run.connection(member).unary(RANGE, &count).await;
+                if let Some(resp) = ignore_timeout(result)? {
                     break resp;
                 }
             };

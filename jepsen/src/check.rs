@@ -5,7 +5,7 @@ pub mod counter;
 pub mod election;
 mod findings;
 #[cfg(test)]
-mod fixtures;
+pub(crate) mod fixtures;
 pub mod invariants;
 pub mod lease;
 pub mod lock;

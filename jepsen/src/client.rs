@@ -4,8 +4,7 @@ use std::{error::Error, time::Duration};
 
 use base::proto::{
     etcdserverpb::{
-        RangeRequest, TxnRequest, kv_client::KvClient, lease_client::LeaseClient,
-        request_op::Request as TxnOp,
+        TxnRequest, kv_client::KvClient, lease_client::LeaseClient, request_op::Request as TxnOp,
     },
     v3electionpb::election_client::ElectionClient,
     v3lockpb::lock_client::LockClient,
@@ -38,6 +37,16 @@ pub enum CallError {
 }
 
 impl CallError {
+    /// Creates a definite error that originates in the client.
+    pub(crate) fn definite(code: &str, message: &str) -> CallError {
+        CallError::Definite(Failure { code: code.to_owned(), message: message.to_owned() })
+    }
+
+    /// Marks the error as definite, for an op that failed before sending its write.
+    pub(crate) fn into_definite(self) -> CallError {
+        CallError::Definite(self.failure().clone())
+    }
+
     pub fn failure(&self) -> &Failure {
         match self {
             CallError::Definite(failure) | CallError::Indefinite(failure) => failure,
@@ -196,9 +205,7 @@ fn failure(status: &Status) -> Failure {
 
 fn is_read_only(request: &Request) -> bool {
     match request {
-        Request::Range(RangeRequest { .. }) | Request::LeaseTimeToLive(_) | Request::Leader(_) => {
-            true
-        }
+        Request::Range(_) | Request::LeaseTimeToLive(_) | Request::Leader(_) => true,
         Request::Txn(TxnRequest { success, failure, .. }) => {
             let mut operations = success.iter().chain(failure);
             operations.all(|op| matches!(op.request, Some(TxnOp::RequestRange(_))))

@@ -207,10 +207,7 @@ impl History {
     /// Returns the sorted `(completion, invocation)` times of calls that prove a working quorum.
     /// Serializable reads are served locally and excluded.
     pub fn quorum_acks(&self) -> Vec<(Nanos, Nanos)> {
-        let is_local = |request: &Request| match request {
-            Request::Range(range) => range.serializable,
-            _ => false,
-        };
+        let is_local = |req: &Request| matches!(req, Request::Range(range) if range.serializable);
         let calls = self.calls.iter().filter(|call| matches!(call.outcome, Outcome::Ok(_)));
         let calls = calls.filter(|call| !is_local(&call.request));
         let mut acks: Vec<_> = calls.map(|call| (call.ended, call.began)).collect();

@@ -7,7 +7,7 @@ mod packets;
 mod partition;
 mod process;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use rand::{
@@ -23,7 +23,6 @@ use crate::{
     cluster::Cluster,
     history::{Fault, MemberIndex},
     recorder::Recorder,
-    workload::WorkloadState,
     world::{NetFaults, cpu_load::CpuLoad, packets::Shaper},
 };
 
@@ -124,21 +123,15 @@ struct ActiveFault {
 pub struct Injector {
     pub cluster: Cluster,
     pub recorder: Recorder,
-    pub shared: Arc<WorkloadState>,
     rng: StdRng,
-    packets: Option<Shaper>,
+    shaper: Option<Shaper>,
     cpu_load: Option<CpuLoad>,
 }
 
 impl Injector {
-    pub fn new(
-        cluster: Cluster,
-        recorder: Recorder,
-        shared: Arc<WorkloadState>,
-        seed: u64,
-    ) -> Injector {
+    pub fn new(cluster: Cluster, recorder: Recorder, seed: u64) -> Injector {
         let rng = StdRng::seed_from_u64(seed);
-        Injector { cluster, recorder, shared, rng, packets: None, cpu_load: None }
+        Injector { cluster, recorder, rng, shaper: None, cpu_load: None }
     }
 
     /// Injects and heals faults until `stop` is cancelled. Leaves no fault active.
@@ -305,15 +298,14 @@ impl Injector {
     /// Fails if a member does not become ready.
     pub async fn heal(&mut self) -> Result<()> {
         self.cluster.world.network.set(&NetFaults::default())?;
-        (self.packets, self.cpu_load) = (None, None);
+        (self.shaper, self.cpu_load) = (None, None);
         for i in self.cluster.all() {
             self.cluster.world.network.limit(i, None)?;
             if self.cluster.is_paused(i) {
                 self.cluster.resume(i);
             }
         }
-        let down: Vec<MemberIndex> = (0..self.cluster.size()).collect();
-        self.restart(&down).await.map(drop)
+        self.restart(&self.cluster.all()).await.map(drop)
     }
 
     /// Restarts those of `members` that are down and waits until they are ready.

@@ -36,13 +36,8 @@ pub fn html(history: &History, results: &[CheckResult], links: &Links) -> String
     faults::write(&mut body, history);
     errors::write(&mut body, history);
     timeline::write(&mut body, history);
-    let title = format!(
-        "{}: {} under {}, seed {}",
-        verdicts::label(&overall),
-        run.workload,
-        run.nemesis,
-        run.seed
-    );
+    let label = verdicts::label(&overall);
+    let title = format!("{label}: {} under {}, seed {}", run.workload, run.nemesis, run.seed);
     page(&title, &body, timeline::SCRIPT)
 }
 

@@ -111,7 +111,7 @@ pub async fn run(plan: &Plan, dir: &Path) -> Result<History> {
         began_at: plan.began_at.clone(),
     };
     let tasks = Tasks::start(plan, &recorder, &shared).await?;
-    let mut injector = Injector::new(cluster, recorder.clone(), shared.clone(), plan.seed ^ 1);
+    let mut injector = Injector::new(cluster, recorder.clone(), plan.seed ^ 1);
     let stop = CancellationToken::new();
     let timer = stop.clone();
     let duration = plan.duration;

@@ -79,7 +79,6 @@ impl Server {
 /// Per-member startup configuration.
 pub(crate) struct MemberConfig<'a> {
     pub(crate) name: String,
-    /// Client and peer URLs.
     pub(crate) client_url: String,
     pub(crate) peer_url: String,
     pub(crate) data_dir: &'a Path,

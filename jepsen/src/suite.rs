@@ -16,7 +16,7 @@ use crate::{
     matrix::{self, Plan, summary::Cell},
     nemesis::Nemesis,
     server::Kind,
-    smoke::{Bug, CONTROL_SEEDS, Control, Scope},
+    smoke::{Bug, CONTROL_SEEDS, Control, Scope, Smoke},
     workload::Workload,
     world::isolate,
 };
@@ -49,14 +49,7 @@ pub fn smoke(paths: &Paths, scope: Scope, seed: u64, print: &dyn Fn(&str)) -> Re
     for (i, test) in runs.iter().enumerate() {
         // The last run uses a fresh seed, which is printed.
         let seed = if i + 1 == runs.len() { seed } else { i as u64 + 1 };
-        let plan = Plan {
-            server: Kind::Orrery,
-            workload: test.workload,
-            nemesis: test.nemesis,
-            members: 3,
-            seconds: test.seconds,
-            seed,
-        };
+        let plan = smoke_plan(test, seed);
         let secure = test.secure.then(|| "--secure".to_owned());
         let (code, out) = run(&plan, &paths.runs, secure.as_slice())?;
         print_verdict(&plan, code, &out, print);
@@ -85,6 +78,11 @@ pub fn default_binary() -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("orrery"))
 }
 
+fn smoke_plan(test: &Smoke, seed: u64) -> Plan {
+    let Smoke { workload, nemesis, seconds, .. } = *test;
+    Plan { server: Kind::Orrery, workload, nemesis, members: 3, seconds, seed }
+}
+
 fn is_detected(control: &Control, paths: &Paths, print: &dyn Fn(&str)) -> Result<bool> {
     let mut extra = Vec::new();
     match control.bug {
@@ -97,14 +95,7 @@ fn is_detected(control: &Control, paths: &Paths, print: &dyn Fn(&str)) -> Result
         }
     }
     for seed in 1..=CONTROL_SEEDS {
-        let plan = Plan {
-            server: Kind::Orrery,
-            workload: control.smoke.workload,
-            nemesis: control.smoke.nemesis,
-            members: 3,
-            seconds: control.smoke.seconds,
-            seed,
-        };
+        let plan = smoke_plan(&control.smoke, seed);
         let (code, out) = run(&plan, &paths.runs.join("broken"), &extra)?;
         // For a client-side bug, the violation must be a lost element.
         let expected = !matches!(control.bug, Bug::Clients) || failure(&out).contains("lost");

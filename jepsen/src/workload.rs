@@ -227,6 +227,9 @@ impl Workload {
     }
 }
 
+/// Outcome of an operation. A success carries its result and revision.
+type OpResult = Result<(Value, i64), CallError>;
+
 /// An operation that has been invoked and not yet completed.
 struct Invocation {
     process: Process,
@@ -242,8 +245,8 @@ impl Worker {
         Invocation { process, began, f, key: key.map(str::to_owned), value }
     }
 
-    /// Records an operation's completion. A success carries its result and revision.
-    fn complete(&self, op: Invocation, outcome: Result<(Value, i64), CallError>) {
+    /// Records an operation's completion.
+    fn complete(&self, op: Invocation, outcome: OpResult) {
         let Invocation { process, began, f, key, value } = op;
         let (kind, result, revision, error) = match outcome {
             Ok((result, revision)) => (Kind::Ok, result, revision, String::new()),

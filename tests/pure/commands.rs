@@ -121,10 +121,8 @@ fn txn() -> impl Strategy<Value = TxnRequest> {
 }
 
 fn txn_of(request: BoxedStrategy<Request>) -> impl Strategy<Value = TxnRequest> {
-    let branch = prop::collection::vec(
-        request.prop_map(|request| RequestOp { request: Some(request) }),
-        0..4,
-    );
+    let op = request.prop_map(|request| RequestOp { request: Some(request) });
+    let branch = prop::collection::vec(op, 0..4);
     (prop::collection::vec(compare(), 0..3), branch.clone(), branch)
         .prop_map(|(compare, success, failure)| TxnRequest { compare, success, failure })
 }

@@ -78,9 +78,8 @@ impl History {
         let actual = Content { vote, purged, last, entries };
         let allowed = &self.contents[self.acknowledged..];
         assert!(allowed.contains(&actual), "found {actual:#?}\nallowed {allowed:#?}");
-        assert!(
-            committed.map(|id| id.index) <= self.committed_index_max.min(last.map(|l| l.index))
-        );
+        let max_committed = self.committed_index_max.min(last.map(|id| id.index));
+        assert!(committed.map(|id| id.index) <= max_committed);
         (self.contents, self.acknowledged) = (vec![actual], 0);
     }
 

@@ -70,25 +70,15 @@ fn membership() -> impl Strategy<Value = Operation> {
         version().prop_map(|target| Operation::DowngradeSet(DowngradeSet { target })),
         (id(), id(), prop::option::of(recovery())).prop_map(move |(cluster_id, id, recovery)| {
             let member = Some(member(id, false));
-            Operation::ForceNewCluster(ForceNewCluster {
-                member,
-                cluster_id,
-                recovery,
-                history_id: 7,
-            })
+            let force = ForceNewCluster { member, cluster_id, recovery, history_id: 7 };
+            Operation::ForceNewCluster(force)
         }),
         (id(), 0..2u64, prop::option::of(labels())).prop_map(|(id, incarnation, labels)| {
             let (name, client_urls) = ("name".into(), Vec::new());
-            Operation::MemberPublish(MemberPublish {
-                id,
-                name,
-                client_urls,
-                incarnation,
-                labels,
-                history: None,
-            })
+            let req = MemberPublish { id, name, client_urls, incarnation, labels, history: None };
+            Operation::MemberPublish(req)
         }),
-        policy().prop_map(|policy| Operation::AccountSet(AccountSet { account: policy })),
+        policy().prop_map(|account| Operation::AccountSet(AccountSet { account })),
         (0..4u64, 0..3u64).prop_map(|(version, election)| {
             let timing = Timing { version, heartbeat_ms: 100, election_ms: election * 1000 };
             Operation::TimingSet(TimingSet { timing: Some(timing) })
@@ -258,9 +248,9 @@ proptest! {
         log in log(60),
         sizes in prop::collection::vec(1..9usize, 60),
     ) {
-        let (whole, cut) = (memory(), memory());
+        let (whole, batched) = (memory(), memory());
         let at_once = apply(&whole, &log);
-        let mut machine = StateMachine::open(cut.clone()).unwrap();
+        let mut machine = StateMachine::open(batched.clone()).unwrap();
         let (mut in_batches, mut rest) = (Vec::new(), &log[..]);
         for size in sizes {
             let (batch, tail) = rest.split_at(size.min(rest.len()));
@@ -268,7 +258,7 @@ proptest! {
             rest = tail;
         }
         prop_assert_eq!(at_once, in_batches);
-        prop_assert_eq!(rows(&whole), rows(&cut));
+        prop_assert_eq!(rows(&whole), rows(&batched));
     }
 
     #[test]

@@ -29,6 +29,9 @@ const CLOCK_SLACK_MS: u64 = 5;
 
 type CheckResult = Result<(), String>;
 
+/// Events by revision.
+type EventLog = BTreeMap<i64, Vec<Event>>;
+
 /// Checks the history. `last` is the revision on which all members converged.
 pub(crate) fn check(history: &HistoryData, last: i64) -> CheckResult {
     let revisions = events_by_revision(&history.watchers[0], last)?;
@@ -44,8 +47,8 @@ pub(crate) fn check(history: &HistoryData, last: i64) -> CheckResult {
 }
 
 /// Groups the events of the full-keyspace watcher by revision.
-fn events_by_revision(watcher: &Watcher, last: i64) -> Result<BTreeMap<i64, Vec<Event>>, String> {
-    let mut revisions: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
+fn events_by_revision(watcher: &Watcher, last: i64) -> Result<EventLog, String> {
+    let mut revisions = EventLog::new();
     let mut newest = 1;
     for (time, event) in &watcher.events {
         let revision = kv(event).mod_revision;
@@ -70,11 +73,7 @@ fn is_put(event: &Event) -> bool {
 }
 
 /// Checks that the watcher received every event exactly once and in order.
-fn check_watcher(
-    watcher: &Watcher,
-    revisions: &BTreeMap<i64, Vec<Event>>,
-    last: i64,
-) -> CheckResult {
+fn check_watcher(watcher: &Watcher, revisions: &EventLog, last: i64) -> CheckResult {
     let range = KeyRange::from_wire(watcher.key.into(), watcher.range_end.into());
     let in_gap = |rev: i64| watcher.gaps.iter().any(|(from, to)| (*from..*to).contains(&rev));
     let expected: Vec<(i32, &KeyValue)> = (2..=last)
@@ -85,9 +84,8 @@ fn check_watcher(
         .collect();
     let actual: Vec<(i32, &KeyValue)> =
         watcher.events.iter().map(|(_, event)| (event.r#type, kv(event))).collect();
-    if let Some(i) =
-        (0..actual.len().max(expected.len())).find(|i| actual.get(*i) != expected.get(*i))
-    {
+    let len = actual.len().max(expected.len());
+    if let Some(i) = (0..len).find(|i| actual.get(*i) != expected.get(*i)) {
         let (actual, expected) = (actual.get(i), expected.get(i));
         return Err(format!("watcher {}: got {actual:?}, expected {expected:?}", watcher.name));
     }
@@ -95,6 +93,7 @@ fn check_watcher(
 }
 
 /// Writes grouped by outcome.
+#[derive(Default)]
 struct Writes<'a> {
     /// Acknowledged writes that created a revision.
     by_revision: BTreeMap<i64, &'a Write>,
@@ -106,12 +105,7 @@ struct Writes<'a> {
 }
 
 fn classify_writes(history: &HistoryData) -> Result<Writes<'_>, String> {
-    let mut writes = Writes {
-        by_revision: BTreeMap::new(),
-        noops: BTreeMap::new(),
-        unknown: BTreeMap::new(),
-        unknown_deletes: Vec::new(),
-    };
+    let mut writes = Writes::default();
     for write in &history.writes {
         match &write.outcome {
             Outcome::Fail => {}
@@ -155,10 +149,7 @@ fn value_of(operation: &Operation) -> Option<Bytes> {
 }
 
 /// Replays the write behind each revision on the model, comparing events and replies.
-fn replay(
-    history: &HistoryData,
-    revisions: &BTreeMap<i64, Vec<Event>>,
-) -> Result<KeySpace, String> {
+fn replay(history: &HistoryData, revisions: &EventLog) -> Result<KeySpace, String> {
     let mut writes = classify_writes(history)?;
     let mut model = KeySpace::new();
     model.leases = history.leases.keys().map(|id| (*id, (1, None))).collect();
@@ -287,7 +278,7 @@ fn check_reads(history: &HistoryData, model: &KeySpace) -> CheckResult {
 
 /// Checks real-time order: an operation that starts after a client observed a revision must not be
 /// ordered before that revision.
-fn check_order(history: &HistoryData, revisions: &BTreeMap<i64, Vec<Event>>) -> CheckResult {
+fn check_order(history: &HistoryData, revisions: &EventLog) -> CheckResult {
     let mut observed: Vec<(u64, i64)> = Vec::new();
     let acked = |write: &Write| match write.outcome {
         Outcome::Ok(_, revision) => Some((write.completed.seq, revision)),
@@ -304,7 +295,7 @@ fn check_order(history: &HistoryData, revisions: &BTreeMap<i64, Vec<Event>>) -> 
         *revision = newest;
     }
     let before = |time: Timestamp| {
-        let count = observed.partition_point(|(order, _)| *order < time.seq);
+        let count = observed.partition_point(|(seq, _)| *seq < time.seq);
         count.checked_sub(1).map_or(1, |i| observed[i].1)
     };
     for read in &history.reads {
@@ -344,9 +335,8 @@ fn check_monotonic_reads(history: &HistoryData) -> CheckResult {
         reads.sort_by_key(|read| read.completed.seq);
         for (i, read) in reads.iter().enumerate() {
             let earlier = reads[..i].iter().take_while(|r| r.completed.seq < read.invoked.seq);
-            if let Some(newer) =
-                earlier.max_by_key(|r| r.revision).filter(|r| r.revision > read.revision)
-            {
+            let newest = earlier.max_by_key(|r| r.revision);
+            if let Some(newer) = newest.filter(|r| r.revision > read.revision) {
                 return Err(format!("non-monotonic read: {newer:?}, then {read:?}"));
             }
         }

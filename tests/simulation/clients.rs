@@ -71,11 +71,8 @@ impl ClientContext {
     }
 
     /// Returns a context that cancels 10% of its calls in flight.
-    pub(crate) fn with_cancellation(self, seed: u64) -> ClientContext {
-        ClientContext {
-            cancel_rng: Some(Arc::new(Mutex::new(StdRng::seed_from_u64(!seed)))),
-            ..self
-        }
+    pub(crate) fn with_cancellation(self, seed: u64) -> Self {
+        Self { cancel_rng: Some(Arc::new(Mutex::new(StdRng::seed_from_u64(!seed)))), ..self }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

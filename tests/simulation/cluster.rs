@@ -39,8 +39,8 @@ fn env_u64(name: &str) -> Option<u64> {
 
 /// Runs seeds on all cores until one fails. Returns per-seed coverage and the failures.
 fn run_all(run: RunFn, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Failure)>) {
-    let (next, covered, failures) =
-        (AtomicU64::new(from), Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let next = AtomicU64::new(from);
+    let (passed, failures) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     let threads = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
         for _ in 0..threads {
@@ -51,14 +51,14 @@ fn run_all(run: RunFn, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Failu
                         return;
                     }
                     match run(seed) {
-                        Ok(report) => covered.lock().unwrap().push(report.coverage),
+                        Ok(report) => passed.lock().unwrap().push(report.coverage),
                         Err(failure) => failures.lock().unwrap().push((seed, failure)),
                     }
                 }
             });
         }
     });
-    (covered.into_inner().unwrap(), failures.into_inner().unwrap())
+    (passed.into_inner().unwrap(), failures.into_inner().unwrap())
 }
 
 fn print_failure(seed: u64, failure: &Failure) {
@@ -104,16 +104,16 @@ fn check_invariants(run: RunFn, seeds: u64) -> Option<Coverage> {
     let count = env_u64("ORRERY_SIM_SEEDS").unwrap_or(seeds);
     let from = env_u64("ORRERY_SIM_FROM").unwrap_or(1);
     let start = Instant::now();
-    let (covered, failures) = run_all(run, from, count);
+    let (passed, failures) = run_all(run, from, count);
     for (seed, failure) in &failures {
         print_failure(*seed, failure);
     }
-    let total = covered.iter().copied().reduce(Coverage::merge).unwrap_or_default();
-    let effective = covered.iter().filter(|coverage| coverage.is_effective()).count();
-    eprintln!("{} seeds in {:?}, {effective} effective: {total:?}", covered.len(), start.elapsed());
+    let total = passed.iter().copied().reduce(Coverage::merge).unwrap_or_default();
+    let effective = passed.iter().filter(|coverage| coverage.is_effective()).count();
+    eprintln!("{} seeds in {:?}, {effective} effective: {total:?}", passed.len(), start.elapsed());
     let seeds: Vec<u64> = failures.iter().map(|(seed, _)| *seed).collect();
     assert!(seeds.is_empty(), "failed seeds: {seeds:?}");
-    assert!(effective * 4 >= covered.len() * 3, "too few effective runs");
+    assert!(effective * 4 >= passed.len() * 3, "too few effective runs");
     assert!(total.cancelled > 0, "no call was cancelled");
     Some(total)
 }

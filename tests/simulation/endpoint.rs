@@ -206,9 +206,8 @@ async fn handle(
     });
     Ok(match request {
         Request::SetBudgets(budgets) => {
-            node.rate_limiter
-                .set(BudgetsSet { budgets: Some(budgets), ..Default::default() })
-                .await?;
+            let req = BudgetsSet { budgets: Some(budgets), ..Default::default() };
+            node.rate_limiter.set(req).await?;
             Reply::Done
         }
         Request::Put(put) => Reply::Put(node.proposer.propose(&caller, put).await?),
@@ -241,8 +240,8 @@ async fn handle(
         Request::Watch(create) => Reply::Watch(watch(node, create, closed)),
         Request::Summary(revision) => {
             let view = node.reader.view(Freshness::Any).await?;
-            let now = view.keys().revision().get();
-            let hash = match revision <= now {
+            let current = view.keys().revision().get();
+            let hash = match revision <= current {
                 true => {
                     let hash = view.keys().hash_kv(revision)?;
                     Some((hash.hash, hash.compact_revision.map_or(0, Revision::get)))
@@ -250,12 +249,8 @@ async fn handle(
                 false => None,
             };
             let leases = view.leases()?.len();
-            Reply::Summary(Summary {
-                revision: now,
-                leases,
-                proposals: node.proposer.pending(),
-                hash,
-            })
+            let proposals = node.proposer.pending();
+            Reply::Summary(Summary { revision: current, leases, proposals, hash })
         }
     })
 }

@@ -136,6 +136,9 @@ fn leader_partition_fails_no_request_and_reads_recover_with_writes() {
     }
 }
 
+/// Installing a snapshot discards pending proposals, so writes forwarded before it would fail with
+/// an unknown outcome (for 1.7 s when a region returns after 10 minutes). The leader must reject
+/// proposals from a member that needs a snapshot, and that member must retry them afterwards.
 #[test]
 fn writes_succeed_during_snapshot_catch_up() {
     for seed in 1..=3 {

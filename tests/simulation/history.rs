@@ -112,10 +112,7 @@ pub(crate) struct History {
 
 impl History {
     pub(crate) fn now(&self) -> Timestamp {
-        Timestamp {
-            seq: self.seq.fetch_add(1, Ordering::Relaxed),
-            ms: self.ms.load(Ordering::Relaxed),
-        }
+        Timestamp { seq: self.seq.fetch_add(1, Ordering::Relaxed), ms: self.ms() }
     }
 
     pub(crate) fn ms(&self) -> u64 {

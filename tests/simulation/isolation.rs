@@ -1,7 +1,5 @@
 //! A partitioned member serves only the reads that their consistency level allows.
 
-use std::time::Duration;
-
 use base::{
     proto::{command::command::Operation, etcdserverpb::RangeRequest},
     types::Revision,
@@ -13,6 +11,7 @@ use super::{
     endpoint::{CallError, Reply, Request},
     history::History,
     machine::{Bug, MEMBERS, REQUEST_TIMEOUT, VOTERS},
+    nemesis::links_of,
     readers::within,
     world::World,
 };
@@ -25,7 +24,6 @@ struct Fixture {
     world: World,
     leader: usize,
     follower: usize,
-    links: Vec<(usize, usize)>,
 }
 
 impl Fixture {
@@ -36,9 +34,7 @@ impl Fixture {
         world.stop_faults();
         let leader = world.wait_for_leader();
         let follower = (leader + 1) % MEMBERS;
-        let others = (0..MEMBERS).filter(|other| *other != follower);
-        let links = others.flat_map(|other| [(follower, other), (other, follower)]).collect();
-        Fixture { world, leader, follower, links }
+        Fixture { world, leader, follower }
     }
 
     /// Writes to the leader and returns the new revision.
@@ -97,7 +93,7 @@ fn partitioned_member_honors_consistency_levels() {
         // From then on, the staleness tracker refreshes it in the background.
         fixture.assert_immediate(within(Some(1000), None), first);
 
-        fixture.world.block(&fixture.links.clone(), true);
+        fixture.world.block(&links_of(fixture.follower), true);
         fixture.world.advance(300);
         let second = fixture.write("two");
         fixture.assert_immediate(within(Some(1000), None), first);
@@ -120,11 +116,11 @@ fn partitioned_member_honors_consistency_levels() {
         // A looser bound is still satisfied.
         fixture.assert_immediate(within(Some(30_000), None), first);
 
-        fixture.world.block(&fixture.links.clone(), false);
+        fixture.world.block(&links_of(fixture.follower), false);
         for freshness in [session(second), within(Some(100), None), Freshness::Linearizable] {
             assert_eq!(fixture.read(freshness).0, Ok(second), "{freshness:?}");
         }
-        fixture.world.advance(Duration::from_secs(2).as_millis() as u64);
+        fixture.world.advance(2000);
         fixture.assert_immediate(within(Some(1000), None), second);
     }
 }

@@ -62,6 +62,10 @@ fn live_leases(world: &mut World, member: usize) -> Vec<i64> {
     }
 }
 
+/// An older checkpoint that is applied after a renewal shortens the lease on the next leader: 338
+/// of 15,000 leases just renewed for 30 s then expire after about 12 s. A renewal must be
+/// acknowledged only once no member has a shorter remaining TTL on record.
+///
 /// Renewals are staggered so that they race with the leader's checkpoints of overdue leases. The
 /// leader is then killed.
 #[test]
@@ -108,6 +112,9 @@ fn detects_unreplicated_renewal() {
     renewed_lease_keeps_ttl_across_leader_change();
 }
 
+/// Each new leader resumes a lease from its last checkpoint. If checkpoints are too rare, a 10 s
+/// lease never expires while leaders restart every 4 s. A lease that is not renewed must be
+/// checkpointed after a tenth of its TTL, and after 30 s at most.
 #[test]
 fn lease_expires_despite_repeated_leader_failures() {
     for seed in 1..=3 {

@@ -91,7 +91,7 @@ pub(crate) struct Machine {
     pub max_format: Format,
     /// Format recorded in the data directory.
     stored_format: Arc<Mutex<Format>>,
-    /// The new cluster's parameters, if the member was told to force recovery.
+    /// The new cluster's parameters, if a forced recovery was requested.
     pub recovery: Option<Recovery>,
     pub joining: disk_loss::JoinState,
     /// Whether `recovery` has been applied.
@@ -130,6 +130,12 @@ pub(crate) fn host(index: usize) -> String {
 
 pub(crate) fn id(index: usize) -> MemberId {
     MemberId(index as u64 + 1)
+}
+
+/// Creates a deterministic runtime that runs on simulated time.
+pub(crate) fn paused_runtime(rng: &mut StdRng) -> Runtime {
+    let seed = RngSeed::from_bytes(&rng.random::<[u8; 32]>());
+    Builder::new_current_thread().enable_time().start_paused(true).rng_seed(seed).build().unwrap()
 }
 
 /// Creates a temporary directory, on tmpfs if available.
@@ -196,12 +202,7 @@ impl Machine {
         let shutdown = CancellationToken::new();
         let (nic, commands) = Nic::new(shutdown.clone());
         *self.nic_slot.borrow_mut() = Some(commands);
-        let runtime = Builder::new_current_thread()
-            .enable_time()
-            .start_paused(true)
-            .rng_seed(RngSeed::from_bytes(&self.rng.random::<[u8; 32]>()))
-            .build()
-            .unwrap();
+        let runtime = paused_runtime(&mut self.rng);
         let state = Arc::new(Mutex::new(ProcessState::default()));
         let options = self.joining.clone().before_start(self.options(nic));
         runtime.spawn(run_member(options, self.endpoint.open(shutdown.clone()), state.clone()));

@@ -73,7 +73,7 @@ impl Network for ForgingNetwork {
     fn dial<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async {
             let peer = self.0.dial(address).await?;
-            let (local, end) = duplex(64 << 10);
+            let (local, stream) = duplex(64 << 10);
             match self.1 {
                 Forgery::AppendAck => {
                     tokio::spawn(proxy(local, peer, Lane::Replication, AckForger::default()))
@@ -92,7 +92,7 @@ impl Network for ForgingNetwork {
                     tokio::spawn(proxy(local, peer, Lane::Control, ReadIndexForger::default()))
                 }
             };
-            Ok(Box::new(end) as Stream)
+            Ok(Box::new(stream) as Stream)
         })
     }
 

@@ -96,10 +96,7 @@ impl Nemesis {
             Kind::Kill => crash(rng, member, Crash::Kill),
             Kind::PowerLoss => crash(rng, member, Crash::PowerLoss),
             Kind::PowerLossAt => Fault::PowerLossAt { member, operation: rng.random_range(0..20) },
-            Kind::Isolate => {
-                let links = others.flat_map(|other| [(member, other), (other, member)]);
-                Fault::Partition { links: links.collect(), for_ms }
-            }
+            Kind::Isolate => Fault::Partition { links: links_of(member), for_ms },
             Kind::PartitionOneWay => {
                 let out = rng.random_bool(0.5);
                 let link = |other| if out { (member, other) } else { (other, member) };
@@ -123,6 +120,12 @@ impl Nemesis {
             }
         }
     }
+}
+
+/// Returns the links between `member` and its peers, in both directions.
+pub(crate) fn links_of(member: usize) -> Vec<(usize, usize)> {
+    let others = (0..MEMBERS).filter(|other| *other != member);
+    others.flat_map(|other| [(member, other), (other, member)]).collect()
 }
 
 /// Crashes one member usually, sometimes two or all.

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::network::SimNetwork;
 
-const DEAD_AFTER: Duration = Duration::from_millis(800);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(800);
 
 struct AllowAll;
 
@@ -83,17 +83,13 @@ impl Handler for Echo {
 }
 
 fn peers(id: u64) -> Peers {
+    let member = MemberId(id);
     Peers::new(Options {
-        identity: Identity {
-            cluster: ClusterId(1),
-            member: MemberId(id),
-            incarnation: id,
-            group: 0,
-        },
+        identity: Identity { cluster: ClusterId(1), member, incarnation: id, group: 0 },
         network: Arc::new(SimNetwork),
         tls: None,
         gate: Arc::new(AllowAll),
-        idle_timeout: DEAD_AFTER,
+        idle_timeout: IDLE_TIMEOUT,
         payload_bytes_max: PAYLOAD_BYTES_MAX,
         formats: Default::default(),
         seed: id,
@@ -124,7 +120,7 @@ async fn observe_partition(record: impl Fn(&str)) {
     record("call lost");
     assert_eq!(replies.next().await, Some(Err(PeerError::TimedOut)));
     record("stream lost");
-    assert!(partitioned_at.elapsed() < 2 * DEAD_AFTER, "{:?}", partitioned_at.elapsed());
+    assert!(partitioned_at.elapsed() < 2 * IDLE_TIMEOUT, "{:?}", partitioned_at.elapsed());
     sleep(Duration::from_secs(10)).await;
     let start = Instant::now();
     assert!(matches!(call().await, Err(PeerError::Unreachable { .. })));

@@ -1,6 +1,6 @@
 //! Clients that issue bounded-staleness and session reads.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use base::{proto::etcdserverpb::RangeRequest, types::Revision};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
@@ -22,7 +22,7 @@ pub(crate) async fn run_reader(ctx: ClientContext, client: usize, seed: u64) {
     // Mostly use one bound, so that the staleness tracker settles on its refresh rate.
     let default_ms = *BOUNDS_MS.choose(&mut rng).unwrap();
     let mut session_rev = 1;
-    while !ctx.stopping.load(Ordering::Relaxed) {
+    while !ctx.is_stopping() {
         sleep(Duration::from_millis(rng.random_range(1..=pause_max))).await;
         let freshness = match rng.random_range(0..10) {
             0..5 => within(Some(default_ms), None),

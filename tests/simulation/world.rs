@@ -23,12 +23,11 @@ use rand::{
     seq::{IndexedRandom, SliceRandom},
 };
 use server::node::Role;
-use tokio::runtime::{Builder, RngSeed, Runtime};
+use tokio::runtime::Runtime;
 
 use super::{
     check, clients, convergence,
     coverage::Coverage,
-    endpoint::Endpoint,
     history::History,
     machine::{self, Bug, Crash, MEMBERS, Machine, Roles, STEP, host},
     nemesis::Nemesis,
@@ -163,18 +162,11 @@ impl World {
                 machine
             })
             .collect();
-        let clients = Builder::new_current_thread()
-            .enable_time()
-            .start_paused(true)
-            .rng_seed(RngSeed::from_bytes(&rng.random::<[u8; 32]>()))
-            .build()
-            .unwrap();
+        let clients = machine::paused_runtime(&mut rng);
         history.lock().watchers = clients::watchers();
-        let endpoints: Vec<Endpoint> =
-            machines.iter().map(|machine| machine.endpoint.clone()).collect();
         let ctx = clients::ClientContext {
             roles,
-            endpoints: endpoints.try_into().unwrap_or_else(|_| panic!("one per member")),
+            endpoints: std::array::from_fn(|index| machines[index].endpoint.clone()),
             starts: Arc::default(),
             history,
             stopping: Arc::default(),

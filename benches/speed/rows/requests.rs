@@ -51,8 +51,8 @@ pub(super) async fn put_compacted(env: &Env) -> Metrics {
         Ok(stats)
     };
     let Cost { throughput, p50, p99, cpu, written, .. } = run.cost(load).await?;
-    let rest = Metric::new("final compaction", Unit::Seconds, backlog.as_secs_f64());
-    Ok(vec![throughput, p50, p99, cpu, written, rest])
+    let compaction = Metric::new("final compaction", Unit::Seconds, backlog.as_secs_f64());
+    Ok(vec![throughput, p50, p99, cpu, written, compaction])
 }
 
 pub(super) async fn put_single_client(env: &Env) -> Metrics {

@@ -135,10 +135,8 @@ async fn open_watch(connection: &Connection, keys: Keys, watchers: usize) -> any
     let mut call = connection.start("/etcdserverpb.Watch/Watch").await?;
     (0..watchers).try_for_each(|_| call.send(&request))?;
     for _ in 0..watchers {
-        ensure!(
-            events(&mut call).await?.is_empty(),
-            "got an event before all watchers were created"
-        );
+        let received = events(&mut call).await?;
+        ensure!(received.is_empty(), "got an event before all watchers were created");
     }
     Ok(call)
 }

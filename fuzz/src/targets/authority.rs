@@ -14,13 +14,13 @@ mod server {
 
     /// Runs the filter over `input` in chunks of `size` bytes.
     pub(super) fn filtered(input: &[u8], size: usize) -> Vec<u8> {
-        let (mut requests, mut output) = (authority::AuthorityFilter::default(), Vec::new());
+        let (mut filter, mut output) = (authority::AuthorityFilter::default(), Vec::new());
         let mut space = [0; 1000];
         for chunk in input.chunks(size) {
-            output.extend(&chunk[..requests.filter(chunk)]);
+            output.extend(&chunk[..filter.filter(chunk)]);
             loop {
                 let mut buffer = tokio::io::ReadBuf::new(&mut space);
-                requests.read(&mut buffer);
+                filter.read(&mut buffer);
                 if buffer.filled().is_empty() {
                     break;
                 }

@@ -120,10 +120,10 @@ fn check_append(files: &FaultyFs, log: Log, writer: Writer, entries: Vec<Entry>,
 /// Returns whether the header describes a possible log state. An impossible header has a valid
 /// checksum here by construction; in production the odds are 1 in 4 billion.
 fn is_valid(content: &[u8]) -> bool {
-    let Ok(Header { meta: outline, .. }) = Header::decode(content) else { return true };
-    let State { purged, last, .. } = outline.state;
+    let Ok(Header { meta, .. }) = Header::decode(content) else { return true };
+    let State { purged, last, .. } = meta.state;
     let after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    after(purged) <= after(last) && after(purged) <= outline.first
+    after(purged) <= after(last) && after(purged) <= meta.first
 }
 
 /// Returns the entries of a segment up to the first record with a bad checksum.

@@ -144,12 +144,8 @@ fn check_observations(ops: &[&Op], findings: &mut Findings) {
 /// recorded.
 fn proclaimed_values<'a>(ops: &[&'a Op]) -> Option<HashSet<&'a Value>> {
     let sets_value = |op: &&&Op| matches!(op.f.as_str(), "campaign" | "proclaim");
-    let values: HashSet<&Value> = ops
-        .iter()
-        .filter(sets_value)
-        .filter(|op| op.kind != Kind::Fail)
-        .map(|op| &op.value)
-        .collect();
+    let writes = ops.iter().filter(sets_value).filter(|op| op.kind != Kind::Fail);
+    let values: HashSet<&Value> = writes.map(|op| &op.value).collect();
     (!values.contains(&Value::Null)).then_some(values)
 }
 

@@ -13,6 +13,7 @@ const MAX_SHOWN: usize = 10;
 const MAX_VALUE_BYTES: usize = 1000;
 
 /// Builder for a checker's result. Valid until a violation or unknown is recorded.
+#[derive(Default)]
 pub(crate) struct Findings {
     name: String,
     checked: u64,
@@ -47,14 +48,7 @@ impl Messages {
 
 impl Findings {
     pub(crate) fn new(name: &str) -> Findings {
-        Findings {
-            name: name.into(),
-            checked: 0,
-            applies: true,
-            notes: Vec::new(),
-            violations: Messages::default(),
-            unknowns: Messages::default(),
-        }
+        Findings { name: name.into(), applies: true, ..Findings::default() }
     }
 
     /// Counts items that were examined and could have exposed a bug.

@@ -101,11 +101,8 @@ fn recovery(history: &History) -> CheckResult {
             }
         }
     }
-    findings.note(format!(
-        "{} faults, slowest recovery {}",
-        history.faults.len(),
-        seconds(slowest)
-    ));
+    let count = history.faults.len();
+    findings.note(format!("{count} faults, slowest recovery {}", seconds(slowest)));
     findings.add_checked(1);
     match history.ending.healed_in {
         Some(took) => findings.note(format!("healed in {}", seconds(took))),

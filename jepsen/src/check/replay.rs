@@ -10,6 +10,8 @@ mod explain;
 mod order;
 pub(super) mod revision_log;
 
+use std::collections::BTreeMap;
+
 use base::proto::{
     command::command::Operation,
     etcdserverpb::{
@@ -94,8 +96,8 @@ fn replay(history: &History, checked: &mut u64, notes: &mut Vec<String>) -> Resu
 }
 
 /// Groups successful calls that changed nothing by their response revision.
-fn reads_by_revision(history: &History) -> std::collections::BTreeMap<i64, Vec<&Call>> {
-    let mut by_revision: std::collections::BTreeMap<i64, Vec<&Call>> = Default::default();
+fn reads_by_revision(history: &History) -> BTreeMap<i64, Vec<&Call>> {
+    let mut by_revision: BTreeMap<i64, Vec<&Call>> = Default::default();
     for call in &history.calls {
         if let Outcome::Ok(resp) = &call.outcome
             && matches!(
@@ -163,7 +165,7 @@ fn range(model: &KeySpace, request: &RangeRequest, server: Kind) -> Result<Range
     let mut response = model.range(&request).map_err(|err| {
         format!("{request:?} should be rejected at revision {}: {err:?}", model.revision())
     })?;
-    // A deliberate difference from etcd (docs/compatibility.md), not an etcd bug.
+    // A deliberate difference from etcd (docs/reference/etcd-compatibility.md), not an etcd bug.
     if server == Kind::Etcd && request.keys_only && request.sort_target() != SortTarget::Value {
         response.kvs.iter_mut().for_each(|kv| kv.lease = 0);
     }

@@ -152,13 +152,11 @@ impl Cursor<'_> {
             if actual != *expected {
                 return Err(format!("got      {actual:?}\nexpected {expected:?}"));
             }
-            if revision(event) > header {
-                return Err(format!(
-                    "event at {} exceeds header revision {header}",
-                    revision(event)
-                ));
+            let rev = revision(event);
+            if rev > header {
+                return Err(format!("event at {rev} exceeds header revision {header}"));
             }
-            if revision(event) <= self.bookmark {
+            if rev <= self.bookmark {
                 return Err(format!("event at or before bookmark {}", self.bookmark));
             }
             self.check_prev_kv(event, prev.as_ref())?;

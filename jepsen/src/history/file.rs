@@ -71,7 +71,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::history::{Failure, Kind, Outcome};
+    use crate::{
+        check::fixtures::info,
+        history::{Failure, Outcome},
+    };
 
     #[test]
     fn history_round_trips() {
@@ -86,19 +89,7 @@ mod tests {
         };
         let failure = Failure { code: "Unavailable".into(), message: "\"gone\"\n".into() };
         let history = History {
-            ops: vec![Op {
-                process: 1,
-                member: 0,
-                f: "cas".into(),
-                key: Some("k".into()),
-                value: json!([1, 2]),
-                began: 1,
-                ended: 2,
-                kind: Kind::Info,
-                result: json!(null),
-                revision: 0,
-                error: "timed out".into(),
-            }],
+            ops: vec![info("cas", json!([1, 2])).by(1).on("k").at(1, 2)],
             calls: vec![
                 call(Outcome::Ok(PutResponse::default().into())),
                 call(Outcome::Info(failure)),

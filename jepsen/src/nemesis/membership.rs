@@ -23,8 +23,8 @@ impl Injector {
         let via = admin::wait_for_leader(&others, START_DEADLINE).await?;
         let id = admin::add_learner(via, i, CHANGE_DEADLINE).await;
         let id = id.context("member add")?;
-        let urls = admin::members(via).await.context("member list")?.into_iter();
-        let entries = urls.map(|member| {
+        let members = admin::members(via).await.context("member list")?.into_iter();
+        let entries = members.map(|member| {
             let name = if member.id == id { format!("m{i}") } else { member.name };
             format!("{name}={}", member.peer_ur_ls.join(","))
         });

@@ -78,9 +78,9 @@ impl Injector {
     }
 
     fn queue(&mut self, shaping: Shaping) -> Result<()> {
-        let packets = Shaper::start(self.rng.random())?;
-        packets.configure(shaping);
-        self.packets = Some(packets);
+        let shaper = Shaper::start(self.rng.random())?;
+        shaper.configure(shaping);
+        self.shaper = Some(shaper);
         self.cluster.world.network.set(&NetFaults { queued: true, ..NetFaults::default() })
     }
 
@@ -90,7 +90,7 @@ impl Injector {
         for i in &fault.members {
             self.cluster.world.network.limit(*i, None)?;
         }
-        let handled = self.packets.take().map_or(0, |packets| packets.handled());
+        let handled = self.shaper.take().map_or(0, |shaper| shaper.handled());
         Ok((handled > 0).then(|| format!("{handled} packets processed")))
     }
 }

@@ -80,13 +80,9 @@ impl Injector {
             }
         }
         self.cluster.world.network.set(&NetFaults { cut, ..NetFaults::default() })?;
-        Ok(ActiveFault {
-            members: order.to_vec(),
-            detail: format!("a ring {order:?}"),
-            // Some member can reach a quorum, but it is not known which.
-            has_quorum: false,
-            evidence: None,
-        })
+        let detail = format!("a ring {order:?}");
+        // Some member can reach a quorum, but it is not known which.
+        Ok(ActiveFault { members: order.to_vec(), detail, has_quorum: false, evidence: None })
     }
 
     /// Splits the cluster into two groups connected only through one member.
@@ -95,12 +91,8 @@ impl Injector {
         let (left, right) = (&order[1..=half], &order[half + 1..]);
         let cut = Network::between(left, right);
         self.cluster.world.network.set(&NetFaults { cut, ..NetFaults::default() })?;
-        Ok(ActiveFault {
-            members: order.to_vec(),
-            detail: format!("{left:?} and {right:?} bridged by {}", order[0]),
-            has_quorum: false,
-            evidence: None,
-        })
+        let detail = format!("{left:?} and {right:?} bridged by {}", order[0]);
+        Ok(ActiveFault { members: order.to_vec(), detail, has_quorum: false, evidence: None })
     }
 
     /// Drops either the inbound or the outbound peer traffic of one member.
@@ -115,12 +107,8 @@ impl Injector {
         let cut = cut.collect();
         self.cluster.world.network.set(&NetFaults { cut, ..NetFaults::default() })?;
         let effect = if inbound { "cannot receive" } else { "cannot send" };
-        Ok(ActiveFault {
-            members: vec![target],
-            detail: format!("{target} {effect}"),
-            has_quorum: false,
-            evidence: None,
-        })
+        let detail = format!("{target} {effect}");
+        Ok(ActiveFault { members: vec![target], detail, has_quorum: false, evidence: None })
     }
 
     /// Transfers leadership while dropping the old leader's inbound traffic. The new leader does
@@ -143,12 +131,8 @@ impl Injector {
         tokio::spawn(async move {
             let _ = admin::move_leader(from, to).await;
         });
-        Ok(ActiveFault {
-            members: vec![from],
-            detail: format!("{from} cannot receive and transfers leadership to {to}"),
-            has_quorum: false,
-            evidence: None,
-        })
+        let detail = format!("{from} cannot receive and transfers leadership to {to}");
+        Ok(ActiveFault { members: vec![from], detail, has_quorum: false, evidence: None })
     }
 
     fn partition_clients(&mut self, leader: Option<MemberIndex>) -> Result<ActiveFault> {
@@ -156,12 +140,8 @@ impl Injector {
         let sides = (Side::Clients, Side::Member(target));
         let cut = BTreeSet::from([sides, (sides.1, sides.0)]);
         self.cluster.world.network.set(&NetFaults { cut, ..NetFaults::default() })?;
-        Ok(ActiveFault {
-            members: vec![target],
-            detail: format!("clients cannot reach {target}"),
-            has_quorum: true,
-            evidence: None,
-        })
+        let detail = format!("clients cannot reach {target}");
+        Ok(ActiveFault { members: vec![target], detail, has_quorum: true, evidence: None })
     }
 
     /// Resets every peer connection that carries traffic.
@@ -170,12 +150,8 @@ impl Injector {
         let reset = Network::between(&all, &all).into_iter().filter(|(from, to)| from != to);
         let rules = NetFaults { reset: reset.collect(), ..NetFaults::default() };
         self.cluster.world.network.set(&rules)?;
-        Ok(ActiveFault {
-            members: all,
-            detail: "connections between members are reset".to_owned(),
-            has_quorum: false,
-            evidence: None,
-        })
+        let detail = "connections between members are reset".to_owned();
+        Ok(ActiveFault { members: all, detail, has_quorum: false, evidence: None })
     }
 
     /// Partitions and heals one member repeatedly, faster than the cluster can stabilize.

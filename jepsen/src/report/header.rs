@@ -17,7 +17,7 @@ use crate::{
 /// Maximum length of the evidence in the header. The checker section has the full text.
 const PREVIEW_CHARS: usize = 240;
 
-const SECTIONS: [(&str, &str); 8] = [
+const SECTIONS: [(&str, &str); 7] = [
     ("checkers", "Checkers"),
     ("latency", "Latency"),
     ("throughput", "Throughput"),
@@ -25,7 +25,6 @@ const SECTIONS: [(&str, &str); 8] = [
     ("faults", "Faults"),
     ("errors", "Errors"),
     ("timeline", "Timeline"),
-    ("files", "Files"),
 ];
 
 pub(super) fn write(html: &mut String, history: &History, results: &[CheckResult], links: &Links) {
@@ -45,7 +44,7 @@ pub(super) fn write(html: &mut String, history: &History, results: &[CheckResult
     stats(html, history);
     let _ = writeln!(html, "<p>To reproduce: <code>{}</code></p>", escape(&command(run)));
     html.push_str("<nav class=\"contents\" aria-label=\"Contents\">");
-    for (id, name) in SECTIONS.iter().filter(|(id, _)| *id != "files") {
+    for (id, name) in SECTIONS {
         let _ = write!(html, "<a href=\"#{id}\">{name}</a>");
     }
     html.push_str("</nav>\n<p id=\"files\">Files: ");

@@ -197,16 +197,7 @@ mod tests {
 
     #[test]
     fn merges_equal_samples_into_spans() {
-        let state = |leads, term| {
-            Some(MemberState {
-                leads,
-                is_learner: false,
-                term,
-                applied: 1,
-                revision: 1,
-                db_size: 1,
-            })
-        };
+        let state = |leads, term| Some(MemberState { leads, term, ..MemberState::default() });
         let states = [state(false, 1), state(false, 1), None, state(true, 2)];
         let samples: Vec<_> =
             (0..).zip(states).map(|(at, state)| Sample { at: at * 10, member: 0, state }).collect();

@@ -185,8 +185,7 @@ fn kind_name(kind: Kind) -> &'static str {
 
 /// Formats the details of an operation.
 fn tooltip(index: usize, op: &Op) -> String {
-    let mut text =
-        format!("#{index}, process {} at member {}\n{}", op.process, op.member, { &op.f });
+    let mut text = format!("#{index}, process {} at member {}\n{}", op.process, op.member, op.f);
     if let Some(key) = &op.key {
         let _ = write!(text, " {key}");
     }
@@ -214,21 +213,10 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::check::fixtures::ok;
 
     fn op(process: Process, began: Nanos, ended: Nanos) -> Op {
-        Op {
-            process,
-            member: 0,
-            f: "read".to_owned(),
-            key: None,
-            value: Value::Null,
-            began,
-            ended,
-            kind: Kind::Ok,
-            result: Value::Null,
-            revision: 0,
-            error: String::new(),
-        }
+        ok("read", Value::Null, Value::Null).by(process).at(began, ended)
     }
 
     #[test]

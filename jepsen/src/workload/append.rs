@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::Rng;
 use serde_json::{Value, json};
 
-use super::{Worker, guarded};
+use super::{OpResult, Worker, guarded};
 use crate::client::CallError;
 
 /// Number of active keys.
@@ -57,15 +57,11 @@ pub(super) async fn step(worker: &mut Worker, kind: Kind) {
     worker.complete(op, result);
 }
 
-async fn transact(
-    worker: &mut Worker,
-    kind: Kind,
-    operations: &[MicroOp],
-) -> Result<(Value, i64), CallError> {
+async fn transact(worker: &mut Worker, kind: Kind, operations: &[MicroOp]) -> OpResult {
     let keys: BTreeSet<String> = operations.iter().map(|mop| mop.key.clone()).collect();
     let keys: Vec<String> = keys.into_iter().collect();
     let read = guarded::read(&mut worker.client, &keys).await;
-    let (kvs, revision) = read.map_err(|err| CallError::Definite(err.failure().clone()))?;
+    let (kvs, revision) = read.map_err(CallError::into_definite)?;
     let value = |key: &String| {
         let kv = kvs.get(key)?;
         serde_json::from_str::<Value>(&guarded::text(&kv.value)).ok()

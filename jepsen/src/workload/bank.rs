@@ -61,7 +61,7 @@ async fn try_transfer(
     amount: i64,
 ) -> Result<i64, CallError> {
     let read = guarded::read(&mut worker.client, accounts).await;
-    let (kvs, _) = read.map_err(|err| CallError::Definite(err.failure().clone()))?;
+    let (kvs, _) = read.map_err(CallError::into_definite)?;
     let [from, to] = accounts;
     let (Some(source), Some(target)) = (kvs.get(from), kvs.get(to)) else {
         return Err(guarded::compare_failed());

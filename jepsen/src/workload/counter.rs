@@ -34,11 +34,8 @@ pub(super) async fn final_read(worker: &mut Worker) -> Result<(), CallError> {
 
 async fn add(worker: &mut Worker, amount: i64) -> Result<i64, CallError> {
     for _ in 0..ATTEMPTS {
-        let response: RangeResponse =
-            worker.client.call(guarded::get(KEY)).await.map_err(|err| {
-                // A failed read means that nothing was added.
-                CallError::Definite(err.failure().clone())
-            })?;
+        let read = worker.client.call(guarded::get(KEY)).await;
+        let response: RangeResponse = read.map_err(CallError::into_definite)?;
         let (value, mod_rev) = parse(&response);
         let put = guarded::put(KEY, (value + amount).to_string());
         let compare = vec![guarded::unchanged(KEY, mod_rev)];

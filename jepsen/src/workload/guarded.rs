@@ -12,19 +12,13 @@ use base::proto::{
     mvccpb::KeyValue,
 };
 
-use crate::{
-    client::{CallError, Client},
-    history::Failure,
-};
+use crate::client::{CallError, Client};
 
 pub(super) use crate::history::revision;
 
 /// Returns the definite error for a failed comparison.
 pub(super) fn compare_failed() -> CallError {
-    CallError::Definite(Failure {
-        code: "Compare".to_owned(),
-        message: "compare failed".to_owned(),
-    })
+    CallError::definite("Compare", "compare failed")
 }
 
 pub(super) fn get(key: &str) -> RangeRequest {

@@ -60,11 +60,6 @@ async fn keep_alive(worker: &mut Worker, id: i64) {
     let op = worker.invoke("keep-alive", None, json!(id));
     let request = LeaseKeepAliveRequest { id };
     let result = worker.client.call::<LeaseKeepAliveResponse>(request).await;
-    worker.complete(
-        op,
-        result.map(|response| {
-            let revision = guarded::revision(response.header.as_ref());
-            (json!(response.ttl), revision)
-        }),
-    );
+    let result = result.map(|resp| (json!(resp.ttl), guarded::revision(resp.header.as_ref())));
+    worker.complete(op, result);
 }

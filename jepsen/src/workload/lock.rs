@@ -9,11 +9,11 @@ use base::proto::{
 };
 use bytes::Bytes;
 use rand::Rng;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::sleep;
 
-use super::{Worker, guarded, leased::Lease};
-use crate::{client::CallError, history::Failure};
+use super::{OpResult, Worker, guarded, leased::Lease};
+use crate::client::CallError;
 
 const NAME: &str = "lock";
 
@@ -102,16 +102,10 @@ async fn wait(worker: &mut Worker, lease: &Lease) -> Result<(Lock, i64), CallErr
     let locked: LockResponse = lease.wait(&mut worker.client, request).await?;
     let key = guarded::text(&locked.key);
     let response: RangeResponse = worker.client.call(guarded::get(&key)).await?;
-    match response.kvs.first() {
-        Some(kv) => Ok((
-            Lock { key, revision: kv.create_revision },
-            guarded::revision(response.header.as_ref()),
-        )),
-        None => Err(CallError::Definite(Failure {
-            code: "NotFound".to_owned(),
-            message: "lock already lost".to_owned(),
-        })),
-    }
+    let Some(kv) = response.kvs.first() else {
+        return Err(CallError::definite("NotFound", "lock already lost"));
+    };
+    Ok((Lock { key, revision: kv.create_revision }, guarded::revision(response.header.as_ref())))
 }
 
 async fn add(worker: &mut Worker, kind: Kind, lease: &Lease, lock: &Lock) {
@@ -124,12 +118,7 @@ async fn add(worker: &mut Worker, kind: Kind, lease: &Lease, lock: &Lock) {
     worker.complete(op, result);
 }
 
-async fn add_fenced(
-    worker: &mut Worker,
-    lease: &Lease,
-    lock: &Lock,
-    element: u64,
-) -> Result<(Value, i64), CallError> {
+async fn add_fenced(worker: &mut Worker, lease: &Lease, lock: &Lock, element: u64) -> OpResult {
     think(worker, lease).await;
     let put = guarded::put(&format!("{PREFIX}{element:08}"), element.to_string());
     let fence = vec![guarded::created(&lock.key, lock.revision)];
@@ -137,16 +126,9 @@ async fn add_fenced(
     Ok((json!({ "lock": lock.revision, "revision": revision }), revision))
 }
 
-async fn add_unfenced(
-    worker: &mut Worker,
-    lease: &Lease,
-    element: u64,
-) -> Result<(Value, i64), CallError> {
-    let response: RangeResponse = worker
-        .client
-        .call(guarded::get(LIST))
-        .await
-        .map_err(|err| CallError::Definite(err.failure().clone()))?;
+async fn add_unfenced(worker: &mut Worker, lease: &Lease, element: u64) -> OpResult {
+    let read = worker.client.call(guarded::get(LIST)).await;
+    let response: RangeResponse = read.map_err(CallError::into_definite)?;
     let mut elements = list(&response);
     elements.push(element);
     think(worker, lease).await;

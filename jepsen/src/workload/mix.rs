@@ -28,7 +28,7 @@ const TTLS: std::ops::RangeInclusive<i64> = 2..=6;
 const REVISIONS_KEPT: i64 = 100;
 
 pub(super) async fn step(worker: &mut Worker) {
-    let (f, key) = match worker.rng.random_range(0..100) {
+    let (f, has_key) = match worker.rng.random_range(0..100) {
         0..28 => ("put", true),
         28..40 => ("get", true),
         40..50 => ("list", false),
@@ -43,9 +43,9 @@ pub(super) async fn step(worker: &mut Worker) {
         _ => ("compact", false),
     };
     let first = if worker.rng.random_bool(COLD_FRACTION) { KEYS } else { 0 };
-    let name = format!("{PREFIX}{}", first + worker.rng.random_range(0..KEYS));
-    let op = worker.invoke(f, key.then_some(name.as_str()), json!(null));
-    let result = send(worker, f, &name).await;
+    let key = format!("{PREFIX}{}", first + worker.rng.random_range(0..KEYS));
+    let op = worker.invoke(f, has_key.then_some(key.as_str()), json!(null));
+    let result = send(worker, f, &key).await;
     worker.complete(op, result.map(|revision| (json!(null), revision)));
 }
 
@@ -139,11 +139,8 @@ async fn txn(worker: &mut Worker) -> Result<i64, CallError> {
 }
 
 async fn cas(worker: &mut Worker, key: &str) -> Result<i64, CallError> {
-    let response: RangeResponse = worker
-        .client
-        .call(guarded::get(key))
-        .await
-        .map_err(|err| CallError::Definite(err.failure().clone()))?;
+    let read = worker.client.call(guarded::get(key)).await;
+    let response: RangeResponse = read.map_err(CallError::into_definite)?;
     let mod_rev = response.kvs.first().map_or(0, |kv| kv.mod_revision);
     let put = guarded::put(key, worker.shared.unique().to_string());
     guarded::write(&mut worker.client, vec![guarded::unchanged(key, mod_rev)], vec![put]).await

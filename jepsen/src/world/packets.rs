@@ -4,7 +4,6 @@
 use std::{
     cmp::Reverse,
     collections::BinaryHeap,
-    io::ErrorKind,
     net::{Ipv4Addr, SocketAddrV4},
     sync::{
         Arc, Mutex, PoisonError,
@@ -111,13 +110,9 @@ struct Worker {
 impl Worker {
     fn receive(&mut self) {
         let shaping = *self.shaping.lock().unwrap_or_else(PoisonError::into_inner);
-        loop {
-            match self.queue.recv() {
-                Ok(message) => self.enqueue(message, shaping),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // The queue overflowed and the kernel dropped packets. Treat it as ordinary loss.
-                Err(_) => return,
-            }
+        // An error means that the queue is empty, or that it overflowed, which is ordinary loss.
+        while let Ok(message) = self.queue.recv() {
+            self.enqueue(message, shaping);
         }
     }
 

@@ -43,10 +43,7 @@ pub fn probe(directory: &Path, clock_shim: Option<&Path>) -> Result<Vec<Capabili
     ];
     caps.push(Capability {
         name: "wall clock jumps",
-        missing: match clock_shim {
-            Some(_) => None,
-            None => Some("the clock shim is not built".to_owned()),
-        },
+        missing: clock_shim.is_none().then(|| "the clock shim is not built".to_owned()),
     });
     Ok(caps)
 }

@@ -55,8 +55,8 @@ impl Machine {
     }
 
     pub(super) fn admin_options(&self) -> admin::Options {
-        let policy = JoinPolicy { by_certificate: true, token: None };
-        admin::Options { can_join: self.joining.enabled, join_policy: policy, ..Default::default() }
+        let join_policy = JoinPolicy { by_certificate: true, token: None };
+        admin::Options { can_join: self.joining.enabled, join_policy, ..Default::default() }
     }
 }
 

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use rand::Rng;
 
-use super::{
-    super::{
-        machine::{Crash, MEMBERS, Machine, host},
-        nemesis::Fault,
-    },
-    Action, World,
+use super::{Action, World};
+use crate::{
+    endpoint::Request,
+    machine::{Crash, MEMBERS, Machine, host},
+    nemesis::{Fault, links_of},
 };
-use crate::endpoint::Request;
 
 impl World {
     pub(crate) fn inject(&mut self, fault: Fault) {
@@ -100,9 +98,7 @@ impl World {
             Crash::PowerLoss => {
                 self.coverage.power_losses += 1;
                 // A power loss closes no connections, so peers must detect it themselves.
-                let others = (0..MEMBERS).filter(|other| *other != index);
-                let links: Vec<_> =
-                    others.flat_map(|other| [(index, other), (other, index)]).collect();
+                let links = links_of(index);
                 self.block(&links, true);
                 self.schedule(down_ms, Action::Heal(links));
             }

@@ -20,9 +20,8 @@ pub(crate) fn run(seed: u64) -> Result<Report, Failure> {
             machine.joining.enabled = true;
             machine.settings.digest_interval = Duration::from_millis(300);
         }
-        let (index, at) =
-            (world.rng.random_range(0..MEMBERS), FAULTS_FROM_MS..FAULTS_UNTIL_MS - 2000);
-        let at = world.rng.random_range(at);
+        let index = world.rng.random_range(0..MEMBERS);
+        let at = world.rng.random_range(FAULTS_FROM_MS..FAULTS_UNTIL_MS - 2000);
         world.schedule(at, Action::Wipe(index));
     })
 }

@@ -32,12 +32,8 @@ pub(super) fn check(history: &History, acks: &[Nanos]) -> CheckResult {
             findings.add_checked(1);
             longest = longest.max(length);
             findings.ensure(length <= MAX_GAP, || {
-                let from = seconds(gap.from);
-                format!(
-                    "nothing acknowledged for {} from {from} on: {}",
-                    seconds(length),
-                    describe(fault)
-                )
+                let (from, length) = (seconds(gap.from), seconds(length));
+                format!("nothing acknowledged for {length} from {from} on: {}", describe(fault))
             });
         }
     }

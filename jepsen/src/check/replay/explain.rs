@@ -2,10 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::proto::{
-    command::command::Operation,
-    mvccpb::{Event, KeyValue, event::EventType},
-};
+use base::proto::mvccpb::{Event, KeyValue, event::EventType};
 use bytes::Bytes;
 use orrery_model::{KeySpace, Map};
 
@@ -16,6 +13,7 @@ use crate::history::{Call, History, Nanos, Outcome, Request, RpcReply};
 /// request.
 const SERVICE_PREFIXES: [&[u8]; 2] = [b"lock/", b"election/"];
 
+#[derive(Default)]
 pub(super) struct WriteMatcher<'a> {
     /// Acknowledged writes, by response revision.
     acknowledged: BTreeMap<i64, Vec<&'a Call>>,
@@ -29,13 +27,7 @@ pub(super) struct WriteMatcher<'a> {
 
 impl<'a> WriteMatcher<'a> {
     pub(super) fn new(history: &'a History) -> WriteMatcher<'a> {
-        let mut matcher = WriteMatcher {
-            acknowledged: BTreeMap::new(),
-            unknown: Vec::new(),
-            unknown_used: 0,
-            leases: BTreeMap::new(),
-            invoked_at: BTreeMap::new(),
-        };
+        let mut matcher = WriteMatcher::default();
         for call in &history.calls {
             if let Request::LeaseGrant(grant) = &call.request
                 && !matches!(call.outcome, Outcome::Fail(_))
@@ -153,10 +145,10 @@ impl<'a> WriteMatcher<'a> {
             .filter(|event| event.r#type == EventType::Delete as i32)
             .filter_map(|event| event.kv.as_ref().map(|kv| kv.key.clone()))
             .collect();
-        let Some(lease) = deleted.iter().next().and_then(|key| before.get(key)) else {
+        let Some(kv) = deleted.first().and_then(|key| before.get(key)) else {
             return false;
         };
-        let lease = lease.lease;
+        let lease = kv.lease;
         let keys: BTreeSet<Bytes> = model.lease_keys(lease).into_iter().collect();
         lease != 0 && deleted.len() == events.len() && keys == deleted
     }
@@ -164,8 +156,7 @@ impl<'a> WriteMatcher<'a> {
 
 /// Returns the model's response to a write and the resulting state, or `None` for a no-op.
 fn evaluate(model: &KeySpace, call: &Call) -> Result<Option<(RpcReply, Map)>, String> {
-    let operation: Option<Operation> = operation(&call.request);
-    let Some(operation) = operation else { return Ok(None) };
+    let Some(operation) = operation(&call.request) else { return Ok(None) };
     match model.evaluate(&operation) {
         Ok((reply, Some(map))) => Ok(Some((to_response(reply)?, map))),
         Ok((_, None)) => Ok(None),

@@ -17,8 +17,7 @@ pub(super) fn check(history: &History, writes: &WriteMatcher<'_>) -> Result<(), 
     calls.sort_unstable_by_key(|call| call.began);
     let (mut newest, mut next) = (0, 0);
     for call in calls {
-        while let Some((at, revision)) = observed.get(next).filter(|(at, _)| *at < call.began) {
-            let _ = at;
+        while let Some((_, revision)) = observed.get(next).filter(|(at, _)| *at < call.began) {
             newest = newest.max(*revision);
             next += 1;
         }

@@ -3,9 +3,13 @@
 use std::collections::BTreeMap;
 
 use orrery_plot::wellformed;
+use serde_json::Value;
 
 use super::*;
-use crate::history::{Op, Run};
+use crate::{
+    check::fixtures::ok,
+    history::{Op, Run},
+};
 
 const SECOND: Nanos = 1_000_000_000;
 const HOSTILE: &str = "</pre><script>a</script> | b\n# c\n```\n\"'&\0";
@@ -17,17 +21,10 @@ fn result(name: &str, verdict: Verdict) -> CheckResult {
 /// Returns a run with 100 operations and one fault per recovery time (in milliseconds).
 fn history(server: &str, recoveries: &[Option<u64>]) -> History {
     let op = |i: u64| Op {
-        process: 0,
-        member: 0,
-        f: "read".to_owned(),
-        key: None,
-        value: serde_json::Value::Null,
         began: i * SECOND / 20,
         ended: i * SECOND / 20 + i * 1_000_000,
         kind: if i <= 90 { Kind::Ok } else { Kind::Fail },
-        result: serde_json::Value::Null,
-        revision: 0,
-        error: String::new(),
+        ..ok("read", Value::Null, Value::Null)
     };
     let fault = |recovery: &Option<u64>| Fault {
         name: "kill".to_owned(),
