@@ -128,9 +128,8 @@ impl SourceClient {
         if let Some(link) = active() {
             return Ok(link);
         }
-        if let Some((_, error)) = last_failure.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_TTL)
-        {
-            return Err(error.clone());
+        if let Some((_, err)) = last_failure.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_TTL) {
+            return Err(err.clone());
         }
         let mut probes: FuturesUnordered<_> = self.links.iter().map(Link::probe).collect();
         let (mut reasons, mut found) = (Vec::new(), None);

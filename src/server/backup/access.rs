@@ -1,6 +1,6 @@
 //! Object store configuration: the URL, and credentials from the environment or a file.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr, sync::Arc, time::Duration};
 
 use object_store::{
     ClientOptions, ObjectStore, RetryConfig,
@@ -28,7 +28,7 @@ const AZURE_KEYS: &[&[&str]] = &[
     &["azure_client_id", "azure_tenant_id", "azure_client_secret"],
     &["azure_client_id", "azure_tenant_id", "azure_federated_token_file"],
 ];
-const GOOGLE_KEYS: &[&[&str]] = &[
+const GCS_KEYS: &[&[&str]] = &[
     &["google_application_credentials"],
     &["google_service_account"],
     &["google_service_account_key"],
@@ -61,10 +61,8 @@ impl CloudEnv {
     /// Keeps the non-empty cloud provider variables and trims their values.
     pub fn new<T: AsRef<std::ffi::OsStr>>(vars: impl IntoIterator<Item = (T, T)>) -> CloudEnv {
         let pairs = vars.into_iter().filter_map(|(name, value)| {
-            Some((
-                name.as_ref().to_str()?.to_lowercase(),
-                value.as_ref().to_str()?.trim().to_owned(),
-            ))
+            let name = name.as_ref().to_str()?.to_lowercase();
+            Some((name, value.as_ref().to_str()?.trim().to_owned()))
         });
         let is_relevant = |(name, value): &(String, String)| {
             !value.is_empty() && ENV_PREFIXES.iter().any(|cloud| name.starts_with(cloud))
@@ -74,7 +72,7 @@ impl CloudEnv {
 
     /// Rejects values that are invalid in a URL or header, because `object_store` panics on them.
     /// Errors omit the values, which may be secret.
-    fn check<Key: std::str::FromStr>(self, cloud: &str) -> Result<CloudEnv, Error> {
+    fn check<Key: FromStr>(self, cloud: &str) -> Result<CloudEnv, Error> {
         let is_used = |name: &str| name.starts_with(cloud) && name.parse::<Key>().is_ok();
         for (name, value) in self.0.iter().filter(|(name, _)| is_used(name)) {
             let has = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
@@ -96,10 +94,7 @@ impl CloudEnv {
     }
 
     /// Returns the variables that parse as config keys of one provider.
-    fn config_keys<Key: std::str::FromStr>(
-        &self,
-        cloud: &str,
-    ) -> impl Iterator<Item = (Key, &str)> {
+    fn config_keys<Key: FromStr>(&self, cloud: &str) -> impl Iterator<Item = (Key, &str)> {
         let matching = self.0.iter().filter(move |(name, _)| name.starts_with(cloud));
         matching.filter_map(|(name, value)| Some((name.parse().ok()?, value.as_str())))
     }
@@ -122,6 +117,7 @@ impl StoreConfig {
         let (scheme, rest) = self.url.split_once("://").ok_or_else(|| invalid(&expected))?;
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
         let path = Path::from_url_path(path).map_err(|error| invalid(&error))?;
+        let env = |keys| self.resolve_env(keys);
         let store = match (scheme.to_lowercase().as_str(), bucket) {
             ("file", "" | "localhost") if !path.is_root() => {
                 let files = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
@@ -131,19 +127,9 @@ impl StoreConfig {
             _ if !is_host_name(&bucket.replace([':', '$'], "")) => {
                 return Err(invalid(&"invalid bucket name"));
             }
-            ("s3", _) => {
-                build(s3, bucket, &self.resolve_env(S3_KEYS)?.check::<AmazonS3ConfigKey>("aws_")?)
-            }
-            ("az", _) => build(
-                azure,
-                bucket,
-                &self.resolve_env(AZURE_KEYS)?.check::<AzureConfigKey>("azure_")?,
-            ),
-            ("gs", _) => build(
-                google,
-                bucket,
-                &self.resolve_env(GOOGLE_KEYS)?.check::<GoogleConfigKey>("google_")?,
-            ),
+            ("s3", _) => build(s3, bucket, &env(S3_KEYS)?.check::<AmazonS3ConfigKey>("aws_")?),
+            ("az", _) => build(azure, bucket, &env(AZURE_KEYS)?.check::<AzureConfigKey>("azure_")?),
+            ("gs", _) => build(gcs, bucket, &env(GCS_KEYS)?.check::<GoogleConfigKey>("google_")?),
             _ => return Err(invalid(&expected)),
         };
         Ok((store.map_err(|error| invalid(&error))?, path))
@@ -157,7 +143,7 @@ impl StoreConfig {
     /// Returns the contents of all credential files, for change detection.
     pub(super) fn credential_files(&self) -> Vec<Vec<u8>> {
         let env = self.resolve_env(&[&[]]).unwrap_or_default();
-        let paths = GOOGLE_KEYS[..2].iter().filter_map(|set| env.0.get(set[0]));
+        let paths = GCS_KEYS[..2].iter().filter_map(|set| env.0.get(set[0]));
         let files = paths.map(PathBuf::from).chain(self.credentials_file.clone());
         files.map(|file| small_file::read(file).unwrap_or_default()).collect()
     }
@@ -217,9 +203,8 @@ fn is_http_url(text: &str) -> bool {
     let (Some("http" | "https"), Some(authority)) = (url.scheme_str(), url.authority()) else {
         return false;
     };
-    let has_valid_port =
-        authority.port().is_some() || authority.as_str().ends_with(authority.host());
-    !authority.host().is_empty() && has_valid_port
+    let valid_port = authority.port().is_some() || authority.as_str().ends_with(authority.host());
+    !authority.host().is_empty() && valid_port
 }
 
 fn is_host_name(text: &str) -> bool {
@@ -240,7 +225,7 @@ fn azure(container: &str, env: &CloudEnv, client: ClientOptions) -> StoreResult 
     Ok(Arc::new(builder.with_container_name(container).build()?))
 }
 
-fn google(bucket: &str, env: &CloudEnv, client: ClientOptions) -> StoreResult {
+fn gcs(bucket: &str, env: &CloudEnv, client: ClientOptions) -> StoreResult {
     let base = GoogleCloudStorageBuilder::new().with_client_options(client).with_retry(retry());
     let builder =
         env.config_keys("google_").fold(base, |b, (key, value)| b.with_config(key, value));

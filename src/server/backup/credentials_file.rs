@@ -62,8 +62,7 @@ fn unquote(value: &str) -> Option<&str> {
     };
     // Google keys are JSON and contain quotes themselves.
     let rest = &value.trim()[1..];
-    let is_end =
-        |at: &usize| matches!(rest[at + 1..].trim().chars().next(), None | Some('#' | ';'));
+    let is_end = |i: &usize| matches!(rest[i + 1..].trim().chars().next(), None | Some('#' | ';'));
     rest.match_indices(quote).map(|(at, _)| at).find(is_end).map(|end| &rest[..end])
 }
 

@@ -87,10 +87,7 @@ impl Key {
         let key = prk.expand(&[MAGIC], &AES_256_GCM).expect("valid HKDF output length");
         // A fixed nonce is safe because each key is used once.
         let nonce = Nonce::assume_unique_for_key(Default::default());
-        (
-            LessSafeKey::new(UnboundKey::from(key)),
-            nonce,
-            Aad::from([header, name.as_bytes()].concat()),
-        )
+        let aad = Aad::from([header, name.as_bytes()].concat());
+        (LessSafeKey::new(UnboundKey::from(key)), nonce, aad)
     }
 }

@@ -15,7 +15,7 @@ use base::{
 /// Returns the mark for `entry`, given the previous mark. The revision is carried over unchanged.
 pub fn advance(prev: Mark, entry: &Entry) -> Mark {
     let mark = prev.with_id(entry.id);
-    outline(entry).map_or(mark, |command| mark.with_stamp(command.stamp.as_ref()))
+    header(entry).map_or(mark, |command| mark.with_stamp(command.stamp.as_ref()))
 }
 
 /// Converts an entry for upload.
@@ -48,7 +48,7 @@ pub(super) fn marks(chunk: &BackupChunk) -> Vec<Mark> {
     marks
 }
 
-fn outline(entry: &Entry) -> Option<CommandHeader> {
+fn header(entry: &Entry) -> Option<CommandHeader> {
     let decode = || CommandHeader::decode(entry.payload.clone()).unwrap_or_default();
     (entry.kind == EntryKind::Command).then(decode)
 }
@@ -56,7 +56,7 @@ fn outline(entry: &Entry) -> Option<CommandHeader> {
 /// Returns the payload without source credentials, or `None` if it has none. Applying the command
 /// does not depend on them.
 fn redact(entry: &Entry) -> Option<Bytes> {
-    outline(entry)?.connection_set?;
+    header(entry)?.connection_set?;
     let mut command = Command::decode(entry.payload.clone()).ok()?;
     let Some(Operation::ConnectionSet(set)) = &mut command.operation else { return None };
     set.connection.as_mut()?.source = None;

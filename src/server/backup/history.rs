@@ -41,10 +41,8 @@ impl BackupTimeline {
 
     /// Derives an identity for a history that starts with this timeline and has none recorded.
     pub fn implied_history(&self) -> HistoryIdentity {
-        HistoryIdentity {
-            id: self.incarnation ^ self.start_ms.cast_unsigned(),
-            ..Default::default()
-        }
+        let id = self.incarnation ^ self.start_ms.cast_unsigned();
+        HistoryIdentity { id, ..Default::default() }
     }
 }
 
@@ -97,14 +95,13 @@ impl History {
         store: &BackupStore,
         filter: &HistoryFilter,
     ) -> Result<(Vec<History>, Vec<u64>), Error> {
-        let (url, clusters, mut all) =
-            (store.url(), BackupTimeline::clusters(store).await?, Vec::new());
+        let (url, clusters) = (store.url(), BackupTimeline::clusters(store).await?);
+        let mut all = Vec::new();
         for cluster in clusters.iter().filter(|c| filter.cluster.is_none_or(|id| id == **c)) {
             all.extend(History::for_cluster(store, *cluster).await?);
         }
         let is_allowed = |history: &&History| {
-            let is_own =
-                |owner| history.timelines.iter().any(|timeline| timeline.belongs_to(owner));
+            let is_own = |owner| history.timelines.iter().any(|t| t.belongs_to(owner));
             filter.id.is_none_or(|id| id == history.identity.id)
                 && filter.owner.as_ref().is_none_or(is_own)
         };
@@ -113,10 +110,8 @@ impl History {
         Err(Error::NotFound(match filter.cluster {
             _ if !allowed.is_empty() => return Ok((all, allowed)),
             _ if !all.is_empty() => {
-                format!(
-                    "{url} has only other histories: {}; choose with --history",
-                    describe_all(&all)
-                )
+                let others = describe_all(&all);
+                format!("{url} has only other histories: {others}; choose with --history")
             }
             Some(wanted) if !clusters.is_empty() => format!(
                 "{url} has no backup of cluster {wanted}, only of {names}; choose with --cluster"

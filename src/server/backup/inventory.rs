@@ -18,8 +18,7 @@ impl BackupTimeline {
     pub async fn ranges(&self) -> Result<(Vec<RestorableRange>, Vec<String>), Error> {
         let (checkpoints, parts) = (self.checkpoints().await?, self.names(PARTS).await?);
         let (mut ranges, mut missing) = (Vec::<RestorableRange>::new(), Vec::new());
-        let chunks =
-            self.chunks_from(checkpoints.first().map_or(0, |cp| cp.last), |_| true).await?;
+        let chunks = self.chunks_from(checkpoints.first().map_or(0, |c| c.last), |_| true).await?;
         for checkpoint in checkpoints {
             let bytes = match parts.iter().find(|dir| dir.mark() == checkpoint.mark()) {
                 Some(dir) => self.store.size(&self.path(PARTS, dir)).await?,
@@ -27,10 +26,10 @@ impl BackupTimeline {
             };
             if bytes < checkpoint.bytes.max(1) {
                 missing.push(format!("parts of the checkpoint at {}", checkpoint.mark()));
-            } else if let Some(range) =
+            } else if let Some(prev) =
                 ranges.last_mut().filter(|r| r.newest.last >= checkpoint.last)
             {
-                range.checkpoints.push(checkpoint);
+                prev.checkpoints.push(checkpoint);
             } else {
                 let mut newest =
                     last_contiguous(checkpoint.last, &chunks).map_or(checkpoint, |(name, _)| *name);

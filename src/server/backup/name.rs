@@ -36,12 +36,8 @@ impl ObjectName {
 
     /// Returns the encoded mark, which lacks the entry's term and leader.
     pub fn mark(&self) -> Mark {
-        Mark {
-            index: self.index,
-            revision: self.revision,
-            unix_ms: self.unix_ms,
-            ..Mark::default()
-        }
+        let Self { index, revision, unix_ms, .. } = *self;
+        Mark { index, revision, unix_ms, ..Mark::default() }
     }
 
     /// Returns `None` for foreign objects.

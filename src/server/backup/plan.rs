@@ -49,7 +49,10 @@ impl History {
         }
         let (url, cluster) = (self.timelines[0].store.url(), self.cluster);
         Err(first_err.unwrap_or_else(|| {
-            Error::NotFound(format!("{url} has no checkpoint of cluster {cluster} that is old enough for {target}; see `orrery backup list`"))
+            Error::NotFound(format!(
+                "{url} has no checkpoint of cluster {cluster} that is old enough for {target}; \
+                 see `orrery backup list`"
+            ))
         }))
     }
 }

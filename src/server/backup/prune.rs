@@ -69,12 +69,8 @@ impl BackupTimeline {
         let dirs = self.names(LOG).await?;
         // A directory ends roughly where the next one starts.
         let ends = dirs.iter().skip(1).map(|next| next.last).chain([u64::MAX]);
-        let old: Vec<String> = dirs
-            .iter()
-            .zip(ends)
-            .filter(|(_, end)| *end <= index)
-            .map(|(dir, _)| self.path(LOG, dir))
-            .collect();
+        let old = dirs.iter().zip(ends).filter(|(_, end)| *end <= index);
+        let old: Vec<String> = old.map(|(dir, _)| self.path(LOG, dir)).collect();
         for dir in old {
             self.store.clear(&dir).await?;
         }

@@ -64,11 +64,8 @@ impl Restore {
                 Err(error) => return Err(error),
             };
             skipped.push(lost.clone());
-            earlier = Some(
-                RestorePlan::find(plan.timeline(), target, attempt.checkpoint.index)
-                    .await?
-                    .ok_or(lost)?,
-            );
+            let before = attempt.checkpoint.index;
+            earlier = Some(RestorePlan::find(plan.timeline(), target, before).await?.ok_or(lost)?);
         }
     }
 
@@ -94,12 +91,8 @@ impl Restore {
                 move || chunks.into_iter().try_for_each(|c| import.chunk(c)).map(|()| import);
             import = off_thread(write).await?;
         }
-        let position = Position {
-            applied: manifest.mark.map(|mark| mark.id()),
-            membership: manifest
-                .membership_from
-                .map(|from| (from.id(), manifest.membership.clone())),
-        };
+        let membership = manifest.membership_from.map(|at| (at.id(), manifest.membership.clone()));
+        let position = Position { applied: manifest.mark.map(|mark| mark.id()), membership };
         off_thread(move || import.finish(&position)).await?;
         let reached = manifest.mark.unwrap_or_default();
         Ok(Restore { storage, reached, missing: Vec::new(), skipped: Vec::new() })
@@ -116,8 +109,7 @@ impl Restore {
         on_apply: &mut (dyn FnMut(&ApplyResult, i64) + Send),
     ) -> Result<(), Error> {
         let (mut machine, mut lost) = (StateMachine::open(self.storage.clone())?, None);
-        let limit =
-            if let RestoreTarget::Revision(revision) = range.target { revision } else { i64::MAX };
+        let limit = if let RestoreTarget::Revision(rev) = range.target { rev } else { i64::MAX };
         let paths = range.chunks.iter().map(|(_, path)| path.clone()).collect();
         let mut chunks = prefetch::<BackupChunk>(&range.timeline.store, paths, PREFETCH_CHUNKS);
         let mut end = range.end.index;
@@ -213,7 +205,6 @@ fn apply(
     let decoded = entries.iter().map(|entry| decode_entry(entry.clone(), &formats));
     let decoded =
         decoded.collect::<Result<_, _>>().map_err(|_| Error::NewerFormat(path.to_owned()))?;
-    machine
-        .apply_up_to(decoded, limit)?
-        .or_else(|count| apply(machine, &entries[..count], limit, path))
+    let applied = machine.apply_up_to(decoded, limit)?;
+    applied.or_else(|count| apply(machine, &entries[..count], limit, path))
 }

@@ -77,9 +77,8 @@ impl ReplayRange {
             missing.extend(lost.map(|(_, error)| error.to_string()));
             if let Some((name, path)) = beyond.last() {
                 // Chunks are uploaded concurrently, so a leader crash can leave such a gap.
-                let durable =
-                    timeline.store.get::<BackupChunk>(path).await.map(|c| c.durable_index);
-                if !matches!(durable, Ok(Some(index)) if index <= last) {
+                let chunk = timeline.store.get::<BackupChunk>(path).await;
+                if !matches!(chunk.map(|c| c.durable_index), Ok(Some(index)) if index <= last) {
                     missing.push(format!("more data, up to {}, follows a gap", name.mark()));
                 }
             }
@@ -87,8 +86,8 @@ impl ReplayRange {
         let is_short = match target {
             RestoreTarget::Latest => false,
             // Otherwise the final revision is known only after applying the last chunk.
-            RestoreTarget::Revision(n) => {
-                end.revision < n && furthest.is_none_or(|n| n.index == last)
+            RestoreTarget::Revision(revision) => {
+                end.revision < revision && furthest.is_none_or(|name| name.index == last)
             }
             RestoreTarget::Index(index) => last < index,
         };

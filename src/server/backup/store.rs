@@ -60,12 +60,7 @@ impl BackupStore {
     pub fn open(config: &StoreConfig) -> Result<BackupStore, Error> {
         let client = Arc::new(Client::new(config)?);
         let key = config.key_file.as_deref().map(Key::read).transpose()?.map(Arc::new);
-        Ok(BackupStore {
-            client,
-            url: base::secrets::redact_url(&config.url).into(),
-            key,
-            retry: None,
-        })
+        Ok(Self { client, url: base::secrets::redact_url(&config.url).into(), key, retry: None })
     }
 
     /// Retries each read for up to `limit` if the store is busy or has responded before. Calls
@@ -81,13 +76,9 @@ impl BackupStore {
     }
 
     /// Writes an object and verifies it by reading it back. After an error, do not reuse `name`.
-    pub(super) async fn put(
-        &self,
-        name: &str,
-        content: impl Message + 'static,
-    ) -> Result<(), Error> {
+    pub(super) async fn put(&self, name: &str, body: impl Message + 'static) -> Result<(), Error> {
         let (key, owned_name) = (self.key()?, name.to_owned());
-        let object = off_thread(move || key.encrypt(&owned_name, &content)).await;
+        let object = off_thread(move || key.encrypt(&owned_name, &body)).await;
         let path = self.path(name);
         let put = self.client.create(&path, object.clone());
         self.call(name, put).await.map_err(|error| match error {
@@ -148,10 +139,8 @@ impl BackupStore {
     }
 
     async fn get_raw(&self, name: &str) -> Result<Bytes, Error> {
-        self.call(name, async {
-            self.client.store().await.get(&self.path(name)).await?.bytes().await
-        })
-        .await
+        let get = async { self.client.store().await.get(&self.path(name)).await?.bytes().await };
+        self.call(name, get).await
     }
 
     async fn call<T>(

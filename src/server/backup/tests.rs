@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use prost::Message;
 use tempfile::TempDir;
 
-use super::*;
+use super::{RestoreTarget::*, *};
 use crate::{
     mvcc::Head,
     raft::{Formats, decode_entry},
@@ -35,11 +35,8 @@ fn mark(index: u64) -> Mark {
 }
 
 fn payload(index: u64) -> bytes::Bytes {
-    let put = PutRequest {
-        key: format!("k{index}").into(),
-        value: "sesame".into(),
-        ..Default::default()
-    };
+    let key = format!("k{index}").into();
+    let put = PutRequest { key, value: "sesame".into(), ..Default::default() };
     Command { operation: Some(Operation::Put(put)), ..Command::default() }.encode_to_vec().into()
 }
 
@@ -64,13 +61,8 @@ impl Fixture {
     async fn checkpoint(&self, index: u64) -> PathBuf {
         let (storage, name) =
             (Storage::open(Location::Memory).unwrap(), ObjectName::at(&mark(index), 1));
-        let entry = |index| Entry {
-            id: mark(index).id(),
-            kind: EntryKind::Command,
-            payload: payload(index),
-        };
-        let entries =
-            (1..=index).map(|index| decode_entry(entry(index), &Formats::default()).unwrap());
+        let entry = |i| Entry { id: mark(i).id(), kind: EntryKind::Command, payload: payload(i) };
+        let entries = (1..=index).map(|i| decode_entry(entry(i), &Formats::default()).unwrap());
         StateMachine::open(storage.clone()).unwrap().apply(entries.collect()).unwrap();
         let chunks = storage.snapshot().export().map(Result::unwrap).collect();
         let part = self.timeline.put_part((&name, 0), BackupPart { chunks }).await.unwrap();
@@ -117,7 +109,7 @@ impl Fixture {
     /// Returns the revision at `unix_ms`, if the backup covers that time.
     async fn at(&self, unix_ms: i64) -> Option<i64> {
         let coverage = self.history().await.unwrap().coverage(unix_ms).await.unwrap();
-        Some(self.revision(RestoreTarget::Index(coverage.state(false, "").ok()?.index)).await)
+        Some(self.revision(Index(coverage.state(false, "").ok()?.index)).await)
     }
 
     /// Assigns the timeline to `history`.
@@ -126,11 +118,8 @@ impl Fixture {
         self.timeline.history = Some(history);
     }
 
-    async fn prune(&self, since_ms: i64, uptime_ms: u64, verified: u64) {
-        self.timeline
-            .prune(Retention { since_ms, since_uptime_ms: uptime_ms }, verified)
-            .await
-            .unwrap();
+    async fn prune(&self, since_ms: i64, since_uptime_ms: u64, verified: u64) {
+        self.timeline.prune(Retention { since_ms, since_uptime_ms }, verified).await.unwrap();
     }
 
     async fn revision(&self, target: RestoreTarget) -> i64 {
@@ -157,17 +146,14 @@ async fn restores_every_revision_and_mark_from_overlapping_chunks() {
     }
     fx.checkpoint(11).await;
     for revision in 2..=15 {
-        assert_eq!(fx.revision(RestoreTarget::Revision(revision)).await, revision);
+        assert_eq!(fx.revision(Revision(revision)).await, revision);
     }
-    for (unix_ms, revision) in
-        [(1000, 2), (3999, 3), (4000, 5), (7500, 8), (12_000, 13), (14_000, 15)]
-    {
-        assert_eq!(fx.at(unix_ms).await, Some(revision), "{unix_ms}");
+    for (unix_ms, rev) in [(1000, 2), (3999, 3), (4000, 5), (7500, 8), (12_000, 13), (14_000, 15)] {
+        assert_eq!(fx.at(unix_ms).await, Some(rev), "{unix_ms}");
     }
-    assert_eq!(fx.restore(RestoreTarget::Latest).await, Ok((15, String::new())));
-    fx.rejects(RestoreTarget::Revision(16), "goes up to revision 15 of 1970-01-01T00:00:14.000Z")
-        .await;
-    fx.rejects(RestoreTarget::Revision(1), "no checkpoint of cluster 7 that is old enough").await;
+    assert_eq!(fx.restore(Latest).await, Ok((15, String::new())));
+    fx.rejects(Revision(16), "goes up to revision 15 of 1970-01-01T00:00:14.000Z").await;
+    fx.rejects(Revision(1), "no checkpoint of cluster 7 that is old enough").await;
     assert_eq!([fx.at(999).await, fx.at(14_001).await], [None, None]);
 }
 
@@ -177,15 +163,13 @@ async fn reports_lost_tail_and_resumes_before_it() {
     fx.chunk(2, 3).await;
     flip_bit(&fx.chunk(4, 5).await);
     fx.chunk(6, 7).await;
-    let (revision, missing) = fx.restore(RestoreTarget::Latest).await.unwrap();
-    assert!(
-        revision == 4 && missing.contains("is corrupt; more data, up to revision 8"),
-        "{missing}"
-    );
+    let (revision, missing) = fx.restore(Latest).await.unwrap();
+    assert_eq!(revision, 4, "{missing}");
+    assert!(missing.contains("is corrupt; more data, up to revision 8"), "{missing}");
     assert_eq!(fx.timeline.end().await.unwrap().unwrap().mark, mark(3));
     assert_eq!(fx.at(4500).await, None);
     fx.chunk(4, 6).await;
-    assert_eq!(fx.revision(RestoreTarget::Latest).await, 8);
+    assert_eq!(fx.revision(Latest).await, 8);
 }
 
 #[tokio::test]
@@ -195,14 +179,10 @@ async fn skips_corrupt_checkpoint_and_reports_corrupt_chunk() {
         files.push(fx.chunk(index, index).await);
     }
     flip_bit(&fx.checkpoint(6).await);
-    assert_eq!(fx.revision(RestoreTarget::Latest).await, 20);
+    assert_eq!(fx.revision(Latest).await, 20);
     // An intact object under the wrong name.
     fs::copy(&files[3], &files[2]).unwrap();
-    fx.rejects(
-        RestoreTarget::Latest,
-        "is corrupt; revision 4 of 1970-01-01T00:00:03.000Z is the last",
-    )
-    .await;
+    fx.rejects(Latest, "is corrupt; revision 4 of 1970-01-01T00:00:03.000Z is the last").await;
 }
 
 #[tokio::test]
@@ -211,11 +191,8 @@ async fn requires_key_but_ignores_bom_and_newline() {
     let object = fs::read(fx.chunk(2, 2).await).unwrap();
     assert!(!object.windows(6).any(|part| part == b"sesame"));
     let find = async |key: &[u8]| {
-        History::select(&open_store(&fx.dir, key)?, &HistoryFilter::default())
-            .await?
-            .plan(RestoreTarget::Latest)
-            .await
-            .map(drop)
+        let store = open_store(&fx.dir, key)?;
+        History::select(&store, &HistoryFilter::default()).await?.plan(Latest).await.map(drop)
     };
     assert_eq!(find(&[&b"\xef\xbb\xbf"[..], &[b'a'; 32], b"\r\n"].concat()).await, Ok(()));
     assert!(matches!(find(&[b'b'; 32]).await, Err(Error::WrongKey(_))));
@@ -228,14 +205,11 @@ async fn rebootstrapped_cluster_is_separate_history() {
     fx.chunk(2, 9).await;
     fx.timeline = BackupTimeline::new(&fx.timeline.store, ClusterId(7), &mark(50), 10);
     fx.checkpoint(2).await;
-    fx.rejects(RestoreTarget::Latest, "several histories").await;
-    fx.rejects(RestoreTarget::Revision(3), "choose with --history").await;
-    let filter =
-        HistoryFilter { id: Some(fx.timeline.implied_history().id), ..HistoryFilter::default() };
-    assert_eq!(
-        History::select(&fx.timeline.store, &filter).await.unwrap().timelines[0].incarnation,
-        10
-    );
+    fx.rejects(Latest, "several histories").await;
+    fx.rejects(Revision(3), "choose with --history").await;
+    let filter = HistoryFilter { id: Some(fx.timeline.implied_history().id), ..Default::default() };
+    let history = History::select(&fx.timeline.store, &filter).await.unwrap();
+    assert_eq!(history.timelines[0].incarnation, 10);
 }
 
 #[tokio::test]
@@ -244,7 +218,7 @@ async fn legacy_timeline_continues_history() {
     fx.chunk(2, 9).await;
     fx.timeline = BackupTimeline::new(&fx.timeline.store, ClusterId(7), &mark(50), 10);
     fx.checkpoint(50).await;
-    assert_eq!(fx.revision(RestoreTarget::Latest).await, 51);
+    assert_eq!(fx.revision(Latest).await, 51);
     assert_eq!([fx.at(4000).await, fx.at(20_000).await], [Some(5), None]);
 }
 
@@ -258,7 +232,7 @@ async fn selects_branch_only_if_parent_ends_before_it() {
         fx.set_history(HistoryIdentity { id: 2, parent: 1, index, ..Default::default() }).await;
         fx.checkpoint(12).await;
         fx.prune(i64::MAX, u64::MAX, 12).await;
-        assert_eq!(fx.restore(RestoreTarget::Revision(5)).await.is_ok(), is_chosen);
+        assert_eq!(fx.restore(Revision(5)).await.is_ok(), is_chosen);
     }
 }
 
@@ -301,5 +275,5 @@ async fn prune_keeps_retained_and_verified_states() {
     fx.set_history(HistoryIdentity::default()).await;
     fx.prune(i64::MAX, u64::MAX, 50).await;
     assert_eq!(BackupTimeline::list(&old.store, ClusterId(7)).await.unwrap().len(), 1);
-    assert_eq!(fx.revision(RestoreTarget::Latest).await, 51);
+    assert_eq!(fx.revision(Latest).await, 51);
 }

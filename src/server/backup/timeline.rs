@@ -23,6 +23,9 @@ pub(super) const CHECKPOINTS: &str = "checkpoints";
 pub(super) const PARTS: &str = "parts";
 pub(super) const RESTORE_TESTS: &str = "trials";
 
+/// The name and path of a log chunk.
+type ChunkRef = (ObjectName, String);
+
 /// Handle to one timeline in a backup store.
 #[derive(Clone)]
 pub struct BackupTimeline {
@@ -50,12 +53,7 @@ pub struct TimelineEnd {
 
 impl BackupTimeline {
     /// Creates a handle without writing any objects.
-    pub fn new(
-        store: &BackupStore,
-        cluster: ClusterId,
-        start: &Mark,
-        incarnation: u64,
-    ) -> BackupTimeline {
+    pub fn new(store: &BackupStore, cluster: ClusterId, start: &Mark, incarnation: u64) -> Self {
         let (store, start_ms, term) = (store.clone(), start.unix_ms, start.term);
         BackupTimeline { store, cluster, start_ms, term, incarnation, history: None }
     }
@@ -72,24 +70,13 @@ impl BackupTimeline {
 
     /// Lists the timelines of a cluster. Within a history they are oldest first, regardless of
     /// clock errors.
-    pub async fn list(
-        store: &BackupStore,
-        cluster: ClusterId,
-    ) -> Result<Vec<BackupTimeline>, Error> {
+    pub async fn list(store: &BackupStore, cluster: ClusterId) -> Result<Vec<Self>, Error> {
         let parse = |name: &String| {
             let (start_ms, rest) = name.split_once("-t")?;
             let (term, incarnation) = rest.split_once('-')?;
-            let start = Mark {
-                unix_ms: start_ms.parse().ok()?,
-                term: term.parse().ok()?,
-                ..Mark::default()
-            };
-            Some(BackupTimeline::new(
-                store,
-                cluster,
-                &start,
-                u64::from_str_radix(incarnation, 16).ok()?,
-            ))
+            let unix_ms = start_ms.parse().ok()?;
+            let start = Mark { unix_ms, term: term.parse().ok()?, ..Mark::default() };
+            Some(Self::new(store, cluster, &start, u64::from_str_radix(incarnation, 16).ok()?))
         };
         let names = store.list(&format!("{:016x}", cluster.0)).await?;
         let mut timelines: Vec<BackupTimeline> = names.iter().filter_map(parse).collect();
@@ -123,8 +110,7 @@ impl BackupTimeline {
     /// Returns the sorted names in a directory of this timeline.
     pub(super) async fn names(&self, dir: &str) -> Result<Vec<ObjectName>, Error> {
         let names = self.store.list(&format!("{}/{dir}", self.name())).await?;
-        let names: BTreeSet<ObjectName> =
-            names.iter().filter_map(|name| ObjectName::parse(name)).collect();
+        let names: BTreeSet<_> = names.iter().filter_map(|name| ObjectName::parse(name)).collect();
         Ok(names.into_iter().collect())
     }
 
@@ -146,10 +132,7 @@ impl BackupTimeline {
     }
 
     /// Returns the sorted log chunks of a directory, with their paths.
-    pub(super) async fn chunks(
-        &self,
-        dir: &ObjectName,
-    ) -> Result<Vec<(ObjectName, String)>, Error> {
+    pub(super) async fn chunks(&self, dir: &ObjectName) -> Result<Vec<ChunkRef>, Error> {
         let dir = format!("{LOG}/{dir}");
         let names = self.names(&dir).await?;
         Ok(names.into_iter().map(|name| (name, self.path(&dir, &name))).collect())
@@ -159,7 +142,7 @@ impl BackupTimeline {
     /// and returns them with their errors.
     pub(super) async fn verify_tail(
         &self,
-        chunks: &mut Vec<(ObjectName, String)>,
+        chunks: &mut Vec<ChunkRef>,
     ) -> Result<Vec<(ObjectName, Error)>, Error> {
         let firsts: BTreeSet<u64> = chunks.iter().map(|(name, _)| name.first).collect();
         let from = firsts.into_iter().nth_back(INFLIGHT_CHUNKS_MAX - 1).unwrap_or(0);
@@ -184,9 +167,8 @@ impl BackupTimeline {
             self.verify_tail(&mut chunks).await?;
             if let Some((name, path)) = last_contiguous(dir.last, &chunks) {
                 let chunk: BackupChunk = self.store.get(path).await?;
-                let last = entries::from_chunk(&chunk)
-                    .last()
-                    .ok_or_else(|| Error::Corrupt(path.clone()))?;
+                let last = entries::from_chunk(&chunk).last();
+                let last = last.ok_or_else(|| Error::Corrupt(path.clone()))?;
                 let stamp = entries::marks(&chunk).pop().unwrap_or_default();
                 let stamp = if stamp.index == last.id.index { stamp } else { stamp.untimed() };
                 let mark = Mark { revision: name.revision, ..stamp.with_id(last.id) };
@@ -226,7 +208,7 @@ impl BackupTimeline {
         &self,
         index: u64,
         is_wanted: impl Fn(&ObjectName) -> bool,
-    ) -> Result<Vec<(ObjectName, String)>, Error> {
+    ) -> Result<Vec<ChunkRef>, Error> {
         let dirs = self.names(LOG).await?;
         // Go back one more directory: a deposed leader's may extend beyond its successor's.
         let skipped = dirs.partition_point(|dir| dir.last <= index).saturating_sub(2);
@@ -279,10 +261,7 @@ impl BackupTimeline {
 }
 
 /// Returns the last chunk that is contiguous with `index`. `chunks` must be sorted.
-pub(super) fn last_contiguous(
-    mut index: u64,
-    chunks: &[(ObjectName, String)],
-) -> Option<&(ObjectName, String)> {
+pub(super) fn last_contiguous(mut index: u64, chunks: &[ChunkRef]) -> Option<&ChunkRef> {
     let mut furthest = None;
     for chunk in chunks {
         if chunk.0.first <= index + 1 && chunk.0.last > index {

@@ -52,14 +52,11 @@ pub(crate) struct AdminRpcHandler(Arc<OnceLock<Weak<Admin>>>);
 impl AdminRpcHandler {
     pub(crate) async fn handle(&self, from: MemberId, req: AdminPeerRequest) -> AdminPeerReply {
         let resp = match (self.admin(), req.query) {
-            (Some(admin), Some(request)) => admin.handle(from, request).await,
+            (Some(admin), Some(query)) => admin.handle(from, query).await,
             (None, _) => Err(Error::Stopped),
             (_, None) => Err(Error::Refused(AdminRpcError::Unsupported.to_string())),
         };
-        resp.unwrap_or_else(|error| AdminPeerReply {
-            error: error.to_string(),
-            ..Default::default()
-        })
+        resp.unwrap_or_else(|err| AdminPeerReply { error: err.to_string(), ..Default::default() })
     }
 
     /// Handles an encoded join request from the peer port and returns the encoded response.

@@ -76,8 +76,7 @@ impl AdminContext {
     }
 
     pub(super) fn is_connected(&self, id: MemberId) -> bool {
-        let raft = &self.raft;
-        id == raft.id() || raft.connected_for(id, Duration::ZERO)
+        id == self.raft.id() || self.raft.connected_for(id, Duration::ZERO)
     }
 
     /// Returns the status of each member that responds.
@@ -90,18 +89,18 @@ impl AdminContext {
     pub(super) async fn call(
         &self,
         member: MemberId,
-        request: Query,
+        query: Query,
         timeout: Duration,
     ) -> Result<AdminPeerReply, AdminRpcError> {
         let raft = &self.raft;
         if member == raft.id() {
             let local =
                 self.local.get().and_then(Weak::upgrade).ok_or(AdminRpcError::NoResponse)?;
-            let resp = tokio::time::timeout(timeout, local.handle(member, request)).await;
+            let resp = tokio::time::timeout(timeout, local.handle(member, query)).await;
             let resp = resp.map_err(|_| AdminRpcError::NoResponse)?;
             return resp.map_err(|error| AdminRpcError::Failed(error.to_string()));
         }
-        let req = Box::new(AdminPeerRequest { query: Some(request) });
+        let req = Box::new(AdminPeerRequest { query: Some(query) });
         match request::call(raft.peers(), member, req, timeout).await {
             Ok(resp) if resp.error.is_empty() => Ok(*resp),
             Ok(resp) if resp.error.ends_with(&AdminRpcError::Unsupported.to_string()) => {
@@ -116,12 +115,12 @@ impl AdminContext {
     /// Sends a request to all connected members.
     pub(super) async fn broadcast(
         &self,
-        request: Query,
+        query: Query,
         timeout: Duration,
     ) -> Vec<(MemberId, Result<AdminPeerReply, AdminRpcError>)> {
         let ids = self.members().ids().filter(|id| self.is_connected(*id)).collect::<Vec<_>>();
-        let request = &request;
-        let call = |id| async move { (id, self.call(id, request.clone(), timeout).await) };
+        let query = &query;
+        let call = |id| async move { (id, self.call(id, query.clone(), timeout).await) };
         join_all(ids.into_iter().map(call)).await
     }
 }

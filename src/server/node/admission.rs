@@ -213,11 +213,9 @@ impl Admission {
         if !self.auth.is_enabled()? {
             return Ok(Caller::default());
         }
-        fail::fail_point!(
-            "admitted-unauthorised",
-            creds.token.is_none(),
-            |_| Ok(Caller::default())
-        );
+        fail::fail_point!("admitted-unauthorised", creds.token.is_none(), |_| {
+            Ok(Caller::default())
+        });
         let caller = self.authenticate(creds).await?;
         if self.auth.allows_locally(&caller, &check)? {
             return Ok(caller);

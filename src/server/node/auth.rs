@@ -91,6 +91,9 @@ pub(crate) struct AuthDeps {
     pub(crate) member: (MemberId, u64),
 }
 
+/// A new token and the current store revision.
+type IssuedToken = (String, Revision);
+
 /// An authenticated user.
 struct UserInfo {
     user: String,
@@ -108,18 +111,22 @@ impl Authenticator {
         &self.0.deps
     }
 
+    /// Returns the locally applied users, roles and permissions.
+    fn rules(&self) -> Result<Arc<auth::Rules>, Error> {
+        Ok(self.deps().cache.current(&self.deps().storage)?)
+    }
+
     /// Returns the user on whose behalf a command is proposed; anonymous while auth is disabled.
     ///
     /// # Errors
     /// Fails if the token is invalid or the store cannot be read.
     pub(super) async fn caller(&self, creds: &PresentedCredentials) -> Result<Caller, Error> {
-        let AuthDeps { cache, storage, .. } = self.deps();
-        if !cache.current(storage)?.state().enabled {
+        if !self.is_enabled()? {
             return Ok(Caller::default());
         }
         let Some(info) = self.identify(creds).await? else { return Ok(Caller::default()) };
         // Read again, because token validation may have waited for more entries to be applied.
-        let current = cache.current(storage)?.state().revision;
+        let current = self.rules()?.state().revision;
         Ok(Caller { auth_revision: info.auth_revision.unwrap_or(current), user: info.user })
     }
 
@@ -146,12 +153,11 @@ impl Authenticator {
         creds: &PresentedCredentials,
         role: RequiredRole,
     ) -> Result<(), Error> {
-        let AuthDeps { cache, storage, .. } = self.deps();
-        if !cache.current(storage)?.state().enabled {
+        if !self.is_enabled()? {
             return Ok(());
         }
         let caller = self.caller(creds).await?;
-        let rules = cache.current(storage)?;
+        let rules = self.rules()?;
         match role {
             RequiredRole::Any => Ok(()),
             RequiredRole::User => Ok(rules.check_user(caller.principal())?),
@@ -222,13 +228,12 @@ impl Authenticator {
         name: &str,
         password: &str,
     ) -> Result<(), Error> {
-        let AuthDeps { cache, storage, reader, .. } = self.deps();
-        if name.is_empty() || !cache.current(storage)?.state().enabled {
+        if name.is_empty() || !self.is_enabled()? {
             // Without a quorum, the local auth state is the best available.
             return self.check_role(creds, RequiredRole::Root).await;
         }
-        self.check_password(reader.view(Freshness::Any).await?, name, password).await?;
-        let rules = cache.current(storage)?;
+        self.check_password(self.deps().reader.view(Freshness::Any).await?, name, password).await?;
+        let rules = self.rules()?;
         Ok(rules.check_root(AuthInfo { user: name, auth_revision: rules.state().revision })?)
     }
 
@@ -243,12 +248,11 @@ impl Authenticator {
     ) -> Result<(), Error> {
         // Wait for the auth state, since the permission is not rechecked during the watch.
         self.wait_published().await?;
-        let AuthDeps { cache, storage, .. } = self.deps();
-        if !cache.current(storage)?.state().enabled {
+        if !self.is_enabled()? {
             return Ok(());
         }
         let caller = self.caller(creds).await?;
-        Ok(cache.current(storage)?.check(caller.principal(), Access::Read, range)?)
+        Ok(self.rules()?.check(caller.principal(), Access::Read, range)?)
     }
 
     /// Authorizes a read from `view` against the auth state in that same view.
@@ -281,18 +285,13 @@ impl Authenticator {
         caller: &Caller,
         check: impl FnOnce(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<bool, Error> {
-        let AuthDeps { cache, storage, .. } = self.deps();
-        Ok(check(Authorizer::new(
-            &*cache.current(storage)?,
-            caller.principal(),
-            &storage.snapshot(),
-        ))
-        .is_ok())
+        let (rules, snapshot) = (self.rules()?, self.deps().storage.snapshot());
+        Ok(check(Authorizer::new(&rules, caller.principal(), &snapshot)).is_ok())
     }
 
     /// Returns whether users and roles are unchanged since the caller was authenticated.
     pub(super) fn is_current(&self, caller: &Caller) -> Result<bool, Error> {
-        let state = self.deps().cache.current(&self.deps().storage)?.state();
+        let state = self.rules()?.state();
         Ok(!state.enabled || state.revision == caller.auth_revision)
     }
 
@@ -305,9 +304,8 @@ impl Authenticator {
         operation: &Operation,
     ) -> Result<(), Error> {
         let rules = self.deps().cache.for_view(view)?.filter(|rules| rules.state().enabled);
-        Ok(rules.map_or(Ok(()), |rules| {
-            view.authorizer(&rules, caller.principal()).command(operation)
-        })?)
+        let Some(rules) = rules else { return Ok(()) };
+        Ok(view.authorizer(&rules, caller.principal()).command(operation)?)
     }
 
     /// Returns whether auth is enabled in the local state.
@@ -315,7 +313,7 @@ impl Authenticator {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn is_enabled(&self) -> Result<bool, Error> {
-        Ok(self.deps().cache.current(&self.deps().storage)?.state().enabled)
+        Ok(self.rules()?.state().enabled)
     }
 
     /// Returns the caller's identity, or `None` without credentials. Auth must be enabled.
@@ -365,11 +363,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if auth is disabled, the user does not exist or the password is wrong.
-    pub async fn authenticate(
-        &self,
-        name: &str,
-        password: &str,
-    ) -> Result<(String, Revision), Error> {
+    pub async fn authenticate(&self, name: &str, password: &str) -> Result<IssuedToken, Error> {
         let deadline = Instant::now() + self.timeout();
         loop {
             let attempt = self.try_authenticate(name, password);
@@ -383,11 +377,7 @@ impl Authenticator {
         }
     }
 
-    async fn try_authenticate(
-        &self,
-        name: &str,
-        password: &str,
-    ) -> Result<(String, Revision), Error> {
+    async fn try_authenticate(&self, name: &str, password: &str) -> Result<IssuedToken, Error> {
         let view = self.deps().reader.view(Freshness::Linearizable).await?;
         let state = view.auth()?;
         if !state.enabled {
@@ -417,11 +407,7 @@ impl Authenticator {
         }
     }
 
-    async fn issue_token(
-        &self,
-        name: &str,
-        auth_revision: u64,
-    ) -> Result<(String, Revision), Error> {
+    async fn issue_token(&self, name: &str, auth_revision: u64) -> Result<IssuedToken, Error> {
         let secret = simple::secret();
         let secret_digest = Bytes::copy_from_slice(&simple::digest(&secret));
         let cmd = Authenticate { name: name.to_owned(), secret_digest, auth_revision };

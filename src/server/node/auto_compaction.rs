@@ -37,8 +37,8 @@ pub async fn run(node: Node, retention: Retention) {
     }
 }
 
-async fn run_periodic(node: Node, period: Duration) {
-    let mut history = History::new(period, Instant::now());
+async fn run_periodic(node: Node, compact_period: Duration) {
+    let mut history = History::new(compact_period, Instant::now());
     loop {
         tokio::time::sleep(history.sample_interval()).await;
         let Some(revision) = history.sample(current_rev(&node), Instant::now()) else { continue };
@@ -48,22 +48,17 @@ async fn run_periodic(node: Node, period: Duration) {
             continue;
         }
         let start = Instant::now();
-        info!(revision, compact_period = ?period, "starting auto periodic compaction");
+        info!(revision, ?compact_period, "starting auto periodic compaction");
         match compact(&node, revision).await {
             Ok(()) => {
                 history.mark_compacted(revision, Instant::now());
                 let took = start.elapsed();
-                info!(
-                    revision,
-                    compact_period = ?period,
-                    ?took,
-                    "completed auto periodic compaction"
-                );
+                info!(revision, ?compact_period, ?took, "completed auto periodic compaction");
             }
             Err(error) => {
                 warn!(
                     revision,
-                    compact_period = ?period,
+                    ?compact_period,
                     retry_interval = ?history.sample_interval(),
                     %error,
                     "failed auto periodic compaction"
@@ -153,8 +148,7 @@ fn current_rev(node: &Node) -> i64 {
 async fn compact(node: &Node, revision: i64) -> Result<(), Error> {
     let request = CompactionRequest { revision, physical: false };
     match node.router.compact_local(request).await {
-        Ok(_) => Ok(()),
-        Err(Error::Rejected(Rejection::Compacted(_))) => Ok(()),
+        Ok(_) | Err(Error::Rejected(Rejection::Compacted(_))) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -19,7 +19,7 @@ pub(crate) use status::CHECK_TIMEOUT;
 
 use super::{admin_rpc::AdminContext, clock::ClusterClock, integrity::Integrity};
 use crate::{
-    backup::{self, BackupStore, BackupTimeline, ObjectName},
+    backup::{self, BackupStore, BackupTimeline, Error, ObjectName, TimelineEnd},
     membership::Role,
     storage::Snapshot,
 };
@@ -39,7 +39,7 @@ struct Progress {
     leader_since: Option<Instant>,
     timeline: Option<BackupTimeline>,
     /// Set when objects of the timeline are lost, which forces a new timeline.
-    loss: Option<backup::Error>,
+    loss: Option<Error>,
     /// Indexes not yet uploaded, with the time each was first seen applied. Oldest first.
     pending: VecDeque<(u64, Instant)>,
     /// The last entry in the timeline, with the revision and time of its last mark.
@@ -68,7 +68,7 @@ struct Uploader<'a> {
     backup: &'a Backup,
     timeline: BackupTimeline,
     term: u64,
-    /// Start time, and the history's [`backup::TimelineEnd::uptime_ms`] at that time.
+    /// Start time, and the history's [`TimelineEnd::uptime_ms`] at that time.
     start: (Instant, u64),
 }
 
@@ -98,9 +98,8 @@ impl Backup {
         let leading = async {
             let (mut leadership, self_id) = (ctx.raft.leadership(), Some(ctx.raft.id()));
             while let Ok(held) = leadership.wait_for(|l| l.leader == self_id).await.map(|l| *l) {
-                let progress =
-                    Progress { leader_since: Some(Instant::now()), ..Progress::default() };
-                self.progress.send_replace(progress);
+                let leader_since = Some(Instant::now());
+                self.progress.send_replace(Progress { leader_since, ..Progress::default() });
                 tokio::select! {
                     biased;
                     () = async { drop(leadership.wait_for(|l| *l != held).await) } => {}
@@ -116,23 +115,19 @@ impl Backup {
         loop {
             let (error, delay) = match contain(self.upload_timeline(store, term)).await {
                 Ok(Err(error)) => (error, RETRY),
-                Err(panic) => (backup::Error::NotFound(panic.to_string()), RETRY_AFTER_PANIC),
+                Err(panic) => (Error::NotFound(panic.to_string()), RETRY_AFTER_PANIC),
             };
             self.record_result(UploadKind::Log, Err(&error));
             sleep(delay).await;
         }
     }
 
-    async fn upload_timeline(
-        &self,
-        store: &BackupStore,
-        term: u64,
-    ) -> Result<Infallible, backup::Error> {
+    async fn upload_timeline(&self, store: &BackupStore, term: u64) -> Result<Infallible, Error> {
         fail::fail_point!("backup-job");
-        let (timeline, backup::TimelineEnd { mark: end, uptime_ms, .. }) =
+        let (timeline, TimelineEnd { mark: end, uptime_ms, .. }) =
             self.open_timeline(store).await?;
-        let (checkpoint, test) =
-            (timeline.checkpoints().await?.pop(), timeline.last_restore_test().await?);
+        let checkpoint = timeline.checkpoints().await?.pop();
+        let test = timeline.last_restore_test().await?;
         let (to, is_new) = (store.url(), checkpoint.is_none());
         info!(to, line = timeline.name(), revision = end.revision, is_new, "uploading backup");
         self.progress.send_modify(|p| {
@@ -152,14 +147,14 @@ impl Backup {
     }
 
     /// Returns a snapshot of the store and its mark, stamped with the current time.
-    fn marked_snapshot(&self) -> Result<(Snapshot, Mark), backup::Error> {
+    fn marked_snapshot(&self) -> Result<(Snapshot, Mark), Error> {
         let snapshot = self.ctx.storage.snapshot();
         let mark = backup::mark(&snapshot)?.expect("a leader has applied an entry");
         Ok((snapshot, mark.with_stamp(Some(&self.ctx.raft.clock().now()))))
     }
 
     /// Records an upload result, and logs transitions between failing and healthy.
-    fn record_result(&self, kind: UploadKind, outcome: Result<(), &backup::Error>) {
+    fn record_result(&self, kind: UploadKind, outcome: Result<(), &Error>) {
         let error = outcome.err().map(ToString::to_string).unwrap_or_default();
         METRICS.admin.backup_failures.inc_by(outcome.is_err().into());
         self.progress.send_if_modified(|progress| {
@@ -175,7 +170,7 @@ impl Backup {
 }
 
 impl Uploader<'_> {
-    /// See [`backup::TimelineEnd::uptime_ms`].
+    /// See [`TimelineEnd::uptime_ms`].
     fn uptime_ms(&self) -> u64 {
         let (at, base) = self.start;
         base.saturating_add(at.elapsed().as_millis().try_into().unwrap_or(u64::MAX))
@@ -184,7 +179,7 @@ impl Uploader<'_> {
     /// Retries `attempt` with exponential backoff until it succeeds.
     async fn retry<T, F>(&self, kind: UploadKind, attempt: impl Fn() -> F) -> T
     where
-        F: Future<Output = Result<T, backup::Error>>,
+        F: Future<Output = Result<T, Error>>,
     {
         let mut delay = RETRY / 16;
         loop {

@@ -101,8 +101,7 @@ impl ClusterClock {
         let ctx = &self.ctx;
         ctx.reader.wait_fresh(Freshness::Linearizable, None).await?;
         let leader = (*ctx.raft.leader().borrow()).ok_or(Error::Timeout)?;
-        let now = match self.ctx.call(leader, Query::Clock(ClockRequest {}), RPC_TIMEOUT * 3).await
-        {
+        let now = match ctx.call(leader, Query::Clock(ClockRequest {}), RPC_TIMEOUT * 3).await {
             Ok(resp) => resp.now,
             Err(AdminRpcError::Unsupported) => None,
             Err(_) => return Err(Error::Timeout),
@@ -113,7 +112,7 @@ impl ClusterClock {
             _ => req.unix_ms,
         };
         let req = CoverageRequest { unix_ms, now, index: ctx.raft.applied().index() };
-        let responses = self.ctx.broadcast(Query::Coverage(req), RPC_TIMEOUT).await;
+        let responses = ctx.broadcast(Query::Coverage(req), RPC_TIMEOUT).await;
         let responses = responses.into_iter().filter_map(|(_, resp)| resp.ok()?.coverage);
         // A member that installed a snapshot may cover fewer times, but never disagrees.
         let best = responses.max_by_key(|c| (c.states.len(), std::cmp::Reverse(c.first_index)));

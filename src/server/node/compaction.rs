@@ -159,8 +159,8 @@ impl Compactions {
         compactor: &mut Compactor,
         target: Revision,
     ) -> Result<(), mvcc::Error> {
-        let (start, is_behind, mut owned) =
-            (Instant::now(), self.is_behind(), mem::take(compactor));
+        let (start, is_behind) = (Instant::now(), self.is_behind());
+        let mut owned = mem::take(compactor);
         let limit = self.0.settings.compaction_batch_limit;
         let revisions = usize::try_from(limit).ok().filter(|n| *n > 0).unwrap_or(DEFAULT_BATCH);
         let revisions = revisions.saturating_mul(if is_behind { CATCH_UP_BATCHES } else { 1 });
@@ -212,6 +212,8 @@ mod tests {
     use super::*;
     use crate::mvcc::tests::Store;
 
+    /// Under full write load a hash is always due. If removal waits for all due hashes, or keeps
+    /// yielding to requests, compacted history is removed more slowly than it is written.
     #[tokio::test]
     async fn hashing_does_not_starve_removal() {
         let (mut store, mut compactor) = (Store::parse("a=1"), Compactor::default());

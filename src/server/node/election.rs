@@ -1,4 +1,4 @@
-//! Background tasks of the leader. They run on every member but act only on the current leader.
+//! Election policy: leader placement, election timeout tuning and the duties of a witness.
 
 pub(crate) mod placement;
 pub(crate) mod timing;

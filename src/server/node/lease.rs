@@ -144,9 +144,7 @@ impl Leases {
             match self.leader.call_idempotent(request.clone(), remaining).await {
                 Ok(response) => return Ok(response),
                 Err(LeaderError::Timeout) => return Err(Error::Timeout),
-                Err(LeaderError::NoLeader | LeaderError::ConnectionLost) => {
-                    retry.wait().await?;
-                }
+                Err(LeaderError::NoLeader | LeaderError::ConnectionLost) => retry.wait().await?,
             }
         }
     }

@@ -86,11 +86,9 @@ impl LogRetention {
     /// If a disk is nearly full, returns the index to purge up to: everything but the newest
     /// segment, except entries that a connected follower needs.
     fn low_disk_excess(&self) -> Option<u64> {
-        let dir = self
-            .log_dir
-            .as_deref()
-            .filter(|_| self.quota.as_ref().is_some_and(Quota::is_disk_nearly_full));
-        let excess = self.log.purge_target(SizeUnit::for_dir(dir?).times(2))?;
+        let is_low = || self.quota.as_ref().is_some_and(Quota::is_disk_nearly_full);
+        let dir = self.log_dir.as_deref().filter(|_| is_low())?;
+        let excess = self.log.purge_target(SizeUnit::for_dir(dir).times(2))?;
         let followers = self.raft.followers().unwrap_or_default();
         let lag = followers.values().filter(|f| f.connected).map(|f| f.lag).max();
         Some(excess.min(self.raft.applied().index().saturating_sub(lag.unwrap_or(0))))

@@ -116,8 +116,7 @@ impl Membership {
             result = self.propose_removal(id) => result,
         };
         // The peer's rejection also stops this member, which may fail the proposal first.
-        result
-            .or_else(|error| if is_removed(&self.exit.borrow()) { Ok(others) } else { Err(error) })
+        result.or_else(|err| if is_removed(&self.exit.borrow()) { Ok(others) } else { Err(err) })
     }
 
     async fn propose_removal(&self, id: MemberId) -> Result<Vec<Member>, Error> {
@@ -314,13 +313,13 @@ impl Membership {
 /// strings, and must stay the same in every release.
 fn check_urls_unused(
     members: &Members,
-    member: Option<MemberId>,
+    own: Option<MemberId>,
     urls: &[String],
 ) -> Result<(), Error> {
-    if let Some(id) = member.filter(|id| members.get(*id).is_none()) {
+    if let Some(id) = own.filter(|id| members.get(*id).is_none()) {
         return Err(rejected(membership::Rejection::NotFound(id)));
     }
-    match urls.iter().any(|url| owner(members, member, url).is_some()) {
+    match urls.iter().any(|url| owner(members, own, url).is_some()) {
         true => Err(rejected(membership::Rejection::PeerUrlExists)),
         false => Ok(()),
     }

@@ -6,12 +6,12 @@
 //!
 //! The stage is replicated, and the leader does the work. While the source accepts the writes, the
 //! leader mirrors its revisions (`follow.rs`); after cutover it syncs local revisions back
-//! (`replay.rs`). Revision numbers always match on both sides, so reads and watches are always
-//! served locally and only writes are rerouted (`passage.rs`).
+//! (`reverse_sync.rs`). Revision numbers always match on both sides, so reads and watches are
+//! always served locally and only writes are rerouted (`router.rs`).
 //!
 //! **A cutover loses no acknowledged write**, whichever process crashes: a write accepted by the
 //! source is acknowledged only once it is also in the local log, in the migration epoch in which it
-//! was forwarded. The write fence (`switch.rs`) exists so that no write has to fail and the source
+//! was forwarded. The write fence (`cutover.rs`) exists so that no write has to fail and the source
 //! stays in sync.
 
 mod admin;
@@ -118,8 +118,8 @@ impl Migrations {
     /// # Errors
     /// Fails with [`Error::Refused`] if the request was rejected. After any other error the outcome
     /// is unknown, and the request may be retried.
-    pub async fn request(&self, request: Action) -> Result<ClustersResponse, Error> {
-        let req = Box::new(MigrationRequest { action: Some(request) });
+    pub async fn request(&self, action: Action) -> Result<ClustersResponse, Error> {
+        let req = Box::new(MigrationRequest { action: Some(action) });
         let mut retry = LeaderRetry::until(Instant::now() + LEADER_TIMEOUT, &self.raft);
         let resp = loop {
             match self.leader.call_idempotent(req.clone(), ADMIN_TIMEOUT).await {

@@ -90,8 +90,7 @@ pub(super) fn snapshot_for(
         }
         SnapshotData::Outgoing(snapshot) => {
             // A read error resurfaces during the export.
-            let role =
-                Members::read(&*snapshot.store).map_or(Role::Voter, |members| members.role(to));
+            let role = Members::read(&*snapshot.store).map_or(Role::Voter, |list| list.role(to));
             let scope = if role == Role::Witness { Scope::Cluster } else { Scope::Everything };
             Ok((snapshot, scope))
         }

@@ -50,8 +50,7 @@ impl Threads {
     /// Must be called before the process exits. RocksDB destroys its global state at exit, and a
     /// thread that closes a database at that point aborts the process.
     pub fn join(&self) {
-        let threads: Vec<_> =
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).drain(..).collect();
+        let threads = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
         for thread in threads {
             // A panic would already have aborted the process.
             let _ = thread.join();

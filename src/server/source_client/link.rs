@@ -57,6 +57,9 @@ pub(crate) const MIGRATION_USER: &str = "orrery-connection";
 
 const CLOSED: &str = "the connection was closed";
 
+/// An auth token, or `None` for an unauthenticated request.
+type Token = Option<AsciiMetadataValue>;
+
 /// A gRPC channel to one endpoint. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Link(Arc<Inner>);
@@ -69,7 +72,7 @@ struct Inner {
     login: Arc<Login>,
     /// Cleared after a failure, because a restored etcd would wait for the log index embedded in
     /// it.
-    token: Mutex<Option<AsciiMetadataValue>>,
+    token: Mutex<Token>,
     has_failed: AtomicBool,
     is_verified: AtomicBool,
     cluster_id: OnceLock<u64>,
@@ -191,9 +194,7 @@ impl Link {
         let Inner { url, endpoint, dialer, login, .. } = &*self.0;
         let link = Link::lazy((url.clone(), endpoint.clone()), dialer, login, 1);
         let reason = match link.call_timeout(minimal_read(), PROBE_TIMEOUT).await {
-            Err(Error::NoResponse(reason)) => {
-                self.0.dialer.diagnose(self.url()).await.unwrap_or(reason)
-            }
+            Err(Error::NoResponse(reason)) => dialer.diagnose(url).await.unwrap_or(reason),
             // A user with limited read permission can still query member status.
             Err(error) if !error.has_message("permission denied") => error.to_string(),
             Err(_) => return Ok(link),
@@ -202,7 +203,7 @@ impl Link {
                 return Ok(link);
             }
         };
-        Err(format!("{}: {reason}", self.url()))
+        Err(format!("{url}: {reason}"))
     }
 
     pub(crate) async fn call<Q: UnaryRpc>(&self, request: Q) -> Result<Q::Response, Error> {
@@ -217,18 +218,16 @@ impl Link {
         let call = async {
             let token = self.token().await;
             let first = self.send(request.clone(), token.clone()).await;
-            let needs_login =
-                |error: &Error| REAUTH_ERRORS.iter().any(|text| error.has_message(text));
+            let needs_login = |err: &Error| REAUTH_ERRORS.iter().any(|text| err.has_message(text));
             // Without a token, etcd authenticates by certificate. The fallback user may lose its
             // permissions.
             let is_denied = |error: &Error| {
                 error.has_message("permission denied") || error.has_message("user name not found")
             };
             match (&first, &self.0.login.request) {
-                (Err(error), Some(login))
-                    if needs_login(error)
-                        || is_denied(error)
-                            && (token.is_none() || login.name == MIGRATION_USER) =>
+                (Err(err), Some(login))
+                    if needs_login(err)
+                        || is_denied(err) && (token.is_none() || login.name == MIGRATION_USER) =>
                 {
                     self.send(request, self.log_in(login, token).await?).await
                 }
@@ -252,9 +251,8 @@ impl Link {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let (request, path) =
-            (request(requests, self.token().await), PathAndQuery::from_static(path));
-        let resp = self.ready().await?.streaming(request, path, Codec::default()).await;
+        let (req, path) = (request(requests, self.token().await), PathAndQuery::from_static(path));
+        let resp = self.ready().await?.streaming(req, path, Codec::default()).await;
         resp.map(tonic::Response::into_inner).map_err(|status| self.on_error(&status))
     }
 
@@ -289,11 +287,7 @@ impl Link {
         error
     }
 
-    async fn send<Q: UnaryRpc>(
-        &self,
-        message: Q,
-        token: Option<AsciiMetadataValue>,
-    ) -> Result<Q::Response, Error> {
+    async fn send<Q: UnaryRpc>(&self, message: Q, token: Token) -> Result<Q::Response, Error> {
         let (request, path) = (request(message, token), PathAndQuery::from_static(Q::PATH));
         let resp = self.ready().await?.unary(request, path, Codec::default()).await;
         resp.map(tonic::Response::into_inner).map_err(|status| self.on_error(&status))
@@ -305,16 +299,12 @@ impl Link {
         Ok(client)
     }
 
-    async fn token(&self) -> Option<AsciiMetadataValue> {
+    async fn token(&self) -> Token {
         self.0.token.lock().await.clone()
     }
 
     /// Returns a token to replace `rejected`. Of several concurrent callers, only one logs in.
-    async fn log_in(
-        &self,
-        login: &AuthenticateRequest,
-        rejected: Option<AsciiMetadataValue>,
-    ) -> Result<Option<AsciiMetadataValue>, Error> {
+    async fn log_in(&self, login: &AuthenticateRequest, rejected: Token) -> Result<Token, Error> {
         let mut token = self.0.token.lock().await;
         if *token == rejected {
             let resp = match (self.send(login.clone(), None).await, &self.0.login.fallback) {
@@ -335,7 +325,7 @@ impl Link {
 
 /// Builds a request with `hasleader`, so that a leaderless member fails fast and closes its
 /// streams.
-fn request<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {
+fn request<T>(message: T, token: Token) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
     if let Some(token) = token {

@@ -78,9 +78,8 @@ impl Admin {
         if let Ok(mut due) = due.clone().try_lock_owned()
             && due.is_none_or(|due| due <= Instant::now())
         {
-            let (snapshot, last, start) =
-                (self.ctx.storage.snapshot(), last.clone(), Instant::now());
-            let raft = self.ctx.raft.clone();
+            let (snapshot, start) = (self.ctx.storage.snapshot(), Instant::now());
+            let (last, raft) = (last.clone(), self.ctx.raft.clone());
             tokio::spawn(async move {
                 let _guard = snapshot.cancel_on_drop();
                 // Read errors are ignored here; more critical readers report them.

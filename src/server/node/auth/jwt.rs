@@ -47,11 +47,9 @@ impl Error {
     /// Returns details that etcd's message omits.
     pub fn detail(&self) -> Option<String> {
         match self {
-            Error::UnknownMethod(method) => Some(format!("unknown sign-method {method:?}")),
-            Error::Read { path, error } => Some(format!("{}: {error}", path.display())),
-            Error::NotSupported(_) | Error::MissingKey | Error::KeyMismatch | Error::Key { .. } => {
-                None
-            }
+            Self::UnknownMethod(method) => Some(format!("unknown sign-method {method:?}")),
+            Self::Read { path, error } => Some(format!("{}: {error}", path.display())),
+            Self::NotSupported(_) | Self::MissingKey | Self::KeyMismatch | Self::Key { .. } => None,
         }
     }
 }

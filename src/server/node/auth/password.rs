@@ -43,10 +43,10 @@ impl PasswordHasher {
     pub(super) async fn verify(
         &self,
         password: &str,
-        stored_hash: Option<Bytes>,
+        stored: Option<Bytes>,
     ) -> Result<bool, Error> {
         let (password, cost) = (password.to_owned(), self.cost);
-        self.run_blocking(move || match stored_hash {
+        self.run_blocking(move || match stored {
             Some(expected) => is_hash_of(&expected, &password),
             None => {
                 // Only equalizes the timing; the result is unused.

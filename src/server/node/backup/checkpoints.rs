@@ -25,9 +25,8 @@ impl Uploader<'_> {
         let mut base_cost = progress.borrow().cost;
         let mut inherited = 0;
         if let Some(last) = last {
-            let names = self
-                .retry(UploadKind::Checkpoints, || self.timeline.chunks_after(last.index))
-                .await;
+            let list = || self.timeline.chunks_after(last.index);
+            let names = self.retry(UploadKind::Checkpoints, list).await;
             inherited = names.iter().map(|name| cost(name.bytes)).sum();
         }
         let min_bytes = self.backup.ctx.settings.backup_checkpoint_bytes;
@@ -65,9 +64,8 @@ impl Uploader<'_> {
             membership_from: from.map(Mark::from_id),
             uptime_ms: self.uptime_ms(),
         };
-        let name = || dir.with_range((dir.first, dir.last), bytes);
         let put = || async {
-            let name = name();
+            let name = dir.with_range((dir.first, dir.last), bytes);
             self.timeline.put_checkpoint(&name, checkpoint.clone()).await.map(|()| name)
         };
         with_retries(put).await

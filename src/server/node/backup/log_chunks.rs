@@ -62,9 +62,8 @@ impl Uploader<'_> {
             let mut uploads = chunks.map_ok(put).try_buffered(INFLIGHT_CHUNKS_MAX).boxed();
             while let Some((last, cost)) = uploads.try_next().await? {
                 end = last;
-                self.backup
-                    .progress
-                    .send_modify(|p| (p.uploaded, p.cost) = (Some(end), p.cost + cost));
+                let progress = &self.backup.progress;
+                progress.send_modify(|p| (p.uploaded, p.cost) = (Some(end), p.cost + cost));
             }
         }
     }
@@ -93,8 +92,8 @@ impl Uploader<'_> {
             sleep_until(cursor.due).await;
             let applied = raft.applied().wait(after.index + 1).await;
             applied.map_err(|_| Error::Unreachable("the member is stopping".to_owned()))?;
-            (cursor.applied, cursor.due) =
-                (self.backup.marked_snapshot()?.1, Instant::now() + TICK);
+            cursor.applied = self.backup.marked_snapshot()?.1;
+            cursor.due = Instant::now() + TICK;
         }
         let (log, applied) = (raft.log(), cursor.applied);
         let Batch { entries, mut end, is_clock_change } =

@@ -25,9 +25,8 @@ impl Backup {
         while !ctx.raft.is_stopped() {
             let free = ctx.dirs.last().and_then(|dir| free_bytes(dir).ok());
             let limit = RETAINED_BYTES_MAX.min(free.unwrap_or(u64::MAX) / FREE_SPACE_DIVISOR);
-            ctx.raft.retain_log_after(
-                Some(point).filter(|id| ctx.raft.log().bytes_after(id.index) <= limit),
-            );
+            let fits = ctx.raft.log().bytes_after(point.index) <= limit;
+            ctx.raft.retain_log_after(fits.then_some(point));
             sleep(INTERVAL).await;
             let local = self.progress.borrow().uploaded;
             let uploaded = match local {

@@ -1,7 +1,7 @@
 //! Restore tests: verify that other members can read the backup and that a restore reproduces the
 //! local state. Old objects are pruned only after a test passes.
 
-use std::{convert::Infallible, fs, time::Duration};
+use std::{convert::Infallible, fmt::Display, fs, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tracing::{error, info};
@@ -28,12 +28,11 @@ const DAY_MS: u64 = 86_400_000;
 
 impl Uploader<'_> {
     pub(super) async fn restore_test_loop(&self) -> Infallible {
-        let (progress, interval) =
-            (&self.backup.progress, self.backup.ctx.settings.backup_trial_interval);
+        let interval = self.backup.ctx.settings.backup_trial_interval;
         let mut failed_at: Option<Instant> = None;
         loop {
             self.check_access(&self.wait_for(|p| p.checkpoint).await).await;
-            let (since_ms, period) = match progress.borrow().last_test {
+            let (since_ms, period) = match self.backup.progress.borrow().last_test {
                 Some(test) => (test.unix_ms, interval),
                 None => (self.timeline.start_ms, interval.min(SHORT_DELAY)),
             };
@@ -53,16 +52,13 @@ impl Uploader<'_> {
             return;
         }
         let members = backup.ctx.members();
-        for (id, resp) in backup
-            .ctx
-            .broadcast(Query::Read(self.timeline.checkpoint_path(checkpoint)), CHECK_INTERVAL)
-            .await
-        {
+        let query = Query::Read(self.timeline.checkpoint_path(checkpoint));
+        for (id, resp) in backup.ctx.broadcast(query, CHECK_INTERVAL).await {
             match resp {
                 Ok(_) | Err(AdminRpcError::NoResponse) => {}
                 Err(_) if id == backup.ctx.raft.id() || members.role(id) != Role::Voter => {}
-                Err(reason) => {
-                    unfit.push(format!("{} cannot continue backup: {reason}", members.name(id)))
+                Err(err) => {
+                    unfit.push(format!("{} cannot continue backup: {err}", members.name(id)))
                 }
             }
         }
@@ -98,15 +94,10 @@ impl Uploader<'_> {
             let (_, now) = self.backup.marked_snapshot()?;
             let is_confirmed =
                 self.backup.integrity.confirm_data(&now).await.map_err(Error::NotFound)?;
-            match self.uptime_ms().checked_sub(retain_ms).filter(|_| is_confirmed) {
-                Some(since_uptime_ms) => {
-                    let since_ms = now.unix_ms.saturating_sub_unsigned(retain_ms);
-                    self.timeline
-                        .prune(Retention { since_ms, since_uptime_ms }, checkpoint.index)
-                        .await
-                }
-                None => Ok(()),
-            }
+            let cutoff = self.uptime_ms().checked_sub(retain_ms).filter(|_| is_confirmed);
+            let Some(since_uptime_ms) = cutoff else { return Ok(()) };
+            let since_ms = now.unix_ms.saturating_sub_unsigned(retain_ms);
+            self.timeline.prune(Retention { since_ms, since_uptime_ms }, checkpoint.index).await
         };
         self.backup.record_result(UploadKind::Checkpoints, prune.await.as_ref().map(drop));
         true
@@ -142,8 +133,7 @@ impl Uploader<'_> {
 
     /// Creates a scratch directory with enough free space to restore `bytes` of backup.
     fn scratch_dir(&self, bytes: u64) -> Result<tempfile::TempDir, Error> {
-        let no_space =
-            |reason: &dyn std::fmt::Display| Error::Config(format!("no scratch space: {reason}"));
+        let no_space = |reason: &dyn Display| Error::Config(format!("no scratch space: {reason}"));
         let scratch = self.backup.ctx.options.scratch.as_ref();
         let dir = scratch.ok_or_else(|| no_space(&"there is no directory"))?.join("trial");
         // Remove leftovers from a killed process.

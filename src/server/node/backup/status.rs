@@ -20,8 +20,8 @@ pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// tick's age.
 const PENDING_MAX: usize = 4096;
 
-const CLOCK_DRIFT: &str = "the leader's clock differs from the other members', so its writes can be \
-                      restored only by revision";
+const CLOCK_DRIFT: &str = "the leader's clock differs from the other members', so its writes can \
+                           be restored only by revision";
 
 impl Backup {
     /// Tracks the age of pending entries and updates the metrics until Raft stops.

@@ -44,10 +44,8 @@ impl Backup {
                 Ok(None)
                     if self.progress.borrow().loss.is_none() && timeline.is_empty().await? =>
                 {
-                    return Ok((
-                        timeline,
-                        TimelineEnd { mark: self.marked_snapshot()?.1, entry: None, uptime_ms },
-                    ));
+                    let (_, mark) = self.marked_snapshot()?;
+                    return Ok((timeline, TimelineEnd { mark, entry: None, uptime_ms }));
                 }
                 Err(error @ Error::Unreachable(_)) => return Err(error),
                 end => end

@@ -45,6 +45,8 @@ const APPLY_GAP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Bounds the log's memory use while its disk is slow.
 const BYTES_PROPOSED_MAX: usize = 128 << 20;
 
+type Services = (PeerVersions, MigrationSender, LocalUsage, AdminRpcHandler);
+
 /// Dispatches each peer request to the responsible component. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct PeerRequestHandler {
@@ -69,12 +71,7 @@ impl PeerRequestHandler {
         lessor: Lessor,
         hashes: Hashes,
         (placement, tuner, recovery): (Placement, ElectionTimeoutTuner, QuorumRecovery),
-        (versions, migration, usage, admin): (
-            PeerVersions,
-            MigrationSender,
-            LocalUsage,
-            AdminRpcHandler,
-        ),
+        (versions, migration, usage, admin): Services,
     ) -> PeerRequestHandler {
         let in_flight = Arc::new(Semaphore::new(BYTES_PROPOSED_MAX));
         let resolver = PeerAddressResolver::new(&raft, &versions);
@@ -112,14 +109,10 @@ impl PeerRequestHandler {
         match request {
             Request::Propose(propose) => Reply::Propose(self.propose(propose).await),
             Request::ProposeOnce(req) => Reply::ProposeOnce(self.propose_once(from, req).await),
-            Request::ReadIndex(req) => {
-                match self.raft.read_index(req.held.map(decode_vote)).await {
-                    Ok(index) => Reply::ReadIndex(ReadIndexReply { index }),
-                    Err(ReadError::NotLeader | ReadError::NoQuorum | ReadError::Stopped) => {
-                        not_leader
-                    }
-                }
-            }
+            Request::ReadIndex(req) => match self.raft.read_index(req.held.map(to_vote)).await {
+                Ok(index) => Reply::ReadIndex(ReadIndexReply { index }),
+                Err(ReadError::NotLeader | ReadError::NoQuorum | ReadError::Stopped) => not_leader,
+            },
             Request::LeaseRenew(renew) => match self.lessor.renew(renew.id).await {
                 Some(ttl) => Reply::LeaseRenew(LeaseRenewReply { ttl }),
                 None => not_leader,
@@ -136,19 +129,15 @@ impl PeerRequestHandler {
             Request::HashKv(req) => {
                 Reply::HashKv(corruption::handle_hash_kv(&self.hashes, req.revision).await)
             }
-            Request::MemberPromote(promote) => {
-                match self.raft.learner_is_ready(MemberId(promote.id)) {
-                    Some(ready) => Reply::MemberPromote(MemberPromoteReply { ready }),
-                    None => not_leader,
-                }
-            }
+            Request::MemberPromote(req) => match self.raft.learner_is_ready(MemberId(req.id)) {
+                Some(ready) => Reply::MemberPromote(MemberPromoteReply { ready }),
+                None => not_leader,
+            },
             Request::RegionLead(req) => match self.placement.move_to_region(&req.region).await {
                 Some(reply) => Reply::RegionLead(reply),
                 None => not_leader,
             },
-            Request::MemberHealth(_) => {
-                self.member_status().map_or(not_leader, Reply::MemberHealth)
-            }
+            Request::MemberHealth(_) => self.health().map_or(not_leader, Reply::MemberHealth),
             Request::LogShared(_) => match self.placement.replicated_index() {
                 Some(upto) => Reply::LogShared(LogSharedReply { upto }),
                 None => not_leader,
@@ -157,7 +146,7 @@ impl PeerRequestHandler {
                 Reply::Campaign(CampaignReply { leads: self.placement.campaign().await })
             }
             Request::Timing(req) => Reply::Timing(self.tuner.handle(req).await),
-            Request::Announce(req) => Reply::Announce(self.resolver.announcement(from, req).await),
+            Request::Announce(req) => Reply::Announce(self.resolver.on_announce(from, req).await),
             Request::History(history) => Reply::History(self.raft.history().respond(from, history)),
             Request::Addresses(req) => Reply::Addresses(address_lookup::handle(&self.raft, req)),
             Request::Versions(req) => Reply::Versions(self.versions.handle(req).await),
@@ -176,7 +165,7 @@ impl PeerRequestHandler {
     }
 
     /// Returns the leader's view of the members, or `None` if this member is not the leader.
-    fn member_status(&self) -> Option<MemberHealthReply> {
+    fn health(&self) -> Option<MemberHealthReply> {
         Some(MemberHealthReply {
             members: self.placement.follower_status()?,
             timing: Some(self.tuner.active()),
@@ -286,7 +275,7 @@ fn needs_keys(request: &Request) -> bool {
     }
 }
 
-fn decode_vote(HeldVote { member, term, node }: HeldVote) -> VoteReport {
+fn to_vote(HeldVote { member, term, node }: HeldVote) -> VoteReport {
     VoteReport { voter: MemberId(member), term, node }
 }
 

@@ -16,7 +16,7 @@ use crate::{
 use base::log::LogReader;
 
 /// Checks that the configured role is consistent with the membership list. A mismatch that a stale
-/// list hides is rejected later by the cluster (`introduce.rs`).
+/// list hides is rejected later by the cluster (`membership/publish.rs`).
 pub(crate) fn check(options: &Options, members: &Members) -> Result<(), StartError> {
     let is_voter =
         || members.get(options.identity.member).is_some_and(|row| !row.member.is_learner);

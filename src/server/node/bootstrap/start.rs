@@ -22,18 +22,17 @@ use crate::{
         election::{placement::Placement, witness},
         integrity::corruption::{CorruptionChecker, HashChecker},
         leadership::transfer_leader,
-        lease::lessor,
-        lease::lessor::Lessor,
-        membership::reconcile,
+        lease::lessor::{self, Lessor},
         membership::{
             address_lookup,
             peer_address::AddressAnnouncer,
             publish::{MemberAttributes, publish, set_addresses, sync_addresses},
+            reconcile,
         },
         proposal::pending::PendingProposals,
         version::VersionInfo,
     },
-    raft::{Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError, transport},
+    raft::{Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError, transport::BoundListener},
 };
 use base::{
     network::PeerUrl,
@@ -41,6 +40,8 @@ use base::{
     sync::watch,
     types::Timing,
 };
+
+type Jobs = Vec<BoxFuture<'static, ()>>;
 
 /// A running member and its background tasks.
 pub struct RunningNode {
@@ -66,7 +67,7 @@ impl RunningNode {
     /// Fails if the log or the store cannot be opened, or the settings conflict.
     pub async fn start(options: Options) -> Result<RunningNode, StartError> {
         let options = roles::adjust_options(options);
-        let OpenedStorage { storage, log, writer, meter, hub, initial_members } =
+        let OpenedStorage { storage, log, writer, reader, hub, initial_members } =
             OpenedStorage::open(&options)?;
         let pending = PendingProposals::new(options.identity.member, options.epoch);
         let lessor = Arc::new(OnceLock::new());
@@ -75,8 +76,8 @@ impl RunningNode {
         let gate = Arc::new(MembersGate::new(state.members.clone(), exit.clone()));
         let timing = options.timing.initial(state.members.borrow().timing);
         let peers = Peers::new(transport_options(&options, timing, gate.clone()));
-        let comparison = comparison(&options, timing, &state, &peers);
-        initial_corruption_check(&options, &initial_members, &comparison, &peers).await?;
+        let checker = checker(&options, timing, &state, &peers);
+        initial_corruption_check(&options, &initial_members, &checker, &peers).await?;
         let listeners = bind_peer_urls(&peers, &options.peer_listen).await?;
         let (raft, incoming, first_election) = Raft::start(RaftDeps {
             id: options.identity.member,
@@ -103,25 +104,23 @@ impl RunningNode {
         raft.run(first_election.early(options.settings.initial_election_tick_advance));
         let attrs = MemberAttributes::new(&options, !initial_members.is_empty(), exit.clone());
         let access = (handles.node.reader.clone(), handles.node.proposer.clone());
-        let checker = CorruptionChecker::new(comparison, options.corruption, access, state.alarms);
-        let peer_jobs = connection_jobs(&raft, &members);
-        let jobs = [
+        let checks = CorruptionChecker::new(checker, options.corruption, access, state.alarms);
+        let announcer = AddressAnnouncer::new(&options, &handles.node.membership, &members, &exit);
+        let jobs = vec![
             lessor::run(handles.lessor.clone(), raft.clone()).boxed(),
             reconcile::run(raft.clone(), members.clone()).boxed(),
-            roles::retain_log(&options, raft.clone(), storage.clone(), meter, &handles.node.quota),
+            roles::retain_log(&options, raft.clone(), storage.clone(), reader, &handles.node.quota),
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
             state.compactions.run(storage, raft.clone()).boxed(),
             publish(handles.node.clone(), raft.clone(), members.clone(), attrs).boxed(),
-            AddressAnnouncer::new(&options, &handles.node.membership, &members, &exit)
-                .run()
-                .boxed(),
+            announcer.run().boxed(),
             handles.placement.clone().run(handles.node.proposer.clone()).boxed(),
             handles.tuner.clone().run_failure_detector().boxed(),
             handles.tuner.run(handles.node.proposer.clone()).boxed(),
             handles.node.quota.clone().run(raft.clone()).boxed(),
-            checker.run(raft.clone()).boxed(),
+            checks.run(raft.clone()).boxed(),
         ];
-        let (tasks, stop) = spawn_all(handles.tasks.into_iter().chain(jobs).chain(peer_jobs));
+        let (tasks, stop) = spawn_all([handles.tasks, jobs, connection_jobs(&raft, &members)]);
         Ok(RunningNode {
             node: handles.node,
             raft,
@@ -201,12 +200,7 @@ impl RunningNode {
     }
 }
 
-fn comparison(
-    options: &Options,
-    timing: Timing,
-    state: &AppliedState,
-    peers: &Peers,
-) -> HashChecker {
+fn checker(options: &Options, timing: Timing, state: &AppliedState, peers: &Peers) -> HashChecker {
     HashChecker {
         identity: options.identity,
         hashes: state.hashes.clone(),
@@ -221,21 +215,21 @@ fn comparison(
 async fn initial_corruption_check(
     options: &Options,
     initial_members: &[Member],
-    comparison: &HashChecker,
+    checker: &HashChecker,
     peers: &Peers,
 ) -> Result<(), StartError> {
     if !options.corruption.at_start || !initial_members.is_empty() {
         return Ok(());
     }
-    let members = comparison.members.borrow().clone();
+    let members = checker.members.borrow().clone();
     members.rows.iter().for_each(|row| set_addresses(peers, &row.member));
-    comparison.initial_check().await.map_err(|err| StartError::Inconsistent(err.to_string()))
+    checker.initial_check().await.map_err(|err| StartError::Inconsistent(err.to_string()))
 }
 
 /// Starts serving peer requests, and registers the addresses of the initial members.
 fn serve_peers(
     peers: &Peers,
-    listeners: Vec<transport::BoundListener>,
+    listeners: Vec<BoundListener>,
     (incoming, handler, members): (RaftService, PeerRequestHandler, watch::Receiver<Arc<Members>>),
     options: &Options,
 ) {
@@ -258,11 +252,8 @@ fn serve_peers(
 }
 
 /// Returns the tasks that keep peer connections in line with membership and address changes.
-fn connection_jobs(
-    raft: &Raft,
-    members: &watch::Receiver<Arc<Members>>,
-) -> [BoxFuture<'static, ()>; 3] {
-    [
+fn connection_jobs(raft: &Raft, members: &watch::Receiver<Arc<Members>>) -> Jobs {
+    vec![
         sync_addresses(raft.peers().clone(), members.clone(), raft.participants()).boxed(),
         address_lookup::discover_peers(raft.clone(), members.clone()).boxed(),
         raft.history().clone().watch_connections().boxed(),
@@ -270,20 +261,15 @@ fn connection_jobs(
 }
 
 /// Spawns the background tasks, which run until the returned token is cancelled.
-fn spawn_all(
-    background: impl Iterator<Item = BoxFuture<'static, ()>>,
-) -> (TaskTracker, CancellationToken) {
+fn spawn_all(groups: impl IntoIterator<Item = Jobs>) -> (TaskTracker, CancellationToken) {
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-    for task in background {
+    for task in groups.into_iter().flatten() {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task));
     }
     (tasks, stop)
 }
 
-async fn bind_peer_urls(
-    peers: &Peers,
-    urls: &[PeerUrl],
-) -> Result<Vec<transport::BoundListener>, StartError> {
+async fn bind_peer_urls(peers: &Peers, urls: &[PeerUrl]) -> Result<Vec<BoundListener>, StartError> {
     let mut listeners = Vec::new();
     for url in urls {
         let bound = peers.bind(url).await;

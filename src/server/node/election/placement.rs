@@ -123,11 +123,8 @@ impl Placement {
         let voters = self.0.raft.voters();
         // An initial member votes before it has published its start. An added member that has never
         // started does not vote and needs no log.
-        let started = members
-            .rows
-            .iter()
-            .filter(|row| row.incarnation.is_some() || voters.contains(&MemberId(row.member.id)));
-        let ids = started.map(|row| MemberId(row.member.id));
+        let rows = members.rows.iter().map(|r| (MemberId(r.member.id), r.incarnation.is_some()));
+        let ids = rows.filter_map(|(id, started)| (started || voters.contains(&id)).then_some(id));
         self.0.raft.replicated_index(ids.filter(|id| members.is_data_voter(*id)))
     }
 
@@ -224,7 +221,7 @@ impl Placement {
     ) {
         let members = self.0.members.borrow().clone();
         let mut views = self.member_views(&members, followers);
-        views.iter_mut().for_each(|member| health.fill_fitness(member));
+        views.iter_mut().for_each(|member| health.fill(member));
         match region::decide(policy, &views, self.0.raft.id()) {
             Decision::Stay => (),
             Decision::Transfer(to) => {
@@ -277,12 +274,12 @@ impl Placement {
         let voters = self.0.raft.voters();
         let views = members.rows.iter().map(|row| {
             let id = MemberId(row.member.id);
-            let is_fit = followers.get(&id).is_some_and(|follower| follower.is_ready());
+            let is_ready = followers.get(&id).is_some_and(|follower| follower.is_ready());
             MemberView {
                 id,
                 region: &members.labels(id).region,
                 can_lead: voters.contains(&id) && members.role(id) != Role::Witness,
-                health: match is_fit || id == self.0.raft.id() {
+                health: match is_ready || id == self.0.raft.id() {
                     true => Health::Healthy(Duration::ZERO),
                     false => Health::Unhealthy(Duration::ZERO),
                 },
@@ -309,7 +306,7 @@ async fn become_write_region(region: &str, policy: &RegionPolicy, proposer: &Pro
     }
 }
 
-/// Tracks whether each follower is fit to lead, and since when.
+/// Tracks whether each follower is ready to lead, and since when.
 #[derive(Default)]
 struct FollowerHealth(BTreeMap<MemberId, (bool, Instant)>);
 
@@ -317,18 +314,18 @@ impl FollowerHealth {
     fn observe(&mut self, followers: &BTreeMap<MemberId, Follower>, now: Instant) {
         self.0.retain(|id, _| followers.contains_key(id));
         for (id, follower) in followers {
-            let is_fit = follower.is_ready();
-            let entry = self.0.entry(*id).or_insert((is_fit, now));
-            if entry.0 != is_fit {
-                *entry = (is_fit, now);
+            let is_ready = follower.is_ready();
+            let entry = self.0.entry(*id).or_insert((is_ready, now));
+            if entry.0 != is_ready {
+                *entry = (is_ready, now);
             }
         }
     }
 
-    fn fill_fitness(&self, member: &mut MemberView<'_>) {
-        let Some((is_fit, since)) = self.0.get(&member.id) else { return };
+    fn fill(&self, member: &mut MemberView<'_>) {
+        let Some((is_ready, since)) = self.0.get(&member.id) else { return };
         let time = since.elapsed();
-        member.health = if *is_fit { Health::Healthy(time) } else { Health::Unhealthy(time) };
+        member.health = if *is_ready { Health::Healthy(time) } else { Health::Unhealthy(time) };
     }
 
     /// Resets a member's healthy time after a failed transfer.
@@ -345,16 +342,16 @@ impl FollowerHealth {
 mod tests {
     use super::*;
 
-    const FIT: Follower = Follower { connected: true, lag: 0 };
+    const READY: Follower = Follower { connected: true, lag: 0 };
     const GONE: Follower = Follower { connected: false, lag: 0 };
 
     #[tokio::test(start_paused = true)]
-    async fn fitness_duration_resets_on_change() {
+    async fn health_duration_resets_on_change() {
         #[track_caller]
         fn check(health: &FollowerHealth, expected: Health) {
-            let (id, fitness) = (MemberId(2), Health::Unhealthy(Duration::ZERO));
-            let mut member = MemberView { id, region: "", can_lead: true, health: fitness };
-            health.fill_fitness(&mut member);
+            let (id, initial) = (MemberId(2), Health::Unhealthy(Duration::ZERO));
+            let mut member = MemberView { id, region: "", can_lead: true, health: initial };
+            health.fill(&mut member);
             assert_eq!(member.health, expected);
         }
         let secs = Duration::from_secs;
@@ -363,16 +360,16 @@ mod tests {
             health.observe(&BTreeMap::from([(MemberId(2), follower)]), Instant::now());
             tokio::time::sleep(secs(1)).await;
         };
-        observe(&mut health, FIT).await;
-        observe(&mut health, FIT).await;
+        observe(&mut health, READY).await;
+        observe(&mut health, READY).await;
         check(&health, Health::Healthy(secs(2)));
         observe(&mut health, GONE).await;
         observe(&mut health, GONE).await;
         check(&health, Health::Unhealthy(secs(2)));
-        observe(&mut health, FIT).await;
+        observe(&mut health, READY).await;
         check(&health, Health::Healthy(secs(1)));
         health.reset(MemberId(2));
-        observe(&mut health, FIT).await;
+        observe(&mut health, READY).await;
         check(&health, Health::Healthy(secs(1)));
     }
 }

@@ -141,13 +141,7 @@ impl ElectionTimeoutTuner {
         placement: &Placement,
     ) -> ElectionTimeoutTuner {
         let (raft, members) = (raft.clone(), members.clone());
-        ElectionTimeoutTuner {
-            raft,
-            policy,
-            members,
-            placement: placement.clone(),
-            max_rtt_us: Arc::default(),
-        }
+        Self { raft, policy, members, placement: placement.clone(), max_rtt_us: Arc::default() }
     }
 
     /// Adopts the agreed timing if requested, and reports this member's timing to the leader.
@@ -326,23 +320,21 @@ impl ElectionTimeoutTuner {
     /// Returns the report of each member in the Raft configuration; `None` if it does not respond.
     async fn poll_all(&self) -> BTreeMap<MemberId, Option<TimingReport>> {
         let members = self.raft.voters().into_iter().chain(self.raft.learners());
-        join_all(members.map(async |id| (id, self.poll(id, 0, RPC_TIMEOUT).await)))
-            .await
-            .into_iter()
-            .collect()
+        let polls = members.map(async |id| (id, self.poll(id, 0, RPC_TIMEOUT).await));
+        join_all(polls).await.into_iter().collect()
     }
 
     async fn poll(
         &self,
-        member: MemberId,
+        id: MemberId,
         adopt_version: u64,
         limit: Duration,
     ) -> Option<TimingReport> {
         let req = TimingRequest { adopt_version };
-        if member == self.raft.id() {
+        if id == self.raft.id() {
             return TimingReport::from_wire(&self.handle(req).await);
         }
-        let reply = request::call(self.raft.peers(), member, req, limit).await.ok()?;
+        let reply = request::call(self.raft.peers(), id, req, limit).await.ok()?;
         TimingReport::from_wire(&reply)
     }
 

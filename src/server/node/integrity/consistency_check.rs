@@ -1,5 +1,5 @@
 //! Consistency check across members. The leader compares digests of recent changes every second,
-//! and of all keys periodically. Unlike etcd's corruption checks (`leader/corruption.rs`), it
+//! and of all keys periodically. Unlike etcd's corruption checks (`corruption.rs`), it
 //! raises no alarm; each mismatching member is notified of the affected prefixes.
 
 use std::{
@@ -36,6 +36,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 const OVERLAP: i64 = 10_000;
 
 type Digest = Vec<KindDigest>;
+type Digests = BTreeMap<MemberId, Digest>;
 
 impl Integrity {
     /// Runs the periodic checks until Raft stops.
@@ -85,10 +86,8 @@ impl Integrity {
         let snapshot = self.ctx.storage.snapshot();
         let mark = backup::mark(&snapshot).ok()??;
         let compact_rev = Head::read(&snapshot).ok()?.compact_rev.map_or(0, Revision::get);
-        Some((
-            DigestRequest { index: mark.index, revision: mark.revision, after: None },
-            compact_rev,
-        ))
+        let req = DigestRequest { index: mark.index, revision: mark.revision, after: None };
+        Some((req, compact_rev))
     }
 
     /// Runs a full check at `at`. Returns whether another voter has the same data, or there is no
@@ -116,10 +115,10 @@ impl Integrity {
     }
 
     /// Collects digests, notifies members of the result, and returns the digests received.
-    async fn compare(&self, req: DigestRequest, limit: Duration) -> BTreeMap<MemberId, Digest> {
+    async fn compare(&self, req: DigestRequest, limit: Duration) -> Digests {
         let responses = self.ctx.broadcast(Query::Digest(req), limit).await;
         let digests = responses.into_iter().filter_map(|(id, r)| Some((id, r.ok()?.digest)));
-        let digests: BTreeMap<MemberId, Digest> = digests.collect();
+        let digests: Digests = digests.collect();
         let mut reports = find_mismatches(&self.ctx.members(), &digests);
         if req.after.is_none() {
             reports.extend(find_matches(&self.ctx.members(), &digests));
@@ -153,10 +152,7 @@ impl Integrity {
 
 /// Returns a report for each mismatching member. Only a majority of all voters is authoritative;
 /// without one, every member is suspect.
-fn find_mismatches(
-    members: &Members,
-    digests: &BTreeMap<MemberId, Digest>,
-) -> Vec<(MemberId, Mismatch)> {
+fn find_mismatches(members: &Members, digests: &Digests) -> Vec<(MemberId, Mismatch)> {
     let majority = majority_digest(members, digests);
     let reports = digests.iter().filter_map(|(id, digest)| {
         let others = digests.values().filter(|other| majority.is_none_or(|d| d == *other));
@@ -169,19 +165,13 @@ fn find_mismatches(
 }
 
 /// Returns an empty report, which clears suspicion, for each member that matches the majority.
-fn find_matches(
-    members: &Members,
-    digests: &BTreeMap<MemberId, Digest>,
-) -> Vec<(MemberId, Mismatch)> {
+fn find_matches(members: &Members, digests: &Digests) -> Vec<(MemberId, Mismatch)> {
     let majority = majority_digest(members, digests);
     let same = digests.iter().filter(|(_, digest)| Some(*digest) == majority);
     same.map(|(id, _)| (*id, Mismatch::default())).collect()
 }
 
-fn majority_digest<'a>(
-    members: &Members,
-    digests: &'a BTreeMap<MemberId, Digest>,
-) -> Option<&'a Digest> {
+fn majority_digest<'a>(members: &Members, digests: &'a Digests) -> Option<&'a Digest> {
     let voters = members.ids().filter(|id| members.is_voter(*id)).count();
     let votes =
         |digest| digests.iter().filter(|(id, d)| members.is_voter(**id) && *d == digest).count();
@@ -216,15 +206,11 @@ mod tests {
         };
         let digest = |c: char| vec![sum("a/", 1), sum("b/", u64::from(c) % 16)];
         let responding = (1..).zip(spec.chars()).filter(|(_, c)| *c != '?');
-        let reports = find_mismatches(
-            &members,
-            &responding.map(|(id, c)| (MemberId(id), digest(c))).collect(),
-        );
+        let digests = responding.map(|(id, c)| (MemberId(id), digest(c))).collect();
+        let reports = find_mismatches(&members, &digests);
         assert!(reports.iter().all(|(_, diff)| diff.prefixes == ["b/"]), "{reports:?}");
-        assert_eq!(
-            reports.iter().map(|(id, r)| (id.0, r.is_outvoted)).collect::<Vec<_>>(),
-            expected
-        );
+        let actual: Vec<_> = reports.iter().map(|(id, r)| (id.0, r.is_outvoted)).collect();
+        assert_eq!(actual, expected);
     }
 
     #[test]

@@ -124,10 +124,7 @@ impl HashChecker {
             error!(error = %err, "checkInitialHashKV failed");
             return Err(err);
         }
-        info!(
-            "local-member-id" = %local,
-            "initial corruption checking passed; no corruption"
-        );
+        info!("local-member-id" = %local, "initial corruption checking passed; no corruption");
         Ok(())
     }
 
@@ -161,7 +158,7 @@ impl HashChecker {
                 revision: reply.revision,
                 compact_revision: reply.compact_revision,
             }),
-            status @ (Failure::Compacted | Failure::Future | Failure::Failed) => Err(status),
+            failure @ (Failure::Compacted | Failure::Future | Failure::Failed) => Err(failure),
         }
     }
 }
@@ -173,7 +170,7 @@ fn compact_rev(hash: &mvcc::HashKv) -> i64 {
 
 /// Handles a peer's HashKV request.
 pub(crate) async fn handle_hash_kv(hashes: &Hashes, revision: i64) -> HashKvReply {
-    let status = match hashes.at(revision).await {
+    let failure = match hashes.at(revision).await {
         Ok((hash, rev)) => {
             return HashKvReply {
                 failure: Failure::None.into(),
@@ -189,7 +186,7 @@ pub(crate) async fn handle_hash_kv(hashes: &Hashes, revision: i64) -> HashKvRepl
             Failure::Failed
         }
     };
-    HashKvReply { failure: status.into(), ..HashKvReply::default() }
+    HashKvReply { failure: failure.into(), ..HashKvReply::default() }
 }
 
 /// Runs the periodic and compact hash checks on the leader.

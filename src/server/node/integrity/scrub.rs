@@ -75,9 +75,8 @@ impl Integrity {
             let snapshot = ctx.storage.snapshot();
             // Cancels the scan if this task is dropped.
             let guard = snapshot.cancel_on_drop();
-            if let Some(detail) =
-                off_thread(move || log.find_corruption().or_else(|| storage.scrub(snapshot))).await
-            {
+            let scan = move || log.find_corruption().or_else(|| storage.scrub(snapshot));
+            if let Some(detail) = off_thread(scan).await {
                 return self.report(detail, true);
             }
             drop(guard);
@@ -88,10 +87,7 @@ impl Integrity {
     /// Handles the result of the leader's consistency check.
     pub(crate) fn on_mismatch(&self, mismatch: &Mismatch) {
         if mismatch.prefixes.is_empty() {
-            if self
-                .corruption
-                .send_if_modified(|current| current.take_if(|c| !c.is_certain).is_some())
-            {
+            if self.corruption.send_if_modified(|slot| slot.take_if(|c| !c.is_certain).is_some()) {
                 info!("local keys match the majority");
                 METRICS.admin.corrupt.set(0);
             }
@@ -168,17 +164,16 @@ impl Integrity {
         let mut corruption = self.corruption.subscribe();
         drop(corruption.wait_for(|c| c.as_ref().is_some_and(|c| c.is_certain)).await);
         // Try each successor only once, since all of them may be corrupt.
-        let (members, raft, mut last_error) = (self.ctx.members(), &ctx.raft, String::new());
+        let (members, raft, mut last_error) = (ctx.members(), &ctx.raft, String::new());
         let mut successors: Vec<MemberId> =
             members.ids().filter(|id| *id != raft.id() && members.is_data_voter(*id)).collect();
         while !raft.is_stopped() {
             let leader = *raft.leader().borrow();
-            let next =
-                successors.iter().position(|id| raft.is_leader() && self.ctx.is_connected(*id));
+            let next = successors.iter().position(|id| raft.is_leader() && ctx.is_connected(*id));
             if let Some(i) = next {
                 transfer_leader(raft, Some(successors.remove(i)), raft.timing().election).await;
             } else if let Some(leader) = leader {
-                match self.ctx.call(leader, Query::Leave(LeaveRequest {}), RPC_TIMEOUT * 3).await {
+                match ctx.call(leader, Query::Leave(LeaveRequest {}), RPC_TIMEOUT * 3).await {
                     Ok(_) => {
                         info!(
                             "quorum holds without this member; leaving to rejoin with empty data"

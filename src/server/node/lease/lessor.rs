@@ -161,7 +161,7 @@ impl Lessor {
         }
     }
 
-    /// Like `renew` for several leases, but returns [`TTL_DEFERRED`] for those that would have to wait.
+    /// Like `renew` for several leases, but returns [`TTL_DEFERRED`] instead of waiting.
     pub(crate) async fn renew_all(&self, ids: &[i64]) -> Option<Vec<i64>> {
         // A deposed leader must not give a lease more time than the new one does.
         let start = Instant::now().into_std();
@@ -242,9 +242,8 @@ impl Lessor {
     /// Returns whether all revocations were committed and applied.
     async fn propose_revocations(&self, due: &[LeaseId]) -> bool {
         METRICS.leases.expired.inc_by(due.len() as u64);
-        let revocations = due
-            .iter()
-            .map(|id| encode(Operation::LeaseRevoke(LeaseRevokeRequest { id: id.get() })));
+        let requests = due.iter().map(|id| LeaseRevokeRequest { id: id.get() });
+        let revocations = requests.map(Operation::LeaseRevoke).map(encode);
         // Never forwarded: a member that has lost leadership must not revoke.
         let outcomes = self.raft.propose(revocations.collect(), Vec::new()).await;
         let rejected = due.iter().zip(&outcomes);
@@ -297,7 +296,7 @@ impl Lessor {
         let mut done = self.done.subscribe();
         loop {
             let has_more = self.with_timers(|timers, now| {
-                timers.pace = Cadence::Final;
+                timers.cadence = Cadence::Final;
                 timers.queue.checkpoints_pending(now, (Cadence::Final, timers.next_extension))
             });
             if has_more != Some(true) {

@@ -1,7 +1,7 @@
 //! Discovers the addresses of unreachable members through other peers.
 //!
 //! A member whose address has changed announces it to the peers that it can reach
-//! (`whereabouts.rs`). Two members that change simultaneously dial each other's old address and
+//! (`peer_address.rs`). Two members that change simultaneously dial each other's old address and
 //! miss each other's announcement. A third member that both can reach knows both new addresses.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

@@ -24,7 +24,7 @@ use crate::{
 use base::{
     network::{Network, PeerUrl, Tls},
     proto::{
-        care::{JoinReply, JoinRequest, admin_peer_request::Query},
+        care::{JoinReply, JoinRequest, MemberCare, admin_peer_request::Query},
         command::{MemberAdd, command::Operation},
         etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest},
     },
@@ -95,17 +95,14 @@ impl JoinCoordinator {
         let (ctx, mut last, mut requested) = (&self.ctx, String::new(), false);
         let self_id = ctx.identity.member;
         while ctx.options.can_join && !ctx.raft.is_stopped() {
-            if let Some(row) =
-                self.ctx.members().get(self_id).filter(|row| row.incarnation.is_some())
-            {
+            if let Some(row) = ctx.members().get(self_id).filter(|row| row.incarnation.is_some()) {
                 if !row.member.is_learner && !requested {
                     return;
                 }
                 requested = true;
                 let req =
                     ctx.labels.join_request(self_id, &ctx.name, row.member.peer_ur_ls.clone());
-                let reason =
-                    self.forward_join(req).await.map_or_else(|reason| reason, |r| r.waiting);
+                let reason = self.forward_join(req).await.map_or_else(|err| err, |r| r.waiting);
                 if reason.is_empty() {
                     // Only then can the cluster tolerate the loss of another member.
                     ctx.raft.wait_voter_status(self_id, ctx.labels.role() != Role::Read).await;
@@ -130,7 +127,8 @@ impl JoinCoordinator {
             // Recheck, because a previous leader may have promoted the learner.
             let Ok(members) = self.members_as_leader().await else { continue };
             if let Some(id) = rules::dead_learner(&members, &self.health(&members, &state)) {
-                warn!(member = %id, name = members.name(id), "removing a learner that stopped joining");
+                let name = members.name(id);
+                warn!(member = %id, name, "removing a learner that stopped joining");
                 let remove = Operation::MemberRemove(MemberRemoveRequest { id: id.0 });
                 if let Err(error) = self.ctx.proposer.command(remove).await {
                     warn!(member = %id, %error, "failed to remove a learner");
@@ -155,16 +153,15 @@ impl JoinCoordinator {
             Step::Wait(reason) => reason,
             Step::Done => String::new(),
             Step::Remove(old) => {
-                let old_name = members.name(old);
-                warn!(member = %old, name = old_name, by = %id, "replacing member with joining member");
-                ctx.proposer
-                    .command(Operation::MemberRemove(MemberRemoveRequest { id: old.0 }))
-                    .await?;
+                let name = members.name(old);
+                warn!(member = %old, name, by = %id, "replacing member with joining member");
+                let remove = Operation::MemberRemove(MemberRemoveRequest { id: old.0 });
+                ctx.proposer.command(remove).await?;
                 METRICS.admin.replacements.inc();
                 if members.is_voter(old) {
                     state.replaced = Some((Instant::now(), id));
                 }
-                format!("{old_name} is being removed")
+                format!("{name} is being removed")
             }
             Step::Add => {
                 let (name, peer_ur_ls) = (name.clone(), req.peer_urls.clone());
@@ -179,9 +176,8 @@ impl JoinCoordinator {
             }
             Step::Promote => {
                 info!(member = %id, name, "promoting joined member");
-                ctx.proposer
-                    .command(Operation::MemberPromote(MemberPromoteRequest { id: id.0 }))
-                    .await?;
+                let promote = Operation::MemberPromote(MemberPromoteRequest { id: id.0 });
+                ctx.proposer.command(promote).await?;
                 String::new()
             }
         };
@@ -211,9 +207,7 @@ impl JoinCoordinator {
             return reject("another member may be leaving");
         }
         let all = self.ctx.status().await;
-        let differs = |m: &base::proto::care::MemberCare| {
-            (&m.release, m.format) != (&all[0].release, all[0].format)
-        };
+        let differs = |m: &MemberCare| (&m.release, m.format) != (&all[0].release, all[0].format);
         let connected = members.ids().filter(|id| self.ctx.is_connected(*id)).count();
         if all.len() < connected || all.iter().any(differs) {
             return reject("cannot confirm that all members run the same release");

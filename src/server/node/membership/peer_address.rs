@@ -38,8 +38,8 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for probing an additional address. Leaves time to respond within [`PEER_TIMEOUT`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-const DUPLICATE_PROCESS: &str = "another process runs as this member, on a copy of its data directory; the \
-     process that connected first keeps running";
+const DUPLICATE_PROCESS: &str = "another process runs as this member, on a copy of its data \
+     directory; the process that connected first keeps running";
 
 /// Member addresses from the flags. Unset flags are left empty, as defaults carry no information.
 #[derive(Clone, Default)]
@@ -75,22 +75,17 @@ impl PeerAddressResolver {
     }
 
     /// Handles the announcement that a peer sends after starting or reconnecting.
-    pub(crate) async fn announcement(
-        &self,
-        from: MemberId,
-        announcement: Announce,
-    ) -> AnnounceReply {
+    pub(crate) async fn on_announce(&self, from: MemberId, req: Announce) -> AnnounceReply {
         // Of two processes, the one at the member's known address wins.
         let existing = match self.raft.connected_since(from) {
             Some(_) => self.versions.run_id_of(from).await,
             None => None,
         };
-        if existing.is_some_and(|run| run != announcement.run) {
+        if existing.is_some_and(|run| run != req.run) {
             warn!(member = %from, "two processes run as one member, on copies of its data");
             return AnnounceReply { is_copy: true, ..AnnounceReply::default() };
         }
-        let urls: Vec<_> =
-            announcement.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
+        let urls: Vec<_> = req.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
         if !urls.is_empty() {
             self.raft.set_fallback_urls(from, urls.clone());
         }

@@ -114,11 +114,9 @@ impl MigrationSupervisor {
     /// Returns whether `link` leads to this cluster. Compares run IDs, because clusters with the
     /// same flags have the same cluster ID.
     async fn is_self(&self, link: &Link, report: &ClusterReport) -> bool {
+        let list = ClustersListRequest::default();
         report.cluster_id == self.deps.identity.cluster.0
-            && link
-                .call(ClustersListRequest::default())
-                .await
-                .is_ok_and(|resp| resp.run == self.deps.run_id)
+            && link.call(list).await.is_ok_and(|resp| resp.run == self.deps.run_id)
     }
 
     /// Reports on the cluster `name`, or on all clusters if `name` is empty.
@@ -146,9 +144,8 @@ impl MigrationSupervisor {
         let checked = task.check_cutover(&link, Duration::from_millis(req.quiet_ms)).await?;
         let warnings = self.fill_report(report.clone(), "").await?.warnings;
         if req.dry_run {
-            return self
-                .respond(name, steps::cutover(&report, &self.client_urls()), warnings)
-                .await;
+            let steps = steps::cutover(&report, &self.client_urls());
+            return self.respond(name, steps, warnings).await;
         }
         let outcome = task.cut_over(&link, checked).await?;
         self.respond(name, vec![steps::switched(name, Stage::Moved, &outcome)], warnings).await
@@ -218,14 +215,9 @@ impl MigrationSupervisor {
             .transpose()?;
         let standby = if is_standby { self.unfence().await? } else { Default::default() };
         let task = self.sync_task(name);
+        let drain = Forwarded { version: 0, after: i64::MAX, wants_renewals: false };
         if let Some(task) = task.as_ref().filter(|task| task.has_prefix() && !req.force)
-            && task
-                .drain_members(
-                    Forwarded { version: 0, after: i64::MAX, wants_renewals: false },
-                    DELETE_TIMEOUT,
-                )
-                .await
-                .forwards
+            && task.drain_members(drain, DELETE_TIMEOUT).await.forwards
         {
             return Err(MigrationError::StillForwarding(name.clone()));
         }
@@ -374,12 +366,8 @@ async fn check_detach(task: &SyncTask, force: bool) -> Result<bool, MigrationErr
         Ok(()) => {}
     }
     let after = task.progress.borrow().revision_ago(IN_USE_WINDOW).unwrap_or(task.standby.moved_at);
-    match task
-        .drain_members(Forwarded { version: 0, after, wants_renewals: false }, DELETE_TIMEOUT)
-        .await
-        .revisions
-        .is_empty()
-    {
+    let drain = Forwarded { version: 0, after, wants_renewals: false };
+    match task.drain_members(drain, DELETE_TIMEOUT).await.revisions.is_empty() {
         true => Ok(false),
         false => Err(MigrationError::InUse(task.standby.name.clone())),
     }

@@ -120,9 +120,8 @@ impl SyncTask {
         self.check_value_sizes().await?;
         let after = self.revision_ago(quiet).await?;
         let last = self.head();
-        let forwarded = self
-            .drain_members(Forwarded { version: 0, after, wants_renewals: false }, DRAIN_MAX)
-            .await;
+        let req = Forwarded { version: 0, after, wants_renewals: false };
+        let forwarded = self.drain_members(req, DRAIN_MAX).await;
         let leases = link.leases().await?.into_iter().collect();
         self.check_compacted(after, &forwarded, quiet).await?;
         self.check_direct_writes((after, last), forwarded, leases).await?;
@@ -137,12 +136,8 @@ impl SyncTask {
         checked: i64,
     ) -> Result<CutoverResult, MigrationError> {
         let sync = |version| async move {
-            let forwarded = self
-                .drain_members(
-                    Forwarded { version, after: checked, wants_renewals: false },
-                    DRAIN_MAX,
-                )
-                .await;
+            let req = Forwarded { version, after: checked, wants_renewals: false };
+            let forwarded = self.drain_members(req, DRAIN_MAX).await;
             let (last, leases) = loop {
                 let before = link.head().await?.revision;
                 let leases = self.diff_final_leases(link, forwarded.unreachable.is_none()).await?;

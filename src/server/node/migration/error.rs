@@ -39,7 +39,8 @@ pub(super) enum MigrationError {
     #[error("users or roles are being changed; try again")]
     UsersChanging,
     #[error(
-        "users or roles have changed since the cutover, and etcd 3.4 does not accept password hashes"
+        "users or roles have changed since the cutover, and etcd 3.4 does not accept password \
+         hashes"
     )]
     HashesUnsupported,
     #[error("{0}")]
@@ -61,11 +62,13 @@ pub(super) enum MigrationError {
     #[error("invalid prefix {0:?}: {1}")]
     BadPrefix(String, &'static str),
     #[error(
-        "the source would need {0} writes to reach this cluster's revision; restore it from a snapshot of its own with --bump-revision {0} --mark-compacted first"
+        "the source would need {0} writes to reach this cluster's revision; restore it from a \
+         snapshot of its own with --bump-revision {0} --mark-compacted first"
     )]
     FarAhead(i64),
     #[error(
-        "clients write other keys of {0} through this cluster, and would lose access to them; point them at the source, or use --force"
+        "clients write other keys of {0} through this cluster, and would lose access to them; \
+         point them at the source, or use --force"
     )]
     StillForwarding(String),
     #[error("no cluster is connected as {0}")]
@@ -83,39 +86,39 @@ pub(super) enum MigrationError {
     #[error("all members of this Orrery must be running a release that supports migration")]
     OldMembers,
     #[error(
-        "clients write to {0} through this standby; cut over, point them back at the source, or use --force"
+        "clients write to {0} through this standby; cut over, point them back at the source, or \
+         use --force"
     )]
     InUse(String),
     #[error(
-        "the standby may lack the source's last writes ({0}); with --force it becomes independent, at a raised revision"
+        "the standby may lack the source's last writes ({0}); with --force it becomes \
+         independent, at a raised revision"
     )]
     Unconfirmed(String),
 }
 
 impl From<Error> for MigrationError {
-    fn from(error: Error) -> MigrationError {
+    fn from(error: Error) -> Self {
         match error {
-            Error::Rejected(Rejection::NoSpace | Rejection::Corrupt) => MigrationError::Alarm,
+            Error::Rejected(Rejection::NoSpace | Rejection::Corrupt) => Self::Alarm,
             Error::Rejected(Rejection::Connection(
                 diff @ migration::Rejection::RevisionMismatch(_),
-            )) => MigrationError::Diverged(diff.to_string()),
-            Error::Rejected(Rejection::Connection(rejection)) => {
-                MigrationError::Connection(rejection)
-            }
-            Error::UnsupportedByPeers => MigrationError::OldMembers,
-            error => MigrationError::Local(error),
+            )) => Self::Diverged(diff.to_string()),
+            Error::Rejected(Rejection::Connection(rejection)) => Self::Connection(rejection),
+            Error::UnsupportedByPeers => Self::OldMembers,
+            error => Self::Local(error),
         }
     }
 }
 
 impl From<storage::Error> for MigrationError {
-    fn from(error: storage::Error) -> MigrationError {
-        MigrationError::Local(error.into())
+    fn from(error: storage::Error) -> Self {
+        Self::Local(error.into())
     }
 }
 
 impl From<mvcc::Error> for MigrationError {
-    fn from(error: mvcc::Error) -> MigrationError {
-        MigrationError::Local(error.into())
+    fn from(error: mvcc::Error) -> Self {
+        Self::Local(error.into())
     }
 }

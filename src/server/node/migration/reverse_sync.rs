@@ -89,9 +89,8 @@ impl SyncTask {
             start = Instant::now();
             let (view, _) = self.state(Freshness::Any).await?;
             check_syncable(&view, done)?;
-            let round =
-                off_thread(move || no_yield_if(true, || txns::next_round(&view, done, pacer)))
-                    .await?;
+            let build = move || no_yield_if(true, || txns::next_round(&view, done, pacer));
+            let round = off_thread(build).await?;
             self.fence_in_doubt(link, &round.deleted, done).await?;
             let sent = round.chains.len();
             let calls = round
@@ -128,8 +127,8 @@ impl SyncTask {
         let (view, _) = self.state(Freshness::Any).await?;
         let mut grants = Vec::new();
         for id in ids {
-            grants
-                .push((id.get(), view.lease(id)?.map_or(leases::EXPIRED_TTL_SECS, |l| l.ttl_secs)));
+            let ttl = view.lease(id)?.map_or(leases::EXPIRED_TTL_SECS, |l| l.ttl_secs);
+            grants.push((id.get(), ttl));
         }
         Ok(leases::grant(link, grants).await?)
     }
@@ -167,9 +166,7 @@ impl SyncTask {
         }
         match link.call(CompactionRequest { revision: compact, physical: false }).await {
             Err(error) if !error.is_compacted() => return Err(error.into()),
-            Ok(_) | Err(_) => {
-                self.progress.send_modify(|progress| progress.pushed_compact = compact)
-            }
+            Ok(_) | Err(_) => self.progress.send_modify(|p| p.pushed_compact = compact),
         }
         Ok(())
     }
@@ -218,9 +215,7 @@ impl RoundResult {
         for resp in responses {
             match resp {
                 Err(error) if error.is_lease_not_found() => result.lacks_lease = true,
-                Err(error) if error.exceeds_limits() => {
-                    result.too_large = Some(error);
-                }
+                Err(error) if error.exceeds_limits() => result.too_large = Some(error),
                 Err(error) => return Err(error.into()),
                 Ok((resp, last)) => {
                     let actual = resp.header.unwrap_or_default().revision;
@@ -261,15 +256,11 @@ mod tests {
     #[test]
     fn round_must_account_for_all_new_revisions() {
         assert!(matches!(evaluate(&[(Some(12), 12), (None, 10), (Some(11), 11)]), Ok(2)));
-        assert!(matches!(
-            evaluate(&[(Some(11), 11), (Some(12), 13)]),
-            Err(MigrationError::Diverged(_))
-        ));
+        let result = evaluate(&[(Some(11), 11), (Some(12), 13)]);
+        assert!(matches!(result, Err(MigrationError::Diverged(_))));
         assert!(matches!(evaluate(&[(Some(12), 12)]), Err(MigrationError::Inconclusive)));
-        assert!(matches!(
-            evaluate(&[(Some(11), 11), (None, 12)]),
-            Err(MigrationError::Inconclusive)
-        ));
+        let result = evaluate(&[(Some(11), 11), (None, 12)]);
+        assert!(matches!(result, Err(MigrationError::Inconclusive)));
         assert!(matches!(evaluate(&[(None, 10)]), Err(MigrationError::Inconclusive)));
     }
 }

@@ -119,17 +119,13 @@ async fn establish(
 
 /// Logs a failed TLS handshake with etcd's message.
 fn log_rejected(inner: &Inner, from: Option<SocketAddr>, error: &io::Error) {
+    const MESSAGE: &str = "rejected connection on peer endpoint";
     let (remote_addr, reason) = (format_addr(from), tls::go_error(error));
     // A port scan or a load balancer health check.
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        debug!(remote_addr, error = reason, "rejected connection on peer endpoint");
+        debug!(remote_addr, error = reason, "{MESSAGE}");
     } else if let Some(suppressed) = inner.log_limiter.allow(from, &reason) {
-        warn!(
-            remote_addr,
-            error = reason,
-            unsaid = suppressed,
-            "rejected connection on peer endpoint"
-        );
+        warn!(remote_addr, error = reason, unsaid = suppressed, "{MESSAGE}");
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) const PING_AFTER: u32 = 2;
 /// lets a process that was paused read its pending input before it times out.
 const DEAD_AFTER: u32 = 5;
 
-/// Failed dials after which fallback addresses are tried in addition to the listed ones.
+/// Failed dials after which fallback addresses are tried in addition to the advertised ones.
 const SEARCH_AFTER: u32 = 3;
 
 /// Downtime before dial failures are logged, so that a plain restart causes no warning.
@@ -166,8 +166,8 @@ impl ControlLane {
                         break error.into();
                     }
                 }
-                pending = self.queue.recv(), if writer.has_capacity() && inflight.has_capacity() => {
-                    let Some(pending) = pending else { break wire::Error::Closed };
+                next = self.queue.recv(), if writer.has_capacity() && inflight.has_capacity() => {
+                    let Some(pending) = next else { break wire::Error::Closed };
                     inflight.send(pending, &mut writer);
                     while writer.has_capacity() && inflight.has_capacity() {
                         let Ok(pending) = self.queue.try_recv() else { break };
@@ -261,10 +261,5 @@ impl Inflight {
 
 /// Returns whether the reply takes only a network round trip, as for heartbeats.
 fn measures_rtt(request: &Request) -> bool {
-    match request {
-        Request::Append(_) | Request::Confirm(_) => true,
-        Request::Vote(_) | Request::Transfer(_) | Request::LeaderLost(_) | Request::Call(_) => {
-            false
-        }
-    }
+    matches!(request, Request::Append(_) | Request::Confirm(_))
 }

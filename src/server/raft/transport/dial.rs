@@ -76,10 +76,7 @@ impl Dialer {
     pub(super) async fn probe(mut self, url: &PeerUrl) -> bool {
         self.config.group = PROBE_GROUP;
         let reply = self.dial_at(url).await;
-        matches!(
-            reply,
-            Err(PeerError::Refused(HandshakeError { refusal: Refusal::WrongGroup, .. }))
-        )
+        matches!(reply, Err(PeerError::Refused(error)) if error.refusal == Refusal::WrongGroup)
     }
 
     /// Tries `urls` in order until one succeeds.

@@ -29,9 +29,7 @@ impl LogDeduplicator {
     pub(super) fn log(&mut self, member: MemberId, error: &PeerError) {
         let reason = error.to_string();
         let url = match error {
-            PeerError::Refused(refused) | PeerError::Unrecognised(refused) => {
-                Some(refused.url.to_string())
-            }
+            PeerError::Refused(err) | PeerError::Unrecognised(err) => Some(err.url.to_string()),
             _ => None, // the reason already includes any address
         };
         if !self.should_log(&format!("{url:?} {reason}")) {
@@ -98,17 +96,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn ignores_current_time_in_reason() {
         let mut dedup = LogDeduplicator::default();
-        let mut should_log = |refusal: CertError| {
-            let message = tls::go_error(&io::Error::other(rustls::Error::from(refusal)));
+        let mut should_log = |error: CertError| {
+            let message = tls::go_error(&io::Error::other(rustls::Error::from(error)));
             assert!(message.contains("2030-01-01T00:00:0"), "{message}");
             dedup.should_log(&format!("https://a:2380: {message}; https://b:2380: {message}"))
         };
         let now = 1_893_456_000;
         let expired = [(now, 7), (now + 1, 7), (now + 2, 8)];
-        assert_eq!(
-            expired.map(|(now, end)| should_log(CertError::Expired { now, end })),
-            [true, false, true]
-        );
+        let logged = expired.map(|(now, end)| should_log(CertError::Expired { now, end }));
+        assert_eq!(logged, [true, false, true]);
         let early = [now, now + 1].map(|now| CertError::NotYetValid { now, start: 2_000_000_000 });
         assert_eq!(early.map(should_log), [true, false]);
     }

@@ -340,8 +340,7 @@ mod tests {
         ];
         for result in refusals.into_iter().map(Err).chain([Ok(())]) {
             let reply = HelloReply { format: 3, incarnation: 7, result };
-            let mut stream: Stream = Box::new(stream_of(&reply.encode()));
-            assert_eq!(HelloReply::read(&mut stream).await.unwrap(), reply);
+            assert_eq!(HelloReply::read(&mut stream_of(&reply.encode())).await.unwrap(), reply);
         }
     }
 
@@ -353,19 +352,18 @@ mod tests {
         corrupt[10] ^= 1;
         for bytes in [&corrupt[..], &valid[..valid.len() - 1], b"HTTP/1.1 400 Bad Request\r\n\r\n"]
         {
-            let mut stream: Stream = Box::new(stream_of(bytes));
-            HelloReply::read(&mut stream).await.unwrap_err();
+            HelloReply::read(&mut stream_of(bytes)).await.unwrap_err();
         }
     }
 
     /// Returns a stream that yields `bytes` and then EOF.
-    fn stream_of(bytes: &[u8]) -> impl base::network::Connection + use<> {
-        tokio::io::join(io::Cursor::new(bytes.to_vec()), tokio::io::sink())
+    fn stream_of(bytes: &[u8]) -> Stream {
+        Box::new(tokio::io::join(io::Cursor::new(bytes.to_vec()), tokio::io::sink()))
     }
 
     proptest! {
         #[test]
-        fn random_bytes_are_no_hello(bytes in vec(any::<u8>(), 1..200)) {
+        fn rejects_random_bytes(bytes in vec(any::<u8>(), 1..200)) {
             let mut buf = BytesMut::from(MAGIC.as_slice());
             buf.put_slice(&bytes);
             prop_assert!(!matches!(sniff(&mut buf), Preface::Hello(_)));

@@ -128,8 +128,7 @@ fn render(path: &str, handler: &dyn Handler) -> Option<String> {
     match path {
         "/version" => Some(handler.version()),
         "/members" => {
-            let rows: Vec<MemberJson> =
-                handler.members().into_iter().map(MemberJson::from).collect();
+            let rows: Vec<_> = handler.members().into_iter().map(MemberJson::from).collect();
             Some(serde_json::to_string(&rows).expect("members are serializable") + "\n")
         }
         // A member with a member list already has the adopted state.

@@ -44,8 +44,7 @@ pub async fn post_join(
     let response = io_timeout(TIMEOUT, http::exchange(network, tls, url, (REQUEST, &header))).await;
     let response = response.map_err(|error| tls::go_error(&error))?;
     let invalid = |reason| format!("not a peer URL of a release that supports --join: {reason}");
-    let text: String =
-        serde_json::from_slice(http::Response::parse(&response).map_err(invalid)?.body)
-            .map_err(|error| invalid(error.to_string()))?;
+    let body = http::Response::parse(&response).map_err(invalid)?.body;
+    let text: String = serde_json::from_slice(body).map_err(|error| invalid(error.to_string()))?;
     STANDARD.decode(text).map(Bytes::from).map_err(|error| invalid(error.to_string()))
 }

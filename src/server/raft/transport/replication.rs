@@ -36,7 +36,7 @@ pub(super) const WINDOW_MESSAGES: usize = 64;
 pub(super) const WINDOW_BYTES: usize = 8 << 20;
 
 /// Ticks (quarters of the idle timeout) after which a connection without activity, or a stream with
-/// pending requests and no progress, is dead. See urgent.rs for why ticks are counted instead of
+/// pending requests and no progress, is dead. See control.rs for why ticks are counted instead of
 /// elapsed time.
 const TIMEOUT_TICKS: u32 = 5;
 
@@ -364,10 +364,8 @@ impl ActiveStream {
         }
         let slot = self.slot.take().expect("slot is reserved before dequeuing");
         let bytes = request.bytes();
-        writer.put(
-            frame_id(stream_id, self.next_request),
-            &Message::Request(Request::Append(request)),
-        );
+        let id = frame_id(stream_id, self.next_request);
+        writer.put(id, &Message::Request(Request::Append(request)));
         self.next_request = self.next_request.wrapping_add(1);
         self.in_flight.push_back(InFlight { bytes, slot });
         self.in_flight_bytes += bytes;

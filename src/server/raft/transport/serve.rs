@@ -94,7 +94,7 @@ fn limit_size(payload_bytes_max: usize, reply: Reply) -> Reply {
 /// Serves the replication lane: one stream at a time, with replies in order.
 async fn replication(from: MemberId, wire: Wire, handler: Arc<dyn Handler>) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
-    let (reply_sender, mut replies) = mpsc::channel(WINDOW_MESSAGES);
+    let (reply_tx, mut replies) = mpsc::channel(WINDOW_MESSAGES);
     let mut streams = JoinSet::new(); // the current stream, and briefly the previous one
     let mut current: Option<(u32, mpsc::Sender<AppendRequest>)> = None;
     loop {
@@ -106,9 +106,9 @@ async fn replication(from: MemberId, wire: Wire, handler: Arc<dyn Handler>) -> R
                         Some((active, requests)) if active == stream_id => requests,
                         _ => {
                             streams.abort_all();
-                            let (requests, receiver) = mpsc::channel(WINDOW_MESSAGES);
-                            let (handler, replies) = (Arc::clone(&handler), reply_sender.clone());
-                            streams.spawn(serve_stream(handler, from, stream_id, receiver, replies));
+                            let (requests, rx) = mpsc::channel(WINDOW_MESSAGES);
+                            let (handler, replies) = (Arc::clone(&handler), reply_tx.clone());
+                            streams.spawn(serve_stream(handler, from, stream_id, rx, replies));
                             requests
                         }
                     };
@@ -142,16 +142,14 @@ async fn serve_stream(
     let mut results = handler.append_stream(from, ReceiverStream::new(requests));
     let mut request = 0;
     let failed = loop {
-        let result = results.next().await;
-        let reply: AppendReply = match result {
+        let reply: AppendReply = match results.next().await {
             Some(Ok(reply)) => reply,
             Some(Err(failed)) => break failed,
             None => break RemoteError("the follower ended the stream".to_owned()),
         };
         let is_last = ends_stream(&reply);
-        if replies.send((frame_id(stream_id, request), Reply::Append(reply))).await.is_err()
-            || is_last
-        {
+        let sent = replies.send((frame_id(stream_id, request), Reply::Append(reply))).await;
+        if sent.is_err() || is_last {
             return;
         }
         request = request.wrapping_add(1);
@@ -253,27 +251,17 @@ async fn receive(
 
 #[cfg(test)]
 mod tests {
-    use bytes::BytesMut;
     use futures::{future::BoxFuture, stream::BoxStream};
 
     use super::*;
     use crate::raft::{
         message::{SnapshotProgress, SnapshotReply},
-        transport::AppendRequests,
+        transport::{
+            AppendRequests,
+            tests::{CONFIG, VOTE, wire_pair},
+        },
     };
-    use base::{proto::etcdserverpb::Member, types::Vote};
-
-    const CONFIG: ConnectionConfig = ConnectionConfig {
-        group: 0,
-        payload_bytes_max: 1 << 20,
-        dead_after: Duration::from_secs(1),
-    };
-
-    fn wires() -> (Wire, Wire) {
-        let (near, far) = tokio::io::duplex(1 << 10);
-        let wire = |stream| Wire::new(Box::new(stream), BytesMut::new(), CONFIG);
-        (wire(near), wire(far))
-    }
+    use base::proto::etcdserverpb::Member;
 
     /// A handler that only accepts snapshots.
     struct SnapshotSink;
@@ -318,41 +306,43 @@ mod tests {
     /// The sender may only have been paused, or be behind a one-way partition.
     #[tokio::test(start_paused = true)]
     async fn sender_timeout_closes_without_error_reply() {
-        let (near, mut far) = wires();
-        let vote = Vote { term: 1, node: 1, committed: true };
-        let start = SnapshotStart { vote, last: None, meta: Bytes::new() };
-        far.writer.put(7, &Message::Snapshot(SnapshotPart::Start(start)));
-        far.writer.drain().await.unwrap();
+        let (local, mut remote) = wire_pair();
+        let start = SnapshotStart { vote: VOTE, last: None, meta: Bytes::new() };
+        remote.writer.put(7, &Message::Snapshot(SnapshotPart::Start(start)));
+        remote.writer.drain().await.unwrap();
         let reply = async {
             loop {
-                match far.reader.next().await {
+                match remote.reader.next().await {
                     Ok((_, Message::Reply(reply))) => break Some(reply),
                     Ok(_) => (),
                     Err(_) => break None,
                 }
             }
         };
-        let receiving = snapshot(MemberId(2), near, Arc::new(SnapshotSink), CONFIG);
+        let receiving = snapshot(MemberId(2), local, Arc::new(SnapshotSink), CONFIG);
         let (end, reply) = tokio::join!(receiving, reply);
         assert_eq!(reply, None);
         assert!(matches!(end, Err(Error::IdleTimeout)), "{end:?}");
     }
 
+    /// If the network drops only the sender's data, the receiver's keepalives keep the sender
+    /// waiting. The receiver must time out as fast as a sender does: waiting 30 s for the next
+    /// chunk leaves the member behind for that long.
     #[tokio::test(start_paused = true)]
     async fn idle_sender_times_out() {
-        let (mut near, mut far) = wires();
+        let (mut local, mut remote) = wire_pair();
         let (chunks, mut received) = mpsc::channel(QUEUED_CHUNKS);
         let sender = async {
             let mut interval = quarter_ticker(CONFIG.dead_after);
             for _ in 0..100 {
                 interval.tick().await;
-                far.writer.put(0, &Message::Pong);
-                far.writer.drain().await.unwrap();
+                remote.writer.put(0, &Message::Pong);
+                remote.writer.drain().await.unwrap();
             }
         };
         let begin = tokio::time::Instant::now();
         let mut ticks = quarter_ticker(CONFIG.dead_after);
-        tokio::join!(receive(&mut near.reader, &mut ticks, chunks), sender);
+        tokio::join!(receive(&mut local.reader, &mut ticks, chunks), sender);
         assert_eq!(received.recv().await, Some(Err(SnapshotError::TimedOut)));
         let took = begin.elapsed();
         let active = Duration::from_secs(25);

@@ -79,12 +79,11 @@ where
 }
 
 async fn read_first(reader: &mut Reader, dead_after: Duration) -> Result<Message, PeerError> {
-    let first =
-        read_message(reader, &mut quarter_ticker(dead_after)).await.map(|(_, message)| message);
-    first.map_err(|error| match error {
-        wire::Error::IdleTimeout => PeerError::TimedOut,
-        _ => PeerError::Disconnected,
-    })
+    match read_message(reader, &mut quarter_ticker(dead_after)).await {
+        Ok((_, message)) => Ok(message),
+        Err(wire::Error::IdleTimeout) => Err(PeerError::TimedOut),
+        Err(_) => Err(PeerError::Disconnected),
+    }
 }
 
 async fn send_parts(
@@ -167,28 +166,15 @@ pub(super) async fn read_message(
 
 #[cfg(test)]
 mod tests {
-    use bytes::BytesMut;
     use futures::stream;
 
     use super::*;
-    use base::types::Vote;
+    use crate::raft::transport::tests::{CONFIG, VOTE, wire_pair};
 
-    const CONFIG: ConnectionConfig = ConnectionConfig {
-        group: 0,
-        payload_bytes_max: 1 << 20,
-        dead_after: Duration::from_secs(1),
-    };
-
-    const VOTE: Vote = Vote { term: 1, node: 1, committed: true };
+    const REPLY: SnapshotReply = SnapshotReply { vote: VOTE };
 
     fn start() -> SnapshotHeader {
         (0, SnapshotStart { vote: VOTE, last: None, meta: Bytes::new() })
-    }
-
-    fn wire_pair() -> (Wire, Wire) {
-        let (local, remote) = tokio::io::duplex(1 << 10);
-        let wire = |stream| Wire::new(Box::new(stream), BytesMut::new(), CONFIG);
-        (wire(local), wire(remote))
     }
 
     fn chunks(count: usize) -> impl Stream<Item = io::Result<Bytes>> + Unpin {
@@ -241,7 +227,7 @@ mod tests {
                 remote.writer.put(0, &Message::Pong);
                 remote.writer.drain().await.unwrap();
             }
-            remote.writer.put(0, &Message::Reply(Reply::Snapshot(SnapshotReply { vote: VOTE })));
+            remote.writer.put(0, &Message::Reply(Reply::Snapshot(REPLY)));
             remote.writer.drain().await.unwrap();
             std::future::pending::<()>().await;
         };
@@ -249,7 +235,7 @@ mod tests {
             sent = send_over(local, CONFIG, start(), |_| chunks(0)) => sent,
             () = install => unreachable!("receiver never returns"),
         };
-        assert_eq!(sent, Ok(SnapshotReply { vote: VOTE }));
+        assert_eq!(sent, Ok(REPLY));
     }
 
     /// The receiver reports its resume point; an older release only sends a keepalive.
@@ -270,14 +256,12 @@ mod tests {
                 assert!(matches!(first, Message::Snapshot(SnapshotPart::Start(_))));
                 assert_eq!(id, snapshot_id);
                 remote.writer.put(0, response);
-                remote
-                    .writer
-                    .put(0, &Message::Reply(Reply::Snapshot(SnapshotReply { vote: VOTE })));
+                remote.writer.put(0, &Message::Reply(Reply::Snapshot(REPLY)));
                 remote.writer.drain().await.unwrap();
                 remote
             };
             let (sent, _remote) = tokio::join!(sending, receiving);
-            assert_eq!(sent, Ok(SnapshotReply { vote: VOTE }));
+            assert_eq!(sent, Ok(REPLY));
             assert_eq!(reported, Some(expected));
         }
     }

@@ -12,10 +12,11 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
+use bytes::BytesMut;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::BoxStream};
 use tokio::sync::Semaphore;
 
-use super::{error::HandshakeError, *};
+use super::{error::HandshakeError, wire::Wire, *};
 use crate::raft::{
     frame::PAYLOAD_BYTES_MAX,
     message::{
@@ -35,7 +36,17 @@ const DEAD_AFTER: Duration = Duration::from_millis(300);
 /// Generous timeout for operations that are expected to complete.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-const VOTE: Vote = Vote { term: 1, node: 1, committed: true };
+pub(super) const VOTE: Vote = Vote { term: 1, node: 1, committed: true };
+
+pub(super) const CONFIG: ConnectionConfig =
+    ConnectionConfig { group: 0, payload_bytes_max: 1 << 20, dead_after: Duration::from_secs(1) };
+
+/// Returns both ends of an in-memory connection.
+pub(super) fn wire_pair() -> (Wire, Wire) {
+    let (local, remote) = tokio::io::duplex(1 << 10);
+    let wire = |stream| Wire::new(Box::new(stream), BytesMut::new(), CONFIG);
+    (wire(local), wire(remote))
+}
 
 fn log_id(index: u64) -> LogId {
     LogId { term: 1, node: 1, index }
@@ -43,11 +54,8 @@ fn log_id(index: u64) -> LogId {
 
 /// Returns a request with a single entry at `index`.
 fn append_request(index: u64, payload_bytes: usize) -> AppendRequest {
-    let entry = Entry {
-        id: log_id(index),
-        kind: EntryKind::Command,
-        payload: Bytes::from(vec![index as u8; payload_bytes]),
-    };
+    let payload = Bytes::from(vec![index as u8; payload_bytes]);
+    let entry = Entry { id: log_id(index), kind: EntryKind::Command, payload };
     AppendRequest { vote: VOTE, prev: None, entries: vec![entry], commit: None, traces: vec![] }
 }
 
@@ -90,17 +98,14 @@ const FAIL_AT: u64 = 1_000_002;
 const END_AT: u64 = 1_000_003;
 
 impl TestHandler {
-    async fn handle_append(
-        &self,
-        request: &AppendRequest,
-    ) -> Option<Result<AppendReply, RemoteError>> {
-        let entry = &request.entries[0];
+    async fn handle_append(&self, req: &AppendRequest) -> Option<Result<AppendReply, RemoteError>> {
+        let entry = &req.entries[0];
         self.appends_seen.fetch_add(1, Ordering::SeqCst);
         self.bytes_seen.fetch_add(entry.payload.len() as u64, Ordering::SeqCst);
         self.append_permits.acquire().await.unwrap().forget();
         match entry.id.index {
             CONFLICT_AT => Some(Ok(AppendReply::Conflict(entry.id))),
-            FAIL_AT => Some(Err(RemoteError("as you wish".to_owned()))),
+            FAIL_AT => Some(Err(RemoteError("injected failure".to_owned()))),
             END_AT => None,
             _ => Some(Ok(AppendReply::Accepted(Some(entry.id)))),
         }
@@ -111,7 +116,7 @@ async fn handle_call(from: MemberId, request: Bytes) -> Result<Bytes, RemoteErro
     match &request[..] {
         b"who" => Ok(Bytes::from(from.to_string())),
         b"hang" => std::future::pending().await,
-        b"fail" => Err(RemoteError("as you wish".to_owned())),
+        b"fail" => Err(RemoteError("injected failure".to_owned())),
         b"slow" => {
             tokio::time::sleep(3 * DEAD_AFTER).await;
             Ok(request)
@@ -122,13 +127,9 @@ async fn handle_call(from: MemberId, request: Bytes) -> Result<Bytes, RemoteErro
 }
 
 impl Handler for TestHandler {
-    fn handle(
-        &self,
-        from: MemberId,
-        request: Request,
-    ) -> BoxFuture<'_, Result<Reply, RemoteError>> {
+    fn handle(&self, from: MemberId, req: Request) -> BoxFuture<'_, Result<Reply, RemoteError>> {
         async move {
-            Ok(match request {
+            Ok(match req {
                 Request::Vote(request) => {
                     let vote = Vote { node: from.0, ..request.vote };
                     let granted = request.pre_vote;
@@ -156,8 +157,7 @@ impl Handler for TestHandler {
         _: MemberId,
         requests: AppendRequests,
     ) -> BoxStream<'_, Result<AppendReply, RemoteError>> {
-        let replies =
-            requests.then(move |request| async move { self.handle_append(&request).await });
+        let replies = requests.then(move |req| async move { self.handle_append(&req).await });
         replies.take_while(|reply| std::future::ready(reply.is_some())).map(Option::unwrap).boxed()
     }
 
@@ -167,8 +167,8 @@ impl Handler for TestHandler {
         incoming: IncomingSnapshot,
     ) -> BoxFuture<'_, Result<SnapshotReply, RemoteError>> {
         async move {
-            let IncomingSnapshot { start, progress: resume, mut chunks, .. } = incoming;
-            resume.send(SnapshotProgress::default()).unwrap();
+            let IncomingSnapshot { start, progress, mut chunks, .. } = incoming;
+            progress.send(SnapshotProgress::default()).unwrap();
             let mut received = Vec::new();
             if start.meta == "unwanted" {
                 return Err(RemoteError("unwanted".to_owned()));

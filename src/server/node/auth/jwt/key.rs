@@ -6,14 +6,17 @@ use aws_lc_rs::{
     hmac,
     rand::SystemRandom,
     signature::{
-        self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair, RsaEncoding,
+        self as sig, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair, RsaEncoding,
         RsaKeyPair, UnparsedPublicKey, VerificationAlgorithm,
     },
 };
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 
 use super::{Error, Files};
+use base::small_file;
 use base::tls::{self, KeyKind};
+
+type Verifier = &'static dyn VerificationAlgorithm;
 
 /// A JWT signing algorithm.
 #[derive(Clone, Copy)]
@@ -25,8 +28,8 @@ pub(super) struct Method {
 #[derive(Clone, Copy)]
 enum Family {
     Hmac(hmac::Algorithm),
-    Rsa { sign: &'static dyn RsaEncoding, verify: &'static dyn VerificationAlgorithm },
-    Ecdsa { sign: &'static EcdsaSigningAlgorithm, verify: &'static dyn VerificationAlgorithm },
+    Rsa { sign: &'static dyn RsaEncoding, verify: Verifier },
+    Ecdsa { sign: &'static EcdsaSigningAlgorithm, verify: Verifier },
     Ed25519,
 }
 
@@ -34,27 +37,15 @@ const METHODS: &[Method] = &[
     hmac("HS256", hmac::HMAC_SHA256),
     hmac("HS384", hmac::HMAC_SHA384),
     hmac("HS512", hmac::HMAC_SHA512),
-    rsa("RS256", &signature::RSA_PKCS1_SHA256, &signature::RSA_PKCS1_2048_8192_SHA256),
-    rsa("RS384", &signature::RSA_PKCS1_SHA384, &signature::RSA_PKCS1_2048_8192_SHA384),
-    rsa("RS512", &signature::RSA_PKCS1_SHA512, &signature::RSA_PKCS1_2048_8192_SHA512),
-    rsa("PS256", &signature::RSA_PSS_SHA256, &signature::RSA_PSS_2048_8192_SHA256),
-    rsa("PS384", &signature::RSA_PSS_SHA384, &signature::RSA_PSS_2048_8192_SHA384),
-    rsa("PS512", &signature::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512),
-    ecdsa(
-        "ES256",
-        &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
-        &signature::ECDSA_P256_SHA256_FIXED,
-    ),
-    ecdsa(
-        "ES384",
-        &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
-        &signature::ECDSA_P384_SHA384_FIXED,
-    ),
-    ecdsa(
-        "ES512",
-        &signature::ECDSA_P521_SHA512_FIXED_SIGNING,
-        &signature::ECDSA_P521_SHA512_FIXED,
-    ),
+    rsa("RS256", &sig::RSA_PKCS1_SHA256, &sig::RSA_PKCS1_2048_8192_SHA256),
+    rsa("RS384", &sig::RSA_PKCS1_SHA384, &sig::RSA_PKCS1_2048_8192_SHA384),
+    rsa("RS512", &sig::RSA_PKCS1_SHA512, &sig::RSA_PKCS1_2048_8192_SHA512),
+    rsa("PS256", &sig::RSA_PSS_SHA256, &sig::RSA_PSS_2048_8192_SHA256),
+    rsa("PS384", &sig::RSA_PSS_SHA384, &sig::RSA_PSS_2048_8192_SHA384),
+    rsa("PS512", &sig::RSA_PSS_SHA512, &sig::RSA_PSS_2048_8192_SHA512),
+    ecdsa("ES256", &sig::ECDSA_P256_SHA256_FIXED_SIGNING, &sig::ECDSA_P256_SHA256_FIXED),
+    ecdsa("ES384", &sig::ECDSA_P384_SHA384_FIXED_SIGNING, &sig::ECDSA_P384_SHA384_FIXED),
+    ecdsa("ES512", &sig::ECDSA_P521_SHA512_FIXED_SIGNING, &sig::ECDSA_P521_SHA512_FIXED),
     Method { name: "EdDSA", family: Family::Ed25519 },
 ];
 
@@ -65,18 +56,14 @@ const fn hmac(name: &'static str, algorithm: hmac::Algorithm) -> Method {
     Method { name, family: Family::Hmac(algorithm) }
 }
 
-const fn rsa(
-    name: &'static str,
-    sign: &'static dyn RsaEncoding,
-    verify: &'static dyn VerificationAlgorithm,
-) -> Method {
+const fn rsa(name: &'static str, sign: &'static dyn RsaEncoding, verify: Verifier) -> Method {
     Method { name, family: Family::Rsa { sign, verify } }
 }
 
 const fn ecdsa(
     name: &'static str,
     sign: &'static EcdsaSigningAlgorithm,
-    verify: &'static dyn VerificationAlgorithm,
+    verify: Verifier,
 ) -> Method {
     Method { name, family: Family::Ecdsa { sign, verify } }
 }
@@ -107,7 +94,7 @@ pub(super) enum Key {
         /// `None` if this member only verifies tokens.
         private: Option<PrivateKey>,
         public: Vec<u8>,
-        verify: &'static dyn VerificationAlgorithm,
+        verify: Verifier,
     },
 }
 
@@ -130,11 +117,7 @@ impl Key {
             let Some(path) = path else { return Ok(None) };
             // An HMAC key is used verbatim.
             let is_raw = matches!(method.family, Family::Hmac(_));
-            match if is_raw {
-                base::small_file::read(path)
-            } else {
-                base::small_file::read_pem(path)
-            } {
+            match if is_raw { small_file::read(path) } else { small_file::read_pem(path) } {
                 // As in etcd, an empty file counts as missing.
                 Ok(content) if content.is_empty() => Ok(None),
                 Ok(content) => Ok(Some((path.clone(), content))),
@@ -149,9 +132,7 @@ impl Key {
             }
             Family::Rsa { verify, .. } => (verify, KeyKind::Rsa),
             Family::Ecdsa { verify, .. } => (verify, KeyKind::Ecdsa),
-            Family::Ed25519 => {
-                (&signature::ED25519 as &dyn VerificationAlgorithm, KeyKind::Ed25519)
-            }
+            Family::Ed25519 => (&sig::ED25519 as Verifier, KeyKind::Ed25519),
         };
         let bad_key = |path| Error::Key { path, method: method.name.to_owned() };
         let private = match private {

@@ -10,12 +10,8 @@ fn path(name: &str) -> PathBuf {
 
 fn files(sign_method: &str, private: &str, public: &str) -> Files {
     let file = |name: &str| (!name.is_empty()).then(|| path(name));
-    Files {
-        sign_method: sign_method.to_owned(),
-        public_key: file(public),
-        private_key: file(private),
-        ttl: TTL,
-    }
+    let sign_method = sign_method.to_owned();
+    Files { sign_method, public_key: file(public), private_key: file(private), ttl: TTL }
 }
 
 fn load(sign_method: &str, private: &str, public: &str) -> Jwt {

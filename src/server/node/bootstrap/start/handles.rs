@@ -41,7 +41,8 @@ pub(super) struct Handles {
     pub(super) placement: Placement,
     pub(super) leader: LeaderClient,
     pub(super) tuner: ElectionTimeoutTuner,
-    /// The tasks for proposals, reads, lease renewals, migrations and version monitoring.
+    /// The tasks for proposals, reads, lease renewals, migrations, rate limits, admin work and
+    /// version monitoring.
     pub(super) tasks: Vec<BoxFuture<'static, ()>>,
 }
 
@@ -54,46 +55,39 @@ impl Handles {
         pending: PendingProposals,
         state: &AppliedState,
     ) -> Handles {
-        let timeout = options.request_timeout;
-        let lessor = Lessor::new(raft.clone(), state.members.clone(), state.migrations.clone());
-        let placement = Placement::new(options, raft, &state.members, &state.policy);
-        let tuner = ElectionTimeoutTuner::new(options.timing, raft, &state.members, &placement);
+        let (timeout, members) = (options.request_timeout, &state.members);
+        let lessor = Lessor::new(raft.clone(), members.clone(), state.migrations.clone());
+        let placement = Placement::new(options, raft, members, &state.policy);
+        let tuner = ElectionTimeoutTuner::new(options.timing, raft, members, &placement);
         let recovery =
-            QuorumRecovery::new(raft, storage, &state.members, options.labels.role(), exit.clone());
-        let peer_versions =
-            PeerVersions::new(raft, &options.version, &options.formats, options.epoch);
-        let ((migration_tx, migration_rx), hashes) = (MigrationSender::new(), state.hashes.clone());
-        let (regions, usage) =
-            ((placement.clone(), tuner.clone(), recovery.clone()), LocalUsage::default());
-        let services =
-            (peer_versions.clone(), migration_tx, usage.clone(), AdminRpcHandler::default());
+            QuorumRecovery::new(raft, storage, members, options.labels.role(), exit.clone());
+        let versions = PeerVersions::new(raft, &options.version, &options.formats, options.epoch);
+        let ((tx, rx), hashes) = (MigrationSender::new(), state.hashes.clone());
+        let regions = (placement.clone(), tuner.clone(), recovery.clone());
+        let usage = LocalUsage::default();
+        let services = (versions.clone(), tx, usage.clone(), AdminRpcHandler::default());
         let handler =
             PeerRequestHandler::new(raft.clone(), lessor.clone(), hashes, regions, services);
         let leader = LeaderClient::new(raft.clone(), handler.local_handler());
-        let (members, limits) = (state.members.clone(), (options.settings, timeout, options.seed));
-        let (proposer, propose_task) =
-            Proposer::new(raft.clone(), leader.clone(), pending, members, limits);
-        let (store, history) =
-            ((storage.clone(), watch.clone()), (state.compactions.clone(), state.hashes.clone()));
-        let (reader, read_task) =
-            Reader::new(raft.clone(), leader.clone(), store, history, timeout);
-        let auth = authenticator(options, raft, storage, state, (&proposer, &reader));
-        let membership = membership(options, raft, &leader, (&proposer, &reader), &exit);
-        let versions = versions(options, raft, state, (&proposer, &peer_versions));
-        let quota = quota(options, storage, state, (&proposer, &reader));
-        let (leases, renew_task) =
-            Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
-        let (router, router_task) =
-            router(raft, state, (&proposer, &reader), (&leases, &auth), timeout);
-        let formats = FormatUpgrader {
-            proposer: proposer.clone(),
-            members: state.members.clone(),
-            versions: peer_versions,
-        };
-        let limiter_deps = limiter_deps(options, raft, state, (&proposer, &reader), &formats);
+        let limits = (options.settings, timeout, options.seed);
+        let (proposer, proposals) =
+            Proposer::new(raft.clone(), leader.clone(), pending, members.clone(), limits);
+        let store = (storage.clone(), watch.clone());
+        let history = (state.compactions.clone(), state.hashes.clone());
+        let (reader, reads) = Reader::new(raft.clone(), leader.clone(), store, history, timeout);
+        let access = (&proposer, &reader);
+        let auth = authenticator(options, raft, storage, state, access);
+        let membership = membership(options, raft, &leader, access, &exit);
+        let monitor = version_monitor(options, raft, state, (&proposer, &versions));
+        let quota = quota(options, storage, state, access);
+        let (leases, renewals) = Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
+        let (router, routing) = router(raft, state, access, (&leases, &auth), timeout);
+        let formats =
+            FormatUpgrader { proposer: proposer.clone(), members: members.clone(), versions };
+        let limiter_deps = limiter_deps(options, raft, state, access, &formats);
         let (limiter, limiter_task) = RateLimiter::new(limiter_deps, usage);
         let admission = Admission::new(&auth, &reader, &quota, &router, &limiter);
-        let admin_ctx = admin_ctx(options, (raft, storage), state, (&proposer, &reader), exit);
+        let admin_ctx = admin_ctx(options, (raft, storage), state, access, exit);
         let (admin, admin_task) = Admin::new(admin_ctx, &handler.admin);
         let node = Node {
             admin,
@@ -118,12 +112,9 @@ impl Handles {
             auth,
             admission,
         };
-        let migration_task =
-            migration::run(migration_deps(options, raft, state, &node), migration_rx).boxed();
-        let serving =
-            [propose_task.boxed(), read_task.boxed(), renew_task.boxed(), router_task, admin_task];
-        let tasks =
-            serving.into_iter().chain([versions, migration_task, limiter_task.boxed()]).collect();
+        let migration = migration::run(migration_deps(options, raft, state, &node), rx).boxed();
+        let serving = [proposals.boxed(), reads.boxed(), renewals.boxed(), routing, admin_task];
+        let tasks = serving.into_iter().chain([monitor, migration, limiter_task.boxed()]).collect();
         Handles { node, lessor, handler, placement, leader, tuner, tasks }
     }
 }
@@ -244,7 +235,7 @@ fn status(options: &Options, raft: &Raft, storage: &Storage, state: &AppliedStat
 }
 
 /// Returns the task that monitors the cluster version.
-fn versions(
+fn version_monitor(
     options: &Options,
     raft: &Raft,
     state: &AppliedState,
@@ -268,14 +259,8 @@ fn quota(
     state: &AppliedState,
     (proposer, reader): (&Proposer, &Reader),
 ) -> Quota {
-    Quota::new(
-        options.identity,
-        storage.clone(),
-        proposer.clone(),
-        reader.clone(),
-        state.alarms.clone(),
-        (options.settings, options.disk_paths.clone()),
-    )
+    let (alarms, limits) = (state.alarms.clone(), (options.settings, options.disk_paths.clone()));
+    Quota::new(options.identity, storage.clone(), proposer.clone(), reader.clone(), alarms, limits)
 }
 
 fn authenticator(

@@ -28,7 +28,7 @@ pub(super) struct OpenedStorage {
     pub(super) storage: Storage,
     pub(super) log: Log,
     pub(super) writer: Writer,
-    pub(super) meter: LogReader,
+    pub(super) reader: LogReader,
     pub(super) hub: WatchHub,
     /// Non-empty only on the first start of a member that bootstraps a cluster.
     pub(super) initial_members: Vec<Member>,
@@ -50,8 +50,8 @@ impl OpenedStorage {
         let initial_members = if is_new { options.initial_members.clone() } else { Vec::new() };
         let head = StateMachine::open(storage.clone())?.revision();
         let hub = WatchHub::new(storage.clone(), head);
-        let meter = log.reader();
-        Ok(OpenedStorage { storage, log, writer, meter, hub, initial_members })
+        let reader = log.reader();
+        Ok(OpenedStorage { storage, log, writer, reader, hub, initial_members })
     }
 }
 
@@ -76,7 +76,10 @@ fn open_state(options: &Options) -> Result<Storage, StartError> {
     match Storage::open_partial(dir, format, in_log) {
         Ok(storage) => {
             let applied = storage.durable().map_or(0, |id| id.index);
-            warn!(refused = %err, applied, "state lacks files; replaying the log from an earlier state");
+            warn!(
+                refused = %err, applied,
+                "state lacks files; replaying the log from an earlier state"
+            );
             Ok(storage)
         }
         Err(_) => Err(err.into()),

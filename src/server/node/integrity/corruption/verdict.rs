@@ -102,12 +102,8 @@ mod tests {
     fn blames_member_that_contradicts_leader() {
         #[track_caller]
         fn check(after: Hash, others: &[Hash], expected: Option<u64>) {
-            let own = LeaderHashes {
-                member: LEADER,
-                before: hash(7, 20, 5),
-                after,
-                after_at: after.revision,
-            };
+            let before = hash(7, 20, 5);
+            let own = LeaderHashes { member: LEADER, before, after, after_at: after.revision };
             let ids = (2..).map(MemberId);
             let others: Vec<_> = ids.zip(others.iter().copied()).collect();
             let actual = check_full(&own, &others).map(|(member, _)| member.0);

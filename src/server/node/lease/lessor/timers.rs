@@ -30,7 +30,7 @@ pub(super) struct Timers {
     to_clear: BTreeSet<LeaseId>,
     /// Index of the last checkpoint command committed by this leader.
     pub(super) last_checkpoint: u64,
-    pub(super) pace: Cadence,
+    pub(super) cadence: Cadence,
     /// Time added to leases after a period without a leader.
     pub(super) extension: Duration,
     /// Lower bound on the extension that the next leader adds.
@@ -47,7 +47,7 @@ impl Timers {
             scanned: now,
             to_clear: BTreeSet::new(),
             last_checkpoint: 0,
-            pace: Cadence::Steady,
+            cadence: Cadence::Steady,
             extension,
             next_extension: extension,
             interrupted: false,
@@ -118,11 +118,11 @@ impl Timers {
     /// Returns up to `max` due checkpoints. Rate-limited because it scans all leases.
     fn checkpoints(&mut self, now: Instant, max: usize) -> Vec<(LeaseId, i64)> {
         let is_due = now.duration_since(self.scanned) >= SCAN_INTERVAL;
-        if max == 0 || !is_due && self.pace == Cadence::Steady {
+        if max == 0 || !is_due && self.cadence == Cadence::Steady {
             return Vec::new();
         }
         let checkpoints: Vec<_> =
-            self.queue.checkpoints(now, (self.pace, self.next_extension)).take(max).collect();
+            self.queue.checkpoints(now, (self.cadence, self.next_extension)).take(max).collect();
         if checkpoints.len() < max {
             self.scanned = now;
         }

@@ -68,9 +68,8 @@ fn step(req: &JoinRequest, members: &Members, health: &ClusterHealth) -> Result<
     let others = || members.rows.iter().filter(|row| row.member.id != joiner.0);
     let former: Vec<&MemberRow> =
         others().filter(|row| shares_url(row) || row.member.name == req.name).collect();
-    if let Some(reason) =
-        former.iter().find_map(|row| blocker(req, members, health, (row, &former)))
-    {
+    let blocked = former.iter().find_map(|row| blocker(req, members, health, (row, &former)));
+    if let Some(reason) = blocked {
         return reject(reason, former[0]);
     }
     let former_ids: Vec<MemberId> = former.iter().map(|row| MemberId(row.member.id)).collect();
@@ -80,9 +79,8 @@ fn step(req: &JoinRequest, members: &Members, health: &ClusterHealth) -> Result<
     let behind: Vec<MemberId> = members.ids().filter(is_behind).collect();
     check_exclusive(members, health, &[&former_ids[..], &behind, &[joiner]].concat())?;
     let Some(row) = members.get(joiner) else {
-        let conflict = former.iter().find(|row| shares_url(row));
-        return conflict
-            .map_or(Ok(Step::Add), |row| remove(MemberId(row.member.id), members, health));
+        let conflict = former.iter().find(|row| shares_url(row)).map(|row| MemberId(row.member.id));
+        return conflict.map_or(Ok(Step::Add), |id| remove(id, members, health));
     };
     if row.incarnation.is_none()
         || !health.caught_up.contains(&joiner)
@@ -90,10 +88,10 @@ fn step(req: &JoinRequest, members: &Members, health: &ClusterHealth) -> Result<
     {
         return Err(CATCHING_UP.to_owned());
     }
-    match former_ids
-        .first()
-        .map_or_else(|| replaceable_in_zone(req, members, health), |id| Ok(Some(*id)))?
-    {
+    if let Some(old) = former_ids.first() {
+        return remove(*old, members, health);
+    }
+    match replaceable_in_zone(req, members, health)? {
         Some(old) => remove(old, members, health),
         None if req.role() == Role::Read => Ok(Step::Done),
         None => Ok(Step::Promote),

@@ -62,14 +62,14 @@ pub(super) fn rollback(report: &ClusterReport) -> Vec<String> {
     ]
 }
 
-/// Returns the steps for rolling back a prefix while the source is `lead` revisions behind.
-pub(super) fn rollback_prefix(report: &ClusterReport, lead: i64) -> Vec<String> {
+/// Returns the steps for rolling back a prefix while the source is `lag` revisions behind.
+pub(super) fn rollback_prefix(report: &ClusterReport, lag: i64) -> Vec<String> {
     let (name, prefix) = (&report.name, prefix(report));
     let mut steps = rollback(report);
     steps[0] = format!("Pause writes under {prefix}.");
     steps[1] = format!("Write each key that has changed since the cutover to {name}.");
-    if lead > 0 {
-        steps.insert(0, format!("Raise the revision of {name} by {lead} writes."));
+    if lag > 0 {
+        steps.insert(0, format!("Raise the revision of {name} by {lag} writes."));
     }
     steps
 }
@@ -107,18 +107,18 @@ pub(super) fn delete(name: &str, standby: &Standby, is_raised: bool) -> Vec<Stri
 
 /// Explains a divergence and its remedy. `loss` describes data that only the source may have.
 pub(in crate::node::migration) fn diverged(standby: &Standby, loss: Option<String>) -> String {
-    let Standby { name, divergence: apart, .. } = standby;
+    let Standby { name, divergence, .. } = standby;
     let first =
         loss.map_or(String::new(), |loss| format!("{loss}; save what must be kept, and then "));
     match standby.stage().is_following() {
         true => format!(
-            "{name} is no longer followed, and the copy is kept as it was: {apart}; `delete \
+            "{name} is no longer followed, and the copy is kept as it was: {divergence}; `delete \
              --force` makes the copy an independent cluster, and only an empty Orrery can follow \
              {name} in its current state"
         ),
         false => format!(
-            "{name} is out of sync ({apart}); {first}restore its members from a snapshot of this \
-             cluster to resume syncing"
+            "{name} is out of sync ({divergence}); {first}restore its members from a snapshot of \
+             this cluster to resume syncing"
         ),
     }
 }

@@ -191,9 +191,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         assert_eq!(results, [false, false, false, false, false, true, false]);
-        assert_eq!(
-            [1, 3].map(|secs| tracker.renewed_within(Duration::from_secs(secs)).len()),
-            [0, 1]
-        );
+        let renewed = [1, 3].map(|secs| tracker.renewed_within(Duration::from_secs(secs)).len());
+        assert_eq!(renewed, [0, 1]);
     }
 }

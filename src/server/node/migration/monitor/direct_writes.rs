@@ -183,10 +183,8 @@ impl DirectWrites {
                     continue;
                 }
                 let first = change.events.first().and_then(|event| event.kv.as_ref());
-                *writes
-                    .keys
-                    .entry(first.map(|kv| kv.key.clone()).unwrap_or_default())
-                    .or_default() += 1;
+                let key = first.map(|kv| kv.key.clone()).unwrap_or_default();
+                *writes.keys.entry(key).or_default() += 1;
                 writes.revisions += 1;
             }
         }

@@ -102,10 +102,8 @@ impl SyncTask {
                 return Err(MigrationError::Inconclusive);
             }
             for event in &response.events {
-                let (kv, lease) = (
-                    event.kv.clone().unwrap_or_default(),
-                    event.prev_kv.as_ref().map_or(0, |prev| prev.lease),
-                );
+                let kv = event.kv.clone().unwrap_or_default();
+                let lease = event.prev_kv.as_ref().map_or(0, |prev| prev.lease);
                 is_done = kv.mod_revision >= last && !response.fragment;
                 changes.extend((kv.version != 0 || leases.contains(&lease)).then_some(kv));
             }
@@ -123,9 +121,7 @@ impl SyncTask {
         let (view, _) = self.state(Freshness::Any).await?;
         let foreign = move |kv: KeyValue| {
             let is_local = has_version(view.keys(), &kv, after);
-            is_local
-                .map(|is_local| (!is_local).then(|| Bytes::copy_from_slice(&kv.key)))
-                .transpose()
+            is_local.map(|local| (!local).then(|| Bytes::copy_from_slice(&kv.key))).transpose()
         };
         Ok(off_thread(move || changes.into_iter().filter_map(foreign).collect::<Result<_, _>>())
             .await?)

@@ -86,28 +86,16 @@ mod tests {
         let (local, version) =
             (LocalState::default(), |v: &str| ClusterReport { version: v.into(), ..report() });
         check(&version("3.4.23"), &local, &[]);
-        check(
-            &version("3.8.0-alpha.0"),
-            &local,
-            &["old runs etcd 3.8.0-alpha.0, but migration supports only 3.4 to 3.7"],
-        );
-        check(
-            &version("3.3.27"),
-            &local,
-            &["old runs etcd 3.3.27, but migration supports only 3.4 to 3.7"],
-        );
+        let msg = "old runs etcd 3.8.0-alpha.0, but migration supports only 3.4 to 3.7";
+        check(&version("3.8.0-alpha.0"), &local, &[msg]);
+        let msg = "old runs etcd 3.3.27, but migration supports only 3.4 to 3.7";
+        check(&version("3.3.27"), &local, &[msg]);
         let alarmed = ClusterReport { alarms: vec!["NOSPACE".into()], ..report() };
-        check(
-            &alarmed,
-            &local,
-            &["old has an open alarm, NOSPACE; remove its cause and disarm it"],
-        );
+        let msg = "old has an open alarm, NOSPACE; remove its cause and disarm it";
+        check(&alarmed, &local, &[msg]);
         let user = ClusterReport { lacks_root: true, ..report() };
-        check(
-            &user,
-            &local,
-            &["authentication is enabled at old; migration needs a user with the role root"],
-        );
+        let msg = "authentication is enabled at old; migration needs a user with the role root";
+        check(&user, &local, &[msg]);
         let msg = "old compacts faster than it can be copied; let it keep its history for longer";
         check(&report(), &LocalState { copies: 3, ..LocalState::default() }, &[msg]);
         let space = |free, quota| LocalState {
@@ -116,15 +104,9 @@ mod tests {
             ..LocalState::default()
         };
         check(&report(), &space(7 << 20, 2 << 20), &[]);
-        check(
-            &report(),
-            &space(6 << 20, 2 << 20),
-            &["copying old needs 7.00 MiB of disk, and the leader has 6.00 MiB"],
-        );
-        check(
-            &report(),
-            &space(7 << 20, 1 << 20),
-            &["old holds 2.00 MiB, and --quota-backend-bytes here allows 1.00 MiB"],
-        );
+        let msg = "copying old needs 7.00 MiB of disk, and the leader has 6.00 MiB";
+        check(&report(), &space(6 << 20, 2 << 20), &[msg]);
+        let msg = "old holds 2.00 MiB, and --quota-backend-bytes here allows 1.00 MiB";
+        check(&report(), &space(7 << 20, 1 << 20), &[msg]);
     }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 
-use crate::source_client::{self, SourceClient};
+use crate::source_client::{Error, SourceClient};
 use base::{
     proto::{
         connect::{CertificateEnd, ClusterReport, Connection, Connectivity, SourceMember},
@@ -43,13 +43,13 @@ pub(crate) fn initial_report(connection: &Connection) -> ClusterReport {
 
 /// Probes the source and returns the updated report. If it is unreachable, earlier data is kept.
 pub(crate) async fn probe(
-    source: &Result<SourceClient, source_client::Error>,
+    source: &Result<SourceClient, Error>,
     mut report: ClusterReport,
 ) -> ClusterReport {
     let result = match source {
         Ok(source) => match fill(source, &mut report).await {
             // The link may have been closed while it was idle.
-            Err(source_client::Error::Unsent(_)) => fill(source, &mut report).await,
+            Err(Error::Unsent(_)) => fill(source, &mut report).await,
             result => result,
         },
         Err(error) => Err(error.clone()),
@@ -69,10 +69,7 @@ pub(crate) async fn probe(
     ClusterReport { connectivity: connectivity.into(), reason, ..report }
 }
 
-async fn fill(
-    source: &SourceClient,
-    report: &mut ClusterReport,
-) -> Result<(), source_client::Error> {
+async fn fill(source: &SourceClient, report: &mut ClusterReport) -> Result<(), Error> {
     let statuses = source.links().iter().map(|l| l.call_timeout(StatusRequest {}, STATUS_TIMEOUT));
     let (link, statuses) = tokio::join!(source.link(), join_all(statuses.collect::<Vec<_>>()));
     let link = link?;
@@ -82,7 +79,7 @@ async fn fill(
         .collect();
     clusters.dedup_by_key(|(id, _)| *id);
     if let [(id1, url1), (id2, url2), ..] = clusters[..] {
-        return Err(source_client::Error::Invalid(format!(
+        return Err(Error::Invalid(format!(
             "the endpoints belong to different clusters: {url1} to {id1:x}, and {url2} to {id2:x}"
         )));
     }

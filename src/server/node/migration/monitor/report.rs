@@ -42,13 +42,10 @@ impl SyncTask {
             let progress = self.progress.borrow();
             let loss =
                 progress.foreign.clone().or((!progress.is_examined).then(|| UNCHECKED.into()));
-            let failed = progress
-                .rebuild_error
-                .iter()
-                .map(|err| format!("--rebuild-source-with has failed: {err}"));
-            report
-                .hindrances
-                .splice(..0, [steps::diverged(standby, loss)].into_iter().chain(failed));
+            let errors = progress.rebuild_error.iter();
+            let failed = errors.map(|err| format!("--rebuild-source-with has failed: {err}"));
+            let diverged = steps::diverged(standby, loss);
+            report.hindrances.splice(..0, [diverged].into_iter().chain(failed));
         } else if follows {
             report.hindrances.extend(self.large_values(keys)?);
             report.warnings.extend(self.limits_warning());
@@ -130,8 +127,8 @@ impl MigrationSupervisor {
             }
             .max(0);
             (out.compared_revision, out.compared_at) = progress.compared;
-            (out.received_bytes, out.copied_bytes) =
-                (progress.received_bytes, progress.copied_bytes);
+            out.received_bytes = progress.received_bytes;
+            out.copied_bytes = progress.copied_bytes;
             out.is_rebuilding = progress.is_rebuilding;
             out.trouble.clone_from(&progress.error);
         }

@@ -48,7 +48,8 @@ impl SyncTask {
         let (name, header) = (&self.standby.name, link.head().await?);
         if !self.is_same_history(link).await? {
             return Err(MigrationError::Conflict(format!(
-                "{name} has been restored or replaced since the cutover, and may hold other keys under {}",
+                "{name} has been restored or replaced since the cutover, and may hold other keys \
+                 under {}",
                 self.standby.prefix
             )));
         }

@@ -75,10 +75,8 @@ impl Requests {
         let first = kvs.first().filter(|_| kvs.iter().all(|kv| kv.version == 0));
         let deleted = first.map(|kv| view.keys().prev_kv(&kv.key, at)).transpose()?.flatten();
         let lease = deleted.map(|kv| kv.lease).filter(|lease| *lease != 0);
-        Ok(Requests {
-            operations,
-            revoked: lease.map(|id| (id, kvs.into_iter().map(|kv| kv.key).collect())),
-        })
+        let revoked = lease.map(|id| (id, kvs.into_iter().map(|kv| kv.key).collect()));
+        Ok(Requests { operations, revoked })
     }
 
     async fn send(self, link: &Link) -> Result<Option<ResponseHeader>, source_client::Error> {
@@ -94,12 +92,8 @@ impl Requests {
             [Request::RequestPut(put)] => link.call(put.clone()).await?.header,
             [Request::RequestDeleteRange(delete)] => link.call(delete.clone()).await?.header,
             _ => {
-                link.call(TxnRequest {
-                    success: txns::nested(self.operations),
-                    ..Default::default()
-                })
-                .await?
-                .header
+                let success = txns::nested(self.operations);
+                link.call(TxnRequest { success, ..Default::default() }).await?.header
             }
         })
     }

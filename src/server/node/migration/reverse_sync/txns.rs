@@ -85,7 +85,7 @@ pub(super) fn next_round(view: &View, done: i64, pacer: Pacer) -> Result<Round, 
         let compare =
             guard.take().into_iter().chain([mod_revision_is(&first.key, before)]).collect();
         let mut success = operations(view, revision, &kvs, kvs.len() > OPERATIONS_MAX)?;
-        // Fails once the source is compacted up to this revision; see `unanswered.rs`.
+        // Fails once the source is compacted up to this revision; see `sync/in_flight.rs`.
         let read = RangeRequest {
             key: "\0".into(),
             revision: revision.get() - 1,

@@ -58,7 +58,8 @@ async fn both_sides_log_remote_address_on_rejection() {
     let wiped = Node::start_at(1, 11, "http://127.0.0.1:0", None).await;
     wiped.add_peer(&two);
     let error = wiped.peers.call(two.id, Bytes::new(), TIMEOUT).await.unwrap_err();
-    eventually(|| logs.contains(&["refused a peer: its data", "remote_addr=\"127.0.0.1:"])).await;
+    let expected = ["refused a peer: member's data", "remote_addr=\"127.0.0.1:"];
+    eventually(|| logs.contains(&expected)).await;
 
     LogDeduplicator::default().log(two.id, &error);
     let url = format!("url=\"{}\"", two.url);

@@ -15,11 +15,11 @@ use crate::raft::{
         handshake::{self, FORMAT, Hello, MAGIC},
     },
 };
-use base::network::{Address, Connection};
+use base::network::{self, Address};
 
-async fn dial(node: &Node) -> TcpStream {
+async fn dial(node: &Node) -> network::Stream {
     let Address::Tcp { host, port } = &node.url.address else { panic!("not TCP") };
-    TcpStream::connect((host.as_str(), *port)).await.unwrap()
+    Box::new(TcpStream::connect((host.as_str(), *port)).await.unwrap())
 }
 
 fn hello(target: &Node) -> Hello {
@@ -35,7 +35,7 @@ fn hello(target: &Node) -> Hello {
 }
 
 /// Reads until the peer closes the connection. Panics if it stays open.
-async fn read_to_end(stream: &mut (impl Connection + ?Sized)) -> String {
+async fn read_to_end(stream: &mut network::Stream) -> String {
     let mut received = Vec::new();
     let read = timeout(TIMEOUT, stream.read_to_end(&mut received)).await;
     let _ = read.expect("connection is closed"); // may be a reset
@@ -46,7 +46,7 @@ async fn read_to_end(stream: &mut (impl Connection + ?Sized)) -> String {
 async fn validates_hello() {
     let two = Node::start(2).await;
     let check = async |hello: Hello, expected: Result<(), Refusal>| {
-        let mut stream: base::network::Stream = Box::new(dial(&two).await);
+        let mut stream = dial(&two).await;
         let resp = handshake::send_hello(&mut stream, &hello).await.unwrap();
         assert_eq!(resp.result, expected);
         assert_eq!(resp.incarnation, 20);
@@ -139,7 +139,7 @@ async fn garbage_after_handshake_closes_only_that_connection() {
         [&[0xff; 64], &flipped, &unknown, &frame(7, &Message::Ping), &frame(0, &reply)];
     for bytes in bad {
         for lane in [Lane::Control, Lane::Replication, Lane::Snapshot] {
-            let mut stream: base::network::Stream = Box::new(dial(&two).await);
+            let mut stream = dial(&two).await;
             let hello = Hello { lane, ..hello(&two) };
             handshake::send_hello(&mut stream, &hello).await.unwrap().result.unwrap();
             stream.write_all(bytes).await.unwrap();
@@ -165,9 +165,9 @@ async fn idle_connections_do_not_block_members() {
 #[tokio::test]
 async fn new_connection_replaces_old() {
     let two = Node::start(2).await;
-    let mut older: base::network::Stream = Box::new(dial(&two).await);
+    let mut older = dial(&two).await;
     handshake::send_hello(&mut older, &hello(&two)).await.unwrap().result.unwrap();
-    let mut newer: base::network::Stream = Box::new(dial(&two).await);
+    let mut newer = dial(&two).await;
     handshake::send_hello(&mut newer, &hello(&two)).await.unwrap().result.unwrap();
     assert_eq!(read_to_end(&mut older).await, "");
     assert_eq!(two.peers.inner.incoming.count(), 1);
@@ -194,8 +194,7 @@ async fn peer_port_serves_http() {
     check("GET /version?x=y HTTP/1.0\r\n\r\n", "200 OK", version).await;
     let members = "[{\"id\":1,\"peerURLs\":[],\"name\":\"one\"}]\n";
     check("GET /members HTTP/1.1\r\n\r\n", "200 OK", members).await;
-    let not_allowed = ("405 Method Not Allowed", "Method Not Allowed\n");
-    check("POST /members HTTP/1.1\r\n\r\n", not_allowed.0, not_allowed.1).await;
+    check("POST /members HTTP/1.1\r\n\r\n", "405 Method Not Allowed", "Method Not Allowed\n").await;
     check("GET /raft HTTP/1.1\r\n\r\n", "404 Not Found", "404 page not found\n").await;
     check("GET\r\n\r\n", "404 Not Found", "404 page not found\n").await;
 }

@@ -1,6 +1,5 @@
 //! Tests for requests and replies on the control lane.
 
-use bytes::BytesMut;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -30,8 +29,8 @@ async fn round_trips_each_request_type() {
     let transfer = TransferRequest { from: VOTE, to: two.id, last: None };
     let rejected = TransferReply::Rejected("no log".to_owned());
     check(Request::Transfer(transfer), Reply::Transfer(rejected)).await;
-    let vacancy = LeaderLostReply { lost: true, last: None };
-    check(Request::LeaderLost(LeaderLostRequest { vote: VOTE }), Reply::LeaderLost(vacancy)).await;
+    let lost = LeaderLostReply { lost: true, last: None };
+    check(Request::LeaderLost(LeaderLostRequest { vote: VOTE }), Reply::LeaderLost(lost)).await;
     check(Request::Call(bytes("who")), Reply::Call(bytes("1"))).await;
 }
 
@@ -61,7 +60,7 @@ async fn slow_request_does_not_time_out_connection() {
 #[tokio::test]
 async fn reports_failure_causes() {
     let (one, two) = pair().await;
-    let failed = PeerError::Failed(RemoteError("as you wish".to_owned()));
+    let failed = PeerError::Failed(RemoteError("injected failure".to_owned()));
     assert_eq!(one.peers.call(two.id, bytes("fail"), TIMEOUT).await, Err(failed));
     let short = Duration::from_millis(20);
     assert_eq!(one.peers.call(two.id, bytes("hang"), short).await, Err(PeerError::TimedOut));

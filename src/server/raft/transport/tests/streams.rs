@@ -2,8 +2,6 @@
 
 use tokio::io::AsyncReadExt;
 
-use bytes::BytesMut;
-
 use super::{requests::stalled_peer, *};
 use crate::raft::{
     frame::Decoder,
@@ -98,7 +96,7 @@ async fn unread_replies_block_sender() {
     }
 }
 
-/// Restarts the transport of `node` with a long `dead_after`.
+/// Restarts the transport of `node` with a long idle timeout.
 async fn with_long_timeout(node: &Node) -> Peers {
     node.peers.shutdown().await;
     Peers::new(Options {
@@ -163,7 +161,9 @@ async fn conflict_closes_stream_but_not_connection() {
 #[tokio::test]
 async fn reports_follower_failure_or_close() {
     let (one, two) = pair().await;
-    for (index, reason) in [(FAIL_AT, "as you wish"), (END_AT, "the follower ended the stream")] {
+    for (index, reason) in
+        [(FAIL_AT, "injected failure"), (END_AT, "the follower ended the stream")]
+    {
         let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
         sender.send(append_request(1, 10)).await.unwrap();
         sender.send(append_request(index, 10)).await.unwrap();

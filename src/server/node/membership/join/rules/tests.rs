@@ -22,21 +22,14 @@ fn cluster(spec: &str) -> (Members, ClusterHealth) {
     for word in spec.split(' ') {
         let (id, flags) = (MemberId(word[..1].parse().unwrap()), &word[3..]);
         let (name, peer_ur_ls) = (word[1..2].to_owned(), vec![format!("http://{}:1", &word[2..3])]);
-        let member = Member {
-            id: id.0,
-            name,
-            peer_ur_ls,
-            is_learner: flags.contains('l'),
-            ..Member::default()
-        };
+        let is_learner = flags.contains('l');
+        let member = Member { id: id.0, name, peer_ur_ls, is_learner, ..Member::default() };
         health.voters.extend((!member.is_learner).then_some(id));
         health.caught_up.extend((!flags.contains('~')).then_some(id));
-        health
-            .down
-            .extend(flags.contains('-').then(|| (id, minute * flags.matches('-').count() as u32)));
-        members.labels.extend(
-            flags.contains('z').then(|| (id, Labels { zone: "z".into(), ..Labels::default() })),
-        );
+        let downtime = minute * flags.matches('-').count() as u32;
+        health.down.extend(flags.contains('-').then_some((id, downtime)));
+        let labels = Labels { zone: "z".into(), ..Labels::default() };
+        members.labels.extend(flags.contains('z').then_some((id, labels)));
         members.rows.push(MemberRow { member, incarnation: Some(1) });
     }
     (members, health)
@@ -44,13 +37,8 @@ fn cluster(spec: &str) -> (Members, ClusterHealth) {
 
 fn request(joiner: &str) -> JoinRequest {
     let peer_urls = vec![format!("HTTP://{}:1", &joiner[1..2])];
-    JoinRequest {
-        id: 9,
-        name: joiner[..1].into(),
-        peer_urls,
-        zone: joiner[2..].into(),
-        ..Default::default()
-    }
+    let (name, zone) = (joiner[..1].into(), joiner[2..].into());
+    JoinRequest { id: 9, name, peer_urls, zone, ..Default::default() }
 }
 
 /// `joiner` gives the name, host and zone of the joining member.
