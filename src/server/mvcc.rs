@@ -104,9 +104,9 @@ impl View {
     ///
     /// # Errors
     /// Returns [`Error::Compacted`] if the Range's revision is no longer readable.
-    pub fn next_page(&self, pages: &mut Pager) -> Result<Vec<KeyValue>, Error> {
-        self.head.resolve(pages.rev().get())?;
-        pages.next(&self.snapshot)
+    pub fn next_page(&self, pager: &mut Pager) -> Result<Vec<KeyValue>, Error> {
+        self.head.resolve(pager.rev().get())?;
+        pager.next(&self.snapshot)
     }
 
     /// Executes a read-only transaction (see [`txn::is_read_only`]). Write operations get an empty
@@ -170,9 +170,7 @@ impl View {
         if self.head.compact_rev.is_some_and(|compact_rev| rev < compact_rev) {
             return Ok(None);
         }
-        match index::live(&self.snapshot, key, rev)? {
-            Some(version) => Ok(Some(version.read(&self.snapshot)?)),
-            None => Ok(None),
-        }
+        let version = index::live(&self.snapshot, key, rev)?;
+        Ok(version.map(|version| version.read(&self.snapshot)).transpose()?)
     }
 }

@@ -35,6 +35,7 @@ use crate::{
         metering::{self, Meter, Work},
     },
 };
+use apply::Effects;
 use base::{
     proto::{
         command::Command,
@@ -184,10 +185,7 @@ impl StateMachine {
     }
 
     /// Like [`StateMachine::open`], and keeps `cache` up to date with the applied auth rules.
-    pub fn open_with_cache(
-        storage: Storage,
-        cache: AuthCache,
-    ) -> Result<StateMachine, storage::Error> {
+    pub fn open_with_cache(storage: Storage, cache: AuthCache) -> Result<Self, storage::Error> {
         let snapshot = storage.snapshot();
         let (position, head) = (snapshot.position()?, Head::read(&snapshot)?);
         let alarms = Alarms::read(&snapshot)?;
@@ -196,7 +194,7 @@ impl StateMachine {
         let accounting = Accounting::read(&snapshot, head)?;
         drop(snapshot);
         cache.set(rules.clone());
-        Ok(StateMachine { storage, position, head, alarms, rules, standby, accounting, cache })
+        Ok(Self { storage, position, head, alarms, rules, standby, accounting, cache })
     }
 
     pub fn position(&self) -> &Position {
@@ -233,14 +231,12 @@ impl StateMachine {
         for entry in entries {
             let meter = accounting.meter();
             let effects = match entry.payload {
-                Payload::Blank => Ok(apply::Effects::done()),
+                Payload::Blank => Ok(Effects::done()),
                 Payload::Membership(members) => {
                     membership = Some((entry.id, members));
-                    Ok(apply::Effects::done())
+                    Ok(Effects::done())
                 }
-                Payload::Command(command) if self.should_skip(&command) => {
-                    Ok(apply::Effects::done())
-                }
+                Payload::Command(command) if self.should_skip(&command) => Ok(Effects::done()),
                 Payload::Command(command) => {
                     let state = command::State {
                         batch: &mut batch,
@@ -291,11 +287,7 @@ impl StateMachine {
 }
 
 impl ApplyResult {
-    fn new(
-        effects: Result<apply::Effects, Rejection>,
-        revision: Revision,
-        meter: Option<Meter>,
-    ) -> ApplyResult {
+    fn new(effects: Result<Effects, Rejection>, revision: Revision, meter: Option<Meter>) -> Self {
         let work = meter.map_or_else(Vec::new, |meter| meter.take());
         match effects {
             Ok(effects) => ApplyResult {
@@ -349,13 +341,13 @@ impl From<storage::Error> for ApplyError {
 }
 
 impl From<mvcc::Error> for ApplyError {
-    fn from(error: mvcc::Error) -> ApplyError {
+    fn from(error: mvcc::Error) -> Self {
         match error {
-            mvcc::Error::Compacted(oldest) => ApplyError::Rejected(Rejection::Compacted(oldest)),
+            mvcc::Error::Compacted(oldest) => Self::Rejected(Rejection::Compacted(oldest)),
             mvcc::Error::FutureRevision(current) => {
-                ApplyError::Rejected(Rejection::FutureRevision(current))
+                Self::Rejected(Rejection::FutureRevision(current))
             }
-            mvcc::Error::Storage(error) => ApplyError::Storage(error),
+            mvcc::Error::Storage(error) => Self::Storage(error),
         }
     }
 }

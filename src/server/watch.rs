@@ -5,7 +5,7 @@
 //! - [`WatchHub`] indexes the keys that each stream watches, and pushes a revision only to the
 //!   bounded queues of matching streams. Publishing costs one lookup per event and one push per
 //!   matching stream; other streams are not woken. Events are shared between streams
-//!   ([`published`]).
+//!   ([`event_batch`]).
 //! - A slow stream loses its queue but no events: it gets the revision from which to read the store
 //!   ([`feed`]). It never blocks the apply loop, and costs no more than an empty queue.
 //! - [`stream`] implements the protocol as a state machine without clocks, tasks or I/O. It matches

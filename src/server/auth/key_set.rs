@@ -82,10 +82,7 @@ impl Interval {
     }
 
     fn extend(&mut self, end: Option<Bytes>) {
-        self.end = match (self.end.take(), end) {
-            (Some(a), Some(b)) => Some(a.max(b)),
-            (None, _) | (_, None) => None,
-        };
+        self.end = self.end.take().zip(end).map(|(a, b)| a.max(b));
     }
 }
 

@@ -165,23 +165,15 @@ mod tests {
         let role = |name: &'static str, key_permission| {
             (name.into(), Role { name: name.into(), key_permission })
         };
+        let unknown = Permission { perm_type: 7, ..permission(Type::Read, "y", "") };
         let roles = BTreeMap::from([
             role("r", vec![permission(Type::Read, "a", "d")]),
             role("w", vec![permission(Type::Write, "c", "f")]),
-            role(
-                "odd",
-                vec![
-                    permission(Type::Readwrite, "x", ""),
-                    Permission { perm_type: 7, ..permission(Type::Read, "y", "") },
-                ],
-            ),
+            role("odd", vec![permission(Type::Readwrite, "x", ""), unknown]),
         ]);
         let user = |name: &'static str, role_names: &[&str]| {
-            let user = User {
-                name: name.into(),
-                roles: role_names.iter().map(|&role| role.to_owned()).collect(),
-                ..User::default()
-            };
+            let granted = role_names.iter().map(|&role| role.to_owned()).collect();
+            let user = User { name: name.into(), roles: granted, ..User::default() };
             (user.name.clone(), UserPerms::new(&user, &roles))
         };
         let users = BTreeMap::from([

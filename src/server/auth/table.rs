@@ -80,12 +80,8 @@ pub fn remove_role(batch: &mut Batch<'_>, name: &str) {
     batch.delete(Table::Roles, name.as_bytes());
 }
 
-fn get<M: Message + Default>(
-    rows: &dyn Rows,
-    table: Table,
-    name: &str,
-) -> Result<Option<M>, Error> {
-    rows.get(table, name.as_bytes())?.map(|row| decode(table, row)).transpose()
+fn get<M: Message + Default>(rows: &dyn Rows, table: Table, key: &str) -> Result<Option<M>, Error> {
+    rows.get(table, key.as_bytes())?.map(|row| decode(table, row)).transpose()
 }
 
 fn all<M: Message + Default>(rows: &dyn Rows, table: Table) -> Result<Vec<M>, Error> {

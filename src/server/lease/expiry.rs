@@ -96,26 +96,20 @@ impl ExpiryQueue {
                 self.set(old.lease, now);
                 self.begin_revoke(id);
             }
-            if let Some(timer) = self.timers.get_mut(&id) {
-                timer.in_flight = old.in_flight;
-            }
+            self.update(id, |timer| timer.in_flight = old.in_flight);
         }
     }
 
     /// Records that a revoke is about to be proposed. It may commit at any later time, even after
     /// this leader temporarily loses quorum.
     pub fn begin_revoke(&mut self, id: LeaseId) {
-        if let Some(timer) = self.timers.get_mut(&id) {
-            timer.revoking = true;
-        }
+        self.update(id, |timer| timer.revoking = true);
     }
 
     /// Records that the revoke was rejected and is in no log, so a client that was unable to renew
     /// during the quorum loss can still do so.
     pub fn abort_revoke(&mut self, id: LeaseId) {
-        if let Some(timer) = self.timers.get_mut(&id) {
-            timer.revoking = false;
-        }
+        self.update(id, |timer| timer.revoking = false);
     }
 
     /// Drops all timers, as on loss of leadership.
@@ -138,24 +132,18 @@ impl ExpiryQueue {
         }
         let (lease, in_flight) = (timer.lease, timer.in_flight);
         self.set(lease, now + seconds(lease.ttl_secs));
-        if let Some(timer) = self.timers.get_mut(&id) {
-            timer.in_flight = in_flight;
-        }
+        self.update(id, |timer| timer.in_flight = in_flight);
         Renewal::Renewed { ttl_secs: lease.ttl_secs }
     }
 
     /// Records an applied checkpoint. The deadline is unchanged.
     pub fn on_checkpoint(&mut self, lease: Lease) {
-        if let Some(timer) = self.timers.get_mut(&lease.id) {
-            (timer.lease, timer.in_flight) = (lease, false);
-        }
+        self.update(lease.id, |timer| (timer.lease, timer.in_flight) = (lease, false));
     }
 
     /// Records that a checkpoint restoring the full TTL has committed, with no later one proposed.
     pub fn clear_checkpoint(&mut self, id: LeaseId) {
-        if let Some(timer) = self.timers.get_mut(&id) {
-            (timer.lease.remaining_secs, timer.in_flight) = (None, false);
-        }
+        self.update(id, |timer| (timer.lease.remaining_secs, timer.in_flight) = (None, false));
     }
 
     /// Returns whether an applied or in-flight checkpoint may give the lease less than its full TTL
@@ -167,16 +155,12 @@ impl ExpiryQueue {
 
     /// Records that a checkpoint is about to be proposed.
     pub fn begin_checkpoint(&mut self, id: LeaseId) {
-        if let Some(timer) = self.timers.get_mut(&id) {
-            timer.in_flight = true;
-        }
+        self.update(id, |timer| timer.in_flight = true);
     }
 
     /// Records that the checkpoint was rejected and is in no log.
     pub fn abort_checkpoint(&mut self, id: LeaseId) {
-        if let Some(timer) = self.timers.get_mut(&id) {
-            timer.in_flight = false;
-        }
+        self.update(id, |timer| timer.in_flight = false);
     }
 
     /// Removes the timer of a lease.
@@ -251,6 +235,13 @@ impl ExpiryQueue {
     pub fn checkpoints_pending(&self, now: Instant, cadence: (Cadence, Duration)) -> bool {
         let in_flight = self.timers.values().any(|timer| timer.in_flight);
         in_flight || self.checkpoints(now, cadence).next().is_some()
+    }
+
+    /// Modifies the timer of a lease, if it has one. `change` must not move the deadline.
+    fn update(&mut self, id: LeaseId, change: impl FnOnce(&mut Timer)) {
+        if let Some(timer) = self.timers.get_mut(&id) {
+            change(timer);
+        }
     }
 
     fn set(&mut self, lease: Lease, deadline: Instant) {

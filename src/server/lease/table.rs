@@ -10,10 +10,7 @@ use crate::storage::{
 use base::types::LeaseId;
 
 pub fn get(rows: &dyn Rows, id: LeaseId) -> Result<Option<Lease>, Error> {
-    match rows.get(Table::Leases, &lease_key(id))? {
-        Some(row) => Ok(Some(decode(id, &row)?)),
-        None => Ok(None),
-    }
+    rows.get(Table::Leases, &lease_key(id))?.map(|row| decode(id, &row)).transpose()
 }
 
 /// Returns all leases, ordered by id.

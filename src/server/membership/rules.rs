@@ -47,13 +47,9 @@ impl Members {
         Ok(row)
     }
 
-    pub fn check_update(
-        &self,
-        id: MemberId,
-        peer_urls: &[String],
-    ) -> Result<&MemberRow, Rejection> {
+    pub fn check_update(&self, id: MemberId, urls: &[String]) -> Result<&MemberRow, Rejection> {
         let row = self.get(id).ok_or(Rejection::NotFound(id))?;
-        self.check_peer_urls(id, peer_urls)?;
+        self.check_peer_urls(id, urls)?;
         Ok(row)
     }
 
@@ -79,7 +75,7 @@ impl Members {
         if row.incarnation.is_some_and(|stored| stored != incarnation) {
             return Err(Rejection::WrongIncarnation(id));
         }
-        let mut others = self.rows.iter().map(|row| MemberId(row.member.id)).filter(|it| *it != id);
+        let mut others = self.ids().filter(|other| *other != id);
         match role {
             Role::Read if !row.member.is_learner => Err(Rejection::AlreadyVoter(id)),
             Role::Witness if !others.any(|other| self.is_data_voter(other)) => {
@@ -196,10 +192,8 @@ mod tests {
         assert_eq!([add("1 2 3"), add("1 2 3 4?"), add("1 3l")], [true, true, true]);
         let remove = |list, id| members(list).is_ready_to_remove(MemberId(id));
         assert_eq!([remove("1", 1), remove("1 2", 1), remove("1 2?", 1)], [false, true, false]);
-        assert_eq!(
-            [remove("1 2?", 2), remove("1 2 3?", 1), remove("1 2 3?", 3)],
-            [true, false, true]
-        );
+        let ready = [remove("1 2?", 2), remove("1 2 3?", 1), remove("1 2 3?", 3)];
+        assert_eq!(ready, [true, false, true]);
         assert!(remove("1 2? 3l", 3));
         assert!(members("1 3l").is_ready_to_promote());
         assert!(!members("1? 2? 3l").is_ready_to_promote());

@@ -100,10 +100,8 @@ pub fn recommend_timing(current: Timing, reports: &[Option<TimingInput>]) -> Ret
         return Retune::Keep;
     }
     let is_measured = received().any(|report| report.configured.is_none());
-    Retune::Decrease(
-        limit_decrease(current, target),
-        if is_measured { COOLDOWN } else { Duration::ZERO },
-    )
+    let delay = if is_measured { COOLDOWN } else { Duration::ZERO };
+    Retune::Decrease(limit_decrease(current, target), delay)
 }
 
 /// Returns the timing for `rtt`, preferring the current timing if it fits.
@@ -150,22 +148,14 @@ mod tests {
     /// configured, `-` has no measurement, `?` is unresponsive.
     #[track_caller]
     fn check(current_ms: u64, voters: &str, expected: Retune) {
-        let report = |word: &str| match word.strip_prefix('=') {
-            Some(ms) => {
-                Some(TimingInput { configured: Some(timing(ms.parse().unwrap())), rtt: None })
-            }
-            None if word == "?" => None,
-            None => Some(TimingInput {
-                configured: None,
-                rtt: word.parse().ok().map(Duration::from_millis),
-            }),
+        let report = |word: &str| {
+            let configured = word.strip_prefix('=').map(|ms| timing(ms.parse().unwrap()));
+            let rtt = word.parse().ok().map(Duration::from_millis);
+            (word != "?").then_some(TimingInput { configured, rtt })
         };
         let reports: Vec<_> = voters.split(' ').map(report).collect();
-        assert_eq!(
-            recommend_timing(timing(current_ms), &reports),
-            expected,
-            "{current_ms} ms with {voters}"
-        );
+        let actual = recommend_timing(timing(current_ms), &reports);
+        assert_eq!(actual, expected, "{current_ms} ms with {voters}");
     }
 
     fn longer(heartbeat_ms: u64) -> Retune {

@@ -21,22 +21,22 @@ pub(super) fn count(
         }
         return Ok(keys);
     };
-    let scanned = plan.gaps.iter().map(|part| scan_part(rows, cache, part, rev, plan.spacing));
+    let scanned = plan.gaps.iter().map(|gap| scan_gap(rows, cache, gap, rev, plan.spacing));
     Ok(plan.cached + scanned.sum::<Result<i64, Error>>()?)
 }
 
-/// Counts `part` by scanning it, and records a boundary every `spacing` keys.
-fn scan_part(
+/// Counts `gap` by scanning it, and records a boundary every `spacing` keys.
+fn scan_gap(
     rows: &dyn Rows,
     cache: &KeyCountCache,
-    part: &CountGap,
+    gap: &CountGap,
     rev: Revision,
     spacing: i64,
 ) -> Result<i64, Error> {
-    let (mut live, mut bounds) =
-        (LiveKeys::new(rows, &part.range, rev)?, RangeBoundaries::with_spacing(spacing));
+    let mut live = LiveKeys::new(rows, &gap.range, rev)?;
+    let mut bounds = RangeBoundaries::with_spacing(spacing);
     // Copy the start key: it may be a slice of a request and would pin the whole buffer.
-    let (mut boundary, mut offset, mut keys) = (Bytes::copy_from_slice(part.range.start()), 0, 0);
+    let (mut boundary, mut offset, mut keys) = (Bytes::copy_from_slice(gap.range.start()), 0, 0);
     while live.step()?.is_some() {
         if keys - offset >= bounds.spacing()
             && let Some(next) = Some(live.key()?).filter(|key| RangeBoundaries::fits(key))
@@ -47,9 +47,9 @@ fn scan_part(
         keys += 1;
     }
     // Every page of a list starts between two boundaries, which does not justify new ones.
-    if part.aligned || keys > 2 * spacing {
+    if gap.aligned || keys > 2 * spacing {
         bounds.push(boundary, keys - offset);
-        cache.insert(&part.range, rev, bounds);
+        cache.insert(&gap.range, rev, bounds);
     }
     Ok(keys)
 }

@@ -31,8 +31,8 @@ impl View {
         if let Some(oldest) = self.compact_rev().filter(|oldest| *oldest > after) {
             return Err(Error::Compacted(oldest));
         }
-        let (mut sums, mut cursor) =
-            (Sums::default(), self.snapshot.uncached_cursor(Table::Revisions));
+        let mut sums = Sums::default();
+        let mut cursor = self.snapshot.uncached_cursor(Table::Revisions);
         cursor.seek(&tables::revision_key(SubRevision { main: after.next(), sub: 0 }))?;
         while let Some((rev, row)) = cursor.row() {
             if history::parse_key(rev)?.main.get() > upto {
@@ -53,12 +53,8 @@ impl View {
         self.digest_in_batches(revision, BATCH_KEYS)
     }
 
-    fn digest_in_batches(
-        &self,
-        revision: i64,
-        batch_keys: usize,
-    ) -> Result<Vec<KindDigest>, Error> {
-        let mut live = LiveKeys::full_scan(&self.snapshot, self.head.resolve(revision)?)?;
+    fn digest_in_batches(&self, rev: i64, batch_keys: usize) -> Result<Vec<KindDigest>, Error> {
+        let mut live = LiveKeys::full_scan(&self.snapshot, self.head.resolve(rev)?)?;
         let (mut sums, mut batch) = (Sums::default(), Vec::new());
         loop {
             while batch.len() < batch_keys
@@ -71,11 +67,8 @@ impl View {
             batch.sort_unstable();
             for kv in index::read_sorted(&batch, &self.snapshot) {
                 let kv = kv?;
-                sums.add(
-                    &kv.key,
-                    kv.key.len() + kv.value.len(),
-                    crc32c::crc32c(&kv.encode_to_vec()),
-                );
+                let checksum = crc32c::crc32c(&kv.encode_to_vec());
+                sums.add(&kv.key, kv.key.len() + kv.value.len(), checksum);
             }
             if batch.len() < batch_keys {
                 return Ok(sums.into_vec());

@@ -120,9 +120,7 @@ pub fn history(
         if let Some(event) = matching_event(ranges, rev.main, row)? {
             match changes.last_mut() {
                 Some(change) if change.revision == rev.main => change.events.push(event),
-                Some(_) | None => {
-                    changes.push(Change { revision: rev.main, events: vec![event] });
-                }
+                Some(_) | None => changes.push(Change { revision: rev.main, events: vec![event] }),
             }
         }
         cursor.step()?;

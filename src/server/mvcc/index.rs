@@ -89,13 +89,13 @@ pub(super) fn read_bounded(
         }
         let next = order.get(i + 1).map(|(next, _)| rows_apart(*rev, *next));
         let is_followed = next.is_some_and(|rows| rows <= NEAR_ROWS);
-        let neighbours = match (is_preceded, is_followed) {
+        let locality = match (is_preceded, is_followed) {
             (true, _) => Locality::NearPrevious,
             (false, true) => Locality::NearNext,
             (false, false) => Locality::None,
         };
         is_preceded = is_followed;
-        let row = lookups.get(&tables::revision_key(*rev), neighbours)?;
+        let row = lookups.get(&tables::revision_key(*rev), locality)?;
         bytes += row.as_ref().map_or(0, Bytes::len);
         kvs[*slot] = decode_kv(*rev, row)?;
     }
@@ -111,8 +111,8 @@ pub(super) fn read_sorted(
     let (mut lookups, mut last) = (rows.lookups(Table::Revisions, Caching::Bypass), None);
     revs.iter().map(move |&rev| {
         let is_near = last.replace(rev).is_some_and(|last| rows_apart(last, rev) <= NEAR_ROWS);
-        let neighbours = if is_near { Locality::NearPrevious } else { Locality::NearNext };
-        decode_kv(rev, lookups.get(&tables::revision_key(rev), neighbours)?)
+        let locality = if is_near { Locality::NearPrevious } else { Locality::NearNext };
+        decode_kv(rev, lookups.get(&tables::revision_key(rev), locality)?)
     })
 }
 

@@ -298,15 +298,11 @@ fn sort(
         // Already in ascending key order.
         SortTarget::Key if descending => hits.reverse(),
         SortTarget::Key => {}
-        SortTarget::Version => {
-            hits.sort_by(|a, b| directed(a.version.cmp(&b.version)));
-        }
+        SortTarget::Version => hits.sort_by(|a, b| directed(a.version.cmp(&b.version))),
         SortTarget::Create => {
-            hits.sort_by(|a, b| directed(a.create_revision.cmp(&b.create_revision)));
+            hits.sort_by(|a, b| directed(a.create_revision.cmp(&b.create_revision)))
         }
-        SortTarget::Mod => {
-            hits.sort_by(|a, b| directed(a.rev.main.cmp(&b.rev.main)));
-        }
+        SortTarget::Mod => hits.sort_by(|a, b| directed(a.rev.main.cmp(&b.rev.main))),
         SortTarget::Value => {
             let revs: Vec<SubRevision> = hits.iter().map(|version| version.rev).collect();
             let kvs = index::read_all(&revs, rows, Caching::Bypass)?;

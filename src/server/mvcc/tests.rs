@@ -38,26 +38,25 @@ impl Store {
         store
     }
 
-    pub(crate) fn write(&mut self, txn: &str) {
+    pub(crate) fn write(&mut self, changes: &str) {
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
-        let mut edit = WriteTxn::new(&mut batch, self.head);
-        for change in txn.split(',') {
+        let mut txn = WriteTxn::new(&mut batch, self.head);
+        for change in changes.split(',') {
             match (change.strip_prefix('-'), change.split_once('=')) {
-                (Some(key), _) => edit.delete(Bytes::copy_from_slice(key.as_bytes())),
+                (Some(key), _) => txn.delete(Bytes::copy_from_slice(key.as_bytes())),
                 (None, Some((key, value))) => {
-                    let previous = edit.live(key.as_bytes()).unwrap();
-                    edit.put(key.to_owned().into(), value.to_owned().into(), None, previous);
+                    let previous = txn.live(key.as_bytes()).unwrap();
+                    txn.put(key.to_owned().into(), value.to_owned().into(), None, previous);
                 }
                 (None, None) => panic!("invalid change: {change}"),
             }
         }
-        (self.head, _) = edit.finish();
+        (self.head, _) = txn.finish();
         batch.write().unwrap();
     }
 
     pub(crate) fn compact(&mut self, compact_rev: i64) {
-        self.head.check_compact(compact_rev).unwrap();
         self.head.compact_rev = Some(self.head.check_compact(compact_rev).unwrap());
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
@@ -76,7 +75,7 @@ impl Store {
     /// Returns all stored revisions. Asserts that the index has the same number of rows.
     pub(crate) fn revisions(&self) -> Vec<i64> {
         let snapshot = self.storage.snapshot();
-        let count = |table| {
+        let keys = |table| {
             let mut cursor = snapshot.cursor(table);
             cursor.seek(&[]).unwrap();
             let mut rows = Vec::new();
@@ -86,8 +85,8 @@ impl Store {
             }
             rows
         };
-        let revisions = count(Table::Revisions);
-        assert_eq!(revisions.len(), count(Table::Versions).len());
+        let revisions = keys(Table::Revisions);
+        assert_eq!(revisions.len(), keys(Table::Versions).len());
         let main = |key: &Vec<u8>| i64::from_be_bytes(key[..8].try_into().unwrap());
         revisions.iter().map(main).collect()
     }
@@ -291,13 +290,8 @@ fn history_returns_whole_revisions() {
     check(&all, 9, usize::MAX, "", 9);
     check(&[KeyRange::One("c".into())], 1, usize::MAX, "3c=1 5c=2", 6);
     check(&[KeyRange::One("c".into())], 1, 1, "", 3);
-    check(
-        &[KeyRange::One("a".into()), KeyRange::One("b".into())],
-        1,
-        usize::MAX,
-        "2a=1 3b=1 4-a=",
-        6,
-    );
+    let a_and_b = [KeyRange::One("a".into()), KeyRange::One("b".into())];
+    check(&a_and_b, 1, usize::MAX, "2a=1 3b=1 4-a=", 6);
 }
 
 #[test]
@@ -406,18 +400,16 @@ fn hash_kv_matches_etcd() {
 
 #[test]
 fn hash_kv_is_independent_of_compaction_progress() {
-    for history in
-        ["a=1 b=1 a=2 -b a=3 c=1", "a=1 a=2 b=1 -b -a c=1 -c", "a=1 a=2 -a b=1,c=1 -b,-c"]
-    {
+    let histories =
+        ["a=1 b=1 a=2 -b a=3 c=1", "a=1 a=2 b=1 -b -a c=1 -c", "a=1 a=2 -a b=1,c=1 -b,-c"];
+    for history in histories {
         let mut store = Store::parse(history);
         let newest = store.head.revision.get();
         for compact_rev in 2..=newest {
             store.compact(compact_rev);
             let hashes = |store: &Store| {
                 let view = store.view();
-                (compact_rev..=newest)
-                    .map(|rev| view.hash_kv(rev).unwrap().hash)
-                    .collect::<Vec<_>>()
+                Vec::from_iter((compact_rev..=newest).map(|rev| view.hash_kv(rev).unwrap().hash))
             };
             let before = hashes(&store);
             store.purge();

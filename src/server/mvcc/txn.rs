@@ -28,20 +28,16 @@ pub struct TxnPath {
 }
 
 impl TxnPath {
-    pub fn evaluate(
-        rows: &dyn Rows,
-        head: Head,
-        request: &TxnRequest,
-    ) -> Result<TxnPath, storage::Error> {
+    pub fn evaluate(rows: &dyn Rows, head: Head, txn: &TxnRequest) -> Result<Self, storage::Error> {
         let mut succeeded = true;
-        for compare in &request.compare {
+        for compare in &txn.compare {
             if !eval_compare(rows, head, compare)? {
                 succeeded = false;
                 break;
             }
         }
         let mut path = TxnPath { succeeded, nested: Vec::new() };
-        for op in path.branch(request) {
+        for op in path.branch(txn) {
             if let Some(Request::RequestTxn(nested)) = &op.request {
                 path.nested.push(TxnPath::evaluate(rows, head, nested)?);
             }
@@ -160,48 +156,29 @@ fn order(
     compare: &Compare,
     version: Option<Version>,
 ) -> Result<Ordering, storage::Error> {
-    let union = &compare.target_union;
-    let number = |field: &dyn Fn(&Version) -> i64| version.as_ref().map_or(0, field);
-    let (stored, operand) = match CompareTarget::try_from(compare.target) {
-        Ok(CompareTarget::Version) => (
-            number(&|version| version.version),
-            match union {
-                Some(TargetUnion::Version(number)) => *number,
-                _ => 0,
-            },
-        ),
-        Ok(CompareTarget::Create) => (
-            number(&|version| version.create_revision.get()),
-            match union {
-                Some(TargetUnion::CreateRevision(number)) => *number,
-                _ => 0,
-            },
-        ),
-        Ok(CompareTarget::Mod) => (
-            number(&|version| version.rev.main.get()),
-            match union {
-                Some(TargetUnion::ModRevision(number)) => *number,
-                _ => 0,
-            },
-        ),
-        Ok(CompareTarget::Lease) => (
-            number(&|version| version.lease.map_or(0, LeaseId::get)),
-            match union {
-                Some(TargetUnion::Lease(number)) => *number,
-                _ => 0,
-            },
-        ),
-        Ok(CompareTarget::Value) => {
+    let Ok(target) = CompareTarget::try_from(compare.target) else { return Ok(Ordering::Equal) };
+    let stored = match target {
+        CompareTarget::Version => version.map_or(0, |version| version.version),
+        CompareTarget::Create => version.map_or(0, |version| version.create_revision.get()),
+        CompareTarget::Mod => version.map_or(0, |version| version.rev.main.get()),
+        CompareTarget::Lease => version.and_then(|version| version.lease).map_or(0, LeaseId::get),
+        CompareTarget::Value => {
             let stored = match version {
                 Some(version) => version.read(rows)?.value,
                 None => Default::default(),
             };
-            return Ok(match union {
+            return Ok(match &compare.target_union {
                 Some(TargetUnion::Value(value)) => stored.cmp(value),
                 _ => stored.as_ref().cmp(&[]),
             });
         }
-        Err(_) => return Ok(Ordering::Equal),
+    };
+    let operand = match (target, &compare.target_union) {
+        (CompareTarget::Version, Some(TargetUnion::Version(number)))
+        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(number)))
+        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(number)))
+        | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => *number,
+        _ => 0,
     };
     Ok(stored.cmp(&operand))
 }

@@ -18,14 +18,14 @@ use base::{
 
 /// Stages the changes of one revision in a write batch. The revision advances only if there is at
 /// least one change.
-pub struct WriteTxn<'edit, 'batch> {
-    batch: &'edit mut Batch<'batch>,
+pub struct WriteTxn<'a, 'batch> {
+    batch: &'a mut Batch<'batch>,
     base: Head,
     events: Vec<Event>,
 }
 
-impl<'edit, 'batch> WriteTxn<'edit, 'batch> {
-    pub fn new(batch: &'edit mut Batch<'batch>, base: Head) -> WriteTxn<'edit, 'batch> {
+impl<'a, 'batch> WriteTxn<'a, 'batch> {
+    pub fn new(batch: &'a mut Batch<'batch>, base: Head) -> WriteTxn<'a, 'batch> {
         WriteTxn { batch, base, events: Vec::new() }
     }
 
@@ -54,39 +54,29 @@ impl<'edit, 'batch> WriteTxn<'edit, 'batch> {
         index::live(self.rows(), key, self.head().revision)
     }
 
-    /// Writes a new version of `key`. `previous` must come from [`WriteTxn::live`].
-    pub fn put(
-        &mut self,
-        key: Bytes,
-        value: Bytes,
-        lease: Option<LeaseId>,
-        previous: Option<Version>,
-    ) {
-        let (create_revision, version) = match previous {
-            Some(previous) => (previous.create_revision.get(), previous.version + 1),
+    /// Writes a new version of `key`. `prev` must come from [`WriteTxn::live`].
+    pub fn put(&mut self, key: Bytes, value: Bytes, lease: Option<LeaseId>, prev: Option<Version>) {
+        let (create_revision, version) = match prev {
+            Some(prev) => (prev.create_revision.get(), prev.version + 1),
             None => (self.revision().get(), 1),
         };
         let lease = lease.map_or(0, LeaseId::get);
-        self.put_kv(
-            KeyValue { key, create_revision, mod_revision: 0, version, value, lease },
-            previous,
-        );
+        let kv = KeyValue { key, create_revision, mod_revision: 0, version, value, lease };
+        self.put_kv(kv, prev);
     }
 
     /// Like [`WriteTxn::put`], but takes the create revision and version from `kv`.
-    pub fn put_kv(&mut self, mut kv: KeyValue, previous: Option<Version>) {
+    pub fn put_kv(&mut self, mut kv: KeyValue, prev: Option<Version>) {
         let rev = self.next_rev();
         kv.value = maybe_corrupt(kv.value);
         metering::record(&kv.key, Work { bytes_written: kv.value.len() as u64, ..Work::default() });
-        if previous.is_none() {
+        if prev.is_none() {
             self.batch.count_key(KeyChange { revision: rev.main, key: kv.key.clone(), delta: 1 });
         }
         let create_revision = Revision::from_wire(kv.create_revision).unwrap_or(rev.main);
         let (version, lease) = (kv.version, LeaseId::from_wire(kv.lease));
-        self.put_version(
-            &kv.key,
-            VersionRow::Put { sub: rev.sub, create_revision, version, lease },
-        );
+        let row = VersionRow::Put { sub: rev.sub, create_revision, version, lease };
+        self.put_version(&kv.key, row);
         kv.mod_revision = rev.main.get();
         self.batch.put(Table::Revisions, &tables::revision_key(rev), history::encode_put(&kv));
         self.events.push(history::put_event(kv));

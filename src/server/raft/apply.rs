@@ -201,16 +201,12 @@ impl Applier {
             self.applied.terms().record(id.term, applied.revision);
         }
         let timed = kinds.iter().zip(times).zip(&applied);
-        self.applied
-            .time_index()
-            .extend(timed.map(|(((id, _), time), it)| (*id, time, it.revision)));
+        let timed = timed.map(|(((id, _), time), result)| (*id, time, result.revision));
+        self.applied.time_index().extend(timed);
         self.publish_events(&mut applied);
         drop(spans);
-        let outcomes = kinds
-            .into_iter()
-            .zip(applied)
-            .map(|((id, kind), applied)| Outcome { id, kind, applied })
-            .collect();
+        let outcome = |((id, kind), applied)| Outcome { id, kind, applied };
+        let outcomes = kinds.into_iter().zip(applied).map(outcome).collect();
         (self.listener)(ApplyEvent::Applied(outcomes));
         // Must come last (invariant 5).
         self.applied.advance(last.index);

@@ -25,7 +25,7 @@ pub(crate) fn openraft_config(
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: "orrery".into(),
-        // Used only as the heartbeat timeout. Heartbeats are triggered in `runs.rs`.
+        // Used only as the heartbeat timeout. Heartbeats are triggered in `supervisor.rs`.
         heartbeat_interval: millis(timing.election * 3 / 10),
         enable_heartbeat: false,
         election_timeout_min: millis(timing.election * 2 / 5),
@@ -36,7 +36,7 @@ pub(crate) fn openraft_config(
         quorum_loss_probe_interval: Some(millis(timing.election * 2)),
         // A restarted leader must win an election again before it leads.
         enable_leader_restore: Some(false),
-        // Snapshots are triggered by entry count and size in `retain.rs`.
+        // Snapshots are triggered by entry count and size in `node/log_retention.rs`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: settings.snapshot_catchup_entries,
         // The log is deleted in whole segments, so purging entry by entry would be wasted work.
@@ -61,10 +61,10 @@ pub(crate) fn openraft_config(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
+    /// A growing backoff reaches 1 s between replication attempts, so a returning member receives
+    /// no entries for up to 1.5 s.
     #[test]
     fn replication_backoff_is_constant() {
         let timing =

@@ -195,7 +195,7 @@ mod tests {
         }
 
         #[test]
-        fn waits_for_rest_of_truncated_frame(frame in frame(), cut in any::<prop::sample::Index>()) {
+        fn waits_for_rest_of_frame(frame in frame(), cut in any::<prop::sample::Index>()) {
             let bytes = encoded(std::slice::from_ref(&frame));
             let cut = cut.index(bytes.len());
             prop_assert_eq!(decoded(&bytes[..cut], usize::MAX), (vec![], Ok(cut)));
@@ -224,6 +224,8 @@ mod tests {
         assert!(decoder.space().capacity() <= 4 * READ_BYTES);
     }
 
+    /// A retained payload pins its 64 KiB read buffer. Unless each buffer is filled before the next
+    /// is allocated, 0.5 MB of small frames from a peer holds 65 MB.
     #[test]
     fn retained_payloads_waste_little_memory() {
         let bytes = encoded(&[Frame { group: 0, kind: 1, id: 2, payload: vec![7; 500].into() }]);

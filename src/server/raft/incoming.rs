@@ -41,12 +41,7 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    pub(crate) fn new(
-        raft: Raft,
-        contact: LeaderContact,
-        storage: Storage,
-        log: LogStore,
-    ) -> RaftService {
+    pub(crate) fn new(raft: Raft, contact: LeaderContact, storage: Storage, log: LogStore) -> Self {
         let receiver = SnapshotReceiver::new(storage, contact.clone());
         RaftService { contact, receiver, log, raft }
     }

@@ -121,7 +121,7 @@ pub enum TransferReply {
     Rejected(String),
 }
 
-/// Queries whether the peer also considers the process of the leader with this vote to be gone.
+/// Queries whether the peer also considers the leader with this vote to be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderLostRequest {
     pub vote: Vote,

@@ -96,7 +96,7 @@ impl Raft {
     /// Fails if the settings are inconsistent, or the log or state cannot be read.
     pub async fn start(deps: RaftDeps) -> Result<(Raft, RaftService, FirstElection), StartError> {
         let machine = StateMachine::open_with_cache(deps.storage.clone(), deps.auth_cache.clone())?;
-        let (applied, traces, contact) =
+        let (applied, tracer, contact) =
             (ApplyProgress::default(), EntryTraces::default(), LeaderContact::default());
         machine.position().applied.inspect(|id| applied.advance(id.index));
         let mut applier = Applier {
@@ -107,15 +107,15 @@ impl Raft {
             listener: deps.listener,
             auth_cache: deps.auth_cache,
             gaps: GapPolicy::Reject,
-            tracer: traces.clone(),
+            tracer: tracer.clone(),
             formats: deps.peers.formats(),
             settings: deps.settings,
         };
         applier.load_terms()?;
         applier.replay(&deps.log)?;
         let position = (applier.machine.position().applied, applied.clone());
-        let (log_reader, peers) = (deps.log.reader(), deps.peers.clone());
-        let history = HistoryCheck::new(deps.start, position, log_reader.clone(), peers);
+        let reader = deps.log.reader();
+        let history = HistoryCheck::new(deps.start, position, reader.clone(), deps.peers.clone());
         let (_, membership) = position_to_open(applier.machine.position().clone())?;
         let (participants_tx, participants) = Participants::new(Some(membership.membership()));
 
@@ -125,8 +125,8 @@ impl Raft {
         deps.workers.run("log", deps.writer.run())?;
         raise_vote(&deps.log, applied.terms().at_least(0)).await?;
         let (durable, (leader_tx, leader)) = (deps.storage.clone(), watch::channel(None));
-        let log = LogStore::new(deps.log, Arc::new(move || durable.durable()), traces.clone());
-        let (retention, can_campaign) = (log.retention.clone(), Arc::new(AtomicBool::new(true)));
+        let log = LogStore::new(deps.log, Arc::new(move || durable.durable()), tracer.clone());
+        let (retention, may_campaign) = (log.retention.clone(), Arc::new(AtomicBool::new(true)));
         let instance_deps = InstanceDeps {
             id: deps.id,
             settings: deps.settings,
@@ -134,16 +134,15 @@ impl Raft {
             machine,
             peers: deps.peers.clone(),
             leader: leader.clone(),
-            can_campaign: can_campaign.clone(),
+            may_campaign: may_campaign.clone(),
             snapshots: snapshots.clone(),
-            traces,
+            tracer,
             history: history.clone(),
             rng: StdRng::seed_from_u64(deps.seed),
         };
         let supervisor = RaftSupervisor::new(instance_deps, deps.timing).await?;
-
-        let (publisher, leadership) = leadership::Publishers::new(leader_tx, participants_tx);
-        tokio::spawn(leadership::run(deps.id, supervisor.clone(), contact.clone(), publisher));
+        let (publishers, leadership) = leadership::Publishers::new(leader_tx, participants_tx);
+        tokio::spawn(leadership::run(deps.id, supervisor.clone(), contact.clone(), publishers));
         let raft = Raft(Arc::new(Inner {
             id: deps.id,
             supervisor,
@@ -154,11 +153,11 @@ impl Raft {
             peers: deps.peers,
             snapshots,
             snapshot_tasks: TaskTracker::new(),
-            candidacy: Candidacy::new(can_campaign),
+            candidacy: Candidacy::new(may_campaign),
             history,
             contact: contact.clone(),
             detector: FailureDetector::default(),
-            log: log_reader,
+            log: reader,
             clock: super::WallClock::new(),
             retention,
         }));

@@ -56,9 +56,9 @@ pub(super) struct InstanceDeps {
     pub(super) peers: Peers,
     pub(super) leader: watch::Receiver<Option<MemberId>>,
     /// Whether the member starts elections automatically.
-    pub(super) can_campaign: Arc<AtomicBool>,
+    pub(super) may_campaign: Arc<AtomicBool>,
     pub(super) snapshots: OutgoingSnapshots,
-    pub(super) traces: EntryTraces,
+    pub(super) tracer: EntryTraces,
     pub(super) history: HistoryCheck,
     pub(super) rng: StdRng,
 }
@@ -98,13 +98,13 @@ impl InstanceDeps {
     /// Builds an instance without starting it.
     async fn build(&mut self, timing: Timing) -> Result<RaftInstance, StartError> {
         let config = openraft_config(timing, &self.settings)?;
-        let config = Config { enable_elect: self.can_campaign.load(Ordering::Relaxed), ..config };
+        let config = Config { enable_elect: self.may_campaign.load(Ordering::Relaxed), ..config };
         self.peers.set_idle_timeout(timing.election);
         let handles = TaskTracker::new();
         let (log, machine) = (self.log.tracked(&handles), self.machine.tracked(&handles));
         let limit = timing.heartbeat * 5;
         let (peers, leader) = (self.peers.clone(), self.leader.clone());
-        let shared = (&self.snapshots, &self.traces, &self.history);
+        let shared = (&self.snapshots, &self.tracer, &self.history);
         let outgoing = NetworkFactory::new(peers, leader, limit, shared);
         let built = OpenRaft::build(self.id.0, Arc::new(config), outgoing, log, machine);
         let built = runtime::seeded(self.rng.random(), built).await;
@@ -158,8 +158,8 @@ impl InstanceDeps {
                         });
                         instance.send_replace(Arc::new(next));
                         // The flag may have changed while no instance was running.
-                        let can_campaign = self.can_campaign.load(Ordering::Relaxed);
-                        instance.borrow().raft.runtime_config().elect(can_campaign);
+                        let may_campaign = self.may_campaign.load(Ordering::Relaxed);
+                        instance.borrow().raft.runtime_config().elect(may_campaign);
                     }
                     done
                 }
@@ -229,10 +229,7 @@ async fn heartbeat_loop(raft: OpenRaft, metrics: MetricsReceiver, period: Durati
 
 impl RaftSupervisor {
     /// Builds the first instance. The caller must start it.
-    pub(super) async fn new(
-        mut deps: InstanceDeps,
-        timing: Timing,
-    ) -> Result<RaftSupervisor, StartError> {
+    pub(super) async fn new(mut deps: InstanceDeps, timing: Timing) -> Result<Self, StartError> {
         let (sender, instance) = watch::channel(Arc::new(deps.build(timing).await?));
         let (control, rx) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(deps.serve(rx, sender));

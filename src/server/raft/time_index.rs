@@ -74,7 +74,7 @@ impl RevisionTimeIndex {
     }
 
     fn lock(&self) -> MutexGuard<'_, Marks> {
-        self.0.lock().expect("lock is not poisoned")
+        self.0.lock().expect("time index lock poisoned")
     }
 }
 

@@ -63,10 +63,10 @@ const REVISION_DIGITS_MAX: usize = 19;
 /// compact_rev_key`. If it were rejected, no API server could compact and a full store would stay
 /// full.
 fn is_kubernetes_compaction(txn: &TxnRequest) -> bool {
-    let (Some(if_version), Some(then_put)) = (single(&txn.compare), single(&txn.success)) else {
+    let TxnRequest { compare, success, failure } = txn;
+    let ([if_version], [then_put], [or_get]) = (&compare[..], &success[..], &failure[..]) else {
         return false;
     };
-    let Some(or_get) = single(&txn.failure) else { return false };
     is_version_compare(if_version) && is_revision_put(then_put) && is_key_get(or_get)
 }
 
@@ -80,8 +80,7 @@ fn is_version_compare(compare: &Compare) -> bool {
 fn is_revision_put(operation: &RequestOp) -> bool {
     let Some(Request::RequestPut(put)) = &operation.request else { return false };
     let PutRequest { key, value, lease, .. } = put;
-    let is_revision =
-        value.len() <= REVISION_DIGITS_MAX && value.iter().all(|byte| byte.is_ascii_digit());
+    let is_revision = value.len() <= REVISION_DIGITS_MAX && value.iter().all(u8::is_ascii_digit);
     key == COMPACTION_KEY && is_revision && *lease == 0
 }
 
@@ -90,21 +89,12 @@ fn is_key_get(operation: &RequestOp) -> bool {
     range.key == COMPACTION_KEY && range.range_end.is_empty()
 }
 
-fn single<T>(items: &[T]) -> Option<&T> {
-    match items {
-        [item] => Some(item),
-        _ => None,
-    }
-}
-
 /// Replies with the alarm that was activated or deactivated, if any.
 impl Replicated for AlarmRequest {
     const INFO: CommandInfo = CommandInfo::cluster(Some(RequestKind::Alarm));
 
-    fn apply(
-        self,
-        State { batch, head, alarms, .. }: State<'_, '_>,
-    ) -> Result<Effects, ApplyError> {
+    fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
+        let State { batch, head, alarms, .. } = state;
         let kind = Kind::from_wire(self.alarm);
         let alarm = kind.map(|kind| Alarm { kind, member: MemberId(self.member_id) });
         let before = alarms.clone();

@@ -95,11 +95,8 @@ impl Replicated for Authenticate {
             return Err(Rejection::AuthenticationFailed.into());
         }
         let issued = Change::TokenIssued { user: name, secret_digest, index: state.index };
-        Ok(Effects {
-            reply: Reply::TokenIssued { index: state.index },
-            auth: vec![issued],
-            ..Effects::done()
-        })
+        let reply = Reply::TokenIssued { index: state.index };
+        Ok(Effects { reply, auth: vec![issued], ..Effects::done() })
     }
 }
 

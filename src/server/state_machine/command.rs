@@ -98,14 +98,11 @@ pub(super) enum RequiredPermission {
 
 impl CommandInfo {
     /// For migration commands. They carry credentials and keys, so witnesses skip them.
-    pub(super) const MIGRATION: CommandInfo = CommandInfo {
-        scope: ApplyScope::Keys,
-        format: Format::CONNECTS,
-        ..CommandInfo::cluster(None)
-    };
+    pub(super) const MIGRATION: Self =
+        Self { scope: ApplyScope::Keys, format: Format::CONNECTS, ..Self::cluster(None) };
 
-    fn new<C: Replicated>(command: &C) -> CommandInfo {
-        CommandInfo { format: command.format(), ..C::INFO }
+    fn new<C: Replicated>(command: &C) -> Self {
+        Self { format: command.format(), ..C::INFO }
     }
 
     /// For commands on keys, leases and tokens.
@@ -113,26 +110,20 @@ impl CommandInfo {
         kind: RequestKind,
         space: SpaceUse,
         permission: RequiredPermission,
-    ) -> CommandInfo {
-        CommandInfo {
-            kind: Some(kind),
-            scope: ApplyScope::Keys,
-            space,
-            permission,
-            format: Format::FIRST,
-        }
+    ) -> Self {
+        Self { kind: Some(kind), scope: ApplyScope::Keys, space, permission, format: Format::FIRST }
     }
 
     /// For commands on users and roles.
-    pub(super) const fn auth(kind: RequestKind) -> CommandInfo {
-        CommandInfo::store(kind, SpaceUse::Exempt, RequiredPermission::Root)
+    pub(super) const fn auth(kind: RequestKind) -> Self {
+        Self::store(kind, SpaceUse::Exempt, RequiredPermission::Root)
     }
 
     /// For commands on the membership and cluster-wide settings.
-    pub(super) const fn cluster(kind: Option<RequestKind>) -> CommandInfo {
+    pub(super) const fn cluster(kind: Option<RequestKind>) -> Self {
         let (scope, space, permission) =
             (ApplyScope::Cluster, SpaceUse::Exempt, RequiredPermission::None);
-        CommandInfo { kind, scope, space, permission, format: Format::FIRST }
+        Self { kind, scope, space, permission, format: Format::FIRST }
     }
 }
 
@@ -170,14 +161,13 @@ base::each_command!(commands);
 /// # Panics
 /// Panics if some release does not support the operation, as members would diverge.
 pub fn baseline_command(operation: Operation) -> Command {
-    assert_eq!(
-        command_info(&operation).format,
-        Format::FIRST,
-        "{} is newer",
-        command_name(&operation)
-    );
+    let format = command_info(&operation).format;
+    assert_eq!(format, Format::FIRST, "{} is newer", command_name(&operation));
     Command { operation: Some(operation), by_member: true, ..Command::default() }
 }
+
+/// The reply to a write and its lease changes.
+type WriteResult = Result<(Reply, Vec<lease::Change>), ApplyError>;
 
 impl State<'_, '_> {
     /// Rejects changes that would exceed a prefix quota.
@@ -185,20 +175,20 @@ impl State<'_, '_> {
         &self,
         changes: impl FnOnce() -> Changes<'a>,
     ) -> Result<(), ApplyError> {
-        let Accounting { config: set, usage, .. } = &*self.accounting;
-        prefix_quota::enforce((self.batch, *self.head), (set, usage), changes)
+        let Accounting { config, usage, .. } = &*self.accounting;
+        prefix_quota::enforce((self.batch, *self.head), (config, usage), changes)
     }
 
     /// Writes one revision. The command must not be rejected from here on.
     pub(super) fn write(
         self,
-        change: impl FnOnce(&mut WriteTxn<'_, '_>) -> Result<(Reply, Vec<lease::Change>), ApplyError>,
+        change: impl FnOnce(&mut WriteTxn<'_, '_>) -> WriteResult,
     ) -> Result<Effects, ApplyError> {
         let State { batch, head, .. } = self;
         let mut txn = WriteTxn::new(batch, *head);
         let (reply, leases) = change(&mut txn)?;
-        let (before, events);
-        (before, (*head, events)) = (head.revision, txn.finish());
+        let (new_head, events) = txn.finish();
+        let before = std::mem::replace(head, new_head).revision;
         reuse_revision(head, before);
         Ok(Effects { reply, events, leases, ..Effects::done() })
     }

@@ -60,21 +60,17 @@ impl Replicated for CompactionRequest {
     }
 }
 
-pub(super) fn check_put(
-    rows: &dyn Rows,
-    head: Head,
-    request: &PutRequest,
-) -> Result<(), ApplyError> {
-    if request.key.is_empty() {
+pub(super) fn check_put(rows: &dyn Rows, head: Head, put: &PutRequest) -> Result<(), ApplyError> {
+    if put.key.is_empty() {
         return Err(Rejection::Malformed("put has no key").into());
     }
-    if let Some(id) = LeaseId::from_wire(request.lease)
+    if let Some(id) = LeaseId::from_wire(put.lease)
         && lease::table::get(rows, id)?.is_none()
     {
         return Err(Rejection::LeaseNotFound(id).into());
     }
-    if (request.ignore_value || request.ignore_lease)
-        && mvcc::live(rows, &request.key, head.revision)?.is_none()
+    if (put.ignore_value || put.ignore_lease)
+        && mvcc::live(rows, &put.key, head.revision)?.is_none()
     {
         return Err(Rejection::KeyNotFound.into());
     }
@@ -106,10 +102,10 @@ pub(super) fn put(
 }
 
 /// Writes a version with the metadata it has in another store.
-pub(super) fn put_kv(txn: &mut WriteTxn<'_, '_>, kv: KeyValue, previous: Option<Version>) {
-    let (old_lease, lease) = (previous.and_then(|it| it.lease), LeaseId::from_wire(kv.lease));
+pub(super) fn put_kv(txn: &mut WriteTxn<'_, '_>, kv: KeyValue, prev: Option<Version>) {
+    let (old_lease, lease) = (prev.and_then(|prev| prev.lease), LeaseId::from_wire(kv.lease));
     reattach(txn, &kv.key, old_lease, lease);
-    txn.put_kv(kv, previous);
+    txn.put_kv(kv, prev);
 }
 
 fn reattach(txn: &mut WriteTxn<'_, '_>, key: &[u8], from: Option<LeaseId>, to: Option<LeaseId>) {

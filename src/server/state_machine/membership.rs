@@ -45,10 +45,8 @@ impl Replicated for MemberAdd {
     const INFO: CommandInfo = CommandInfo::cluster(None);
 
     fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
-        let member = match self.member {
-            Some(member) if member.id != 0 => member,
-            Some(_) | None => return Err(Rejection::Malformed("member has no id").into()),
-        };
+        let member = self.member.filter(|member| member.id != 0);
+        let member = member.ok_or(Rejection::Malformed("member has no id"))?;
         read(batch)?.check_add(&member, self.max_learners, self.strict)?;
         put_member(batch, MemberRow { member, incarnation: None })
     }
@@ -118,10 +116,8 @@ impl Replicated for ForceNewCluster {
     const INFO: CommandInfo = CommandInfo::cluster(None);
 
     fn apply(self, State { batch, head, index, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
-        let member = match self.member {
-            Some(member) if member.id != 0 => member,
-            Some(_) | None => return Err(Rejection::Malformed("member has no id").into()),
-        };
+        let member = self.member.filter(|member| member.id != 0);
+        let member = member.ok_or(Rejection::Malformed("member has no id"))?;
         let recovery = self.recovery.as_ref().map(NewEpoch::from_wire).transpose()?;
         let (members, id) = (Members::read(batch)?, MemberId(member.id));
         let (origin, revision) = (Origin::ForcedRecovery.into(), head.revision.get());
@@ -135,10 +131,8 @@ impl Replicated for ForceNewCluster {
             }
         };
         if self.history_id != 0 {
-            history::branch(
-                batch,
-                HistoryIdentity { id: self.history_id, origin, parent: 0, revision, index },
-            )?;
+            let child = HistoryIdentity { id: self.history_id, origin, parent: 0, revision, index };
+            history::branch(batch, child)?;
         }
         for other in members.rows.iter().filter(|row| row.member.id != id.0) {
             table::remove(batch, other);

@@ -56,7 +56,7 @@ impl Replicated for Box<Mirror> {
             Change::Part(part) => copy::part(&part, state),
             Change::End(end) => copy::end(&end, state),
             Change::Discard(rows) => copy::discard(rows, state),
-            Change::SourceState(check) => Ok(apply_identity(check, state)),
+            Change::SourceState(source) => Ok(apply_identity(source, state)),
         }
     }
 }
@@ -102,9 +102,7 @@ fn apply_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effect
     let mut txn = WriteTxn::new(batch, Head { revision: before, ..*head });
     for (change, previous) in next.changes.into_iter().zip(previous) {
         match previous {
-            Some(previous) if change.version == 0 => {
-                kv::delete(&mut txn, change.key, previous.lease);
-            }
+            Some(live) if change.version == 0 => kv::delete(&mut txn, change.key, live.lease),
             None if change.version == 0 => {}
             _ => kv::put_kv(&mut txn, change, previous),
         }
@@ -143,14 +141,9 @@ fn apply_users(
     let mut changes = Vec::new();
     for user in auth::table::users(batch)? {
         batch.delete(Table::Users, &user.name);
-        if !source
-            .users
-            .iter()
-            .any(|new| (&new.name, &new.password) == (&user.name, &user.password))
-        {
-            changes.push(auth::Change::TokensRevoked(
-                String::from_utf8_lossy(&user.name).into_owned(),
-            ));
+        if !source.users.iter().any(|new| new.name == user.name && new.password == user.password) {
+            let name = String::from_utf8_lossy(&user.name).into_owned();
+            changes.push(auth::Change::TokensRevoked(name));
         }
     }
     auth::table::roles(batch)?.iter().for_each(|role| batch.delete(Table::Roles, &role.name));
@@ -173,12 +166,12 @@ fn compact(rev: i64, state: State<'_, '_>) -> Result<Effects, ApplyError> {
     CompactionRequest { revision: rev, physical: false }.apply(state)
 }
 
-fn apply_identity(check: SourceState, State { batch, standby, .. }: State<'_, '_>) -> Effects {
-    if check.divergence.is_empty() {
-        standby.cluster_id = check.cluster_id;
+fn apply_identity(source: SourceState, State { batch, standby, .. }: State<'_, '_>) -> Effects {
+    if source.divergence.is_empty() {
+        standby.cluster_id = source.cluster_id;
     }
-    standby.divergence = check.divergence;
-    standby.records = check.records.or(standby.records.take());
+    standby.divergence = source.divergence;
+    standby.records = source.records.or(standby.records.take());
     migration::put_standby(batch, standby);
     Effects::connections_changed()
 }

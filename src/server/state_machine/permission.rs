@@ -53,14 +53,12 @@ impl<'a> Authorizer<'a> {
     /// Authorizes a command. Runs before the command's own validation.
     pub fn command(&self, operation: &Operation) -> Result<(), AuthzError> {
         match (command_info(operation).permission, operation) {
-            (RequiredPermission::KeyWrite, Operation::Put(request)) => self.put(request),
-            (RequiredPermission::KeyWrite, Operation::DeleteRange(request)) => {
-                self.delete_range(request)
-            }
-            (RequiredPermission::KeyWrite, Operation::Txn(request)) => self.txn(request),
-            (RequiredPermission::KeyWrite, Operation::LeaseRevoke(request)) => {
+            (RequiredPermission::KeyWrite, Operation::Put(req)) => self.put(req),
+            (RequiredPermission::KeyWrite, Operation::DeleteRange(req)) => self.delete_range(req),
+            (RequiredPermission::KeyWrite, Operation::Txn(req)) => self.txn(req),
+            (RequiredPermission::KeyWrite, Operation::LeaseRevoke(req)) => {
                 self.user()?;
-                self.lease_keys(request.id, Access::Write)
+                self.lease_keys(req.id, Access::Write)
             }
             (RequiredPermission::User, _) => self.user(),
             // Fail closed: a key command not handled above requires root.
@@ -84,10 +82,7 @@ impl<'a> Authorizer<'a> {
 
     /// Requires root, or a user with the role `name`.
     pub fn role_or_root(&self, name: &str) -> Result<(), AuthzError> {
-        let err = match self.root() {
-            Ok(()) => return Ok(()),
-            Err(err) => err,
-        };
+        let Err(err) = self.root() else { return Ok(()) };
         let user = crate::auth::table::user(self.rows, self.caller.user)?;
         if user.is_some_and(|user| user.roles.iter().any(|role| role == name)) {
             return Ok(());

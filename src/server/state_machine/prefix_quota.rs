@@ -64,8 +64,9 @@ impl<'a> Changes<'a> {
         for operation in path.branch(txn) {
             match &operation.request {
                 Some(Request::RequestPut(put)) => self.puts.push(put),
-                Some(Request::RequestDeleteRange(it)) => {
-                    self.deletions.push(KeyRange::from_wire(it.key.clone(), it.range_end.clone()));
+                Some(Request::RequestDeleteRange(delete)) => {
+                    let range = KeyRange::from_wire(delete.key.clone(), delete.range_end.clone());
+                    self.deletions.push(range);
                 }
                 Some(Request::RequestTxn(txn)) => {
                     let path = nested.next().expect("path has one entry per nested txn");
@@ -103,7 +104,7 @@ impl<'a> Changes<'a> {
                 old.into_iter().for_each(|bytes| remove(&mut after, bytes));
             }
             if deleted.is_none() {
-                deleted = Some(self.deleted_sizes(rows, rev)?);
+                deleted = Some(self.freed_sizes(rows, rev)?);
             }
             let freed = deleted.iter().flatten().filter(|(key, _)| covers(limit, key));
             freed.for_each(|(_, bytes)| remove(&mut after, *bytes));
@@ -115,11 +116,7 @@ impl<'a> Changes<'a> {
     }
 
     /// Returns the size of each deleted key. The deleted ranges may overlap.
-    fn deleted_sizes(
-        &self,
-        rows: &dyn Rows,
-        rev: Revision,
-    ) -> Result<BTreeMap<Bytes, usize>, Error> {
+    fn freed_sizes(&self, rows: &dyn Rows, rev: Revision) -> Result<BTreeMap<Bytes, usize>, Error> {
         let mut sizes = BTreeMap::new();
         for range in &self.deletions {
             let mut live = LiveKeys::new(rows, range, rev)?;
@@ -198,13 +195,13 @@ pub fn count(
     limits: &[Limit],
     cached: (&[Limit], &[PrefixUsage]),
 ) -> Result<LimitUsage, Error> {
-    let cached: BTreeMap<_, _> = cached.0.iter().map(|it| &it.prefix).zip(cached.1).collect();
+    let cached: BTreeMap<_, _> = cached.0.iter().map(|limit| &limit.prefix).zip(cached.1).collect();
     let scan = |limit: &Limit| {
         if let Some(usage) = cached.get(&limit.prefix) {
             return Ok(**usage);
         }
-        let (mut live, mut usage) =
-            (LiveKeys::new(rows, &range(limit), rev)?, PrefixUsage::default());
+        let mut live = LiveKeys::new(rows, &range(limit), rev)?;
+        let mut usage = PrefixUsage::default();
         while let Some(version) = live.step()? {
             let kv = version.read(rows)?;
             add(&mut usage, kv.key.len() + kv.value.len());
@@ -277,7 +274,7 @@ fn size_at(rows: &dyn Rows, key: &[u8], rev: Revision) -> Result<Option<usize>, 
 }
 
 fn observe_only(config: &BudgetsSet) -> bool {
-    config.budgets.as_ref().is_some_and(|it| it.observe)
+    config.budgets.as_ref().is_some_and(|budgets| budgets.observe)
 }
 
 fn covers(limit: &Limit, key: &[u8]) -> bool {

@@ -37,7 +37,7 @@ pub(super) struct Accounting {
 
 impl Accounting {
     fn new(config: BudgetsSet, usage: LimitUsage) -> Accounting {
-        let segments = config.budgets.as_ref().filter(|it| it.is_enabled()).map(segments);
+        let segments = config.budgets.as_ref().filter(|budgets| budgets.is_enabled()).map(segments);
         Accounting { config: Arc::new(config), usage, segments }
     }
 
@@ -85,7 +85,7 @@ impl Accounting {
 
 /// Splits the key space at the bounds of every tenant prefix.
 pub(crate) fn segments(budgets: &Budgets) -> Arc<Segments> {
-    let prefixes = budgets.containers.iter().flat_map(|it| &it.prefixes);
+    let prefixes = budgets.containers.iter().flat_map(|tenant| &tenant.prefixes);
     Arc::new(Segments::new(prefixes.flat_map(|prefix| <[_; 2]>::from(bounds(prefix)))))
 }
 

@@ -32,14 +32,15 @@ use base::{
     types::{ClusterId, LeaseId, LogId, MemberId, Revision},
 };
 
-struct Machine {
-    storage: Storage,
-    machine: StateMachine,
+/// A state machine on an in-memory store.
+pub(super) struct Machine {
+    pub(super) storage: Storage,
+    pub(super) machine: StateMachine,
     index: u64,
 }
 
 impl Machine {
-    fn new() -> Machine {
+    pub(super) fn new() -> Machine {
         let storage = Storage::open(Location::Memory).unwrap();
         let machine = StateMachine::open(storage.clone()).unwrap();
         Machine { storage, machine, index: 0 }
@@ -51,7 +52,7 @@ impl Machine {
         self.machine.apply(vec![Entry { id, payload }]).unwrap().remove(0)
     }
 
-    fn apply(&mut self, operation: Operation) -> ApplyResult {
+    pub(super) fn apply(&mut self, operation: Operation) -> ApplyResult {
         let command = Command { operation: Some(operation), ..Command::default() };
         self.entry(Payload::Command(command))
     }
@@ -76,13 +77,12 @@ impl Machine {
         }
     }
 
-    fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         View::new(self.storage.snapshot()).unwrap()
     }
 
     fn get(&self, key: &'static str) -> Option<KeyValue> {
-        let request = RangeRequest { key: key.into(), ..RangeRequest::default() };
-        self.view().keys().range(&request).unwrap().kvs.pop()
+        self.view().keys().range(&range(key)).unwrap().kvs.pop()
     }
 
     fn lease_keys(&self, id: i64) -> Vec<Bytes> {
@@ -102,6 +102,14 @@ fn range(key: &'static str) -> RangeRequest {
     RangeRequest { key: key.into(), ..RangeRequest::default() }
 }
 
+fn compact(revision: i64) -> Operation {
+    Operation::Compact(CompactionRequest { revision, physical: false })
+}
+
+fn revoke(id: i64) -> Operation {
+    Operation::LeaseRevoke(LeaseRevokeRequest { id })
+}
+
 fn lease_id(id: i64) -> LeaseId {
     LeaseId::from_wire(id).unwrap()
 }
@@ -110,7 +118,7 @@ fn revision(raw: i64) -> Revision {
     Revision::from_wire(raw).unwrap()
 }
 
-fn operations(requests: impl IntoIterator<Item = Request>) -> Vec<RequestOp> {
+pub(super) fn operations(requests: impl IntoIterator<Item = Request>) -> Vec<RequestOp> {
     requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect()
 }
 
@@ -195,21 +203,13 @@ fn txn_reads_own_writes_but_compares_prior_state() {
     });
     assert!(response.succeeded);
     assert_eq!(response.header.unwrap().revision, 2);
-    let results: Vec<_> = response.responses.into_iter().map(|op| op.response.unwrap()).collect();
-    let seen: Vec<_> = results
-        .iter()
-        .map(|response| match response {
-            Response::ResponseRange(range) => {
-                (range.header.unwrap().revision, range.kvs.len() as i64)
-            }
-            Response::ResponsePut(put) => (put.header.unwrap().revision, 0),
-            Response::ResponseDeleteRange(delete) => {
-                (delete.header.unwrap().revision, delete.deleted)
-            }
-            Response::ResponseTxn(txn) => (txn.header.unwrap().revision, txn.succeeded.into()),
-        })
-        .collect();
-    assert_eq!(seen, [(1, 0), (2, 0), (2, 1), (0, 1), (2, 0)]);
+    let results = response.responses.into_iter().map(|op| match op.response.unwrap() {
+        Response::ResponseRange(range) => (range.header.unwrap().revision, range.kvs.len() as i64),
+        Response::ResponsePut(put) => (put.header.unwrap().revision, 0),
+        Response::ResponseDeleteRange(delete) => (delete.header.unwrap().revision, delete.deleted),
+        Response::ResponseTxn(txn) => (txn.header.unwrap().revision, txn.succeeded.into()),
+    });
+    assert_eq!(results.collect::<Vec<_>>(), [(1, 0), (2, 0), (2, 1), (0, 1), (2, 0)]);
     assert_eq!(machine.get("c").unwrap().value, "before");
 }
 
@@ -227,16 +227,13 @@ fn rejected_txn_changes_nothing() {
         assert!(machine.txn(TxnRequest { success, failure, ..TxnRequest::default() }).succeeded);
     };
     let range_at = |revision| Request::RequestRange(RangeRequest { revision, ..range("a") });
-    machine.apply(Operation::Compact(CompactionRequest { revision: 2, physical: false }));
+    machine.apply(compact(2));
     let compacted = Rejection::Compacted(revision(2));
     check(&mut machine, range_at(3), Rejection::FutureRevision(revision(2)));
     check(&mut machine, range_at(1), compacted.clone());
     check(&mut machine, range_at(-1), compacted);
-    check(
-        &mut machine,
-        Request::RequestPut(put("c", "", 5)),
-        Rejection::LeaseNotFound(lease_id(5)),
-    );
+    let no_lease = Rejection::LeaseNotFound(lease_id(5));
+    check(&mut machine, Request::RequestPut(put("c", "", 5)), no_lease);
     let twice = Rejection::Malformed("a key is put twice");
     check(&mut machine, Request::RequestPut(put("b", "2", 0)), twice);
     let both = Rejection::Malformed("a key is put and deleted");
@@ -284,7 +281,6 @@ fn compares_match_etcd() {
 #[test]
 fn compact_validation_matches_etcd() {
     let mut machine = Machine::new();
-    let compact = |revision| Operation::Compact(CompactionRequest { revision, physical: false });
     let compacted = |from, to| Ok(Reply::Compact(Compaction { from, to }));
     machine.expect_err(compact(-1), Rejection::Compacted(revision(1)));
     let zero = Revision::ZERO;
@@ -314,7 +310,7 @@ fn revoke_deletes_keys_in_one_revision() {
     assert_eq!(machine.lease_keys(7), ["a", "c"]);
     assert_eq!(machine.lease_keys(8), ["b"]);
 
-    let applied = machine.apply(Operation::LeaseRevoke(LeaseRevokeRequest { id: 7 }));
+    let applied = machine.apply(revoke(7));
     assert_eq!(applied.reply, Ok(Reply::Done));
     assert_eq!(applied.revision, revision(8));
     assert_eq!(applied.leases, [Change::Revoked(lease_id(7))]);
@@ -326,7 +322,7 @@ fn revoke_deletes_keys_in_one_revision() {
 
     machine.apply(Operation::DeleteRange(delete("b", "")));
     assert_eq!(machine.lease_keys(8), [""; 0]);
-    let applied = machine.apply(Operation::LeaseRevoke(LeaseRevokeRequest { id: 8 }));
+    let applied = machine.apply(revoke(8));
     assert_eq!((applied.revision, applied.events.len()), (revision(9), 0));
     assert_eq!(machine.view().leases().unwrap(), []);
 }
@@ -346,7 +342,6 @@ fn grant_validates_id_and_ttl() {
     for invalid in [grant(0, 60), grant(2, 0), grant(2, -1)] {
         assert!(matches!(machine.apply(invalid).reply, Err(Rejection::Malformed(_))));
     }
-    let revoke = |id| Operation::LeaseRevoke(LeaseRevokeRequest { id });
     machine.expect_err(revoke(99), Rejection::LeaseNotFound(lease_id(99)));
     assert!(matches!(machine.apply(revoke(0)).reply, Err(Rejection::Malformed(_))));
 }
@@ -414,15 +409,9 @@ fn member_lifecycle() {
 
     let publish = |incarnation| {
         let client_urls = vec!["http://c".into()];
-        let (name, labels) = ("two".into(), None);
-        Operation::MemberPublish(MemberPublish {
-            id: 2,
-            name,
-            client_urls,
-            incarnation,
-            labels,
-            history: None,
-        })
+        let name = "two".into();
+        let publish = MemberPublish { id: 2, name, client_urls, incarnation, ..Default::default() };
+        Operation::MemberPublish(publish)
     };
     assert!(machine.apply(publish(77)).members_changed);
     assert!(!machine.apply(publish(77)).members_changed);
@@ -459,10 +448,7 @@ fn persists_position_with_every_entry() {
     assert_eq!(machine.machine.position().membership, None);
     machine.entry(Payload::Membership("members".into()));
     machine.put("a", "1", 0);
-    machine.expect_err(
-        Operation::LeaseRevoke(LeaseRevokeRequest { id: 1 }),
-        Rejection::LeaseNotFound(lease_id(1)),
-    );
+    machine.expect_err(revoke(1), Rejection::LeaseNotFound(lease_id(1)));
     let id = |index| LogId { term: 1, node: 1, index };
     let position = machine.machine.position().clone();
     assert_eq!(position.applied, Some(id(4)));

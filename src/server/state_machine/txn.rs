@@ -27,7 +27,7 @@ use base::{
     types::{KeyRange, RequestKind},
 };
 
-/// `alarms.rs` exempts a transaction without puts from NOSPACE.
+/// `alarm.rs` exempts a transaction without puts from NOSPACE.
 impl Replicated for TxnRequest {
     const INFO: CommandInfo =
         CommandInfo::store(RequestKind::Txn, SpaceUse::Grows, RequiredPermission::KeyWrite);
@@ -35,20 +35,20 @@ impl Replicated for TxnRequest {
     fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let path = check(state.batch, *state.head, &self)?;
         state.check_quotas(|| Changes::default().with_txn(&self, &path))?;
-        state.write(|tx| Ok((Reply::Txn(execute(tx, self, path)?), Vec::new())))
+        state.write(|tx| {
+            let mut response = run(tx, self, path)?;
+            response.header = kv::header(tx.head());
+            Ok((Reply::Txn(response), Vec::new()))
+        })
     }
 }
 
 /// Evaluates the compares and validates the branches taken.
-pub(super) fn check(
-    rows: &dyn Rows,
-    head: Head,
-    request: &TxnRequest,
-) -> Result<TxnPath, ApplyError> {
-    let path = TxnPath::evaluate(rows, head, request)?;
-    check_path(rows, head, request, &path)?;
+fn check(rows: &dyn Rows, head: Head, req: &TxnRequest) -> Result<TxnPath, ApplyError> {
+    let path = TxnPath::evaluate(rows, head, req)?;
+    check_path(rows, head, req, &path)?;
     let mut writes = WriteSet::default();
-    writes.collect(request, &path)?;
+    writes.collect(req, &path)?;
     writes.check_deletes()?;
     Ok(path)
 }
@@ -100,11 +100,11 @@ impl WriteSet {
 fn check_path(
     rows: &dyn Rows,
     head: Head,
-    request: &TxnRequest,
+    req: &TxnRequest,
     path: &TxnPath,
 ) -> Result<(), ApplyError> {
     let mut nested = path.nested.iter();
-    for op in path.branch(request) {
+    for op in path.branch(req) {
         match &op.request {
             Some(Request::RequestRange(range)) => check_range(head, range)?,
             Some(Request::RequestPut(put)) => kv::check_put(rows, head, put)?,
@@ -117,16 +117,6 @@ fn check_path(
         }
     }
     Ok(())
-}
-
-pub(super) fn execute(
-    tx: &mut WriteTxn<'_, '_>,
-    request: TxnRequest,
-    path: TxnPath,
-) -> Result<TxnResponse, ApplyError> {
-    let mut response = run(tx, request, path)?;
-    response.header = kv::header(tx.head());
-    Ok(response)
 }
 
 /// Executes the chosen branch. As in etcd, the response of a nested transaction has an empty

@@ -78,40 +78,16 @@ fn parse(text: &str) -> Result<Version, ApplyError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        membership::{self, Versions},
-        state_machine::{ApplyResult, Entry, Payload, StateMachine},
-        storage::{Location, Storage},
-    };
+    use crate::{membership::Versions, state_machine::tests::Machine};
     use base::{
         proto::{
-            command::{Bootstrap, Command, ForceNewCluster, Timing, command::Operation},
+            command::{Bootstrap, ForceNewCluster, Timing, command::Operation},
             etcdserverpb::{Member, MemberRemoveRequest},
         },
-        types::{ClusterId, LogId, MemberId},
+        types::{ClusterId, MemberId},
     };
 
-    struct Machine {
-        storage: Storage,
-        machine: StateMachine,
-        index: u64,
-    }
-
     impl Machine {
-        fn new() -> Machine {
-            let storage = Storage::open(Location::Memory).unwrap();
-            let machine = StateMachine::open(storage.clone()).unwrap();
-            Machine { storage, machine, index: 0 }
-        }
-
-        fn apply(&mut self, operation: Operation) -> ApplyResult {
-            self.index += 1;
-            let id = LogId { term: 1, node: 1, index: self.index };
-            let command = Command { operation: Some(operation), ..Command::default() };
-            let entry = Entry { id, payload: Payload::Command(command) };
-            self.machine.apply(vec![entry]).unwrap().remove(0)
-        }
-
         fn members(&self) -> Members {
             Members::read(&self.storage.snapshot()).unwrap()
         }

@@ -84,10 +84,8 @@ impl<'a> Export<'a> {
 /// Failpoint hook; a no-op in release builds.
 fn skip_leases(_rows: &mut RawIterator<'_>) {
     fail::fail_point!("leases-not-exported", |_| {
-        while _rows
-            .key()
-            .is_some_and(|key| key.first() == Some(&(super::tables::Table::Leases as u8)))
-        {
+        let table = super::tables::Table::Leases as u8;
+        while _rows.key().is_some_and(|key| key.first() == Some(&table)) {
             _rows.step();
         }
     });

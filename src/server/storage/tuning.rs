@@ -51,11 +51,7 @@ impl Tuning {
     /// Creates the options for a store in `dir`, or in memory if `None`.
     pub(super) fn new(dir: Option<&Path>) -> Tuning {
         let unit = dir.map_or(SizeUnit::MAX, SizeUnit::for_dir);
-        Tuning {
-            cache: Cache::new_lru_cache(BLOCK_CACHE_BYTES),
-            unit,
-            dir: dir.map(Path::to_owned),
-        }
+        Self { cache: Cache::new_lru_cache(BLOCK_CACHE_BYTES), unit, dir: dir.map(Path::to_owned) }
     }
 
     /// Returns the database-wide options.
@@ -78,10 +74,9 @@ impl Tuning {
         families: &Families,
         format: Format,
     ) -> Vec<ColumnFamilyDescriptor> {
-        let first =
-            ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, self.default_cf(format));
-        let second = |name| ColumnFamilyDescriptor::new(name, self.revisions_cf());
-        [first].into_iter().chain(families.revisions().map(second)).collect()
+        let main = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, self.default_cf(format));
+        let revisions = |name| ColumnFamilyDescriptor::new(name, self.revisions_cf());
+        [main].into_iter().chain(families.revisions().map(revisions)).collect()
     }
 
     fn default_cf(&self, format: Format) -> Options {
@@ -144,14 +139,11 @@ impl Tuning {
         options.set_max_compaction_bytes(self.unit.times(4));
         // RocksDB starts compacting on open, and running out of disk space is fatal.
         let free = self.dir.as_deref().and_then(|dir| free_bytes(dir).ok());
-        options
-            .set_disable_auto_compactions(free.is_some_and(|it| it < self.unit.compaction_bytes()));
+        let is_low = free.is_some_and(|free| free < self.unit.compaction_bytes());
+        options.set_disable_auto_compactions(is_low);
         // The window is twice the threshold, so a tombstone density of 50% also triggers.
-        options.add_compact_on_deletion_collector_factory(
-            2 * TOMBSTONE_THRESHOLD,
-            TOMBSTONE_THRESHOLD,
-            0.0,
-        );
+        let window = 2 * TOMBSTONE_THRESHOLD;
+        options.add_compact_on_deletion_collector_factory(window, TOMBSTONE_THRESHOLD, 0.0);
         options
     }
 }

@@ -39,7 +39,7 @@ impl Error {
         match self {
             Error::Corrupt { .. } => true,
             Error::Engine(message) | Error::Files { reason: message, .. } => {
-                CORRUPTION_PATTERNS.iter().any(|it| message.contains(it))
+                CORRUPTION_PATTERNS.iter().any(|pattern| message.contains(pattern))
             }
             Error::Import(_) | Error::Cancelled => false,
         }
@@ -51,15 +51,10 @@ impl Storage {
     /// because cached blocks would mask it. Stops early if the snapshot's read is cancelled.
     pub fn scrub(&self, snapshot: Snapshot) -> Option<String> {
         let read = || -> Result<(), Error> {
-            let Some(generation) = self.inner.engine.open_uncached(snapshot.generation_id())?
-            else {
-                return Ok(());
-            };
-            let files = Snapshot::new(
-                Arc::new(ReadPoint::new(Arc::new(generation))),
-                self.scope,
-                Weak::new(),
-            );
+            let generation = self.inner.engine.open_uncached(snapshot.generation_id())?;
+            let Some(generation) = generation else { return Ok(()) };
+            let point = Arc::new(ReadPoint::new(Arc::new(generation)));
+            let files = Snapshot::new(point, self.scope, Weak::new());
             files.export().try_for_each(|chunk| snapshot.yield_point().and(chunk.map(drop)))
         };
         let first = read().err().filter(Error::is_corruption)?;
@@ -78,8 +73,8 @@ mod tests {
     fn scrub_detects_bit_flip_masked_by_cache() {
         let dir = tempfile::tempdir().unwrap();
         let storage = Storage::open(Location::Directory(dir.path())).unwrap();
-        let (snapshot, value) =
-            (storage.snapshot(), Vec::from_iter((0..50_000).map(|_| rand::random::<u8>())));
+        let snapshot = storage.snapshot();
+        let value = Vec::from_iter((0..50_000).map(|_| rand::random::<u8>()));
         let mut batch = snapshot.batch();
         batch.put(Table::Users, b"a", value);
         batch.write().unwrap();
@@ -88,7 +83,7 @@ mod tests {
         let before = read();
         assert_eq!(storage.scrub(storage.snapshot()), None);
         let files = fs::read_dir(dir.path().join("state-1")).unwrap().map(|it| it.unwrap().path());
-        let tables = files.filter(|path| path.extension().is_some_and(|it| it == "sst"));
+        let tables = files.filter(|path| path.extension().is_some_and(|ext| ext == "sst"));
         let file = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
         let mut bytes = fs::read(&file).unwrap();
         bytes[25_000] ^= 1;

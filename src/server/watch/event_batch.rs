@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prost::Message;
 use tokio::sync::OnceCell;
 
-use crate::{mvcc, watch::history::History};
+use crate::{mvcc::Error, watch::history::History};
 use base::{
     proto::{
         SharedEvent,
@@ -39,12 +39,8 @@ impl SharedBatch {
         events: Arc<[SharedEvent]>,
         wants_prev: impl Fn(usize, &[u8]) -> bool,
     ) -> SharedBatch {
-        let needs_prev = events
-            .iter()
-            .enumerate()
-            .filter(|(i, event)| !is_create(event) && wants_prev(*i, key(event)))
-            .map(|(i, _)| i)
-            .collect();
+        let is_needed = |&i: &usize| !is_create(&events[i]) && wants_prev(i, key(&events[i]));
+        let needs_prev = (0..events.len()).filter(is_needed).collect();
         let size = events.iter().map(Message::encoded_len).sum();
         SharedBatch { revision, events, size, needs_prev, prev_events: OnceCell::new() }
     }
@@ -71,10 +67,7 @@ impl SharedBatch {
     }
 
     /// Reads the previous versions from `view`.
-    pub(crate) fn read_prev_kvs(
-        &self,
-        view: &dyn History,
-    ) -> Result<Vec<SharedEvent>, mvcc::Error> {
+    pub(crate) fn read_prev_kvs(&self, view: &dyn History) -> Result<Vec<SharedEvent>, Error> {
         let fetch = |i: &usize| {
             let event = &self.events[*i];
             let prev_kv = view.prev_kv(key(event), self.revision)?;
@@ -87,18 +80,15 @@ impl SharedBatch {
     }
 
     /// Loads the previous versions with `fetch`. Concurrent and later callers share the result.
-    pub(crate) async fn load_prev_kvs<F>(
-        &self,
-        fetch: impl FnOnce() -> F,
-    ) -> Result<(), mvcc::Error>
+    pub(crate) async fn load_prev_kvs<F>(&self, fetch: impl FnOnce() -> F) -> Result<(), Error>
     where
-        F: Future<Output = Result<Vec<SharedEvent>, mvcc::Error>>,
+        F: Future<Output = Result<Vec<SharedEvent>, Error>>,
     {
         self.prev_events.get_or_try_init(fetch).await.map(|_| ())
     }
 
     /// Synchronous [`SharedBatch::load_prev_kvs`] for an owned batch.
-    pub(crate) fn with_prev_kvs(self, view: &dyn History) -> Result<SharedBatch, mvcc::Error> {
+    pub(crate) fn with_prev_kvs(self, view: &dyn History) -> Result<SharedBatch, Error> {
         let prev_events = OnceCell::new_with(Some(self.read_prev_kvs(view)?));
         Ok(SharedBatch { prev_events, ..self })
     }

@@ -127,7 +127,7 @@ mod tests {
         let (queue, actual_gap) = feed.take();
         let queue: Vec<i64> = queue.iter().map(|batch| batch.revision.get()).collect();
         assert_eq!(queue, queued);
-        assert_eq!(actual_gap.map(|m| (m.from.get(), m.through.get())), gap);
+        assert_eq!(actual_gap.map(|gap| (gap.from.get(), gap.through.get())), gap);
     }
 
     #[test]

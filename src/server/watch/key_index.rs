@@ -16,7 +16,7 @@ use interval_tree::{IntervalTree, Span};
 /// A set of `(range, id)` pairs, queried by key.
 ///
 /// Single keys cost one hash lookup. Every unbounded range that starts at or before the key
-/// matches, so scanning them wastes no work. Bounded ranges are in an interval tree ([`spans`]),
+/// matches, so scanning them wastes no work. Bounded ranges are in an [`IntervalTree`],
 /// where non-matching ranges cost almost nothing regardless of their number and overlap.
 #[derive(Debug)]
 pub(crate) struct KeyIndex<Id> {
@@ -34,12 +34,8 @@ enum Ids<Id> {
 }
 
 impl<Id> Default for KeyIndex<Id> {
-    fn default() -> KeyIndex<Id> {
-        KeyIndex {
-            keys: HashMap::new(),
-            spans: IntervalTree::default(),
-            unbounded: BTreeMap::new(),
-        }
+    fn default() -> Self {
+        Self { keys: HashMap::new(), spans: IntervalTree::default(), unbounded: BTreeMap::new() }
     }
 }
 

@@ -23,7 +23,7 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-/// An in-memory key space. Clones share the state.
+/// An in-memory key space. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct MemStore(Arc<Mutex<MemHistory>>);
 

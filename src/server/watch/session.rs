@@ -6,7 +6,7 @@ use futures::future::{BoxFuture, OptionFuture};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
-    mvcc,
+    mvcc::Error,
     storage::{metering::measure, off_thread},
     watch::{
         Metering, ReplayPermit, WatchHub,
@@ -23,7 +23,7 @@ pub struct Session {
     stream: Stream,
     /// The store read in flight. Delivery of new revisions pauses during it; otherwise a nearly
     /// synced watcher might never catch up. Reads are short.
-    pending_read: Option<BoxFuture<'static, Result<ReadResult, mvcc::Error>>>,
+    pending_read: Option<BoxFuture<'static, Result<ReadResult, Error>>>,
     /// The pending acquisition of a read permit. New revisions are still delivered meanwhile.
     acquire: Option<BoxFuture<'static, (OwnedSemaphorePermit, RatePermit)>>,
     metering: Option<Box<dyn Metering>>,
@@ -73,7 +73,7 @@ impl Session {
     ///
     /// # Errors
     /// Fails if the store cannot be read, which is fatal for the stream.
-    pub async fn next_response(&mut self) -> Result<WatchResponse, mvcc::Error> {
+    pub async fn next_response(&mut self) -> Result<WatchResponse, Error> {
         loop {
             if let Some(response) = self.stream.next_response() {
                 return Ok(response);
@@ -111,7 +111,8 @@ impl Session {
         } else if self.acquire.is_none()
             && let Some((range, lag)) = self.stream.next_reader()
         {
-            let charge = OptionFuture::from(self.metering.as_ref().map(|it| it.admit(range, lag)));
+            let charge =
+                OptionFuture::from(self.metering.as_ref().map(|hooks| hooks.admit(range, lag)));
             let acquire = Arc::clone(&self.hub.inner.read_permits).acquire_owned();
             self.acquire = Some(Box::pin(async {
                 // Pass the rate limit first, so that a throttled tenant holds no read permit.
@@ -140,11 +141,11 @@ impl WatchHub {
         self,
         read: HistoryRead,
         (permit, charge): (OwnedSemaphorePermit, RatePermit),
-    ) -> Result<ReadResult, mvcc::Error> {
+    ) -> Result<ReadResult, Error> {
         off_thread(move || {
             let _permit = permit;
             let view = (self.inner.open)()?;
-            let meter = charge.as_ref().map(|it| it.meter());
+            let meter = charge.as_ref().map(|charge| charge.meter());
             let chunk = measure(meter.as_ref(), || read.run(view.as_ref()))?;
             Ok(ReadResult::History(read, chunk, charge))
         })
@@ -152,10 +153,7 @@ impl WatchHub {
     }
 
     /// Loads previous versions, once for all streams.
-    async fn load_prev_kvs(
-        self,
-        batches: Vec<Arc<SharedBatch>>,
-    ) -> Result<ReadResult, mvcc::Error> {
+    async fn load_prev_kvs(self, batches: Vec<Arc<SharedBatch>>) -> Result<ReadResult, Error> {
         for batch in batches {
             let fetch = async || {
                 let (hub, owned) = (self.clone(), Arc::clone(&batch));
@@ -198,17 +196,10 @@ mod tests {
     async fn repeated_overflow_loses_and_duplicates_no_events() {
         const REVISIONS: i64 = 500;
         let store = MemStore::default();
-        let hub = store.hub_with(Limits {
-            feed: FeedLimits { batches: 3, bytes: 1000 },
-            read_bytes: 1000,
-            responses: ResponseLimits {
-                unbatched: 1,
-                revisions: 10,
-                bytes: 500,
-                ready_bytes: 1000,
-            },
-            reads: 2,
-        });
+        let feed = FeedLimits { batches: 3, bytes: 1000 };
+        let responses =
+            ResponseLimits { unbatched: 1, revisions: 10, bytes: 500, ready_bytes: 1000 };
+        let hub = store.hub_with(Limits { feed, read_bytes: 1000, responses, reads: 2 });
         let mut readers = Vec::new();
         for _ in 0..4 {
             let mut session = watch_all(&hub).await;

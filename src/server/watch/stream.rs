@@ -275,10 +275,7 @@ impl Stream {
                     // The feed covers all remaining revisions only if none of them was already
                     // delivered, or published before the watcher was registered.
                     let is_synced = watcher.next > self.position.max(watcher.created_at);
-                    let group = match is_synced {
-                        true => &mut self.synced,
-                        false => &mut self.unsynced,
-                    };
+                    let group = if is_synced { &mut self.synced } else { &mut self.unsynced };
                     group.insert(id, watcher);
                 }
             }
@@ -388,8 +385,7 @@ impl Stream {
     ) -> Option<Revision> {
         let limits = self.subscription.hub.inner.limits.responses;
         let mut responses = ResponseBuilder::new(ResponseLimits { unbatched: 0, ..limits });
-        let mut rest = changes.iter();
-        let overflow = rest.find(|batch| {
+        let overflow = changes.iter().find(|batch| {
             let is_full = responses.is_full();
             if !is_full {
                 responses.add(batch, &self.index, readers);

@@ -89,12 +89,7 @@ fn promote_spreads_simultaneous_expiries() {
 const EXTENSION: Duration = Duration::from_millis(200);
 
 /// Returns the checkpoints due `after` seconds from `start`.
-fn checkpoints(
-    queue: &ExpiryQueue,
-    start: Instant,
-    after: f64,
-    cadence: Cadence,
-) -> Vec<(i64, i64)> {
+fn pending(queue: &ExpiryQueue, start: Instant, after: f64, cadence: Cadence) -> Vec<(i64, i64)> {
     let checkpoints = queue.checkpoints(start + SECOND.mul_f64(after), (cadence, EXTENSION));
     checkpoints.map(|(id, left)| (id.get(), left)).collect()
 }
@@ -105,11 +100,11 @@ fn checkpoints_active_lease_at_half_ttl() {
     let granted = lease(1, 1000, None);
     queue.grant(granted, start);
     queue.grant(lease(2, 9000, None), start);
-    assert_eq!(checkpoints(&queue, start, 500.0, Cadence::Steady), []);
-    assert_eq!(checkpoints(&queue, start, 500.5, Cadence::Steady), [(1, 500)]);
+    assert_eq!(pending(&queue, start, 500.0, Cadence::Steady), []);
+    assert_eq!(pending(&queue, start, 500.5, Cadence::Steady), [(1, 500)]);
     queue.on_checkpoint(Lease { remaining_secs: Some(500), ..granted });
-    assert_eq!(checkpoints(&queue, start, 750.0, Cadence::Steady), []);
-    assert_eq!(checkpoints(&queue, start, 751.0, Cadence::Steady), [(1, 249)]);
+    assert_eq!(pending(&queue, start, 750.0, Cadence::Steady), []);
+    assert_eq!(pending(&queue, start, 751.0, Cadence::Steady), [(1, 249)]);
     assert_eq!(queue.remaining(granted.id, start), Some(1000 * SECOND));
 }
 
@@ -119,13 +114,13 @@ fn checkpoints_idle_lease_soon_after_promote() {
     let (idle, renewed) = (lease(1, 100, None), lease(2, 100, None));
     queue.promote(&[idle, renewed], start, SECOND);
     queue.renew(renewed.id, start);
-    assert_eq!(checkpoints(&queue, start, 11.0, Cadence::Steady), []);
-    assert_eq!(checkpoints(&queue, start, 11.5, Cadence::Steady), [(1, 90)]);
+    assert_eq!(pending(&queue, start, 11.0, Cadence::Steady), []);
+    assert_eq!(pending(&queue, start, 11.5, Cadence::Steady), [(1, 90)]);
     // A graceful shutdown checkpoints immediately, and a long lease is checkpointed early too.
-    assert_eq!(checkpoints(&queue, start, 3.5, Cadence::Final), [(1, 98)]);
+    assert_eq!(pending(&queue, start, 3.5, Cadence::Final), [(1, 98)]);
     queue.promote(&[lease(3, 1_000_000, None)], start, SECOND);
-    assert_eq!(checkpoints(&queue, start, 30.0, Cadence::Steady), []);
-    assert_eq!(checkpoints(&queue, start, 31.5, Cadence::Steady), [(3, 999_970)]);
+    assert_eq!(pending(&queue, start, 30.0, Cadence::Steady), []);
+    assert_eq!(pending(&queue, start, 31.5, Cadence::Steady), [(3, 999_970)]);
 }
 
 #[test]
@@ -134,8 +129,8 @@ fn final_checkpoint_covers_overdue_renewals() {
     for (id, ttl_secs) in [(1, 30), (2, 20), (3, 1)] {
         queue.grant(lease(id, ttl_secs, None), start);
     }
-    assert_eq!(checkpoints(&queue, start, 0.9, Cadence::Final), []);
-    assert_eq!(checkpoints(&queue, start, 9.9, Cadence::Final), [(2, 10)]);
+    assert_eq!(pending(&queue, start, 0.9, Cadence::Final), []);
+    assert_eq!(pending(&queue, start, 9.9, Cadence::Final), [(2, 10)]);
 }
 
 #[test]
@@ -147,7 +142,7 @@ fn has_checkpoint_includes_in_flight_proposal() {
     assert!(!queue.has_checkpoint(id));
     queue.begin_checkpoint(id);
     assert!(queue.has_checkpoint(id), "checkpoint may be in the log");
-    assert_eq!(checkpoints(&queue, start, 9.0, Cadence::Steady), [], "already in flight");
+    assert_eq!(pending(&queue, start, 9.0, Cadence::Steady), [], "already in flight");
     queue.renew(id, start);
     assert!(queue.has_checkpoint(id), "must survive a renewal");
     queue.resume(start, SECOND);
@@ -161,6 +156,8 @@ fn has_checkpoint_includes_in_flight_proposal() {
     assert!(!queue.has_checkpoint(id));
 }
 
+/// A revoke that Raft rejected must not count as in flight. Otherwise it is never retried, and an
+/// abandoned 10 s lease lives forever while a member restarts every 4 s.
 #[test]
 fn aborted_revoke_allows_renewal_after_resume() {
     let (start, mut queue) = (Instant::now(), ExpiryQueue::default());

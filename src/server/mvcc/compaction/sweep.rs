@@ -13,8 +13,8 @@ use base::types::SubRevision;
 /// Deletes the versions that are superseded at the round's target revision. Uses 16 bytes of memory
 /// per key modified in the round.
 pub(super) struct Sweep {
-    /// [`Snapshot::store`] at the start. Installing a snapshot invalidates the sweep.
-    store: u64,
+    /// [`Snapshot::generation_id`] at the start. Installing a snapshot invalidates the sweep.
+    generation: u64,
     /// State of the round when the sweep started.
     round: CompactionRow,
     /// Row key to resume from; `None` once the scan is complete.
@@ -26,12 +26,12 @@ pub(super) struct Sweep {
 
 impl Sweep {
     pub(super) fn new(snapshot: &Snapshot, round: CompactionRow) -> Sweep {
-        let (store, next) = (snapshot.generation_id(), Some(Vec::new()));
-        Sweep { store, round, next, key: Vec::new(), kept: Vec::new() }
+        let (generation, next) = (snapshot.generation_id(), Some(Vec::new()));
+        Sweep { generation, round, next, key: Vec::new(), kept: Vec::new() }
     }
 
     pub(super) fn matches(&self, snapshot: &Snapshot, round: &CompactionRow) -> bool {
-        self.store == snapshot.generation_id() && self.round.target == round.target
+        self.generation == snapshot.generation_id() && self.round.target == round.target
     }
 
     /// Returns the sorted revisions of the round that are their key's latest at the target

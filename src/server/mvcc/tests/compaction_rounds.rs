@@ -107,10 +107,9 @@ fn missing_revision_aborts_round_without_data_loss() {
     batch.delete(Table::Revisions, &tables::revision_key(lost));
     batch.write().unwrap();
     assert!(matches!(compaction::finish(&store.storage), Err(Error::Corrupt { .. })));
-    let Store { storage, .. } = store;
     for main in [28, 30] {
         let key = tables::revision_key(SubRevision { main: revision(main), sub: 0 });
-        assert!(storage.snapshot().get(Table::Revisions, &key).unwrap().is_some());
+        assert!(store.storage.snapshot().get(Table::Revisions, &key).unwrap().is_some());
     }
 }
 

@@ -47,11 +47,8 @@ fn expected(all: &[KeyValue], newest: i64, request: &RangeRequest) -> RangeRespo
     let within = |number: i64, min: i64, max: i64| {
         (min == 0 || number >= min) && (max == 0 || number <= max)
     };
-    let mut kvs: Vec<KeyValue> = all
-        .iter()
-        .filter(|kv| kv.key >= request.key && kv.key < request.range_end)
-        .cloned()
-        .collect();
+    let mut kvs = all.to_vec();
+    kvs.retain(|kv| kv.key >= request.key && kv.key < request.range_end);
     let count = kvs.len() as i64;
     let filtered = request.min_mod_revision != 0 || request.max_create_revision != 0;
     let limit = if request.limit == 0 { usize::MAX - 1 } else { request.limit as usize };

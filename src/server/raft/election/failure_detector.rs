@@ -77,7 +77,7 @@ impl ContactHistory {
 
 impl FailureDetector {
     fn history(&self) -> MutexGuard<'_, ContactHistory> {
-        self.history.lock().expect("lock is not poisoned")
+        self.history.lock().expect("detector lock poisoned")
     }
 
     /// Waits until `leader` is suspected.

@@ -7,7 +7,8 @@
 //! positive only costs an election.
 //!
 //! A dead host or partitioned region does not refuse connections. That case is caught when the
-//! failure detectors of a quorum time out (`silence.rs`). The election timeout is the last resort.
+//! failure detectors of a quorum time out (`failure_detector.rs`). The election timeout is the last
+//! resort.
 
 use std::io;
 

@@ -85,7 +85,8 @@ async fn purge_stops_at_durable_index() {
 }
 
 /// Entries that conflict with a snapshot must not reappear after a power loss that follows the
-/// install, or they would seem to continue from the snapshot.
+/// install, or they would seem to continue from the snapshot and the member would reject its own
+/// log. Truncation takes effect in memory first, so the install must wait until it is synced.
 #[tokio::test]
 async fn truncation_is_durable_before_snapshot_install() {
     let id = |term, index| LogId { term, node: 1, index };

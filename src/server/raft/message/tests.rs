@@ -6,19 +6,11 @@ use super::*;
 use base::log::EntryKind;
 
 fn vote() -> impl Strategy<Value = Vote> {
-    (any::<u64>(), any::<u64>(), any::<bool>()).prop_map(|(term, node, committed)| Vote {
-        term,
-        node,
-        committed,
-    })
+    any::<(u64, u64, bool)>().prop_map(|(term, node, committed)| Vote { term, node, committed })
 }
 
 fn log_id() -> impl Strategy<Value = LogId> {
-    (any::<u64>(), any::<u64>(), any::<u64>()).prop_map(|(term, node, index)| LogId {
-        term,
-        node,
-        index,
-    })
+    any::<(u64, u64, u64)>().prop_map(|(term, node, index)| LogId { term, node, index })
 }
 
 fn payload() -> impl Strategy<Value = Bytes> {

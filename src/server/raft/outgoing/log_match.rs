@@ -21,7 +21,7 @@ use base::types::{LogId, MemberId, Vote};
 /// The last entry common to two logs; `None` if either is empty.
 type MatchPoint = Option<LogId>;
 
-/// The match points learned in this member's latest election. Clones share the state.
+/// The match points learned in this member's latest election. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct Ballot(Arc<Mutex<Option<Election>>>);
 
@@ -56,12 +56,8 @@ impl Ballot {
     /// Returns the match point of `peer` for the leadership of `leader`, if known.
     pub(super) fn match_point(&self, leader: Vote, peer: MemberId) -> Option<MatchPoint> {
         let state = self.lock();
-        state
-            .as_ref()
-            .filter(|state| same_leader(state.request.vote, leader))?
-            .matches
-            .get(&peer)
-            .copied()
+        let election = state.as_ref().filter(|state| same_leader(state.request.vote, leader))?;
+        election.matches.get(&peer).copied()
     }
 
     /// Returns a pre-vote request, which obtains a peer's last log id without side effects.

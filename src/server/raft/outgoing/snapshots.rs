@@ -75,7 +75,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
 }
 
 /// Retains the snapshot after a connection failure, so that the next attempt can resume it. A
-/// receiver that detects an interruption first closes the connection (`peers/serve.rs`), so an
+/// receiver that detects an interruption first closes the connection (`transport/serve.rs`), so an
 /// error reply has another cause, such as a full disk or a corrupt chunk. That snapshot might never
 /// be accepted, so the next attempt takes a new one.
 fn retain_if_resumable(

@@ -2,7 +2,7 @@
 //!
 //! Transfers are resumable, because a connection can break after gigabytes have been sent. For a
 //! limited time the sender retains the snapshot and the receiver retains the partial data
-//! (`arrivals.rs`). If the snapshot IDs match on the next attempt, only the remainder is sent.
+//! (`receiver.rs`). If the snapshot IDs match on the next attempt, only the remainder is sent.
 
 use std::{
     sync::{
@@ -91,7 +91,7 @@ impl OutgoingSnapshots {
         });
     }
 
-    /// Releases a snapshot whose transfer has completed.
+    /// Releases a snapshot whose transfer has completed or cannot be resumed.
     pub(crate) fn release(&self, snapshot: &OutgoingSnapshot) {
         self.lock().take_if(|retained| retained.snapshot.id == snapshot.id);
     }

@@ -1,5 +1,5 @@
 //! Receiving of snapshots. A partial snapshot is retained for a while after its connection fails,
-//! so that the sender can resume the transfer; see `pictures.rs`.
+//! so that the sender can resume the transfer; see `outgoing.rs`.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
 };
 use base::types::MemberId;
 
-/// Receives one snapshot at a time. Clones share the partial state.
+/// Receives one snapshot at a time. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct SnapshotReceiver {
     storage: Storage,

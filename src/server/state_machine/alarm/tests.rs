@@ -1,41 +1,19 @@
 //! Tests of alarm enforcement for each command.
 
 use super::*;
-use crate::{
-    state_machine::{ApplyResult, Entry, Payload, StateMachine, View},
-    storage::{Location, Storage},
+use crate::state_machine::{
+    StateMachine,
+    tests::{Machine, operations},
 };
-use base::{
-    proto::{
-        command::{Command, MemberPublish},
-        etcdserverpb::{
-            AlarmMember, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
-            LeaseRevokeRequest, RangeRequest, compare::TargetUnion,
-        },
+use base::proto::{
+    command::MemberPublish,
+    etcdserverpb::{
+        AlarmMember, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
+        LeaseRevokeRequest, RangeRequest, compare::TargetUnion,
     },
-    types::LogId,
 };
-
-struct Machine {
-    storage: Storage,
-    machine: StateMachine,
-    index: u64,
-}
 
 impl Machine {
-    fn new() -> Machine {
-        let storage = Storage::open(Location::Memory).unwrap();
-        Machine { machine: StateMachine::open(storage.clone()).unwrap(), storage, index: 0 }
-    }
-
-    fn apply(&mut self, operation: Operation) -> ApplyResult {
-        self.index += 1;
-        let id = LogId { term: 1, node: 1, index: self.index };
-        let command = Command { operation: Some(operation), ..Command::default() };
-        let entry = Entry { id, payload: Payload::Command(command) };
-        self.machine.apply(vec![entry]).unwrap().remove(0)
-    }
-
     fn alarm(&mut self, action: AlarmAction, member_id: u64, alarm: i32) -> Vec<(u64, i32)> {
         let request = AlarmRequest { action: action as i32, member_id, alarm };
         match self.apply(Operation::Alarm(request)).reply {
@@ -67,10 +45,6 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
 
 fn get(key: &'static str) -> Request {
     Request::RequestRange(RangeRequest { key: key.into(), ..RangeRequest::default() })
-}
-
-fn operations(requests: Vec<Request>) -> Vec<RequestOp> {
-    requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect()
 }
 
 fn txn(success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
@@ -186,7 +160,7 @@ fn alarm_responses_match_etcd() {
     assert_eq!(machine.alarm(Deactivate, 5, NO_SPACE), [(5, NO_SPACE)]);
     assert_eq!(machine.alarm(Deactivate, 5, NO_SPACE), []);
     assert_eq!(machine.alarm(Activate, 1, 9), [(1, 9)]);
-    let listed = View::new(machine.storage.snapshot()).unwrap().alarms().unwrap().list(None);
+    let listed = machine.view().alarms().unwrap().list(None);
     assert_eq!(pairs(&listed), [(2, CORRUPT), (1, 9)]);
 }
 

@@ -78,11 +78,8 @@ pub(super) fn end(end: &CopyEnd, state: State<'_, '_>) -> Result<Effects, ApplyE
         (standby.stage, standby.version) = (Stage::Following.into(), index);
     }
     migration::put_standby(batch, standby);
-    Ok(Effects {
-        reply: Reply::Copied,
-        connections_changed: true,
-        ..apply_users(auth, batch, rules)?
-    })
+    let effects = apply_users(auth, batch, rules)?;
+    Ok(Effects { reply: Reply::Copied, connections_changed: true, ..effects })
 }
 
 /// Deletes up to `rows` rows of an unfinished copy, and restores their lease attachments as of the
@@ -119,7 +116,7 @@ fn discard_rows(
         if let Some(lease) = LeaseId::from_wire(kv.lease) {
             lease::table::detach(batch, lease, &kv.key);
         }
-        if let Some(lease) = mvcc::live(batch, &kv.key, head.revision)?.and_then(|it| it.lease) {
+        if let Some(lease) = mvcc::live(batch, &kv.key, head.revision)?.and_then(|old| old.lease) {
             lease::table::attach(batch, lease, &kv.key);
         }
         copy.discarded = main.get();

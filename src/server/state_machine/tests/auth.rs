@@ -5,7 +5,7 @@ mod leases;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use prost::Message;
 
-use super::{Machine, operations, put, range};
+use super::{Machine, compact, operations, put, range, revoke};
 use crate::{
     auth::{Change, Rejection, table},
     state_machine::{self, ApplyResult, AuthCache, Entry, Payload, Reply, StateMachine, View},
@@ -19,8 +19,8 @@ use base::{
             AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
             AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
             AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
-            AuthUserRevokeRoleRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
-            LeaseRevokeRequest, PutRequest, TxnRequest, request_op::Request,
+            AuthUserRevokeRoleRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest,
+            TxnRequest, request_op::Request,
         },
     },
     types::LogId,
@@ -36,11 +36,8 @@ fn disable() -> Operation {
 
 fn add_user(name: &str) -> Operation {
     let hashed_password = STANDARD.encode(format!("hash of {name}'s"));
-    Operation::UserAdd(AuthUserAddRequest {
-        name: name.to_owned(),
-        hashed_password,
-        ..Default::default()
-    })
+    let request = AuthUserAddRequest { name: name.into(), hashed_password, ..Default::default() };
+    Operation::UserAdd(request)
 }
 
 fn delete_user(name: &str) -> Operation {
@@ -99,8 +96,7 @@ fn denied<T>(rejection: Rejection) -> Result<T, state_machine::Rejection> {
 impl Machine {
     /// Applies a command as `user`, at the current auth revision.
     fn apply_as(&mut self, user: &str, operation: Operation) -> ApplyResult {
-        let auth_revision = self.view().auth().unwrap().revision;
-        self.apply_at(user, auth_revision, operation)
+        self.apply_at(user, self.auth_revision(), operation)
     }
 
     fn apply_at(&mut self, user: &str, auth_revision: u64, operation: Operation) -> ApplyResult {
@@ -130,10 +126,7 @@ impl Machine {
     fn check_as(&mut self, user: &str, operation: Operation, expected: Result<(), Rejection>) {
         let text = format!("{user}: {operation:?}");
         let reply = self.apply_as(user, operation).reply.map(drop);
-        match expected {
-            Ok(()) => assert_eq!(reply, Ok(()), "{text}"),
-            Err(rejection) => assert_eq!(reply, denied(rejection), "{text}"),
-        }
+        assert_eq!(reply, expected.or_else(denied), "{text}");
     }
 
     fn auth_revision(&self) -> u64 {
@@ -245,23 +238,17 @@ fn rows_use_etcd_encoding() {
     assert_eq!(encoded[1], b"\n\x04root\x12\x0ehash of root's\x1a\x04root\x22\0");
     assert_eq!(encoded[2], b"\n\x01u\x12\x0bhash of u's\x1a\x01r\x22\0");
     let role = machine.view().role("r").unwrap().unwrap();
-    let permissions: Vec<(i32, &[u8], &[u8])> = role
-        .key_permission
-        .iter()
-        .map(|it| (it.perm_type, it.key.as_ref(), it.range_end.as_ref()))
-        .collect();
+    let permissions = role.key_permission.iter();
+    let permissions: Vec<_> =
+        permissions.map(|perm| (perm.perm_type, &perm.key[..], &perm.range_end[..])).collect();
     assert_eq!(permissions, [(2, &b"a"[..], &b"c"[..]), (0, b"c", b""), (1, b"w", b"")]);
 }
 
 #[test]
 fn role_delete_revokes_role_from_users() {
     let mut machine = with_auth();
-    machine.apply_all([
-        add_role("b"),
-        grant_role("u", "b"),
-        grant_role("u", "root"),
-        delete_role("r"),
-    ]);
+    machine.apply_all([add_role("b"), grant_role("u", "b"), grant_role("u", "root")]);
+    machine.apply_all([delete_role("r")]);
     assert_eq!(machine.view().user("u").unwrap().unwrap().roles, ["b", "root"]);
 }
 
@@ -328,7 +315,6 @@ fn authorizes_nested_txn_ops() {
 #[test]
 fn lease_ops_require_write_access_to_attached_keys() {
     let grant = |id| Operation::LeaseGrant(LeaseGrantRequest { id, ttl: 100 });
-    let revoke = |id| Operation::LeaseRevoke(LeaseRevokeRequest { id });
     let attach = |key, lease| Operation::Put(put(key, "1", lease));
     let mut machine = with_auth();
     machine.apply_all([grant(7), attach("z", 7), grant(8), attach("b", 8), grant(9)]);
@@ -350,9 +336,8 @@ fn compact_and_auth_commands_require_root() {
     let mut machine = with_auth();
     machine.apply_all([Operation::Put(put("a", "1", 0))]);
     let deny = Err(Rejection::PermissionDenied);
-    let compact = Operation::Compact(CompactionRequest { revision: 1, physical: false });
     for operation in [
-        compact,
+        compact(1),
         enable(),
         disable(),
         add_user("x"),

@@ -51,12 +51,13 @@ impl Machine {
 }
 
 fn usage_of(model: &Model, limit: &Limit) -> PrefixUsage {
-    let sizes = model.iter().filter(|(key, _)| key.starts_with(&limit.prefix)).map(|(_, it)| it.0);
+    let sizes = model.iter().filter(|(key, _)| key.starts_with(&limit.prefix)).map(|(_, v)| v.0);
     PrefixUsage { keys: sizes.clone().count() as u64, bytes: sizes.sum() }
 }
 
 fn fits(before: &Model, after: &Model, limit: &Limit) -> bool {
-    let creates = after.keys().any(|it| it.starts_with(&limit.prefix) && !before.contains_key(it));
+    let creates =
+        after.keys().any(|key| key.starts_with(&limit.prefix) && !before.contains_key(key));
     let (before, after) = (usage_of(before, limit), usage_of(after, limit));
     let bytes = if creates { limit.bytes } else { limit.bytes * 11 / 10 };
     after.keys <= limit.keys && (bytes == 0 || after.bytes <= bytes.max(before.bytes))
@@ -80,11 +81,9 @@ fn random_txn(rng: &mut StdRng, model: &mut Model) -> TxnRequest {
                     .extend([delete(key, next), delete(key, "")].map(Request::RequestDeleteRange));
             }
             3 if model.contains_key(key) => {
-                model.entry(key).and_modify(|it| it.1 = lease);
-                requests.push(Request::RequestPut(PutRequest {
-                    ignore_value: true,
-                    ..put(key, "", lease)
-                }));
+                model.entry(key).and_modify(|entry| entry.1 = lease);
+                let request = PutRequest { ignore_value: true, ..put(key, "", lease) };
+                requests.push(Request::RequestPut(request));
             }
             _ => {}
         }
@@ -116,19 +115,18 @@ fn quotas_match_model_across_restarts_and_compactions() {
         let revision = machine.machine.revision().get();
         match rng.random_range(0..30) {
             0 => machine.machine = StateMachine::open(machine.storage.clone()).unwrap(),
-            1 => drop(
-                machine.apply(Operation::Compact(CompactionRequest { revision, physical: false })),
-            ),
+            1 => drop(machine.apply(compact(revision))),
             2 => counted = machine.count(),
             3 => machine.set_limits(Some(counted.clone())),
             4 => {
-                machine.apply(Operation::LeaseRevoke(LeaseRevokeRequest { id: 1 }));
+                machine.apply(revoke(1));
                 machine.grant(1, 60);
                 model.retain(|_, (_, lease)| *lease == 0);
             }
             _ => {}
         }
-        let expected: Vec<_> = nested_limits().iter().map(|it| usage_of(&model, it)).collect();
+        let expected: Vec<_> =
+            nested_limits().iter().map(|limit| usage_of(&model, limit)).collect();
         assert_eq!(machine.usage(), expected, "{step}");
     }
     assert!((200..1800).contains(&rejected), "{rejected}");

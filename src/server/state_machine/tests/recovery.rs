@@ -28,10 +28,9 @@ fn recovery_changes_cluster_id_and_bumps_revision() {
     assert_eq!((applied.reply, applied.revision), (compacted(None, 1000), revision(1000)));
     assert!(applied.members_changed && applied.events.is_empty());
     let members = machine.view().members().unwrap();
-    assert_eq!(
-        (members.cluster, members.former_ids, members.rows.len()),
-        (Some(ClusterId(9)), vec![ClusterId(7)], 1)
-    );
+    assert_eq!(members.cluster, Some(ClusterId(9)));
+    assert_eq!(members.former_ids, [ClusterId(7)]);
+    assert_eq!(members.rows.len(), 1);
     assert!(members.removed.iter().all(|row| row.member.id != 2));
     // The data survives, but its history is compacted.
     assert_eq!(machine.get("a").unwrap().mod_revision, 3);

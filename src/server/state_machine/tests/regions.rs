@@ -24,15 +24,9 @@ fn bootstrap(ids: std::ops::RangeInclusive<u64>) -> Operation {
 }
 
 fn publish(id: u64, labels: Option<Labels>) -> Operation {
-    let (name, client_urls) = (format!("m{id}"), Vec::new());
-    Operation::MemberPublish(MemberPublish {
-        id,
-        name,
-        client_urls,
-        incarnation: id,
-        labels,
-        history: None,
-    })
+    let name = format!("m{id}");
+    let publish = MemberPublish { id, name, incarnation: id, labels, ..Default::default() };
+    Operation::MemberPublish(publish)
 }
 
 #[test]

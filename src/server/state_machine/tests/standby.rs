@@ -13,11 +13,8 @@ use base::proto::connect::{
 
 fn connect(name: &str) -> Operation {
     let connection = Some(Connection { name: name.to_owned(), ..Connection::default() });
-    Operation::ConnectionSet(Box::new(ConnectionSet {
-        connection,
-        standby: true,
-        ..ConnectionSet::default()
-    }))
+    let set = ConnectionSet { connection, standby: true, ..ConnectionSet::default() };
+    Operation::ConnectionSet(Box::new(set))
 }
 
 fn rejected(reason: StandbyError) -> Result<Reply, Rejection> {
@@ -46,11 +43,9 @@ impl Machine {
     /// Copies the source's snapshot, stopping after at most `limit` parts.
     fn copy(&mut self, source: &Machine, limit: usize) {
         let file = tempfile::tempfile().unwrap();
-        let received = SourceSnapshot::open(
-            etcd_format::save(&source.storage.snapshot(), file).unwrap().0,
-            self.view().standby().unwrap().prefix,
-        );
-        let (received, view) = (received.unwrap(), self.view());
+        let (file, _) = etcd_format::save(&source.storage.snapshot(), file).unwrap();
+        let view = self.view();
+        let received = SourceSnapshot::open(file, view.standby().unwrap().prefix).unwrap();
         let complete = view.standby().unwrap().copy.unwrap_or_default().complete;
         let complete = view.keys().revision().max(Revision::from_wire(complete.max(1)).unwrap());
         let (mut parts, attempt) = (Vec::<CopyPart>::new(), self.index + 1);
@@ -58,10 +53,9 @@ impl Machine {
         let revision =
             received.send_parts((view.keys().snapshot(), complete), attempt, &mut collect).unwrap();
         let count = parts.len();
-        parts
-            .into_iter()
-            .take(limit)
-            .for_each(|part| drop(self.mirror(Mirrored::Part(part)).unwrap()));
+        for part in parts.into_iter().take(limit) {
+            self.mirror(Mirrored::Part(part)).unwrap();
+        }
         if count <= limit {
             let put = received.leases().unwrap();
             self.mirror(Mirrored::Leases(MirroredLeases { put, gone: Vec::new() })).unwrap();
@@ -80,21 +74,14 @@ impl Machine {
         let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
         self.apply(Operation::DeleteRange(delete)).reply.unwrap();
         let revision = self.put("later", "", 0).revision.get();
-        self.apply(Operation::Compact(CompactionRequest { revision, physical: false }))
-            .reply
-            .unwrap();
+        self.apply(compact(revision)).reply.unwrap();
         compaction::finish(&self.storage).unwrap();
     }
 
     /// Formats all client-visible state.
     fn dump(&self) -> String {
-        let (view, key) = (self.view(), Bytes::from("\0"));
-        let all = RangeRequest {
-            key: key.clone(),
-            range_end: key,
-            keys_only: true,
-            ..Default::default()
-        };
+        let view = self.view();
+        let all = RangeRequest { range_end: "\0".into(), keys_only: true, ..range("\0") };
         let count =
             view.keys().range(&RangeRequest { count_only: true, ..all.clone() }).unwrap().count;
         let from = view.keys().compact_rev().unwrap_or(Revision::EMPTY_STORE);
@@ -107,14 +94,9 @@ impl Machine {
     }
 }
 
-fn revision(revision: i64, key: &'static str, created: i64, version: i64) -> Mirrored {
-    let kv = KeyValue {
-        key: key.into(),
-        create_revision: created,
-        version,
-        lease: 7,
-        ..Default::default()
-    };
+fn revision(revision: i64, key: &'static str, create_revision: i64, version: i64) -> Mirrored {
+    let key = key.into();
+    let kv = KeyValue { key, create_revision, version, lease: 7, ..Default::default() };
     let leases = vec![MirroredLease { id: 7, ttl_secs: 30, remaining_secs: 0 }];
     Mirrored::Revision(MirroredRevision { revision, changes: vec![kv], leases, skipped: 0 })
 }
@@ -125,10 +107,8 @@ fn standby_requires_empty_cluster_and_single_source() {
     machine.grant(1, 10);
     assert_eq!(machine.apply(connect("old")).reply, rejected(StandbyError::NotEmpty));
     let mut standby = Machine::standby_of(&machine);
-    assert_eq!(
-        standby.apply(connect("new")).reply,
-        rejected(StandbyError::OtherSource("old".into()))
-    );
+    let reply = standby.apply(connect("new")).reply;
+    assert_eq!(reply, rejected(StandbyError::OtherSource("old".into())));
     assert_eq!(standby.apply(connect("old")).reply, Ok(Reply::Done));
     assert_eq!(standby.view().standby().unwrap().stage(), Stage::Following);
 }
@@ -140,10 +120,8 @@ fn mirror_rejects_out_of_order_and_mismatched_revisions() {
     assert_eq!(standby.mirror(revision(2, "a", 2, 1)), Ok(Reply::Done));
     assert_eq!(standby.mirror(revision(2, "a", 2, 1)), rejected(StandbyError::OutOfOrder));
     for (key, created, version) in [("a", 3, 1), ("a", 2, 3), ("b", 2, 2), ("b", 0, 0)] {
-        assert_eq!(
-            standby.mirror(revision(3, key, created, version)),
-            rejected(StandbyError::RevisionMismatch(3))
-        );
+        let reply = standby.mirror(revision(3, key, created, version));
+        assert_eq!(reply, rejected(StandbyError::RevisionMismatch(3)));
     }
     let gone = || Mirrored::Leases(MirroredLeases { put: Vec::new(), gone: vec![7] });
     standby.mirror(gone()).unwrap();
@@ -160,11 +138,8 @@ fn cutover_and_rollback_require_equal_revisions() {
     let remove = || Operation::ConnectionRemove(ConnectionRemove { name: "old".into() });
     assert_eq!(standby.put("a", "", 0).reply, rejected(StandbyError::Standby));
     assert_eq!(standby.apply(remove()).reply, rejected(StandbyError::StageChanged));
-    assert_eq!(
-        standby.set_stage(Stage::Moved, 1),
-        rejected(StandbyError::StageChanged),
-        "without a fence"
-    );
+    let reply = standby.set_stage(Stage::Moved, 1);
+    assert_eq!(reply, rejected(StandbyError::StageChanged), "without a fence");
     standby.set_stage(Stage::Fenced, 0).unwrap();
     assert_eq!(standby.set_stage(Stage::Moved, 2), rejected(StandbyError::StageChanged));
     standby.mirror(revision(2, "a", 2, 1)).unwrap();
@@ -172,8 +147,7 @@ fn cutover_and_rollback_require_equal_revisions() {
     assert_eq!(standby.mirror(revision(3, "b", 3, 1)), rejected(StandbyError::StageChanged));
     assert_eq!(standby.put("b", "", 0).revision.get(), 3);
     standby.set_stage(Stage::FencedBack, 0).unwrap();
-    let revoke = Operation::LeaseRevoke(LeaseRevokeRequest { id: 7 });
-    assert_eq!(standby.apply(revoke).reply, rejected(StandbyError::Standby));
+    assert_eq!(standby.apply(revoke(7)).reply, rejected(StandbyError::Standby));
     standby.set_stage(Stage::Following, 3).unwrap();
     let stale = Box::new(Mirror { epoch: first, change: Some(revision(4, "c", 4, 1)) });
     assert_eq!(standby.apply(Operation::Mirror(stale)).reply, rejected(StandbyError::StageChanged));
@@ -245,10 +219,8 @@ fn prefix_standby_skips_revisions_and_rejects_other_keys() {
     standby.set_stage(Stage::Fenced, 0).unwrap();
     assert_eq!(standby.set_stage(Stage::Moved, 10), rejected(StandbyError::StageChanged));
     standby.set_stage(Stage::Moved, 8).unwrap();
-    assert_eq!(
-        standby.put("other", "", 0).reply,
-        rejected(StandbyError::OutsidePrefix("kind/".into()))
-    );
+    let reply = standby.put("other", "", 0).reply;
+    assert_eq!(reply, rejected(StandbyError::OutsidePrefix("kind/".into())));
     assert_eq!(standby.put("kind/b", "", 0).revision.get(), 10);
     standby.set_stage(Stage::FencedBack, 0).unwrap();
     assert_eq!(standby.set_stage(Stage::Following, 9), rejected(StandbyError::StageChanged));

@@ -121,12 +121,12 @@ fn check(rows: &dyn Rows, model: &Model) -> Result<(), TestCaseError> {
         let expected = expected.map(|(key, value)| (key.as_slice(), value.as_ref()));
         prop_assert_eq!(cursor.row(), expected, "from {:?}", from);
     }
-    for neighbours in [Locality::None, Locality::NearNext, Locality::NearPrevious] {
+    for locality in [Locality::None, Locality::NearNext, Locality::NearPrevious] {
         let mut lookups = rows.lookups(Table::Revisions, Caching::Fill);
         // Both directions, so that the locality hint is sometimes right and sometimes wrong.
         for key in KEYS.iter().chain(KEYS.iter().rev()) {
             let expected = model.get(&(Table::Revisions as u8, key.to_vec())).cloned();
-            prop_assert_eq!(&lookups.get(key, neighbours).unwrap(), &expected);
+            prop_assert_eq!(&lookups.get(key, locality).unwrap(), &expected);
             prop_assert_eq!(rows.get(Table::Revisions, key).unwrap(), expected);
         }
     }

@@ -386,11 +386,8 @@ impl WatcherModel {
         assert!(!self.partial, "progress between fragments");
         assert!(self.has_started(upto), "progress below the start");
         let expected = self.events(store).iter().filter(|(revision, _)| *revision <= upto).count();
-        assert!(
-            expected <= self.received,
-            "progress {upto} after {} of {expected} events",
-            self.received
-        );
+        let received = self.received;
+        assert!(expected <= received, "progress {upto} after {received} of {expected} events");
         self.complete_below = self.complete_below.max(upto.next());
     }
 }
