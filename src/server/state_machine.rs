@@ -149,9 +149,9 @@ pub enum Rejection {
     Region(base::region::Rejection),
     Connection(crate::migration::Rejection),
     /// The rate limit configuration was changed concurrently.
-    BudgetsChanged,
+    RateLimitsChanged,
     /// A prefix quota would be exceeded. `amount` is the quota with its unit.
-    OverLimit {
+    QuotaExceeded {
         prefix: String,
         amount: String,
     },

@@ -1,4 +1,4 @@
-//! `orrery cluster`: monitors a running etcd, keeps a standby of it, and migrates from it live,
+//! `orrery migrate`: monitors a running etcd, keeps a standby of it, and migrates from it live,
 //! with rollback. The connection flags follow etcdctl; the other flags and the state names follow
 //! Azure Arc.
 
@@ -32,7 +32,7 @@ use base::{
 /// Monitor a running etcd cluster, keep a standby of it, migrate from it live, or roll back.
 /// --endpoints is the Orrery cluster; the etcd cluster is called the source.
 #[derive(Debug, Parser)]
-#[command(name = "orrery cluster", disable_help_subcommand = true)]
+#[command(name = "orrery migrate", disable_help_subcommand = true)]
 struct Arguments {
     #[command(flatten)]
     output: Output,
@@ -239,7 +239,7 @@ async fn send(connection: &Connection, req: Action) -> Result<ClustersResponse, 
         ),
         Code::Unknown | Code::Unavailable | Code::Cancelled if mutates => {
             let Failure { exit, message } = rpc_failure(status);
-            let message = format!("{message}; it may have taken effect, see `orrery cluster list`");
+            let message = format!("{message}; it may have taken effect, see `orrery migrate list`");
             Failure::new(exit, message)
         }
         _ => rpc_failure(status),

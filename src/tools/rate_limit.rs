@@ -1,4 +1,4 @@
-//! `orrery throughput`: manages rate limits and prefix quotas, shows usage, and measures capacity.
+//! `orrery rate-limit`: manages rate limits and prefix quotas, shows usage, and measures capacity.
 //! Connection flags follow etcdctl; the others follow Cosmos DB.
 
 mod calibrate;
@@ -35,7 +35,7 @@ const ATTEMPTS: usize = 10;
 /// measure cluster capacity. Without --endpoints, uses the local `orrery up` cluster if one is
 /// running.
 #[derive(Debug, Parser)]
-#[command(name = "orrery throughput", disable_help_subcommand = true)]
+#[command(name = "orrery rate-limit", disable_help_subcommand = true)]
 struct Arguments {
     #[command(flatten)]
     output: Output,

@@ -72,7 +72,7 @@ pub(super) struct Arguments {
     #[arg(long, short = 'm', value_name = "FILE")]
     api_model: Option<PathBuf>,
 
-    /// Cluster-wide rate limit in request units per second; see `orrery throughput`.
+    /// Cluster-wide rate limit in request units per second; see `orrery rate-limit`.
     #[arg(long, value_name = "RATE")]
     throughput: Option<u32>,
 
@@ -85,7 +85,7 @@ pub(super) struct Arguments {
     matrix: Option<PathBuf>,
 
     /// Path or name of an etcd binary to run instead of Orrery.
-    #[arg(long, value_name = "PROGRAM")]
+    #[arg(long, value_name = "BINARY")]
     server: Option<PathBuf>,
 
     /// First port to use on 127.0.0.1; 0 picks any free ports [default: first free range from

@@ -29,7 +29,7 @@ func TestThePageSaysWhetherAllIsWellToThoseWhoMayKnow(t *testing.T) {
 		eventually(t, patience, words, func() bool { return strings.Contains(page(t, url), words) })
 	}
 	says("/registry/secrets/<td>1")
-	says("All is well")
+	says("Cluster is healthy")
 	contains(t, page(t, url), "<b>leader</b>", "eastus", "Restorable", "/app/&lt;b&gt;</a><td>2", "Slow requests", "&nbsp;ms")
 	contains(t, page(t, url+"/history?key=/app/%3Cb%3E"), ": version 2", "- one", "+ &lt;script&gt;two")
 	expect(t, "a secret is shown", strings.Contains(page(t, url)+page(t, url+"/history?key=/registry/secrets/a/b"), "sesame"), false)

@@ -88,7 +88,7 @@ fn peers(id: u64) -> Peers {
         identity: Identity { cluster: ClusterId(1), member, incarnation: id, group: 0 },
         network: Arc::new(SimNetwork),
         tls: None,
-        gate: Arc::new(AllowAll),
+        filter: Arc::new(AllowAll),
         idle_timeout: IDLE_TIMEOUT,
         payload_bytes_max: PAYLOAD_BYTES_MAX,
         formats: Default::default(),

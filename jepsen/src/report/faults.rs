@@ -201,7 +201,7 @@ pub(super) fn write(html: &mut String, history: &History) {
         Column::Number("from"),
         Column::Number("to"),
         Column::Number("recovered after"),
-        Column::Text("what was done"),
+        Column::Text("action"),
         Column::Text("what shows that it took effect"),
     ];
     let rows: Vec<_> = history.faults.iter().map(row).collect();

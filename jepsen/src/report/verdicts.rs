@@ -56,7 +56,7 @@ pub(super) fn write(html: &mut String, results: &[CheckResult]) {
     let columns = [
         Column::Text("checker"),
         Column::Text("verdict"),
-        Column::Number("looked at"),
+        Column::Number("checked"),
         Column::Text("measured"),
     ];
     table(html, &columns, &rows);

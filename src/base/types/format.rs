@@ -16,16 +16,16 @@ impl Format {
     pub const FIRST: Format = Format(2);
 
     /// Adds the migration commands.
-    pub const CONNECTS: Format = Format(3);
+    pub const MIGRATION: Format = Format(3);
 
     /// Adds migration of a single key prefix.
     pub const PREFIXES: Format = Format(4);
 
     /// Adds rate limits.
-    pub const BUDGETS: Format = Format(5);
+    pub const RATE_LIMITS: Format = Format(5);
 
     /// Adds prefix quotas enforced at apply time.
-    pub const LIMITS: Format = Format(6);
+    pub const QUOTAS: Format = Format(6);
 
     /// The newest format that this release supports.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));

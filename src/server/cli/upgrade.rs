@@ -48,7 +48,7 @@ impl Arguments {
         let regions = RegionsClient::new(cluster.session.clone()).show(RegionsShowRequest {}).await;
         let regions = regions.map_err(|status| match status.code() {
             Code::Unimplemented => {
-                failed("not an Orrery cluster; use `orrery cluster connect` to migrate from etcd")
+                failed("not an Orrery cluster; use `orrery migrate connect` to migrate from etcd")
             }
             _ => rpc_failure(status),
         })?;
@@ -150,10 +150,10 @@ impl UpgradeCheck {
         if let Some(oldest) = formats.min().filter(|oldest| *oldest < Format::NEWEST) {
             text += &format!(
                 "  Rollback is impossible once a command format above {oldest} is needed: by \
-                 `orrery cluster connect`\n  or `orrery throughput set`. Backups, --join and the \
+                 `orrery migrate connect`\n  or `orrery rate-limit set`. Backups, --join and the \
                  web UI do not need one.\n"
             );
-            if oldest == Format::BUDGETS {
+            if oldest == Format::RATE_LIMITS {
                 text +=
                     "  With storage limits set, that happens once all members run this binary.\n";
             }

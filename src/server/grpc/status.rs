@@ -144,13 +144,13 @@ fn from_rejection(rejection: &Rejection) -> Status {
         Rejection::Region(rejection) => {
             return Status::new(region::code(rejection), rejection.to_string());
         }
-        Rejection::OverLimit { prefix, amount } => {
+        Rejection::QuotaExceeded { prefix, amount } => {
             return Status::resource_exhausted(format!(
                 "etcdserver: the keys under {prefix} would exceed their limit of {amount}; \
                  deletions are admitted"
             ));
         }
-        Rejection::BudgetsChanged => {
+        Rejection::RateLimitsChanged => {
             (Code::Aborted, "etcdserver: the budgets have changed meanwhile")
         }
         Rejection::Connection(rejection) => return from_pair(migration::from_rejection(rejection)),

@@ -154,7 +154,7 @@ impl Leases {
 /// unbatched renewal, the only kind that a 0.1.0 leader supports.
 async fn renew_batch(leader: LeaderClient, batch: Vec<PendingRenewal>, timeout: Duration) {
     let ids = batch.iter().map(|(id, _)| id.get()).collect();
-    let call = leader.call_idempotent(LeasesRenew { ids }, leader.with_elections(timeout));
+    let call = leader.call_idempotent(LeasesRenew { ids }, leader.plus_failover(timeout));
     let ttls = call.await.map(|reply| reply.ttls).unwrap_or_default();
     for ((_, tx), ttl) in batch.into_iter().zip(ttls).filter(|(_, ttl)| *ttl != TTL_DEFERRED) {
         // The client may have cancelled.

@@ -211,10 +211,10 @@ impl RateLimiter {
         super::uncancelled(async move {
             let RateLimiterDeps { formats, proposer, .. } = &this.0.deps;
             set.counted = None;
-            if !set.limits().is_empty() && formats.require(Format::LIMITS).await.is_ok() {
+            if !set.limits().is_empty() && formats.require(Format::QUOTAS).await.is_ok() {
                 set.counted = Some(this.count_usage(set.limits().to_vec()).await?);
             }
-            formats.require(Format::BUDGETS).await.map_err(|_| {
+            formats.require(Format::RATE_LIMITS).await.map_err(|_| {
                 let reason = "all members must be running a release that supports rate limits";
                 Error::Refused(reason.into())
             })?;

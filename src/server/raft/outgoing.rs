@@ -433,7 +433,7 @@ mod tests {
             identity,
             network: Arc::new(Sockets),
             tls: None,
-            gate: Arc::new(AllowAll),
+            filter: Arc::new(AllowAll),
             idle_timeout: Duration::from_secs(1),
             payload_bytes_max: PAYLOAD_BYTES_MAX,
             formats: Default::default(),

@@ -80,7 +80,7 @@ pub struct Options {
     pub network: Arc<dyn Network>,
     /// Required for peer URLs with TLS.
     pub tls: Option<Tls>,
-    pub gate: Arc<dyn PeerFilter>,
+    pub filter: Arc<dyn PeerFilter>,
     /// A connection with pending requests and no activity for this long is closed. About 1 election
     /// timeout; see also [`Peers::set_idle_timeout`].
     pub idle_timeout: Duration,
@@ -426,7 +426,7 @@ impl Inner {
             addresses,
             network: Arc::clone(&self.options.network),
             tls: self.options.tls.clone(),
-            gate: Arc::clone(&self.options.gate),
+            filter: Arc::clone(&self.options.filter),
             formats: self.options.formats.clone(),
             config: self.config(),
             metrics: self.metrics(target),

@@ -99,7 +99,7 @@ pub(super) enum RequiredPermission {
 impl CommandInfo {
     /// For migration commands. They carry credentials and keys, so witnesses skip them.
     pub(super) const MIGRATION: Self =
-        Self { scope: ApplyScope::Keys, format: Format::CONNECTS, ..Self::cluster(None) };
+        Self { scope: ApplyScope::Keys, format: Format::MIGRATION, ..Self::cluster(None) };
 
     fn new<C: Replicated>(command: &C) -> Self {
         Self { format: command.format(), ..C::INFO }

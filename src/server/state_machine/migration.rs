@@ -47,7 +47,7 @@ impl Replicated for Box<ConnectionSet> {
     const INFO: CommandInfo = CommandInfo::MIGRATION;
 
     fn format(&self) -> Format {
-        if self.prefix.is_empty() { Format::CONNECTS } else { Format::PREFIXES }
+        if self.prefix.is_empty() { Format::MIGRATION } else { Format::PREFIXES }
     }
 
     fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {

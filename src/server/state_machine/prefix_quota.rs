@@ -6,7 +6,7 @@
 //!    and every event is counted. A snapshot copied from a source has no events, so it triggers a
 //!    rescan.
 //! 2. A write is checked before its first change, by the net effect of the branches it takes.
-//! 3. Commands are rejected only once [`Format::LIMITS`] is active, because older releases would
+//! 3. Commands are rejected only once [`Format::QUOTAS`] is active, because older releases would
 //!    apply them.
 
 use std::collections::BTreeMap;
@@ -109,7 +109,7 @@ impl<'a> Changes<'a> {
             let freed = deleted.iter().flatten().filter(|(key, _)| covers(limit, key));
             freed.for_each(|(_, bytes)| remove(&mut after, *bytes));
             if let Some(amount) = exceeded(limit, *before, after, creates) {
-                return Ok(Some(Rejection::OverLimit { prefix: limit.prefix.clone(), amount }));
+                return Ok(Some(Rejection::QuotaExceeded { prefix: limit.prefix.clone(), amount }));
             }
         }
         Ok(None)
@@ -141,7 +141,7 @@ pub(super) fn enforce<'a>(
     fail::fail_point!("limits-not-applied", |_| Ok(()));
     match changes().check((rows, head.revision), config.limits(), usage)? {
         // A restored cluster keeps its quotas but restarts at the first format.
-        Some(rejection) if Members::read(rows)?.format >= Format::LIMITS => Err(rejection.into()),
+        Some(rejection) if Members::read(rows)?.format >= Format::QUOTAS => Err(rejection.into()),
         Some(_) | None => Ok(()),
     }
 }

@@ -101,18 +101,18 @@ pub(crate) fn read(rows: &dyn Rows) -> Result<BudgetsSet, Error> {
 impl Replicated for Box<BudgetsSet> {
     const INFO: CommandInfo = CommandInfo {
         scope: ApplyScope::Keys,
-        format: Format::BUDGETS,
+        format: Format::RATE_LIMITS,
         ..CommandInfo::cluster(None)
     };
 
     fn format(&self) -> Format {
-        if self.counted.is_some() { Format::LIMITS } else { Format::BUDGETS }
+        if self.counted.is_some() { Format::QUOTAS } else { Format::RATE_LIMITS }
     }
 
     fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let State { batch, head, accounting, index, .. } = state;
         if accounting.config.version != self.version {
-            return Err(Rejection::BudgetsChanged.into());
+            return Err(Rejection::RateLimitsChanged.into());
         }
         let caught_up = match self.counted.clone() {
             Some(usage) => prefix_quota::catch_up((batch, *head), self.limits(), usage)?,

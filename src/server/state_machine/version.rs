@@ -58,7 +58,7 @@ impl Replicated for TimingSet {
 /// that ignores newer commands.
 impl Replicated for FormatSet {
     const INFO: CommandInfo =
-        CommandInfo { format: Format::CONNECTS, ..CommandInfo::cluster(None) };
+        CommandInfo { format: Format::MIGRATION, ..CommandInfo::cluster(None) };
 
     fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
         let (members, to) = (Members::read(batch)?, Format::from_wire(self.to));

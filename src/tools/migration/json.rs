@@ -1,4 +1,4 @@
-//! JSON output of `orrery cluster`, using Azure Arc's field names where they exist.
+//! JSON output of `orrery migrate`, using Azure Arc's field names where they exist.
 
 use serde_json::{Value, json};
 

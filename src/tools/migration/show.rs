@@ -1,4 +1,4 @@
-//! Human-readable output of `orrery cluster`.
+//! Human-readable output of `orrery migrate`.
 
 use chrono::{DateTime, SecondsFormat};
 use indicatif::HumanBytes;

@@ -1,4 +1,4 @@
-//! `orrery throughput calibrate`: measures capacity in request units by saturating the cluster with
+//! `orrery rate-limit calibrate`: measures capacity in request units by saturating the cluster with
 //! one request kind at a time.
 
 use std::{cell::Cell, time::Duration};

@@ -1,4 +1,4 @@
-//! Flags of `orrery throughput set`, and their application to the current configuration.
+//! Flags of `orrery rate-limit set`, and their application to the current configuration.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Parses the file of `orrery throughput set --file`. Nothing is silently ignored: an error names
+//! Parses the file of `orrery rate-limit set --file`. Nothing is silently ignored: an error names
 //! the line and field.
 
 use std::path::Path;

@@ -41,7 +41,7 @@ pub(super) fn json(resp: &ThroughputResponse) -> String {
 pub(super) fn tables(resp: &ThroughputResponse) -> String {
     let (budgets, left, right) = (budgets(resp), Column::left, Column::right);
     if !budgets.is_enabled() {
-        return "There are no budgets. `orrery throughput set --observe` starts metering.\n"
+        return "There are no budgets. `orrery rate-limit set --observe` starts metering.\n"
             .to_owned();
     }
     let waited = if budgets.observe { "WOULD WAIT" } else { "WAITED" };

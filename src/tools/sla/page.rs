@@ -254,7 +254,7 @@ fn violations(html: &mut String, summary: &Summary) {
         Column::Number("at (s)"),
         Column::Text("from"),
         Column::Text("level"),
-        Column::Text("what was read"),
+        Column::Text("read result"),
     ];
     let region = |index: usize| summary.run.regions.get(index).map(|r| escape(&r.name));
     let cells = summary.violations.iter().map(|violation| {

@@ -96,7 +96,7 @@ impl ApiModel {
         Ok(ApiModel { dns_prefix, location, api_servers, account, warnings, document })
     }
 
-    /// Returns the rate limits, in the format of `orrery throughput`.
+    /// Returns the rate limits, in the format of `orrery rate-limit`.
     pub(super) fn throughput(&self) -> Option<&Value> {
         self.document["properties"]["databaseAccount"].get(THROUGHPUT)
     }

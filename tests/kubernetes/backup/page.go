@@ -64,7 +64,7 @@ func (s scene) page(ctx context.Context) error {
 				return err
 			}
 			log.Printf("%s, %d wide: %.0f ms", scheme, width, seen.Ms)
-			if slowest = max(slowest, seen.Ms); seen.Fetched > 0 || seen.TooWide || seen.IsDark != (scheme == "dark") || !strings.Contains(seen.Text, "All is well") {
+			if slowest = max(slowest, seen.Ms); seen.Fetched > 0 || seen.TooWide || seen.IsDark != (scheme == "dark") || !strings.Contains(seen.Text, "Cluster is healthy") {
 				log.Printf("wrong: %+v", seen)
 				faults++
 			}

@@ -60,7 +60,7 @@ fn compose_requires_docker() {
     let dir = tempfile::TempDir::new().unwrap();
     let output =
         command(dir.path(), &["up", "--compose"]).env("PATH", "/nowhere").output().unwrap();
-    let expected = "Error: up: --compose requires Docker: there is no docker\n";
+    let expected = "Error: up: --compose requires Docker: docker not found\n";
     assert_eq!((output.status.code(), text(&output.stderr).as_str()), (Some(1), expected));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

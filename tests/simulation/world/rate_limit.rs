@@ -29,7 +29,7 @@ async fn set_budgets(ctx: &ClientContext, member: usize) -> bool {
 
 impl World {
     fn enable_rate_limit(&mut self) {
-        self.versions = &[Format::BUDGETS];
+        self.versions = &[Format::RATE_LIMITS];
         let ctx = self.ctx();
         self.spawn(async move {
             while !set_budgets(&ctx, 0).await {
@@ -65,7 +65,7 @@ fn invariants_hold_under_rate_limit() {
 #[test]
 fn leases_elections_and_heartbeats_survive_exhausted_budget() {
     let mut world = World::new(1, VOTERS, Bug::None, History::default());
-    world.versions = &[Format::BUDGETS];
+    world.versions = &[Format::RATE_LIMITS];
     world.start();
     let leader = world.wait_for_leader();
     world.advance(500);

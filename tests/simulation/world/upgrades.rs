@@ -10,7 +10,7 @@ use super::{
 
 /// Newest formats supported by the old and the new binary.
 pub(super) const OLDER: Format = Format::FIRST;
-const NEWER: Format = Format::CONNECTS;
+const NEWER: Format = Format::MIGRATION;
 
 impl World {
     /// Enables mixed versions in half of the runs.

@@ -22,7 +22,7 @@ impl Severity {
         match self {
             Severity::Bad => ("bad", "✕ Not serving"),
             Severity::Warn => ("warn", "! Needs attention"),
-            Severity::Good => ("good", "✓ All is well"),
+            Severity::Good => ("good", "✓ Cluster is healthy"),
         }
     }
 }

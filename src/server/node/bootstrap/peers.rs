@@ -26,7 +26,7 @@ use base::{
 };
 
 /// Rejects members that have lost their data, and removed members that Raft no longer needs.
-pub(crate) struct MembersGate {
+pub(crate) struct MemberFilter {
     members: watch::Receiver<Arc<Members>>,
     /// Set before any peer connection is accepted.
     participants: OnceLock<watch::Receiver<BTreeSet<MemberId>>>,
@@ -34,12 +34,12 @@ pub(crate) struct MembersGate {
     exit: watch::Sender<Option<ExitReason>>,
 }
 
-impl MembersGate {
+impl MemberFilter {
     pub(crate) fn new(
         members: watch::Receiver<Arc<Members>>,
         exit: watch::Sender<Option<ExitReason>>,
-    ) -> MembersGate {
-        MembersGate { members, participants: OnceLock::new(), exit }
+    ) -> MemberFilter {
+        MemberFilter { members, participants: OnceLock::new(), exit }
     }
 
     pub(crate) fn set_participants(&self, participants: watch::Receiver<BTreeSet<MemberId>>) {
@@ -52,7 +52,7 @@ impl MembersGate {
     }
 }
 
-impl PeerFilter for MembersGate {
+impl PeerFilter for MemberFilter {
     /// Admits unlisted members: the local list may be stale, and the handshake has already verified
     /// the cluster id.
     fn admit(&self, member: MemberId, incarnation: u64) -> Result<(), Refusal> {
@@ -107,7 +107,7 @@ pub(crate) async fn handle_request(
 pub(crate) fn transport_options(
     options: &Options,
     timing: Timing,
-    gate: Arc<MembersGate>,
+    filter: Arc<MemberFilter>,
 ) -> transport::Options {
     transport::Options {
         identity: transport::Identity {
@@ -118,7 +118,7 @@ pub(crate) fn transport_options(
         },
         network: options.network.clone(),
         tls: options.peer_tls.clone(),
-        gate,
+        filter,
         idle_timeout: timing.election,
         payload_bytes_max: payload_bytes_max(options.settings.max_request_bytes),
         formats: options.formats.clone(),
@@ -138,7 +138,7 @@ mod tests {
     use base::proto::etcdserverpb::Member;
 
     /// Member 1 is listed. 2 is removed but still in the Raft configuration. 3 is fully removed.
-    fn gate() -> (MembersGate, watch::Receiver<Option<ExitReason>>) {
+    fn filter() -> (MemberFilter, watch::Receiver<Option<ExitReason>>) {
         let row = |id, incarnation| MemberRow {
             member: Member { id, ..Member::default() },
             incarnation: Some(incarnation),
@@ -149,32 +149,37 @@ mod tests {
             ..Members::default()
         };
         let (exit, exit_rx) = watch::channel(None);
-        let gate = MembersGate::new(watch::channel(Arc::new(members)).1, exit);
-        gate.set_participants(watch::channel(BTreeSet::from([MemberId(1), MemberId(2)])).1);
-        (gate, exit_rx)
+        let filter = MemberFilter::new(watch::channel(Arc::new(members)).1, exit);
+        filter.set_participants(watch::channel(BTreeSet::from([MemberId(1), MemberId(2)])).1);
+        (filter, exit_rx)
     }
 
     #[test]
     fn admits_removed_member_while_raft_needs_it() {
-        let (gate, _) = gate();
+        let (filter, _) = filter();
         #[track_caller]
-        fn check(gate: &MembersGate, member: u64, incarnation: u64, expected: Result<(), Refusal>) {
-            assert_eq!(gate.admit(MemberId(member), incarnation), expected);
+        fn check(
+            filter: &MemberFilter,
+            member: u64,
+            incarnation: u64,
+            expected: Result<(), Refusal>,
+        ) {
+            assert_eq!(filter.admit(MemberId(member), incarnation), expected);
         }
-        check(&gate, 1, 11, Ok(()));
-        check(&gate, 1, 12, Err(Refusal::WrongIncarnation));
-        check(&gate, 2, 22, Ok(()));
-        check(&gate, 2, 23, Err(Refusal::WrongIncarnation));
-        check(&gate, 3, 33, Err(Refusal::RemovedMember));
-        check(&gate, 9, 99, Ok(()));
+        check(&filter, 1, 11, Ok(()));
+        check(&filter, 1, 12, Err(Refusal::WrongIncarnation));
+        check(&filter, 2, 22, Ok(()));
+        check(&filter, 2, 23, Err(Refusal::WrongIncarnation));
+        check(&filter, 3, 33, Err(Refusal::RemovedMember));
+        check(&filter, 9, 99, Ok(()));
     }
 
     #[test]
     fn exits_on_fatal_rejection() {
         #[track_caller]
         fn check(refusal: Refusal, expected: Option<ExitReason>) {
-            let (gate, exit_rx) = gate();
-            gate.on_refused(MemberId(1), &refusal);
+            let (filter, exit_rx) = filter();
+            filter.on_refused(MemberId(1), &refusal);
             assert_eq!(*exit_rx.borrow(), expected);
         }
         check(Refusal::RemovedMember, Some(ExitReason::Removed));

@@ -16,7 +16,7 @@ use crate::{
         bootstrap::{
             applied_state::AppliedState,
             peer_requests::PeerRequestHandler,
-            peers::{MembersGate, handle_request, transport_options},
+            peers::{MemberFilter, handle_request, transport_options},
             roles,
         },
         election::{placement::Placement, witness},
@@ -73,9 +73,9 @@ impl RunningNode {
         let lessor = Arc::new(OnceLock::new());
         let (state, mut notifier) = AppliedState::new(&options, &storage, &pending, &lessor)?;
         let (exit, exit_rx) = watch::channel(None);
-        let gate = Arc::new(MembersGate::new(state.members.clone(), exit.clone()));
+        let filter = Arc::new(MemberFilter::new(state.members.clone(), exit.clone()));
         let timing = options.timing.initial(state.members.borrow().timing);
-        let peers = Peers::new(transport_options(&options, timing, gate.clone()));
+        let peers = Peers::new(transport_options(&options, timing, filter.clone()));
         let checker = checker(&options, timing, &state, &peers);
         initial_corruption_check(&options, &initial_members, &checker, &peers).await?;
         let listeners = bind_peer_urls(&peers, &options.peer_listen).await?;
@@ -95,7 +95,7 @@ impl RunningNode {
             seed: options.seed,
         })
         .await?;
-        gate.set_participants(raft.participants());
+        filter.set_participants(raft.participants());
         let shared = (hub, exit.clone());
         let handles = Handles::new(&options, &raft, &storage, shared, pending.clone(), &state);
         let _ = lessor.set(handles.lessor.clone());

@@ -231,9 +231,9 @@ impl MigrationSupervisor {
             _ => standby.leaves_raised,
         };
         let steps = steps::delete(name, &standby, leaves_raised);
-        let foreign = task.as_ref().and_then(|task| task.progress.borrow().foreign.clone());
+        let late_writes = task.as_ref().and_then(|task| task.progress.borrow().late_writes.clone());
         let mut warnings = Vec::from_iter(
-            foreign.map(|detail| format!("{name} differs from this cluster: {detail}")),
+            late_writes.map(|detail| format!("{name} differs from this cluster: {detail}")),
         );
         if req.dry_run {
             return self.respond(name, steps, warnings).await;

@@ -66,7 +66,7 @@ impl SyncTask {
             sleep(GRACE_PERIOD).await;
             let (name, reason) =
                 (&self.standby.name, connections.borrow().standby.divergence.clone());
-            let has_writes = self.progress.borrow().foreign.is_some();
+            let has_writes = self.progress.borrow().late_writes.is_some();
             if reason.is_empty() || has_writes || self.assess_loss().await.is_some() {
                 continue;
             }

@@ -63,7 +63,7 @@ impl SyncTask {
         if !link.is_verified() || header.revision != standby.moved_at {
             Box::pin(self.verify_after_cutover(&link, &header, &standby)).await?;
         }
-        self.progress.send_modify(|p| (p.foreign, p.is_examined) = (None, false));
+        self.progress.send_modify(|p| (p.late_writes, p.is_checked) = (None, false));
         self.record_synced(header.revision);
         self.clear_error();
         tokio::select! {

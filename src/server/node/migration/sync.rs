@@ -104,10 +104,10 @@ pub(super) struct Progress {
     pub(super) common: i64,
     /// Message fragments describing changes made directly on the source since cutover; see
     /// `monitor/late_writes.rs`.
-    pub(super) foreign: Option<String>,
-    pub(super) foreign_users: Option<String>,
+    pub(super) late_writes: Option<String>,
+    pub(super) late_users: Option<String>,
     /// Whether the source has been checked for such changes.
-    pub(super) is_examined: bool,
+    pub(super) is_checked: bool,
     pub(super) renewals: RenewalTracker,
     pub(super) limits: ObservedLimits,
     /// The compact revision and auth state last pushed to the source.

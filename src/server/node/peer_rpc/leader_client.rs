@@ -71,7 +71,7 @@ impl LeaderClient {
     }
 
     /// See [`Raft::plus_failover`].
-    pub(crate) fn with_elections(&self, time: Duration) -> Duration {
+    pub(crate) fn plus_failover(&self, time: Duration) -> Duration {
         self.raft.plus_failover(time)
     }
 

@@ -116,7 +116,7 @@ impl ProposalForwarder {
         let spans =
             if traced.is_empty() || self.leader.is_local() { Vec::new() } else { traced.forward() };
         let propose = Propose { commands, traces: traced.into_wire() };
-        let timeout = self.leader.with_elections(self.timeout);
+        let timeout = self.leader.plus_failover(self.timeout);
         let (sent, result) = if self.legacy_term.load(Ordering::Relaxed) >= term {
             (None, self.leader.call_member(leader, propose, timeout).await.map(Some))
         } else {

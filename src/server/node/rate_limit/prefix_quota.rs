@@ -29,7 +29,7 @@ impl RateLimiter {
     pub(crate) fn are_quotas_exact(&self) -> bool {
         let budgets = self.budgets();
         budgets.limits().is_empty()
-            || budgets.counted.is_some() && self.0.deps.members.borrow().format >= Format::LIMITS
+            || budgets.counted.is_some() && self.0.deps.members.borrow().format >= Format::QUOTAS
     }
 
     /// Checks a write against the prefix quotas in the current state.
@@ -89,7 +89,7 @@ impl RateLimiter {
             sleep(UPGRADE_INTERVAL).await;
         };
         while ticker.when(due()).await.is_some() {
-            if !self.are_quotas_exact() && deps.formats.require(Format::LIMITS).await.is_ok() {
+            if !self.are_quotas_exact() && deps.formats.require(Format::QUOTAS).await.is_ok() {
                 // A failure is retried on the next tick.
                 let _ = self.set(BudgetsSet::clone(&self.budgets())).await;
             }

@@ -203,7 +203,7 @@ fn check_hello(inner: &Inner, hello: &Hello) -> Result<(), Refusal> {
     let identity = &inner.options.identity;
     if Format(hello.format) > inner.options.formats.newest() {
         Err(Refusal::NewerFormat)
-    } else if inner.options.gate.is_former(hello.cluster) {
+    } else if inner.options.filter.is_former(hello.cluster) {
         Err(Refusal::ClusterRecovered)
     } else if hello.cluster != identity.cluster {
         Err(Refusal::WrongCluster)
@@ -212,7 +212,7 @@ fn check_hello(inner: &Inner, hello: &Hello) -> Result<(), Refusal> {
     } else if hello.group != identity.group {
         Err(Refusal::WrongGroup)
     } else {
-        inner.options.gate.admit(hello.member, hello.incarnation)
+        inner.options.filter.admit(hello.member, hello.incarnation)
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) struct Dialer {
     pub(super) addresses: Arc<Addresses>,
     pub(super) network: Arc<dyn Network>,
     pub(super) tls: Option<Tls>,
-    pub(super) gate: Arc<dyn PeerFilter>,
+    pub(super) filter: Arc<dyn PeerFilter>,
     pub(super) formats: Formats,
     pub(super) config: ConnectionConfig,
     pub(super) metrics: PeerMetrics,
@@ -115,10 +115,10 @@ impl Dialer {
         let reply = reply.await.map_err(failed)?;
         let with_url = |refusal| HandshakeError { refusal, url: url.clone() };
         reply.result.map_err(|refusal| {
-            self.gate.on_refused(self.target, &refusal);
+            self.filter.on_refused(self.target, &refusal);
             PeerError::Refused(with_url(refusal))
         })?;
-        let admitted = self.gate.admit(self.target, reply.incarnation);
+        let admitted = self.filter.admit(self.target, reply.incarnation);
         admitted.map_err(|refusal| PeerError::Unrecognised(with_url(refusal)))?;
         let wire = Wire::new(stream, BytesMut::new(), self.config);
         Ok(wire.with_format(reply.format).with_metrics(&self.metrics))

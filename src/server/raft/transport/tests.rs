@@ -61,12 +61,12 @@ fn append_request(index: u64, payload_bytes: usize) -> AppendRequest {
 
 /// Admits members 1 to 99 whose incarnation is 10 times their ID, unless they were removed.
 #[derive(Default)]
-struct TestGate {
+struct TestFilter {
     removed: Mutex<HashSet<MemberId>>,
     refusals: Mutex<Vec<(MemberId, Refusal)>>,
 }
 
-impl PeerFilter for TestGate {
+impl PeerFilter for TestFilter {
     fn admit(&self, member: MemberId, incarnation: u64) -> Result<(), Refusal> {
         match (member.0, incarnation) {
             _ if self.removed.lock().unwrap().contains(&member) => Err(Refusal::RemovedMember),
@@ -202,7 +202,7 @@ struct Node {
     id: MemberId,
     peers: Peers,
     url: PeerUrl,
-    gate: Arc<TestGate>,
+    filter: Arc<TestFilter>,
     handler: Arc<TestHandler>,
     snapshots: mpsc::Receiver<Result<Vec<u8>, SnapshotError>>,
 }
@@ -214,12 +214,12 @@ impl Node {
 
     async fn start_at(id: u64, incarnation: u64, url: &str, tls: Option<Tls>) -> Node {
         let id = MemberId(id);
-        let gate = Arc::new(TestGate::default());
+        let filter = Arc::new(TestFilter::default());
         let peers = Peers::new(Options {
             identity: Identity { cluster: CLUSTER, member: id, incarnation, group: 0 },
             network: Arc::new(Sockets),
             tls,
-            gate: Arc::clone(&gate) as Arc<dyn PeerFilter>,
+            filter: Arc::clone(&filter) as Arc<dyn PeerFilter>,
             idle_timeout: DEAD_AFTER,
             payload_bytes_max: PAYLOAD_BYTES_MAX,
             formats: Formats::default(),
@@ -235,7 +235,7 @@ impl Node {
         let listener = peers.bind(&url.parse().unwrap()).await.unwrap();
         let url = listener.url.clone();
         peers.serve(listener, Arc::clone(&handler) as Arc<dyn Handler>);
-        Node { id, peers, url, gate, handler, snapshots }
+        Node { id, peers, url, filter, handler, snapshots }
     }
 
     fn add_peer(&self, other: &Node) {

@@ -98,7 +98,7 @@ fn random_txn(rng: &mut StdRng, model: &mut Model) -> TxnRequest {
 
 #[test]
 fn quotas_match_model_across_restarts_and_compactions() {
-    let (mut machine, mut rng) = (Machine::with_format(Format::LIMITS), StdRng::seed_from_u64(1));
+    let (mut machine, mut rng) = (Machine::with_format(Format::QUOTAS), StdRng::seed_from_u64(1));
     let (mut model, mut counted, mut rejected) = (Model::new(), machine.count(), 0);
     machine.set_limits(Some(counted.clone()));
     machine.grant(1, 60);
@@ -109,7 +109,7 @@ fn quotas_match_model_across_restarts_and_compactions() {
             assert!(reply.is_ok(), "{step}: {reply:?}");
             model = after;
         } else {
-            assert!(matches!(reply, Err(Rejection::OverLimit { .. })), "{step}: {reply:?}");
+            assert!(matches!(reply, Err(Rejection::QuotaExceeded { .. })), "{step}: {reply:?}");
             rejected += 1;
         }
         let revision = machine.machine.revision().get();
@@ -135,7 +135,7 @@ fn quotas_match_model_across_restarts_and_compactions() {
 #[test]
 fn quotas_are_not_enforced_before_format_upgrade() {
     for (format, is_counted, keys) in
-        [(Format::LIMITS, true, 2), (Format::LIMITS, false, 3), (Format::BUDGETS, true, 3)]
+        [(Format::QUOTAS, true, 2), (Format::QUOTAS, false, 3), (Format::RATE_LIMITS, true, 3)]
     {
         let mut machine = Machine::with_format(format);
         machine.set_limits(is_counted.then(|| machine.count()));

@@ -32,11 +32,11 @@ impl SyncTask {
     /// lose, or `None` if provably nothing. Also records the result for the status report.
     pub(crate) async fn assess_loss(&self) -> Option<String> {
         let result = Box::pin(self.find_losses()).await;
-        let prev = self.progress.borrow().foreign.clone();
+        let prev = self.progress.borrow().late_writes.clone();
         let loss = result.unwrap_or_else(|err| {
             prev.or(Some(format!("it could not be checked for direct writes ({err})")))
         });
-        self.progress.send_modify(|p| (p.foreign, p.is_examined) = (loss.clone(), true));
+        self.progress.send_modify(|p| (p.late_writes, p.is_checked) = (loss.clone(), true));
         loss
     }
 
@@ -58,7 +58,7 @@ impl SyncTask {
         } else if !is_proved {
             Some("its history cannot rule out direct writes".to_owned())
         } else {
-            self.progress.borrow().foreign_users.clone()
+            self.progress.borrow().late_users.clone()
         })
     }
 
@@ -70,7 +70,7 @@ impl SyncTask {
         source_rev: i64,
     ) -> Result<(i64, bool), MigrationError> {
         let synced =
-            self.notes().replayed.max(self.progress.borrow().common).max(self.standby.moved_at);
+            self.records().replayed.max(self.progress.borrow().common).max(self.standby.moved_at);
         let common = synced.min(source_rev).max(link.compact_rev_above(1).await?.unwrap_or(0));
         let is_proved = source_rev == 1
             || common <= self.head()
@@ -119,12 +119,14 @@ impl SyncTask {
         after: i64,
     ) -> Result<Vec<Bytes>, MigrationError> {
         let (view, _) = self.state(Freshness::Any).await?;
-        let foreign = move |kv: KeyValue| {
+        let late_writes = move |kv: KeyValue| {
             let is_local = has_version(view.keys(), &kv, after);
             is_local.map(|local| (!local).then(|| Bytes::copy_from_slice(&kv.key))).transpose()
         };
-        Ok(off_thread(move || changes.into_iter().filter_map(foreign).collect::<Result<_, _>>())
-            .await?)
+        Ok(off_thread(move || {
+            changes.into_iter().filter_map(late_writes).collect::<Result<_, _>>()
+        })
+        .await?)
     }
 }
 

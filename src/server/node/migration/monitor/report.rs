@@ -26,7 +26,7 @@ impl SyncTask {
     pub(crate) fn conflicts(&self) -> Vec<String> {
         let progress = self.progress.borrow();
         let all =
-            progress.foreign.iter().filter(|_| self.has_prefix()).chain(&progress.foreign_users);
+            progress.late_writes.iter().filter(|_| self.has_prefix()).chain(&progress.late_users);
         all.map(|detail| MigrationError::Conflict(detail.clone()).to_string()).collect()
     }
 
@@ -41,7 +41,7 @@ impl SyncTask {
         if !standby.divergence.is_empty() {
             let progress = self.progress.borrow();
             let loss =
-                progress.foreign.clone().or((!progress.is_examined).then(|| UNCHECKED.into()));
+                progress.late_writes.clone().or((!progress.is_checked).then(|| UNCHECKED.into()));
             let errors = progress.rebuild_error.iter();
             let failed = errors.map(|err| format!("--rebuild-source-with has failed: {err}"));
             let diverged = steps::diverged(standby, loss);

@@ -172,7 +172,7 @@ impl SyncTask {
             self.record_poll(at, revision);
             self.reach_term(&header).await?;
             let compact = self.state(Freshness::Any).await?.0.keys().compact_rev();
-            let compact = compact.map_or(0, Revision::get).max(self.notes().fence_floor).max(1);
+            let compact = compact.map_or(0, Revision::get).max(self.records().fence_floor).max(1);
             let compact = link.compact_rev_above(compact).await?;
             if let Some(compact) = compact.filter(|compact| *compact <= self.head()) {
                 self.mirror(Change::Floor(compact)).await?;

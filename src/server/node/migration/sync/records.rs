@@ -20,7 +20,7 @@ const IN_DOUBT_TTL: Duration = Duration::from_secs(3600);
 
 impl SyncTask {
     /// Returns the locally applied metadata.
-    pub(crate) fn notes(&self) -> SourceRecords {
+    pub(crate) fn records(&self) -> SourceRecords {
         self.deps.connections.borrow().standby.records.clone().unwrap_or_default()
     }
 
@@ -67,7 +67,7 @@ impl SyncTask {
     /// Returns whether the source's Raft log was reset since its position was recorded, as by a
     /// restore or data loss. Returns `None` if no position is recorded.
     pub(crate) async fn has_new_log(&self, link: &Link) -> Result<Option<bool>> {
-        let Some(recorded) = self.notes().position else { return Ok(None) };
+        let Some(recorded) = self.records().position else { return Ok(None) };
         // Read the revision first, so that concurrent writes can only raise the surplus.
         let revision = link.head().await?.revision;
         let status = link.call(StatusRequest {}).await?;

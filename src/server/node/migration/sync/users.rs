@@ -97,7 +97,7 @@ impl SyncTask {
                 Box::pin(self.push_changes(link, [local, remote], (users, roles), force)).await?;
             }
         }
-        self.progress.send_modify(|p| (p.pushed_users, p.foreign_users) = (Some(local), None));
+        self.progress.send_modify(|p| (p.pushed_users, p.late_users) = (Some(local), None));
         Ok(())
     }
 
@@ -111,11 +111,11 @@ impl SyncTask {
         let (epoch, moved_at) = (self.standby.epoch, self.standby.moved_at_auth.max(1));
         let mut current =
             PushedUsers { epoch, local: local.revision.max(1), source: remote.revision.max(1) };
-        let pushed = self.notes().users.filter(|pushed| pushed.epoch == epoch);
+        let pushed = self.records().users.filter(|pushed| pushed.epoch == epoch);
         if !force && pushed.is_some_and(|pushed| current.source > pushed.source) {
             let msg =
                 format!("users or roles were changed at {} after the cutover", self.standby.name);
-            self.progress.send_modify(|progress| progress.foreign_users = Some(msg.clone()));
+            self.progress.send_modify(|progress| progress.late_users = Some(msg.clone()));
             return Err(MigrationError::Conflict(msg));
         }
         let is_changed =

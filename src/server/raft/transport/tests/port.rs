@@ -62,7 +62,7 @@ async fn validates_hello() {
     check(Hello { format: FORMAT + 1, ..good }, Err(Refusal::NewerFormat)).await;
     check(Hello { member: MemberId(100), ..good }, Err(Refusal::UnknownMember)).await;
     check(Hello { incarnation: 11, ..good }, Err(Refusal::WrongIncarnation)).await;
-    two.gate.removed.lock().unwrap().insert(MemberId(1));
+    two.filter.removed.lock().unwrap().insert(MemberId(1));
     check(good, Err(Refusal::RemovedMember)).await;
 }
 
@@ -87,7 +87,7 @@ async fn rejects_wiped_member_with_same_id() {
     wiped.add_peer(&two);
     let call = wiped.peers.call(two.id, Bytes::new(), TIMEOUT).await;
     assert_eq!(call, Err(PeerError::Refused(two.rejection(Refusal::WrongIncarnation))));
-    assert!(wiped.gate.refusals.lock().unwrap().contains(&(two.id, Refusal::WrongIncarnation)));
+    assert!(wiped.filter.refusals.lock().unwrap().contains(&(two.id, Refusal::WrongIncarnation)));
 
     two.add_peer(&wiped); // outgoing connections reject it too
     let call = two.peers.call(wiped.id, Bytes::new(), TIMEOUT).await;

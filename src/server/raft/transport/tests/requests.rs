@@ -175,7 +175,7 @@ async fn disconnects_removed_member() {
     two.add_peer(&one);
     two.echo(&one).await;
     one.echo(&two).await;
-    one.gate.removed.lock().unwrap().insert(two.id);
+    one.filter.removed.lock().unwrap().insert(two.id);
     let mut link = two.peers.link(one.id).unwrap();
     one.peers.remove(two.id);
     let unknown = Err(PeerError::UnknownPeer(two.id));
@@ -183,7 +183,7 @@ async fn disconnects_removed_member() {
     let is_down = link.wait_for(|link| matches!(link, LinkState::Down { .. }));
     timeout(TIMEOUT, is_down).await.expect("incoming connection is closed too").unwrap();
     let rejected = (one.id, Refusal::RemovedMember);
-    assert!(two.gate.refusals.lock().unwrap().contains(&rejected));
+    assert!(two.filter.refusals.lock().unwrap().contains(&rejected));
     let error = two.peers.call(one.id, bytes("echo"), TIMEOUT).await.unwrap_err();
     assert_eq!(error, PeerError::Refused(one.rejection(Refusal::RemovedMember)));
 }

@@ -103,7 +103,7 @@ async fn with_long_timeout(node: &Node) -> Peers {
         identity: node.peers.inner.options.identity,
         network: Arc::new(Sockets),
         tls: None,
-        gate: Arc::clone(&node.gate) as Arc<dyn PeerFilter>,
+        filter: Arc::clone(&node.filter) as Arc<dyn PeerFilter>,
         idle_timeout: TIMEOUT,
         payload_bytes_max: PAYLOAD_BYTES_MAX,
         formats: Default::default(),
