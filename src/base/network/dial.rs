@@ -1,26 +1,19 @@
 //! Outgoing connections: the connect, proxy and TLS steps shared by peers, migration, discovery
 //! and the tools. Timeouts and retries are left to the callers.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use http::Uri;
-use hyper_util::rt::TokioIo;
+use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{self, Channel, Endpoint};
-use tower::{service_fn, util::BoxService};
+use tower::{BoxError, ServiceExt, service_fn, util::BoxCloneSyncService};
 
 use super::{Address, Network, Proxy, Sockets, Stream, tunnel};
 
 /// A TLS configuration, or `None` for plaintext.
 pub type OptionalTls = Option<Arc<ClientConfig>>;
-
-/// Connects to `to`, over TLS if configured.
-async fn connect(network: &dyn Network, to: &Address, tls: OptionalTls) -> io::Result<Stream> {
-    let stream = network.dial(to).await?;
-    let Some(config) = tls else { return Ok(stream) };
-    Ok(Box::new(handshake(stream, to, config).await?))
-}
 
 /// Opens a tunnel to `to` through `proxy`. `tls` applies to the connection to the proxy.
 ///
@@ -33,7 +26,7 @@ pub async fn via_proxy(
     to: &Address,
 ) -> io::Result<Stream> {
     let addr = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
-    let stream = connect(network, &addr, tls).await;
+    let stream = async { secure(network.dial(&addr).await?, &addr, tls).await }.await;
     tunnel::open(stream.map_err(|error| tunnel::proxy_error(proxy, &error))?, proxy, to).await
 }
 
@@ -52,20 +45,39 @@ pub async fn handshake(
     TlsConnector::from(config).connect(name, stream).await
 }
 
+/// Adds TLS to `stream` if configured.
+async fn secure(stream: Stream, to: &Address, tls: OptionalTls) -> io::Result<Stream> {
+    let Some(config) = tls else { return Ok(stream) };
+    Ok(Box::new(handshake(stream, to, config).await.map_err(hint_plaintext)?))
+}
+
+/// Explains a handshake error that is typical of a server without TLS.
+pub fn hint_plaintext(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+            io::Error::other("connection closed during TLS handshake; try http://")
+        }
+        _ => error,
+    }
+}
+
 /// The destination of a gRPC channel.
 pub struct GrpcTarget {
     /// The channel's settings, for the caller to adjust.
     pub endpoint: Endpoint,
-    address: Address,
-    tls: OptionalTls,
+    connector: BoxCloneSyncService<Uri, TokioIo<Stream>, BoxError>,
 }
 
 impl GrpcTarget {
-    /// Parses an `http`, `https` or `unix` URL.
+    /// Parses an `http`, `https` or `unix` URL. `timeout` limits each TCP connect, without TLS.
     ///
     /// # Errors
     /// Fails if the URL is malformed.
-    pub fn new(url: &str, tls: OptionalTls) -> Result<GrpcTarget, transport::Error> {
+    pub fn new(
+        url: &str,
+        tls: OptionalTls,
+        timeout: Duration,
+    ) -> Result<GrpcTarget, transport::Error> {
         let uri = Endpoint::from_shared(url.to_owned())?.uri().clone();
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let port = uri.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
@@ -74,8 +86,24 @@ impl GrpcTarget {
             None => Address::Tcp { host, port },
         };
         // tonic would add its own TLS to an `https` endpoint, so the URL only sets the headers.
-        let endpoint = Endpoint::from_static("http://unused").origin(uri);
-        Ok(GrpcTarget { endpoint, address, tls })
+        let endpoint = Endpoint::from_static("http://unused").origin(uri.clone());
+        // hyper divides the timeout among a host's addresses, so one dead address is not fatal.
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(timeout));
+        let target = (tcp, uri, address, tls);
+        let connector = BoxCloneSyncService::new(service_fn(move |_| {
+            let (tcp, uri, address, tls) = target.clone();
+            async move {
+                let stream = match address {
+                    Address::Unix(_) => Sockets.dial(&address).await?,
+                    Address::Tcp { .. } => Box::new(tcp.oneshot(uri).await?.into_inner()),
+                };
+                Ok(TokioIo::new(secure(stream, &address, tls).await?))
+            }
+        }));
+        Ok(GrpcTarget { endpoint, connector })
     }
 
     /// Connects now. The channel reconnects after a failure.
@@ -83,19 +111,11 @@ impl GrpcTarget {
     /// # Errors
     /// Fails if the first connection cannot be established.
     pub async fn connect(&self) -> Result<Channel, transport::Error> {
-        self.endpoint.connect_with_connector(self.connector()).await
+        self.endpoint.connect_with_connector(self.connector.clone()).await
     }
 
     /// Returns a channel that connects on first use.
     pub fn connect_lazy(&self) -> Channel {
-        self.endpoint.connect_with_connector_lazy(self.connector())
-    }
-
-    fn connector(&self) -> BoxService<Uri, TokioIo<Stream>, io::Error> {
-        let target = (self.address.clone(), self.tls.clone());
-        BoxService::new(service_fn(move |_| {
-            let (address, tls) = target.clone();
-            async move { connect(&Sockets, &address, tls).await.map(TokioIo::new) }
-        }))
+        self.endpoint.connect_with_connector_lazy(self.connector.clone())
     }
 }

@@ -22,7 +22,7 @@ use crate::{
     tls::{CertPair, DialFlags, DialTls, Trust},
     tool::{
         failure::{Exit, Failure, failed},
-        io_message, password,
+        password,
     },
 };
 
@@ -214,33 +214,32 @@ impl Connection {
             false => format!("http://{endpoint}"),
         };
         let tls = url.to_ascii_lowercase().starts_with("https").then(|| self.tls()).transpose()?;
-        let mut target = GrpcTarget::new(&url, tls).map_err(|error| fail(causes(&error)))?;
-        // This timeout is for reconnects. It is longer, so that the one below expires first.
-        target.endpoint = (target.endpoint.connect_timeout(self.dial_timeout.saturating_mul(2)))
-            .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE);
+        let mut target =
+            GrpcTarget::new(&url, tls, self.dial_timeout).map_err(|error| fail(causes(&error)))?;
+        target.endpoint =
+            target.endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
+        // The connect timeout covers only TCP, and a hung process still accepts connections.
         let connected = timeout(self.dial_timeout, target.connect()).await;
         let timed_out = |_| interrupted(format!("{} timed out", redact_url(&url)));
         connected.map_err(timed_out)?.map_err(|error| fail(causes(&error)))
     }
 
     fn tls(&self) -> Result<Arc<rustls::ClientConfig>, Failure> {
-        let file = |path: &str| match std::fs::metadata(path) {
-            Ok(_) => Ok(PathBuf::from(path)),
-            Err(error) => Err(failed(format!("open {path}: {}", io_message(&error)))),
-        };
         let trust = match self.cacert.as_str() {
             _ if self.insecure_skip_tls_verify == Some(true) => Trust::SkipVerify,
             "" => Trust::System,
-            path => Trust::File(file(path)?),
+            path => Trust::File(path.into()),
         };
         let cert = match (self.cert.as_str(), self.key.as_str()) {
             ("", "") => None,
             ("", _) => return Err(failed("empty string is passed to --cert option")),
             (_, "") => return Err(failed("empty string is passed to --key option")),
-            (cert, key) => Some(CertPair { cert: file(cert)?, key: file(key)? }),
+            (cert, key) => Some(CertPair { cert: cert.into(), key: key.into() }),
         };
-        DialTls { cert, trust, flags: TLS_FLAGS }.config().map_err(interrupted)
+        DialTls { cert, trust, flags: TLS_FLAGS }.config().map_err(|error| match error {
+            crate::tls::Error::Read { .. } => failed(error),
+            _ => interrupted(error),
+        })
     }
 
     /// Returns the user name and password, if a user is set. The first call may prompt.

@@ -65,12 +65,7 @@ impl Dialer {
                 return io::Result::Ok((stream, None));
             };
             let stream = dial::handshake(stream, &url.address, tls).await;
-            let stream = stream.map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-                    io::Error::other("connection closed during TLS handshake; try http://")
-                }
-                _ => error,
-            })?;
+            let stream = stream.map_err(dial::hint_plaintext)?;
             let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let expiry = leaf.and_then(|certificate| tls::x509::expiry(certificate));
             Ok((Box::new(stream) as Stream, expiry))

@@ -158,8 +158,6 @@ impl ClusterDir {
     fn endpoint(&self, url: &str) -> anyhow::Result<GrpcTarget> {
         let (cert, trust) = (Some(self.strong_pair()?), Trust::File(self.path(CA_FILE)));
         let tls = DialTls { cert, trust, flags: TLS_FLAGS }.config()?;
-        let mut target = GrpcTarget::new(url, url.starts_with("https").then_some(tls))?;
-        target.endpoint = target.endpoint.connect_timeout(CONNECT_TIMEOUT);
-        Ok(target)
+        Ok(GrpcTarget::new(url, url.starts_with("https").then_some(tls), CONNECT_TIMEOUT)?)
     }
 }

@@ -34,7 +34,7 @@ impl Dialer {
     pub(crate) async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, transport::Error> {
         let address = Address::Tcp { host: endpoint.host.clone(), port: endpoint.port };
         let tls = self.tls.clone().filter(|_| endpoint.tls);
-        let mut target = GrpcTarget::new(&format!("http://{address}"), tls)?;
+        let mut target = GrpcTarget::new(&format!("http://{address}"), tls, self.dial_timeout)?;
         target.endpoint = (target.endpoint.connect_timeout(self.dial_timeout))
             .http2_keep_alive_interval(self.keepalive_time)
             .keep_alive_timeout(self.keepalive_timeout);
