@@ -5,6 +5,7 @@ mod histogram;
 mod journal;
 mod line;
 mod metrics;
+mod registrar;
 mod rotate;
 mod sinks;
 pub mod traces;
@@ -28,6 +29,7 @@ pub use histogram::Histogram;
 use line::LineFormat;
 pub use line::now;
 pub use metrics::{METRICS, Metrics, PeerMetrics, TenantMetrics, WatchSendKind};
+pub use registrar::{Descriptor, Family, Metric, Registrar};
 pub use sinks::OpenError;
 use sinks::{SinkAdapter, Sinks};
 

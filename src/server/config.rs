@@ -15,6 +15,7 @@ mod help;
 mod http;
 mod proxies;
 mod raw;
+mod reference;
 mod removed;
 mod services;
 mod timing;
@@ -37,6 +38,7 @@ pub(crate) use features::Stage;
 pub use features::{Features, Gate};
 pub use help::USAGE;
 pub use http::Http;
+pub use reference::flag_reference;
 pub use services::Tracing;
 pub use url::{Address, ListenUrl, Location, Url};
 pub use warning::Warning;
@@ -138,7 +140,7 @@ impl Config {
             args::Action::Version => Ok(Action::Print(help::version())),
             args::Action::Serve(raw) => {
                 let (mut config, warnings) = validate::check(raw)?;
-                config.admin.backup.iter_mut().for_each(|it| it.env = env.clone());
+                config.admin.backup.iter_mut().for_each(|backup| backup.env = env.clone());
                 Ok(Action::Serve(Box::new(Config { proxies, ..config }), warnings))
             }
         }

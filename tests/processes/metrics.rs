@@ -233,6 +233,17 @@ async fn exports_etcd_names_types_labels_and_buckets() {
 }
 
 #[tokio::test]
+async fn exposed_families_are_documented() {
+    let page = std::fs::read_to_string("docs/reference/metrics.md").unwrap();
+    for (name, family) in families_of(members::server_under_test()).await {
+        let start = format!("| `{name}` | {} |", family.kind);
+        let (_, row) = page.split_once(&start).unwrap_or_else(|| panic!("missing: {start}"));
+        let labels = row.split('|').next().unwrap().split('`').skip(1).step_by(2);
+        assert_eq!(family.labels, labels.map(str::to_owned).collect(), "{name}");
+    }
+}
+
+#[tokio::test]
 async fn golden_list_matches_etcd() {
     let Some(etcd) = peers::etcd() else {
         return announce("SKIPPED etcd metric list: no etcd (run make peers)");

@@ -46,18 +46,11 @@ impl Histogram {
     }
 
     pub fn add(&self, value: f64) {
-        self.add_many(value, 1);
-    }
-
-    /// Records `value` the given number of times.
-    #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
-    pub fn add_many(&self, value: f64, times: u64) {
         let inner = &*self.0;
         let bucket = inner.bounds.partition_point(|bound| *bound < value);
         let bucket = bucket.min(inner.counts.len() - 1);
-        inner.counts[bucket].fetch_add(times, Ordering::Relaxed);
-        let total = value * times as f64;
-        let add = |bits: u64| Some((f64::from_bits(bits) + total).to_bits());
+        inner.counts[bucket].fetch_add(1, Ordering::Relaxed);
+        let add = |bits: u64| Some((f64::from_bits(bits) + value).to_bits());
         // Cannot fail: the closure always returns `Some`.
         let _ = inner.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
@@ -97,10 +90,9 @@ mod tests {
         let mut registry = Registry::default();
         let histogram = Histogram::exponential(0.5, 3);
         registry.register("h", "Help", histogram.clone());
-        for value in [0.0, 0.5, 0.6, 2.0, 7.0] {
+        for value in [0.0, 0.25, 0.25, 0.5, 0.6, 2.0, 7.0] {
             histogram.add(value);
         }
-        histogram.add_many(0.25, 2);
         histogram.observe(Duration::from_millis(900));
         let mut output = String::new();
         text::encode(&mut output, &registry).unwrap();

@@ -14,10 +14,7 @@ mod timing;
 
 use std::{sync::LazyLock, time::Duration};
 
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
-    registry::Registry,
-};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
 use self::{
     backup::Admin,
@@ -29,12 +26,11 @@ use self::{
     timing::Timing,
 };
 pub use self::{peers::PeerMetrics, rate_limit::TenantMetrics};
-use super::Histogram;
+use super::{Family, Histogram, Registrar};
+use crate::metrics;
 
 /// The process-wide metrics.
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::default);
-
-type Labels = Vec<(&'static str, String)>;
 
 #[derive(Default)]
 pub struct Metrics {
@@ -55,37 +51,21 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    pub fn register(&self, registry: &mut Registry) {
-        let Metrics {
-            disk,
-            keys,
-            compaction,
-            leases,
-            reads,
-            watch,
-            raft,
-            operations,
-            peers,
-            snapshots,
-            timing,
-            migration,
-            rate_limit,
-            admin,
-        } = self;
-        disk.register(registry);
-        keys.register(registry);
-        compaction.register(registry);
-        leases.register(registry);
-        reads.register(registry);
-        watch.register(registry);
-        raft.register(registry);
-        operations.register(registry);
-        peers.register(registry);
-        snapshots.register(registry);
-        timing.register(registry);
-        migration.register(registry);
-        rate_limit.register(registry);
-        admin.register(registry);
+    pub fn register(&self, registry: &mut impl Registrar) {
+        self.disk.register(registry);
+        self.keys.register(registry);
+        self.compaction.register(registry);
+        self.leases.register(registry);
+        self.reads.register(registry);
+        self.watch.register(registry);
+        self.raft.register(registry);
+        self.operations.register(registry);
+        self.peers.register(registry);
+        self.snapshots.register(registry);
+        self.timing.register(registry);
+        self.migration.register(registry);
+        self.rate_limit.register(registry);
+        self.admin.register(registry);
     }
 }
 
@@ -94,168 +74,88 @@ fn latency_histogram() -> Histogram {
     Histogram::exponential(0.001, 14)
 }
 
-/// Metrics for Raft log I/O and for the backend write that ends each apply batch.
-pub struct Disk {
-    pub log_sync: Histogram,
-    pub log_write: Histogram,
-    /// A gauge, to match etcd.
-    pub log_bytes: Gauge,
-    pub commit: Histogram,
-    /// Time to create a snapshot for a client.
-    pub snapshot: Histogram,
-}
-
-impl Default for Disk {
-    fn default() -> Disk {
-        Disk {
-            log_sync: latency_histogram(),
-            log_write: latency_histogram(),
-            log_bytes: Gauge::default(),
-            commit: latency_histogram(),
-            snapshot: Histogram::exponential(0.01, 17),
-        }
+metrics! {
+    /// Metrics for Raft log I/O and for the backend write that ends each apply batch.
+    pub struct Disk {
+        pub log_sync: Histogram = latency_histogram(), "etcd_disk_wal_fsync_duration_seconds",
+            "Latency of Raft log fsyncs";
+        pub log_write: Histogram = latency_histogram(), "etcd_disk_wal_write_duration_seconds",
+            "Latency of Raft log writes";
+        // A gauge, to match etcd.
+        pub log_bytes: Gauge, "etcd_disk_wal_write_bytes_total",
+            "Total bytes written to the Raft log";
+        pub commit: Histogram = latency_histogram(), "etcd_disk_backend_commit_duration_seconds",
+            "Latency of backend commits";
+        pub snapshot: Histogram = Histogram::exponential(0.01, 17),
+            "etcd_disk_backend_snapshot_duration_seconds", "Time to create a snapshot for a client";
     }
 }
 
-impl Disk {
-    #[rustfmt::skip] // a table
-    fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_disk_wal_fsync_duration_seconds",
-            "Latency of Raft log fsyncs", self.log_sync.clone());
-        registry.register("etcd_disk_wal_write_duration_seconds",
-            "Latency of Raft log writes", self.log_write.clone());
-        registry.register("etcd_disk_wal_write_bytes_total",
-            "Bytes written to the log", self.log_bytes.clone());
-        registry.register("etcd_disk_backend_commit_duration_seconds",
-            "Latency of backend commits", self.commit.clone());
-        registry.register("etcd_disk_backend_snapshot_duration_seconds",
-            "Time to create a snapshot for a client", self.snapshot.clone());
+metrics! {
+    /// Metrics for key-value operations.
+    pub struct Keys {
+        pub puts: Counter, "etcd_mvcc_put", "Number of puts applied";
+        pub deletes: Counter, "etcd_mvcc_delete", "Number of keys deleted";
+        pub ranges: Counter, "etcd_mvcc_range", "Number of range reads";
+        pub txns: Counter, "etcd_mvcc_txn",
+            "Number of applied transactions that performed more than one operation";
+        // A gauge, to match etcd.
+        pub put_bytes: Gauge, "etcd_debugging_mvcc_total_put_size_in_bytes",
+            "Total size of the keys and values written by puts";
+        pub hash: Histogram = Histogram::exponential(0.01, 15), "etcd_mvcc_hash_duration_seconds",
+            "Time to hash the whole store";
+        pub hash_kv: Histogram = Histogram::exponential(0.01, 15),
+            "etcd_mvcc_hash_rev_duration_seconds", "Time to hash the key space at a revision";
     }
 }
 
-/// Metrics for key-value operations.
-pub struct Keys {
-    pub puts: Counter,
-    pub deletes: Counter,
-    pub ranges: Counter,
-    /// Entries that performed more than one operation.
-    pub txns: Counter,
-    /// Total size of the keys and values put. A gauge, to match etcd.
-    pub put_bytes: Gauge,
-    pub hash: Histogram,
-    pub hash_kv: Histogram,
-}
-
-impl Default for Keys {
-    fn default() -> Keys {
-        Keys {
-            puts: Counter::default(),
-            deletes: Counter::default(),
-            ranges: Counter::default(),
-            txns: Counter::default(),
-            put_bytes: Gauge::default(),
-            hash: Histogram::exponential(0.01, 15),
-            hash_kv: Histogram::exponential(0.01, 15),
-        }
+metrics! {
+    /// Metrics for the removal of compacted revisions.
+    pub struct Compaction {
+        pub keys: Counter, "etcd_debugging_mvcc_db_compaction_keys",
+            "Number of key versions removed by compaction";
+        pub total: Histogram = Histogram::exponential(100.0, 14),
+            "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
+            "Duration of a whole compaction, in milliseconds";
+        pub step: Histogram = Histogram::exponential(1.0, 13),
+            "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
+            "Duration of one compaction step, in milliseconds. Steps do not pause other work";
+        pub last: Gauge, "etcd_debugging_mvcc_db_compaction_last",
+            "Unix time at which the last compaction finished, in seconds";
     }
 }
 
-impl Keys {
-    #[rustfmt::skip] // a table
-    fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_mvcc_put", "Puts applied", self.puts.clone());
-        registry.register("etcd_mvcc_delete", "Keys deleted", self.deletes.clone());
-        registry.register("etcd_mvcc_range", "Ranges read", self.ranges.clone());
-        registry.register("etcd_mvcc_txn", "Transactions applied", self.txns.clone());
-        registry.register("etcd_debugging_mvcc_total_put_size_in_bytes",
-            "Bytes of the keys and values put", self.put_bytes.clone());
-        registry.register("etcd_mvcc_hash_duration_seconds",
-            "Time to hash the whole store", self.hash.clone());
-        registry.register("etcd_mvcc_hash_rev_duration_seconds",
-            "Time to hash the key space at a revision", self.hash_kv.clone());
+metrics! {
+    pub struct Leases {
+        pub granted: Counter, "etcd_debugging_lease_granted", "Number of leases granted";
+        pub revoked: Counter, "etcd_debugging_lease_revoked", "Number of leases revoked";
+        pub renewed: Counter, "etcd_debugging_lease_renewed",
+            "Number of lease renewals handled by this member as leader";
+        pub expired: Counter, "etcd_debugging_server_lease_expired",
+            "Number of leases expired by this member as leader";
+        pub ttl: Histogram = Histogram::exponential(1.0, 24), "etcd_debugging_lease_ttl_total",
+            "TTLs of granted leases, in seconds";
     }
 }
 
-/// Metrics for the removal of compacted revisions.
-pub struct Compaction {
-    pub keys: Counter,
-    /// Duration of a whole compaction, in milliseconds.
-    pub total: Histogram,
-    /// Duration of one step, in milliseconds. A step does not pause other work.
-    pub step: Histogram,
-    /// End of the last compaction, in Unix seconds.
-    pub last: Gauge,
-}
-
-impl Default for Compaction {
-    fn default() -> Compaction {
-        Compaction {
-            keys: Counter::default(),
-            total: Histogram::exponential(100.0, 14),
-            step: Histogram::exponential(1.0, 13),
-            last: Gauge::default(),
-        }
+metrics! {
+    pub struct Watch {
+        pub events: Counter, "etcd_debugging_mvcc_events", "Number of events sent to watchers";
+        failures: Family<Counter, 2> = Family::new(["Type", "API"]),
+            "etcd_network_server_stream_failures", "Number of failed client streams";
+        sent: Histogram = latency_histogram(),
+            "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
+            "Time to send watch responses with events";
+        sent_event: Histogram = latency_histogram(),
+            "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
+            "Time to send watch responses, per event";
+        sent_control: Histogram = latency_histogram(),
+            "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
+            "Time to send watch create and cancel responses";
+        sent_progress: Histogram = latency_histogram(),
+            "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
+            "Time to send watch progress notifications";
     }
-}
-
-impl Compaction {
-    #[rustfmt::skip] // a table
-    fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_debugging_mvcc_db_compaction_keys",
-            "Versions removed by compaction", self.keys.clone());
-        registry.register("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-            "Total duration of compactions", self.total.clone());
-        registry.register("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-            "Duration of compaction steps", self.step.clone());
-        registry.register("etcd_debugging_mvcc_db_compaction_last",
-            "End of the last compaction in seconds since the epoch", self.last.clone());
-    }
-}
-
-pub struct Leases {
-    pub granted: Counter,
-    pub revoked: Counter,
-    pub renewed: Counter,
-    pub expired: Counter,
-    /// Granted TTLs, in seconds.
-    pub ttl: Histogram,
-}
-
-impl Default for Leases {
-    fn default() -> Leases {
-        Leases {
-            granted: Counter::default(),
-            revoked: Counter::default(),
-            renewed: Counter::default(),
-            expired: Counter::default(),
-            ttl: Histogram::exponential(1.0, 24),
-        }
-    }
-}
-
-impl Leases {
-    #[rustfmt::skip] // a table
-    fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_debugging_lease_granted",
-            "Leases granted", self.granted.clone());
-        registry.register("etcd_debugging_lease_revoked",
-            "Leases revoked", self.revoked.clone());
-        registry.register("etcd_debugging_lease_renewed",
-            "Leases renewed by this member as leader", self.renewed.clone());
-        registry.register("etcd_debugging_server_lease_expired",
-            "Leases expired by this member as leader", self.expired.clone());
-        registry.register("etcd_debugging_lease_ttl_total",
-            "Granted lease TTLs in seconds", self.ttl.clone());
-    }
-}
-
-pub struct Watch {
-    pub events: Counter,
-    failures: Family<Labels, Counter>,
-    sent: Histogram,
-    sent_event: Histogram,
-    sent_control: Histogram,
-    sent_progress: Histogram,
 }
 
 /// The type of a watch response.
@@ -267,24 +167,10 @@ pub enum WatchSendKind {
     Progress,
 }
 
-impl Default for Watch {
-    fn default() -> Watch {
-        Watch {
-            events: Counter::default(),
-            failures: Family::default(),
-            sent: latency_histogram(),
-            sent_event: latency_histogram(),
-            sent_control: latency_histogram(),
-            sent_progress: latency_histogram(),
-        }
-    }
-}
-
 impl Watch {
     /// Counts a stream that failed on receive. Rare enough to resolve the labels each time.
     pub fn stream_failed(&self, api: &str) {
-        let labels = vec![("Type", "receive".to_owned()), ("API", api.to_owned())];
-        self.failures.get_or_create_owned(&labels).inc();
+        self.failures.with(["receive", api]).inc();
     }
 
     /// Records how long the connection took to accept a response.
@@ -298,52 +184,29 @@ impl Watch {
             WatchSendKind::Progress => self.sent_progress.observe(took),
         }
     }
-
-    #[rustfmt::skip] // a table
-    fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_debugging_mvcc_events",
-            "Events sent to watchers", self.events.clone());
-        registry.register("etcd_network_server_stream_failures",
-            "Streams that failed", self.failures.clone());
-        registry.register("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
-            "Time to send watch responses with events", self.sent.clone());
-        registry.register(
-            "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
-            "Time to send watch responses, per event", self.sent_event.clone());
-        registry.register("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
-            "Time to send watch create and cancel responses", self.sent_control.clone());
-        registry.register("etcd_debugging_server_watch_send_loop_progress_duration_seconds",
-            "Time to send watch progress notifications", self.sent_progress.clone());
-    }
 }
 
-/// Metrics for heartbeats and learner promotion.
-#[derive(Default)]
-pub struct Raft {
-    pub heartbeat_failures: Counter,
-    pub promotions: Counter,
-    promotion_failures: Family<Labels, Counter>,
+metrics! {
+    /// Metrics for heartbeats and learner promotion.
+    pub struct Raft {
+        pub heartbeat_failures: Counter, "etcd_server_heartbeat_send_failures",
+            "Number of heartbeats that the leader failed to send";
+        pub promotions: Counter, "etcd_server_learner_promote_successes",
+            "Number of successful learner promotions";
+        promotion_failures: Family<Counter, 1> = Family::new(["Reason"]),
+            "etcd_server_learner_promote_failures", "Number of failed learner promotions";
+    }
 }
 
 impl Raft {
     pub fn promotion_failed(&self, reason: &str) {
-        self.promotion_failures.get_or_create_owned(&vec![("Reason", reason.to_owned())]).inc();
-    }
-
-    #[rustfmt::skip] // a table
-    fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_server_heartbeat_send_failures",
-            "Heartbeats that could not be sent", self.heartbeat_failures.clone());
-        registry.register("etcd_server_learner_promote_successes",
-            "Learners promoted", self.promotions.clone());
-        registry.register("etcd_server_learner_promote_failures",
-            "Promotions that failed", self.promotion_failures.clone());
+        self.promotion_failures.with([reason]).inc();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use prometheus_client::encoding::text;
+    use prometheus_client::{encoding::text, registry::Registry};
 
     use super::*;
 

@@ -64,7 +64,7 @@ Usage:
 ";
 
 /// Help sections and their headings, in display order.
-const SECTIONS: [(Section, &str); 10] = [
+pub(super) const SECTIONS: [(Section, &str); 10] = [
     (Section::Member, "Member"),
     (Section::Clustering, "Clustering"),
     (Section::Security, "Security"),

@@ -4,10 +4,7 @@ mod clients;
 
 use std::{sync::Arc, time::Instant};
 
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
-    registry::Registry,
-};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tonic::Code;
 
 use crate::{
@@ -15,7 +12,10 @@ use crate::{
     node::{Error, Node, Operation, Permit, RequestRouter},
     source_client,
 };
-use base::telemetry::Histogram;
+use base::{
+    metrics,
+    telemetry::{Family, Histogram, Registrar},
+};
 pub(crate) use clients::ClientVersions;
 
 /// The `grpc_code` label values, in numeric order.
@@ -39,7 +39,30 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-type Labels = Vec<(&'static str, &'static str)>;
+const LABELS: [&str; 3] = ["grpc_type", "grpc_service", "grpc_method"];
+const CODE_LABELS: [&str; 4] = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
+
+metrics! {
+    /// The families that are exposed at every [`MetricsLevel`].
+    struct Families {
+        started: Family<Counter, 3, &'static str> = Family::new(LABELS), "grpc_server_started",
+            "Number of RPCs started";
+        handled: Family<Counter, 4, &'static str> = Family::new(CODE_LABELS), "grpc_server_handled",
+            "Number of RPCs completed, by status code";
+        messages_received: Family<Counter, 3, &'static str> = Family::new(LABELS),
+            "grpc_server_msg_received", "Number of gRPC messages received";
+        messages_sent: Family<Counter, 3, &'static str> = Family::new(LABELS),
+            "grpc_server_msg_sent", "Number of gRPC messages sent";
+        received_bytes: Counter, "etcd_network_client_grpc_received_bytes",
+            "Total bytes received from gRPC clients";
+        sent_bytes: Counter, "etcd_network_client_grpc_sent_bytes",
+            "Total bytes sent to gRPC clients";
+        proposals_pending: Gauge, "etcd_server_proposals_pending",
+            "Number of client proposals in flight on this member";
+        proposals_failed: Counter, "etcd_server_proposals_failed",
+            "Number of client proposals on this member that failed or have an unknown outcome";
+    }
+}
 
 /// The metrics of the gRPC layer. Cheap to clone.
 ///
@@ -95,89 +118,39 @@ impl MethodCounters {
 }
 
 impl Metrics {
-    pub fn register(registry: &mut Registry, level: MetricsLevel) -> Metrics {
-        let started = family(registry, "grpc_server_started", "RPCs started on the server");
-        let handled = family(
-            registry,
-            "grpc_server_handled",
-            "RPCs completed on the server, regardless of success or failure",
-        );
-        let messages_received =
-            family(registry, "grpc_server_msg_received", "Messages received on the server");
-        let messages_sent = family(registry, "grpc_server_msg_sent", "Messages sent by the server");
-        let handling = Family::<Labels, Histogram, fn() -> Histogram>::new_with_constructor(|| {
-            Histogram::new(HANDLING_SECS)
+    pub fn register(registry: &mut impl Registrar, level: MetricsLevel) -> Metrics {
+        let families = Families::default();
+        families.register(registry);
+        let handling = (level == MetricsLevel::Extensive).then(|| {
+            let help = "RPC latency until the end of the response. Requires --metrics=extensive";
+            let family: Family<_, 3> = Family::new_with(LABELS, || Histogram::new(HANDLING_SECS));
+            registry.register("grpc_server_handling_seconds", help, family)
         });
-        if level == MetricsLevel::Extensive {
-            let help = "Calls from their beginning to the end of their answer";
-            registry.register("grpc_server_handling_seconds", help, handling.clone());
-        }
         let for_method = |method: &method::Method| {
-            let labels = vec![
-                ("grpc_type", method.kind.name()),
-                ("grpc_service", method.service),
-                ("grpc_method", method.name),
-            ];
-            let with_code = |code| {
-                let labels = [labels.as_slice(), &[("grpc_code", code)]].concat();
-                handled.get_or_create_owned(&labels)
-            };
+            let labels @ [kind, service, name] = [method.kind.name(), method.service, method.name];
+            let with_code = |code| families.handled.with([kind, service, name, code]);
             MethodCounters {
-                started: started.get_or_create_owned(&labels),
-                messages_received: messages_received.get_or_create_owned(&labels),
-                messages_sent: messages_sent.get_or_create_owned(&labels),
+                started: families.started.with(labels),
+                messages_received: families.messages_received.with(labels),
+                messages_sent: families.messages_sent.with(labels),
                 handled: CODES.into_iter().map(with_code).collect(),
-                handling: match level {
-                    MetricsLevel::Basic => None,
-                    MetricsLevel::Extensive => Some(handling.get_or_create_owned(&labels)),
-                },
+                handling: handling.as_ref().map(|family| family.with(labels)),
             }
         };
-        let metrics = Metrics {
+        Metrics {
             methods: method::ALL.iter().map(for_method).collect(),
-            received_bytes: Counter::default(),
-            sent_bytes: Counter::default(),
+            received_bytes: families.received_bytes,
+            sent_bytes: families.sent_bytes,
             clients: ClientVersions::register(registry),
-            proposals_pending: Gauge::default(),
-            proposals_failed: Counter::default(),
-        };
-        metrics.register_totals(registry);
-        metrics
-    }
-
-    fn register_totals(&self, registry: &mut Registry) {
-        registry.register(
-            "etcd_network_client_grpc_received_bytes",
-            "Bytes received from gRPC clients",
-            self.received_bytes.clone(),
-        );
-        registry.register(
-            "etcd_network_client_grpc_sent_bytes",
-            "Bytes sent to gRPC clients",
-            self.sent_bytes.clone(),
-        );
-        registry.register(
-            "etcd_server_proposals_pending",
-            "Proposals of this member's clients that wait for their outcome",
-            self.proposals_pending.clone(),
-        );
-        registry.register(
-            "etcd_server_proposals_failed",
-            "Proposals of this member's clients that failed or whose outcome is unknown",
-            self.proposals_failed.clone(),
-        );
+            proposals_pending: families.proposals_pending,
+            proposals_failed: families.proposals_failed,
+        }
     }
 
     /// Returns the counters of the method at `index` in [`method::ALL`].
     pub(crate) fn method(&self, index: usize) -> &MethodCounters {
         &self.methods[index]
     }
-}
-
-fn family(registry: &mut Registry, name: &str, help: &str) -> Family<Labels, Counter> {
-    let family = Family::default();
-    registry.register(name, help, family.clone());
-    family
 }
 
 /// Wraps a [`RequestRouter`] with the pending and failed proposal metrics.
@@ -229,6 +202,8 @@ impl Drop for PendingGuard<'_> {
 
 #[cfg(test)]
 mod tests {
+    use prometheus_client::registry::Registry;
+
     use super::*;
 
     #[test]

@@ -14,14 +14,13 @@ use std::{
     time::Duration,
 };
 
-use prometheus_client::{
-    metrics::{counter::Counter, gauge::Gauge},
-    registry::Registry,
-};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep, timeout},
 };
+
+use base::telemetry::Registrar;
 
 /// 1/16 of the slots is reserved for connections that make no RPCs.
 const RESERVED_DIVISOR: usize = 16;
@@ -88,7 +87,7 @@ impl ConnectionLimiter {
         }))
     }
 
-    pub fn register(&self, registry: &mut Registry) {
+    pub fn register(&self, registry: &mut impl Registrar) {
         let Inner { limit, open, waits, .. } = &*self.0;
         let max = Gauge::<i64>::default();
         max.set(i64::try_from(*limit).unwrap_or(i64::MAX));

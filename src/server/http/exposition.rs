@@ -70,7 +70,7 @@ impl Format {
     }
 
     /// Returns the name and the rest of a counter's `# HELP` or `# TYPE` line.
-    fn counter<'a>(self, name: &str, rest: &'a str) -> (String, &'a str) {
+    pub(super) fn counter<'a>(self, name: &str, rest: &'a str) -> (String, &'a str) {
         match (NOT_TOTAL.contains(&name), self) {
             (false, Format::Classic) => (format!("{name}_total"), rest),
             (true, Format::OpenMetrics) if rest == "counter" => (name.to_owned(), "unknown"),

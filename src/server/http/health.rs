@@ -10,10 +10,7 @@ use axum::{
     routing::any,
 };
 use futures::future::BoxFuture;
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
-    registry::Registry,
-};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tracing::warn;
 
 use crate::{
@@ -21,6 +18,7 @@ use crate::{
     http::{self, text},
     node::{Error, Freshness, Node, ReadView, ServingMode},
 };
+use base::{metrics, telemetry::Family};
 
 /// A health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,35 +119,25 @@ fn status_message(error: Error) -> String {
     tonic::Status::from(error).message().to_owned()
 }
 
-/// Health check metrics, under etcd's names. Cheap to clone.
-#[derive(Clone, Default)]
-pub(super) struct HealthMetrics {
-    success: Counter,
-    failures: Counter,
-    last: Family<[(&'static str, &'static str); 2], Gauge>,
-    total: Family<[(&'static str, &'static str); 3], Counter>,
+metrics! {
+    /// Health check metrics, under etcd's names. Cheap to clone.
+    #[derive(Clone)]
+    pub(super) struct HealthMetrics {
+        success: Counter, "etcd_server_health_success", "Number of successful /health checks";
+        failures: Counter, "etcd_server_health_failures", "Number of failed /health checks";
+        last: Family<Gauge, 2, &'static str> = Family::new(["type", "name"]),
+            "etcd_server_healthcheck",
+            "Whether the last run of a /livez or /readyz check succeeded";
+        total: Family<Counter, 3, &'static str> = Family::new(["type", "name", "status"]),
+            "etcd_server_healthchecks", "Number of /livez and /readyz checks, by result";
+    }
 }
 
 impl HealthMetrics {
-    pub(super) fn register(registry: &mut Registry) -> HealthMetrics {
-        let metrics = HealthMetrics::default();
-        let HealthMetrics { success, failures, last, total } = metrics.clone();
-        registry.register("etcd_server_health_success", "Times that /health was well", success);
-        registry.register("etcd_server_health_failures", "Times that /health was not", failures);
-        registry.register(
-            "etcd_server_healthcheck",
-            "What the last check of each kind found: 1 when all was well, 0 when not",
-            last,
-        );
-        registry.register("etcd_server_healthchecks", "Checks made of each kind", total);
-        metrics
-    }
-
     fn record(&self, endpoint: &'static str, check: &Check, is_ok: bool) {
-        let (kind, name) = (("type", endpoint), ("name", check.name()));
         let status = if is_ok { "success" } else { "error" };
-        self.last.get_or_create_owned(&[kind, name]).set(i64::from(is_ok));
-        self.total.get_or_create_owned(&[kind, name, ("status", status)]).inc();
+        self.last.with([endpoint, check.name()]).set(i64::from(is_ok));
+        self.total.with([endpoint, check.name(), status]).inc();
     }
 }
 

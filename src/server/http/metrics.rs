@@ -1,5 +1,7 @@
 //! The `/metrics` endpoint: the process's metrics, plus gauges sampled from the node.
 
+mod reference;
+
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex, PoisonError},
@@ -14,7 +16,7 @@ use axum::{
 };
 use prometheus_client::{
     encoding::text,
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
 };
 
@@ -27,48 +29,30 @@ use crate::{
     node::{Freshness, Node, Quota, Status, WatchCounts},
 };
 use base::{
+    metrics,
     sync::watch,
-    telemetry::{Histogram, METRICS},
+    telemetry::{Family, Histogram, METRICS, Registrar},
     types::{Identity, MemberId, Revision, Version},
 };
 
 /// The registry of the process, and gauges that are set at each scrape.
 pub struct Metrics {
     registry: Registry,
-    gauges: Gauges,
-    leader_changes: Counter,
+    server: ServerMetrics,
     health: HealthMetrics,
-    defragmentation_seconds: Histogram,
 }
 
 impl Metrics {
     /// `registry` must already hold the metrics of all other components.
     pub fn new(identity: Identity, features: &[Feature], mut registry: Registry) -> Metrics {
-        register_features(features, &mut registry);
-        let gauges = Gauges::register(&mut registry, identity);
-        let leader_changes = Counter::default();
-        registry.register(
-            "etcd_server_leader_changes_seen",
-            "Leader changes seen",
-            leader_changes.clone(),
-        );
+        let (server, health) = register(&mut registry);
         registry.register_collector(Box::new(ProcessCollector));
-        METRICS.register(&mut registry);
-        // Unlike in etcd, a backend commit consists only of the write.
-        registry.register(
-            "etcd_debugging_disk_backend_commit_write_duration_seconds",
-            "Writing what a batch of entries changed",
-            METRICS.disk.commit.clone(),
-        );
-        zero_metrics::register(&mut registry);
-        let health = HealthMetrics::register(&mut registry);
-        let defragmentation_seconds = Histogram::exponential(0.1, 13);
-        registry.register(
-            "etcd_disk_backend_defrag_duration_seconds",
-            "How long defragmentations took",
-            defragmentation_seconds.clone(),
-        );
-        Metrics { registry, gauges, leader_changes, health, defragmentation_seconds }
+        server.version.with([version::SERVER]).set(1);
+        server.id.with([&identity.member.to_string()]).set(1);
+        for feature in features {
+            server.features.with([feature.name, feature.stage]).set(feature.enabled.into());
+        }
+        Metrics { registry, server, health }
     }
 
     pub(super) fn health(&self) -> HealthMetrics {
@@ -77,7 +61,7 @@ impl Metrics {
 
     /// Starts recording the duration of defragmentations.
     pub fn observe_defrags(&self, quota: &Quota) {
-        let seconds = self.defragmentation_seconds.clone();
+        let seconds = self.server.defrag_duration.clone();
         quota.observe_defrags(move |took| seconds.observe(took));
     }
 
@@ -88,7 +72,7 @@ impl Metrics {
             let now = *leader.borrow_and_update();
             // As in etcd, regaining the same leader counts as a change.
             if now.is_some() && now != last {
-                self.leader_changes.inc();
+                self.server.leader_changes.inc();
             }
             last = now;
             if leader.changed().await.is_err() {
@@ -99,7 +83,7 @@ impl Metrics {
 
     /// Renders the metrics in the format and encoding that the request `headers` accept.
     fn render(&self, sample: &Sample, headers: &HeaderMap) -> Response {
-        self.gauges.set(sample);
+        self.server.set(sample);
         let mut page = String::new();
         // Writing to a string fails only if a metric cannot be encoded.
         if let Err(error) = text::encode(&mut page, &self.registry) {
@@ -141,23 +125,17 @@ struct Sample {
 impl Sample {
     async fn collect(node: &Node) -> Sample {
         let status = node.status.current();
-        let is_leader = status.leader == Some(node.identity.member);
         let view = node.reader.view(Freshness::Any).await.ok();
-        let revision = view.as_ref().map(|view| view.keys().revision());
-        let compact_rev = view.as_ref().and_then(|view| view.keys().compact_rev());
-        let auth_revision = view.and_then(|view| view.auth().ok()).map(|auth| auth.revision);
-        let defragmentations = node.quota.defragmentations();
-        // Read after this scrape's own view is closed, so that it is not counted.
-        let (watches, open_views) = (node.watch.stats(), node.status.open_views());
         Sample {
+            is_leader: status.leader == Some(node.identity.member),
             status,
-            defragmentations,
-            is_leader,
-            revision,
-            compact_rev,
-            auth_revision,
-            watches,
-            open_views,
+            revision: view.as_ref().map(|view| view.keys().revision()),
+            compact_rev: view.as_ref().and_then(|view| view.keys().compact_rev()),
+            auth_revision: view.and_then(|view| view.auth().ok()).map(|auth| auth.revision),
+            defragmentations: node.quota.defragmentations(),
+            watches: node.watch.stats(),
+            // Read after this scrape's own view is closed, so that it is not counted.
+            open_views: node.status.open_views(),
         }
     }
 }
@@ -171,144 +149,79 @@ pub struct Feature {
     pub enabled: bool,
 }
 
-fn register_identity(identity: Identity, registry: &mut Registry) {
-    let member = identity.member.to_string();
-    for (name, help, label, value) in [
-        ("etcd_server_version", "The version that runs", "server_version", version::SERVER),
-        ("etcd_server_id", "This member's id in hexadecimal", "server_id", &member),
-    ] {
-        let family = Family::<[(&'static str, String); 1], Gauge>::default();
-        family.get_or_create_owned(&[(label, value.to_owned())]).set(1);
-        registry.register(name, help, family);
+/// Registers the process-wide, server and health check metrics.
+fn register(registry: &mut impl Registrar) -> (ServerMetrics, HealthMetrics) {
+    let (server, health) = (ServerMetrics::default(), HealthMetrics::default());
+    server.register(registry);
+    METRICS.register(registry);
+    zero_metrics::register(registry);
+    health.register(registry);
+    (server, health)
+}
+
+metrics! {
+    struct ServerMetrics {
+        features: Family<Gauge, 2> = Family::new(["name", "stage"]), "etcd_server_feature_enabled",
+            "Whether a feature gate is enabled";
+        version: Family<Gauge, 1> = Family::new(["server_version"]), "etcd_server_version",
+            "Always 1; the label is the etcd version that this member is compatible with";
+        id: Family<Gauge, 1> = Family::new(["server_id"]), "etcd_server_id",
+            "Always 1; the label is this member's ID in hexadecimal";
+        cluster_version: Family<Gauge, 1> = Family::new(["cluster_version"]),
+            "etcd_cluster_version", "1 for the current cluster version, 0 for previous ones";
+        alarms: Family<Gauge, 2> = Family::new(["server_id", "alarm_type"]),
+            "etcd_debugging_server_alarms", "Whether an alarm is active for a member";
+        has_leader: Gauge, "etcd_server_has_leader", "Whether this member has a leader";
+        is_leader: Gauge, "etcd_server_is_leader", "Whether this member is the leader";
+        is_learner: Gauge, "etcd_server_is_learner", "Whether this member is a learner";
+        // The next two are gauges in etcd, too, despite their names.
+        committed: Gauge, "etcd_server_proposals_committed_total",
+            "Index of the last committed Raft entry";
+        applied: Gauge, "etcd_server_proposals_applied_total",
+            "Index of the last applied Raft entry";
+        quota_bytes: Gauge, "etcd_server_quota_backend_bytes", "Storage quota of the backend";
+        size_bytes: Gauge, "etcd_mvcc_db_total_size_in_bytes", "Size of the backend on disk";
+        used_bytes: Gauge, "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Size of the live data in the backend";
+        revision: Gauge, "etcd_debugging_mvcc_current_revision", "Current revision of the store";
+        compact_rev: Gauge, "etcd_debugging_mvcc_compact_revision",
+            "Revision of the last compaction, or -1 if there has been none";
+        watch_streams: Gauge, "etcd_debugging_mvcc_watch_stream_total",
+            "Number of open watch streams";
+        watchers: Gauge, "etcd_debugging_mvcc_watcher_total", "Number of watchers";
+        slow_watchers: Gauge, "etcd_debugging_mvcc_slow_watcher_total",
+            "Number of unsynced watchers, which are catching up from the store";
+        pending_events: Gauge, "etcd_debugging_mvcc_pending_events_total",
+            "Number of events queued for watch streams";
+        open_views: Gauge, "etcd_mvcc_db_open_read_transactions",
+            "Number of open read transactions";
+        defragmentations: Gauge, "etcd_disk_defrag_inflight",
+            "Whether a defragmentation is in progress";
+        auth_revision: Gauge, "etcd_debugging_auth_revision", "Current revision of the auth store";
+        leader_changes: Counter, "etcd_server_leader_changes_seen",
+            "Number of leader changes seen by this member";
+        commit_write: Histogram = METRICS.disk.commit.clone(),
+            "etcd_debugging_disk_backend_commit_write_duration_seconds",
+            "Write latency of backend commits. Unlike in etcd, a commit has no other phase";
+        defrag_duration: Histogram = Histogram::exponential(0.1, 13),
+            "etcd_disk_backend_defrag_duration_seconds", "Duration of defragmentations";
+        last_version: Mutex<Option<Version>>;
+        /// Every alarm that was ever active, so that a cleared alarm is reset to 0.
+        alarms_seen: Mutex<BTreeSet<Alarm>>;
     }
 }
 
-fn register_features(features: &[Feature], registry: &mut Registry) {
-    let family = Family::<[(&'static str, &'static str); 2], Gauge>::default();
-    for Feature { name, stage, enabled } in features {
-        let labels = [("name", *name), ("stage", *stage)];
-        family.get_or_create_owned(&labels).set(i64::from(*enabled));
-    }
-    registry.register("etcd_server_feature_enabled", "1 for each feature that is on", family);
-}
-
-/// 1 for the active version, 0 for earlier ones.
-type ClusterVersions = Family<[(&'static str, String); 1], Gauge>;
-
-struct Gauges {
-    cluster_version: ClusterVersions,
-    last_version: Mutex<Option<Version>>,
-    has_leader: Gauge,
-    is_leader: Gauge,
-    is_learner: Gauge,
-    committed: Gauge,
-    applied: Gauge,
-    quota_bytes: Gauge,
-    size_bytes: Gauge,
-    used_bytes: Gauge,
-    revision: Gauge,
-    compact_rev: Gauge,
-    watch_streams: Gauge,
-    watchers: Gauge,
-    slow_watchers: Gauge,
-    pending_events: Gauge,
-    open_views: Gauge,
-    defragmentations: Gauge,
-    alarms: Family<[(&'static str, String); 2], Gauge>,
-    /// Every alarm that was ever active, so that a cleared alarm is reset to 0.
-    alarms_seen: Mutex<BTreeSet<Alarm>>,
-    auth_revision: Gauge,
-}
-
-impl Gauges {
-    fn register(registry: &mut Registry, identity: Identity) -> Gauges {
-        register_identity(identity, registry);
-        let cluster_version = ClusterVersions::default();
-        registry.register("etcd_cluster_version", "Everybody's version", cluster_version.clone());
-        let alarms = Family::default();
-        registry.register(
-            "etcd_debugging_server_alarms",
-            "1 for each alarm that is active",
-            alarms.clone(),
-        );
-        let mut gauge = |name: &str, help: &str| {
-            let gauge = Gauge::default();
-            registry.register(name, help, gauge.clone());
-            gauge
-        };
-        Gauges {
-            cluster_version,
-            last_version: Mutex::default(),
-            has_leader: gauge("etcd_server_has_leader", "1 when there is a leader, 0 when not"),
-            is_leader: gauge("etcd_server_is_leader", "1 when this member leads, 0 when not"),
-            is_learner: gauge("etcd_server_is_learner", "1 when this member learns, 0 when not"),
-            // These are gauges in etcd, too, despite their names.
-            committed: gauge(
-                "etcd_server_proposals_committed_total",
-                "Index of the newest committed entry",
-            ),
-            applied: gauge(
-                "etcd_server_proposals_applied_total",
-                "Index of the newest applied entry",
-            ),
-            quota_bytes: gauge(
-                "etcd_server_quota_backend_bytes",
-                "Bytes that the store may take on disk",
-            ),
-            size_bytes: gauge(
-                "etcd_mvcc_db_total_size_in_bytes",
-                "Bytes that the store takes on disk",
-            ),
-            used_bytes: gauge(
-                "etcd_mvcc_db_total_size_in_use_in_bytes",
-                "Bytes of the store that hold live data",
-            ),
-            revision: gauge("etcd_debugging_mvcc_current_revision", "The newest revision"),
-            compact_rev: gauge(
-                "etcd_debugging_mvcc_compact_revision",
-                "The revision of the last compaction, -1 before the first",
-            ),
-            watch_streams: gauge("etcd_debugging_mvcc_watch_stream_total", "Streams of watchers"),
-            watchers: gauge("etcd_debugging_mvcc_watcher_total", "Watchers"),
-            slow_watchers: gauge(
-                "etcd_debugging_mvcc_slow_watcher_total",
-                "Watchers that are behind and read the store",
-            ),
-            pending_events: gauge(
-                "etcd_debugging_mvcc_pending_events_total",
-                "Events of the revisions that wait for watch streams to take them",
-            ),
-            open_views: gauge("etcd_mvcc_db_open_read_transactions", "Open views of the store"),
-            defragmentations: gauge(
-                "etcd_disk_defrag_inflight",
-                "1 while the store is being defragmented, 0 when not",
-            ),
-            alarms,
-            alarms_seen: Mutex::default(),
-            auth_revision: gauge("etcd_debugging_auth_revision", "The auth revision"),
-        }
-    }
-
+impl ServerMetrics {
     fn set_cluster_version(&self, version: Version) {
-        let label = |version: Version| [("cluster_version", version.short())];
         let mut last = self.last_version.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(prev) = last.replace(version) {
-            self.cluster_version.get_or_create_owned(&label(prev)).set(0);
+            self.cluster_version.with([&prev.short()]).set(0);
         }
-        self.cluster_version.get_or_create_owned(&label(version)).set(1);
+        self.cluster_version.with([&version.short()]).set(1);
     }
 
     fn set(&self, sample: &Sample) {
-        let Sample {
-            status,
-            defragmentations,
-            is_leader,
-            revision,
-            compact_rev,
-            auth_revision,
-            watches,
-            open_views,
-        } = sample;
+        let Sample { status, watches, .. } = sample;
         if let Some(version) = status.versions.cluster {
             self.set_cluster_version(version);
         }
@@ -317,22 +230,22 @@ impl Gauges {
         self.watchers.set(to_i64(watches.watchers));
         self.slow_watchers.set(to_i64(watches.unsynced));
         self.pending_events.set(to_i64(watches.pending_events));
-        self.open_views.set(open_views.cast_signed());
+        self.open_views.set(sample.open_views.cast_signed());
         self.has_leader.set(i64::from(status.leader.is_some()));
-        self.is_leader.set(i64::from(*is_leader));
+        self.is_leader.set(i64::from(sample.is_leader));
         self.is_learner.set(i64::from(status.is_learner));
         self.committed.set(status.committed_index.cast_signed());
         self.applied.set(status.applied_index.cast_signed());
         self.quota_bytes.set(status.quota_bytes);
         self.size_bytes.set(status.sizes.on_disk.cast_signed());
         self.used_bytes.set(status.sizes.in_use.cast_signed());
-        self.defragmentations.set((*defragmentations).min(1));
+        self.defragmentations.set(sample.defragmentations.min(1));
         self.set_alarms(&status.alarms);
-        if let Some(revision) = revision {
+        if let Some(revision) = sample.revision {
             self.revision.set(revision.get());
-            self.compact_rev.set(compact_rev.map_or(-1, Revision::get));
+            self.compact_rev.set(sample.compact_rev.map_or(-1, Revision::get));
         }
-        if let Some(revision) = auth_revision {
+        if let Some(revision) = sample.auth_revision {
             self.auth_revision.set(revision.cast_signed());
         }
     }
@@ -341,9 +254,8 @@ impl Gauges {
         let mut seen = self.alarms_seen.lock().unwrap_or_else(PoisonError::into_inner);
         seen.extend(alarms.iter());
         for alarm in seen.iter() {
-            let labels =
-                [("server_id", alarm.member.to_string()), ("alarm_type", alarm.kind.name())];
-            self.alarms.get_or_create_owned(&labels).set(i64::from(alarms.contains(*alarm)));
+            let active = self.alarms.with([&alarm.member.to_string(), &alarm.kind.name()]);
+            active.set(i64::from(alarms.contains(*alarm)));
         }
     }
 }

@@ -2,59 +2,53 @@
 
 use std::{collections::HashMap, fs};
 
+use MetricType::{Counter, Gauge};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
-    metrics::{counter::ConstCounter, gauge::ConstGauge},
+    metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
 };
 
 /// `USER_HZ`, the unit of times in `/proc`. Fixed by the kernel ABI on all supported platforms.
 const TICKS_PER_SEC: f64 = 100.0;
 
-/// Reads `/proc/self` at each scrape; values that cannot be read are left out.
+type Reader = fn() -> Option<f64>;
+
+/// The name, type, reader and help of each metric.
+#[rustfmt::skip] // table layout
+pub(super) const METRICS: [(&str, MetricType, Reader, &str); 11] = [
+    ("process_cpu_seconds", Counter, cpu_secs, "Total user and system CPU time"),
+    ("process_network_receive_bytes", Counter, || network_bytes("InOctets"),
+        "Total bytes received in the process's network namespace"),
+    ("process_network_transmit_bytes", Counter, || network_bytes("OutOctets"),
+        "Total bytes sent in the process's network namespace"),
+    ("process_resident_memory_bytes", Gauge, || status_bytes("VmRSS"), "Resident memory size"),
+    ("process_virtual_memory_bytes", Gauge, || status_bytes("VmSize"), "Virtual memory size"),
+    ("process_open_fds", Gauge, open_files, "Number of open file descriptors"),
+    ("process_max_fds", Gauge, open_files_max, "Limit on open file descriptors"),
+    ("os_fd_used", Gauge, open_files, "Number of open file descriptors"),
+    ("os_fd_limit", Gauge, open_files_max, "Limit on open file descriptors"),
+    ("process_virtual_memory_max_bytes", Gauge, memory_max, "Limit on virtual memory"),
+    ("process_start_time_seconds", Gauge, start_secs, "Unix time at which the process started"),
+];
+
+/// Reads `/proc/self` at each scrape. Values that cannot be read are omitted.
 #[derive(Debug)]
 pub(super) struct ProcessCollector;
 
 impl Collector for ProcessCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), std::fmt::Error> {
-        if let Some(cpu_secs) = cpu_secs() {
-            let help = "User and system CPU time spent, in seconds";
-            encode(&mut encoder, "process_cpu_seconds", help, &ConstCounter::new(cpu_secs))?;
-        }
-        let gauges = [
-            ("process_resident_memory_bytes", "Resident memory size", status_bytes("VmRSS")),
-            ("process_virtual_memory_bytes", "Virtual memory size", status_bytes("VmSize")),
-            ("process_open_fds", "Open file descriptors", open_files()),
-            ("process_max_fds", "File descriptors that may be open", open_files_max()),
-            ("os_fd_used", "Open file descriptors", open_files()),
-            ("os_fd_limit", "File descriptors that may be open", open_files_max()),
-            ("process_virtual_memory_max_bytes", "Virtual memory that may be used", memory_max()),
-            ("process_start_time_seconds", "Start of the process since the epoch", start_secs()),
-        ];
-        for (name, help, field) in [
-            ("process_network_receive_bytes", "Bytes received by the network", "InOctets"),
-            ("process_network_transmit_bytes", "Bytes sent by the network", "OutOctets"),
-        ] {
-            if let Some(bytes) = network_bytes(field) {
-                encode(&mut encoder, name, help, &ConstCounter::new(bytes))?;
-            }
-        }
-        for (name, help, value) in gauges {
-            if let Some(value) = value {
-                encode(&mut encoder, name, help, &ConstGauge::new(value))?;
+    fn encode(&self, mut encoder: DescriptorEncoder) -> std::fmt::Result {
+        for (name, kind, read, help) in METRICS {
+            let Some(value) = read() else { continue };
+            let encoder = encoder.encode_descriptor(name, help, None, kind)?;
+            if matches!(kind, Counter) {
+                ConstCounter::new(value).encode(encoder)?;
+            } else {
+                ConstGauge::new(value).encode(encoder)?;
             }
         }
         Ok(())
     }
-}
-
-fn encode(
-    encoder: &mut DescriptorEncoder,
-    name: &str,
-    help: &str,
-    metric: &impl EncodeMetric,
-) -> Result<(), std::fmt::Error> {
-    metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
 /// Returns a field of `/proc/self/stat` by its number in proc(5).

@@ -1,11 +1,8 @@
 //! Metrics that etcd dashboards query but that have no equivalent in Orrery. They are always 0.
 
-use prometheus_client::{
-    metrics::{counter::Counter, gauge::Gauge},
-    registry::Registry,
-};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
-use base::telemetry::Histogram;
+use base::telemetry::{Histogram, Registrar};
 
 /// Counters of the v2 store, which etcd 3.7 still exports, and of the gRPC proxy, which is a
 /// separate process.
@@ -34,15 +31,15 @@ const HISTOGRAMS: &[(&str, f64, i32)] = &[
     ("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", 0.5, 14),
 ];
 
-pub(super) fn register(registry: &mut Registry) {
+pub(super) fn register(registry: &mut impl Registrar) {
     const HELP: &str = "Always 0; exported for compatibility with etcd dashboards";
     for name in COUNTERS {
-        registry.register(*name, HELP, Counter::<u64>::default());
+        registry.register(name, HELP, Counter::<u64>::default());
     }
     for name in GAUGES {
-        registry.register(*name, HELP, Gauge::<i64>::default());
+        registry.register(name, HELP, Gauge::<i64>::default());
     }
     for (name, first, count) in HISTOGRAMS {
-        registry.register(*name, HELP, Histogram::exponential(*first, *count));
+        registry.register(name, HELP, Histogram::exponential(*first, *count));
     }
 }

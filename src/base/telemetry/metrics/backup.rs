@@ -2,41 +2,27 @@
 
 use std::sync::atomic::AtomicU64;
 
-use prometheus_client::{
-    metrics::{counter::Counter, gauge::Gauge},
-    registry::Registry,
-};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
-#[derive(Default)]
-pub struct Admin {
-    pub backup_lag: Gauge<f64, AtomicU64>,
-    pub backup_failures: Counter,
-    pub restore_test_time: Gauge,
-    pub restore_test_failed: Gauge,
-    pub unfit_members: Gauge,
-    pub corrupt: Gauge,
-    pub replacements: Counter,
-    pub panics: Counter,
-}
+use crate::metrics;
 
-impl Admin {
-    #[rustfmt::skip] // a table
-    pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("orrery_backup_behind_seconds",
-            "Age of the oldest write that cannot be restored from the backup", self.backup_lag.clone());
-        registry.register("orrery_backup_failures",
-            "Number of failed backup store operations", self.backup_failures.clone());
-        registry.register("orrery_backup_trial_timestamp_seconds",
-            "Unix time of the state reached by the last successful restore test", self.restore_test_time.clone());
-        registry.register("orrery_backup_trial_failed",
-            "Whether the last restore test failed", self.restore_test_failed.clone());
-        registry.register("orrery_backup_unfit_members",
-            "Number of members that could not continue the backup if elected leader", self.unfit_members.clone());
-        registry.register("orrery_member_damaged",
-            "Whether this member's data is corrupt or differs from its peers'", self.corrupt.clone());
-        registry.register("orrery_members_replaced",
-            "Number of members that this leader replaced with a joining member", self.replacements.clone());
-        registry.register("orrery_background_panics",
-            "Number of panics that stopped a backup or migration task", self.panics.clone());
+metrics! {
+    pub struct Admin {
+        pub backup_lag: Gauge<f64, AtomicU64>, "orrery_backup_behind_seconds",
+            "Age of the oldest write that cannot be restored from the backup";
+        pub backup_failures: Counter, "orrery_backup_failures",
+            "Number of failed backup store operations";
+        pub restore_test_time: Gauge, "orrery_backup_trial_timestamp_seconds",
+            "Unix time of the state reached by the last successful restore test";
+        pub restore_test_failed: Gauge, "orrery_backup_trial_failed",
+            "Whether the last restore test failed";
+        pub unfit_members: Gauge, "orrery_backup_unfit_members",
+            "Number of members that could not continue the backup if elected leader";
+        pub corrupt: Gauge, "orrery_member_damaged",
+            "Whether this member's data is corrupt or differs from its peers'";
+        pub replacements: Counter, "orrery_members_replaced",
+            "Number of members that this leader replaced with a joining member";
+        pub panics: Counter, "orrery_background_panics",
+            "Number of panics that stopped a backup or migration task";
     }
 }

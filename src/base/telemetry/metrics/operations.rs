@@ -2,41 +2,36 @@
 
 use std::{sync::OnceLock, time::Duration};
 
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family},
-    registry::Registry,
-};
+use prometheus_client::metrics::counter::Counter;
 
-use super::{Histogram, Labels, latency_histogram};
-use crate::types::RequestKind;
+use super::{Family, Histogram, latency_histogram};
+use crate::{metrics, types::RequestKind};
 
-pub struct Operations {
-    apply: LazyHistograms,
-    request: LazyHistograms,
-    range: LazyHistograms,
-    slow: Counter,
-}
+/// Resolved series, indexed by success. They are created on first use, as in etcd.
+type SeriesCache = [OnceLock<Histogram>; 2];
 
-impl Default for Operations {
-    fn default() -> Operations {
-        let fast = || Histogram::exponential(0.0001, 20);
-        Operations {
-            apply: LazyHistograms::new(fast),
-            request: LazyHistograms::new(latency_histogram),
-            range: LazyHistograms::new(fast),
-            slow: Counter::default(),
-        }
+metrics! {
+    pub struct Operations {
+        apply: Family<Histogram, 3> = Family::new_with(["version", "op", "success"], fine_buckets),
+            "etcd_server_apply_duration_seconds",
+            "Apply latency per entry; a batch's time is split evenly";
+        request: Family<Histogram, 2> = Family::new_with(["type", "success"], latency_histogram),
+            "etcd_server_request_duration_seconds", "End-to-end request latency";
+        range: Family<Histogram, 1> = Family::new_with(["success"], fine_buckets),
+            "etcd_server_range_duration_seconds", "Latency of range reads";
+        slow: Counter, "etcd_server_slow_apply",
+            "Number of entries that took longer than --warning-apply-duration to apply";
+        apply_cache: [SeriesCache; RequestKind::COUNT];
+        request_cache: [SeriesCache; RequestKind::COUNT];
+        range_cache: SeriesCache;
     }
 }
 
 impl Operations {
     /// Records the time to apply an entry.
     pub fn observe_apply(&self, kind: RequestKind, succeeded: bool, took: Duration) {
-        let labels = |success: String| {
-            let op = ("op", format!("{kind:?}"));
-            vec![("version", "v3".to_owned()), op, ("success", success)]
-        };
-        self.apply.histogram(kind, succeeded, labels).observe(took);
+        let create = || self.apply.with(["v3", &format!("{kind:?}"), &succeeded.to_string()]);
+        self.apply_cache[kind as usize][usize::from(succeeded)].get_or_init(create).observe(took);
     }
 
     /// Counts entries that took longer than `--warning-apply-duration`.
@@ -46,58 +41,25 @@ impl Operations {
 
     /// Records a request's latency, from arrival to outcome.
     pub fn observe_request(&self, kind: RequestKind, succeeded: bool, took: Duration) {
-        let labels = |success: String| vec![("type", format!("{kind:?}")), ("success", success)];
-        self.request.histogram(kind, succeeded, labels).observe(took);
+        let create = || self.request.with([&format!("{kind:?}"), &succeeded.to_string()]);
+        self.request_cache[kind as usize][usize::from(succeeded)].get_or_init(create).observe(took);
     }
 
     /// Records the time to read a range from a view.
     pub fn observe_range(&self, succeeded: bool, took: Duration) {
-        let labels = |success: String| vec![("success", success)];
-        self.range.histogram(RequestKind::Range, succeeded, labels).observe(took);
-    }
-
-    #[rustfmt::skip] // a table
-    pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_server_apply_duration_seconds",
-            "Apply latency per entry; a batch's time is split evenly",
-            self.apply.family.clone());
-        registry.register("etcd_server_request_duration_seconds",
-            "End-to-end request latency", self.request.family.clone());
-        registry.register("etcd_server_range_duration_seconds",
-            "Latency of range reads", self.range.family.clone());
-        registry.register("etcd_server_slow_apply", "Slow applies", self.slow.clone());
+        let create = || self.range.with([&succeeded.to_string()]);
+        self.range_cache[usize::from(succeeded)].get_or_init(create).observe(took);
     }
 }
 
-/// Histograms whose series are created on first use, as in etcd.
-struct LazyHistograms {
-    family: Family<Labels, Histogram, fn() -> Histogram>,
-    /// Resolved series, indexed by request kind and then by success.
-    cache: [[OnceLock<Histogram>; 2]; RequestKind::COUNT],
-}
-
-impl LazyHistograms {
-    fn new(constructor: fn() -> Histogram) -> LazyHistograms {
-        LazyHistograms {
-            family: Family::new_with_constructor(constructor),
-            cache: Default::default(),
-        }
-    }
-
-    fn histogram(
-        &self,
-        kind: RequestKind,
-        succeeded: bool,
-        labels: impl FnOnce(String) -> Labels,
-    ) -> &Histogram {
-        self.cache[kind as usize][usize::from(succeeded)]
-            .get_or_init(|| self.family.get_or_create_owned(&labels(succeeded.to_string())))
-    }
+/// Returns a latency histogram with buckets from 0.1 ms.
+fn fine_buckets() -> Histogram {
+    Histogram::exponential(0.0001, 20)
 }
 
 #[cfg(test)]
 mod tests {
-    use prometheus_client::encoding::text;
+    use prometheus_client::{encoding::text, registry::Registry};
 
     use super::*;
 

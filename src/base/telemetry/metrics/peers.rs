@@ -5,44 +5,30 @@ use std::{
     time::{Duration, Instant},
 };
 
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
-    registry::Registry,
-};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
-use super::{Histogram, Labels};
+use super::{Family, Histogram, Registrar};
+use crate::{metrics, telemetry::registrar::Labels};
 
-fn to(member: &impl Display) -> Labels {
-    vec![("To", member.to_string())]
-}
-
-fn from(member: &impl Display) -> Labels {
-    vec![("From", member.to_string())]
-}
-
-pub struct Peers {
-    known: Family<Labels, Gauge>,
-    active: Family<Labels, Gauge>,
-    disconnected: Family<Labels, Counter>,
-    sent_bytes: Family<Labels, Counter>,
-    received_bytes: Family<Labels, Counter>,
-    sent_failures: Family<Labels, Counter>,
-    received_failures: Family<Labels, Counter>,
-    round_trip: Family<Labels, Histogram, fn() -> Histogram>,
-}
-
-impl Default for Peers {
-    fn default() -> Peers {
-        Peers {
-            known: Family::default(),
-            active: Family::default(),
-            disconnected: Family::default(),
-            sent_bytes: Family::default(),
-            received_bytes: Family::default(),
-            sent_failures: Family::default(),
-            received_failures: Family::default(),
-            round_trip: Family::new_with_constructor(|| Histogram::exponential(0.0001, 16)),
-        }
+metrics! {
+    pub struct Peers {
+        known: Family<Gauge, 2> = Family::new(["Local", "Remote"]), "etcd_network_known_peers",
+            "Whether a peer is in this member's membership list";
+        active: Family<Gauge, 2> = Family::new(["Local", "Remote"]), "etcd_network_active_peers",
+            "Number of active connections to a peer";
+        disconnected: Family<Counter, 2> = Family::new(["Local", "Remote"]),
+            "etcd_network_disconnected_peers", "Number of disconnections from a peer";
+        sent_bytes: Family<Counter, 1> = Family::new(["To"]), "etcd_network_peer_sent_bytes",
+            "Total bytes sent to a peer";
+        received_bytes: Family<Counter, 1> = Family::new(["From"]),
+            "etcd_network_peer_received_bytes", "Total bytes received from a peer";
+        sent_failures: Family<Counter, 1> = Family::new(["To"]), "etcd_network_peer_sent_failures",
+            "Number of failed sends to a peer";
+        received_failures: Family<Counter, 1> = Family::new(["From"]),
+            "etcd_network_peer_received_failures", "Number of failed receives from a peer";
+        round_trip: Family<Histogram, 1> =
+            Family::new_with(["To"], || Histogram::exponential(0.0001, 16)),
+            "etcd_network_peer_round_trip_time_seconds", "Round-trip time to a peer";
     }
 }
 
@@ -82,41 +68,21 @@ impl Drop for ActiveGuard {
 impl Peers {
     /// Resolves a peer's series. Call once per connection.
     pub fn peer(&self, local: impl Display, remote: impl Display) -> PeerMetrics {
-        let labels = vec![("Local", local.to_string()), ("Remote", remote.to_string())];
+        let (local, remote) = (local.to_string(), remote.to_string());
         PeerMetrics {
-            sent_bytes: self.sent_bytes.get_or_create_owned(&to(&remote)),
-            received_bytes: self.received_bytes.get_or_create_owned(&from(&remote)),
-            sent_failures: self.sent_failures.get_or_create_owned(&to(&remote)),
-            received_failures: self.received_failures.get_or_create_owned(&from(&remote)),
-            round_trip: self.round_trip.get_or_create_owned(&to(&remote)),
-            active: self.active.get_or_create_owned(&labels),
-            disconnected: self.disconnected.get_or_create_owned(&labels),
+            sent_bytes: self.sent_bytes.with([&remote]),
+            received_bytes: self.received_bytes.with([&remote]),
+            sent_failures: self.sent_failures.with([&remote]),
+            received_failures: self.received_failures.with([&remote]),
+            round_trip: self.round_trip.with([&remote]),
+            active: self.active.with([&local, &remote]),
+            disconnected: self.disconnected.with([&local, &remote]),
         }
     }
 
     /// Sets whether `remote` is in the local membership list.
     pub fn set_known(&self, local: impl Display, remote: impl Display, is_known: bool) {
-        let labels = vec![("Local", local.to_string()), ("Remote", remote.to_string())];
-        self.known.get_or_create_owned(&labels).set(i64::from(is_known));
-    }
-
-    #[rustfmt::skip] // a table
-    pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_network_known_peers", "Known peers", self.known.clone());
-        registry.register("etcd_network_active_peers",
-            "Connected peers", self.active.clone());
-        registry.register("etcd_network_disconnected_peers",
-            "Peer disconnections", self.disconnected.clone());
-        registry.register("etcd_network_peer_sent_bytes",
-            "Bytes sent to members", self.sent_bytes.clone());
-        registry.register("etcd_network_peer_received_bytes",
-            "Bytes received from members", self.received_bytes.clone());
-        registry.register("etcd_network_peer_sent_failures",
-            "Failed sends to peers", self.sent_failures.clone());
-        registry.register("etcd_network_peer_received_failures",
-            "Failed receives from peers", self.received_failures.clone());
-        registry.register("etcd_network_peer_round_trip_time_seconds",
-            "Round-trip time to peers", self.round_trip.clone());
+        self.known.with([&local.to_string(), &remote.to_string()]).set(i64::from(is_known));
     }
 }
 
@@ -134,28 +100,26 @@ pub struct Snapshots {
 
 /// Snapshot transfer metrics for one direction.
 pub struct TransferMetrics {
-    label: fn(&dyn Display) -> Labels,
-    inflight: Family<Labels, Gauge>,
-    successes: Family<Labels, Counter>,
-    failures: Family<Labels, Counter>,
-    duration: Family<Labels, Histogram, fn() -> Histogram>,
+    inflight: Family<Gauge, 1>,
+    successes: Family<Counter, 1>,
+    failures: Family<Counter, 1>,
+    duration: Family<Histogram, 1>,
 }
 
 impl TransferMetrics {
-    fn new(label: fn(&dyn Display) -> Labels) -> TransferMetrics {
+    fn new(label: &'static str) -> TransferMetrics {
         TransferMetrics {
-            label,
-            inflight: Family::default(),
-            successes: Family::default(),
-            failures: Family::default(),
-            duration: Family::new_with_constructor(transfer_histogram),
+            inflight: Family::new([label]),
+            successes: Family::new([label]),
+            failures: Family::new([label]),
+            duration: Family::new_with([label], transfer_histogram),
         }
     }
 
     /// Counts a transfer as in flight until the guard is dropped. It is recorded as failed unless
     /// [`TransferGuard::finish`] is called.
     pub fn begin(&self, member: impl Display) -> TransferGuard<'_> {
-        let labels = (self.label)(&member);
+        let labels = self.inflight.labels([&member.to_string()]);
         self.inflight.get_or_create_owned(&labels).inc();
         TransferGuard { metrics: self, labels, start: Instant::now(), succeeded: false }
     }
@@ -163,7 +127,7 @@ impl TransferMetrics {
 
 pub struct TransferGuard<'a> {
     metrics: &'a TransferMetrics,
-    labels: Labels,
+    labels: Labels<1>,
     start: Instant,
     succeeded: bool,
 }
@@ -196,8 +160,8 @@ fn transfer_histogram() -> Histogram {
 impl Default for Snapshots {
     fn default() -> Snapshots {
         Snapshots {
-            sent: TransferMetrics::new(|member| to(&member)),
-            received: TransferMetrics::new(|member| from(&member)),
+            sent: TransferMetrics::new("To"),
+            received: TransferMetrics::new("From"),
             applying: Gauge::default(),
             save_time: transfer_histogram(),
             sync_time: super::latency_histogram(),
@@ -207,26 +171,26 @@ impl Default for Snapshots {
 
 impl Snapshots {
     #[rustfmt::skip] // a table
-    pub(super) fn register(&self, registry: &mut Registry) {
+    pub(super) fn register(&self, registry: &mut impl Registrar) {
         let Snapshots { sent, received, applying, save_time, sync_time } = self;
         registry.register("etcd_network_snapshot_send_inflights_total",
-            "Snapshots being sent", sent.inflight.clone());
+            "Number of snapshots being sent", sent.inflight.clone());
         registry.register("etcd_network_snapshot_send_success",
-            "Snapshots sent", sent.successes.clone());
+            "Number of snapshots sent", sent.successes.clone());
         registry.register("etcd_network_snapshot_send_failures",
-            "Snapshots that could not be sent", sent.failures.clone());
+            "Number of failed snapshot sends", sent.failures.clone());
         registry.register("etcd_network_snapshot_send_total_duration_seconds",
             "Time to send a snapshot", sent.duration.clone());
         registry.register("etcd_network_snapshot_receive_inflights_total",
-            "Snapshots being received", received.inflight.clone());
+            "Number of snapshots being received", received.inflight.clone());
         registry.register("etcd_network_snapshot_receive_success",
-            "Snapshots received", received.successes.clone());
+            "Number of snapshots received", received.successes.clone());
         registry.register("etcd_network_snapshot_receive_failures",
-            "Failed snapshot receives", received.failures.clone());
+            "Number of failed snapshot receives", received.failures.clone());
         registry.register("etcd_network_snapshot_receive_total_duration_seconds",
             "Time to receive a snapshot", received.duration.clone());
         registry.register("etcd_server_snapshot_apply_in_progress_total",
-            "Snapshots being installed", applying.clone());
+            "Number of snapshots being installed", applying.clone());
         registry.register("etcd_snap_db_save_total_duration_seconds",
             "Time to receive and install a snapshot", save_time.clone());
         registry.register("etcd_snap_db_fsync_duration_seconds",

@@ -2,31 +2,44 @@
 
 use std::sync::atomic::AtomicU64;
 
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
-    registry::Registry,
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+
+use crate::{
+    metrics,
+    telemetry::{Family, registrar::Labels},
 };
 
-use super::Labels;
+const TENANT: [&str; 2] = ["tenant", "region"];
+const METHOD: [&str; 3] = ["tenant", "region", "method"];
 
-#[derive(Default)]
-pub struct RateLimit {
-    /// Requests denied before rate limiting.
-    pub denied: Counter,
-    requests: Family<Labels, Counter>,
-    units: Family<Labels, Counter<f64, AtomicU64>>,
-    throttled: Family<Labels, Counter>,
-    wait_time: Family<Labels, Counter<f64, AtomicU64>>,
-    provisioned: Family<Labels, Gauge<f64, AtomicU64>>,
-    autoscale_max: Family<Labels, Gauge<f64, AtomicU64>>,
-    consumption: Family<Labels, Gauge<f64, AtomicU64>>,
+metrics! {
+    pub struct RateLimit {
+        pub denied: Counter, "orrery_denied_requests",
+            "Number of requests that failed authentication or authorization before rate limiting";
+        requests: Family<Counter, 3> = Family::new(METHOD), "TotalRequests",
+            "Number of requests charged request units";
+        units: Family<Counter<f64, AtomicU64>, 3> = Family::new(METHOD), "TotalRequestUnits",
+            "Total request units consumed";
+        provisioned: Family<Gauge<f64, AtomicU64>, 2> = Family::new(TENANT),
+            "ProvisionedThroughput",
+            "A tenant's provisioned RU/s, or its current level with autoscale";
+        autoscale_max: Family<Gauge<f64, AtomicU64>, 2> = Family::new(TENANT),
+            "AutoscaleMaxThroughput", "A tenant's autoscale maximum in RU/s";
+        consumption: Family<Gauge<f64, AtomicU64>, 2> = Family::new(TENANT),
+            "NormalizedRUConsumption",
+            "Percentage of its provisioned RU/s that a tenant uses cluster-wide";
+        throttled: Family<Counter, 2> = Family::new(TENANT), "orrery_throttled_requests",
+            "Number of requests throttled, including in observe-only mode";
+        wait_time: Family<Counter<f64, AtomicU64>, 2> = Family::new(TENANT),
+            "orrery_throttled_seconds", "Total time that requests spent throttled";
+    }
 }
 
 /// The series of one tenant.
 pub struct TenantMetrics {
     parent: &'static RateLimit,
-    labels: Labels,
-    methods: Vec<(Labels, Counter, Counter<f64, AtomicU64>)>,
+    labels: Labels<2>,
+    methods: Vec<(Labels<3>, Counter, Counter<f64, AtomicU64>)>,
     throttled: Counter,
     wait_time: Counter<f64, AtomicU64>,
 }
@@ -34,9 +47,9 @@ pub struct TenantMetrics {
 impl RateLimit {
     /// Resolves a tenant's series. [`TenantMetrics::count`] takes an index into `methods`.
     pub fn tenant(&'static self, tenant: &str, region: &str, methods: &[&str]) -> TenantMetrics {
-        let labels = vec![("tenant", tenant.to_owned()), ("region", region.to_owned())];
+        let labels = self.throttled.labels([tenant, region]);
         let method_series = |method: &&str| {
-            let labels = [&labels[..], &[("method", (*method).to_owned())]].concat();
+            let labels = self.requests.labels([tenant, region, *method]);
             let requests = self.requests.get_or_create(&labels).clone();
             let units = self.units.get_or_create(&labels).clone();
             (labels, requests, units)
@@ -45,26 +58,6 @@ impl RateLimit {
         let throttled = self.throttled.get_or_create(&labels).clone();
         let wait_time = self.wait_time.get_or_create(&labels).clone();
         TenantMetrics { parent: self, labels, methods, throttled, wait_time }
-    }
-
-    #[rustfmt::skip] // a table
-    pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("orrery_denied_requests",
-            "Number of requests that failed authentication or authorisation", self.denied.clone());
-        registry.register("TotalRequests",
-            "Number of requests charged request units", self.requests.clone());
-        registry.register("TotalRequestUnits",
-            "Request units consumed", self.units.clone());
-        registry.register("ProvisionedThroughput",
-            "A tenant's provisioned RU/s, or its current level with autoscale", self.provisioned.clone());
-        registry.register("AutoscaleMaxThroughput",
-            "A tenant's autoscale maximum in RU/s", self.autoscale_max.clone());
-        registry.register("NormalizedRUConsumption",
-            "Percentage of its provisioned RU/s that a tenant uses cluster-wide", self.consumption.clone());
-        registry.register("orrery_throttled_requests",
-            "Number of requests throttled, including in observe-only mode", self.throttled.clone());
-        registry.register("orrery_throttled_seconds",
-            "Total time that requests spent throttled", self.wait_time.clone());
     }
 }
 
@@ -92,23 +85,14 @@ impl TenantMetrics {
 
     /// Removes a deleted tenant's series. Its requests may still be in flight.
     pub fn remove(&self) {
-        let RateLimit {
-            requests,
-            units,
-            throttled,
-            wait_time,
-            provisioned,
-            autoscale_max,
-            consumption,
-            ..
-        } = self.parent;
+        let parent = self.parent;
         for (labels, ..) in &self.methods {
-            requests.remove(labels);
-            units.remove(labels);
+            parent.requests.remove(labels);
+            parent.units.remove(labels);
         }
-        throttled.remove(&self.labels);
-        wait_time.remove(&self.labels);
-        for gauge in [provisioned, autoscale_max, consumption] {
+        parent.throttled.remove(&self.labels);
+        parent.wait_time.remove(&self.labels);
+        for gauge in [&parent.provisioned, &parent.autoscale_max, &parent.consumption] {
             gauge.remove(&self.labels);
         }
     }

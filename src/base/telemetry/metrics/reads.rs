@@ -1,11 +1,8 @@
 //! Read metrics, by consistency level.
 
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family},
-    registry::Registry,
-};
+use prometheus_client::metrics::counter::Counter;
 
-use super::Labels;
+use super::{Family, Registrar};
 use crate::types::Level;
 
 /// Metrics for client reads and `ReadIndex` rounds.
@@ -27,11 +24,11 @@ impl Reads {
     }
 
     #[rustfmt::skip] // a table
-    pub(super) fn register(&self, registry: &mut Registry) {
+    pub(super) fn register(&self, registry: &mut impl Registrar) {
         registry.register("etcd_server_slow_read_indexes",
-            "Read index requests that timed out", self.slow_rounds.clone());
+            "Number of read index requests that timed out", self.slow_rounds.clone());
         registry.register("etcd_server_read_indexes_failed",
-            "Failed read index requests", self.failed_rounds.clone());
+            "Number of failed read index requests", self.failed_rounds.clone());
         registry.register("orrery_freshness_rounds",
             "Number of background read index requests for bounded-staleness reads", self.refresh_rounds.clone());
         registry.register("orrery_reads",
@@ -43,15 +40,13 @@ impl Reads {
 
 /// One counter per consistency level, all created up front.
 struct LevelCounters {
-    family: Family<Labels, Counter>,
+    family: Family<Counter, 1>,
     counters: [Counter; Level::ALL.len()],
 }
 
 impl Default for LevelCounters {
     fn default() -> LevelCounters {
-        let family = Family::<Labels, Counter>::default();
-        let counter =
-            |level: Level| family.get_or_create_owned(&vec![("level", level.name().to_owned())]);
-        LevelCounters { counters: Level::ALL.map(counter), family }
+        let family = Family::new(["level"]);
+        LevelCounters { counters: Level::ALL.map(|level| family.with([level.name()])), family }
     }
 }

@@ -4,20 +4,17 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use http::HeaderValue;
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family},
-    registry::Registry,
-};
+use prometheus_client::metrics::counter::Counter;
+
+use base::telemetry::{Family, Registrar};
 
 /// Maximum distinct versions. Further ones are counted as `other`, since series are never removed.
 const VERSIONS_MAX: usize = 32;
 
-type Labels = Vec<(&'static str, String)>;
-
 /// RPC counters by client API version. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ClientVersions {
-    family: Family<Labels, Counter>,
+    family: Family<Counter, 2>,
     /// Nearly always one or two, so a linear search is faster than any map.
     versions: Arc<ArcSwap<Vec<Counters>>>,
 }
@@ -30,12 +27,11 @@ struct Counters {
 }
 
 impl ClientVersions {
-    pub(super) fn register(registry: &mut Registry) -> ClientVersions {
-        let family = Family::default();
-        registry.register(
+    pub(super) fn register(registry: &mut impl Registrar) -> ClientVersions {
+        let family = registry.register(
             "etcd_server_client_requests",
-            "Calls by the API version that clients name",
-            family.clone(),
+            "Number of client RPCs, by the API version that the client reports",
+            Family::new(["type", "client_api_version"]),
         );
         ClientVersions { family, versions: Arc::default() }
     }
@@ -64,18 +60,15 @@ impl ClientVersions {
     }
 
     fn counters(&self, version: &[u8]) -> Counters {
-        let text = String::from_utf8_lossy(version).into_owned();
-        let counter = |kind: &str| {
-            let labels = vec![("type", kind.to_owned()), ("client_api_version", text.clone())];
-            self.family.get_or_create_owned(&labels)
-        };
+        let text = String::from_utf8_lossy(version);
+        let counter = |kind: &str| self.family.with([kind, &text]);
         Counters { version: version.into(), unary: counter("unary"), stream: counter("stream") }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use prometheus_client::encoding::text;
+    use prometheus_client::{encoding::text, registry::Registry};
 
     use super::*;
 

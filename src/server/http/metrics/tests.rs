@@ -118,5 +118,5 @@ async fn counts_gained_but_not_lost_leaders() {
     };
     // Unlike `tokio::join!`, this polls in a fixed order, so the counter sees every change.
     futures::join!(counting, announcing);
-    assert_eq!(metrics.leader_changes.get(), 4);
+    assert_eq!(metrics.server.leader_changes.get(), 4);
 }
