@@ -156,7 +156,8 @@ pub(crate) struct ReadPolicy(Arc<Inner>);
 
 struct Inner {
     defaults: ReadDefaults,
-    /// False for in-process reads, which carry the metadata of the RPC that they serve.
+    /// Whether request metadata is honoured. False for in-process reads, which carry the metadata
+    /// of the RPC that they serve.
     use_headers: bool,
     identity: Identity,
     status: StatusHandle,

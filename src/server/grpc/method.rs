@@ -27,7 +27,7 @@ impl Kind {
     }
 }
 
-/// Learner support for a method. A learner serves only methods that need no consensus.
+/// Whether a learner that is to become a voter serves a method: only if it needs no consensus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Learner {
     Allowed,

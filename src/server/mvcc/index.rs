@@ -71,7 +71,7 @@ pub fn read_all(
 }
 
 /// Like [`read_all`], but returns `None` once more than `max_bytes` have been read and rows remain.
-/// A single revision always succeeds.
+/// If `revs` has only one element, it is read regardless of its size.
 pub(super) fn read_bounded(
     revs: &[SubRevision],
     rows: &dyn Rows,

@@ -1,7 +1,7 @@
 //! Background compaction and the compaction hash cache.
 //!
 //! As in etcd, a member computes HashKV for each compact revision before removing anything, and
-//! serves the most recent of these hashes until it restarts.
+//! serves the hashes of its last several compactions until it restarts.
 //!
 //! Compaction normally yields to requests. If the next compaction arrives before it finishes, it
 //! stops yielding and sleeping, because history would otherwise grow without bound.

@@ -106,7 +106,7 @@ impl WatchStream {
     }
 
     /// Waits until no responses are in flight. A progress response follows all earlier events, but
-    /// is withheld while any watcher is unsynced; the fallback is a quiet period.
+    /// is withheld while any watcher cannot report progress; the fallback is a quiet period.
     pub(crate) async fn settle(&mut self) -> Result<(), Status> {
         self.drain_events().await?;
         // In etcd, progress may overtake a cancel response, and cancelling an unknown ID gets none.

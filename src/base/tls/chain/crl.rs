@@ -46,7 +46,7 @@ impl Crl {
         })
     }
 
-    /// Checks `certificate` if it has the same issuer as the CRL, which must have signed the CRL.
+    /// Checks `certificate` if it has the same issuer as the CRL. That CA must have signed the CRL.
     ///
     /// # Errors
     /// Fails if the certificate is revoked or the CRL's signature is invalid.

@@ -4,8 +4,8 @@
 //! Adopting a timing restarts Raft. The member is unavailable for a few milliseconds, and has no
 //! leader lease with which to reject votes until it hears from the leader again. While there is a
 //! leader, only one member therefore restarts at a time, and the leader first transfers leadership.
-//! Longer timeouts are always safe; shorter ones are introduced in steps, so that the old leader's
-//! heartbeats remain frequent enough.
+//! Longer timeouts only make followers wait longer than necessary; shorter ones are introduced in
+//! steps, so that the old leader's heartbeats remain frequent enough.
 
 use std::{
     collections::BTreeMap,

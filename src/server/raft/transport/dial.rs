@@ -163,8 +163,8 @@ impl Backoff {
         Backoff { delay: Duration::ZERO, rng: StdRng::seed_from_u64(seed), wake }
     }
 
-    /// Resets the delay if the closed connection was long-lived. Otherwise two members that keep
-    /// closing each other's connections would busy-loop.
+    /// Resets the delay only if the closed connection was long-lived. A short one is no sign of
+    /// health: two members that keep closing each other's connections must not busy-loop.
     pub(super) fn on_disconnect(&mut self, since: Instant) {
         if since.elapsed() >= BACKOFF_MAX {
             self.delay = Duration::ZERO;

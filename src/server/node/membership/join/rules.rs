@@ -150,7 +150,8 @@ pub(super) fn dead_learner(members: &Members, health: &ClusterHealth) -> Option<
     members.ids().find(is_dead).filter(|_| !health.replace_after.is_zero() && !health.is_changing)
 }
 
-/// Checks that no member outside `except` is joining or leaving. Stalled learners are ignored.
+/// Checks that no member outside `except` is joining or leaving. Stalled learners are ignored, so
+/// that an abandoned join does not block others.
 fn check_exclusive(
     members: &Members,
     health: &ClusterHealth,
