@@ -60,7 +60,7 @@ pub(crate) use crate::storage::{
     metering::{Meter, measure},
     yielding,
 };
-pub use crate::watch::{Session as WatchSession, WatchHub, WatchStats as WatchCounts};
+pub use crate::watch::{Session as WatchSession, WatchHub, WatchStats};
 use base::{proto::region::Recovery, types::Identity};
 
 /// The authenticated user of a request; anonymous while auth is disabled.

@@ -63,10 +63,14 @@ fn services_propose_only_with_permit() {
 
 #[test]
 fn modules_have_no_import_cycle() {
-    ["grpc", "cli", "cli/serve", "config"].into_iter().for_each(assert_acyclic);
+    assert_acyclic("grpc", ("lock", "queue"));
+    assert_acyclic("cli", ("backup", "history"));
+    assert_acyclic("cli/serve", ("member", "identity"));
+    assert_acyclic("config", ("args", "raw"));
 }
 
-fn assert_acyclic(dir: &str) {
+/// The known import of `to` by `from` proves that the scan finds imports in `dir`.
+fn assert_acyclic(dir: &str, (from, to): (&str, &str)) {
     let root = format!("src/server/{dir}");
     let parent = std::fs::read_to_string(format!("{root}.rs")).unwrap();
     let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -79,7 +83,7 @@ fn assert_acyclic(dir: &str) {
         let deps = names.iter().map(|(_, name)| exporter(&parent, name).unwrap_or(name).to_owned());
         imports.entry(module.clone()).or_default().extend(deps.filter(|dep| *dep != module));
     });
-    assert!(imports.values().flatten().any(|dep| imports.contains_key(dep)), "no imports in {dir}");
+    assert!(imports[from].contains(to));
     while let Some(leaf) = imports
         .iter()
         .find(|(_, used)| used.iter().all(|s| !imports.contains_key(s)))

@@ -78,7 +78,7 @@ pub fn flag_reference(etcd_flags: &[&str]) -> String {
 
 fn row(flag: &Flag, etcd_flags: &[&str]) -> String {
     let Flag { name, default, .. } = flag;
-    let variable = name.to_uppercase().replace('-', "_");
+    let variable = flag.env_var();
     let kind = match flag.kind {
         _ if name.ends_with("-bytes") => "size",
         Kind::Text | Kind::Label | Kind::Role | Kind::Any => "string",
@@ -93,5 +93,5 @@ fn row(flag: &Flag, etcd_flags: &[&str]) -> String {
     let origin = if etcd_flags.contains(name) { "etcd" } else { "Orrery" };
     let effect = if flag.effect == Effect::Inert { ", no effect" } else { "" };
     let help = flag.help.replace('|', "\\|").replace('<', "\\<");
-    format!("| `--{name}` `ETCD_{variable}` | {kind} | {default} | {origin}{effect} | {help} |\n")
+    format!("| `--{name}` `{variable}` | {kind} | {default} | {origin}{effect} | {help} |\n")
 }

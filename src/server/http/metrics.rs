@@ -26,7 +26,7 @@ use crate::{
     http::{
         exposition::Format, gzip, health::HealthMetrics, process::ProcessCollector, zero_metrics,
     },
-    node::{Freshness, Node, Quota, Status, WatchCounts},
+    node::{Freshness, Node, Quota, Status, WatchStats},
 };
 use base::{
     metrics,
@@ -118,7 +118,7 @@ struct Sample {
     revision: Option<Revision>,
     compact_rev: Option<Revision>,
     auth_revision: Option<u64>,
-    watches: WatchCounts,
+    watches: WatchStats,
     open_views: u64,
 }
 

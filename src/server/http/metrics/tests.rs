@@ -33,7 +33,7 @@ fn sample() -> Sample {
         revision: Revision::from_wire(17),
         compact_rev: None,
         auth_revision: Some(3),
-        watches: WatchCounts { streams: 1, watchers: 5, unsynced: 2, pending_events: 9 },
+        watches: WatchStats { streams: 1, watchers: 5, unsynced: 2, pending_events: 9 },
         open_views: 3,
     }
 }
