@@ -53,6 +53,12 @@ async fn secure(stream: Stream, to: &Address, tls: OptionalTls) -> io::Result<St
 
 /// Explains a handshake error that is typical of a server without TLS.
 pub fn hint_plaintext(error: io::Error) -> io::Error {
+    use rustls::InvalidMessage::InvalidContentType;
+
+    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref());
+    if tls_error == Some(&rustls::Error::InvalidMessage(InvalidContentType)) {
+        return io::Error::other("first record does not look like a TLS handshake; try http://");
+    }
     match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
             io::Error::other("connection closed during TLS handshake; try http://")

@@ -148,15 +148,15 @@ impl UpgradeCheck {
             );
         }
         if let Some(oldest) = formats.min().filter(|oldest| *oldest < Format::NEWEST) {
+            let cause = if oldest < Format::RATE_LIMITS {
+                "`orrery migrate connect` or `orrery rate-limit set`"
+            } else {
+                "a prefix quota (an existing one, once all members run this binary)"
+            };
             text += &format!(
-                "  Rollback is impossible once a command format above {oldest} is needed: by \
-                 `orrery migrate connect`\n  or `orrery rate-limit set`. Backups, --join and the \
-                 web UI do not need one.\n"
+                "  Rollback is impossible once a command format above {oldest} is needed: by\n  \
+                 {cause}.\n  Backups, --join and the web UI do not need one.\n"
             );
-            if oldest == Format::RATE_LIMITS {
-                text +=
-                    "  With storage limits set, that happens once all members run this binary.\n";
-            }
         }
         text
     }
@@ -259,5 +259,14 @@ mod tests {
         ] {
             assert!(report.contains(expected), "{expected}\n{report}");
         }
+    }
+
+    #[test]
+    fn only_quotas_prevent_rollback_to_format_5() {
+        let members = vec![RegionMember { id: 1, ..Default::default() }];
+        let regions = RegionsShowResponse { members, ..Default::default() };
+        let statuses = vec![MemberCare { id: 1, format: 5, ..Default::default() }];
+        let advice = UpgradeCheck { regions, statuses, alarms: Vec::new() }.rollback_advice();
+        assert!(advice.contains("prefix quota") && !advice.contains("migrate"), "{advice}");
     }
 }

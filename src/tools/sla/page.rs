@@ -76,8 +76,8 @@ fn header(html: &mut String, summary: &Summary) {
         }
     );
     let (class, verdict) = match summary.passed() {
-        true => ("valid", "KEPT"),
-        false => ("violated", "BROKEN"),
+        true => ("valid", "PASSED"),
+        false => ("violated", "FAILED"),
     };
     let violations: u64 = summary.consistency.iter().map(|level| level.violations).sum();
     let reads: u64 = summary.consistency.iter().map(|level| level.reads).sum();
@@ -151,7 +151,7 @@ fn rows(html: &mut String, summary: &Summary) {
         Column::Number("failed"),
         Column::Number("availability, by minutes"),
         Column::Number("by hours"),
-        Column::Number("failures at most (95 %)"),
+        Column::Number("failure rate bound (95 %)"),
         Column::Number("p50"),
         Column::Number("p99"),
         Column::Number("max"),

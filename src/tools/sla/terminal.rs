@@ -80,7 +80,7 @@ pub(super) fn table(summary: &Summary) -> String {
         Column::right("DONE"),
         Column::right("FAILED"),
         Column::right("AVAILABILITY"),
-        Column::right("FAILURES AT MOST"),
+        Column::right("FAILURE BOUND"),
         Column::right("P50"),
         Column::right("P99"),
         Column::right("MAX"),

@@ -27,7 +27,7 @@ pub(super) fn cards(resp: &ThroughputResponse) -> String {
         [format!("{}<small>{stored}</small>", escape(&usage.prefix)), format!("{percent}&nbsp;%")]
     });
     card(("Tenants", ""), ["name", "RU/s", "throttled in an hour"], tenants)
-        + &card(("Storage limits", "None configured."), ["prefix", "used"], limits)
+        + &card(("Prefix quotas", "None configured."), ["prefix", "used"], limits)
 }
 
 /// Returns a warning for each prefix at or near its quota.

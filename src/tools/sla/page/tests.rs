@@ -69,7 +69,7 @@ fn check(history: &History, other: Option<&History>, expected: &str) {
 #[test]
 fn renders_empty_run_with_hostile_names() {
     let empty = History { run: run(HOSTILE), probes: Vec::new() };
-    check(&empty, None, "KEPT");
+    check(&empty, None, "PASSED");
     check(&empty, Some(&empty), "Details for");
 }
 
@@ -80,7 +80,7 @@ fn shows_violation_in_banner() {
         probe(Op::Read(Level::Strong), 5, Outcome::Done, 0),
     ];
     let history = History { run: run("eastus"), probes };
-    check(&history, None, "BROKEN");
+    check(&history, None, "FAILED");
     check(&history, None, "key 0 was 0, and 1 had been acknowledged");
 }
 

@@ -81,7 +81,7 @@ fn prefix(report: &ClusterReport) -> &str {
 pub(super) fn switched(name: &str, to: Stage, switched: &CutoverResult) -> String {
     let (revision, waited) = (switched.revision, switched.waited.as_millis());
     let primary = if to == Stage::Moved { "This cluster" } else { name };
-    format!("{primary} accepts writes after revision {revision}. They waited for {waited} ms.")
+    format!("{primary} accepts writes after revision {revision}. Writes paused for {waited} ms.")
 }
 
 pub(super) fn unchanged(name: &str, stage: Stage) -> String {
