@@ -11,6 +11,7 @@ use tonic::transport::{self, Channel, Endpoint};
 use tower::{BoxError, ServiceExt, service_fn, util::BoxCloneSyncService};
 
 use super::{Address, Network, Proxy, Sockets, Stream, tunnel};
+use crate::tls::go_error;
 
 /// A TLS configuration, or `None` for plaintext.
 pub type OptionalTls = Option<Arc<ClientConfig>>;
@@ -57,7 +58,7 @@ pub fn hint_plaintext(error: io::Error) -> io::Error {
 
     let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref());
     if tls_error == Some(&rustls::Error::InvalidMessage(InvalidContentType)) {
-        return io::Error::other("first record does not look like a TLS handshake; try http://");
+        return io::Error::other(format!("{}; try http://", go_error(&error)));
     }
     match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
@@ -123,5 +124,19 @@ impl GrpcTarget {
     /// Returns a channel that connects on first use.
     pub fn connect_lazy(&self) -> Channel {
         self.endpoint.connect_with_connector_lazy(self.connector.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggests_plaintext_only_for_typical_errors() {
+        let not_tls = rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType);
+        let hint = hint_plaintext(io::Error::other(not_tls)).to_string();
+        assert_eq!(hint, "tls: first record does not look like a TLS handshake; try http://");
+        let other = hint_plaintext(io::ErrorKind::TimedOut.into());
+        assert_eq!(other.kind(), io::ErrorKind::TimedOut);
     }
 }
