@@ -30,6 +30,7 @@ pub(crate) mod node {
         Learner,
         Witness,
         Diverged,
+        Starting,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -203,8 +203,15 @@ fn readiness(node: &Node) -> Readiness {
     let (status, timing) = (node.status.clone(), node.status.clone());
     let election_timeout = move || timing.timing().election;
     let integrity = node.admin.integrity.clone();
-    let mode =
-        move || if integrity.is_diverged() { ServingMode::Diverged } else { status.serving_mode() };
+    let mode = move || {
+        if integrity.is_diverged() {
+            ServingMode::Diverged
+        } else if status.has_initial_state() {
+            status.serving_mode()
+        } else {
+            ServingMode::Starting
+        }
+    };
     Readiness {
         leadership: LeaderMonitor::new(node.status.leader(), election_timeout),
         mode: Arc::new(mode),

@@ -83,6 +83,12 @@ impl Members {
         self.get(id).is_some_and(|row| row.incarnation == Some(incarnation))
     }
 
+    /// Like [`Members::has_incarnation`], but stays true after the member is removed.
+    pub fn was_published(&self, id: MemberId, incarnation: u64) -> bool {
+        let row = self.get(id).or_else(|| self.removed(id));
+        row.is_some_and(|row| row.incarnation == Some(incarnation))
+    }
+
     pub fn removed(&self, id: MemberId) -> Option<&MemberRow> {
         self.removed.iter().find(|row| row.member.id == id.0)
     }

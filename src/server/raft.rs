@@ -55,6 +55,7 @@ pub(crate) use apply::decode_entry;
 pub use apply::{ApplyEvent, ApplyListener, EntryType, Outcome, ProposalId};
 pub use clock::WallClock;
 pub use divergence::Divergence;
+pub(crate) use divergence::is_restored;
 pub use force_new_cluster::{FORCED_ENTRIES, ForceResult, force_new_cluster};
 pub use formats::{Formats, PersistFormat};
 pub use frame::PAYLOAD_BYTES_MAX;

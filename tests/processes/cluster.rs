@@ -13,6 +13,7 @@ mod connection_limit;
 mod corruption;
 mod discovery;
 mod divergence;
+mod first_start;
 mod force_new_cluster;
 mod fragments;
 mod full_disk;

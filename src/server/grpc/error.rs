@@ -9,6 +9,8 @@ pub(crate) enum RpcError {
     Witness,
     /// This member's keys differ from those of a majority of voters.
     Diverged,
+    /// This member has not received its cluster's data yet.
+    Starting,
     ClientApiVersion,
     Stopped,
     MessageTooLarge {

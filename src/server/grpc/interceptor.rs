@@ -74,7 +74,8 @@ impl Interceptor {
     async fn call(self: Arc<Self>, index: usize, request: Request, next: Next) -> Response {
         let method = &method::ALL[index];
         let call = response::Call::start(self.clone(), index, request.headers());
-        if let Err(err) = self.readiness.check(method, request.headers()) {
+        let mut abort = self.abort_signal(method, request.headers());
+        if let Err(err) = self.check_ready(method, request.headers(), &mut abort).await {
             return call.respond(Status::from(err).into_http(), None);
         }
         if let Access::Needs(role) = method.access {
@@ -87,11 +88,28 @@ impl Interceptor {
             Ok(encoding) => encoding,
             Err(err) => return call.respond(Status::from(err).into_http(), None),
         };
-        let mut abort = self.abort_signal(method, request.headers());
         let handler = async { encoding.compress(self.serve(index, encoding, request, next).await) };
         let response = or_abort(&mut abort, handler).await;
         // A unary response is never aborted once it has started.
         call.respond(response, abort.filter(|_| method.kind.is_stream()))
+    }
+
+    /// Checks that this member serves the RPC. As in etcd, an RPC waits for a starting member,
+    /// because clients that start together with their cluster do not retry writes.
+    async fn check_ready(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+        abort: &mut Option<AbortSignal>,
+    ) -> Result<(), RpcError> {
+        match self.readiness.check(method, headers) {
+            Err(RpcError::Starting) => tokio::select! {
+                () = self.readiness.wait_started() => self.readiness.check(method, headers),
+                () = self.stopping.cancelled() => Err(RpcError::Stopped),
+                Some(err) = OptionFuture::from(abort.as_mut()) => Err(err),
+            },
+            result => result,
+        }
     }
 
     /// Wraps the request body in its limits and runs the handler.

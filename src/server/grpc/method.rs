@@ -75,6 +75,13 @@ impl Method {
         matches!(id, (MAINTENANCE, "Status") | (CLUSTER, "MemberList") | (REGIONS, "Show"))
     }
 
+    /// Returns whether a member that has never caught up serves the method, for diagnosis and
+    /// recovery.
+    pub(crate) fn is_served_while_starting(&self) -> bool {
+        let id = (self.service, self.name);
+        matches!(id, (MAINTENANCE, "Status") | (REGIONS, "Show" | "ForceRecover") | (HEALTH, _))
+    }
+
     /// Returns whether the method returns data from this member's keys or leases.
     pub(crate) fn serves_data(&self) -> bool {
         matches!(self.service, KV | WATCH | LEASE | LOCK | ELECTION)

@@ -284,6 +284,10 @@ impl From<RpcError> for Status {
                 Code::Unavailable,
                 "etcdserver: the data of this member differs from the cluster's; ask another one",
             ),
+            RpcError::Starting => (
+                Code::Unavailable,
+                "etcdserver: this member has not caught up with its cluster yet; ask another one",
+            ),
             RpcError::ClientApiVersion => {
                 (Code::InvalidArgument, "etcdserver: invalid client api version")
             }

@@ -40,6 +40,11 @@ pub(super) fn router(node: &Node) -> Router {
 
 /// Authenticates by client certificate or token, as for gRPC, or by HTTP Basic authentication.
 async fn require_root(State(node): State<Node>, request: Request, next: Next) -> Response {
+    // Until then, the store may hold keys but not yet the users that protect them.
+    if !node.status.has_initial_state() {
+        let message = "This member has not caught up with its cluster yet.\n".to_owned();
+        return text(StatusCode::SERVICE_UNAVAILABLE, message);
+    }
     let creds = request_credentials(request.headers(), request.extensions());
     let basic = creds
         .token

@@ -174,11 +174,7 @@ impl Authenticator {
         let AuthDeps { members, member: (id, incarnation), .. } = self.deps();
         let mut members = members.clone();
         // A removed member that is still running has the auth state too.
-        let is_published = |members: &Members| {
-            let removed = members.removed(*id).and_then(|row| row.incarnation);
-            members.has_incarnation(*id, *incarnation) || removed == Some(*incarnation)
-        };
-        let wait = members.wait_for(|members| is_published(members));
+        let wait = members.wait_for(|members| members.was_published(*id, *incarnation));
         wait.await.map(drop).map_err(|_| Error::Stopped)
     }
 

@@ -6,7 +6,7 @@ use crate::{
     alarm::Alarms,
     membership::{Labels, Members, Role, Versions},
     node::Options,
-    raft::{Leadership, Raft, TermIndex},
+    raft::{Leadership, Raft, TermIndex, is_restored},
     storage::{Sizes, Storage},
 };
 use base::{
@@ -40,6 +40,9 @@ pub enum ServingMode {
     Witness,
     /// The local keys differ from the majority's. Serves neither keys nor leases until replaced.
     Diverged,
+    /// The member has never caught up with its cluster, so its store may be empty and have
+    /// authentication disabled. Serves only its own status and recovery.
+    Starting,
 }
 
 /// Reports the status of a running member. Cheap to clone.
@@ -48,6 +51,9 @@ pub struct StatusHandle {
     raft: Raft,
     storage: Storage,
     identity: Identity,
+    incarnation: u64,
+    /// The member started from a restored snapshot.
+    is_restored: bool,
     role: Role,
     members: watch::Receiver<Arc<Members>>,
     alarms: watch::Receiver<Arc<Alarms>>,
@@ -63,7 +69,19 @@ impl StatusHandle {
     ) -> StatusHandle {
         let (identity, role) = (options.identity, options.labels.role());
         let quota_bytes = options.settings.quota_backend_bytes;
-        StatusHandle { raft, storage, identity, role, members, alarms, quota_bytes }
+        let incarnation = options.incarnation;
+        let is_restored = storage.durable().is_some_and(is_restored);
+        StatusHandle {
+            raft,
+            storage,
+            identity,
+            incarnation,
+            is_restored,
+            role,
+            members,
+            alarms,
+            quota_bytes,
+        }
     }
 
     pub fn current(&self) -> Status {
@@ -129,6 +147,13 @@ impl StatusHandle {
             Role::Voter | Role::Read => ServingMode::Full,
             Role::Witness => ServingMode::Witness,
         }
+    }
+
+    /// Returns whether this member was restored from a snapshot, or has applied its first publish
+    /// command and therefore everything that was committed before its first start.
+    pub fn has_initial_state(&self) -> bool {
+        self.is_restored
+            || self.members.borrow().was_published(self.identity.member, self.incarnation)
     }
 
     fn is_learner(&self) -> bool {

@@ -314,6 +314,16 @@ async fn witness_serves_only_cluster_status() {
     assert_eq!(served, ["MemberList", "Status", "Show"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn starting_member_serves_only_status_and_recovery() {
+    let server = server_with(Some(1), ServingMode::Starting);
+    let text = "etcdserver: this member has not caught up with its cluster yet; ask another one";
+    assert_eq!(server.status(call(LOCK, 0)).await, expect(Code::Unavailable, text));
+    let served = method::ALL.iter().filter(|method| is_served(method, ServingMode::Starting));
+    let served: Vec<&str> = served.map(|method| method.name).collect();
+    assert_eq!(served, ["Status", "Show", "ForceRecover", "Check", "Watch"]);
+}
+
 fn is_served(method: &Method, mode: ServingMode) -> bool {
     let leadership = LeaderMonitor::new(watch::channel(None).1, || Duration::from_secs(1));
     let readiness = Readiness { leadership, mode: Arc::new(move || mode) };
