@@ -22,6 +22,7 @@ pub mod message;
 mod metrics;
 mod outgoing;
 mod participants;
+mod prefetch;
 mod proposal;
 mod purge;
 mod read_index;
@@ -283,7 +284,7 @@ impl Raft {
 
     pub fn learners(&self) -> BTreeSet<MemberId> {
         let learners = |metrics: &OpenMetrics| {
-            metrics.membership_config.membership().learner_ids().map(MemberId).collect()
+            metrics.membership_config.membership().non_write_voter_ids().map(MemberId).collect()
         };
         self.with_metrics(learners)
     }
@@ -402,8 +403,8 @@ impl Raft {
     }
 
     /// Waits until voter `id` has all entries that exist now. A transfer must not start earlier,
-    /// because openraft never aborts one. Newer entries arrive at about the same time as the
-    /// transfer request.
+    /// because it blocks writes. Newer entries arrive at about the same time as the transfer
+    /// request.
     async fn wait_caught_up(&self, id: MemberId, deadline: Instant) -> Result<(), ChangeError> {
         let target = self.with_metrics(|metrics| metrics.last_log_index.unwrap_or(0));
         let synced = self.wait_metrics(|metrics| {

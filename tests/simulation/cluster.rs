@@ -197,9 +197,14 @@ fn detects_missing_fsync() {
     assert_detected(Bug::NoSync, 20);
 }
 
+/// The last log id in a vote response is only a hint, and must never count as replicated.
 #[test]
-fn detects_wrong_follower_log_end() {
-    assert_detected(Bug::Forged(Forgery::LastLogId), 60);
+fn tolerates_wrong_follower_log_end() {
+    for seed in 1..=4 {
+        if let Err(failure) = run(seed, VOTERS, Bug::Forged(Forgery::LastLogId)) {
+            panic!("seed {seed}: {}", failure.message);
+        }
+    }
 }
 
 #[test]

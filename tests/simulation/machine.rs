@@ -372,6 +372,11 @@ impl Machine {
         self.files.fail_after(operation, Fault::PowerLoss);
     }
 
+    /// Returns false once an armed power failure has hit, even if the process has not exited yet.
+    pub(crate) fn has_power(&self) -> bool {
+        self.files.has_power()
+    }
+
     pub(crate) fn clear_faults(&self) {
         self.files.clear_fault();
     }

@@ -105,7 +105,7 @@ impl Fixture {
         self.world.start_member(survivor);
         for _ in 0..TIMEOUT_MS {
             self.world.step().unwrap();
-            if self.world.leader() == Some(survivor) {
+            if self.world.leader() == Some(survivor) && self.world.machine(survivor).has_power() {
                 let machine = self.world.machine(survivor);
                 machine.clear_faults();
                 return machine.crash_count() - crashes;

@@ -32,8 +32,9 @@ pub(crate) fn openraft_config(
         election_timeout_max: millis(leader_lease(timing)),
         // A member returning from a partition must not disrupt a healthy leader.
         enable_pre_vote: Some(true),
-        // Without the probe, a one-way partition can leave the cluster permanently leaderless.
-        quorum_loss_probe_interval: Some(millis(timing.election * 2)),
+        // This would also withhold entries and snapshots, which a quorum may need to recover. A
+        // leader without a quorum withholds only heartbeats instead (`outgoing.rs`).
+        quorum_loss_probe_interval: None,
         // A restarted leader must win an election again before it leads.
         enable_leader_restore: Some(false),
         // Snapshots are triggered by entry count and size in `node/log_retention.rs`.
@@ -53,7 +54,7 @@ pub(crate) fn openraft_config(
         install_snapshot_timeout: 60_000,
         // Retrying a disconnected member is free, whereas a reconnected member and its clients wait
         // out the backoff.
-        backoff: "50ms ...50ms".into(),
+        backoff: Some("50ms ...50ms".into()),
         ..Config::default()
     }
     .validate()

@@ -3,10 +3,7 @@
 use futures::{FutureExt, Stream, StreamExt, stream::BoxStream};
 use openraft::{
     EntryPayload,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-        TransferLeaderRequest, VoteRequest,
-    },
+    raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest},
     type_config::alias::{SnapshotMetaOf, SnapshotOf},
 };
 
@@ -26,10 +23,7 @@ use super::{
     },
 };
 use crate::storage::{Position, Storage};
-use base::{
-    telemetry::METRICS,
-    types::{MemberId, Vote},
-};
+use base::{telemetry::METRICS, types::MemberId};
 
 /// Handles incoming Raft messages. Cheap to clone.
 #[derive(Clone)]
@@ -51,12 +45,18 @@ impl RaftService {
         request: message::VoteRequest,
     ) -> Result<message::VoteReply, RemoteError> {
         self.raft.history().check_candidate(request.vote, request.last)?;
+        let raft = self.raft.acquire().await;
+        // The wire format does not name the leader that authorized a transfer, so any transfer
+        // overrides the leader lease. That is safe because no read depends on the lease.
+        let leadership_transfer_from = match request.leadership_transfer {
+            true => Some(raft.with_raft_state(|state| *state.vote_ref()).await.map_err(failed)?),
+            false => None,
+        };
         let req = VoteRequest {
             vote: vote_to_open(request.vote),
             last_log_id: request.last.map(log_id_to_open),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer_from,
         };
-        let raft = self.raft.acquire().await;
         let result = match request.pre_vote {
             true => raft.pre_vote(req).await,
             false => raft.vote(req).await,
@@ -79,47 +79,14 @@ impl RaftService {
     ) -> Result<AppendReply, RemoteError> {
         self.raft.history().check_append(&request)?;
         self.raft.record_contact(request.vote);
-        let (leader, prev) = (request.vote, request.prev);
-        let last = request.entries.last().map(|entry| entry.id).or(prev);
-        let is_heartbeat = request.entries.is_empty();
-        let request = append_to_open(request)?;
-        let raft = self.raft.acquire().await;
-        let reply = tokio::select! {
-            biased;
-            reply = raft.append_entries(request) => reply.map_err(failed)?,
-            true = self.still_follows(leader), if is_heartbeat => AppendEntriesResponse::Success,
-        };
-        let reply = match reply {
-            AppendEntriesResponse::Success => AppendReply::Accepted(last),
-            AppendEntriesResponse::PartialSuccess(matching) => {
-                AppendReply::Accepted(matching.as_ref().map(log_id_from_open))
-            }
-            AppendEntriesResponse::HigherVote(vote) => {
-                AppendReply::HigherVote(vote_from_open(&vote))
-            }
-            AppendEntriesResponse::Conflict => match prev {
-                Some(prev) => {
-                    self.raft.history().on_heartbeat_conflict(leader, prev);
-                    AppendReply::Conflict(prev)
-                }
-                None => return Err(RemoteError("conflict without a previous log id".into())),
-            },
-        };
+        let (leader, request) = (request.vote, append_to_open(request)?);
+        let result = self.raft.acquire().await.append_entries(request).await;
+        let reply = append_reply(result.map_err(failed)?);
+        if let AppendReply::Conflict(prev) = reply {
+            self.raft.history().on_heartbeat_conflict(leader, prev);
+        }
         self.record_contact(&reply);
         Ok(reply)
-    }
-
-    /// Sleeps for the longest time that a heartbeat response may wait for the disk, then returns
-    /// whether this member's vote is still for `leader`.
-    ///
-    /// openraft responds to a heartbeat only after all earlier entries are synced. On a slow disk
-    /// this member would then report no leader, and its clients could not renew their leases.
-    /// Responding early is safe, because the leader never counts a heartbeat response towards a
-    /// commit.
-    async fn still_follows(&self, leader: Vote) -> bool {
-        // A third of the leader's heartbeat timeout; see `config.rs`.
-        tokio::time::sleep(self.raft.timing().election / 10).await;
-        self.raft.confirm(message::ConfirmRequest { vote: leader }).await.confirmed
     }
 
     /// Handles pipelined appends and replies in order. The stream ends at the first rejection.
@@ -205,8 +172,7 @@ impl RaftService {
         let raft = self.raft.acquire().await;
         let result = raft.install_full_snapshot(vote_to_open(start.vote), snapshot).await;
         let reply = result.map_err(failed)?;
-        // openraft does not wait for the disk if the log already covers the snapshot, but the
-        // leader treats the reply as an acknowledgement.
+        // The leader treats the reply as an acknowledgement, even if the log covered the snapshot.
         self.log.flushed().await.map_err(failed)?;
         METRICS.snapshots.save_time.observe(timer.finish());
         info!(%from, index = start.last.map_or(0, |last| last.index), "installed a snapshot");
@@ -233,11 +199,13 @@ fn append_to_open(
     })
 }
 
-fn append_reply(result: StreamAppendResult<TypeConfig>) -> AppendReply {
+fn append_reply(result: AppendResult<TypeConfig>) -> AppendReply {
     match result {
         Ok(matching) => AppendReply::Accepted(matching.as_ref().map(log_id_from_open)),
-        Err(StreamAppendError::Conflict(id)) => AppendReply::Conflict(log_id_from_open(&id)),
-        Err(StreamAppendError::HigherVote(vote)) => AppendReply::HigherVote(vote_from_open(&vote)),
+        Err(AppendError::Conflict { log_id, hint: _ }) => {
+            AppendReply::Conflict(log_id_from_open(&log_id))
+        }
+        Err(AppendError::HigherVote(vote)) => AppendReply::HigherVote(vote_from_open(&vote)),
     }
 }
 

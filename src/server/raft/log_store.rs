@@ -1,9 +1,17 @@
 //! openraft's log storage interface, implemented on the Raft log.
 
-use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc};
+use std::{
+    fmt::Debug,
+    io,
+    ops::RangeBounds,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use arc_swap::ArcSwapOption;
-use futures::{Stream, stream};
+use futures::{Stream, StreamExt, stream};
 use openraft::{
     EntryPayload, LogState, RaftLogReader,
     entry::RaftEntry,
@@ -13,6 +21,7 @@ use openraft::{
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use super::{
+    prefetch::prefetch,
     traces::EntryTraces,
     type_config::{
         OpenEntry, TypeConfig, entry_from_open, entry_to_open, log_id_from_open, log_id_to_open,
@@ -20,7 +29,10 @@ use super::{
     },
 };
 use crate::storage::off_thread;
-use base::{log::Log, types::LogId};
+use base::{
+    log::Log,
+    types::{LogId, Vote},
+};
 
 /// Maximum payload bytes per log read, for replication and apply.
 ///
@@ -41,13 +53,16 @@ pub(crate) struct LogStore {
     durable: DurableFn,
     pub(super) retention: BackupRetentionPoint,
     tracer: EntryTraces,
+    /// See [`LogStore::without_leader_lease`].
+    is_starting: Arc<AtomicBool>,
     /// Held for as long as an openraft instance can use this store.
     _token: Option<TaskTrackerToken>,
 }
 
 impl LogStore {
     pub(crate) fn new(log: Log, durable: DurableFn, tracer: EntryTraces) -> LogStore {
-        LogStore { log, durable, retention: BackupRetentionPoint::default(), tracer, _token: None }
+        let (retention, is_starting) = Default::default();
+        LogStore { log, durable, retention, tracer, is_starting, _token: None }
     }
 
     /// Returns a store for one openraft instance. `tracker` counts it for as long as any task of
@@ -61,15 +76,26 @@ impl LogStore {
         self.log.flush().await
     }
 
-    async fn read(&self, start: u64, end: u64) -> io::Result<Vec<OpenEntry>> {
-        let entries = if self.log.is_in_memory(start) {
-            self.log.entries(start..end, READ_BYTES_MAX)?
-        } else {
-            let log = self.log.clone();
-            off_thread(move || log.entries(start..end, READ_BYTES_MAX)).await?
-        };
-        entries.into_iter().map(|entry| entry_to_open(entry).map_err(io::Error::other)).collect()
+    /// Runs `startup` with the saved vote reported as uncommitted. openraft would otherwise honor
+    /// the last leader's lease, which delays the first election when all members restart. No read
+    /// depends on that lease, and the member still cannot grant a lower vote.
+    pub(super) async fn without_leader_lease<T>(&self, startup: impl Future<Output = T>) -> T {
+        self.is_starting.store(true, Ordering::Relaxed);
+        let output = startup.await;
+        self.is_starting.store(false, Ordering::Relaxed);
+        output
     }
+}
+
+/// Reads the first entries of `[start, end)`, up to [`READ_BYTES_MAX`].
+pub(super) async fn read(log: &Log, start: u64, end: u64) -> io::Result<Vec<OpenEntry>> {
+    let entries = if log.is_in_memory(start) {
+        log.entries(start..end, READ_BYTES_MAX)?
+    } else {
+        let log = log.clone();
+        off_thread(move || log.entries(start..end, READ_BYTES_MAX)).await?
+    };
+    entries.into_iter().map(|entry| entry_to_open(entry).map_err(io::Error::other)).collect()
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
@@ -80,7 +106,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let (mut start, end) = bounds(&range);
         let mut entries = Vec::new();
         while start < end {
-            let chunk = self.read(start, end).await?;
+            let chunk = read(&self.log, start, end).await?;
             let Some(last) = chunk.last() else { break };
             start = last.index() + 1;
             entries.extend(chunk);
@@ -90,7 +116,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<TypeConfig>>> {
         fail::fail_point!("vote-not-read", |_| Ok(None));
-        Ok(self.log.state().vote.map(vote_to_open))
+        let is_starting = self.is_starting.load(Ordering::Relaxed);
+        let reported = |vote: Vote| Vote { committed: vote.committed && !is_starting, ..vote };
+        Ok(self.log.state().vote.map(reported).map(vote_to_open))
     }
 
     async fn limited_get_log_entries(
@@ -98,9 +126,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> io::Result<Vec<OpenEntry>> {
-        self.read(start, end).await
+        read(&self.log, start, end).await
     }
 
+    /// Used only for apply. Yields placeholders, as described in `prefetch.rs`.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -109,15 +138,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let (start, end) = bounds(&range);
-        let chunks = stream::try_unfold((self.clone(), start), move |(store, start)| async move {
-            if start >= end {
-                return Ok(None);
-            }
-            let chunk = store.read(start, end).await?;
-            let next = chunk.last().map_or(end, |entry| entry.index() + 1);
-            Ok::<_, io::Error>(Some((stream::iter(chunk.into_iter().map(Ok)), (store, next))))
-        });
-        Box::pin(futures::TryStreamExt::try_flatten(chunks))
+        match prefetch(&self.log, start, end).await {
+            Ok(entries) => stream::iter(entries).map(Ok).left_stream(),
+            Err(error) => stream::iter([Err(error)]).right_stream(),
+        }
     }
 }
 

@@ -16,12 +16,12 @@ use openraft::{
     impls::EmptyNode,
     network::{Backoff, NetBackoff, NetStreamAppend, NetTransferLeader, NetVote, RPCOption},
     raft::{
-        AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
+        AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest,
         TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 
-use self::log_match::{Ballot, Search, same_leader};
+use self::log_match::{Ballot, same_leader};
 use super::{
     HistoryCheck,
     message::{
@@ -37,11 +37,11 @@ use super::{
 use base::{
     sync::watch,
     telemetry::{METRICS, traces},
-    types::{MemberId, Vote},
+    types::{LogId, MemberId, Vote},
 };
 
 type OpenError = RPCError<TypeConfig>;
-type Replies<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, OpenError>>;
+type Replies<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, OpenError>>;
 
 /// Creates openraft's clients for other members.
 #[derive(Clone)]
@@ -61,7 +61,6 @@ pub(crate) struct PeerClient {
     network: NetworkFactory,
     to: MemberId,
     lane: Lane,
-    search: Search,
 }
 
 #[derive(Clone, Copy)]
@@ -86,7 +85,7 @@ impl NetworkFactory {
     }
 
     fn client(&self, to: u64, lane: Lane) -> PeerClient {
-        PeerClient { network: self.clone(), to: MemberId(to), lane, search: Search::default() }
+        PeerClient { network: self.clone(), to: MemberId(to), lane }
     }
 }
 
@@ -124,13 +123,11 @@ impl PeerClient {
         }
     }
 
-    /// Determines the match point used to answer openraft's log probes locally, if possible. A peer
-    /// without a recorded vote response (it was late, down or a learner) is queried for its last
-    /// log id.
-    async fn begin_search(&self, leader: Vote) -> Result<Search, OpenError> {
+    /// Returns the peer's last log id, once per leadership. Queries a peer without a recorded vote
+    /// response, which was late, down or a learner.
+    async fn take_last_log_id(&self, leader: Vote) -> Result<Option<Option<LogId>>, OpenError> {
         let ballot = &self.network.ballot;
-        if ballot.match_point(leader, self.to).is_none()
-            && let Some(probe) = ballot.probe(leader)
+        if let Some(probe) = ballot.probe(leader, self.to)
             && !same_leader(self.request_vote(probe.clone()).await?.vote, leader)
         {
             // The peer does not know this leader yet. A heartbeat makes it follow.
@@ -139,7 +136,7 @@ impl PeerClient {
             self.call(Request::Append(heartbeat)).await?;
             self.request_vote(probe).await?;
         }
-        Ok(ballot.match_point(leader, self.to).map_or(Search::Remote, Search::Local))
+        Ok(ballot.take(leader, self.to))
     }
 }
 
@@ -148,7 +145,7 @@ fn vote_request(request: &VoteRequest<TypeConfig>, pre_vote: bool) -> message::V
         vote: vote_from_open(&request.vote),
         last: request.last_log_id.as_ref().map(log_id_from_open),
         pre_vote,
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
@@ -245,7 +242,7 @@ impl PeerClient {
     async fn heartbeat(
         &self,
         req: message::AppendRequest,
-    ) -> Result<StreamAppendResult<TypeConfig>, OpenError> {
+    ) -> Result<AppendResult<TypeConfig>, OpenError> {
         self.network.history.on_heartbeat_sent(self.to, &req);
         let has_quorum = self.network.leader.borrow().is_some();
         let probe = Request::Confirm(ConfirmRequest { vote: req.vote });
@@ -261,9 +258,6 @@ impl PeerClient {
     }
 
     /// Pipelines requests and yields the replies in order. The stream ends at the first error.
-    ///
-    /// Takes the first request before connecting, because openraft applies its backoff only while
-    /// the input is polled. Failing earlier would busy-loop on every member that is down.
     fn append_pipelined<'s>(
         &'s mut self,
         mut input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -303,17 +297,17 @@ impl PeerClient {
         once(stream).filter_map(ready).flatten().boxed()
     }
 
-    /// Answers a probe for the end of the follower's log locally, if the result is known.
+    /// Rejects a new leader's first request locally if the follower is known to lack the previous
+    /// entry, with a hint at the end of the follower's log.
     async fn answer_probe(
-        &mut self,
+        &self,
         request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Result<Option<StreamAppendResult<TypeConfig>>, OpenError> {
-        if self.search == Search::NotStarted {
-            self.search = self.begin_search(vote_from_open(&request.vote)).await?;
-        }
-        let prev = request.prev_log_id.as_ref().map(log_id_from_open);
-        let last = request.entries.last().map(|entry| log_id_from_open(&entry.log_id)).or(prev);
-        Ok(self.search.reply(prev, last).map(append_result))
+    ) -> Result<Option<AppendResult<TypeConfig>>, OpenError> {
+        let last = self.take_last_log_id(vote_from_open(&request.vote)).await?;
+        let Some(last) = last.map(|last| last.map(log_id_to_open)) else { return Ok(None) };
+        let hint = Some(ConflictHint::new(last.into_iter().collect()));
+        let missing = request.prev_log_id.filter(|prev| last < Some(*prev));
+        Ok(missing.map(|log_id| Err(AppendError::Conflict { log_id, hint })))
     }
 }
 
@@ -352,11 +346,13 @@ fn add_traces(
     }
 }
 
-fn append_result(reply: AppendReply) -> StreamAppendResult<TypeConfig> {
+fn append_result(reply: AppendReply) -> AppendResult<TypeConfig> {
     match reply {
         AppendReply::Accepted(matching) => Ok(matching.map(log_id_to_open)),
-        AppendReply::Conflict(id) => Err(StreamAppendError::Conflict(log_id_to_open(id))),
-        AppendReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_to_open(vote))),
+        AppendReply::Conflict(id) => {
+            Err(AppendError::Conflict { log_id: log_id_to_open(id), hint: None })
+        }
+        AppendReply::HigherVote(vote) => Err(AppendError::HigherVote(vote_to_open(vote))),
     }
 }
 

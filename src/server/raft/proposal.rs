@@ -5,6 +5,7 @@ use futures::StreamExt;
 use openraft::{
     error::ClientWriteError,
     impls::{ProgressResponder, leader_id_adv::LeaderId},
+    raft::WriteOption,
     vote::RaftLeaderId,
 };
 use prost::Message;
@@ -39,7 +40,8 @@ impl Raft {
     ) -> Vec<Result<(), ProposeError>> {
         let count = commands.len();
         let raft = self.acquire().await;
-        let proposed = raft.client_write_many(self.batch(commands, traces)).await;
+        let proposed =
+            raft.client_write_many(self.batch(commands, traces), WriteOption::default()).await;
         // The commands are appended or rejected before the instance can be replaced.
         let instance = raft.release();
         let Ok(results) = proposed else {
@@ -80,19 +82,21 @@ impl Raft {
     ) -> impl Future<Output = Vec<Result<(), ProposeError>>> + Send + use<> {
         let leader = LeaderId::new(term, self.0.id.0);
         let raft = self.acquire().await;
-        let mut submitted = Vec::with_capacity(commands.len());
-        for command in self.batch(commands, traces) {
+        let mut results = Vec::with_capacity(commands.len());
+        let writes = self.batch(commands, traces).map(|command| {
             let (responder, result) = ProgressResponder::complete_only();
-            let write = raft.write(command).with_leader(leader).responder(responder);
-            submitted.push(write.await.is_ok().then_some(result));
-        }
+            results.push(result);
+            (command, Some(responder))
+        });
+        let writes: Vec<_> = writes.collect();
+        let is_queued = raft.write_many(writes).with_leader(leader).await.is_ok();
         let instance = raft.release();
         async move {
-            let mut outcomes = Vec::with_capacity(submitted.len());
-            for result in submitted {
-                outcomes.push(match result {
-                    None => Err(ProposeError::NotLeader),
-                    Some(result) => outcome(result.await.ok(), &instance),
+            let mut outcomes = Vec::with_capacity(results.len());
+            for result in results {
+                outcomes.push(match is_queued {
+                    true => outcome(result.await.ok(), &instance),
+                    false => Err(ProposeError::NotLeader),
                 });
             }
             outcomes

@@ -210,8 +210,8 @@ impl RaftInstance {
 
 /// Triggers heartbeats while this member is the leader.
 ///
-/// openraft's built-in heartbeats wait for each response only until the next one is due, so none
-/// would count if the round trip exceeded the interval.
+/// openraft uses one setting for the interval and the timeout of its built-in heartbeats, but a
+/// round trip may exceed the interval.
 async fn heartbeat_loop(raft: OpenRaft, metrics: MetricsReceiver, period: Duration) {
     let mut ticker = interval(period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -230,7 +230,9 @@ async fn heartbeat_loop(raft: OpenRaft, metrics: MetricsReceiver, period: Durati
 impl RaftSupervisor {
     /// Builds the first instance. The caller must start it.
     pub(super) async fn new(mut deps: InstanceDeps, timing: Timing) -> Result<Self, StartError> {
-        let (sender, instance) = watch::channel(Arc::new(deps.build(timing).await?));
+        let log = deps.log.clone();
+        let first = log.without_leader_lease(Box::pin(deps.build(timing))).await?;
+        let (sender, instance) = watch::channel(Arc::new(first));
         let (control, rx) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(deps.serve(rx, sender));
         Ok(RaftSupervisor { instance, control })

@@ -81,7 +81,8 @@ impl Raft {
         let vote = vote_to_open(Vote { term: term - 1, node: u64::MAX, committed: false });
         let last_log_id = Some(log_id_to_open(LogId { term: u64::MAX, node: 0, index: 0 }));
         let raft = self.acquire().await;
-        let request = VoteRequest { vote, last_log_id, leadership_transfer: true };
+        let leadership_transfer_from = raft.with_raft_state(|state| *state.vote_ref()).await.ok();
+        let request = VoteRequest { vote, last_log_id, leadership_transfer_from };
         // Fails only if Raft has stopped, which is reported elsewhere.
         if raft.vote(request).await.is_ok_and(|reply| reply.vote_granted) {
             let transfer = TransferLeaderRequest::new(vote, self.id().0, None);

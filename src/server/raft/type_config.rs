@@ -54,10 +54,10 @@ impl fmt::Display for EncodedCommand {
 }
 
 pub(crate) type OpenEntry = openraft::Entry<CommittedLeaderIdOf<TypeConfig>, OpenPayload>;
-pub(crate) type OpenPayload = EntryPayload<EncodedCommand, u64, EmptyNode>;
+pub(crate) type OpenPayload = EntryPayload<EncodedCommand, OpenMembership>;
 pub(crate) type OpenMembership = Membership<u64, EmptyNode>;
 pub(crate) type OpenStoredMembership =
-    StoredMembership<CommittedLeaderIdOf<TypeConfig>, u64, EmptyNode>;
+    StoredMembership<CommittedLeaderIdOf<TypeConfig>, OpenMembership>;
 
 pub(crate) fn openraft_index(id: &LogIdOf<TypeConfig>) -> u64 {
     id.index()
@@ -120,7 +120,7 @@ pub(crate) fn encode_membership(membership: &OpenMembership) -> Bytes {
     for voters in configs {
         put_ids(&mut out, voters.iter().copied());
     }
-    put_ids(&mut out, membership.learner_ids());
+    put_ids(&mut out, membership.non_write_voter_ids());
     out.freeze()
 }
 

@@ -17,6 +17,7 @@ use super::{Applier, BATCH_BYTES_MAX, Job, decode_command};
 use crate::{
     raft::{
         formats::Formats,
+        prefetch::Reloader,
         snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
         type_config::{
             BadMembership, OpenEntry, OpenStoredMembership, TypeConfig, decode_membership,
@@ -104,11 +105,14 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
+        let mut reloader = Reloader::default();
         loop {
             let (mut batch, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
             while batch.len() < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_MAX {
                 let Some(next) = entries.next().await else { break };
                 let (entry, responder) = next?;
+                let following = entries.size_hint().0;
+                let entry = reloader.load(&self.log, entry, following).await?;
                 if let EntryPayload::Normal(command) = &entry.payload {
                     bytes += command.bytes.len();
                 }

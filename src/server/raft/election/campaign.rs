@@ -132,9 +132,9 @@ impl Raft {
             Some(Transfer { term, to, at: Instant::now() });
     }
 
-    /// Redirects a leadership transfer whose target has timed out or disconnected. openraft never
-    /// aborts a transfer: until another member takes over, this member neither serves as leader nor
-    /// campaigns, and the others may have campaigning disabled.
+    /// Redirects a leadership transfer whose target has timed out or disconnected. Until another
+    /// member takes over, this member does not serve as leader, and all members may have
+    /// campaigning disabled.
     pub(crate) async fn retry_transfer(&self) {
         let transfer = {
             let guard = self.0.candidacy.transfer.lock();

@@ -14,8 +14,11 @@ use crate::{
     raft::{
         applied::ApplyProgress,
         apply::{Applier, ApplyHandle, GapPolicy},
+        prefetch::{Reloader, prefetch},
         snapshot::outgoing::OutgoingSnapshots,
-        type_config::{OpenEntry, TypeConfig, log_id_to_open},
+        type_config::{
+            EncodedCommand, OpenEntry, OpenPayload, TypeConfig, entry_from_open, log_id_to_open,
+        },
     },
     state_machine::{self, Payload, StateMachine},
     storage::{Location, Storage},
@@ -108,5 +111,34 @@ async fn truncation_is_durable_before_snapshot_install() {
         files.lose_power();
         let (log, _) = Log::open(Arc::new(files), options()).unwrap();
         assert_eq!(log.state().last, None, "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn prefetch_is_bounded_and_reloads_every_command() {
+    for (count, size) in [(40, 200_000), (3_000, 1_000)] {
+        let (_, mut store, _) = Builder.build().await.unwrap();
+        let entry = |index: u64| {
+            let command = EncodedCommand::new(vec![index as u8; size].into());
+            OpenEntry::new(
+                log_id_to_open(LogId { term: 1, node: 1, index }),
+                OpenPayload::Normal(command),
+            )
+        };
+        store.append((0..count).map(entry), IOFlushed::noop()).await.unwrap();
+        store.flushed().await.unwrap();
+
+        let entries = prefetch(&store.log, 0, count).await.unwrap();
+        let held = entries.iter().map(|entry| entry_from_open(entry.clone()).payload.len());
+        assert!(held.sum::<usize>() < 2 << 20);
+        assert_eq!(entries.len() as u64, count);
+        let mut reloader = Reloader::default();
+        for (index, prefetched) in (0..).zip(entries) {
+            let following = (count - index - 1) as usize;
+            assert_eq!(
+                reloader.load(&store.log, prefetched, following).await.unwrap(),
+                entry(index)
+            );
+        }
     }
 }

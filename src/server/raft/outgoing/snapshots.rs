@@ -52,6 +52,8 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             last: snapshot.meta.last_log_id.as_ref().map(log_id_from_open),
             meta: encode_stored_membership(&snapshot.meta.last_membership),
         };
+        // The snapshot outdates the recorded end of the log.
+        self.network.ballot.take(start.vote, self.to);
         let _guard = self.network.snapshots.begin_send();
         let timer = METRICS.snapshots.sent.begin(self.to);
         let (last, header) = (start.last, (outgoing.id, start));
