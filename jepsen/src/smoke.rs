@@ -72,7 +72,7 @@ pub enum Bug {
     Clients,
 }
 
-pub const CONTROLS: [Control; 11] = [
+pub const CONTROLS: [Control; 12] = [
     Control {
         name: "fsync is a no-op",
         bug: Bug::NoFsync,
@@ -117,6 +117,11 @@ pub const CONTROLS: [Control; 11] = [
         name: "the latest-version cache is stale",
         bug: Bug::Failpoint("newest-not-replaced=return"),
         smoke: smoke(Workload::Register, Nemesis::None, 8),
+    },
+    Control {
+        name: "a write overtakes a bulk deletion",
+        bug: Bug::Failpoint("backlog-overtaken=return"),
+        smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {
         name: "a compaction leaves replaced versions in the index",

@@ -6,6 +6,7 @@ pub mod txn;
 
 mod count;
 mod digest;
+mod events;
 mod hash;
 mod head;
 mod history;
@@ -27,6 +28,7 @@ use base::{
     types::{KeyRange, Revision},
 };
 
+pub use events::Events;
 pub use head::Head;
 pub use history::history;
 pub use index::{LiveKeys, Version, live, read_all};

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use crate::{
     alarm::Alarms,
     auth as rbac,
-    mvcc::{self, Head},
+    mvcc::{self, Events, Head},
     storage::{
         self, Scope, Storage,
         metering::{self, Meter, Work},
@@ -44,7 +44,6 @@ use base::{
             AlarmResponse, DeleteRangeResponse, LeaseGrantResponse, Member, PutResponse,
             TxnResponse,
         },
-        mvccpb::Event,
     },
     types::{LeaseId, LogId, Revision},
 };
@@ -83,7 +82,7 @@ pub struct ApplyResult {
     /// Revision of the key space after the entry.
     pub revision: Revision,
     /// Key events, all at `revision`; empty if the revision did not advance.
-    pub events: Vec<Event>,
+    pub events: Events,
     pub leases: Vec<crate::lease::Change>,
     /// The membership, a cluster-wide setting or the region policy has changed.
     pub members_changed: bool,
@@ -304,7 +303,7 @@ impl ApplyResult {
             Err(rejection) => ApplyResult {
                 reply: Err(rejection),
                 revision,
-                events: Vec::new(),
+                events: Events::default(),
                 leases: Vec::new(),
                 members_changed: false,
                 alarms_changed: false,

@@ -3,15 +3,19 @@
 pub mod metering;
 pub mod tables;
 
+mod backlog;
 mod batch;
+mod bulk_deletion;
 mod column_families;
 mod cursor;
+mod db_iterator;
 mod defrag;
 mod directory;
 mod disk_space;
 mod engine;
 mod generation;
 mod key_count;
+mod layer;
 mod lookups;
 mod observe;
 mod off_thread;
@@ -49,6 +53,7 @@ use snapshot::ReadPoint;
 use tables::Table;
 
 pub use batch::Batch;
+pub use bulk_deletion::{BulkDeletion, KeyList};
 pub use column_families::Format;
 pub use cursor::{Cursor, UpperBound};
 pub(crate) use disk_space::{SizeUnit, check_free_space, free_bytes, share_of_disk, total_bytes};

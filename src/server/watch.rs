@@ -42,7 +42,7 @@ pub use session::Session;
 pub(crate) use {stream::reasons::DUPLICATE_ID, watcher::INVALID_WATCH_ID};
 
 use crate::{
-    mvcc::{self, View},
+    mvcc::{self, Events, View},
     storage::Storage,
     watch::{
         feed::{Feed, FeedLimits, Gap},
@@ -53,16 +53,13 @@ use crate::{
     },
 };
 use base::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
-use base::{
-    proto::SharedEvent,
-    types::{KeyRange, Revision},
-};
+use base::types::{KeyRange, Revision};
 
-/// All events of one revision, encoded once.
+/// All events of one revision.
 #[derive(Clone, Debug)]
 pub struct Batch {
     pub revision: Revision,
-    pub events: Arc<[SharedEvent]>,
+    pub events: Events,
 }
 
 /// Stream and watcher counts, for metrics.

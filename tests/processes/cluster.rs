@@ -20,6 +20,7 @@ mod full_disk;
 mod http_limits;
 mod invalid_requests;
 mod kills;
+mod large_deletions;
 mod leases;
 mod limits;
 mod lists;

@@ -282,6 +282,31 @@ proptest! {
     }
 
     #[test]
+    fn backlog_is_invisible_to_commands_and_readers(
+        log in log(60),
+        steps in prop::collection::vec(0..20u8, 60),
+    ) {
+        let (direct, deferred) = (memory(), memory());
+        // The task never runs, so only flushes and the backlog's limits write it.
+        let _task = deferred.backlog_task();
+        for (entry, step) in log.iter().zip(steps) {
+            let entry = std::slice::from_ref(entry);
+            prop_assert_eq!(apply(&deferred, entry), apply(&direct, entry));
+            for storage in [&direct, &deferred] {
+                match step {
+                    0 => storage.flush().unwrap(),
+                    1..5 => compaction::finish(storage).map(drop).unwrap(),
+                    _ => {}
+                }
+            }
+            prop_assert_eq!(deferred.snapshot().checksum(), direct.snapshot().checksum());
+        }
+        prop_assert_eq!(visible(&deferred), visible(&direct));
+        deferred.flush().unwrap();
+        prop_assert_eq!(deferred.durable(), log.last().map(|entry| entry.id));
+    }
+
+    #[test]
     fn rejected_command_changes_only_applied_index(log in log(40)) {
         let storage = memory();
         for entry in log {
@@ -369,7 +394,7 @@ proptest! {
             let rev = applied.revision.get();
             prop_assert_eq!(rev, model.revision());
             if !applied.events.is_empty() {
-                prop_assert_eq!(event_changes(&applied.events, rev), changes(&model, rev));
+                prop_assert_eq!(event_changes(&applied.events.to_vec(), rev), changes(&model, rev));
             }
             for _ in 0..steps {
                 compact_step(&mut compactor, &storage);

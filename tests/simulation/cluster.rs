@@ -258,6 +258,13 @@ fn detects_stale_latest_version_cache() {
 
 #[test]
 #[ignore = "sets a process-wide failpoint"]
+fn detects_write_that_overtakes_backlog() {
+    fail::cfg("backlog-overtaken", "return").unwrap();
+    assert_detected(Bug::None, 20);
+}
+
+#[test]
+#[ignore = "sets a process-wide failpoint"]
 fn detects_versions_left_by_compaction() {
     fail::cfg("replaced-versions-stay", "return").unwrap();
     assert_detected(Bug::None, 20);

@@ -34,7 +34,8 @@ pub(super) async fn step(worker: &mut Worker) {
         40..50 => ("list", false),
         50..60 => ("stale-get", true),
         60..66 => ("old-list", false),
-        66..74 => ("delete", true),
+        66..73 => ("delete", true),
+        73..74 => ("delete-range", false),
         74..84 => ("txn", false),
         84..90 => ("cas", true),
         90..93 => ("grant", false),
@@ -72,6 +73,13 @@ async fn send(worker: &mut Worker, f: &str, key: &str) -> Result<i64, CallError>
                 prev_kv: worker.rng.random_bool(0.5),
                 ..Default::default()
             };
+            let response: DeleteRangeResponse = worker.client.call(request).await?;
+            Ok(guarded::revision(response.header.as_ref()))
+        }
+        "delete-range" => {
+            // Up to 6 keys, enough for a test build to delete them in bulk. Spares the cold keys.
+            let [key, range_end] = [2, 8].map(|number| format!("{PREFIX}{number}").into());
+            let request = DeleteRangeRequest { key, range_end, prev_kv: worker.rng.random() };
             let response: DeleteRangeResponse = worker.client.call(request).await?;
             Ok(guarded::revision(response.header.as_ref()))
         }

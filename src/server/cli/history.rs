@@ -165,9 +165,9 @@ async fn replay_versions(
     let target = RestoreTarget::Revision(compact_rev.max(from.revision));
     let range = ReplayRange::find(timeline, from, target).await?;
     let mut on_apply = |applied: &ApplyResult, unix_ms| {
-        let changed = applied.events.iter().filter_map(|event| event.kv.as_ref());
+        let changed = applied.events.iter().filter_map(|event| event.into_owned().kv);
         for kv in changed.filter(|kv| kv.key == key) {
-            versions.insert(kv.mod_revision, KeyVersion { kv: Some(kv.clone()), unix_ms });
+            versions.insert(kv.mod_revision, KeyVersion { kv: Some(kv), unix_ms });
         }
     };
     restored.restoration.replay(&range, &mut |_| (), &mut on_apply).await?;

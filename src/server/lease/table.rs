@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::Lease;
 use crate::storage::{
-    Batch, Error, Rows, UpperBound,
-    tables::{LeaseRow, Table, lease_key, parse_lease_key},
+    Batch, Error, KeyList, Rows, UpperBound,
+    tables::{LeaseRow, Table, attachment_key, lease_key, parse_lease_key},
 };
 use base::types::LeaseId;
 
@@ -40,16 +40,21 @@ pub fn first_attached(rows: &dyn Rows, limit: usize) -> Result<Vec<Bytes>, Error
 
 /// Returns the sorted keys attached to a lease.
 pub fn keys(rows: &dyn Rows, id: LeaseId) -> Result<Vec<Bytes>, Error> {
+    Ok(key_list(rows, id)?.iter().map(Bytes::copy_from_slice).collect())
+}
+
+/// Like [`keys`], in the form that a deletion takes.
+pub fn key_list(rows: &dyn Rows, id: LeaseId) -> Result<KeyList, Error> {
     let mut cursor = rows.cursor_to(Table::LeaseKeys, UpperBound::Prefix(&lease_key(id)));
     cursor.seek(&lease_key(id))?;
-    let mut keys = Vec::new();
+    let mut keys = KeyList::default();
     while let Some((row_key, _)) = cursor.row() {
         let (owner, key) =
             parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
         if owner != id {
             break;
         }
-        keys.push(Bytes::copy_from_slice(key));
+        keys.push(key, Some(id));
         cursor.step()?;
     }
     Ok(keys)
@@ -62,10 +67,10 @@ pub fn first_key(
     from: &[u8],
     before: Option<&[u8]>,
 ) -> Result<Option<Bytes>, Error> {
-    let (prefix, before) = (lease_key(id), before.map(|key| attachment(id, key)));
+    let (prefix, before) = (lease_key(id), before.map(|key| attachment_key(id, key)));
     let end = before.as_deref().map_or(UpperBound::Prefix(&prefix), UpperBound::Before);
     let mut cursor = rows.cursor_to(Table::LeaseKeys, end);
-    cursor.seek(&attachment(id, from))?;
+    cursor.seek(&attachment_key(id, from))?;
     let Some((row_key, _)) = cursor.row() else { return Ok(None) };
     let (owner, key) = parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
     Ok((owner == id).then(|| Bytes::copy_from_slice(key)))
@@ -82,15 +87,11 @@ pub fn remove(batch: &mut Batch<'_>, id: LeaseId) {
 }
 
 pub fn attach(batch: &mut Batch<'_>, id: LeaseId, key: &[u8]) {
-    batch.put(Table::LeaseKeys, &attachment(id, key), Bytes::new());
+    batch.put(Table::LeaseKeys, &attachment_key(id, key), Bytes::new());
 }
 
 pub fn detach(batch: &mut Batch<'_>, id: LeaseId, key: &[u8]) {
-    batch.delete(Table::LeaseKeys, &attachment(id, key));
-}
-
-fn attachment(id: LeaseId, key: &[u8]) -> Vec<u8> {
-    [&lease_key(id), key].concat()
+    batch.delete(Table::LeaseKeys, &attachment_key(id, key));
 }
 
 fn decode(id: LeaseId, row: &[u8]) -> Result<Lease, Error> {

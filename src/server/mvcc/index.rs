@@ -4,6 +4,8 @@
 //! The versions of a key are adjacent, newest first, so a lookup is a single seek. Writers
 //! guarantee that a key changes at most once per main revision.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 
 use super::history;
@@ -195,6 +197,15 @@ impl<'a> LiveKeys<'a> {
             Source::One { version, .. } => Ok(version.take()),
             Source::Many(scan) => scan.step(),
         }
+    }
+
+    /// Like [`LiveKeys::key`], but allocates only for a key with a zero byte.
+    pub fn borrow_key(&self) -> Result<Cow<'_, [u8]>, Error> {
+        let plain = match &self.0 {
+            Source::One { key, .. } => Some(key.as_ref()),
+            Source::Many(scan) => tables::unescape_in_place(&scan.key),
+        };
+        plain.map_or_else(|| Ok(Vec::from(self.key()?).into()), |key| Ok(key.into()))
     }
 
     /// Returns the key of the version last returned by [`LiveKeys::step`].

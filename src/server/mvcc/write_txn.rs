@@ -1,18 +1,20 @@
 //! Write transactions on the MVCC store.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::{
-    Head, history,
+    Events, Head, history,
     index::{self, Version},
 };
 use crate::storage::{
-    Batch, Error, KeyChange, Rows,
+    Batch, BulkDeletion, Error, KeyChange, KeyList, Rows,
     metering::{self, Work},
     tables::{self, Table, VersionRow},
 };
 use base::{
-    proto::mvccpb::{Event, KeyValue},
+    proto::mvccpb::KeyValue,
     types::{LeaseId, Revision, SubRevision},
 };
 
@@ -21,12 +23,12 @@ use base::{
 pub struct WriteTxn<'a, 'batch> {
     batch: &'a mut Batch<'batch>,
     base: Head,
-    events: Vec<Event>,
+    events: Events,
 }
 
 impl<'a, 'batch> WriteTxn<'a, 'batch> {
     pub fn new(batch: &'a mut Batch<'batch>, base: Head) -> WriteTxn<'a, 'batch> {
-        WriteTxn { batch, base, events: Vec::new() }
+        WriteTxn { batch, base, events: Events::default() }
     }
 
     /// Returns the head including the changes staged so far.
@@ -93,8 +95,20 @@ impl<'a, 'batch> WriteTxn<'a, 'batch> {
         self.events.push(history::delete_event(key, rev.main));
     }
 
+    /// Deletes many keys, which must exist, and detaches them from their leases. Their rows and
+    /// events are built later, outside the apply thread.
+    pub fn delete_bulk(&mut self, keys: KeyList) {
+        for key in keys.iter() {
+            metering::record(key, Work { keys_deleted: 1, ..Work::default() });
+        }
+        let deletion =
+            Arc::new(BulkDeletion::new(keys, self.next_rev(), history::encode_tombstone));
+        self.batch.delete_keys(deletion.clone());
+        self.events.push_bulk(deletion);
+    }
+
     /// Stages the new head and returns it with the events.
-    pub fn finish(self) -> (Head, Vec<Event>) {
+    pub fn finish(self) -> (Head, Events) {
         let head = self.head();
         if head != self.base {
             head.put(self.batch);

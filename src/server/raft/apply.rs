@@ -58,7 +58,7 @@ use crate::{
 };
 use base::{
     log::Log,
-    proto::{SharedEvent, command::Command},
+    proto::command::Command,
     telemetry::METRICS,
     types::{Format, LogId, MemberId, Revision},
 };
@@ -337,7 +337,7 @@ fn watch_batch(applied: &mut state_machine::ApplyResult) -> Option<Batch> {
     }
     let events = std::mem::take(&mut applied.events);
     let revision: Revision = applied.revision;
-    Some(Batch { revision, events: events.into_iter().map(SharedEvent::new).collect() })
+    Some(Batch { revision, events })
 }
 
 pub(crate) fn decode_entry(

@@ -51,16 +51,12 @@ fn record(kind: Option<RequestKind>, applied: &ApplyResult, took: Duration) {
         METRICS.operations.observe_apply(kind, applied.reply.is_ok(), took);
     }
     let keys = &METRICS.keys;
-    let (mut puts, mut deletes, mut bytes) = (0, 0, 0);
-    for event in &applied.events {
-        match event.r#type() {
-            EventType::Put => {
-                puts += 1;
-                bytes += event.kv.as_ref().map_or(0, Message::encoded_len);
-            }
-            EventType::Delete => deletes += 1,
-        }
+    let (mut puts, mut bytes) = (0, 0);
+    for event in applied.events.singles().filter(|event| event.r#type() == EventType::Put) {
+        puts += 1;
+        bytes += event.kv.as_ref().map_or(0, Message::encoded_len);
     }
+    let deletes = applied.events.len() as u64 - puts;
     let ranges = match &applied.reply {
         Ok(Reply::Txn(txn)) => count_ranges(&txn.responses),
         Ok(_) | Err(_) => 0,

@@ -10,14 +10,15 @@ use super::{
 use crate::{
     auth::{self, Rules},
     lease,
+    mvcc::Events,
     storage::{self, Batch},
 };
-use base::proto::{command::Command, mvccpb::Event};
+use base::proto::command::Command;
 
 /// The side effects of a command, other than its row changes.
 pub(super) struct Effects {
     pub(super) reply: Reply,
-    pub(super) events: Vec<Event>,
+    pub(super) events: Events,
     pub(super) leases: Vec<lease::Change>,
     pub(super) members_changed: bool,
     pub(super) alarms_changed: bool,
@@ -29,7 +30,7 @@ impl Effects {
     pub(super) fn done() -> Effects {
         Effects {
             reply: Reply::Done,
-            events: Vec::new(),
+            events: Events::default(),
             leases: Vec::new(),
             members_changed: false,
             alarms_changed: false,

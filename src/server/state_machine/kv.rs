@@ -11,7 +11,7 @@ use super::{
 use crate::{
     lease,
     mvcc::{self, Head, LiveKeys, Version, WriteTxn},
-    storage::{self, Caching, Rows},
+    storage::{self, Caching, KeyList, Rows},
 };
 use base::{
     proto::{
@@ -23,6 +23,10 @@ use base::{
     },
     types::{KeyRange, LeaseId, RequestKind},
 };
+
+/// Number of keys from which a deletion is written in the background. Smaller ones take a few
+/// milliseconds. Test builds use a low value, so that all tests exercise both paths.
+const BULK_KEYS_MIN: usize = if fail::has_failpoints() { 3 } else { 2048 };
 
 impl Replicated for PutRequest {
     const INFO: CommandInfo =
@@ -126,22 +130,28 @@ pub(super) fn delete_range(
 ) -> Result<DeleteRangeResponse, storage::Error> {
     let range = KeyRange::from_wire(request.key, request.range_end);
     let mut live = LiveKeys::new(txn.rows(), &range, txn.head().revision)?;
-    let (mut keys, mut versions) = (Vec::new(), Vec::new());
+    let (mut keys, mut prev_revs) = (KeyList::default(), Vec::new());
     while let Some(version) = live.step()? {
-        keys.push(live.key()?);
-        versions.push(version);
+        keys.push(&live.borrow_key()?, version.lease);
+        prev_revs.extend(request.prev_kv.then_some(version.rev));
     }
     drop(live);
-    let mut prev_kvs = Vec::new();
-    if request.prev_kv {
-        let revs: Vec<_> = versions.iter().map(|version| version.rev).collect();
-        prev_kvs = mvcc::read_all(&revs, txn.rows(), Caching::Fill)?;
-    }
+    let prev_kvs = match request.prev_kv {
+        true => mvcc::read_all(&prev_revs, txn.rows(), Caching::Fill)?,
+        false => Vec::new(),
+    };
     let deleted = i64::try_from(keys.len()).expect("key count fits in i64");
-    for (key, version) in keys.into_iter().zip(versions) {
-        delete(txn, key, version.lease);
-    }
+    delete_all(txn, keys);
     Ok(DeleteRangeResponse { header: header(txn.head()), deleted, prev_kvs })
+}
+
+/// Deletes existing keys, and detaches them from their leases.
+pub(super) fn delete_all(txn: &mut WriteTxn<'_, '_>, keys: KeyList) {
+    if keys.len() >= BULK_KEYS_MIN {
+        return txn.delete_bulk(keys);
+    }
+    keys.attached().for_each(|(lease, key)| lease::table::detach(txn.batch(), lease, key));
+    keys.iter().for_each(|key| txn.delete(Bytes::copy_from_slice(key)));
 }
 
 /// Deletes an existing key, and detaches it from its lease.

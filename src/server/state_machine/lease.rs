@@ -55,13 +55,13 @@ impl Replicated for LeaseRevokeRequest {
     fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let id = LeaseId::from_wire(self.id);
         let id = id.ok_or(Rejection::Malformed("revoke has no lease id"))?;
-        let attached = table::keys(state.batch, id)?;
+        let attached = table::key_list(state.batch, id)?;
         // A lease with keys must exist, which saves most revokes a second lookup.
         if attached.is_empty() {
             table::get(state.batch, id)?.ok_or(Rejection::LeaseNotFound(id))?;
         }
         state.write(|txn| {
-            attached.into_iter().for_each(|key| kv::delete(txn, key, Some(id)));
+            kv::delete_all(txn, attached);
             table::remove(txn.batch(), id);
             Ok((Reply::Done, vec![lease::Change::Revoked(id)]))
         })

@@ -9,7 +9,7 @@
 //! 3. Commands are rejected only once [`Format::QUOTAS`] is active, because older releases would
 //!    apply them.
 
-use std::collections::BTreeMap;
+use std::{borrow::Borrow, collections::BTreeMap};
 
 use bytes::Bytes;
 use prost::Message;
@@ -234,9 +234,10 @@ pub(super) fn track(
     rows: &dyn Rows,
     limits: &[Limit],
     usage: &mut LimitUsage,
-    events: &[Event],
+    events: impl IntoIterator<Item = impl Borrow<Event>>,
 ) -> Result<(), Error> {
-    for kv in events.iter().filter_map(|event| event.kv.as_ref()) {
+    for event in events {
+        let Some(kv) = &event.borrow().kv else { continue };
         let pairs = limits.iter().zip(&mut usage.prefixes);
         let mut affected = pairs.filter(|(limit, _)| covers(limit, &kv.key)).peekable();
         let before = affected.peek().and_then(|_| Revision::from_wire(kv.mod_revision - 1));

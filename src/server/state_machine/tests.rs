@@ -314,7 +314,8 @@ fn revoke_deletes_keys_in_one_revision() {
     assert_eq!(applied.reply, Ok(Reply::Done));
     assert_eq!(applied.revision, revision(8));
     assert_eq!(applied.leases, [Change::Revoked(lease_id(7))]);
-    let keys: Vec<_> = applied.events.iter().map(|event| &event.kv.as_ref().unwrap().key).collect();
+    let keys: Vec<_> =
+        applied.events.iter().map(|event| event.into_owned().kv.unwrap().key).collect();
     assert_eq!(keys, ["a", "c"]);
     assert_eq!(machine.view().lease(lease_id(7)).unwrap(), None);
     assert_eq!(machine.lease_keys(7), [""; 0]);

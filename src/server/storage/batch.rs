@@ -1,14 +1,15 @@
 //! Atomic write batches with read-your-writes.
 
-use std::cell::RefCell;
+use std::{cell::RefCell, mem, sync::Arc};
 
 use bytes::Bytes;
 use rocksdb::DBRawIterator;
 
 use super::{
-    Caching, Cursor, Error, FoundVersion, KeyChange, KeyCountCache, Lookups, Rows, Scope, Snapshot,
-    UpperBound,
+    BulkDeletion, Caching, Cursor, Error, FoundVersion, KeyChange, KeyCountCache, Lookups, Rows,
+    Scope, Snapshot, UpperBound,
     cursor::Overlay,
+    layer::{self, Layer},
     snapshot,
     tables::{self, MetaKey, Table},
     version_cache::{Change, Fingerprint},
@@ -18,6 +19,8 @@ use base::types::{LogId, Revision};
 /// Pending changes on top of a snapshot. Nothing is stored until [`Batch::write`].
 pub struct Batch<'a> {
     snapshot: &'a Snapshot,
+    /// The snapshot's layers, then this batch's changes up to its last bulk deletion.
+    layers: Vec<Arc<Layer>>,
     changes: Overlay,
     key_changes: Vec<KeyChange>,
     uncounted_up_to: Option<Revision>,
@@ -47,7 +50,8 @@ impl<'a> Batch<'a> {
     pub(super) fn new(snapshot: &'a Snapshot) -> Batch<'a> {
         let (changes, key_changes, version_changes) = (Overlay::new(), Vec::new(), Vec::new());
         let (uncounted_up_to, seek) = Default::default();
-        Batch { snapshot, changes, key_changes, uncounted_up_to, version_changes, seek }
+        let layers = snapshot.layers().to_vec();
+        Batch { snapshot, layers, changes, key_changes, uncounted_up_to, version_changes, seek }
     }
 
     pub fn put(&mut self, table: Table, key: &[u8], value: impl Into<Bytes>) {
@@ -65,6 +69,20 @@ impl<'a> Batch<'a> {
     pub fn delete(&mut self, table: Table, key: &[u8]) {
         self.changes.insert(table.key(key), None);
         self.track(table, key, Change::Removed);
+    }
+
+    /// Adds all rows of a bulk deletion, in constant time.
+    pub fn delete_keys(&mut self, deletion: Arc<BulkDeletion>) {
+        self.reset_counts(deletion.first().main);
+        self.freeze();
+        self.layers.push(Arc::new(Layer::Deletion(deletion)));
+    }
+
+    /// Moves the pending changes into a layer.
+    fn freeze(&mut self) {
+        let mut rows = mem::take(&mut self.changes);
+        rows.retain(|key, _| self.snapshot.scope().contains(key));
+        self.layers.push(Arc::new(Layer::Rows(rows)));
     }
 
     /// Deletes a superseded row of [`Table::Versions`]. Cheaper, since it needs no cache update.
@@ -96,7 +114,7 @@ impl<'a> Batch<'a> {
 
     /// Resets the [`KeyCountCache`] on write, because keys changed untracked up to `up_to`.
     pub fn reset_counts(&mut self, up_to: Revision) {
-        self.uncounted_up_to = Some(up_to);
+        self.uncounted_up_to = self.uncounted_up_to.max(Some(up_to));
     }
 
     /// Records the last entry that this batch applies.
@@ -112,19 +130,24 @@ impl<'a> Batch<'a> {
 
     /// Writes all changes atomically to the snapshot's generation. If a Raft snapshot was installed
     /// in the meantime, they are discarded with that generation.
-    pub fn write(self) -> Result<(), Error> {
-        // A witness discards the effects of cluster commands on client data.
-        let scope = self.snapshot.scope();
-        let rows = self.changes.iter().filter(|(key, _)| scope.contains(key));
+    pub fn write(mut self) -> Result<(), Error> {
         let generation = self.snapshot.generation();
         if let Some(revision) = self.uncounted_up_to {
             generation.key_counts.reset(revision);
         }
-        generation.key_counts.record(self.key_changes);
-        for (key, change) in self.version_changes {
+        generation.key_counts.record(mem::take(&mut self.key_changes));
+        for (key, change) in self.version_changes.drain(..) {
             generation.versions.update(key, change);
         }
-        let result = generation.write(rows.map(|(key, value)| (key.as_slice(), value.as_deref())));
+        let inherited = self.snapshot.layers().len();
+        let result = if self.layers.len() == inherited && generation.backlog.is_empty() {
+            // A witness discards the effects of cluster commands on client data.
+            let rows = self.changes.iter().filter(|(key, _)| self.snapshot.scope().contains(key));
+            generation.write(rows.map(|(key, value)| (key.as_slice(), value.as_deref())))
+        } else {
+            self.freeze();
+            generation.enqueue(self.layers.split_off(inherited))
+        };
         self.snapshot.invalidate();
         result
     }
@@ -151,17 +174,21 @@ impl<'a> Batch<'a> {
 
 impl Rows for Batch<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        match self.changes.get(&table.key(key)) {
-            Some(pending) => Ok(pending.clone()),
+        let (full, own) = (table.key(key), &self.layers[self.snapshot.layers().len()..]);
+        match self.changes.get(&full).cloned().or_else(|| layer::get(own, &full)) {
+            Some(pending) => Ok(pending),
             None => self.snapshot.get(table, key),
         }
     }
 
     fn lookups(&self, table: Table, caching: Caching) -> Lookups<'_> {
-        Lookups::new(self.snapshot, Some(&self.changes), table, caching)
+        Lookups::new(self.snapshot, &self.layers, Some(&self.changes), table, caching)
     }
 
     fn newest_version(&self, key: &[u8], rev: Revision) -> Result<Option<FoundVersion>, Error> {
+        if !self.layers.is_empty() {
+            return snapshot::first_version(self, key, rev);
+        }
         let stored = self.stored_version(key, rev)?;
         let from = tables::version_key(key, rev);
         let pending = self.changes.range(Table::Versions.key(&from)..).next();
@@ -178,7 +205,7 @@ impl Rows for Batch<'_> {
     }
 
     fn cursor_to(&self, table: Table, end: UpperBound<'_>) -> Cursor<'_> {
-        Cursor::new(self.snapshot, (table, end), Some(&self.changes))
+        Cursor::new(self.snapshot, &self.layers, (table, end), Some(&self.changes))
     }
 
     fn key_counts(&self) -> Option<&KeyCountCache> {

@@ -3,11 +3,12 @@
 use std::{
     collections::{BTreeMap, btree_map},
     ops::Bound::{Included, Unbounded},
+    sync::Arc,
 };
 
 use bytes::Bytes;
 
-use super::{Caching, Error, Snapshot, raw_iterator::RawIterator, tables::Table};
+use super::{Caching, Error, Snapshot, layer::Layer, raw_iterator::RawIterator, tables::Table};
 
 /// A batch's pending changes by full key. `None` is a deletion.
 pub(super) type Overlay = BTreeMap<Vec<u8>, Option<Bytes>>;
@@ -66,25 +67,33 @@ impl UpperBound<'_> {
 impl<'a> Cursor<'a> {
     pub(super) fn new(
         snapshot: &'a Snapshot,
+        layers: &'a [Arc<Layer>],
         (table, end): (Table, UpperBound<'_>),
         overlay: Option<&'a Overlay>,
     ) -> Cursor<'a> {
-        Cursor::with_caching(Caching::Fill, snapshot, (table, end), overlay)
+        Cursor::with_caching(Caching::Fill, snapshot, layers, (table, end), overlay)
     }
 
     /// Creates a cursor for a full table scan that does not populate the block cache.
     pub(super) fn uncached(snapshot: &'a Snapshot, table: Table) -> Cursor<'a> {
-        Cursor::with_caching(Caching::Bypass, snapshot, (table, UpperBound::Table), None)
+        Cursor::with_caching(
+            Caching::Bypass,
+            snapshot,
+            snapshot.layers(),
+            (table, UpperBound::Table),
+            None,
+        )
     }
 
     fn with_caching(
         caching: Caching,
         snapshot: &'a Snapshot,
+        layers: &'a [Arc<Layer>],
         (table, end): (Table, UpperBound<'_>),
         overlay: Option<&'a Overlay>,
     ) -> Cursor<'a> {
         let end = end.key(table);
-        let stored = RawIterator::new(snapshot, caching, Some(end.clone()));
+        let stored = RawIterator::new(snapshot, layers, caching, Some(end.clone()));
         let pending = NO_OVERLAY.range::<[u8], _>(..);
         Cursor { snapshot, table, end, stored, overlay, pending, next_pending: None, pos: Pos::End }
     }

@@ -3,12 +3,14 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use rocksdb::{DB, Env, Options};
 
 use super::{
     Error, Format, Location,
+    backlog::BacklogTask,
     column_families::Families,
     directory::Directory,
     generation::Generation,
@@ -24,6 +26,7 @@ pub(super) struct Engine {
     /// The format of newly created generations.
     pub(super) format: Format,
     tuning: Tuning,
+    pub(super) backlog_task: Arc<BacklogTask>,
 }
 
 enum Backend {
@@ -37,7 +40,7 @@ impl Engine {
             Location::Directory(path) => (Backend::Directory(Directory::open(path)?), Some(path)),
             Location::Memory => (Backend::Memory, None),
         };
-        Ok(Engine { backend, format, tuning: Tuning::new(dir) })
+        Ok(Engine { backend, format, tuning: Tuning::new(dir), backlog_task: Arc::default() })
     }
 
     /// Opens the current generation, upgrading it if it is older than this engine's format. Calls
@@ -151,7 +154,8 @@ impl Engine {
         let db =
             DB::open_cf_descriptors(&options, dir, self.tuning.descriptors(&families, self.format));
         let db = db.map_err(|error| files_error(dir, &error))?;
-        let generation = Generation::new(db, families, path, number).init()?;
+        let generation =
+            Generation::new(db, families, path, number, self.backlog_task.clone()).init()?;
         let (key, format) = (Table::Meta.key(&MetaKey::Format.key()), FORMAT.to_be_bytes());
         generation.write([(key.as_slice(), Some(format.as_slice()))].into_iter())?;
         Ok(generation)
@@ -162,7 +166,8 @@ impl Engine {
         let cfs = self.tuning.descriptors(&families, self.format);
         let db = DB::open_cf_descriptors(options, &path, cfs);
         let db = db.map_err(|error| files_error(&path, &error))?;
-        let generation = Generation::new(db, families, Some(path), number);
+        let generation =
+            Generation::new(db, families, Some(path), number, self.backlog_task.clone());
         generation.check_format()?;
         Ok(generation)
     }
@@ -178,15 +183,14 @@ impl Engine {
         let cfs = self.tuning.descriptors(&families, self.format);
         let db = DB::open_cf_descriptors_read_only(options, &path, cfs, false);
         let db = db.map_err(|error| files_error(&path, &error))?;
-        Ok(Generation::new(db, families, Some(path), number))
+        Ok(Generation::new(db, families, Some(path), number, self.backlog_task.clone()))
     }
 
     /// Opens a second, read-only instance of a generation, with its own cache. `None` if in memory.
     pub(super) fn open_uncached(&self, number: u64) -> Result<Option<Generation>, Error> {
         let Backend::Directory(dir) = &self.backend else { return Ok(None) };
         dir.current()?;
-        let engine =
-            Engine { backend: Backend::Memory, format: self.format, tuning: Tuning::new(None) };
+        let engine = Engine::new(Location::Memory, self.format)?;
         engine.open_read_only(&self.options()?, dir.generation(number), number).map(Some)
     }
 

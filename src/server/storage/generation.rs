@@ -4,7 +4,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::{
-        Mutex, PoisonError,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -13,6 +13,7 @@ use rocksdb::{ColumnFamily, DB, FlushOptions, Options, WriteBatch, WriteOptions,
 
 use super::{
     Error, KeyCountCache, Sizes,
+    backlog::{Backlog, BacklogTask},
     column_families::{self, Families},
     engine::engine_error,
     observe::timed,
@@ -35,6 +36,7 @@ pub(super) struct Generation {
     accounting: SizeAccounting,
     pub(super) key_counts: KeyCountCache,
     pub(super) versions: LatestVersionCache,
+    pub(super) backlog: Backlog,
     durable: Mutex<Option<LogId>>,
     /// Whether automatic compactions are enabled; `None` until first set.
     auto_compact: Mutex<Option<bool>>,
@@ -48,7 +50,13 @@ struct FileGuard {
 
 impl Generation {
     /// `path` is `None` for an in-memory generation.
-    pub(super) fn new(db: DB, families: Families, path: Option<PathBuf>, number: u64) -> Self {
+    pub(super) fn new(
+        db: DB,
+        families: Families,
+        path: Option<PathBuf>,
+        number: u64,
+        task: Arc<BacklogTask>,
+    ) -> Self {
         Generation {
             db,
             files: FileGuard { path, retired: AtomicBool::new(false) },
@@ -57,6 +65,7 @@ impl Generation {
             accounting: SizeAccounting::default(),
             key_counts: KeyCountCache::default(),
             versions: LatestVersionCache::default(),
+            backlog: Backlog::new(task),
             durable: Mutex::new(None),
             auto_compact: Mutex::new(None),
         }
@@ -99,13 +108,23 @@ impl Generation {
         &self,
         rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone,
     ) -> Result<(), Error> {
-        let (mut size, mut bytes) = (BatchSize::default(), 0);
-        for (key, value) in rows.clone() {
-            size.add(key, value.map_or(0, |value| key.len() + value.len()));
-            bytes += ROW_OVERHEAD_BYTES + key.len() + value.map_or(0, <[u8]>::len);
-        }
-        let mut batch = WriteBatch::with_capacity_bytes(ROW_OVERHEAD_BYTES + bytes);
+        let row_bytes = |(key, value): (&[u8], Option<&[u8]>)| {
+            ROW_OVERHEAD_BYTES + key.len() + value.map_or(0, <[u8]>::len)
+        };
+        self.write_rows(rows.clone().map(row_bytes).sum(), rows)
+    }
+
+    /// Like [`Generation::write`], in one pass. Preallocates `capacity` bytes.
+    pub(super) fn write_rows(
+        &self,
+        capacity: usize,
+        rows: impl Iterator<Item = (impl AsRef<[u8]>, Option<impl AsRef<[u8]>>)>,
+    ) -> Result<(), Error> {
+        let mut size = BatchSize::default();
+        let mut batch = WriteBatch::with_capacity_bytes(ROW_OVERHEAD_BYTES + capacity);
         for (key, value) in rows {
+            let (key, value) = (key.as_ref(), value.as_ref().map(AsRef::as_ref));
+            size.add(key, value.map_or(0, |value| key.len() + value.len()));
             match value {
                 Some(value) => batch.put_cf(self.family(key), key, value),
                 None => batch.delete_cf(self.family(key), key),
@@ -129,6 +148,7 @@ impl Generation {
     }
 
     pub(super) fn flush(&self) -> Result<(), Error> {
+        self.write_backlog()?;
         let applied = self.read_applied()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
@@ -207,6 +227,15 @@ impl Generation {
                 reason: format!("has format {other}; this release supports format {FORMAT}"),
             }),
             None => Err(Error::Files { path, reason: "has no format version".into() }),
+        }
+    }
+}
+
+impl Drop for Generation {
+    fn drop(&mut self) {
+        if !self.files.retired.load(Ordering::Relaxed) {
+            // After a failure, the next start replays these batches from the Raft log.
+            let _ = self.write_backlog();
         }
     }
 }

@@ -1,12 +1,18 @@
 //! Batched point lookups that read one row at a time. RocksDB's `MultiGet` loads all rows before
 //! reporting any size, so it cannot bound memory.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use rocksdb::ReadOptions;
 
 use super::{
-    Caching, Error, Snapshot, UpperBound, cursor::Overlay, engine::engine_error,
-    raw_iterator::RawIterator, tables::Table,
+    Caching, Error, Snapshot, UpperBound,
+    cursor::Overlay,
+    db_iterator::DbIterator,
+    engine::engine_error,
+    layer::{self, Layer},
+    tables::Table,
 };
 
 /// Maximum rows, including tombstones, to step over instead of seeking. A seek costs about the
@@ -32,13 +38,14 @@ pub enum Locality {
 /// Looks up rows in one table. Adjacent rows share the cost of finding and reading a block.
 pub struct Lookups<'a> {
     snapshot: &'a Snapshot,
+    layers: &'a [Arc<Layer>],
     overlay: Option<&'a Overlay>,
     /// Buffer for the full key being looked up.
     key: Vec<u8>,
     arena: Arena,
     options: ReadOptions,
     /// Used for adjacent rows.
-    iter: RawIterator<'a>,
+    iter: DbIterator<'a>,
 }
 
 /// Allocates row copies. Small rows share chunks that grow with the bytes read so far, so that a
@@ -67,6 +74,7 @@ impl Arena {
 impl<'a> Lookups<'a> {
     pub(super) fn new(
         snapshot: &'a Snapshot,
+        layers: &'a [Arc<Layer>],
         overlay: Option<&'a Overlay>,
         table: Table,
         caching: Caching,
@@ -74,8 +82,16 @@ impl<'a> Lookups<'a> {
         let mut options = snapshot.options();
         options.fill_cache(caching == Caching::Fill);
         let (key, arena) = (table.key(&[]), Arena::default());
-        let iter = RawIterator::new(snapshot, caching, Some(UpperBound::Table.key(table)));
-        Lookups { snapshot, overlay, key, arena, options, iter: iter.with_skip_limit(STEPS_MAX) }
+        let iter = DbIterator::new(snapshot, caching, Some(UpperBound::Table.key(table)));
+        Lookups {
+            snapshot,
+            layers,
+            overlay,
+            key,
+            arena,
+            options,
+            iter: iter.with_skip_limit(STEPS_MAX),
+        }
     }
 
     /// Returns the row with `key`, if any.
@@ -88,6 +104,9 @@ impl<'a> Lookups<'a> {
         self.key.extend_from_slice(key);
         if let Some(pending) = self.overlay.and_then(|overlay| overlay.get(&self.key)) {
             return Ok(pending.clone());
+        }
+        if let Some(row) = layer::get(self.layers, &self.key) {
+            return Ok(row);
         }
         if let Some(row) = self.get_nearby(locality) {
             return Ok(Some(row));

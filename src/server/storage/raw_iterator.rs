@@ -1,90 +1,89 @@
-//! Iteration over raw rows in key order, across column families.
+//! Iteration over raw rows in key order: those in RocksDB, merged with the layers above them.
 
-use rocksdb::{DBRawIterator, ReadOptions};
+use std::sync::Arc;
 
 use super::{
     Caching, Error, Snapshot,
-    column_families::{self, FamilyRange},
-    engine::engine_error,
+    db_iterator::DbIterator,
+    layer::{Layer, LayerRows, Row},
 };
 
-/// Iterates over the rows of a snapshot by raw key. Invalid until the first [`RawIterator::seek`].
+/// Iterates over rows by full key. Invalid until the first [`RawIterator::seek`].
 pub(super) struct RawIterator<'a> {
-    snapshot: &'a Snapshot,
-    caching: Caching,
-    /// Exclusive upper bound, if any.
-    end: Option<Vec<u8>>,
-    /// Number of tombstones a step may skip before it fails; 0 means unlimited.
-    skip_limit: u64,
-    current: Option<(FamilyRange<'a>, DBRawIterator<'a>)>,
+    stored: DbIterator<'a>,
+    layers: &'a [Arc<Layer>],
+    /// The next row of each layer that has one, and the rows after it. Newest layer first.
+    heads: Vec<(Row, LayerRows<'a>)>,
+    /// The current row, if it comes from a layer.
+    current: Option<Row>,
 }
 
 impl<'a> RawIterator<'a> {
-    pub(super) fn new(snapshot: &'a Snapshot, caching: Caching, end: Option<Vec<u8>>) -> Self {
-        RawIterator { snapshot, caching, end, skip_limit: 0, current: None }
-    }
-
-    /// Makes the iterator fail instead of skipping more than `skip_limit` tombstones.
-    pub(super) fn with_skip_limit(self, skip_limit: u64) -> Self {
-        RawIterator { skip_limit, ..self }
+    /// `layers` is ordered oldest first. `end` is the exclusive upper bound.
+    pub(super) fn new(
+        snapshot: &'a Snapshot,
+        layers: &'a [Arc<Layer>],
+        caching: Caching,
+        end: Option<Vec<u8>>,
+    ) -> Self {
+        let stored = DbIterator::new(snapshot, caching, end);
+        RawIterator { stored, layers, heads: Vec::new(), current: None }
     }
 
     /// Seeks to the first row at or after `key`.
     pub(super) fn seek(&mut self, key: &[u8]) {
-        let range = self.snapshot.generation().families.range_of(key);
-        if self.current.as_ref().is_none_or(|(current, _)| *current != range) {
-            self.current = Some((range, self.iterator(range)));
-        }
-        if let Some((_, iter)) = &mut self.current {
-            iter.seek(key);
-        }
-        self.advance_range();
+        self.stored.seek(key);
+        let rows = self.layers.iter().rev().map(|layer| layer.rows_from(key));
+        self.heads = rows.filter_map(|mut rows| Some((rows.next()?, rows))).collect();
+        self.current = self.next_from_layers();
     }
 
     /// Advances to the next row, if the iterator is valid.
     pub(super) fn step(&mut self) {
-        if let Some((_, iter)) = &mut self.current {
-            iter.next();
+        if self.current.is_none() {
+            self.stored.step();
         }
-        self.advance_range();
+        self.current = self.next_from_layers();
     }
 
     /// Returns the current key and value, or `None` at the end or after an error.
     pub(super) fn row(&self) -> Option<(&[u8], &[u8])> {
-        self.current.as_ref()?.1.item()
+        match &self.current {
+            Some((key, value)) => Some((key, value.as_deref()?)),
+            None => self.stored.row(),
+        }
     }
 
     /// Returns only the current key, which is cheaper.
     pub(super) fn key(&self) -> Option<&[u8]> {
-        self.current.as_ref()?.1.key()
+        self.current.as_ref().map_or_else(|| self.stored.key(), |(key, _)| Some(key))
     }
 
     /// # Errors
     /// Fails if the iterator is invalid because of a read error.
     pub(super) fn status(&self) -> Result<(), Error> {
-        self.current.as_ref().map_or(Ok(()), |(_, iter)| iter.status().map_err(engine_error))
+        self.stored.status()
     }
 
-    /// Moves to the next column family range if the current one is exhausted.
-    fn advance_range(&mut self) {
-        if let Some((FamilyRange { end: Some(next), .. }, iter)) = &self.current
-            && !iter.valid()
-            && self.end.as_deref().is_none_or(|end| *next < end)
-            && iter.status().is_ok()
-        {
-            self.seek(next);
+    /// Takes the next row unless it is a stored one. Skips deleted and shadowed rows.
+    fn next_from_layers(&mut self) -> Option<Row> {
+        loop {
+            // Among equal keys, `min_by_key` returns the first, which is the newest.
+            let next = self.heads.iter().map(|(row, _)| row).min_by_key(|(key, _)| key)?;
+            let key = next.0.as_slice();
+            match self.stored.key() {
+                Some(stored) if stored < key => return None,
+                Some(stored) if stored == key => self.stored.step(),
+                None if self.stored.is_past_end(key) || self.status().is_err() => return None,
+                Some(_) | None => {}
+            }
+            let next = next.clone();
+            self.heads.retain_mut(|(head, rest)| {
+                head.0 != next.0 || rest.next().map(|row| *head = row).is_some()
+            });
+            if next.1.is_some() {
+                return Some(next);
+            }
         }
-    }
-
-    fn iterator(&self, range: FamilyRange<'_>) -> DBRawIterator<'a> {
-        let mut options: ReadOptions = self.snapshot.options();
-        options.set_total_order_seek(true);
-        options.fill_cache(self.caching == Caching::Fill);
-        options.set_max_skippable_internal_keys(self.skip_limit);
-        if let Some(end) = range.end.into_iter().chain(self.end.as_deref()).min() {
-            options.set_iterate_upper_bound(end);
-        }
-        let db = &self.snapshot.generation().db;
-        db.raw_iterator_cf_opt(column_families::handle(db, range.family), options)
     }
 }

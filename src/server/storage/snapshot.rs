@@ -14,6 +14,7 @@ use super::{
     Scope, UpperBound,
     engine::engine_error,
     generation::Generation,
+    layer::{self, Layer},
     read_point::ReadPointCache,
     tables::{self, MetaKey, Table},
     yield_cpu,
@@ -34,6 +35,8 @@ self_cell!(
 /// A RocksDB snapshot of one generation, shared between readers.
 pub(super) struct ReadPoint {
     owned: Owned,
+    /// The backlog at the time of the RocksDB snapshot.
+    layers: Vec<Arc<Layer>>,
     /// Caches the head row, which every read needs first.
     head: OnceLock<Result<Option<Bytes>, Error>>,
 }
@@ -60,8 +63,9 @@ impl Drop for CancelGuard {
 
 impl ReadPoint {
     pub(super) fn new(generation: Arc<Generation>) -> ReadPoint {
-        let owned = Owned::new(generation, |generation| generation.db.snapshot());
-        ReadPoint { owned, head: OnceLock::new() }
+        let snapshot = || Owned::new(generation.clone(), |generation| generation.db.snapshot());
+        let (layers, owned) = generation.backlog.layers_with(snapshot);
+        ReadPoint { owned, layers, head: OnceLock::new() }
     }
 }
 
@@ -89,6 +93,11 @@ impl Snapshot {
 
     pub(super) fn generation(&self) -> &Generation {
         self.point.owned.borrow_owner()
+    }
+
+    /// Returns the changes that may not be in RocksDB yet, oldest first.
+    pub(super) fn layers(&self) -> &[Arc<Layer>] {
+        &self.point.layers
     }
 
     /// Returns a guard that cancels reads when dropped. Hold it while awaiting a read on another
@@ -158,6 +167,9 @@ impl Snapshot {
 
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let (generation, key) = (self.generation(), table.key(key));
+        if let Some(row) = layer::get(self.layers(), &key) {
+            return Ok(row);
+        }
         let row = generation.db.get_pinned_cf_opt(generation.family(&key), &key, &self.options());
         Ok(row.map_err(engine_error)?.map(|row| Bytes::copy_from_slice(&row)))
     }
@@ -226,10 +238,13 @@ impl Rows for Snapshot {
     }
 
     fn lookups(&self, table: Table, caching: Caching) -> Lookups<'_> {
-        Lookups::new(self, None, table, caching)
+        Lookups::new(self, self.layers(), None, table, caching)
     }
 
     fn newest_version(&self, key: &[u8], rev: Revision) -> Result<Option<FoundVersion>, Error> {
+        if !self.layers().is_empty() {
+            return first_version(self, key, rev);
+        }
         match self.generation().versions.at(key, rev) {
             Some(version) => Ok(Some(version)),
             None => seek_version(&mut self.version_iter(), key, rev),
@@ -237,7 +252,7 @@ impl Rows for Snapshot {
     }
 
     fn cursor_to(&self, table: Table, end: UpperBound<'_>) -> Cursor<'_> {
-        Cursor::new(self, (table, end), None)
+        Cursor::new(self, self.layers(), (table, end), None)
     }
 
     fn key_counts(&self) -> Option<&KeyCountCache> {

@@ -330,12 +330,17 @@ pub(super) fn version_prefix(key: &[u8]) -> Option<&[u8]> {
         .then_some(prefix)
 }
 
+/// Reverses [`escape`] without copying, unless the key has a zero byte.
+pub fn unescape_in_place(escaped: &[u8]) -> Option<&[u8]> {
+    escaped.strip_suffix(&[0, 1]).filter(|key| !key.contains(&0))
+}
+
 /// Reverses [`escape`].
 pub fn unescape(escaped: &[u8]) -> Option<Vec<u8>> {
-    let mut rest = escaped.strip_suffix(&[0, 1])?;
-    if !rest.contains(&0) {
-        return Some(rest.to_vec());
+    if let Some(key) = unescape_in_place(escaped) {
+        return Some(key.to_vec());
     }
+    let mut rest = escaped.strip_suffix(&[0, 1])?;
     let mut key = Vec::with_capacity(rest.len());
     while let Some((byte, tail)) = rest.split_first() {
         key.push(*byte);
@@ -347,6 +352,11 @@ pub fn unescape(escaped: &[u8]) -> Option<Vec<u8>> {
 /// Encodes a lease id with the sign bit flipped, so that ids sort as signed numbers.
 pub fn lease_key(id: LeaseId) -> [u8; 8] {
     (id.get() ^ i64::MIN).to_be_bytes()
+}
+
+/// Returns the [`Table::LeaseKeys`] row key that attaches `key` to a lease.
+pub fn attachment_key(id: LeaseId, key: &[u8]) -> Vec<u8> {
+    [&lease_key(id), key].concat()
 }
 
 /// Splits a [`Table::Leases`] or [`Table::LeaseKeys`] row key into the lease id and the remainder.

@@ -63,7 +63,8 @@ impl<'a> Export<'a> {
     fn chunk(&mut self, from: Vec<u8>) -> Result<Bytes, Error> {
         // Use a new iterator per chunk: a long-lived one would pin memtables that have since been
         // flushed.
-        let mut rows = RawIterator::new(self.snapshot, Caching::Bypass, None);
+        let mut rows =
+            RawIterator::new(self.snapshot, self.snapshot.layers(), Caching::Bypass, None);
         rows.seek(&from);
         self.scope.seek_next(&mut rows);
         let mut chunk = BytesMut::zeroed(CHECKSUM_BYTES);

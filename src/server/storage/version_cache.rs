@@ -40,6 +40,8 @@ pub(super) enum Change {
     /// A version was added that may or may not be the latest.
     Added,
     Removed(Revision),
+    /// A bulk deletion added a tombstone, which later versions may already have superseded.
+    Deleted(Revision),
 }
 
 /// A 128-bit hash used in place of the key. The collision probability among 1 billion keys is 1 in
@@ -80,7 +82,7 @@ impl LatestVersionCache {
         (main <= at).then(|| (main, Bytes::copy_from_slice(&row[..len.into()])))
     }
 
-    /// Applies a change. Must be called before the change becomes visible.
+    /// Applies a change. Must be called before a user of the cache can see the change.
     pub(super) fn update(&self, key: Fingerprint, change: Change) {
         let mut shard = self.shard(key);
         let cached = match change {
@@ -90,6 +92,7 @@ impl LatestVersionCache {
             }
             Change::Added => None,
             Change::Removed(main) => shard.0.get(&key).copied().filter(|v| v.main != main),
+            Change::Deleted(main) => shard.0.get(&key).copied().filter(|v| v.main > main),
         };
         match cached {
             Some(version) => shard.insert(key, version),

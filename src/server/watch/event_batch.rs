@@ -1,11 +1,14 @@
 //! The events of one revision, shared by all watchers, with lazily loaded `prev_kv`.
 
-use std::sync::Arc;
+use std::sync::LazyLock;
 
 use prost::Message;
 use tokio::sync::OnceCell;
 
-use crate::{mvcc::Error, watch::history::History};
+use crate::{
+    mvcc::{Error, Events},
+    watch::history::History,
+};
 use base::{
     proto::{
         SharedEvent,
@@ -14,6 +17,11 @@ use base::{
     types::Revision,
 };
 
+/// Approximate encoded size of a delete event without its key.
+const DELETE_EVENT_BYTES: usize = 12;
+
+type LazyEvents = LazyLock<Vec<SharedEvent>, Box<dyn FnOnce() -> Vec<SharedEvent> + Send>>;
+
 /// All events of one revision.
 ///
 /// Regardless of the number of watchers, each event is encoded at most twice: with and without
@@ -21,7 +29,10 @@ use base::{
 #[derive(Debug)]
 pub(crate) struct SharedBatch {
     pub(crate) revision: Revision,
-    pub(crate) events: Arc<[SharedEvent]>,
+    /// Built and encoded by the first stream that reads them, instead of the apply thread.
+    pub(crate) events: LazyEvents,
+    /// Number of events.
+    pub(crate) len: usize,
     /// Encoded size of the events.
     pub(crate) size: usize,
     /// Sorted indexes of the events for which some watcher needs `prev_kv`. Excludes creates, which
@@ -36,13 +47,19 @@ impl SharedBatch {
     /// `prev_kv`.
     pub(crate) fn new(
         revision: Revision,
-        events: Arc<[SharedEvent]>,
+        events: Events,
         wants_prev: impl Fn(usize, &[u8]) -> bool,
     ) -> SharedBatch {
-        let is_needed = |&i: &usize| !is_create(&events[i]) && wants_prev(i, key(&events[i]));
-        let needs_prev = (0..events.len()).filter(is_needed).collect();
-        let size = events.iter().map(Message::encoded_len).sum();
-        SharedBatch { revision, events, size, needs_prev, prev_events: OnceCell::new() }
+        let (mut len, mut size, mut needs_prev) = (0, 0, Vec::new());
+        events.for_each_key(|key, event| {
+            if !event.is_some_and(is_create) && wants_prev(len, key) {
+                needs_prev.push(len);
+            }
+            size += event.map_or(key.len() + DELETE_EVENT_BYTES, Message::encoded_len);
+            len += 1;
+        });
+        let events = LazyEvents::new(Box::new(|| events.into_mapped(SharedEvent::new)));
+        SharedBatch { revision, events, len, size, needs_prev, prev_events: OnceCell::new() }
     }
 
     /// Returns the number of lookups needed before [`SharedBatch::event`] can include `prev_kv`.
@@ -89,6 +106,8 @@ impl SharedBatch {
 
     /// Synchronous [`SharedBatch::load_prev_kvs`] for an owned batch.
     pub(crate) fn with_prev_kvs(self, view: &dyn History) -> Result<SharedBatch, Error> {
+        // History reads run on the blocking pool, so encode here.
+        LazyLock::force(&self.events);
         let prev_events = OnceCell::new_with(Some(self.read_prev_kvs(view)?));
         Ok(SharedBatch { prev_events, ..self })
     }

@@ -56,7 +56,7 @@ impl Feed {
             gap.through = revision;
         } else if state.queue.is_empty() || !full {
             state.bytes += size;
-            state.events += batch.events.len();
+            state.events += batch.len;
             state.queue.push_back(Arc::clone(batch));
         } else {
             let from = state.queue.front().map_or(revision, |first| first.revision);
@@ -100,10 +100,7 @@ impl Feed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::{
-        SharedEvent,
-        mvccpb::{Event, KeyValue},
-    };
+    use base::proto::mvccpb::{Event, KeyValue};
 
     const LIMITS: FeedLimits = FeedLimits { batches: 3, bytes: 100 };
 
@@ -113,8 +110,8 @@ mod tests {
 
     fn batch(raw: i64, value_bytes: usize) -> Arc<SharedBatch> {
         let kv = KeyValue { value: vec![b'v'; value_bytes].into(), ..KeyValue::default() };
-        let event = SharedEvent::new(Event { kv: Some(kv), ..Event::default() });
-        Arc::new(SharedBatch::new(revision(raw), Arc::new([event]), |_, _| false))
+        let event = Event { kv: Some(kv), ..Event::default() };
+        Arc::new(SharedBatch::new(revision(raw), vec![event].into(), |_, _| false))
     }
 
     /// Pushes `(revision, bytes)` pairs and checks the result of `take`.

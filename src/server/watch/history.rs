@@ -7,7 +7,7 @@ use crate::{
     watch::event_batch::SharedBatch,
 };
 use base::{
-    proto::{SharedEvent, mvccpb::KeyValue},
+    proto::mvccpb::KeyValue,
     types::{KeyRange, Revision},
 };
 
@@ -125,7 +125,7 @@ impl HistoryRead {
                 until = change.revision;
                 break;
             }
-            let events = change.events.into_iter().map(SharedEvent::new).collect();
+            let events = change.events.into();
             let wants_prev = |_, key: &[u8]| self.prev_ranges.iter().any(|r| r.contains(key));
             let batch =
                 SharedBatch::new(change.revision, events, wants_prev).with_prev_kvs(view)?;

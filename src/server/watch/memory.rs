@@ -16,10 +16,7 @@ use crate::{
     watch::{Batch, LIMITS, Limits, WatchHub, event_batch::key, history::History},
 };
 use base::{
-    proto::{
-        SharedEvent,
-        mvccpb::{Event, KeyValue, event::EventType},
-    },
+    proto::mvccpb::{Event, KeyValue, event::EventType},
     types::{KeyRange, Revision},
 };
 
@@ -61,7 +58,7 @@ impl MemStore {
             return None;
         }
         state.changes.push(Change { revision, events: events.clone() });
-        Some(Batch { revision, events: events.into_iter().map(SharedEvent::new).collect() })
+        Some(Batch { revision, events: events.into() })
     }
 
     pub(crate) fn compact(&self, rev: Revision) {

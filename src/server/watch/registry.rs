@@ -7,7 +7,7 @@ use std::{
 
 use crate::watch::{
     Batch,
-    event_batch::{SharedBatch, key},
+    event_batch::SharedBatch,
     feed::{Feed, FeedLimits, Gap},
     key_index::KeyIndex,
 };
@@ -78,13 +78,15 @@ impl Registry {
     pub(crate) fn publish(&mut self, batch: Batch, limits: FeedLimits) {
         fail::fail_point!("event-dropped", |_| ());
         let mut receivers = BTreeSet::new();
-        let mut prev_kv = vec![false; batch.events.len()];
-        for (event, prev_kv) in batch.events.iter().zip(&mut prev_kv) {
-            self.interests.for_each_match(key(event), |interest| {
+        let mut prev_kv = Vec::with_capacity(batch.events.len());
+        batch.events.for_each_key(|key, _| {
+            let mut is_wanted = false;
+            self.interests.for_each_match(key, |interest| {
                 receivers.insert(interest.stream);
-                *prev_kv |= interest.prev_kv;
+                is_wanted |= interest.prev_kv;
             });
-        }
+            prev_kv.push(is_wanted);
+        });
         if receivers.is_empty() {
             return;
         }

@@ -111,6 +111,7 @@ impl RunningNode {
             reconcile::run(raft.clone(), members.clone()).boxed(),
             roles::retain_log(&options, raft.clone(), storage.clone(), reader, &handles.node.quota),
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
+            storage.backlog_task().boxed(),
             state.compactions.run(storage, raft.clone()).boxed(),
             publish(handles.node.clone(), raft.clone(), members.clone(), attrs).boxed(),
             announcer.run().boxed(),

@@ -28,7 +28,7 @@ fn entry(term: u64, node: u64, proposal: Option<u64>) -> Outcome {
             work: Vec::new(),
             reply: Ok(Reply::Done),
             revision: Revision::from_wire(1).unwrap(),
-            events: Vec::new(),
+            events: Default::default(),
             leases: Vec::new(),
             members_changed: false,
             alarms_changed: false,

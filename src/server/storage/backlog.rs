@@ -1,0 +1,193 @@
+//! The write backlog: batches that readers already see, but that are not in RocksDB yet.
+//!
+//! RocksDB takes seconds to insert the tombstones of a large deletion, and accepts no other write
+//! meanwhile. Such a batch is therefore only queued here, as are all batches after it until a
+//! background task has emptied the queue:
+//!
+//! ```text
+//!                                  RocksDB     backlog
+//! entry 8 deletes 300,000 keys     up to 7     8          the task starts to write 8
+//! entries 9 and 10 are puts        up to 7     8 9 10     all three are acknowledged
+//! the task has written 8           up to 8     9 10
+//! the task has written 9 and 10    up to 10               batches go directly to RocksDB again
+//! ```
+//!
+//! Invariants:
+//!
+//! 1. RocksDB receives whole batches, atomically and in order. A crash loses the backlog as it
+//!    loses the memtables, and the Raft log is replayed. The stored rows are the same either way.
+//! 2. A layer leaves the backlog only after it is written. A reader takes its layers and its
+//!    RocksDB snapshot under one lock, so it may see a change twice but never misses one.
+//! 3. The latest-version cache learns of a bulk deletion just before the deletion leaves the
+//!    backlog. Readers with layers therefore do not use that cache.
+//! 4. A flush writes the backlog first, so the Raft log is never purged past it.
+//! 5. The backlog is bounded: beyond its limits, the writer of a batch empties it.
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::sync::Notify;
+
+use super::{
+    Error, Storage, generation::Generation, layer::Layer, off_thread, tables, version_cache::Change,
+};
+
+/// Limit on the keys and values that are queued behind the write in progress.
+const QUEUED_BYTES_MAX: usize = 16 << 20;
+
+/// Limit on the number of layers, since a read searches each one.
+const LAYERS_MAX: usize = 32;
+
+/// Larger layers are not merged, because copying them would take more than a few milliseconds.
+const MERGE_ROWS_MAX: usize = 16 << 10;
+
+/// Test builds keep each backlog this long, so that other requests and faults encounter it.
+const TEST_DELAY: Duration = Duration::from_millis(100);
+
+/// The backlog of one generation.
+pub(super) struct Backlog {
+    queue: Mutex<Queue>,
+    /// Held while layers are written.
+    write_lock: Mutex<()>,
+    task: Arc<BacklogTask>,
+}
+
+/// Connects all generations of a store to [`Storage::backlog_task`].
+#[derive(Default)]
+pub(super) struct BacklogTask {
+    exists: AtomicBool,
+    wake: Notify,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// Oldest first.
+    layers: Vec<Arc<Layer>>,
+    /// Number of layers that are being written.
+    writing: usize,
+    /// Size of the other layers, without bulk deletions.
+    bytes: usize,
+    failure: Option<Error>,
+}
+
+impl Backlog {
+    pub(super) fn new(task: Arc<BacklogTask>) -> Backlog {
+        Backlog { queue: Mutex::default(), write_lock: Mutex::default(), task }
+    }
+
+    /// Returns whether a batch may go directly to RocksDB.
+    pub(super) fn is_empty(&self) -> bool {
+        fail::fail_point!("backlog-overtaken", |_| true);
+        self.queue().layers.is_empty()
+    }
+
+    /// Returns the layers, and the RocksDB snapshot that `snapshot` takes (invariant 2).
+    pub(super) fn layers_with<T>(&self, snapshot: impl FnOnce() -> T) -> (Vec<Arc<Layer>>, T) {
+        let queue = self.queue();
+        (queue.layers.clone(), snapshot())
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().expect("lock poisoned")
+    }
+}
+
+impl Queue {
+    /// Appends a layer, and merges layers of similar size to keep their number logarithmic.
+    fn push(&mut self, mut layer: Arc<Layer>) {
+        if let Layer::Rows(rows) = &*layer {
+            let sizes =
+                rows.iter().map(|(key, row)| key.len() + row.as_deref().map_or(0, <[u8]>::len));
+            self.bytes += sizes.sum::<usize>();
+        }
+        while let Layer::Rows(newer) = &*layer
+            && let Some(Layer::Rows(older)) = self.layers[self.writing..].last().map(Arc::as_ref)
+            && older.len() <= MERGE_ROWS_MAX.min(2 * newer.len())
+        {
+            let mut merged = older.clone();
+            merged.append(&mut newer.clone());
+            self.layers.pop();
+            layer = Arc::new(Layer::Rows(merged));
+        }
+        self.layers.push(layer);
+    }
+}
+
+impl Generation {
+    /// Appends the layers of one batch to the backlog.
+    ///
+    /// # Errors
+    /// Fails if this or an earlier batch could not be written.
+    pub(super) fn enqueue(&self, layers: Vec<Arc<Layer>>) -> Result<(), Error> {
+        let can_defer = {
+            let mut queue = self.backlog.queue();
+            layers.into_iter().for_each(|layer| queue.push(layer));
+            queue.failure.is_none()
+                && queue.bytes <= QUEUED_BYTES_MAX
+                && queue.layers.len() <= LAYERS_MAX
+        };
+        if can_defer && self.backlog.task.exists.load(Ordering::Relaxed) {
+            self.backlog.task.wake.notify_one();
+            return Ok(());
+        }
+        self.write_backlog()
+    }
+
+    /// Blocks until all batches that were queued before the call are in RocksDB.
+    pub(super) fn write_backlog(&self) -> Result<(), Error> {
+        let _writing = self.backlog.write_lock.lock().expect("lock poisoned");
+        let layers = {
+            let mut queue = self.backlog.queue();
+            queue.failure.clone().map_or(Ok(()), Err)?;
+            (queue.writing, queue.bytes) = (queue.layers.len(), 0);
+            queue.layers.clone()
+        };
+        if layers.is_empty() {
+            return Ok(());
+        }
+        let written = self.write_rows(0, layers.iter().flat_map(|layer| layer.rows_from(&[])));
+        written.inspect_err(|error| self.backlog.queue().failure = Some(error.clone()))?;
+        for layer in &layers {
+            let Layer::Deletion(deletion) = &**layer else { continue };
+            for key in deletion.keys().iter() {
+                let key = self.versions.fingerprint(&tables::escape(key));
+                self.versions.update(key, Change::Deleted(deletion.first().main));
+            }
+        }
+        let mut queue = self.backlog.queue();
+        queue.layers.drain(..layers.len());
+        queue.writing = 0;
+        Ok(())
+    }
+}
+
+impl Storage {
+    /// Lets batches with bulk deletions return before they are in RocksDB. Returns the task that
+    /// writes them, which ends only after a failure. The next batch then reports that failure.
+    pub fn backlog_task(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (storage, task) = (self.clone(), self.inner.engine.backlog_task.clone());
+        task.exists.store(true, Ordering::Relaxed);
+        async move {
+            loop {
+                task.wake.notified().await;
+                if fail::has_failpoints() {
+                    tokio::time::sleep(TEST_DELAY).await;
+                }
+                let generation = storage.inner.current.load_full();
+                while !generation.backlog.queue().layers.is_empty() {
+                    let generation = generation.clone();
+                    if off_thread(move || generation.write_backlog()).await.is_err() {
+                        return;
+                    }
+                    // The cached read point would keep the written layers in memory.
+                    storage.inner.latest.invalidate();
+                }
+            }
+        }
+    }
+}
