@@ -19,7 +19,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart
 .PHONY: $(BY_CARGO) peers go-check go-helpers interop interop-older manual-test recovery recovery-broken
-.PHONY: many-leases clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
+.PHONY: many-leases memory-limit clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
 # Builds the reference etcd (1 minute, then cached).
@@ -65,6 +65,11 @@ recovery-broken:
 many-leases:
 	peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tests/interop && ORRERY_MANY=100000 \
 		ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -v -timeout 20m -run ManyLeasesAndWatches .
+
+# Three members, each limited to 256 MiB, serve 1 million keys under load (root).
+memory-limit: setup
+	server=$$(realpath $(SHIPPED_BIN)) && ORRERY_BIN=$$server ORRERY_MEMORY_KEYS=1000000 \
+		cargo test --workspace --test processes -- --nocapture cluster::memory::limited
 
 # Go, Python, Node and Java clients with every endpoint form, compared with etcd (CLIENTS=go).
 clients:

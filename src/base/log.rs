@@ -112,6 +112,11 @@ impl LogReader {
         self.0.purge_target(bytes_max)
     }
 
+    /// Changes [`Options::cache_bytes`].
+    pub fn resize_cache(&self, bytes: usize) {
+        self.0.resize_cache(bytes);
+    }
+
     /// Returns the total size of the entry records on disk.
     pub fn bytes(&self) -> u64 {
         self.0.bytes()

@@ -16,6 +16,7 @@ mod leadership;
 mod lease;
 mod log_retention;
 mod membership;
+mod memory;
 mod migration;
 mod options;
 mod peer_rpc;

@@ -78,6 +78,9 @@ settings! {
         quota_backend_bytes: i64 = "0" or "2147483648",
             "Store size in bytes that raises the NOSPACE alarm. 0 means 2 GiB; a negative value \
              disables the quota.";
+        memory_budget_bytes: u64 = "0",
+            "Memory for caches and write buffers, 32 MiB or more. 0 derives it from the store size \
+             and cgroup limit.";
         disk_reserve_bytes: i64 = "0",
             "Raise NOSPACE below this many free disk bytes. 0 means 1/8 of the disk, up to 512 MiB; negative disables it.";
         auto_disarm_nospace: bool = "false",

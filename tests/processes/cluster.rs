@@ -25,6 +25,7 @@ mod leases;
 mod limits;
 mod lists;
 mod membership;
+mod memory;
 mod no_leader;
 mod peer_ca;
 mod permissions;

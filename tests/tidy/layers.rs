@@ -72,5 +72,5 @@ pub(crate) const LOWER: &str = "<";
 /// shared by all.
 pub(crate) const NODE_LAYERS: &str = "\
     leadership queue spans peer_rpc proposal compaction auto_compaction read auth quota \
-    log_retention snapshot lease version admin_rpc clock integrity membership election recovery \
-    migration rate_limit admission region backup status admin bootstrap";
+    memory log_retention snapshot lease version admin_rpc clock integrity membership election \
+    recovery migration rate_limit admission region backup status admin bootstrap";

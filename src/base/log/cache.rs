@@ -67,6 +67,11 @@ impl Cache {
         self.first = self.first.max(index);
     }
 
+    pub(super) fn resize(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+        self.evict();
+    }
+
     pub(super) fn set_durable(&mut self, seq: u64) {
         self.durable = seq;
         self.evict();

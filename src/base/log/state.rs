@@ -128,6 +128,10 @@ impl LogCore {
         self.lock().meta.state
     }
 
+    pub fn resize_cache(&self, bytes: usize) {
+        self.lock().cache.resize(bytes);
+    }
+
     pub fn is_in_memory(&self, index: u64) -> bool {
         let inner = self.lock();
         // Purged entries are skipped, so they need no disk read either.

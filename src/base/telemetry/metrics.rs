@@ -77,6 +77,8 @@ fn latency_histogram() -> Histogram {
 metrics! {
     /// Metrics for Raft log I/O and for the backend write that ends each apply batch.
     pub struct Disk {
+        pub memory_budget: Gauge, "orrery_memory_budget_bytes",
+            "Memory that the caches and write buffers may use";
         pub log_sync: Histogram = latency_histogram(), "etcd_disk_wal_fsync_duration_seconds",
             "Latency of Raft log fsyncs";
         pub log_write: Histogram = latency_histogram(), "etcd_disk_wal_write_duration_seconds",

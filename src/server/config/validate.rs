@@ -234,6 +234,10 @@ fn settings(raw: &RawConfig) -> Result<Settings, Error> {
     if storage::Format::from_number(settings.store_format).is_none() {
         return Err(out_of_range(raw, "store-format", "expected 1 or 2"));
     }
+    if (1..storage::MemoryBudget::MIN_BYTES).contains(&settings.memory_budget_bytes) {
+        let reason = "expected 0, or at least 33554432 (32 MiB)";
+        return Err(out_of_range(raw, "memory-budget-bytes", reason));
+    }
     if settings.max_learners < 0 {
         return Err(Error::NegativeLearners);
     }

@@ -25,7 +25,7 @@ pub(super) struct Engine {
     backend: Backend,
     /// The format of newly created generations.
     pub(super) format: Format,
-    tuning: Tuning,
+    pub(super) tuning: Tuning,
     pub(super) backlog_task: Arc<BacklogTask>,
 }
 

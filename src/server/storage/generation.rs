@@ -198,7 +198,8 @@ impl Generation {
         result.inspect_err(|_| *auto_compact = None)
     }
 
-    fn set_option(&self, option: &str, value: &str) -> Result<(), Error> {
+    /// Sets an option of all column families, which writes an OPTIONS file.
+    pub(super) fn set_option(&self, option: &str, value: &str) -> Result<(), Error> {
         let set = |family| self.db.set_options_cf(family, &[(option, value)]);
         self.families.all(&self.db).try_for_each(set).map_err(engine_error)
     }

@@ -1,17 +1,23 @@
 //! RocksDB options and the rationale for each.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use nix::sys::resource::{Resource, getrlimit};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
-    DEFAULT_COLUMN_FAMILY_NAME, Options, SliceTransform,
+    DEFAULT_COLUMN_FAMILY_NAME, LruCacheOptions, Options, SliceTransform,
 };
 
 use super::{Format, SizeUnit, column_families::Families, free_bytes, tables};
 
-/// Block cache size, including indexes and filters: a quarter of a member's 1 GiB memory target.
+/// Block cache size, including indexes and filters, until a memory budget is set.
 const BLOCK_CACHE_BYTES: usize = 256 << 20;
+
+/// 16 shards, so that each can hold several index blocks even at the smallest budget.
+const CACHE_SHARD_BITS: i32 = 4;
 
 /// Writes stall when this many memtables are full, which bounds memory on a slow disk.
 const WRITE_BUFFERS: i32 = 4;
@@ -43,6 +49,7 @@ const KEEP_ALL_OPEN_MIN: u64 = 32 << 10;
 /// Options and block cache shared by all generations of a store.
 pub(super) struct Tuning {
     cache: Cache,
+    write_buffer_bytes: AtomicU64,
     unit: SizeUnit,
     dir: Option<PathBuf>,
 }
@@ -51,7 +58,26 @@ impl Tuning {
     /// Creates the options for a store in `dir`, or in memory if `None`.
     pub(super) fn new(dir: Option<&Path>) -> Tuning {
         let unit = dir.map_or(SizeUnit::MAX, SizeUnit::for_dir);
-        Self { cache: Cache::new_lru_cache(BLOCK_CACHE_BYTES), unit, dir: dir.map(Path::to_owned) }
+        let mut cache = LruCacheOptions::default();
+        cache.set_capacity(BLOCK_CACHE_BYTES);
+        cache.set_num_shard_bits(CACHE_SHARD_BITS);
+        Self {
+            cache: Cache::new_lru_cache_opts(&cache),
+            write_buffer_bytes: AtomicU64::new(unit.times(1)),
+            unit,
+            dir: dir.map(Path::to_owned),
+        }
+    }
+
+    pub(super) fn resize_block_cache(&self, bytes: usize) {
+        self.cache.clone().set_capacity(bytes);
+    }
+
+    /// Sets the memtable size of future generations, limited by the disk size. Returns the size if
+    /// it has changed.
+    pub(super) fn resize_write_buffer(&self, bytes: u64) -> Option<u64> {
+        let bytes = bytes.min(self.unit.times(1));
+        (self.write_buffer_bytes.swap(bytes, Ordering::Relaxed) != bytes).then_some(bytes)
     }
 
     /// Returns the database-wide options.
@@ -130,7 +156,8 @@ impl Tuning {
     fn common(&self, blocks: &BlockBasedOptions) -> Options {
         let mut options = Options::default();
         options.set_block_based_table_factory(blocks);
-        options.set_write_buffer_size(usize::try_from(self.unit.times(1)).unwrap_or(usize::MAX));
+        let write_buffer = self.write_buffer_bytes.load(Ordering::Relaxed);
+        options.set_write_buffer_size(usize::try_from(write_buffer).unwrap_or(usize::MAX));
         options.set_max_write_buffer_number(WRITE_BUFFERS);
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_target_file_size_base(self.unit.times(1));

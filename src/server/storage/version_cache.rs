@@ -16,12 +16,15 @@ use bytes::Bytes;
 use super::FoundVersion;
 use base::types::Revision;
 
-/// Number of independently locked shards. Resizing or evicting one takes well under 1 ms.
+/// Number of independently locked shards, so that resizing or evicting one is brief.
 const SHARDS: usize = 256;
 
-/// Maximum keys per shard: the capacity of a hash table with 8,192 buckets. In total that is 1.8
-/// million keys in 100 MB, more than the object count of the largest Kubernetes clusters.
+/// Maximum keys per shard until the cache is resized: 1.8 million keys in 100 MB in total.
 const SHARD_KEYS_MAX: usize = 7168;
+
+/// A hash table has a power of two of groups. Each has 8 buckets and holds up to 7 keys.
+const GROUP_KEYS: usize = 7;
+const GROUP_BYTES: usize = 8 * (size_of::<(Fingerprint, Version)>() + 1);
 
 /// Maximum cached row size. Only leased keys written billions of times exceed it.
 const ROW_BYTES_MAX: usize = 23;
@@ -49,8 +52,16 @@ pub(super) enum Change {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fingerprint([u64; 2]);
 
-#[derive(Default)]
-struct Shard(HashMap<Fingerprint, Version, BuildHasherDefault<IdentityHasher>>);
+struct Shard {
+    versions: HashMap<Fingerprint, Version, BuildHasherDefault<IdentityHasher>>,
+    keys_max: usize,
+}
+
+impl Default for Shard {
+    fn default() -> Shard {
+        Shard { versions: HashMap::default(), keys_max: SHARD_KEYS_MAX }
+    }
+}
 
 #[derive(Clone, Copy)]
 struct Version {
@@ -78,7 +89,7 @@ impl LatestVersionCache {
     /// Returns the key's latest version if it is cached and not newer than the given revision.
     pub(super) fn at(&self, key: &[u8], at: Revision) -> Option<FoundVersion> {
         let key = self.fingerprint(key);
-        let Version { main, len, row } = *self.shard(key).0.get(&key)?;
+        let Version { main, len, row } = *self.shard(key).versions.get(&key)?;
         (main <= at).then(|| (main, Bytes::copy_from_slice(&row[..len.into()])))
     }
 
@@ -87,17 +98,31 @@ impl LatestVersionCache {
         let mut shard = self.shard(key);
         let cached = match change {
             Change::Newest(latest) => {
-                fail::fail_point!("newest-not-replaced", shard.0.contains_key(&key), |_| ());
+                fail::fail_point!("newest-not-replaced", shard.versions.contains_key(&key), |_| ());
                 Version::new(&latest)
             }
             Change::Added => None,
-            Change::Removed(main) => shard.0.get(&key).copied().filter(|v| v.main != main),
-            Change::Deleted(main) => shard.0.get(&key).copied().filter(|v| v.main > main),
+            Change::Removed(main) => shard.versions.get(&key).copied().filter(|v| v.main != main),
+            Change::Deleted(main) => shard.versions.get(&key).copied().filter(|v| v.main > main),
         };
         match cached {
             Some(version) => shard.insert(key, version),
-            None => drop(shard.0.remove(&key)),
+            None => drop(shard.versions.remove(&key)),
         }
+    }
+
+    /// Limits the cache to `bytes`, and returns the bytes that it uses now.
+    pub(super) fn resize(&self, bytes: usize) -> usize {
+        let keys_max = GROUP_KEYS << (bytes / SHARDS / GROUP_BYTES).max(1).ilog2();
+        let resize = |shard: &Mutex<Shard>| {
+            let mut shard = shard.lock().expect("lock poisoned");
+            shard.keys_max = keys_max;
+            if shard.versions.capacity() > keys_max {
+                shard.evict();
+            }
+            shard.versions.capacity() / GROUP_KEYS * GROUP_BYTES
+        };
+        self.shards.iter().map(resize).sum()
     }
 
     fn shard(&self, key: Fingerprint) -> MutexGuard<'_, Shard> {
@@ -108,19 +133,29 @@ impl LatestVersionCache {
 
 impl Shard {
     fn insert(&mut self, key: Fingerprint, version: Version) {
-        if let Some(cached) = self.0.get_mut(&key) {
+        if let Some(cached) = self.versions.get_mut(&key) {
             *cached = version;
             return;
         }
         // Check the real capacity, which deleted slots reduce: the table must not grow again.
-        if self.0.len() == self.0.capacity() && self.0.len() >= SHARD_KEYS_MAX / 2 {
-            let mut all: Vec<_> = self.0.drain().collect();
-            let older = all.len() - SHARD_KEYS_MAX / 2;
-            all.select_nth_unstable_by_key(older, |(_, version)| version.main);
-            self.0.reserve(SHARD_KEYS_MAX);
-            self.0.extend(all.drain(older..));
+        if self.versions.len() == self.versions.capacity()
+            && self.versions.len() >= self.keys_max / 2
+        {
+            self.evict();
         }
-        self.0.insert(key, version);
+        self.versions.insert(key, version);
+    }
+
+    /// Rebuilds the table at its maximum size, at most half full with the newest versions.
+    fn evict(&mut self) {
+        let mut all: Vec<_> = self.versions.drain().collect();
+        let older = all.len().saturating_sub(self.keys_max / 2);
+        if older > 0 {
+            all.select_nth_unstable_by_key(older, |(_, version)| version.main);
+        }
+        self.versions.shrink_to(self.keys_max);
+        self.versions.reserve(self.keys_max);
+        self.versions.extend(all.drain(older..));
     }
 }
 
@@ -184,16 +219,31 @@ mod tests {
     }
 
     #[test]
+    fn resize_frees_memory_and_keeps_recent_keys() {
+        let cache = LatestVersionCache::default();
+        for number in 1..=50_000i64 {
+            cache
+                .update(cache.fingerprint(&number.to_be_bytes()), Change::Newest(entry(number, 1)));
+        }
+        assert!(cache.resize(64 << 20) > 2 << 20);
+        assert!(cache.resize(1 << 20) <= 1 << 20);
+        let is_cached = |number: i64| cache.at(&number.to_be_bytes(), revision(50_000)).is_some();
+        assert_eq!((is_cached(1), is_cached(50_000)), (false, true));
+    }
+
+    #[test]
     fn evicts_oldest_keys_to_bound_memory() {
         let (cache, mut shard) = (LatestVersionCache::default(), Shard::default());
         let key = |number: i64| cache.fingerprint(&number.to_be_bytes());
         for number in 1..=50_000 {
             shard.insert(key(number), Version::new(&entry(number, 1)).unwrap());
             if number % 3 == 0 {
-                shard.0.remove(&key(number - 1));
+                shard.versions.remove(&key(number - 1));
             }
-            assert!(shard.0.capacity() <= SHARD_KEYS_MAX, "{}", shard.0.capacity());
+            assert!(shard.versions.capacity() <= SHARD_KEYS_MAX, "{}", shard.versions.capacity());
         }
-        assert!((45_000..50_000).step_by(3).all(|number| shard.0.contains_key(&key(number))));
+        assert!(
+            (45_000..50_000).step_by(3).all(|number| shard.versions.contains_key(&key(number)))
+        );
     }
 }

@@ -19,8 +19,8 @@ use base::{
     log,
 };
 
-/// Size of the cache of recent log entries. It lets the state machine and slightly lagging
-/// followers be served without disk reads.
+/// Size of the cache of recent log entries until the memory budget is applied. The cache lets the
+/// state machine and slightly lagging followers be served without disk reads.
 const LOG_CACHE_BYTES: usize = 16 << 20;
 
 /// Holds the data directory's incarnation, in hex.

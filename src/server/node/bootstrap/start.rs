@@ -19,6 +19,7 @@ use crate::{
             peers::{MemberFilter, handle_request, transport_options},
             roles,
         },
+        compaction::Compactions,
         election::{placement::Placement, witness},
         integrity::corruption::{CorruptionChecker, HashChecker},
         leadership::transfer_leader,
@@ -29,10 +30,12 @@ use crate::{
             publish::{MemberAttributes, publish, set_addresses, sync_addresses},
             reconcile,
         },
+        memory::MemoryTuner,
         proposal::pending::PendingProposals,
         version::VersionInfo,
     },
     raft::{Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError, transport::BoundListener},
+    storage::Storage,
 };
 use base::{
     network::PeerUrl,
@@ -67,7 +70,7 @@ impl RunningNode {
     /// Fails if the log or the store cannot be opened, or the settings conflict.
     pub async fn start(options: Options) -> Result<RunningNode, StartError> {
         let options = roles::adjust_options(options);
-        let OpenedStorage { storage, log, writer, reader, hub, initial_members } =
+        let OpenedStorage { storage, log, writer, reader, hub, memory, initial_members } =
             OpenedStorage::open(&options)?;
         let pending = PendingProposals::new(options.identity.member, options.epoch);
         let lessor = Arc::new(OnceLock::new());
@@ -106,13 +109,11 @@ impl RunningNode {
         let access = (handles.node.reader.clone(), handles.node.proposer.clone());
         let checks = CorruptionChecker::new(checker, options.corruption, access, state.alarms);
         let announcer = AddressAnnouncer::new(&options, &handles.node.membership, &members, &exit);
-        let jobs = vec![
+        let mut jobs = vec![
             lessor::run(handles.lessor.clone(), raft.clone()).boxed(),
             reconcile::run(raft.clone(), members.clone()).boxed(),
             roles::retain_log(&options, raft.clone(), storage.clone(), reader, &handles.node.quota),
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
-            storage.backlog_task().boxed(),
-            state.compactions.run(storage, raft.clone()).boxed(),
             publish(handles.node.clone(), raft.clone(), members.clone(), attrs).boxed(),
             announcer.run().boxed(),
             handles.placement.clone().run(handles.node.proposer.clone()).boxed(),
@@ -121,6 +122,7 @@ impl RunningNode {
             handles.node.quota.clone().run(raft.clone()).boxed(),
             checks.run(raft.clone()).boxed(),
         ];
+        jobs.extend(store_jobs(&raft, storage, state.compactions, memory));
         let (tasks, stop) = spawn_all([handles.tasks, jobs, connection_jobs(&raft, &members)]);
         Ok(RunningNode {
             node: handles.node,
@@ -250,6 +252,19 @@ fn serve_peers(
     });
     listeners.into_iter().for_each(|listener| peers.serve(listener, service.clone()));
     options.initial_members.iter().for_each(|member| set_addresses(peers, member));
+}
+
+/// Returns the tasks that write the store's backlog, compact it and size its caches.
+fn store_jobs(
+    raft: &Raft,
+    storage: Storage,
+    compactions: Compactions,
+    memory: Option<MemoryTuner>,
+) -> Jobs {
+    let mut jobs =
+        vec![storage.backlog_task().boxed(), compactions.run(storage, raft.clone()).boxed()];
+    jobs.extend(memory.map(|tuner| tuner.run(raft.clone()).boxed()));
+    jobs
 }
 
 /// Returns the tasks that keep peer connections in line with membership and address changes.

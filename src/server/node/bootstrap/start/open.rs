@@ -9,6 +9,7 @@ use crate::{
     membership::Members,
     node::{
         bootstrap::{metered_fs::MeteredFileSystem, roles},
+        memory::MemoryTuner,
         recovery,
     },
     raft::StartError,
@@ -30,6 +31,7 @@ pub(super) struct OpenedStorage {
     pub(super) writer: Writer,
     pub(super) reader: LogReader,
     pub(super) hub: WatchHub,
+    pub(super) memory: Option<MemoryTuner>,
     /// Non-empty only on the first start of a member that bootstraps a cluster.
     pub(super) initial_members: Vec<Member>,
 }
@@ -51,7 +53,8 @@ impl OpenedStorage {
         let head = StateMachine::open(storage.clone())?.revision();
         let hub = WatchHub::new(storage.clone(), head);
         let reader = log.reader();
-        Ok(OpenedStorage { storage, log, writer, reader, hub, initial_members })
+        let memory = MemoryTuner::start(options, &storage, &reader);
+        Ok(OpenedStorage { storage, log, writer, reader, hub, memory, initial_members })
     }
 }
 

@@ -1,0 +1,71 @@
+//! Keeps the memory budget in line with the store's size and the cgroup's limit.
+
+mod limit;
+
+use std::{path::Path, time::Duration};
+
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use crate::{
+    node::Options,
+    raft::Raft,
+    storage::{MemoryBudget, Storage, off_thread},
+};
+use base::{log::LogReader, telemetry::METRICS};
+
+/// Time between adjustments while entries are applied.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Additional time between adjustments on an idle member, whose limit may still change.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Applies the memory budget to a member's store and Raft log.
+#[derive(Clone)]
+pub(crate) struct MemoryTuner {
+    storage: Storage,
+    log: LogReader,
+    /// From `--memory-budget-bytes`.
+    fixed: Option<MemoryBudget>,
+}
+
+impl MemoryTuner {
+    /// Applies the initial budget. Returns `None` for an in-memory store, because a simulation must
+    /// not depend on the machine.
+    pub(crate) fn start(
+        options: &Options,
+        storage: &Storage,
+        log: &LogReader,
+    ) -> Option<MemoryTuner> {
+        options.state_dir.as_ref()?;
+        let bytes = options.settings.memory_budget_bytes;
+        if let Some(limit) = limit::read(Path::new("/")).filter(|limit| bytes > limit / 2) {
+            warn!(bytes, limit, "--memory-budget-bytes exceeds half of the memory limit");
+        }
+        let fixed = (bytes > 0).then(|| MemoryBudget::fixed(bytes));
+        let tuner = MemoryTuner { storage: storage.clone(), log: log.clone(), fixed };
+        tuner.adjust();
+        Some(tuner)
+    }
+
+    /// Adjusts the budget until Raft stops.
+    pub(crate) async fn run(self, raft: Raft) {
+        while !raft.is_stopped() {
+            let (tuner, next) = (self.clone(), raft.applied().index() + 1);
+            off_thread(move || tuner.adjust()).await;
+            let _ = timeout(IDLE_INTERVAL, raft.applied().wait(next)).await;
+            sleep(INTERVAL).await;
+        }
+    }
+
+    fn adjust(&self) {
+        let budget = self.fixed.unwrap_or_else(|| {
+            MemoryBudget::automatic(self.storage.sizes().on_disk, limit::read(Path::new("/")))
+        });
+        METRICS.disk.memory_budget.set(i64::try_from(budget.bytes()).unwrap_or(i64::MAX));
+        self.log.resize_cache(usize::try_from(budget.log_cache_bytes()).unwrap_or(usize::MAX));
+        if let Err(error) = self.storage.set_memory_budget(budget) {
+            warn!(%error, "failed to resize the write buffers");
+        }
+    }
+}
