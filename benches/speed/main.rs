@@ -4,6 +4,7 @@
 #![expect(clippy::print_stdout, reason = "prints result tables")]
 
 mod connection;
+mod kernel_events;
 mod keys;
 mod load;
 mod measurement;

@@ -2,6 +2,7 @@
 
 mod benchmark;
 mod disk;
+mod everyday;
 mod kubernetes;
 mod lists;
 mod neighbours;
@@ -44,6 +45,27 @@ pub(crate) fn names() -> PossibleValuesParser {
 }
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "idle",
+        title: "No requests; 2 connections and a watcher per member, on all cores",
+        length: Length::Minutes,
+        has_baseline: true,
+        measure: |env| Box::pin(everyday::idle(env)),
+    },
+    Scenario {
+        name: "put-100",
+        title: "As `idle`, with 100 puts/s of 16 + 256 B across all members",
+        length: Length::Minutes,
+        has_baseline: true,
+        measure: |env| Box::pin(everyday::puts(env, 100)),
+    },
+    Scenario {
+        name: "put-1000",
+        title: "As `idle`, with 1,000 puts/s of 16 + 256 B across all members",
+        length: Length::Minutes,
+        has_baseline: true,
+        measure: |env| Box::pin(everyday::puts(env, 1000)),
+    },
     Scenario {
         name: "put",
         title: "1,000 clients on 100 connections put 16 + 256 B to 100,000 keys",

@@ -32,7 +32,9 @@ pub(super) fn txn_keys(env: &Env) -> Keys {
 pub(super) async fn put(env: &Env, setup: Setup) -> Metrics {
     let (run, keys) = (env.start(setup, 100).await?, Keys::small(100_000));
     let put = async |i| keys.put(&run, i).await;
-    Ok(with_targets(run.saturate_for(PUT_DURATION, 1000, put).await?, 2.0, 0.45))
+    let mut cost = run.saturate_for(PUT_DURATION, 1000, put).await?;
+    cost.memory.target = Some(Target::RatioAtMost(1.0));
+    Ok(with_targets(cost, 2.0, 0.33))
 }
 
 /// Measures the lifetime cost of a write, including its eventual compaction.
@@ -57,7 +59,7 @@ pub(super) async fn put_compacted(env: &Env) -> Metrics {
 
 pub(super) async fn put_single_client(env: &Env) -> Metrics {
     let mut metrics = Vec::new();
-    for (part, members, latency) in [("3 members", 3, 0.7), ("1 member", 1, 0.8)] {
+    for (part, members, latency) in [("3 members", 3, 0.6), ("1 member", 1, 0.8)] {
         let (run, keys) = (env.start(Setup::new(members), members).await?, Keys::small(100_000));
         let mut cost = run.saturate(1, async |i| keys.put(&run, i).await).await?;
         cost.p50.target = Some(Target::RatioAtMost(latency));
@@ -70,7 +72,7 @@ pub(super) async fn txn(env: &Env, setup: Setup) -> Metrics {
     let run = env.start(setup, API_SERVER_CONNECTIONS).await?;
     let objects = Objects::create(txn_keys(env), &run).await?;
     let update = async |i| objects.write(&run, i).await;
-    Ok(with_targets(run.saturate(TXN_CLIENTS, update).await?, 2.0, 0.45))
+    Ok(with_targets(run.saturate(TXN_CLIENTS, update).await?, 2.0, 0.33))
 }
 
 pub(super) async fn txn_paced(env: &Env) -> Metrics {

@@ -35,8 +35,11 @@ pub(super) async fn million(env: &Env) -> Metrics {
 pub(super) async fn ten_million(env: &Env) -> Metrics {
     let few = costs(env, &preload(env, 3, 10_000).await?).await?;
     let many = preload(env, 3, 10_000_000).await?;
-    let memory = memory(env, &many.0).await;
-    Ok([vec![memory], growth(few, costs(env, &many).await?)].concat())
+    let memory = memory(env, &many.0).await.target(Target::RatioAtMost(0.3));
+    let mut costs = costs(env, &many).await?;
+    let [(_, get), ..] = &mut costs;
+    get.target = Some(Target::RatioAtMost(0.8));
+    Ok([vec![memory], growth(few, costs)].concat())
 }
 
 pub(super) async fn fifty_million(env: &Env) -> Metrics {

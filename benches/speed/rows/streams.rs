@@ -128,7 +128,11 @@ async fn grant(connection: &Connection, seconds: u64) -> anyhow::Result<i64> {
 }
 
 /// Opens a stream with `watchers` watchers on all of `keys`.
-async fn open_watch(connection: &Connection, keys: Keys, watchers: usize) -> anyhow::Result<Call> {
+pub(super) async fn open_watch(
+    connection: &Connection,
+    keys: Keys,
+    watchers: usize,
+) -> anyhow::Result<Call> {
     let RangeRequest { key, range_end, .. } = keys.all();
     let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -142,7 +146,7 @@ async fn open_watch(connection: &Connection, keys: Keys, watchers: usize) -> any
 }
 
 /// Returns the encoded events of the next response.
-async fn events(call: &mut Call) -> anyhow::Result<Vec<Bytes>> {
+pub(super) async fn events(call: &mut Call) -> anyhow::Result<Vec<Bytes>> {
     let RawWatchResponse { canceled, events } = call.recv().await?;
     ensure!(!canceled, "a watcher was canceled");
     Ok(events)
