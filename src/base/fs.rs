@@ -29,6 +29,9 @@ const ZEROS_BYTES: u64 = 1 << 20;
 /// fill them, and every later small write then scans the whole folio and accounts it as written.
 const CHUNK_BYTES: usize = 16 << 10;
 
+/// Zeros are written in single pages, because many small writes will replace them.
+const PAGE_BYTES: usize = 4 << 10;
+
 /// File system operations. Directory entries are durable only after [`FileSystem::sync_dir`].
 pub trait FileSystem: Send + Sync {
     /// Durably creates a directory and its parents. No-op if it exists.
@@ -160,7 +163,10 @@ impl File for fs::File {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let first = (CHUNK_BYTES - offset as usize % CHUNK_BYTES).min(bytes.len());
         let (first, rest) = bytes.split_at(first);
-        let mut chunks = [first].into_iter().chain(rest.chunks(CHUNK_BYTES));
+        let mut chunks = [first].into_iter().chain(rest.chunks(CHUNK_BYTES)).flat_map(|chunk| {
+            let is_zero_fill = chunk.iter().all(|byte| *byte == 0);
+            chunk.chunks(if is_zero_fill { PAGE_BYTES } else { CHUNK_BYTES })
+        });
         let write =
             |pos, chunk: &[u8]| self.write_all_at(chunk, pos).map(|()| pos + chunk.len() as u64);
         chunks.try_fold(offset, write).map(drop)
