@@ -40,24 +40,31 @@ pub fn first_attached(rows: &dyn Rows, limit: usize) -> Result<Vec<Bytes>, Error
 
 /// Returns the sorted keys attached to a lease.
 pub fn keys(rows: &dyn Rows, id: LeaseId) -> Result<Vec<Bytes>, Error> {
-    Ok(key_list(rows, id)?.iter().map(Bytes::copy_from_slice).collect())
+    let mut keys = Vec::new();
+    for_each_key(rows, id, |key| keys.push(Bytes::copy_from_slice(key)))?;
+    Ok(keys)
 }
 
 /// Like [`keys`], in the form that a deletion takes.
 pub fn key_list(rows: &dyn Rows, id: LeaseId) -> Result<KeyList, Error> {
+    let mut keys = KeyList::default();
+    for_each_key(rows, id, |key| keys.push(key, Some(id)))?;
+    Ok(keys)
+}
+
+fn for_each_key(rows: &dyn Rows, id: LeaseId, mut f: impl FnMut(&[u8])) -> Result<(), Error> {
     let mut cursor = rows.cursor_to(Table::LeaseKeys, UpperBound::Prefix(&lease_key(id)));
     cursor.seek(&lease_key(id))?;
-    let mut keys = KeyList::default();
     while let Some((row_key, _)) = cursor.row() {
         let (owner, key) =
             parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
         if owner != id {
             break;
         }
-        keys.push(key, Some(id));
+        f(key);
         cursor.step()?;
     }
-    Ok(keys)
+    Ok(())
 }
 
 /// Returns the smallest key in `[from, before)` attached to a lease. `before: None` is unbounded.

@@ -203,7 +203,7 @@ impl<'a> LiveKeys<'a> {
     pub fn borrow_key(&self) -> Result<Cow<'_, [u8]>, Error> {
         let plain = match &self.0 {
             Source::One { key, .. } => Some(key.as_ref()),
-            Source::Many(scan) => tables::unescape_in_place(&scan.key),
+            Source::Many(scan) => tables::unescape_borrowed(&scan.key),
         };
         plain.map_or_else(|| Ok(Vec::from(self.key()?).into()), |key| Ok(key.into()))
     }

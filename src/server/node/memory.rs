@@ -25,13 +25,14 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) struct MemoryTuner {
     storage: Storage,
     log: LogReader,
+    /// The size that the log was opened with. Tests keep it small to exercise reads from disk.
+    max_log_cache_bytes: usize,
     /// From `--memory-budget-bytes`.
     fixed: Option<MemoryBudget>,
 }
 
 impl MemoryTuner {
-    /// Applies the initial budget. Returns `None` for an in-memory store, because a simulation must
-    /// not depend on the machine.
+    /// Applies the initial budget. Returns `None` for an in-memory store.
     pub(crate) fn start(
         options: &Options,
         storage: &Storage,
@@ -43,13 +44,19 @@ impl MemoryTuner {
             warn!(bytes, limit, "--memory-budget-bytes exceeds half of the memory limit");
         }
         let fixed = (bytes > 0).then(|| MemoryBudget::fixed(bytes));
-        let tuner = MemoryTuner { storage: storage.clone(), log: log.clone(), fixed };
+        let tuner = MemoryTuner {
+            storage: storage.clone(),
+            log: log.clone(),
+            max_log_cache_bytes: options.log.cache_bytes,
+            fixed,
+        };
         tuner.adjust();
         Some(tuner)
     }
 
     /// Adjusts the budget until Raft stops.
     pub(crate) async fn run(self, raft: Raft) {
+        sleep(INTERVAL).await;
         while !raft.is_stopped() {
             let (tuner, next) = (self.clone(), raft.applied().index() + 1);
             off_thread(move || tuner.adjust()).await;
@@ -63,7 +70,8 @@ impl MemoryTuner {
             MemoryBudget::automatic(self.storage.sizes().on_disk, limit::read(Path::new("/")))
         });
         METRICS.disk.memory_budget.set(i64::try_from(budget.bytes()).unwrap_or(i64::MAX));
-        self.log.resize_cache(usize::try_from(budget.log_cache_bytes()).unwrap_or(usize::MAX));
+        let log_cache = usize::try_from(budget.log_cache_bytes()).unwrap_or(usize::MAX);
+        self.log.resize_cache(log_cache.min(self.max_log_cache_bytes));
         if let Err(error) = self.storage.set_memory_budget(budget) {
             warn!(%error, "failed to resize the write buffers");
         }

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -40,6 +40,8 @@ pub(super) struct Generation {
     durable: Mutex<Option<LogId>>,
     /// Whether automatic compactions are enabled; `None` until first set.
     auto_compact: Mutex<Option<bool>>,
+    /// The memtable size; 0 until first set.
+    write_buffer_bytes: AtomicU64,
 }
 
 /// Removes a retired generation's files on drop.
@@ -68,6 +70,7 @@ impl Generation {
             backlog: Backlog::new(task),
             durable: Mutex::new(None),
             auto_compact: Mutex::new(None),
+            write_buffer_bytes: AtomicU64::new(0),
         }
     }
 
@@ -196,6 +199,15 @@ impl Generation {
         let result =
             self.set_option("disable_auto_compactions", if enabled { "false" } else { "true" });
         result.inspect_err(|_| *auto_compact = None)
+    }
+
+    /// Sets the memtable size, unless it is already in effect.
+    pub(super) fn resize_write_buffer(&self, bytes: u64) -> Result<(), Error> {
+        if self.write_buffer_bytes.load(Ordering::Relaxed) != bytes {
+            self.set_option("write_buffer_size", &bytes.to_string())?;
+            self.write_buffer_bytes.store(bytes, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Sets an option of all column families, which writes an OPTIONS file.

@@ -63,10 +63,7 @@ impl Storage {
         let caches = usize::try_from(budget.read_cache_bytes()).unwrap_or(usize::MAX);
         let used = generation.versions.resize(caches / 3 * 2);
         tuning.resize_block_cache(caches.saturating_sub(used));
-        match tuning.resize_write_buffer(budget.write_buffer_bytes()) {
-            Some(bytes) => generation.set_option("write_buffer_size", &bytes.to_string()),
-            None => Ok(()),
-        }
+        generation.resize_write_buffer(tuning.resize_write_buffer(budget.write_buffer_bytes()))
     }
 }
 

@@ -331,13 +331,13 @@ pub(super) fn version_prefix(key: &[u8]) -> Option<&[u8]> {
 }
 
 /// Reverses [`escape`] without copying, unless the key has a zero byte.
-pub fn unescape_in_place(escaped: &[u8]) -> Option<&[u8]> {
+pub fn unescape_borrowed(escaped: &[u8]) -> Option<&[u8]> {
     escaped.strip_suffix(&[0, 1]).filter(|key| !key.contains(&0))
 }
 
 /// Reverses [`escape`].
 pub fn unescape(escaped: &[u8]) -> Option<Vec<u8>> {
-    if let Some(key) = unescape_in_place(escaped) {
+    if let Some(key) = unescape_borrowed(escaped) {
         return Some(key.to_vec());
     }
     let mut rest = escaped.strip_suffix(&[0, 1])?;

@@ -73,11 +73,11 @@ impl Tuning {
         self.cache.clone().set_capacity(bytes);
     }
 
-    /// Sets the memtable size of future generations, limited by the disk size. Returns the size if
-    /// it has changed.
-    pub(super) fn resize_write_buffer(&self, bytes: u64) -> Option<u64> {
+    /// Sets the memtable size of future generations, limited by the disk size, and returns it.
+    pub(super) fn resize_write_buffer(&self, bytes: u64) -> u64 {
         let bytes = bytes.min(self.unit.times(1));
-        (self.write_buffer_bytes.swap(bytes, Ordering::Relaxed) != bytes).then_some(bytes)
+        self.write_buffer_bytes.store(bytes, Ordering::Relaxed);
+        bytes
     }
 
     /// Returns the database-wide options.
