@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{
@@ -76,13 +77,13 @@ impl Proposer {
         pending: PendingProposals,
         members: watch::Receiver<Arc<Members>>,
         (settings, timeout, seed): (Settings, Duration, u64),
-    ) -> (Proposer, impl Future<Output = ()> + Send + 'static) {
+    ) -> (Proposer, BoxFuture<'static, ()>) {
         let (queue, rx) = mpsc::channel(QUEUE_MAX);
         let task = dispatch(rx, queue.downgrade(), leader.clone(), pending.clone(), timeout);
         let bytes = Semaphore::new(BYTES_IN_FLIGHT_MAX);
         let ids = Mutex::new(StdRng::seed_from_u64(seed));
         let inner = Inner { queue, pending, leader, raft, bytes, settings, timeout, ids, members };
-        (Proposer(Arc::new(inner)), task)
+        (Proposer(Arc::new(inner)), Box::pin(task))
     }
 
     /// Proposes `operation` and waits until it is applied locally, so that the caller can read its

@@ -6,7 +6,7 @@ use std::{
     ops::RangeBounds,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -21,6 +21,7 @@ use openraft::{
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use super::{
+    TaskGroup,
     prefetch::prefetch,
     traces::EntryTraces,
     type_config::{
@@ -53,6 +54,9 @@ pub(crate) struct LogStore {
     durable: DurableFn,
     pub(super) retention: BackupRetentionPoint,
     tracer: EntryTraces,
+    group: TaskGroup,
+    /// Number of appends whose callback has not run.
+    unsynced: Arc<AtomicUsize>,
     /// See [`LogStore::without_leader_lease`].
     is_starting: Arc<AtomicBool>,
     /// Held for as long as an openraft instance can use this store.
@@ -60,9 +64,14 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    pub(crate) fn new(log: Log, durable: DurableFn, tracer: EntryTraces) -> LogStore {
-        let (retention, is_starting) = Default::default();
-        LogStore { log, durable, retention, tracer, is_starting, _token: None }
+    pub(crate) fn new(
+        log: Log,
+        durable: DurableFn,
+        tracer: EntryTraces,
+        group: TaskGroup,
+    ) -> LogStore {
+        let (retention, unsynced, is_starting) = Default::default();
+        LogStore { log, durable, retention, tracer, group, unsynced, is_starting, _token: None }
     }
 
     /// Returns a store for one openraft instance. `tracker` counts it for as long as any task of
@@ -206,10 +215,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         let entries: Vec<_> = entries.into_iter().map(convert).collect();
         let _stalls = fail::has_failpoints() && entries.iter().any(stalls_sync);
-        let flushed = move |result| {
+        let (group, unsynced) = (self.group.clone(), self.unsynced.clone());
+        unsynced.fetch_add(1, Ordering::Relaxed);
+        let flushed = move |result: io::Result<()>| {
             fail::fail_point!("sync-stalled", _stalls, |_| ());
             drop(spans);
-            callback.io_completed(result);
+            // With further appends waiting, the writer must go on to them.
+            match unsynced.fetch_sub(1, Ordering::Relaxed) == 1 && result.is_ok() {
+                true => group.run_woken(|| callback.io_completed(result)),
+                false => callback.io_completed(result),
+            }
         };
         self.log.append(entries, Box::new(flushed));
         Ok(())

@@ -91,7 +91,8 @@ impl Raft {
         let writes: Vec<_> = writes.collect();
         let is_queued = raft.write_many(writes).with_leader(leader).await.is_ok();
         let instance = raft.release();
-        async move {
+        // Otherwise one batch would use up the cooperative budget of the whole task group.
+        tokio::task::coop::unconstrained(async move {
             let mut outcomes = Vec::with_capacity(results.len());
             for result in results {
                 outcomes.push(match is_queued {
@@ -100,7 +101,7 @@ impl Raft {
                 });
             }
             outcomes
-        }
+        })
     }
 
     /// Returns the clock with which this member timestamps commands as leader.

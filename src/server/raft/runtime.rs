@@ -1,4 +1,4 @@
-//! openraft's async runtime: tokio with seeded randomness.
+//! openraft's async runtime: tokio with seeded randomness, and tasks in a [`TaskGroup`].
 //!
 //! Raft uses randomness only for election timeouts. Each task of a member derives its own sequence
 //! from the member's seed, which makes simulations reproducible. Outside these tasks, randomness
@@ -9,6 +9,9 @@ use std::{cell::Cell, time::Duration};
 use futures::FutureExt;
 use openraft::{AsyncRuntime, OptionalSend, impls::TokioRuntime};
 use openraft_rt::deterministic_rng::DeterministicRng;
+use tokio::sync::oneshot;
+
+use super::TaskGroup;
 
 /// Creates RNGs of the `rand` version that openraft uses.
 type RngFactory = DeterministicRng<TokioRuntime>;
@@ -40,8 +43,8 @@ fn next(seed: &Cell<u64>) -> u64 {
 pub(crate) struct SeededTokio(TokioRuntime);
 
 impl AsyncRuntime for SeededTokio {
-    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type JoinError = oneshot::error::RecvError;
+    type JoinHandle<T: OptionalSend + 'static> = oneshot::Receiver<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
@@ -54,10 +57,11 @@ impl AsyncRuntime for SeededTokio {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        match SEED.try_with(next) {
-            Ok(seed) => TokioRuntime::spawn(SEED.scope(Cell::new(seed), future)),
-            Err(_) => TokioRuntime::spawn(future),
-        }
+        let seed = SEED.try_with(next).unwrap_or_else(|_| rand::random());
+        let (tx, rx) = oneshot::channel();
+        let task = SEED.scope(Cell::new(seed), future).map(|output| drop(tx.send(output)));
+        TaskGroup::current().unwrap_or_default().spawn(task);
+        rx
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -82,8 +86,9 @@ impl AsyncRuntime for SeededTokio {
         TokioRuntime::timeout_at(deadline, future)
     }
 
-    fn is_panic(error: &Self::JoinError) -> bool {
-        TokioRuntime::is_panic(error)
+    /// A panic aborts the process, so a join error means that the runtime has shut down.
+    fn is_panic(_: &Self::JoinError) -> bool {
+        false
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {

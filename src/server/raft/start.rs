@@ -125,7 +125,8 @@ impl Raft {
         deps.workers.run("log", deps.writer.run())?;
         raise_vote(&deps.log, applied.terms().at_least(0)).await?;
         let (durable, (leader_tx, leader)) = (deps.storage.clone(), watch::channel(None));
-        let log = LogStore::new(deps.log, Arc::new(move || durable.durable()), tracer.clone());
+        let (durable, group) = (Arc::new(move || durable.durable()), deps.peers.task_group());
+        let log = LogStore::new(deps.log, durable, tracer.clone(), group.clone());
         let (retention, may_campaign) = (log.retention.clone(), Arc::new(AtomicBool::new(true)));
         let instance_deps = InstanceDeps {
             id: deps.id,
@@ -142,7 +143,7 @@ impl Raft {
         };
         let supervisor = RaftSupervisor::new(instance_deps, deps.timing).await?;
         let (publishers, leadership) = leadership::Publishers::new(leader_tx, participants_tx);
-        tokio::spawn(leadership::run(deps.id, supervisor.clone(), contact.clone(), publishers));
+        group.spawn(leadership::run(deps.id, supervisor.clone(), contact.clone(), publishers));
         let raft = Raft(Arc::new(Inner {
             id: deps.id,
             supervisor,
@@ -167,9 +168,9 @@ impl Raft {
 
     /// Starts campaigning and voting. No messages are sent before this call.
     pub fn run(&self, first: FirstElection) {
-        self.0.supervisor.current().start(first.seed);
+        self.0.supervisor.current().start(&self.0.peers, first.seed);
         tokio::spawn(first.run(self.clone()));
-        tokio::spawn(self.clone().run_fast_election());
+        self.0.peers.task_group().spawn(self.clone().run_fast_election());
     }
 }
 

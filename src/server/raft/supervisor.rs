@@ -107,7 +107,7 @@ impl InstanceDeps {
         let shared = (&self.snapshots, &self.tracer, &self.history);
         let outgoing = NetworkFactory::new(peers, leader, limit, shared);
         let built = OpenRaft::build(self.id.0, Arc::new(config), outgoing, log, machine);
-        let built = runtime::seeded(self.rng.random(), built).await;
+        let built = runtime::seeded(self.rng.random(), self.peers.task_group().scope(built)).await;
         let raft = built.map_err(|fatal| StartError::Raft(fatal.to_string()))?;
         Ok(RaftInstance {
             metrics: raft.metrics(),
@@ -136,7 +136,7 @@ impl InstanceDeps {
         self.log.flushed().await?;
         let new = self.build(timing).await?;
         let mut metrics = new.metrics.clone();
-        new.start(self.rng.random());
+        new.start(&self.peers, self.rng.random());
         let _ = metrics.changed().await;
         Ok(new)
     }
@@ -178,11 +178,12 @@ impl InstanceDeps {
 
 impl RaftInstance {
     /// Starts campaigning and voting. No messages are sent before this call.
-    pub(super) fn start(&self, seed: u64) {
-        runtime::seeded_sync(seed, || self.raft.run());
+    pub(super) fn start(&self, peers: &Peers, seed: u64) {
+        let group = peers.task_group();
+        runtime::seeded_sync(seed, || group.enter(|| self.raft.run()));
         let heartbeats =
             heartbeat_loop(self.raft.clone(), self.metrics.clone(), self.timing.heartbeat);
-        tokio::spawn(self.replaced.clone().run_until_cancelled_owned(heartbeats));
+        group.spawn(self.replaced.clone().run_until_cancelled_owned(heartbeats));
     }
 
     /// Returns whether the instance has stopped with no replacement coming.

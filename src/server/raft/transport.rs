@@ -54,6 +54,7 @@ use self::{
     wire::ConnectionConfig,
 };
 use super::{
+    TaskGroup,
     formats::Formats,
     message::{Reply, Request, SnapshotProgress, SnapshotReply, SnapshotStart},
 };
@@ -134,6 +135,7 @@ struct Inner {
     established: Arc<Notify>,
     stop: CancellationToken,
     tasks: TaskTracker,
+    group: TaskGroup,
 }
 
 /// The outgoing connections to one peer.
@@ -168,6 +170,7 @@ impl Peers {
             established: Arc::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
+            group: TaskGroup::default(),
         };
         Peers { inner: Arc::new(inner) }
     }
@@ -175,6 +178,11 @@ impl Peers {
     /// Returns this member's supported and persisted formats.
     pub(super) fn formats(&self) -> Formats {
         self.inner.options.formats.clone()
+    }
+
+    /// Returns the group in which the transport and Raft run.
+    pub(crate) fn task_group(&self) -> &TaskGroup {
+        &self.inner.group
     }
 
     /// Binds a listener to a peer URL.
@@ -404,6 +412,10 @@ impl Inner {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
+        self.group.spawn(self.tasks.track_future(task));
+    }
+
     fn config(&self) -> ConnectionConfig {
         ConnectionConfig {
             group: self.options.identity.group,
@@ -463,8 +475,8 @@ impl Inner {
             backoff: Backoff::new(seed(Lane::Replication), Arc::clone(&redial[1])),
             idle_timeout: self.idle_timeout.clone(),
         };
-        self.tasks.spawn(stop.clone().run_until_cancelled_owned(control_lane.run()));
-        self.tasks.spawn(stop.clone().run_until_cancelled_owned(replication_lane.run()));
+        self.spawn(stop.clone().run_until_cancelled_owned(control_lane.run()));
+        self.spawn(stop.clone().run_until_cancelled_owned(replication_lane.run()));
         Peer { addresses, control, replication, link, round_trips, redial, stop }
     }
 }

@@ -94,7 +94,7 @@ impl PeerRequestHandler {
 
     /// Returns a handler for the requests that this member sends to itself.
     pub(crate) fn local_handler(&self) -> LocalHandler {
-        let handler = self.clone();
+        let handler = Arc::new(self.clone());
         Arc::new(move |from, request| {
             let handler = handler.clone();
             async move { handler.handle(from, request).await }.boxed()

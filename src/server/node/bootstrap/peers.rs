@@ -7,6 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     membership::Members,
@@ -20,7 +21,7 @@ use crate::{
     },
 };
 use base::{
-    proto::peer,
+    proto::peer::{self, request::Request},
     sync::watch,
     types::{ClusterId, MemberId, Timing},
 };
@@ -91,16 +92,25 @@ impl PeerFilter for MemberFilter {
 
 /// Decodes and handles a non-Raft peer request, and encodes the response.
 pub(crate) async fn handle_request(
-    handler: &PeerRequestHandler,
+    handler: Arc<PeerRequestHandler>,
     from: MemberId,
     request: Bytes,
 ) -> Result<Bytes, RemoteError> {
     let request = peer::Request::decode(request).map_err(|error| RemoteError(error.to_string()))?;
     let mut request = request.request.ok_or(RemoteError(request::UNKNOWN.into()))?;
     let spans = spans::for_peer_request(&mut request);
-    let reply = peer::Reply { reply: Some(handler.handle(from, request).await) };
-    drop(spans);
-    Ok(Bytes::from(reply.encode_to_vec()))
+    let is_brief = matches!(request, Request::ProposeOnce(_) | Request::ReadIndex(_));
+    let reply = Box::pin(async move {
+        let reply = peer::Reply { reply: Some(handler.handle(from, request).await) };
+        drop(spans);
+        Bytes::from(reply.encode_to_vec())
+    });
+    if is_brief {
+        return Ok(reply.await);
+    }
+    // Other requests may take long enough to delay Raft's task group.
+    let task = AbortOnDropHandle::new(tokio::spawn(reply));
+    task.await.map_err(|error| RemoteError(error.to_string()))
 }
 
 /// Builds the options of the peer transport.

@@ -20,7 +20,7 @@ use crate::{
             roles,
         },
         compaction::Compactions,
-        election::{placement::Placement, witness},
+        election::{placement::Placement, timing::ElectionTimeoutTuner, witness},
         integrity::corruption::{CorruptionChecker, HashChecker},
         leadership::transfer_leader,
         lease::lessor::{self, Lessor},
@@ -109,21 +109,20 @@ impl RunningNode {
         let access = (handles.node.reader.clone(), handles.node.proposer.clone());
         let checks = CorruptionChecker::new(checker, options.corruption, access, state.alarms);
         let announcer = AddressAnnouncer::new(&options, &handles.node.membership, &members, &exit);
-        let mut jobs = vec![
+        let jobs = vec![
             lessor::run(handles.lessor.clone(), raft.clone()).boxed(),
-            reconcile::run(raft.clone(), members.clone()).boxed(),
             roles::retain_log(&options, raft.clone(), storage.clone(), reader, &handles.node.quota),
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
             publish(handles.node.clone(), raft.clone(), members.clone(), attrs).boxed(),
             announcer.run().boxed(),
-            handles.placement.clone().run(handles.node.proposer.clone()).boxed(),
-            handles.tuner.clone().run_failure_detector().boxed(),
-            handles.tuner.run(handles.node.proposer.clone()).boxed(),
             handles.node.quota.clone().run(raft.clone()).boxed(),
             checks.run(raft.clone()).boxed(),
         ];
-        jobs.extend(store_jobs(&raft, storage, state.compactions, memory));
-        let (tasks, stop) = spawn_all([handles.tasks, jobs, connection_jobs(&raft, &members)]);
+        let store_jobs = store_jobs(&raft, storage, state.compactions, memory);
+        let jobs = [handles.tasks, jobs, store_jobs, connection_jobs(&raft, &members)];
+        let raft_jobs =
+            raft_jobs(&raft, &members, &handles.node, (&handles.placement, handles.tuner));
+        let (tasks, stop) = spawn_all(&peers, jobs, [vec![handles.proposals], raft_jobs]);
         Ok(RunningNode {
             node: handles.node,
             raft,
@@ -237,12 +236,10 @@ fn serve_peers(
     options: &Options,
 ) {
     let (version, admin) = (options.version.clone(), handler.admin.clone());
+    let handler = Arc::new(handler);
     let service = Arc::new(RaftHandler {
         incoming,
-        call: Box::new(move |from, request| {
-            let handler = handler.clone();
-            async move { handle_request(&handler, from, request).await }.boxed()
-        }),
+        call: Box::new(move |from, request| handle_request(handler.clone(), from, request).boxed()),
         join: Box::new(move |req| {
             let admin = admin.clone();
             async move { admin.join(req).await }.boxed()
@@ -276,12 +273,32 @@ fn connection_jobs(raft: &Raft, members: &watch::Receiver<Arc<Members>>) -> Jobs
     ]
 }
 
-/// Spawns the background tasks, which run until the returned token is cancelled.
-fn spawn_all(groups: impl IntoIterator<Item = Jobs>) -> (TaskTracker, CancellationToken) {
+/// Returns the tasks that manage Raft's membership, leader and timing. They never block.
+fn raft_jobs(
+    raft: &Raft,
+    members: &watch::Receiver<Arc<Members>>,
+    node: &Node,
+    (placement, tuner): (&Placement, ElectionTimeoutTuner),
+) -> Jobs {
+    vec![
+        reconcile::run(raft.clone(), members.clone()).boxed(),
+        placement.clone().run(node.proposer.clone()).boxed(),
+        tuner.clone().run_failure_detector().boxed(),
+        tuner.run(node.proposer.clone()).boxed(),
+    ]
+}
+
+/// Spawns `jobs` on the runtime and `grouped` in Raft's task group. They run until the returned
+/// token is cancelled.
+fn spawn_all(
+    peers: &Peers,
+    jobs: impl IntoIterator<Item = Jobs>,
+    grouped: impl IntoIterator<Item = Jobs>,
+) -> (TaskTracker, CancellationToken) {
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-    for task in groups.into_iter().flatten() {
-        tasks.spawn(stop.clone().run_until_cancelled_owned(task));
-    }
+    let tracked = |job| tasks.track_future(stop.clone().run_until_cancelled_owned(job));
+    jobs.into_iter().flatten().for_each(|job| drop(tokio::spawn(tracked(job))));
+    grouped.into_iter().flatten().for_each(|job| peers.task_group().spawn(tracked(job)));
     (tasks, stop)
 }
 

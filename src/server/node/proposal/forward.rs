@@ -9,10 +9,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::{StreamExt, stream::FuturesUnordered};
 use prost::Message;
 use tokio::{
     sync::mpsc,
-    task::{JoinSet, yield_now},
+    task::yield_now,
     time::{sleep, timeout},
 };
 
@@ -73,18 +74,22 @@ pub(crate) async fn dispatch(
 ) {
     let forwarder =
         ProposalForwarder { leader, pending, timeout, queue, legacy_term: Arc::default() };
-    let mut batch = Vec::with_capacity(BATCH_MAX);
-    let mut in_flight = JoinSet::new();
-    while rx.recv_many(&mut batch, BATCH_MAX).await > 0 {
+    let mut in_flight = FuturesUnordered::new();
+    loop {
+        let first = tokio::select! {
+            biased;
+            Some(()) = in_flight.next() => continue,
+            first = rx.recv() => first,
+        };
+        let Some(first) = first else { return };
         // Tokio runs a task right after the task that woke it. Yield so that other connections can
         // add requests: even the smallest batch costs each member a message and an fsync.
         yield_now().await;
-        batch.extend(std::iter::from_fn(|| rx.try_recv().ok()).take(BATCH_MAX - batch.len()));
-        let batch = std::mem::replace(&mut batch, Vec::with_capacity(BATCH_MAX));
+        let others = std::iter::from_fn(|| rx.try_recv().ok());
+        let batch = std::iter::once(first).chain(others).take(BATCH_MAX).collect();
         for part in split_batch(batch, |proposal| proposal.command.len()) {
-            in_flight.spawn(forwarder.clone().forward(part));
+            in_flight.push(forwarder.forward(part));
         }
-        while in_flight.try_join_next().is_some() {}
     }
 }
 
@@ -106,7 +111,7 @@ fn split_batch<T>(batch: Vec<T>, len: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
 }
 
 impl ProposalForwarder {
-    async fn forward(self, batch: Vec<Proposal>) {
+    async fn forward(&self, batch: Vec<Proposal>) {
         let mut traced = BatchTraces::new(batch.iter().map(|proposal| proposal.trace));
         let (ids, commands): (Vec<u64>, Vec<Bytes>) =
             batch.into_iter().map(|proposal| (proposal.id, proposal.command)).unzip();

@@ -3,10 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{
+    StreamExt,
+    stream::{BoxStream, FuturesUnordered},
+};
 use tokio::{
-    sync::{mpsc, oneshot},
-    task::JoinSet,
+    sync::{
+        mpsc::{self, error::TrySendError},
+        oneshot,
+    },
     time::{Duration, Interval, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -39,8 +44,8 @@ pub(super) async fn run(
     config: ConnectionConfig,
 ) -> Error {
     let result = match hello.lane {
-        Lane::Control => control(hello.member, wire, handler, config).await,
-        Lane::Replication => replication(hello.member, wire, handler).await,
+        Lane::Control => control(hello.member, wire, &*handler, config).await,
+        Lane::Replication => replication(hello.member, wire, &*handler).await,
         Lane::Snapshot => snapshot(hello.member, wire, handler, config).await,
     };
     result.err().unwrap_or(Error::Closed)
@@ -50,11 +55,11 @@ pub(super) async fn run(
 async fn control(
     from: MemberId,
     wire: Wire,
-    handler: Arc<dyn Handler>,
+    handler: &dyn Handler,
     config: ConnectionConfig,
 ) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
-    let mut handlers = JoinSet::new();
+    let mut handlers = FuturesUnordered::new();
     loop {
         tokio::select! {
             received = reader.next(), if writer.has_capacity() => match received? {
@@ -64,17 +69,14 @@ async fn control(
                     writer.put(id, &Message::Reply(Reply::Failed(failed)));
                 }
                 (id, Message::Request(request)) => {
-                    let handler = Arc::clone(&handler);
-                    handlers.spawn(async move {
+                    handlers.push(async move {
                         let reply = handler.handle(from, request).await;
                         (id, reply.unwrap_or_else(Reply::Failed))
                     });
                 }
                 (_, message) => return Err(Error::Unexpected(message.kind())),
             },
-            Some(joined) = handlers.join_next(), if writer.has_capacity() => {
-                // A panic exits the process, so a join error means the handler was aborted.
-                let Ok((id, reply)) = joined else { continue };
+            Some((id, reply)) = handlers.next(), if writer.has_capacity() => {
                 writer.put(id, &Message::Reply(limit_size(config.payload_bytes_max, reply)));
             }
             drained = writer.drain(), if writer.has_output() => drained?,
@@ -92,70 +94,64 @@ fn limit_size(payload_bytes_max: usize, reply: Reply) -> Reply {
 }
 
 /// Serves the replication lane: one stream at a time, with replies in order.
-async fn replication(from: MemberId, wire: Wire, handler: Arc<dyn Handler>) -> Result<(), Error> {
+async fn replication(from: MemberId, wire: Wire, handler: &dyn Handler) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
-    let (reply_tx, mut replies) = mpsc::channel(WINDOW_MESSAGES);
-    let mut streams = JoinSet::new(); // the current stream, and briefly the previous one
-    let mut current: Option<(u32, mpsc::Sender<AppendRequest>)> = None;
+    let mut current: Option<AppendStream<'_>> = None;
     loop {
         tokio::select! {
+            // Replies that are ready together share a write. The window bounds their number.
+            biased;
+            (id, reply) = next_reply(&mut current), if writer.has_capacity() => {
+                writer.put(id, &Message::Reply(reply));
+            }
+            drained = writer.drain(), if writer.has_output() => drained?,
             received = reader.next() => match received? {
                 (id, Message::Request(Request::Append(request))) => {
-                    let (stream_id, _) = split_id(id);
-                    let requests = match current.take() {
-                        Some((active, requests)) if active == stream_id => requests,
-                        _ => {
-                            streams.abort_all();
-                            let (requests, rx) = mpsc::channel(WINDOW_MESSAGES);
-                            let (handler, replies) = (Arc::clone(&handler), reply_tx.clone());
-                            streams.spawn(serve_stream(handler, from, stream_id, rx, replies));
-                            requests
-                        }
-                    };
-                    if let Err(mpsc::error::TrySendError::Full(_)) = requests.try_send(request) {
+                    let (id, _) = split_id(id);
+                    current.take_if(|stream| stream.id != id);
+                    let open = || AppendStream::new(handler, from, id);
+                    let stream = current.get_or_insert_with(open);
+                    if let Err(TrySendError::Full(_)) = stream.requests.try_send(request) {
                         return Err(Error::WindowExceeded);
                     } // if the stream is closed, the sender finds out from the replies
-                    current = Some((stream_id, requests));
                 }
                 (id, Message::Ping) => writer.put(id, &Message::Pong),
                 (_, message) => return Err(Error::Unexpected(message.kind())),
             },
-            Some((id, reply)) = replies.recv(), if writer.has_capacity() => {
-                writer.put(id, &Message::Reply(reply));
-                while writer.has_capacity() && let Ok((id, reply)) = replies.try_recv() {
-                    writer.put(id, &Message::Reply(reply));
-                }
-            }
-            drained = writer.drain(), if writer.has_output() => drained?,
-            Some(_) = streams.join_next() => (), // reap a finished stream
         }
     }
 }
 
-async fn serve_stream(
-    handler: Arc<dyn Handler>,
-    from: MemberId,
-    stream_id: u32,
-    requests: mpsc::Receiver<AppendRequest>,
-    replies: mpsc::Sender<(u64, Reply)>,
-) {
-    let mut results = handler.append_stream(from, ReceiverStream::new(requests));
-    let mut request = 0;
-    let failed = loop {
-        let reply: AppendReply = match results.next().await {
-            Some(Ok(reply)) => reply,
-            Some(Err(failed)) => break failed,
-            None => break RemoteError("the follower ended the stream".to_owned()),
-        };
-        let is_last = ends_stream(&reply);
-        let sent = replies.send((frame_id(stream_id, request), Reply::Append(reply))).await;
-        if sent.is_err() || is_last {
-            return;
-        }
-        request = request.wrapping_add(1);
-    };
-    // Fails only if the connection is already closed.
-    let _ = replies.send((frame_id(stream_id, request), Reply::Failed(failed))).await;
+/// The latest append stream of a connection.
+struct AppendStream<'a> {
+    id: u32,
+    requests: mpsc::Sender<AppendRequest>,
+    /// `None` after the last reply.
+    replies: Option<BoxStream<'a, Result<AppendReply, RemoteError>>>,
+    /// Sequence number of the next reply.
+    next_reply: u32,
+}
+
+impl<'a> AppendStream<'a> {
+    fn new(handler: &'a dyn Handler, from: MemberId, id: u32) -> Self {
+        let (requests, rx) = mpsc::channel(WINDOW_MESSAGES);
+        let replies = Some(handler.append_stream(from, ReceiverStream::new(rx)));
+        AppendStream { id, requests, replies, next_reply: 0 }
+    }
+}
+
+/// Waits for the next reply, and returns it with its frame id. Cancel-safe.
+async fn next_reply(stream: &mut Option<AppendStream<'_>>) -> (u64, Reply) {
+    let Some(stream) = stream else { return std::future::pending().await };
+    let Some(replies) = &mut stream.replies else { return std::future::pending().await };
+    let ended = || Err(RemoteError("the follower ended the stream".to_owned()));
+    let reply = replies.next().await.unwrap_or_else(ended);
+    if reply.as_ref().map_or(true, ends_stream) {
+        stream.replies = None;
+    }
+    let id = frame_id(stream.id, stream.next_reply);
+    stream.next_reply = stream.next_reply.wrapping_add(1);
+    (id, reply.map_or_else(Reply::Failed, Reply::Append))
 }
 
 /// Receives one snapshot and closes the connection. Sends periodic keepalives meanwhile.
