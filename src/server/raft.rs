@@ -32,6 +32,7 @@ mod start;
 mod supervisor;
 mod task_group;
 mod terms;
+mod ticks;
 mod time_index;
 mod traces;
 pub mod transport;
@@ -69,6 +70,7 @@ pub use read_index::{ReadError, VoteReport};
 pub use start::{FirstElection, RaftDeps, StartError};
 pub(crate) use task_group::TaskGroup;
 pub use terms::TermIndex;
+pub(crate) use ticks::Ticks;
 pub use time_index::RevisionTimeIndex;
 pub use transport::{PeerError, Peers};
 pub use type_config::initial_membership;
@@ -97,6 +99,7 @@ struct Inner {
     supervisor: RaftSupervisor,
     leadership: watch::Receiver<Leadership>,
     leader: watch::Receiver<Option<MemberId>>,
+    election: watch::Receiver<leadership::ElectionState>,
     /// See [`Raft::participants`].
     participants: watch::Receiver<BTreeSet<MemberId>>,
     applied: ApplyProgress,
@@ -453,6 +456,11 @@ impl Raft {
         };
         let others = matched.into_iter().filter(|(id, _)| can_lead(*id));
         others.max_by_key(|(_, matched)| *matched).map(|(id, _)| id)
+    }
+
+    /// Returns the timer for periodic jobs.
+    pub(crate) fn ticks(&self) -> Ticks {
+        self.0.peers.ticks()
     }
 
     /// Returns the peer transport.

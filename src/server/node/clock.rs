@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::admin_rpc::{AdminContext, AdminRpcError, RPC_TIMEOUT};
@@ -73,7 +73,7 @@ impl ClusterClock {
                     _ => {}
                 }
             }
-            sleep(STEP_CHECK_INTERVAL).await;
+            raft.ticks().sleep(STEP_CHECK_INTERVAL).await;
         }
     }
 

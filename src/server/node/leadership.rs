@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::raft::{Leadership, Raft};
+use crate::raft::{Leadership, Raft, Ticks};
 use base::{sync::watch, types::MemberId};
 
 /// Ticks a job while this member is the leader, and holds its state. The state is reset whenever
@@ -33,6 +33,18 @@ impl<State: Default> LeaderTicker<State> {
     pub(crate) async fn after(&mut self, interval: Duration) -> Option<&mut State> {
         loop {
             sleep(interval).await;
+            if self.is_leader()? {
+                return Some(&mut self.state);
+            }
+        }
+    }
+
+    /// Like [`LeaderTicker::after`], for short intervals: the ticks are aligned, and followers run
+    /// no timer.
+    pub(crate) async fn aligned(&mut self, ticks: Ticks, interval: Duration) -> Option<&mut State> {
+        loop {
+            self.when(async {}).await?;
+            ticks.sleep(interval).await;
             if self.is_leader()? {
                 return Some(&mut self.state);
             }

@@ -59,7 +59,7 @@ impl LogRetention {
         let mut lagging = Default::default();
         let interval = check_interval(log_bytes_max(self.log_dir.as_ref()));
         while !raft.is_stopped() {
-            tokio::time::sleep(interval).await;
+            raft.ticks().sleep(interval).await;
             let is_needed = raft.is_log_needed(settings.snapshot_catchup_entries, &mut lagging);
             let entries = raft.applied().index().saturating_sub(flushed);
             let due = should_flush(entries, self.log.bytes_after(flushed), settings.snapshot_count);

@@ -164,7 +164,7 @@ impl Quota {
         let mut before = self.0.storage.sizes();
         let mut space = self.check_disks(DiskSpace::Enough).await;
         while !raft.is_stopped() {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            raft.ticks().sleep(CHECK_INTERVAL).await;
             space = self.check_disks(space).await;
             let now = self.0.storage.sizes();
             let is_full = self.quota().is_some_and(|quota| now.on_disk >= quota);

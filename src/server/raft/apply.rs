@@ -140,6 +140,8 @@ impl Applier {
     /// # Errors
     /// Fails if the entries cannot be read, decoded or applied.
     pub(crate) fn replay(&mut self, log: &Log) -> io::Result<()> {
+        self.machine.position().applied.inspect(|id| self.applied.advance(id.index));
+        self.load_terms().map_err(io::Error::other)?;
         let Some(committed) = log.state().committed else { return Ok(()) };
         let mut next = self.machine.position().applied.map_or(0, |id| id.index + 1);
         while next <= committed.index {
@@ -157,7 +159,7 @@ impl Applier {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub(crate) fn load_terms(&self) -> Result<(), storage::Error> {
+    fn load_terms(&self) -> Result<(), storage::Error> {
         let terms = self.applied.terms();
         terms.raise_min(membership::table::min_term(&self.storage.snapshot())?);
         let term = self.machine.position().applied.map_or(0, |id| id.term);

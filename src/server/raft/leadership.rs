@@ -6,15 +6,22 @@
 //! member has received a message from it (on a follower).
 
 use std::{
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
-use super::{OpenMetrics, participants::Participants, supervisor::RaftSupervisor};
-use base::{sync::watch, types::MemberId};
+use super::{
+    OpenMetrics, participants::Participants, supervisor::RaftSupervisor,
+    type_config::vote_from_open,
+};
+use base::{
+    sync::watch,
+    types::{MemberId, Vote},
+};
 
 /// The leader and the term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,6 +31,15 @@ pub struct Leadership {
     pub term: u64,
 }
 
+/// openraft's own view of the election. Unlike its metrics, this does not change with each write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ElectionState {
+    /// `None` until the first metrics are read.
+    pub(super) vote: Option<Vote>,
+    /// True even without a quorum.
+    pub(super) is_leader: bool,
+}
+
 /// Tracks when this member last had contact with a leader.
 #[derive(Clone)]
 pub(crate) struct LeaderContact(Arc<Inner>);
@@ -31,14 +47,14 @@ pub(crate) struct LeaderContact(Arc<Inner>);
 struct Inner {
     /// When entries or a heartbeat were last accepted from a leader.
     last_contact: watch::Sender<Option<Instant>>,
-    /// When a leader, possibly this member, was last known. Initially the start time.
-    last_leader: Mutex<Instant>,
+    /// When the last leader was lost; `None` while there is one. Initially the start time.
+    lost_at: Mutex<Option<Instant>>,
 }
 
 impl Default for LeaderContact {
     fn default() -> LeaderContact {
-        let (last_contact, last_leader) = (watch::Sender::default(), Mutex::new(Instant::now()));
-        LeaderContact(Arc::new(Inner { last_contact, last_leader }))
+        let (last_contact, lost_at) = (watch::Sender::default(), Mutex::new(Some(Instant::now())));
+        LeaderContact(Arc::new(Inner { last_contact, lost_at }))
     }
 }
 
@@ -57,18 +73,17 @@ impl LeaderContact {
     }
 
     fn observe(&self, leadership: Leadership) {
-        if leadership.leader.is_some() {
-            *self.last_leader() = Instant::now();
-        }
+        let mut lost_at = self.lost_at();
+        *lost_at = leadership.leader.is_none().then(|| lost_at.unwrap_or_else(Instant::now));
     }
 
     /// Returns how long this member has been without a leader.
     pub(crate) fn leaderless_for(&self) -> Duration {
-        self.last_leader().elapsed()
+        self.lost_at().map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    fn last_leader(&self) -> MutexGuard<'_, Instant> {
-        self.0.last_leader.lock().expect("contact lock poisoned")
+    fn lost_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.0.lost_at.lock().expect("contact lock poisoned")
     }
 }
 
@@ -99,59 +114,66 @@ pub(crate) fn evaluate(input: Observation, now: Instant, election: Duration) -> 
 }
 
 /// The channels that publish leadership to the rest of the server.
+#[derive(Default)]
 pub(super) struct Publishers {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) leader: watch::Sender<Option<MemberId>>,
-    pub(super) participants: Participants,
+    pub(super) election: watch::Sender<ElectionState>,
 }
 
-impl Publishers {
-    /// Also returns a leadership receiver, which starts without a leader.
-    pub(super) fn new(
-        leader: watch::Sender<Option<MemberId>>,
-        participants: Participants,
-    ) -> (Publishers, watch::Receiver<Leadership>) {
-        let (leadership, receiver) = watch::channel(Leadership::default());
-        (Publishers { leadership, leader, participants }, receiver)
-    }
+fn publish<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|old| std::mem::replace(old, value) != value);
 }
 
-/// Publishes the leader and the participants on every change and once per heartbeat interval, until
-/// Raft stops.
+/// Publishes the leader and the participants on every change, until Raft stops.
 pub(super) async fn run(
     id: MemberId,
     supervisor: RaftSupervisor,
     contact: LeaderContact,
-    mut out: Publishers,
+    (out, mut participants): (Publishers, Participants),
 ) {
-    let mut instance = supervisor.current();
+    let (mut instance, mut published) = (supervisor.current(), None);
     let mut contact_rx = contact.subscribe();
+    let mut timer = pin!(sleep_until(Instant::now()));
     loop {
         let mut metrics = instance.metrics.clone();
         loop {
             contact_rx.mark_unchanged();
-            let input = {
+            let (input, election) = {
                 let metrics = metrics.borrow_and_update();
-                out.participants.observe(&metrics);
-                observe(id, &metrics, &contact)
+                participants.observe(&metrics);
+                let (vote, is_leader) =
+                    (Some(vote_from_open(&metrics.vote)), metrics.state.is_leader());
+                (observe(id, &metrics, &contact), ElectionState { vote, is_leader })
             };
-            let state = evaluate(input, Instant::now(), instance.timing.election);
-            contact.observe(state);
-            out.leadership.send_if_modified(|old| std::mem::replace(old, state) != state);
-            let leader = state.leader;
-            out.leader.send_if_modified(|old| std::mem::replace(old, leader) != leader);
+            let (now, timeout) = (Instant::now(), instance.timing.election);
+            let state = evaluate(input, now, timeout);
+            let has_changed = published.replace((state, election)) != Some((state, election));
+            if has_changed {
+                contact.observe(state);
+                publish(&out.leadership, state);
+                publish(&out.leader, state.leader);
+                publish(&out.election, election);
+            }
+            // Contact only postpones the expiry, so the timer can run until it fires.
+            if has_changed || timer.is_elapsed() {
+                let last =
+                    if state.leader == Some(id) { input.quorum_acked } else { input.last_contact };
+                let expiry = last.map(|last| last + timeout).filter(|expiry| *expiry > now);
+                timer.as_mut().reset(expiry.unwrap_or(now + timeout));
+            }
             tokio::select! {
                 biased;
                 changed = metrics.changed() => if changed.is_err() {
                     break;
                 },
                 // A new leader appears in the metrics before its first message arrives.
-                _ = contact_rx.changed(), if leader.is_none() => (),
-                () = sleep(instance.timing.heartbeat) => (),
+                _ = contact_rx.changed(), if state.leader.is_none() => (),
+                () = &mut timer => (),
             }
         }
         let Some(next) = supervisor.successor(&instance).await else { return };
-        instance = next;
+        (instance, published) = (next, None);
     }
 }
 

@@ -34,7 +34,6 @@ use crate::{
 use base::{
     log::{self, Log, Writer},
     proto::peer::ProcessStart,
-    sync::watch,
     types::{MemberId, Version, Vote},
 };
 
@@ -95,12 +94,10 @@ impl Raft {
     /// # Errors
     /// Fails if the settings are inconsistent, or the log or state cannot be read.
     pub async fn start(deps: RaftDeps) -> Result<(Raft, RaftService, FirstElection), StartError> {
-        let machine = StateMachine::open_with_cache(deps.storage.clone(), deps.auth_cache.clone())?;
         let (applied, tracer, contact) =
             (ApplyProgress::default(), EntryTraces::default(), LeaderContact::default());
-        machine.position().applied.inspect(|id| applied.advance(id.index));
         let mut applier = Applier {
-            machine,
+            machine: StateMachine::open_with_cache(deps.storage.clone(), deps.auth_cache.clone())?,
             storage: deps.storage.clone(),
             hub: deps.hub,
             applied: applied.clone(),
@@ -111,7 +108,6 @@ impl Raft {
             formats: deps.peers.formats(),
             settings: deps.settings,
         };
-        applier.load_terms()?;
         applier.replay(&deps.log)?;
         let position = (applier.machine.position().applied, applied.clone());
         let reader = deps.log.reader();
@@ -124,7 +120,7 @@ impl Raft {
         deps.workers.run("apply", apply_loop)?;
         deps.workers.run("log", deps.writer.run())?;
         raise_vote(&deps.log, applied.terms().at_least(0)).await?;
-        let (durable, (leader_tx, leader)) = (deps.storage.clone(), watch::channel(None));
+        let (durable, out) = (deps.storage.clone(), leadership::Publishers::default());
         let (durable, group) = (Arc::new(move || durable.durable()), deps.peers.task_group());
         let log = LogStore::new(deps.log, durable, tracer.clone(), group.clone());
         let (retention, may_campaign) = (log.retention.clone(), Arc::new(AtomicBool::new(true)));
@@ -134,7 +130,8 @@ impl Raft {
             log: log.clone(),
             machine,
             peers: deps.peers.clone(),
-            leader: leader.clone(),
+            leader: out.leader.subscribe(),
+            election: out.election.subscribe(),
             may_campaign: may_campaign.clone(),
             snapshots: snapshots.clone(),
             tracer,
@@ -142,16 +139,15 @@ impl Raft {
             rng: StdRng::seed_from_u64(deps.seed),
         };
         let supervisor = RaftSupervisor::new(instance_deps, deps.timing).await?;
-        let (publishers, leadership) = leadership::Publishers::new(leader_tx, participants_tx);
-        group.spawn(leadership::run(deps.id, supervisor.clone(), contact.clone(), publishers));
         let raft = Raft(Arc::new(Inner {
             id: deps.id,
-            supervisor,
-            leadership,
-            leader,
+            supervisor: supervisor.clone(),
+            leadership: out.leadership.subscribe(),
+            leader: out.leader.subscribe(),
+            election: out.election.subscribe(),
             participants,
             applied,
-            peers: deps.peers,
+            peers: deps.peers.clone(),
             snapshots,
             snapshot_tasks: TaskTracker::new(),
             candidacy: Candidacy::new(may_campaign),
@@ -162,13 +158,14 @@ impl Raft {
             clock: super::WallClock::new(),
             retention,
         }));
+        group.spawn(leadership::run(deps.id, supervisor, contact.clone(), (out, participants_tx)));
         let incoming = RaftService::new(raft.clone(), contact.clone(), deps.storage, log);
         Ok((raft, incoming, FirstElection::new(contact, deps.timing, !deps.seed)))
     }
 
     /// Starts campaigning and voting. No messages are sent before this call.
     pub fn run(&self, first: FirstElection) {
-        self.0.supervisor.current().start(&self.0.peers, first.seed);
+        self.0.supervisor.current().start(&self.0.peers, &self.0.election, first.seed);
         tokio::spawn(first.run(self.clone()));
         self.0.peers.task_group().spawn(self.clone().run_fast_election());
     }

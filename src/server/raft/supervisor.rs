@@ -24,7 +24,7 @@ use openraft::{Config, async_runtime::watch::WatchReceiver};
 use rand::{Rng, rngs::StdRng};
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{MissedTickBehavior, interval, timeout},
+    time::timeout,
 };
 use tokio_util::{
     sync::CancellationToken,
@@ -33,9 +33,10 @@ use tokio_util::{
 use tracing::error;
 
 use super::{
-    HistoryCheck, MetricsReceiver, OpenMetrics, OpenRaft, StartError, Timing, apply::ApplyHandle,
-    config::openraft_config, log_store::LogStore, outgoing::NetworkFactory, runtime,
-    snapshot::outgoing::OutgoingSnapshots, traces::EntryTraces, transport::Peers,
+    HistoryCheck, MetricsReceiver, OpenMetrics, OpenRaft, StartError, Ticks, Timing,
+    apply::ApplyHandle, config::openraft_config, leadership::ElectionState, log_store::LogStore,
+    outgoing::NetworkFactory, runtime, snapshot::outgoing::OutgoingSnapshots, traces::EntryTraces,
+    transport::Peers,
 };
 use crate::settings::Settings;
 use base::{sync::watch, types::MemberId};
@@ -55,6 +56,7 @@ pub(super) struct InstanceDeps {
     pub(super) machine: ApplyHandle,
     pub(super) peers: Peers,
     pub(super) leader: watch::Receiver<Option<MemberId>>,
+    pub(super) election: watch::Receiver<ElectionState>,
     /// Whether the member starts elections automatically.
     pub(super) may_campaign: Arc<AtomicBool>,
     pub(super) snapshots: OutgoingSnapshots,
@@ -136,7 +138,7 @@ impl InstanceDeps {
         self.log.flushed().await?;
         let new = self.build(timing).await?;
         let mut metrics = new.metrics.clone();
-        new.start(&self.peers, self.rng.random());
+        new.start(&self.peers, &self.election, self.rng.random());
         let _ = metrics.changed().await;
         Ok(new)
     }
@@ -178,11 +180,20 @@ impl InstanceDeps {
 
 impl RaftInstance {
     /// Starts campaigning and voting. No messages are sent before this call.
-    pub(super) fn start(&self, peers: &Peers, seed: u64) {
+    pub(super) fn start(
+        &self,
+        peers: &Peers,
+        election: &watch::Receiver<ElectionState>,
+        seed: u64,
+    ) {
         let group = peers.task_group();
         runtime::seeded_sync(seed, || group.enter(|| self.raft.run()));
-        let heartbeats =
-            heartbeat_loop(self.raft.clone(), self.metrics.clone(), self.timing.heartbeat);
+        let heartbeats = heartbeat_loop(
+            self.raft.clone(),
+            election.clone(),
+            peers.ticks(),
+            self.timing.heartbeat,
+        );
         group.spawn(self.replaced.clone().run_until_cancelled_owned(heartbeats));
     }
 
@@ -213,18 +224,16 @@ impl RaftInstance {
 ///
 /// openraft uses one setting for the interval and the timeout of its built-in heartbeats, but a
 /// round trip may exceed the interval.
-async fn heartbeat_loop(raft: OpenRaft, metrics: MetricsReceiver, period: Duration) {
-    let mut ticker = interval(period);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticker.tick().await;
-        let (is_leader, stopped) = {
-            let metrics = metrics.borrow_watched();
-            (metrics.state.is_leader(), metrics.running_state.is_err())
-        };
-        if stopped || is_leader && raft.trigger().heartbeat().await.is_err() {
-            return;
-        }
+async fn heartbeat_loop(
+    raft: OpenRaft,
+    mut election: watch::Receiver<ElectionState>,
+    ticks: Ticks,
+    period: Duration,
+) {
+    while election.wait_for(|election| election.is_leader).await.is_ok()
+        && raft.trigger().heartbeat().await.is_ok()
+    {
+        ticks.sleep(period).await;
     }
 }
 

@@ -54,7 +54,7 @@ use self::{
     wire::ConnectionConfig,
 };
 use super::{
-    TaskGroup,
+    TaskGroup, Ticks,
     formats::Formats,
     message::{Reply, Request, SnapshotProgress, SnapshotReply, SnapshotStart},
 };
@@ -183,6 +183,10 @@ impl Peers {
     /// Returns the group in which the transport and Raft run.
     pub(crate) fn task_group(&self) -> &TaskGroup {
         &self.inner.group
+    }
+
+    pub(super) fn ticks(&self) -> Ticks {
+        self.inner.idle_timeout.ticks
     }
 
     /// Binds a listener to a peer URL.

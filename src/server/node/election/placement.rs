@@ -35,6 +35,9 @@ use base::{
 /// Interval between checks of leader placement.
 const TICK: Duration = Duration::from_millis(200);
 
+/// Interval between checks for a stalled transfer.
+const TRANSFER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Enforces leader placement. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Placement(Arc<Inner>);
@@ -79,7 +82,8 @@ impl Placement {
     /// which blocks during a transfer.
     async fn election_loop(&self) {
         while !self.0.raft.is_stopped() {
-            tokio::time::sleep(TICK).await;
+            let interval = if self.0.raft.may_campaign() { TRANSFER_CHECK_INTERVAL } else { TICK };
+            self.0.raft.ticks().sleep(interval).await;
             self.0.raft.retry_transfer().await;
             self.0.raft.campaign_if_needed().await;
         }
@@ -200,7 +204,7 @@ impl Placement {
             return;
         }
         let mut ticker = leader_ticker::<FollowerHealth>(&self.0.raft);
-        while let Some(health) = ticker.after(TICK).await {
+        while let Some(health) = ticker.aligned(self.0.raft.ticks(), TICK).await {
             let Some(followers) = self.0.raft.followers() else {
                 health.clear();
                 continue;

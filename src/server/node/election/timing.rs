@@ -17,7 +17,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::{
@@ -207,7 +207,7 @@ impl ElectionTimeoutTuner {
 
     async fn leader_loop(&self, proposer: &Proposer) {
         let (mut ticker, mut delay) = (leader_ticker(&self.raft), TICK);
-        while let Some(state) = ticker.when(sleep(delay)).await {
+        while let Some(state) = ticker.when(self.raft.ticks().sleep(delay)).await {
             delay = if self.tick(state, proposer).await { Duration::ZERO } else { TICK };
         }
     }
@@ -224,7 +224,7 @@ impl ElectionTimeoutTuner {
                 None => self.on_leaderless(*leaderless.get_or_insert_with(Instant::now)).await,
             }
             tokio::select! {
-                () = sleep(TICK) => (),
+                () = self.raft.ticks().sleep(TICK) => (),
                 Ok(()) = leadership.changed() => (),
             }
         }

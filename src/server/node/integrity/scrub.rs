@@ -47,7 +47,7 @@ impl Integrity {
         let check_dir = async {
             let Some(is_intact) = &ctx.options.is_intact else { return };
             while !ctx.raft.is_stopped() {
-                sleep(POLL_INTERVAL).await;
+                ctx.raft.ticks().sleep(POLL_INTERVAL).await;
                 let is_intact = is_intact.clone();
                 if !off_thread(move || is_intact()).await {
                     return self.report("its data directory is gone or was replaced".into(), true);
@@ -67,7 +67,7 @@ impl Integrity {
         let (ctx, interval) = (&self.ctx, self.ctx.settings.scrub_interval);
         let mut due = Instant::now() + first_scrub_delay(interval);
         while !interval.is_zero() && !ctx.raft.is_stopped() {
-            sleep(POLL_INTERVAL).await;
+            ctx.raft.ticks().sleep(POLL_INTERVAL).await;
             if !storage::take_corruption_flag() && Instant::now() < due {
                 continue;
             }

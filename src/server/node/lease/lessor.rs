@@ -48,6 +48,9 @@ use base::{
 /// Maximum interval between checks for expired leases; below the minimum lease TTL.
 const LEASE_TICK: Duration = Duration::from_millis(100);
 
+/// Interval between checks while this member tracks no lease; also below the minimum lease TTL.
+const IDLE_TICK: Duration = Duration::from_millis(500);
+
 /// Minimum interval between checks, so that leases expiring together are revoked in one batch.
 const LEASE_TICK_MIN: Duration = Duration::from_millis(5);
 
@@ -287,7 +290,14 @@ impl Lessor {
 
     /// Waits until a checkpoint may be due.
     pub(crate) async fn wait_checkpoint_due(&self) {
-        let _ = timeout(CHECKPOINT_POLL, self.wake.notified()).await;
+        let _ =
+            tokio::time::timeout_at(self.next_tick(CHECKPOINT_POLL), self.wake.notified()).await;
+    }
+
+    /// Returns the time of the next periodic check, which is `interval` apart if there are leases.
+    fn next_tick(&self, interval: Duration) -> Instant {
+        let has_leases = self.lock().as_ref().is_some_and(|t| t.queue.next_deadline().is_some());
+        self.raft.ticks().after(Instant::now(), if has_leases { interval } else { IDLE_TICK })
     }
 
     /// Checkpoints all leases that are not being renewed, before this member gives up leadership.
@@ -342,9 +352,10 @@ fn encode(operation: Operation) -> Bytes {
 pub(crate) async fn run(lessor: Lessor, raft: Raft) {
     let revoke_loop = async {
         while !raft.is_stopped() {
-            let next = lessor.revoke_expired().await.unwrap_or(LEASE_TICK);
+            let next = lessor.revoke_expired().await.unwrap_or(IDLE_TICK);
             if !next.is_zero() {
-                tokio::time::sleep(next.clamp(LEASE_TICK_MIN, LEASE_TICK)).await;
+                let expiry = Instant::now() + next.clamp(LEASE_TICK_MIN, IDLE_TICK);
+                tokio::time::sleep_until(expiry.min(lessor.next_tick(LEASE_TICK))).await;
             }
         }
     };

@@ -7,7 +7,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use tokio::time::sleep;
 
 use crate::{membership::Members, node::peer_rpc::request, raft::Raft};
 use base::{
@@ -25,7 +24,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Polls connected peers for the addresses of unreachable members, until Raft stops.
 pub(crate) async fn discover_peers(raft: Raft, members: watch::Receiver<Arc<Members>>) {
     while !raft.is_stopped() {
-        sleep(INTERVAL).await;
+        raft.ticks().sleep(INTERVAL).await;
         let listed: Vec<MemberId> = members.borrow().ids().collect();
         let missing = listed.iter().filter(|id| !raft.unreachable_for(**id).is_zero());
         let req = AddressesRequest { members: missing.map(|id| id.0).collect() };

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
 use crate::{
@@ -148,7 +148,7 @@ impl AddressAnnouncer {
         let mut has_moved = self.advertised.changed;
         let mut last_error = None;
         while !self.raft.is_stopped() {
-            sleep(POLL_INTERVAL).await;
+            self.raft.ticks().sleep(POLL_INTERVAL).await;
             if self.is_listed() || self.listed_urls() != listed {
                 // From now on, the list supersedes the flags.
                 self.persist();

@@ -67,7 +67,7 @@ fn next_step(listed: &Members, raft: &RaftMembers) -> Option<Step> {
 /// Reconciles the Raft configuration with the membership list while this member is the leader.
 pub(crate) async fn run(raft: Raft, members: watch::Receiver<Arc<Members>>) {
     let mut ticker = leader_ticker(&raft);
-    while let Some(()) = ticker.after(RECONCILE_INTERVAL).await {
+    while let Some(()) = ticker.aligned(raft.ticks(), RECONCILE_INTERVAL).await {
         // A witness leads only temporarily, and leaves this to its successor.
         if raft.is_witness(raft.id()) {
             continue;

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use crate::raft::Raft;
 use base::{sync::watch, types::Vote};
@@ -24,9 +24,11 @@ const GAP_FACTOR: u32 = 2;
 /// An observed gap is remembered for 1 to 2 windows.
 const WINDOW: Duration = Duration::from_mins(10);
 
-/// The timeout is counted in this many steps. A process that was paused advances by only one step
-/// when it resumes, and receives pending messages before the next.
-const STEPS: u32 = 8;
+/// A timer that is late by this fraction of the timeout means that this process was paused. The
+/// timeout then starts again, so that pending messages are received first.
+const PAUSE_DIVISOR: u32 = 8;
+
+const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 
 /// Detects an unresponsive leader. Cheap to clone.
 #[derive(Clone, Default)]
@@ -80,6 +82,21 @@ impl FailureDetector {
         self.history.lock().expect("detector lock poisoned")
     }
 
+    /// Suspects a leader that has been silent for the timeout, counted from `resumed` at the
+    /// earliest. Returns the timeout and when it can next expire.
+    fn check(&self, heartbeat: Duration, resumed: Instant) -> (Duration, Instant) {
+        let (history, now) = (self.history(), Instant::now());
+        let timeout = history.timeout(heartbeat);
+        if let Some((leader, contact)) = history.leader {
+            let expiry = contact.max(resumed) + timeout;
+            if expiry > now {
+                return (timeout, expiry);
+            }
+            self.suspect.send_if_modified(|suspect| suspect.replace(leader) != Some(leader));
+        }
+        (timeout, now + timeout)
+    }
+
     /// Waits until `leader` is suspected.
     pub(crate) async fn wait_suspected(&self, leader: Vote) {
         // Cannot fail: `self` owns the sender.
@@ -90,25 +107,28 @@ impl FailureDetector {
 impl Raft {
     /// Records a message from `leader`.
     pub(crate) fn record_contact(&self, leader: Vote) {
-        self.0.detector.history().record(leader, Instant::now(), self.timing().election);
+        let (detector, election) = (&self.0.detector, self.timing().election);
+        let mut history = detector.history();
+        history.record(leader, Instant::now(), election);
+        if history.leader.is_some_and(|(latest, _)| latest == leader) {
+            detector.suspect.send_if_modified(|suspect| suspect.take().is_some());
+        }
     }
 
     /// Runs the failure detector until Raft stops.
     pub(crate) async fn run_failure_detector(self) {
-        let detector = &self.0.detector;
-        let (mut steps, mut prev) = (0, None);
+        let (detector, mut resumed) = (&self.0.detector, Instant::now());
         while !self.is_stopped() {
-            let (leader, timeout) = {
-                let history = detector.history();
-                (history.leader, history.timeout(self.timing().heartbeat))
-            };
-            steps = if leader == prev { STEPS.min(steps + 1) } else { 0 };
-            prev = leader;
-            let suspect = leader.filter(|_| steps == STEPS).map(|(vote, _)| vote);
-            detector
-                .suspect
-                .send_if_modified(|current| std::mem::replace(current, suspect) != suspect);
-            sleep(timeout / STEPS).await;
+            let (timeout, expiry) = detector.check(self.timing().heartbeat, resumed);
+            // Wake shortly before the expiry too, to notice a pause that ends near it. While the
+            // leader is healthy, a tick that other jobs share usually comes first.
+            let (now, early) = (Instant::now(), expiry - timeout * 2 / PAUSE_DIVISOR);
+            let tick = self.ticks().after(now, self.timing().election / 4);
+            let deadline = tick.min(if early > now { early } else { expiry });
+            sleep_until(deadline).await;
+            if deadline.elapsed() > (timeout / PAUSE_DIVISOR).max(TIMER_RESOLUTION) {
+                resumed = Instant::now();
+            }
         }
     }
 }
@@ -119,6 +139,18 @@ mod tests {
 
     const HEARTBEAT: Duration = Duration::from_millis(100);
     const ELECTION: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_restarts_after_pause() {
+        let (detector, start) = (FailureDetector::default(), Instant::now());
+        let leader = Vote { term: 1, node: 1, committed: true };
+        detector.history().record(leader, start, ELECTION);
+        sleep_until(start + 4 * HEARTBEAT).await;
+        assert_eq!(detector.check(HEARTBEAT, start + HEARTBEAT).1, start + 5 * HEARTBEAT);
+        assert_eq!(*detector.suspect.borrow(), None);
+        detector.check(HEARTBEAT, start);
+        assert_eq!(*detector.suspect.borrow(), Some(leader));
+    }
 
     /// `first` and `second` are the message arrival times of two successive leaders, in ms.
     #[track_caller]

@@ -30,13 +30,12 @@ impl Raft {
     /// Campaigns whenever the leader is lost and this member is the best successor. Runs until Raft
     /// stops.
     pub(crate) async fn run_fast_election(self) {
-        let id = self.id();
-        while let Some(vote) = self.wait_metrics(|metrics| followed_vote(metrics, id)).await {
-            let superseded =
-                || self.wait_metrics(|metrics| (current_vote(metrics) != vote).then_some(()));
+        let is_followed = |vote: Vote| vote.committed && vote.node != self.id().0;
+        while let Some(vote) = self.wait_vote(is_followed).await {
+            let superseded = || self.wait_vote(move |current| current != vote);
             tokio::select! {
                 superseded = superseded() => match superseded {
-                    Some(()) => continue,
+                    Some(_) => continue,
                     None => return,
                 },
                 () = self.wait_leader_lost(vote) => self.try_fast_election(vote).await,
@@ -44,6 +43,13 @@ impl Raft {
             // Wait for the election, or for a better successor to notice the loss.
             let _ = timeout(self.timing().heartbeat, superseded()).await;
         }
+    }
+
+    /// Waits for a vote that satisfies `condition`. Returns `None` once Raft has stopped.
+    async fn wait_vote(&self, condition: impl Fn(Vote) -> bool) -> Option<Vote> {
+        let mut election = self.0.election.clone();
+        election.has_changed().ok()?;
+        election.wait_for(move |state| state.vote.is_some_and(&condition)).await.ok()?.vote
     }
 
     /// Handles another voter's request to confirm that the leader is lost.
@@ -123,11 +129,6 @@ impl Raft {
 
 fn current_vote(metrics: &OpenMetrics) -> Vote {
     vote_from_open(&metrics.vote)
-}
-
-/// Returns the current vote if it is committed and for another member.
-fn followed_vote(metrics: &OpenMetrics, id: MemberId) -> Option<Vote> {
-    Some(current_vote(metrics)).filter(|vote| vote.committed && vote.node != id.0)
 }
 
 /// Returns whether `this` outranks all voters that confirmed the loss and forms a quorum with them.

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{Notify, mpsc, oneshot},
-    time::Instant,
+    time::{Instant, sleep_until},
 };
 use tracing::info;
 
@@ -16,7 +16,7 @@ use super::{
     dial::{Backoff, Dialer},
     error_log::LogDeduplicator,
     rtt::{IdleTimeout, RttWindow},
-    wire::{self, Wire, Writer, quarter, quarter_ticker},
+    wire::{self, Wire, Writer},
 };
 use crate::raft::message::{Message, Reply, Request};
 use base::{sync::watch, telemetry::Histogram};
@@ -143,7 +143,7 @@ impl ControlLane {
         let mut inflight = Inflight { requests: BTreeMap::new(), next_id: 1, round_trip };
         let mut ping_sent: Option<Instant> = None;
         let (mut idle_ticks, mut ping_ticks) = (0, 0);
-        let mut ticks = quarter_ticker(self.idle_timeout.get());
+        let mut tick = std::pin::pin!(sleep_until(Instant::now()));
         let cause = loop {
             tokio::select! {
                 received = reader.next() => match received {
@@ -174,8 +174,8 @@ impl ControlLane {
                         inflight.send(pending, &mut writer);
                     }
                 }
-                _ = ticks.tick() => {
-                    ticks.reset_after(quarter(self.idle_timeout.get()));
+                () = &mut tick => {
+                    tick.as_mut().reset(self.idle_timeout.next_tick());
                     idle_ticks = if writer.take_progress() { 0 } else { idle_ticks + 1 };
                     ping_ticks += 1;
                     if idle_ticks >= DEAD_AFTER {

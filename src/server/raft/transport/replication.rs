@@ -14,7 +14,7 @@ use std::{
 use futures::Stream;
 use tokio::{
     sync::{mpsc, oneshot},
-    time::Instant,
+    time::{Instant, sleep_until},
 };
 use tracing::debug;
 
@@ -23,7 +23,7 @@ use super::{
     control::PING_AFTER,
     dial::{Backoff, Dialer},
     rtt::IdleTimeout,
-    wire::{self, Wire, Writer, quarter, quarter_ticker},
+    wire::{self, Wire, Writer},
 };
 use crate::raft::message::{AppendReply, AppendRequest, Message, Reply, Request};
 use base::sync::watch;
@@ -39,6 +39,10 @@ pub(super) const WINDOW_BYTES: usize = 8 << 20;
 /// pending requests and no progress, is dead. See control.rs for why ticks are counted instead of
 /// elapsed time.
 const TIMEOUT_TICKS: u32 = 5;
+
+/// Ticks for which a connection without pending requests is not probed after a pong. The control
+/// lane monitors the peer meanwhile, and any change of its state ends the pause.
+const QUIET_TICKS: u32 = 20;
 
 /// Capacity of the queue of stream open requests. Each supersedes the previous, so few are needed.
 pub(super) const QUEUED_STREAMS: usize = 4;
@@ -131,12 +135,12 @@ impl Lane {
     async fn drive(&mut self, wire: Wire) -> wire::Error {
         let Wire { mut reader, mut writer } = wire;
         let mut current = StreamState { stream_id: 0, active: None };
-        let mut idle_ticks = 0;
-        let mut ticks = quarter_ticker(self.idle_timeout.get());
+        let (mut idle_ticks, mut quiet_ticks) = (0, 0);
+        let mut tick = std::pin::pin!(sleep_until(Instant::now()));
         let reason = loop {
             tokio::select! {
                 received = reader.next() => match received {
-                    Ok((_, Message::Pong)) => idle_ticks = 0,
+                    Ok((_, Message::Pong)) => (idle_ticks, quiet_ticks) = (0, QUIET_TICKS),
                     Ok((id, Message::Reply(reply))) => {
                         idle_ticks = 0;
                         if let Err(error) = current.on_reply(id, reply) {
@@ -160,8 +164,16 @@ impl Lane {
                     current.fail(PeerError::Superseded);
                     current = StreamState::open(current.stream_id.wrapping_add(1), open);
                 }
-                _ = ticks.tick() => {
-                    ticks.reset_after(quarter(self.idle_timeout.get()));
+                () = &mut tick => {
+                    tick.as_mut().reset(self.idle_timeout.next_tick());
+                    if self.link.has_changed().unwrap_or(true) || current.is_waiting() {
+                        self.link.mark_unchanged();
+                        quiet_ticks = 0;
+                    }
+                    if quiet_ticks > 0 {
+                        quiet_ticks -= 1;
+                        continue;
+                    }
                     let has_advanced = writer.take_progress();
                     idle_ticks = if has_advanced { 0 } else { idle_ticks + 1 };
                     if idle_ticks >= TIMEOUT_TICKS || current.is_dead(has_advanced) {
@@ -332,6 +344,10 @@ impl StreamState {
         }
         self.end_if_done();
         Ok(())
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| !active.in_flight.is_empty())
     }
 
     fn end_if_done(&mut self) {

@@ -9,6 +9,11 @@ use std::{
     time::Duration,
 };
 
+use tokio::time::Instant;
+
+use super::wire::quarter;
+use crate::raft::Ticks;
+
 /// Number of samples kept: 15 s with etcd's defaults. Spikes, such as from a busy CPU or a large
 /// message, age out before they affect the median.
 const WINDOW: usize = 31;
@@ -42,22 +47,30 @@ impl RttWindow {
 
 /// The idle timeout of connections. Updates are visible to all clones.
 #[derive(Clone)]
-pub(super) struct IdleTimeout(Arc<AtomicU64>);
+pub(super) struct IdleTimeout {
+    millis: Arc<AtomicU64>,
+    pub(super) ticks: Ticks,
+}
 
 impl IdleTimeout {
     pub(super) fn new(timeout: Duration) -> IdleTimeout {
-        let shared = IdleTimeout(Arc::default());
+        let shared = IdleTimeout { millis: Arc::default(), ticks: Ticks::default() };
         shared.set(timeout);
         shared
     }
 
     pub(super) fn set(&self, timeout: Duration) {
         let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        self.0.store(millis, Ordering::Relaxed);
+        self.millis.store(millis, Ordering::Relaxed);
     }
 
     pub(super) fn get(&self) -> Duration {
-        Duration::from_millis(self.0.load(Ordering::Relaxed))
+        Duration::from_millis(self.millis.load(Ordering::Relaxed))
+    }
+
+    /// Returns when to check a connection again: after about a quarter of the timeout.
+    pub(super) fn next_tick(&self) -> Instant {
+        self.ticks.next(quarter(self.get()))
     }
 }
 
