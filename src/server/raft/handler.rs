@@ -26,6 +26,8 @@ pub(crate) type CallHandler =
 pub(crate) struct RaftHandler {
     pub(crate) incoming: RaftService,
     pub(crate) call: CallHandler,
+    /// The reply to a call that may be delayed.
+    pub(crate) delayed_reply: Option<Bytes>,
     pub(crate) join: Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     /// The JSON body of `GET /version`.
@@ -49,6 +51,10 @@ impl Handler for RaftHandler {
             })
         }
         .boxed()
+    }
+
+    fn can_delay(&self, reply: &Reply) -> bool {
+        matches!(reply, Reply::Call(reply) if Some(reply) == self.delayed_reply.as_ref())
     }
 
     fn append_stream(

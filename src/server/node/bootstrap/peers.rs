@@ -23,6 +23,7 @@ use crate::{
 use base::{
     proto::peer::{self, request::Request},
     sync::watch,
+    telemetry::traces,
     types::{ClusterId, MemberId, Timing},
 };
 
@@ -111,6 +112,13 @@ pub(crate) async fn handle_request(
     // Other requests may take long enough to delay Raft's task group.
     let task = AbortOnDropHandle::new(tokio::spawn(reply));
     task.await.map_err(|error| RemoteError(error.to_string()))
+}
+
+/// Returns the reply to proposals that were all committed. The proposing member learns that by
+/// applying them, and needs the reply only to end a trace span.
+pub(crate) fn delayed_reply() -> Option<Bytes> {
+    let reply = Some(peer::reply::Reply::ProposeOnce(peer::ProposeReply::default()));
+    (!traces::is_enabled()).then(|| peer::Reply { reply }.encode_to_vec().into())
 }
 
 /// Builds the options of the peer transport.

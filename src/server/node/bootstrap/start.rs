@@ -16,7 +16,7 @@ use crate::{
         bootstrap::{
             applied_state::AppliedState,
             peer_requests::PeerRequestHandler,
-            peers::{MemberFilter, handle_request, transport_options},
+            peers::{MemberFilter, delayed_reply, handle_request, transport_options},
             roles,
         },
         compaction::Compactions,
@@ -240,6 +240,7 @@ fn serve_peers(
     let service = Arc::new(RaftHandler {
         incoming,
         call: Box::new(move |from, request| handle_request(handler.clone(), from, request).boxed()),
+        delayed_reply: delayed_reply(),
         join: Box::new(move |req| {
             let admin = admin.clone();
             async move { admin.join(req).await }.boxed()

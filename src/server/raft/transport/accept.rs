@@ -229,7 +229,7 @@ async fn serve_peer(inner: Arc<Inner>, conn: PeerConnection, handler: Arc<dyn Ha
     let end = tokio::select! {
         () = inner.stop.cancelled() => return,
         () = superseded.cancelled() => None,
-        end = serve::run(&hello, wire, handler, inner.config()) => Some(end),
+        end = serve::run(&hello, wire, handler, inner.config(), &inner.idle_timeout) => Some(end),
     };
     inner.incoming.unregister(&hello, id);
     match end {

@@ -54,6 +54,11 @@ pub trait Handler: Send + Sync + 'static {
     fn handle(&self, from: MemberId, request: Request)
     -> BoxFuture<'_, Result<Reply, RemoteError>>;
 
+    /// Returns whether the peer does nothing with this reply, so that it can share a later write.
+    fn can_delay(&self, _reply: &Reply) -> bool {
+        false
+    }
+
     /// Yields one reply per request, in order. The stream ends after a conflict or a higher vote.
     fn append_stream(
         &self,

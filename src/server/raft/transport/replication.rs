@@ -50,7 +50,8 @@ pub(super) const QUEUED_STREAMS: usize = 4;
 /// Requests queued behind the window. More than one, so that writes can be batched.
 const QUEUED_REQUESTS: usize = 4;
 
-/// The sending half of a stream. Dropping it ends the stream after the outstanding replies.
+/// The sending half of a stream. Dropping it ends the stream once its first request and all entries
+/// are acknowledged.
 #[derive(Debug)]
 pub struct AppendSender(mpsc::Sender<AppendRequest>);
 
@@ -230,6 +231,8 @@ type Slot = mpsc::OwnedPermit<Result<AppendReply, PeerError>>;
 
 struct InFlight {
     bytes: usize,
+    /// The request only carries the commit index, so the follower delays its reply.
+    is_commit_only: bool,
     slot: Slot,
 }
 
@@ -351,7 +354,9 @@ impl StreamState {
     }
 
     fn end_if_done(&mut self) {
-        self.active.take_if(|active| active.complete && active.in_flight.is_empty());
+        self.active.take_if(|active| {
+            active.complete && active.in_flight.iter().all(|request| request.is_commit_only)
+        });
     }
 
     fn fail(&mut self, error: PeerError) {
@@ -380,10 +385,11 @@ impl ActiveStream {
         }
         let slot = self.slot.take().expect("slot is reserved before dequeuing");
         let bytes = request.bytes();
+        let is_commit_only = request.entries.is_empty() && self.next_request > 0;
         let id = frame_id(stream_id, self.next_request);
         writer.put(id, &Message::Request(Request::Append(request)));
         self.next_request = self.next_request.wrapping_add(1);
-        self.in_flight.push_back(InFlight { bytes, slot });
+        self.in_flight.push_back(InFlight { bytes, is_commit_only, slot });
         self.in_flight_bytes += bytes;
     }
 }

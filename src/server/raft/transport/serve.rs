@@ -1,6 +1,6 @@
 //! Server side of the transport: one loop per lane, each owning its connection.
 
-use std::sync::Arc;
+use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use futures::{
@@ -12,7 +12,7 @@ use tokio::{
         mpsc::{self, error::TrySendError},
         oneshot,
     },
-    time::{Duration, Interval, timeout},
+    time::{Duration, Instant, Interval, Sleep, sleep_until, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -21,8 +21,9 @@ use super::{
     control::INFLIGHT_MAX,
     handshake::{Hello, Lane},
     replication::{WINDOW_MESSAGES, ends_stream, frame_id, split_id},
+    rtt::IdleTimeout,
     snapshot::read_message,
-    wire::{ConnectionConfig, Error, Reader, Wire, quarter_ticker},
+    wire::{ConnectionConfig, Error, Reader, Wire, Writer, quarter_ticker},
 };
 use crate::raft::message::{
     AppendReply, AppendRequest, Message, RemoteError, Reply, Request, SnapshotEnd, SnapshotPart,
@@ -42,10 +43,11 @@ pub(super) async fn run(
     wire: Wire,
     handler: Arc<dyn Handler>,
     config: ConnectionConfig,
+    idle: &IdleTimeout,
 ) -> Error {
     let result = match hello.lane {
-        Lane::Control => control(hello.member, wire, &*handler, config).await,
-        Lane::Replication => replication(hello.member, wire, &*handler).await,
+        Lane::Control => control(hello.member, wire, &*handler, config, idle).await,
+        Lane::Replication => replication(hello.member, wire, &*handler, idle).await,
         Lane::Snapshot => snapshot(hello.member, wire, handler, config).await,
     };
     result.err().unwrap_or(Error::Closed)
@@ -57,9 +59,10 @@ async fn control(
     wire: Wire,
     handler: &dyn Handler,
     config: ConnectionConfig,
+    idle: &IdleTimeout,
 ) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
-    let mut handlers = FuturesUnordered::new();
+    let (mut handlers, mut delay) = (FuturesUnordered::new(), ReplyDelay::new(idle));
     loop {
         tokio::select! {
             received = reader.next(), if writer.has_capacity() => match received? {
@@ -77,10 +80,34 @@ async fn control(
                 (_, message) => return Err(Error::Unexpected(message.kind())),
             },
             Some((id, reply)) = handlers.next(), if writer.has_capacity() => {
-                writer.put(id, &Message::Reply(limit_size(config.payload_bytes_max, reply)));
+                let reply = limit_size(config.payload_bytes_max, reply);
+                match handler.can_delay(&reply) {
+                    true => delay.put(&mut writer, id, reply),
+                    false => writer.put(id, &Message::Reply(reply)),
+                }
             }
+            () = &mut delay.timer, if writer.is_delaying() => writer.end_delay(),
             drained = writer.drain(), if writer.has_output() => drained?,
         }
+    }
+}
+
+/// Limits the delay of replies to about a quarter of the idle timeout.
+struct ReplyDelay<'a> {
+    idle: &'a IdleTimeout,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl<'a> ReplyDelay<'a> {
+    fn new(idle: &'a IdleTimeout) -> Self {
+        ReplyDelay { idle, timer: Box::pin(sleep_until(Instant::now())) }
+    }
+
+    fn put(&mut self, writer: &mut Writer, id: u64, reply: Reply) {
+        if !writer.is_delaying() {
+            self.timer.as_mut().reset(self.idle.next_tick());
+        }
+        writer.put_delayed(id, &Message::Reply(reply));
     }
 }
 
@@ -94,16 +121,29 @@ fn limit_size(payload_bytes_max: usize, reply: Reply) -> Reply {
 }
 
 /// Serves the replication lane: one stream at a time, with replies in order.
-async fn replication(from: MemberId, wire: Wire, handler: &dyn Handler) -> Result<(), Error> {
+async fn replication(
+    from: MemberId,
+    wire: Wire,
+    handler: &dyn Handler,
+    idle: &IdleTimeout,
+) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
     let mut current: Option<AppendStream<'_>> = None;
+    let (mut delay, mut acknowledged) = (ReplyDelay::new(idle), None);
     loop {
         tokio::select! {
             // Replies that are ready together share a write. The window bounds their number.
             biased;
             (id, reply) = next_reply(&mut current), if writer.has_capacity() => {
-                writer.put(id, &Message::Reply(reply));
+                // A request that only carries the commit index repeats the previous reply.
+                let latest = Some((split_id(id).0, reply.clone()));
+                match latest == acknowledged {
+                    true => delay.put(&mut writer, id, reply),
+                    false => writer.put(id, &Message::Reply(reply)),
+                }
+                acknowledged = latest;
             }
+            () = &mut delay.timer, if writer.is_delaying() => writer.end_delay(),
             drained = writer.drain(), if writer.has_output() => drained?,
             received = reader.next() => match received? {
                 (id, Message::Request(Request::Append(request))) => {

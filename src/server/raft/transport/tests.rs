@@ -99,7 +99,9 @@ const END_AT: u64 = 1_000_003;
 
 impl TestHandler {
     async fn handle_append(&self, req: &AppendRequest) -> Option<Result<AppendReply, RemoteError>> {
-        let entry = &req.entries[0];
+        let Some(entry) = req.entries.first() else {
+            return Some(Ok(AppendReply::Accepted(req.prev)));
+        };
         self.appends_seen.fetch_add(1, Ordering::SeqCst);
         self.bytes_seen.fetch_add(entry.payload.len() as u64, Ordering::SeqCst);
         self.append_permits.acquire().await.unwrap().forget();

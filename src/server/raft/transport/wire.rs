@@ -23,6 +23,9 @@ const WRITE_BATCH_BYTES: usize = 256 << 10;
 /// A write buffer that has grown beyond this size is freed once drained.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 
+/// Maximum number of delayed messages; far below the request window of any lane.
+const DELAYED_MAX: usize = 16;
+
 /// Configuration shared by all peer connections of a member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionConfig {
@@ -79,6 +82,7 @@ impl Wire {
             writer: Writer {
                 write,
                 out: BytesMut::new(),
+                delayed: 0,
                 group: config.group,
                 unflushed: false,
                 blocked: false,
@@ -132,6 +136,8 @@ pub(super) struct Writer {
     write: WriteHalf<Stream>,
     /// Encoded frames not yet written.
     out: BytesMut,
+    /// Number of messages in `out` if all of them may wait, otherwise 0.
+    delayed: usize,
     group: u32,
     /// Written bytes may still be buffered in the stream, as with TLS.
     unflushed: bool,
@@ -152,6 +158,23 @@ impl Writer {
     /// Buffers a message for the next `drain`.
     pub(super) fn put(&mut self, id: u64, message: &Message) {
         frame::encode(&mut self.out, self.group, message.kind(), id, |out| message.encode(out));
+        self.end_delay();
+    }
+
+    /// Buffers a message that nothing waits for. It is written with the next other message, or
+    /// after [`Writer::end_delay`], which saves a write and a wake-up of the peer.
+    pub(super) fn put_delayed(&mut self, id: u64, message: &Message) {
+        let delayed = if self.has_output() { 0 } else { (self.delayed + 1) % DELAYED_MAX };
+        self.put(id, message);
+        self.delayed = delayed;
+    }
+
+    pub(super) fn is_delaying(&self) -> bool {
+        self.delayed > 0
+    }
+
+    pub(super) fn end_delay(&mut self) {
+        self.delayed = 0;
     }
 
     /// Returns `false` once the buffer should be drained before adding more messages.
@@ -160,7 +183,7 @@ impl Writer {
     }
 
     pub(super) fn has_output(&self) -> bool {
-        !self.out.is_empty() || self.unflushed
+        !self.is_delaying() && (!self.out.is_empty() || self.unflushed)
     }
 
     /// Writes all buffered messages in as few writes as possible. Cancel safe: the next call

@@ -51,6 +51,47 @@ async fn replies_preserve_request_order() {
     tokio::join!(send, receive);
 }
 
+fn commit_only(index: u64) -> AppendRequest {
+    AppendRequest { prev: Some(log_id(index)), entries: Vec::new(), ..append_request(index, 0) }
+}
+
+#[tokio::test]
+async fn repeated_reply_waits_for_next_one() {
+    let (one, two) = pair().await;
+    for node in [&one, &two] {
+        node.peers.set_idle_timeout(Duration::from_hours(1));
+    }
+    let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
+    sender.send(commit_only(1)).await.unwrap();
+    assert_eq!(next(&mut replies).await, accepted(1), "the first reply is not delayed");
+    sender.send(commit_only(1)).await.unwrap();
+    timeout(Duration::from_millis(100), replies.next()).await.unwrap_err();
+    sender.send(append_request(2, 10)).await.unwrap();
+    assert_eq!([next(&mut replies).await, next(&mut replies).await], [1, 2].map(accepted));
+    sender.send(commit_only(2)).await.unwrap();
+    drop(sender);
+    assert_eq!(next(&mut replies).await, None, "closing does not wait for a delayed reply");
+}
+
+#[tokio::test]
+async fn repeated_replies_all_arrive() {
+    let (one, two) = pair().await;
+    one.peers.set_idle_timeout(Duration::from_hours(1)); // a ping would end the delay
+    let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
+    let count = 3 * WINDOW_MESSAGES + 5;
+    let send = async {
+        for _ in 0..count {
+            sender.send(commit_only(1)).await.unwrap();
+        }
+    };
+    let receive = async {
+        for _ in 0..count {
+            assert_eq!(next(&mut replies).await, accepted(1));
+        }
+    };
+    tokio::join!(send, receive);
+}
+
 #[tokio::test]
 async fn full_window_blocks_sender() {
     let (mut one, two) = pair().await;
