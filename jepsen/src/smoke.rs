@@ -72,7 +72,7 @@ pub enum Bug {
     Clients,
 }
 
-pub const CONTROLS: [Control; 12] = [
+pub const CONTROLS: [Control; 13] = [
     Control {
         name: "fsync is a no-op",
         bug: Bug::NoFsync,
@@ -121,6 +121,11 @@ pub const CONTROLS: [Control; 12] = [
     Control {
         name: "a write overtakes a bulk deletion",
         bug: Bug::Failpoint("backlog-overtaken=return"),
+        smoke: smoke(Workload::Mix, Nemesis::None, 8),
+    },
+    Control {
+        name: "a small batch is applied out of order",
+        bug: Bug::Failpoint("inline-apply-reordered=return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {

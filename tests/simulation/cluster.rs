@@ -269,3 +269,10 @@ fn detects_versions_left_by_compaction() {
     fail::cfg("replaced-versions-stay", "return").unwrap();
     assert_detected(Bug::None, 20);
 }
+
+#[test]
+#[ignore = "sets a process-wide failpoint"]
+fn detects_reordered_inline_apply() {
+    fail::cfg("inline-apply-reordered", "return").unwrap();
+    assert_detected(Bug::None, 20);
+}

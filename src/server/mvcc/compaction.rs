@@ -30,7 +30,7 @@ use crate::storage::{
 use base::types::{Revision, SubRevision};
 use sweep::Sweep;
 
-/// Rows deleted per write batch. Each write blocks the apply thread until it completes.
+/// Rows deleted per write batch. Each write blocks the applier until it completes.
 const ROWS_PER_WRITE: usize = 200;
 
 /// Index rows that count as one revision of a step's budget: they hold no values, and many are

@@ -96,7 +96,7 @@ impl<'a, 'batch> WriteTxn<'a, 'batch> {
     }
 
     /// Deletes many keys, which must exist, and detaches them from their leases. Their rows and
-    /// events are built later, outside the apply thread.
+    /// events are built later, outside the applier.
     pub fn delete_bulk(&mut self, keys: KeyList) {
         for key in keys.iter() {
             metering::record(key, Work { keys_deleted: 1, ..Work::default() });

@@ -104,7 +104,7 @@ impl Compactions {
                 Ok(true) if self.is_behind() => tokio::task::yield_now().await,
                 Ok(true) => tokio::time::sleep(self.0.settings.compaction_sleep_interval).await,
                 Ok(false) => self.0.wake.notified().await,
-                // The same error will stop the apply thread, and with it the member.
+                // The same error will stop the applier, and with it the member.
                 Err(error) => {
                     warn!(%error, "failed to compact");
                     self.0.wake.notified().await;

@@ -14,7 +14,7 @@
 //!  1 ms  reads B and C arrive  queued: round 1 has already started
 //!  2 ms                        round 2 is sent for {B, C}
 //! 10 ms  round 1 returns 40    40 is applied: A opens its view
-//! 12 ms  round 2 returns 41    B and C wait for the apply thread
+//! 12 ms  round 2 returns 41    B and C wait for the applier
 //! 13 ms  entry 41 is applied   B and C open their views
 //! ```
 //!

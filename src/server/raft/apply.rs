@@ -2,7 +2,7 @@
 //!
 //! openraft's worker task passes committed entries, in batches, to the [`Applier`]. The applier
 //! runs on a dedicated thread, because a RocksDB write stall must not block the runtime that serves
-//! heartbeats. For each batch it:
+//! heartbeats. Only small batches bypass that thread (`inline.rs`). For each batch the applier:
 //!
 //! - writes the changes to the store,
 //! - records the term and timestamp of each revision,
@@ -29,13 +29,15 @@
 //! 5. The applied index advances last. A caller that has waited for index N sees entry N in the
 //!    store, the watch hub and all state that the listener maintains. The converse does not hold:
 //!    the store may be ahead of the applied index.
-//! 6. The apply thread never waits for a consumer. A slow watch stream loses its queue, and the
+//! 6. The applier never waits for a consumer. A slow watch stream loses its queue, and the
 //!    listener must not block.
 
 mod handle;
+mod inline;
 
 use std::{
     io,
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -100,7 +102,7 @@ pub enum ApplyEvent {
     SnapshotInstalled(LogId),
 }
 
-/// Receives events on the apply thread. Must not block.
+/// Receives events from the applier. Must not block.
 pub type ApplyListener = Box<dyn FnMut(ApplyEvent) + Send>;
 
 /// Owns the state machine and runs the apply pipeline.
@@ -167,22 +169,24 @@ impl Applier {
         Ok(())
     }
 
-    async fn run(mut self, mut jobs: mpsc::Receiver<Job>) {
+    async fn run(applier: Arc<Mutex<Applier>>, mut jobs: mpsc::Receiver<Job>) {
+        let lock = || applier.lock().expect("applier lock poisoned");
         while let Some(job) = jobs.recv().await {
             // Send errors only mean that the caller is gone.
             match job {
                 Job::Apply(entries, done) => {
-                    let _ = done.send(self.apply(entries));
+                    let result = lock().apply(entries);
+                    let _ = done.send(result);
                 }
                 Job::Install(import, position, done) => {
-                    let _ = done.send(self.install(import, &position));
+                    let _ = done.send(lock().install(import, &position));
                 }
                 Job::Position(tx) => {
-                    let _ = tx.send(self.machine.position().clone());
+                    let _ = tx.send(lock().machine.position().clone());
                 }
             }
         }
-        self.applied.close();
+        lock().applied.close();
     }
 
     fn apply(&mut self, mut entries: Vec<state_machine::Entry>) -> io::Result<()> {
@@ -190,7 +194,7 @@ impl Applier {
         if self.gaps == GapPolicy::Reject {
             check_contiguous(self.machine.position().applied, &entries)?;
         }
-        maybe_stall(&entries);
+        fail::fail_point!("apply-stalled", simulates_stall(&entries), |_| Ok(()));
         let spans = self.tracer.apply(entries.iter().map(|entry| entry.id));
         let kinds = entries.iter().map(|entry| (entry.id, entry_type(entry)));
         let kinds: Vec<(LogId, EntryType)> = kinds.collect();
@@ -286,18 +290,15 @@ impl Applier {
     }
 }
 
-/// Failpoint hook. In test builds, `FAILPOINTS=apply-stalled=sleep(MS)` delays each batch that puts
-/// the key `stall-apply`.
-fn maybe_stall(_entries: &[state_machine::Entry]) {
-    fail::fail_point!(
-        "apply-stalled",
-        _entries.iter().any(|entry| {
+/// Failpoint predicate. In test builds, `FAILPOINTS=apply-stalled=sleep(MS)` simulates a RocksDB
+/// write stall in each batch that puts the key `stall-apply`.
+fn simulates_stall(entries: &[state_machine::Entry]) -> bool {
+    fail::has_failpoints()
+        && entries.iter().any(|entry| {
             use base::proto::command::command::Operation::Put;
             matches!(&entry.payload, Payload::Command(Command { operation: Some(Put(put)), .. })
                 if put.key == "stall-apply")
-        }),
-        |_| ()
-    );
+        })
 }
 
 /// Fails unless `entries` are consecutive and directly follow `applied` (invariant 1).

@@ -22,7 +22,7 @@ use base::types::{LogId, Revision, Vote};
 /// Number of terms retained. Only a view that stays open across this many elections needs more.
 const TERMS_MAX: usize = 64;
 
-/// Maps revisions to the terms in which they were applied. Written only by the apply thread.
+/// Maps revisions to the terms in which they were applied. Written only by the applier.
 #[derive(Default)]
 pub struct TermIndex {
     /// The first revision of each term, ascending in both.

@@ -167,6 +167,11 @@ impl Generation {
 }
 
 impl Storage {
+    /// Returns whether the next write may have to wait for the backlog, a flush or a compaction.
+    pub fn may_stall_writes(&self) -> bool {
+        self.inner.current.load().may_stall_writes()
+    }
+
     /// Lets batches with bulk deletions return before they are in RocksDB. Returns the task that
     /// writes them, which ends only after a failure. The next batch then reports that failure.
     pub fn backlog_task(&self) -> impl Future<Output = ()> + Send + use<> {

@@ -150,6 +150,15 @@ impl Generation {
         }
     }
 
+    /// Returns whether a write may wait for background work. RocksDB delays writes before it stops
+    /// them, so a small write after `false` waits for about a millisecond at most.
+    pub(super) fn may_stall_writes(&self) -> bool {
+        let is_set = |property| self.db.property_int_value(property) != Ok(Some(0));
+        !self.backlog.is_empty()
+            || is_set(properties::ACTUAL_DELAYED_WRITE_RATE)
+            || is_set(properties::IS_WRITE_STOPPED)
+    }
+
     pub(super) fn flush(&self) -> Result<(), Error> {
         self.write_backlog()?;
         let applied = self.read_applied()?;

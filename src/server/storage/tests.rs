@@ -391,3 +391,18 @@ fn perf_count(metric: rocksdb::PerfMetric, work: impl FnOnce()) -> u64 {
     work();
     context.metric(metric)
 }
+
+#[test]
+fn reports_write_stall_before_writes_stop() {
+    let dir = TempDir::new().unwrap();
+    let storage = open(dir.path());
+    let generation = storage.inner.current.load_full();
+    generation.set_option("level0_file_num_compaction_trigger", "100").unwrap();
+    generation.set_option("level0_slowdown_writes_trigger", "3").unwrap();
+    // A new store already has one file.
+    for (index, may_stall) in [(1, false), (2, true)] {
+        fill(&storage, index, 1, "value");
+        storage.flush().unwrap();
+        assert_eq!(storage.may_stall_writes(), may_stall, "flush {index}");
+    }
+}

@@ -29,7 +29,7 @@ type LazyEvents = LazyLock<Vec<SharedEvent>, Box<dyn FnOnce() -> Vec<SharedEvent
 #[derive(Debug)]
 pub(crate) struct SharedBatch {
     pub(crate) revision: Revision,
-    /// Built and encoded by the first stream that reads them, instead of the apply thread.
+    /// Built and encoded by the first stream that reads them, instead of the applier.
     pub(crate) events: LazyEvents,
     /// Number of events.
     pub(crate) len: usize,

@@ -80,7 +80,7 @@ impl Tokens {
         Tokens { ttl, table: Arc::default() }
     }
 
-    /// Applies an auth change. Called by the apply thread in log order.
+    /// Applies an auth change. Called by the applier in log order.
     pub(crate) fn apply(&self, change: &Change, now: Instant) {
         let mut table = self.lock();
         match change {

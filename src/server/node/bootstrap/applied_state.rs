@@ -1,4 +1,4 @@
-//! In-memory copies of applied state, which the apply thread keeps up to date.
+//! In-memory copies of applied state, which the applier keeps up to date.
 
 use std::sync::{Arc, OnceLock};
 
@@ -33,7 +33,7 @@ impl AuthState {
     }
 }
 
-/// Subscriptions to the state that the apply thread publishes.
+/// Subscriptions to the state that the applier publishes.
 pub(crate) struct AppliedState {
     pub(crate) members: watch::Receiver<Arc<Members>>,
     pub(crate) policy: watch::Receiver<Option<Arc<RegionPolicy>>>,

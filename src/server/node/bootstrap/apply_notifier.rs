@@ -1,4 +1,4 @@
-//! Publishes the results of the apply thread to the rest of the member, in log order.
+//! Publishes the results of the applier to the rest of the member, in log order.
 
 use std::sync::{Arc, OnceLock};
 

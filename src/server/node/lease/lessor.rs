@@ -84,7 +84,7 @@ impl Lessor {
         Lessor { raft, members, connections, timers, wake, done, unapplied: Arc::default() }
     }
 
-    /// Applies lease table changes to the timers. Called by the apply thread in log order.
+    /// Applies lease table changes to the timers. Called by the applier in log order.
     pub(crate) fn on_apply(&self, changes: &[lease::Change], now: Instant) {
         changes.iter().for_each(record_metrics);
         let mut timers = self.lock();

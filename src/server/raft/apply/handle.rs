@@ -1,7 +1,10 @@
 //! openraft's state machine interface, implemented by forwarding entries and snapshots to the apply
 //! thread.
 
-use std::io;
+use std::{
+    io,
+    sync::{Arc, Mutex},
+};
 
 use futures::{Stream, StreamExt};
 use openraft::{
@@ -13,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tracing::info;
 
-use super::{Applier, BATCH_BYTES_MAX, Job, decode_command};
+use super::{Applier, BATCH_BYTES_MAX, Job, decode_command, inline::InlineApplier};
 use crate::{
     raft::{
         formats::Formats,
@@ -40,6 +43,7 @@ const JOBS_MAX: usize = 4;
 #[derive(Clone)]
 pub(crate) struct ApplyHandle {
     jobs: mpsc::Sender<Job>,
+    inline: InlineApplier,
     storage: Storage,
     log: Log,
     snapshots: OutgoingSnapshots,
@@ -58,8 +62,10 @@ impl Applier {
     ) -> (ApplyHandle, impl Future<Output = ()> + Send + 'static) {
         let (jobs, rx) = mpsc::channel(JOBS_MAX);
         let (storage, formats) = (self.storage.clone(), self.formats.clone());
-        let handle = ApplyHandle { jobs, storage, log, snapshots, formats, _token: None };
-        (handle, self.run(rx))
+        let applier = Arc::new(Mutex::new(self));
+        let inline = InlineApplier::new(Arc::downgrade(&applier));
+        let handle = ApplyHandle { jobs, inline, storage, log, snapshots, formats, _token: None };
+        (handle, Applier::run(applier, rx))
     }
 }
 
@@ -122,7 +128,10 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
             if batch.is_empty() {
                 return Ok(());
             }
-            self.submit(|done| Job::Apply(batch, done)).await??;
+            self.inline.try_apply(&mut batch, bytes)?;
+            if !batch.is_empty() {
+                self.submit(|done| Job::Apply(batch, done)).await??;
+            }
             for responder in responders {
                 responder.send(());
             }

@@ -5,7 +5,8 @@ use crate::storage::Location;
 use base::proto::{
     command::{ForceNewCluster, command::Operation},
     etcdserverpb::{
-        Member, PutRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
+        Compare, DeleteRangeRequest, Member, PutRequest, TxnRequest, WatchCreateRequest,
+        WatchRequest, watch_request::RequestUnion,
     },
     region::Recovery,
 };
@@ -98,4 +99,51 @@ async fn forced_recovery_cancels_watchers_as_compacted() {
         let canceled = session.next_response().await.unwrap();
         assert_eq!((canceled.canceled, canceled.compact_revision), (true, 1000));
     }
+}
+
+/// Offers `operations` for inline apply as the next entries, and returns whether they were applied.
+fn is_applied_inline(
+    inline: &mut inline::InlineApplier,
+    progress: &ApplyProgress,
+    operations: Vec<Operation>,
+) -> bool {
+    let entry = |(index, operation)| state_machine::Entry {
+        id: LogId { term: 1, node: 1, index },
+        payload: Payload::Command(Command { operation: Some(operation), ..Command::default() }),
+    };
+    let (before, count) = (progress.index(), operations.len());
+    let mut entries: Vec<_> = (before + 1..).zip(operations).map(entry).collect();
+    inline.try_apply(&mut entries, 100).unwrap();
+    assert_eq!(progress.index() - before, (count - entries.len()) as u64);
+    entries.is_empty()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_bounded_work_is_applied_inline() {
+    let applier = applier();
+    let (progress, applier) = (applier.applied.clone(), Arc::new(Mutex::new(applier)));
+    let mut inline = inline::InlineApplier::new(Arc::downgrade(&applier));
+    let mut offer = |operations| is_applied_inline(&mut inline, &progress, operations);
+    for (end, is_inline) in [("", true), ("z", false)] {
+        let delete = DeleteRangeRequest { key: "k".into(), range_end: end.into(), prev_kv: false };
+        assert_eq!(offer(vec![put(), Operation::DeleteRange(delete)]), is_inline);
+        let compare =
+            vec![Compare { key: "k".into(), range_end: end.into(), ..Compare::default() }];
+        assert_eq!(
+            offer(vec![Operation::Txn(TxnRequest { compare, ..TxnRequest::default() })]),
+            is_inline
+        );
+    }
+    assert!(!offer(vec![put(); 100]));
+    assert!(!offer(vec![Operation::LeaseRevoke(Default::default())]));
+}
+
+#[test]
+fn slow_batch_suspends_inline_apply() {
+    let listener: ApplyListener = Box::new(|_| std::thread::sleep(Duration::from_millis(200)));
+    let applier = Applier { listener, ..applier() };
+    let (progress, applier) = (applier.applied.clone(), Arc::new(Mutex::new(applier)));
+    let mut inline = inline::InlineApplier::new(Arc::downgrade(&applier));
+    assert!(is_applied_inline(&mut inline, &progress, vec![put()]));
+    assert!(!is_applied_inline(&mut inline, &progress, vec![put()]));
 }
