@@ -27,7 +27,7 @@ split = $(subst $(comma), ,$(1))
 
 .DEFAULT_GOAL := help
 .PHONY: help setup prepare optimised build quick run cluster compose deb deb-test systemd-test test test-long rust-tests rust-tests-long
-.PHONY: check docs deny fuzz simulate simulate-witness simulate-joining
+.PHONY: check code-layout docs deny fuzz simulate simulate-witness simulate-joining
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -66,6 +66,11 @@ optimised: prepare
 
 build: optimised ## build the release binary
 	@deploy/separate-symbols.sh $(ORRERY)
+
+# Records which functions the release build links together; see deploy/layout/build.rs.
+code-layout: optimised
+	command -v valgrind >/dev/null || tests/install-packages.sh valgrind
+	list=$$(deploy/layout/record.py $(ORRERY) $(PEERS)/etcdctl) && echo "$$list" >deploy/layout/functions.txt
 
 quick: prepare ## build a development binary: rebuilds in seconds, runs several times slower
 	@$(call with-rocksdb)
