@@ -23,7 +23,7 @@ use openraft::{
 
 use self::log_match::{Ballot, same_leader};
 use super::{
-    HistoryCheck,
+    HistoryCheck, is_restored,
     message::{
         self, AppendReply, ConfirmReply, ConfirmRequest, Reply, Request, TransferReply, VoteReply,
     },
@@ -306,6 +306,9 @@ impl PeerClient {
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<Option<AppendResult<TypeConfig>>, OpenError> {
         let last = self.take_last_log_id(vote_from_open(&request.vote)).await?;
+        // A restored member must see the probes to check that this leader has the same snapshot.
+        // With a hint, openraft would replace its data without asking.
+        let last = last.filter(|last| !last.is_some_and(is_restored));
         let Some(last) = last.map(|last| last.map(log_id_to_open)) else { return Ok(None) };
         let hint = Some(ConflictHint::new(last.into_iter().collect()));
         let missing = request.prev_log_id.filter(|prev| last < Some(*prev));

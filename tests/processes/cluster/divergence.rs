@@ -232,6 +232,27 @@ async fn member_restored_from_minority_snapshot_exits() {
     }
 }
 
+/// The vote requests of a later leader do not show which snapshot it was restored from.
+#[tokio::test]
+async fn member_restored_from_minority_snapshot_exits_under_later_leader() {
+    let dir = TempDir::new().unwrap();
+    let files = snapshots(&["older", "newer"], dir.path()).await;
+    // The leader's probes depend on the order of the digests.
+    for (outlier, common) in [(0, 1), (1, 0)] {
+        let mut cluster = Setup::new(3).prepare();
+        for (i, file) in [outlier, common, common].into_iter().enumerate() {
+            restore(&cluster, i, &files[file]);
+        }
+        cluster.restart(&[1, 2]).await.unwrap();
+        put(&cluster, 1, "later").await;
+        cluster.kill(&[1, 2]);
+        cluster.restart(&[1, 2]).await.unwrap();
+        cluster.spawn(0);
+        assert!(!cluster.wait_exit(0).await.success());
+        assert!(cluster.log(0).contains("restore all members from the same snapshot"));
+    }
+}
+
 #[tokio::test]
 async fn members_restored_from_three_snapshots_elect_no_leader() {
     let dir = TempDir::new().unwrap();
