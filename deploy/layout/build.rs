@@ -21,7 +21,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let list = fs::read_to_string(FUNCTIONS)?;
     let prefixes = || list.lines().filter(|line| !line.starts_with('#'));
     // Only a hash distinguishes the instances of a generic function, and it changes with the
-    // dependencies. The other instances follow, so that most of the gain outlasts an upgrade.
+    // dependencies. The other instances follow, so that part of the gain outlasts an upgrade.
     let generic = patterns(prefixes().filter_map(without_hash));
     let sections = format!("*(.text.startup* {}) *(.text.hot* {generic})", patterns(prefixes()));
     let script = format!("SECTIONS {{ .text.used : {{ {sections} }} }} INSERT BEFORE .text;");

@@ -1,8 +1,8 @@
 //! Runs the tasks of Raft and the peer transport one at a time, inside a single tokio task.
 //!
 //! A write passes through about ten tasks per member. As tokio tasks, most of them would wake
-//! another worker thread, which costs more than their work. Within a group, a wake-up only appends
-//! to a queue. The log writer also runs the tasks that its fsync wakes ([`TaskGroup::run_woken`]):
+//! another worker thread. Within a group, a wake-up only appends to a queue.
+//! The log writer also runs the tasks that its fsync wakes ([`TaskGroup::run_woken`]):
 //!
 //! ```text
 //! worker thread   socket -> append stream -> openraft's core -> log queue

@@ -1,5 +1,5 @@
 //! Applies small batches in Raft's own task. Waking the apply thread, and the runtime again
-//! afterwards, costs several times more than applying one put.
+//! afterwards, adds context switches to every write.
 //!
 //! Heartbeats wait meanwhile, so a batch qualifies only if its work is bounded and RocksDB is not
 //! throttling writes. Delays that cannot be predicted, such as a slow disk read or many watchers of

@@ -51,37 +51,39 @@ pub(super) async fn run(
     let mut next_id = 0;
     loop {
         tokio::select! {
-                    () = inner.stop.cancelled() => return,
-                    accepted = listener.accept_from() => match accepted {
-                        Ok((stream, from)) => {
-                            if half_open.len() >= HALF_OPEN_MAX {
-                                half_open.pop_first().inspect(|(_, oldest)| oldest.abort());
-                            }
-                            let (id, handler) = (next_id, Arc::clone(&handler));
-                            let inner = Arc::clone(&inner);
-                            let task = handshakes.spawn(async move {
-                                (id, establish(&inner, stream, from, tls, &*handler).await)
-                            });
-                            half_open.insert(id, task);
-                            next_id += 1;
-                        }
-                        Err(error) => {
-                            warn!("failed to accept peer connection: {error}");
-                            tokio::time::sleep(ACCEPT_BACKOFF).await;
-                        }
-                    },
-                    Some(result) = handshakes.join_next() => {
-                        // An aborted handshake was already removed from `half_open`.
-                        let Ok((id, conn)) = result else { continue };
-                        half_open.remove(&id);
-                        if let Some(conn) = conn {
-                            let lane = conn.hello.lane;
-        let task = serve_peer(Arc::clone(&inner), conn, Arc::clone(&handler));
-                            match lane { Lane::Control | Lane::Replication => inner.spawn(task),
-        Lane::Snapshot => drop(inner.tasks.spawn(task)), }
-                        }
+            () = inner.stop.cancelled() => return,
+            accepted = listener.accept_from() => match accepted {
+                Ok((stream, from)) => {
+                    if half_open.len() >= HALF_OPEN_MAX {
+                        half_open.pop_first().inspect(|(_, oldest)| oldest.abort());
+                    }
+                    let (id, handler) = (next_id, Arc::clone(&handler));
+                    let inner = Arc::clone(&inner);
+                    let task = handshakes.spawn(async move {
+                        (id, establish(&inner, stream, from, tls, &*handler).await)
+                    });
+                    half_open.insert(id, task);
+                    next_id += 1;
+                }
+                Err(error) => {
+                    warn!("failed to accept peer connection: {error}");
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
+                }
+            },
+            Some(result) = handshakes.join_next() => {
+                // An aborted handshake was already removed from `half_open`.
+                let Ok((id, conn)) = result else { continue };
+                half_open.remove(&id);
+                if let Some(conn) = conn {
+                    let lane = conn.hello.lane;
+                    let task = serve_peer(Arc::clone(&inner), conn, Arc::clone(&handler));
+                    match lane {
+                        Lane::Control | Lane::Replication => inner.spawn(task),
+                        Lane::Snapshot => drop(inner.tasks.spawn(task)),
                     }
                 }
+            }
+        }
     }
 }
 
