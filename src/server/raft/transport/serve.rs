@@ -54,7 +54,7 @@ pub(super) async fn run(
 }
 
 /// Serves the control lane. Handlers run concurrently, and replies are sent in completion order.
-async fn control(
+pub(super) async fn control(
     from: MemberId,
     wire: Wire,
     handler: &dyn Handler,
@@ -79,7 +79,9 @@ async fn control(
                 }
                 (_, message) => return Err(Error::Unexpected(message.kind())),
             },
-            Some((id, reply)) = handlers.next(), if writer.has_capacity() => {
+            // Handlers may hold locks, so they run even while the peer does not read. Their number
+            // bounds the write buffer.
+            Some((id, reply)) = handlers.next() => {
                 let reply = limit_size(config.payload_bytes_max, reply);
                 match handler.can_delay(&reply) {
                     true => delay.put(&mut writer, id, reply),

@@ -88,6 +88,7 @@ struct TestHandler {
     /// Entries and payload bytes received on the append stream.
     appends_seen: AtomicU64,
     bytes_seen: AtomicU64,
+    calls_finished: AtomicU64,
     /// Outcome of each received snapshot.
     snapshots: mpsc::Sender<Result<Vec<u8>, SnapshotError>>,
 }
@@ -98,6 +99,16 @@ const FAIL_AT: u64 = 1_000_002;
 const END_AT: u64 = 1_000_003;
 
 impl TestHandler {
+    fn new(snapshots: mpsc::Sender<Result<Vec<u8>, SnapshotError>>) -> TestHandler {
+        TestHandler {
+            append_permits: Semaphore::new(Semaphore::MAX_PERMITS),
+            appends_seen: AtomicU64::new(0),
+            bytes_seen: AtomicU64::new(0),
+            calls_finished: AtomicU64::new(0),
+            snapshots,
+        }
+    }
+
     async fn handle_append(&self, req: &AppendRequest) -> Option<Result<AppendReply, RemoteError>> {
         let Some(entry) = req.entries.first() else {
             return Some(Ok(AppendReply::Accepted(req.prev)));
@@ -148,7 +159,11 @@ impl Handler for TestHandler {
                 Request::Confirm(ConfirmRequest { vote }) => {
                     Reply::Confirm(ConfirmReply { confirmed: vote.committed })
                 }
-                Request::Call(call) => Reply::Call(handle_call(from, call).await?),
+                Request::Call(call) => {
+                    let reply = handle_call(from, call).await?;
+                    self.calls_finished.fetch_add(1, Ordering::SeqCst);
+                    Reply::Call(reply)
+                }
             })
         }
         .boxed()
@@ -228,12 +243,7 @@ impl Node {
             seed: 1,
         });
         let (sender, snapshots) = mpsc::channel(16);
-        let handler = Arc::new(TestHandler {
-            append_permits: Semaphore::new(Semaphore::MAX_PERMITS),
-            appends_seen: AtomicU64::new(0),
-            bytes_seen: AtomicU64::new(0),
-            snapshots: sender,
-        });
+        let handler = Arc::new(TestHandler::new(sender));
         let listener = peers.bind(&url.parse().unwrap()).await.unwrap();
         let url = listener.url.clone();
         peers.serve(listener, Arc::clone(&handler) as Arc<dyn Handler>);

@@ -6,7 +6,10 @@ use tokio::{
 };
 
 use super::*;
-use crate::raft::transport::handshake::{FORMAT, HelloReply, Preface, sniff};
+use crate::raft::{
+    message::Message,
+    transport::handshake::{FORMAT, HelloReply, Preface, sniff},
+};
 use base::network::Network;
 
 fn bytes(text: &'static str) -> Bytes {
@@ -235,4 +238,18 @@ async fn shutdown_fails_requests_and_closes_port() {
     assert_eq!(one.peers.call(two.id, bytes("echo"), TIMEOUT).await, Err(PeerError::Stopped));
     assert_eq!(one.peers.append_stream(two.id).await.unwrap_err(), PeerError::Stopped);
     Sockets.dial(&one.url.address).await.map(|_| ()).expect_err("the port is closed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn handlers_finish_while_peer_does_not_read() {
+    let ((mut local, remote), idle) = (wire_pair(), IdleTimeout::new(DEAD_AFTER));
+    let handler = TestHandler::new(mpsc::channel(1).0);
+    // The echo of the second call fills the write buffer while the first one runs.
+    for (id, call) in [(1, bytes("slow")), (2, Bytes::from(vec![0; 512 << 10]))] {
+        local.writer.put(id, &Message::Request(Request::Call(call)));
+    }
+    let serve = timeout(TIMEOUT, serve::control(MemberId(1), remote, &handler, CONFIG, &idle));
+    let (served, sent) = tokio::join!(serve, local.writer.drain());
+    assert!(served.is_err() && sent.is_ok(), "{served:?}, {sent:?}");
+    assert_eq!(handler.calls_finished.load(Ordering::SeqCst), 2);
 }
