@@ -9,7 +9,7 @@
 //! 3. Commands are rejected only once [`Format::QUOTAS`] is active, because older releases would
 //!    apply them.
 
-use std::{borrow::Borrow, collections::BTreeMap};
+use std::{borrow::Borrow, collections::BTreeMap, slice};
 
 use bytes::Bytes;
 use prost::Message;
@@ -18,7 +18,7 @@ use super::{ApplyError, Rejection, View};
 use crate::{
     membership::Members,
     migration::prefix::bounds,
-    mvcc::{self, Head, LiveKeys, txn::TxnPath},
+    mvcc::{self, Events, Head, LiveKeys, txn::TxnPath},
     storage::{
         Batch, Error, Rows,
         tables::{MetaKey, Table},
@@ -224,21 +224,46 @@ pub(super) fn catch_up(
     while from <= head.revision {
         let changes;
         (changes, from) = mvcc::history(rows, head, &ranges, from, HISTORY_BYTES)?;
-        changes.iter().try_for_each(|change| track(rows, limits, &mut usage, &change.events))?;
+        for change in changes {
+            track(rows, limits, &mut usage.prefixes, &change.events)?;
+        }
     }
     Ok(Some(usage))
 }
 
-/// Updates `usage` with `events`, which must already be applied to `rows`.
-pub(super) fn track(
+/// Updates `usage` with the events of one revision, which must already be applied to `rows`. A bulk
+/// deletion of all keys under a prefix does not read them.
+pub(super) fn track_revision(
     rows: &dyn Rows,
     limits: &[Limit],
-    usage: &mut LimitUsage,
+    usage: &mut [PrefixUsage],
+    events: &Events,
+) -> Result<(), Error> {
+    if events.is_empty() || events.singles().next().is_some() {
+        return track(rows, limits, usage, events.iter());
+    }
+    for (limit, usage) in limits.iter().zip(usage) {
+        let mut deleted = 0;
+        events.for_each_key(|key, _| deleted += u64::from(covers(limit, key)));
+        if deleted == usage.keys {
+            *usage = PrefixUsage::default();
+        } else if deleted > 0 {
+            track(rows, slice::from_ref(limit), slice::from_mut(usage), events.iter())?;
+        }
+    }
+    Ok(())
+}
+
+/// Updates `usage` by reading the previous size of each event's key.
+fn track(
+    rows: &dyn Rows,
+    limits: &[Limit],
+    usage: &mut [PrefixUsage],
     events: impl IntoIterator<Item = impl Borrow<Event>>,
 ) -> Result<(), Error> {
     for event in events {
         let Some(kv) = &event.borrow().kv else { continue };
-        let pairs = limits.iter().zip(&mut usage.prefixes);
+        let pairs = limits.iter().zip(&mut *usage);
         let mut affected = pairs.filter(|(limit, _)| covers(limit, &kv.key)).peekable();
         let before = affected.peek().and_then(|_| Revision::from_wire(kv.mod_revision - 1));
         let Some(before) = before else { continue };

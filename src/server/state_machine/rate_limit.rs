@@ -69,7 +69,7 @@ impl Accounting {
         if matches!(effects.reply, Reply::Copied) {
             self.usage = prefix_quota::count((rows, head.revision), limits, Default::default())?;
         } else if !limits.is_empty() {
-            prefix_quota::track(rows, limits, &mut self.usage, effects.events.iter())?;
+            prefix_quota::track_revision(rows, limits, &mut self.usage.prefixes, &effects.events)?;
         }
         Ok(())
     }

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
-use crate::state_machine::{prefix_quota, rate_limit};
+use crate::{
+    state_machine::{prefix_quota, rate_limit},
+    storage::metering::{Meter, measure},
+};
 use base::{
     proto::throughput::{Budgets, BudgetsSet, Limit, LimitUsage, PrefixUsage},
     types::Format,
@@ -157,4 +160,27 @@ fn recounts_stale_usage_left_by_older_release() {
     machine.machine = StateMachine::open(machine.storage.clone()).unwrap();
     machine.put("k/2", "", 0);
     assert_eq!(machine.usage()[0].keys, 2);
+}
+
+#[test]
+fn bulk_deletion_reads_only_partly_deleted_prefixes() {
+    for (range, remaining, has_reads) in [
+        (delete("a", "zz"), [0, 0], false),
+        (delete("k/n/", "k/n0"), [3, 0], true),
+        (delete("k/1", "k/n/2"), [2, 2], true),
+    ] {
+        let mut machine = Machine::new();
+        machine.set_limits(None);
+        KEYS.iter().for_each(|key| drop(machine.put(key, "value", 0)));
+        let mut usage = machine.usage();
+        let events = machine.apply(Operation::DeleteRange(range)).events;
+        assert_eq!(machine.usage(), machine.count().prefixes);
+
+        let meter = Meter::new(rate_limit::segments(&Budgets::default()));
+        let rows = machine.storage.snapshot();
+        let track = || prefix_quota::track_revision(&rows, &nested_limits(), &mut usage, &events);
+        measure(Some(&meter), track).unwrap();
+        assert_eq!([usage[0].keys, usage[1].keys], remaining);
+        assert_eq!(meter.take().iter().any(|(_, work)| work.seeks > 0), has_reads);
+    }
 }
