@@ -113,8 +113,12 @@ impl LatestVersionCache {
 
     /// Limits the cache to `bytes`, and returns the bytes that it uses now.
     pub(super) fn resize(&self, bytes: usize) -> usize {
-        let keys_max = GROUP_KEYS << (bytes / SHARDS / GROUP_BYTES).max(1).ilog2();
-        let resize = |shard: &Mutex<Shard>| {
+        let groups = (bytes / GROUP_BYTES).max(SHARDS);
+        let groups_each = 1 << (groups / SHARDS).ilog2();
+        // The remainder doubles the limit of the shards that have the most keys.
+        let doubled = groups / groups_each - SHARDS;
+        let resize = |(rank, shard): (usize, &Mutex<Shard>)| {
+            let keys_max = GROUP_KEYS * groups_each * if rank < doubled { 2 } else { 1 };
             let mut shard = shard.lock().expect("lock poisoned");
             shard.keys_max = keys_max;
             if shard.versions.capacity() > keys_max {
@@ -122,11 +126,14 @@ impl LatestVersionCache {
             }
             shard.versions.capacity() / GROUP_KEYS * GROUP_BYTES
         };
-        self.shards.iter().map(resize).sum()
+        self.shards.iter().rev().enumerate().map(resize).sum()
     }
 
+    /// Locks the key's shard. The last shard gets twice as many keys as the first, so that their
+    /// tables double one after another and the cache grows in small steps.
     fn shard(&self, key: Fingerprint) -> MutexGuard<'_, Shard> {
-        let shard = &self.shards[key.0[1] as usize % SHARDS];
+        let uniform = 1.0 + f32::from(key.0[1] as u16) / 65536.0;
+        let shard = &self.shards[(uniform.log2() * SHARDS as f32) as usize];
         shard.lock().expect("lock poisoned")
     }
 }
@@ -229,6 +236,31 @@ mod tests {
         assert!(cache.resize(1 << 20) <= 1 << 20);
         let is_cached = |number: i64| cache.at(&number.to_be_bytes(), revision(50_000)).is_some();
         assert_eq!((is_cached(1), is_cached(50_000)), (false, true));
+    }
+
+    #[test]
+    fn retains_keys_while_limit_grows_with_them() {
+        const KEYS: i64 = 120_000;
+        let cache = LatestVersionCache::default();
+        for number in 1..=KEYS {
+            if number % 1000 == 1 {
+                let limit = (90 * number as usize).max(4 << 20);
+                assert!(cache.resize(limit) <= limit);
+            }
+            let key = cache.fingerprint(&number.to_be_bytes());
+            cache.update(key, Change::Newest(entry(number, 1)));
+        }
+        let is_evicted = |number: &i64| cache.at(&number.to_be_bytes(), revision(KEYS)).is_none();
+        let evicted = (1..=KEYS).filter(is_evicted).count();
+        assert!(evicted < 6000, "{evicted}");
+    }
+
+    #[test]
+    fn every_fingerprint_has_a_shard() {
+        let cache = LatestVersionCache::default();
+        for hash in [0, u64::MAX] {
+            assert!(cache.shard(Fingerprint([hash; 2])).versions.is_empty());
+        }
     }
 
     #[test]
