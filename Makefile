@@ -164,14 +164,16 @@ fuzz: setup
 	@SECONDS_EACH='$(or $(SECONDS_EACH),300)' fuzz/run
 
 # Optimization for runs long enough to justify minutes of compilation. It also covers generic code, such as
-# tokio's, which is compiled with the crate that instantiates it.
-OPTIMISED := $(foreach crate,orrery orrery-base orrery-server,--config profile.dev.package.$(crate).opt-level=2)
+# tokio's, which is compiled with the crate that instantiates it. Functions are inlined only within a codegen unit.
+OPTIMISED := $(foreach crate,orrery orrery-base orrery-server,\
+  $(foreach setting,opt-level=2 codegen-units=1 incremental=false,--config profile.dev.package.$(crate).$(setting)))
 
 # Deterministic simulation of three members with faults, from many seeds (SEEDS=2000) or one (SEED=7).
 # WITNESS=1 makes one member a witness; with JOIN=1, one loses its disk and rejoins.
+# `--workspace` selects the dependency features of `make test`, so the dependencies are not built again.
 simulate: setup
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),2000)' \
-	  cargo test $(OPTIMISED) --test simulation -- --nocapture $(if $(WITNESS),with_witness,$(if $(JOIN),with_rejoin,three_members))
+	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture $(if $(WITNESS),with_witness,$(if $(JOIN),with_rejoin,three_members))
 
 simulate-witness:
 	@$(MAKE) --no-print-directory simulate WITNESS=1

@@ -22,3 +22,7 @@ mod readers;
 mod recovery;
 mod witness;
 mod world;
+
+/// The allocator of the server binary.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
