@@ -116,7 +116,9 @@ struct Target {
 }
 
 impl Target {
-    async fn start(setup: Setup) -> Target {
+    async fn start(mut setup: Setup) -> Target {
+        // At the default cost, logins time out on a busy machine.
+        setup.flags.push("--bcrypt-cost=4".to_owned());
         let is_etcd = setup.binary != Setup::new(1).binary;
         let cluster = setup.start().await;
         let leader = cluster.leader().await;

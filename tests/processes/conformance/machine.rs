@@ -90,6 +90,7 @@ impl Machine {
             | Request::Resign { .. }
             | Request::Observe(_)
             | Request::Finish(_)
+            | Request::Join(_)
             | Request::Pending(_)
             | Request::Sleep(_)
             | Request::Auth(_) => return None,

@@ -43,6 +43,7 @@ pub(crate) fn translate(mut request: Request, fmt: Formatter) -> Request {
         | Request::Resign { .. }
         | Request::Observe(_)
         | Request::Finish(_)
+        | Request::Join(_)
         | Request::Pending(_)
         | Request::Sleep(_)
         | Request::Auth(_) => (),

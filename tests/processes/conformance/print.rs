@@ -185,6 +185,7 @@ impl From<&Request> for Line {
             Request::Resign { leader } => Line::new("resign").plain(leader),
             Request::Observe(name) => Line::new("observe").bytes(name),
             Request::Finish(name) => Line::new("finish").plain(name),
+            Request::Join(name) => Line::new("join").plain(name),
             Request::Pending(name) => Line::new("pending").plain(name),
             Request::Sleep(ms) => Line::new("sleep").plain(ms),
             Request::Auth(words) => {

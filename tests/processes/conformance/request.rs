@@ -82,6 +82,7 @@ pub(crate) enum Request {
     },
     Observe(Bytes),
     Finish(String),
+    Join(String),
     Pending(String),
     Sleep(u64),
     /// An auth command, as its unparsed words.
@@ -169,6 +170,7 @@ fn read(name: &str, args: &mut Args) -> Result<Request, String> {
         "resign" => Request::Resign { leader: args.name()? },
         "observe" => Request::Observe(args.bytes()?),
         "finish" => Request::Finish(args.name()?),
+        "join" => Request::Join(args.name()?),
         "pending" => Request::Pending(args.name()?),
         "sleep" => Request::Sleep(args.number()?),
         other => return Err(format!("unknown request {other:?}")),

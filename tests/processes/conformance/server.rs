@@ -252,6 +252,9 @@ impl Server {
             | Request::Events { .. }
             | Request::Next { .. }
             | Request::Silence { .. }) => self.watch_request(request).await?,
+            Request::Join(name) => {
+                self.lock_request(Request::Finish(name)).await.map(|_| vec![])?
+            }
             request => self.lock_request(request).await?,
         })
     }
