@@ -8,6 +8,7 @@ export CARGO_TARGET_DIR ?= $(CACHE)/target
 ORRERY := $(CARGO_TARGET_DIR)/release/orrery
 # `make quick` copies its binary here, where later cargo builds do not overwrite it.
 QUICK_BIN := $(CACHE)/bin/orrery
+PGO := $(CACHE)/pgo
 TOOLS := $(CACHE)/tools
 DENY := $(TOOLS)/bin/cargo-deny
 DEB := $(TOOLS)/bin/cargo-deb
@@ -27,7 +28,7 @@ split = $(subst $(comma), ,$(1))
 
 .DEFAULT_GOAL := help
 .PHONY: help setup prepare optimised build quick run cluster compose deb deb-test systemd-test test test-long rust-tests rust-tests-long
-.PHONY: check code-layout docs deny fuzz simulate simulate-witness simulate-joining
+.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-joining
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -66,6 +67,15 @@ optimised: prepare
 
 build: optimised ## build the release binary
 	@deploy/separate-symbols.sh $(ORRERY)
+
+# Experimental: the release binary with profile-guided optimization. PGO_PROFILE=FILE skips the training.
+build-pgo: setup
+ifndef PGO_PROFILE
+	$(BUILD_SPEED)
+	binary=$$(deploy/pgo/build.sh $(PGO)) && deploy/pgo/train.sh $(CARGO_TARGET_DIR)/debug/speed $$binary $(PGO)/orrery.profdata
+endif
+	binary=$$(deploy/pgo/build.sh $(PGO) '$(or $(PGO_PROFILE),$(PGO)/orrery.profdata)') && install $$binary $(PGO)/orrery
+	@deploy/separate-symbols.sh $(PGO)/orrery && echo 'built $(PGO)/orrery'
 
 # Records which functions the release build links together; see deploy/layout/build.rs.
 code-layout: optimised

@@ -8,8 +8,13 @@ use std::{collections::BTreeSet, env, error::Error, fs, path::Path};
 /// Prefixes of symbol names, from `record.py`.
 const FUNCTIONS: &str = "deploy/layout/functions.txt";
 
+/// Names a file with further symbols. A profile changes which functions are inlined, so
+/// `deploy/pgo/build.sh` lists those that ran during its training.
+const PROFILED_VARIABLE: &str = "ORRERY_PROFILED_FUNCTIONS";
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={FUNCTIONS}");
+    println!("cargo::rerun-if-env-changed={PROFILED_VARIABLE}");
     // lld and GNU ld support `INSERT`. A linker that the user chose, such as mold, may not.
     let flags = env::var("CARGO_ENCODED_RUSTFLAGS")?;
     let has_own_linker = env::var_os("RUSTC_LINKER").is_some()
@@ -23,7 +28,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Only a hash distinguishes the instances of a generic function, and it changes with the
     // dependencies. The other instances follow, so that part of the gain outlasts an upgrade.
     let generic = patterns(prefixes().filter_map(without_hash));
-    let sections = format!("*(.text.startup* {}) *(.text.hot* {generic})", patterns(prefixes()));
+    let profiled = env::var_os(PROFILED_VARIABLE).map(fs::read_to_string).transpose()?;
+    let used = patterns(prefixes().chain(profiled.iter().flat_map(|list| list.lines())));
+    let sections = format!("*(.text.hot*) *(.text.startup* {used}) *({generic})");
     let script = format!("SECTIONS {{ .text.used : {{ {sections} }} }} INSERT BEFORE .text;");
     let path = Path::new(&env::var("OUT_DIR")?).join("layout.ld");
     fs::write(&path, script)?;

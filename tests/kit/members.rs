@@ -1,26 +1,26 @@
 //! A test cluster of server processes on loopback, which can be started, killed, paused and
 //! restarted.
 
+mod process;
+
 use std::{
     fs::{self, File},
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
 use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
-use nix::{
-    sys::{
-        signal::{self, Signal},
-        wait::{Id, WaitPidFlag, waitid},
-    },
-    unistd::Pid,
+use nix::sys::{
+    signal::Signal,
+    wait::{Id, WaitPidFlag, waitid},
 };
 use tempfile::TempDir;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
+use self::process::Member;
 use crate::port::Port;
 
 /// The log message that signals readiness. etcd's tests wait for the same one.
@@ -142,48 +142,6 @@ impl Setup {
 pub fn server_under_test() -> PathBuf {
     let path = std::env::var_os("ORRERY_BIN");
     path.map_or_else(crate::orrery, PathBuf::from)
-}
-
-struct Member {
-    client_port: Port,
-    peer_port: Port,
-    data_dir: PathBuf,
-    log: PathBuf,
-    /// Log offset at which the current process's output starts.
-    log_offset: usize,
-    process: Option<Child>,
-    /// Whether the member is part of the initial cluster, rather than added later.
-    initial: bool,
-    /// Whether the member has been removed from the cluster.
-    removed: bool,
-}
-
-impl Member {
-    fn is_ready(&self) -> bool {
-        let log = fs::read(&self.log).unwrap_or_default();
-        let current = log.get(self.log_offset..).unwrap_or_default();
-        current.windows(READY.len()).any(|window| window == READY.as_bytes())
-    }
-
-    fn pid(&self) -> Option<u32> {
-        self.process.as_ref().map(Child::id)
-    }
-
-    fn running_pid(&self) -> Pid {
-        Pid::from_raw(self.pid().expect("member is running").try_into().unwrap())
-    }
-
-    fn signal(&self, signal: Signal) {
-        signal::kill(self.running_pid(), signal).unwrap();
-    }
-
-    /// Sends SIGKILL and waits for the process to exit.
-    fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
-        }
-    }
 }
 
 /// A cluster on loopback. Dropping it kills all members.
@@ -461,6 +419,10 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for member in &mut self.members {
+            // An instrumented binary writes its profile only when it exits normally.
+            if std::env::var_os("LLVM_PROFILE_FILE").is_some() {
+                member.terminate();
+            }
             member.kill();
         }
         if std::thread::panicking() {
