@@ -118,6 +118,7 @@ impl Lane {
             };
             let deadline = self.backoff.next();
             let Lane { queue, link, backoff, .. } = &mut self;
+            let reject = reject_all(queue, down, link.clone());
             // While the peer is down, leave redialling to the control lane. An inbound connection
             // from the peer also ends the wait, since that lane may be stuck in an earlier attempt.
             let is_up = async {
@@ -126,7 +127,7 @@ impl Lane {
             let delay = backoff.wait_and(deadline, is_up);
             tokio::select! {
                 biased;
-                () = reject_all(queue, down) => (),
+                () = reject => (),
                 () = delay => (),
             }
         }
@@ -192,10 +193,19 @@ impl Lane {
     }
 }
 
-/// Fails open requests with `down` until the queue closes. If the peer is not known to be down,
-/// leaves them queued.
-async fn reject_all(queue: &mut mpsc::Receiver<OpenRequest>, down: Option<PeerError>) {
-    let Some(error) = down else { return std::future::pending().await };
+/// Fails open requests until the queue closes, with this lane's dial error `down` or else that of
+/// the control lane. Requests stay queued only while the peer is not known to be down, because
+/// openraft waits for them when it stops.
+async fn reject_all(
+    queue: &mut mpsc::Receiver<OpenRequest>,
+    mut down: Option<PeerError>,
+    mut link: watch::Receiver<LinkState>,
+) {
+    if down.is_none() {
+        let state = link.wait_for(|link| link.error().is_some()).await;
+        down = state.ok().and_then(|link| link.error());
+    }
+    let error = down.unwrap_or(PeerError::Stopped);
     while let Some(open) = queue.recv().await {
         let _ = open.send(Err(error.clone())); // the caller may be gone
     }

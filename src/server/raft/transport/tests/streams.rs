@@ -1,13 +1,17 @@
 //! Tests for append streams on the replication lane.
 
-use tokio::io::AsyncReadExt;
+use bytes::BytesMut;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpListener,
+};
 
 use super::{requests::stalled_peer, *};
 use crate::raft::{
     frame::Decoder,
     message::Message,
     transport::{
-        handshake::FORMAT,
+        handshake::{FORMAT, HelloReply, Preface, sniff},
         replication::{WINDOW_BYTES, WINDOW_MESSAGES},
     },
 };
@@ -267,6 +271,31 @@ async fn disconnect_closes_stream() {
         assert_eq!(one.peers.append_stream(two.id).await.unwrap_err(), error);
     }
     assert!(started.elapsed() < Duration::from_secs(1), "must fail fast");
+}
+
+/// openraft waits for a pending open request when it stops, so that would block a Raft restart.
+#[tokio::test]
+async fn open_fails_if_control_lane_is_down_before_disconnect() {
+    let (one, two) = (Node::start(1).await, MemberId(2));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    one.peers.set_addresses(two, vec![url.parse().unwrap()]);
+    // The peer accepts only the replication lane.
+    let mut connection = loop {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut buf = BytesMut::with_capacity(256);
+        stream.read_buf(&mut buf).await.unwrap();
+        if matches!(sniff(&mut buf), Preface::Hello(hello) if hello.lane == Lane::Replication) {
+            break stream;
+        }
+    };
+    let reply = HelloReply { format: FORMAT, incarnation: 20, result: Ok(()) };
+    connection.write_all(&reply.encode()).await.unwrap();
+    drop(listener);
+    one.peers.call(two, Bytes::new(), TIMEOUT).await.unwrap_err();
+    drop(connection);
+    let fails = async { while one.peers.append_stream(two).await.is_ok() {} };
+    timeout(TIMEOUT, fails).await.expect("open request must not wait for the peer's return");
 }
 
 #[tokio::test]
