@@ -76,6 +76,11 @@ impl Keys {
         RangeRequest { key: self.key(i), ..RangeRequest::default() }
     }
 
+    /// Like [`Keys::one`], but consecutive reads are far apart in the order of the writes too.
+    pub(crate) fn scattered(self, i: usize) -> RangeRequest {
+        self.one(i % self.count * SCATTER)
+    }
+
     /// Builds a linearizable read of all keys.
     pub(crate) fn all(self) -> RangeRequest {
         let range_end = format!("{}~", self.prefix).into();

@@ -1,6 +1,9 @@
 //! Scaling with key count, member count and value size.
 
-use std::time::{Duration, Instant};
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
 
 use anyhow::Context;
 use tokio::time::{sleep, timeout};
@@ -37,8 +40,9 @@ pub(super) async fn ten_million(env: &Env) -> Metrics {
     let many = preload(env, 3, 10_000_000).await?;
     let memory = memory(env, &many.0).await.target(Target::RatioAtMost(0.3));
     let mut costs = costs(env, &many).await?;
-    let [(_, get), ..] = &mut costs;
-    get.target = Some(Target::RatioAtMost(0.8));
+    for (_, get) in costs.iter_mut().filter(|(kind, _)| kind.ends_with("get")) {
+        get.target = Some(Target::RatioAtMost(0.8));
+    }
     Ok([vec![memory], growth(few, costs)].concat())
 }
 
@@ -97,17 +101,23 @@ async fn restart(env: &Env, run: Run, keys: Keys) -> anyhow::Result<Metric> {
 }
 
 /// CPU time per request, by request type.
-type Costs = [(&'static str, Metric); 4];
+type Costs = [(&'static str, Metric); 5];
 
 async fn costs(env: &Env, (run, keys): &(Run, Keys)) -> anyhow::Result<Costs> {
     let objects = Objects::create(txn_keys(env), run).await?;
     let first_page = RangeRequest { limit: PAGE_KEYS, ..keys.all() };
     let get = async |i| keys.get(run.connection(i), keys.one(i)).await;
+    // `get` follows the order of the writes and repeats its warm-up, so its values share cached
+    // blocks. This one does neither.
+    let reads = Cell::new(0);
+    let scattered = || keys.scattered(reads.replace(reads.get() + 1));
+    let random_get = async |i| keys.get(run.connection(i), scattered()).await;
     let page = async |i| run.connection(i).unary(RANGE, &first_page).await;
     let put = async |i| keys.put(run, i).await;
     let txn = async |i| objects.write(run, i).await;
     Ok([
         ("get", run.saturate(1000, get).await?.cpu),
+        ("random get", run.saturate(1000, random_get).await?.cpu),
         ("first page", run.saturate(1, page).await?.cpu),
         ("put", run.saturate(1000, put).await?.cpu),
         ("txn", run.saturate(TXN_CLIENTS, txn).await?.cpu),
