@@ -207,6 +207,11 @@ impl Log {
         self.handle.0.is_in_memory(index)
     }
 
+    /// Frees most of the cache up to index `applied`. The entries remain readable from disk.
+    pub fn evict_applied(&self, applied: u64) {
+        self.handle.0.evict_applied(applied);
+    }
+
     pub fn reader(&self) -> LogReader {
         LogReader(self.handle.0.clone())
     }

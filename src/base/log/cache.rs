@@ -7,6 +7,10 @@ use super::Entry;
 /// Fixed cost per entry, so that entries with empty payloads are bounded too.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<CachedEntry>();
 
+/// Bytes of applied entries that stay cached. Only a follower that is behind still needs them, and
+/// one that is further behind is served from disk in large reads.
+const APPLIED_BYTES: u64 = 2 << 20;
+
 /// A size-bounded cache of the log's tail. Entries that are not yet durable are never evicted.
 ///
 /// Durability is tracked by append sequence number rather than by log index, because a later append
@@ -24,6 +28,8 @@ pub(super) struct Cache {
 struct CachedEntry {
     entry: Entry,
     seq: u64,
+    /// Running total of the cost, including this entry. Only differences are meaningful.
+    total: u64,
 }
 
 impl Cache {
@@ -46,7 +52,8 @@ impl Cache {
         }
         for entry in entries {
             self.bytes += cost(entry);
-            self.entries.push_back(CachedEntry { entry: entry.clone(), seq });
+            let total = self.entries.back().map_or(0, |newest| newest.total) + cost(entry) as u64;
+            self.entries.push_back(CachedEntry { entry: entry.clone(), seq, total });
         }
         self.evict();
     }
@@ -65,6 +72,16 @@ impl Cache {
     pub(super) fn drop_before(&mut self, index: u64) {
         while self.first < index && self.drop_oldest() {}
         self.first = self.first.max(index);
+    }
+
+    /// Evicts the durable entries that are more than [`APPLIED_BYTES`] before index `applied`.
+    pub(super) fn evict_applied(&mut self, applied: u64) {
+        let position = applied.checked_sub(self.first);
+        let Some(applied) = position.and_then(|i| self.entries.get(i as usize)) else { return };
+        let (limit, durable) = (applied.total.saturating_sub(APPLIED_BYTES), self.durable);
+        while self.entries.front().is_some_and(|old| old.total <= limit && old.seq <= durable) {
+            self.drop_oldest();
+        }
     }
 
     pub(super) fn resize(&mut self, bytes_max: usize) {
@@ -135,6 +152,26 @@ mod tests {
         check(&cache, 6..11);
         cache.set_durable(2);
         check(&cache, 8..11);
+    }
+
+    #[test]
+    fn keeps_only_recent_applied_entries() {
+        let kept = APPLIED_BYTES.div_ceil((100 + ENTRY_OVERHEAD_BYTES) as u64);
+        let (mut cache, end) = (Cache::new(1, usize::MAX), 4 * kept);
+        cache.push(&entries(1, 1..kept), 1);
+        cache.push(&entries(1, kept..end), 2);
+        cache.set_durable(1);
+        for uncached in [0, end] {
+            cache.evict_applied(uncached);
+        }
+        cache.evict_applied(kept);
+        check(&cache, 1..end);
+        // A quorum of other members can commit entries before they are durable here.
+        cache.evict_applied(3 * kept);
+        check(&cache, kept..end);
+        cache.set_durable(2);
+        cache.evict_applied(3 * kept);
+        check(&cache, 2 * kept + 1..end);
     }
 
     #[test]

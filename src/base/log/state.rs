@@ -132,6 +132,10 @@ impl LogCore {
         self.lock().cache.resize(bytes);
     }
 
+    pub fn evict_applied(&self, applied: u64) {
+        self.lock().cache.evict_applied(applied);
+    }
+
     pub fn is_in_memory(&self, index: u64) -> bool {
         let inner = self.lock();
         // Purged entries are skipped, so they need no disk read either.

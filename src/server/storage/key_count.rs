@@ -23,6 +23,9 @@ pub use boundaries::{CountGap, RangeBoundaries};
 /// deletions in the largest clusters, and takes 1 ms to scan.
 const CHANGES_BYTES_MAX: usize = 4 << 20;
 
+/// The limit until the first count. It only has to cover the writes since that reader's snapshot.
+const UNUSED_BYTES_MAX: usize = 128 << 10;
+
 /// Number of changes that cost as much to examine as one row in the store.
 const CHANGES_PER_ROW: usize = 16;
 
@@ -57,6 +60,8 @@ struct Inner {
     /// `changes` is complete after this revision. `None` until the first count or eviction, while
     /// it is complete since the store was opened.
     oldest: Option<Revision>,
+    /// Whether any reader has counted keys.
+    is_used: bool,
 }
 
 impl KeyCountCache {
@@ -64,6 +69,7 @@ impl KeyCountCache {
     /// `None` if `rev` is older than the change log.
     pub fn plan(&self, range: &KeyRange, rev: Revision, head: Revision) -> Option<CountPlan> {
         let mut inner = self.lock();
+        inner.is_used = true;
         inner.oldest.get_or_insert(head);
         let changes = inner.changes_after(rev, range)?;
         let newer = inner.changes.len() - inner.changes.partition_point(|c| c.revision <= rev);
@@ -96,7 +102,8 @@ impl KeyCountCache {
 
     /// Clears the cache after untracked changes up to `up_to`. Must precede their visibility.
     pub(super) fn reset(&self, up_to: Revision) {
-        *self.lock() = Inner { oldest: Some(up_to), ..Inner::default() };
+        let mut inner = self.lock();
+        *inner = Inner { oldest: Some(up_to), is_used: inner.is_used, ..Inner::default() };
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -110,7 +117,8 @@ impl Inner {
         self.changes_bytes += change.bytes();
         // Copy the key; otherwise it would keep its whole request buffer alive.
         self.changes.push_back(KeyChange { key: Bytes::copy_from_slice(&change.key), ..change });
-        while self.changes_bytes > CHANGES_BYTES_MAX
+        let bytes_max = if self.is_used { CHANGES_BYTES_MAX } else { UNUSED_BYTES_MAX };
+        while self.changes_bytes > bytes_max
             && let Some(evicted) = self.changes.pop_front()
         {
             self.changes_bytes -= evicted.bytes();

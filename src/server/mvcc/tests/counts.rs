@@ -135,3 +135,15 @@ fn scans_when_revision_predates_cached_changes() {
     assert_eq!(keys_to_scan(&view, "\0", view.revision()), Some(0));
     assert_eq!(count_keys(&view, range_all()), 600);
 }
+
+#[test]
+fn change_log_is_short_until_first_count() {
+    let mut store = Store::new();
+    put_all(&mut store, (0..10).map(key));
+    for (suffix, is_covered) in [("x", false), ("y", true)] {
+        let before = store.head.revision;
+        put_all(&mut store, (0..50).map(|number| key(number) + &suffix.repeat(10_000)));
+        assert_eq!(keys_to_scan(&store.view(), "\0", before).is_some(), is_covered);
+    }
+    assert_eq!(count_keys(&store.view(), range_all()), 110);
+}

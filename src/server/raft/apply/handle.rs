@@ -125,9 +125,7 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
                 batch.push(decode_open(entry, &self.formats)?);
                 responders.extend(responder);
             }
-            if batch.is_empty() {
-                return Ok(());
-            }
+            let Some(last) = batch.last().map(|entry| entry.id.index) else { return Ok(()) };
             self.inline.try_apply(&mut batch, bytes)?;
             if !batch.is_empty() {
                 self.submit(|done| Job::Apply(batch, done)).await??;
@@ -135,6 +133,7 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
             for responder in responders {
                 responder.send(());
             }
+            self.log.evict_applied(last);
         }
     }
 
