@@ -54,7 +54,7 @@ use self::{
     election::Election,
     header::Header,
     interceptor::{AuthorizeFn, Interceptor},
-    kv::Kv,
+    kv::{Kv, PointReads},
     lease::Lease,
     local_client::Services,
     lock::Lock,
@@ -128,6 +128,7 @@ pub fn build_routes(
     let kv = Kv {
         proposals: proposals.clone(),
         reader: node.reader.clone(),
+        point_reads: PointReads::default(),
         router: node.router.clone(),
         admission: node.admission.clone(),
         readiness: readiness.clone(),

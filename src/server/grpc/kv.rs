@@ -1,6 +1,7 @@
 //! Executes admitted KV requests.
 
 pub(crate) mod large_response;
+mod point_reads;
 mod range_stream;
 mod read_only;
 mod unmigrated_keys;
@@ -44,12 +45,14 @@ use base::{
     types::{RequestKind, Revision},
 };
 
+pub(crate) use point_reads::PointReads;
 pub(crate) use range_stream::RangeStream;
 
 #[derive(Clone)]
 pub(crate) struct Kv {
     pub(crate) proposals: Proposals,
     pub(crate) reader: Reader,
+    pub(crate) point_reads: PointReads,
     pub(crate) router: RequestRouter,
     pub(crate) admission: Admission,
     pub(crate) readiness: Readiness,
@@ -205,7 +208,7 @@ impl Kv {
         let permit = large_response::sort_permit(large_response::sorts_by_value(&range)).await;
         let start = Instant::now();
         let read = if range.range_end.is_empty() {
-            read(view, &range).map_err(|error| Error::from(error).into())
+            self.point_reads.run(move || read(view, &range)).await
         } else {
             let _guard = view.keys().snapshot().cancel_on_drop();
             offload(move || {
@@ -247,7 +250,7 @@ impl Kv {
         let sorts_by_value = read_only::ranges(&txn).any(large_response::sorts_by_value);
         let permit = large_response::sort_permit(sorts_by_value).await;
         let read = if read_only::is_short(&txn) {
-            large_response::read_txn(view, &txn).map_err(|error| Error::from(error).into())
+            self.point_reads.run(move || large_response::read_txn(view, &txn)).await
         } else {
             let _guard = view.keys().snapshot().cancel_on_drop();
             offload(move || {

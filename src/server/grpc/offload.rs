@@ -36,8 +36,8 @@ static PAGE_PERMITS: LazyLock<Semaphore> =
 
 /// Runs `read` on the blocking pool.
 ///
-/// The handoff costs about 10 µs, so single-key reads run inline instead. Reads queue once tokio's
-/// thread limit is reached.
+/// The handoff costs about 10 µs, so single-key reads usually run inline instead. Reads queue once
+/// tokio's thread limit is reached.
 pub(crate) async fn offload<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
