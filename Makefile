@@ -68,8 +68,8 @@ optimised: prepare
 build: optimised ## build the release binary
 	@deploy/separate-symbols.sh $(ORRERY)
 
-# Experimental: the release binary with profile-guided optimization. PGO_PROFILE=FILE skips the training.
-build-pgo: setup
+# PGO_PROFILE=FILE skips the training. Functions that have changed since then are optimized without a profile.
+build-pgo: setup ## build a faster release binary with profile-guided optimization (over an hour)
 ifndef PGO_PROFILE
 	$(BUILD_SPEED)
 	binary=$$(deploy/pgo/build.sh $(PGO)) && deploy/pgo/train.sh $(CARGO_TARGET_DIR)/debug/speed $$binary $(PGO)/orrery.profdata
