@@ -78,10 +78,8 @@ impl Cache {
     pub(super) fn evict_applied(&mut self, applied: u64) {
         let position = applied.checked_sub(self.first);
         let Some(applied) = position.and_then(|i| self.entries.get(i as usize)) else { return };
-        let (limit, durable) = (applied.total.saturating_sub(APPLIED_BYTES), self.durable);
-        while self.entries.front().is_some_and(|old| old.total <= limit && old.seq <= durable) {
-            self.drop_oldest();
-        }
+        let limit = applied.total.saturating_sub(APPLIED_BYTES);
+        self.evict_while(|_, oldest| oldest.total <= limit);
     }
 
     pub(super) fn resize(&mut self, bytes_max: usize) {
@@ -102,8 +100,14 @@ impl Cache {
     }
 
     fn evict(&mut self) {
-        while self.bytes > self.bytes_max
-            && self.entries.front().is_some_and(|oldest| oldest.seq <= self.durable)
+        self.evict_while(|cache, _| cache.bytes > cache.bytes_max);
+    }
+
+    /// Evicts the oldest entry for as long as it is durable and `is_excess` holds for it.
+    fn evict_while(&mut self, is_excess: impl Fn(&Cache, &CachedEntry) -> bool) {
+        while let Some(oldest) = self.entries.front()
+            && oldest.seq <= self.durable
+            && is_excess(self, oldest)
         {
             self.drop_oldest();
         }

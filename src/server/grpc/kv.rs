@@ -23,7 +23,7 @@ use crate::{
         credentials,
         header::Header,
         metrics::Proposals,
-        offload::{self, offload},
+        offload,
         readiness::Readiness,
         validate,
     },
@@ -211,11 +211,7 @@ impl Kv {
             self.point_reads.run(move || read(view, &range)).await
         } else {
             let _guard = view.keys().snapshot().cancel_on_drop();
-            offload(move || {
-                let _permit = permit;
-                read(view, &range)
-            })
-            .await
+            offload::holding(permit, move || read(view, &range)).await
         };
         METRICS.keys.ranges.inc();
         METRICS.operations.observe_range(read.is_ok(), start.elapsed());
@@ -253,11 +249,7 @@ impl Kv {
             self.point_reads.run(move || large_response::read_txn(view, &txn)).await
         } else {
             let _guard = view.keys().snapshot().cancel_on_drop();
-            offload(move || {
-                let _permit = permit;
-                large_response::read_txn(view, &txn)
-            })
-            .await
+            offload::holding(permit, move || large_response::read_txn(view, &txn)).await
         };
         read.map(|read| (read, meta))
     }

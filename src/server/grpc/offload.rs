@@ -48,6 +48,19 @@ pub(crate) async fn offload<T: Send + 'static>(
     }
 }
 
+/// Like [`offload`], and holds `permit` until `read` returns. A read keeps its thread and its
+/// memory even if the call is cancelled.
+pub(crate) async fn holding<T: Send + 'static>(
+    permit: impl Send + 'static,
+    read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
+) -> Result<T, Status> {
+    offload(move || {
+        let _permit = permit;
+        read()
+    })
+    .await
+}
+
 /// Like [`offload`], for the next page of a large response, with limited concurrency. If all lists
 /// read at once, all their pages would be sent ahead of Raft messages and small responses.
 pub(crate) async fn next_page<T: Send + 'static>(

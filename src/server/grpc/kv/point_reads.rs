@@ -16,13 +16,13 @@ use nix::sys::resource::{UsageWho, getrusage};
 use tokio::{sync::Semaphore, time::Instant};
 use tonic::Status;
 
-use crate::{grpc::offload::offload, mvcc, node::Error};
+use crate::{grpc::offload, mvcc, node::Error};
 
 /// A faster read is not checked for disk I/O, which saves a system call.
 const SLOW: Duration = Duration::from_micros(100);
 
-/// Inline reads are suspended for this many times the duration of a read from disk, so the disk
-/// blocks a worker for at most 5% of the time.
+/// After a read from disk, inline reads are suspended for this many times its duration. Such reads
+/// thus take 5% of a worker's time, although the duration of a single one is not bounded.
 const SUSPENSION_FACTOR: u32 = 20;
 
 /// Maximum concurrent reads on the blocking pool. Enough to keep an SSD busy, and leaves threads
@@ -64,7 +64,8 @@ impl PointReads {
         let Inner { origin, resume_micros, permits, has_read_disk } = &*self.0;
         let start = origin.elapsed();
         if start < Duration::from_micros(resume_micros.load(Ordering::Relaxed)) {
-            return Box::pin(offload_limited(permits.clone(), read)).await;
+            let permit = permits.clone().acquire_owned();
+            return Box::pin(async { offload::holding(permit.await, read).await }).await;
         }
         let result = read();
         let took = origin.elapsed().saturating_sub(start);
@@ -75,19 +76,6 @@ impl PointReads {
         }
         Ok(result.map_err(Error::from)?)
     }
-}
-
-async fn offload_limited<T: Send + 'static>(
-    permits: Arc<Semaphore>,
-    read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
-) -> Result<T, Status> {
-    let permit = permits.acquire_owned().await;
-    // A read keeps its thread even if the call is cancelled, so it must keep the permit too.
-    offload(move || {
-        let _permit = permit;
-        read()
-    })
-    .await
 }
 
 /// Returns whether this thread has read from a block device since its previous call.
@@ -109,6 +97,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
+    use base::types::Revision;
 
     /// Runs a read that takes `time` on the paused clock if it is inline. Returns whether it was.
     async fn is_inline(reads: &PointReads, time: Duration) -> bool {
@@ -141,6 +130,20 @@ mod tests {
         for _ in 0..2 {
             assert!(is_inline(&reads, 100 * SLOW).await);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn offloaded_read_fails_like_an_inline_one() {
+        let reads = PointReads::with_probe(|| true);
+        let fail = async || {
+            reads.run(|| Err::<(), _>(mvcc::Error::Compacted(Revision::ZERO))).await.unwrap_err()
+        };
+        let inline = fail().await;
+        is_inline(&reads, SLOW).await;
+        assert!(!is_inline(&reads, Duration::ZERO).await);
+        let offloaded = fail().await;
+        assert_eq!((offloaded.code(), offloaded.message()), (inline.code(), inline.message()));
+        assert_eq!(reads.0.permits.available_permits(), OFFLOADED_MAX);
     }
 
     #[tokio::test(start_paused = true)]
