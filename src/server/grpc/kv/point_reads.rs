@@ -22,7 +22,7 @@ use crate::{grpc::offload, mvcc, node::Error};
 const SLOW: Duration = Duration::from_micros(100);
 
 /// After a read from disk, inline reads are suspended for this many times its duration. Such reads
-/// thus take 5% of a worker's time, although the duration of a single one is not bounded.
+/// thus take at most 5% of a worker's time on average, but a single one is not bounded.
 const SUSPENSION_FACTOR: u32 = 20;
 
 /// Maximum concurrent reads on the blocking pool. Enough to keep an SSD busy, and leaves threads
