@@ -6,7 +6,7 @@ use std::{
     ops::RangeBounds,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
 };
 
@@ -21,7 +21,6 @@ use openraft::{
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use super::{
-    TaskGroup,
     prefetch::prefetch,
     traces::EntryTraces,
     type_config::{
@@ -54,9 +53,6 @@ pub(crate) struct LogStore {
     durable: DurableFn,
     pub(super) retention: BackupRetentionPoint,
     tracer: EntryTraces,
-    group: TaskGroup,
-    /// Number of appends whose callback has not run.
-    unsynced: Arc<AtomicUsize>,
     /// See [`LogStore::without_leader_lease`].
     is_starting: Arc<AtomicBool>,
     /// Held for as long as an openraft instance can use this store.
@@ -64,14 +60,9 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    pub(crate) fn new(
-        log: Log,
-        durable: DurableFn,
-        tracer: EntryTraces,
-        group: TaskGroup,
-    ) -> LogStore {
-        let (retention, unsynced, is_starting) = Default::default();
-        LogStore { log, durable, retention, tracer, group, unsynced, is_starting, _token: None }
+    pub(crate) fn new(log: Log, durable: DurableFn, tracer: EntryTraces) -> LogStore {
+        let (retention, is_starting) = Default::default();
+        LogStore { log, durable, retention, tracer, is_starting, _token: None }
     }
 
     /// Returns a store for one openraft instance. `tracker` counts it for as long as any task of
@@ -215,16 +206,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         let entries: Vec<_> = entries.into_iter().map(convert).collect();
         let _stalls = fail::has_failpoints() && entries.iter().any(stalls_sync);
-        let (group, unsynced) = (self.group.clone(), self.unsynced.clone());
-        unsynced.fetch_add(1, Ordering::Relaxed);
-        let flushed = move |result: io::Result<()>| {
+        let flushed = move |result| {
             fail::fail_point!("sync-stalled", _stalls, |_| ());
             drop(spans);
-            // With further appends waiting, the writer must go on to them.
-            match unsynced.fetch_sub(1, Ordering::Relaxed) == 1 && result.is_ok() {
-                true => group.run_woken(|| callback.io_completed(result)),
-                false => callback.io_completed(result),
-            }
+            callback.io_completed(result);
         };
         self.log.append(entries, Box::new(flushed));
         Ok(())

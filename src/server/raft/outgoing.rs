@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, Stream, StreamExt,
-    future::{AbortHandle, BoxFuture, abortable, ready},
+    future::{BoxFuture, ready},
     stream::{BoxStream, once},
 };
 use openraft::{
@@ -276,7 +276,7 @@ impl PeerClient {
             let (tracer, to) = (self.network.tracer.clone(), self.to);
             let in_flight = Arc::new(InflightSpans::default());
             let sent = in_flight.clone();
-            let (task, pump) = abortable(async move {
+            let pump = AbortOnDrop(tokio::spawn(async move {
                 while let Some(request) = requests.next().await {
                     let mut request = append_request(request);
                     add_traces(&mut request, to, &tracer, &sent);
@@ -284,9 +284,7 @@ impl PeerClient {
                         break;
                     }
                 }
-            });
-            self.network.peers.task_group().spawn(task);
-            let pump = AbortOnDrop(pump);
+            }));
             let replies = receiver.map(move |reply| {
                 let _ = &pump;
                 if let Ok(AppendReply::Accepted(Some(matching))) = &reply {
@@ -317,7 +315,7 @@ impl PeerClient {
 }
 
 /// Aborts the send task when openraft drops the stream, so that it stops reading the log.
-struct AbortOnDrop(AbortHandle);
+struct AbortOnDrop(tokio::task::JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {

@@ -91,8 +91,7 @@ impl Raft {
         let writes: Vec<_> = writes.collect();
         let is_queued = raft.write_many(writes).with_leader(leader).await.is_ok();
         let instance = raft.release();
-        // Otherwise one batch would use up the cooperative budget of the whole task group.
-        tokio::task::coop::unconstrained(async move {
+        async move {
             let mut outcomes = Vec::with_capacity(results.len());
             for result in results {
                 outcomes.push(match is_queued {
@@ -101,7 +100,7 @@ impl Raft {
                 });
             }
             outcomes
-        })
+        }
     }
 
     /// Returns the clock with which this member timestamps commands as leader.

@@ -1,4 +1,4 @@
-//! openraft's async runtime: tokio with seeded randomness, and tasks in a [`TaskGroup`].
+//! openraft's async runtime: tokio with seeded randomness.
 //!
 //! Raft uses randomness only for election timeouts. Each task of a member derives its own sequence
 //! from the member's seed, which makes simulations reproducible. Outside these tasks, randomness
@@ -9,9 +9,6 @@ use std::{cell::Cell, time::Duration};
 use futures::FutureExt;
 use openraft::{AsyncRuntime, OptionalSend, impls::TokioRuntime};
 use openraft_rt::deterministic_rng::DeterministicRng;
-use tokio::sync::oneshot;
-
-use super::TaskGroup;
 
 /// Creates RNGs of the `rand` version that openraft uses.
 type RngFactory = DeterministicRng<TokioRuntime>;
@@ -43,8 +40,8 @@ fn next(seed: &Cell<u64>) -> u64 {
 pub(crate) struct SeededTokio(TokioRuntime);
 
 impl AsyncRuntime for SeededTokio {
-    type JoinError = oneshot::error::RecvError;
-    type JoinHandle<T: OptionalSend + 'static> = oneshot::Receiver<T>;
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
@@ -57,11 +54,10 @@ impl AsyncRuntime for SeededTokio {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        let seed = SEED.try_with(next).unwrap_or_else(|_| rand::random());
-        let (tx, rx) = oneshot::channel();
-        let task = SEED.scope(Cell::new(seed), future).map(|output| drop(tx.send(output)));
-        TaskGroup::current().unwrap_or_default().spawn(task);
-        rx
+        match SEED.try_with(next) {
+            Ok(seed) => TokioRuntime::spawn(SEED.scope(Cell::new(seed), future)),
+            Err(_) => TokioRuntime::spawn(future),
+        }
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -86,9 +82,8 @@ impl AsyncRuntime for SeededTokio {
         TokioRuntime::timeout_at(deadline, future)
     }
 
-    /// A panic aborts the process, so a join error means that the runtime has shut down.
-    fn is_panic(_: &Self::JoinError) -> bool {
-        false
+    fn is_panic(error: &Self::JoinError) -> bool {
+        TokioRuntime::is_panic(error)
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {

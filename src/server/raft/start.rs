@@ -121,8 +121,7 @@ impl Raft {
         deps.workers.run("log", deps.writer.run())?;
         raise_vote(&deps.log, applied.terms().at_least(0)).await?;
         let (durable, out) = (deps.storage.clone(), leadership::Publishers::default());
-        let (durable, group) = (Arc::new(move || durable.durable()), deps.peers.task_group());
-        let log = LogStore::new(deps.log, durable, tracer.clone(), group.clone());
+        let log = LogStore::new(deps.log, Arc::new(move || durable.durable()), tracer.clone());
         let (retention, may_campaign) = (log.retention.clone(), Arc::new(AtomicBool::new(true)));
         let instance_deps = InstanceDeps {
             id: deps.id,
@@ -158,7 +157,7 @@ impl Raft {
             clock: super::WallClock::new(),
             retention,
         }));
-        group.spawn(leadership::run(deps.id, supervisor, contact.clone(), (out, participants_tx)));
+        tokio::spawn(leadership::run(deps.id, supervisor, contact.clone(), (out, participants_tx)));
         let incoming = RaftService::new(raft.clone(), contact.clone(), deps.storage, log);
         Ok((raft, incoming, FirstElection::new(contact, deps.timing, !deps.seed)))
     }
@@ -167,7 +166,7 @@ impl Raft {
     pub fn run(&self, first: FirstElection) {
         self.0.supervisor.current().start(&self.0.peers, &self.0.election, first.seed);
         tokio::spawn(first.run(self.clone()));
-        self.0.peers.task_group().spawn(self.clone().run_fast_election());
+        tokio::spawn(self.clone().run_fast_election());
     }
 }
 

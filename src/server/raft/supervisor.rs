@@ -109,7 +109,7 @@ impl InstanceDeps {
         let shared = (&self.snapshots, &self.tracer, &self.history);
         let outgoing = NetworkFactory::new(peers, leader, limit, shared);
         let built = OpenRaft::build(self.id.0, Arc::new(config), outgoing, log, machine);
-        let built = runtime::seeded(self.rng.random(), self.peers.task_group().scope(built)).await;
+        let built = runtime::seeded(self.rng.random(), built).await;
         let raft = built.map_err(|fatal| StartError::Raft(fatal.to_string()))?;
         Ok(RaftInstance {
             metrics: raft.metrics(),
@@ -186,15 +186,14 @@ impl RaftInstance {
         election: &watch::Receiver<ElectionState>,
         seed: u64,
     ) {
-        let group = peers.task_group();
-        runtime::seeded_sync(seed, || group.enter(|| self.raft.run()));
+        runtime::seeded_sync(seed, || self.raft.run());
         let heartbeats = heartbeat_loop(
             self.raft.clone(),
             election.clone(),
             peers.ticks(),
             self.timing.heartbeat,
         );
-        group.spawn(self.replaced.clone().run_until_cancelled_owned(heartbeats));
+        tokio::spawn(self.replaced.clone().run_until_cancelled_owned(heartbeats));
     }
 
     /// Returns whether the instance has stopped with no replacement coming.

@@ -54,7 +54,7 @@ use self::{
     wire::ConnectionConfig,
 };
 use super::{
-    TaskGroup, Ticks,
+    Ticks,
     formats::Formats,
     message::{Reply, Request, SnapshotProgress, SnapshotReply, SnapshotStart},
 };
@@ -135,7 +135,6 @@ struct Inner {
     established: Arc<Notify>,
     stop: CancellationToken,
     tasks: TaskTracker,
-    group: TaskGroup,
 }
 
 /// The outgoing connections to one peer.
@@ -170,7 +169,6 @@ impl Peers {
             established: Arc::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
-            group: TaskGroup::default(),
         };
         Peers { inner: Arc::new(inner) }
     }
@@ -178,11 +176,6 @@ impl Peers {
     /// Returns this member's supported and persisted formats.
     pub(super) fn formats(&self) -> Formats {
         self.inner.options.formats.clone()
-    }
-
-    /// Returns the group in which the transport and Raft run.
-    pub(crate) fn task_group(&self) -> &TaskGroup {
-        &self.inner.group
     }
 
     pub(super) fn ticks(&self) -> Ticks {
@@ -416,10 +409,6 @@ impl Inner {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
-        self.group.spawn(self.tasks.track_future(task));
-    }
-
     fn config(&self) -> ConnectionConfig {
         ConnectionConfig {
             group: self.options.identity.group,
@@ -479,8 +468,8 @@ impl Inner {
             backoff: Backoff::new(seed(Lane::Replication), Arc::clone(&redial[1])),
             idle_timeout: self.idle_timeout.clone(),
         };
-        self.spawn(stop.clone().run_until_cancelled_owned(control_lane.run()));
-        self.spawn(stop.clone().run_until_cancelled_owned(replication_lane.run()));
+        self.tasks.spawn(stop.clone().run_until_cancelled_owned(control_lane.run()));
+        self.tasks.spawn(stop.clone().run_until_cancelled_owned(replication_lane.run()));
         Peer { addresses, control, replication, link, round_trips, redial, stop }
     }
 }

@@ -109,7 +109,7 @@ pub(crate) async fn handle_request(
     if is_brief {
         return Ok(reply.await);
     }
-    // Other requests may take long enough to delay Raft's task group.
+    // Other requests may take long enough to delay the heartbeats on their connection.
     let task = AbortOnDropHandle::new(tokio::spawn(reply));
     task.await.map_err(|error| RemoteError(error.to_string()))
 }

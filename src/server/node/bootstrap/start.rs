@@ -119,10 +119,15 @@ impl RunningNode {
             checks.run(raft.clone()).boxed(),
         ];
         let store_jobs = store_jobs(&raft, storage, state.compactions, memory);
-        let jobs = [handles.tasks, jobs, store_jobs, connection_jobs(&raft, &members)];
         let raft_jobs =
             raft_jobs(&raft, &members, &handles.node, (&handles.placement, handles.tuner));
-        let (tasks, stop) = spawn_all(&peers, jobs, [vec![handles.proposals], raft_jobs]);
+        let (tasks, stop) = spawn_all([
+            handles.tasks,
+            jobs,
+            store_jobs,
+            connection_jobs(&raft, &members),
+            raft_jobs,
+        ]);
         Ok(RunningNode {
             node: handles.node,
             raft,
@@ -274,7 +279,7 @@ fn connection_jobs(raft: &Raft, members: &watch::Receiver<Arc<Members>>) -> Jobs
     ]
 }
 
-/// Returns the tasks that manage Raft's membership, leader and timing. They never block.
+/// Returns the tasks that manage Raft's membership, leader and timing.
 fn raft_jobs(
     raft: &Raft,
     members: &watch::Receiver<Arc<Members>>,
@@ -289,17 +294,12 @@ fn raft_jobs(
     ]
 }
 
-/// Spawns `jobs` on the runtime and `grouped` in Raft's task group. They run until the returned
-/// token is cancelled.
-fn spawn_all(
-    peers: &Peers,
-    jobs: impl IntoIterator<Item = Jobs>,
-    grouped: impl IntoIterator<Item = Jobs>,
-) -> (TaskTracker, CancellationToken) {
+/// Spawns the background tasks, which run until the returned token is cancelled.
+fn spawn_all(groups: impl IntoIterator<Item = Jobs>) -> (TaskTracker, CancellationToken) {
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-    let tracked = |job| tasks.track_future(stop.clone().run_until_cancelled_owned(job));
-    jobs.into_iter().flatten().for_each(|job| drop(tokio::spawn(tracked(job))));
-    grouped.into_iter().flatten().for_each(|job| peers.task_group().spawn(tracked(job)));
+    for task in groups.into_iter().flatten() {
+        tasks.spawn(stop.clone().run_until_cancelled_owned(task));
+    }
     (tasks, stop)
 }
 

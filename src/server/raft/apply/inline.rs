@@ -1,9 +1,10 @@
-//! Applies small batches in Raft's own task. Waking the apply thread, and the runtime again
+//! Applies small batches on a runtime worker. Waking the apply thread, and the runtime again
 //! afterwards, adds context switches to every write.
 //!
-//! Heartbeats wait meanwhile, so a batch qualifies only if its work is bounded and RocksDB is not
-//! throttling writes. Delays that cannot be predicted, such as a slow disk read or many watchers of
-//! one key, send the following batches to the apply thread.
+//! The worker's other tasks, which may include heartbeats, wait meanwhile. A batch therefore
+//! qualifies only if its work is bounded and RocksDB is not throttling writes. Delays that cannot
+//! be predicted, such as a slow disk read or many watchers of one key, send the following batches
+//! to the apply thread.
 
 use std::{
     io,
@@ -29,8 +30,8 @@ const BYTES_MAX: usize = 64 << 10;
 /// A batch that takes longer suspends inline apply.
 const SLOW: Duration = Duration::from_millis(5);
 
-/// The suspension lasts this many times as long, so slow batches block Raft for at most 2% of the
-/// time.
+/// The suspension lasts this many times as long, so slow batches block a worker for at most 2% of
+/// the time.
 const SUSPENSION_FACTOR: u32 = 50;
 
 /// Access to the applier from outside the apply thread, which owns it.

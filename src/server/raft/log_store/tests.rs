@@ -60,7 +60,7 @@ fn build(files: FaultyFs, storage: Storage) -> ((), LogStore, ApplyHandle) {
     let durable = Arc::new(|| Some(LogId { term: u64::MAX, node: u64::MAX, index: u64::MAX }));
     let (handle, task) = applier.split(log.clone(), OutgoingSnapshots::new(1));
     tokio::spawn(task);
-    ((), LogStore::new(log, durable, Default::default(), Default::default()), handle)
+    ((), LogStore::new(log, durable, Default::default()), handle)
 }
 
 #[tokio::test]

@@ -12,7 +12,6 @@ use openraft::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::{NetworkFactory, PeerClient, open_error, unreachable};
 use crate::{
@@ -61,12 +60,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let store = outgoing.store.clone();
         let chunks = move |progress| read_chunks(store, scope, progress);
         let NetworkFactory { peers, snapshots, .. } = &self.network;
-        // Checksums and encryption would delay the other tasks of Raft's group.
-        let (peers, to) = (peers.clone(), self.to);
-        let send =
-            async move { peers.send_snapshot(to, header, chunks, std::future::pending()).await };
-        let transfer = AbortOnDropHandle::new(tokio::spawn(send));
-        let transfer = async { transfer.await.unwrap_or(Err(PeerError::Stopped)) };
+        let transfer = peers.send_snapshot(self.to, header, chunks, std::future::pending());
         match futures::future::select(pin!(transfer), pin!(cancel)).await {
             Either::Left((Ok(reply), _)) => {
                 timer.finish();

@@ -15,7 +15,7 @@ use tracing::{debug, warn};
 use super::{
     Handler, Inner,
     dial::{HANDSHAKE_TIMEOUT, PROBE_GROUP},
-    handshake::{self, Hello, HelloReply, Lane, Preface, Refusal},
+    handshake::{self, Hello, HelloReply, Preface, Refusal},
     http, serve,
     wire::{self, Wire},
 };
@@ -75,12 +75,7 @@ pub(super) async fn run(
                 let Ok((id, conn)) = result else { continue };
                 half_open.remove(&id);
                 if let Some(conn) = conn {
-                    let lane = conn.hello.lane;
-                    let task = serve_peer(Arc::clone(&inner), conn, Arc::clone(&handler));
-                    match lane {
-                        Lane::Control | Lane::Replication => inner.spawn(task),
-                        Lane::Snapshot => drop(inner.tasks.spawn(task)),
-                    }
+                    inner.tasks.spawn(serve_peer(Arc::clone(&inner), conn, Arc::clone(&handler)));
                 }
             }
         }

@@ -50,7 +50,7 @@ pub struct IncomingSnapshot {
 /// Handles peer requests. A returned future is dropped when its connection closes.
 pub trait Handler: Send + Sync + 'static {
     /// Handles a request on the control lane. A unary append is a heartbeat. The future runs in
-    /// the transport's task group, so it must move long work to another task.
+    /// the connection's task, so it must move long work to another task.
     fn handle(&self, from: MemberId, request: Request)
     -> BoxFuture<'_, Result<Reply, RemoteError>>;
 

@@ -41,10 +41,8 @@ pub(super) struct Handles {
     pub(super) placement: Placement,
     pub(super) leader: LeaderClient,
     pub(super) tuner: ElectionTimeoutTuner,
-    /// The task that batches and forwards proposals.
-    pub(super) proposals: BoxFuture<'static, ()>,
-    /// The tasks for reads, lease renewals, migrations, rate limits, admin work and version
-    /// monitoring.
+    /// The tasks for proposals, reads, lease renewals, migrations, rate limits, admin work and
+    /// version monitoring.
     pub(super) tasks: Vec<BoxFuture<'static, ()>>,
 }
 
@@ -115,9 +113,9 @@ impl Handles {
             admission,
         };
         let migration = migration::run(migration_deps(options, raft, state, &node), rx).boxed();
-        let serving = [reads.boxed(), renewals.boxed(), routing, admin_task];
+        let serving = [proposals.boxed(), reads.boxed(), renewals.boxed(), routing, admin_task];
         let tasks = serving.into_iter().chain([monitor, migration, limiter_task.boxed()]).collect();
-        Handles { node, lessor, handler, placement, leader, tuner, proposals, tasks }
+        Handles { node, lessor, handler, placement, leader, tuner, tasks }
     }
 }
 
