@@ -28,7 +28,7 @@ split = $(subst $(comma), ,$(1))
 
 .DEFAULT_GOAL := help
 .PHONY: help setup prepare optimised build quick run cluster compose deb deb-test systemd-test test test-long rust-tests rust-tests-long
-.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-joining
+.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-joining simulate-bootstrap
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -187,6 +187,13 @@ simulate: setup
 
 simulate-witness:
 	@$(MAKE) --no-print-directory simulate WITNESS=1
+
+# Bootstrap with --members under wiped disks and partitions, and the detection of two deliberate bugs.
+simulate-bootstrap: setup
+	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),5000)' \
+	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture during_bootstrap
+	for bug in silence_taken_for_empty bootstrap_without_agreement; do \
+	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture --ignored detects_$$bug || exit; done
 
 simulate-joining:
 	@$(MAKE) --no-print-directory simulate JOIN=1 SEEDS=$(or $(SEEDS),5000)

@@ -43,9 +43,7 @@ x-environment: &environment
   ETCD_LISTEN_CLIENT_URLS: https://0.0.0.0:2379
   ETCD_LISTEN_PEER_URLS: https://0.0.0.0:2380
   ETCD_LISTEN_METRICS_URLS: http://127.0.0.1:2381
-  ETCD_INITIAL_CLUSTER: m1=https://m1:2380,m2=https://m2:2380,m3=https://m3:2380
-  ETCD_INITIAL_CLUSTER_STATE: new
-  ETCD_INITIAL_CLUSTER_TOKEN: orrery-compose
+  ETCD_MEMBERS: m1=https://m1:2380,m2=https://m2:2380,m3=https://m3:2380
   ETCD_CERT_FILE: /certs/server.crt
   ETCD_KEY_FILE: /certs/server.key
   ETCD_TRUSTED_CA_FILE: /certs/client-ca.crt

@@ -1,5 +1,6 @@
 //! A member's data directory, locked by one process and bound to one member of one cluster.
 
+mod bootstrap;
 mod history;
 mod quarantine;
 mod records;
@@ -22,7 +23,9 @@ use crate::{
     types::{ClusterId, Format, Identity, MemberId},
 };
 
-pub use quarantine::{count_quarantined, is_quarantined, quarantine};
+pub use quarantine::{
+    count_quarantined, has_former_data, is_quarantined, quarantine, set_aside_removed,
+};
 pub use records::IdentityFile;
 pub use recovery::find_abandoned;
 pub use restore::{LOST_AND_FOUND, RestoreDir};
@@ -76,6 +79,10 @@ struct Metadata {
     /// Cluster ids before each forced recovery, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     formerly: Vec<recovery::FormerId>,
+    /// The initial members, if the member was started with `--members`. Empty if it received or
+    /// restored its state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    initial_members: Option<Vec<bootstrap::InitialMember>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -105,7 +105,7 @@ pub mod care {
         BackupPart, BackupStatus, CareStatusRequest, CareStatusResponse, Clock, ClockRequest,
         CommandHeader, Coverage, CoverageRequest, DigestRequest, HistoryIdentity, HistoryRequest,
         HistoryResponse, JoinReply, JoinRequest, KeyVersion, KindDigest, LeaveRequest, Mark,
-        MemberCare, Mismatch, MomentRequest, ResolveRequest, Stamp, admin_peer_request,
-        care_client, care_server, history_identity,
+        MemberCare, Mismatch, MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse,
+        Stamp, admin_peer_request, care_client, care_server, history_identity,
     };
 }

@@ -39,6 +39,13 @@ pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
         .map_err(|msg| io::Error::new(io::ErrorKind::InvalidData, msg))
 }
 
+/// Splits a list at commas and white space. `#` starts a comment.
+pub fn words(text: &str) -> impl Iterator<Item = &str> {
+    let lines = text.lines().filter_map(|line| line.split('#').next());
+    let words = lines.flat_map(|line| line.split(|c: char| c == ',' || c.is_whitespace()));
+    words.filter(|word| !word.is_empty())
+}
+
 /// Reads a PEM file as UTF-8 without a BOM. Other data is returned as is, for the parser to reject.
 ///
 /// # Errors

@@ -18,6 +18,7 @@ mod process;
 mod serve;
 mod socket;
 mod ui;
+mod waiting;
 mod zero_metrics;
 
 use std::sync::Arc;
@@ -37,6 +38,7 @@ pub use self::{
     debug::DebugRoutes,
     metrics::{Feature, Metrics},
     serve::{HttpConfig, Listener, ListenerServices, ServiceSet, TlsSource, serve},
+    waiting::router as waiting_router,
 };
 use crate::{
     grpc::version,

@@ -8,7 +8,7 @@ mod rules;
 mod timing;
 mod versions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::storage::{self, Rows};
 use base::{
@@ -39,6 +39,8 @@ pub struct Members {
     pub timing: Option<ClusterTiming>,
     /// Members without labels are omitted.
     pub labels: BTreeMap<MemberId, Labels>,
+    /// Names of the wanted members. The leader removes all others. Empty if any member is allowed.
+    pub wanted: BTreeSet<String>,
 }
 
 /// Default for a member without labels.
@@ -95,6 +97,12 @@ impl Members {
 
     pub fn is_removed(&self, id: MemberId) -> bool {
         self.removed(id).is_some()
+    }
+
+    /// Returns whether the list of wanted members excludes `name`. A member that has never started
+    /// has no name and is not excluded.
+    pub fn excludes(&self, name: &str) -> bool {
+        !name.is_empty() && !self.wanted.is_empty() && !self.wanted.contains(name)
     }
 
     /// Returns the number of forced recoveries. Each discards the tail of the previous history.

@@ -7,6 +7,7 @@ mod cluster_dir;
 mod detached;
 mod down;
 mod kubectl;
+mod members;
 mod migration;
 mod rate_limit;
 mod region;
@@ -22,8 +23,9 @@ use std::{ffi::OsString, process::ExitCode};
 pub type Tool = fn(Vec<OsString>) -> anyhow::Result<ExitCode>;
 
 /// User-facing tools, by name.
-pub const COMMANDS: [(&str, Tool); 13] = [
+pub const COMMANDS: [(&str, Tool); 14] = [
     ("certs", certs::run),
+    ("members", members::run),
     ("migrate", migration::run),
     ("cluster", migration::run),
     ("rate-limit", rate_limit::run),

@@ -48,6 +48,8 @@ pub struct Setup {
     pub open_files: Option<u32>,
     /// One data directory per member. It need not exist yet.
     pub data_dirs: Vec<PathBuf>,
+    /// Starts the members with `--members-file` instead of `--initial-cluster`.
+    pub members_file: Option<PathBuf>,
     /// Client TLS options, if the members require certificates.
     tls: Option<TlsOptions>,
     root: TempDir,
@@ -67,6 +69,7 @@ impl Setup {
             environment,
             open_files: None,
             data_dirs,
+            members_file: None,
             tls: None,
             root,
         }
@@ -372,6 +375,10 @@ impl Cluster {
     fn arguments(&self, i: usize) -> Vec<String> {
         let state = if self.members[i].initial { "new" } else { "existing" };
         let mut arguments = self.identity_flags(i);
+        if let Some(file) = &self.setup.members_file {
+            arguments.retain(|flag| !flag.starts_with("--initial-cluster"));
+            arguments.push(format!("--members-file={}", path_str(file)));
+        }
         arguments.extend([
             format!("--listen-client-urls={}", self.endpoint(i)),
             format!("--advertise-client-urls={}", self.endpoint(i)),

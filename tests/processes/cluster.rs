@@ -5,6 +5,7 @@
 //! `ORRERY_FAULT_ROUNDS` sets how often each fault is repeated.
 
 mod address_change;
+mod auto_bootstrap;
 mod big_restart;
 mod cancelled;
 mod catch_up;
@@ -23,6 +24,7 @@ mod kills;
 mod large_deletions;
 mod leases;
 mod limits;
+mod listed;
 mod lists;
 mod membership;
 mod memory;
@@ -36,6 +38,7 @@ mod stalls;
 mod terms;
 mod timing;
 mod traffic;
+mod wanted_members;
 mod watchers;
 
 use testkit::members;

@@ -32,13 +32,17 @@ type RunFn = fn(u64) -> Result<Report, Failure>;
 /// Number of trailing trace lines printed on failure. Rerun the seed for the full trace.
 const TRACE_TAIL_LINES: usize = 30;
 
-fn env_u64(name: &str) -> Option<u64> {
+pub(crate) fn env_u64(name: &str) -> Option<u64> {
     let value = env::var(name).ok().filter(|value| !value.is_empty())?;
     Some(value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a number")))
 }
 
 /// Runs seeds on all cores until one fails. Returns per-seed coverage and the failures.
-fn run_all(run: RunFn, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Failure)>) {
+pub(crate) fn run_all<C: Send, F: Send>(
+    run: impl Fn(u64) -> Result<C, F> + Sync,
+    from: u64,
+    count: u64,
+) -> (Vec<C>, Vec<(u64, F)>) {
     let next = AtomicU64::new(from);
     let (passed, failures) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     let threads = thread::available_parallelism().map_or(1, usize::from);
@@ -51,7 +55,7 @@ fn run_all(run: RunFn, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Failu
                         return;
                     }
                     match run(seed) {
-                        Ok(report) => passed.lock().unwrap().push(report.coverage),
+                        Ok(coverage) => passed.lock().unwrap().push(coverage),
                         Err(failure) => failures.lock().unwrap().push((seed, failure)),
                     }
                 }
@@ -104,7 +108,7 @@ fn check_invariants(run: RunFn, seeds: u64) -> Option<Coverage> {
     let count = env_u64("ORRERY_SIM_SEEDS").unwrap_or(seeds);
     let from = env_u64("ORRERY_SIM_FROM").unwrap_or(1);
     let start = Instant::now();
-    let (passed, failures) = run_all(run, from, count);
+    let (passed, failures) = run_all(|seed| run(seed).map(|report| report.coverage), from, count);
     for (seed, failure) in &failures {
         print_failure(*seed, failure);
     }

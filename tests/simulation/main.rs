@@ -1,6 +1,7 @@
 //! Deterministic simulation: a cluster in one process with simulated network and time, reproducible
 //! from a seed.
 
+mod bootstrap;
 mod check;
 mod clients;
 mod cluster;

@@ -37,7 +37,7 @@ use crate::{
 };
 use base::{
     proto::{
-        care::{CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest},
+        care::{CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest, SetMembersRequest},
         command::{Command, command::Operation},
         connect::{
             ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest,
@@ -217,6 +217,7 @@ async fn serve_extensions(path: &str, call: Call) -> Outcome {
         ("Care", "Resolve") => call.plain::<ResolveRequest>().await,
         ("Care", "Moment") => call.plain::<MomentRequest>().await,
         ("Care", "History") => call.plain::<HistoryRequest>().await,
+        ("Care", "SetMembers") => call.plain::<SetMembersRequest>().await,
         _ => panic!("no fuzz coverage for {path}"),
     }
 }

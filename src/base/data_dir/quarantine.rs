@@ -1,4 +1,4 @@
-//! Detection and quarantine of a lost or corrupt data directory.
+//! Detection of a lost or corrupt data directory, and setting a former member's files aside.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -15,6 +15,9 @@ use super::{
 
 /// Name prefix of quarantine directories. A timestamp follows.
 const QUARANTINE_PREFIX: &str = "damaged-";
+
+/// Name prefix of the directory with the files of a removed member. A timestamp follows.
+const REMOVED_PREFIX: &str = "removed-";
 
 /// A member's files. The identity file is moved first, so leftovers of a crash belong to no member.
 const MEMBER_FILES: [&str; 6] =
@@ -48,15 +51,27 @@ impl Error {
     }
 }
 
-/// Returns true if `name` is the name of a quarantine directory.
+/// Returns true if `name` is the name of a directory with files that were set aside.
 pub fn is_quarantined(name: &std::ffi::OsStr) -> bool {
-    name.to_string_lossy().starts_with(QUARANTINE_PREFIX)
+    [QUARANTINE_PREFIX, REMOVED_PREFIX]
+        .iter()
+        .any(|prefix| name.to_string_lossy().starts_with(prefix))
 }
 
-/// Returns the number of quarantine directories in `path`.
+/// Returns the number of directories with corrupt data in `path`.
 pub fn count_quarantined(path: &Path) -> usize {
+    list(path, QUARANTINE_PREFIX).len()
+}
+
+/// Returns true if `path` has the files of a former member, which was corrupt or was removed.
+pub fn has_former_data(path: &Path) -> bool {
+    count_quarantined(path) > 0 || !list(path, REMOVED_PREFIX).is_empty()
+}
+
+fn list(path: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    entries.filter(|entry| is_quarantined(&entry.file_name())).count()
+    let matching = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+    matching.map(|entry| entry.path()).collect()
 }
 
 /// Moves a member's files into a new quarantine directory under `path`, and returns it. Files in
@@ -65,10 +80,29 @@ pub fn count_quarantined(path: &Path) -> usize {
 /// # Errors
 /// Fails if the directory is locked or a file cannot be moved.
 pub fn quarantine(path: &Path, log_dir: Option<&Path>) -> Result<PathBuf, Error> {
+    set_aside(path, log_dir, QUARANTINE_PREFIX)
+}
+
+/// Like [`quarantine`], for a removed member. Deletes the files of earlier removals, so that
+/// repeated scaling does not fill the disk.
+///
+/// # Errors
+/// Fails if the directory is locked or a file cannot be moved or deleted.
+pub fn set_aside_removed(path: &Path, log_dir: Option<&Path>) -> Result<PathBuf, Error> {
+    let dirs = [path].into_iter().chain(log_dir);
+    let earlier: Vec<PathBuf> = dirs.flat_map(|dir| list(dir, REMOVED_PREFIX)).collect();
+    let dest = set_aside(path, log_dir, REMOVED_PREFIX)?;
+    for path in earlier {
+        fs::remove_dir_all(&path).map_err(|error| Error::Io { path, error })?;
+    }
+    Ok(dest)
+}
+
+fn set_aside(path: &Path, log_dir: Option<&Path>, prefix: &str) -> Result<PathBuf, Error> {
     let io_err = |error| Error::Io { path: path.to_owned(), error };
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_err)?;
     let _lock = lock_dir(path)?;
-    let name = format!("{QUARANTINE_PREFIX}{}", chrono::Utc::now().format("%Y%m%dT%H%M%S%.3fZ"));
+    let name = format!("{prefix}{}", chrono::Utc::now().format("%Y%m%dT%H%M%S%.3fZ"));
     move_into(path, &name, MEMBER_FILES.map(|file| path.join(file)).into()).map_err(io_err)?;
     if let Some((dir, Ok(entries))) = log_dir.map(|dir| (dir, fs::read_dir(dir))) {
         let files = entries.flatten().filter(|entry| entry.path().is_file());

@@ -27,6 +27,9 @@ impl Format {
     /// Adds prefix quotas enforced at apply time.
     pub const QUOTAS: Format = Format(6);
 
+    /// Adds the list of wanted members.
+    pub const WANTED_MEMBERS: Format = Format(7);
+
     /// The newest format that this release supports.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 

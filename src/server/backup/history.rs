@@ -90,6 +90,26 @@ impl History {
         Ok(History { timelines, ..lineage.swap_remove(0) })
     }
 
+    /// Like [`History::select`], but leaves out histories from which another one was restored or
+    /// recovered, unless `id` names one.
+    ///
+    /// # Errors
+    /// Fails with [`Error::NotFound`] if there is no such history, or more than one.
+    pub async fn select_latest(store: &BackupStore, id: Option<u64>) -> Result<History, Error> {
+        let all = History::list(store, &HistoryFilter { id, ..HistoryFilter::default() }).await?;
+        let is_parent = |of: &History| all.iter().any(|h| h.identity.parent == of.identity.id);
+        let latest: Vec<&History> = all.iter().filter(|history| !is_parent(history)).collect();
+        let [History { cluster, identity, .. }] = latest[..] else {
+            return Err(Error::NotFound(format!(
+                "{} has several histories: {}; choose with --restore-history",
+                store.url(),
+                describe_all(latest)
+            )));
+        };
+        let filter = HistoryFilter { cluster: Some(*cluster), id: Some(identity.id), owner: None };
+        History::select(store, &filter).await
+    }
+
     /// Returns all histories of the selected clusters, and the IDs of those that match `filter`.
     async fn load(
         store: &BackupStore,

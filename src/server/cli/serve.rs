@@ -13,6 +13,8 @@ mod maintenance;
 mod member;
 mod peer_dialer;
 mod ports;
+mod restore;
+mod waiting;
 mod wal_dir;
 
 use std::{
@@ -34,7 +36,7 @@ use exit::{ExitAction, handle_stop, reject_diverged};
 use member::{PeerTls, Server, Tls};
 
 use crate::{
-    config::{self, Address, Config, ListenUrl, Listeners, Url, Warning},
+    config::{self, Address, Config, ListenUrl, Listeners, MembersConfig, Url, Warning},
     etcd_format,
     grpc::version::SERVER,
     node::{
@@ -102,6 +104,11 @@ fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Resu
         config.initial.check(&config.name, &config.peers.advertise)?;
         config.initial.check_role(config.labels.role(), &config.discovery)?;
     }
+    if let Some(Err(reason)) = config.admin.members.as_ref().map(MembersConfig::list) {
+        // A member with data needs the list only after it has lost that data or was removed.
+        anyhow::ensure!(DataDir::holds_member(dir), reason);
+        warn!("{reason}");
+    }
     check_files(&config)?;
     let credentials = credentials::load(&config)?;
     auto_rejoin::options(&config)?;
@@ -133,6 +140,7 @@ fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Resu
                 }
                 return Ok(code);
             }
+            ExitAction::Rejoin => auto_rejoin::set_aside_removed(&config)?,
             ExitAction::Restart => info!("restarting as a single-member cluster"),
         }
     }
@@ -214,20 +222,26 @@ async fn serve(
     let mut signals = signal_channel().context("failed to install signal handlers")?;
     log_config(&config, &data_dir);
     let server = tokio::select! {
-        server = member::start(config, data_dir, secrets, threads) => server?,
+        server = member::start(config.clone(), data_dir, secrets, threads) => server?,
         Some(signal) = signals.recv() => {
             info!(signal, "received signal while starting");
             return Ok(ExitAction::Exit(ExitCode::SUCCESS));
         }
     };
     let stopped = async {
-        let action = supervise(&server).await;
+        let action = supervise(&server, &config).await;
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, server.close()).await;
         action
     };
-    let action = wait_for_shutdown(signals, stopped, || server.stop()).await;
+    let action = wait_for_shutdown(&mut signals, stopped, || server.stop()).await;
     info!("member stopped");
-    Ok(action)
+    let (ExitAction::Rejoin, Some(members)) = (action, &config.admin.members) else {
+        return Ok(action);
+    };
+    tokio::select! {
+        wanted = Box::pin(server.wait_until_wanted(&config, members)) => wanted.map(|()| action),
+        Some(_) = signals.recv() => Ok(ExitAction::Exit(ExitCode::SUCCESS)),
+    }
 }
 
 /// Logs the configuration with etcd's field names, which operators expect at the top of the log.
@@ -268,7 +282,7 @@ fn log_config(config: &Config, data_dir: &DataDir) {
 }
 
 /// Reports readiness, then waits until the member stops on its own.
-async fn supervise(server: &Server) -> ExitAction {
+async fn supervise(server: &Server, config: &Config) -> ExitAction {
     let ready = async {
         server.ready().await;
         info!("ready to serve client requests");
@@ -281,7 +295,7 @@ async fn supervise(server: &Server) -> ExitAction {
         cause = server.wait_stopped() => cause,
         never = ready => match never {},
     };
-    handle_stop(cause, server)
+    handle_stop(cause, server, config)
 }
 
 /// Loads the TLS files before anything is written, so that a wrong path leaves no data directory
@@ -402,7 +416,7 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 /// Waits for a signal, then shuts down gracefully. A second signal after [`SIGNAL_DEBOUNCE`] exits
 /// immediately.
 async fn wait_for_shutdown<S: Future<Output = ()>>(
-    mut signals: mpsc::Receiver<&'static str>,
+    signals: &mut mpsc::Receiver<&'static str>,
     stopped: impl Future<Output = ExitAction>,
     stop: impl FnOnce() -> S,
 ) -> ExitAction {
@@ -441,7 +455,7 @@ mod tests {
 
     /// Sends `signals` signals, 2 s apart, to a fake member and returns the exit action.
     async fn exit_action(signals: usize, stops: bool, fails: bool) -> ExitAction {
-        let (sender, receiver) = mpsc::channel(2);
+        let (sender, mut receiver) = mpsc::channel(2);
         tokio::spawn(async move {
             for _ in 0..signals {
                 sender.send("SIGTERM").await.unwrap();
@@ -451,16 +465,16 @@ mod tests {
         });
         let failure = async move { if fails { ready(FAILURE).await } else { pending().await } };
         let stop = || async move { if stops { ready(()).await } else { pending().await } };
-        wait_for_shutdown(receiver, failure, stop).await
+        wait_for_shutdown(&mut receiver, failure, stop).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn simultaneous_signals_count_as_one() {
-        let (sender, receiver) = mpsc::channel(2);
+        let (sender, mut receiver) = mpsc::channel(2);
         sender.send("SIGTERM").await.unwrap();
         sender.send("SIGTERM").await.unwrap();
         let stop = || tokio::time::sleep(Duration::from_secs(5));
-        assert_eq!(wait_for_shutdown(receiver, pending(), stop).await, SUCCESS);
+        assert_eq!(wait_for_shutdown(&mut receiver, pending(), stop).await, SUCCESS);
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use super::{
     Error, Url,
     flags::{self, Effect},
+    members::{self, MembersConfig},
     raw::{RawConfig, urls},
     removed::{self, Successor},
 };
@@ -15,6 +16,8 @@ pub struct AdminConfig {
     pub backup: Option<StoreConfig>,
     /// Peer URLs of the cluster that a member without data joins.
     pub join: Vec<Url>,
+    /// Set if the member bootstraps or joins its cluster on its own.
+    pub members: Option<MembersConfig>,
     pub join_token_file: Option<PathBuf>,
     pub rebuild_source_with: Option<PathBuf>,
     /// The names of all flags that were set.
@@ -23,7 +26,7 @@ pub struct AdminConfig {
 
 impl AdminConfig {
     pub fn joins(&self) -> bool {
-        !self.join.is_empty()
+        !self.join.is_empty() || self.members.is_some()
     }
 }
 
@@ -47,7 +50,8 @@ pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
     let rebuild_source_with = file("rebuild-source-with").map(|path| Path::new(".").join(path));
     let join_token_file = file("join-token-file");
     let set_flags = raw.set_flags();
-    Ok(AdminConfig { backup, join, join_token_file, rebuild_source_with, set_flags })
+    let members = members::check(raw)?;
+    Ok(AdminConfig { backup, join, members, join_token_file, rebuild_source_with, set_flags })
 }
 
 /// Returns whether this binary accepts the flag.

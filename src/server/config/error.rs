@@ -85,6 +85,8 @@ pub enum Error {
     NoBackupKey,
     #[error("--join and --force-new-cluster are mutually exclusive")]
     JoinForced,
+    #[error("--{flag}: {reason}")]
+    Members { flag: &'static str, reason: String },
     #[error("undefined auto-compaction-mode")]
     NoCompactionMode,
     #[error("unknown auto-compaction-mode {0:?}")]

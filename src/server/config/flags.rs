@@ -219,6 +219,11 @@ const ORRERY_FLAGS: &[Flag] = &[
     flag(Clustering, "role", Role, "voter", Active,
         "Member role: voter, read (serves clients, never votes) or witness (votes, stores no \
          keys)."),
+    flag(Clustering, "members", Text, "", Active,
+        "All members, as NAME=PEER_URL,... An empty member bootstraps a cluster if all are empty, \
+         and otherwise joins."),
+    flag(Clustering, "members-file", Text, "", Active,
+        "Path to a file with the value of --members. Read again while the member waits."),
     flag(Recovery, "backup-to", Text, "", Active,
         "Enable continuous backup to file:///DIR, s3://BUCKET/PATH, az://CONTAINER/PATH or gs://BUCKET/PATH."),
     flag(Recovery, "backup-key-file", Text, "", Active,
@@ -226,11 +231,16 @@ const ORRERY_FLAGS: &[Flag] = &[
     flag(Recovery, "backup-credentials-file", Text, "", Active,
         "Path to a file of NAME=VALUE object store credentials, if they are not in the \
          environment."),
+    flag(Recovery, "restore", Text, "", Active,
+        "Backup state to start from if all --members are empty: latest, a revision, a time, or \
+         none. Unset: they wait."),
+    flag(Recovery, "restore-history", Text, "", Active,
+        "ID of the history for --restore, if the backup holds several unrelated ones."),
     flag(Recovery, "join", Urls, "", Active,
         "Peer URLs of a running cluster to join automatically whenever this member's data is missing or corrupt."),
     flag(Recovery, "join-token-file", Text, "", Active,
-        "Path to a shared secret that a member needs for --join, even if it has a peer \
-         certificate."),
+        "Path to a shared secret that a member needs for --join and --members, even if it has a \
+         peer certificate."),
     flag(Recovery, "rebuild-source-with", Text, "", Active,
         "Executable that restores a migration's source cluster from a snapshot if it falls out of sync after cutover."),
 ];

@@ -21,6 +21,9 @@ Usage:
   orrery certs --out DIR --host NAME...
     Generate a CA and TLS certificates for members and clients.
 
+  orrery members set NAME... | clear
+    Set the wanted members, and remove all others from the cluster.
+
   orrery backup list | status | verify | restore
     Inspect the continuous backup, and restore a cluster to a point in time.
 

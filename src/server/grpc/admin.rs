@@ -1,4 +1,5 @@
-//! The `orrery.Care` admin service: member and backup status, point-in-time lookup and key history.
+//! The `orrery.Care` admin service: member and backup status, point-in-time lookup, key history and
+//! the wanted members.
 
 use tonic::{Request, Response, async_trait};
 
@@ -8,7 +9,7 @@ use crate::{
 };
 use base::proto::care::{
     CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse, Mark,
-    MomentRequest, ResolveRequest,
+    MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse,
     care_server::{self, CareServer},
 };
 
@@ -39,6 +40,10 @@ impl care_server::Care for AdminService {
 
     async fn moment(&self, req: Request<MomentRequest>) -> RpcResult<Mark> {
         Ok(Response::new(self.admin.mark_at(req.get_ref().unix_ms).await.unwrap_or_default()))
+    }
+
+    async fn set_members(&self, req: Request<SetMembersRequest>) -> RpcResult<SetMembersResponse> {
+        Ok(Response::new(self.admin.set_members(req.into_inner()).await?))
     }
 
     async fn history(&self, req: Request<HistoryRequest>) -> RpcResult<HistoryResponse> {

@@ -185,6 +185,7 @@ pub(crate) const ALL: &[Method] = &[
     method(CARE, "Resolve", Kind::Unary, ROOT),
     method(CARE, "Moment", Kind::Unary, ROOT),
     method(CARE, "History", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CARE, "SetMembers", Kind::Unary, LINEARIZABLE_ROOT),
     method(HEALTH, "Check", Kind::Unary, Access::Open).on_learner(Learner::Allowed),
     method(HEALTH, "Watch", Kind::ServerStream, Access::Open).on_learner(Learner::Allowed),
 ];
@@ -224,7 +225,8 @@ mod tests {
         assert_eq!(with(ROOT), [&local[..], &["Status", "Resolve", "Moment"]].concat());
         let quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
         let migration = ["Add", "List", "Cutover", "Rollback", "Delete"];
-        let linearizable = [&quorum[..], &migration, &["Show", "Set", "History"]].concat();
+        let linearizable =
+            [&quorum[..], &migration, &["Show", "Set", "History", "SetMembers"]].concat();
         assert_eq!(with(LINEARIZABLE_ROOT), linearizable);
         let kv = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch"];
         let leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm"];

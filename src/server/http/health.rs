@@ -230,7 +230,7 @@ async fn check_health(checker: &Checker, query: &Params) -> Result<(), String> {
     checker(read).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
 }
 
-fn health_line(health: &str, reason: &str) -> String {
+pub(super) fn health_line(health: &str, reason: &str) -> String {
     // Serializing a string cannot fail; the fallback would still be valid JSON.
     let reason = serde_json::to_string(reason).unwrap_or_else(|_| "\"\"".to_owned());
     format!("{{\"health\":\"{health}\",\"reason\":{reason}}}")

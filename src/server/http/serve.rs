@@ -66,6 +66,9 @@ pub struct HttpConfig {
     /// Idle time before a keepalive ping; `None` disables pings.
     pub ping_after: Option<Duration>,
     pub ping_timeout: Duration,
+    /// Closes connections that do not start with a GET. gRPC clients then use another endpoint,
+    /// whereas they would pass an error status on to their callers.
+    pub is_get_only: bool,
 }
 
 impl From<&Settings> for HttpConfig {
@@ -78,6 +81,7 @@ impl From<&Settings> for HttpConfig {
             streams_max: Some(settings.max_concurrent_streams).filter(|max| *max < u32::MAX),
             ping_after: pings.then_some(interval),
             ping_timeout: timeout,
+            is_get_only: false,
         }
     }
 }
@@ -335,11 +339,17 @@ impl Server {
 
     async fn serve_http(
         self,
-        socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
+        mut socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
         svc: ListenerServices,
         addr: Option<SocketAddr>,
         client: Option<CommonName>,
     ) {
+        if self.config.is_get_only {
+            let first = timeout(HANDSHAKE_TIMEOUT, socket.peek_byte());
+            let Some(Ok(Ok(Some(b'G')))) = self.shutdown.run_until_cancelled(first).await else {
+                return;
+            };
+        }
         let slot = socket.slot().clone();
         let service = ConnService { svc, addr, client, slot: slot.clone() };
         let spawner = Spawner::default();

@@ -8,7 +8,10 @@ use crate::storage::{
     tables::{MetaKey, Table, member_key, parse_member_key},
 };
 use base::{
-    proto::{command::Timing, etcdserverpb::Member},
+    proto::{
+        command::{Timing, WantedSet},
+        etcdserverpb::Member,
+    },
     types::{ClusterId, Format, MemberId, Version},
 };
 
@@ -25,8 +28,9 @@ pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
         downgrade: version(rows, MetaKey::Downgrade)?,
     };
     let (former_ids, timing, format) = (former_ids(rows)?, timing(rows)?, format(rows)?);
+    let wanted = wanted(rows)?.names.into_iter().collect();
     let mut members =
-        Members { cluster, former_ids, versions, timing, format, ..Members::default() };
+        Members { cluster, former_ids, versions, timing, format, wanted, ..Members::default() };
     let mut cursor = rows.cursor(Table::Members);
     cursor.seek(&[])?;
     while let Some((_, row)) = cursor.row() {
@@ -70,6 +74,11 @@ fn timing(rows: &dyn Rows) -> Result<Option<ClusterTiming>, Error> {
     timing.map(Some).ok_or_else(|| Table::Meta.corrupt("election timing"))
 }
 
+fn wanted(rows: &dyn Rows) -> Result<WantedSet, Error> {
+    let row = rows.get(Table::Meta, &MetaKey::WantedMembers.key())?.unwrap_or_default();
+    WantedSet::decode(row).map_err(|_| Table::Meta.corrupt("wanted members"))
+}
+
 fn format(rows: &dyn Rows) -> Result<Format, Error> {
     let Some(row) = rows.get(Table::Meta, &MetaKey::CommandFormat.key())? else {
         return Ok(Format::FIRST);
@@ -92,6 +101,15 @@ pub fn put_min_term(batch: &mut Batch<'_>, term: u64) {
 
 pub fn put_format(batch: &mut Batch<'_>, format: Format) {
     batch.put(Table::Meta, &MetaKey::CommandFormat.key(), format.0.to_be_bytes().to_vec());
+}
+
+/// Replaces the list of wanted members. An empty list has no row.
+pub fn put_wanted(batch: &mut Batch<'_>, wanted: &WantedSet) {
+    let key = MetaKey::WantedMembers.key();
+    match wanted.names.is_empty() {
+        true => batch.delete(Table::Meta, &key),
+        false => batch.put(Table::Meta, &key, wanted.encode_to_vec()),
+    }
 }
 
 pub fn put_timing(batch: &mut Batch<'_>, timing: ClusterTiming) {

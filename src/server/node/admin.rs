@@ -13,7 +13,7 @@ use prost::Message;
 
 pub use super::{
     admin_rpc::{JoinPolicy, Options},
-    membership::join::request_join,
+    membership::{auto_bootstrap, join::request_join},
 };
 pub use overview::{KeyspaceStats, Overview};
 
@@ -29,8 +29,8 @@ use crate::{backup::BackupStore, membership::history, migration, storage::off_th
 use base::{
     proto::care::{
         AdminPeerReply, AdminPeerRequest, CareStatusRequest, HistoryRequest, HistoryResponse,
-        JoinReply, JoinRequest, KeyVersion, Mark, MemberCare, ResolveRequest,
-        admin_peer_request::Query,
+        JoinReply, JoinRequest, KeyVersion, Mark, MemberCare, ResolveRequest, SetMembersRequest,
+        SetMembersResponse, admin_peer_request::Query,
     },
     types::{MemberId, Revision},
 };
@@ -67,7 +67,8 @@ impl AdminRpcHandler {
             admin.ctx.options.join_policy.check(&req.token)?;
             admin.joins.forward_join(JoinRequest { token: Bytes::new(), ..req }).await
         };
-        let resp = resp.await.unwrap_or_else(|waiting| JoinReply { cluster_id: 0, waiting });
+        let resp =
+            resp.await.unwrap_or_else(|waiting| JoinReply { waiting, ..JoinReply::default() });
         resp.encode_to_vec().into()
     }
 
@@ -99,6 +100,7 @@ impl Admin {
                 this.integrity.run().boxed(),
                 this.joins.finish_join().boxed(),
                 this.joins.remove_dead_learners().boxed(),
+                this.joins.remove_unwanted().boxed(),
             ])
             .await;
         };
@@ -122,6 +124,14 @@ impl Admin {
             *leader = resp.ok().and_then(|resp| resp.status).ok_or(Error::Timeout)?;
         }
         Ok(statuses)
+    }
+
+    /// Sets the wanted members, and reports how far the membership is from them.
+    ///
+    /// # Errors
+    /// Fails if the leader does not respond or cannot commit the change.
+    pub async fn set_members(&self, req: SetMembersRequest) -> Result<SetMembersResponse, Error> {
+        self.joins.forward_set_members(req).await
     }
 
     /// Resolves a point in time to a mark, for clients of earlier releases.
@@ -188,6 +198,9 @@ impl AdminService for Admin {
                 Query::Digest(req) => resp.digest = self.integrity.digest(req).await?,
                 Query::Mismatch(mismatch) => self.integrity.on_mismatch(&mismatch),
                 Query::Join(req) => resp.join = Some(self.joins.join_step(&req).await?),
+                Query::SetMembers(req) => {
+                    resp.set_members = Some(self.joins.set_members(&req).await?)
+                }
                 Query::Leave(_) => self.joins.approve_leave(from).await?,
             }
             Ok(resp)

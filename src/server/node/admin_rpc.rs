@@ -1,7 +1,7 @@
 //! Admin RPCs, through which members coordinate backup, integrity checks, clock checks and joins.
 //!
-//! None of these requires a new command format: callers skip members of older releases that do not
-//! support a request.
+//! No request requires a new peer format: callers skip members of older releases that do not
+//! support one.
 
 mod options;
 
@@ -15,7 +15,9 @@ use futures::future::{BoxFuture, join_all};
 
 pub use options::{JoinPolicy, Options};
 
-use super::{Error, ExitReason, Proposer, Reader, peer_rpc::request};
+use super::{
+    Error, ExitReason, Proposer, Reader, peer_rpc::request, version::format_upgrade::FormatUpgrader,
+};
 use crate::{
     membership::{Labels, Members},
     raft::{Formats, Raft},
@@ -52,6 +54,7 @@ pub(crate) struct AdminContext {
     pub(crate) reader: Reader,
     pub(crate) proposer: Proposer,
     pub(crate) formats: Formats,
+    pub(crate) format_upgrader: FormatUpgrader,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     pub(crate) exit: watch::Sender<Option<ExitReason>>,
     /// Serves calls to the local member. Weak, because the service owns this context.

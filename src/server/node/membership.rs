@@ -6,6 +6,7 @@
 //! has caught up.
 
 pub(crate) mod address_lookup;
+pub mod auto_bootstrap;
 pub(crate) mod join;
 pub(crate) mod peer_address;
 pub(crate) mod publish;

@@ -30,6 +30,7 @@ pub(crate) struct RaftHandler {
     pub(crate) delayed_reply: Option<Bytes>,
     pub(crate) join: Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>,
     pub(crate) members: watch::Receiver<Arc<Members>>,
+    pub(crate) initial_members: Vec<Member>,
     /// The JSON body of `GET /version`.
     pub(crate) version: Box<dyn Fn(Versions) -> String + Send + Sync>,
 }
@@ -79,6 +80,10 @@ impl Handler for RaftHandler {
 
     fn members(&self) -> Vec<Member> {
         self.members.borrow().list()
+    }
+
+    fn initial_members(&self) -> Vec<Member> {
+        self.initial_members.clone()
     }
 
     fn join(&self, request: Bytes) -> Option<BoxFuture<'static, Bytes>> {

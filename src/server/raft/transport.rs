@@ -10,6 +10,7 @@ mod addresses;
 mod adoption;
 mod control;
 mod dial;
+mod document;
 mod error;
 mod error_log;
 mod handler;
@@ -17,6 +18,7 @@ mod handshake;
 mod http;
 mod incoming;
 mod join;
+mod peer_state;
 mod replication;
 mod rtt;
 mod serve;
@@ -44,6 +46,7 @@ pub use handler::{AppendRequests, Handler, IncomingSnapshot, PeerFilter, Snapsho
 pub use handshake::{Lane, Refusal};
 pub use http::{ClusterInfo, FetchError, fetch_members};
 pub use join::post_join;
+pub use peer_state::{DataSource, Offer, PeerState, fetch_state, serve_state};
 pub use replication::{AppendReceiver, AppendSender};
 
 use self::{

@@ -15,10 +15,10 @@ use crate::{
 use base::{
     proto::{
         care::{HistoryIdentity, history_identity::Origin},
-        command::{Bootstrap, ForceNewCluster, MemberAdd, MemberPublish},
+        command::{Bootstrap, ForceNewCluster, MemberAdd, MemberPublish, WantedSet},
         etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest},
     },
-    types::{ClusterId, MemberId, RequestKind},
+    types::{ClusterId, Format, MemberId, RequestKind},
 };
 
 /// Every initial member may propose this; only the first proposal takes effect.
@@ -108,6 +108,17 @@ impl Replicated for MemberPublish {
             table::put_labels(batch, id, &labels);
         }
         Ok(Effects { members_changed, ..Effects::done() })
+    }
+}
+
+/// Removes no member itself: the leader does that step by step, as far as it is safe.
+impl Replicated for WantedSet {
+    const INFO: CommandInfo =
+        CommandInfo { format: Format::WANTED_MEMBERS, ..CommandInfo::cluster(None) };
+
+    fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
+        table::put_wanted(batch, &self);
+        Ok(Effects::members_changed())
     }
 }
 

@@ -121,6 +121,8 @@ pub enum MetaKey {
     /// An `orrery.LimitUsage`. Earlier releases do not update it, so it is valid only for the
     /// revision and configuration version that it records.
     LimitUsage = 21,
+    /// An `orrery.WantedSet`; absent unless a list of wanted members is set.
+    WantedMembers = 22,
 }
 
 impl MetaKey {

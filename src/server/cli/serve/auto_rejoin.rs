@@ -1,5 +1,5 @@
-//! Automatic rejoin: with `--join`, a member with corrupt data quarantines it and rejoins as a new
-//! member.
+//! Automatic rejoin: with `--join` or `--members`, a member with corrupt data quarantines it and
+//! rejoins as a new member.
 
 use std::{fs, io, sync::Arc};
 
@@ -22,7 +22,7 @@ use base::{
     network::PeerUrl,
     proto::care::JoinRequest,
     tls,
-    types::Identity,
+    types::{Identity, MemberId},
 };
 
 /// Maximum number of quarantined copies. More than this points to a faulty disk.
@@ -46,7 +46,8 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
     let can_join = config.admin.joins();
     ensure!(
         !can_join || by_certificate || join_policy.token.is_some(),
-        "--join needs --peer-trusted-ca-file, with https at all peer URLs, or --join-token-file"
+        "{} needs --peer-trusted-ca-file, with https at all peer URLs, or --join-token-file",
+        if config.admin.members.is_some() { "--members" } else { "--join" }
     );
     if by_certificate && clients_may_join(config) {
         warn!(
@@ -99,7 +100,7 @@ fn token(config: &Config) -> anyhow::Result<Option<Bytes>> {
 /// adopted instead, but only once.
 pub(super) fn should_join(config: &Config) -> bool {
     let dir = &config.data_dir;
-    config.admin.joins() && (!adopt::is_adopted(dir) || data_dir::count_quarantined(dir) > 0)
+    config.admin.joins() && (!adopt::is_adopted(dir) || data_dir::has_former_data(dir))
 }
 
 /// Joins the cluster. Returns once this member is in the member list.
@@ -113,9 +114,22 @@ pub(super) async fn join(
     let peer_urls: Vec<String> = config.peers.advertise.iter().map(ToString::to_string).collect();
     // The ID is stable across restarts, but changes with the data directory.
     let id = ids::member_id(&peer_urls, "", Some(data_dir.incarnation()));
-    let token = token(config)?.unwrap_or_default();
-    let req = JoinRequest { token, ..config.labels.join_request(id, &config.name, peer_urls) };
+    let req = request(config, id)?;
     Ok(admin::request_join(&*dialer.network, dialer.tls.as_ref(), &urls, &req).await)
+}
+
+/// Returns the request to join as member `id`.
+pub(super) fn request(config: &Config, id: MemberId) -> anyhow::Result<JoinRequest> {
+    let peer_urls = config.peers.advertise.iter().map(ToString::to_string).collect();
+    let token = token(config)?.unwrap_or_default();
+    Ok(JoinRequest { token, ..config.labels.join_request(id, &config.name, peer_urls) })
+}
+
+/// Sets the data of a removed member aside, so that it joins as a new member.
+pub(super) fn set_aside_removed(config: &Config) -> anyhow::Result<()> {
+    let path = data_dir::set_aside_removed(&config.data_dir, adopt::wal_dir(config).as_deref())?;
+    warn!(aside = %path.display(), "this member is wanted again; joining as a new member");
+    Ok(())
 }
 
 /// Depth of a corruption check.
@@ -169,7 +183,8 @@ fn find_corruption(config: &Config, depth: CheckDepth) -> Option<String> {
         let has_segments =
             |files: fs::ReadDir| files.flatten().any(|file| is_segment(file.file_name()));
         let has_log = log_files.into_iter().chain(fs::read_dir(data_dir.log())).any(has_segments);
-        return (has_log || has_state).then(|| "member identity is missing".to_owned());
+        return (has_log || has_state && !data_dir.is_bootstrapping())
+            .then(|| "member identity is missing".to_owned());
     }
     if !has_state {
         return Some("state directory is missing".to_owned());

@@ -19,12 +19,18 @@ pub(super) enum ExitAction {
     Restart,
     /// The member's data is no longer usable.
     Corrupt,
+    /// The member was removed, and joins as a new member once it is wanted again.
+    Rejoin,
 }
 
 /// Logs why the member stopped, persists anything that a restart needs, and returns the next
 /// action.
-pub(super) fn handle_stop(cause: ExitReason, member: &Server) -> ExitAction {
+pub(super) fn handle_stop(cause: ExitReason, member: &Server, config: &Config) -> ExitAction {
     match cause {
+        ExitReason::Removed | ExitReason::Excluded if config.admin.members.is_some() => {
+            warn!("the member has been removed from the cluster; waiting until it is wanted again");
+            return ExitAction::Rejoin;
+        }
         // Exit successfully, so that a supervisor does not restart the process.
         ExitReason::Removed => {
             warn!("the member has been permanently removed from the cluster");

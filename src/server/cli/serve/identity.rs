@@ -32,6 +32,11 @@ pub(super) async fn identify(
         let identity = auto_rejoin::join(config, data_dir, dialer).await?;
         return Ok(Bootstrap { identity, members: Vec::new() });
     }
+    if let Some((identity, members)) = data_dir.identity().zip(data_dir.initial_members()) {
+        // A forced recovery changes the cluster ID, and ends the role of the initial members.
+        let is_new = ids::cluster_id(members.iter().map(|m| MemberId(m.id))) == identity.cluster;
+        return Ok(Bootstrap { identity, members: if is_new { members } else { Vec::new() } });
+    }
     if adopt::is_adopted(data_dir.path()) {
         let identity = match data_dir.identity() {
             Some(identity) => identity,

@@ -8,16 +8,17 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
 use super::{
-    adopt, consistency, discovery, features,
+    adopt, auto_rejoin, consistency, discovery, features,
     identity::{Bootstrap, force_new_cluster, identify},
     listeners::ClientServices,
     maintenance,
     peer_dialer::PeerDialer,
     ports::Ports,
+    waiting::Waiting,
     wal_dir::log_options,
 };
 use crate::{
-    config::{self, Config, Location},
+    config::{self, Config, Location, MembersConfig},
     grpc, http,
     node::{AdvertisedUrls, ExitReason, Options, RunningNode, admin, auth::Options as Credentials},
     raft::{Formats, Threads, Workers},
@@ -51,6 +52,8 @@ pub(super) struct Server {
     listeners: TaskTracker,
     shutdown: CancellationToken,
     data_dir: DataDir,
+    dialer: PeerDialer,
+    client_tls: Option<ServerTls>,
 }
 
 /// Starts a member, then its client listeners.
@@ -60,15 +63,24 @@ pub(super) async fn start(
     (tls, credentials, admin): (Tls, Credentials, admin::Options),
     threads: Threads,
 ) -> anyhow::Result<Server> {
+    let dialer = PeerDialer { network: network(&config), tls: tls.peers.map(transport) };
+    let client_tls = tls.clients;
+    if let Some(members) = &config.admin.members
+        && data_dir.identity().is_none()
+        && auto_rejoin::should_join(&config)
+    {
+        let (client_tls, backup) = (client_tls.clone(), admin.backup.as_ref());
+        let waiting = Waiting { config: &config, members, dialer: &dialer, client_tls, backup };
+        Box::pin(waiting.bootstrap_or_join(&mut data_dir)).await?;
+    }
     let ports = Ports::bind(&config).await?;
     match data_dir.identity().is_some() || adopt::is_adopted(data_dir.path()) || admin.can_join {
         true => discovery::warn_ignored(&config),
         false => discovery::discover(&mut config).await?,
     }
-    let dialer = PeerDialer { network: network(&config), tls: tls.peers.map(transport) };
     let bootstrap = identify(&config, &data_dir, &dialer).await?;
     data_dir.bind(bootstrap.identity)?;
-    let options = options(&config, &data_dir, bootstrap, dialer, threads)?;
+    let options = options(&config, &data_dir, bootstrap, dialer.clone(), threads)?;
     let (is_intact, scratch) = (Arc::new(data_dir.intact_check()), Some(data_dir.snapshots()));
     let start_number = data_dir.record_start().unwrap_or_else(|error| {
         warn!(%error, "failed to persist the start counter");
@@ -102,8 +114,8 @@ pub(super) async fn start(
         listeners.spawn(shutdown.clone().run_until_cancelled_owned(task));
     }
     let clients = ClientServices { config: &config, node, services, metrics };
-    ports.serve(&clients, tls.clients, &listeners, &shutdown);
-    Ok(Server { member, listeners, shutdown, data_dir })
+    ports.serve(&clients, client_tls.clone(), &listeners, &shutdown);
+    Ok(Server { member, listeners, shutdown, data_dir, dialer, client_tls })
 }
 
 impl Server {
@@ -139,6 +151,23 @@ impl Server {
         self.shutdown.cancel();
         self.listeners.close();
         self.listeners.wait().await;
+    }
+
+    /// Waits until the cluster wants this removed member again. Call [`Server::close`] first.
+    pub(super) async fn wait_until_wanted(
+        self,
+        config: &Config,
+        members: &MembersConfig,
+    ) -> anyhow::Result<()> {
+        let Server { member, mut data_dir, dialer, client_tls, listeners, shutdown } = self;
+        // `close` may have timed out, and the ports are needed again.
+        shutdown.cancel();
+        member.stop().await;
+        drop(member);
+        listeners.close();
+        listeners.wait().await;
+        let waiting = Waiting { config, members, dialer: &dialer, client_tls, backup: None };
+        waiting.until_wanted(&mut data_dir).await
     }
 
     /// Shuts down gracefully: transfers leadership, drains in-flight requests and closes the files.

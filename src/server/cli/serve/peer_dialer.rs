@@ -6,6 +6,7 @@ use crate::raft::transport::{ClusterInfo, fetch_members};
 use base::network::{Network, PeerUrl, Tls, UrlError};
 
 /// Network and TLS settings for connecting to peers.
+#[derive(Clone)]
 pub(super) struct PeerDialer {
     pub(super) network: Arc<dyn Network>,
     pub(super) tls: Option<Tls>,

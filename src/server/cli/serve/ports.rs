@@ -4,8 +4,10 @@
 use std::sync::Arc;
 
 use anyhow::Context;
+use axum::Router;
 use nix::sys::resource::{Resource, getrlimit};
 use prometheus_client::registry::Registry;
+use rustls::ServerConfig;
 use tokio::net::{TcpListener, UnixSocket};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
@@ -95,6 +97,32 @@ impl Ports {
         let config = http::HttpConfig::from(&clients.config.settings);
         for port in self.bound {
             let services = port.services(clients, tls.as_ref());
+            let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());
+            listeners.spawn(http::serve(port.listener, services, config, limiter, shutdown));
+        }
+    }
+
+    /// Serves `router` to HTTP/1.1 GET requests, and nothing else, until `shutdown` is cancelled.
+    pub(super) fn serve_probes(
+        self,
+        (config, router): (&Config, &Router),
+        tls: Option<ServerTls>,
+        listeners: &TaskTracker,
+        shutdown: &CancellationToken,
+    ) {
+        let without_alpn = |tls: ServerTls| {
+            let mut config = ServerConfig::clone(&tls.current());
+            config.alpn_protocols.clear();
+            Arc::new(config)
+        };
+        let tls = tls.map(|tls| Arc::new(move || without_alpn(tls.clone())) as TlsSource);
+        let config = http::HttpConfig { is_get_only: true, ..(&config.settings).into() };
+        for port in self.bound {
+            let service = |is_secure| {
+                port.urls.iter().any(|url| url.tls == is_secure).then(|| router.clone().into())
+            };
+            let services =
+                ServiceSet { plain: service(false), secure: tls.clone().zip(service(true)) };
             let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());
             listeners.spawn(http::serve(port.listener, services, config, limiter, shutdown));
         }

@@ -121,13 +121,8 @@ impl RunningNode {
         let store_jobs = store_jobs(&raft, storage, state.compactions, memory);
         let raft_jobs =
             raft_jobs(&raft, &members, &handles.node, (&handles.placement, handles.tuner));
-        let (tasks, stop) = spawn_all([
-            handles.tasks,
-            jobs,
-            store_jobs,
-            connection_jobs(&raft, &members),
-            raft_jobs,
-        ]);
+        let peer_jobs = connection_jobs(&raft, &members);
+        let (tasks, stop) = spawn_all([handles.tasks, jobs, store_jobs, peer_jobs, raft_jobs]);
         Ok(RunningNode {
             node: handles.node,
             raft,
@@ -251,6 +246,7 @@ fn serve_peers(
             async move { admin.join(req).await }.boxed()
         }),
         members,
+        initial_members: options.initial_members.clone(),
         version: Box::new(move |versions| VersionInfo::new(&version, versions).json()),
     });
     listeners.into_iter().for_each(|listener| peers.serve(listener, service.clone()));

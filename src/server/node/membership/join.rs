@@ -3,6 +3,7 @@
 //! current membership (`rules.rs`), so a new leader can take over at any point.
 
 mod rules;
+mod shrink;
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,6 +11,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+pub(super) use self::rules::NOT_WANTED;
 use self::rules::{ClusterHealth, Step};
 use crate::{
     membership::{Members, Role},
@@ -60,13 +62,12 @@ pub async fn request_join(
     urls: &[PeerUrl],
     req: &JoinRequest,
 ) -> Identity {
-    let (body, member) = (req.encode_to_vec(), MemberId(req.id));
+    let member = MemberId(req.id);
     let mut last_reasons = vec![String::new(); urls.len()];
     loop {
         for (url, last) in urls.iter().zip(&mut last_reasons) {
-            let resp = post_join(network, tls, url, &body).await;
-            let reason = match resp.and_then(|x| JoinReply::decode(x).map_err(|x| x.to_string())) {
-                Ok(JoinReply { cluster_id: 0, waiting }) => waiting,
+            let reason = match send_join(network, tls, url, req).await {
+                Ok(JoinReply { cluster_id: 0, waiting, .. }) => waiting,
                 Ok(resp) => return Identity { cluster: ClusterId(resp.cluster_id), member },
                 Err(reason) => reason,
             };
@@ -76,6 +77,17 @@ pub async fn request_join(
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Sends one join request to the peer port at `url`.
+pub(super) async fn send_join(
+    network: &dyn Network,
+    tls: Option<&Tls>,
+    url: &PeerUrl,
+    req: &JoinRequest,
+) -> Result<JoinReply, String> {
+    let resp = post_join(network, tls, url, &req.encode_to_vec()).await?;
+    JoinReply::decode(resp).map_err(|error| error.to_string())
 }
 
 /// Drives joins: this member's own, and on the leader those of others.
@@ -149,7 +161,8 @@ impl JoinCoordinator {
         let members = self.members_as_leader().await?;
         let (id, name, ctx) = (MemberId(req.id), &req.name, &self.ctx);
         let mut is_listed = members.get(id).is_some();
-        let waiting = match rules::next(req, &members, &self.health(&members, &state)) {
+        let health = self.health(&members, &state);
+        let waiting = match rules::next(req, &members, &health) {
             Step::Wait(reason) => reason,
             Step::Done => String::new(),
             Step::Remove(old) => {
@@ -181,7 +194,11 @@ impl JoinCoordinator {
                 String::new()
             }
         };
-        Ok(JoinReply { cluster_id: if is_listed { ctx.identity.cluster.0 } else { 0 }, waiting })
+        // Until Raft's configuration has changed too, a removed member may be needed for a quorum.
+        let is_removed = members.is_removed(id) && !health.is_changing;
+        let is_wanted = is_removed && members.wanted.contains(name);
+        let cluster_id = if is_listed { ctx.identity.cluster.0 } else { 0 };
+        Ok(JoinReply { cluster_id, waiting, is_removed, is_wanted })
     }
 
     /// Decides on the leader whether a corrupt member may discard its data. If approved, the member

@@ -1,26 +1,19 @@
 //! The HTTP endpoint on the peer port through which a member that adopts etcd's data publishes its
 //! adoption status. Running members serve it too.
 
-use std::{io, time::Duration};
-
-use bytes::BytesMut;
-use futures::{StreamExt, stream::FuturesUnordered};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    accept::{ACCEPT_BACKOFF, HALF_OPEN_MAX, tls_handshake},
     dial::io_timeout,
+    document::{self, TIMEOUT},
     http,
 };
 use base::{
-    network::{Listener, Network, PeerUrl, Stream, Tls, http_head},
+    network::{Listener, Network, PeerUrl, Tls},
     types::ClusterId,
 };
 
 pub(super) const PATH: &str = "/orrery/adoption";
-
-/// Timeout for one request.
-const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member's adoption status. The field names are also stored on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,37 +35,14 @@ pub enum AdoptionVote {
     Won,
 }
 
-/// Serves the claim forever. Connection errors are ignored: they come from an etcd, or the client
-/// retries.
+/// Serves the claim forever.
 pub async fn serve_claim(
-    mut listener: Box<dyn Listener>,
+    listener: Box<dyn Listener>,
     tls: Option<&Tls>,
     cluster: ClusterId,
     claim: &(dyn Fn() -> Claim + Sync),
 ) {
-    let mut conns = FuturesUnordered::new();
-    loop {
-        let accepted = tokio::select! {
-            Some(_) = conns.next() => continue,
-            accepted = listener.accept_from(), if conns.len() < HALF_OPEN_MAX => accepted,
-        };
-        match accepted {
-            Ok((stream, from)) => conns.push(io_timeout(TIMEOUT, async move {
-                let stream = match tls {
-                    Some(tls) => tls_handshake(tls, stream, from).await?,
-                    None => stream,
-                };
-                handle(stream, cluster, claim()).await
-            })),
-            Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
-        }
-    }
-}
-
-async fn handle(mut stream: Stream, cluster: ClusterId, claim: Claim) -> io::Result<()> {
-    let head = http_head::read(&mut stream, &mut BytesMut::new(), http::REQUEST_BYTES_MAX).await?;
-    let resp = http::route(&head, |path| (path == PATH).then(|| claim.to_json()));
-    http::respond(stream, cluster, "", resp).await
+    document::serve(listener, tls, (cluster, PATH), &|| claim().to_json()).await;
 }
 
 /// Fetches the claim at `url`. Returns `None` unless an adopting or adopted member of `cluster`

@@ -78,6 +78,11 @@ pub trait Handler: Send + Sync + 'static {
     /// Returns the members for `GET /members`.
     fn members(&self) -> Vec<Member>;
 
+    /// Returns the members that this member bootstraps its cluster with, if any.
+    fn initial_members(&self) -> Vec<Member> {
+        Vec::new()
+    }
+
     /// Handles a join request. Returns `None` if joining is not supported.
     fn join(&self, _request: Bytes) -> Option<BoxFuture<'static, Bytes>> {
         None

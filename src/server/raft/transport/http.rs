@@ -12,6 +12,7 @@ use super::{
     adoption::{self, AdoptionVote, Claim},
     dial::{connect, io_timeout},
     join,
+    peer_state::{self, PeerState},
 };
 use base::{
     network::{Network, PeerUrl, Stream, Tls, http_head},
@@ -45,7 +46,7 @@ pub struct ClusterInfo {
 
 /// The JSON form of a member, with etcd's field names.
 #[derive(Serialize, Deserialize)]
-struct MemberJson {
+pub(super) struct MemberJson {
     id: u64,
     #[serde(rename = "peerURLs", default)]
     peer_urls: Vec<String>,
@@ -96,7 +97,7 @@ pub(super) async fn serve(
         list_header(STARTED_HEADER, handler.started().iter().map(|id| format!("{:x}", id.0)));
     let resp = match join::parse_request(&head).and_then(|req| handler.join(req)) {
         Some(reply) => ("200 OK", join::encode_response(&reply.await)),
-        None => route(&head, |path| render(path, handler)),
+        None => route(&head, |path| render(path, cluster, handler)),
     };
     respond(stream, cluster, &(former_ids + &started), resp).await
 }
@@ -124,7 +125,7 @@ fn list_header(header: &str, items: impl Iterator<Item = String>) -> String {
     if items.is_empty() { String::new() } else { format!("{header}: {}\r\n", items.join(",")) }
 }
 
-fn render(path: &str, handler: &dyn Handler) -> Option<String> {
+fn render(path: &str, cluster: ClusterId, handler: &dyn Handler) -> Option<String> {
     match path {
         "/version" => Some(handler.version()),
         "/members" => {
@@ -134,6 +135,12 @@ fn render(path: &str, handler: &dyn Handler) -> Option<String> {
         // A member with a member list already has the adopted state.
         adoption::PATH if !handler.members().is_empty() => {
             Some(Claim { stand: AdoptionVote::Won, ..Claim::default() }.to_json())
+        }
+        peer_state::PATH => {
+            let (listed, initial) = (handler.members(), handler.initial_members());
+            let is_bootstrapping = listed.is_empty();
+            let members = if is_bootstrapping { initial } else { listed };
+            Some(PeerState::Running { cluster: cluster.0, members, is_bootstrapping }.to_json())
         }
         _ => None,
     }

@@ -87,7 +87,7 @@ impl Handles {
         let limiter_deps = limiter_deps(options, raft, state, access, &formats);
         let (limiter, limiter_task) = RateLimiter::new(limiter_deps, usage);
         let admission = Admission::new(&auth, &reader, &quota, &router, &limiter);
-        let admin_ctx = admin_ctx(options, (raft, storage), state, access, exit);
+        let admin_ctx = admin_ctx(options, (raft, storage), state, (&reader, &formats), exit);
         let (admin, admin_task) = Admin::new(admin_ctx, &handler.admin);
         let node = Node {
             admin,
@@ -161,7 +161,7 @@ fn admin_ctx(
     options: &Options,
     (raft, storage): (&Raft, &Storage),
     state: &AppliedState,
-    (proposer, reader): (&Proposer, &Reader),
+    (reader, formats): (&Reader, &FormatUpgrader),
     exit: watch::Sender<Option<ExitReason>>,
 ) -> AdminContext {
     AdminContext {
@@ -175,8 +175,9 @@ fn admin_ctx(
         raft: raft.clone(),
         storage: storage.clone(),
         reader: reader.clone(),
-        proposer: proposer.clone(),
+        proposer: formats.proposer.clone(),
         formats: options.formats.clone(),
+        format_upgrader: formats.clone(),
         members: state.members.clone(),
         exit,
         local: Default::default(),

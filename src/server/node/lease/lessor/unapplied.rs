@@ -101,7 +101,7 @@ fn revokes(operation: &Operation) -> Option<Revokes> {
         }
         O::Put(_) | O::DeleteRange(_) | O::Txn(_) | O::Compact(_) | O::Alarm(_) => None,
         O::LeaseGrant(_) | O::LeaseCheckpoint(_) => None,
-        O::Bootstrap(_) | O::MemberAdd(_) | O::MemberRemove(_) => None,
+        O::Bootstrap(_) | O::MemberAdd(_) | O::MemberRemove(_) | O::WantedSet(_) => None,
         O::MemberUpdate(_) | O::MemberPromote(_) | O::MemberPublish(_) => None,
         O::AuthEnable(_) | O::AuthDisable(_) | O::Authenticate(_) => None,
         O::UserAdd(_) | O::UserDelete(_) | O::UserChangePassword(_) => None,

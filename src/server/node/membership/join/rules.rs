@@ -13,6 +13,8 @@ use crate::membership::{MemberRow, Members, Role, ids};
 use base::{network::PeerUrl, proto::care::JoinRequest, types::MemberId};
 
 pub(super) const CATCHING_UP: &str = "the learner is catching up";
+pub(in crate::node::membership) const NOT_WANTED: &str =
+    "this member is not wanted; to add it, include its name in `orrery members set`";
 const CHANGING: &str = "a membership change is in progress";
 const TOO_SOON: &str = "a member was replaced within --join-replace-interval";
 
@@ -59,8 +61,16 @@ fn step(req: &JoinRequest, members: &Members, health: &ClusterHealth) -> Result<
     if members.is_removed(joiner) {
         return Err("this member has been removed; empty its data directory to rejoin".to_owned());
     }
+    if req.is_query {
+        return Err("the listed members belong to another cluster; to join it, empty this \
+                    member's data directory"
+            .to_owned());
+    }
     if members.is_voter(joiner) {
         return Ok(Step::Done);
+    }
+    if members.excludes(&req.name) {
+        return Err(NOT_WANTED.to_owned());
     }
     let shares_url = |row: &MemberRow| {
         row.member.peer_ur_ls.iter().any(|url| url.parse().is_ok_and(|url| urls.contains(&url)))
@@ -229,4 +239,4 @@ pub(super) fn may_leave(
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

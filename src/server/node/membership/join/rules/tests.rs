@@ -6,7 +6,7 @@ use base::proto::etcdserverpb::Member;
 
 /// Parses one word per member: its ID, a letter each for name and host, then flags. `l` marks a
 /// learner, each `-` a minute of downtime, `~` a lagging member, and `z` a member in the zone.
-fn cluster(spec: &str) -> (Members, ClusterHealth) {
+pub(in crate::node::membership::join) fn cluster(spec: &str) -> (Members, ClusterHealth) {
     let (down, caught_up, voters) = Default::default();
     let (mut members, minute) = (Members::default(), Duration::from_mins(1));
     let mut health = ClusterHealth {
@@ -108,4 +108,12 @@ fn removes_or_skips_only_unreachable_joining_learners() {
     assert_eq!(with_learner("4ddl----------", true), (Some(MemberId(4)), true));
     assert_eq!(with_learner("4ddl----------", false), (None, false));
     assert_eq!(with_learner("4dd----------", true), (None, true));
+}
+
+#[test]
+fn only_wanted_members_join() {
+    let (mut members, health) = cluster("1aa 2bb");
+    members.wanted = ["a", "b", "c"].map(String::from).into();
+    assert_eq!(next(&request("cc"), &members, &health), Step::Add);
+    assert_eq!(next(&request("dd"), &members, &health), Step::Wait(NOT_WANTED.to_owned()));
 }

@@ -1,0 +1,154 @@
+//! A member with `--members` that is not part of a cluster: it is empty, or was removed. It stays
+//! alive and reports the reason, so that a supervisor does not restart it in a loop.
+
+use anyhow::Context;
+use futures::{FutureExt, future::BoxFuture};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::{info, warn};
+
+use super::{auto_rejoin, peer_dialer::PeerDialer, ports::Ports, restore};
+use crate::{
+    backup::{BackupStore, RestorePlan},
+    config::{Config, MembersConfig},
+    http,
+    membership::ids,
+    node::admin::auto_bootstrap::{
+        DataSource, Host, MemberList, NewCluster, Outcome, WaitingMember,
+    },
+};
+use base::{data_dir::DataDir, network::PeerUrl, sync::watch, tls::ServerTls, types::MemberId};
+
+/// The settings and connections that a waiting member uses.
+pub(super) struct Waiting<'a> {
+    pub(super) config: &'a Config,
+    pub(super) members: &'a MembersConfig,
+    pub(super) dialer: &'a PeerDialer,
+    pub(super) client_tls: Option<ServerTls>,
+    pub(super) backup: Option<&'a BackupStore>,
+}
+
+impl Waiting<'_> {
+    /// Waits until an empty member belongs to a cluster, and persists its identity.
+    pub(super) async fn bootstrap_or_join(&self, data_dir: &mut DataDir) -> anyhow::Result<()> {
+        data_dir.begin_bootstrap()?;
+        loop {
+            let urls: Vec<_> =
+                self.config.peers.advertise.iter().map(ToString::to_string).collect();
+            let member =
+                self.member(ids::member_id(&urls, "", Some(data_dir.incarnation()))).await?;
+            let mut host = ProcessHost::new(self, data_dir);
+            let reason = host.reason.subscribe();
+            match self.serve_probes(reason, Box::pin(member.bootstrap_or_join(&mut host))).await? {
+                Outcome::IdRemoved => data_dir.renew_incarnation()?,
+                Outcome::Start(identity, members) => {
+                    let (cluster, member) = (identity.cluster, identity.member);
+                    info!(%cluster, %member, initial_members = members.len(), "found the cluster");
+                    return Ok(data_dir.finish_bootstrap(identity, members)?);
+                }
+            }
+        }
+    }
+
+    /// Waits until the cluster wants a removed member again.
+    pub(super) async fn until_wanted(&self, data_dir: &mut DataDir) -> anyhow::Result<()> {
+        let identity = data_dir.identity().context("a removed member has no identity")?;
+        let member = self.member(identity.member).await?;
+        let mut host = ProcessHost::new(self, data_dir);
+        self.serve_probes(host.reason.subscribe(), Box::pin(member.wait_until_wanted(&mut host)))
+            .await
+    }
+
+    async fn member(&self, id: MemberId) -> anyhow::Result<WaitingMember<'_>> {
+        let (network, mut listeners) = (&*self.dialer.network, Vec::new());
+        // A wildcard listener takes only the remaining addresses of its port.
+        let mut urls: Vec<_> = self.config.peers.listen.iter().collect();
+        urls.sort_by_key(|listen| listen.is_wildcard());
+        for listen in urls {
+            let url: PeerUrl = listen.url.as_str().parse().context("--listen-peer-urls")?;
+            let bound = network.bind(&url.address).await;
+            let context = || format!("--listen-peer-urls={url}: cannot listen");
+            listeners.push((bound.with_context(context)?, url.tls));
+        }
+        let (tls, request) = (self.dialer.tls.as_ref(), auto_rejoin::request(self.config, id)?);
+        Ok(WaitingMember { network, tls, listeners, request, seed: rand::random() })
+    }
+
+    /// Serves the health probes on the client listeners until `work` completes.
+    async fn serve_probes<T>(
+        &self,
+        reason: watch::Receiver<String>,
+        work: impl Future<Output = T>,
+    ) -> anyhow::Result<T> {
+        let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let (ports, router) = (Ports::bind(self.config).await?, http::waiting_router(reason));
+        ports.serve_probes((self.config, &router), self.client_tls.clone(), &listeners, &shutdown);
+        let guard = shutdown.drop_guard();
+        let result = work.await;
+        drop(guard);
+        listeners.close();
+        listeners.wait().await;
+        Ok(result)
+    }
+}
+
+struct ProcessHost<'a> {
+    waiting: &'a Waiting<'a>,
+    data_dir: &'a mut DataDir,
+    /// The result of the last call of [`Host::source`].
+    plan: Option<RestorePlan>,
+    reason: watch::Sender<String>,
+    /// Reasons that were logged recently. Those from different peers may alternate.
+    logged: Vec<String>,
+}
+
+/// Number of distinct reasons that are remembered, and so not logged again.
+const LOGGED_MAX: usize = 8;
+
+impl<'a> ProcessHost<'a> {
+    fn new(waiting: &'a Waiting<'a>, data_dir: &'a mut DataDir) -> ProcessHost<'a> {
+        let reason = watch::Sender::new("contacting the listed members".to_owned());
+        ProcessHost { waiting, data_dir, plan: None, reason, logged: Vec::new() }
+    }
+
+    async fn restore_plan(&mut self, cluster: &NewCluster) -> anyhow::Result<()> {
+        let plan = self.plan.take().context("no backup was selected")?;
+        self.report(format!("restoring {} from the backup", plan.range.end));
+        let result =
+            restore::run(self.waiting.config, &plan, cluster, &self.data_dir.state()).await;
+        if result.is_err() {
+            // The member may now join instead, which needs an empty store.
+            self.data_dir.begin_bootstrap()?;
+        }
+        result
+    }
+}
+
+impl Host for ProcessHost<'_> {
+    fn members(&mut self) -> Result<MemberList, String> {
+        self.waiting.members.list()
+    }
+
+    fn source(&mut self) -> BoxFuture<'_, DataSource> {
+        Box::pin(async {
+            let Waiting { config, members, backup, .. } = self.waiting;
+            match restore::plan(config, members, *backup).await {
+                Ok(plan) => self.plan = plan,
+                Err(error) => return DataSource::Blocked(format!("{error:#}")),
+            }
+            self.plan.as_ref().map(restore::describe).map_or(DataSource::Empty, DataSource::Backup)
+        })
+    }
+
+    fn restore<'a>(&'a mut self, cluster: &'a NewCluster) -> BoxFuture<'a, Result<(), String>> {
+        self.restore_plan(cluster).map(|result| result.map_err(|e| format!("{e:#}"))).boxed()
+    }
+
+    fn report(&mut self, reason: String) {
+        if !self.logged.contains(&reason) {
+            warn!(why = reason, "not a member of a cluster; waiting");
+            self.logged.truncate(LOGGED_MAX - 1);
+            self.logged.insert(0, reason.clone());
+        }
+        self.reason.send_replace(reason);
+    }
+}
