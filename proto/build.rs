@@ -20,6 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "orrery/care.proto",
             "orrery/cluster.proto",
             "orrery/command.proto",
+            "orrery/diagnosis.proto",
             "orrery/peer.proto",
             "orrery/region.proto",
             "orrery/standby.proto",

@@ -19,6 +19,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart
 .PHONY: $(BY_CARGO) peers go-check go-helpers interop interop-older manual-test recovery recovery-broken
+.PHONY: web-ui-test
 .PHONY: many-leases memory-limit clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
@@ -40,6 +41,10 @@ go-helpers:
 interop:
 	peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cd tests/interop \
 		&& ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -parallel 4 -timeout 40m ./...
+
+# The web UI in Chromium: light and dark, phone to desktop (SCREENSHOTS=DIR keeps the images).
+web-ui-test:
+	peers=$(PEERS) && server=$(TESTED_BIN) && tests/interop/web-ui.sh "$$server" "$$peers"
 
 # Live and offline migration from etcd 3.4, 3.5 and 3.6.
 interop-older:

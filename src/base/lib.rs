@@ -12,6 +12,7 @@ pub mod panics;
 pub mod permissions;
 pub mod sync;
 
+pub mod health;
 pub mod network;
 pub mod rate_limit;
 pub mod region;

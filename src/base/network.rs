@@ -1,6 +1,7 @@
 //! The network abstraction for peer connections: TCP, Unix sockets, or a simulated network.
 
 pub mod dial;
+pub mod http_get;
 pub mod http_head;
 mod listen;
 mod proxy_env;

@@ -105,7 +105,15 @@ pub mod care {
         BackupPart, BackupStatus, CareStatusRequest, CareStatusResponse, Clock, ClockRequest,
         CommandHeader, Coverage, CoverageRequest, DigestRequest, HistoryIdentity, HistoryRequest,
         HistoryResponse, JoinReply, JoinRequest, KeyVersion, KindDigest, LeaveRequest, Mark,
-        MemberCare, Mismatch, MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse,
-        Stamp, admin_peer_request, care_client, care_server, history_identity,
+        MemberCare, Mismatch, MomentRequest, ReportRequest, ResolveRequest, SetMembersRequest,
+        SetMembersResponse, Stamp, admin_peer_request, care_client, care_server, history_identity,
+    };
+}
+
+/// The diagnosis service, re-exported from the `orrery` package.
+pub mod diagnosis {
+    pub use super::command::{
+        DiagnoseRequest, DiagnoseResponse, ListedMember, MemberReport, PeerLink, PrefixQuotaUse,
+        diagnose_request::Depth, diagnosis_client, diagnosis_server,
     };
 }

@@ -4,7 +4,7 @@ pub mod cost;
 
 use std::collections::BTreeSet;
 
-use crate::proto::throughput::{Budgets, BudgetsSet, Container, Limit};
+use crate::proto::throughput::{Budgets, BudgetsSet, Container, Limit, ThroughputResponse};
 
 /// The database and container of the default tenant, which gets all unmatched requests.
 pub const DEFAULT_DATABASE: &str = "EtcdDB";
@@ -92,6 +92,21 @@ impl Container {
     }
 }
 
+impl ThroughputResponse {
+    /// Returns the usage of each prefix, fullest first, with the percentage used of its key or byte
+    /// quota, whichever is higher.
+    pub fn quota_use(&self) -> Vec<(u64, &Limit)> {
+        let percent = |used: u64, limit| used.saturating_mul(100).checked_div(limit).unwrap_or(0);
+        let highest = |usage: &Limit, limit: &Limit| {
+            percent(usage.keys, limit.keys).max(percent(usage.bytes, limit.bytes))
+        };
+        let pairs = self.in_force.iter().flat_map(|config| config.limits()).zip(&self.stored);
+        let mut all: Vec<_> = pairs.map(|(limit, usage)| (highest(usage, limit), usage)).collect();
+        all.sort_by_key(|(percent, _)| std::cmp::Reverse(*percent));
+        all
+    }
+}
+
 impl BudgetsSet {
     /// Returns the prefix quotas.
     pub fn limits(&self) -> &[Limit] {
@@ -113,6 +128,24 @@ impl Budgets {
     /// Returns the RU/s reserved for heartbeats, or the default.
     pub fn heartbeats(&self) -> u32 {
         if self.heartbeats == 0 { HEARTBEAT_RATE } else { self.heartbeats }
+    }
+
+    /// Describes the budget in RU/s of the tenant `database/container`, such as "400 + share 2".
+    pub fn describe(&self, tenant: &str) -> String {
+        let Some(container) = self.containers.iter().find(|c| c.full_name() == tenant) else {
+            return match tenant.split_once('/') {
+                Some((SYSTEM_DATABASE, name)) if name != "admins" => self.heartbeats().to_string(),
+                _ => "none".to_owned(),
+            };
+        };
+        let own = match (container.throughput, container.max_throughput) {
+            (0, 0) => None,
+            (0, max) => Some(format!("{} to {max}", max / 10)),
+            (rate, _) => Some(rate.to_string()),
+        };
+        let share = (container.share > 0).then(|| format!("share {}", container.share));
+        let parts: Vec<String> = own.into_iter().chain(share).collect();
+        if parts.is_empty() { "none".to_owned() } else { parts.join(" + ") }
     }
 
     /// Returns the configured admins, or the defaults.

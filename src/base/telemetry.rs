@@ -25,7 +25,7 @@ use tracing_subscriber::{
 };
 
 pub use export::{ExportConfig, ExportError, Exporter};
-pub use histogram::Histogram;
+pub use histogram::{Buckets, Histogram};
 use line::LineFormat;
 pub use line::now;
 pub use metrics::{METRICS, Metrics, PeerMetrics, TenantMetrics, WatchSendKind};

@@ -11,6 +11,7 @@ mod auth;
 mod consistency;
 mod credentials;
 mod deadline;
+mod diagnosis;
 mod downgrade;
 mod election;
 mod error;
@@ -171,6 +172,7 @@ pub fn build_routes(
         .add_service(migration::service(node, &header))
         .add_service(rate_limit::service(node, &header))
         .add_service(admin::service(node, &header))
+        .add_service(diagnosis::service(node))
         .add_service(LockServer::new(lock).max_decoding_message_size(max_len))
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(max_len))
         .add_service(tonic_health::server::health_reporter().1);

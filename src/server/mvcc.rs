@@ -6,6 +6,7 @@ pub mod txn;
 
 mod count;
 mod digest;
+mod directory;
 mod events;
 mod hash;
 mod head;
@@ -28,6 +29,7 @@ use base::{
     types::{KeyRange, Revision},
 };
 
+pub use directory::{Directory, DirectoryEntry};
 pub use events::Events;
 pub use head::Head;
 pub use history::history;

@@ -9,6 +9,7 @@ mod backup;
 mod bootstrap;
 mod clock;
 mod compaction;
+mod diagnosis;
 mod election;
 mod error;
 mod integrity;

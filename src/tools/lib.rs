@@ -12,7 +12,9 @@ mod migration;
 mod rate_limit;
 mod region;
 mod sla;
+mod status;
 mod supervisor;
+mod support_bundle;
 mod up;
 mod verify;
 mod wan;
@@ -23,7 +25,9 @@ use std::{ffi::OsString, process::ExitCode};
 pub type Tool = fn(Vec<OsString>) -> anyhow::Result<ExitCode>;
 
 /// User-facing tools, by name.
-pub const COMMANDS: [(&str, Tool); 14] = [
+pub const COMMANDS: [(&str, Tool); 16] = [
+    ("status", status::run),
+    ("support-bundle", support_bundle::run),
     ("certs", certs::run),
     ("members", members::run),
     ("migrate", migration::run),

@@ -24,7 +24,7 @@ mod kills;
 mod large_deletions;
 mod leases;
 mod limits;
-mod listed;
+pub(crate) mod listed;
 mod lists;
 mod membership;
 mod memory;

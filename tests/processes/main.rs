@@ -13,5 +13,6 @@ mod prometheus;
 mod reference;
 mod regions;
 mod secure_clients;
+mod status;
 mod traces;
 mod up;

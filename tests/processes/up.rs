@@ -8,6 +8,7 @@ mod policy;
 mod recovery;
 mod resize;
 mod roles;
+mod status;
 
 use std::{
     collections::BTreeMap,

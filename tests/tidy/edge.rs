@@ -9,7 +9,7 @@ use std::{
 use super::{exporter, is_tests, occurrences, segments_after, visit};
 
 /// Routes whose handlers take every request through admission.
-const ADMITTED: &[&str] = &["/ui", "/ui/", "/ui/history", "/v3/", "/v3/{*path}"];
+const ADMITTED: &[&str] = &["/ui", "/ui/", "/ui/history", "/ui/keys", "/v3/", "/v3/{*path}"];
 
 /// Unauthenticated routes, as in etcd. They are read-only and expose no keys.
 const PUBLIC: &[&str] = &[

@@ -21,6 +21,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("telemetry", "types permissions panics"),
     ("region", "types proto"),
     ("rate_limit", "types proto"),
+    ("health", "types proto"),
     ("data_dir", "fs types proto permissions"),
     ("network", "fs tls permissions"),
     ("tool", "fs network proto tls duration secrets small_file"),
@@ -50,7 +51,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("grpc", EDGE),
     (
         "http",
-        "settings grpc sync kubernetes secrets node proto types state_machine mvcc \
+        "settings grpc health sync kubernetes secrets node proto types state_machine mvcc \
     lease auth membership alarm watch tls telemetry",
     ),
     ("cli", ALL),
@@ -73,4 +74,4 @@ pub(crate) const LOWER: &str = "<";
 pub(crate) const NODE_LAYERS: &str = "\
     leadership queue spans peer_rpc proposal compaction auto_compaction read auth quota \
     memory log_retention snapshot lease version admin_rpc clock integrity membership election \
-    recovery migration rate_limit admission region backup status admin bootstrap";
+    recovery migration rate_limit admission region backup status admin diagnosis bootstrap";

@@ -55,6 +55,7 @@ use base::{
             RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest,
             RegionsShowRequest,
         },
+        diagnosis::DiagnoseRequest,
         throughput::{BudgetsSet, ThroughputShowRequest},
         v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
         v3lockpb::{LockRequest, UnlockRequest},
@@ -218,6 +219,7 @@ async fn serve_extensions(path: &str, call: Call) -> Outcome {
         ("Care", "Moment") => call.plain::<MomentRequest>().await,
         ("Care", "History") => call.plain::<HistoryRequest>().await,
         ("Care", "SetMembers") => call.plain::<SetMembersRequest>().await,
+        ("Diagnosis", "Diagnose") => call.plain::<DiagnoseRequest>().await,
         _ => panic!("no fuzz coverage for {path}"),
     }
 }

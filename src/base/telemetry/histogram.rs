@@ -55,8 +55,55 @@ impl Histogram {
         let _ = inner.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
+    /// Returns the observations so far.
+    pub fn buckets(&self) -> Buckets {
+        let counts = self.0.counts.iter().map(|count| count.load(Ordering::Relaxed));
+        Buckets(self.0.bounds.iter().copied().zip(counts).collect())
+    }
+
     pub fn count(&self) -> u64 {
         self.0.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+    }
+}
+
+/// The observations in each bucket of a histogram, with the bucket's upper bound.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Buckets(pub Vec<(f64, u64)>);
+
+impl Buckets {
+    pub fn count(&self) -> u64 {
+        self.0.iter().map(|(_, count)| count).sum()
+    }
+
+    /// Adds the observations of a histogram with the same bounds.
+    pub fn add(&mut self, other: &Buckets) {
+        self.0.extend(other.0.iter().skip(self.0.len()).map(|(bound, _)| (*bound, 0)));
+        self.0.iter_mut().zip(&other.0).for_each(|((_, count), (_, more))| *count += more);
+    }
+
+    /// Returns the observations since an `earlier` state of the same histogram.
+    pub fn since(&self, earlier: &Buckets) -> Buckets {
+        let before = earlier.0.iter().map(|(_, count)| *count).chain(std::iter::repeat(0));
+        Buckets(
+            self.0
+                .iter()
+                .zip(before)
+                .map(|(now, old)| (now.0, now.1.saturating_sub(old)))
+                .collect(),
+        )
+    }
+
+    /// Estimates a quantile by interpolation, as Prometheus does. `None` without observations.
+    pub fn quantile(&self, q: f64) -> Option<f64> {
+        let (mut rank, mut lower) = (q * self.count() as f64, 0.0);
+        for &(upper, count) in &self.0 {
+            if count > 0 && rank <= count as f64 {
+                let width = if upper.is_finite() { upper - lower } else { 0.0 };
+                return Some(lower + width * rank / count as f64);
+            }
+            (rank, lower) = (rank - count as f64, upper);
+        }
+        None
     }
 }
 
@@ -66,12 +113,9 @@ impl TypedMetric for Histogram {
 
 impl EncodeMetric for Histogram {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
-        let inner = &*self.0;
-        let counts = inner.counts.iter().map(|count| count.load(Ordering::Relaxed));
-        let buckets: Vec<(f64, u64)> = inner.bounds.iter().copied().zip(counts).collect();
-        let count = buckets.iter().map(|(_, count)| count).sum();
-        let sum = f64::from_bits(inner.sum.load(Ordering::Relaxed));
-        encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
+        let buckets = self.buckets();
+        let sum = f64::from_bits(self.0.sum.load(Ordering::Relaxed));
+        encoder.encode_histogram::<NoLabelSet>(sum, buckets.count(), &buckets.0, None)
     }
 
     fn metric_type(&self) -> MetricType {
@@ -84,6 +128,18 @@ mod tests {
     use prometheus_client::{encoding::text, registry::Registry};
 
     use super::*;
+
+    #[test]
+    fn quantile_covers_only_the_interval() {
+        let histogram = Histogram::exponential(1.0, 3);
+        histogram.add(100.0);
+        let before = histogram.buckets();
+        assert_eq!((before.quantile(0.5), before.since(&before).quantile(0.5)), (Some(4.0), None));
+        [0.5, 3.0, 3.0, 3.0, 3.0].into_iter().for_each(|value| histogram.add(value));
+        let mut sum = Buckets::default();
+        sum.add(&histogram.buckets().since(&before));
+        assert_eq!((sum.count(), sum.quantile(0.6)), (5, Some(3.0)));
+    }
 
     #[test]
     fn bucket_bounds_are_inclusive() {

@@ -16,7 +16,7 @@ use tonic::{
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::{
-    network::dial::GrpcTarget,
+    network::{PeerUrl, dial::GrpcTarget, http_get},
     proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
     secrets::redact_url,
     tls::{CertPair, DialFlags, DialTls, Trust},
@@ -207,12 +207,7 @@ impl Connection {
     pub async fn dial(&self, endpoint: &str) -> Result<Channel, Failure> {
         self.login()?;
         let fail = |msg: String| interrupted(format!("{}: {msg}", redact_url(endpoint)));
-        let has_tls = [&self.cacert, &self.cert].iter().any(|file| !file.is_empty());
-        let url = match endpoint.contains("://") {
-            true => endpoint.to_owned(),
-            false if has_tls => format!("https://{endpoint}"),
-            false => format!("http://{endpoint}"),
-        };
+        let url = self.url(endpoint);
         let tls = url.to_ascii_lowercase().starts_with("https").then(|| self.tls()).transpose()?;
         let mut target =
             GrpcTarget::new(&url, tls, self.dial_timeout).map_err(|error| fail(causes(&error)))?;
@@ -222,6 +217,35 @@ impl Connection {
         let connected = timeout(self.dial_timeout, target.connect()).await;
         let timed_out = |_| interrupted(format!("{} timed out", redact_url(&url)));
         connected.map_err(timed_out)?.map_err(|error| fail(causes(&error)))
+    }
+
+    /// Completes an endpoint without a scheme.
+    pub fn url(&self, endpoint: &str) -> String {
+        let has_tls = [&self.cacert, &self.cert].iter().any(|file| !file.is_empty());
+        match endpoint.contains("://") {
+            true => endpoint.to_owned(),
+            false if has_tls => format!("https://{endpoint}"),
+            false => format!("http://{endpoint}"),
+        }
+    }
+
+    /// Returns the certificate and CA files, with their flags.
+    pub fn certificates(&self) -> impl Iterator<Item = (&'static str, &Path)> {
+        let files = [(TLS_FLAGS.cert, &self.cert), (TLS_FLAGS.trusted_ca, &self.cacert)];
+        files
+            .into_iter()
+            .filter(|(_, file)| !file.is_empty())
+            .map(|(flag, file)| (flag, Path::new(file)))
+    }
+
+    /// Fetches `path` from an endpoint over HTTP, and returns the status and the body.
+    ///
+    /// # Errors
+    /// Fails without a complete response. The caller applies a timeout.
+    pub async fn get(&self, endpoint: &str, path: &str) -> Result<(u16, String), Failure> {
+        let url: PeerUrl = self.url(endpoint).parse().map_err(failed)?;
+        let tls = url.tls.then(|| self.tls()).transpose()?;
+        http_get::get(&url.address, tls, path).await.map_err(interrupted)
     }
 
     fn tls(&self) -> Result<Arc<rustls::ClientConfig>, Failure> {

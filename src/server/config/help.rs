@@ -18,6 +18,12 @@ Usage:
     Start a member from a YAML file. All other flags and ETCD_* variables are ignored.
     A duration without a unit is in nanoseconds.
 
+  orrery status
+    Show whether the cluster is healthy, how many members may fail, and how to fix each problem.
+
+  orrery support-bundle
+    Write an archive with the status and metrics of all members, for a bug report.
+
   orrery certs --out DIR --host NAME...
     Generate a CA and TLS certificates for members and clients.
 

@@ -72,14 +72,20 @@ impl Method {
     /// Returns whether a witness serves the method: status and membership only.
     pub(crate) fn is_cluster_status(&self) -> bool {
         let id = (self.service, self.name);
-        matches!(id, (MAINTENANCE, "Status") | (CLUSTER, "MemberList") | (REGIONS, "Show"))
+        matches!(
+            id,
+            (MAINTENANCE, "Status") | (CLUSTER, "MemberList") | (REGIONS, "Show") | (DIAGNOSIS, _)
+        )
     }
 
     /// Returns whether a member that has never caught up serves the method, for diagnosis and
     /// recovery.
     pub(crate) fn is_served_while_starting(&self) -> bool {
         let id = (self.service, self.name);
-        matches!(id, (MAINTENANCE, "Status") | (REGIONS, "Show" | "ForceRecover") | (HEALTH, _))
+        matches!(
+            id,
+            (MAINTENANCE, "Status") | (REGIONS, "Show" | "ForceRecover") | (DIAGNOSIS | HEALTH, _)
+        )
     }
 
     /// Returns whether the method returns data from this member's keys or leases.
@@ -115,6 +121,7 @@ const REGIONS: &str = "orrery.Regions";
 const CLUSTERS: &str = "orrery.Clusters";
 const THROUGHPUT: &str = "orrery.Throughput";
 const CARE: &str = "orrery.Care";
+const DIAGNOSIS: &str = "orrery.Diagnosis";
 const HEALTH: &str = "grpc.health.v1.Health";
 
 pub(crate) const ALL: &[Method] = &[
@@ -186,6 +193,7 @@ pub(crate) const ALL: &[Method] = &[
     method(CARE, "Moment", Kind::Unary, ROOT),
     method(CARE, "History", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "SetMembers", Kind::Unary, LINEARIZABLE_ROOT),
+    method(DIAGNOSIS, "Diagnose", Kind::Unary, Access::Dynamic).on_learner(Learner::Allowed),
     method(HEALTH, "Check", Kind::Unary, Access::Open).on_learner(Learner::Allowed),
     method(HEALTH, "Watch", Kind::ServerStream, Access::Open).on_learner(Learner::Allowed),
 ];
@@ -249,8 +257,15 @@ mod tests {
         ];
         let locks = ["Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"];
         // Root only. Root may also authenticate with a password in the request.
-        let regions =
-            ["SetPriorities", "Failover", "Offline", "Online", "Configure", "ForceRecover"];
+        let regions = [
+            "SetPriorities",
+            "Failover",
+            "Offline",
+            "Online",
+            "Configure",
+            "ForceRecover",
+            "Diagnose",
+        ];
         let dynamic = [&kv[..], &leases, &auth, &locks, &regions].concat();
         assert_eq!(with(Access::Dynamic), dynamic);
     }

@@ -1,9 +1,12 @@
-//! The web UI at `/ui`: a cluster overview and a key history page. Both are read-only, run no
-//! scripts and load no other resources. They require the root role while authentication is enabled.
+//! The web UI at `/ui`: a cluster overview, a key browser and a key history page. All are
+//! read-only, run no scripts and load no other resources. They require the root role while
+//! authentication is enabled.
 
-mod findings;
+mod graphs;
 mod history;
 mod html;
+mod keys;
+mod migrations;
 mod overview;
 mod tenants;
 
@@ -24,7 +27,10 @@ use crate::{
     http::{get_only, text},
     node::{Error, Freshness, Node},
 };
-use base::proto::care::HistoryRequest;
+use base::{
+    health::Observation,
+    proto::{care::HistoryRequest, diagnosis::Depth, mark::now_ms},
+};
 
 /// Allows only the inline stylesheet, so that keys and values cannot inject active content.
 const CSP: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; form-action 'self'; frame-ancestors 'none'";
@@ -34,6 +40,7 @@ pub(super) fn router(node: &Node) -> Router {
         .route("/ui", any(overview))
         .route("/ui/", any(async || Redirect::permanent("/ui")))
         .route("/ui/history", any(history))
+        .route("/ui/keys", any(keys))
         .route_layer(middleware::from_fn_with_state(node.clone(), require_root));
     get_only(router.with_state(node.clone()))
 }
@@ -68,15 +75,28 @@ async fn require_root(State(node): State<Node>, request: Request, next: Next) ->
 }
 
 async fn overview(State(node): State<Node>) -> Response {
-    let result = tokio::try_join!(
-        node.regions.show(),
-        node.admin.overview(),
-        node.rate_limiter.show(Freshness::Any)
-    );
-    respond(result.map(|(regions, admin, throughput)| {
-        let status = node.status.current();
-        overview::page(&PageData { status, identity: node.identity, regions, admin, throughput })
+    let ((diagnosis, throughput), admin) =
+        tokio::join!(Box::pin(node.diagnose(Depth::Cluster)), node.admin.overview());
+    respond(admin.map(|admin| {
+        let observation = Observation::from_response(diagnosis, now_ms() / 1000);
+        let (health, migrations) = (observation.assess(), observation.migrations);
+        let (identity, status) = (node.identity, node.status.current());
+        let throughput = throughput.unwrap_or_default();
+        overview::page(&PageData { identity, status, health, admin, throughput, migrations })
     }))
+}
+
+async fn keys(State(node): State<Node>, RawQuery(query): RawQuery) -> Response {
+    let [prefix, from] = ["prefix", "from"].map(|name| parameter(query.as_deref(), name));
+    let directory = node.admin.browse(prefix.clone().into(), from.into(), keys::ENTRIES_MAX).await;
+    respond(directory.map(|directory| keys::page(&prefix, &directory)))
+}
+
+/// Returns a query parameter, or nothing. `Query` would coerce a binary key to UTF-8.
+fn parameter(query: Option<&str>, name: &str) -> Vec<u8> {
+    let query = query.unwrap_or_default().replace('+', " ");
+    let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    percent_encoding::percent_decode_str(value.unwrap_or_default()).collect()
 }
 
 #[derive(Deserialize)]
@@ -90,10 +110,7 @@ async fn history(
     Query(HistoryQuery { before }): Query<HistoryQuery>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    // Parsed by hand because `Query` would coerce a binary key to UTF-8.
-    let query = query.unwrap_or_default().replace('+', " ");
-    let key = query.split('&').find_map(|pair| pair.strip_prefix("key=")).unwrap_or_default();
-    let key: Vec<u8> = percent_encoding::percent_decode_str(key).collect();
+    let key = parameter(query.as_deref(), "key");
     if key.is_empty() {
         return respond(Ok(history::page(&key, None)));
     }

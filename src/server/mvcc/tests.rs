@@ -2,6 +2,7 @@
 
 mod compaction_rounds;
 mod counts;
+mod directory;
 mod pages;
 
 use bytes::Bytes;

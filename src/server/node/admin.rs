@@ -1,6 +1,8 @@
 //! Starts the admin tasks, and dispatches the admin requests of clients and peers to them.
 
+mod activity;
 mod overview;
+mod report;
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -15,6 +17,7 @@ pub use super::{
     admin_rpc::{JoinPolicy, Options},
     membership::{auto_bootstrap, join::request_join},
 };
+pub use activity::{ActivityPoint, SPAN as ACTIVITY_SPAN};
 pub use overview::{KeyspaceStats, Overview};
 
 use super::{
@@ -24,6 +27,8 @@ use super::{
     clock::ClusterClock,
     integrity::Integrity,
     membership::join::JoinCoordinator,
+    quota::Quota,
+    status::StatusHandle,
 };
 use crate::{backup::BackupStore, membership::history, migration, storage::off_thread};
 use base::{
@@ -43,6 +48,9 @@ pub struct Admin {
     backup: Backup,
     joins: JoinCoordinator,
     stats: overview::StatsCollector,
+    status: StatusHandle,
+    quota: Quota,
+    activity: activity::Activity,
 }
 
 /// Handles admin RPCs from peers. Holds a weak reference to avoid a cycle with [`Admin`].
@@ -81,13 +89,25 @@ impl Admin {
     /// Returns the handle and the future that runs its background tasks.
     pub(crate) fn new(
         ctx: AdminContext,
+        (status, quota): (StatusHandle, Quota),
         handler: &AdminRpcHandler,
     ) -> (Arc<Admin>, BoxFuture<'static, ()>) {
         let ctx = Arc::new(ctx);
         let (clock, integrity) = (ClusterClock::new(&ctx), Integrity::new(&ctx));
         let backup = Backup::new(&ctx, &clock, &integrity);
         let (joins, stats) = (JoinCoordinator::new(&ctx, &integrity), Default::default());
-        let admin = Arc::new(Admin { ctx, clock, integrity, backup, joins, stats });
+        let activity = activity::Activity::new(status.clone());
+        let admin = Arc::new(Admin {
+            ctx,
+            clock,
+            integrity,
+            backup,
+            joins,
+            stats,
+            status,
+            quota,
+            activity,
+        });
         // Cannot fail: this is the only writer.
         let _ = handler.0.set(Arc::downgrade(&admin));
         let _ = admin.ctx.local.set(Arc::<Admin>::downgrade(&admin));
@@ -95,6 +115,7 @@ impl Admin {
         let tasks = async move {
             join_all([
                 this.clock.run().boxed(),
+                this.activity.run().boxed(),
                 this.backup.run().boxed(),
                 this.integrity.run_consistency_check().boxed(),
                 this.integrity.run().boxed(),
@@ -201,6 +222,7 @@ impl AdminService for Admin {
                 Query::SetMembers(req) => {
                     resp.set_members = Some(self.joins.set_members(&req).await?)
                 }
+                Query::Report(_) => resp.report = self.probed_report().await.encode_to_vec().into(),
                 Query::Leave(_) => self.joins.approve_leave(from).await?,
             }
             Ok(resp)

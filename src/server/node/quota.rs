@@ -188,6 +188,11 @@ impl Quota {
         self.disks().iter().any(Disk::is_nearly_full_now)
     }
 
+    /// Returns the free bytes and the reserve of the disk with the least free space.
+    pub(crate) fn fullest_disk(&self) -> Option<(u64, u64)> {
+        self.disks().iter().filter_map(|disk| Some((disk.free()?, disk.reserve()))).min()
+    }
+
     /// Returns the space level of the fullest disk, logging any change from `before`.
     async fn check_disks(&self, before: DiskSpace) -> DiskSpace {
         let (mut disks, storage) = (self.disks().clone(), self.0.storage.clone());

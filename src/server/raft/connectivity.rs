@@ -26,6 +26,14 @@ impl Raft {
         }
     }
 
+    /// Returns why the last dial to the peer failed, if it did.
+    pub(crate) fn dial_error(&self, id: MemberId) -> Option<String> {
+        match self.0.peers.link(id)?.borrow().clone() {
+            LinkState::Down { error, .. } => Some(error.to_string()),
+            LinkState::Dialling | LinkState::Up { .. } => None,
+        }
+    }
+
     /// Sets extra URLs to try while the peer is unreachable at its listed URLs.
     pub(crate) fn set_fallback_urls(&self, id: MemberId, urls: Vec<PeerUrl>) {
         self.0.peers.set_fallback_addresses(id, urls);

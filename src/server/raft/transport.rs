@@ -298,6 +298,11 @@ impl Peers {
         self.connected(member).and_then(|_| round_trips.median())
     }
 
+    /// Returns the lowest recent round-trip time to the member, if known.
+    pub(crate) fn lowest_round_trip(&self, member: MemberId) -> Option<Duration> {
+        self.inner.peers().get(&member).and_then(|peer| peer.round_trips.lowest())
+    }
+
     /// Changes the idle timeout of connections.
     pub fn set_idle_timeout(&self, idle_timeout: Duration) {
         self.inner.idle_timeout.set(idle_timeout);

@@ -84,15 +84,11 @@ fn budgets(resp: &ThroughputResponse) -> Budgets {
 
 fn tenant(budgets: &Budgets, usage: &TenantUsage) -> [String; 7] {
     let container = budgets.containers.iter().find(|c| c.full_name() == usage.name);
-    let (matches, budget) = match (container, usage.name.split_once('/')) {
-        (Some(container), _) => (selectors(container), budget(container)),
-        (None, Some((SYSTEM_DATABASE, "admins"))) => {
-            (budgets.admins().join(", "), "none".to_owned())
-        }
-        (None, Some((SYSTEM_DATABASE, _))) => {
-            ("nodes, leaders, locks".to_owned(), budgets.heartbeats().to_string())
-        }
-        (None, _) => ("all others".to_owned(), "none".to_owned()),
+    let matches = match (container, usage.name.split_once('/')) {
+        (Some(container), _) => selectors(container),
+        (None, Some((SYSTEM_DATABASE, "admins"))) => budgets.admins().join(", "),
+        (None, Some((SYSTEM_DATABASE, _))) => "nodes, leaders, locks".to_owned(),
+        (None, _) => "all others".to_owned(),
     };
     let sum = |field: fn(&MinuteOfUsage) -> u64| usage.minutes.iter().map(field).sum::<u64>();
     let throttled = sum(|minute| minute.throttled);
@@ -100,7 +96,7 @@ fn tenant(budgets: &Budgets, usage: &TenantUsage) -> [String; 7] {
     [
         usage.name.clone(),
         matches,
-        budget,
+        budgets.describe(&usage.name),
         format!("{:.0}", usage.rate),
         sparkline(&usage.minutes),
         HumanCount(sum(|minute| minute.hundredths) / 100).to_string(),
@@ -120,17 +116,6 @@ fn selectors(container: &Container) -> String {
         Some((listed, rest @ [_, ..])) => format!("{} and {} more", listed.join(", "), rest.len()),
         Some(_) | None => all.join(", "),
     }
-}
-
-fn budget(container: &Container) -> String {
-    let own = match (container.throughput, container.max_throughput) {
-        (0, 0) => None,
-        (0, max) => Some(format!("{} to {max}", max / 10)),
-        (rate, _) => Some(rate.to_string()),
-    };
-    let share = (container.share > 0).then(|| format!("share {}", container.share));
-    let parts: Vec<String> = own.into_iter().chain(share).collect();
-    if parts.is_empty() { "none".to_owned() } else { parts.join(" + ") }
 }
 
 /// Renders a sparkline, oldest first, scaled to the tenant's own peak.

@@ -5,7 +5,7 @@ use std::{sync::OnceLock, time::Duration};
 use prometheus_client::metrics::counter::Counter;
 
 use super::{Family, Histogram, latency_histogram};
-use crate::{metrics, types::RequestKind};
+use crate::{metrics, telemetry::Buckets, types::RequestKind};
 
 /// Resolved series, indexed by success. They are created on first use, as in etcd.
 type SeriesCache = [OnceLock<Histogram>; 2];
@@ -43,6 +43,20 @@ impl Operations {
     pub fn observe_request(&self, kind: RequestKind, succeeded: bool, took: Duration) {
         let create = || self.request.with([&format!("{kind:?}"), &succeeded.to_string()]);
         self.request_cache[kind as usize][usize::from(succeeded)].get_or_init(create).observe(took);
+    }
+
+    /// Returns the latencies of all requests that clients have sent so far.
+    pub fn client_requests(&self) -> Buckets {
+        use RequestKind::{
+            Compaction, DeleteRange, LeaseGrant, LeaseRevoke, Put, Range, ReadonlyTxn, Txn,
+        };
+        let mut all = Buckets::default();
+        for kind in [Range, Put, DeleteRange, Txn, ReadonlyTxn, Compaction, LeaseGrant, LeaseRevoke]
+        {
+            let series = self.request_cache[kind as usize].iter().filter_map(OnceLock::get);
+            series.for_each(|histogram| all.add(&histogram.buckets()));
+        }
+        all
     }
 
     /// Records the time to read a range from a view.

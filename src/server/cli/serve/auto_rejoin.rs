@@ -11,7 +11,7 @@ use tracing::warn;
 use super::{adopt, peer_dialer::PeerDialer, wal_dir::log_options};
 use crate::{
     backup::BackupStore,
-    config::Config,
+    config::{Config, Listeners},
     membership::ids,
     node::admin::{self, JoinPolicy},
     storage::{Format, Location, Storage},
@@ -64,6 +64,10 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         auto_compacts: config.auto_compaction.is_some(),
         backup,
         can_join,
+        certificates: [&config.clients, &config.peers]
+            .into_iter()
+            .flat_map(Listeners::certificates)
+            .collect(),
         join_policy,
         rebuild_source_with: config.admin.rebuild_source_with.clone(),
         flags: config.admin.set_flags.clone(),

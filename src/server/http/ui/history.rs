@@ -12,9 +12,10 @@ const LINES_MAX: usize = 200;
 /// Renders the page. Without a history it shows only the search form.
 pub(super) fn page(key: &[u8], history: Option<&HistoryResponse>) -> String {
     let mut body = format!(
-        r#"<header><a href="/ui">Orrery</a></header><section><h1>Key history</h1>
+        r#"{}<section><h1>Key history</h1>
 <form><input name="key" value="{}" aria-label="Key" placeholder="/registry/pods/default/web"
 autocapitalize="off" required><button>Show</button></form></section>"#,
+        html::header(""),
         escape(&String::from_utf8_lossy(key))
     );
     if let Some(history) = history {

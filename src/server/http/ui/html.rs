@@ -18,8 +18,28 @@ pub(super) fn escape(text: &str) -> String {
 
 /// Links to the history of `key` before revision `before`, or to all of it if `before` is 0.
 pub(super) fn key_link(key: &[u8], before: i64, text: &str) -> String {
-    let key: String = key.iter().map(|byte| format!("%{byte:02X}")).collect();
-    format!(r#"<a href="/ui/history?key={key}&amp;before={before}">{}</a>"#, escape(text))
+    format!(r#"<a href="/ui/history?key={}&amp;before={before}">{}</a>"#, encode(key), escape(text))
+}
+
+/// Encodes a key as the value of a query parameter.
+pub(super) fn encode(key: &[u8]) -> String {
+    key.iter().map(|byte| format!("%{byte:02X}")).collect()
+}
+
+/// Renders the navigation. `note` is HTML.
+pub(super) fn header(note: &str) -> String {
+    format!(
+        r#"<header><a href="/ui">Orrery</a><span>{note}</span><nav><a href="/ui">Overview</a>
+<a href="/ui/keys">Keys</a> <a href="/ui/history">Key history</a></nav></header>"#
+    )
+}
+
+/// Escapes `text`, and marks the parts in backquotes as code.
+pub(super) fn with_code(text: &str) -> String {
+    let part = |(i, part)| {
+        if i % 2 == 1 { format!("<code>{}</code>", escape(part)) } else { escape(part) }
+    };
+    text.split('`').enumerate().map(part).collect()
 }
 
 /// Renders a card with a table of HTML cells. The header row is omitted if all headings are empty.

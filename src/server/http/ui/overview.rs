@@ -5,22 +5,18 @@ use std::time::Duration;
 use indicatif::{HumanBytes, HumanCount};
 
 use super::{
-    findings::{LAG_MAX, Severity, findings},
+    graphs,
     html::{self, card, escape, key_link},
-    tenants,
+    migrations, tenants,
 };
 use crate::{
     grpc::slow_calls,
     node::{Status, admin::Overview},
 };
 use base::{
+    health::{Assessment, Finding, MemberRow, Severity, Verdict, format_age},
     kubernetes,
-    proto::{
-        care::Mark,
-        mark::now_ms,
-        region::{RegionMember, RegionsShowResponse},
-        throughput::ThroughputResponse,
-    },
+    proto::{care::Mark, connect::ClusterReport, mark::now_ms, throughput::ThroughputResponse},
     types::Identity,
 };
 
@@ -32,73 +28,81 @@ const KINDS_SHOWN: usize = 12;
 pub(super) struct PageData {
     pub(super) identity: Identity,
     pub(super) status: Status,
-    pub(super) regions: RegionsShowResponse,
+    pub(super) health: Assessment,
     pub(super) admin: Overview,
     pub(super) throughput: ThroughputResponse,
+    pub(super) migrations: Vec<ClusterReport>,
 }
 
 pub(super) fn page(data: &PageData) -> String {
-    let findings = findings(data);
-    let (class, heading) =
-        findings.first().map_or(Severity::Good, |(severity, _)| *severity).class_and_heading();
-    let member = |id| data.regions.members.iter().find(|member| member.id == id);
-    let name = |id| member(id).map(|member| escape(&member.display_name()));
-    let items: String = findings.iter().map(|(_, text)| format!("<li>{}", escape(text))).collect();
-    let reasons = match items.as_str() {
-        "" => format!(
-            "<p>{} is the leader, all members are in sync, and there are no alarms.</p>",
-            name(data.regions.leader).unwrap_or_default()
-        ),
-        items => format!("<ul>{items}</ul>"),
-    };
+    let PageData { identity, health, .. } = data;
+    let own = health.members.iter().find(|member| member.id == identity.member.to_string());
+    let own = own.map(|member| escape(&member.name)).unwrap_or_default();
+    let cards = [
+        members(health),
+        backup(health),
+        store(data),
+        migrations::section(&data.migrations),
+        tenants::cards(&data.throughput),
+        kinds(data),
+        hot_keys(data),
+        slow_requests(),
+    ];
     let body = format!(
-        r#"<header><span>Orrery</span><span>cluster {}, seen from {}</span><a href="/ui/history">Key history</a></header>
-<section id="verdict" class="{class}"><h1>{heading}</h1>{reasons}</section><main>{}</main>"#,
-        data.identity.cluster,
-        name(data.identity.member.0).unwrap_or_default(),
-        [
-            members(data),
-            backup(data),
-            store(data),
-            tenants::cards(&data.throughput),
-            kinds(data),
-            hot_keys(data),
-            slow_requests()
-        ]
-        .concat()
+        "{}{}{}<main>{}</main>",
+        html::header(&format!("cluster {}, seen from {own}", identity.cluster)),
+        verdict(health),
+        graphs::section(&data.admin.activity),
+        cards.concat()
     );
-    html::page(heading, Some(REFRESH_SECS), &body)
+    html::page(health.verdict.heading(), Some(REFRESH_SECS), &body)
 }
 
-fn members(PageData { regions, .. }: &PageData) -> String {
-    let mut members: Vec<_> = regions.members.iter().collect();
-    members.sort_by_key(|member| (&member.region, &member.name));
-    let row = |member: &RegionMember| {
-        let (class, state) = match (regions.leader_answered, member.connected, member.lag) {
-            (false, ..) => ("", "unknown".to_owned()),
-            (_, false, _) => ("bad", "offline".to_owned()),
-            (_, _, 0) => ("good", "0".to_owned()),
-            (_, _, lag) if lag > LAG_MAX => ("warn", HumanCount(lag).to_string()),
-            (_, _, lag) => ("good", HumanCount(lag).to_string()),
-        };
-        let location = escape([&member.region, " ", &member.zone].concat().trim());
-        let role = member.role_name(regions.leader);
-        let role =
-            if member.id == regions.leader { format!("<b>{role}</b>") } else { role.to_owned() };
-        let name = format!("{}<small>{location}</small>", escape(&member.display_name()));
-        [name, role, format!(r#"<span class="{class}">{state}</span>"#)]
+fn verdict(health: &Assessment) -> String {
+    let (class, sign) = match health.verdict {
+        Verdict::Healthy => ("good", '✓'),
+        Verdict::NeedsAttention => ("warn", '!'),
+        Verdict::NotServing => ("bad", '✕'),
     };
-    let headings = ["name, region", "role", "entries behind"];
-    card(("Members", "No members known yet."), headings, members.into_iter().map(row))
+    let item = |finding: &Finding| {
+        let label = if finding.severity == Severity::Note { "Note: " } else { "" };
+        format!(
+            "<li>{label}{}<small>{}</small>",
+            escape(&finding.message),
+            html::with_code(&finding.fix)
+        )
+    };
+    format!(
+        r#"<section id="verdict" class="{class}"><h1>{sign} {}</h1><p>{}</p><ul>{}</ul></section>"#,
+        health.verdict.heading(),
+        health.tolerance_sentence(),
+        health.findings.iter().map(item).collect::<String>()
+    )
 }
 
-fn backup(PageData { admin, .. }: &PageData) -> String {
-    let backup = admin.members.iter().find_map(|m| Some((&m.backup_to, m.backup.as_ref()?)));
+fn members(health: &Assessment) -> String {
+    let row = |member: &MemberRow| {
+        let class = if member.state == "up" { "good" } else { "bad" };
+        let release = member.release.as_deref().unwrap_or_default();
+        let location = [&*member.region, &member.zone].into_iter().filter(|part| !part.is_empty());
+        let detail = format!("{} {release}", location.collect::<Vec<_>>().join("/"));
+        [
+            format!("{}<small>{}</small>", escape(&member.name), escape(detail.trim())),
+            if member.role == "leader" { "<b>leader</b>" } else { member.role }.to_owned(),
+            format!(r#"<span class="{class}">{}</span>"#, member.state.replace(' ', "&nbsp;")),
+            member.lag.map(|lag| HumanCount(lag).to_string()).unwrap_or_default(),
+        ]
+    };
+    let headings = ["name", "role", "state", "lag"];
+    card(("Members", "No members known yet."), headings, health.members.iter().map(row))
+}
+
+fn backup(health: &Assessment) -> String {
     let format_mark = |mark: Option<Mark>| match mark {
         Some(mark) => format!("revision {}, {}", mark.revision, ago(mark.unix_ms)),
         None => "none yet".to_owned(),
     };
-    let rows = backup.into_iter().flat_map(|(url, status)| {
+    let rows = health.backup.iter().flat_map(|(url, status)| {
         [
             ("Target", format!("<span>{}</span>", escape(url))),
             ("Behind", format!("{:.1} s", Duration::from_millis(status.behind_ms).as_secs_f64())),
@@ -107,12 +111,11 @@ fn backup(PageData { admin, .. }: &PageData) -> String {
             ("Last trial", format_mark(status.trial)),
         ]
     });
-    let url = admin.members.iter().map(|member| &member.backup_to).find(|url| !url.is_empty());
-    let placeholder = match url.map(|url| escape(url)) {
-        Some(url) => format!("The backup store is {url}. No leader is reporting its status."),
-        None => "None is made. Enable continuous backup with <code>--backup-to</code>.".to_owned(),
-    };
-    card(("Backup", &placeholder), ["", ""], rows.map(|(label, value)| [label.to_owned(), value]))
+    card(
+        ("Backup", "No leader reports a backup."),
+        ["", ""],
+        rows.map(|(label, value)| [label.to_owned(), value]),
+    )
 }
 
 fn store(PageData { status, admin, .. }: &PageData) -> String {
@@ -173,9 +176,5 @@ fn slow_requests() -> String {
 }
 
 fn ago(unix_ms: i64) -> String {
-    match (now_ms() - unix_ms).max(0) / 1000 {
-        secs @ ..120 => format!("{secs} s ago"),
-        secs @ ..7200 => format!("{} min ago", secs / 60),
-        secs => format!("{} h ago", secs / 3600),
-    }
+    format!("{} ago", format_age(u64::try_from(now_ms() - unix_ms).unwrap_or(0) / 1000))
 }

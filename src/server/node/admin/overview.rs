@@ -6,18 +6,15 @@ use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::Admin;
+use super::{ActivityPoint, Admin};
 use crate::{
-    mvcc,
+    mvcc::{self, Directory},
     node::{Error, Freshness},
     state_machine::View,
     storage::off_thread,
 };
 use base::{
-    proto::{
-        care::{KindDigest, MemberCare},
-        mark::now_ms,
-    },
+    proto::{care::KindDigest, mark::now_ms},
     sync::watch,
     types::{KeyRange, Revision},
 };
@@ -36,8 +33,7 @@ const RECENT_BYTES: usize = 4 << 20;
 const HOT_KEYS: usize = 8;
 
 pub struct Overview {
-    /// The members that responded.
-    pub members: Vec<MemberCare>,
+    pub activity: Vec<ActivityPoint>,
     pub revision: i64,
     /// Keys recently written more than once with their write counts, and the number of revisions
     /// scanned.
@@ -68,9 +64,23 @@ impl Admin {
     pub async fn overview(&self) -> Result<Overview, Error> {
         let view = self.ctx.reader.view(Freshness::Any).await?;
         let revision = view.keys().revision().get();
-        let (members, hot, stats) =
-            tokio::join!(self.status(), off_thread(move || hot_keys(view.keys())), self.stats());
-        Ok(Overview { members, revision, hot: hot?, stats })
+        let (hot, stats) = tokio::join!(off_thread(move || hot_keys(view.keys())), self.stats());
+        Ok(Overview { activity: self.activity.points(), revision, hot: hot?, stats })
+    }
+
+    /// Lists the keys and subdirectories of `prefix` that sort at or after `from`, and reads the
+    /// key `prefix` itself. Uses the locally applied state.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub async fn browse(
+        &self,
+        prefix: Bytes,
+        from: Bytes,
+        limit: usize,
+    ) -> Result<Directory, Error> {
+        let view = self.ctx.reader.view(Freshness::Any).await?;
+        Ok(off_thread(move || view.keys().directory(&prefix, from, limit)).await?)
     }
 
     async fn stats(&self) -> Option<Arc<KeyspaceStats>> {

@@ -17,6 +17,8 @@ pub struct Options {
     pub join_policy: JoinPolicy,
     /// Whether `--auto-compaction-retention` is set.
     pub auto_compacts: bool,
+    /// The flags that name certificate files, and these files.
+    pub certificates: Vec<(&'static str, PathBuf)>,
     /// Names of the explicitly set flags.
     pub flags: Vec<String>,
     /// Checks that the data directory still exists.

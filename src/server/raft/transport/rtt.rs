@@ -21,24 +21,45 @@ const WINDOW: usize = 31;
 /// Minimum samples for an estimate, since the first are taken during process startup.
 const SAMPLES_MIN: usize = 7;
 
+/// The lowest sample is remembered for one to two such periods.
+const LOWEST_PERIOD: Duration = Duration::from_hours(1);
+
 /// A sliding window of RTT samples for one peer. Clones share the window.
 #[derive(Clone, Default)]
-pub(super) struct RttWindow(Arc<Mutex<VecDeque<Duration>>>);
+pub(super) struct RttWindow(Arc<Mutex<Samples>>);
+
+#[derive(Default)]
+struct Samples {
+    recent: VecDeque<Duration>,
+    /// The start and the lowest sample of the current period, then those of the previous one.
+    lowest: [Option<(Instant, Duration)>; 2],
+}
 
 impl RttWindow {
     pub(super) fn record(&self, rtt: Duration) {
         // Ignore poisoning: the list is always valid.
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if samples.len() == WINDOW {
-            samples.pop_front();
+        let Samples { recent, lowest } =
+            &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if recent.len() == WINDOW {
+            recent.pop_front();
         }
-        samples.push_back(rtt);
+        recent.push_back(rtt);
+        *lowest = match lowest[0].filter(|(start, _)| start.elapsed() < LOWEST_PERIOD) {
+            Some((start, so_far)) => [Some((start, so_far.min(rtt))), lowest[1]],
+            None => [Some((Instant::now(), rtt)), lowest[0]],
+        };
+    }
+
+    /// Returns the lowest sample of the last hour or two.
+    pub(super) fn lowest(&self) -> Option<Duration> {
+        let lowest = self.0.lock().unwrap_or_else(PoisonError::into_inner).lowest;
+        lowest.into_iter().flatten().map(|(_, rtt)| rtt).min()
     }
 
     /// Returns the median, or `None` if there are too few samples.
     pub(super) fn median(&self) -> Option<Duration> {
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut sorted: Vec<Duration> = samples.iter().copied().collect();
+        let mut sorted: Vec<Duration> = samples.recent.iter().copied().collect();
         drop(samples);
         sorted.sort();
         (sorted.len() >= SAMPLES_MIN).then(|| sorted[sorted.len() / 2])

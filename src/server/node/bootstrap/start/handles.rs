@@ -56,15 +56,14 @@ impl Handles {
         state: &AppliedState,
     ) -> Handles {
         let (timeout, members) = (options.request_timeout, &state.members);
+        let (role, usage) = (options.labels.role(), LocalUsage::default());
         let lessor = Lessor::new(raft.clone(), members.clone(), state.migrations.clone());
         let placement = Placement::new(options, raft, members, &state.policy);
         let tuner = ElectionTimeoutTuner::new(options.timing, raft, members, &placement);
-        let recovery =
-            QuorumRecovery::new(raft, storage, members, options.labels.role(), exit.clone());
+        let recovery = QuorumRecovery::new(raft, storage, members, role, exit.clone());
         let versions = PeerVersions::new(raft, &options.version, &options.formats, options.epoch);
         let ((tx, rx), hashes) = (MigrationSender::new(), state.hashes.clone());
         let regions = (placement.clone(), tuner.clone(), recovery.clone());
-        let usage = LocalUsage::default();
         let services = (versions.clone(), tx, usage.clone(), AdminRpcHandler::default());
         let handler =
             PeerRequestHandler::new(raft.clone(), lessor.clone(), hashes, regions, services);
@@ -87,8 +86,9 @@ impl Handles {
         let limiter_deps = limiter_deps(options, raft, state, access, &formats);
         let (limiter, limiter_task) = RateLimiter::new(limiter_deps, usage);
         let admission = Admission::new(&auth, &reader, &quota, &router, &limiter);
-        let admin_ctx = admin_ctx(options, (raft, storage), state, (&reader, &formats), exit);
-        let (admin, admin_task) = Admin::new(admin_ctx, &handler.admin);
+        let ctx = admin_ctx(options, (raft, storage), state, (&reader, &formats), exit);
+        let status = status(options, raft, storage, state);
+        let (admin, admin_task) = Admin::new(ctx, (status.clone(), quota.clone()), &handler.admin);
         let node = Node {
             admin,
             downgrades: Downgrades { proposer: proposer.clone(), reader: reader.clone() },
@@ -107,7 +107,7 @@ impl Handles {
             recovery,
             membership,
             exporter: SnapshotExporter::new(storage.clone(), options.state_dir.clone()),
-            status: status(options, raft, storage, state),
+            status,
             quota,
             auth,
             admission,

@@ -1,0 +1,164 @@
+//! Turns members' reports into a verdict and findings, for `orrery status` and the web UI.
+
+mod cluster;
+mod features;
+mod network;
+mod quorum;
+mod resources;
+
+use serde::Serialize;
+
+use self::cluster::Cluster;
+pub use self::cluster::MemberRow;
+use crate::proto::{
+    care::BackupStatus,
+    connect::{CertificateEnd, ClusterReport},
+    diagnosis::{DiagnoseResponse, MemberReport, PrefixQuotaUse},
+};
+
+/// Everything that is known about a cluster at one time.
+#[derive(Clone, Debug, Default)]
+pub struct Observation {
+    /// At most one per member.
+    pub reports: Vec<MemberReport>,
+    pub failures: Vec<EndpointFailure>,
+    pub quotas: Vec<PrefixQuotaUse>,
+    pub migrations: Vec<ClusterReport>,
+    /// The observer's own certificates.
+    pub certificates: Vec<CertificateEnd>,
+    /// The observer's time, in Unix seconds.
+    pub now: i64,
+}
+
+/// A client endpoint that gave no report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EndpointFailure {
+    pub endpoint: String,
+    /// The member that advertises the endpoint, if it was taken from the membership list.
+    pub member: Option<u64>,
+    pub error: String,
+    /// The process runs without being a member, and `error` is its reason.
+    pub is_waiting: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Writes fail.
+    Critical,
+    Warning,
+    /// Advice on a lasting choice. It does not affect the verdict.
+    Note,
+}
+
+/// A problem and its remedy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    pub severity: Severity,
+    /// A stable name for the kind of problem.
+    pub code: &'static str,
+    pub message: String,
+    /// What to do. Commands are in backquotes.
+    pub fix: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Verdict {
+    Healthy,
+    NeedsAttention,
+    NotServing,
+}
+
+/// The health of a cluster. Its JSON form is the output of `orrery status -w json`.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Assessment {
+    pub verdict: Verdict,
+    /// How many more voters may fail. `None` without a quorum.
+    pub failure_tolerance: Option<usize>,
+    pub cluster_id: Option<String>,
+    pub revision: i64,
+    pub write_region: Option<String>,
+    pub wanted: Vec<String>,
+    pub members: Vec<MemberRow>,
+    /// The backup's URL and the leader's status of it.
+    #[serde(serialize_with = "features::serialize_backup")]
+    pub backup: Option<(String, BackupStatus)>,
+    /// Most severe first.
+    pub findings: Vec<Finding>,
+}
+
+impl Finding {
+    fn new(severity: Severity, code: &'static str, message: String, fix: &str) -> Finding {
+        Finding { severity, code, message, fix: fix.to_owned() }
+    }
+}
+
+impl Verdict {
+    pub fn heading(self) -> &'static str {
+        match self {
+            Verdict::Healthy => "Cluster is healthy",
+            Verdict::NeedsAttention => "Needs attention",
+            Verdict::NotServing => "Not serving",
+        }
+    }
+}
+
+impl Observation {
+    /// Takes over one member's response. `now` is in Unix seconds.
+    pub fn from_response(response: DiagnoseResponse, now: i64) -> Observation {
+        let DiagnoseResponse { reports, quotas, migrations } = response;
+        Observation { reports, quotas, migrations, now, ..Observation::default() }
+    }
+
+    pub fn assess(&self) -> Assessment {
+        let cluster = Cluster::new(self);
+        let checks = [quorum::check, network::check, resources::check, features::check];
+        let mut findings: Vec<Finding> = checks.iter().flat_map(|check| check(&cluster)).collect();
+        findings.sort_by_key(|finding| finding.severity);
+        findings.dedup();
+        let verdict = match findings.first().map(|finding| finding.severity) {
+            Some(Severity::Critical) => Verdict::NotServing,
+            Some(Severity::Warning) => Verdict::NeedsAttention,
+            Some(Severity::Note) | None => Verdict::Healthy,
+        };
+        let reference = cluster.reference;
+        Assessment {
+            verdict,
+            failure_tolerance: cluster.failure_tolerance(),
+            cluster_id: reference.map(|report| format!("{:x}", report.cluster_id)),
+            revision: reference.map_or(0, |report| report.revision),
+            write_region: cluster.write_region().map(str::to_owned),
+            wanted: reference.map(|report| report.wanted.clone()).unwrap_or_default(),
+            members: cluster.rows(),
+            backup: features::backup(&cluster),
+            findings,
+        }
+    }
+}
+
+impl Assessment {
+    /// Says in one sentence how many more members may fail.
+    pub fn tolerance_sentence(&self) -> String {
+        match self.failure_tolerance {
+            None => "No quorum is confirmed.".to_owned(),
+            Some(0) => "No further member may fail.".to_owned(),
+            Some(1) => "1 more member may fail.".to_owned(),
+            Some(count) => format!("{count} more members may fail."),
+        }
+    }
+}
+
+/// Formats an amount of seconds in its largest unit that gives a number of at least 2.
+pub fn format_age(seconds: u64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests;

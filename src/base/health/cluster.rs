@@ -1,0 +1,226 @@
+//! Combines the reports into one membership list, with each member's reachability.
+
+use serde::Serialize;
+
+use super::Observation;
+use crate::proto::{
+    command::{Labels, Role},
+    diagnosis::{MemberReport, PeerLink},
+    etcdserverpb::Member,
+};
+
+/// A cluster as its best informed member lists it.
+pub(super) struct Cluster<'a> {
+    pub(super) observation: &'a Observation,
+    /// The report whose membership list is used: the leader's, or else the most advanced one.
+    pub(super) reference: Option<&'a MemberReport>,
+    /// Sorted by region and name.
+    pub(super) members: Vec<ClusterMember<'a>>,
+    /// 0 unless a quorum follows a leader.
+    pub(super) leader: u64,
+}
+
+pub(super) struct ClusterMember<'a> {
+    pub(super) id: u64,
+    /// The ID if the member has never started.
+    pub(super) name: String,
+    pub(super) member: Member,
+    pub(super) labels: Labels,
+    pub(super) report: Option<&'a MemberReport>,
+}
+
+/// A member's line in the overview. Unknown values are `None`.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberRow {
+    pub id: String,
+    pub name: String,
+    pub region: String,
+    pub zone: String,
+    /// `leader`, `voter`, `learner`, `read` or `witness`.
+    pub role: &'static str,
+    /// `up`, `down`, `cut off` (from the leader), `no quorum` or `unknown`.
+    pub state: &'static str,
+    pub release: Option<String>,
+    /// Committed entries that the member has not applied.
+    pub lag: Option<u64>,
+    pub fsync_p99_seconds: Option<f64>,
+    pub db_size_bytes: Option<u64>,
+    pub quota_bytes: Option<u64>,
+    pub disk_free_bytes: Option<u64>,
+    /// Time until the first of its certificates expires; negative afterwards.
+    pub certificate_seconds_left: Option<i64>,
+}
+
+impl ClusterMember<'_> {
+    pub(super) fn is_voter(&self) -> bool {
+        !self.member.is_learner
+    }
+
+    /// Returns this member's probe of `peer`, if it made one.
+    pub(super) fn link(&self, peer: u64) -> Option<&PeerLink> {
+        self.report?.links.iter().find(|link| link.member == peer)
+    }
+
+    /// Returns whether this member's probe of `peer` succeeded, if it made one.
+    pub(super) fn reaches(&self, peer: u64) -> Option<bool> {
+        self.link(peer).map(|link| link.error.is_empty())
+    }
+}
+
+impl<'a> Cluster<'a> {
+    pub(super) fn new(observation: &'a Observation) -> Cluster<'a> {
+        let reports = &observation.reports;
+        let size = |id| reports.iter().filter(|report| report.cluster_id == id).count();
+        let reference = reports.iter().max_by_key(|r| {
+            (
+                size(r.cluster_id),
+                !r.members.is_empty(),
+                r.leader != 0,
+                r.term,
+                r.leader == r.id,
+                r.applied,
+            )
+        });
+        let members = reference.into_iter().flat_map(|list| &list.members).map(|listed| {
+            let member = listed.member.clone().unwrap_or_default();
+            let (id, cluster_id) = (member.id, reference.map(|report| report.cluster_id));
+            let report = reports.iter().find(|r| r.id == id && Some(r.cluster_id) == cluster_id);
+            let name = if member.name.is_empty() { format!("{id:x}") } else { member.name.clone() };
+            ClusterMember {
+                id,
+                name,
+                member,
+                labels: listed.labels.clone().unwrap_or_default(),
+                report,
+            }
+        });
+        let mut members: Vec<ClusterMember<'_>> = members.collect();
+        members.sort_by(|a, b| (&a.labels.region, &a.name).cmp(&(&b.labels.region, &b.name)));
+        let leader = reference.map_or(0, |report| report.leader);
+        let mut cluster = Cluster { observation, reference, members, leader };
+        // A member may name its leader for an election timeout after losing contact.
+        let may_follow = |m: &&ClusterMember<'_>| cluster.follows(m) != Some(false);
+        if cluster.voters().filter(may_follow).count() < cluster.quorum() {
+            cluster.leader = 0;
+        }
+        cluster
+    }
+
+    pub(super) fn get(&self, id: u64) -> Option<&ClusterMember<'a>> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    pub(super) fn name(&self, id: u64) -> String {
+        self.get(id).map_or_else(|| format!("{id:x}"), |member| member.name.clone())
+    }
+
+    pub(super) fn voters(&self) -> impl Iterator<Item = &ClusterMember<'a>> {
+        self.members.iter().filter(|member| member.is_voter())
+    }
+
+    pub(super) fn quorum(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
+
+    /// Returns the members that have reported, with their reports.
+    pub(super) fn reporting(&self) -> impl Iterator<Item = (&ClusterMember<'a>, &'a MemberReport)> {
+        self.members.iter().filter_map(|member| Some((member, member.report?)))
+    }
+
+    /// Returns whether the reports come from Orrery's own API.
+    pub(super) fn is_orrery(&self) -> bool {
+        self.reporting().any(|(_, report)| report.care.is_some())
+    }
+
+    /// Returns whether the member's process responds to anyone. `None` if nobody could probe it.
+    pub(super) fn is_alive(&self, member: &ClusterMember<'_>) -> Option<bool> {
+        let probes = self.members.iter().filter_map(|other| other.reaches(member.id));
+        member.report.map(|_| true).or_else(|| probes.reduce(|a, b| a || b))
+    }
+
+    /// Returns whether the member is in contact with the leader, if that is known.
+    fn follows(&self, member: &ClusterMember<'_>) -> Option<bool> {
+        let Some(leader) = self.get(self.leader) else { return Some(false) };
+        if self.is_alive(leader) == Some(false) || self.is_alive(member) == Some(false) {
+            return Some(false);
+        }
+        let by_probe = leader.reaches(member.id).or(member.reaches(leader.id));
+        let by_report = member.report.map(|report| report.leader == leader.id);
+        if member.id == leader.id { Some(true) } else { by_probe.or(by_report) }
+    }
+
+    /// Counts only members whose contact with the leader is confirmed.
+    pub(super) fn failure_tolerance(&self) -> Option<usize> {
+        let up = self.voters().filter(|member| self.follows(member) == Some(true)).count();
+        (self.leader != 0).then(|| up.saturating_sub(self.quorum()))
+    }
+
+    pub(super) fn write_region(&self) -> Option<&'a str> {
+        let locations = &self.reference?.region_policy.as_ref()?.locations;
+        locations.first().map(|location| location.location_name.as_str())
+    }
+
+    /// Returns how many committed entries the member has not applied.
+    pub(super) fn lag(&self, report: &MemberReport) -> u64 {
+        self.reference.map_or(0, |reference| reference.committed.saturating_sub(report.applied))
+    }
+
+    pub(super) fn rows(&self) -> Vec<MemberRow> {
+        self.members.iter().map(|member| self.row(member)).collect()
+    }
+
+    fn row(&self, member: &ClusterMember<'_>) -> MemberRow {
+        let role = match member.labels.role() {
+            _ if member.id == self.leader => "leader",
+            Role::Voter | Role::Witness if !member.is_voter() => "learner",
+            role => role.name(),
+        };
+        let state = match (self.is_alive(member), self.follows(member)) {
+            (_, Some(true)) => "up",
+            (Some(false), _) => "down",
+            (Some(true), _) if self.leader == 0 => "no quorum",
+            (Some(true), Some(false)) => "cut off",
+            _ => "unknown",
+        };
+        let known = |get: fn(&MemberReport) -> u64| member.report.map(get).filter(|x| *x != 0);
+        let certificates = member.report.into_iter().flat_map(|report| &report.certificates);
+        MemberRow {
+            id: format!("{:x}", member.id),
+            name: member.name.clone(),
+            region: member.labels.region.clone(),
+            zone: member.labels.zone.clone(),
+            role,
+            state,
+            release: member.report.map(|report| report.release.clone()),
+            lag: member.report.map(|report| self.lag(report)),
+            fsync_p99_seconds: known(|r| r.fsync_p99_us).map(|micros| micros as f64 / 1e6),
+            db_size_bytes: known(|report| report.db_size),
+            quota_bytes: known(|report| report.quota),
+            disk_free_bytes: known(|report| report.disk_free),
+            certificate_seconds_left: certificates
+                .map(|c| c.end.saturating_sub(self.observation.now))
+                .min(),
+        }
+    }
+
+    /// Names a set of members, and the region or zone if they are all that it has.
+    pub(super) fn describe(&self, group: &[&ClusterMember<'_>]) -> String {
+        let names = group.iter().map(|member| &*member.name).collect::<Vec<_>>().join(", ");
+        let Some(Labels { region, zone, .. }) = group.first().map(|member| &member.labels) else {
+            return names;
+        };
+        let is_exactly = |is_in: &dyn Fn(&Labels) -> bool| {
+            group.len() < self.members.len()
+                && group.iter().all(|member| is_in(&member.labels))
+                && self.members.iter().filter(|member| is_in(&member.labels)).count() == group.len()
+        };
+        if !region.is_empty() && is_exactly(&|labels| labels.region == *region) {
+            format!("{names} (all of region {region})")
+        } else if !zone.is_empty() && is_exactly(&|l| (&l.region, &l.zone) == (region, zone)) {
+            format!("{names} (all of zone {region}/{zone})")
+        } else {
+            names
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! Findings about members that cannot be reached, and about the links between the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    EndpointFailure, Finding,
+    Severity::{Note, Warning},
+    cluster::{Cluster, ClusterMember},
+};
+use crate::proto::diagnosis::PeerLink;
+
+/// A link is slow if its round-trip time exceeds the usual one by this much, and by half.
+const SLOW_US: u64 = 100_000;
+
+/// Clock difference from which etcd warns.
+const CLOCK_OFFSET_MAX_MS: u64 = 1000;
+
+/// Directed links, as pairs of member IDs.
+type Links = BTreeSet<(u64, u64)>;
+
+/// The step at which a connection failed, from the most to the least informative.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Waiting,
+    Expired,
+    Tls,
+    Denied,
+    Name,
+    Refused,
+    Silent,
+}
+
+impl Cause {
+    fn of(error: &str) -> Cause {
+        let has = |words: &[&str]| words.iter().any(|word| error.to_lowercase().contains(word));
+        match () {
+            () if has(&["certificate"]) && has(&["expired"]) => Cause::Expired,
+            () if has(&["tls", "certificate", "x509"]) => Cause::Tls,
+            () if has(&["permission denied", "authentication failed", "user name is empty"]) => {
+                Cause::Denied
+            }
+            () if has(&["lookup", "dns error", "no such host"]) => Cause::Name,
+            () if has(&["connection refused"]) => Cause::Refused,
+            () => Cause::Silent,
+        }
+    }
+
+    /// Returns the finding's code, what happened, and what to do.
+    fn explain(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            Cause::Waiting => ("member-waiting", "waits", ""),
+            Cause::Expired => (
+                "certificate-expired",
+                "a certificate has expired",
+                "Replace it, for example with `orrery certs`. Members reload the files.",
+            ),
+            Cause::Tls => (
+                "tls-failed",
+                "TLS fails",
+                "Check the URL's scheme, the CAs, and the certificate's names.",
+            ),
+            Cause::Denied => (
+                "access-denied",
+                "access is denied",
+                "Authenticate with `--user root` or root's certificate.",
+            ),
+            Cause::Name => (
+                "name-unresolved",
+                "its name does not resolve",
+                "Start the pod or container, or correct the DNS record.",
+            ),
+            Cause::Refused => {
+                ("member-down", "not running (connection refused)", "Start the process.")
+            }
+            Cause::Silent => (
+                "member-unresponsive",
+                "no response (paused, overloaded or cut off)",
+                "Check its process, host and network.",
+            ),
+        }
+    }
+}
+
+pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let mut findings = unreachable(cluster);
+    findings.extend(broken_links(cluster));
+    findings.extend(slow_links(cluster));
+    findings.extend(clocks(cluster));
+    findings.extend(endpoints(cluster));
+    findings
+}
+
+fn cause(failure: &EndpointFailure) -> Cause {
+    if failure.is_waiting { Cause::Waiting } else { Cause::of(&failure.error) }
+}
+
+/// Returns the member behind a failed endpoint, if it is known.
+fn owner<'a>(cluster: &'a Cluster<'_>, failure: &EndpointFailure) -> Option<&'a ClusterMember<'a>> {
+    let address = |url: &str| url.rsplit("://").next().unwrap_or(url).to_owned();
+    let has_url = |member: &ClusterMember<'_>| {
+        member.member.client_ur_ls.iter().any(|url| address(url) == address(&failure.endpoint))
+    };
+    cluster.members.iter().find(|member| Some(member.id) == failure.member || has_url(member))
+}
+
+fn is_unreachable(cluster: &Cluster<'_>, member: &ClusterMember<'_>) -> bool {
+    cluster.is_alive(member) != Some(true)
+}
+
+fn describe(subject: &str, cause: Cause, error: &str) -> String {
+    match (cause, cause.explain().1) {
+        (Cause::Waiting, _) => format!("{subject}: {error}."),
+        (Cause::Tls, what) => format!("{subject}: {what}: {error}."),
+        (_, what) => format!("{subject}: {what}."),
+    }
+}
+
+/// Reports members that respond to nobody, grouped by region and cause.
+fn unreachable(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let mut groups: BTreeMap<(&str, Cause), (Vec<&ClusterMember<'_>>, &str)> = BTreeMap::new();
+    for member in cluster.members.iter().filter(|member| is_unreachable(cluster, member)) {
+        let is_own = |f: &&EndpointFailure| owner(cluster, f).is_some_and(|m| m.id == member.id);
+        let direct =
+            cluster.observation.failures.iter().filter(is_own).map(|f| (cause(f), &*f.error));
+        let links = cluster.members.iter().filter_map(|other| other.link(member.id));
+        let errors = direct.chain(links.map(|link| (Cause::of(&link.error), &*link.error)));
+        let (cause, error) = errors.min().unwrap_or((Cause::Silent, ""));
+        groups.entry((&member.labels.region, cause)).or_insert((Vec::new(), error)).0.push(member);
+    }
+    let finding = |((_, cause), (group, error)): ((_, Cause), (Vec<&ClusterMember<'_>>, &str))| {
+        let (code, _, fix) = cause.explain();
+        let removal = match cause {
+            Cause::Name | Cause::Refused | Cause::Silent if cluster.leader != 0 => {
+                format!(" If it is gone for good: `{}`", removal(cluster, &group))
+            }
+            _ => String::new(),
+        };
+        let message = describe(&cluster.describe(&group), cause, error);
+        Finding::new(Warning, code, message, &format!("{fix}{removal}"))
+    };
+    groups.into_iter().map(finding).collect()
+}
+
+/// Returns the command that removes `gone`.
+fn removal(cluster: &Cluster<'_>, gone: &[&ClusterMember<'_>]) -> String {
+    let kept = cluster.members.iter().filter(|member| gone.iter().all(|g| g.id != member.id));
+    match cluster.is_orrery() && cluster.members.iter().all(|m| !m.member.name.is_empty()) {
+        true => {
+            format!("orrery members set {}", kept.map(|m| &*m.name).collect::<Vec<_>>().join(","))
+        }
+        false => {
+            let commands =
+                gone.iter().map(|member| format!("etcdctl member remove {:x}", member.id));
+            commands.collect::<Vec<_>>().join("; ")
+        }
+    }
+}
+
+/// Reports failed endpoints that no finding about a member covers.
+fn endpoints(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for failure in &cluster.observation.failures {
+        if owner(cluster, failure).is_none_or(|member| !is_unreachable(cluster, member)) {
+            let cause = cause(failure);
+            // An advertised URL may be meant for another network than the observer's.
+            let is_elsewhere = failure.member.is_some() && cause > Cause::Denied;
+            let detail =
+                if [Cause::Waiting, Cause::Tls].contains(&cause) { &*failure.error } else { "" };
+            groups.entry((is_elsewhere, cause, detail)).or_default().push(&failure.endpoint);
+        }
+    }
+    let finding = |((is_elsewhere, cause, error), urls): ((bool, Cause, &str), Vec<&str>)| {
+        let ((code, _, fix), urls) = (cause.explain(), urls.join(", "));
+        match is_elsewhere {
+            true => {
+                let message = format!("Not reachable from here, although the members run: {urls}.");
+                Finding::new(Note, "endpoint-unreachable", message, "")
+            }
+            false => Finding::new(Warning, code, describe(&urls, cause, error), fix),
+        }
+    };
+    groups.into_iter().map(finding).collect()
+}
+
+/// Returns the links between running members for which `matches` holds.
+fn links(cluster: &Cluster<'_>, matches: impl Fn(&PeerLink) -> bool) -> Links {
+    let is_alive = |id| cluster.get(id).is_some_and(|member| !is_unreachable(cluster, member));
+    let all =
+        cluster.reporting().flat_map(|(m, report)| report.links.iter().map(|link| (m.id, link)));
+    all.filter(|(_, link)| is_alive(link.member) && matches(link))
+        .map(|(id, l)| (id, l.member))
+        .collect()
+}
+
+/// Removes the links of each region, zone or member whose probed links to the rest are all in
+/// `links`, and returns these groups.
+fn take_groups<'a>(cluster: &'a Cluster<'_>, links: &mut Links) -> Vec<Vec<&'a ClusterMember<'a>>> {
+    let all = self::links(cluster, |_| true);
+    let mut groups: BTreeMap<(&str, &str, u64), Vec<&ClusterMember<'_>>> = BTreeMap::new();
+    for member in cluster.members.iter().filter(|member| !is_unreachable(cluster, member)) {
+        let (region, zone) = (&*member.labels.region, &*member.labels.zone);
+        for key in BTreeSet::from([(region, "", 0), (region, zone, 0), (region, zone, member.id)]) {
+            groups.entry(key).or_default().push(member);
+        }
+    }
+    let mut groups: Vec<_> = groups.into_values().collect();
+    // Of two sides, the one without the leader is named.
+    groups.sort_by_key(|group| {
+        (group.iter().any(|m| m.id == cluster.leader), usize::MAX - group.len())
+    });
+    groups.retain(|group| {
+        let is_inside = |id| group.iter().any(|member| member.id == id);
+        let crossing: Links =
+            all.iter().copied().filter(|(a, b)| is_inside(*a) != is_inside(*b)).collect();
+        let is_affected =
+            !crossing.is_disjoint(links) && crossing.iter().all(|link| links.contains(link));
+        links.retain(|link| !is_affected || !crossing.contains(link));
+        is_affected
+    });
+    groups
+}
+
+/// Names each end of the links by its region, or by its name within one region.
+fn ends(cluster: &Cluster<'_>, (a, b): (u64, u64)) -> (String, String) {
+    match [a, b].map(|id| cluster.get(id).map_or("", |member| &member.labels.region)) {
+        [from, to] if from != to && !from.is_empty() && !to.is_empty() => {
+            (format!("region {from}"), format!("region {to}"))
+        }
+        _ => (cluster.name(a), cluster.name(b)),
+    }
+}
+
+fn broken_links(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let fix = "Check the network and the firewall rules for the peer port.";
+    let (working, mut broken) =
+        (links(cluster, |l| l.error.is_empty()), links(cluster, |l| !l.error.is_empty()));
+    let errors = |(from, to): &(u64, u64)| Some(&*cluster.get(*from)?.link(*to)?.error);
+    let tls = broken.iter().filter_map(errors).map(|e| (Cause::of(e), e)).min();
+    let tls = tls.filter(|(cause, _)| *cause <= Cause::Tls);
+    let (detail, fix) =
+        tls.map_or((String::new(), fix), |(c, error)| (format!(": {error}"), c.explain().2));
+    let mut findings = Vec::new();
+    for group in take_groups(cluster, &mut broken) {
+        let message =
+            format!("{}: cut off from the other members{detail}.", cluster.describe(&group));
+        findings.push(Finding::new(Warning, "partition", message, fix));
+    }
+    let describe = |link @ (a, b): (u64, u64)| match ends(cluster, link) {
+        (from, to) if working.contains(&(b, a)) => (
+            "link-one-way",
+            format!("{from} cannot connect to {to}, but the other way works{detail}."),
+        ),
+        (a, b) => {
+            let (a, b) = if a < b { (a, b) } else { (b, a) };
+            ("link-down", format!("The link between {a} and {b} is cut{detail}."))
+        }
+    };
+    let messages: BTreeSet<_> = broken.into_iter().map(describe).collect();
+    findings
+        .extend(messages.into_iter().map(|(code, text)| Finding::new(Warning, code, text, fix)));
+    findings
+}
+
+fn slow_links(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let added = |link: &PeerLink| link.round_trip_us.saturating_sub(link.usual_round_trip_us);
+    let is_slow = |link: &PeerLink| {
+        link.usual_round_trip_us > 0 && added(link) > SLOW_US.max(link.usual_round_trip_us / 2)
+    };
+    let mut slow = links(cluster, is_slow);
+    let least = slow.iter().filter_map(|(a, b)| cluster.get(*a)?.link(*b)).map(added).min();
+    let extra = format!("{} ms more than usual", least.unwrap_or(0) / 1000);
+    let groups = take_groups(cluster, &mut slow).into_iter();
+    let groups =
+        groups.map(|g| format!("{}: slow, round trips take {extra}.", cluster.describe(&g)));
+    let pairs = slow.iter().map(|(a, b)| ends(cluster, (*a.min(b), *a.max(b))));
+    let pairs = pairs.map(|(a, b)| if a < b { (a, b) } else { (b, a) });
+    let pairs = pairs
+        .map(|(a, b)| format!("The link between {a} and {b} is slow: round trips take {extra}."));
+    let fix = "Check the network and the hosts' load. To move the leader: `etcdctl move-leader ID`";
+    let messages: BTreeSet<String> = groups.chain(pairs).collect();
+    messages.into_iter().map(|message| Finding::new(Warning, "link-slow", message, fix)).collect()
+}
+
+/// Reports clocks that differ from that of the reference member.
+fn clocks(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
+    let links = cluster.reference.into_iter().flat_map(|r| r.links.iter().map(|link| (r.id, link)));
+    let is_off = |(_, link): &(u64, &PeerLink)| {
+        link.clock_offset_ms.unsigned_abs() > CLOCK_OFFSET_MAX_MS + link.round_trip_us / 1000
+    };
+    links.filter(is_off).map(|(id, link)| {
+        let (own, other) = (cluster.name(id), cluster.name(link.member));
+        let difference = super::format_age(link.clock_offset_ms.unsigned_abs() / 1000);
+        let message = format!("The clocks of {own} and {other} differ by {difference}.");
+        Finding::new(
+            Warning,
+            "clocks-differ",
+            message,
+            "Synchronize them: `timedatectl set-ntp true`",
+        )
+    })
+}

@@ -1,0 +1,169 @@
+//! Findings about the leader, the quorum and the membership.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    Finding,
+    Severity::{Critical, Note, Warning},
+    cluster::{Cluster, ClusterMember},
+    format_age,
+};
+use crate::proto::{command::Role, diagnosis::MemberReport};
+
+/// Committed entries that a member may not have applied yet. etcd rejects writes beyond this.
+const LAG_MAX: u64 = 5000;
+
+/// Recent leader changes that are reported as instability, as by etcd's alert.
+const LEADER_CHANGES_MAX: u64 = 4;
+
+/// How long a single leader change is mentioned.
+const LEADER_CHANGE_MS: u64 = 60_000;
+
+pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(leader(cluster));
+    findings.extend(identities(cluster));
+    findings.extend(cluster.members.iter().filter_map(|member| progress(cluster, member)));
+    findings.extend(layout(cluster));
+    findings
+}
+
+fn leader(cluster: &Cluster<'_>) -> Option<Finding> {
+    let Some(reference) = cluster.reference else {
+        let fix = "Start the members, or correct `--endpoints` and the TLS flags.";
+        return Some(Finding::new(Critical, "no-member", "No member responds.".to_owned(), fix));
+    };
+    if cluster.leader != 0 {
+        return leader_change(cluster, reference);
+    }
+    let (voters, quorum) = (cluster.voters().count(), cluster.quorum());
+    let alive = cluster.voters().filter(|member| cluster.is_alive(member) == Some(true)).count();
+    if voters == 0 {
+        let message = "No responding member has received the membership list yet.".to_owned();
+        return Some(Finding::new(Critical, "no-leader", message, "Start the other members."));
+    }
+    if alive < quorum {
+        let message = format!(
+            "The quorum is lost: {alive} of {voters} voters respond, and {quorum} are needed."
+        );
+        let recover = match cluster.is_orrery() {
+            true => "run `orrery recover`",
+            false => "restore a snapshot with `etcdutl snapshot restore`",
+        };
+        let fix = format!("Start the other voters. If their data is lost, {recover}.");
+        return Some(Finding::new(Critical, "no-quorum", message, &fix));
+    }
+    let policy = reference.region_policy.as_ref();
+    let fix = match policy.is_some_and(|policy| !policy.enable_automatic_failover) {
+        true => "Automatic failover is off: run `orrery region failover --to REGION --force`.",
+        false => "An election takes a few seconds. If it does not end, fix the links named below.",
+    };
+    let message = format!("There is no leader, although {alive} of {voters} voters respond.");
+    Some(Finding::new(Critical, "no-leader", message, fix))
+}
+
+fn leader_change(cluster: &Cluster<'_>, report: &MemberReport) -> Option<Finding> {
+    let leader = cluster.get(cluster.leader)?;
+    if report.leader_changes >= LEADER_CHANGES_MAX {
+        let message = format!("The leader changed {} times in 15 minutes.", report.leader_changes);
+        let fix = "Unless members were restarted, check the disks' latency and the network.";
+        return Some(Finding::new(Warning, "leader-changes", message, fix));
+    }
+    (report.leader_changes > 0 && report.leader_age_ms < LEADER_CHANGE_MS).then(|| {
+        let region = Some(&leader.labels.region).filter(|region| !region.is_empty());
+        let region = region.map(|region| format!(" in region {region}")).unwrap_or_default();
+        let age = format_age(report.leader_age_ms / 1000);
+        let message = format!("The leadership moved to {}{region} {age} ago.", leader.name);
+        Finding::new(Note, "leader-changed", message, "")
+    })
+}
+
+/// Finds members that disagree about which cluster they are in, or who else is in it.
+fn identities(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let Some(reference) = cluster.reference else { return Vec::new() };
+    let ids = |report: &MemberReport| -> BTreeSet<u64> {
+        report.members.iter().filter_map(|listed| Some(listed.member.as_ref()?.id)).collect()
+    };
+    let finding = |report: &MemberReport| {
+        let name = report.care.as_ref().map_or_else(|| cluster.name(report.id), |c| c.name.clone());
+        if report.cluster_id != reference.cluster_id {
+            let (other, own) = (report.cluster_id, reference.cluster_id);
+            let message = format!("{name} belongs to cluster {other:x}, not to {own:x}.");
+            let fix = "Take it out of the clients' endpoints. To add it, empty its data directory.";
+            Some(Finding::new(Warning, "cluster-ids-differ", message, fix))
+        } else if !report.members.is_empty() && ids(report) != ids(reference) {
+            let message = format!(
+                "{name} has a different membership list than {}.",
+                cluster.name(reference.id)
+            );
+            let fix =
+                "If this persists, compare `etcdctl member list` on both, and replace the member.";
+            Some(Finding::new(Warning, "member-lists-differ", message, fix))
+        } else {
+            None
+        }
+    };
+    cluster.observation.reports.iter().filter_map(finding).collect()
+}
+
+fn progress(cluster: &Cluster<'_>, member: &ClusterMember<'_>) -> Option<Finding> {
+    let (name, wanted) = (&member.name, &cluster.reference?.wanted);
+    let lag = member.report.map_or(0, |report| cluster.lag(report));
+    if !wanted.is_empty() && !member.member.name.is_empty() && !wanted.contains(name) {
+        let message = format!("{name} is not wanted, but is still a member.");
+        let fix = "Keep it running. It is removed once a quorum of the wanted members is up.";
+        Some(Finding::new(Warning, "member-unwanted", message, fix))
+    } else if !member.is_voter() && member.labels.role() != Role::Read {
+        let message = format!("{name} is a learner and does not vote yet.");
+        let fix =
+            format!("If it was added manually, run `etcdctl member promote {:x}`.", member.id);
+        Some(Finding::new(Warning, "learner", message, &fix))
+    } else {
+        let message = format!("{name} is {lag} entries behind.");
+        let fix = "It catches up on its own. If it does not, check its disk, CPU and network.";
+        (lag > LAG_MAX).then(|| Finding::new(Warning, "member-behind", message, fix))
+    }
+}
+
+/// Returns advice on the number and placement of the voters.
+fn layout(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let (voters, mut findings) = (cluster.voters().count(), Vec::new());
+    let wanted = cluster.reference.into_iter().flat_map(|report| &report.wanted);
+    let missing = wanted.filter(|name| cluster.members.iter().all(|member| member.name != **name));
+    if let missing @ [_, ..] = &missing.map(String::as_str).collect::<Vec<_>>()[..] {
+        let message = format!("Wanted, but not joined: {}.", missing.join(", "));
+        let fix = "Start them, or leave them out of `orrery members set`.";
+        findings.push(Finding::new(Warning, "member-missing", message, fix));
+    }
+    if voters > 0 && voters % 2 == 0 {
+        let message = format!("{voters} voters tolerate no more failures than {}.", voters - 1);
+        findings.push(Finding::new(Note, "even-voters", message, "Add or remove one voter."));
+    }
+    let mut zones: BTreeMap<(&str, &str), usize> = BTreeMap::new();
+    for member in cluster.voters().filter(|member| !member.labels.zone.is_empty()) {
+        *zones.entry((&member.labels.region, &member.labels.zone)).or_default() += 1;
+    }
+    let is_critical = |(_, count): &(_, usize)| voters > 2 && voters - count < cluster.quorum();
+    if let Some(((region, zone), count)) = zones.into_iter().find(is_critical) {
+        let message =
+            format!("Zone {region}/{zone} has {count} of {voters} voters; its loss stops writes.");
+        findings.push(Finding::new(
+            Note,
+            "majority-in-zone",
+            message,
+            "Move a voter to another zone.",
+        ));
+    }
+    let releases: BTreeSet<&str> =
+        cluster.reporting().map(|(_, report)| &*report.release).collect();
+    if releases.len() > 1 {
+        let message =
+            format!("The members run different releases: {}.", Vec::from_iter(releases).join(", "));
+        findings.push(Finding::new(
+            Note,
+            "releases-differ",
+            message,
+            "Finish the rolling upgrade.",
+        ));
+    }
+    findings
+}

@@ -1,0 +1,169 @@
+//! Tests of the findings, on a cluster of five members in three regions.
+
+use super::*;
+use crate::proto::{
+    care::MemberCare,
+    command::Labels,
+    diagnosis::{ListedMember, PeerLink},
+    etcdserverpb::{AlarmMember, AlarmType, Member},
+};
+
+/// Name, region and zone of the members 1 to 5. Member 1 is the leader.
+const MEMBERS: [(&str, &str, &str); 5] = [
+    ("a", "east", "1"),
+    ("b", "east", "2"),
+    ("c", "west", "1"),
+    ("d", "west", "1"),
+    ("e", "north", ""),
+];
+
+fn healthy() -> Observation {
+    let listed = (1..).zip(MEMBERS).map(|(id, (name, region, zone))| {
+        let client_ur_ls = vec![format!("https://{name}:1")];
+        let member = Member { id, name: name.into(), client_ur_ls, ..Member::default() };
+        let labels = Labels { region: region.into(), zone: zone.into(), role: 0 };
+        ListedMember { member: Some(member), labels: Some(labels) }
+    });
+    let link = |member| PeerLink {
+        member,
+        round_trip_us: 9,
+        usual_round_trip_us: 9,
+        ..Default::default()
+    };
+    let report = |(id, (name, ..)): (u64, (&str, &str, &str))| MemberReport {
+        id,
+        cluster_id: 7,
+        leader: 1,
+        care: Some(MemberCare { name: name.into(), ..MemberCare::default() }),
+        members: listed.clone().collect(),
+        links: (1..=5).filter(|peer| *peer != id).map(link).collect(),
+        ..MemberReport::default()
+    };
+    Observation { reports: (1..).zip(MEMBERS).map(report).collect(), ..Observation::default() }
+}
+
+/// Changes the links for which `selects(from, to)` holds.
+fn with_links(selects: impl Fn(u64, u64) -> bool, change: impl Fn(&mut PeerLink)) -> Observation {
+    let mut observation = healthy();
+    for MemberReport { id, links, .. } in &mut observation.reports {
+        links.iter_mut().filter(|link| selects(*id, link.member)).for_each(&change);
+    }
+    observation
+}
+
+fn cut(selects: impl Fn(u64, u64) -> bool) -> Observation {
+    with_links(selects, |link| link.error = "no response".to_owned())
+}
+
+fn without(ids: &[u64], error: &str) -> Observation {
+    let mut observation =
+        with_links(|_, to| ids.contains(&to), |link| link.error = error.to_owned());
+    observation.reports.retain(|report| !ids.contains(&report.id));
+    observation
+}
+
+/// Checks the failure tolerance, and the start of each finding that is more than a note.
+#[track_caller]
+fn check(observation: &Observation, tolerance: Option<usize>, expected: &[&str]) -> Assessment {
+    let assessment = observation.assess();
+    let findings = assessment.findings.iter().filter(|finding| finding.severity != Severity::Note);
+    let found: Vec<String> = findings.map(|f| format!("{} {}", f.message, f.fix)).collect();
+    let matches = found.iter().zip(expected).all(|(found, start)| found.starts_with(start));
+    assert!(matches && found.len() == expected.len(), "{found:#?}");
+    assert_eq!(assessment.failure_tolerance, tolerance);
+    assessment
+}
+
+#[test]
+fn notes_do_not_affect_the_verdict() {
+    let assessment = check(&healthy(), Some(2), &[]);
+    assert_eq!((assessment.verdict, assessment.findings[0].code), (Verdict::Healthy, "no-backup"));
+}
+
+#[test]
+fn names_unreachable_members_and_the_failed_step() {
+    let refused = "c: not running (connection refused). Start the process. If it is gone for good: \
+                   `orrery members set a,b,e,d`";
+    let assessment = check(&without(&[3], "Connection refused"), Some(1), &[refused]);
+    assert_eq!(assessment.verdict, Verdict::NeedsAttention);
+    check(&without(&[3, 4], "no response"), Some(0), &["c, d (all of region west): no response"]);
+    let unresolved = "b (all of zone east/2): its name does not resolve";
+    check(&without(&[2], "failed to lookup address"), Some(1), &[unresolved]);
+    check(
+        &without(&[3], "tls: bad certificate"),
+        Some(1),
+        &["c: TLS fails: tls: bad certificate."],
+    );
+
+    let mut waiting = without(&[3], "connection closed");
+    let (endpoint, error) = ("c:1".to_owned(), "waiting to join: why".to_owned());
+    waiting.failures.push(EndpointFailure { endpoint, member: None, error, is_waiting: true });
+    check(&waiting, Some(1), &["c: waiting to join: why."]);
+}
+
+#[test]
+fn stale_leader_is_not_taken_for_a_quorum() {
+    let lost = ["The quorum is lost: 2 of 5", "e (all of region north)", "c, d (all"];
+    assert_eq!(check(&without(&[3, 4, 5], "x"), None, &lost).verdict, Verdict::NotServing);
+    check(&without(&[1], "x"), None, &["There is no leader, although 4 of 5", "a (all of zone"]);
+    let isolated = ["There is no leader", "a (all of zone east/1): cut off"];
+    check(&cut(|from, to| from == 1 || to == 1), None, &isolated);
+    check(&Observation::default(), None, &["No member responds."]);
+}
+
+#[test]
+fn explains_links_by_region_member_or_pair() {
+    let is_west = |id| [3, 4].contains(&id);
+    check(&cut(|a, b| is_west(a) != is_west(b)), Some(0), &["c, d (all of region west): cut off"]);
+    check(&cut(|a, b| a == 4 || b == 4), Some(1), &["d: cut off"]);
+    let between = "The link between region north and region west is cut.";
+    check(&cut(|a, b| is_west(a) && b == 5 || a == 5 && is_west(b)), Some(2), &[between]);
+    check(
+        &cut(|a, b| (a, b) == (3, 4)),
+        Some(2),
+        &["c cannot connect to d, but the other way works."],
+    );
+    let slow = with_links(|a, b| is_west(a) != is_west(b), |link| link.round_trip_us += 200_000);
+    check(&slow, Some(2), &["c, d (all of region west): slow, round trips take 200 ms more"]);
+    let skewed = with_links(|_, to| to == 2, |link| link.clock_offset_ms = -5000);
+    check(&skewed, Some(2), &["The clocks of a and b differ by 5 s."]);
+}
+
+#[test]
+fn finds_members_of_another_cluster_or_list() {
+    let mut observation = healthy();
+    let stray = MemberReport { id: 9, cluster_id: 8, term: 99, ..observation.reports[1].clone() };
+    observation.reports.push(stray);
+    observation.reports[2].members.pop();
+    check(&observation, Some(2), &["c has a different membership list", "b belongs to cluster 8"]);
+}
+
+#[test]
+fn finds_exhausted_resources() {
+    let mut observation = Observation { now: 1000, ..healthy() };
+    let report = &mut observation.reports[0];
+    report.alarms.push(AlarmMember { member_id: 1, alarm: AlarmType::Nospace.into() });
+    (report.disk_free, report.disk_reserve, report.db_size, report.quota) = (1, 2, 85, 100);
+    for (report, end) in observation.reports.iter_mut().zip([900, 900, 1000 + 86_400 * 3, i64::MAX])
+    {
+        report.certificates.push(CertificateEnd { of: "--cert-file".to_owned(), end });
+    }
+    let expected = [
+        "a has an active NOSPACE alarm: writes are rejected. Free space on its disk",
+        "The certificate in --cert-file of a, b expired 100 s ago.",
+        "The certificate in --cert-file of c expires in 3 days.",
+        "The disk of a is full",
+        "The store of a uses 85 % of its quota.",
+    ];
+    assert_eq!(check(&observation, Some(2), &expected).verdict, Verdict::NotServing);
+}
+
+#[test]
+fn without_probes_only_reporting_members_count() {
+    let mut observation = healthy();
+    observation.reports.truncate(1);
+    (observation.reports[0].links, observation.reports[0].care) = (Vec::new(), None);
+    let assessment = check(&observation, Some(0), &["b (all", "e (all", "c, d (all"]);
+    assert!(assessment.findings[0].fix.ends_with("`etcdctl member remove 2`"));
+    assert_eq!(assessment.members[1].state, "unknown");
+}

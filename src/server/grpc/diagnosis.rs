@@ -1,0 +1,28 @@
+//! The `orrery.Diagnosis` service, which `orrery status` calls.
+
+use tonic::{Request, Response, async_trait};
+
+use crate::{
+    grpc::{RpcResult, credentials},
+    node::Node,
+};
+use base::proto::diagnosis::{
+    DiagnoseRequest, DiagnoseResponse,
+    diagnosis_server::{self, DiagnosisServer},
+};
+
+pub(crate) struct DiagnosisService(Node);
+
+pub(crate) fn service(node: &Node) -> DiagnosisServer<DiagnosisService> {
+    let service = DiagnosisServer::new(DiagnosisService(node.clone()));
+    service.max_decoding_message_size(node.settings.message_bytes_max())
+}
+
+#[async_trait]
+impl diagnosis_server::Diagnosis for DiagnosisService {
+    async fn diagnose(&self, req: Request<DiagnoseRequest>) -> RpcResult<DiagnoseResponse> {
+        let (creds, req) = (credentials::extract(&req), req.into_inner());
+        self.0.admission.require_root(&creds, &req.user, &req.password).await?;
+        Ok(Response::new(Box::pin(self.0.diagnose(req.depth())).await.0))
+    }
+}

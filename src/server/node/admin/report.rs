@@ -1,0 +1,133 @@
+//! Members' reports for `orrery status` and the web UI. Nothing here needs a leader.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::Admin;
+use crate::{
+    alarm::Kind,
+    node::{Freshness, admin_rpc::AdminRpcError},
+    storage::off_thread,
+};
+use base::{
+    proto::{
+        care::{ClockRequest, ReportRequest, admin_peer_request::Query},
+        connect::CertificateEnd,
+        diagnosis::{ListedMember, MemberReport, PeerLink},
+        mark::now_ms,
+    },
+    tls,
+    types::MemberId,
+};
+
+/// Time for all probes of one link.
+const PROBE_TIME: Duration = Duration::from_millis(1100);
+
+/// The lowest of this many round trips is reported, so that one busy moment is not a slow link.
+const PROBES: usize = 3;
+
+/// Time for a peer's report, which includes its own probes.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
+
+impl Admin {
+    /// Returns this member's report, without probing its links.
+    pub async fn local_report(&self) -> MemberReport {
+        let (ctx, members, status) = (&self.ctx, self.ctx.members(), self.status.current());
+        let view = ctx.reader.view(Freshness::Any).await.ok();
+        let keys = view.as_ref().map(|view| view.keys());
+        let (revision, is_compacted) =
+            keys.map_or((0, true), |k| (k.revision().get(), k.compact_rev().is_some()));
+        let policy = view.and_then(|view| view.region_policy().ok()?);
+        let listed = members.rows.iter().map(|row| ListedMember {
+            member: Some(row.member.clone()),
+            labels: Some(members.labels(MemberId(row.member.id)).clone()),
+        });
+        let files = ctx.options.certificates.clone();
+        let expiry = |(flag, path): (&str, std::path::PathBuf)| {
+            Some(CertificateEnd { of: format!("--{flag}"), end: tls::file_expiry(flag, &path)? })
+        };
+        let certificates = off_thread(move || files.into_iter().filter_map(expiry).collect()).await;
+        let (care, (changes, leader_age)) = (self.local_status(), self.activity.leader_changes());
+        let (disk_free, disk_reserve) = self.quota.fullest_disk().unwrap_or_default();
+        MemberReport {
+            id: ctx.identity.member.0,
+            cluster_id: ctx.identity.cluster.0,
+            release: care.release.clone(),
+            care: Some(care),
+            leader: status.leader.map_or(0, |leader| leader.0),
+            term: status.term,
+            committed: status.committed_index,
+            applied: status.applied_index,
+            revision,
+            is_uncompacted: !is_compacted && !ctx.options.auto_compacts,
+            members: listed.collect(),
+            wanted: members.wanted.iter().cloned().collect(),
+            alarms: status.alarms.list(Kind::from_wire(0)),
+            db_size: status.sizes.on_disk,
+            quota: u64::try_from(status.quota_bytes).unwrap_or(0),
+            disk_free,
+            disk_reserve,
+            fsync_p99_us: self.activity.fsync_p99().map_or(0, |seconds| (seconds * 1e6) as u64),
+            certificates,
+            links: Vec::new(),
+            region_policy: policy.map(|policy| policy.to_wire()),
+            leader_changes: changes,
+            leader_age_ms: leader_age.as_millis() as u64,
+        }
+    }
+
+    /// Returns this member's report with the state of its links. The report is taken first, so that
+    /// those of all members describe the same moment.
+    pub async fn probed_report(&self) -> MemberReport {
+        let report = self.local_report().await;
+        MemberReport { links: join_all(self.peers().map(|id| self.probe(id))).await, ..report }
+    }
+
+    /// Returns this member's report, followed by those of the peers that respond.
+    pub async fn all_reports(&self) -> Vec<MemberReport> {
+        let fetch = async |id| {
+            let reply = self.ctx.call(id, Query::Report(ReportRequest {}), REPORT_TIMEOUT).await;
+            MemberReport::decode(reply.ok()?.report).ok()
+        };
+        let (own, others) = tokio::join!(self.probed_report(), join_all(self.peers().map(fetch)));
+        [own].into_iter().chain(others.into_iter().flatten()).collect()
+    }
+
+    fn peers(&self) -> impl Iterator<Item = MemberId> {
+        let ids: Vec<MemberId> = self.ctx.members().ids().collect();
+        ids.into_iter().filter(|id| *id != self.ctx.identity.member)
+    }
+
+    async fn probe(&self, id: MemberId) -> PeerLink {
+        let (raft, deadline) = (&self.ctx.raft, Instant::now() + PROBE_TIME);
+        let usual = raft.peers().lowest_round_trip(id).unwrap_or_default().as_micros() as u64;
+        let mut best: Option<(Duration, i64)> = None;
+        for _ in 0..PROBES {
+            let (start, sent_ms) = (Instant::now(), now_ms());
+            let clock =
+                match self.ctx.call(id, Query::Clock(ClockRequest {}), deadline - start).await {
+                    Ok(reply) => reply.now,
+                    // An earlier release, or a member that is still starting.
+                    Err(AdminRpcError::Unsupported | AdminRpcError::Failed(_)) => None,
+                    Err(AdminRpcError::NoResponse) => break,
+                };
+            let rtt = start.elapsed();
+            let midpoint = sent_ms + (rtt.as_millis() / 2) as i64;
+            let offset = clock.map_or(0, |clock| clock.unix_ms.saturating_sub(midpoint));
+            best = best.into_iter().chain([(rtt, offset)]).min();
+            if Instant::now() + rtt >= deadline {
+                break;
+            }
+        }
+        let (rtt, clock_offset_ms) = best.unwrap_or_default();
+        let error = match best {
+            Some(_) => String::new(),
+            None => raft.dial_error(id).unwrap_or_else(|| AdminRpcError::NoResponse.to_string()),
+        };
+        let round_trip_us = rtt.as_micros() as u64;
+        PeerLink { member: id.0, error, round_trip_us, usual_round_trip_us: usual, clock_offset_ms }
+    }
+}
