@@ -8,6 +8,7 @@ export CARGO_TARGET_DIR ?= $(CACHE)/target
 ORRERY := $(CARGO_TARGET_DIR)/release/orrery
 # `make quick` copies its binary here, where later cargo builds do not overwrite it.
 QUICK_BIN := $(CACHE)/bin/orrery
+RELEASE := deploy/out/release
 PGO := $(CACHE)/pgo
 TOOLS := $(CACHE)/tools
 DENY := $(TOOLS)/bin/cargo-deny
@@ -28,6 +29,7 @@ split = $(subst $(comma), ,$(1))
 
 .DEFAULT_GOAL := help
 .PHONY: help setup prepare optimised build quick run cluster compose deb deb-test systemd-test test test-long rust-tests rust-tests-long
+.PHONY: release release-test reproducible-test
 .PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-joining simulate-bootstrap
 
 help:
@@ -116,7 +118,22 @@ compose: ## start three members with mutual TLS in containers
 
 deb: setup $(DEB) ## build the Debian package and its debug symbols in deploy/out/
 	cargo build --release --bin orrery
+	deploy/release/share.sh $(ORRERY)
 	$(DEB) --no-build --dbgsym --output deploy/out/
+
+# REGISTRY=HOST/PATH is the prefix of the image's names.
+release: prepare $(DEB) ## build the tarball, package, image, chart and SBOM of HEAD in deploy/out/release/
+	@command -v jq >/dev/null && command -v dpkg-shlibdeps >/dev/null || tests/install-packages.sh jq dpkg-dev
+	rm -rf $(RELEASE)
+	deploy/release/build.sh $(CACHE)/release $(DEB) $(RELEASE)
+
+# Serves a put and a get from each artifact on a bare Debian, and from `cargo install --git` (root).
+release-test: release
+	deploy/release/test.sh $(RELEASE)
+
+# Builds the release again from nothing, in other directories, and compares the checksums.
+reproducible-test: release
+	deploy/release/reproduce.sh $(DEB) $(RELEASE)
 
 # Installs, runs and removes the package in an isolated Debian system (root).
 deb-test: deb

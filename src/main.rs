@@ -13,6 +13,9 @@ const ETCDUTL: &str = "etcdutl";
 
 /// Reports a tool's error as one line on stderr, with exit status 1.
 fn main() -> ExitCode {
+    if let Some(commit) = option_env!("ORRERY_COMMIT") {
+        base::version::set_commit(commit);
+    }
     run(tool::arguments().collect()).unwrap_or_else(|error| {
         // `{:#}` puts the chain of causes on the same line.
         eprintln!("Error: {error:#}");
@@ -33,6 +36,9 @@ fn run(mut args: Vec<OsString>) -> anyhow::Result<ExitCode> {
         args.push("--help".into());
     }
     let command = args.first().and_then(|first| first.to_str());
+    if command == Some(tools::completion::COMMAND) {
+        return tools::completion::run(args, server::cli::command());
+    }
     match command.and_then(tools::find) {
         Some(tool) => tool(args),
         None => server::cli::run(args, &tools::COMMANDS.map(|(name, _)| name)),

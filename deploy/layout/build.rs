@@ -12,7 +12,8 @@ const FUNCTIONS: &str = "deploy/layout/functions.txt";
 /// `deploy/pgo/build.sh` lists those that ran during its training.
 const PROFILED_VARIABLE: &str = "ORRERY_PROFILED_FUNCTIONS";
 
-fn main() -> Result<(), Box<dyn Error>> {
+/// Writes the linker script, and passes it to the linker.
+pub(crate) fn link_in_order() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={FUNCTIONS}");
     println!("cargo::rerun-if-env-changed={PROFILED_VARIABLE}");
     // lld and GNU ld support `INSERT`. A linker that the user chose, such as mold, may not.

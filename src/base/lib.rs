@@ -26,3 +26,4 @@ pub mod size;
 pub mod small_file;
 pub mod text_encoding;
 pub mod tool;
+pub mod version;

@@ -19,6 +19,7 @@ pub use etcdutl::run as etcdutl;
 
 use std::{ffi::OsString, process::ExitCode};
 
+use clap::CommandFactory;
 use serde_json::Map;
 
 use crate::config::{self, Action, Config};
@@ -53,10 +54,29 @@ pub fn run(args: Vec<OsString>, other_commands: &[&'static str]) -> anyhow::Resu
     }
 }
 
+/// Describes the server's flags and this crate's commands, for completions and man pages.
+pub fn command() -> clap::Command {
+    let own = [
+        snapshot::Arguments::command().name("snapshot"),
+        version::Arguments::command().name("version"),
+    ];
+    clap::Command::new("orrery")
+        .about("A distributed key-value store with the etcd v3 API")
+        .after_help(
+            "Without a command, starts a member. Each flag has an ETCD_* environment variable.",
+        )
+        .disable_help_subcommand(true)
+        .args(config::arguments())
+        .subcommands(admin::Command::command().get_subcommands().cloned())
+        .subcommands(own)
+}
+
 /// Builds the error for an unknown command. The message starts with etcd's.
 fn unknown_command(name: &str, other_commands: &[&'static str]) -> anyhow::Error {
-    let names =
-        ["help", "snapshot", "version"].iter().chain(&admin::COMMANDS).chain(other_commands);
+    let names = ["completion", "help", "snapshot", "version"]
+        .iter()
+        .chain(&admin::COMMANDS)
+        .chain(other_commands);
     let cli = clap::Command::new("orrery").disable_help_subcommand(true);
     let parsed =
         cli.subcommands(names.map(clap::Command::new)).try_get_matches_from(["orrery", name]);

@@ -28,7 +28,7 @@ mod yaml;
 
 use std::path::PathBuf;
 
-pub(crate) use self::help::version;
+pub(crate) use self::help::{arguments, version};
 pub use admin::{AdminConfig, advice, is_flag};
 pub use auth::{Auth, AuthToken};
 pub use cluster::InitialCluster;

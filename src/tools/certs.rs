@@ -21,7 +21,7 @@ use base::tool::{Invocation, parse};
 /// --trusted-ca-file and peer-ca.crt as --peer-trusted-ca-file.
 #[derive(Debug, Parser)]
 #[command(name = "orrery certs")]
-struct Arguments {
+pub(super) struct Arguments {
     /// Output directory; created if it does not exist.
     #[arg(long, value_name = "DIR", visible_alias = "dir")]
     out: PathBuf,

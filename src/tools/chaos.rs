@@ -37,7 +37,7 @@ const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 /// `leader` for the leader's region.
 #[derive(Debug, Parser)]
 #[command(name = "orrery chaos", disable_help_subcommand = true)]
-struct Arguments {
+pub(super) struct Arguments {
     /// Cluster directory created by `orrery up`.
     #[arg(long, short = 'o', global = true, value_name = "DIR", default_value = DIRECTORY)]
     #[arg(visible_alias = "dir")]

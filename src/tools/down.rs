@@ -22,7 +22,7 @@ const REVERT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Stop a local cluster created by `orrery up` and remove its files.
 #[derive(Debug, Parser)]
 #[command(name = "orrery down")]
-struct Arguments {
+pub(super) struct Arguments {
     /// Cluster directory created by `orrery up`.
     #[arg(long, short = 'o', value_name = "DIR", default_value = cluster_dir::DIRECTORY)]
     #[arg(alias = "output-directory", visible_alias = "dir")]

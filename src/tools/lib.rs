@@ -4,6 +4,7 @@
 mod certs;
 mod chaos;
 mod cluster_dir;
+pub mod completion;
 mod detached;
 mod down;
 mod kubectl;

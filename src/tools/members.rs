@@ -31,7 +31,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Manage the list of wanted members. `orrery status` shows it.
 #[derive(Debug, Parser)]
 #[command(name = "orrery members", disable_help_subcommand = true)]
-struct Arguments {
+pub(super) struct Arguments {
     #[command(flatten)]
     output: Output,
 

@@ -33,7 +33,7 @@ use base::{
 /// --endpoints is the Orrery cluster; the etcd cluster is called the source.
 #[derive(Debug, Parser)]
 #[command(name = "orrery migrate", disable_help_subcommand = true)]
-struct Arguments {
+pub(super) struct Arguments {
     #[command(flatten)]
     output: Output,
 

@@ -36,7 +36,7 @@ const ATTEMPTS: usize = 10;
 /// running.
 #[derive(Debug, Parser)]
 #[command(name = "orrery rate-limit", disable_help_subcommand = true)]
-struct Arguments {
+pub(super) struct Arguments {
     #[command(flatten)]
     output: Output,
 

@@ -37,7 +37,7 @@ use show::Format;
 /// Manage regions, leader placement and regional failover.
 #[derive(Debug, Parser)]
 #[command(name = "orrery region", disable_help_subcommand = true)]
-struct Arguments {
+pub(super) struct Arguments {
     /// Output format (json, table).
     #[arg(short = 'w', long = "write-out", global = true, default_value = "table")]
     write_out: String,

@@ -43,7 +43,7 @@ const ETCD_LEVELS: [Level; 2] = [Level::Strong, Level::Prefix];
 /// `orrery up`. Exits with status 1 if a read is inconsistent or a write may be lost.
 #[derive(Debug, Parser)]
 #[command(name = "orrery sla")]
-struct Arguments {
+pub(super) struct Arguments {
     /// Cluster directory created by `orrery up`.
     #[arg(long, short = 'o', value_name = "DIR", default_value = DIRECTORY)]
     #[arg(visible_alias = "dir")]

@@ -35,7 +35,7 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 /// healthy, 1 if it needs attention, 2 if it is not serving, and 3 on invalid flags.
 #[derive(Debug, Parser)]
 #[command(name = "orrery status")]
-struct Arguments {
+pub(super) struct Arguments {
     #[command(flatten)]
     output: Output,
 

@@ -21,7 +21,7 @@ use base::{
 /// log. Needs no quorum.
 #[derive(Debug, Parser)]
 #[command(name = "orrery support-bundle")]
-struct Arguments {
+pub(super) struct Arguments {
     /// The archive to create, or - for standard output [default: orrery-support-TIME.tar.gz].
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
@@ -69,7 +69,7 @@ async fn contents(target: &Target) -> Result<Vec<(String, String)>, Failure> {
     let mut files = vec![
         ("status.txt".to_owned(), screen::render(&health, true)),
         ("status.json".to_owned(), format!("{:#}\n", serde_json::json!(health))),
-        ("tool-version.txt".to_owned(), format!("{}\n", env!("CARGO_PKG_VERSION"))),
+        ("tool-version.txt".to_owned(), base::version::full() + "\n"),
         ("failed-endpoints.txt".to_owned(), format!("{:#?}\n", observation.failures)),
         ("migrations.txt".to_owned(), format!("{:#?}\n", observation.migrations)),
     ];

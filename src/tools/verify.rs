@@ -23,7 +23,7 @@ use base::tool::{
 /// there is a control plane, Kubernetes nodes. Exits with status 1 if a check fails.
 #[derive(Debug, Parser)]
 #[command(name = "orrery verify")]
-struct Arguments {
+pub(super) struct Arguments {
     /// Cluster directory created by orrery up.
     #[arg(long, short = 'o', value_name = "DIR", default_value = cluster_dir::DIRECTORY)]
     #[arg(alias = "output-directory", visible_alias = "dir")]

@@ -396,3 +396,31 @@ fn certs_generates_usable_certificates() {
     let msg = "certs: the following required arguments were not provided: --host <NAME>...";
     command_error(&["certs", "--out", "c"], msg);
 }
+
+#[test]
+fn completions_and_man_pages_cover_all_commands() {
+    let dir = TempDir::new().unwrap();
+    let run = |arguments: &[&str]| {
+        let output = orrery(dir.path()).args(arguments).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    run(&["completion", "--man", "man"]);
+    let usage = server::cli::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
+    let names = usage.filter_map(|line| line.split(' ').next());
+    for name in names.filter(|name| name.starts_with(char::is_lowercase) && *name != "help") {
+        assert!(dir.path().join(format!("man/orrery-{name}.1")).exists(), "{name}");
+    }
+    let complete = |words: &str| {
+        let count = words.split(' ').count();
+        let script = format!(
+            "{}\nCOMP_WORDS=(orrery {words}) COMP_CWORD={count}\n\
+             _orrery orrery ${{COMP_WORDS[-1]}} ${{COMP_WORDS[-2]}}; echo ${{COMPREPLY[*]}}",
+            run(&["completion", "bash"])
+        );
+        testkit::tool::run_with_input("bash", &[], &script).unwrap()
+    };
+    assert_eq!(complete("--members-f"), "--members-file\n");
+    assert_eq!(complete("backup restore --dry"), "--dry-run\n");
+    assert_eq!(complete("rate-limit cal"), "calibrate\n");
+}

@@ -6,6 +6,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("types", ""),
     ("duration", ""),
     ("size", ""),
+    ("version", ""),
     ("secrets", ""),
     ("sync", ""),
     ("proto", "types"),

@@ -16,7 +16,7 @@ pub(super) const COMMANDS: [&str; 5] = ["backup", "history", "diff", "undo", "up
 
 #[derive(Debug, Parser)]
 #[command(name = "orrery", no_binary_name = true, disable_help_subcommand = true)]
-enum Command {
+pub(super) enum Command {
     /// Inspect the continuous backup, and restore a cluster to a point in time.
     #[command(subcommand, disable_help_subcommand = true)]
     Backup(BackupCommand),
@@ -33,7 +33,7 @@ enum Command {
 }
 
 #[derive(Debug, Subcommand)]
-enum BackupCommand {
+pub(super) enum BackupCommand {
     /// List the restorable time and revision ranges. Needs neither the encryption key nor a running
     /// cluster.
     List(backup::List),
@@ -49,7 +49,7 @@ enum BackupCommand {
 }
 
 #[derive(Debug, Subcommand)]
-enum UpgradeCommand {
+pub(super) enum UpgradeCommand {
     /// Check that a running cluster can be upgraded, and show the restart order and how to roll
     /// back. Exits with status 1 if the upgrade is blocked.
     Check(upgrade::Arguments),

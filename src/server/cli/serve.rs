@@ -259,6 +259,7 @@ fn log_config(config: &Config, data_dir: &DataDir) {
         data_dir = %data_dir.path().display(),
         wal_dir = %config.wal_dir.as_deref().unwrap_or(Path::new("")).display(),
         version = env!("CARGO_PKG_VERSION"),
+        commit = base::version::commit(),
         etcd_version = SERVER,
         heartbeat_interval = ?timing.heartbeat,
         election_timeout = ?timing.election,

@@ -27,7 +27,7 @@ use base::{
 /// Save, inspect and restore snapshots in etcd's file format.
 #[derive(Debug, Parser)]
 #[command(name = "orrery snapshot", disable_help_subcommand = true)]
-struct Arguments {
+pub(super) struct Arguments {
     #[command(flatten)]
     output: Output,
 

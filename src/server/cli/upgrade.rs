@@ -148,11 +148,17 @@ impl UpgradeCheck {
             );
         }
         if let Some(oldest) = formats.min().filter(|oldest| *oldest < Format::NEWEST) {
-            let cause = if oldest < Format::RATE_LIMITS {
-                "`orrery migrate connect` or `orrery rate-limit set`"
-            } else {
-                "a prefix quota (an existing one, once all members run this binary)"
-            };
+            let causes = [
+                (Format::PREFIXES, "`orrery migrate connect`"),
+                (Format::RATE_LIMITS, "`orrery rate-limit set`"),
+                (
+                    Format::QUOTAS,
+                    "a prefix quota (an existing one, once all members run this binary)",
+                ),
+                (Format::WANTED_MEMBERS, "`orrery members set`"),
+            ];
+            let newer = causes.iter().filter(|(format, _)| oldest < *format);
+            let cause = newer.map(|(_, cause)| *cause).collect::<Vec<_>>().join(" or\n  ");
             text += &format!(
                 "  Rollback is impossible once a command format above {oldest} is needed: by\n  \
                  {cause}.\n  Backups, --join and the web UI do not need one.\n"

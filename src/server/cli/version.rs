@@ -14,7 +14,7 @@ use base::{
 /// Show the Orrery version and the etcd API version that it implements.
 #[derive(Debug, Parser)]
 #[command(name = "orrery version")]
-struct Arguments {
+pub(super) struct Arguments {
     #[command(flatten)]
     output: Output,
 }
@@ -32,6 +32,7 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
 pub(super) fn json() -> serde_json::Value {
     json!({
         "version": env!("CARGO_PKG_VERSION"),
+        "commit": base::version::commit(),
         "etcdVersion": grpc::version::SERVER,
         "commandFormat": types::Format::NEWEST.0,
         "storeFormat": storage::Format::NEWEST as u32,

@@ -236,6 +236,9 @@ const ORRERY_FLAGS: &[Flag] = &[
          none. Unset: they wait."),
     flag(Recovery, "restore-history", Text, "", Active,
         "ID of the history for --restore, if the backup holds several unrelated ones."),
+    flag(Recovery, "restore-file", Text, "", Active,
+        "Path to a file with the values of --restore and --restore-history. Read again while the \
+         member waits."),
     flag(Recovery, "join", Urls, "", Active,
         "Peer URLs of a running cluster to join automatically whenever this member's data is missing or corrupt."),
     flag(Recovery, "join-token-file", Text, "", Active,

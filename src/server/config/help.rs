@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::{
     Features,
-    flags::{self, Effect, Section},
+    flags::{self, Effect, Kind, Section},
 };
 use crate::grpc::version::SERVER;
 
@@ -62,6 +62,9 @@ Usage:
   orrery chaos | sla
     Inject faults into the local cluster; measure availability, latency and consistency.
 
+  orrery completion SHELL
+    Print the completion script for bash, zsh or fish.
+
   orrery version | --version
     Show the version.
 
@@ -107,6 +110,19 @@ pub(crate) fn help() -> String {
     help
 }
 
+/// Describes the flags of `--help` for completions and man pages. The server has its own parser.
+pub(crate) fn arguments() -> impl Iterator<Item = clap::Arg> {
+    let is_listed = |section| SECTIONS.iter().any(|(listed, _)| *listed == section);
+    flags::all().filter(move |flag| is_listed(flag.section) && flag.name != "help").map(|flag| {
+        let arg = clap::Arg::new(flag.name).long(flag.name).help(flag.help).value_name("VALUE");
+        match flag.kind {
+            Kind::Bool => arg.value_name(None).action(clap::ArgAction::SetTrue),
+            Kind::Choice(values) => arg.value_parser(values.to_vec()),
+            _ => arg.default_value(Some(flag.default).filter(|default| !default.is_empty())),
+        }
+    })
+}
+
 /// Returns the version text in etcd's format. Tools parse the first line for the etcd version that
 /// Orrery is compatible with.
 pub(crate) fn version() -> String {
@@ -117,7 +133,7 @@ pub(crate) fn version() -> String {
     };
     format!(
         "etcd Version: {SERVER}\nGit SHA: orrery-{}\nGo Version: none\nGo OS/Arch: {}/{arch}\n",
-        env!("CARGO_PKG_VERSION"),
+        base::version::full(),
         std::env::consts::OS,
     )
 }

@@ -23,9 +23,9 @@ const CONFLICTS: [&str; 6] = [
 #[derive(Clone, Debug, PartialEq)]
 pub struct MembersConfig {
     source: ListSource,
-    pub restore: Restore,
-    /// The history to restore, if the backup holds several unrelated ones.
-    pub restore_history: Option<u64>,
+    restore: Restore,
+    restore_history: Option<u64>,
+    restore_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -48,6 +48,30 @@ pub enum Restore {
 }
 
 impl MembersConfig {
+    /// Returns what to restore, and from which history if one was chosen. A file is read again on
+    /// each call.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or invalid.
+    pub fn restore(&self) -> Result<(Restore, Option<u64>), String> {
+        let Some(path) = &self.restore_file else {
+            return Ok((self.restore, self.restore_history));
+        };
+        let parse = |text: String| {
+            let mut words = small_file::words(&text);
+            let (point, history) =
+                (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+            match words.next() {
+                Some(_) => Err("expected a value of --restore and an optional history ID"),
+                None => Ok((parse_restore(point)?, parse_history(history)?)),
+            }
+        };
+        small_file::read_text(path)
+            .map_err(|error| error.to_string())
+            .and_then(|text| Ok(parse(text)?))
+            .map_err(|reason| format!("--restore-file {}: {reason}", path.display()))
+    }
+
     /// Returns the listed members. A file is read again on each call.
     ///
     /// # Errors
@@ -67,10 +91,13 @@ pub(super) fn check(raw: &RawConfig) -> Result<Option<MembersConfig>, Error> {
     let invalid = |flag, reason: &str| Error::Members { flag, reason: reason.to_owned() };
     let has = |flag: &str| raw.is_set(flag) && !["", "false"].contains(&raw.text(flag));
     let (flag, source) = match (raw.text("members"), raw.text("members-file")) {
-        ("", "") => match ["restore", "restore-history"].into_iter().find(|flag| has(flag)) {
-            Some(flag) => return Err(invalid(flag, "needs --members or --members-file")),
-            None => return Ok(None),
-        },
+        ("", "") => {
+            match ["restore", "restore-history", "restore-file"].into_iter().find(|flag| has(flag))
+            {
+                Some(flag) => return Err(invalid(flag, "needs --members or --members-file")),
+                None => return Ok(None),
+            }
+        }
         ("", path) => ("members-file", ListSource::File(path.into())),
         (text, "") => {
             let list = parse_list(text).map_err(|reason| invalid("members", &reason))?;
@@ -85,12 +112,21 @@ pub(super) fn check(raw: &RawConfig) -> Result<Option<MembersConfig>, Error> {
     if ![Restore::Unset, Restore::None].contains(&restore) && !has("backup-to") {
         return Err(invalid("restore", "needs --backup-to"));
     }
-    let history = Some(raw.text("restore-history")).filter(|id| !id.is_empty());
-    let history = history.map(|id| u64::from_str_radix(id, 16)).transpose();
-    let restore_history = history.map_err(|_| {
-        invalid("restore-history", "expected a history ID from `orrery backup list`")
-    })?;
-    Ok(Some(MembersConfig { source, restore, restore_history }))
+    let restore_history = parse_history(raw.text("restore-history"))
+        .map_err(|text| invalid("restore-history", text))?;
+    let restore_file = has("restore-file").then(|| raw.text("restore-file").into());
+    if restore_file.is_some() && (has("restore") || has("restore-history")) {
+        return Err(invalid(
+            "restore-file",
+            "cannot be combined with --restore or --restore-history",
+        ));
+    }
+    Ok(Some(MembersConfig { source, restore, restore_history, restore_file }))
+}
+
+fn parse_history(text: &str) -> Result<Option<u64>, &'static str> {
+    let id = (!text.is_empty()).then(|| u64::from_str_radix(text, 16)).transpose();
+    id.map_err(|_| "expected a history ID from `orrery backup list`")
 }
 
 /// Parses `NAME=URL` pairs that are separated by commas or white space. `#` starts a comment.
@@ -152,6 +188,19 @@ mod tests {
         assert_eq!(expected.iter().map(|(_, urls)| urls.len()).collect::<Vec<_>>(), [2, 1]);
         let text = "# members\r\n b=https://b:1, # zone b\r\n\r\na=http://a:2\ta=http://a:1,\n";
         assert_eq!(parse_list(text), Ok(expected));
+    }
+
+    #[test]
+    fn rereads_restore_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let config = parse(&format!("--members-file=f --restore-file={}", file.path().display()));
+        let read = |text| {
+            std::fs::write(file.path(), text).unwrap();
+            config.clone().unwrap().unwrap().restore().ok()
+        };
+        assert_eq!(read(" \n"), Some((Restore::Unset, None)));
+        assert_eq!(read("latest 1f\n"), Some((Restore::Latest, Some(31))));
+        assert_eq!([read("lates"), read("7 x"), read("7 1 2")], [None; 3]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::UNIX_EPOCH};
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use tracing::{info, warn};
 
 use crate::{
@@ -27,15 +27,14 @@ pub(super) async fn plan(
     members: &MembersConfig,
     store: Option<&BackupStore>,
 ) -> anyhow::Result<Option<RestorePlan>> {
-    let (store, time) = match (members.restore, store) {
-        (Restore::None, _) => return Ok(None),
-        (Restore::Unset, _) | (_, None) => {
-            return check_first_start(config, store).await.map(|()| None);
-        }
-        (restore, Some(store)) => (store, restore),
+    let (restore, history) = members.restore().map_err(anyhow::Error::msg)?;
+    let store = match restore {
+        Restore::None => return Ok(None),
+        Restore::Unset => return check_first_start(config, store).await.map(|()| None),
+        _ => store.context("a restore needs --backup-to")?,
     };
-    let history = History::select_latest(store, members.restore_history).await?;
-    let target = match time {
+    let history = History::select_latest(store, history).await?;
+    let target = match restore {
         Restore::Revision(revision) => RestoreTarget::Revision(revision),
         Restore::Time(unix_ms) => {
             let state = history.coverage(unix_ms).await?.state(false, "the backup");

@@ -1,0 +1,26 @@
+{{- /*
+Waiting members reread these files. A change therefore restarts no pod, and reaches pods that are not
+ready, which a rolling update would not.
+*/}}
+{{- $name := include "orrery.name" . }}
+{{- $restore := kindIs "string" .Values.restore | ternary .Values.restore (int64 .Values.restore | toString) }}
+{{- if and (not (has $restore (list "" "none"))) (not (include "orrery.backupURL" .)) }}
+{{- fail "restore needs backup.url or backup.existingClaim" }}
+{{- end }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "orrery.labels" . | nindent 4 }}
+data:
+  {{- if .Values.replicas }}
+  members: |
+    {{- range splitList "," (include "orrery.members" .) }}
+    {{ . }}={{ include "orrery.scheme" $ }}://{{ . }}.{{ include "orrery.domain" $ }}:2380
+    {{- end }}
+  {{- else }}
+  {{- /* A stopped cluster keeps its list, so that a start with fewer members counts as shrinking. */}}
+  members: {{ lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "members" "" | quote }}
+  {{- end }}
+  restore: {{ empty $restore | ternary "" (printf "%s %s" $restore .Values.restoreHistory) | quote }}

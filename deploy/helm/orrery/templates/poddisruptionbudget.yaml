@@ -1,0 +1,12 @@
+{{- if .Values.podDisruptionBudget.enabled }}
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ include "orrery.name" . }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "orrery.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "orrery.selector" . | nindent 6 }}
+{{- end }}

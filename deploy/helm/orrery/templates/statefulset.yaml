@@ -1,0 +1,155 @@
+{{- $name := include "orrery.name" . }}
+{{- $scheme := include "orrery.scheme" . }}
+{{- $host := printf "$(POD_NAME).%s" (include "orrery.domain" .) }}
+{{- $backup := include "orrery.backupURL" . }}
+{{- $certificates := .Values.tls.enabled | ternary (list "server" "peer" "client") list }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "orrery.labels" . | nindent 4 }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ $name }}-headless
+  # No member is ready until a quorum runs.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "orrery.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "orrery.selector" . | nindent 8 }}
+        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      {{- include "orrery.pod" . | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      priorityClassName: {{ quote .Values.priorityClassName }}
+      affinity: {{ toJson .Values.affinity }}
+      topologySpreadConstraints:
+        {{- range $key, $action := dict "topology.kubernetes.io/zone" .Values.spread.zones "kubernetes.io/hostname" .Values.spread.nodes }}
+        - topologyKey: {{ $key }}
+          maxSkew: 1
+          whenUnsatisfiable: {{ $action }}
+          labelSelector:
+            matchLabels: {{- include "orrery.selector" $ | nindent 14 }}
+        {{- end }}
+      containers:
+        - name: orrery
+          {{- include "orrery.container" . | nindent 10 }}
+          # Security scanners look for a process named `etcd`, and for flags in this form.
+          command:
+            - etcd
+            - --name=$(POD_NAME)
+            - --data-dir=/var/lib/orrery/data
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+            - --advertise-client-urls={{ $scheme }}://{{ $host }}:2379
+            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
+            - --initial-advertise-peer-urls={{ $scheme }}://{{ $host }}:2380
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            - --quota-backend-bytes={{ int64 .Values.quotaBackendBytes }}
+            - --enable-ui={{ .Values.ui }}
+            {{- with .Values.autoCompactionRetention }}
+            - --auto-compaction-retention={{ . }}
+            {{- end }}
+            {{- if .Values.tls.enabled }}
+            - --cert-file=/tls/server/tls.crt
+            - --key-file=/tls/server/tls.key
+            - --trusted-ca-file=/tls/server/ca.crt
+            - --client-cert-auth=true
+            - --peer-cert-file=/tls/peer/tls.crt
+            - --peer-key-file=/tls/peer/tls.key
+            - --peer-trusted-ca-file=/tls/peer/ca.crt
+            - --peer-client-cert-auth=true
+            # The addresses of pods change, so peers are identified by their common name.
+            - --peer-cert-allowed-cn={{ $name }}-peer
+            - --peer-skip-client-san-verification=true
+            {{- else }}
+            - --join-token-file=/join/token
+            {{- end }}
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            # Variables instead of flags, because images of earlier releases only warn about them.
+            - {name: ETCD_MEMBERS_FILE, value: /config/members}
+            - {name: ETCD_RESTORE_FILE, value: /config/restore}
+            {{- if $backup }}
+            # Variables, so that `kubectl exec -- orrery backup` finds the backup too.
+            - {name: ETCD_BACKUP_TO, value: {{ quote $backup }}}
+            - {name: ETCD_BACKUP_KEY_FILE, value: /backup-key/key}
+            - {name: ETCD_BACKUP_RETENTION_DAYS, value: {{ quote .Values.backup.retentionDays }}}
+            {{- end }}
+            - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://{{ $host }}:2379"}
+            {{- include "orrery.clientEnv" . | nindent 12 }}
+            {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
+          {{- with .Values.backup.credentialsSecret }}
+          envFrom:
+            - secretRef: {name: {{ . }}}
+          {{- end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          # /livez needs no quorum. A start may replay the log or convert a large store.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 1
+            failureThreshold: 3600
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/orrery}
+            - {name: tmp, mountPath: /tmp}
+            - {name: config, mountPath: /config, readOnly: true}
+            {{- range $certificates }}
+            - {name: {{ . }}, mountPath: /tls/{{ . }}, readOnly: true}
+            {{- else }}
+            - {name: join, mountPath: /join, readOnly: true}
+            {{- end }}
+            {{- if $backup }}
+            - {name: backup-key, mountPath: /backup-key, readOnly: true}
+            {{- end }}
+            {{- if .Values.backup.existingClaim }}
+            - {name: backup, mountPath: /backup}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - {name: config, configMap: {name: {{ $name }}}}
+        # Mode 288 is 0440.
+        {{- range $certificates }}
+        - {name: {{ . }}, secret: {secretName: {{ include "orrery.tlsSecret" (list $ .) }}, defaultMode: 288}}
+        {{- else }}
+        - {name: join, secret: {secretName: {{ $name }}-join, defaultMode: 288}}
+        {{- end }}
+        {{- if $backup }}
+        - {name: backup-key, secret: {secretName: {{ include "orrery.backupKeySecret" . }}, defaultMode: 288}}
+        {{- end }}
+        {{- with .Values.backup.existingClaim }}
+        - {name: backup, persistentVolumeClaim: {claimName: {{ . }}}}
+        {{- end }}
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.persistence.size }}

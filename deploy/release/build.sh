@@ -1,0 +1,80 @@
+#!/bin/bash
+# Builds all files of a release of HEAD, for this machine's architecture. On the same Debian with the
+# same toolchains, they have the same bytes wherever the checkout and the caches are.
+#
+#   build.sh CACHE_DIR CARGO_DEB OUT_DIR      REGISTRY is the prefix of the image's names
+set -euo pipefail
+shopt -s inherit_errexit
+umask 022
+cache=$(realpath -m "$1") cargo_deb=$(realpath "$2") out=$(realpath -m "$3")
+cd "$(dirname "$0")/../.."
+# shellcheck source=archive.bash
+. deploy/release/archive.bash
+
+for program in go jq dpkg-shlibdeps; do
+    command -v $program >/dev/null || { echo "a release needs $program" >&2; exit 1; }
+done
+[ -z "$(git status --porcelain)" ] || { echo 'a release is built from a commit; commit the changes first' >&2; exit 1; }
+ORRERY_COMMIT=$(git rev-parse --short=12 HEAD)
+SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
+export ORRERY_COMMIT SOURCE_DATE_EPOCH LC_ALL=C TZ=UTC CARGO_TARGET_DIR=$cache/target
+registry=${REGISTRY:-localhost} arch=$(dpkg --print-architecture) cargo_home=${CARGO_HOME:-$HOME/.cargo}
+
+# Paths end up in panic messages, assertions and debug information. Later mappings take precedence.
+rust_flags=(--cfg tokio_unstable)
+for mapping in "$PWD=/orrery" "$cargo_home=/cargo" "$(rustc --print sysroot)=/rust" "$CARGO_TARGET_DIR=/target"; do
+    rust_flags+=("--remap-path-prefix=$mapping")
+done
+CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${rust_flags[*]}")
+export CARGO_ENCODED_RUSTFLAGS CXXFLAGS="-ffile-prefix-map=$cargo_home=/cargo"
+export CFLAGS="$CXXFLAGS -ffile-prefix-map=$CARGO_TARGET_DIR=/target"
+if [ "$arch" = arm64 ]; then
+    CXXFLAGS+=' -march=armv8-a+crc+aes+crypto'
+    # jemalloc aborts if the kernel's pages are larger than it was built for.
+    export JEMALLOC_SYS_WITH_LG_PAGE=16
+fi
+
+# RocksDB is divided into units by the number of cores, which this caps.
+rocksdb() { OMP_THREAD_LIMIT=4 deploy/rocksdb/build.sh "$cache/rocksdb" "$@"; }
+ROCKSDB_LIB_DIR=$(rocksdb --where)
+export ROCKSDB_LIB_DIR
+rocksdb >/dev/null &
+cargo build --release --locked -p orrery-server -p orrery-tools
+wait $!
+cargo build --release --locked --bin orrery
+
+work=$(mktemp -d -t orrery-release-XXXXXX)
+trap 'rm -rf "$work"' EXIT
+binary=$CARGO_TARGET_DIR/release/orrery
+version=$("$binary" version -w json | jq -r .version) etcd_version=$("$binary" version -w json | jq -r .etcdVersion)
+name=orrery-$version-linux-$arch
+mkdir -p "$work/out" "$work/$name/bin" "$work/chart"
+
+deploy/release/share.sh "$binary"
+"$cargo_deb" --no-build --dbgsym --quiet --output "$work/out/" >/dev/null
+
+cp "$binary" "$work/$name/bin/orrery"
+deploy/separate-symbols.sh "$work/$name/bin/orrery"
+mv "$work/$name/bin/orrery.debug" "$work/out/$name.debug"
+deploy/release/etcdctl.sh "$work/$name/bin/etcdctl"
+programs=("$work/$name/bin/"{orrery,etcdctl})
+ln -s orrery "$work/$name/bin/etcdutl"
+cp -r "$CARGO_TARGET_DIR/release/share" "$work/$name"
+install -m 644 LICENSE README.md CHANGELOG.md deploy/systemd/orrery.service "$work/$name"
+archive "$work" --mode=u=rwX,go=rX "$name" | compress >"$work/out/$name.tar.gz"
+
+# kubeadm runs REPOSITORY/etcd:TAG, and compares the tag with etcd's version.
+deploy/release/image.sh "${programs[@]}" "$registry/orrery:$version" \
+    "$registry/orrery/etcd:$etcd_version-orrery.$version" >"$work/out/$name.oci.tar"
+deploy/release/sbom.sh "${programs[@]}" >"$work/out/$name.cdx.json"
+
+cp -r --dereference deploy/helm/orrery "$work/chart"
+sed -i "s|^  repository: localhost/|  repository: $registry/|" "$work/chart/orrery/values.yaml"
+archive "$work/chart" --mode=u=rwX,go=rX orrery | compress >"$work/out/orrery-$version.tgz"
+
+sums=$(cd "$work/out" && sha256sum -- *)
+echo "$sums" >"$work/out/SHA256SUMS"
+mkdir -p "$out"
+cp "$work/out"/* "$out"
+echo "$sums"
+echo "release $version of $ORRERY_COMMIT for $arch is in $out"

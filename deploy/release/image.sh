@@ -1,0 +1,51 @@
+#!/bin/bash
+# Writes the container image to standard output, without a container engine or a base image. It has the
+# layout of etcd's image, and no shell. Its libraries and CA bundle come from this Debian system.
+#
+#   image.sh ORRERY ETCDCTL NAME...
+set -euo pipefail
+shopt -s inherit_errexit
+umask 022
+here=$(dirname "$(realpath "$0")")
+# shellcheck source=archive.bash
+. "$here/archive.bash"
+
+work=$(mktemp -d -t orrery-root-XXXXXX)
+trap 'rm -rf "$work"' EXIT
+root=$work/root
+
+install -D "$1" "$root/usr/local/bin/orrery"
+install -D "$2" "$root/usr/local/bin/etcdctl"
+ln -s orrery "$root/usr/local/bin/etcd"
+ln -s orrery "$root/usr/local/bin/etcdutl"
+for library in $(ldd "$1" | grep -o '/[^ ]*'); do
+    install -D "$library" "$root$library"
+done
+# Only Debian's CAs, not those that were added to this machine.
+mkdir -p "$root/etc/ssl/certs"
+LC_ALL=C find /usr/share/ca-certificates/mozilla -name '*.crt' -print0 | LC_ALL=C sort -z | xargs -0 awk 1 \
+    >"$root/etc/ssl/certs/ca-certificates.crt"
+printf '%s\n' root:x:0:0::/root:/sbin/nologin orrery:x:10001:10001::/var/lib/orrery:/sbin/nologin >"$root/etc/passwd"
+printf '%s\n' root:x:0: orrery:x:10001: >"$root/etc/group"
+echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
+install -D -m 644 "$here/../../LICENSE" "$root/usr/share/doc/orrery/LICENSE"
+for package in libc6 libstdc++6 ca-certificates; do
+    install -D -m 644 "/usr/share/doc/$package/copyright" "$root/usr/share/doc/$package/copyright"
+done
+install -d -m 1777 "$root/tmp"
+install -d -m 700 "$root/var/lib/etcd"
+archive "$root" . >"$work/layer.tar"
+
+# A new volume inherits the owner of its mount point.
+install -d -m 700 "$work/user/var/lib/orrery"
+install -d "$work/user/certs"
+archive "$work/user" --owner=10001 --group=10001 ./certs ./var/lib/orrery >"$work/user.tar"
+tar --concatenate --file "$work/layer.tar" "$work/user.tar"
+
+# As in etcd's image, the user is root, and there is a command but no entry point.
+config=$("$1" --version | jq -Rsc 'capture("Git SHA: orrery-(?<version>[^+\\s]+)\\+?(?<commit>\\S*)") | {
+    Cmd: ["/usr/local/bin/etcd"], Env: ["PATH=/usr/local/bin"], WorkingDir: "/var/lib/etcd",
+    ExposedPorts: {"2379/tcp": {}, "2380/tcp": {}},
+    Labels: {"org.opencontainers.image.title": "Orrery", "org.opencontainers.image.version": .version,
+        "org.opencontainers.image.revision": .commit, "org.opencontainers.image.licenses": "Apache-2.0"}}')
+oci_image "$work/layer.tar" "$config" "${@:3}"

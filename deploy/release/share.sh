@@ -1,0 +1,16 @@
+#!/bin/bash
+# Writes the man pages and shell completions of a binary into the directory `share` next to it.
+#
+#   share.sh ORRERY
+set -euo pipefail
+
+orrery=$1 share=$(dirname "$1")/share
+rm -rf "$share"
+"$orrery" completion --man "$share/man/man1"
+gzip -9 --no-name "$share"/man/man1/*
+for target in bash:bash-completion/completions/orrery zsh:zsh/vendor-completions/_orrery \
+    fish:fish/vendor_completions.d/orrery.fish; do
+    file=$share/${target#*:}
+    mkdir -p "$(dirname "$file")"
+    "$orrery" completion "${target%%:*}" >"$file"
+done

@@ -1,0 +1,100 @@
+#!/bin/bash
+# Checks a release: the tarball, the package and the image each serve a put and a get on a bare Debian,
+# and so does the binary of `cargo install --git`. Needs root.
+#
+#   test.sh RELEASE_DIR [PART...]     PART: files, tarball, package, image or cargo; default: all
+set -euo pipefail
+release=$(realpath "$1")
+cd "$(dirname "$0")/../.."
+[ $# -gt 1 ] || set -- "$1" files tarball package image cargo
+
+# The limit on the unpacked image.
+image_bytes_max=80000000
+base=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/base/bookworm-minimal.tar
+work=$(mktemp -d -t orrery-release-test-XXXXXX)
+trap 'rm -rf "$work"' EXIT
+mkdir "$work/tarball"
+tar --extract --file "$release"/orrery-*.tar.gz --directory "$work/tarball" --strip-components=1
+etcdctl=$work/tarball/bin/etcdctl
+
+# debian DIR: unpacks a minimal Debian.
+debian() {
+    if [ ! -f "$base" ]; then
+        command -v debootstrap >/dev/null || tests/install-packages.sh debootstrap
+        debootstrap --variant=minbase --include=adduser bookworm "$work/base" >"$work/debootstrap.log"
+        mkdir -p "$(dirname "$base")"
+        tar --create --file "$base.new" --directory "$work/base" --exclude='*.deb' .
+        mv "$base.new" "$base"
+    fi
+    mkdir "$1"
+    tar --extract --file "$base" --directory "$1"
+}
+
+# serves ROOT USER SERVER CLIENT: runs both programs in ROOT, in a network that has only loopback.
+serves() {
+    mkdir -p "$1/proc" "$1/dev"
+    # shellcheck disable=SC2016
+    timeout 120 unshare --net --mount --pid --fork --kill-child bash -euc '
+        ip link set lo up
+        mount -t proc proc "$1/proc"
+        mount --rbind /dev "$1/dev"
+        run() { env -i "$(command -v chroot)" --userspec="$2" "$1" "${@:5}"; }
+        run "$@" "$3" --data-dir "$(mktemp -u /tmp/orrery-data-XXXXXX)" 2>"$0" &
+        for _ in $(seq 50); do run "$@" "$4" put greeting hello && break; sleep 0.2; done
+        [ "$(run "$@" "$4" get greeting --print-value-only)" = hello ]
+        run "$@" "$3" status
+        run "$@" "$3" --version | grep "^Git SHA: orrery-.*+[0-9a-f]\{12\}$"
+    ' "$work/log" "$@" || { cat "$work/log"; return 1; }
+}
+
+check_files() {
+    (cd "$release" && sha256sum --check --quiet SHA256SUMS)
+    jq -e '[.components[].name] | contains(["rocksdb", "aws-lc", "jemalloc", "lz4", "zstd", "openraft", "libc6",
+        "go.etcd.io/etcd/client/v3"]) and (index("proptest") | not)' "$release"/*.cdx.json
+    if grep -caF -e "$PWD" -e "$HOME/." "$work/tarball/bin/orrery"; then
+        echo 'the binary contains paths of this machine' >&2
+        return 1
+    fi
+}
+
+check_tarball() {
+    debian "$work/tarball-root"
+    cp -r "$work/tarball"/{bin,share} "$work/tarball-root/usr/local"
+    serves "$work/tarball-root" 65534:65534 /usr/local/bin/orrery /usr/local/bin/etcdctl
+}
+
+check_package() {
+    local root=$work/package-root
+    debian "$root"
+    cp "$release"/orrery_*.deb "$root/orrery.deb"
+    cp "$etcdctl" "$root/usr/local/bin"
+    chroot "$root" dpkg --install /orrery.deb
+    ls "$root"/usr/share/{man/man1/orrery-status.1.gz,bash-completion/completions/orrery}
+    serves "$root" orrery:orrery /usr/bin/orrery /usr/local/bin/etcdctl
+}
+
+check_image() {
+    local root=$work/image-root layer bytes
+    mkdir "$root"
+    layer=$(tar --extract --to-stdout --file "$release"/*.oci.tar manifest.json | jq -r '.[0].Layers[0]')
+    tar --extract --to-stdout --file "$release"/*.oci.tar "$layer" | tar --extract --gzip --directory "$root"
+    bytes=$(du --summarize --bytes "$root" | cut -f1)
+    echo "the unpacked image has $bytes bytes"
+    [ "$bytes" -le $image_bytes_max ]
+    serves "$root" 10001:10001 /usr/local/bin/orrery /usr/local/bin/etcdctl
+}
+
+# Outside the checkout, so that its cargo configuration and prebuilt RocksDB do not apply.
+check_cargo() {
+    local url=file://$PWD
+    (cd "$work" && env -u CARGO_TARGET_DIR -u ROCKSDB_LIB_DIR cargo install --quiet --locked --git "$url" --root cargo orrery)
+    debian "$work/cargo-root"
+    cp "$work/cargo/bin/orrery" "$etcdctl" "$work/cargo-root/usr/local/bin"
+    serves "$work/cargo-root" 65534:65534 /usr/local/bin/orrery /usr/local/bin/etcdctl
+}
+
+for part in "${@:2}"; do
+    echo "--- $part"
+    "check_$part"
+done
+echo "release: passed ${*:2}"
