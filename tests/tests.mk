@@ -19,7 +19,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart
 .PHONY: $(BY_CARGO) peers go-check go-helpers interop interop-older manual-test recovery recovery-broken
-.PHONY: web-ui-test
+.PHONY: web-ui-test helm-test
 .PHONY: many-leases memory-limit clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
@@ -45,6 +45,10 @@ interop:
 # The web UI in Chromium: light and dark, phone to desktop (SCREENSHOTS=DIR keeps the images).
 web-ui-test:
 	peers=$(PEERS) && server=$(TESTED_BIN) && tests/interop/web-ui.sh "$$server" "$$peers"
+
+# The Helm chart under a real kubelet (root; ARGS=-test.run=Lifecycle; PREVIOUS_BIN: the previous release).
+helm-test:
+	server=$(SHIPPED_BIN) && tests/helm/run.sh "$$server" $(ARGS)
 
 # Live and offline migration from etcd 3.4, 3.5 and 3.6.
 interop-older:

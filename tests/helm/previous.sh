@@ -1,0 +1,17 @@
+#!/bin/bash
+# Prints the path of the previous release's binary, which is built once.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+commit=6b24d98
+binary=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/peers/orrery-$commit
+if [ ! -x "$binary" ]; then
+    echo "building $commit" >&2
+    work=$(mktemp -d -t orrery-previous-XXXXXX)
+    trap 'rm -rf "$work"' EXIT
+    git archive $commit | tar --extract --directory "$work"
+    CARGO_TARGET_DIR=$work/target make -C "$work" setup >&2
+    (cd "$work" && CARGO_TARGET_DIR=$work/target cargo build --locked --bin orrery) >&2
+    install -D --strip "$work/target/debug/orrery" "$binary"
+fi
+echo "$binary"

@@ -1,0 +1,44 @@
+#!/bin/bash
+# Tests the Helm chart on a single-node Kubernetes cluster that runs in namespaces of its own. Needs root.
+#
+#   run.sh ORRERY [GO_TEST_FLAG...]
+#
+# PREVIOUS_BIN: the binary of the previous release. By default it is built from its commit, and cached.
+# KEEP=1 keeps the directory with the logs, as a failure does.
+set -euo pipefail
+shopt -s inherit_errexit
+orrery=$(realpath "$1")
+cd "$(dirname "$0")/../.."
+# shellcheck source=../../deploy/release/archive.bash
+. deploy/release/archive.bash
+
+if ! command -v micromamba >/dev/null; then
+    echo 'SKIPPED Helm chart: micromamba is not installed'
+    exit 0
+fi
+hash jq iptables 2>/dev/null || tests/install-packages.sh jq iptables
+tools=$(tests/helm/tools.sh)
+previous=${PREVIOUS_BIN:-$(tests/helm/previous.sh)}
+
+work=$(mktemp -d -t orrery-helm-XXXXXX)
+chmod 755 "$work"
+trap 'echo "the logs are in $work" >&2' EXIT
+mkdir "$work/images" "$work/pause"
+deploy/release/etcdctl.sh "$work/etcdctl"
+strip -o "$work/orrery" "$orrery"
+version=$("$orrery" version -w json | jq -r .version)
+# The images stay on this machine, so compressing them well would only take time.
+export GZIP_LEVEL=1
+deploy/release/image.sh "$work/orrery" "$work/etcdctl" "localhost/orrery:$version" >"$work/images/orrery.tar"
+deploy/release/image.sh "$previous" "$work/etcdctl" localhost/orrery:previous >"$work/images/previous.tar"
+cp "$tools/debian/bin/busybox" "$work/pause"
+archive "$work/pause" busybox >"$work/pause.tar"
+oci_image "$work/pause.tar" '{"Cmd": ["/busybox", "sleep", "inf"]}' localhost/pause:1 >"$work/images/pause.tar"
+go test -C tests -c -o "$work/test" ./helm
+
+CHART=$PWD/deploy/helm/orrery unshare --net --mount --pid --uts --ipc --fork --kill-child --mount-proc \
+    tests/helm/node.sh "$work" "$tools" "$work/test" -test.v -test.timeout 40m "${@:2}"
+if [ -z "${KEEP:-}" ]; then
+    trap - EXIT
+    rm -rf "$work"
+fi

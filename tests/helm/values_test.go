@@ -1,0 +1,70 @@
+package helm
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func render(flags ...string) (string, error) {
+	return try("", append([]string{"helm", "template", name, os.Getenv("CHART")}, flags...)...)
+}
+
+func TestInvalidValuesAreRejected(t *testing.T) {
+	run(t, "", "helm", "lint", "--strict", os.Getenv("CHART"))
+	for values, cause := range map[string]string{
+		"replicas=-1":      "replicas",
+		"replica=3":        "replica",
+		"tls.source=vault": "source",
+		"restore=latest":   "restore needs backup.url",
+		"backup.url=s3://bucket,backup.existingClaim=claim": "mutually exclusive",
+	} {
+		if _, err := render("--set=" + values); err == nil || !strings.Contains(strings.SplitN(err.Error(), "\n", 2)[1], cause) {
+			t.Errorf("%s: expected an error about %q, got %v", values, cause, err)
+		}
+	}
+}
+
+// The node has neither cert-manager nor the Prometheus Operator, so their resources are only rendered.
+func TestOptionalResourcesRender(t *testing.T) {
+	manifests, err := render("--set=tls.source=cert-manager,monitoring.enabled=true,monitoring.dashboard=true")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for text, count := range map[string]int{
+		"kind: Certificate\n": 5, "kind: PodMonitor\n": 1, "kind: PrometheusRule\n": 1, "  orrery.json:": 1,
+		"kind: Secret\n": 0, "kind: Role": 0, "(etcd|orrery).*\"": 0,
+	} {
+		if found := strings.Count(manifests, text); found != count {
+			t.Errorf("%q occurs %d times instead of %d", text, found, count)
+		}
+	}
+	if !strings.Contains(manifests, `job="orrery/default/orrery"`) {
+		t.Error("the alerts do not select the release's members")
+	}
+}
+
+// These nodes have no kubelet: the scheduler assigns the pods, but they never start.
+func TestMembersAreSpreadOverZones(t *testing.T) {
+	r := newRelease(t, "zones")
+	for i, zone := range strings.Split("a a a a a a b c", " ") {
+		node := fmt.Sprintf("%s-%d", zone, i)
+		r.apply(`{apiVersion: v1, kind: Node, metadata: {name: %s, labels: {simulated: "yes",
+			kubernetes.io/hostname: %[1]s, topology.kubernetes.io/zone: %s}},
+			status: {capacity: {cpu: 8, memory: 32Gi, pods: 10}}}`, node, zone)
+	}
+	t.Cleanup(func() { r.kubectl("delete", "nodes", "--selector=simulated") })
+	r.deploy(`--set-json={"nodeSelector": {"simulated": "yes"}, "tolerations": [{"operator": "Exists"}]}`)
+	eventually(t, func() error {
+		var zones []string
+		for _, node := range r.pods("spec.nodeName") {
+			zones = append(zones, node[:1])
+		}
+		if slices.Sort(zones); fmt.Sprint(zones) != "[a b c]" {
+			return fmt.Errorf("the members are in the zones %v", zones)
+		}
+		return nil
+	})
+}
