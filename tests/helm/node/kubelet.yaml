@@ -10,7 +10,10 @@ podLogsDir: "@WORK@/logs/pods"
 volumePluginDir: "@WORK@/plugins"
 
 # The kubelet does not own the machine, so it neither configures it nor reacts to its usage.
-featureGates: {KubeletInUserNamespace: true}
+featureGates:
+  KubeletInUserNamespace: true
+  # Without cgroups, kubelet 1.34 can panic in its code for resizing pods.
+  InPlacePodVerticalScaling: false
 protectKernelDefaults: true
 cgroupsPerQOS: false
 enforceNodeAllocatable: []
