@@ -208,9 +208,9 @@ simulate-witness:
 # Bootstrap with --members under wiped disks and partitions, and the detection of two deliberate bugs.
 simulate-bootstrap: setup
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),5000)' \
-	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture during_bootstrap
+	  cargo test --workspace --test simulation -- --nocapture during_bootstrap
 	for bug in silence_taken_for_empty bootstrap_without_agreement; do \
-	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture --ignored detects_$$bug || exit; done
+	  cargo test --workspace --test simulation -- --nocapture --ignored detects_$$bug || exit; done
 
 simulate-joining:
 	@$(MAKE) --no-print-directory simulate JOIN=1 SEEDS=$(or $(SEEDS),5000)

@@ -87,14 +87,7 @@ impl World {
         let (a, b) = (host(i), host(j));
         let fault = match self.rng.random_range(0..12) {
             0..3 => {
-                self.sim.crash(&*a);
-                let old = std::mem::replace(
-                    &mut *self.disks[i].lock().unwrap(),
-                    Disk::new(&mut self.rng),
-                );
-                self.coverage.wipes += 1;
-                self.coverage.member_wipes += usize::from(old.cluster().is_some());
-                self.sim.bounce(&*a);
+                self.wipe(i);
                 "wipe"
             }
             3 => {
@@ -126,12 +119,46 @@ impl World {
         self.trace.push(format!("{:?}: {fault} {a} ({b})", self.sim.elapsed()));
     }
 
+    fn wipe(&mut self, i: usize) {
+        self.sim.crash(host(i));
+        let old = std::mem::replace(&mut *self.disks[i].lock().unwrap(), Disk::new(&mut self.rng));
+        self.coverage.wipes += 1;
+        self.coverage.member_wipes += usize::from(old.cluster().is_some());
+        self.sim.bounce(host(i));
+    }
+
+    /// Delays the link between two members, wipes a third, and releases the link as soon as that
+    /// one has bootstrapped. A round then has answers from before and after, which is rare
+    /// otherwise.
+    fn wipe_during_round(&mut self) -> Result<(), String> {
+        let size = self.disks.len();
+        let first = self.rng.random_range(0..size);
+        let [i, j, third] = [0, 1, 2].map(|offset| (first + offset) % size);
+        (0..self.rng.random_range(10..90)).try_for_each(|_| self.step())?;
+        self.sim.hold(host(i), host(j));
+        (0..self.rng.random_range(5..40)).try_for_each(|_| self.step())?;
+        self.wipe(third);
+        let (now, [a, b, c]) = (self.sim.elapsed(), [i, j, third].map(host));
+        self.trace.push(format!("{now:?}: wipe {c}, with a delay between {a} and {b}"));
+        for _ in 0..200 {
+            self.step()?;
+            if self.disks[third].lock().unwrap().cluster().is_some() {
+                break;
+            }
+        }
+        self.repair(i, j);
+        Ok(())
+    }
+
     fn repair(&mut self, i: usize, j: usize) {
         self.sim.repair(host(i), host(j));
         self.sim.release(host(i), host(j));
     }
 
     fn run(&mut self) -> Result<Coverage, String> {
+        if self.disks.len() >= 3 && self.rng.random_ratio(1, 4) {
+            self.wipe_during_round()?;
+        }
         // A bootstrap takes about 100 ticks. Short runs end while it is in progress.
         let (ticks, faults) = (self.rng.random_range(50..500), self.rng.random_range(1..16));
         for _ in 0..ticks {
