@@ -68,3 +68,20 @@ func TestMembersAreSpreadOverZones(t *testing.T) {
 		return nil
 	})
 }
+
+// The flags that section 2 of the CIS Kubernetes Benchmark requires, in the form that kube-bench reads.
+func TestDefaultsMeetTheCISBenchmark(t *testing.T) {
+	manifests, err := render()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, flag := range []string{"etcd\n", "--cert-file=", "--key-file=", "--client-cert-auth=true", "--peer-cert-file=",
+		"--peer-key-file=", "--peer-client-cert-auth=true", "--trusted-ca-file="} {
+		if !strings.Contains(manifests, "- "+flag) {
+			t.Errorf("the command lacks %q", flag)
+		}
+	}
+	if strings.Contains(manifests, "auto-tls") {
+		t.Error("the members use self-signed certificates")
+	}
+}
