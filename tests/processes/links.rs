@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
 /// Flags of other programs that the manual mentions, and the placeholder `--flag`.
 const FOREIGN_FLAGS: &str = "\
-    --build --count-only --datastore-cafile --datastore-certfile --datastore-endpoint \
+    --build --check --count-only --datastore-cafile --datastore-certfile --datastore-endpoint \
     --datastore-keyfile --detach --discovery --etcd-image --etcd-servers --etcd-servers-overrides \
-    --flag --git --interactive --kubeconfig --learner --locked --no-block --no-password --now \
-    --peer-urls --physical --profile --raw --tag";
+    --flag --git --install --interactive --kubeconfig --learner --locked --no-block --no-password \
+    --now --peer-urls --physical --profile --raw --set --tag --wait";
 const ALERTS: &str = "deploy/prometheus/alerts.yml";
 
 /// File contents by path. Binary files are empty.

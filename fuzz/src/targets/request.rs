@@ -37,12 +37,15 @@ use crate::{
 };
 use base::{
     proto::{
-        care::{CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest, SetMembersRequest},
+        care::{
+            CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest, SetMembersRequest,
+        },
         command::{Command, command::Operation},
         connect::{
             ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest,
             ClustersSwitchRequest,
         },
+        diagnosis::DiagnoseRequest,
         etcdserverpb::{
             self, AlarmRequest, DefragmentRequest, DowngradeRequest, HashKvRequest, HashRequest,
             LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, MemberAddRequest,
@@ -55,7 +58,6 @@ use base::{
             RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest,
             RegionsShowRequest,
         },
-        diagnosis::DiagnoseRequest,
         throughput::{BudgetsSet, ThroughputShowRequest},
         v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
         v3lockpb::{LockRequest, UnlockRequest},

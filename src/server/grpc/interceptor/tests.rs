@@ -295,8 +295,17 @@ async fn learner_serves_only_local_rpcs() {
     assert_eq!(server.status(call(CHECK, 0)).await.0, Code::Ok, "learners serve health checks");
     let served = method::ALL.iter().filter(|method| is_served(method, ServingMode::Learner));
     let served: Vec<&str> = served.map(|method| method.name).collect();
-    let expected =
-        ["Range", "Status", "Defragment", "Snapshot", "Show", "ForceRecover", "Check", "Watch"];
+    let expected = [
+        "Range",
+        "Status",
+        "Defragment",
+        "Snapshot",
+        "Show",
+        "ForceRecover",
+        "Diagnose",
+        "Check",
+        "Watch",
+    ];
     assert_eq!(served, expected);
     assert!(method::ALL.iter().all(|method| is_served(method, ServingMode::Full)));
 }
@@ -311,7 +320,7 @@ async fn witness_serves_only_cluster_status() {
     }
     let served = method::ALL.iter().filter(|method| is_served(method, ServingMode::Witness));
     let served: Vec<&str> = served.map(|method| method.name).collect();
-    assert_eq!(served, ["MemberList", "Status", "Show"]);
+    assert_eq!(served, ["MemberList", "Status", "Show", "Diagnose"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -321,7 +330,7 @@ async fn starting_member_serves_only_status_and_recovery() {
     assert_eq!(server.status(call(LOCK, 0)).await, expect(Code::Unavailable, text));
     let served = method::ALL.iter().filter(|method| is_served(method, ServingMode::Starting));
     let served: Vec<&str> = served.map(|method| method.name).collect();
-    assert_eq!(served, ["Status", "Show", "ForceRecover", "Check", "Watch"]);
+    assert_eq!(served, ["Status", "Show", "ForceRecover", "Diagnose", "Check", "Watch"]);
 }
 
 fn is_served(method: &Method, mode: ServingMode) -> bool {
