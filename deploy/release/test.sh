@@ -33,14 +33,16 @@ debian() {
 # serves ROOT USER SERVER CLIENT: runs both programs in ROOT, in a network that has only loopback.
 serves() {
     mkdir -p "$1/proc" "$1/dev"
+    # An installer or a container runtime would provide this file.
+    echo '127.0.0.1 localhost' >"$1/etc/hosts"
     # shellcheck disable=SC2016
-    timeout 120 unshare --net --mount --pid --fork --kill-child bash -euc '
+    timeout --signal=KILL 120 unshare --net --mount --pid --fork --kill-child bash -euc '
         ip link set lo up
         mount -t proc proc "$1/proc"
         mount --rbind /dev "$1/dev"
         run() { env -i "$(command -v chroot)" --userspec="$2" "$1" "${@:5}"; }
         run "$@" "$3" --data-dir "$(mktemp -u /tmp/orrery-data-XXXXXX)" 2>"$0" &
-        for _ in $(seq 50); do run "$@" "$4" put greeting hello && break; sleep 0.2; done
+        run "$@" "$4" --dial-timeout=20s --command-timeout=20s put greeting hello
         [ "$(run "$@" "$4" get greeting --print-value-only)" = hello ]
         run "$@" "$3" status
         run "$@" "$3" --version | grep "^Git SHA: orrery-.*+[0-9a-f]\{12\}$"
