@@ -93,6 +93,11 @@ impl Container {
 }
 
 impl ThroughputResponse {
+    /// Returns the budgets in force, which are empty if none were set.
+    pub fn budgets(&self) -> Budgets {
+        self.in_force.as_ref().and_then(|set| set.budgets.clone()).unwrap_or_default()
+    }
+
     /// Returns the usage of each prefix, fullest first, with the percentage used of its key or byte
     /// quota, whichever is higher.
     pub fn quota_use(&self) -> Vec<(u64, &Limit)> {

@@ -17,7 +17,7 @@ use base::{
     small_file,
     tool::{
         Format, Invocation, Output,
-        client::{Connection, duration, rpc_failure},
+        client::{Connection, TokenAuth, duration, rpc_failure},
         failure::{self, Exit, Failure, failed},
         parse,
     },
@@ -156,16 +156,17 @@ impl Arguments {
         req: &SetMembersRequest,
     ) -> Result<SetMembersResponse, AttemptError> {
         // Failures with the generic exit status are about flags and files.
-        let classify = |failure: Failure| match failure.exit == Exit::Error
-            || failure.message.contains("authentication failed")
-        {
-            true => AttemptError::Permanent(failure),
-            false => AttemptError::Unavailable(failure),
+        let channel =
+            self.connection.dial(endpoint).await.map_err(|failure| match failure.exit {
+                Exit::Error => AttemptError::Permanent(failure),
+                _ => AttemptError::Unavailable(failure),
+            })?;
+        let login = self.connection.login().map_err(AttemptError::Permanent)?;
+        let call = async {
+            let user = TokenAuth::log_in(channel.clone(), login).await?;
+            CareClient::with_interceptor(channel, user).set_members(req.clone()).await
         };
-        let channel = self.connection.dial(endpoint).await.map_err(classify)?;
-        let user = self.connection.interceptor(channel.clone()).await.map_err(classify)?;
-        let resp = CareClient::with_interceptor(channel, user).set_members(req.clone()).await;
-        resp.map(tonic::Response::into_inner).map_err(|status| match status.code() {
+        call.await.map(tonic::Response::into_inner).map_err(|status| match status.code() {
             Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument => {
                 AttemptError::Permanent(rpc_failure(status))
             }

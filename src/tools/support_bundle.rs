@@ -81,7 +81,7 @@ async fn contents(target: &Target) -> Result<Vec<(String, String)>, Failure> {
     let metrics = async |(id, url): &(u64, String)| {
         let page = match timeout(target.timeout, target.connection.get(url, "/metrics")).await {
             Ok(Ok((_, page))) => page,
-            Ok(Err(failure)) => format!("# {}\n", failure.message),
+            Ok(Err(error)) => format!("# {error}\n"),
             Err(_) => "# timed out\n".to_owned(),
         };
         (format!("members/{id:x}/metrics.txt"), page)

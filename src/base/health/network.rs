@@ -6,6 +6,7 @@ use super::{
     EndpointFailure, Finding,
     Severity::{Note, Warning},
     cluster::{Cluster, ClusterMember},
+    resources::REPLACE_CERTIFICATE,
 };
 use crate::proto::diagnosis::PeerLink;
 
@@ -49,11 +50,9 @@ impl Cause {
     fn explain(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Cause::Waiting => ("member-waiting", "waits", ""),
-            Cause::Expired => (
-                "certificate-expired",
-                "a certificate has expired",
-                "Replace it, for example with `orrery certs`. Members reload the files.",
-            ),
+            Cause::Expired => {
+                ("certificate-expired", "a certificate has expired", REPLACE_CERTIFICATE)
+            }
             Cause::Tls => (
                 "tls-failed",
                 "TLS fails",

@@ -21,6 +21,10 @@ const FSYNC_P99_MAX_US: u64 = 500_000;
 /// How long before its expiry a certificate is reported.
 const CERTIFICATE_NOTICE_SECONDS: i64 = 21 * 86_400;
 
+/// The advice for a certificate that has expired, or soon will.
+pub(super) const REPLACE_CERTIFICATE: &str =
+    "Replace it, for example with `orrery certs`. Members reload the files.";
+
 const FREE_SPACE: &str = "Run `etcdctl compact REVISION` and `etcdctl defrag --cluster`, or raise \
                           --quota-backend-bytes.";
 
@@ -116,8 +120,7 @@ fn certificates(cluster: &Cluster<'_>) -> Vec<Finding> {
             age => ("certificate-expiring", format!("expires in {age}")),
         };
         let message = format!("The certificate in {flag} of {} {when}.", names.join(", "));
-        let fix = "Replace it, for example with `orrery certs`. Members reload the files.";
-        Finding::new(Warning, code, message, fix)
+        Finding::new(Warning, code, message, REPLACE_CERTIFICATE)
     };
     owners.into_iter().map(finding).collect()
 }

@@ -1,6 +1,7 @@
 //! Client connections for the tools, with etcdctl's flags, environment variables and messages.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     time::Duration,
@@ -242,10 +243,11 @@ impl Connection {
     ///
     /// # Errors
     /// Fails without a complete response. The caller applies a timeout.
-    pub async fn get(&self, endpoint: &str, path: &str) -> Result<(u16, String), Failure> {
-        let url: PeerUrl = self.url(endpoint).parse().map_err(failed)?;
-        let tls = url.tls.then(|| self.tls()).transpose()?;
-        http_get::get(&url.address, tls, path).await.map_err(interrupted)
+    pub async fn get(&self, endpoint: &str, path: &str) -> io::Result<(u16, String)> {
+        let url: PeerUrl = self.url(endpoint).parse().map_err(io::Error::other)?;
+        let tls = url.tls.then(|| self.tls()).transpose();
+        let tls = tls.map_err(|failure| io::Error::other(failure.message))?;
+        http_get::get(&url.address, tls, path).await
     }
 
     fn tls(&self) -> Result<Arc<rustls::ClientConfig>, Failure> {
@@ -284,19 +286,15 @@ impl Connection {
 
     /// Authenticates and returns the token; `None` if no user is set or authentication is disabled.
     pub async fn token(&self, channel: Channel) -> Result<Option<MetadataValue<Ascii>>, Failure> {
-        let Some((name, password)) = self.login()? else { return Ok(None) };
-        let request = AuthenticateRequest { name: name.into(), password: password.into() };
-        let token = authenticate(channel, request).await.map_err(rpc_failure)?;
-        let token = token.map(|token| token.parse()).transpose();
-        token.map_err(|_| interrupted("the token is not valid ASCII"))
+        Ok(self.interceptor(channel).await?.0)
     }
 
     /// Returns an interceptor that authenticates calls as the configured user, if any.
     ///
     /// # Errors
-    /// See [`Connection::token`].
+    /// Fails if the password cannot be read, or [`TokenAuth::log_in`] fails.
     pub async fn interceptor(&self, channel: Channel) -> Result<TokenAuth, Failure> {
-        self.token(channel).await.map(TokenAuth)
+        TokenAuth::log_in(channel, self.login()?).await.map_err(rpc_failure)
     }
 }
 
@@ -317,6 +315,22 @@ pub async fn authenticate(
 /// An interceptor that adds the auth token, if any, to each call.
 #[derive(Clone, Default)]
 pub struct TokenAuth(Option<MetadataValue<Ascii>>);
+
+impl TokenAuth {
+    /// Authenticates with the user name and password, if there are any.
+    ///
+    /// # Errors
+    /// See [`authenticate`].
+    pub async fn log_in(
+        channel: Channel,
+        login: Option<(&str, &str)>,
+    ) -> Result<TokenAuth, tonic::Status> {
+        let Some((name, password)) = login else { return Ok(TokenAuth(None)) };
+        let request = AuthenticateRequest { name: name.into(), password: password.into() };
+        let token = authenticate(channel, request).await?.map(|token| token.parse()).transpose();
+        token.map(TokenAuth).map_err(|_| tonic::Status::internal("the token is not valid ASCII"))
+    }
+}
 
 impl tonic::service::Interceptor for TokenAuth {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, tonic::Status> {

@@ -30,7 +30,7 @@ pub(super) fn json(resp: &ThroughputResponse) -> String {
         json!({ "name": usage.name, "rate": usage.rate.round(), "minutes": minutes })
     };
     let all = json!({
-        "budgets": budgets(resp),
+        "budgets": resp.budgets(),
         "tenants": resp.tenants.iter().map(tenant).collect::<Value>(),
         "stored": resp.stored,
         "silentMembers": resp.silent,
@@ -39,7 +39,7 @@ pub(super) fn json(resp: &ThroughputResponse) -> String {
 }
 
 pub(super) fn tables(resp: &ThroughputResponse) -> String {
-    let (budgets, left, right) = (budgets(resp), Column::left, Column::right);
+    let (budgets, left, right) = (resp.budgets(), Column::left, Column::right);
     if !budgets.is_enabled() {
         return "There are no budgets. `orrery rate-limit set --observe` starts metering.\n"
             .to_owned();
@@ -76,10 +76,6 @@ pub(super) fn tables(resp: &ThroughputResponse) -> String {
     }
     parts.extend((!notes.is_empty()).then_some(notes));
     parts.join("\n")
-}
-
-fn budgets(resp: &ThroughputResponse) -> Budgets {
-    resp.in_force.as_ref().and_then(|set| set.budgets.clone()).unwrap_or_default()
 }
 
 fn tenant(budgets: &Budgets, usage: &TenantUsage) -> [String; 7] {

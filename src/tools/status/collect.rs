@@ -13,7 +13,6 @@ use super::{Target, etcd};
 use base::{
     health::{EndpointFailure, Observation},
     proto::{
-        connect::CertificateEnd,
         diagnosis::{
             Depth, DiagnoseRequest, DiagnoseResponse, MemberReport,
             diagnosis_client::DiagnosisClient,
@@ -81,9 +80,7 @@ pub(crate) async fn collect(target: &Target) -> Result<Collected, Failure> {
         collector.handle(endpoint, reply)?;
     }
     let mut collected = collector.collected;
-    let expiry = |(flag, path)| {
-        Some(CertificateEnd { of: format!("--{flag}"), end: tls::file_expiry(flag, path)? })
-    };
+    let expiry = |(flag, path)| tls::file_expiry(flag, path);
     collected.observation.certificates = connection.certificates().filter_map(expiry).collect();
     collected.observation.now = now_ms() / 1000;
     collected.observation.failures.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
@@ -219,8 +216,8 @@ async fn brief(connection: &Connection, url: &str) -> Reply {
             Reply::Waiting(body[WAITING.len()..].trim().to_owned())
         }
         // With TLS 1.3, a rejected client certificate shows only on the first read.
-        Ok(Err(other)) if other.message.contains("alert") => {
-            Reply::Failed(Failure::new(Exit::Interrupted, format!("tls: {}", other.message)))
+        Ok(Err(error)) if tls::is_alert(&error) => {
+            Reply::Failed(Failure::new(Exit::Interrupted, format!("tls: {error}")))
         }
         _ => Reply::Failed(failure),
     }

@@ -13,7 +13,7 @@ pub(super) fn cards(resp: &ThroughputResponse) -> String {
     if resp.tenants.is_empty() {
         return String::new();
     }
-    let budgets = resp.in_force.as_ref().and_then(|set| set.budgets.clone()).unwrap_or_default();
+    let budgets = resp.budgets();
     let mut tenants: Vec<&TenantUsage> = resp.tenants.iter().collect();
     tenants.sort_by(|a, b| b.rate.total_cmp(&a.rate));
     let tenants = tenants.into_iter().take(ROWS_MAX).map(|tenant| {

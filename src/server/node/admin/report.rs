@@ -15,7 +15,6 @@ use crate::{
 use base::{
     proto::{
         care::{ClockRequest, ReportRequest, admin_peer_request::Query},
-        connect::CertificateEnd,
         diagnosis::{ListedMember, MemberReport, PeerLink},
         mark::now_ms,
     },
@@ -46,9 +45,7 @@ impl Admin {
             labels: Some(members.labels(MemberId(row.member.id)).clone()),
         });
         let files = ctx.options.certificates.clone();
-        let expiry = |(flag, path): (&str, std::path::PathBuf)| {
-            Some(CertificateEnd { of: format!("--{flag}"), end: tls::file_expiry(flag, &path)? })
-        };
+        let expiry = |(flag, path): (&str, std::path::PathBuf)| tls::file_expiry(flag, &path);
         let certificates = off_thread(move || files.into_iter().filter_map(expiry).collect()).await;
         let (care, (changes, leader_age)) = (self.local_status(), self.activity.leader_changes());
         let (disk_free, disk_reserve) = self.quota.fullest_disk().unwrap_or_default();
