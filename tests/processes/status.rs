@@ -5,7 +5,7 @@ use std::{
     fs,
     path::Path,
     process::{Command, Output},
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use etcd_client::Permission;
@@ -41,6 +41,13 @@ async fn shows(flags: &[&str], code: i32, expected: &[&str]) -> String {
     .await
 }
 
+/// Like [`shows`], right after a fault, and reports how long that took.
+async fn names(fault: &str, flags: &[&str], code: i32, expected: &[&str]) {
+    let start = Instant::now();
+    shows(flags, code, expected).await;
+    announce(&format!("{fault}: named after {:.1?}", start.elapsed()));
+}
+
 /// The first member is the only endpoint, so the others must be found through it.
 async fn follows_a_cluster_down_to_one_member(mut cluster: Cluster, release: &str, removal: &str) {
     let flags = ["--endpoints", &cluster.endpoint(0)];
@@ -49,7 +56,13 @@ async fn follows_a_cluster_down_to_one_member(mut cluster: Cluster, release: &st
     cluster.kill(&[2]);
     shows(&flags, 1, &["No further member may fail", "m2: not running", removal]).await;
     cluster.pause(&[1]);
-    shows(&flags, 2, &["The quorum is lost: 1 of 3", "m1: no response", "m2: not running"]).await;
+    names(
+        "lost quorum",
+        &flags,
+        2,
+        &["The quorum is lost: 1 of 3", "m1: no response", "m2: not running"],
+    )
+    .await;
     let json = orrery(&["status", flags[0], flags[1], "-w", "json"]).stdout;
     let json: Value = serde_json::from_slice(&json).unwrap();
     assert_eq!(
@@ -103,8 +116,13 @@ async fn names_a_full_disk() {
     let bytes = space.blocks_available() * space.fragment_size() - (30 << 20);
     let file = disk.path().join("other").display().to_string();
     testkit::tool::run("fallocate", &["--length", &bytes.to_string(), &file]).unwrap();
-    shows(&flags, 2, &["active NOSPACE alarm", "Free space on its disk", "The disk of m0 is full"])
-        .await;
+    names(
+        "full disk",
+        &flags,
+        2,
+        &["active NOSPACE alarm", "Free space on its disk", "The disk of m0 is full"],
+    )
+    .await;
     cluster.kill(&[0]);
     drop(disk);
 }
@@ -142,6 +160,7 @@ async fn names_expiring_and_expired_certificates() {
     let flags = ["--endpoints", &cluster.endpoint(0), &files[0], &files[1], &files[2]];
     shows(&flags, 0, &[" d "]).await;
     shows(&flags[..2], 2, &["TLS fails"]).await;
+    shows(&flags[..3], 2, &["TLS fails", "CertificateRequired"]).await;
     reissue(&dir, "server", "ca", 6);
     shows(&flags, 1, &["The certificate in --cert-file of m0, m1, m2 expires in "]).await;
     reissue(&dir, "peer", "peer-ca", -3);
@@ -150,7 +169,7 @@ async fn names_expiring_and_expired_certificates() {
     shows(&flags, 2, &["--cert of this command expired 3 days ago"]).await;
     reissue(&dir, "etcdclient", "ca", 300);
     reissue(&dir, "server", "ca", -3);
-    shows(&flags, 2, &["a certificate has expired", "`orrery certs`"]).await;
+    names("expired certificate", &flags, 2, &["a certificate has expired", "`orrery certs`"]).await;
     let missing = orrery(&["status", flags[0], flags[1], "--cacert=/nowhere"]);
     assert_eq!(missing.status.code(), Some(3), "{missing:?}");
 }
