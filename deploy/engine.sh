@@ -3,7 +3,6 @@
 # Needs root where no engine runs: it then installs and starts one of its own, with everything it
 # keeps in that directory. Base images that the engine lacks are made with debootstrap.
 
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/base
 engine=
 
 # Newer clients need plugins that Debian does not have; its own one goes with its engine.
@@ -19,11 +18,10 @@ ensure_engine() {
 }
 
 install_engine() {
-    command -v dockerd >/dev/null && command -v docker-compose >/dev/null \
-        && command -v debootstrap >/dev/null && return
+    command -v dockerd >/dev/null && command -v docker-compose >/dev/null && return
     apt-get update -qq
     DEBIAN_FRONTEND=noninteractive apt-get install --yes -qq --no-install-recommends \
-        docker.io docker-compose debootstrap >"$work/install.log" 2>&1 || {
+        docker.io docker-compose >"$work/install.log" 2>&1 || {
         cat "$work/install.log"
         return 1
     }
@@ -56,12 +54,6 @@ stop_engine() {
 
 make_base_image() {
     docker image inspect debian:bookworm-slim >/dev/null 2>&1 && return
-    if [ ! -f "$cache/bookworm.tar" ]; then
-        echo "making debian:bookworm-slim"
-        mkdir -p "$cache"
-        debootstrap --variant=minbase bookworm "$work/bookworm" >"$work/base.log"
-        tar --create --directory "$work/bookworm" --file "$cache/bookworm.tar.$$" .
-        mv "$cache/bookworm.tar.$$" "$cache/bookworm.tar"
-    fi
-    docker import "$cache/bookworm.tar" debian:bookworm-slim >/dev/null
+    "$(git rev-parse --show-toplevel)/deploy/debian-root.sh" "$work/bookworm"
+    tar --create --directory "$work/bookworm" . | docker import - debian:bookworm-slim >/dev/null
 }

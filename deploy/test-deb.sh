@@ -2,13 +2,11 @@
 # Installs a package in a Debian of its own, looks at what it did, starts the server as its user, and
 # takes the package away again. Usage: deploy/test-deb.sh PACKAGE
 #
-# Needs root. The base system is the one that deploy/test-compose.sh has kept, or else made with debootstrap,
-# which is installed where it is missing.
+# Needs root.
 set -euo pipefail
 
 package=$(realpath "$1")
 cd "$(dirname "$0")"
-base=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/base/bookworm.tar
 work=$(mktemp -d -t orrery-deb-XXXXXX)
 root=$work/root
 
@@ -20,17 +18,7 @@ finish() {
 }
 trap finish EXIT
 
-mkdir "$root"
-if [ -f "$base" ]; then
-    tar --extract --directory "$root" --file "$base"
-else
-    command -v debootstrap >/dev/null || {
-        apt-get update -qq
-        DEBIAN_FRONTEND=noninteractive apt-get install --yes -qq --no-install-recommends \
-            debootstrap >"$work/install.log" 2>&1 || { cat "$work/install.log"; exit 1; }
-    }
-    debootstrap --variant=minbase --include=adduser bookworm "$root" >"$work/debootstrap.log"
-fi
+./debian-root.sh "$root" adduser
 mount --bind /proc "$root/proc"
 cp "$package" "$root/orrery.deb"
 

@@ -2,34 +2,18 @@
 # Boots a Debian whose first process is systemd, installs a package in it, and has systemd run a member:
 # started, used, killed, stopped. Usage: deploy/test-unit.sh PACKAGE ETCDCTL
 #
-# Needs root. What is missing of debootstrap and systemd-nspawn is installed; the Debian is kept for next
-# time.
+# Needs root. Installs systemd-nspawn if it is missing.
 set -euo pipefail
 
 package=$(realpath "$1")
 etcdctl=$(realpath "$2")
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/base
-system=$cache/bookworm-systemd.tar
+here=$(dirname "$0")
 work=$(mktemp -d -t orrery-unit-XXXXXX)
 root=$work/root
 trap 'rm -rf "$work"' EXIT
 
-command -v debootstrap >/dev/null && command -v systemd-nspawn >/dev/null || {
-    apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install --yes -qq --no-install-recommends \
-        debootstrap systemd-container >"$work/install.log" 2>&1 || { cat "$work/install.log"; exit 1; }
-}
-mkdir -p "$cache" "$root"
-if [ -f "$system" ]; then
-    tar --extract --directory "$root" --file "$system"
-else
-    debootstrap --variant=minbase --include=adduser,systemd,systemd-sysv,dbus bookworm "$root" \
-        >"$work/debootstrap.log" || { cat "$work/debootstrap.log"; exit 1; }
-    tar --create --directory "$root" --file "$system.$$" --one-file-system .
-    mv "$system.$$" "$system"
-fi
-# An installer writes this file; debootstrap does not.
-echo "127.0.0.1 localhost" >"$root/etc/hosts"
+command -v systemd-nspawn >/dev/null || "$here/../tests/install-packages.sh" systemd-container
+"$here/debian-root.sh" "$root" adduser systemd systemd-sysv dbus
 install "$package" "$root/orrery.deb"
 install "$etcdctl" "$root/usr/local/bin/etcdctl"
 
