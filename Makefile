@@ -121,7 +121,7 @@ deb: setup $(DEB) ## build the Debian package and its debug symbols in deploy/ou
 	deploy/release/share.sh $(ORRERY)
 	$(DEB) --no-build --dbgsym --output deploy/out/
 
-# REGISTRY=HOST/PATH is the prefix of the image's names.
+# REGISTRY=HOST/PATH is the prefix of the image's names. ARCH=arm64 or amd64 cross-compiles.
 release: prepare $(DEB) ## build the tarball, package, image, chart and SBOM of HEAD in deploy/out/release/
 	@command -v jq >/dev/null && command -v dpkg-shlibdeps >/dev/null || tests/install-packages.sh jq dpkg-dev
 	rm -rf $(RELEASE)

@@ -13,9 +13,9 @@ work=$(mktemp -d "$(dirname "$program")/.symbols-XXXXXX")
 trap 'rm -rf "$work"' EXIT
 name=${program##*/}
 
-objcopy --only-keep-debug --compress-debug-sections=zlib "$program" "$work/$name.debug"
+"${OBJCOPY:-objcopy}" --only-keep-debug --compress-debug-sections=zlib "$program" "$work/$name.debug"
 # The link names the file and its checksum, not its place.
-(cd "$work" && objcopy --strip-all --add-gnu-debuglink="$name.debug" "$program" "$name")
+(cd "$work" && "${OBJCOPY:-objcopy}" --strip-all --add-gnu-debuglink="$name.debug" "$program" "$name")
 mv -f "$work/$name.debug" "$program.debug"
 # A new file in its place: cargo's own one has more names, and somebody may be running this one.
 mv -f "$work/$name" "$program"

@@ -20,7 +20,7 @@ oci_image() (
     trap 'rm -rf "$layout"' EXIT
     mkdir -p "$layout/blobs/sha256"
     layer=$(compress <"$1" | oci_blob "$layout" layer.v1.tar+gzip)
-    config=$(jq -nc --argjson config "$2" --arg arch "$(dpkg --print-architecture)" \
+    config=$(jq -nc --argjson config "$2" --arg arch "${ARCH:-$(dpkg --print-architecture)}" \
         --arg id "sha256:$(sha256sum <"$1" | cut -c-64)" --argjson time "${SOURCE_DATE_EPOCH:-0}" \
         '{created: ($time | todate), architecture: $arch, os: "linux", config: $config,
           rootfs: {type: "layers", diff_ids: [$id]}}' | oci_blob "$layout" config.v1+json)

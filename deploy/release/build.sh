@@ -1,8 +1,10 @@
 #!/bin/bash
-# Builds all files of a release of HEAD, for this machine's architecture. On the same Debian with the
-# same toolchains, they have the same bytes wherever the checkout and the caches are.
+# Builds all files of a release of HEAD. On the same Debian with the same toolchains, they have the same
+# bytes wherever the checkout and the caches are.
 #
-#   build.sh CACHE_DIR CARGO_DEB OUT_DIR      REGISTRY is the prefix of the image's names
+#   build.sh CACHE_DIR CARGO_DEB OUT_DIR
+#
+# REGISTRY is the prefix of the image's names. ARCH is amd64 or arm64; the default is this machine's.
 set -euo pipefail
 shopt -s inherit_errexit
 umask 022
@@ -10,6 +12,10 @@ cache=$(realpath -m "$1") cargo_deb=$(realpath "$2") out=$(realpath -m "$3")
 cd "$(dirname "$0")/../.."
 # shellcheck source=archive.bash
 . deploy/release/archive.bash
+# shellcheck source=target.bash
+. deploy/release/target.bash
+# shellcheck source=cross.bash
+. deploy/release/cross.bash
 
 for program in go jq dpkg-shlibdeps; do
     command -v $program >/dev/null || { echo "a release needs $program" >&2; exit 1; }
@@ -18,7 +24,18 @@ done
 ORRERY_COMMIT=$(git rev-parse --short=12 HEAD)
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
 export ORRERY_COMMIT SOURCE_DATE_EPOCH LC_ALL=C TZ=UTC CARGO_TARGET_DIR=$cache/target
-registry=${REGISTRY:-localhost} arch=$(dpkg --print-architecture) cargo_home=${CARGO_HOME:-$HOME/.cargo}
+registry=${REGISTRY:-localhost} cargo_home=${CARGO_HOME:-$HOME/.cargo}
+work=$(mktemp -d -t orrery-release-XXXXXX)
+trap 'rm -rf "$work"' EXIT
+
+cargo_flags=(--release --locked) deb_flags=() binary=$CARGO_TARGET_DIR/release/orrery cxx=${CXX:-c++}
+if [ -n "$emulator" ]; then
+    use_cross_toolchain "$cache" "$cpu"
+    export SYSROOT=$work/sysroot QEMU_LD_PREFIX=$work/sysroot
+    fetch_libraries "$SYSROOT" "$arch"
+    triple=$cpu-unknown-linux-gnu
+    deb_flags=(--target "$triple") binary=$CARGO_TARGET_DIR/$triple/release/orrery cxx=$cpu-linux-gnu-g++
+fi
 
 # Paths end up in panic messages, assertions and debug information. Later mappings take precedence.
 rust_flags=(--cfg tokio_unstable)
@@ -35,31 +52,29 @@ if [ "$arch" = arm64 ]; then
 fi
 
 # RocksDB is divided into units by the number of cores, which this caps.
-rocksdb() { OMP_THREAD_LIMIT=4 deploy/rocksdb/build.sh "$cache/rocksdb" "$@"; }
+rocksdb() { CXX=$cxx OMP_THREAD_LIMIT=4 deploy/rocksdb/build.sh "$cache/rocksdb" "$@"; }
 ROCKSDB_LIB_DIR=$(rocksdb --where)
 export ROCKSDB_LIB_DIR
 rocksdb >/dev/null &
-cargo build --release --locked -p orrery-server -p orrery-tools
+cargo build "${cargo_flags[@]}" -p orrery-server -p orrery-tools
 wait $!
-cargo build --release --locked --bin orrery
+cargo build "${cargo_flags[@]}" --bin orrery
 
-work=$(mktemp -d -t orrery-release-XXXXXX)
-trap 'rm -rf "$work"' EXIT
-binary=$CARGO_TARGET_DIR/release/orrery
-version=$("$binary" version -w json | jq -r .version) etcd_version=$("$binary" version -w json | jq -r .etcdVersion)
+versions=$(run_target "$binary" version -w json)
+version=$(jq -r .version <<<"$versions") etcd_version=$(jq -r .etcdVersion <<<"$versions")
 name=orrery-$version-linux-$arch
 mkdir -p "$work/out" "$work/$name/bin" "$work/chart"
 
 deploy/release/share.sh "$binary"
-"$cargo_deb" --no-build --dbgsym --quiet --output "$work/out/" >/dev/null
+"$cargo_deb" "${deb_flags[@]}" --no-build --dbgsym --quiet --output "$work/out/" >/dev/null
 
 cp "$binary" "$work/$name/bin/orrery"
 deploy/separate-symbols.sh "$work/$name/bin/orrery"
 mv "$work/$name/bin/orrery.debug" "$work/out/$name.debug"
-deploy/release/etcdctl.sh "$work/$name/bin/etcdctl"
+GOARCH=$arch deploy/release/etcdctl.sh "$work/$name/bin/etcdctl"
 programs=("$work/$name/bin/"{orrery,etcdctl})
 ln -s orrery "$work/$name/bin/etcdutl"
-cp -r "$CARGO_TARGET_DIR/release/share" "$work/$name"
+cp -r "$(dirname "$binary")/share" "$work/$name"
 install -m 644 LICENSE README.md CHANGELOG.md deploy/systemd/orrery.service "$work/$name"
 archive "$work" --mode=u=rwX,go=rX "$name" | compress >"$work/out/$name.tar.gz"
 

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Writes the container image to standard output, without a container engine or a base image. It has the
-# layout of etcd's image, and no shell. Its libraries and CA bundle come from this Debian system.
+# layout of etcd's image, and no shell. Its libraries and CA bundle come from this Debian system, or
+# its libraries from SYSROOT.
 #
 #   image.sh ORRERY ETCDCTL NAME...
 set -euo pipefail
@@ -9,6 +10,8 @@ umask 022
 here=$(dirname "$(realpath "$0")")
 # shellcheck source=archive.bash
 . "$here/archive.bash"
+# shellcheck source=target.bash
+. "$here/target.bash"
 
 work=$(mktemp -d -t orrery-root-XXXXXX)
 trap 'rm -rf "$work"' EXIT
@@ -18,8 +21,9 @@ install -D "$1" "$root/usr/local/bin/orrery"
 install -D "$2" "$root/usr/local/bin/etcdctl"
 ln -s orrery "$root/usr/local/bin/etcd"
 ln -s orrery "$root/usr/local/bin/etcdutl"
-for library in $(ldd "$1" | grep -o '/[^ ]*'); do
-    install -D "$library" "$root$library"
+libraries=$(libraries "$1")
+for library in $libraries; do
+    install -D "${SYSROOT:-}$library" "$root$library"
 done
 # Only Debian's CAs, not those that were added to this machine.
 mkdir -p "$root/etc/ssl/certs"
@@ -43,7 +47,7 @@ archive "$work/user" --owner=10001 --group=10001 ./certs ./var/lib/orrery >"$wor
 tar --concatenate --file "$work/layer.tar" "$work/user.tar"
 
 # As in etcd's image, the user is root, and there is a command but no entry point.
-config=$("$1" --version | jq -Rsc 'capture("Git SHA: orrery-(?<version>[^+\\s]+)\\+?(?<commit>\\S*)") | {
+config=$(run_target "$1" --version | jq -Rsc 'capture("Git SHA: orrery-(?<version>[^+\\s]+)\\+?(?<commit>\\S*)") | {
     Cmd: ["/usr/local/bin/etcd"], Env: ["PATH=/usr/local/bin"], WorkingDir: "/var/lib/etcd",
     ExposedPorts: {"2379/tcp": {}, "2380/tcp": {}},
     Labels: {"org.opencontainers.image.title": "Orrery", "org.opencontainers.image.version": .version,

@@ -6,9 +6,11 @@
 set -euo pipefail
 shopt -s inherit_errexit
 cd "$(dirname "$0")/../.."
+# shellcheck source=target.bash
+. deploy/release/target.bash
 
-crates=$(cargo tree --locked --package orrery --edges normal,no-proc-macro --prefix none --format '{p}|{l}' \
-    | sed -E 's/ \([^|]*\)//; s/ \(\*\)$//; s/ v/|/' | LC_ALL=C sort -u)
+crates=$(cargo tree --locked --package orrery --target "$cpu-unknown-linux-gnu" --edges normal,no-proc-macro \
+    --prefix none --format '{p}|{l}' | sed -E 's/ \([^|]*\)//; s/ \(\*\)$//; s/ v/|/' | LC_ALL=C sort -u)
 metadata=$(cargo metadata --format-version 1 --locked --filter-platform "$(rustc --print host-tuple)")
 
 # bundled CRATE: prints the library's version, which most -sys crates have as build metadata.
@@ -33,10 +35,17 @@ rust=$(rustc --version | cut -d' ' -f2)
     echo "pkg:github/lz4/lz4|$lz4|BSD-2-Clause|lz4_project:lz4"
     echo "pkg:github/facebook/zstd|$zstd|BSD-3-Clause OR GPL-2.0-only|facebook:zstandard"
     echo "pkg:github/rust-lang/rust|$rust|MIT OR Apache-2.0|rust-lang:rust"
-    dpkg-query --show --showformat='pkg:deb/debian/${Package}|${Version}\n' libc6 libgcc-s1 libstdc++6 ca-certificates
+    # shellcheck disable=SC2016
+    format=(--show --showformat='pkg:deb/debian/${Package}|${Version}\n')
+    dpkg-query "${format[@]}" ca-certificates
+    if [ -n "${SYSROOT:-}" ]; then
+        for package in "$SYSROOT"/*.deb; do dpkg-deb "${format[@]}" "$package"; done
+    else
+        dpkg-query "${format[@]}" {libc6,libgcc-s1,libstdc++6}:"$arch"
+    fi
     go version -m "$2" | awk 'NR == 1 { print "pkg:golang/stdlib|" substr($2, 3) }
         $1 == "mod" || $1 == "dep" { print "pkg:golang/" $2 "|" $3 }'
-} | jq -Rn --argjson orrery "$("$1" version -w json)" --argjson time "${SOURCE_DATE_EPOCH:-0}" '{
+} | jq -Rn --argjson orrery "$(run_target "$1" version -w json)" --argjson time "${SOURCE_DATE_EPOCH:-0}" '{
     bomFormat: "CycloneDX", specVersion: "1.5", version: 1,
     metadata: {timestamp: ($time | todate), component: {type: "application", name: "orrery",
         version: $orrery.version, licenses: [{expression: "Apache-2.0"}],

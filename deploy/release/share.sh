@@ -3,14 +3,16 @@
 #
 #   share.sh ORRERY
 set -euo pipefail
+# shellcheck source=target.bash
+. "$(dirname "$0")/target.bash"
 
 orrery=$1 share=$(dirname "$1")/share
 rm -rf "$share"
-"$orrery" completion --man "$share/man/man1"
+run_target "$orrery" completion --man "$share/man/man1"
 gzip -9 --no-name "$share"/man/man1/*
 for target in bash:bash-completion/completions/orrery zsh:zsh/vendor-completions/_orrery \
     fish:fish/vendor_completions.d/orrery.fish; do
     file=$share/${target#*:}
     mkdir -p "$(dirname "$file")"
-    "$orrery" completion "${target%%:*}" >"$file"
+    run_target "$orrery" completion "${target%%:*}" >"$file"
 done

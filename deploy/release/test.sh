@@ -3,44 +3,38 @@
 # and so does the binary of `cargo install --git`. Needs root.
 #
 #   test.sh RELEASE_DIR [PART...]     PART: files, tarball, package, image or cargo; default: all
+#
+# With ARCH set to another architecture, the programs run in an emulator, and the package is only unpacked.
 set -euo pipefail
 release=$(realpath "$1")
 cd "$(dirname "$0")/../.."
-[ $# -gt 1 ] || set -- "$1" files tarball package image cargo
+# shellcheck source=target.bash
+. deploy/release/target.bash
+if [ $# = 1 ]; then
+    set -- "$1" files tarball package image
+    [ -n "$emulator" ] || set -- "$@" cargo
+fi
 
 # The limit on the unpacked image.
 image_bytes_max=80000000
-base=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/base/bookworm-minimal.tar
 work=$(mktemp -d -t orrery-release-test-XXXXXX)
 trap 'rm -rf "$work"' EXIT
 mkdir "$work/tarball"
 tar --extract --file "$release"/orrery-*.tar.gz --directory "$work/tarball" --strip-components=1
 etcdctl=$work/tarball/bin/etcdctl
 
-# debian DIR: unpacks a minimal Debian.
-debian() {
-    if [ ! -f "$base" ]; then
-        command -v debootstrap >/dev/null || tests/install-packages.sh debootstrap
-        debootstrap --variant=minbase --include=adduser bookworm "$work/base" >"$work/debootstrap.log"
-        mkdir -p "$(dirname "$base")"
-        tar --create --file "$base.new" --directory "$work/base" --exclude='*.deb' .
-        mv "$base.new" "$base"
-    fi
-    mkdir "$1"
-    tar --extract --file "$base" --directory "$1"
-}
-
 # serves ROOT USER SERVER CLIENT: runs both programs in ROOT, in a network that has only loopback.
 serves() {
     mkdir -p "$1/proc" "$1/dev"
     # An installer or a container runtime would provide this file.
     echo '127.0.0.1 localhost' >"$1/etc/hosts"
+    [ -z "$emulator" ] || cp "$(command -v "$emulator")" "$1/emulator"
     # shellcheck disable=SC2016
-    timeout --signal=KILL 120 unshare --net --mount --pid --fork --kill-child bash -euc '
+    PREFIX=${emulator:+/emulator} timeout --signal=KILL 120 unshare --net --mount --pid --fork --kill-child bash -euc '
         ip link set lo up
         mount -t proc proc "$1/proc"
         mount --rbind /dev "$1/dev"
-        run() { env -i "$(command -v chroot)" --userspec="$2" "$1" "${@:5}"; }
+        run() { env -i "$(command -v chroot)" --userspec="$2" "$1" $PREFIX "${@:5}"; }
         run "$@" "$3" --data-dir "$(mktemp -u /tmp/orrery-data-XXXXXX)" 2>"$0" &
         run "$@" "$4" --dial-timeout=20s --command-timeout=20s put greeting hello
         [ "$(run "$@" "$4" get greeting --print-value-only)" = hello ]
@@ -60,19 +54,25 @@ check_files() {
 }
 
 check_tarball() {
-    debian "$work/tarball-root"
+    deploy/debian-root.sh "$work/tarball-root" adduser
     cp -r "$work/tarball"/{bin,share} "$work/tarball-root/usr/local"
     serves "$work/tarball-root" 65534:65534 /usr/local/bin/orrery /usr/local/bin/etcdctl
 }
 
 check_package() {
-    local root=$work/package-root
-    debian "$root"
+    local root=$work/package-root user=orrery:orrery
+    deploy/debian-root.sh "$root" adduser
     cp "$release"/orrery_*.deb "$root/orrery.deb"
     cp "$etcdctl" "$root/usr/local/bin"
-    chroot "$root" dpkg --install /orrery.deb
+    if [ -z "$emulator" ]; then
+        chroot "$root" dpkg --install /orrery.deb
+    else
+        dpkg-deb --field "$root/orrery.deb" Architecture Depends | tee /dev/stderr | grep -q "^Architecture: $arch"
+        dpkg-deb --extract "$root/orrery.deb" "$root"
+        user=65534:65534
+    fi
     ls "$root"/usr/share/{man/man1/orrery-status.1.gz,bash-completion/completions/orrery}
-    serves "$root" orrery:orrery /usr/bin/orrery /usr/local/bin/etcdctl
+    serves "$root" $user /usr/bin/orrery /usr/local/bin/etcdctl
 }
 
 check_image() {
@@ -90,7 +90,7 @@ check_image() {
 check_cargo() {
     local url=file://$PWD
     (cd "$work" && env -u CARGO_TARGET_DIR -u ROCKSDB_LIB_DIR cargo install --quiet --locked --git "$url" --root cargo orrery)
-    debian "$work/cargo-root"
+    deploy/debian-root.sh "$work/cargo-root" adduser
     cp "$work/cargo/bin/orrery" "$etcdctl" "$work/cargo-root/usr/local/bin"
     serves "$work/cargo-root" 65534:65534 /usr/local/bin/orrery /usr/local/bin/etcdctl
 }
