@@ -5,6 +5,7 @@ mod features;
 mod network;
 mod quorum;
 mod resources;
+mod security;
 
 use serde::Serialize;
 
@@ -114,7 +115,8 @@ impl Observation {
 
     pub fn assess(&self) -> Assessment {
         let cluster = Cluster::new(self);
-        let checks = [quorum::check, network::check, resources::check, features::check];
+        let checks =
+            [quorum::check, network::check, resources::check, features::check, security::check];
         let mut findings: Vec<Finding> = checks.iter().flat_map(|check| check(&cluster)).collect();
         findings.sort_by_key(|finding| finding.severity);
         findings.dedup();

@@ -153,6 +153,15 @@ pub struct Tls {
     pub server: Provider<ServerConfig>,
     /// Verifies a connecting peer's address against the SANs in its certificate.
     pub check_address: bool,
+    /// Ends a connection when the peer's certificate expires.
+    pub closes_at_expiry: bool,
+}
+
+impl Tls {
+    /// Returns when a connection in this state must end, if ever.
+    pub fn expiry(&self, connection: &rustls::CommonState) -> Option<crate::tls::Expiry> {
+        self.closes_at_expiry.then(|| crate::tls::Expiry::of_peer(connection))?
+    }
 }
 
 pub type Provider<T> = Arc<dyn Fn() -> Arc<T> + Send + Sync>;

@@ -113,7 +113,7 @@ pub mod care {
 /// The diagnosis service, re-exported from the `orrery` package.
 pub mod diagnosis {
     pub use super::command::{
-        DiagnoseRequest, DiagnoseResponse, ListedMember, MemberReport, PeerLink, PrefixQuotaUse,
-        diagnose_request::Depth, diagnosis_client, diagnosis_server,
+        DiagnoseRequest, DiagnoseResponse, Exposure, ListedMember, MemberReport, PeerLink,
+        PrefixQuotaUse, diagnose_request::Depth, diagnosis_client, diagnosis_server,
     };
 }

@@ -9,9 +9,11 @@ mod certificate;
 pub mod chain;
 mod client;
 pub mod der;
+mod expiring;
 mod expiry;
 mod generate;
 mod go_errors;
+mod identity;
 mod in_memory;
 mod key_pair;
 mod read;
@@ -32,14 +34,16 @@ pub use allowed_names::AllowList;
 use build::{client_config, server_config};
 pub use ca_set::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, have_common_ca};
 pub use client::{DialFlags, DialTls};
+pub use expiring::{Expiring, Expiry};
 pub use expiry::file_expiry;
 pub use generate::{CertificateAuthority, Usage, covers_hosts};
 pub use go_errors::go_error;
+pub use identity::{NameSource, UriPrefix};
 pub use in_memory::InlineTls;
 pub use key_pair::Mismatch;
 use reload::Reloader;
 pub use suites::Suites;
-pub use x509::{KeyKind, PublicKey, common_name, public_key};
+pub use x509::{KeyKind, PublicKey, public_key};
 
 /// ALPN protocols of the client listener, in order of preference.
 pub const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
@@ -76,6 +80,8 @@ pub struct TlsInfo {
     /// Certificate revocation list, in DER or PEM.
     pub crl: Option<PathBuf>,
     pub allowed: AllowList,
+    /// What names the holder of a client certificate.
+    pub name_source: NameSource,
     /// Verifies a connecting peer's address against its certificate. See [`address::check`].
     pub check_address: bool,
     pub protocol: Protocol,
@@ -254,6 +260,7 @@ impl TlsInfo {
             client_cert_auth: false,
             crl: None,
             allowed: AllowList::All,
+            name_source: NameSource::CommonName,
             check_address: false,
             protocol,
             flags,

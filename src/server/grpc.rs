@@ -67,7 +67,7 @@ use self::{
 };
 pub use self::{
     consistency::{ListenerDefault, ReadDefaults},
-    credentials::CommonName,
+    credentials::CertificateName,
     interceptor::FastPath,
     metrics::{Metrics, MetricsLevel},
 };

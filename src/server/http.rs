@@ -3,6 +3,7 @@
 
 mod access;
 mod authority;
+mod client_certificate;
 mod coalesce;
 mod connection_limit;
 mod debug;

@@ -123,6 +123,8 @@ settings! {
     Security {
         self_signed_cert_validity: u64 = "1",
             "Validity of --auto-tls and --peer-auto-tls certificates, in years.";
+        close_on_cert_expiry: bool = "false",
+            "Close a client or peer connection when the certificate of its other side expires.";
     }
     Auth {
         bcrypt_cost: u64 = "10",

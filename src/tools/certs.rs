@@ -196,6 +196,7 @@ mod tests {
             client_cert_auth: true,
             crl: None,
             allowed: AllowList::All,
+            name_source: base::tls::NameSource::CommonName,
             check_address: false,
             protocol: Protocol::default(),
             flags: FlagNames::CLIENTS,

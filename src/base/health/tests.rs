@@ -167,3 +167,30 @@ fn without_probes_only_reporting_members_count() {
     assert!(assessment.findings[0].fix.ends_with("`etcdctl member remove 2`"));
     assert_eq!(assessment.members[1].state, "unknown");
 }
+
+#[test]
+fn names_what_is_open() {
+    use crate::proto::diagnosis::Exposure;
+
+    let notes = |change: fn(u64, &mut Exposure)| {
+        let mut observation = healthy();
+        for report in &mut observation.reports {
+            let mut exposure = Exposure { is_auth_disabled: true, ..Exposure::default() };
+            change(report.id, &mut exposure);
+            report.exposure = Some(exposure);
+        }
+        let findings = super::security::check(&Cluster::new(&observation));
+        findings.into_iter().map(|finding| finding.message).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(notes(|_, _| ()), "");
+    assert_eq!(
+        notes(|id, open| open.clients_without_tls = id == 2),
+        "Traffic is not encrypted at b. Every client may read and change all keys at b."
+    );
+    assert_eq!(
+        notes(|_, open| (open.clients_unverified, open.is_auth_disabled) = (true, false)),
+        ""
+    );
+    assert_eq!(notes(|_, open| open.peers_unverified = true), "Peers are not authenticated.");
+    assert!(notes(|_, open| open.clients_may_join = true).starts_with("One CA signs"));
+}

@@ -90,5 +90,7 @@ fn verifier(files: &TlsInfo, provider: &Arc<CryptoProvider>) -> Result<Verifier,
         None => Vec::new(),
     };
     let store = TrustStore { roots, crls };
-    Ok(Verifier::new(store, files.allowed.clone(), provider))
+    let mut verifier = Verifier::new(store, files.allowed.clone(), provider);
+    verifier.name_source = files.name_source;
+    Ok(verifier)
 }

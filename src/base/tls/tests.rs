@@ -37,6 +37,7 @@ impl TestPki {
             client_cert_auth: true,
             crl: None,
             allowed: AllowList::All,
+            name_source: NameSource::CommonName,
             check_address: false,
             protocol: Protocol::default(),
             flags: FlagNames::PEERS,

@@ -17,8 +17,9 @@ use rustls::{
 };
 
 use super::{
-    AllowList,
+    AllowList, NameSource,
     chain::{CertError, Certificate, Purpose, SigVerifier, TrustStore},
+    identity,
 };
 
 /// Verifies client and server certificates against a trust store and an allow list.
@@ -26,6 +27,8 @@ use super::{
 pub(super) struct Verifier {
     store: TrustStore,
     allowed: AllowList,
+    /// What a client certificate must have to name its holder.
+    pub(super) name_source: NameSource,
     signatures: SigVerifier,
     /// Subjects of the trusted CAs, which clients use to select a certificate.
     hints: Vec<DistinguishedName>,
@@ -35,7 +38,8 @@ impl Verifier {
     pub(super) fn new(store: TrustStore, allowed: AllowList, provider: &CryptoProvider) -> Self {
         let names = store.roots.iter().map(|ca| ca.subject.clone());
         let hints = names.map(DistinguishedName::from).collect();
-        Verifier { store, allowed, signatures: SigVerifier::new(provider), hints }
+        let (name_source, signatures) = (NameSource::CommonName, SigVerifier::new(provider));
+        Verifier { store, allowed, name_source, signatures, hints }
     }
 
     /// # Errors
@@ -112,6 +116,9 @@ impl ClientCertVerifier for Verifier {
     ) -> Result<ClientCertVerified, Error> {
         self.verify(certificate, chain, Purpose::Client, now)?;
         self.allowed.check(certificate)?;
+        if self.name_source == NameSource::Uri {
+            identity::uri(certificate)?;
+        }
         Ok(ClientCertVerified::assertion())
     }
 
@@ -148,7 +155,9 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         self.verify(certificate, chain, Purpose::Server, now)?;
-        verify_host(certificate, name)?;
+        if !matches!(self.allowed, AllowList::Uris(_)) {
+            verify_host(certificate, name)?;
+        }
         self.allowed.check(certificate)?;
         Ok(ServerCertVerified::assertion())
     }

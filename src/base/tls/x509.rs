@@ -1,6 +1,5 @@
 //! Accessors for certificate fields and public keys.
 
-use rustls::ServerConnection;
 use x509_parser::{
     certificate::X509Certificate, extensions::ParsedExtension, pem::Pem, prelude::FromDer,
     public_key::RSAPublicKey, x509::SubjectPublicKeyInfo,
@@ -19,13 +18,6 @@ pub enum KeyKind {
     Rsa,
     Ecdsa,
     Ed25519,
-}
-
-/// Returns the common name of the verified client certificate, which may be empty. Returns `None`
-/// if the client presented no certificate.
-pub fn common_name(connection: &ServerConnection) -> Option<String> {
-    let certificate = connection.peer_certificates()?.first()?;
-    Some(subject_name(certificate).unwrap_or_default())
 }
 
 /// Returns the subject's common name. As in Go, the last one wins if there are several.

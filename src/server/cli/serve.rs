@@ -6,6 +6,7 @@ mod consistency;
 mod credentials;
 mod discovery;
 mod exit;
+mod exposure;
 mod features;
 pub(crate) mod identity;
 mod listeners;
@@ -354,6 +355,7 @@ fn tls(config: &Config, data_dir: &DataDir) -> Result<Tls, tls::Error> {
         None => None,
         Some(files) => Some(PeerTls {
             check_address: files.check_address,
+            closes_at_expiry: config.settings.close_on_cert_expiry,
             server: ServerTls::load(&files, PEER_PROTOCOLS)?,
             client: ClientTls::load(&files, PEER_PROTOCOLS)?,
         }),

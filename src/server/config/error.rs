@@ -163,6 +163,12 @@ pub enum Error {
         "AllowedCNs and AllowedHostnames are mutually exclusive (cns={names}, hostnames={hosts})"
     )]
     AllowListConflict { names: String, hosts: String },
+    #[error("--{flag} {value:?}: {reason}")]
+    InvalidUri { flag: &'static str, value: String, reason: &'static str },
+    #[error("--{0} and --{1} are mutually exclusive")]
+    UriListConflict(&'static str, &'static str),
+    #[error("--{flag} has no effect without an https URL in --{listen}, a certificate and --{ca}")]
+    UriWithoutCa { flag: &'static str, listen: &'static str, ca: &'static str },
     #[error("selfSignedCertValidity is invalid,it should be greater than 0")]
     NoValidity,
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]

@@ -42,8 +42,10 @@ const CLIENTS: Section = (
         ("allowed-hostname", F("client-cert-allowed-hostname")),
         // Only peer connections have this check.
         ("skip-client-san-verification", Ignored),
-        // Orrery extension.
+        // Orrery extensions.
         ("crl-file", F("client-crl-file")),
+        ("allowed-uri", F("client-cert-allowed-uri")),
+        ("identity", F("client-cert-identity")),
     ],
 );
 
@@ -60,8 +62,9 @@ const PEERS: Section = (
         ("allowed-cn", F("peer-cert-allowed-cn")),
         ("allowed-hostname", F("peer-cert-allowed-hostname")),
         ("skip-client-san-verification", F("peer-skip-client-san-verification")),
-        // Orrery extension.
+        // Orrery extensions.
         ("crl-file", F("peer-crl-file")),
+        ("allowed-uri", F("peer-cert-allowed-uri")),
     ],
 );
 

@@ -209,7 +209,7 @@ const ORRERY_FLAGS: &[Flag] = &[
         "Default read consistency per listener, as URL=LEVEL,... with URLs from \
          --listen-client-urls."),
     flag(Member, "identity-consistency", Text, "", Active,
-        "Default read consistency per user or client certificate common name, as NAME=LEVEL,..."),
+        "Default read consistency per user or client certificate name, as NAME=LEVEL,..."),
     flag(Clustering, "timing", Choice(TIMING_PRESETS), "auto", Active,
         "Cluster-wide heartbeat and election timeout preset: auto (from measured latency), lan, regional or global."),
     flag(Clustering, "region", Label, "", Active,
@@ -224,6 +224,13 @@ const ORRERY_FLAGS: &[Flag] = &[
          and otherwise joins."),
     flag(Clustering, "members-file", Text, "", Active,
         "Path to a file with the value of --members. Read again while the member waits."),
+    flag(Security, "client-cert-identity", Choice(&["cn", "uri"]), "cn", Active,
+        "What names the user and tenant of a client certificate: its common name, or its only URI."),
+    flag(Security, "client-cert-allowed-uri", List, "", Active,
+        "Comma-separated URIs; a client certificate's only URI must be one of them, or below one."),
+    flag(Security, "peer-cert-allowed-uri", List, "", Active,
+        "Like --client-cert-allowed-uri, for peers. Replaces the checks of their host names and \
+         addresses."),
     flag(Recovery, "backup-to", Text, "", Active,
         "Enable continuous backup to file:///DIR, s3://BUCKET/PATH, az://CONTAINER/PATH or gs://BUCKET/PATH."),
     flag(Recovery, "backup-key-file", Text, "", Active,

@@ -229,6 +229,31 @@ fn validates_tls_versions_and_suites() {
 }
 
 #[test]
+fn uri_flags_need_verified_certificates() {
+    let (files, uri) = ("--peer-cert-file a --peer-key-file b", "--peer-cert-allowed-uri s://a/b");
+    let needs = "has no effect without an https URL in --listen-peer-urls, a certificate and \
+                 --peer-trusted-ca-file";
+    rejects(&format!("{files} {uri}"), &format!("--peer-cert-allowed-uri {needs}"));
+    rejects(
+        "--client-cert-identity uri",
+        "--client-cert-identity has no effect without an https URL in --listen-client-urls, a \
+         certificate and --trusted-ca-file",
+    );
+    let flags = format!("{files} --peer-trusted-ca-file c {uri}");
+    rejects(
+        &format!("{flags} --peer-cert-allowed-cn d"),
+        "--peer-cert-allowed-uri and --peer-cert-allowed-cn are mutually exclusive",
+    );
+    rejects(
+        &format!("{flags}/*"),
+        "--peer-cert-allowed-uri \"s://a/b/*\": wildcards are not supported; a URI also allows \
+         all URIs below it",
+    );
+    let tls::Source::Files(files) = config(&flags).peers.tls else { panic!("no TLS") };
+    assert!(!files.check_address);
+}
+
+#[test]
 fn allowed_cn_and_hostname_conflict() {
     let files = "--peer-cert-file a --peer-key-file b";
     rejects(

@@ -132,6 +132,7 @@ fn listeners(
     // Peer TLS is always loaded, because dialing may need it even if the listeners are plaintext.
     let is_needed = names.listen == PEERS.listen || clients_need_tls(raw)?;
     let tls = security::source(raw, names, is_needed, warnings)?;
+    security::check_uris(raw, names, &tls)?;
     for listener in &listen {
         let url = &listener.url;
         if url.tls && tls == tls::Source::None {

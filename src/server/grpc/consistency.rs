@@ -247,7 +247,7 @@ impl ReadPolicy {
             let creds = credentials::extract(request);
             let caller = admission.authenticate(&creds).await?;
             let name = match caller.user.as_str() {
-                "" => creds.common_name.as_deref().unwrap_or_default(),
+                "" => creds.certificate_user.as_deref().unwrap_or_default(),
                 user => user,
             };
             if let Some(default) = defaults.identities.get(name) {

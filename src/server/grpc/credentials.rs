@@ -7,11 +7,11 @@ use http::{Extensions, HeaderMap};
 
 use crate::{grpc::http_header, node::PresentedCredentials};
 
-/// Request extension with the common name of the connection's verified client certificate.
+/// Request extension with the name in the connection's verified client certificate.
 #[derive(Clone, Debug)]
-pub struct CommonName(pub Arc<str>);
+pub struct CertificateName(pub Arc<str>);
 
-/// The common name of a JSON gateway client. As in etcd, it is not used for authentication.
+/// The certificate name of a JSON gateway client. As in etcd, it is not used for authentication.
 #[derive(Clone, Debug)]
 struct GatewayName(Arc<str>);
 
@@ -28,10 +28,10 @@ pub(crate) fn from_http(headers: &HeaderMap, extensions: &Extensions) -> Present
     let token = token.map(|value| String::from_utf8_lossy(value.as_bytes()));
     let token = token.map(|text| text.strip_prefix("Bearer ").unwrap_or(&text).to_owned());
     let by_gateway = http_header::find(headers, GATEWAY).is_some();
-    let name = extensions.get::<CommonName>().map(|cn| &cn.0);
+    let name = extensions.get::<CertificateName>().map(|cn| &cn.0);
     PresentedCredentials {
         token,
-        common_name: name.filter(|_| !by_gateway).cloned(),
+        certificate_user: name.filter(|_| !by_gateway).cloned(),
         certificate: name.or_else(|| extensions.get::<GatewayName>().map(|cn| &cn.0)).cloned(),
         address: remote(extensions),
     }
@@ -45,7 +45,7 @@ pub(crate) fn remote(extensions: &Extensions) -> Option<SocketAddr> {
 /// Returns the connection extensions that the JSON gateway forwards.
 pub(crate) fn for_gateway(received: &Extensions) -> Extensions {
     let mut forwarded = Extensions::new();
-    if let Some(CommonName(name)) = received.get() {
+    if let Some(CertificateName(name)) = received.get() {
         forwarded.insert(GatewayName(Arc::clone(name)));
     }
     if let Some(address) = received.get::<ConnectInfo<SocketAddr>>() {
@@ -69,11 +69,11 @@ mod tests {
             .iter()
             .map(|(name, value)| (http::HeaderName::from_static(name), value.parse().unwrap()));
         let mut extensions = Extensions::new();
-        extensions.insert(CommonName("client".into()));
+        extensions.insert(CertificateName("client".into()));
         let creds = from_http(&headers.collect(), &extensions);
         let expected = PresentedCredentials {
             token: token.map(str::to_owned),
-            common_name: name.map(|name| name.into()),
+            certificate_user: name.map(|name| name.into()),
             certificate: Some("client".into()),
             address: None,
         };
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn gateway_certificate_selects_tenant_but_not_user() {
         let mut extensions = Extensions::new();
-        extensions.insert(CommonName("root".into()));
+        extensions.insert(CertificateName("root".into()));
         let creds = from_http(&HeaderMap::new(), &for_gateway(&extensions));
         let certificate = Some("root".into());
         assert_eq!(creds, PresentedCredentials { certificate, ..PresentedCredentials::default() });

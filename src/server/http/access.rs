@@ -11,7 +11,7 @@ use axum::{
 };
 use tower::ServiceExt;
 
-use crate::{grpc::CommonName, http::text};
+use crate::{grpc::CertificateName, http::text};
 
 /// A set of allowed names, or a wildcard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -90,7 +90,8 @@ async fn check_access(State(guard): State<Arc<Guard>>, mut request: Request) -> 
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
         return text(StatusCode::MISDIRECTED_REQUEST, unknown_host(host));
     }
-    let has_cn = request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
+    let has_cn =
+        request.extensions().get::<CertificateName>().is_some_and(|name| !name.0.is_empty());
     if has_cn && request.uri().path().starts_with("/v3/") && auth_enabled() {
         return text(StatusCode::BAD_REQUEST, CN_IGNORED.to_owned());
     }
@@ -235,7 +236,7 @@ mod tests {
         ] {
             let routes = Router::new().route("/{*path}", any(async || "page"));
             let mut request = Request::builder().uri(path).body(Body::empty()).unwrap();
-            request.extensions_mut().insert(CommonName(name.into()));
+            request.extensions_mut().insert(CertificateName(name.into()));
             let guard = Access::default().guard(routes, Arc::new(move || auth));
             let response = guard.oneshot(request).await.unwrap();
             assert_eq!(response.status(), status, "{name:?} {path} {auth}");

@@ -17,7 +17,7 @@ use axum::{
 };
 use futures::{
     FutureExt,
-    future::{BoxFuture, Either, Map},
+    future::{BoxFuture, Either, Map, OptionFuture},
 };
 use hyper::{body::Incoming, service::Service};
 use hyper_util::{
@@ -34,6 +34,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    client_certificate::{ClientCertificate, EXPIRY_GRACE},
     coalesce::CoalescingWriter,
     connection_limit::{ConnectionLimiter, Slot},
     drain::DrainOnDrop,
@@ -42,7 +43,7 @@ use super::{
     socket::AcceptedSocket,
 };
 use crate::{
-    grpc::{CommonName, GrpcRoutes, is_grpc},
+    grpc::{CertificateName, GrpcRoutes, is_grpc},
     settings::Settings,
 };
 use base::tls;
@@ -69,6 +70,10 @@ pub struct HttpConfig {
     /// Closes connections that do not start with a GET. gRPC clients then use another endpoint,
     /// whereas they would pass an error status on to their callers.
     pub is_get_only: bool,
+    /// What names the holder of a client certificate.
+    pub name_source: tls::NameSource,
+    /// Closes a connection when the client's certificate expires.
+    pub closes_at_expiry: bool,
 }
 
 impl From<&Settings> for HttpConfig {
@@ -82,6 +87,8 @@ impl From<&Settings> for HttpConfig {
             ping_after: pings.then_some(interval),
             ping_timeout: timeout,
             is_get_only: false,
+            name_source: tls::NameSource::CommonName,
+            closes_at_expiry: settings.close_on_cert_expiry,
         }
     }
 }
@@ -320,8 +327,10 @@ impl Server {
         };
         let error = match handshake {
             Ok(Ok(socket)) => {
-                let name = tls::common_name(socket.get_ref().1);
-                let client = name.map(|name| CommonName(name.into()));
+                let client = ClientCertificate::read(socket.get_ref().1, &self.config);
+                // Also ends a WebSocket, which outlives its HTTP connection.
+                let end = client.as_ref().and_then(|client| client.expiry);
+                let socket = tls::Expiring::new(socket, end.map(|end| end.plus(EXPIRY_GRACE)));
                 return self.serve_http(AcceptedSocket::new(socket, slot), svc, addr, client).await;
             }
             Ok(Err(error)) => error,
@@ -342,7 +351,7 @@ impl Server {
         mut socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
         svc: ListenerServices,
         addr: Option<SocketAddr>,
-        client: Option<CommonName>,
+        client: Option<ClientCertificate>,
     ) {
         if self.config.is_get_only {
             let first = timeout(HANDSHAKE_TIMEOUT, socket.peek_byte());
@@ -351,6 +360,7 @@ impl Server {
             };
         }
         let slot = socket.slot().clone();
+        let (client, expiry) = client.map(|client| (client.name, client.expiry)).unzip();
         let service = ConnService { svc, addr, client, slot: slot.clone() };
         let spawner = Spawner::default();
         let builder = builder(self.config, spawner.clone());
@@ -366,6 +376,12 @@ impl Server {
                     outcome = rpcs.run(connection.as_mut()) => outcome,
                     () = self.abort.cancelled() => return,
                 }
+            }
+            Some(()) = OptionFuture::from(expiry.flatten().map(tls::Expiry::wait)) => {
+                let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
+                tracing::info!(remote_addr, "closing a connection whose client certificate expired");
+                connection.as_mut().graceful_shutdown();
+                timeout(EXPIRY_GRACE, rpcs.run(connection.as_mut())).await.unwrap_or(Ok(()))
             }
             // Queued RPCs have not started, so the client can safely retry them elsewhere.
             () = slot.evicted() => {
@@ -392,7 +408,7 @@ impl Server {
 struct ConnService {
     svc: ListenerServices,
     addr: Option<SocketAddr>,
-    client: Option<CommonName>,
+    client: Option<CertificateName>,
     slot: Arc<Slot>,
 }
 

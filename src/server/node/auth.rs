@@ -46,10 +46,9 @@ const TOKEN_POLL: Duration = Duration::from_millis(5);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PresentedCredentials {
     pub token: Option<String>,
-    /// Common name of the verified client certificate; empty if it has none.
-    pub common_name: Option<Arc<str>>,
-    /// The common name, even where it does not authenticate, as on the JSON gateway. Selects the
-    /// tenant.
+    /// The common name or URI of the verified client certificate; empty if it has none.
+    pub certificate_user: Option<Arc<str>>,
+    /// That name, even where it does not authenticate, as on the JSON gateway. Selects the tenant.
     pub certificate: Option<Arc<str>>,
     /// The client's remote address, if the listener knows it.
     pub address: Option<SocketAddr>,
@@ -317,7 +316,7 @@ impl Authenticator {
         if let Some(token) = &creds.token {
             return self.verify_token(token).await.map(Some);
         }
-        let name = creds.common_name.as_ref().filter(|_| self.deps().options.by_common_name);
+        let name = creds.certificate_user.as_ref().filter(|_| self.deps().options.by_certificate);
         Ok(name.map(|name| UserInfo { user: name.as_ref().to_owned(), auth_revision: None }))
     }
 

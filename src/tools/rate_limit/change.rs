@@ -40,7 +40,7 @@ pub(crate) struct Flags {
     /// Comma-separated users whose requests are charged to the container; "" clears the list.
     #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
     users: Option<Vec<String>>,
-    /// Comma-separated client certificate common names whose requests are charged to the container;
+    /// Comma-separated client certificate names whose requests are charged to the container;
     /// "" clears the list.
     #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
     certificates: Option<Vec<String>>,
@@ -69,7 +69,7 @@ pub(crate) struct Flags {
     /// Throttle nothing, and only count the requests that would have been throttled.
     #[arg(long, group = "change", num_args = 0..=1, default_missing_value = "true")]
     observe: Option<bool>,
-    /// Comma-separated users and certificate common names that are never throttled [default: root,
+    /// Comma-separated users and certificate names that are never throttled [default: root,
     /// kube-etcd-healthcheck-client].
     #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
     admins: Option<Vec<String>>,

@@ -37,11 +37,8 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         warn!("{warning}");
     }
     let backup = config.admin.backup.as_ref().map(BackupStore::open).transpose()?;
-    let has_peer_ca = match &config.peers.tls {
-        tls::Source::Files(files) => matches!(files.trust, tls::Trust::File(_)),
-        _ => false,
-    };
-    let by_certificate = has_peer_ca && config.peers.listen.iter().all(|listen| listen.url.tls);
+    let exposure = super::exposure::of(config);
+    let by_certificate = !exposure.peers_without_tls && !exposure.peers_unverified;
     let join_policy = JoinPolicy { by_certificate, token: token(config)? };
     let can_join = config.admin.joins();
     ensure!(
@@ -49,7 +46,7 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         "{} needs --peer-trusted-ca-file, with https at all peer URLs, or --join-token-file",
         if config.admin.members.is_some() { "--members" } else { "--join" }
     );
-    if by_certificate && clients_may_join(config) {
+    if by_certificate && exposure.clients_may_join {
         warn!(
             "one CA is trusted for peers and clients, so a client's certificate can join the \
              cluster as a voter; use a separate --peer-trusted-ca-file, or set \
@@ -64,6 +61,7 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         auto_compacts: config.auto_compaction.is_some(),
         backup,
         can_join,
+        exposure,
         certificates: [&config.clients, &config.peers]
             .into_iter()
             .flat_map(Listeners::certificates)
@@ -73,18 +71,6 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         flags: config.admin.set_flags.clone(),
         ..Default::default()
     })
-}
-
-/// Returns whether the peer listeners would accept client certificates.
-fn clients_may_join(config: &Config) -> bool {
-    let tls::Source::Files(peers) = &config.peers.tls else { return false };
-    let tls::Source::Files(clients) = &config.clients.tls else { return false };
-    match (&peers.trust, &clients.trust, &peers.allowed) {
-        (tls::Trust::File(peer_ca), tls::Trust::File(client_ca), tls::AllowList::All) => {
-            tls::have_common_ca(peer_ca, client_ca)
-        }
-        _ => false,
-    }
 }
 
 fn token(config: &Config) -> anyhow::Result<Option<Bytes>> {

@@ -19,9 +19,9 @@ pub(super) fn load(config: &Config) -> Result<Options, JwtError> {
             TokenKind::Jwt(Arc::new(Jwt::load(&files)?))
         }
     };
-    let by_common_name = match &config.clients.tls {
+    let by_certificate = match &config.clients.tls {
         tls::Source::Files(files) => files.client_cert_auth,
         tls::Source::None | tls::Source::Automatic { .. } => false,
     };
-    Ok(Options { tokens, bcrypt_cost, by_common_name })
+    Ok(Options { tokens, bcrypt_cost, by_certificate })
 }

@@ -44,6 +44,7 @@ pub(super) struct PeerTls {
     pub(super) client: ClientTls,
     /// Verify a peer's address against the SANs in its certificate.
     pub(super) check_address: bool,
+    pub(super) closes_at_expiry: bool,
 }
 
 /// A running member and its client listeners. Holds the data directory lock until dropped.
@@ -181,11 +182,12 @@ impl Server {
 }
 
 fn transport(tls: PeerTls) -> PeerTransport {
-    let PeerTls { server, client, check_address } = tls;
+    let PeerTls { server, client, check_address, closes_at_expiry } = tls;
     PeerTransport {
         client: Arc::new(move || client.current()),
         server: Arc::new(move || server.current()),
         check_address,
+        closes_at_expiry,
     }
 }
 

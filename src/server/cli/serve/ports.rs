@@ -19,7 +19,7 @@ use crate::{
 };
 use base::{
     network::{listen, remove_stale_socket},
-    tls::ServerTls,
+    tls::{ServerTls, Source},
 };
 
 /// Accept backlog. The kernel caps it at the system maximum.
@@ -94,7 +94,10 @@ impl Ports {
         shutdown: &CancellationToken,
     ) {
         let tls = tls.map(|tls| Arc::new(move || tls.current()) as TlsSource);
-        let config = http::HttpConfig::from(&clients.config.settings);
+        let mut config = http::HttpConfig::from(&clients.config.settings);
+        if let Source::Files(files) = &clients.config.clients.tls {
+            config.name_source = files.name_source;
+        }
         for port in self.bound {
             let services = port.services(clients, tls.as_ref());
             let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());

@@ -10,6 +10,9 @@ pub(crate) struct ListenerFlags {
     auto: &'static str,
     allowed_names: &'static str,
     allowed_hosts: &'static str,
+    allowed_uris: &'static str,
+    /// Only client certificates name users.
+    identity: Option<&'static str>,
     /// Only peers have their source address checked against their certificate.
     skip_address_check: Option<&'static str>,
     pub(crate) tls: tls::FlagNames,
@@ -21,6 +24,8 @@ pub(crate) const PEERS: ListenerFlags = ListenerFlags {
     auto: "peer-auto-tls",
     allowed_names: "peer-cert-allowed-cn",
     allowed_hosts: "peer-cert-allowed-hostname",
+    allowed_uris: "peer-cert-allowed-uri",
+    identity: None,
     skip_address_check: Some("peer-skip-client-san-verification"),
     tls: tls::FlagNames::PEERS,
 };
@@ -31,6 +36,8 @@ pub(crate) const CLIENTS: ListenerFlags = ListenerFlags {
     auto: "auto-tls",
     allowed_names: "client-cert-allowed-cn",
     allowed_hosts: "client-cert-allowed-hostname",
+    allowed_uris: "client-cert-allowed-uri",
+    identity: Some("client-cert-identity"),
     skip_address_check: None,
     tls: tls::FlagNames::CLIENTS,
 };
@@ -92,7 +99,9 @@ pub(crate) fn source(
                 client_cert_auth: raw.bool(flags.client_cert_auth),
                 crl: file(flags.crl),
                 allowed: allowed(raw, names)?,
-                check_address: names.skip_address_check.is_some_and(|skip| !raw.bool(skip)),
+                name_source: name_source(raw, names),
+                check_address: names.skip_address_check.is_some_and(|skip| !raw.bool(skip))
+                    && raw.list(names.allowed_uris).is_empty(),
                 protocol,
                 flags,
             }))
@@ -100,6 +109,31 @@ pub(crate) fn source(
         None if automatic => tls::Source::Automatic { years, protocol },
         None => tls::Source::None,
     })
+}
+
+/// Rejects the flags about URIs unless certificates are verified. Ignoring them would admit clients
+/// that the operator meant to keep out.
+pub(crate) fn check_uris(
+    raw: &RawConfig,
+    names: &ListenerFlags,
+    source: &tls::Source,
+) -> Result<(), Error> {
+    let has_ca = matches!(source, tls::Source::Files(f) if matches!(f.trust, tls::Trust::File(_)));
+    let allowed = (!raw.list(names.allowed_uris).is_empty()).then_some(names.allowed_uris);
+    let identity = names.identity.filter(|_| name_source(raw, names) == tls::NameSource::Uri);
+    match allowed.or(identity) {
+        Some(flag) if !has_ca => {
+            Err(Error::UriWithoutCa { flag, listen: names.listen, ca: names.tls.trusted_ca })
+        }
+        _ => Ok(()),
+    }
+}
+
+fn name_source(raw: &RawConfig, names: &ListenerFlags) -> tls::NameSource {
+    match names.identity.map(|flag| raw.text(flag)) {
+        Some("uri") => tls::NameSource::Uri,
+        _ => tls::NameSource::CommonName,
+    }
 }
 
 fn validity_years(raw: &RawConfig) -> Result<u32, Error> {
@@ -115,6 +149,17 @@ fn validity_years(raw: &RawConfig) -> Result<u32, Error> {
 
 fn allowed(raw: &RawConfig, names: &ListenerFlags) -> Result<tls::AllowList, Error> {
     let (by_name, by_host) = (raw.list(names.allowed_names), raw.list(names.allowed_hosts));
+    let (flag, by_uri) = (names.allowed_uris, raw.list(names.allowed_uris));
+    if !by_uri.is_empty() {
+        let others = [(names.allowed_names, &by_name), (names.allowed_hosts, &by_host)];
+        if let Some((other, _)) = others.into_iter().find(|(_, list)| !list.is_empty()) {
+            return Err(Error::UriListConflict(flag, other));
+        }
+        let parse = |value: String| {
+            value.parse().map_err(|reason| Error::InvalidUri { flag, value, reason })
+        };
+        return by_uri.into_iter().map(parse).collect::<Result<_, _>>().map(tls::AllowList::Uris);
+    }
     let quoted = |items: &[String]| {
         let items: Vec<String> = items.iter().map(|item| format!("{item:?}")).collect();
         format!("[{}]", items.join(" "))

@@ -43,7 +43,7 @@ fn router() -> Router {
 }
 
 /// Echoes the common name that the connection attached to the request.
-async fn name(client: Option<axum::Extension<CommonName>>) -> String {
+async fn name(client: Option<axum::Extension<CertificateName>>) -> String {
     client.map_or("nobody".to_owned(), |client| format!("the client {:?}", client.0.0))
 }
 

@@ -15,7 +15,7 @@ use crate::{
 use base::{
     proto::{
         care::{ClockRequest, ReportRequest, admin_peer_request::Query},
-        diagnosis::{ListedMember, MemberReport, PeerLink},
+        diagnosis::{Exposure, ListedMember, MemberReport, PeerLink},
         mark::now_ms,
     },
     tls,
@@ -39,6 +39,8 @@ impl Admin {
         let keys = view.as_ref().map(|view| view.keys());
         let (revision, is_compacted) =
             keys.map_or((0, true), |k| (k.revision().get(), k.compact_rev().is_some()));
+        let auth = view.as_ref().and_then(|view| view.auth().ok());
+        let is_auth_disabled = auth.is_some_and(|auth| !auth.enabled);
         let policy = view.and_then(|view| view.region_policy().ok()?);
         let listed = members.rows.iter().map(|row| ListedMember {
             member: Some(row.member.clone()),
@@ -71,6 +73,7 @@ impl Admin {
             certificates,
             links: Vec::new(),
             region_policy: policy.map(|policy| policy.to_wire()),
+            exposure: Some(Exposure { is_auth_disabled, ..ctx.options.exposure }),
             leader_changes: changes,
             leader_age_ms: leader_age.as_millis() as u64,
         }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use crate::backup::BackupStore;
+use base::proto::diagnosis::Exposure;
 
 /// Configuration for backup, integrity checks and joining.
 #[derive(Clone, Default)]
@@ -19,6 +20,8 @@ pub struct Options {
     pub auto_compacts: bool,
     /// The flags that name certificate files, and these files.
     pub certificates: Vec<(&'static str, PathBuf)>,
+    /// What the flags leave open.
+    pub exposure: Exposure,
     /// Names of the explicitly set flags.
     pub flags: Vec<String>,
     /// Checks that the data directory still exists.

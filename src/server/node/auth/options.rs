@@ -12,7 +12,7 @@ pub struct Options {
     /// etcd's `--bcrypt-cost`: the base-2 logarithm of the number of hashing rounds.
     pub bcrypt_cost: u32,
     /// Whether a client certificate's common name identifies a user (`--client-cert-auth`).
-    pub by_common_name: bool,
+    pub by_certificate: bool,
 }
 
 /// The token provider.
@@ -32,7 +32,7 @@ impl Default for Options {
         Options {
             tokens: TokenKind::Simple { ttl: Duration::from_secs(auth_token_ttl) },
             bcrypt_cost: bcrypt_cost.try_into().expect("the default is small"),
-            by_common_name: false,
+            by_certificate: false,
         }
     }
 }

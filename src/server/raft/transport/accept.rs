@@ -148,7 +148,8 @@ pub(super) async fn tls_handshake(
     if let (true, Some(certificate), Some(from)) = (tls.check_address, leaf, from) {
         address::check(certificate, from.ip()).await.map_err(io::Error::other)?;
     }
-    Ok(Box::new(stream))
+    let expiry = tls.expiry(stream.get_ref().1);
+    Ok(Box::new(tls::Expiring::new(stream, expiry)))
 }
 
 async fn read_hello(

@@ -136,9 +136,11 @@ pub(super) async fn connect(
         return Ok(stream);
     }
     let no_tls = || io::Error::new(io::ErrorKind::InvalidInput, "no TLS is configured");
-    let config = (tls.ok_or_else(no_tls)?.client)();
-    let stream = dial::handshake(stream, &url.address, config);
-    Ok(Box::new(io_timeout(HANDSHAKE_TIMEOUT, stream).await?))
+    let tls = tls.ok_or_else(no_tls)?;
+    let stream = dial::handshake(stream, &url.address, (tls.client)());
+    let stream = io_timeout(HANDSHAKE_TIMEOUT, stream).await?;
+    let expiry = tls.expiry(stream.get_ref().1);
+    Ok(Box::new(tls::Expiring::new(stream, expiry)))
 }
 
 /// Runs `future`, converting a timeout to an I/O error.

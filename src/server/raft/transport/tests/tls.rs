@@ -74,6 +74,7 @@ impl TestCa {
             client: Arc::new(move || Arc::clone(&client)),
             server: Arc::new(move || Arc::clone(&server)),
             check_address: true,
+            closes_at_expiry: false,
         }
     }
 }
@@ -153,6 +154,7 @@ async fn rotates_certificates_at_runtime() {
             client: Arc::new(move || client.load_full()),
             server: Arc::new(move || server.load_full()),
             check_address: true,
+            closes_at_expiry: false,
         }
     };
     let (one, two) = (start(1, tls.clone()).await, start(2, tls).await);
