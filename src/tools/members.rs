@@ -17,7 +17,7 @@ use base::{
     small_file,
     tool::{
         Format, Invocation, Output,
-        client::{Connection, TokenAuth, duration, rpc_failure},
+        client::{Connection, TokenAuth, duration, log_in, rpc_failure},
         failure::{self, Exit, Failure, failed},
         parse,
     },
@@ -162,11 +162,7 @@ impl Arguments {
                 _ => AttemptError::Unavailable(failure),
             })?;
         let login = self.connection.login().map_err(AttemptError::Permanent)?;
-        let call = async {
-            let user = TokenAuth::log_in(channel.clone(), login).await?;
-            CareClient::with_interceptor(channel, user).set_members(req.clone()).await
-        };
-        call.await.map(tonic::Response::into_inner).map_err(|status| match status.code() {
+        let classify = |status: tonic::Status| match status.code() {
             Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument => {
                 AttemptError::Permanent(rpc_failure(status))
             }
@@ -176,7 +172,11 @@ impl Arguments {
                 "--endpoints must point to an Orrery release that supports wanted members",
             )),
             _ => AttemptError::Unavailable(rpc_failure(status)),
-        })
+        };
+        let token = log_in(channel.clone(), login).await.map_err(classify)?;
+        let user = TokenAuth::new(token).map_err(AttemptError::Permanent)?;
+        let resp = CareClient::with_interceptor(channel, user).set_members(req.clone()).await;
+        resp.map(tonic::Response::into_inner).map_err(classify)
     }
 
     fn report(

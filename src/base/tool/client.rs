@@ -292,10 +292,23 @@ impl Connection {
     /// Returns an interceptor that authenticates calls as the configured user, if any.
     ///
     /// # Errors
-    /// Fails if the password cannot be read, or [`TokenAuth::log_in`] fails.
+    /// Fails if the password cannot be read, or [`log_in`] fails.
     pub async fn interceptor(&self, channel: Channel) -> Result<TokenAuth, Failure> {
-        TokenAuth::log_in(channel, self.login()?).await.map_err(rpc_failure)
+        TokenAuth::new(log_in(channel, self.login()?).await.map_err(rpc_failure)?)
     }
+}
+
+/// Like [`authenticate`], with a user name and password, if there are any.
+///
+/// # Errors
+/// Fails if the credentials are rejected or the call fails.
+pub async fn log_in(
+    channel: Channel,
+    login: Option<(&str, &str)>,
+) -> Result<Option<String>, tonic::Status> {
+    let Some((name, password)) = login else { return Ok(None) };
+    authenticate(channel, AuthenticateRequest { name: name.into(), password: password.into() })
+        .await
 }
 
 /// Requests a token. Returns `None` if authentication is disabled.
@@ -317,18 +330,11 @@ pub async fn authenticate(
 pub struct TokenAuth(Option<MetadataValue<Ascii>>);
 
 impl TokenAuth {
-    /// Authenticates with the user name and password, if there are any.
-    ///
     /// # Errors
-    /// See [`authenticate`].
-    pub async fn log_in(
-        channel: Channel,
-        login: Option<(&str, &str)>,
-    ) -> Result<TokenAuth, tonic::Status> {
-        let Some((name, password)) = login else { return Ok(TokenAuth(None)) };
-        let request = AuthenticateRequest { name: name.into(), password: password.into() };
-        let token = authenticate(channel, request).await?.map(|token| token.parse()).transpose();
-        token.map(TokenAuth).map_err(|_| tonic::Status::internal("the token is not valid ASCII"))
+    /// Fails if the token cannot be sent in a header.
+    pub fn new(token: Option<String>) -> Result<TokenAuth, Failure> {
+        let token = token.map(|token| token.parse()).transpose();
+        token.map(TokenAuth).map_err(|_| interrupted("the token is not valid ASCII"))
     }
 }
 
