@@ -17,6 +17,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "etcd/lock.proto",
             "etcd/election.proto",
             "etcd/disk.proto",
+            "orrery/audit.proto",
             "orrery/care.proto",
             "orrery/cluster.proto",
             "orrery/command.proto",
@@ -65,6 +66,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Box large, rare fields to keep the frequently moved messages small.
         .boxed(".orrery.Command.operation.connection_set")
         .boxed(".orrery.Command.stamp")
+        .boxed(".orrery.Command.origin")
         .boxed(".orrery.MemberPublish.history")
         .boxed(".orrery.Command.operation.mirror")
         .boxed(".orrery.Command.operation.budgets_set")

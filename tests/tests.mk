@@ -66,7 +66,7 @@ RECOVERY = peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cargo build --
 recovery:
 	$(RECOVERY) -run TestEachCommand
 
-# Checks that the recovery test detects five deliberate bugs.
+# Checks that the recovery test detects six deliberate bugs.
 recovery-broken:
 	$(RECOVERY) -run TestBrokenBuilds
 

@@ -43,6 +43,17 @@ pub fn fields(key: &[u8], value: &[u8]) -> Fields {
     fields.unwrap_or_else(|| opaque(text(value)))
 }
 
+/// Returns the field manager that changed an object last, such as `kubectl-edit`.
+pub fn manager(value: &[u8]) -> Option<String> {
+    protobuf::manager(value).or_else(|| {
+        let object: Value = serde_json::from_slice(value).ok()?;
+        let entries = object["metadata"]["managedFields"].as_array()?;
+        // The times are in UTC, so they sort as text.
+        let latest = entries.iter().max_by_key(|entry| entry["time"].as_str())?;
+        Some(latest["manager"].as_str()?.to_owned())
+    })
+}
+
 /// Returns the value of the field at `path`.
 pub fn field<'a>(fields: &'a Fields, path: &str) -> Option<&'a str> {
     fields.iter().find(|(name, _)| name == path).map(|(_, value)| value.as_str())

@@ -1,5 +1,6 @@
 //! Protobuf messages and services generated from `proto/`, plus the hand-written [`SharedEvent`].
 
+mod audit_text;
 mod backup;
 mod codec;
 mod coverage;
@@ -115,5 +116,13 @@ pub mod diagnosis {
     pub use super::command::{
         DiagnoseRequest, DiagnoseResponse, Exposure, ListedMember, MemberReport, PeerLink,
         PrefixQuotaUse, diagnose_request::Depth, diagnosis_client, diagnosis_server,
+    };
+}
+
+/// The audit messages, re-exported from the `orrery` package.
+pub mod audit {
+    pub use super::command::{
+        AuditPosition, AuditRecord, AuditSet, AuditStatus, BlameRequest, BlameResponse, KeyBlame,
+        Origin,
     };
 }

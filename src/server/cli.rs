@@ -1,6 +1,7 @@
 //! Command-line entry point for the server and for the tools that read and write its files.
 
 mod admin;
+mod audit;
 mod backup;
 mod etcdutl;
 mod history;

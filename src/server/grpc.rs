@@ -178,8 +178,9 @@ pub fn build_routes(
         .add_service(tonic_health::server::health_reporter().1);
     let (metrics, authorize) = (metrics.clone(), authorizer(&node.admission));
     let stopping = stream_shutdown(node, &stopping, cleanup);
+    let (settings, admission) = (node.settings, Some(node.admission.clone()));
     let interceptor =
-        Arc::new(Interceptor { readiness, settings: node.settings, metrics, authorize, stopping });
+        Arc::new(Interceptor { readiness, settings, metrics, authorize, admission, stopping });
     GrpcRoutes {
         router: intercepted(routes, interceptor.clone()),
         fast_path: Some(FastPath::new(interceptor, kv)),

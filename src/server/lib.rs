@@ -14,6 +14,7 @@ pub mod membership;
 pub mod migration;
 pub mod mvcc;
 
+pub mod audit;
 pub mod etcd_format;
 pub mod state_machine;
 pub mod watch;

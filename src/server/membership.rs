@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::storage::{self, Rows};
 use base::{
-    proto::etcdserverpb::Member,
+    proto::{audit::AuditSet, etcdserverpb::Member},
     types::{ClusterId, Format, MemberId, Version},
 };
 
@@ -41,6 +41,8 @@ pub struct Members {
     pub labels: BTreeMap<MemberId, Labels>,
     /// Names of the wanted members. The leader removes all others. Empty if any member is allowed.
     pub wanted: BTreeSet<String>,
+    /// The audit configuration. A witness has none.
+    pub audit: AuditSet,
 }
 
 /// Default for a member without labels.

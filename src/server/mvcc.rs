@@ -4,6 +4,7 @@ pub mod compaction;
 pub mod transfer;
 pub mod txn;
 
+mod changed_keys;
 mod count;
 mod digest;
 mod directory;
@@ -29,6 +30,7 @@ use base::{
     types::{KeyRange, Revision},
 };
 
+pub use changed_keys::{ChangedKey, ChangedKeys};
 pub use directory::{Directory, DirectoryEntry};
 pub use events::Events;
 pub use head::Head;

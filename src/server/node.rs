@@ -3,6 +3,7 @@
 pub mod admin;
 mod admin_rpc;
 mod admission;
+mod audit;
 pub mod auth;
 pub mod auto_compaction;
 mod backup;
@@ -28,6 +29,7 @@ mod rate_limit;
 mod read;
 mod recovery;
 mod region;
+mod requester;
 mod snapshot;
 pub(crate) mod spans;
 mod status;
@@ -36,6 +38,7 @@ mod version;
 
 pub use admin::Admin;
 pub use admission::{Admissible, Admission, Permit};
+pub use audit::{AuditEvent, Auditor};
 pub use auth::{Authenticator, PresentedCredentials, RequiredRole};
 pub use bootstrap::start::RunningNode;
 pub use election::timing::TimingPolicy;
@@ -51,6 +54,7 @@ pub use rate_limit::{Charge, Method, Payer, Priority, RateLimiter, RequestCost};
 pub use read::{Freshness, ReadView, Reader, consistency::Consistency, staleness::StalenessBound};
 pub use recovery::{QuorumRecovery, RecoveryError};
 pub use region::Regions;
+pub use requester::{Client, on_behalf_of};
 pub use snapshot::{Chunk, SnapshotExporter, SnapshotFile};
 pub use status::{ServingMode, Status, StatusHandle};
 pub(crate) use uncancelled::uncancelled;
@@ -72,6 +76,7 @@ pub struct Caller {
     pub user: String,
     /// The auth revision at which the credentials were checked.
     pub auth_revision: u64,
+    pub client: Client,
 }
 
 /// The reason a member shut itself down.

@@ -125,6 +125,10 @@ settings! {
             "Validity of --auto-tls and --peer-auto-tls certificates, in years.";
         close_on_cert_expiry: bool = "false",
             "Close a client or peer connection when the certificate of its other side expires.";
+        audit_log_bytes: u64 = "1073741824",
+            "Size of each stream in --audit-log-dir beyond which its oldest files are deleted. 0 keeps all.";
+        audit_log_stdout: bool = "false",
+            "Also print the lines of --audit-log-dir to standard output.";
     }
     Auth {
         bcrypt_cost: u64 = "10",

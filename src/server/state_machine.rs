@@ -3,6 +3,7 @@
 
 mod alarm;
 mod apply;
+mod audit;
 mod auth;
 mod auth_cache;
 mod command;
@@ -36,6 +37,7 @@ use crate::{
     },
 };
 use apply::Effects;
+use audit::Auditing;
 use base::{
     proto::{
         command::Command,
@@ -154,6 +156,9 @@ pub enum Rejection {
         prefix: String,
         amount: String,
     },
+    /// Auditing was enabled after the command was proposed. The proposer adds the origin and
+    /// retries.
+    OriginMissing,
     /// The command is invalid. Validation in the API layer normally prevents this.
     Malformed(&'static str),
 }
@@ -167,6 +172,7 @@ pub struct StateMachine {
     rules: Arc<rbac::Rules>,
     standby: Standby,
     accounting: Accounting,
+    auditing: Auditing,
     cache: AuthCache,
 }
 
@@ -191,9 +197,10 @@ impl StateMachine {
         let rules = Arc::new(rbac::Rules::read(&snapshot)?);
         let standby = crate::migration::standby(&snapshot)?;
         let accounting = Accounting::read(&snapshot, head)?;
+        let auditing = Auditing::read(&snapshot)?;
         drop(snapshot);
         cache.set(rules.clone());
-        Ok(Self { storage, position, head, alarms, rules, standby, accounting, cache })
+        Ok(Self { storage, position, head, alarms, rules, standby, accounting, auditing, cache })
     }
 
     pub fn position(&self) -> &Position {
@@ -225,7 +232,7 @@ impl StateMachine {
         let mut batch = snapshot.batch();
         let (mut head, mut alarms, mut membership) = (self.head, self.alarms.clone(), None);
         let (mut rules, mut standby) = (self.rules.clone(), self.standby.clone());
-        let mut accounting = self.accounting.clone();
+        let (mut accounting, mut auditing) = (self.accounting.clone(), self.auditing);
         let mut applied = Vec::with_capacity(entries.len());
         for entry in entries {
             let meter = accounting.meter();
@@ -246,7 +253,12 @@ impl StateMachine {
                         accounting: &mut accounting,
                         index: entry.id.index,
                     };
-                    metering::measure(meter.as_ref(), || apply::apply(state, command))?
+                    let apply = || auditing.apply(state, command);
+                    let (effects, draft) = metering::measure(meter.as_ref(), apply)?;
+                    if let Some(draft) = draft {
+                        auditing.record(&mut batch, draft, (&effects, head.revision));
+                    }
+                    effects
                 }
             };
             if head.revision.get() > limit {
@@ -258,6 +270,7 @@ impl StateMachine {
             applied.push(ApplyResult::new(effects, head.revision, meter));
         }
         accounting.store(&mut batch, head);
+        auditing.store(&mut batch, &self.auditing);
         batch.put_applied(last);
         if let Some((id, members)) = &membership {
             batch.put_membership(*id, members);
@@ -272,7 +285,7 @@ impl StateMachine {
             self.rules = rules;
         }
         (self.head, self.alarms, self.standby) = (head, alarms, standby);
-        self.accounting = accounting;
+        (self.accounting, self.auditing) = (accounting, auditing);
         self.position.applied = Some(last);
         self.position.membership = membership.or(self.position.membership.take());
         Ok(Ok(applied))

@@ -43,11 +43,11 @@ kubernetes-list-and-watch:
 kubernetes-control-plane:
 	binaries=$(KUBERNETES) && $(KUBERNETES_LOAD) through -binaries "$$binaries" $(LOAD)
 
-# Migrates a control plane from etcd and back (6 minutes).
+# Migrates a control plane from etcd and back, and blames a deletion that bypasses it (6 minutes).
 kubernetes-migration:
 	peers=$(PEERS) && programs=$(KUBERNETES) && server=$$(realpath $(TESTED_BIN)) && cd tests/kubernetes \
 		&& ORRERY_BIN=$$server ETCD_BIN=$$peers KUBE_BIN=$$programs \
-		go test -count=1 -timeout 30m -v -run Migration ./kubeadm
+		go test -count=1 -timeout 30m -v -run 'Migration|Blame' ./kubeadm
 
 # Starts, joins, copies and rolls back members as kubeadm, k3s and RKE2 do (3 minutes; ORRERY_COPIES=4).
 kubernetes-kubeadm:

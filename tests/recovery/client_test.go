@@ -35,6 +35,7 @@ func (w *world) put(key, value string, lease clientv3.LeaseID) {
 		must(c.Txn(ctx).If(unchanged).Then(clientv3.OpPut(key, value, clientv3.WithLease(lease))).Commit())
 	})
 	w.record(func(s state) { s["key "+key] = keyContent(value, lease) })
+	w.puts = append(w.puts, acknowledgedPut{key, w.now().revision})
 	w.note("put %s=%s, revision %d", key, keyContent(value, lease), w.now().revision)
 }
 

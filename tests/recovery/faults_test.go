@@ -63,6 +63,7 @@ func (w *world) loseDisk() { w.replace(w.victim(w.stores)) }
 // replace has a member join anew with an empty directory.
 func (w *world) replace(m *members.Member) {
 	m.Kill()
+	w.replaced[m] = true
 	check(os.RemoveAll(m.Argument("--data-dir")))
 	var urls []string
 	for _, l := range w.peerLinks {

@@ -187,6 +187,7 @@ func (w *world) finish() {
 	if !w.restore(w.byRevision(w.kept)) {
 		violated("the backup has lost revision %d within its retention", w.past[w.kept].revision)
 	}
+	w.expectAudited()
 	if w.stage == moved {
 		w.rollBack()
 	}

@@ -1,7 +1,7 @@
 // Package recovery tests the recovery tools together, with real processes and seeded faults.
 //
 // A run has an etcd, and three members that are its standby, with authentication, leases, budgets, a backup,
-// joining, and in half of the runs a witness. One client writes, so the model knows every state. Each command
+// auditing, joining, and in half of the runs a witness. One client writes, so the model knows every state. Each command
 // must give exactly the state that was asked for, or change nothing and fail with a cause. A seed fixes the
 // choice of steps, not the timing of the processes.
 package recovery
@@ -154,6 +154,7 @@ func TestBrokenBuildsAreFound(t *testing.T) {
 		{"clock-trusted", "step-clock", "by time"},
 		{"source-unproved", "source-loses-writes", "the standby has lost its copy"},
 		{"backup-unchecked", "target-emptied", "backup status succeeds"},
+		{"audit-line-dropped", "write", "the audit log"},
 		{"foreign-writes-ignored", "forgotten-writer", "forgotten client"},
 	} {
 		t.Run(broken.failpoint, func(t *testing.T) {

@@ -61,12 +61,22 @@ type world struct {
 	serial int
 	// kept is the first version that the backup must have, and shipped the last that it is known to have.
 	kept, shipped int
+
+	// puts must each have a line in the audit log. Only a replaced member's own log may have gaps.
+	puts     []acknowledgedPut
+	replaced map[*members.Member]bool
+}
+
+type acknowledgedPut struct {
+	key      string
+	revision int64
 }
 
 func newWorld(seed int, failpoints string) *world {
 	return &world{
 		random: rand.New(rand.NewPCG(uint64(seed), 0)), dir: must(os.MkdirTemp("", "orrery-recovery-")),
 		failpoints: failpoints, password: firstPassword, peerLinks: map[*members.Member]*link{},
+		replaced: map[*members.Member]bool{},
 	}
 }
 
@@ -131,6 +141,7 @@ func (w *world) start() {
 	w.startSource()
 	w.startCluster()
 	w.succeed("throughput", "set", "-n", "app", "--prefixes=/app/", "--throughput=100000")
+	w.succeed("audit", "enable", "--reads=/app/")
 	w.connect()
 	w.record(func(state) {})
 	w.past = w.past[len(w.past)-1:]
@@ -147,6 +158,7 @@ func (w *world) startCluster() {
 		w.peerLinks[m] = w.startLink(m.Peer.Address())
 		founders = append(founders, m.Name+"="+w.peerLinks[m].url())
 		m.Set("--initial-advertise-peer-urls", w.peerLinks[m].url())
+		m.Audit()
 		w.setClock(m, 0)
 		m.Environment = []string{"LD_PRELOAD=" + os.Getenv("CLOCK_SHIM"), "ORRERY_CLOCK_OFFSET=" + clockFile(m), "FAILPOINTS=" + w.failpoints}
 		if at == witness {

@@ -16,7 +16,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("bbolt", ""),
     ("fs", ""),
     ("log", "types fs"),
-    ("tls", "fs small_file"),
+    ("tls", "fs small_file proto"),
     ("permissions", ""),
     ("panics", ""),
     ("telemetry", "types permissions panics"),
@@ -34,7 +34,11 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("auth", CORE_PART),
     ("alarm", CORE_PART),
     ("migration", CORE_PART),
-    ("state_machine", CORE),
+    ("audit", "mvcc kubernetes storage types proto"),
+    (
+        "state_machine",
+        "audit mvcc lease auth membership alarm migration region storage types proto",
+    ),
     ("etcd_format", "state_machine mvcc lease auth membership alarm bbolt storage types proto"),
     ("watch", CORE),
     (
@@ -73,6 +77,7 @@ pub(crate) const LOWER: &str = "<";
 /// Layers within `node`, lowest first. Each may import only earlier layers. Unlisted modules are
 /// shared by all.
 pub(crate) const NODE_LAYERS: &str = "\
-    leadership queue spans peer_rpc proposal compaction auto_compaction read auth quota \
-    memory log_retention snapshot lease version admin_rpc clock integrity membership election \
-    recovery migration rate_limit admission region backup status admin diagnosis bootstrap";
+    leadership queue spans requester peer_rpc proposal compaction auto_compaction read audit auth \
+    quota memory log_retention snapshot lease version admin_rpc clock integrity membership \
+    election recovery migration rate_limit admission region backup status admin diagnosis \
+    bootstrap";

@@ -1,6 +1,10 @@
 //! Findings about what is open to anyone who can reach the members.
 
-use super::{Finding, Severity::Note, cluster::Cluster};
+use super::{
+    Finding,
+    Severity::{Note, Warning},
+    cluster::Cluster,
+};
 use crate::proto::{diagnosis::Exposure, etcdserverpb::Member};
 
 /// One kind of exposure: its code, its test, its message, and the advice.
@@ -46,7 +50,17 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         };
         Some(Finding::new(Note, code, message, fix))
     };
-    CHECKS.into_iter().filter_map(finding).collect()
+    CHECKS.into_iter().filter_map(finding).chain(audit_failures(cluster)).collect()
+}
+
+fn audit_failures(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
+    cluster.reporting().filter_map(|(member, report)| {
+        let error = &report.care.as_ref()?.audit.as_ref()?.error;
+        let message = format!("The audit log of {} fails: {error}.", member.name);
+        let fix = "Free space in --audit-log-dir, or correct its permissions. Until then, the member \
+                   keeps compacted revisions.";
+        (!error.is_empty()).then(|| Finding::new(Warning, "audit-failing", message, fix))
+    })
 }
 
 /// Returns what the advertised URLs reveal about etcd or an earlier release.

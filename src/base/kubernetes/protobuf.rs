@@ -50,6 +50,20 @@ pub(super) fn fields(value: &[u8]) -> Option<Fields> {
     Some(fields)
 }
 
+/// Returns the manager of the latest entry in `metadata.managedFields`.
+pub(super) fn manager(value: &[u8]) -> Option<String> {
+    let object = parse(bytes(&parse(value.strip_prefix(MAGIC)?)?, 2))?;
+    let entries = parse(bytes(&object, 1))?.into_iter().filter_map(|field| match field {
+        (17, Wire::Bytes(entry)) => parse(entry),
+        _ => None,
+    });
+    let seconds = |entry: &Vec<_>| match find(&parse(bytes(entry, 4))?, 1)? {
+        Wire::Number(seconds) => Some(seconds),
+        Wire::Bytes(_) => None,
+    };
+    Some(text(bytes(&entries.max_by_key(seconds)?, 1)))
+}
+
 fn parse(mut rest: &[u8]) -> Option<Vec<(u64, Wire<'_>)>> {
     let mut fields = Vec::new();
     while !rest.is_empty() {

@@ -9,6 +9,22 @@ fn lines(key: &str, value: &[u8]) -> Vec<String> {
 }
 
 #[test]
+fn finds_latest_field_manager() {
+    let field = |number: u8, bytes: &[u8]| {
+        let mut out = Vec::new();
+        prost::encoding::bytes::encode(number.into(), &bytes.to_vec(), &mut out);
+        out
+    };
+    let entry = |name: &str, seconds| {
+        field(17, &[field(1, name.as_bytes()), field(4, &[8, seconds])].concat())
+    };
+    let metadata = [entry("old", 1), entry("new", 9), entry("other", 2)].concat();
+    let object = [b"k8s\0".to_vec(), field(2, &field(1, &metadata))].concat();
+    assert_eq!(manager(&object).as_deref(), Some("new"));
+    assert_eq!(manager(br#"{"metadata":{}}"#), None);
+}
+
+#[test]
 fn renders_json_text_and_binary() {
     let object = br#"{"a":[1,{"b":"c"}],"metadata":{"managedFields":[2]}}"#;
     assert_eq!(lines("k", object), ["a[0]: 1", "a[1].b: c"]);

@@ -63,10 +63,11 @@ impl fmt::Display for KeyVersion {
             write!(f, " of {}", format_time(self.unix_ms))?;
         }
         match version {
-            0 => f.write_str(": deleted"),
-            1 => f.write_str(": created"),
-            version => write!(f, ": version {version}"),
+            0 => f.write_str(": deleted")?,
+            1 => f.write_str(": created")?,
+            version => write!(f, ": version {version}")?,
         }
+        self.record.as_ref().map_or(Ok(()), |record| write!(f, " ({record})"))
     }
 }
 

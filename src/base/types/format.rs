@@ -30,6 +30,9 @@ impl Format {
     /// Adds the list of wanted members.
     pub const WANTED_MEMBERS: Format = Format(7);
 
+    /// Adds auditing.
+    pub const AUDIT: Format = Format(8);
+
     /// The newest format that this release supports.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 

@@ -31,6 +31,12 @@ impl KeyRange {
         }
     }
 
+    /// Returns whether some key with `prefix` is in the range.
+    pub fn overlaps_prefix(&self, prefix: &[u8]) -> bool {
+        let first = prefix.max(self.start());
+        first.starts_with(prefix) && self.contains(first)
+    }
+
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             KeyRange::One(single) => key == single,
@@ -43,6 +49,22 @@ impl KeyRange {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn detects_overlap_with_prefix() {
+        for (key, end, expected) in [
+            ("b/1", "", true),
+            ("b", "", false),
+            ("a", "b/", false),
+            ("a", "b/0", true),
+            ("b/5", "b/1", false),
+            ("b0", "\0", false),
+            ("\0", "\0", true),
+        ] {
+            let range = KeyRange::from_wire(key.into(), end.into());
+            assert_eq!(range.overlaps_prefix(b"b/"), expected, "{range:?}");
+        }
+    }
 
     #[track_caller]
     fn check(key: &'static str, range_end: &'static str, inside: &[&str], outside: &[&str]) {

@@ -1,18 +1,20 @@
-//! Backup, recovery and upgrade commands: `backup`, `history`, `diff`, `undo` and `upgrade`.
+//! Backup, audit and upgrade commands: `backup`, `history`, `blame`, `diff`, `undo`, `audit`
+//! and `upgrade`.
 
 use std::{ffi::OsString, io::IsTerminal, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{backup, history, upgrade};
+use super::{audit, backup, history, upgrade};
 use base::tool::{
     self, Invocation,
     client::interrupted,
     failure::{self, Failure, failed},
 };
 
-pub(super) const COMMANDS: [&str; 5] = ["backup", "history", "diff", "undo", "upgrade"];
+pub(super) const COMMANDS: [&str; 7] =
+    ["backup", "history", "blame", "diff", "undo", "audit", "upgrade"];
 
 #[derive(Debug, Parser)]
 #[command(name = "orrery", no_binary_name = true, disable_help_subcommand = true)]
@@ -22,11 +24,16 @@ pub(super) enum Command {
     Backup(BackupCommand),
     /// Show the change history of a key.
     History(history::Arguments),
+    /// Show who changed keys last, when and from where. Needs `orrery audit enable`.
+    Blame(history::blame::Arguments),
     /// Show the changes between two revisions or points in time.
     Diff(history::diff::Arguments),
     /// Revert keys to an earlier revision or time by writing their old values. Shows the plan
     /// first.
     Undo(history::undo::Arguments),
+    /// Record who changes what, and check an audit log.
+    #[command(subcommand, disable_help_subcommand = true)]
+    Audit(audit::Command),
     /// Prepare a rolling upgrade to the version of this binary.
     #[command(subcommand, disable_help_subcommand = true)]
     Upgrade(UpgradeCommand),
@@ -92,6 +99,8 @@ impl Command {
             Command::Backup(BackupCommand::Restore(cmd)) => Box::pin(cmd.run()).await,
             Command::Backup(BackupCommand::Verify(cmd)) => Box::pin(cmd.run()).await,
             Command::History(cmd) => Box::pin(cmd.run()).await,
+            Command::Blame(cmd) => Box::pin(cmd.run()).await,
+            Command::Audit(cmd) => Box::pin(cmd.run()).await,
             Command::Diff(cmd) => Box::pin(cmd.run()).await,
             Command::Undo(cmd) => Box::pin(cmd.run()).await,
             Command::Upgrade(UpgradeCommand::Check(cmd)) => cmd.run().await,

@@ -1,5 +1,6 @@
 //! `orrery history`: shows each version of a key as a diff against the previous one.
 
+pub(crate) mod blame;
 pub(crate) mod changes;
 pub(crate) mod diff;
 pub(crate) mod reader;
@@ -15,12 +16,14 @@ use tonic::Code;
 
 use super::point_in_time::{BackupArgs, Fallback, PointInTime, parse_point};
 use crate::{
+    audit,
     backup::{self, ReplayRange, RestoreTarget},
     state_machine::ApplyResult,
 };
 use base::{
     kubernetes,
     proto::{
+        audit::AuditRecord,
         care::{HistoryRequest, KeyVersion},
         etcdserverpb::RangeRequest,
         mark::format_time,
@@ -76,11 +79,15 @@ impl Arguments {
             let first = current.as_ref().map_or(start.revision() + 1, |kv| kv.mod_revision);
             versions = versions.split_off(&first);
             if let Some(kv) = current {
-                versions.entry(first).or_insert(KeyVersion { kv: Some(kv), unix_ms: 0 });
+                versions.entry(first).or_insert(KeyVersion { kv: Some(kv), ..Default::default() });
             }
             if let State::Restored(mut restored) = start {
                 let replayed = replay_versions(&mut restored, &key, compact_rev).await;
                 versions.extend(replayed.map_err(failed)?);
+                let rows = restored.restoration.storage().snapshot();
+                for (revision, version) in versions.iter_mut().filter(|(_, v)| v.record.is_none()) {
+                    version.record = audit::origin(&rows, *revision).map_err(failed)?;
+                }
             }
         } else if compact_rev > 0 {
             text = format!(
@@ -104,6 +111,7 @@ impl Arguments {
                     "version": kv.map_or(0, |kv| kv.version),
                     "deleted": kv.is_none(),
                     "difference": lines,
+                    "origin": version.record.as_ref().map(AuditRecord::to_json),
                 })
             };
             print(&report.item(format!("{version}\n{}", indent(&lines)), json));
@@ -167,7 +175,7 @@ async fn replay_versions(
     let mut on_apply = |applied: &ApplyResult, unix_ms| {
         let changed = applied.events.iter().filter_map(|event| event.into_owned().kv);
         for kv in changed.filter(|kv| kv.key == key) {
-            versions.insert(kv.mod_revision, KeyVersion { kv: Some(kv), unix_ms });
+            versions.insert(kv.mod_revision, KeyVersion { kv: Some(kv), unix_ms, record: None });
         }
     };
     restored.restoration.replay(&range, &mut |_| (), &mut on_apply).await?;

@@ -156,6 +156,7 @@ impl UpgradeCheck {
                     "a prefix quota (an existing one, once all members run this binary)",
                 ),
                 (Format::WANTED_MEMBERS, "`orrery members set`"),
+                (Format::AUDIT, "`orrery audit enable`"),
             ];
             let newer = causes.iter().filter(|(format, _)| oldest < *format);
             let cause = newer.map(|(_, cause)| *cause).collect::<Vec<_>>().join(" or\n  ");

@@ -9,11 +9,12 @@ use super::{
     raw::{RawConfig, urls},
     removed::{self, Successor},
 };
-use crate::backup::StoreConfig;
+use crate::{audit::chain::Destination, backup::StoreConfig};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminConfig {
     pub backup: Option<StoreConfig>,
+    pub audit_log: Option<Destination>,
     /// Peer URLs of the cluster that a member without data joins.
     pub join: Vec<Url>,
     /// Set if the member bootstraps or joins its cluster on its own.
@@ -51,7 +52,22 @@ pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
     let join_token_file = file("join-token-file");
     let set_flags = raw.set_flags();
     let members = members::check(raw)?;
-    Ok(AdminConfig { backup, join, members, join_token_file, rebuild_source_with, set_flags })
+    let (bytes_max, copies_to_stdout) =
+        (raw.settings().audit_log_bytes, raw.settings().audit_log_stdout);
+    let audit_log =
+        file("audit-log-dir").map(|dir| Destination { dir, bytes_max, copies_to_stdout });
+    if copies_to_stdout && audit_log.is_none() {
+        return Err(Error::NoAuditDir);
+    }
+    Ok(AdminConfig {
+        backup,
+        audit_log,
+        join,
+        members,
+        join_token_file,
+        rebuild_source_with,
+        set_flags,
+    })
 }
 
 /// Returns whether this binary accepts the flag.

@@ -169,6 +169,8 @@ pub enum Error {
     UriListConflict(&'static str, &'static str),
     #[error("--{flag} has no effect without an https URL in --{listen}, a certificate and --{ca}")]
     UriWithoutCa { flag: &'static str, listen: &'static str, ca: &'static str },
+    #[error("--audit-log-stdout needs --audit-log-dir, where the member keeps its position")]
+    NoAuditDir,
     #[error("selfSignedCertValidity is invalid,it should be greater than 0")]
     NoValidity,
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]

@@ -231,6 +231,8 @@ const ORRERY_FLAGS: &[Flag] = &[
     flag(Security, "peer-cert-allowed-uri", List, "", Active,
         "Like --client-cert-allowed-uri, for peers. Replaces the checks of their host names and \
          addresses."),
+    flag(Security, "audit-log-dir", Text, "", Active,
+        "Directory for this member's audit log, which it writes after `orrery audit enable`."),
     flag(Recovery, "backup-to", Text, "", Active,
         "Enable continuous backup to file:///DIR, s3://BUCKET/PATH, az://CONTAINER/PATH or gs://BUCKET/PATH."),
     flag(Recovery, "backup-key-file", Text, "", Active,

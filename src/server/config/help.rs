@@ -36,6 +36,12 @@ Usage:
   orrery history KEY | diff | undo
     Show how keys have changed, and revert them to earlier values.
 
+  orrery blame KEY | --prefix PREFIX
+    Show who changed keys last, when and from where.
+
+  orrery audit enable | disable | status | verify
+    Record who changes what, and check an audit log.
+
   orrery upgrade check
     Check that a running cluster is ready for a rolling upgrade to this binary.
 

@@ -1,10 +1,10 @@
-//! The `orrery.Care` admin service: member and backup status, point-in-time lookup, key history and
-//! the wanted members.
+//! The `orrery.Care` admin service: member and backup status, point-in-time lookup, key history,
+//! the wanted members and auditing.
 
 use tonic::{Request, Response, async_trait};
 
 use crate::{
-    grpc::{RpcResult, header::Header},
+    grpc::{RpcResult, credentials, header::Header},
     node::{self, Freshness, Node},
 };
 use base::proto::care::{
@@ -12,14 +12,20 @@ use base::proto::care::{
     MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse,
     care_server::{self, CareServer},
 };
+use base::{
+    proto::audit::{AuditSet, BlameRequest, BlameResponse},
+    types::KeyRange,
+};
 
 pub(crate) struct AdminService {
     admin: std::sync::Arc<node::Admin>,
+    admission: node::Admission,
     header: Header,
 }
 
 pub(crate) fn service(node: &Node, header: &Header) -> CareServer<AdminService> {
-    let service = AdminService { admin: node.admin.clone(), header: header.clone() };
+    let (admin, admission) = (node.admin.clone(), node.admission.clone());
+    let service = AdminService { admin, admission, header: header.clone() };
     CareServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
 }
 
@@ -46,7 +52,17 @@ impl care_server::Care for AdminService {
         Ok(Response::new(self.admin.set_members(req.into_inner()).await?))
     }
 
+    async fn blame(&self, req: Request<BlameRequest>) -> RpcResult<BlameResponse> {
+        Ok(Response::new(self.admin.blame(req.into_inner(), Freshness::Linearizable).await?))
+    }
+
+    async fn set_audit(&self, req: Request<AuditSet>) -> RpcResult<AuditSet> {
+        Ok(Response::new(self.admin.set_audit(req.into_inner()).await?))
+    }
+
     async fn history(&self, req: Request<HistoryRequest>) -> RpcResult<HistoryResponse> {
+        let key = KeyRange::One(req.get_ref().key.clone());
+        self.admission.note_read(&credentials::extract(&req), key).await;
         Ok(Response::new(self.admin.history(req.into_inner(), Freshness::Linearizable).await?))
     }
 }

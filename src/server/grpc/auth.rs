@@ -134,8 +134,9 @@ impl auth_server::Auth for Auth {
         &self,
         req: Request<AuthenticateRequest>,
     ) -> RpcResult<AuthenticateResponse> {
-        let AuthenticateRequest { name, password } = req.into_inner();
-        let (token, revision) = self.auth.authenticate(&name, &password).await?;
+        let AuthenticateRequest { name, password } = req.get_ref();
+        let creds = credentials::extract(&req);
+        let (token, revision) = self.admission.log_in(&creds, (name, password)).await?;
         Ok(Response::new(AuthenticateResponse { header: self.header.at(revision), token }))
     }
 

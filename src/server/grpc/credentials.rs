@@ -15,6 +15,10 @@ pub struct CertificateName(pub Arc<str>);
 #[derive(Clone, Debug)]
 struct GatewayName(Arc<str>);
 
+/// Request extension with the name of the gRPC method, for the audit log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MethodName(pub(crate) &'static str);
+
 /// The metadata keys that may carry an auth token.
 const TOKEN: [&str; 2] = ["token", "authorization"];
 
@@ -34,6 +38,7 @@ pub(crate) fn from_http(headers: &HeaderMap, extensions: &Extensions) -> Present
         certificate_user: name.filter(|_| !by_gateway).cloned(),
         certificate: name.or_else(|| extensions.get::<GatewayName>().map(|cn| &cn.0)).cloned(),
         address: remote(extensions),
+        method: extensions.get::<MethodName>().map(|name| name.0),
     }
 }
 
@@ -76,6 +81,7 @@ mod tests {
             certificate_user: name.map(|name| name.into()),
             certificate: Some("client".into()),
             address: None,
+            method: None,
         };
         assert_eq!(creds, expected);
     }

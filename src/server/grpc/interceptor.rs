@@ -51,6 +51,8 @@ pub(crate) struct Interceptor {
     pub(crate) settings: Settings,
     pub(crate) metrics: Metrics,
     pub(crate) authorize: AuthorizeFn,
+    /// Takes audit events. Unit tests have none.
+    pub(crate) admission: Option<node::Admission>,
     /// Aborts long-lived RPCs, which would otherwise block shutdown forever.
     pub(crate) stopping: CancellationToken,
 }
@@ -71,8 +73,9 @@ pub(crate) async fn intercept(
 }
 
 impl Interceptor {
-    async fn call(self: Arc<Self>, index: usize, request: Request, next: Next) -> Response {
+    async fn call(self: Arc<Self>, index: usize, mut request: Request, next: Next) -> Response {
         let method = &method::ALL[index];
+        self.name_method(method, request.extensions_mut());
         let call = response::Call::start(self.clone(), index, request.headers());
         let mut abort = self.abort_signal(method, request.headers());
         if let Err(err) = self.check_ready(method, request.headers(), &mut abort).await {
@@ -92,6 +95,26 @@ impl Interceptor {
         let response = or_abort(&mut abort, handler).await;
         // A unary response is never aborted once it has started.
         call.respond(response, abort.filter(|_| method.kind.is_stream()))
+    }
+
+    /// Makes the method's name available to audit events.
+    fn name_method(&self, method: &Method, extensions: &mut http::Extensions) {
+        if self.admission.as_ref().is_some_and(|admission| admission.auditor.takes_events()) {
+            extensions.insert(credentials::MethodName(method.name));
+        }
+    }
+
+    /// Runs the handler. The commands of an administrative RPC are attributed to its caller.
+    async fn run(&self, method: &Method, request: Request, next: Next) -> Response {
+        let is_audited = |a: &&node::Admission| a.auditor.is_enabled() || method.name == "SetAudit";
+        match self.admission.as_ref().filter(|_| method.is_administrative()).filter(is_audited) {
+            None => next.run(request).await,
+            Some(admission) => {
+                let creds = credentials::from_http(request.headers(), request.extensions());
+                let origin = Box::pin(admission.note_request(&creds)).await;
+                Box::pin(node::on_behalf_of(Some(origin), next.run(request))).await
+            }
+        }
     }
 
     /// Checks that this member serves the RPC. As in etcd, an RPC waits for a starting member,
@@ -137,11 +160,11 @@ impl Interceptor {
         }
         // The KV service logs its own RPCs, with request details.
         if method.is_long_lived() || method.service == stats::KV {
-            return next.run(request).await;
+            return self.run(method, request, next).await;
         }
         let remote = credentials::remote(request.extensions());
         let log = stats::RequestLog::start((method.service, method.name), remote);
-        let response = next.run(request).await;
+        let response = self.run(method, request, next).await;
         log.end(self.settings.warning_unary_request_duration);
         response
     }

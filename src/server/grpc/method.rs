@@ -91,7 +91,25 @@ impl Method {
     /// Returns whether the method returns data from this member's keys or leases.
     pub(crate) fn serves_data(&self) -> bool {
         matches!(self.service, KV | WATCH | LEASE | LOCK | ELECTION)
-            || matches!((self.service, self.name), (MAINTENANCE, "Snapshot") | (CARE, "History"))
+            || matches!(
+                (self.service, self.name),
+                (MAINTENANCE, "Snapshot") | (CARE, "History" | "Blame")
+            )
+    }
+
+    /// Returns whether the audit log names each caller: the method administers the cluster, or
+    /// returns all of its data.
+    pub(crate) fn is_administrative(&self) -> bool {
+        match self.service {
+            CLUSTER | REGIONS | CLUSTERS | THROUGHPUT => {
+                !matches!(self.name, "MemberList" | "Show" | "List")
+            }
+            MAINTENANCE => {
+                matches!(self.name, "Defragment" | "Snapshot" | "MoveLeader" | "Downgrade")
+            }
+            CARE => self.name.starts_with("Set"),
+            _ => false,
+        }
     }
 
     /// Returns whether an RPC may block indefinitely, so that shutdown must abort it.
@@ -193,6 +211,8 @@ pub(crate) const ALL: &[Method] = &[
     method(CARE, "Moment", Kind::Unary, ROOT),
     method(CARE, "History", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "SetMembers", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CARE, "Blame", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CARE, "SetAudit", Kind::Unary, LINEARIZABLE_ROOT),
     method(DIAGNOSIS, "Diagnose", Kind::Unary, Access::Dynamic).on_learner(Learner::Allowed),
     method(HEALTH, "Check", Kind::Unary, Access::Open).on_learner(Learner::Allowed),
     method(HEALTH, "Watch", Kind::ServerStream, Access::Open).on_learner(Learner::Allowed),
@@ -233,8 +253,12 @@ mod tests {
         assert_eq!(with(ROOT), [&local[..], &["Status", "Resolve", "Moment"]].concat());
         let quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
         let migration = ["Add", "List", "Cutover", "Rollback", "Delete"];
-        let linearizable =
-            [&quorum[..], &migration, &["Show", "Set", "History", "SetMembers"]].concat();
+        let linearizable = [
+            &quorum[..],
+            &migration,
+            &["Show", "Set", "History", "SetMembers", "Blame", "SetAudit"],
+        ]
+        .concat();
         assert_eq!(with(LINEARIZABLE_ROOT), linearizable);
         let kv = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch"];
         let leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm"];

@@ -150,6 +150,9 @@ fn from_rejection(rejection: &Rejection) -> Status {
                  deletions are admitted"
             ));
         }
+        Rejection::OriginMissing => {
+            (Code::Aborted, "etcdserver: the audit settings have changed meanwhile")
+        }
         Rejection::RateLimitsChanged => {
             (Code::Aborted, "etcdserver: the budgets have changed meanwhile")
         }

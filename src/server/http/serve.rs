@@ -44,6 +44,7 @@ use super::{
 };
 use crate::{
     grpc::{CertificateName, GrpcRoutes, is_grpc},
+    node::{AuditEvent, Auditor, Client},
     settings::Settings,
 };
 use base::tls;
@@ -167,12 +168,14 @@ impl ListenerServices {
 pub struct ServiceSet {
     pub plain: Option<ListenerServices>,
     pub secure: Option<(TlsSource, ListenerServices)>,
+    /// Takes failed TLS handshakes.
+    pub auditor: Option<Auditor>,
 }
 
 impl From<Router> for ServiceSet {
     /// Serves everything from one router, without TLS.
     fn from(router: Router) -> ServiceSet {
-        ServiceSet { plain: Some(router.into()), secure: None }
+        ServiceSet { plain: Some(router.into()), ..ServiceSet::default() }
     }
 }
 
@@ -286,7 +289,7 @@ impl Server {
         mut socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
         addr: Option<SocketAddr>,
     ) {
-        let ServiceSet { plain, secure } = self.services.clone();
+        let ServiceSet { plain, secure, .. } = self.services.clone();
         let is_secure = match (&plain, &secure) {
             (Some(_), Some(_)) => {
                 let slot = socket.slot().clone();
@@ -343,6 +346,10 @@ impl Server {
             tracing::debug!(remote_addr, server_name, error = message, "{REJECTED}");
         } else {
             tracing::warn!(remote_addr, server_name, error = message, "{REJECTED}");
+            if let Some(auditor) = &self.services.auditor {
+                let event = AuditEvent { name: "tls-failed", error: message, ..Default::default() };
+                auditor.record(&Client { certificate: None, address: addr }, "", event);
+            }
         }
     }
 

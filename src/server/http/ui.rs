@@ -30,6 +30,7 @@ use crate::{
 use base::{
     health::Observation,
     proto::{care::HistoryRequest, diagnosis::Depth, mark::now_ms},
+    types::KeyRange,
 };
 
 /// Allows only the inline stylesheet, so that keys and values cannot inject active content.
@@ -60,7 +61,14 @@ async fn require_root(State(node): State<Node>, request: Request, next: Next) ->
     let login = String::from_utf8(basic.unwrap_or_default()).unwrap_or_default();
     let (name, password) = login.split_once(':').unwrap_or_default();
     let mut response = match node.admission.require_root(&creds, name, password).await {
-        Ok(()) => next.run(request).await,
+        Ok(()) => {
+            // Both pages show the value of the one key that they are asked for.
+            let keys = ["key", "prefix"].map(|name| parameter(request.uri().query(), name));
+            for key in keys.into_iter().filter(|key| !key.is_empty()) {
+                node.admission.note_page(&creds, name, KeyRange::One(key.into())).await;
+            }
+            next.run(request).await
+        }
         Err(_) => {
             let challenge = (header::WWW_AUTHENTICATE, r#"Basic realm="Orrery", charset="UTF-8""#);
             let message = "This page requires the root role.\n".to_owned();

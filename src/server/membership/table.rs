@@ -31,6 +31,8 @@ pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
     let wanted = wanted(rows)?.names.into_iter().collect();
     let mut members =
         Members { cluster, former_ids, versions, timing, format, wanted, ..Members::default() };
+    let audit = rows.get(Table::Meta, &MetaKey::AuditConfig.key())?.unwrap_or_default();
+    members.audit = Message::decode(audit).map_err(|_| Table::Meta.corrupt("audit settings"))?;
     let mut cursor = rows.cursor(Table::Members);
     cursor.seek(&[])?;
     while let Some((_, row)) = cursor.row() {
@@ -79,7 +81,8 @@ fn wanted(rows: &dyn Rows) -> Result<WantedSet, Error> {
     WantedSet::decode(row).map_err(|_| Table::Meta.corrupt("wanted members"))
 }
 
-fn format(rows: &dyn Rows) -> Result<Format, Error> {
+/// Returns the newest command format that may be proposed.
+pub fn format(rows: &dyn Rows) -> Result<Format, Error> {
     let Some(row) = rows.get(Table::Meta, &MetaKey::CommandFormat.key())? else {
         return Ok(Format::FIRST);
     };

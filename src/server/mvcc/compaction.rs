@@ -17,6 +17,8 @@
 //! superseded versions from the index and collects the surviving revisions. The second pass deletes
 //! all other revisions. Only the second pass persists its progress; a restart repeats the sweep.
 //!
+//! A revision's audit record is removed with its last row, so that of a live key is always kept.
+//!
 //! Between the passes a revision may have no index row, but its key always has one at or below the
 //! compact revision. Older releases rely only on this when they resume a round.
 
@@ -24,7 +26,7 @@ mod sweep;
 
 use super::{Head, history};
 use crate::storage::{
-    Batch, Error, Rows, Snapshot, Storage,
+    Batch, Error, Rows, Snapshot, Storage, UpperBound,
     tables::{self, CompactionRow, MetaKey, Table},
 };
 use base::types::{Revision, SubRevision};
@@ -148,7 +150,7 @@ fn remove(
     (round, kept): (&mut CompactionRow, &[SubRevision]),
     revisions: usize,
 ) -> Result<u64, Error> {
-    let mut removed = 0;
+    let (mut removed, has_origins) = (0, has_origins(snapshot)?);
     let mut kept = kept[kept.partition_point(|rev| *rev < round.next)..].iter().peekable();
     let mut cursor = snapshot.uncached_cursor(Table::Revisions);
     cursor.seek(&tables::revision_key(round.next))?;
@@ -170,6 +172,14 @@ fn remove(
             removed += 1;
         }
         cursor.step()?;
+        let origin = tables::origin_key(rev.main);
+        let is_last = || !cursor.key().is_some_and(|next| next.starts_with(&origin));
+        if has_origins && (is_dead || !is_latest) && is_last() {
+            match rev.sub {
+                0 => batch.delete(Table::Origins, &origin),
+                _ => remove_unused_origin(batch, rev.main)?,
+            }
+        }
     }
     // A missing revision stops all later entries of `kept` from matching, so this batch must not be
     // written.
@@ -177,4 +187,22 @@ fn remove(
         Some(rev) => Err(Table::Revisions.corrupt(format!("{rev:?} is missing"))),
         None => Ok(removed),
     }
+}
+
+/// Returns whether auditing has ever been enabled.
+fn has_origins(rows: &dyn Rows) -> Result<bool, Error> {
+    Ok(rows.get(Table::Meta, &MetaKey::AuditPosition.key())?.is_some())
+}
+
+/// Removes the audit record of revision `main`, unless the revision still has a row.
+fn remove_unused_origin(batch: &mut Batch<'_>, main: Revision) -> Result<(), Error> {
+    let key = tables::origin_key(main);
+    let mut rows = batch.cursor_to(Table::Revisions, UpperBound::Prefix(&key));
+    rows.seek(&key)?;
+    let is_unused = rows.key().is_none();
+    drop(rows);
+    if is_unused {
+        batch.delete(Table::Origins, &key);
+    }
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Starts the admin tasks, and dispatches the admin requests of clients and peers to them.
 
 mod activity;
+mod audit;
 mod overview;
 mod report;
 
@@ -21,7 +22,7 @@ pub use activity::{ActivityPoint, SPAN as ACTIVITY_SPAN};
 pub use overview::{KeyspaceStats, Overview};
 
 use super::{
-    Error, Freshness,
+    Auditor, Error, Freshness,
     admin_rpc::{AdminContext, AdminRpcError, AdminService},
     backup::{Backup, CHECK_TIMEOUT},
     clock::ClusterClock,
@@ -37,6 +38,7 @@ use base::{
         JoinReply, JoinRequest, KeyVersion, Mark, MemberCare, ResolveRequest, SetMembersRequest,
         SetMembersResponse, admin_peer_request::Query,
     },
+    proto::mvccpb::KeyValue,
     types::{MemberId, Revision},
 };
 
@@ -50,6 +52,7 @@ pub struct Admin {
     stats: overview::StatsCollector,
     status: StatusHandle,
     quota: Quota,
+    auditor: Auditor,
     activity: activity::Activity,
 }
 
@@ -89,7 +92,7 @@ impl Admin {
     /// Returns the handle and the future that runs its background tasks.
     pub(crate) fn new(
         ctx: AdminContext,
-        (status, quota): (StatusHandle, Quota),
+        (status, quota, auditor): (&StatusHandle, &Quota, Auditor),
         handler: &AdminRpcHandler,
     ) -> (Arc<Admin>, BoxFuture<'static, ()>) {
         let ctx = Arc::new(ctx);
@@ -104,8 +107,9 @@ impl Admin {
             backup,
             joins,
             stats,
-            status,
-            quota,
+            status: status.clone(),
+            quota: quota.clone(),
+            auditor,
             activity,
         });
         // Cannot fail: this is the only writer.
@@ -173,10 +177,18 @@ impl Admin {
         let view = self.ctx.reader.view(freshness).await?;
         let compact_revision = view.keys().compact_rev().map_or(0, Revision::get);
         let before = Revision::from_wire(req.before);
-        let kvs = off_thread(move || view.keys().versions(&req.key, before)).await?;
-        let versions = kvs.into_iter().map(|kv| KeyVersion {
-            unix_ms: self.ctx.raft.applied().time_index().time_of(kv.mod_revision).unwrap_or(0),
-            kv: Some(kv),
+        let kvs = off_thread(move || {
+            let with_record = |kv: KeyValue| {
+                Ok((crate::audit::origin(view.keys().snapshot(), kv.mod_revision)?, kv))
+            };
+            let kvs = view.keys().versions(&req.key, before)?;
+            kvs.into_iter().map(with_record).collect::<Result<Vec<_>, Error>>()
+        });
+        let times = self.ctx.raft.applied().time_index();
+        let versions = kvs.await?.into_iter().map(|(record, kv)| {
+            let recorded = record.as_ref().map(|record| record.unix_ms);
+            let unix_ms = recorded.or_else(|| times.time_of(kv.mod_revision)).unwrap_or(0);
+            KeyVersion { unix_ms, kv: Some(kv), record }
         });
         Ok(HistoryResponse { versions: versions.collect(), compact_revision })
     }
@@ -196,6 +208,7 @@ impl Admin {
             damage: self.integrity.corruption().unwrap_or_default(),
             backup_to: options.backup.as_ref().map_or("", BackupStore::url).to_owned(),
             backup: self.backup.status(),
+            audit: Some(self.auditor.status()),
             owner: history::owner(&snapshot).ok(),
             standby_prefix: standby.map(|standby| standby.prefix),
         }

@@ -12,18 +12,19 @@
 //!
 //! Services cannot call the checks of [`Authenticator`] directly, or propose without a [`Permit`].
 
+mod audited;
 mod requests;
 
 pub use requests::Admissible;
 
 use crate::{
     node::{
-        Authenticator, Caller, Charge, Error, Freshness, Payer, PresentedCredentials, Quota,
-        RateLimiter, Reader, RequestRouter, RequiredRole,
+        Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer, PresentedCredentials,
+        Quota, RateLimiter, Reader, RequestRouter, RequiredRole,
     },
     state_machine::{Authorizer, AuthzError, Rejection, View},
 };
-use base::{proto::etcdserverpb::WatchCreateRequest, telemetry::METRICS, types::KeyRange};
+use base::{proto::etcdserverpb::WatchCreateRequest, types::KeyRange};
 
 /// Runs the admission steps. Cheap to clone.
 #[derive(Clone)]
@@ -33,6 +34,7 @@ pub struct Admission {
     quota: Quota,
     router: RequestRouter,
     limiter: RateLimiter,
+    pub auditor: Auditor,
 }
 
 /// Proof that a request has been admitted.
@@ -56,6 +58,7 @@ impl Admission {
         quota: &Quota,
         router: &RequestRouter,
         limiter: &RateLimiter,
+        auditor: Auditor,
     ) -> Admission {
         Admission {
             auth: auth.clone(),
@@ -63,6 +66,7 @@ impl Admission {
             quota: quota.clone(),
             router: router.clone(),
             limiter: limiter.clone(),
+            auditor,
         }
     }
 
@@ -86,6 +90,9 @@ impl Admission {
         let bytes = request.quota_bytes();
         let caller = self.admit_to_store(creds, request, bytes).await?;
         self.quota.check_alarm(bytes).await?;
+        if self.auditor.takes_events() {
+            request.reads(&mut |range| self.record_read(creds, &caller, range));
+        }
         match self.has_rate_limits() {
             // Boxed to keep the future small when rate limiting is off.
             true => Box::pin(self.admit_to_tenants(creds, caller, request)).await,
@@ -94,9 +101,10 @@ impl Admission {
     }
 
     /// Fast path for reads while rate limiting is off. Steps 3 and 4 do not apply, so the
-    /// permission check in the read's view is early enough.
+    /// permission check in the read's view is early enough, unless the read is audited.
     pub fn admit_read_fast(&self, request: &impl Admissible) -> Option<Permit> {
-        (request.checked_in_view().is_some() && !self.has_rate_limits())
+        let is_fast = || !self.has_rate_limits() && !self.auditor.takes_events();
+        (request.checked_in_view().is_some() && is_fast())
             .then(|| Permit { caller: Caller::default(), charge: None })
     }
 
@@ -128,7 +136,8 @@ impl Admission {
         bytes: u64,
     ) -> Result<Caller, Error> {
         let freshness = request.checked_in_view().unwrap_or(Freshness::Linearizable);
-        let caller = self.authorize(creds, freshness, |authz| request.authorize(authz)).await?;
+        let decision = self.authorize(creds, freshness, |authz| request.authorize(authz)).await;
+        let caller = self.decided(creds, || request.range(), decision).await?;
         self.quota.admit(bytes).await?;
         Ok(caller)
     }
@@ -163,8 +172,8 @@ impl Admission {
     /// # Errors
     /// Fails if the caller is not root.
     pub async fn admit_root(&self, creds: &PresentedCredentials) -> Result<Permit, Error> {
-        let caller = self.authorize(creds, Freshness::Linearizable, |authz| authz.root()).await?;
-        Ok(Permit { caller, charge: None })
+        let decision = self.authorize(creds, Freshness::Linearizable, |authz| authz.root()).await;
+        Ok(Permit { caller: self.decided(creds, || None, decision).await?, charge: None })
     }
 
     /// Admits a watch on `range`. As in etcd, the watch continues if the permission is later
@@ -178,7 +187,9 @@ impl Admission {
         create: &WatchCreateRequest,
         range: &KeyRange,
     ) -> Result<(), Error> {
-        count_denial(self.auth.check_watch(creds, range).await)?;
+        let decision = self.auth.check_watch(creds, range).await;
+        self.decided(creds, || Some(range.clone()), decision).await?;
+        self.note_read(creds, range.clone()).await;
         if self.has_rate_limits() {
             let payer = self.payer(creds).await;
             if let Some(mut charge) = Box::pin(self.limiter.acquire(&payer, create)).await? {
@@ -199,7 +210,7 @@ impl Admission {
     /// # Errors
     /// Fails if the token is invalid.
     pub async fn authenticate(&self, creds: &PresentedCredentials) -> Result<Caller, Error> {
-        count_denial(self.auth.caller(creds).await)
+        self.decided(creds, || None, self.auth.caller(creds).await).await
     }
 
     /// Runs steps 1 and 2. A denial is confirmed against a view with `freshness`, because an entry
@@ -211,18 +222,18 @@ impl Admission {
         check: impl Fn(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<Caller, Error> {
         if !self.auth.is_enabled()? {
-            return Ok(Caller::default());
+            return Ok(creds.anonymous());
         }
         fail::fail_point!("admitted-unauthorised", creds.token.is_none(), |_| {
             Ok(Caller::default())
         });
-        let caller = self.authenticate(creds).await?;
+        let caller = self.auth.caller(creds).await?;
         if self.auth.allows_locally(&caller, &check)? {
             return Ok(caller);
         }
         Box::pin(async {
-            self.check(creds, &self.reader.view(freshness).await?, &check).await?;
-            self.authenticate(creds).await
+            self.auth.check(creds, &self.reader.view(freshness).await?, &check).await?;
+            self.auth.caller(creds).await
         })
         .await
     }
@@ -237,7 +248,7 @@ impl Admission {
         view: &View,
         check: impl FnOnce(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<(), Error> {
-        count_denial(self.auth.check(creds, view, check).await)
+        self.decided(creds, || None, self.auth.check(creds, view, check).await).await
     }
 
     /// Runs steps 1 and 2 for a lease renewal. As in etcd, a member whose apply loop is stalled
@@ -270,7 +281,7 @@ impl Admission {
         creds: &PresentedCredentials,
         role: RequiredRole,
     ) -> Result<(), Error> {
-        count_denial(self.auth.require(creds, role).await)
+        self.decided(creds, || None, self.auth.require(creds, role).await).await
     }
 
     /// Requires root, which may present a name and password instead of a token. Needs no leader.
@@ -283,7 +294,8 @@ impl Admission {
         name: &str,
         password: &str,
     ) -> Result<(), Error> {
-        count_denial(self.auth.require_root(creds, name, password).await)
+        self.decided_by_password(creds, name, self.auth.require_root(creds, name, password).await)
+            .await
     }
 
     /// Like `require_root`, but uses quorum-confirmed permissions if there is a leader.
@@ -296,14 +308,11 @@ impl Admission {
         name: &str,
         password: &str,
     ) -> Result<(), Error> {
-        count_denial(self.auth.require_root_to_force(creds, name, password).await)
+        self.decided_by_password(
+            creds,
+            name,
+            self.auth.require_root_to_force(creds, name, password).await,
+        )
+        .await
     }
-}
-
-/// Updates the denial metric. Every auth decision passes through here.
-fn count_denial<T>(decision: Result<T, Error>) -> Result<T, Error> {
-    if let Err(Error::InvalidToken | Error::Rejected(Rejection::Auth(_))) = &decision {
-        METRICS.rate_limit.denied.inc();
-    }
-    decision
 }

@@ -22,7 +22,7 @@ use crate::{
     auth::{self, Access, AuthInfo, Rejection},
     membership::Members,
     node::{
-        Caller, Error,
+        Caller, Client, Error,
         proposal::Proposer,
         read::{Freshness, Reader},
     },
@@ -52,6 +52,8 @@ pub struct PresentedCredentials {
     pub certificate: Option<Arc<str>>,
     /// The client's remote address, if the listener knows it.
     pub address: Option<SocketAddr>,
+    /// The name of the gRPC method. Known only while auditing is enabled.
+    pub method: Option<&'static str>,
 }
 
 /// The role required for a request.
@@ -121,12 +123,13 @@ impl Authenticator {
     /// Fails if the token is invalid or the store cannot be read.
     pub(super) async fn caller(&self, creds: &PresentedCredentials) -> Result<Caller, Error> {
         if !self.is_enabled()? {
-            return Ok(Caller::default());
+            return Ok(creds.anonymous());
         }
-        let Some(info) = self.identify(creds).await? else { return Ok(Caller::default()) };
+        let Some(info) = self.identify(creds).await? else { return Ok(creds.anonymous()) };
         // Read again, because token validation may have waited for more entries to be applied.
         let current = self.rules()?.state().revision;
-        Ok(Caller { auth_revision: info.auth_revision.unwrap_or(current), user: info.user })
+        let auth_revision = info.auth_revision.unwrap_or(current);
+        Ok(Caller { auth_revision, user: info.user, ..creds.anonymous() })
     }
 
     /// Checks that the caller has `role`, for requests that involve no keys.
@@ -268,7 +271,8 @@ impl Authenticator {
         let caller = match self.identify(creds).await? {
             None => Caller::default(),
             Some(UserInfo { user, auth_revision }) => {
-                Caller { user, auth_revision: auth_revision.unwrap_or(state.revision) }
+                let auth_revision = auth_revision.unwrap_or(state.revision);
+                Caller { user, auth_revision, ..Caller::default() }
             }
         };
         Ok(check(view.authorizer(&rules, caller.principal()))?)
@@ -445,6 +449,14 @@ impl Authenticator {
 
     async fn hash(&self, password: String) -> Result<String, Error> {
         Ok(STANDARD.encode(self.0.passwords.hash(password).await?))
+    }
+}
+
+impl PresentedCredentials {
+    /// Returns the caller as far as the connection tells, without a user.
+    pub(super) fn anonymous(&self) -> Caller {
+        let client = Client { certificate: self.certificate.clone(), address: self.address };
+        Caller { client, ..Caller::default() }
     }
 }
 

@@ -45,6 +45,10 @@ struct Inner {
     state: Mutex<State>,
     /// The revision up to which physical compaction is complete.
     done: watch::Sender<Option<Revision>>,
+    /// Later revisions must not be removed yet, because the audit log lacks them.
+    removable: watch::Sender<i64>,
+    /// Signalled when a compaction waits for `removable`.
+    held: Notify,
     settings: Settings,
 }
 
@@ -64,7 +68,8 @@ impl Compactions {
     pub(crate) fn new(target: Option<Revision>, settings: Settings) -> Compactions {
         let (done, _) = watch::channel(None);
         let state = Mutex::new(State { target, ..State::default() });
-        Compactions(Arc::new(Inner { wake: Notify::new(), state, done, settings }))
+        let (wake, held, removable) = (Notify::new(), Notify::new(), watch::Sender::new(i64::MAX));
+        Compactions(Arc::new(Inner { wake, state, done, removable, held, settings }))
     }
 
     /// Schedules a compaction that has been applied.
@@ -79,6 +84,16 @@ impl Compactions {
     pub(crate) fn reset(&self, target: Option<Revision>) {
         *self.lock() = State { target, ..State::default() };
         self.0.wake.notify_one();
+    }
+
+    /// Keeps the rows of revisions after `revision`, until a later call releases them.
+    pub(crate) fn hold_after(&self, revision: i64) {
+        self.0.removable.send_if_modified(|old| mem::replace(old, revision) != revision);
+    }
+
+    /// Waits until a compaction is held up by [`Compactions::hold_after`].
+    pub(crate) async fn held(&self) {
+        self.0.held.notified().await;
     }
 
     /// Returns the cached hash of the compaction at `revision`, if any.
@@ -159,6 +174,11 @@ impl Compactions {
         compactor: &mut Compactor,
         target: Revision,
     ) -> Result<(), mvcc::Error> {
+        if *self.0.removable.borrow() < target.get() {
+            self.0.held.notify_one();
+            // Cannot fail: `self` has the sender.
+            let _ = self.0.removable.subscribe().wait_for(|upto| *upto >= target.get()).await;
+        }
         let (start, is_behind) = (Instant::now(), self.is_behind());
         let mut owned = mem::take(compactor);
         let limit = self.0.settings.compaction_batch_limit;

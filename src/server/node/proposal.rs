@@ -22,12 +22,12 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::queue::enqueue;
+use super::{queue::enqueue, requester};
 use crate::{
     membership::Members,
-    node::{Caller, Error, peer_rpc::leader_client::LeaderClient, spans},
+    node::{Caller, Client, Error, peer_rpc::leader_client::LeaderClient, spans},
     settings::Settings,
-    state_machine::{ApplyResult, Reply, command_info},
+    state_machine::{ApplyResult, Rejection, Reply, command_info},
     storage::metering,
 };
 use base::{
@@ -104,7 +104,7 @@ impl Proposer {
             operation: Some(operation),
             ..Default::default()
         };
-        let applied = pin!(self.apply(command)).instrument(span).await?;
+        let applied = pin!(self.apply(command, Some(&caller.client))).instrument(span).await?;
         for (key, usage) in &applied.work {
             metering::record(key, usage.replicated(self.0.members.borrow().rows.len() as u64));
         }
@@ -118,8 +118,9 @@ impl Proposer {
         &self,
         operation: command::Operation,
     ) -> Result<(Reply, Revision), Error> {
-        let command = Command { by_member: true, operation: Some(operation), ..Default::default() };
-        let applied = self.apply(command).await?;
+        let (origin, operation) = (requester::current().map(Box::new), Some(operation));
+        let command = Command { by_member: true, origin, operation, ..Default::default() };
+        let applied = self.apply(command, None).await?;
         Ok((applied.reply.map_err(Error::Rejected)?, applied.revision))
     }
 
@@ -128,19 +129,43 @@ impl Proposer {
         self.0.pending.len()
     }
 
-    async fn apply(&self, command: Command) -> Result<ApplyResult, Error> {
+    async fn apply(&self, command: Command, client: Option<&Client>) -> Result<ApplyResult, Error> {
         let start = Instant::now();
         let kind = command.operation.as_ref().and_then(|operation| command_info(operation).kind);
-        let outcome = self.submit(command, start + self.0.raft.plus_failover(self.0.timeout)).await;
+        let deadline = start + self.0.raft.plus_failover(self.0.timeout);
+        let outcome = self.submit_audited(command, client, deadline).await;
         if let Some(kind) = kind {
             METRICS.operations.observe_request(kind, outcome.is_ok(), start.elapsed());
         }
         outcome
     }
 
-    async fn submit(&self, mut command: Command, deadline: Instant) -> Result<ApplyResult, Error> {
+    /// Adds the origin of a client's command while auditing is enabled. A command that was proposed
+    /// just before this member learned of that has been rejected, and is proposed again.
+    async fn submit_audited(
+        &self,
+        mut command: Command,
+        client: Option<&Client>,
+        deadline: Instant,
+    ) -> Result<ApplyResult, Error> {
         self.prepare(&mut command)?;
-        let id = self.0.pending.stamp(&mut command);
+        let mut is_audited = client.is_some() && self.0.members.borrow().audit.enabled;
+        loop {
+            if let Some(client) = client.filter(|_| is_audited) {
+                // The command has the user already.
+                command.origin = Some(Box::new(client.origin("", self.0.raft.id())));
+            }
+            match self.submit(&mut command, deadline).await? {
+                ApplyResult { reply: Err(Rejection::OriginMissing), .. } if !is_audited => {
+                    is_audited = true;
+                }
+                applied => return Ok(applied),
+            }
+        }
+    }
+
+    async fn submit(&self, command: &mut Command, deadline: Instant) -> Result<ApplyResult, Error> {
+        let id = self.0.pending.stamp(command);
         let encoded = Bytes::from(command.encode_to_vec());
         // Writes that a source cluster has accepted are exempt from the size limit.
         let is_limited = !matches!(command.operation, Some(command::Operation::Mirror(_)));
@@ -242,4 +267,4 @@ fn lease_ttl_min_secs(timing: Timing) -> i64 {
 }
 
 /// Maximum bytes that a command adds to the client's request.
-const COMMAND_OVERHEAD_MAX: usize = 1024;
+const COMMAND_OVERHEAD_MAX: usize = 2048;

@@ -189,7 +189,7 @@ impl Applier {
         lock().applied.close();
     }
 
-    fn apply(&mut self, mut entries: Vec<state_machine::Entry>) -> io::Result<()> {
+    fn apply(&mut self, entries: Vec<state_machine::Entry>) -> io::Result<()> {
         let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(()) };
         if self.gaps == GapPolicy::Reject {
             check_contiguous(self.machine.position().applied, &entries)?;
@@ -198,7 +198,7 @@ impl Applier {
         let spans = self.tracer.apply(entries.iter().map(|entry| entry.id));
         let kinds = entries.iter().map(|entry| (entry.id, entry_type(entry)));
         let kinds: Vec<(LogId, EntryType)> = kinds.collect();
-        let times: Vec<EntryTime> = entries.iter_mut().map(take_time).collect();
+        let times: Vec<EntryTime> = entries.iter().map(entry_time).collect();
         let (start, timer) = (Instant::now(), ApplyTimer::begin(&entries));
         let mut applied = self.machine.apply(entries).map_err(io::Error::other)?;
         timer.end(&applied, self.settings.warning_apply_duration);
@@ -314,9 +314,9 @@ fn check_contiguous(applied: Option<LogId>, entries: &[state_machine::Entry]) ->
     Ok(())
 }
 
-fn take_time(entry: &mut state_machine::Entry) -> EntryTime {
-    match &mut entry.payload {
-        Payload::Command(command) => EntryTime::Command(command.stamp.take()),
+fn entry_time(entry: &state_machine::Entry) -> EntryTime {
+    match &entry.payload {
+        Payload::Command(command) => EntryTime::Command(command.stamp.clone()),
         Payload::Blank | Payload::Membership(_) => EntryTime::Internal,
     }
 }

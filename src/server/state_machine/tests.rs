@@ -1,6 +1,7 @@
 //! Tests of individual commands through the public interface. Property tests over whole logs are in
 //! `tests/pure/state_properties.rs`.
 
+mod audit;
 mod auth;
 mod prefix_quota;
 mod recovery;

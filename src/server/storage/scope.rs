@@ -16,7 +16,7 @@ pub enum Scope {
 }
 
 /// The [`Table::Meta`] rows that describe client data.
-const CLIENT_META_KEYS: [MetaKey; 7] = [
+const CLIENT_META_KEYS: [MetaKey; 9] = [
     MetaKey::Head,
     MetaKey::Compaction,
     MetaKey::Auth,
@@ -24,6 +24,8 @@ const CLIENT_META_KEYS: [MetaKey; 7] = [
     MetaKey::Budgets,
     MetaKey::History,
     MetaKey::LimitUsage,
+    MetaKey::AuditConfig,
+    MetaKey::AuditPosition,
 ];
 
 impl Scope {
@@ -63,7 +65,9 @@ fn is_cluster_row(key: &[u8]) -> bool {
             | Table::LeaseKeys
             | Table::Users
             | Table::Roles
-            | Table::Connections,
+            | Table::Connections
+            | Table::Origins
+            | Table::AuditRecords,
             _,
         ))
         | None => false,

@@ -39,11 +39,15 @@ pub enum Table {
     MemberLabels = 10,
     /// Key: connection name. Value: `orrery.Connection`.
     Connections = 11,
+    /// Key: main revision (u64). Value: the `orrery.AuditRecord` of that revision's changes.
+    Origins = 12,
+    /// Key: sequence number (u64). Value: an `orrery.AuditRecord` that changed no key.
+    AuditRecords = 13,
 }
 
 impl Table {
     /// All tables, with their names for messages.
-    pub const ALL: [(Table, &str); 12] = [
+    pub const ALL: [(Table, &str); 14] = [
         (Table::Meta, "meta"),
         (Table::Revisions, "revisions"),
         (Table::Versions, "versions"),
@@ -56,6 +60,8 @@ impl Table {
         (Table::Alarms, "alarms"),
         (Table::MemberLabels, "member labels"),
         (Table::Connections, "connections"),
+        (Table::Origins, "origins"),
+        (Table::AuditRecords, "audit records"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -123,6 +129,10 @@ pub enum MetaKey {
     LimitUsage = 21,
     /// An `orrery.WantedSet`; absent unless a list of wanted members is set.
     WantedMembers = 22,
+    /// An `orrery.AuditSet`; absent if auditing was never enabled.
+    AuditConfig = 23,
+    /// An `orrery.AuditPosition`; absent if auditing was never enabled.
+    AuditPosition = 24,
 }
 
 impl MetaKey {
@@ -276,6 +286,12 @@ pub fn revision_key(rev: SubRevision) -> [u8; 16] {
     key[..8].copy_from_slice(&rev.main.get().to_be_bytes());
     key[8..].copy_from_slice(&rev.sub.to_be_bytes());
     key
+}
+
+/// Returns the [`Table::Origins`] row key, which is also the prefix of the revision's rows in
+/// [`Table::Revisions`].
+pub fn origin_key(main: Revision) -> [u8; 8] {
+    main.get().to_be_bytes()
 }
 
 pub fn parse_revision_key(key: &[u8]) -> Option<SubRevision> {

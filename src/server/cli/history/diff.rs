@@ -4,6 +4,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::{
+    blame::Authors,
     changes::KeyChange,
     reader::{Cluster, StateResolver},
     scope::Scope,
@@ -11,7 +12,7 @@ use super::{
 use crate::cli::point_in_time::{BackupArgs, Fallback, PointInTime, parse_point};
 use base::{
     kubernetes,
-    proto::mvccpb::KeyValue,
+    proto::{audit::AuditRecord, mvccpb::KeyValue},
     tool::{Output, client::Connection, failure::Failure, print, report::Report},
 };
 
@@ -53,7 +54,7 @@ impl Arguments {
             StateResolver::new(&cluster, &self.scope.prefix(), &self.backup, self.fallback).await?;
         let (old, new) = (resolver.state(Some(self.from)).await?, resolver.state(self.to).await?);
         let (mut changes, mut count) = (self.scope.changes([&old, &new]).await?, 0_u64);
-        let mut report = Report::new(self.output.format);
+        let (mut report, mut authors) = (Report::new(self.output.format), Authors::new(&new));
         print(&report.list("changes"));
         while let Some(KeyChange { key, old, new }) = changes.next().await? {
             let change = match (&old, &new) {
@@ -62,9 +63,14 @@ impl Arguments {
                 _ => "changed",
             };
             let lines = (!self.keys_only).then(|| diff_fields(old.as_ref(), new.as_ref()));
-            let key = kubernetes::key(&key);
-            let text = format!("{change}  {key}\n{}", indent(lines.as_deref().unwrap_or_default()));
-            let json = || json!({ "key": key, "change": change, "difference": lines });
+            let (record, key) = (authors.of(&key).await?, kubernetes::key(&key));
+            let by = record.as_ref().filter(|_| !self.keys_only).map(|by| format!("    ({by})\n"));
+            let details = by.unwrap_or_default() + &indent(lines.as_deref().unwrap_or_default());
+            let text = format!("{change}  {key}\n{details}");
+            let json = || {
+                let origin = record.as_ref().map(AuditRecord::to_json);
+                json!({ "key": key, "change": change, "difference": lines, "origin": origin })
+            };
             changes.progress.print(&report.item(text, json));
             count += 1;
         }

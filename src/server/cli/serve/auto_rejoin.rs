@@ -21,7 +21,6 @@ use base::{
     log::{self, Log},
     network::PeerUrl,
     proto::care::JoinRequest,
-    tls,
     types::{Identity, MemberId},
 };
 
@@ -57,7 +56,13 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         let context = || format!("--rebuild-source-with {}", path.display());
         access(path, AccessFlags::X_OK).map_err(io::Error::from).with_context(context)?;
     }
+    if let Some(to) = &config.admin.audit_log {
+        let is_writable = || Ok(access(&to.dir, AccessFlags::W_OK)?);
+        let usable: io::Result<()> = std::fs::create_dir_all(&to.dir).and_then(|()| is_writable());
+        usable.with_context(|| format!("--audit-log-dir {}", to.dir.display()))?;
+    }
     Ok(admin::Options {
+        audit_log: config.admin.audit_log.clone(),
         auto_compacts: config.auto_compaction.is_some(),
         backup,
         can_join,

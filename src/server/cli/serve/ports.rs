@@ -124,8 +124,11 @@ impl Ports {
             let service = |is_secure| {
                 port.urls.iter().any(|url| url.tls == is_secure).then(|| router.clone().into())
             };
-            let services =
-                ServiceSet { plain: service(false), secure: tls.clone().zip(service(true)) };
+            let services = ServiceSet {
+                plain: service(false),
+                secure: tls.clone().zip(service(true)),
+                auditor: None,
+            };
             let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());
             listeners.spawn(http::serve(port.listener, services, config, limiter, shutdown));
         }
@@ -142,7 +145,8 @@ impl Port {
     }
 
     fn services(&self, clients: &ClientServices<'_>, tls: Option<&TlsSource>) -> ServiceSet {
-        let mut services = ServiceSet::default();
+        let auditor = Some(clients.node.admission.auditor.clone());
+        let mut services = ServiceSet { auditor, ..ServiceSet::default() };
         for url in &self.urls {
             let tls = tls.filter(|_| url.tls);
             let port = self.listener.local_port();

@@ -119,6 +119,7 @@ impl FastPath {
         if let Some(default) = self.default {
             parts.extensions.insert(default);
         }
+        self.interceptor.name_method(&method::ALL[index], &mut parts.extensions);
         let metadata = MetadataMap::from_headers(parts.headers);
         let reply = service(tonic::Request::from_parts(metadata, parts.extensions, req));
         Ok(Box::pin(async move {

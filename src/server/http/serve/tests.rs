@@ -49,7 +49,9 @@ async fn name(client: Option<axum::Extension<CertificateName>>) -> String {
 
 async fn start(tls: Option<TlsSource>) -> TestServer {
     let services = match tls {
-        Some(tls) => ServiceSet { plain: None, secure: Some((tls, router().into())) },
+        Some(tls) => {
+            ServiceSet { plain: None, secure: Some((tls, router().into())), auditor: None }
+        }
         None => router().into(),
     };
     start_with(services, ConnectionLimiter::new(100)).await
@@ -354,8 +356,11 @@ async fn accepts_thousands_of_header_lines() {
 #[tokio::test]
 async fn serves_tls_and_plaintext_on_one_port() {
     let (tls, trusted) = certificates();
-    let services =
-        ServiceSet { plain: Some(router().into()), secure: Some((tls, router().into())) };
+    let services = ServiceSet {
+        plain: Some(router().into()),
+        secure: Some((tls, router().into())),
+        auditor: None,
+    };
     let server = start_with(services, ConnectionLimiter::new(100)).await;
     check_page(&get(TcpStream::connect(server.address).await.unwrap(), "/page").await);
     check_page(&get(connect_tls(server.address, &trusted, &[]).await, "/page").await);

@@ -21,6 +21,7 @@ autocapitalize="off" required><button>Show</button></form></section>"#,
     if let Some(history) = history {
         for (i, version) in history.versions.iter().enumerate() {
             let changes = changes(version, history.versions.get(i + 1));
+            let version = escape(&version.to_string());
             body += &format!("<section><h2>{version}</h2><code>{changes}</code></section>");
         }
         body += &format!("<p>{}</p>", footer(key, history));

@@ -1,6 +1,6 @@
 //! First pass of a compaction round: scans the index, where the versions of a key are adjacent.
 
-use super::ROWS_PER_WRITE;
+use super::{ROWS_PER_WRITE, has_origins, remove_unused_origin};
 use crate::{
     mvcc::index,
     storage::{
@@ -51,7 +51,7 @@ impl Sweep {
         let Some(next) = &self.next else { return Ok(0) };
         let mut cursor = snapshot.uncached_cursor(Table::Versions);
         cursor.seek(next)?;
-        let (mut versions, mut revisions) = (0, 0);
+        let (mut versions, mut revisions, has_origins) = (0, 0, has_origins(snapshot)?);
         for _ in 0..rows {
             let Some((row_key, row)) = cursor.row().filter(|_| versions < ROWS_PER_WRITE) else {
                 break;
@@ -64,6 +64,9 @@ impl Sweep {
                 if rev < self.round.next {
                     batch.delete(Table::Revisions, &tables::revision_key(rev));
                     revisions += 1;
+                    if has_origins {
+                        remove_unused_origin(batch, main)?;
+                    }
                 }
             } else if main <= self.round.target {
                 key.clone_into(&mut self.key);

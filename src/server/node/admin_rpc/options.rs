@@ -5,13 +5,15 @@ use std::{path::PathBuf, sync::Arc};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use crate::backup::BackupStore;
+use crate::{audit::chain::Destination, backup::BackupStore};
 use base::proto::diagnosis::Exposure;
 
 /// Configuration for backup, integrity checks and joining.
 #[derive(Clone, Default)]
 pub struct Options {
     pub backup: Option<BackupStore>,
+    /// Where the member writes its audit log.
+    pub audit_log: Option<Destination>,
     /// Whether the member can request to join. If so, it gets itself promoted, and rejoins if its
     /// data is corrupt.
     pub can_join: bool,

@@ -9,8 +9,9 @@ use crate::{
 use base::proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-    TxnRequest,
+    TxnRequest, compare::CompareTarget, request_op::Request,
 };
+use base::types::KeyRange;
 
 /// A key or lease request.
 pub trait Admissible: RequestCost {
@@ -23,6 +24,14 @@ pub trait Admissible: RequestCost {
     fn checked_in_view(&self) -> Option<Freshness> {
         None
     }
+
+    /// Returns the keys that the request addresses, or the first that a transaction does.
+    fn range(&self) -> Option<KeyRange> {
+        None
+    }
+
+    /// Calls `visit` with each range about which the request may return values.
+    fn reads(&self, _visit: &mut dyn FnMut(KeyRange)) {}
 
     /// Returns the bytes that count against the storage quota.
     fn quota_bytes(&self) -> u64 {
@@ -44,6 +53,14 @@ impl Admissible for RangeRequest {
         authz.range(self)
     }
 
+    fn range(&self) -> Option<KeyRange> {
+        Some(KeyRange::from_wire(self.key.clone(), self.range_end.clone()))
+    }
+
+    fn reads(&self, visit: &mut dyn FnMut(KeyRange)) {
+        self.range().into_iter().for_each(visit);
+    }
+
     fn checked_in_view(&self) -> Option<Freshness> {
         Some(freshness(self.serializable))
     }
@@ -52,6 +69,14 @@ impl Admissible for RangeRequest {
 impl Admissible for PutRequest {
     fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
         authz.put(self)
+    }
+
+    fn range(&self) -> Option<KeyRange> {
+        Some(KeyRange::One(self.key.clone()))
+    }
+
+    fn reads(&self, visit: &mut dyn FnMut(KeyRange)) {
+        self.range().into_iter().filter(|_| self.prev_kv).for_each(visit);
     }
 
     fn quota_bytes(&self) -> u64 {
@@ -67,11 +92,43 @@ impl Admissible for DeleteRangeRequest {
     fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
         authz.delete_range(self)
     }
+
+    fn range(&self) -> Option<KeyRange> {
+        Some(KeyRange::from_wire(self.key.clone(), self.range_end.clone()))
+    }
+
+    fn reads(&self, visit: &mut dyn FnMut(KeyRange)) {
+        self.range().into_iter().filter(|_| self.prev_kv).for_each(visit);
+    }
 }
 
 impl Admissible for TxnRequest {
     fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
         authz.txn(self)
+    }
+
+    fn range(&self) -> Option<KeyRange> {
+        self.success.iter().chain(&self.failure).find_map(|op| match op.request.as_ref()? {
+            Request::RequestRange(range) => range.range(),
+            Request::RequestPut(put) => put.range(),
+            Request::RequestDeleteRange(delete) => delete.range(),
+            Request::RequestTxn(txn) => txn.range(),
+        })
+    }
+
+    /// Covers both branches, and comparisons of values, which reveal them bit by bit.
+    fn reads(&self, visit: &mut dyn FnMut(KeyRange)) {
+        for compare in self.compare.iter().filter(|c| c.target() == CompareTarget::Value) {
+            visit(KeyRange::from_wire(compare.key.clone(), compare.range_end.clone()));
+        }
+        for op in self.success.iter().chain(&self.failure).filter_map(|op| op.request.as_ref()) {
+            match op {
+                Request::RequestRange(range) => range.reads(visit),
+                Request::RequestPut(put) => put.reads(visit),
+                Request::RequestDeleteRange(delete) => delete.reads(visit),
+                Request::RequestTxn(txn) => txn.reads(visit),
+            }
+        }
     }
 
     fn checked_in_view(&self) -> Option<Freshness> {

@@ -10,6 +10,7 @@ use crate::{
         admin::{Admin, AdminRpcHandler},
         admin_rpc::AdminContext,
         admission::Admission,
+        audit::{AuditDeps, Auditor},
         auth::{self, Authenticator},
         bootstrap::{applied_state::AppliedState, peer_requests::PeerRequestHandler},
         election::{placement::Placement, timing::ElectionTimeoutTuner},
@@ -68,9 +69,7 @@ impl Handles {
         let handler =
             PeerRequestHandler::new(raft.clone(), lessor.clone(), hashes, regions, services);
         let leader = LeaderClient::new(raft.clone(), handler.local_handler());
-        let limits = (options.settings, timeout, options.seed);
-        let (proposer, proposals) =
-            Proposer::new(raft.clone(), leader.clone(), pending, members.clone(), limits);
+        let (proposer, proposals) = proposer(options, raft, &leader, pending, state);
         let store = (storage.clone(), watch.clone());
         let history = (state.compactions.clone(), state.hashes.clone());
         let (reader, reads) = Reader::new(raft.clone(), leader.clone(), store, history, timeout);
@@ -85,10 +84,11 @@ impl Handles {
             FormatUpgrader { proposer: proposer.clone(), members: members.clone(), versions };
         let limiter_deps = limiter_deps(options, raft, state, access, &formats);
         let (limiter, limiter_task) = RateLimiter::new(limiter_deps, usage);
-        let admission = Admission::new(&auth, &reader, &quota, &router, &limiter);
+        let (auditor, audit_task) = Auditor::new(audit_deps(options, storage, state, &reader));
+        let admission = Admission::new(&auth, &reader, &quota, &router, &limiter, auditor.clone());
         let ctx = admin_ctx(options, (raft, storage), state, (&reader, &formats), exit);
         let status = status(options, raft, storage, state);
-        let (admin, admin_task) = Admin::new(ctx, (status.clone(), quota.clone()), &handler.admin);
+        let (admin, admin_task) = Admin::new(ctx, (&status, &quota, auditor), &handler.admin);
         let node = Node {
             admin,
             downgrades: Downgrades { proposer: proposer.clone(), reader: reader.clone() },
@@ -114,8 +114,36 @@ impl Handles {
         };
         let migration = migration::run(migration_deps(options, raft, state, &node), rx).boxed();
         let serving = [proposals.boxed(), reads.boxed(), renewals.boxed(), routing, admin_task];
-        let tasks = serving.into_iter().chain([monitor, migration, limiter_task.boxed()]).collect();
+        let others = [monitor, migration, limiter_task.boxed(), audit_task];
+        let tasks = serving.into_iter().chain(others).collect();
         Handles { node, lessor, handler, placement, leader, tuner, tasks }
+    }
+}
+
+fn proposer(
+    options: &Options,
+    raft: &Raft,
+    leader: &LeaderClient,
+    pending: PendingProposals,
+    state: &AppliedState,
+) -> (Proposer, BoxFuture<'static, ()>) {
+    let limits = (options.settings, options.request_timeout, options.seed);
+    Proposer::new(raft.clone(), leader.clone(), pending, state.members.clone(), limits)
+}
+
+fn audit_deps(
+    options: &Options,
+    storage: &Storage,
+    state: &AppliedState,
+    reader: &Reader,
+) -> AuditDeps {
+    AuditDeps {
+        member: options.identity.member,
+        destination: options.admin.audit_log.clone(),
+        members: state.members.clone(),
+        storage: storage.clone(),
+        reader: reader.clone(),
+        compactions: state.compactions.clone(),
     }
 }
 

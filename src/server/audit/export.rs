@@ -1,0 +1,243 @@
+//! Writes the stored audit records to a member's stream of changes.
+//!
+//! The last line of the stream is the only position that is kept, so a crash can neither skip nor
+//! repeat a record. The caller must not remove rows that have not been exported.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    CHANGES, Records,
+    chain::{Chain, Destination, LineHash},
+};
+use crate::{
+    mvcc::{self, ChangedKey},
+    storage,
+};
+use base::{
+    kubernetes,
+    proto::{
+        audit::{AuditRecord, Origin},
+        mark::format_time,
+    },
+    types::{MemberId, Revision, SubRevision},
+};
+
+/// A change of more keys continues in further lines.
+const KEYS_PER_LINE: usize = 500;
+
+/// Bytes per fsync, which bound the memory of an export.
+const BATCH_BYTES: usize = 1 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Storage(#[from] storage::Error),
+}
+
+/// A member's stream of changes. After an error it must be opened again.
+pub struct Exporter {
+    chain: Chain,
+    last: LastLine,
+}
+
+/// The fields of the last line that say where to continue.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct LastLine {
+    sequence: u64,
+    revision: i64,
+    /// The log index and the time identify the record. Only a change has them.
+    index: u64,
+    time: String,
+    /// The sub-revision with which the change continues.
+    next: Option<i64>,
+}
+
+/// The client's part of a line.
+#[derive(Default, Serialize)]
+pub struct OriginFields<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    user: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    certificate: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    address: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    member: Option<String>,
+}
+
+#[derive(Serialize)]
+struct ChangeLine<'a> {
+    event: &'static str,
+    sequence: u64,
+    time: &'a str,
+    index: u64,
+    revision: i64,
+    operation: &'a str,
+    #[serde(flatten)]
+    origin: OriginFields<'a>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    subject: String,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    error: &'a str,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    put: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    deleted: Vec<String>,
+    /// The number of changed keys, unless this line lists them all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keys: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<i64>,
+}
+
+impl<'a> From<&'a Origin> for OriginFields<'a> {
+    fn from(Origin { user, certificate, address, member }: &'a Origin) -> Self {
+        OriginFields { user, certificate, address, member: Some(MemberId(*member).to_string()) }
+    }
+}
+
+impl Exporter {
+    /// Opens the stream. `view` must contain every committed entry, so that a stream that is ahead
+    /// of it, or differs from it, is known to be of another history, such as before a restore.
+    ///
+    /// # Errors
+    /// Fails if the stream or the store cannot be read.
+    pub fn open(to: &Destination, view: &mvcc::View) -> Result<Exporter, ExportError> {
+        let (chain, last) = Chain::open(to, CHANGES)?;
+        let last = last.and_then(|line| serde_json::from_value(line).ok()).unwrap_or_default();
+        let mut exporter = Exporter { chain, last };
+        if !exporter.is_of_history(view)? {
+            exporter.skip_to("reset", (0, 0), 0);
+        }
+        Ok(exporter)
+    }
+
+    /// Returns the sequence number of the last record that is written completely.
+    pub fn sequence(&self) -> u64 {
+        self.last.sequence.saturating_sub(self.last.next.is_some().into())
+    }
+
+    pub fn hash(&self) -> LineHash {
+        self.chain.hash()
+    }
+
+    /// Makes all records of `view` durable.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read or the stream cannot be written.
+    pub fn export(&mut self, view: &mvcc::View) -> Result<(), ExportError> {
+        let newest = super::position(view.snapshot())?.sequence;
+        while self.sequence() < newest {
+            let mut keys = view.changed_keys();
+            for record in self.remaining(view)? {
+                let record = record?;
+                if record.sequence != self.sequence() + 1 {
+                    break;
+                }
+                self.write(&record, &mut keys)?;
+            }
+            if self.sequence() < newest {
+                self.skip_gaps(view, newest)?;
+            }
+        }
+        Ok(self.chain.sync()?)
+    }
+
+    fn remaining<'a>(&self, view: &'a mvcc::View) -> Result<Records<'a>, storage::Error> {
+        let revision = self.last.revision.saturating_sub(self.last.next.is_some().into());
+        Records::after(view.snapshot(), self.sequence(), revision)
+    }
+
+    fn is_of_history(&self, view: &mvcc::View) -> Result<bool, storage::Error> {
+        let (rows, last) = (view.snapshot(), &self.last);
+        if last.sequence > super::position(rows)?.sequence || last.revision > view.revision().get()
+        {
+            return Ok(false);
+        }
+        let origin = super::origin(rows, last.revision)?.filter(|r| r.sequence >= last.sequence);
+        let record =
+            super::other_record(rows, last.sequence)?.or(origin).filter(|_| last.index > 0);
+        Ok(record.is_none_or(|record| {
+            (record.sequence, record.index) == (last.sequence, last.index)
+                && format_time(record.unix_ms) == last.time
+        }))
+    }
+
+    /// Continues after the last missing record. Records are missing if this member has received a
+    /// snapshot, or has not written a log before.
+    fn skip_gaps(&mut self, view: &mvcc::View, newest: u64) -> Result<(), storage::Error> {
+        let (mut expected, mut before) = (self.sequence() + 1, None);
+        for record in self.remaining(view)? {
+            let AuditRecord { sequence, revision, keys, .. } = record?;
+            if sequence != expected {
+                before = Some((sequence.saturating_sub(1), revision - i64::from(keys > 0)));
+            }
+            expected = sequence + 1;
+        }
+        let is_useful =
+            |(sequence, _): &(u64, i64)| expected > newest && *sequence > self.sequence();
+        let before = before.filter(is_useful).unwrap_or((newest, view.revision().get()));
+        self.skip_to("gap", before, before.0 - self.sequence());
+        Ok(())
+    }
+
+    fn skip_to(&mut self, event: &str, (sequence, revision): (u64, i64), count: u64) {
+        self.chain.append(&serde_json::json!({
+            "event": event, "sequence": sequence, "revision": revision, "count": count,
+        }));
+        self.last = LastLine { sequence, revision, ..LastLine::default() };
+    }
+
+    fn write(
+        &mut self,
+        record: &AuditRecord,
+        keys: &mut mvcc::ChangedKeys<'_>,
+    ) -> Result<(), ExportError> {
+        let AuditRecord { sequence, index, revision, .. } = *record;
+        let main = Revision::from_wire(revision).filter(|_| record.keys > 0);
+        loop {
+            let from = main.map(|main| SubRevision { main, sub: self.last.next.unwrap_or(0) });
+            let (changed, next) =
+                from.map(|from| keys.read(from, KEYS_PER_LINE)).transpose()?.unwrap_or_default();
+            self.last =
+                LastLine { sequence, revision, index, time: format_time(record.unix_ms), next };
+            fail::fail_point!("audit-line-dropped", sequence % 16 == 0, |_| Ok(()));
+            self.chain.append(&ChangeLine::new(record, &changed, &self.last));
+            if self.chain.pending_bytes() > BATCH_BYTES {
+                self.chain.sync()?;
+            }
+            if next.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl<'a> ChangeLine<'a> {
+    fn new(record: &'a AuditRecord, changed: &[ChangedKey], position: &'a LastLine) -> Self {
+        let names = |is_deleted| {
+            let keys = changed.iter().filter(|key| key.is_deleted == is_deleted);
+            keys.map(|changed| kubernetes::key(&changed.key)).collect()
+        };
+        ChangeLine {
+            event: "change",
+            sequence: record.sequence,
+            time: &position.time,
+            index: record.index,
+            revision: record.revision,
+            operation: &record.operation,
+            origin: record.origin.as_ref().map(OriginFields::from).unwrap_or_default(),
+            subject: kubernetes::key(&record.subject),
+            error: &record.error,
+            put: names(false),
+            deleted: names(true),
+            keys: Some(record.keys).filter(|keys| *keys != changed.len() as u64),
+            next: position.next,
+        }
+    }
+}

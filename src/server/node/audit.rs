@@ -1,0 +1,129 @@
+//! A member's audit log: the replicated changes, and the events that only this member sees.
+//!
+//! Changes come from the store, so none is lost in a crash. Compaction waits until they are durable
+//! in the log. Events pass a bounded queue, and a line says how many it has dropped.
+
+mod writer;
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use futures::future::BoxFuture;
+use tokio::sync::mpsc;
+
+use self::writer::Writer;
+use super::{Client, Reader, compaction::Compactions};
+use crate::{
+    audit::{self, chain::Destination},
+    membership::Members,
+    storage::Storage,
+};
+use base::{
+    proto::{
+        audit::{AuditStatus, Origin},
+        mark::now_ms,
+    },
+    sync::watch,
+    types::{KeyRange, MemberId},
+};
+
+/// Events that may wait for the writer: over 30,000 per second.
+const QUEUE_MAX: usize = 8192;
+
+/// Something that is not a change of the replicated state.
+#[derive(Clone, Debug, Default)]
+pub struct AuditEvent {
+    /// Such as `denied` or `read`.
+    pub name: &'static str,
+    /// The name of the gRPC method.
+    pub method: Option<&'static str>,
+    /// The keys that the request addresses.
+    pub range: Option<KeyRange>,
+    pub error: String,
+}
+
+/// Takes events for the audit log. Cheap to clone.
+#[derive(Clone)]
+pub struct Auditor(Arc<Inner>);
+
+struct Inner {
+    member: MemberId,
+    members: watch::Receiver<Arc<Members>>,
+    storage: Storage,
+    /// `None` if this member writes no audit log.
+    queue: Option<mpsc::Sender<QueuedEvent>>,
+    dropped: AtomicU64,
+    /// The writer's part of the status.
+    status: watch::Sender<AuditStatus>,
+}
+
+struct QueuedEvent {
+    unix_ms: i64,
+    origin: Origin,
+    event: AuditEvent,
+}
+
+/// Dependencies of [`Auditor`].
+pub(crate) struct AuditDeps {
+    pub(crate) member: MemberId,
+    pub(crate) destination: Option<Destination>,
+    pub(crate) members: watch::Receiver<Arc<Members>>,
+    pub(crate) storage: Storage,
+    pub(crate) reader: Reader,
+    pub(crate) compactions: Compactions,
+}
+
+impl Auditor {
+    /// Returns the handle, and the task that writes the log.
+    pub(crate) fn new(deps: AuditDeps) -> (Auditor, BoxFuture<'static, ()>) {
+        let (queue, events) = mpsc::channel(QUEUE_MAX);
+        let directory = deps.destination.as_ref().map(|to| to.dir.display().to_string());
+        let status = AuditStatus { directory: directory.unwrap_or_default(), ..Default::default() };
+        let auditor = Auditor(Arc::new(Inner {
+            member: deps.member,
+            members: deps.members.clone(),
+            storage: deps.storage.clone(),
+            queue: deps.destination.as_ref().map(|_| queue),
+            dropped: AtomicU64::new(0),
+            status: watch::Sender::new(status),
+        }));
+        (auditor.clone(), Box::pin(Writer::new(auditor, deps, events).run()))
+    }
+
+    /// Returns whether auditing is enabled for the cluster.
+    pub fn is_enabled(&self) -> bool {
+        self.0.members.borrow().audit.enabled
+    }
+
+    /// Returns whether events are logged.
+    pub fn takes_events(&self) -> bool {
+        self.0.queue.is_some() && self.is_enabled()
+    }
+
+    /// Returns whether reads of `range` are logged.
+    pub(super) fn covers(&self, range: &KeyRange) -> bool {
+        let prefixes = &self.0.members.borrow().audit.read_prefixes;
+        prefixes.iter().any(|prefix| range.overlaps_prefix(prefix))
+    }
+
+    pub(super) fn origin(&self, client: &Client, user: &str) -> Origin {
+        client.origin(user, self.0.member)
+    }
+
+    /// Logs an event of `client`, if events are logged. Never waits.
+    pub fn record(&self, client: &Client, user: &str, event: AuditEvent) {
+        let Some(queue) = self.0.queue.as_ref().filter(|_| self.is_enabled()) else { return };
+        let event = QueuedEvent { unix_ms: now_ms(), origin: self.origin(client, user), event };
+        if queue.try_send(event).is_err() {
+            self.0.dropped.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn status(&self) -> AuditStatus {
+        let sequence = audit::position(&self.0.storage.snapshot()).unwrap_or_default().sequence;
+        let config = Some(self.0.members.borrow().audit.clone());
+        AuditStatus { config, sequence, ..AuditStatus::clone(&self.0.status.borrow()) }
+    }
+}

@@ -1,0 +1,228 @@
+//! The task that writes a member's audit log, and then releases the rows that it came from.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use serde::Serialize;
+use tokio::{
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+use tracing::{info, warn};
+
+use super::{AuditDeps, Auditor, QUEUE_MAX, QueuedEvent};
+use crate::{
+    audit::{
+        self, EVENTS,
+        chain::{Chain, Destination},
+        export::{Exporter, OriginFields},
+    },
+    mvcc,
+    node::Freshness,
+    storage::{self, no_yield_if, off_thread},
+};
+use base::{
+    kubernetes,
+    proto::mark::{format_time, now_ms},
+    types::KeyRange,
+};
+
+/// Interval between writes.
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// How far back the records that changed no key are kept, for members that receive a snapshot.
+const KEPT_RECORDS: u64 = 10_000;
+
+/// Records removed per write. Each write blocks the applier.
+const TRIMMED_PER_WRITE: usize = 200;
+
+/// Keys in events are cut to this length, since a denied client chooses them.
+const KEY_BYTES_MAX: usize = 1024;
+
+/// How the errors of each stream begin.
+const CHANGES_ERROR: &str = "cannot write changes to ";
+const EVENTS_ERROR: &str = "cannot write events to ";
+
+pub(super) struct Writer {
+    auditor: Auditor,
+    deps: AuditDeps,
+    events: mpsc::Receiver<QueuedEvent>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct EventLine<'a> {
+    event: &'a str,
+    time: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    method: Option<&'a str>,
+    #[serde(flatten)]
+    origin: OriginFields<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    range_end: Option<String>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    error: &'a str,
+}
+
+impl Writer {
+    pub(super) fn new(
+        auditor: Auditor,
+        deps: AuditDeps,
+        events: mpsc::Receiver<QueuedEvent>,
+    ) -> Self {
+        if deps.destination.is_some() {
+            deps.compactions.hold_after(0);
+        }
+        Writer { auditor, deps, events }
+    }
+
+    pub(super) async fn run(self) {
+        let Writer { auditor, deps, events } = self;
+        tokio::join!(write_events(&auditor, &deps, events), write_changes(&auditor, &deps));
+    }
+}
+
+/// Exports records and trims them. While auditing is off, it runs only when the settings change, or
+/// when a compaction waits for it.
+async fn write_changes(auditor: &Auditor, deps: &AuditDeps) {
+    let (mut exporter, mut trimmed, mut members) = (None, 0, deps.members.clone());
+    loop {
+        let is_enabled = members.borrow_and_update().audit.enabled;
+        let result = export(auditor, deps, &mut exporter, &mut trimmed).await;
+        if let Err(error) = &result {
+            report(auditor, error);
+        }
+        if is_enabled || result != Ok(true) {
+            sleep(INTERVAL).await;
+            continue;
+        }
+        tokio::select! {
+            changed = members.changed() => if changed.is_err() { return },
+            () = deps.compactions.held() => {}
+        }
+    }
+}
+
+/// Returns whether the log has all records. It has to wait for a leader before it is opened.
+async fn export(
+    auditor: &Auditor,
+    deps: &AuditDeps,
+    exporter: &mut Option<Exporter>,
+    trimmed: &mut u64,
+) -> Result<bool, String> {
+    let mut view = mvcc::View::new(deps.storage.snapshot()).map_err(|error| error.to_string())?;
+    let mut exported = audit::position(view.snapshot()).map_err(|e| e.to_string())?.sequence;
+    let mut revision = view.revision();
+    if let Some(to) = deps.destination.clone().filter(|_| exported > 0) {
+        if exporter.is_none() {
+            if deps.reader.view(Freshness::Linearizable).await.is_err() {
+                return Ok(false);
+            }
+            view = mvcc::View::new(deps.storage.snapshot()).map_err(|error| error.to_string())?;
+            revision = view.revision();
+        }
+        let (open, dir) = (exporter.take(), to.dir.display().to_string());
+        let work = move || {
+            let mut exporter = open.map_or_else(|| Exporter::open(&to, &view), Ok)?;
+            exporter.export(&view).map(|()| exporter)
+        };
+        // Yielding to writes would let the log fall behind for as long as the load lasts.
+        let result = off_thread(move || no_yield_if(true, work)).await;
+        let exporter = exporter.insert(result.map_err(|e| format!("{CHANGES_ERROR}{dir}: {e}"))?);
+        exported = exporter.sequence();
+        auditor.0.status.send_modify(|status| {
+            (status.written, status.hash) = (exported, exporter.hash().as_str().to_owned());
+        });
+        recovered(auditor, CHANGES_ERROR);
+    }
+    if deps.destination.is_some() {
+        deps.compactions.hold_after(revision.get());
+    }
+    trim(deps, trimmed, exported).await.map_err(|error| error.to_string())?;
+    Ok(true)
+}
+
+async fn trim(deps: &AuditDeps, trimmed: &mut u64, exported: u64) -> Result<(), storage::Error> {
+    let end = exported.saturating_sub(KEPT_RECORDS);
+    while *trimmed + (TRIMMED_PER_WRITE as u64) < end {
+        let (snapshot, from) = (deps.storage.snapshot(), *trimmed);
+        let work = move || audit::trim(&snapshot, from..end, TRIMMED_PER_WRITE);
+        *trimmed = off_thread(move || no_yield_if(true, work)).await?;
+    }
+    Ok(())
+}
+
+async fn write_events(auditor: &Auditor, deps: &AuditDeps, mut queue: mpsc::Receiver<QueuedEvent>) {
+    let Some(to) = &deps.destination else { return };
+    let (mut chain, mut has_failed) = (None, false);
+    loop {
+        let mut events = Vec::new();
+        let receive = queue.recv_many(&mut events, QUEUE_MAX);
+        match has_failed {
+            true => drop(timeout(INTERVAL, receive).await),
+            false => drop(receive.await),
+        }
+        let (dropped, count) = (auditor.0.dropped.swap(0, Ordering::Relaxed), events.len() as u64);
+        let (open, destination) = (chain.take(), to.clone());
+        let result = off_thread(move || append(open, &destination, &events, dropped)).await;
+        has_failed = result.is_err();
+        match result {
+            Ok(open) => {
+                chain = Some(open);
+                recovered(auditor, EVENTS_ERROR);
+            }
+            Err(error) => {
+                auditor.0.dropped.fetch_add(dropped + count, Ordering::Relaxed);
+                report(auditor, &format!("{EVENTS_ERROR}{}: {error}", to.dir.display()));
+            }
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+fn append(
+    chain: Option<Chain>,
+    to: &Destination,
+    events: &[QueuedEvent],
+    dropped: u64,
+) -> std::io::Result<Chain> {
+    let mut chain = chain.map_or_else(|| Chain::open(to, EVENTS).map(|(chain, _)| chain), Ok)?;
+    let text = |key: &[u8]| kubernetes::key(&key[..key.len().min(KEY_BYTES_MAX)]);
+    for QueuedEvent { unix_ms, origin, event } in events {
+        chain.append(&EventLine {
+            event: event.name,
+            time: format_time(*unix_ms),
+            method: event.method,
+            origin: origin.into(),
+            key: event.range.as_ref().map(|range| text(range.start())),
+            range_end: event.range.as_ref().and_then(|range| match range {
+                KeyRange::One(_) => None,
+                KeyRange::Between(_, end) => Some(text(end)),
+                KeyRange::From(_) => Some(text(&[0])),
+            }),
+            error: &event.error,
+        });
+    }
+    if dropped > 0 {
+        let time = format_time(now_ms());
+        chain.append(&serde_json::json!({ "event": "dropped", "time": time, "count": dropped }));
+    }
+    chain.sync().map(|()| chain)
+}
+
+/// Logs an error once, and keeps it for the status until its stream recovers.
+fn report(auditor: &Auditor, error: &str) {
+    if auditor.0.status.borrow().error.is_empty() {
+        warn!(error, "failed to write the audit log");
+        auditor.0.status.send_modify(|status| error.clone_into(&mut status.error));
+    }
+}
+
+/// Clears the error if it starts with `prefix`.
+fn recovered(auditor: &Auditor, prefix: &str) {
+    if auditor.0.status.borrow().error.starts_with(prefix) {
+        info!("the audit log is written again");
+        auditor.0.status.send_modify(|status| status.error.clear());
+    }
+}
