@@ -29,7 +29,7 @@ split = $(subst $(comma), ,$(1))
 
 .DEFAULT_GOAL := help
 .PHONY: help setup prepare optimised build quick run cluster compose deb deb-test systemd-test test test-long rust-tests rust-tests-long
-.PHONY: release release-test reproducible-test
+.PHONY: release release-test arm64-test reproducible-test
 .PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-joining simulate-bootstrap
 
 help:
@@ -130,6 +130,10 @@ release: prepare $(DEB) ## build the tarball, package, image, chart and SBOM of 
 # Serves a put and a get from each artifact on a bare Debian, and from `cargo install --git` (root).
 release-test: release
 	deploy/release/test.sh $(RELEASE)
+
+# The same for arm64: cross-compiled and emulated, unless this is such a machine (root).
+arm64-test:
+	@$(MAKE) --no-print-directory release-test ARCH=arm64
 
 # Builds the release again from nothing, in other directories, and compares the checksums.
 reproducible-test: release
