@@ -24,7 +24,11 @@ done
 ORRERY_COMMIT=$(git rev-parse --short=12 HEAD)
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
 export ORRERY_COMMIT SOURCE_DATE_EPOCH LC_ALL=C TZ=UTC CARGO_TARGET_DIR=$cache/target
-registry=${REGISTRY:-localhost} cargo_home=${CARGO_HOME:-$HOME/.cargo}
+registry=${REGISTRY:-localhost}
+# Compilers record their working directory without symbolic links, so the mappings below must not have any.
+cd -P .
+CARGO_HOME=$(realpath -m "${CARGO_HOME:-$HOME/.cargo}")
+export CARGO_HOME
 work=$(mktemp -d -t orrery-release-XXXXXX)
 trap 'rm -rf "$work"' EXIT
 
@@ -39,11 +43,11 @@ fi
 
 # Paths end up in panic messages, assertions and debug information. Later mappings take precedence.
 rust_flags=(--cfg tokio_unstable)
-for mapping in "$PWD=/orrery" "$cargo_home=/cargo" "$(rustc --print sysroot)=/rust" "$CARGO_TARGET_DIR=/target"; do
+for mapping in "$PWD=/orrery" "$CARGO_HOME=/cargo" "$(rustc --print sysroot)=/rust" "$CARGO_TARGET_DIR=/target"; do
     rust_flags+=("--remap-path-prefix=$mapping")
 done
 CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${rust_flags[*]}")
-export CARGO_ENCODED_RUSTFLAGS CXXFLAGS="-ffile-prefix-map=$cargo_home=/cargo"
+export CARGO_ENCODED_RUSTFLAGS CXXFLAGS="-ffile-prefix-map=$CARGO_HOME=/cargo"
 export CFLAGS="$CXXFLAGS -ffile-prefix-map=$CARGO_TARGET_DIR=/target"
 if [ "$arch" = arm64 ]; then
     CXXFLAGS+=' -march=armv8-a+crc+aes+crypto'

@@ -11,7 +11,11 @@ work=$(mktemp -d -t orrery-reproduce-XXXXXX)
 trap 'rm -rf "$work"' EXIT
 umask 077
 git clone --quiet . "$work/clone"
-ln -s "${CARGO_HOME:-$HOME/.cargo}" "$work/cargo-home"
+# The copies save downloading the crates again. Cargo unpacks them at their new paths.
+home=${CARGO_HOME:-$HOME/.cargo}
+mkdir -p "$work/cargo-home/registry"
+cp -r "$home"/registry/{index,cache} "$work/cargo-home/registry"
+find "$home/" -maxdepth 1 -name 'config*' -exec cp {} "$work/cargo-home" \;
 CARGO_HOME=$work/cargo-home "$work/clone/deploy/release/build.sh" "$work/cache" "$cargo_deb" "$work/out"
 if ! diff "$release/SHA256SUMS" "$work/out/SHA256SUMS"; then
     trap - EXIT
