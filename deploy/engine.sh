@@ -3,6 +3,7 @@
 # Needs root where no engine runs: it then installs and starts one of its own, with everything it
 # keeps in that directory. Base images that the engine lacks are made with debootstrap.
 
+debian_root=$(realpath "$(dirname "${BASH_SOURCE[0]}")/debian-root.sh")
 engine=
 
 # Newer clients need plugins that Debian does not have; its own one goes with its engine.
@@ -54,6 +55,6 @@ stop_engine() {
 
 make_base_image() {
     docker image inspect debian:bookworm-slim >/dev/null 2>&1 && return
-    "$(git rev-parse --show-toplevel)/deploy/debian-root.sh" "$work/bookworm"
+    "$debian_root" "$work/bookworm"
     tar --create --directory "$work/bookworm" . | docker import - debian:bookworm-slim >/dev/null
 }
