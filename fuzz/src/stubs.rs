@@ -18,9 +18,10 @@ pub(crate) mod node {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(crate) struct PresentedCredentials {
         pub(crate) token: Option<String>,
-        pub(crate) common_name: Option<Arc<str>>,
+        pub(crate) certificate_user: Option<Arc<str>>,
         pub(crate) certificate: Option<Arc<str>>,
         pub(crate) address: Option<std::net::SocketAddr>,
+        pub(crate) method: Option<&'static str>,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]

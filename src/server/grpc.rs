@@ -7,6 +7,7 @@
 mod admin;
 mod admission;
 mod admitted_kv;
+mod audit;
 mod auth;
 mod consistency;
 mod credentials;
@@ -178,9 +179,9 @@ pub fn build_routes(
         .add_service(tonic_health::server::health_reporter().1);
     let (metrics, authorize) = (metrics.clone(), authorizer(&node.admission));
     let stopping = stream_shutdown(node, &stopping, cleanup);
-    let (settings, admission) = (node.settings, Some(node.admission.clone()));
+    let (settings, audit) = (node.settings, Some(Box::new(node.admission.clone()) as _));
     let interceptor =
-        Arc::new(Interceptor { readiness, settings, metrics, authorize, admission, stopping });
+        Arc::new(Interceptor { readiness, settings, metrics, authorize, audit, stopping });
     GrpcRoutes {
         router: intercepted(routes, interceptor.clone()),
         fast_path: Some(FastPath::new(interceptor, kv)),

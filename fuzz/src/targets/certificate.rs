@@ -11,6 +11,7 @@ use rustls::pki_types::{
 };
 
 use base::tls::{
+    NameSource,
     chain::{Certificate, Crl, Purpose, TrustStore},
     der, x509,
 };
@@ -42,7 +43,7 @@ pub fn run(input: &[u8]) {
     let parsed = ders.iter().try_for_each(|der| match Certificate::parse(der) {
         Some(certificate) => {
             assert_eq!(certificate.der, *der);
-            let _ = (certificate.name(), x509::key_identifier(der));
+            let _ = (certificate.name(), x509::key_identifier(der), NameSource::Uri.name(der));
             certificates.push(certificate);
             ControlFlow::Continue(())
         }

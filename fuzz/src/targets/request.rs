@@ -113,6 +113,7 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
         settings,
         metrics: Default::default(),
         authorize: Arc::new(|_, _| Box::pin(std::future::ready(Ok(())))),
+        audit: None,
         stopping: CancellationToken::new(),
     });
     let chunks = body.chunks(chunk_bytes).map(|chunk| Ok::<_, Infallible>(chunk.to_vec()));

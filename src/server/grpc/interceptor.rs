@@ -43,6 +43,15 @@ pub(crate) type AuthorizeFn = Arc<
         + Sync,
 >;
 
+/// The interceptor's part in auditing.
+pub(crate) trait CallAudit: Send + Sync {
+    /// Returns whether this member logs events.
+    fn takes_events(&self) -> bool;
+
+    /// Runs the handler of an administrative RPC, and attributes its commands to the caller.
+    fn run(&self, method: &Method, request: Request, next: Next) -> BoxFuture<'_, Response>;
+}
+
 /// Resolves with the reason when an RPC must be aborted.
 type AbortSignal = Pin<Box<dyn Future<Output = RpcError> + Send>>;
 
@@ -51,8 +60,8 @@ pub(crate) struct Interceptor {
     pub(crate) settings: Settings,
     pub(crate) metrics: Metrics,
     pub(crate) authorize: AuthorizeFn,
-    /// Takes audit events. Unit tests have none.
-    pub(crate) admission: Option<node::Admission>,
+    /// `None` in tests without a member.
+    pub(crate) audit: Option<Box<dyn CallAudit>>,
     /// Aborts long-lived RPCs, which would otherwise block shutdown forever.
     pub(crate) stopping: CancellationToken,
 }
@@ -99,21 +108,15 @@ impl Interceptor {
 
     /// Makes the method's name available to audit events.
     fn name_method(&self, method: &Method, extensions: &mut http::Extensions) {
-        if self.admission.as_ref().is_some_and(|admission| admission.auditor.takes_events()) {
+        if self.audit.as_ref().is_some_and(|audit| audit.takes_events()) {
             extensions.insert(credentials::MethodName(method.name));
         }
     }
 
-    /// Runs the handler. The commands of an administrative RPC are attributed to its caller.
     async fn run(&self, method: &Method, request: Request, next: Next) -> Response {
-        let is_audited = |a: &&node::Admission| a.auditor.is_enabled() || method.name == "SetAudit";
-        match self.admission.as_ref().filter(|_| method.is_administrative()).filter(is_audited) {
+        match self.audit.as_ref().filter(|_| method.is_administrative()) {
+            Some(audit) => audit.run(method, request, next).await,
             None => next.run(request).await,
-            Some(admission) => {
-                let creds = credentials::from_http(request.headers(), request.extensions());
-                let origin = Box::pin(admission.note_request(&creds)).await;
-                Box::pin(node::on_behalf_of(Some(origin), next.run(request))).await
-            }
         }
     }
 

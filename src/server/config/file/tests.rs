@@ -300,10 +300,11 @@ fn reads_bom_crlf_and_utf16() {
 fn rejects_unknown_tls_key() {
     let known = "cert-file, key-file, client-cert-file, client-key-file, client-cert-auth, \
                  trusted-ca-file, auto-tls, allowed-cn, allowed-hostname, \
-                 skip-client-san-verification, crl-file";
+                 skip-client-san-verification, crl-file, allowed-uri";
     let unknown =
         |side, key| format!("{side}-transport-security: unknown key {key:?}; valid keys: {known}");
-    rejects("client-transport-security: {ca-file: ca}\n", &unknown("client", "ca-file"));
+    let expected = unknown("client", "ca-file") + ", identity";
+    rejects("client-transport-security: {ca-file: ca}\n", &expected);
     let expected = unknown("peer", "peer-client-cert-auth");
     rejects("peer-transport-security: {peer-client-cert-auth: true}\n", &expected);
     // From etcd 3.2's sample file.

@@ -59,7 +59,7 @@ fn server_with(leader: Option<u64>, mode: ServingMode) -> Server {
             let outcome = if allowed { Ok(()) } else { Err(node::Error::InvalidToken) };
             Box::pin(std::future::ready(outcome))
         }),
-        admission: None,
+        audit: None,
         stopping: stopping.clone(),
     };
     Server { router: intercepted(routes, Arc::new(interceptor)), metrics, leader, stopping }

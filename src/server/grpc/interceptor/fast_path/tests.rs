@@ -106,7 +106,7 @@ async fn run(case: Case, offered: Path) -> (Path, Vec<String>) {
         settings: Settings { max_txn_ops: 1, ..Settings::default() },
         metrics: Metrics::register(&mut registry, MetricsLevel::Basic),
         authorize: Arc::new(|_, _| Box::pin(async { Ok(()) })),
-        admission: None,
+        audit: None,
         stopping: Default::default(),
     });
     let parts = stream::iter(case.body).filter_map(async |part| {
