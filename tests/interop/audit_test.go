@@ -251,7 +251,7 @@ func TestUnwritableAuditLogIsReportedAndLosesNothing(t *testing.T) {
 
 func TestVerifyFindsChangedLines(t *testing.T) {
 	t.Parallel()
-	a := startAudited(t, 1)
+	a := startAudited(t, 1, "--audit-log-stdout")
 	must(a.Do("audit", "enable"))
 	for _, key := range []string{"a", "b", "last"} {
 		must(newClient(t, a.Endpoints()...).Put(deadline(t), key, "1"))
@@ -259,6 +259,7 @@ func TestVerifyFindsChangedLines(t *testing.T) {
 	a.caughtUp(a.Members[0], "last")
 	text := string(a.Members[0].AuditText("changes"))
 	lines := slices.Collect(strings.Lines(text))
+	eventually(t, patience, "the copy on standard output", func() bool { return a.Members[0].Logged(lines[len(lines)-1]) == 1 })
 	verify := func(content string, flags ...string) string {
 		file := filepath.Join(t.TempDir(), "copy")
 		check(t, os.WriteFile(file, []byte(content), 0o600))
