@@ -37,6 +37,7 @@ use crate::{
 };
 use base::{
     proto::{
+        audit::{AuditSet, BlameRequest},
         care::{
             CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest, SetMembersRequest,
         },
@@ -222,6 +223,8 @@ async fn serve_extensions(path: &str, call: Call) -> Outcome {
         ("Care", "Moment") => call.plain::<MomentRequest>().await,
         ("Care", "History") => call.plain::<HistoryRequest>().await,
         ("Care", "SetMembers") => call.plain::<SetMembersRequest>().await,
+        ("Care", "Blame") => call.plain::<BlameRequest>().await,
+        ("Care", "SetAudit") => call.plain::<AuditSet>().await,
         ("Diagnosis", "Diagnose") => call.plain::<DiagnoseRequest>().await,
         _ => panic!("no fuzz coverage for {path}"),
     }
