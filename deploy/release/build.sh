@@ -62,7 +62,14 @@ export ROCKSDB_LIB_DIR
 rocksdb >/dev/null &
 cargo build "${cargo_flags[@]}" -p orrery-server -p orrery-tools
 wait $!
-cargo build "${cargo_flags[@]}" --bin orrery
+if [ "$arch" = amd64 ]; then
+    cargo build "${cargo_flags[@]}" --bin orrery
+else
+    # GNU ld does not look back for the compression libraries that the separate RocksDB needs. Rust's lld
+    # does, but is the default only on amd64.
+    cargo rustc "${cargo_flags[@]}" --bin orrery -- -Clink-arg=-fuse-ld=lld \
+        "-Clink-arg=-B$(rustc --print target-libdir)/../bin/gcc-ld"
+fi
 
 versions=$(run_target "$binary" version -w json)
 version=$(jq -r .version <<<"$versions") etcd_version=$(jq -r .etcdVersion <<<"$versions")
