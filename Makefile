@@ -15,8 +15,9 @@ DENY := $(TOOLS)/bin/cargo-deny
 DEB := $(TOOLS)/bin/cargo-deb
 NEXTEST := $(TOOLS)/bin/cargo-nextest
 
-# RocksDB is built separately, unless ROCKSDB_LIB_DIR provides one.
-OWN_ROCKSDB := $(if $(ROCKSDB_LIB_DIR),,$(filter Linux,$(shell uname -s)))
+# RocksDB is built separately, unless ROCKSDB_LIB_DIR provides one. Linking that library needs lld, which
+# Rust uses by default only on amd64.
+OWN_ROCKSDB := $(if $(ROCKSDB_LIB_DIR),,$(filter Linux-x86_64,$(shell uname -s)-$(shell uname -m)))
 ROCKSDB := $(if $(OWN_ROCKSDB),deploy/rocksdb/build.sh '$(CACHE)/rocksdb' >/dev/null,true)
 
 # The members of `make cluster`, modelled on etcd's Procfile.

@@ -23,5 +23,7 @@ else
     tar --create --file "$cached.$$" --directory "$root" --one-file-system --exclude='*.deb' .
     mv "$cached.$$" "$cached"
 fi
+# A package script creates this, and none runs for another architecture.
+mkdir -p "$root/usr/local/bin"
 # An installer writes this file; debootstrap does not.
 echo '127.0.0.1 localhost' >"$root/etc/hosts"

@@ -8,7 +8,9 @@
 set -euo pipefail
 
 program=$(realpath "$1")
-readelf --sections --wide "$program" | grep -q ' \.debug_line ' || exit 0
+# Not a pipe into `grep -q`, whose early exit can kill readelf and so hide a match.
+sections=$(readelf --sections --wide "$program")
+[[ $sections == *' .debug_line '* ]] || exit 0
 work=$(mktemp -d "$(dirname "$program")/.symbols-XXXXXX")
 trap 'rm -rf "$work"' EXIT
 name=${program##*/}

@@ -67,7 +67,8 @@ check_package() {
     if [ -z "$emulator" ]; then
         chroot "$root" dpkg --install /orrery.deb
     else
-        dpkg-deb --field "$root/orrery.deb" Architecture Depends | tee /dev/stderr | grep -q "^Architecture: $arch"
+        dpkg-deb --field "$root/orrery.deb" Architecture Depends
+        [ "$(dpkg-deb --field "$root/orrery.deb" Architecture)" = "$arch" ]
         dpkg-deb --extract "$root/orrery.deb" "$root"
         user=65534:65534
     fi
