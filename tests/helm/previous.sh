@@ -9,7 +9,8 @@ if [ ! -x "$binary" ]; then
     echo "building $commit" >&2
     work=$(mktemp -d -t orrery-previous-XXXXXX)
     trap 'rm -rf "$work"' EXIT
-    git archive $commit | tar --extract --directory "$work"
+    git clone --quiet --shared --no-checkout . "$work"
+    git -C "$work" checkout --quiet $commit
     CARGO_TARGET_DIR=$work/target make -C "$work" setup >&2
     (cd "$work" && CARGO_TARGET_DIR=$work/target cargo build --locked --bin orrery) >&2
     install -D --strip "$work/target/debug/orrery" "$binary"
