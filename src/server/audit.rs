@@ -19,7 +19,7 @@ use crate::{
     },
 };
 use base::{
-    proto::audit::{AuditPosition, AuditRecord, AuditSet, BlameRequest, BlameResponse, KeyBlame},
+    proto::audit::{AuditPosition, AuditRecord, BlameRequest, BlameResponse, KeyBlame},
     types::{KeyRange, Revision},
 };
 
@@ -35,18 +35,10 @@ pub struct Records<'a>([Peekable<TableRecords<'a>>; 2]);
 
 struct TableRecords<'a>(Table, Cursor<'a>);
 
-/// Returns the configuration; the default if auditing was never enabled.
-pub fn config(rows: &dyn Rows) -> Result<AuditSet, Error> {
-    meta(rows, MetaKey::AuditConfig)
-}
-
-pub fn put_config(batch: &mut Batch<'_>, config: &AuditSet) {
-    batch.put(Table::Meta, &MetaKey::AuditConfig.key(), config.encode_to_vec());
-}
-
 /// Returns the position; its sequence number is 0 if auditing was never enabled.
 pub fn position(rows: &dyn Rows) -> Result<AuditPosition, Error> {
-    meta(rows, MetaKey::AuditPosition)
+    let row = rows.get(Table::Meta, &MetaKey::AuditPosition.key())?.unwrap_or_default();
+    AuditPosition::decode(row).map_err(|_| Table::Meta.corrupt("audit position"))
 }
 
 pub fn put_position(batch: &mut Batch<'_>, position: AuditPosition) {
@@ -116,11 +108,6 @@ pub fn blame(view: &mvcc::View, request: &BlameRequest) -> Result<BlameResponse,
         revision: revision.get(),
         has_records,
     })
-}
-
-fn meta<M: Message + Default>(rows: &dyn Rows, key: MetaKey) -> Result<M, Error> {
-    let row = rows.get(Table::Meta, &key.key())?.unwrap_or_default();
-    M::decode(row).map_err(|_| Table::Meta.corrupt("audit state"))
 }
 
 fn get(rows: &dyn Rows, table: Table, key: [u8; 8]) -> Result<Option<AuditRecord>, Error> {

@@ -307,18 +307,7 @@ pub async fn log_in(
     login: Option<(&str, &str)>,
 ) -> Result<Option<String>, tonic::Status> {
     let Some((name, password)) = login else { return Ok(None) };
-    authenticate(channel, AuthenticateRequest { name: name.into(), password: password.into() })
-        .await
-}
-
-/// Requests a token. Returns `None` if authentication is disabled.
-///
-/// # Errors
-/// Fails if the credentials are rejected or the call fails.
-pub async fn authenticate(
-    channel: Channel,
-    request: AuthenticateRequest,
-) -> Result<Option<String>, tonic::Status> {
+    let request = AuthenticateRequest { name: name.into(), password: password.into() };
     match AuthClient::new(channel).authenticate(request).await {
         Err(status) if status.message().ends_with("authentication is not enabled") => Ok(None),
         resp => Ok(Some(resp?.into_inner().token)),

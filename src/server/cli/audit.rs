@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::history::reader::Cluster;
+use super::history::{blame::UNSUPPORTED, reader::Cluster};
 use base::{
     kubernetes,
     proto::{
@@ -22,8 +22,6 @@ use base::{
         table::{Column, table},
     },
 };
-
-const UNSUPPORTED: &str = "--endpoints must point to an Orrery release with auditing";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -14,7 +14,7 @@ use clap::Args;
 use serde_json::json;
 use tonic::Code;
 
-use super::point_in_time::{BackupArgs, Fallback, PointInTime, parse_point};
+use super::point_in_time::{PointInTime, parse_point};
 use crate::{
     audit,
     backup::{self, ReplayRange, RestoreTarget},
@@ -30,14 +30,14 @@ use base::{
     },
     tool::{
         Output,
-        client::{Connection, rpc_failure},
+        client::rpc_failure,
         failure::{Failure, failed},
         print,
         report::Report,
     },
 };
 use diff::{diff_fields, indent};
-use reader::{Cluster, RestoredState, State, StateResolver};
+use reader::{Cluster, RestoredState, Sources, State, StateResolver};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -55,13 +55,7 @@ pub(crate) struct Arguments {
     since: Option<PointInTime>,
 
     #[command(flatten)]
-    fallback: Fallback,
-
-    #[command(flatten, next_help_heading = "Connection options")]
-    connection: Connection,
-
-    #[command(flatten)]
-    backup: BackupArgs,
+    sources: Sources,
 }
 
 /// Versions of a key, by revision.
@@ -69,7 +63,7 @@ type Versions = BTreeMap<i64, KeyVersion>;
 
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let cluster = Cluster::connect(&self.connection).await?;
+        let cluster = self.sources.connect().await?;
         let key = Bytes::from(self.key.clone());
         let (mut versions, compact_rev) = fetch_versions(&cluster, &key).await?;
         let mut text = String::new();
@@ -127,7 +121,7 @@ impl Arguments {
         compact_rev: i64,
     ) -> Result<Option<State<'a>>, Failure> {
         let Some(since) = self.since else { return Ok(None) };
-        let resolver = StateResolver::new(cluster, &self.key, &self.backup, self.fallback).await?;
+        let resolver = StateResolver::new(cluster, &self.key, &self.sources).await?;
         match resolver.state(Some(since)).await {
             // Nothing is compacted, so no version can be missing.
             Err(_) if compact_rev == 0 && resolver.predates_time_index(since).await => {

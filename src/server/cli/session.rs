@@ -14,10 +14,9 @@ use tower::{BoxError, Service, ServiceExt};
 
 use crate::source_client::REAUTH_ERRORS;
 use base::{
-    proto::etcdserverpb::AuthenticateRequest,
     sync::watch,
     tool::{
-        client::{authenticate, rpc_failure},
+        client::{log_in, rpc_failure},
         failure::{Failure, failed},
     },
 };
@@ -27,7 +26,7 @@ use base::{
 #[derive(Clone)]
 pub(crate) struct Session {
     channel: Channel,
-    login: Option<Arc<AuthenticateRequest>>,
+    login: Option<Arc<(String, String)>>,
     token: watch::Sender<Option<HeaderValue>>,
 }
 
@@ -40,9 +39,7 @@ impl Session {
         channel: Channel,
         login: Option<(&str, &str)>,
     ) -> Result<Session, Failure> {
-        let login = login.map(|(name, password)| {
-            Arc::new(AuthenticateRequest { name: name.into(), password: password.into() })
-        });
+        let login = login.map(|(name, password)| Arc::new((name.into(), password.into())));
         let session = Session { channel, login, token: watch::Sender::new(None) };
         let failure = |error: BoxError| error.downcast().map_or_else(failed, |s| rpc_failure(*s));
         session.log_in().await.map_err(failure)?;
@@ -50,8 +47,8 @@ impl Session {
     }
 
     async fn log_in(&self) -> Result<(), BoxError> {
-        let Some(login) = self.login.as_deref() else { return Ok(()) };
-        let token = authenticate(self.channel.clone(), login.clone()).await?;
+        let login = self.login.as_deref().map(|(name, password)| (&**name, &**password));
+        let token = log_in(self.channel.clone(), login).await?;
         self.token.send_replace(token.map(HeaderValue::try_from).transpose()?);
         Ok(())
     }

@@ -9,11 +9,22 @@ use crate::storage::{
 };
 use base::{
     proto::{
+        audit::AuditSet,
         command::{Timing, WantedSet},
         etcdserverpb::Member,
     },
     types::{ClusterId, Format, MemberId, Version},
 };
+
+/// Returns the audit settings; the default if auditing was never enabled.
+pub fn audit_settings(rows: &dyn Rows) -> Result<AuditSet, Error> {
+    let row = rows.get(Table::Meta, &MetaKey::AuditConfig.key())?.unwrap_or_default();
+    AuditSet::decode(row).map_err(|_| Table::Meta.corrupt("audit settings"))
+}
+
+pub fn put_audit_settings(batch: &mut Batch<'_>, settings: &AuditSet) {
+    batch.put(Table::Meta, &MetaKey::AuditConfig.key(), settings.encode_to_vec());
+}
 
 pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
     let cluster = match rows.get(Table::Meta, &MetaKey::ClusterId.key())? {
@@ -31,8 +42,7 @@ pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
     let wanted = wanted(rows)?.names.into_iter().collect();
     let mut members =
         Members { cluster, former_ids, versions, timing, format, wanted, ..Members::default() };
-    let audit = rows.get(Table::Meta, &MetaKey::AuditConfig.key())?.unwrap_or_default();
-    members.audit = Message::decode(audit).map_err(|_| Table::Meta.corrupt("audit settings"))?;
+    members.audit = audit_settings(rows)?;
     let mut cursor = rows.cursor(Table::Members);
     cursor.seek(&[])?;
     while let Some((_, row)) = cursor.row() {

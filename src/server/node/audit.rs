@@ -13,7 +13,6 @@ use std::sync::{
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
-use self::writer::Writer;
 use super::{Client, Reader, compaction::Compactions};
 use crate::{
     audit::{self, chain::Destination},
@@ -55,8 +54,18 @@ struct Inner {
     /// `None` if this member writes no audit log.
     queue: Option<mpsc::Sender<QueuedEvent>>,
     dropped: AtomicU64,
-    /// The writer's part of the status.
-    status: watch::Sender<AuditStatus>,
+    /// The value of `--audit-log-dir`.
+    directory: String,
+    progress: watch::Sender<Progress>,
+}
+
+/// The writer's part of the status.
+#[derive(Clone, Default)]
+struct Progress {
+    written: u64,
+    hash: String,
+    /// The current error of each stream.
+    errors: [Option<String>; 2],
 }
 
 struct QueuedEvent {
@@ -80,16 +89,19 @@ impl Auditor {
     pub(crate) fn new(deps: AuditDeps) -> (Auditor, BoxFuture<'static, ()>) {
         let (queue, events) = mpsc::channel(QUEUE_MAX);
         let directory = deps.destination.as_ref().map(|to| to.dir.display().to_string());
-        let status = AuditStatus { directory: directory.unwrap_or_default(), ..Default::default() };
+        if directory.is_some() {
+            deps.compactions.hold_after(0);
+        }
         let auditor = Auditor(Arc::new(Inner {
             member: deps.member,
             members: deps.members.clone(),
             storage: deps.storage.clone(),
             queue: deps.destination.as_ref().map(|_| queue),
             dropped: AtomicU64::new(0),
-            status: watch::Sender::new(status),
+            directory: directory.unwrap_or_default(),
+            progress: watch::Sender::new(Progress::default()),
         }));
-        (auditor.clone(), Box::pin(Writer::new(auditor, deps, events).run()))
+        (auditor.clone(), Box::pin(writer::run(auditor, deps, events)))
     }
 
     /// Returns whether auditing is enabled for the cluster.
@@ -124,6 +136,8 @@ impl Auditor {
     pub(super) fn status(&self) -> AuditStatus {
         let sequence = audit::position(&self.0.storage.snapshot()).unwrap_or_default().sequence;
         let config = Some(self.0.members.borrow().audit.clone());
-        AuditStatus { config, sequence, ..AuditStatus::clone(&self.0.status.borrow()) }
+        let Progress { written, hash, errors } = Progress::clone(&self.0.progress.borrow());
+        let error = Vec::from_iter(errors.into_iter().flatten()).join("; ");
+        AuditStatus { config, sequence, directory: self.0.directory.clone(), written, hash, error }
     }
 }

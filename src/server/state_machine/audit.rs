@@ -46,14 +46,17 @@ impl Replicated for AuditSet {
     };
 
     fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
-        audit::put_config(batch, &AuditSet { unix_ms: 0, ..self });
+        membership::table::put_audit_settings(batch, &AuditSet { unix_ms: 0, ..self });
         Ok(Effects::members_changed())
     }
 }
 
 impl Auditing {
     pub(super) fn read(rows: &dyn Rows) -> Result<Auditing, storage::Error> {
-        Ok(Auditing { is_enabled: audit::config(rows)?.enabled, position: audit::position(rows)? })
+        Ok(Auditing {
+            is_enabled: membership::table::audit_settings(rows)?.enabled,
+            position: audit::position(rows)?,
+        })
     }
 
     /// Applies `command`, and returns the draft of its record if it is audited.

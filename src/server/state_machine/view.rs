@@ -34,6 +34,11 @@ impl View {
         &self.keys
     }
 
+    /// Like [`View::keys`], for a caller that needs nothing else.
+    pub fn into_keys(self) -> mvcc::View {
+        self.keys
+    }
+
     pub fn lease(&self, id: LeaseId) -> Result<Option<Lease>, storage::Error> {
         lease::table::get(self.keys.snapshot(), id)
     }

@@ -8,12 +8,12 @@ use serde_json::json;
 use tonic::Code;
 
 use super::{
-    reader::{Cluster, State, StateResolver},
+    reader::{Sources, State, StateResolver},
     scope::prefix_range,
 };
 use crate::{
     audit,
-    cli::point_in_time::{BackupArgs, Fallback, PointInTime, parse_point},
+    cli::point_in_time::{PointInTime, parse_point},
 };
 use base::{
     kubernetes,
@@ -23,13 +23,16 @@ use base::{
     },
     tool::{
         Format, Output,
-        client::{Connection, rpc_failure},
+        client::rpc_failure,
         failure::{Failure, failed},
         print,
         report::Report,
         table::{Column, table},
     },
 };
+
+/// The error for a server without auditing.
+pub(crate) const UNSUPPORTED: &str = "--endpoints must point to an Orrery release with auditing";
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -51,13 +54,7 @@ pub(crate) struct Arguments {
     at: Option<PointInTime>,
 
     #[command(flatten)]
-    fallback: Fallback,
-
-    #[command(flatten, next_help_heading = "Connection options")]
-    connection: Connection,
-
-    #[command(flatten)]
-    backup: BackupArgs,
+    sources: Sources,
 }
 
 /// Looks up who changed keys last. Keys must be asked for in ascending order.
@@ -70,14 +67,12 @@ pub(crate) struct Authors<'a> {
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
         let (name, mut request) = self.selection()?;
-        let cluster = Cluster::connect(&self.connection).await?;
-        let resolver = StateResolver::new(&cluster, name, &self.backup, self.fallback).await?;
+        let cluster = self.sources.connect().await?;
+        let resolver = StateResolver::new(&cluster, name, &self.sources).await?;
         let state = resolver.state(self.at).await?;
         let (mut report, mut count) = (Report::new(self.output.format), 0);
         loop {
-            let unsupported =
-                || failed("--endpoints must point to an Orrery release with auditing");
-            let page = page(&state, request.clone()).await?.ok_or_else(unsupported)?;
+            let page = page(&state, request.clone()).await?.ok_or_else(|| failed(UNSUPPORTED))?;
             if !page.has_records {
                 return Err(failed(format!(
                     "auditing had not been enabled at {state}; `orrery audit enable` records who \

@@ -6,14 +6,14 @@ use serde_json::json;
 use super::{
     blame::Authors,
     changes::KeyChange,
-    reader::{Cluster, StateResolver},
+    reader::{Sources, StateResolver},
     scope::Scope,
 };
-use crate::cli::point_in_time::{BackupArgs, Fallback, PointInTime, parse_point};
+use crate::cli::point_in_time::{PointInTime, parse_point};
 use base::{
     kubernetes,
     proto::{audit::AuditRecord, mvccpb::KeyValue},
-    tool::{Output, client::Connection, failure::Failure, print, report::Report},
+    tool::{Format, Output, failure::Failure, print, report::Report},
 };
 
 #[derive(Debug, Args)]
@@ -30,9 +30,6 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
     to: Option<PointInTime>,
 
-    #[command(flatten)]
-    fallback: Fallback,
-
     /// List the changed keys without their changed fields.
     #[arg(long)]
     keys_only: bool,
@@ -40,21 +37,18 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     scope: Scope,
 
-    #[command(flatten, next_help_heading = "Connection options")]
-    connection: Connection,
-
     #[command(flatten)]
-    backup: BackupArgs,
+    sources: Sources,
 }
 
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let cluster = Cluster::connect(&self.connection).await?;
-        let resolver =
-            StateResolver::new(&cluster, &self.scope.prefix(), &self.backup, self.fallback).await?;
+        let cluster = self.sources.connect().await?;
+        let resolver = StateResolver::new(&cluster, &self.scope.prefix(), &self.sources).await?;
         let (old, new) = (resolver.state(Some(self.from)).await?, resolver.state(self.to).await?);
         let (mut changes, mut count) = (self.scope.changes([&old, &new]).await?, 0_u64);
         let (mut report, mut authors) = (Report::new(self.output.format), Authors::new(&new));
+        let shows_origins = !self.keys_only || self.output.format == Format::Json;
         print(&report.list("changes"));
         while let Some(KeyChange { key, old, new }) = changes.next().await? {
             let change = match (&old, &new) {
@@ -63,8 +57,9 @@ impl Arguments {
                 _ => "changed",
             };
             let lines = (!self.keys_only).then(|| diff_fields(old.as_ref(), new.as_ref()));
-            let (record, key) = (authors.of(&key).await?, kubernetes::key(&key));
-            let by = record.as_ref().filter(|_| !self.keys_only).map(|by| format!("    ({by})\n"));
+            let record = if shows_origins { authors.of(&key).await? } else { None };
+            let key = kubernetes::key(&key);
+            let by = record.as_ref().map(|by| format!("    ({by})\n"));
             let details = by.unwrap_or_default() + &indent(lines.as_deref().unwrap_or_default());
             let text = format!("{change}  {key}\n{details}");
             let json = || {

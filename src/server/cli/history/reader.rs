@@ -2,6 +2,7 @@
 //! from its backup.
 
 use bytes::Bytes;
+use clap::Args;
 use tonic::Code;
 
 use crate::{
@@ -31,6 +32,25 @@ use base::{
     },
     types::ClusterId,
 };
+
+// The options that say where states are read from. clap would show a doc comment as help.
+#[derive(Debug, Args)]
+pub(crate) struct Sources {
+    #[command(flatten)]
+    fallback: Fallback,
+
+    #[command(flatten, next_help_heading = "Connection options")]
+    connection: Connection,
+
+    #[command(flatten)]
+    backup: BackupArgs,
+}
+
+impl Sources {
+    pub(crate) async fn connect(&self) -> Result<Cluster, Failure> {
+        Cluster::connect(&self.connection).await
+    }
+}
 
 /// Client for one member of a running cluster.
 pub(crate) struct Cluster {
@@ -122,8 +142,7 @@ impl<'a> StateResolver<'a> {
     pub(crate) async fn new(
         cluster: &'a Cluster,
         prefix: &str,
-        backup: &'a BackupArgs,
-        fallback: Fallback,
+        &Sources { ref backup, fallback, .. }: &'a Sources,
     ) -> Result<StateResolver<'a>, Failure> {
         let member = cluster.member().await?;
         let MemberCare { name, damage, standby_prefix, .. } = member.clone().unwrap_or_default();

@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 
 use self::plan::Plan;
 use super::{
-    reader::{Cluster, State, StateResolver},
+    reader::{Cluster, Sources, State, StateResolver},
     scope::Scope,
 };
-use crate::cli::point_in_time::{BackupArgs, Fallback, PointInTime, parse_point};
+use crate::cli::point_in_time::{PointInTime, parse_point};
 use base::{
     kubernetes::{self, field},
     proto::{
@@ -24,7 +24,7 @@ use base::{
     },
     tool::{
         Output,
-        client::{Connection, rpc_failure},
+        client::rpc_failure,
         confirm,
         failure::{Failure, failed},
         report::Report,
@@ -44,9 +44,6 @@ pub(crate) struct Arguments {
     to: PointInTime,
 
     #[command(flatten)]
-    fallback: Fallback,
-
-    #[command(flatten)]
     scope: Scope,
 
     /// Also delete keys created after --to. Kubernetes finalizers do not run for them.
@@ -61,16 +58,13 @@ pub(crate) struct Arguments {
     #[arg(long, short = 'y')]
     yes: bool,
 
-    #[command(flatten, next_help_heading = "Connection options")]
-    connection: Connection,
-
     #[command(flatten)]
-    backup: BackupArgs,
+    sources: Sources,
 }
 
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let cluster = Cluster::connect(&self.connection).await?;
+        let cluster = self.sources.connect().await?;
         let mut report = Report::new(self.output.format);
         let plan = self.plan(&cluster, &mut report).await?;
         if self.dry_run || plan.len() == 0 {
@@ -89,8 +83,7 @@ impl Arguments {
 
     /// Builds and prints the plan. Data restored from the backup is deleted before this returns.
     async fn plan(&self, cluster: &Cluster, report: &mut Report) -> Result<Plan, Failure> {
-        let resolver =
-            StateResolver::new(cluster, &self.scope.prefix(), &self.backup, self.fallback).await?;
+        let resolver = StateResolver::new(cluster, &self.scope.prefix(), &self.sources).await?;
         let (target, now) = (resolver.state(Some(self.to)).await?, resolver.state(None).await?);
         let (mut plan, mut leases, registry) =
             (Plan::new(), BTreeMap::new(), self.scope.registry());

@@ -2,7 +2,7 @@
 
 use super::Admin;
 use crate::{
-    audit,
+    audit, membership,
     node::{Error, Freshness},
     storage::off_thread,
 };
@@ -46,7 +46,7 @@ impl Admin {
             )));
         }
         let view = self.ctx.reader.view(Freshness::Linearizable).await?;
-        let current = audit::config(view.keys().snapshot())?;
+        let current = membership::table::audit_settings(view.keys().snapshot())?;
         drop(view);
         // Disabling what was never enabled must not activate the format.
         if config != current && (config.enabled || current.enabled) {

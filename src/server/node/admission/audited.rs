@@ -30,7 +30,7 @@ impl Admission {
     /// Logs a read that has been authorized, if its keys are audited.
     pub async fn note_read(&self, creds: &PresentedCredentials, range: KeyRange) {
         if self.auditor.takes_events() && self.auditor.covers(&range) {
-            self.record_read(creds, &Box::pin(self.identify(creds)).await, range);
+            self.log_read(creds, &Box::pin(self.identify(creds)).await, range);
         }
     }
 
@@ -55,10 +55,14 @@ impl Admission {
 
     pub(super) fn record_read(&self, creds: &PresentedCredentials, by: &Caller, range: KeyRange) {
         if self.auditor.covers(&range) {
-            let (method, range) = (creds.method, Some(range));
-            let event = AuditEvent { name: "read", method, range, ..AuditEvent::default() };
-            self.auditor.record(&by.client, &by.user, event);
+            self.log_read(creds, by, range);
         }
+    }
+
+    fn log_read(&self, creds: &PresentedCredentials, by: &Caller, range: KeyRange) {
+        let (method, range) = (creds.method, Some(range));
+        let event = AuditEvent { name: "read", method, range, ..AuditEvent::default() };
+        self.auditor.record(&by.client, &by.user, event);
     }
 
     /// Returns `decision` after noting a denial. Every auth decision passes through here.

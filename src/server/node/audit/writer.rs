@@ -38,14 +38,11 @@ const TRIMMED_PER_WRITE: usize = 200;
 /// Keys in events are cut to this length, since a denied client chooses them.
 const KEY_BYTES_MAX: usize = 1024;
 
-/// How the errors of each stream begin.
-const CHANGES_ERROR: &str = "cannot write changes to ";
-const EVENTS_ERROR: &str = "cannot write events to ";
-
-pub(super) struct Writer {
-    auditor: Auditor,
-    deps: AuditDeps,
-    events: mpsc::Receiver<QueuedEvent>,
+/// A stream of the audit log, as an index of the errors in [`Progress`](super::Progress).
+#[derive(Clone, Copy)]
+enum Stream {
+    Changes,
+    Events,
 }
 
 #[derive(Serialize)]
@@ -65,22 +62,9 @@ struct EventLine<'a> {
     error: &'a str,
 }
 
-impl Writer {
-    pub(super) fn new(
-        auditor: Auditor,
-        deps: AuditDeps,
-        events: mpsc::Receiver<QueuedEvent>,
-    ) -> Self {
-        if deps.destination.is_some() {
-            deps.compactions.hold_after(0);
-        }
-        Writer { auditor, deps, events }
-    }
-
-    pub(super) async fn run(self) {
-        let Writer { auditor, deps, events } = self;
-        tokio::join!(write_events(&auditor, &deps, events), write_changes(&auditor, &deps));
-    }
+/// Writes both streams until it is dropped.
+pub(super) async fn run(auditor: Auditor, deps: AuditDeps, events: mpsc::Receiver<QueuedEvent>) {
+    tokio::join!(write_events(&auditor, &deps, events), write_changes(&auditor, &deps));
 }
 
 /// Exports records and trims them. While auditing is off, it runs only when the settings change, or
@@ -90,8 +74,8 @@ async fn write_changes(auditor: &Auditor, deps: &AuditDeps) {
     loop {
         let is_enabled = members.borrow_and_update().audit.enabled;
         let result = export(auditor, deps, &mut exporter, &mut trimmed).await;
-        if let Err(error) = &result {
-            report(auditor, error);
+        if result != Ok(false) {
+            report(auditor, Stream::Changes, result.clone().err());
         }
         if is_enabled || result != Ok(true) {
             sleep(INTERVAL).await;
@@ -116,10 +100,10 @@ async fn export(
     let mut revision = view.revision();
     if let Some(to) = deps.destination.clone().filter(|_| exported > 0) {
         if exporter.is_none() {
-            if deps.reader.view(Freshness::Linearizable).await.is_err() {
+            let Ok(fresh) = deps.reader.view(Freshness::Linearizable).await else {
                 return Ok(false);
-            }
-            view = mvcc::View::new(deps.storage.snapshot()).map_err(|error| error.to_string())?;
+            };
+            view = fresh.into_keys();
             revision = view.revision();
         }
         let (open, dir) = (exporter.take(), to.dir.display().to_string());
@@ -129,12 +113,12 @@ async fn export(
         };
         // Yielding to writes would let the log fall behind for as long as the load lasts.
         let result = off_thread(move || no_yield_if(true, work)).await;
-        let exporter = exporter.insert(result.map_err(|e| format!("{CHANGES_ERROR}{dir}: {e}"))?);
+        let exporter =
+            exporter.insert(result.map_err(|e| format!("cannot write changes to {dir}: {e}"))?);
         exported = exporter.sequence();
-        auditor.0.status.send_modify(|status| {
-            (status.written, status.hash) = (exported, exporter.hash().as_str().to_owned());
+        auditor.0.progress.send_modify(|progress| {
+            (progress.written, progress.hash) = (exported, exporter.hash().as_str().to_owned());
         });
-        recovered(auditor, CHANGES_ERROR);
     }
     if deps.destination.is_some() {
         deps.compactions.hold_after(revision.get());
@@ -170,11 +154,12 @@ async fn write_events(auditor: &Auditor, deps: &AuditDeps, mut queue: mpsc::Rece
         match result {
             Ok(open) => {
                 chain = Some(open);
-                recovered(auditor, EVENTS_ERROR);
+                report(auditor, Stream::Events, None);
             }
             Err(error) => {
                 auditor.0.dropped.fetch_add(dropped + count, Ordering::Relaxed);
-                report(auditor, &format!("{EVENTS_ERROR}{}: {error}", to.dir.display()));
+                let error = format!("cannot write events to {}: {error}", to.dir.display());
+                report(auditor, Stream::Events, Some(error));
             }
         }
         sleep(INTERVAL).await;
@@ -211,18 +196,15 @@ fn append(
     chain.sync().map(|()| chain)
 }
 
-/// Logs an error once, and keeps it for the status until its stream recovers.
-fn report(auditor: &Auditor, error: &str) {
-    if auditor.0.status.borrow().error.is_empty() {
-        warn!(error, "failed to write the audit log");
-        auditor.0.status.send_modify(|status| error.clone_into(&mut status.error));
-    }
-}
-
-/// Clears the error if it starts with `prefix`.
-fn recovered(auditor: &Auditor, prefix: &str) {
-    if auditor.0.status.borrow().error.starts_with(prefix) {
-        info!("the audit log is written again");
-        auditor.0.status.send_modify(|status| status.error.clear());
-    }
+/// Keeps a stream's error for the status, and logs when it begins or ends.
+fn report(auditor: &Auditor, stream: Stream, error: Option<String>) {
+    auditor.0.progress.send_if_modified(|progress| {
+        let current = &mut progress.errors[stream as usize];
+        match (&*current, &error) {
+            (None, Some(error)) => warn!(error, "failed to write the audit log"),
+            (Some(_), None) => info!("the audit log is written again"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+        std::mem::replace(current, error) != *current
+    });
 }
