@@ -33,12 +33,7 @@ fn append(log: &Log, entries: Vec<Entry>) {
 
 fn log_append(criterion: &mut Criterion) {
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let options = Options {
-        dir: dir.path().to_owned(),
-        group: 0,
-        segment_bytes: SEGMENT_BYTES,
-        cache_bytes: CACHE_BYTES,
-    };
+    let options = Options::new(dir.path().to_owned(), SEGMENT_BYTES, CACHE_BYTES);
     let (log, writer) = Log::open(std::sync::Arc::new(OsFs), options).unwrap();
     let handle = thread::spawn(|| futures::executor::block_on(writer.run()));
 

@@ -1,6 +1,8 @@
 # Three members with mutual TLS for clients and peers, at https://localhost:2379, :22379 and :32379. See
 # docs/operate/deploy.md.
 #
+# ORRERY_ENCRYPTION_KEY_FILE=/keys/master.key encrypts the data with a generated key. See docs/operate/encryption.md.
+#
 # The `kubernetes` profile adds an API server and simulated nodes. See docs/get-started/kubernetes.md.
 #
 # The `traces` profile, with ORRERY_TRACES=true, shows a trace of every request at http://localhost:16686. See
@@ -19,6 +21,8 @@ x-member: &member
   <<: *image
   depends_on:
     certs:
+      condition: service_completed_successfully
+    keys:
       condition: service_completed_successfully
   restart: unless-stopped
   # Allows time to transfer leadership and flush.
@@ -52,6 +56,8 @@ x-environment: &environment
   ETCD_PEER_KEY_FILE: /certs/peer.key
   ETCD_PEER_TRUSTED_CA_FILE: /certs/peer-ca.crt
   ETCD_PEER_CLIENT_CERT_AUTH: "true"
+  ETCD_ENCRYPTION_KEY_FILE: ${ORRERY_ENCRYPTION_KEY_FILE:-}
+  ETCD_ENCRYPT_WITH: ${ORRERY_ENCRYPT_WITH:-auto}
   ETCD_ENABLE_DISTRIBUTED_TRACING: ${ORRERY_TRACES:-false}
   ETCD_DISTRIBUTED_TRACING_ADDRESS: jaeger:4317
   # Samples per million requests.
@@ -66,6 +72,18 @@ services:
     network_mode: none
     volumes: [certs:/certs]
 
+  # Generates a master key if there is none, then exits.
+  keys:
+    <<: *image
+    container_name: orrery-keys
+    working_dir: /var/lib/orrery
+    command:
+      - bash
+      - -ec
+      - umask 077; [ -e master.key ] || { head -c 32 /dev/urandom | base64 >new; sync new; mv new master.key; sync .; }
+    network_mode: none
+    volumes: [keys:/var/lib/orrery]
+
   m1:
     <<: *member
     container_name: orrery-m1
@@ -76,7 +94,7 @@ services:
       ETCD_ADVERTISE_CLIENT_URLS: https://localhost:2379
       ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m1:2380
     ports: ["127.0.0.1:2379:2379"]
-    volumes: [m1:/var/lib/orrery, certs:/certs:ro]
+    volumes: [m1:/var/lib/orrery, certs:/certs:ro, keys:/keys:ro]
 
   m2:
     <<: *member
@@ -88,7 +106,7 @@ services:
       ETCD_ADVERTISE_CLIENT_URLS: https://localhost:22379
       ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m2:2380
     ports: ["127.0.0.1:22379:2379"]
-    volumes: [m2:/var/lib/orrery, certs:/certs:ro]
+    volumes: [m2:/var/lib/orrery, certs:/certs:ro, keys:/keys:ro]
 
   m3:
     <<: *member
@@ -100,7 +118,7 @@ services:
       ETCD_ADVERTISE_CLIENT_URLS: https://localhost:32379
       ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m3:2380
     ports: ["127.0.0.1:32379:2379"]
-    volumes: [m3:/var/lib/orrery, certs:/certs:ro]
+    volumes: [m3:/var/lib/orrery, certs:/certs:ro, keys:/keys:ro]
 
   # Trace collector and UI, with in-memory storage.
   jaeger:
@@ -180,6 +198,7 @@ services:
 
 volumes:
   certs:
+  keys:
   kubernetes:
   m1:
   m2:

@@ -148,6 +148,18 @@ fi
 tail -n 1 "$work/refused.log"
 echo "compose: each container was killed once and nothing was lost"
 
+has_plaintext() { docker exec orrery-m1 grep -rqaF during/ /var/lib/orrery; }
+has_plaintext
+export ORRERY_ENCRYPTION_KEY_FILE=/keys/master.key
+compose up --detach >"$work/up.log" 2>&1 || { cat "$work/up.log"; exit 1; }
+for member in 1 2 3; do wait_healthy orrery-m$member; done
+docker exec orrery-m1 orrery encryption status --wait --endpoints https://localhost:2379 \
+    --cacert /certs/ca.crt --cert /certs/etcdclient.crt --key /certs/etcdclient.key | tee "$work/encryption"
+expect "encrypted members" "$(grep -c ' encrypted ' "$work/encryption")" 3
+expect "plaintext" "$(has_plaintext || echo none)" none
+expect "a key from before" "$(client get during/3-10 --print-value-only)" 10
+echo "compose: one variable encrypts the members"
+
 [ -n "$kubernetes" ] || exit 0
 echo "kubernetes: three nodes were ready within $first_ready s of the start"
 kubectl=("$kubernetes/kubectl" --kubeconfig "$work/kubeconfig" --request-timeout 30s)

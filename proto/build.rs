@@ -11,6 +11,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let records = protox::compile(["etcd/kv.proto", "etcd/auth.proto"], [PROTO])?;
     tonic_prost_build::configure().bytes(".").compile_fds(records)?;
 
+    // Vectors rather than `Bytes`, so that keys can be erased.
+    let kms = protox::compile(["kms/v2.proto"], [PROTO])?;
+    tonic_prost_build::configure().build_server(false).btree_map(".").compile_fds(kms)?;
+
     let services = protox::compile(
         [
             "etcd/rpc.proto",
@@ -22,6 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "orrery/cluster.proto",
             "orrery/command.proto",
             "orrery/diagnosis.proto",
+            "orrery/encryption.proto",
             "orrery/peer.proto",
             "orrery/region.proto",
             "orrery/standby.proto",

@@ -19,7 +19,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart
 .PHONY: $(BY_CARGO) peers go-check go-helpers interop interop-older manual-test recovery recovery-broken
-.PHONY: web-ui-test helm-test
+.PHONY: web-ui-test helm-test encryption-kills
 .PHONY: many-leases memory-limit clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
@@ -69,6 +69,11 @@ recovery:
 # Checks that the recovery test detects six deliberate bugs.
 recovery-broken:
 	$(RECOVERY) -run TestBrokenBuilds
+
+# Kills members during conversions, rotations, snapshots and restore tests, and searches their files (KILLS=100).
+encryption-kills:
+	server=$$(realpath $(TESTED_BIN)) && cd tests/interop && ENCRYPTION_KILLS=$(or $(KILLS),100) ORRERY_BIN=$$server \
+		go test -count=1 -v -timeout 60m -run NoKillLoses .
 
 # 100,000 leases and 100,000 watches on one connection, across a leader failure.
 many-leases:

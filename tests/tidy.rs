@@ -32,12 +32,12 @@ const NONDETERMINISTIC: &[&str] =
 
 /// Restricted patterns: the pattern, the paths allowed to use it, and the error message.
 const RESTRICTED: &[(&str, &[&str], &str)] = &[
-    ("rocksdb::", &["src/server/storage"], "only `storage` may use RocksDB"),
+    ("rocksdb::", &["src/server/storage", "src/encrypted_fs"], "only `storage` may use RocksDB"),
     // The log filter refers to openraft's log targets, not its types.
     ("openraft::", &["src/server/raft", "src/base/telemetry.rs"], "only `raft` may use openraft"),
     (
         "env::",
-        &["src/server/config", "src/base/tool"],
+        &["src/server/config", "src/base/tool", "src/encrypted_fs/build.rs"],
         "only `config` and `tool` read the environment",
     ),
     ("super::super", &[], "use a `crate::` path"),

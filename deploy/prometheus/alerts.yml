@@ -368,3 +368,15 @@ groups:
             peers', and the member has not rejoined. Its log shows the affected data and what it is
             waiting for.
           runbook: docs/recover/troubleshooting.md#orrerymemberdamaged
+
+      - alert: orreryMasterKeyUnavailable
+        expr: orrery_encryption_master_key_unavailable{job=~".*(etcd|orrery).*"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member of {{ $labels.job }} could not restart.
+          description: >-
+            {{ $labels.instance }} of {{ $labels.job }} serves, but cannot reach the master key that
+            it needs to open its data after a restart.
+          runbook: docs/recover/troubleshooting.md#orrerymasterkeyunavailable

@@ -32,6 +32,9 @@ pub use write::{Bucket, Writer};
 /// Page size of written files on every platform. Matches etcd on amd64.
 const PAGE_BYTES: usize = 4096;
 
+/// The start of a file, which a [`Writer`] writes twice. It only appends to the rest.
+pub const REWRITTEN_BYTES: usize = 2 * PAGE_BYTES;
+
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 

@@ -18,13 +18,14 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    encryption::Keyring,
     permissions,
     proto::command::Role,
     types::{ClusterId, Format, Identity, MemberId},
 };
 
 pub use quarantine::{
-    count_quarantined, has_former_data, is_quarantined, quarantine, set_aside_removed,
+    count_quarantined, former_data, has_former_data, is_quarantined, quarantine, set_aside_removed,
 };
 pub use records::IdentityFile;
 pub use recovery::find_abandoned;
@@ -44,12 +45,19 @@ const WITNESS_FORMAT: u32 = 2;
 const IDENTITY_FILE: &str = "orrery.json";
 const LOCK_FILE: &str = "lock";
 
+/// The wrapped data keys. Exists only while files may be encrypted.
+pub const KEYS_FILE: &str = "keys.json";
+
+/// etcd's files, after adoption.
+pub const ETCD_FILES_DIR: &str = "etcd-before-orrery";
+
 /// An open data directory. No other process can open it until this is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     meta: Metadata,
     file: IdentityFile,
+    keys: Keyring,
     _lock: Flock<File>,
 }
 
@@ -173,7 +181,17 @@ impl DataDir {
             }
         };
         let file = IdentityFile::new(path.to_owned(), &meta);
-        Ok(DataDir { path: path.to_owned(), meta, file, _lock: lock })
+        Ok(DataDir { path: path.to_owned(), meta, file, keys: Keyring::default(), _lock: lock })
+    }
+
+    /// Sets the keys with which the log and the store are opened.
+    pub fn with_keys(self, keys: Keyring) -> DataDir {
+        DataDir { keys, ..self }
+    }
+
+    /// Returns the data keys; none unless [`DataDir::with_keys`] was called.
+    pub fn keys(&self) -> &Keyring {
+        &self.keys
     }
 
     /// Returns true if the directory is bound to a member. Read-only; an unusable directory is
@@ -193,7 +211,7 @@ impl DataDir {
 
     /// Returns the RocksDB directory.
     pub fn state(&self) -> PathBuf {
-        self.path.join("state")
+        state_dir(&self.path)
     }
 
     /// Returns the directory for incoming and outgoing snapshots.
@@ -280,6 +298,11 @@ impl Metadata {
             member: MemberId(ids.member_id),
         })
     }
+}
+
+/// Returns the RocksDB directory of the data directory `path`.
+pub fn state_dir(path: &Path) -> PathBuf {
+    path.join("state")
 }
 
 /// Returns true if `dir` contains etcd WAL files.

@@ -78,6 +78,25 @@ pub trait File: Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
+/// A file that is only read, at arbitrary positions.
+pub trait ReadAt: std::fmt::Debug + Send + Sync {
+    /// Returns the size in bytes.
+    fn length(&self) -> io::Result<u64>;
+
+    /// Fills the buffer, or fails with `UnexpectedEof`.
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+}
+
+impl ReadAt for fs::File {
+    fn length(&self) -> io::Result<u64> {
+        self.size()
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        FileExt::read_exact_at(self, buffer, offset)
+    }
+}
+
 /// The operating system's file system.
 pub struct OsFs;
 
@@ -157,7 +176,7 @@ impl File for fs::File {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.read_exact_at(buffer, offset)
+        FileExt::read_exact_at(self, buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -6,6 +6,7 @@ pub mod types;
 
 pub mod bbolt;
 pub mod data_dir;
+pub mod encryption;
 pub mod fs;
 pub mod log;
 pub mod panics;

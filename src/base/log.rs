@@ -24,6 +24,10 @@
 //! Recovered bytes that no mark covers are rewritten and synced before use, because after a failed
 //! fsync the page cache can hold data that is not on disk.
 //!
+//! **Encryption** applies to the bytes of records, beneath all of the above. Each use of a file has
+//! a key of its own, and only the process that started a segment appends to it, so no offset is
+//! encrypted twice. `rewrite.rs` changes the key of existing segments.
+//!
 //! **Memory.** Recent entries are cached (`cache.rs`), always including those that are not yet
 //! durable. Older entries are located through a record index (`extents.rs`).
 
@@ -33,6 +37,7 @@ mod extents;
 mod metadata;
 pub mod record;
 mod recovery;
+mod rewrite;
 pub mod segment;
 mod state;
 mod writer;
@@ -46,6 +51,7 @@ pub use self::writer::Writer;
 use self::{
     directory::LogDir,
     recovery::RecoveredLog,
+    rewrite::Rewriter,
     state::{Handle, LogCore},
 };
 pub use crate::fs::{
@@ -53,7 +59,10 @@ pub use crate::fs::{
     faulty::{Fault, FaultyFs},
     no_sync::NoSyncFs,
 };
-use crate::types::{LogId, Vote};
+use crate::{
+    encryption::{Keyring, UnknownKey},
+    types::{LogId, Vote},
+};
 
 /// The type of an entry's payload. The values are part of the disk and wire formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +103,15 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Capacity of the entry cache, which serves both replication and apply.
     pub cache_bytes: usize,
+    /// Empty unless the log is encrypted.
+    pub keys: Keyring,
+}
+
+impl Options {
+    /// Returns the options of an unencrypted log of group 0.
+    pub fn new(dir: impl Into<PathBuf>, segment_bytes: u64, cache_bytes: usize) -> Options {
+        Options { dir: dir.into(), group: 0, segment_bytes, cache_bytes, keys: Keyring::default() }
+    }
 }
 
 /// A read-only handle to the log's entries and size. Does not keep the log open.
@@ -170,6 +188,8 @@ pub enum Error {
     Format { file: PathBuf, found: u32, supported: u32 },
     #[error("log file {} belongs to Raft group {found}, not {expected}", file.display())]
     Group { file: PathBuf, found: u32, expected: u32 },
+    #[error("log file {} is {key}", file.display())]
+    UnknownKey { file: PathBuf, key: UnknownKey },
     /// A missing segment held entries that have not been purged.
     #[error("log in {} has no entries from {first} to {last}", dir.display())]
     Missing { dir: PathBuf, first: u64, last: u64 },
@@ -193,7 +213,8 @@ impl Log {
         let mut dir = LogDir::new(fs, &options);
         let recovered = recovery::recover(&mut dir)?;
         let RecoveredLog { meta, extents, segments, active } = recovered;
-        let core = Arc::new(LogCore::new(meta, options.cache_bytes, extents, segments));
+        let rewriter = Rewriter::new(&dir);
+        let core = Arc::new(LogCore::new(rewriter, meta, options.cache_bytes, extents, segments));
         let writer = Writer::new(core.clone(), dir, active, meta);
         Ok((Log { handle: Arc::new(Handle(core)) }, writer))
     }

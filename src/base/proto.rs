@@ -4,6 +4,7 @@ mod audit_text;
 mod backup;
 mod codec;
 mod coverage;
+mod encryption_state;
 pub mod mark;
 mod migration;
 mod role;
@@ -44,6 +45,12 @@ pub mod v3electionpb {
 #[expect(missing_docs, reason = "generated")]
 pub mod etcddisk {
     tonic::include_proto!("etcddisk");
+}
+
+/// The client of a Kubernetes KMS v2 plugin.
+#[expect(missing_docs, reason = "generated")]
+pub mod kms {
+    tonic::include_proto!("v2");
 }
 
 /// Raft log entries, and the rest of the `orrery` protobuf package.
@@ -124,5 +131,12 @@ pub mod audit {
     pub use super::command::{
         AuditPosition, AuditRecord, AuditSet, AuditStatus, BlameRequest, BlameResponse, KeyBlame,
         Origin,
+    };
+}
+
+/// The messages of encryption at rest, re-exported from the `orrery` package.
+pub mod encryption {
+    pub use super::command::{
+        DataKeyStatus, EncryptionStatus, KeyRotation, RotateKeysRequest, RotateKeysResponse,
     };
 }

@@ -127,6 +127,11 @@ pub fn env_vars() -> impl Iterator<Item = (OsString, OsString)> {
     std::env::vars_os()
 }
 
+/// Returns `$TMPDIR`, or else `/tmp`.
+pub fn temp_dir() -> PathBuf {
+    std::env::temp_dir()
+}
+
 /// Prompts the user to confirm `action`.
 ///
 /// # Errors

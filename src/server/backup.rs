@@ -63,7 +63,9 @@ pub enum Error {
     Missing(String),
     #[error("{0} is corrupt")]
     Corrupt(String),
-    #[error("{0} was encrypted with another key than the one in --backup-key-file")]
+    #[error(
+        "{0} was encrypted with another key than the one in --backup-key-file; after a rotation, add it with --backup-other-key-files"
+    )]
     WrongKey(String),
     #[error("{0} was written by a newer release")]
     NewerFormat(String),

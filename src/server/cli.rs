@@ -3,6 +3,7 @@
 mod admin;
 mod audit;
 mod backup;
+mod encryption;
 mod etcdutl;
 mod history;
 mod new_member;

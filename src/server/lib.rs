@@ -7,6 +7,8 @@ pub mod settings;
 
 pub mod storage;
 
+pub mod key_store;
+
 pub mod alarm;
 pub mod auth;
 pub mod lease;

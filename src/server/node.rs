@@ -12,6 +12,7 @@ mod clock;
 mod compaction;
 mod diagnosis;
 mod election;
+mod encryption;
 mod error;
 mod integrity;
 mod leadership;

@@ -12,6 +12,7 @@ mod db_iterator;
 mod defrag;
 mod directory;
 mod disk_space;
+mod encryption;
 mod engine;
 mod generation;
 mod key_count;
@@ -46,7 +47,10 @@ use std::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 
-use base::types::{LogId, Revision};
+use base::{
+    encryption::Keyring,
+    types::{LogId, Revision},
+};
 use engine::Engine;
 use generation::Generation;
 use read_point::ReadPointCache;
@@ -57,7 +61,9 @@ pub use batch::Batch;
 pub use bulk_deletion::{BulkDeletion, KeyList};
 pub use column_families::Format;
 pub use cursor::{Cursor, UpperBound};
+pub use directory::is_marked_encrypted;
 pub(crate) use disk_space::{SizeUnit, check_free_space, free_bytes, share_of_disk, total_bytes};
+pub use encryption::key_usage;
 pub use key_count::{CountGap, KeyChange, KeyCountCache, RangeBoundaries};
 pub use lookups::{Locality, Lookups};
 pub use memory_budget::MemoryBudget;
@@ -102,8 +108,11 @@ pub enum Error {
 }
 
 /// The location of the store's files.
+#[derive(Clone, Copy)]
 pub enum Location<'a> {
     Directory(&'a Path),
+    /// A directory whose files are encrypted if the keyring has an active key.
+    WithKeys(&'a Path, &'a Keyring),
     /// For tests and simulation: RocksDB's in-memory environment.
     Memory,
 }
@@ -167,6 +176,12 @@ impl Storage {
         Storage::open_as(location, Format::NEWEST)
     }
 
+    /// Opens a store for temporary data in an empty directory. Its key is stored nowhere, so files
+    /// that a crash leaves behind are unreadable.
+    pub fn open_scratch(dir: &Path) -> Result<Storage, Error> {
+        Storage::open(Location::WithKeys(dir, &Keyring::ephemeral()))
+    }
+
     /// Opens the store and converts it to `format`. An upgrade is nearly instant; a downgrade
     /// copies the store, which temporarily doubles its size.
     pub fn open_as(location: Location<'_>, format: Format) -> Result<Storage, Error> {
@@ -193,11 +208,11 @@ impl Storage {
     /// Fails with [`Error::Files`], and changes nothing, if there is no such state or `can_replay`
     /// returns false.
     pub fn open_partial(
-        directory: &Path,
+        location: Location<'_>,
         format: Format,
         can_replay: impl FnOnce(LogId) -> bool,
     ) -> Result<Storage, Error> {
-        let engine = Engine::new(Location::Directory(directory), format)?;
+        let engine = Engine::new(location, format)?;
         let generation = engine.open_partial(can_replay)?;
         Storage::new(engine, generation, &mut |_| ())
     }

@@ -41,6 +41,7 @@ pub(crate) const CONTROL: &str = "wan.sock";
 pub(crate) const ENDPOINTS: &str = "endpoints.json";
 pub(crate) const ENVIRONMENT: &str = "env";
 pub(crate) const API_MODEL: &str = "apimodel.json";
+pub(crate) const MASTER_KEY: &str = "encryption.key";
 pub(crate) const DATA: &str = "data";
 pub(crate) const LOGS: &str = "log";
 pub(crate) const RUNNING: &str = "run";
@@ -80,6 +81,9 @@ pub(crate) struct State {
     /// Whether the cluster runs as containers of a Compose project instead of processes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_contained: bool,
+    /// Whether the members encrypt their data with [`MASTER_KEY`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_encrypted: bool,
     /// The members' certificate numbers, if they differ from their indexes in the plan.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) certificates: Vec<usize>,
@@ -105,6 +109,7 @@ impl State {
             plan,
             ports,
             is_contained: false,
+            is_encrypted: false,
             certificates: Vec::new(),
             change: None,
             kubernetes: None,
@@ -234,6 +239,11 @@ impl ClusterDir {
         self.write_with_mode(MODE_PUBLIC, name, text)
     }
 
+    /// Writes a file that only its owner can read.
+    pub(crate) fn write_secret(&self, name: impl AsRef<Path>, text: &str) -> Result<()> {
+        self.write_with_mode(MODE_PRIVATE, name, text)
+    }
+
     fn write_with_mode(&self, mode: u32, name: impl AsRef<Path>, text: &str) -> Result<()> {
         let path = self.path(name);
         base::fs::write_atomic(&path, text, mode).with_context(|| path.display().to_string())
@@ -249,7 +259,7 @@ impl ClusterDir {
         name: impl AsRef<Path>,
         value: &impl Serialize,
     ) -> Result<()> {
-        self.write_with_mode(MODE_PRIVATE, name, &pretty(value)?)
+        self.write_secret(name, &pretty(value)?)
     }
 }
 

@@ -116,7 +116,8 @@ pub(super) fn remove(output: &ClusterDir, state: &State) -> anyhow::Result<Vec<S
         cluster_dir::STATE,
         cluster_dir::LOCK,
     ];
-    for name in files.iter().map(String::as_str).chain(others) {
+    let key = state.is_encrypted.then_some(cluster_dir::MASTER_KEY);
+    for name in files.iter().map(String::as_str).chain(key).chain(others) {
         let path = output.path(name);
         ignore_missing(fs::remove_file(&path), path)?;
     }

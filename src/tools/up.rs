@@ -7,6 +7,7 @@ pub(crate) mod bootstrap;
 mod certificates;
 pub(crate) mod change;
 pub(crate) mod compose;
+mod encryption;
 mod files;
 pub(crate) mod kubernetes;
 pub(crate) mod launch;
@@ -96,6 +97,10 @@ pub(super) struct Arguments {
     /// Run Docker Compose containers instead of processes.
     #[arg(long)]
     compose: bool,
+
+    /// Encrypt the members' data, with a key in the cluster's directory. It stays on.
+    #[arg(long)]
+    encrypt: bool,
 
     /// Also start a Kubernetes control plane on the cluster, with nodes simulated by kwok.
     #[arg(long, conflicts_with = "compose")]
@@ -215,7 +220,11 @@ fn up(args: &Arguments, output: &ClusterDir, log: &Log) -> anyhow::Result<State>
         compose::check()?;
     }
     let evicted = members::evicted(output, &existing);
-    let mut state = existing.clone();
+    if args.encrypt && !existing.is_encrypted {
+        encryption::check_can_enable(output, &existing)?;
+    }
+    let mut state =
+        State { is_encrypted: args.encrypt || existing.is_encrypted, ..existing.clone() };
     state.joining.extend(evicted.iter().filter(|name| !existing.is_joining(name)).cloned());
     let next = match args.is_unspecified() {
         true => None,
@@ -232,6 +241,7 @@ fn up(args: &Arguments, output: &ClusterDir, log: &Log) -> anyhow::Result<State>
     let _lock = output.lock()?;
     ensure!(output.state()?.as_ref() == Some(&existing), "{}", concurrent_run_error(output));
     certificates::generate(output.dir(), &state)?;
+    encryption::create_key(output, &state)?;
     files::write(output, &state, None)?;
     for name in evicted {
         if let Some(path) = members::quarantine(output, &state, &name)? {
@@ -263,14 +273,19 @@ fn create(
         compose::check()?;
     }
     let ports = Ports::choose(&plan, args.port)?;
-    let state = State { is_contained: args.compose, ..State::new(deployment, plan, ports) };
+    let (is_contained, is_encrypted) = (args.compose, args.encrypt);
+    let state = State { is_contained, is_encrypted, ..State::new(deployment, plan, ports) };
+    if is_encrypted {
+        encryption::check_can_enable(output, &state)?;
+    }
     let existed = output.dir().exists();
     fs::create_dir_all(output.dir()).with_context(|| output.dir().display().to_string())?;
     let _lock = output.lock()?;
     ensure!(!output.path(cluster_dir::STATE).exists(), "{}", concurrent_run_error(output));
     // Write the state file first, so that `up` and `down` recognize an interrupted run.
     let written = files::write(output, &state, Some(model))
-        .and_then(|()| certificates::generate(output.dir(), &state));
+        .and_then(|()| certificates::generate(output.dir(), &state))
+        .and_then(|()| encryption::create_key(output, &state));
     let result = written.and_then(|()| bring_up(output, state.clone(), None, log));
     if result.is_err() {
         // Clean up after a cluster that never came up.

@@ -11,7 +11,7 @@ import (
 )
 
 func TestAllVolumesLost(t *testing.T) {
-	const backup = "--set=backup.existingClaim=backup"
+	const backup = "--set=backup.existingClaim=backup,encryption.enabled=true"
 	r := newRelease(t, "restore")
 	r.addVolumes("backup", "ReadWriteMany", 1)
 	r.apply(`{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backup},

@@ -177,6 +177,33 @@ fn up_verify_restart_and_down() {
 }
 
 #[test]
+fn encrypt_converts_a_stopped_cluster_and_stays_on() {
+    let cluster = Cluster::up(&["--regions=eastus", "--members-per-region=1"]);
+    let refusal = |arguments: &[&str]| text(&orrery(cluster.dir.path(), arguments).stderr);
+    assert!(refusal(&["up", "--encrypt"]).contains("down --keep-data first"));
+    for arguments in [&["up", "--encrypt"][..], &["up"]] {
+        cluster.run(&["down", "--keep-data"]);
+        cluster.run(arguments);
+        let url = cluster.json("endpoints.json")["members"][0]["client"].clone();
+        let tls = [
+            "--cacert=_output/ca.crt",
+            "--cert=_output/etcdclient.crt",
+            "--key=_output/etcdclient.key",
+        ];
+        let command = ["encryption", "status", "--wait", "--endpoints", url.as_str().unwrap()];
+        let status = cluster.run(&[&command[..], &tls].concat());
+        assert!(status.contains(" encrypted "), "{status}");
+    }
+    cluster.run(&["down", "--keep-data"]);
+    let (key, moved) = (cluster.path("encryption.key"), cluster.dir.path().join("moved"));
+    std::fs::rename(&key, &moved).unwrap();
+    assert!(refusal(&["up"]).contains("encryption.key is missing"));
+    std::fs::rename(&moved, &key).unwrap();
+    cluster.run(&["down"]);
+    assert!(!cluster.path("").exists());
+}
+
+#[test]
 fn applies_rate_limits_from_file_and_flag() {
     let cluster = Cluster { dir: TempDir::new().unwrap() };
     let model = r#"{"apiVersion": "vlabs", "properties": {"masterProfile": {"cosmosEtcd": true},

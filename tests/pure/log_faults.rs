@@ -1,19 +1,24 @@
 //! Model-based tests of the Raft log under disk faults and power loss. After each reopen, all
-//! acknowledged writes must be present, followed by a prefix of the unacknowledged ones.
+//! acknowledged writes must be present, followed by a prefix of the unacknowledged ones. With
+//! encryption, the key also changes at random, and no key stream may be used twice.
+
+mod key_streams;
 
 use std::{
     io,
-    path::PathBuf,
     sync::{Arc, Mutex},
 };
 
 use base::{
+    encryption::{DataKey, Keyring},
     log::{Entry, EntryKind, Error, Fault, FaultyFs, Log, Options, State},
     types::{LogId, Vote},
 };
 use bytes::Bytes;
 use futures::{FutureExt, executor::LocalPool, task::LocalSpawnExt};
 use rand::{Rng, SeedableRng, rngs::StdRng};
+
+use key_streams::KeyStreams;
 
 const STEPS: usize = 40;
 
@@ -33,6 +38,9 @@ struct History {
     acknowledged: usize,
     committed_index_max: Option<u64>,
     term: u64,
+    /// Empty if the log is never encrypted.
+    keys: Keyring,
+    streams: KeyStreams,
 }
 
 type Acks = Arc<Mutex<Vec<(usize, io::Result<()>)>>>;
@@ -95,8 +103,15 @@ impl History {
     }
 }
 
-fn options(cache_bytes: usize) -> Options {
-    Options { dir: PathBuf::from("/log"), group: 0, segment_bytes: 4096, cache_bytes }
+fn options(history: &History, cache_bytes: usize) -> Options {
+    Options { keys: history.keys.clone(), ..Options::new("/log", 4096, cache_bytes) }
+}
+
+/// Takes a step of a key change, and returns whether there was one to take.
+fn rekey(log: &Log, pool: &mut LocalPool) -> bool {
+    let has_step = log.reader().rekey_step().is_ok_and(|step| step.is_some());
+    pool.run_until_stalled();
+    has_step
 }
 
 /// Opens and checks the log, runs random operations, then either closes it or abandons it as a
@@ -107,7 +122,8 @@ fn options(cache_bytes: usize) -> Options {
 fn session(files: &FaultyFs, history: &mut History, seed: u64, steps: usize) {
     let mut rng = StdRng::seed_from_u64(seed);
     let cache_bytes = [0, 1000, usize::MAX][rng.random_range(0..3)];
-    let (log, writer) = match Log::open(Arc::new(files.clone()), options(cache_bytes)) {
+    let (log, writer) = match Log::open(history.streams.watch(files), options(history, cache_bytes))
+    {
         Ok(opened) => opened,
         Err(Error::Io(_)) => return,
         Err(error) => panic!("seed {seed}: {error}"),
@@ -119,6 +135,13 @@ fn session(files: &FaultyFs, history: &mut History, seed: u64, steps: usize) {
     let mut calls = 0;
     for _ in 0..steps {
         calls += step(&log, history, &acks, &mut rng);
+        if !history.keys.is_empty() && rng.random_bool(0.3) {
+            match rng.random_range(0..8) {
+                0 => history.keys.set_active(None),
+                1 => history.keys.set_active(Some(history.keys.insert(DataKey::generate()))),
+                _ => _ = rekey(&log, &mut pool),
+            }
+        }
         if rng.random_bool(0.4) {
             pool.run_until_stalled();
             assert_eq!(acks.lock().unwrap().len(), calls, "one callback per call");
@@ -288,18 +311,44 @@ fn log_reopens_after_full_disk() {
 #[test]
 fn acknowledged_writes_survive_mixed_faults() {
     for seed in 0..800 {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let (files, mut history) = (FaultyFs::new(seed), History::new());
-        for round in 0..12 {
-            let faults = [Fault::Io, Fault::NoSpace, Fault::Torn, Fault::PowerLoss];
-            files.fail_after(rng.random_range(0..200), faults[rng.random_range(0..4)]);
-            session(&files, &mut history, seed * 100 + round, 60);
-            files.clear_fault();
-            // Otherwise only the process crashed, and the page cache survives.
-            if rng.random_bool(0.5) {
-                files.lose_power();
-            }
-        }
+        run_mixed_faults(seed, &mut History::new());
+    }
+}
+
+#[test]
+fn key_changes_survive_mixed_faults_and_leave_only_the_last_key() {
+    for seed in 0..200 {
+        let mut history = History { keys: Keyring::ephemeral(), ..History::new() };
+        let (files, last) =
+            (run_mixed_faults(seed, &mut history), history.keys.insert(DataKey::generate()));
+        files.lose_power();
+        history.keys.set_active((seed % 2 == 0).then_some(last));
+        let (log, writer) = Log::open(history.streams.watch(&files), options(&history, 0)).unwrap();
+        let mut pool = LocalPool::new();
+        pool.spawner().spawn_local(writer.run()).unwrap();
+        while rekey(&log, &mut pool) {}
+        let usage = log.reader().key_usage().unwrap();
+        assert_eq!(Vec::from_iter(usage.into_keys()), [history.keys.active()]);
+        history.keys.idle().into_iter().for_each(|id| history.keys.remove(id));
+        assert_eq!(history.keys.is_empty(), seed % 2 == 1);
+        files.lose_power();
+        assert!(seed % 2 == 1 || !key_streams::has_plaintext(&files), "seed {seed}");
         session(&files, &mut history, seed, 0);
     }
+}
+
+fn run_mixed_faults(seed: u64, history: &mut History) -> FaultyFs {
+    let (files, mut rng) = (FaultyFs::new(seed), StdRng::seed_from_u64(seed));
+    for round in 0..12 {
+        let faults = [Fault::Io, Fault::NoSpace, Fault::Torn, Fault::PowerLoss];
+        files.fail_after(rng.random_range(0..200), faults[rng.random_range(0..4)]);
+        session(&files, history, seed * 100 + round, 60);
+        files.clear_fault();
+        // Otherwise only the process crashed, and the page cache survives.
+        if rng.random_bool(0.5) {
+            files.lose_power();
+        }
+    }
+    session(&files, history, seed, 0);
+    files
 }

@@ -188,6 +188,7 @@ func (w *world) finish() {
 		violated("the backup has lost revision %d within its retention", w.past[w.kept].revision)
 	}
 	w.expectAudited()
+	w.expectEncrypted()
 	if w.stage == moved {
 		w.rollBack()
 	}

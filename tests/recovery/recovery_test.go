@@ -1,7 +1,7 @@
 // Package recovery tests the recovery tools together, with real processes and seeded faults.
 //
 // A run has an etcd, and three members that are its standby, with authentication, leases, budgets, a backup,
-// auditing, joining, and in half of the runs a witness. One client writes, so the model knows every state. Each command
+// auditing, encryption, joining, and in half of the runs a witness. One client writes, so the model knows every state. Each command
 // must give exactly the state that was asked for, or change nothing and fail with a cause. A seed fixes the
 // choice of steps, not the timing of the processes.
 package recovery
@@ -49,6 +49,8 @@ var steps = []step{
 	{"forgotten-renewal", 1, []stage{following}, (*world).forgottenRenewal},
 	{"delayed-request", 1, []stage{moved}, (*world).delayRequest},
 
+	{"rotate-keys", 3, nil, (*world).rotateKeys},
+	{"convert-member", 1, nil, (*world).convertMember},
 	{"restore", 5, nil, (*world).restoreAny},
 	{"undo", 4, nil, (*world).undoAny},
 	{"diff", 3, nil, (*world).diffAny},

@@ -177,6 +177,7 @@ func (w *world) startCluster() {
 	check(w.cluster.Start(slices.Concat(w.backup, []string{
 		"--backup-checkpoint-bytes=65536", "--backup-trial-interval=3s", "--rebuild-source-with=" + rebuild,
 		"--join-token-file=" + must(members.WriteSecret(w.dir, "token")), "--join-replace-interval=1s",
+		"--encryption-key-file=" + must(members.WriteSecret(w.dir, "master")),
 	})...))
 }
 

@@ -400,13 +400,8 @@ impl Drop for Machine {
 }
 
 pub(crate) fn log_options() -> log::Options {
-    log::Options {
-        dir: "/log".into(),
-        group: 0,
-        // Small, to exercise segment rotation and reads from disk.
-        segment_bytes: 16 << 10,
-        cache_bytes: 4 << 10,
-    }
+    // Small, to exercise segment rotation and reads from disk.
+    log::Options::new("/log", 16 << 10, 4 << 10)
 }
 
 /// Periodically requires the newest format on the leader, as a client using a new feature would.

@@ -13,9 +13,10 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("text_encoding", ""),
     ("small_file", "text_encoding"),
     ("kubernetes", ""),
-    ("bbolt", ""),
     ("fs", ""),
-    ("log", "types fs"),
+    ("bbolt", "fs"),
+    ("encryption", "fs"),
+    ("log", "types fs encryption"),
     ("tls", "fs small_file proto"),
     ("permissions", ""),
     ("panics", ""),
@@ -23,11 +24,12 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("region", "types proto"),
     ("rate_limit", "types proto"),
     ("health", "types proto"),
-    ("data_dir", "fs types proto permissions"),
+    ("data_dir", "fs encryption types proto permissions"),
     ("network", "fs tls permissions"),
     ("tool", "fs network proto tls duration secrets small_file"),
     ("settings", "duration"),
-    ("storage", "fs types panics"),
+    ("storage", "fs encryption types panics"),
+    ("key_store", "storage data_dir encryption fs network small_file proto"),
     ("membership", CORE_PART),
     ("lease", CORE_PART),
     ("mvcc", CORE_PART),
@@ -39,7 +41,10 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
         "state_machine",
         "audit mvcc lease auth membership alarm migration region storage types proto",
     ),
-    ("etcd_format", "state_machine mvcc lease auth membership alarm bbolt storage types proto"),
+    (
+        "etcd_format",
+        "state_machine mvcc lease auth membership alarm bbolt encryption fs storage types proto",
+    ),
     ("watch", CORE),
     (
         "raft",
@@ -48,10 +53,10 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "backup",
-        "raft state_machine mvcc storage log text_encoding secrets small_file panics \
+        "raft state_machine mvcc storage log encryption text_encoding secrets small_file panics \
     types proto",
     ),
-    ("source_client", "storage proto network tls tool"),
+    ("source_client", "storage encryption proto network tls tool"),
     ("node", LOWER),
     ("grpc", EDGE),
     (
@@ -78,6 +83,6 @@ pub(crate) const LOWER: &str = "<";
 /// shared by all.
 pub(crate) const NODE_LAYERS: &str = "\
     leadership queue spans requester peer_rpc proposal compaction auto_compaction read audit auth \
-    quota memory log_retention snapshot lease version admin_rpc clock integrity membership \
-    election recovery migration rate_limit admission region backup status admin diagnosis \
-    bootstrap";
+    quota encryption memory log_retention snapshot lease version admin_rpc clock integrity \
+    membership election recovery migration rate_limit admission region backup status admin \
+    diagnosis bootstrap";

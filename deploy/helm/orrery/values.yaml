@@ -34,6 +34,16 @@ persistence:
   # Defaults to the cluster's default class.
   storageClass: ""
 
+encryption:
+  # Encrypts the volumes' content. To turn it off again, first set `with` to none.
+  enabled: false
+  # A Secret with the master keys under `key`. If empty, a key is generated; keep a copy elsewhere.
+  keySecret: ""
+  # The socket of a KMS v2 plugin in extraContainers, such as unix:///kms/socket.
+  kms: ""
+  # The source of the master key: auto (the KMS if set), key-file, kms, or none to decrypt.
+  with: auto
+
 backup:
   # s3://BUCKET/PATH, az://CONTAINER/PATH or gs://BUCKET/PATH.
   url: ""
@@ -41,6 +51,8 @@ backup:
   existingClaim: ""
   # A Secret with the encryption key under `key`. If empty, a key is generated; keep a copy elsewhere.
   keySecret: ""
+  # Further such Secrets, whose keys only decrypt. For key rotation.
+  otherKeySecrets: []
   # A Secret with the store's credentials as variables, such as AWS_ACCESS_KEY_ID.
   credentialsSecret: ""
   retentionDays: 7
@@ -58,8 +70,9 @@ quotaBackendBytes: 2147483648
 # Serves the read-only web UI at /ui on the client port.
 ui: true
 
-# Further flags, such as --log-level=debug, and variables, volumes and mounts of the members.
+# Further flags, such as --log-level=debug, and variables, volumes, mounts and sidecars of the members.
 extraArgs: []
+extraContainers: []
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

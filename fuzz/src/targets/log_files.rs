@@ -47,7 +47,7 @@ const MEMORY_BYTES: usize = 4 << 20;
 const MEMORY_PER_BYTE: usize = 32;
 
 pub(crate) fn options() -> Options {
-    Options { dir: PathBuf::from("/log"), group: 0, segment_bytes: SEGMENT_BYTES, cache_bytes: 0 }
+    Options::new("/log", SEGMENT_BYTES, 0)
 }
 
 pub fn run(input: &[u8]) {

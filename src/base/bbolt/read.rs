@@ -1,12 +1,13 @@
 //! bbolt reader. The file is untrusted: lengths are checked before use, keys must ascend, and a
 //! scan fails if it visits more pages than the file has.
 
-use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt};
+use std::{collections::BTreeMap, io};
 
 use super::{
     BUCKET_BYTES, ELEMENT_BYTES, Error, IS_BUCKET, META_BYTES, Meta, PAGE_HEADER_BYTES, PageType,
     u16_at, u32_at, u64_at,
 };
+use crate::fs::ReadAt;
 
 /// Bounds on the page size, which bbolt takes from the OS.
 const PAGE_BYTES_MIN: u32 = 1 << 10;
@@ -18,7 +19,7 @@ const HEIGHT_MAX: usize = 64;
 /// An open bbolt file.
 #[derive(Debug)]
 pub struct Database {
-    file: File,
+    file: Box<dyn ReadAt>,
     meta: Meta,
 }
 
@@ -48,8 +49,8 @@ struct Page {
 
 impl Database {
     /// Opens a bbolt file. Fails with [`Error::NotBbolt`] if neither meta page is valid.
-    pub fn open(file: File) -> Result<Database, Error> {
-        let bytes = file.metadata()?.len();
+    pub fn open(file: impl ReadAt + 'static) -> Result<Database, Error> {
+        let bytes = file.length()?;
         let first = read_meta(&file, 0)?;
         let page_bytes = match first {
             Ok(meta) => meta.page_bytes,
@@ -74,7 +75,7 @@ impl Database {
         if !is_valid_size {
             return Err(Error::NotBbolt("invalid database"));
         }
-        let database = Database { file, meta };
+        let database = Database { file: Box::new(file), meta };
         if database.bytes().is_none_or(|needed| needed > bytes) {
             return Err(Error::NotBbolt("file is truncated"));
         }
@@ -181,7 +182,7 @@ impl Database {
 }
 
 /// Reads the meta page at `offset`. The inner error is the reason it is invalid.
-fn read_meta(file: &File, offset: u64) -> Result<Result<Meta, &'static str>, Error> {
+fn read_meta(file: &dyn ReadAt, offset: u64) -> Result<Result<Meta, &'static str>, Error> {
     let mut bytes = [0; META_BYTES + 8];
     match file.read_exact_at(&mut bytes, offset + PAGE_HEADER_BYTES as u64) {
         Ok(()) => Ok(Meta::decode(&bytes)),

@@ -9,6 +9,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 
 use super::{
     BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, Meta, PAGE_BYTES, PAGE_HEADER_BYTES, PageType,
+    REWRITTEN_BYTES,
 };
 
 /// Pages 0 and 1 are the meta pages.
@@ -33,7 +34,7 @@ pub struct Bucket<'a, W> {
 impl<W: Write + Seek> Writer<W> {
     /// Starts a file in `out`, which must be empty.
     pub fn new(mut out: W) -> io::Result<Writer<W>> {
-        out.write_all(&[0; 2 * PAGE_BYTES])?;
+        out.write_all(&[0; REWRITTEN_BYTES])?;
         let mut writer = Writer { out, next_page: FREELIST, root: Tree::default() };
         writer.page(&Page { kind: PageType::Freelist, elements: Vec::new(), data: Vec::new() })?;
         debug_assert_eq!(writer.next_page, FIRST_FREE);

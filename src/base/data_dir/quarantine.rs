@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    DataDir, Error, IDENTITY_FILE,
+    DataDir, Error, IDENTITY_FILE, KEYS_FILE,
     history::{DIVERGED_FILE, STARTS_FILE},
     lock_dir, read,
 };
@@ -20,8 +20,9 @@ const QUARANTINE_PREFIX: &str = "damaged-";
 const REMOVED_PREFIX: &str = "removed-";
 
 /// A member's files. The identity file is moved first, so leftovers of a crash belong to no member.
-const MEMBER_FILES: [&str; 6] =
-    [IDENTITY_FILE, "log", "state", "snapshots", STARTS_FILE, DIVERGED_FILE];
+/// The keys are moved last, so those leftovers stay readable.
+const MEMBER_FILES: [&str; 7] =
+    [IDENTITY_FILE, "log", "state", "snapshots", STARTS_FILE, DIVERGED_FILE, KEYS_FILE];
 
 impl DataDir {
     /// Returns a closure that checks that the directory still belongs to this member. Transient I/O
@@ -65,7 +66,12 @@ pub fn count_quarantined(path: &Path) -> usize {
 
 /// Returns true if `path` has the files of a former member, which was corrupt or was removed.
 pub fn has_former_data(path: &Path) -> bool {
-    count_quarantined(path) > 0 || !list(path, REMOVED_PREFIX).is_empty()
+    !former_data(path).is_empty()
+}
+
+/// Returns the directories in `path` with the files of former members.
+pub fn former_data(path: &Path) -> Vec<PathBuf> {
+    [list(path, QUARANTINE_PREFIX), list(path, REMOVED_PREFIX)].concat()
 }
 
 fn list(path: &Path, prefix: &str) -> Vec<PathBuf> {

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Error, IDENTITY_FILE, Metadata, write};
+use super::{Error, IDENTITY_FILE, KEYS_FILE, Metadata, write};
 use crate::types::Identity;
 
 /// Marker file, created before the first change and removed after the last.
@@ -59,6 +59,11 @@ impl RestoreDir {
         path.join(LOST_AND_FOUND).is_dir() && fs::read_dir(path).is_ok_and(has_one_entry)
     }
 
+    /// Returns the data directory.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Returns the RocksDB directory.
     pub fn state(&self) -> PathBuf {
         self.path.join("state")
@@ -101,8 +106,9 @@ fn clear_interrupted(path: &Path) {
 
 /// Removes an unfinished restore and returns true on success. On failure the marker remains.
 fn clear(path: &Path) -> bool {
+    let remove = |name| fs::remove_file(path.join(name));
     let results =
-        [fs::remove_dir_all(path.join("state")), fs::remove_file(path.join(IDENTITY_FILE))];
+        [fs::remove_dir_all(path.join("state")), remove(IDENTITY_FILE), remove(KEYS_FILE)];
     let is_gone = |result: &io::Result<()>| match result {
         Ok(()) => true,
         Err(error) => error.kind() == io::ErrorKind::NotFound,

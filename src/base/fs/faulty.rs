@@ -352,7 +352,13 @@ impl Disk {
 
     /// Frees the files that have neither a name nor an open handle.
     fn collect_garbage(&mut self) {
-        let named: BTreeSet<_> = self.names.values().chain(self.durable_names.values()).collect();
+        let mut named: BTreeSet<_> =
+            self.names.values().chain(self.durable_names.values()).collect();
+        // A power loss may keep a creation and drop the removal that followed it.
+        named.extend(self.pending_names.iter().filter_map(|(_, change)| match change {
+            NameChange::Create(inode) => Some(inode),
+            NameChange::RenameTo(_) | NameChange::Remove => None,
+        }));
         self.inodes.retain(|ino, inode| named.contains(ino) || inode.handles > 0);
     }
 

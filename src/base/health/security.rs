@@ -5,7 +5,7 @@ use super::{
     Severity::{Note, Warning},
     cluster::Cluster,
 };
-use crate::proto::{diagnosis::Exposure, etcdserverpb::Member};
+use crate::proto::{diagnosis::Exposure, encryption::EncryptionStatus, etcdserverpb::Member};
 
 /// One kind of exposure: its code, its test, its message, and the advice.
 type Check = (&'static str, fn(&Exposure) -> bool, &'static str, &'static str);
@@ -50,7 +50,12 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         };
         Some(Finding::new(Note, code, message, fix))
     };
-    CHECKS.into_iter().filter_map(finding).chain(audit_failures(cluster)).collect()
+    CHECKS
+        .into_iter()
+        .filter_map(finding)
+        .chain(audit_failures(cluster))
+        .chain(encryption(cluster))
+        .collect()
 }
 
 fn audit_failures(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
@@ -61,6 +66,66 @@ fn audit_failures(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
                    keeps compacted revisions.";
         (!error.is_empty()).then(|| Finding::new(Warning, "audit-failing", message, fix))
     })
+}
+
+/// Reports problems with keys, and plaintext in a cluster where any member encrypts.
+fn encryption(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let members: Vec<(&str, EncryptionStatus)> = (cluster.reporting())
+        .filter_map(|(m, report)| {
+            Some((&*m.name, report.care.as_ref()?.encryption.clone().unwrap_or_default()))
+        })
+        .collect();
+    let is_wanted = members.iter().any(|(_, status)| status.is_enabled);
+    let mut findings = Vec::new();
+    for (name, status) in &members {
+        let mut add = |severity, code, message, fix| {
+            findings.push(Finding::new(severity, code, message, fix))
+        };
+        if !status.master_key_error.is_empty() {
+            let message = format!("{name} could not restart: {}.", status.master_key_error);
+            add(
+                Warning,
+                "master-key-unavailable",
+                message,
+                "Restore the key or the KMS plugin before the member stops.",
+            );
+        }
+        if !status.rewrite_error.is_empty() {
+            let message =
+                format!("{name} cannot finish {}: {}.", status.state(), status.rewrite_error);
+            add(
+                Warning,
+                "encryption-stalled",
+                message,
+                "Free disk space. The member then continues.",
+            );
+        } else if status.is_rewriting {
+            let message = format!(
+                "{name} is {} its files.",
+                status.state().replace("rotating", "rotating the key of")
+            );
+            add(Note, "encryption-changing", message, "`orrery encryption status --wait`");
+        } else if is_wanted && !status.is_enabled {
+            let message =
+                format!("The data of {name} is not encrypted, unlike that of other members.");
+            add(
+                Warning,
+                "not-encrypted",
+                message,
+                "Restart it with `--encryption-key-file` or `--encryption-kms`.",
+            );
+        }
+        for dir in &status.plaintext_dirs {
+            let message = format!("{name} has earlier data that is not encrypted, in {dir}.");
+            add(
+                Note,
+                "plaintext-left",
+                message,
+                "Delete the directory when it is no longer needed.",
+            );
+        }
+    }
+    findings
 }
 
 /// Returns what the advertised URLs reveal about etcd or an earlier release.

@@ -3,10 +3,12 @@
 use std::{collections::VecDeque, io, path::PathBuf, sync::Arc};
 
 use super::{
-    File, FileSystem, Options,
+    Error, File, FileSystem, Options,
     metadata::LogMetadata,
+    rewrite,
     segment::{self, ActiveSegment, HEADER_BYTES, Header, Position, Segment},
 };
+use crate::encryption::{KeyId, Keyring};
 
 /// Minimum number of preallocated spare files. A spare lets a new segment start without waiting for
 /// allocation, and on a full disk, which leaves time to raise an alarm.
@@ -19,7 +21,8 @@ const SPARE_PREFIX: &str = "spare-";
 
 pub struct LogDir {
     pub group: u32,
-    fs: Arc<dyn FileSystem>,
+    pub(super) keys: Keyring,
+    pub(super) fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     segment_bytes: u64,
     spares: VecDeque<Spare>,
@@ -38,6 +41,7 @@ impl LogDir {
     pub fn new(fs: Arc<dyn FileSystem>, options: &Options) -> LogDir {
         LogDir {
             group: options.group,
+            keys: options.keys.clone(),
             fs,
             dir: options.dir.clone(),
             segment_bytes: segment::capacity_for(options.segment_bytes, 0),
@@ -68,10 +72,22 @@ impl LogDir {
         Ok(sequences)
     }
 
-    pub fn open(&self, sequence: u64) -> io::Result<Segment> {
+    /// Opens a segment and verifies its header.
+    pub fn open(&self, sequence: u64) -> Result<(Segment, Header), Error> {
         let path = self.dir.join(segment::file_name(sequence));
         let file = self.fs.open(&path)?;
-        Ok(Segment { sequence, path, file })
+        let header = Header::decode(&header_bytes(&*file)?).map_err(|err| err.with_path(&path))?;
+        if header.group != self.group {
+            return Err(Error::Group { file: path, found: header.group, expected: self.group });
+        }
+        if header.sequence != sequence {
+            let reason = "segment header does not match file name";
+            return Err(Error::Corrupt { file: path, offset: 0, reason });
+        }
+        match header.key.map(|key| self.keys.cipher(&key)).transpose() {
+            Ok(cipher) => Ok((Segment { sequence, path, file, cipher }, header)),
+            Err(key) => Err(Error::UnknownKey { file: path, key }),
+        }
     }
 
     /// Syncs the directory entries.
@@ -90,6 +106,9 @@ impl LogDir {
         record_bytes: usize,
     ) -> io::Result<ActiveSegment> {
         let capacity = segment::capacity_for(self.segment_bytes, record_bytes);
+        let cipher = self.keys.new_cipher();
+        let key = cipher.as_ref().map(|cipher| cipher.key());
+        self.remove_spares_unless(key.map(|key| key.id))?;
         let Spare { path: spare_path, file, recycled } = match self.spares.pop_front() {
             Some(spare) => spare,
             None => self.create_spare()?,
@@ -100,7 +119,7 @@ impl LogDir {
         }
         let salt = self.fs.random();
         let group = self.group;
-        let header = Header { group, sequence, salt, capacity, previous, meta };
+        let header = Header { group, sequence, salt, capacity, previous, meta, key };
         file.write_at(&header.encode(), 0)?;
         file.sync()?;
         let path = self.dir.join(segment::file_name(sequence));
@@ -108,7 +127,7 @@ impl LogDir {
         self.sync()?;
         let start = header.start();
         let zeroed = if recycled { size } else { HEADER_BYTES as u64 };
-        let segment = Arc::new(Segment { sequence, path, file });
+        let segment = Arc::new(Segment { sequence, path, file, cipher });
         Ok(ActiveSegment { segment, header, tail: start, durable: start, zeroed, avg_write: 0 })
     }
 
@@ -119,7 +138,7 @@ impl LogDir {
             return Ok(());
         }
         for segment in segments {
-            let reusable = self.spares.len() < SPARES_MAX;
+            let reusable = self.spares.len() < SPARES_MAX && segment.key_id() == self.keys.active();
             match Arc::try_unwrap(segment) {
                 Ok(segment) if reusable && segment.file.size()? == self.segment_bytes => {
                     let path = self.next_spare_path();
@@ -136,8 +155,33 @@ impl LogDir {
         self.sync()
     }
 
-    /// Deletes retired segments that reappeared after a crash.
+    /// Deletes the spares that were segments with another key than `key`, because their records
+    /// would outlive a conversion or rotation.
+    pub(super) fn remove_spares_unless(&mut self, key: Option<KeyId>) -> io::Result<()> {
+        if self.keys.is_empty() {
+            return Ok(());
+        }
+        for spare in std::mem::take(&mut self.spares) {
+            let bytes = header_bytes(&*spare.file)?;
+            let has_key = |header: Header| header.key.map(|key| key.id) == key;
+            match bytes.iter().all(|byte| *byte == 0) || Header::decode(&bytes).is_ok_and(has_key) {
+                true => self.spares.push_back(spare),
+                false => self.fs.remove(&spare.path)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a segment can be started without allocating space.
+    pub(super) fn has_spare(&self) -> bool {
+        !self.spares.is_empty()
+    }
+
+    /// Deletes retired segments that reappeared after a crash, and unfinished copies.
     pub fn remove(&self, sequences: &[u64]) -> io::Result<()> {
+        for name in self.fs.list(&self.dir)?.iter().filter(|name| rewrite::is_copy(name)) {
+            self.fs.remove(&self.dir.join(name))?;
+        }
         for sequence in sequences {
             self.fs.remove(&self.dir.join(segment::file_name(*sequence)))?;
         }
@@ -178,6 +222,12 @@ impl LogDir {
         self.next_spare += 1;
         self.dir.join(format!("{SPARE_PREFIX}{number}"))
     }
+}
+
+/// Returns the start of a file: a header's size, or less if the file is shorter.
+pub(super) fn header_bytes(file: &dyn File) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; (HEADER_BYTES as u64).min(file.size()?) as usize];
+    file.read_at(&mut bytes, 0).map(|()| bytes)
 }
 
 fn is_disk_full(error: &io::Error) -> bool {

@@ -21,7 +21,7 @@ pub struct Extent {
 
 /// Extents in log index order, which is also their order on disk.
 #[derive(Default)]
-pub struct Extents {
+pub(super) struct Extents {
     records: VecDeque<Extent>,
     /// Total size of the indexed records.
     pub bytes: u64,
@@ -36,7 +36,7 @@ impl Extent {
 
 impl Extents {
     /// Appends an extent, replacing any entries from its first index on.
-    pub fn push(&mut self, extent: Extent) {
+    pub(super) fn push(&mut self, extent: Extent) {
         debug_assert!(extent.size as usize > RECORD_HEADER_BYTES);
         self.truncate(extent.first);
         self.bytes += u64::from(extent.size);
@@ -44,7 +44,7 @@ impl Extents {
     }
 
     /// Removes the entries from `index` on.
-    pub fn truncate(&mut self, index: u64) {
+    pub(super) fn truncate(&mut self, index: u64) {
         while let Some(newest) = self.records.back_mut()
             && newest.end() > index
         {
@@ -58,7 +58,7 @@ impl Extents {
     }
 
     /// Removes the extents that lie entirely before `index`.
-    pub fn drop_before(&mut self, index: u64) {
+    pub(super) fn drop_before(&mut self, index: u64) {
         while let Some(oldest) = self.records.front()
             && oldest.end() <= index
         {
@@ -69,7 +69,7 @@ impl Extents {
 
     /// Returns the index to purge up to so that at most `bytes_max` remain, or `None` if the log
     /// already fits.
-    pub fn purge_target(&self, bytes_max: u64) -> Option<u64> {
+    pub(super) fn purge_target(&self, bytes_max: u64) -> Option<u64> {
         let mut remaining = self.bytes;
         let to_purge = self.records.iter().take_while(|extent| {
             let over_limit = remaining > bytes_max;
@@ -80,19 +80,19 @@ impl Extents {
     }
 
     /// Returns the size of the records that hold entries after `index`.
-    pub fn bytes_after(&self, index: u64) -> u64 {
+    pub(super) fn bytes_after(&self, index: u64) -> u64 {
         let after = self.records.iter().rev().take_while(|extent| extent.end() - 1 > index);
         after.map(|extent| u64::from(extent.size)).sum()
     }
 
-    pub fn find(&self, index: u64) -> Option<Extent> {
+    pub(super) fn find(&self, index: u64) -> Option<Extent> {
         let after = self.records.partition_point(|extent| extent.first <= index);
         let extent = self.records.get(after.checked_sub(1)?)?;
         (index < extent.end()).then_some(*extent)
     }
 
     /// Removes and returns the oldest segments without live entries, never the active segment.
-    pub fn take_obsolete(&self, segments: &mut VecDeque<Arc<Segment>>) -> Vec<Arc<Segment>> {
+    pub(super) fn take_obsolete(&self, segments: &mut VecDeque<Arc<Segment>>) -> Vec<Arc<Segment>> {
         let needed = self.oldest_sequence().unwrap_or(u64::MAX);
         let sealed = segments.len().saturating_sub(1);
         let count = segments.iter().take(sealed).take_while(|s| s.sequence < needed).count();

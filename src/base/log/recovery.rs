@@ -39,7 +39,8 @@
 //! 5. Every recovered record is durable on return. Bytes that no mark covers are rewritten before
 //!    the sync, because a failed fsync may have left them clean in the page cache.
 //! 6. Writing resumes in the last segment only if its remainder is all zeros, so new records never
-//!    mix with torn ones that have the same salt.
+//!    mix with torn ones that have the same salt. It never resumes in an encrypted segment, whose
+//!    key stream a lost write may have used, nor in a plain one if there is an active key.
 //! 7. The returned commit index does not exceed the last index.
 //!
 //! # Known limit
@@ -54,12 +55,12 @@ use std::{collections::VecDeque, io, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    Error, File,
+    Error,
     directory::LogDir,
     extents::{Extent, Extents},
     metadata::{LogMetadata, index_after},
     record::{self, ALIGNMENT, Frame, MARK_BYTES, RECORD_HEADER_BYTES, Record},
-    segment::{ActiveSegment, HEADER_BYTES, Header, Position, Segment},
+    segment::{ActiveSegment, Header, Position, Segment},
 };
 
 /// Read-ahead size. A larger record is read in one piece.
@@ -104,12 +105,8 @@ pub(super) fn recover(dir: &mut LogDir) -> Result<RecoveredLog, Error> {
     // Segments are removed oldest first, but a removed one may reappear after a crash.
     let consecutive = sequences.windows(2).rev().take_while(|pair| pair[0] + 1 == pair[1]).count();
     let (stale, live) = sequences.split_at(sequences.len().saturating_sub(consecutive + 1));
-    let mut opened = Vec::with_capacity(live.len());
-    for sequence in live {
-        let segment = dir.open(*sequence)?;
-        let header = read_header(&segment, dir.group)?;
-        opened.push((segment, header));
-    }
+    let mut opened =
+        live.iter().map(|sequence| dir.open(*sequence)).collect::<Result<Vec<_>, _>>()?;
     let Some((newest, newest_header)) = opened.pop() else {
         return create_empty(dir);
     };
@@ -153,20 +150,6 @@ fn create_empty(dir: &mut LogDir) -> Result<RecoveredLog, Error> {
     Ok(RecoveredLog { meta, extents: Extents::default(), segments, active })
 }
 
-fn read_header(segment: &Segment, group: u32) -> Result<Header, Error> {
-    let file = segment.path.clone();
-    let mut bytes = vec![0; (HEADER_BYTES as u64).min(segment.file.size()?) as usize];
-    segment.file.read_at(&mut bytes, 0)?;
-    let header = Header::decode(&bytes).map_err(|err| err.with_path(&segment.path))?;
-    if header.group != group {
-        return Err(Error::Group { file, found: header.group, expected: group });
-    }
-    if header.sequence != segment.sequence {
-        return Err(corrupt(segment, 0, "segment header does not match file name"));
-    }
-    Ok(header)
-}
-
 /// Makes the recovered records durable and returns the segment to append to.
 fn resume(
     dir: &mut LogDir,
@@ -184,7 +167,7 @@ fn resume(
     newest.file.sync()?;
     dir.sync()?;
     match rest {
-        Remainder::Zeros => {
+        Remainder::Zeros if header.key.is_none() && dir.keys.active().is_none() => {
             let (segment, end, zeroed) = (newest.clone(), tail.end, tail.end.offset);
             let mut active =
                 ActiveSegment { segment, header, tail: end, durable: end, zeroed, avg_write: 0 };
@@ -193,7 +176,7 @@ fn resume(
             }
             Ok(active)
         }
-        Remainder::Garbage => {
+        Remainder::Zeros | Remainder::Garbage => {
             let end = Some(tail.end);
             let active = dir.activate(newest.sequence + 1, end, meta, 0)?;
             // Release the unused remainder of the old segment.
@@ -206,7 +189,7 @@ fn resume(
 /// Scans past the last valid record for a sync mark with a higher durable offset. Such a mark
 /// proves that corruption, not a torn write, broke the chain.
 fn scan_remainder(segment: &Segment, header: &Header, tail: &Tail) -> Result<Remainder, Error> {
-    let mut window = Window::new(&segment.file, header.capacity);
+    let mut window = Window::new(segment, header.capacity);
     let (mut offset, mut rest) = (tail.end.offset, Remainder::Zeros);
     while offset < header.capacity {
         let bytes = window.get(offset, WINDOW_BYTES)?;
@@ -265,7 +248,7 @@ impl Replay {
         if size < limit {
             return Err(corrupt(segment, size, "file is truncated"));
         }
-        let mut window = Window::new(&segment.file, limit);
+        let mut window = Window::new(segment, limit);
         let start = header.start();
         let mut tail = Tail { end: start, durable: start.offset, marked: false };
         while let Some(frame) = window.frame(tail.end)? {
@@ -342,7 +325,7 @@ impl Replay {
 
 /// A read-ahead buffer over a segment file.
 struct Window<'a> {
-    file: &'a Arc<dyn File>,
+    segment: &'a Segment,
     /// Reads stop at this offset.
     limit: u64,
     start: u64,
@@ -350,8 +333,8 @@ struct Window<'a> {
 }
 
 impl Window<'_> {
-    fn new(file: &Arc<dyn File>, limit: u64) -> Window<'_> {
-        Window { file, limit, start: 0, bytes: Bytes::new() }
+    fn new(segment: &Segment, limit: u64) -> Window<'_> {
+        Window { segment, limit, start: 0, bytes: Bytes::new() }
     }
 
     /// Returns `size` bytes at `offset`, or fewer at the limit.
@@ -360,8 +343,7 @@ impl Window<'_> {
         let size = size.min(left);
         let buffered = self.start..self.start + self.bytes.len() as u64;
         if offset < buffered.start || offset + size as u64 > buffered.end {
-            let mut bytes = vec![0; size.max(WINDOW_BYTES).min(left)];
-            self.file.read_at(&mut bytes, offset)?;
+            let bytes = self.segment.read(offset, size.max(WINDOW_BYTES).min(left))?;
             (self.start, self.bytes) = (offset, Bytes::from(bytes));
         }
         let skip = (offset - self.start) as usize;
@@ -450,6 +432,7 @@ mod tests {
                     capacity: if valid { 2048 } else { capacity },
                     previous: previous.map(|offset| Position { offset, chain: 0 }),
                     meta: if valid { LogMetadata::default() } else { meta },
+                    key: None,
                 };
                 let (mut bytes, mut chain) = (header.encode(), header.start().chain);
                 for record in &records {
@@ -473,7 +456,7 @@ mod tests {
                     files.set_content(&Path::new(&dir).join(segment::file_name(sequence)), bytes);
                 }
             }
-            let options = Options { dir, group: 0, segment_bytes: 4096, cache_bytes: 0 };
+            let options = Options::new(dir, 4096, 0);
             if let Ok((log, writer)) = Log::open(Arc::new(files), options) {
                 let _ = log.entries(0..u64::MAX, usize::MAX);
                 let last = log.state().last;

@@ -14,12 +14,17 @@ use super::{
     metadata::LogMetadata,
     record::{self, MARK_BYTES, Malformed, Record, SyncMark},
 };
+use crate::encryption::{FileCipher, FileKey, KeyId};
 
 /// One sector, so that the header is written atomically.
 pub const HEADER_BYTES: usize = 512;
 
-/// Format of segments and records that this release writes and reads.
+/// Format of a segment that is not encrypted.
 pub const FORMAT: u32 = 1;
+
+/// Format of an encrypted segment. The header ends with a [`FileKey`], and the records are those of
+/// format 1, encrypted.
+const ENCRYPTED_FORMAT: u32 = 2;
 
 const MAGIC: [u8; 8] = *b"ORRYLOG\n";
 
@@ -54,6 +59,8 @@ pub struct Header {
     pub previous: Option<Position>,
     /// The log metadata at the start of this segment.
     pub meta: LogMetadata,
+    /// `None` if the records are not encrypted.
+    pub key: Option<FileKey>,
 }
 
 /// An error decoding a segment header.
@@ -68,6 +75,8 @@ pub struct Segment {
     pub sequence: u64,
     pub path: PathBuf,
     pub file: Arc<dyn File>,
+    /// `None` if the records are not encrypted.
+    pub cipher: Option<FileCipher>,
 }
 
 /// The segment being appended to.
@@ -105,7 +114,7 @@ impl Header {
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         bytes.put_slice(&MAGIC);
-        bytes.put_u32_le(FORMAT);
+        bytes.put_u32_le(if self.key.is_some() { ENCRYPTED_FORMAT } else { FORMAT });
         bytes.put_u32_le(self.group);
         bytes.put_u64_le(self.sequence);
         bytes.put_u64_le(self.salt);
@@ -118,6 +127,7 @@ impl Header {
         for id in [committed, purged, last] {
             record::put_log_id(&mut bytes, id);
         }
+        self.key.inspect(|key| key.encode(&mut bytes));
         bytes.resize(HEADER_BYTES - 4, 0);
         bytes.put_u32_le(crc32c(&bytes));
         bytes
@@ -131,14 +141,16 @@ impl Header {
         let intact = checksum.get_u32_le() == crc32c(body);
         body.advance(MAGIC.len());
         match body.get_u32_le() {
-            FORMAT if intact => Self::decode_fields(body).map_err(|Malformed| HeaderError::Corrupt),
-            FORMAT | 0 => Err(HeaderError::Corrupt),
+            format @ (FORMAT | ENCRYPTED_FORMAT) if intact => {
+                Self::decode_fields(body, format).map_err(|Malformed| HeaderError::Corrupt)
+            }
+            FORMAT | ENCRYPTED_FORMAT | 0 => Err(HeaderError::Corrupt),
             // Another format may keep its checksum elsewhere.
             other => Err(HeaderError::Format(other)),
         }
     }
 
-    fn decode_fields(mut body: &[u8]) -> Result<Header, Malformed> {
+    fn decode_fields(mut body: &[u8], format: u32) -> Result<Header, Malformed> {
         let body = &mut body;
         Ok(Header {
             group: body.try_get_u32_le()?,
@@ -159,13 +171,15 @@ impl Header {
                     last: record::take_log_id(body)?,
                 },
             },
+            key: (format == ENCRYPTED_FORMAT).then(|| FileKey::decode(body)).transpose()?,
         })
     }
 
     /// Returns the position of the first record. The chain is seeded with the header's stored
-    /// checksum, because a CRC over the header *including* it is the same for all headers.
+    /// checksum, because a CRC over the header *including* it is the same for all headers. The key
+    /// is left out, so that the records stay valid when the segment gets another one.
     pub fn start(&self) -> Position {
-        let bytes = self.encode();
+        let bytes = Header { key: None, ..*self }.encode();
         let (_, mut checksum) = bytes.split_at(HEADER_BYTES - 4);
         Position { offset: HEADER_BYTES as u64, chain: checksum.get_u32_le() }
     }
@@ -176,7 +190,29 @@ impl HeaderError {
         let file = path.to_owned();
         match self {
             Self::Corrupt => Error::Corrupt { file, offset: 0, reason: "invalid segment header" },
-            Self::Format(found) => Error::Format { file, found, supported: FORMAT },
+            Self::Format(found) => Error::Format { file, found, supported: ENCRYPTED_FORMAT },
+        }
+    }
+}
+
+impl Segment {
+    /// Returns the data key of the records, if they are encrypted.
+    pub fn key_id(&self) -> Option<KeyId> {
+        self.cipher.as_ref().map(|cipher| cipher.key().id)
+    }
+
+    /// Reads and decrypts `length` bytes of records.
+    pub fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        self.file.read_at(&mut bytes, offset)?;
+        self.apply_cipher(offset, &mut bytes);
+        Ok(bytes)
+    }
+
+    /// Encrypts or decrypts the records at `offset`, if the segment has a key.
+    pub fn apply_cipher(&self, offset: u64, records: &mut [u8]) {
+        if let Some(cipher) = &self.cipher {
+            cipher.apply(offset, records);
         }
     }
 }
@@ -190,11 +226,14 @@ impl ActiveSegment {
 
     /// Appends encoded records at the tail, syncs them and writes a sync mark.
     ///
-    /// `buffer` holds whole records, and may be padded with zeros on return.
+    /// `buffer` holds whole records, and is overwritten.
     pub fn write(&mut self, buffer: &mut Vec<u8>, chain: u32) -> io::Result<()> {
         let start = self.tail.offset;
         let end = start + buffer.len() as u64;
         let mark_end = end + MARK_BYTES as u64;
+        // The zeros that follow are not encrypted: they would reveal the key stream of later
+        // records.
+        self.segment.apply_cipher(start, buffer);
         self.avg_write = (7 * self.avg_write + buffer.len() as u64) / 8;
         if mark_end > self.zeroed && self.avg_write < LARGE_WRITE_BYTES {
             let ahead = (mark_end + ZERO_AHEAD_BYTES).next_multiple_of(BLOCK_BYTES);
@@ -214,6 +253,7 @@ impl ActiveSegment {
         let mark = SyncMark { salt: self.header.salt, offset, durable: offset };
         let mut buffer = Vec::with_capacity(MARK_BYTES);
         let chain = record::encode(&mut buffer, chain, self.header.group, &Record::Mark(mark));
+        self.segment.apply_cipher(offset, &mut buffer);
         self.segment.file.write_at(&buffer, offset)?;
         self.tail = Position { offset: offset + MARK_BYTES as u64, chain };
         Ok(())
@@ -242,6 +282,7 @@ mod tests {
                 },
                 first: 3,
             },
+            key: None,
         }
     }
 
@@ -269,8 +310,8 @@ mod tests {
     #[test]
     fn reports_newer_format() {
         let mut bytes = header().encode();
-        bytes[8] = 2;
-        assert_eq!(Header::decode(&bytes), Err(HeaderError::Format(2)));
+        bytes[8] = 3;
+        assert_eq!(Header::decode(&bytes), Err(HeaderError::Format(3)));
     }
 
     #[test]

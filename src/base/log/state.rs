@@ -17,6 +17,7 @@ use super::{
     extents::{Extent, Extents},
     metadata::{LogMetadata, index_after},
     record::{self, Record},
+    rewrite::{Rekey, Rewriter},
     segment::Segment,
 };
 use crate::types::{LogId, Vote};
@@ -30,6 +31,7 @@ pub struct LogCore {
     wake: Notify,
     /// The first write error. Nothing is written after it.
     pub(super) failure: SetOnce<io::Error>,
+    pub(super) rewriter: Rewriter,
 }
 
 /// A queued write. Requests must reach the disk in queue order.
@@ -43,6 +45,7 @@ pub enum Request {
     TruncateAfter(Option<LogId>),
     PurgeTo(LogId),
     Vote(Vote, FlushCallback),
+    Rekey(Rekey, FlushCallback),
 }
 
 /// The requests drained from the queue in one step.
@@ -103,7 +106,8 @@ impl Drop for Handle {
 }
 
 impl LogCore {
-    pub fn new(
+    pub(super) fn new(
+        rewriter: Rewriter,
         meta: LogMetadata,
         cache_bytes: usize,
         extents: Extents,
@@ -121,7 +125,7 @@ impl LogCore {
             extents,
             segments,
         };
-        LogCore { inner: Mutex::new(inner), wake: Notify::new(), failure: SetOnce::new() }
+        LogCore { inner: Mutex::new(inner), wake: Notify::new(), failure: SetOnce::new(), rewriter }
     }
 
     pub fn state(&self) -> State {
@@ -288,6 +292,28 @@ impl LogCore {
         self.lock().segments.push_back(segment);
     }
 
+    /// Returns the live segments, oldest first.
+    pub(super) fn segments(&self) -> Vec<Arc<Segment>> {
+        self.lock().segments.iter().cloned().collect()
+    }
+
+    /// Makes readers use the copy of a segment. Returns the original, if the segment is still live.
+    pub(super) fn replace_segment(&self, copy: Arc<Segment>) -> Option<Arc<Segment>> {
+        let mut inner = self.lock();
+        let live = inner.segments.iter_mut().find(|live| live.sequence == copy.sequence)?;
+        Some(std::mem::replace(live, copy))
+    }
+
+    /// Queues a change of keys for the writer.
+    pub(super) fn rekey(&self, step: Rekey, callback: FlushCallback) {
+        let inner = self.lock();
+        if inner.stopped {
+            drop(inner);
+            return callback(Err(stopped_error()));
+        }
+        self.enqueue(inner, Request::Rekey(step, callback));
+    }
+
     /// Applies a durable batch to the index and the cache. Returns the segments now obsolete.
     pub fn on_durable(&self, updates: Vec<IndexUpdate>, durable_seq: u64) -> Vec<Arc<Segment>> {
         let mut inner = self.lock();
@@ -312,7 +338,9 @@ impl LogCore {
         };
         for request in queue {
             match request {
-                Request::Append { callback, .. } | Request::Vote(_, callback) => {
+                Request::Append { callback, .. }
+                | Request::Vote(_, callback)
+                | Request::Rekey(_, callback) => {
                     callback(Err(stopped_error()));
                 }
                 Request::TruncateAfter(_) | Request::PurgeTo(_) => (),
@@ -352,8 +380,7 @@ impl Inner {
 impl RecordLocation {
     /// Reads and verifies the record, and returns all its entries.
     fn read(&self) -> io::Result<Vec<Entry>> {
-        let mut bytes = vec![0; self.extent.size as usize];
-        self.segment.file.read_at(&mut bytes, self.extent.offset)?;
+        let bytes = self.segment.read(self.extent.offset, self.extent.size as usize)?;
         let frame = record::parse_frame(&Bytes::from(bytes), self.extent.chain);
         match frame.as_ref().map(record::Frame::decode) {
             Some(Ok(Record::Entries(entries))) => Ok(entries),

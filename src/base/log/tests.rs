@@ -12,7 +12,7 @@ use super::*;
 const DIR: &str = "/log";
 
 fn options(cache_bytes: usize) -> Options {
-    Options { dir: PathBuf::from(DIR), group: 0, segment_bytes: 4096, cache_bytes }
+    Options::new(DIR, 4096, cache_bytes)
 }
 
 fn id(term: u64, index: u64) -> LogId {

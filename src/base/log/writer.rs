@@ -8,7 +8,8 @@ use super::{
     extents::Extent,
     metadata::{LogMetadata, index_after},
     record::{self, Record},
-    segment::ActiveSegment,
+    rewrite::{Rekey, copy_path},
+    segment::{ActiveSegment, Segment},
     state::{IndexUpdate, LogCore, Request, Work},
 };
 use crate::types::LogId;
@@ -82,6 +83,13 @@ impl Writer {
                         writer.put(&Record::Vote(vote))?;
                         writer.meta.state.vote = Some(vote);
                         Ok(())
+                    });
+                    self.batch.callbacks.push(callback);
+                }
+                Request::Rekey(step, callback) => {
+                    self.try_step(|writer| match step {
+                        Rekey::StartSegment => writer.change_key(),
+                        Rekey::Replace(copy) => writer.replace(copy),
                     });
                     self.batch.callbacks.push(callback);
                 }
@@ -168,14 +176,40 @@ impl Writer {
             self.flush()?;
         }
         if size > self.active.remaining() {
-            let sequence = self.active.segment.sequence + 1;
-            let previous = Some(self.active.durable);
-            self.active = self.dir.activate(sequence, previous, self.meta, size)?;
-            self.core.add_segment(self.active.segment.clone());
-            self.batch.chain = self.active.tail.chain;
-            self.batch.used_spare = true;
+            self.start_segment(size)?;
         }
         Ok(())
+    }
+
+    /// Starts a segment that fits a record of `size` bytes. The batch must be empty.
+    fn start_segment(&mut self, size: usize) -> io::Result<()> {
+        let sequence = self.active.segment.sequence + 1;
+        let previous = Some(self.active.durable);
+        self.active = self.dir.activate(sequence, previous, self.meta, size)?;
+        self.core.add_segment(self.active.segment.clone());
+        self.batch.chain = self.active.tail.chain;
+        self.batch.used_spare = true;
+        Ok(())
+    }
+
+    /// Starts a segment with the active key. Does nothing on a full disk, where a failure would be
+    /// fatal.
+    fn change_key(&mut self) -> io::Result<()> {
+        self.flush()?;
+        self.dir.remove_spares_unless(self.dir.keys.active())?;
+        self.dir.maintain_spares()?;
+        if self.dir.has_spare() { self.start_segment(0) } else { Ok(()) }
+    }
+
+    /// Puts a durable copy in the place of its segment, unless that has been retired meanwhile.
+    fn replace(&mut self, copy: Arc<Segment>) -> io::Result<()> {
+        let (from, to) = (copy_path(&copy.path), copy.path.clone());
+        // The original keeps its key in use until the rename is durable.
+        let Some(_original) = self.core.replace_segment(copy) else {
+            return self.dir.fs.remove(&from);
+        };
+        self.dir.fs.rename(&from, &to)?;
+        self.dir.sync()
     }
 
     /// Makes the batch durable and runs its callbacks.

@@ -46,6 +46,8 @@ pub struct StoreConfig {
     pub url: String,
     /// Without a key, only object names can be read.
     pub key_file: Option<PathBuf>,
+    /// Keys that only decrypt.
+    pub other_key_files: Vec<PathBuf>,
     /// File with additional variables.
     pub credentials_file: Option<PathBuf>,
     /// Whether credentials may be fetched from the cloud's metadata service.

@@ -3,9 +3,9 @@
 //! An object consists of [`MAGIC`], a format version (1 byte), the key ID (4 bytes), a random salt
 //! (32 bytes) and the AES-256-GCM ciphertext. HKDF-SHA256 derives a per-object key from the salt
 //! and the key file. The header and the object's name are authenticated, so one object cannot be
-//! substituted for another.
+//! substituted for another. The ID selects the key when there are several, after a rotation.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey},
@@ -14,6 +14,7 @@ use aws_lc_rs::{
 use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
+use zeroize::Zeroizing;
 
 use super::Error;
 
@@ -26,19 +27,59 @@ const HEADER_BYTES: usize = MAGIC.len() + 1 + ID_BYTES + SALT_BYTES;
 /// Anything shorter is a password rather than a key, and no key stretching is done.
 const KEY_BYTES_MIN: usize = 24;
 
-pub(super) struct Key {
-    secret: Vec<u8>,
+/// The key that encrypts, followed by those that only decrypt.
+pub(super) struct Keys(Vec<Key>);
+
+struct Key {
+    secret: Zeroizing<Vec<u8>>,
     /// Distinguishes a wrong key from corruption.
     id: [u8; ID_BYTES],
 }
 
+impl Keys {
+    pub(super) fn read(current: &Path, others: &[PathBuf]) -> Result<Keys, Error> {
+        base::encryption::disable_core_dumps();
+        let others = others.iter().map(|path| Key::read("--backup-other-key-files", path));
+        [Key::read("--backup-key-file", current)]
+            .into_iter()
+            .chain(others)
+            .collect::<Result<_, _>>()
+            .map(Keys)
+    }
+
+    pub(super) fn encrypt(&self, name: &str, content: &impl Message) -> Bytes {
+        self.0[0].encrypt(name, content)
+    }
+
+    pub(super) fn decrypt<M: Message + Default>(
+        &self,
+        name: &str,
+        object: Bytes,
+    ) -> Result<M, Error> {
+        self.0[self.position(&object).unwrap_or(0)].decrypt(name, object)
+    }
+
+    /// Returns whether there are keys that only decrypt.
+    pub(super) fn has_others(&self) -> bool {
+        self.0.len() > 1
+    }
+
+    /// Returns whether `object` was encrypted with one of the keys that only decrypt.
+    pub(super) fn is_outdated(&self, object: &[u8]) -> bool {
+        self.position(object).is_some_and(|position| position > 0)
+    }
+
+    fn position(&self, object: &[u8]) -> Option<usize> {
+        self.0.iter().position(|key| key.matches(object))
+    }
+}
+
 impl Key {
     /// Reads a key file, ignoring a byte order mark and surrounding whitespace added by editors.
-    pub(super) fn read(path: &Path) -> Result<Key, Error> {
-        let invalid =
-            |reason| Error::Config(format!("--backup-key-file {}: {reason}", path.display()));
+    fn read(flag: &str, path: &Path) -> Result<Key, Error> {
+        let invalid = |reason| Error::Config(format!("{flag} {}: {reason}", path.display()));
         let file = base::small_file::read(path).map_err(|error| invalid(error.to_string()))?;
-        let secret = base::text_encoding::trim_secret(&file);
+        let secret = Zeroizing::new(base::text_encoding::trim_secret(&file));
         if secret.len() < KEY_BYTES_MIN {
             return Err(invalid("too short; generate one with `openssl rand -hex 32`".to_owned()));
         }
@@ -46,7 +87,14 @@ impl Key {
         Ok(Key { secret, id: *digest.first_chunk().expect("digest is 32 bytes") })
     }
 
-    pub(super) fn encrypt(&self, name: &str, content: &impl Message) -> Bytes {
+    /// Returns whether the header of `object` names this key. Corruption rarely changes the whole
+    /// ID, and a different key rarely matches 3 of its bytes.
+    fn matches(&self, object: &[u8]) -> bool {
+        let id = object.iter().skip(MAGIC.len() + 1);
+        id.zip(self.id).filter(|(a, b)| **a == *b).count() >= ID_BYTES - 1
+    }
+
+    fn encrypt(&self, name: &str, content: &impl Message) -> Bytes {
         let salt: [u8; SALT_BYTES] = rand::random();
         let mut object =
             Vec::with_capacity(HEADER_BYTES + content.encoded_len() + AES_256_GCM.tag_len());
@@ -59,20 +107,14 @@ impl Key {
         object.into()
     }
 
-    pub(super) fn decrypt<M: Message + Default>(
-        &self,
-        name: &str,
-        object: Bytes,
-    ) -> Result<M, Error> {
+    fn decrypt<M: Message + Default>(&self, name: &str, object: Bytes) -> Result<M, Error> {
         let (mut object, corrupt) = (Vec::from(object), || Error::Corrupt(name.to_owned()));
         let (header, content) = object.split_at_mut_checked(HEADER_BYTES).ok_or_else(corrupt)?;
-        let (format, id) = (header[MAGIC.len()], &header[MAGIC.len() + 1..][..ID_BYTES]);
-        // Corruption rarely changes the whole ID, and a different key rarely matches 3 of its
-        // bytes.
-        let matching = id.iter().zip(self.id).filter(|(a, b)| **a == *b).count();
         match header.starts_with(MAGIC) {
-            true if matching < ID_BYTES - 1 => return Err(Error::WrongKey(name.to_owned())),
-            true if format > FORMAT => return Err(Error::NewerFormat(name.to_owned())),
+            true if !self.matches(header) => return Err(Error::WrongKey(name.to_owned())),
+            true if header[MAGIC.len()] > FORMAT => {
+                return Err(Error::NewerFormat(name.to_owned()));
+            }
             true | false => {}
         }
         let (key, nonce, aad) = self.derive(name, header);

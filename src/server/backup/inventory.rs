@@ -69,6 +69,8 @@ impl BackupTimeline {
             match self.store.get::<()>(&path).await {
                 // The object may have been pruned concurrently.
                 Ok(()) | Err(Error::Missing(_)) => {}
+                // The record outlives key rotations, and only its name is ever used.
+                Err(Error::WrongKey(_)) if path.contains(&format!("/{HISTORY}/")) => {}
                 Err(error) => errors.push(error),
             }
         }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     Error, StoreConfig,
     client::{Client, http_status},
-    encryption::Key,
+    encryption::Keys,
 };
 use crate::storage::off_thread;
 use base::panics::contain;
@@ -40,7 +40,7 @@ pub struct BackupStore {
     client: Arc<Client>,
     /// The URL with secrets redacted.
     url: Arc<str>,
-    key: Option<Arc<Key>>,
+    key: Option<Arc<Keys>>,
     retry: Option<Arc<RetryPolicy>>,
 }
 
@@ -59,7 +59,8 @@ impl BackupStore {
     /// Fails with [`Error::Config`] if the configuration is invalid.
     pub fn open(config: &StoreConfig) -> Result<BackupStore, Error> {
         let client = Arc::new(Client::new(config)?);
-        let key = config.key_file.as_deref().map(Key::read).transpose()?.map(Arc::new);
+        let read = |current| Keys::read(current, &config.other_key_files);
+        let key = config.key_file.as_deref().map(read).transpose()?.map(Arc::new);
         Ok(Self { client, url: base::secrets::redact_url(&config.url).into(), key, retry: None })
     }
 
@@ -103,6 +104,15 @@ impl BackupStore {
             off_thread(move || key.decrypt(&name, object)).await
         })
         .await
+    }
+
+    /// Returns whether an object was encrypted with a key that now only decrypts.
+    ///
+    /// # Errors
+    /// Fails if the object cannot be fetched.
+    pub async fn has_outdated_key(&self, name: &str) -> Result<bool, Error> {
+        let key = self.key()?;
+        Ok(key.has_others() && key.is_outdated(&self.retrying(|| self.get_raw(name)).await?))
     }
 
     /// Returns the base names of the subdirectories and objects in `dir`.
@@ -180,7 +190,7 @@ impl BackupStore {
         }
     }
 
-    fn key(&self) -> Result<Arc<Key>, Error> {
+    fn key(&self) -> Result<Arc<Keys>, Error> {
         self.key.clone().ok_or_else(|| Error::Config("--backup-key-file is required".to_owned()))
     }
 

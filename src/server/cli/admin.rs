@@ -1,20 +1,19 @@
-//! Backup, audit and upgrade commands: `backup`, `history`, `blame`, `diff`, `undo`, `audit`
-//! and `upgrade`.
+//! The commands for backups, key history, auditing, encryption and upgrades.
 
 use std::{ffi::OsString, io::IsTerminal, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{audit, backup, history, upgrade};
+use super::{audit, backup, encryption, history, upgrade};
 use base::tool::{
     self, Invocation,
     client::interrupted,
     failure::{self, Failure, failed},
 };
 
-pub(super) const COMMANDS: [&str; 7] =
-    ["backup", "history", "blame", "diff", "undo", "audit", "upgrade"];
+pub(super) const COMMANDS: [&str; 8] =
+    ["backup", "history", "blame", "diff", "undo", "audit", "encryption", "upgrade"];
 
 #[derive(Debug, Parser)]
 #[command(name = "orrery", no_binary_name = true, disable_help_subcommand = true)]
@@ -34,6 +33,9 @@ pub(super) enum Command {
     /// Record who changes what, and check an audit log.
     #[command(subcommand, disable_help_subcommand = true)]
     Audit(audit::Command),
+    /// Show which keys the members' files are encrypted with, and replace these keys.
+    #[command(subcommand, disable_help_subcommand = true)]
+    Encryption(encryption::Command),
     /// Prepare a rolling upgrade to the version of this binary.
     #[command(subcommand, disable_help_subcommand = true)]
     Upgrade(UpgradeCommand),
@@ -75,7 +77,7 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
 }
 
 impl Command {
-    /// Runs the command. A signal drops its future, which deletes any decrypted temporary data.
+    /// Runs the command. A signal drops its future, which deletes any temporary data.
     async fn run_until_signal(self) -> Result<String, Failure> {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -101,6 +103,7 @@ impl Command {
             Command::History(cmd) => Box::pin(cmd.run()).await,
             Command::Blame(cmd) => Box::pin(cmd.run()).await,
             Command::Audit(cmd) => Box::pin(cmd.run()).await,
+            Command::Encryption(cmd) => Box::pin(cmd.run()).await,
             Command::Diff(cmd) => Box::pin(cmd.run()).await,
             Command::Undo(cmd) => Box::pin(cmd.run()).await,
             Command::Upgrade(UpgradeCommand::Check(cmd)) => cmd.run().await,

@@ -8,10 +8,14 @@ use super::serve::identity::initial_members;
 use crate::{
     config::{ClusterState, InitialCluster, Url},
     etcd_format::{ClusterSpec, Origin},
+    key_store::{KeyStore, MasterKeys},
     membership::ids,
     raft,
+    storage::{Location, Storage},
 };
 use base::{
+    data_dir::RestoreDir,
+    encryption::Keyring,
     tool::failure::{Failure, failed},
     types::{Identity, MemberId},
 };
@@ -37,6 +41,14 @@ pub(super) struct NewMember {
     /// Name of this member. Must appear in --initial-cluster.
     #[arg(long, default_value = "default")]
     name: String,
+
+    /// Encrypt the new data directory, as the member's flag of this name does.
+    #[arg(long, value_name = "FILE", env = "ETCD_ENCRYPTION_KEY_FILE")]
+    encryption_key_file: Option<String>,
+
+    /// Encrypt the new data directory, as the member's flag of this name does.
+    #[arg(long, value_name = "URL", env = "ETCD_ENCRYPTION_KMS")]
+    encryption_kms: Option<String>,
 }
 
 impl NewMember {
@@ -45,6 +57,20 @@ impl NewMember {
             "" => PathBuf::from(format!("{}.orrery", self.name)),
             path => PathBuf::from(path),
         }
+    }
+
+    /// Creates the empty store of a restore, and its data key if it is to be encrypted.
+    pub(super) async fn create_store(&self, dir: &RestoreDir) -> Result<Storage, Failure> {
+        let [key_file, kms] = [&self.encryption_key_file, &self.encryption_kms]
+            .map(|flag| flag.as_deref().unwrap_or_default());
+        let masters = MasterKeys::from_flags(key_file, kms, "auto").map_err(failed)?;
+        let keys = match masters.wrap_with {
+            Some(_) => {
+                KeyStore::open(dir.path(), &masters).await.map_err(failed)?.keyring().clone()
+            }
+            None => Keyring::default(),
+        };
+        Storage::open(Location::WithKeys(&dir.state(), &keys)).map_err(failed)
     }
 
     /// Returns the member's identity and its cluster, with the IDs that etcd would compute.

@@ -32,6 +32,10 @@ pub(crate) struct BackupArgs {
     #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_KEY_FILE")]
     pub(super) backup_key_file: Option<PathBuf>,
 
+    /// Comma-separated paths of earlier backup keys, for the states before a key rotation.
+    #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_OTHER_KEY_FILES", value_delimiter = ',')]
+    backup_other_key_files: Vec<PathBuf>,
+
     /// Path to a file of NAME=VALUE object store credentials, if they are not in the environment.
     #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_CREDENTIALS_FILE")]
     backup_credentials_file: Option<PathBuf>,
@@ -111,6 +115,7 @@ impl BackupArgs {
         let config = StoreConfig {
             url,
             key_file: self.backup_key_file.clone(),
+            other_key_files: self.backup_other_key_files.clone(),
             credentials_file: self.backup_credentials_file.clone(),
             metadata_service: self.backup_metadata_service,
             env: CloudEnv::new(tool::env_vars()),

@@ -1,4 +1,4 @@
-//! Temporary directories for decrypted stores.
+//! Temporary directories for stores that are restored from a backup.
 
 use std::{
     fs::{self, File, Permissions},
@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::storage::{Location, Storage};
+use crate::storage::Storage;
 use base::tool::failure::{Failure, failed};
 
 const PREFIX: &str = "orrery-decrypted-";
@@ -43,7 +43,7 @@ impl Scratch {
 
     /// Opens an empty store in the directory.
     pub(crate) fn storage(&self) -> Result<Storage, Failure> {
-        Storage::open(Location::Directory(&self.path)).map_err(failed)
+        Storage::open_scratch(&self.path).map_err(failed)
     }
 
     fn remove_abandoned(&self) -> io::Result<()> {
@@ -67,7 +67,7 @@ impl Drop for Scratch {
     fn drop(&mut self) {
         let try_remove = || fs::remove_dir_all(&self.path).is_ok() || !self.path.exists();
         if !(0..REMOVE_ATTEMPTS).any(|_| try_remove()) {
-            eprintln!("Warning: failed to remove {}, which is not encrypted.", self.path.display());
+            eprintln!("Warning: failed to remove {}.", self.path.display());
         }
     }
 }

@@ -14,7 +14,9 @@ mod maintenance;
 mod member;
 mod peer_dialer;
 mod ports;
+mod preflight;
 mod restore;
+mod unlock;
 mod waiting;
 mod wal_dir;
 
@@ -35,11 +37,12 @@ use tracing::{info, warn};
 use auto_rejoin::CheckDepth;
 use exit::{ExitAction, handle_stop, reject_diverged};
 use member::{PeerTls, Server, Tls};
+use unlock::Unlocked;
 
 use crate::{
-    config::{self, Address, Config, ListenUrl, Listeners, MembersConfig, Url, Warning},
-    etcd_format,
+    config::{self, Address, Config, ListenUrl, Listeners, Url, Warning},
     grpc::version::SERVER,
+    key_store::KeyStore,
     node::{
         admin,
         auth::{JwtError, Options as Credentials},
@@ -48,7 +51,7 @@ use crate::{
 };
 use base::{
     data_dir::{DataDir, Token},
-    network,
+    encryption::Keyring,
     telemetry::{self, ExportConfig, Exporter},
     tls::{self, CLIENT_PROTOCOLS, ClientTls, ServerTls},
 };
@@ -93,27 +96,7 @@ fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Resu
             warn!(about = warning.setting(), "{warning}");
         }
     }
-    // Validate everything before writing anything.
-    let dir = &config.data_dir;
-    let has_etcd_data = config.settings.adopt_etcd_data && etcd_format::find(dir).is_some();
-    if !DataDir::holds_member(dir)
-        && !has_etcd_data
-        && !adopt::is_adopted(dir)
-        && !config.admin.joins()
-    {
-        config.discovery.check(config.initial.state)?;
-        config.initial.check(&config.name, &config.peers.advertise)?;
-        config.initial.check_role(config.labels.role(), &config.discovery)?;
-    }
-    if let Some(Err(reason)) = config.admin.members.as_ref().map(MembersConfig::list) {
-        // A member with data needs the list only after it has lost that data or was removed.
-        anyhow::ensure!(DataDir::holds_member(dir), reason);
-        warn!("{reason}");
-    }
-    check_files(&config)?;
-    let credentials = credentials::load(&config)?;
-    auto_rejoin::options(&config)?;
-    check_ports(&config)?;
+    let credentials = preflight::check(&config)?;
     adopt::preserve_etcd_files(&config)?;
     // Reads FAILPOINTS; a no-op except in test builds.
     let _failpoints = fail::FailScenario::setup();
@@ -121,11 +104,23 @@ fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Resu
         warn!(name, what = action, "failpoint enabled by FAILPOINTS");
     }
     loop {
-        auto_rejoin::quarantine_if_corrupt(&config, CheckDepth::Quick)?;
-        let action = run_member(&config, credentials.clone(), traces.is_some());
+        let quarantine =
+            |keys: &Keyring, depth| auto_rejoin::quarantine_if_corrupt(&config, keys, depth);
+        // Data that is set aside takes its keys along, so the next attempt needs new ones.
+        let key_store = match unlock::unlock(&config) {
+            Ok(Unlocked::Ready(key_store)) => key_store,
+            Ok(Unlocked::Stopped) => return Ok(ExitCode::SUCCESS),
+            Err(_) if quarantine(&Keyring::default(), CheckDepth::Quick)? => continue,
+            Err(error) => return Err(error),
+        };
+        let keys = key_store.as_ref().map(KeyStore::keyring).cloned().unwrap_or_default();
+        if quarantine(&keys, CheckDepth::Quick)? {
+            continue;
+        }
+        let action = run_member(&config, (credentials.clone(), key_store), traces.is_some());
         let failure = ExitAction::Exit(ExitCode::FAILURE);
         let has_failed = action.as_ref().ok().is_none_or(|action| *action == failure);
-        if has_failed && auto_rejoin::quarantine_if_corrupt(&config, CheckDepth::Full)? {
+        if has_failed && quarantine(&keys, CheckDepth::Full)? {
             continue;
         }
         match action? {
@@ -149,9 +144,14 @@ fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Resu
 
 /// Runs a member once, from opening its data directory to joining its last thread, so that all
 /// resources are free for a restart.
-fn run_member(config: &Config, credentials: Credentials, is_traced: bool) -> Result<ExitAction> {
+fn run_member(
+    config: &Config,
+    (credentials, keys): (Credentials, Option<KeyStore>),
+    is_traced: bool,
+) -> Result<ExitAction> {
     let token = Token { value: &config.initial.token, is_set: config.token_is_set };
-    let mut data_dir = DataDir::open(&config.data_dir, token)?;
+    let keyring = keys.as_ref().map(KeyStore::keyring).cloned().unwrap_or_default();
+    let mut data_dir = DataDir::open(&config.data_dir, token)?.with_keys(keyring);
     reject_diverged(config, &data_dir)?;
     data_dir.bind_role(config.labels.role())?;
     wal_dir::prepare(&data_dir, adopt::wal_dir(config).as_deref())?;
@@ -170,7 +170,7 @@ fn run_member(config: &Config, credentials: Credentials, is_traced: bool) -> Res
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let threads = Threads::default();
-    let secrets = (tls, credentials, auto_rejoin::options(config)?);
+    let secrets = (tls, credentials, admin::Options { keys, ..auto_rejoin::options(config)? });
     let action = runtime.block_on(serve(config.clone(), data_dir, secrets, threads.clone()));
     drop(runtime);
     threads.join();
@@ -298,42 +298,6 @@ async fn supervise(server: &Server, config: &Config) -> ExitAction {
         never = ready => match never {},
     };
     handle_stop(cause, server, config)
-}
-
-/// Loads the TLS files before anything is written, so that a wrong path leaves no data directory
-/// behind.
-fn check_files(config: &Config) -> Result<(), tls::Error> {
-    for listeners in [&config.clients, &config.peers] {
-        if let tls::Source::Files(files) = &listeners.tls {
-            ServerTls::load(files, &[])?;
-        }
-    }
-    if let tls::Source::Files(files) = &config.peers.tls {
-        ClientTls::load(files, &[])?;
-    }
-    Ok(())
-}
-
-/// Checks that the ports are free before anything is written. They are bound again when the member
-/// starts.
-fn check_ports(config: &Config) -> Result<()> {
-    for (flag, urls) in [
-        ("--listen-client-urls", &config.clients.listen),
-        ("--listen-peer-urls", &config.peers.listen),
-        ("--listen-client-http-urls", &config.http.listen),
-        ("--listen-metrics-urls", &config.metrics_listen),
-    ] {
-        for listen in urls {
-            // With SO_REUSEPORT, a port may legitimately be in use.
-            if let Address::Tcp(address) = listen.address
-                && !config.settings.socket_reuse_port
-            {
-                network::listen(address, false)
-                    .with_context(|| format!("{flag}={}: cannot listen", listen.url))?;
-            }
-        }
-    }
-    Ok(())
 }
 
 fn tls(config: &Config, data_dir: &DataDir) -> Result<Tls, tls::Error> {

@@ -61,7 +61,7 @@ pub(super) enum Offline {
         files: Vec<String>,
     },
     /// Create a member's data directory from a snapshot file or an etcd data directory.
-    Restore(restore::Arguments),
+    Restore(Box<restore::Arguments>),
 }
 
 /// Runs the command. `args` must start with `snapshot`.
@@ -84,7 +84,7 @@ impl Offline {
     pub(super) fn run(self, output: &Output) -> Result<String, Failure> {
         match self {
             Offline::Status { files } => status(&files, output),
-            Offline::Restore(args) => restore::run(args),
+            Offline::Restore(args) => restore::run(*args),
         }
     }
 }

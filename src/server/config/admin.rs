@@ -9,12 +9,13 @@ use super::{
     raw::{RawConfig, urls},
     removed::{self, Successor},
 };
-use crate::{audit::chain::Destination, backup::StoreConfig};
+use crate::{audit::chain::Destination, backup::StoreConfig, key_store::MasterKeys};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminConfig {
     pub backup: Option<StoreConfig>,
     pub audit_log: Option<Destination>,
+    pub master_keys: MasterKeys,
     /// Peer URLs of the cluster that a member without data joins.
     pub join: Vec<Url>,
     /// Set if the member bootstraps or joins its cluster on its own.
@@ -36,6 +37,7 @@ pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
     let backup = Some(raw.text("backup-to")).filter(|url| !url.is_empty()).map(|url| StoreConfig {
         url: url.to_owned(),
         key_file: file("backup-key-file"),
+        other_key_files: raw.list("backup-other-key-files").iter().map(PathBuf::from).collect(),
         credentials_file: file("backup-credentials-file"),
         metadata_service: raw.settings().backup_metadata_service,
         ..StoreConfig::default()
@@ -59,9 +61,13 @@ pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
     if copies_to_stdout && audit_log.is_none() {
         return Err(Error::NoAuditDir);
     }
+    let [key_file, kms, with] =
+        ["encryption-key-file", "encryption-kms", "encrypt-with"].map(|f| raw.text(f));
+    let master_keys = MasterKeys::from_flags(key_file, kms, with).map_err(Error::Encryption)?;
     Ok(AdminConfig {
         backup,
         audit_log,
+        master_keys,
         join,
         members,
         join_token_file,

@@ -171,6 +171,8 @@ pub enum Error {
     UriWithoutCa { flag: &'static str, listen: &'static str, ca: &'static str },
     #[error("--audit-log-stdout needs --audit-log-dir, where the member keeps its position")]
     NoAuditDir,
+    #[error("{0}")]
+    Encryption(String),
     #[error("selfSignedCertValidity is invalid,it should be greater than 0")]
     NoValidity,
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]

@@ -233,10 +233,21 @@ const ORRERY_FLAGS: &[Flag] = &[
          addresses."),
     flag(Security, "audit-log-dir", Text, "", Active,
         "Directory for this member's audit log, which it writes after `orrery audit enable`."),
+    flag(Security, "encryption-key-file", Text, "", Active,
+        "Encrypt the data directory with master keys from this file: one per line, the current one \
+         first."),
+    flag(Security, "encryption-kms", Text, "", Active,
+        "Encrypt the data directory, with the master key of the Kubernetes KMS v2 plugin at \
+         unix:///PATH."),
+    flag(Security, "encrypt-with", Choice(&["auto", "key-file", "kms", "none"]), "auto", Active,
+        "Source of the master key: key-file, kms, auto (the KMS if set), or none to decrypt the data \
+         directory."),
     flag(Recovery, "backup-to", Text, "", Active,
         "Enable continuous backup to file:///DIR, s3://BUCKET/PATH, az://CONTAINER/PATH or gs://BUCKET/PATH."),
     flag(Recovery, "backup-key-file", Text, "", Active,
         "Path to the backup encryption key. Required with --backup-to, and for every restore."),
+    flag(Recovery, "backup-other-key-files", List, "", Active,
+        "Comma-separated paths of further backup keys, which only decrypt. For key rotation."),
     flag(Recovery, "backup-credentials-file", Text, "", Active,
         "Path to a file of NAME=VALUE object store credentials, if they are not in the \
          environment."),

@@ -42,6 +42,9 @@ Usage:
   orrery audit enable | disable | status | verify
     Record who changes what, and check an audit log.
 
+  orrery encryption status | rotate
+    Show which keys the members' files are encrypted with, and replace these keys.
+
   orrery upgrade check
     Check that a running cluster is ready for a rolling upgrade to this binary.
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{Error, load, names, replay, scratch_dir, wal};
-use crate::storage::{Location, Storage};
+use crate::storage::Storage;
 use base::bbolt::Database;
 
 /// Paths of an etcd data directory.
@@ -44,7 +44,7 @@ impl EtcdDataDir {
         load::check(&database)?;
         if replay::depends_on_state(&wal.entries)? {
             let dir = scratch_dir(scratch)?;
-            let storage = Storage::open(Location::Directory(dir.path()))?;
+            let storage = Storage::open_scratch(dir.path())?;
             load::import(&database, &wal.entries, &storage, &mut |_, _| ())?;
         }
         Ok(())

@@ -6,7 +6,7 @@
 
 mod overlap;
 
-use std::{collections::BTreeSet, fs::File, mem};
+use std::{collections::BTreeSet, mem};
 
 use bytes::Bytes;
 use prost::Message;
@@ -23,6 +23,7 @@ use crate::{
 };
 use base::{
     bbolt::Database,
+    fs::ReadAt,
     proto::{
         connect::{CopiedRow, CopyPart, MirroredLease, MirroredUsers},
         etcddisk,
@@ -55,7 +56,7 @@ struct PartWriter<'a> {
 }
 
 impl SourceSnapshot {
-    pub fn open(file: File, prefix: String) -> Result<SourceSnapshot, Error> {
+    pub fn open(file: impl ReadAt + 'static, prefix: String) -> Result<SourceSnapshot, Error> {
         let database = Database::open(file)?;
         let compact_rev = load::compact_revision(&database)?.0.map_or(0, Revision::get);
         Ok(SourceSnapshot { database, compact_rev, prefix })

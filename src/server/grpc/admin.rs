@@ -1,5 +1,5 @@
 //! The `orrery.Care` admin service: member and backup status, point-in-time lookup, key history,
-//! the wanted members and auditing.
+//! the wanted members, auditing and key rotation.
 
 use tonic::{Request, Response, async_trait};
 
@@ -13,7 +13,10 @@ use base::proto::care::{
     care_server::{self, CareServer},
 };
 use base::{
-    proto::audit::{AuditSet, BlameRequest, BlameResponse},
+    proto::{
+        audit::{AuditSet, BlameRequest, BlameResponse},
+        encryption::{RotateKeysRequest, RotateKeysResponse},
+    },
     types::KeyRange,
 };
 
@@ -58,6 +61,10 @@ impl care_server::Care for AdminService {
 
     async fn set_audit(&self, req: Request<AuditSet>) -> RpcResult<AuditSet> {
         Ok(Response::new(self.admin.set_audit(req.into_inner()).await?))
+    }
+
+    async fn rotate_keys(&self, _: Request<RotateKeysRequest>) -> RpcResult<RotateKeysResponse> {
+        Ok(Response::new(self.admin.rotate_keys().await))
     }
 
     async fn history(&self, req: Request<HistoryRequest>) -> RpcResult<HistoryResponse> {

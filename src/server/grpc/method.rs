@@ -107,7 +107,7 @@ impl Method {
             MAINTENANCE => {
                 matches!(self.name, "Defragment" | "Snapshot" | "MoveLeader" | "Downgrade")
             }
-            CARE => self.name.starts_with("Set"),
+            CARE => matches!(self.name, "SetMembers" | "SetAudit" | "RotateKeys"),
             _ => false,
         }
     }
@@ -213,6 +213,7 @@ pub(crate) const ALL: &[Method] = &[
     method(CARE, "SetMembers", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "Blame", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "SetAudit", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CARE, "RotateKeys", Kind::Unary, LINEARIZABLE_ROOT),
     method(DIAGNOSIS, "Diagnose", Kind::Unary, Access::Dynamic).on_learner(Learner::Allowed),
     method(HEALTH, "Check", Kind::Unary, Access::Open).on_learner(Learner::Allowed),
     method(HEALTH, "Watch", Kind::ServerStream, Access::Open).on_learner(Learner::Allowed),
@@ -256,7 +257,7 @@ mod tests {
         let linearizable = [
             &quorum[..],
             &migration,
-            &["Show", "Set", "History", "SetMembers", "Blame", "SetAudit"],
+            &["Show", "Set", "History", "SetMembers", "Blame", "SetAudit", "RotateKeys"],
         ]
         .concat();
         assert_eq!(with(LINEARIZABLE_ROOT), linearizable);

@@ -2,6 +2,7 @@
 
 mod activity;
 mod audit;
+mod encryption;
 mod overview;
 mod report;
 
@@ -26,6 +27,7 @@ use super::{
     admin_rpc::{AdminContext, AdminRpcError, AdminService},
     backup::{Backup, CHECK_TIMEOUT},
     clock::ClusterClock,
+    encryption::Encryption,
     integrity::Integrity,
     membership::join::JoinCoordinator,
     quota::Quota,
@@ -53,6 +55,8 @@ pub struct Admin {
     status: StatusHandle,
     quota: Quota,
     auditor: Auditor,
+    /// `None` if the member has no data keys.
+    encryption: Option<Encryption>,
     activity: activity::Activity,
 }
 
@@ -100,6 +104,7 @@ impl Admin {
         let backup = Backup::new(&ctx, &clock, &integrity);
         let (joins, stats) = (JoinCoordinator::new(&ctx, &integrity), Default::default());
         let activity = activity::Activity::new(status.clone());
+        let encryption = encryption::for_member(&ctx, quota);
         let admin = Arc::new(Admin {
             ctx,
             clock,
@@ -110,6 +115,7 @@ impl Admin {
             status: status.clone(),
             quota: quota.clone(),
             auditor,
+            encryption,
             activity,
         });
         // Cannot fail: this is the only writer.
@@ -121,6 +127,7 @@ impl Admin {
                 this.clock.run().boxed(),
                 this.activity.run().boxed(),
                 this.backup.run().boxed(),
+                join_all(this.encryption.iter().map(Encryption::run)).map(drop).boxed(),
                 this.integrity.run_consistency_check().boxed(),
                 this.integrity.run().boxed(),
                 this.joins.finish_join().boxed(),
@@ -209,6 +216,7 @@ impl Admin {
             backup_to: options.backup.as_ref().map_or("", BackupStore::url).to_owned(),
             backup: self.backup.status(),
             audit: Some(self.auditor.status()),
+            encryption: self.encryption.as_ref().and_then(Encryption::status),
             owner: history::owner(&snapshot).ok(),
             standby_prefix: standby.map(|standby| standby.prefix),
         }
@@ -236,6 +244,7 @@ impl AdminService for Admin {
                     resp.set_members = Some(self.joins.set_members(&req).await?)
                 }
                 Query::Report(_) => resp.report = self.probed_report().await.encode_to_vec().into(),
+                Query::RotateKey(_) => resp.data_key = self.rotate_key().await?,
                 Query::Leave(_) => self.joins.approve_leave(from).await?,
             }
             Ok(resp)

@@ -47,7 +47,7 @@ struct Progress {
     /// Restore cost, in bytes, of the chunks that this leader has uploaded.
     cost: u64,
     checkpoint: Option<ObjectName>,
-    /// Set when the last checkpoint is unusable.
+    /// Set when the last checkpoint is unusable, or has an outdated key.
     needs_checkpoint: bool,
     /// Current error of each `UploadKind`; empty if none.
     errors: [String; 2],
@@ -128,11 +128,17 @@ impl Backup {
             self.open_timeline(store).await?;
         let checkpoint = timeline.checkpoints().await?.pop();
         let test = timeline.last_restore_test().await?;
+        // After a key rotation, the new key alone must soon be enough for the latest state.
+        let is_outdated = match &checkpoint {
+            Some(name) => store.has_outdated_key(&timeline.checkpoint_path(name)).await == Ok(true),
+            None => false,
+        };
         let (to, is_new) = (store.url(), checkpoint.is_none());
         info!(to, line = timeline.name(), revision = end.revision, is_new, "uploading backup");
         self.progress.send_modify(|p| {
             (p.uploaded, p.checkpoint, p.last_test) = (Some(end), checkpoint, test);
             (p.timeline, p.loss) = (Some(timeline.clone()), None);
+            p.needs_checkpoint |= is_outdated;
         });
         self.record_result(UploadKind::Log, Ok(()));
         let uploader =

@@ -18,7 +18,7 @@ use crate::{
     node::Error,
     storage::{self, Storage, off_thread},
 };
-use base::{telemetry::METRICS, types::Version};
+use base::{bbolt, encryption::ScratchFile, telemetry::METRICS, types::Version};
 
 /// Maximum number of concurrent export files, each as large as the state. Further requests wait.
 const EXPORTS_MAX: usize = 4;
@@ -41,9 +41,9 @@ pub struct SnapshotExporter {
     slots: Arc<Semaphore>,
 }
 
-/// A complete snapshot in an unlinked file, which is deleted on drop.
+/// A complete snapshot in an encrypted, unlinked file, which is deleted on drop.
 pub struct SnapshotFile {
-    file: BufReader<File>,
+    file: BufReader<ScratchFile>,
     size: u64,
     sent: u64,
     digest: Option<Sha256>,
@@ -72,7 +72,7 @@ impl SnapshotExporter {
         let (start, storage, dir) = (Instant::now(), self.storage.clone(), self.dir.clone());
         let task = off_thread(move || {
             let dir = dir.ok_or(io::ErrorKind::Unsupported).map_err(io::Error::from)?;
-            let file = GuardedFile::new(tempfile::tempfile_in(dir)?)?;
+            let file = GuardedFile::new(ScratchFile::new(&dir, bbolt::REWRITTEN_BYTES), dir)?;
             let out = BufWriter::with_capacity(BUFFER_BYTES, file);
             let snapshot = storage.snapshot();
             let version = Members::read(&snapshot)?.versions.storage();
@@ -95,8 +95,8 @@ impl SnapshotExporter {
         let task = off_thread(move || {
             let mut options = File::options();
             let file = options.read(true).write(true).create(true).truncate(true).mode(0o600);
-            let file = file.open(path)?;
-            etcd_format::save_portable(&snapshot, GuardedFile::new(file.try_clone()?)?, &file)
+            let file = file.open(&path)?;
+            etcd_format::save_portable(&snapshot, GuardedFile::new(&file, path)?, &file)
         });
         task.await.map_err(export_error)
     }
@@ -146,25 +146,27 @@ impl Drop for SnapshotFile {
 }
 
 /// A file whose writes fail when the disk runs low on space.
-struct GuardedFile {
-    file: File,
+struct GuardedFile<F> {
+    file: F,
+    /// Any path on the file's disk.
+    disk: PathBuf,
     unchecked: u64,
 }
 
-impl GuardedFile {
-    fn new(file: File) -> io::Result<GuardedFile> {
-        storage::check_free_space(&file)?;
-        Ok(GuardedFile { file, unchecked: 0 })
+impl<F> GuardedFile<F> {
+    fn new(file: F, disk: PathBuf) -> io::Result<GuardedFile<F>> {
+        storage::check_free_space(&disk)?;
+        Ok(GuardedFile { file, disk, unchecked: 0 })
     }
 }
 
-impl Write for GuardedFile {
+impl<F: Write> Write for GuardedFile<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
         self.unchecked += written as u64;
         if self.unchecked >= SPACE_CHECK_BYTES {
             self.unchecked = 0;
-            storage::check_free_space(&self.file)?;
+            storage::check_free_space(&self.disk)?;
         }
         Ok(written)
     }
@@ -174,7 +176,7 @@ impl Write for GuardedFile {
     }
 }
 
-impl Seek for GuardedFile {
+impl<F: Seek> Seek for GuardedFile<F> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.file.seek(to)
     }

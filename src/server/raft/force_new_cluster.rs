@@ -114,7 +114,7 @@ mod tests {
 
     fn options() -> log::Options {
         let dir = PathBuf::from("/log");
-        log::Options { dir, group: 0, segment_bytes: 4096, cache_bytes: 0 }
+        log::Options::new(dir, 4096, 0)
     }
 
     fn force(files: &FaultyFs, storage: &Storage) -> Option<ForceResult> {

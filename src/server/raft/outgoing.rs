@@ -440,8 +440,7 @@ mod tests {
         });
         let tracer = EntryTraces::default();
         let (leader, timeout) = (watch::channel(None).1, Duration::from_secs(1));
-        let options =
-            log::Options { dir: "log".into(), group: 0, segment_bytes: 4096, cache_bytes: 0 };
+        let options = log::Options::new("log", 4096, 0);
         let (log, _) = Log::open(Arc::new(FaultyFs::new(1)), options).unwrap();
         let history =
             HistoryCheck::new(Default::default(), Default::default(), log.reader(), peers.clone());

@@ -1,7 +1,6 @@
 //! Snapshot download from the source cluster.
 
 use std::{
-    fs::File,
     io::{self, Write},
     path::Path,
     time::Duration,
@@ -13,7 +12,10 @@ use tonic::Streaming;
 
 use super::{Error, Link};
 use crate::storage::{check_free_space, off_thread};
-use base::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use base::{
+    encryption::ScratchFile,
+    proto::etcdserverpb::{SnapshotRequest, SnapshotResponse},
+};
 
 /// Timeout per chunk. An Orrery source writes the entire file before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -25,8 +27,8 @@ const WRITE_BATCH_BYTES: usize = 4 << 20;
 const DIGEST_BYTES: usize = 32;
 
 impl Link {
-    /// Downloads a snapshot into an anonymous file in `dir`. Calls `progress` with the total bytes
-    /// so far.
+    /// Downloads a snapshot into an encrypted, unlinked file in `dir`. Calls `progress` with the
+    /// total bytes so far.
     ///
     /// # Errors
     /// The outer error comes from the source, the inner one from the local disk.
@@ -34,11 +36,11 @@ impl Link {
         &self,
         dir: &Path,
         progress: impl Fn(u64),
-    ) -> Result<io::Result<File>, Error> {
+    ) -> Result<io::Result<ScratchFile>, Error> {
         let open =
             self.open("/etcdserverpb.Maintenance/Snapshot", stream::iter([SnapshotRequest {}]));
         let mut chunks: Streaming<SnapshotResponse> = self.timeout(CHUNK_TIMEOUT, open).await?;
-        let mut out = tempfile::tempfile_in(dir).map(|file| (file, Sha256::new()));
+        let mut out = Ok((ScratchFile::new(dir, 0), Sha256::new()));
         let (mut pending, mut bytes, mut eof) = (Vec::new(), 0, false);
         while !eof && out.is_ok() {
             let next = async { chunks.message().await.map_err(|status| self.on_error(&status)) };
@@ -63,8 +65,11 @@ impl Link {
     }
 }
 
-fn append((mut file, mut digest): (File, Sha256), part: &[u8]) -> io::Result<(File, Sha256)> {
-    check_free_space(&file)?;
+fn append(
+    (mut file, mut digest): (ScratchFile, Sha256),
+    part: &[u8],
+) -> io::Result<(ScratchFile, Sha256)> {
+    check_free_space(file.dir())?;
     digest.update(part);
     file.write_all(part)?;
     Ok((file, digest))

@@ -1,31 +1,46 @@
 //! The store's directory: one `state-<n>/` per generation, and a `CURRENT` file that names the
 //! active one. `CURRENT` is replaced atomically by a rename. Since format 2 the name is followed by
-//! ` format <n>`, which makes older releases reject the store.
+//! ` format <n>`, which makes older releases reject the store. So does ` encrypted`, which follows
+//! that while any file may be encrypted.
 
 use std::{
     fs::{self, File, TryLockError},
     io::{self, Write},
     path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
 };
 
 use super::{Error, Format, engine::files_error};
-use base::fs::{AtomicFile, IfExists};
+use base::{
+    encryption::Keyring,
+    fs::{AtomicFile, IfExists},
+};
 
 const CURRENT: &str = "CURRENT";
 const CURRENT_NEXT: &str = "CURRENT.next";
 const PREFIX: &str = "state-";
 const FORMAT_TAG: &str = " format ";
+const ENCRYPTED_TAG: &str = " encrypted";
 
 /// Locked while a process has the store open.
 const LOCK: &str = "LOCK";
 
 pub(super) struct Directory {
     path: PathBuf,
+    /// Whether `CURRENT` gets [`ENCRYPTED_TAG`]. The lock serializes the writes of that file.
+    is_encrypted: Mutex<bool>,
     _lock: File,
 }
 
+/// Returns whether the store at `path` may have encrypted files.
+pub fn is_marked_encrypted(path: &Path) -> bool {
+    fs::read_to_string(path.join(CURRENT))
+        .is_ok_and(|text| text.trim_end().ends_with(ENCRYPTED_TAG))
+}
+
 impl Directory {
-    pub(super) fn open(path: &Path) -> Result<Directory, Error> {
+    /// Locks the directory, and marks it as encrypted if there are `keys`.
+    pub(super) fn open(path: &Path, keys: &Keyring) -> Result<Directory, Error> {
         fs::create_dir_all(path).map_err(|error| files_error(path, &error))?;
         let lock = File::create(path.join(LOCK)).map_err(|error| files_error(path, &error))?;
         lock.try_lock().map_err(|error| match error {
@@ -34,7 +49,21 @@ impl Directory {
             }
             TryLockError::Error(error) => files_error(path, &error),
         })?;
-        Ok(Directory { path: path.into(), _lock: lock })
+        let is_marked = is_marked_encrypted(path);
+        let dir = Directory { path: path.into(), is_encrypted: Mutex::new(is_marked), _lock: lock };
+        match (is_marked, keys.is_empty()) {
+            // RocksDB would report the files as corrupt.
+            (true, true) => Err(files_error(path, &"is encrypted, and no data key is loaded")),
+            (false, false) => dir.set_encrypted(true).map(|()| dir),
+            (true, false) | (false, true) => Ok(dir),
+        }
+    }
+
+    /// Durably records whether files may be encrypted.
+    pub(super) fn set_encrypted(&self, value: bool) -> Result<(), Error> {
+        let mut is_encrypted = self.is_encrypted.lock().unwrap_or_else(PoisonError::into_inner);
+        *is_encrypted = value;
+        self.current()?.map_or(Ok(()), |current| self.write_current(current, value, &mut |_| ()))
     }
 
     pub(super) fn generation(&self, number: u64) -> PathBuf {
@@ -49,7 +78,7 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(files_error(&path, &error)),
         };
-        let line = text.trim_end();
+        let line = text.trim_end().trim_end_matches(ENCRYPTED_TAG);
         let (name, format) = line.split_once(FORMAT_TAG).unwrap_or((line, "1"));
         let number = name.strip_prefix(PREFIX).and_then(|number| number.parse().ok());
         let reason = match (number, format.parse().ok().and_then(Format::from_number)) {
@@ -89,7 +118,17 @@ impl Directory {
     /// Durably points `CURRENT` at a generation. Calls `step` at each crash point.
     pub(super) fn set_current(
         &self,
+        current: (u64, Format),
+        step: &mut dyn FnMut(&'static str),
+    ) -> Result<(), Error> {
+        let is_encrypted = self.is_encrypted.lock().unwrap_or_else(PoisonError::into_inner);
+        self.write_current(current, *is_encrypted, step)
+    }
+
+    fn write_current(
+        &self,
         (number, format): (u64, Format),
+        is_encrypted: bool,
         step: &mut dyn FnMut(&'static str),
     ) -> Result<(), Error> {
         let next = self.path.join(CURRENT_NEXT);
@@ -100,9 +139,9 @@ impl Directory {
             let mut temp = AtomicFile::create(&next, 0o600)?;
             let file = &mut temp.file;
             step("next CURRENT created");
-            match format {
-                Format::One => writeln!(file, "{PREFIX}{number}")?,
-                Format::Two => writeln!(file, "{PREFIX}{number}{FORMAT_TAG}{}", format as u64)?,
+            match if is_encrypted { ENCRYPTED_TAG } else { "" } {
+                "" if format == Format::One => writeln!(file, "{PREFIX}{number}")?,
+                tag => writeln!(file, "{PREFIX}{number}{FORMAT_TAG}{}{tag}", format as u64)?,
             }
             temp.commit(&self.path.join(CURRENT), IfExists::Replace, &mut *step)
         };

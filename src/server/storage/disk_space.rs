@@ -1,8 +1,8 @@
 //! Disk space queries, and the file sizes derived from the disk size.
 
-use std::{fs::File, io, path::Path};
+use std::{io, path::Path};
 
-use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
+use nix::sys::statvfs::{Statvfs, statvfs};
 
 /// The memtable size, from which other sizes are derived. It scales down with the disk, so that
 /// in-flight work always fits in the reserve:
@@ -50,13 +50,13 @@ impl SizeUnit {
     }
 }
 
-/// Checks that a large temporary file can keep growing without starving the log and the store of
-/// space.
+/// Checks that a large temporary file in `dir` can keep growing without starving the log and the
+/// store of space.
 ///
 /// # Errors
 /// Fails with [`io::ErrorKind::StorageFull`], or if the file system cannot be queried.
-pub(crate) fn check_free_space(file: &File) -> io::Result<()> {
-    let disk = fstatvfs(file)?;
+pub(crate) fn check_free_space(dir: &Path) -> io::Result<()> {
+    let disk = statvfs(dir)?;
     match free(&disk) < SizeUnit::for_size(total(&disk)).times(8) {
         true => Err(io::ErrorKind::StorageFull.into()),
         false => Ok(()),

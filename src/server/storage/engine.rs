@@ -9,22 +9,18 @@ use std::{
 use rocksdb::{DB, Env, Options};
 
 use super::{
-    Error, Format, Location,
-    backlog::BacklogTask,
-    column_families::Families,
-    directory::Directory,
-    generation::Generation,
-    tables::{FORMAT, MetaKey, Table},
-    tuning::Tuning,
-    verify,
+    Error, Format, Location, backlog::BacklogTask, column_families::Families, directory::Directory,
+    encryption, generation::Generation, tuning::Tuning, verify,
 };
-use base::types::LogId;
+use base::{encryption::Keyring, types::LogId};
 
 /// Opens and creates the generations at one location.
 pub(super) struct Engine {
     backend: Backend,
     /// The format of newly created generations.
     pub(super) format: Format,
+    /// Empty unless files may be encrypted.
+    pub(super) keys: Keyring,
     pub(super) tuning: Tuning,
     pub(super) backlog_task: Arc<BacklogTask>,
 }
@@ -36,11 +32,23 @@ enum Backend {
 
 impl Engine {
     pub(super) fn new(location: Location<'_>, format: Format) -> Result<Engine, Error> {
-        let (backend, dir) = match location {
-            Location::Directory(path) => (Backend::Directory(Directory::open(path)?), Some(path)),
-            Location::Memory => (Backend::Memory, None),
+        let (dir, keys) = match location {
+            Location::Directory(path) => (Some(path), Keyring::default()),
+            Location::WithKeys(path, keys) => (Some(path), keys.clone()),
+            Location::Memory => (None, Keyring::default()),
         };
-        Ok(Engine { backend, format, tuning: Tuning::new(dir), backlog_task: Arc::default() })
+        let backend = match dir {
+            Some(path) => Backend::Directory(Directory::open(path, &keys)?),
+            None => Backend::Memory,
+        };
+        Ok(Engine { backend, format, keys, tuning: Tuning::new(dir), backlog_task: Arc::default() })
+    }
+
+    pub(super) fn mark_decrypted(&self) -> Result<(), Error> {
+        match &self.backend {
+            Backend::Directory(dir) => dir.set_encrypted(false),
+            Backend::Memory => Ok(()),
+        }
     }
 
     /// Opens the current generation, upgrading it if it is older than this engine's format. Calls
@@ -74,8 +82,8 @@ impl Engine {
         let Some((number, saved)) = dir.current()? else { return self.open_current(step) };
         let path = dir.generation(number);
         let best_efforts = "best_efforts_recovery=true";
-        let options = self.options()?.get_options_from_string(best_efforts);
-        let options = options.map_err(engine_error)?;
+        let options = Tuning::db_options().get_options_from_string(best_efforts);
+        let options = self.with_environment(options.map_err(engine_error)?)?;
         // Check read-only first: opening for writing deletes the files newer than that state.
         let probe = self.open_read_only(&options, path.clone(), number)?;
         probe.check_format()?;
@@ -156,8 +164,7 @@ impl Engine {
         let db = db.map_err(|error| files_error(dir, &error))?;
         let generation =
             Generation::new(db, families, path, number, self.backlog_task.clone()).init()?;
-        let (key, format) = (Table::Meta.key(&MetaKey::Format.key()), FORMAT.to_be_bytes());
-        generation.write([(key.as_slice(), Some(format.as_slice()))].into_iter())?;
+        generation.write_format()?;
         Ok(generation)
     }
 
@@ -169,6 +176,9 @@ impl Engine {
         let generation =
             Generation::new(db, families, Some(path), number, self.backlog_task.clone());
         generation.check_format()?;
+        if !self.keys.is_empty() {
+            generation.path().map_or(Ok(()), encryption::remove_info_logs)?;
+        }
         Ok(generation)
     }
 
@@ -207,9 +217,14 @@ impl Engine {
     }
 
     fn options(&self) -> Result<Options, Error> {
-        let mut options = Tuning::db_options();
+        self.with_environment(Tuning::db_options())
+    }
+
+    fn with_environment(&self, mut options: Options) -> Result<Options, Error> {
         if matches!(self.backend, Backend::Memory) {
             options.set_env(&Env::mem_env().map_err(engine_error)?);
+        } else if !self.keys.is_empty() {
+            encryption::configure(&mut options, &self.keys);
         }
         Ok(options)
     }

@@ -237,6 +237,12 @@ impl Generation {
         Ok(Some(id))
     }
 
+    /// Writes the row that holds the row format.
+    pub(super) fn write_format(&self) -> Result<(), Error> {
+        let (key, format) = (Table::Meta.key(&MetaKey::Format.key()), FORMAT.to_be_bytes());
+        self.write([(key.as_slice(), Some(format.as_slice()))].into_iter())
+    }
+
     /// Fails if this release does not support the row format.
     pub(super) fn check_format(&self) -> Result<(), Error> {
         let path = self.files.path.as_deref().unwrap_or(Path::new("")).to_owned();

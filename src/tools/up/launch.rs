@@ -221,7 +221,10 @@ fn member_arguments(output: &ClusterDir, state: &State, i: usize) -> Vec<OsStrin
         ("--peer-client-cert-auth", "true".into()),
         ("--log-outputs", "stderr".into()),
     ];
-    let common = flags.into_iter().map(|(flag, value)| {
+    let key = state
+        .is_encrypted
+        .then(|| ("--encryption-key-file", output.path(cluster_dir::MASTER_KEY).into()));
+    let common = flags.into_iter().chain(key).map(|(flag, value)| {
         let mut argument = OsString::from(flag);
         argument.push("=");
         argument.push(value);

@@ -71,6 +71,10 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- .Values.backup.keySecret | default (printf "%s-backup-key" (include "orrery.name" .)) -}}
 {{- end -}}
 
+{{- define "orrery.encryptionKeySecret" -}}
+{{- .Values.encryption.keySecret | default (printf "%s-encryption-key" (include "orrery.name" .)) -}}
+{{- end -}}
+
 {{/* The fields that all pods share. */}}
 {{- define "orrery.pod" -}}
 automountServiceAccountToken: false

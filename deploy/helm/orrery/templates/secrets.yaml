@@ -50,12 +50,17 @@ data: {{ toJson .data }}
 
 {{- $random := dict }}
 {{- if not .Values.tls.enabled }}
-{{- $_ := set $random "token" (printf "%s-join" $name) }}
+{{- $_ := set $random (printf "%s-join" $name) "token" }}
 {{- end }}
 {{- if and (include "orrery.backupURL" .) (not .Values.backup.keySecret) }}
-{{- $_ := set $random "key" (include "orrery.backupKeySecret" .) }}
+{{- $_ := set $random (include "orrery.backupKeySecret" .) "key" }}
 {{- end }}
-{{- range $key, $secret := $random }}
+{{- if and .Values.encryption.enabled (not .Values.encryption.keySecret) }}
+{{- $_ := set $random (include "orrery.encryptionKeySecret" .) "key" }}
+{{- else if and (not .Values.encryption.enabled) (or .Values.encryption.keySecret .Values.encryption.kms) }}
+{{- fail "encryption.keySecret and encryption.kms need encryption.enabled=true" }}
+{{- end }}
+{{- range $secret, $key := $random }}
 {{- $data := lookup "v1" "Secret" $namespace $secret | dig "data" (dict $key (randBytes 32 | sha256sum | b64enc)) }}
 {{- include "orrery.keptSecret" (dict "root" $ "name" $secret "data" $data) }}
 {{- end }}

@@ -68,6 +68,13 @@ spec:
             {{- else }}
             - --join-token-file=/join/token
             {{- end }}
+            {{- if .Values.encryption.enabled }}
+            - --encryption-key-file=/encryption-key/key
+            - --encrypt-with={{ .Values.encryption.with }}
+            {{- with .Values.encryption.kms }}
+            - {{ printf "--encryption-kms=%s" . | quote }}
+            {{- end }}
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -81,6 +88,9 @@ spec:
             # Variables, so that `kubectl exec -- orrery backup` finds the backup too.
             - {name: ETCD_BACKUP_TO, value: {{ quote $backup }}}
             - {name: ETCD_BACKUP_KEY_FILE, value: /backup-key/key}
+            {{- with .Values.backup.otherKeySecrets }}
+            - {name: ETCD_BACKUP_OTHER_KEY_FILES, value: "/backup-key/other-{{ join ",/backup-key/other-" . }}"}
+            {{- end }}
             - {name: ETCD_BACKUP_RETENTION_DAYS, value: {{ quote .Values.backup.retentionDays }}}
             {{- end }}
             - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://{{ $host }}:2379"}
@@ -120,10 +130,14 @@ spec:
             {{- if $backup }}
             - {name: backup-key, mountPath: /backup-key, readOnly: true}
             {{- end }}
+            {{- if .Values.encryption.enabled }}
+            - {name: encryption-key, mountPath: /encryption-key, readOnly: true}
+            {{- end }}
             {{- if .Values.backup.existingClaim }}
             - {name: backup, mountPath: /backup}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
+        {{- with .Values.extraContainers }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
         - {name: tmp, emptyDir: {}}
         - {name: config, configMap: {name: {{ $name }}}}
@@ -134,7 +148,17 @@ spec:
         - {name: join, secret: {secretName: {{ $name }}-join, defaultMode: 288}}
         {{- end }}
         {{- if $backup }}
-        - {name: backup-key, secret: {secretName: {{ include "orrery.backupKeySecret" . }}, defaultMode: 288}}
+        - name: backup-key
+          projected:
+            defaultMode: 288
+            sources:
+              - secret: {name: {{ include "orrery.backupKeySecret" . }}, items: [{key: key, path: key}]}
+              {{- range .Values.backup.otherKeySecrets }}
+              - secret: {name: {{ . }}, items: [{key: key, path: other-{{ . }}}]}
+              {{- end }}
+        {{- end }}
+        {{- if .Values.encryption.enabled }}
+        - {name: encryption-key, secret: {secretName: {{ include "orrery.encryptionKeySecret" . }}, defaultMode: 288}}
         {{- end }}
         {{- with .Values.backup.existingClaim }}
         - {name: backup, persistentVolumeClaim: {claimName: {{ . }}}}

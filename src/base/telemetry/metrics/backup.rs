@@ -1,4 +1,5 @@
-//! Backup, corruption and member replacement metrics. Backup values are 0 except on the leader.
+//! Backup, corruption, encryption and member replacement metrics. Backup values are 0 except on the
+//! leader.
 
 use std::sync::atomic::AtomicU64;
 
@@ -20,6 +21,8 @@ metrics! {
             "Number of members that could not continue the backup if elected leader";
         pub corrupt: Gauge, "orrery_member_damaged",
             "Whether this member's data is corrupt or differs from its peers'";
+        pub master_key_unavailable: Gauge, "orrery_encryption_master_key_unavailable",
+            "Whether this member lacks a master key that it would need to restart";
         pub replacements: Counter, "orrery_members_replaced",
             "Number of members that this leader replaced with a joining member";
         pub panics: Counter, "orrery_background_panics",

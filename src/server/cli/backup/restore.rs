@@ -22,7 +22,7 @@ use crate::{
     etcd_format::{self, Bump, ClusterSpec},
     membership::ids,
     state_machine::REVISION_BUMP,
-    storage::{Location, Storage, off_thread},
+    storage::{Storage, off_thread},
 };
 use base::{
     data_dir::RestoreDir,
@@ -106,7 +106,7 @@ impl Arguments {
         }
         let (dir, token) = (self.member.data_dir(), &self.member.initial_cluster_token);
         let mut restoring = RestoreDir::begin(&dir, token, identity).map_err(failed)?;
-        let storage = Storage::open(Location::Directory(&restoring.state())).map_err(failed)?;
+        let storage = self.member.create_store(&restoring).await?;
         let (cluster, revision) = self.restore_into(&plan, spec, &storage, report).await?;
         drop(storage);
         restoring.bind(Identity { cluster, ..identity }).map_err(failed)?;

@@ -160,13 +160,14 @@ async fn import(
         origin: Origin::Adoption { removed: membership.removed.clone() },
     };
     let format = Format::from_number(config.settings.store_format).unwrap_or(Format::NEWEST);
+    let keys = data_dir.keys().clone();
     let imported = off_thread(move || {
         // Remove the leftovers of an interrupted import.
         match fs::remove_dir_all(&state) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
             Ok(()) | Err(_) => {}
         }
-        let storage = Storage::open_as(Location::Directory(&state), format)?;
+        let storage = Storage::open_as(Location::WithKeys(&state, &keys), format)?;
         etcd_format::restore(Source::DataDir(&etcd), &storage, None, &spec, &mut |_, _| ())
     });
     let revision = imported.await.context("--adopt-etcd-data")?.revision.get();

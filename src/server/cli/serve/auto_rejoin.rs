@@ -18,6 +18,7 @@ use crate::{
 };
 use base::{
     data_dir::{self, DataDir, Token},
+    encryption::Keyring,
     log::{self, Log},
     network::PeerUrl,
     proto::care::JoinRequest,
@@ -137,8 +138,12 @@ pub(super) enum CheckDepth {
 }
 
 /// Quarantines the data if it is corrupt and the member can rejoin. Returns whether it did.
-pub(super) fn quarantine_if_corrupt(config: &Config, depth: CheckDepth) -> anyhow::Result<bool> {
-    let reason = can_rejoin(config).then(|| find_corruption(config, depth)).flatten();
+pub(super) fn quarantine_if_corrupt(
+    config: &Config,
+    keys: &Keyring,
+    depth: CheckDepth,
+) -> anyhow::Result<bool> {
+    let reason = can_rejoin(config).then(|| find_corruption(config, keys, depth)).flatten();
     reason.map_or(Ok(false), |reason| quarantine(config, &reason).map(|()| true))
 }
 
@@ -161,10 +166,10 @@ pub(super) fn quarantine(config: &Config, reason: &str) -> anyhow::Result<()> {
 
 /// Describes any corruption found. Also returns `None` if the check is inconclusive or another
 /// process holds the directory.
-fn find_corruption(config: &Config, depth: CheckDepth) -> Option<String> {
+fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option<String> {
     let token = Token { value: &config.initial.token, is_set: false };
     let data_dir = match DataDir::open(&config.data_dir, token) {
-        Ok(data_dir) => data_dir,
+        Ok(data_dir) => data_dir.with_keys(keys.clone()),
         Err(error) => return error.is_corruption().then(|| error.to_string()),
     };
     if let Some(reason) = data_dir.divergence().filter(|_| !config.settings.force_new_cluster) {
@@ -188,7 +193,7 @@ fn find_corruption(config: &Config, depth: CheckDepth) -> Option<String> {
         return None;
     }
     let format = Format::from_number(config.settings.store_format)?;
-    let storage = match Storage::open_as(Location::Directory(&data_dir.state()), format) {
+    let storage = match Storage::open_as(Location::WithKeys(&data_dir.state(), keys), format) {
         Ok(storage) => storage,
         Err(error) => return error.is_corruption().then(|| error.to_string()),
     };

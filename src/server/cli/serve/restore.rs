@@ -1,6 +1,6 @@
 //! The data source of a cluster that is bootstrapped with `--members`: an empty store or a backup.
 
-use std::{path::Path, time::UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use tracing::{info, warn};
@@ -15,7 +15,10 @@ use crate::{
     state_machine::REVISION_BUMP,
     storage::{Format, Location, Storage, off_thread},
 };
-use base::{data_dir, types::MemberId};
+use base::{
+    data_dir::{self, DataDir},
+    types::MemberId,
+};
 
 /// Returns the state to restore, or `None` for an empty store.
 ///
@@ -79,15 +82,15 @@ pub(super) fn describe(plan: &RestorePlan) -> String {
     format!("{} at index {}", plan.timeline().name(), plan.range.end.index)
 }
 
-/// Restores `plan` into the empty directory `state`, as the initial state of `cluster`.
+/// Restores `plan` into the empty store of `dir`, as the initial state of `cluster`.
 pub(super) async fn run(
     config: &Config,
     plan: &RestorePlan,
     cluster: &NewCluster,
-    state: &Path,
+    dir: &DataDir,
 ) -> anyhow::Result<()> {
     let format = Format::from_number(config.settings.store_format).unwrap_or(Format::NEWEST);
-    let storage = Storage::open_as(Location::Directory(state), format)?;
+    let storage = Storage::open_as(Location::WithKeys(&dir.state(), dir.keys()), format)?;
     let restored = reader::restore(plan, &storage).await.map_err(|error| anyhow!(error.message))?;
     // The other members have agreed on exactly this state.
     ensure!(

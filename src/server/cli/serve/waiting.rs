@@ -38,7 +38,14 @@ impl Waiting<'_> {
                 self.member(ids::member_id(&urls, "", Some(data_dir.incarnation()))).await?;
             let mut host = ProcessHost::new(self, data_dir);
             let reason = host.reason.subscribe();
-            match self.serve_probes(reason, Box::pin(member.bootstrap_or_join(&mut host))).await? {
+            match serve_probes(
+                self.config,
+                self.client_tls.clone(),
+                reason,
+                Box::pin(member.bootstrap_or_join(&mut host)),
+            )
+            .await?
+            {
                 Outcome::IdRemoved => data_dir.renew_incarnation()?,
                 Outcome::Start(identity, members) => {
                     let (cluster, member) = (identity.cluster, identity.member);
@@ -54,8 +61,13 @@ impl Waiting<'_> {
         let identity = data_dir.identity().context("a removed member has no identity")?;
         let member = self.member(identity.member).await?;
         let mut host = ProcessHost::new(self, data_dir);
-        self.serve_probes(host.reason.subscribe(), Box::pin(member.wait_until_wanted(&mut host)))
-            .await
+        serve_probes(
+            self.config,
+            self.client_tls.clone(),
+            host.reason.subscribe(),
+            Box::pin(member.wait_until_wanted(&mut host)),
+        )
+        .await
     }
 
     async fn member(&self, id: MemberId) -> anyhow::Result<WaitingMember<'_>> {
@@ -72,23 +84,25 @@ impl Waiting<'_> {
         let (tls, request) = (self.dialer.tls.as_ref(), auto_rejoin::request(self.config, id)?);
         Ok(WaitingMember { network, tls, listeners, request, seed: rand::random() })
     }
+}
 
-    /// Serves the health probes on the client listeners until `work` completes.
-    async fn serve_probes<T>(
-        &self,
-        reason: watch::Receiver<String>,
-        work: impl Future<Output = T>,
-    ) -> anyhow::Result<T> {
-        let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
-        let (ports, router) = (Ports::bind(self.config).await?, http::waiting_router(reason));
-        ports.serve_probes((self.config, &router), self.client_tls.clone(), &listeners, &shutdown);
-        let guard = shutdown.drop_guard();
-        let result = work.await;
-        drop(guard);
-        listeners.close();
-        listeners.wait().await;
-        Ok(result)
-    }
+/// Serves the health probes on the client listeners until `work` completes. The member is live, but
+/// not ready for `reason`.
+pub(super) async fn serve_probes<T>(
+    config: &Config,
+    tls: Option<ServerTls>,
+    reason: watch::Receiver<String>,
+    work: impl Future<Output = T>,
+) -> anyhow::Result<T> {
+    let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
+    let (ports, router) = (Ports::bind(config).await?, http::waiting_router(reason));
+    ports.serve_probes((config, &router), tls, &listeners, &shutdown);
+    let guard = shutdown.drop_guard();
+    let result = work.await;
+    drop(guard);
+    listeners.close();
+    listeners.wait().await;
+    Ok(result)
 }
 
 struct ProcessHost<'a> {
@@ -113,8 +127,7 @@ impl<'a> ProcessHost<'a> {
     async fn restore_plan(&mut self, cluster: &NewCluster) -> anyhow::Result<()> {
         let plan = self.plan.take().context("no backup was selected")?;
         self.report(format!("restoring {} from the backup", plan.range.end));
-        let result =
-            restore::run(self.waiting.config, &plan, cluster, &self.data_dir.state()).await;
+        let result = restore::run(self.waiting.config, &plan, cluster, self.data_dir).await;
         if result.is_err() {
             // The member may now join instead, which needs an empty store.
             self.data_dir.begin_bootstrap()?;

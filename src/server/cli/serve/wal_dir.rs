@@ -122,7 +122,8 @@ fn check_owner(target: &Path, owner: &str) -> anyhow::Result<()> {
 /// Returns the options for opening the Raft log of `data_dir`.
 pub(super) fn log_options(data_dir: &DataDir) -> log::Options {
     let segment_bytes = crate::storage::SizeUnit::for_dir(&data_dir.log()).times(2);
-    log::Options { dir: data_dir.log(), group: 0, segment_bytes, cache_bytes: LOG_CACHE_BYTES }
+    let options = log::Options::new(data_dir.log(), segment_bytes, LOG_CACHE_BYTES);
+    log::Options { keys: data_dir.keys().clone(), ..options }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use super::diagnose;
 use crate::{
     cli::{new_member::NewMember, progress::Progress},
     etcd_format::{self, Bump, ClusterSpec, EtcdDataDir, RestoreResult, Source},
-    storage::{Location, Storage},
+    storage::Storage,
 };
 use base::{
     data_dir::RestoreDir,
@@ -102,7 +102,9 @@ pub(super) fn run(args: Arguments) -> Result<String, Failure> {
         }
     };
     let bump = args.mark_compacted.then_some(Bump(args.bump_revision));
-    let outcome = restore_into(source, &restoring, bump, &spec).map_err(failed)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let storage = runtime.map_err(failed)?.block_on(args.member.create_store(&restoring))?;
+    let outcome = restore_into(source, storage, bump, &spec).map_err(failed)?;
     restoring.finish().map_err(failed)?;
     outcome.warnings().for_each(|warning| eprintln!("{}\twarn\t{warning}", telemetry::now()));
     log_info("restored snapshot", file, &data_dir);
@@ -116,11 +118,10 @@ fn find_etcd_dir(path: &str, wal: Option<PathBuf>) -> Option<EtcdDataDir> {
 
 fn restore_into(
     source: Source<'_>,
-    restoring: &RestoreDir,
+    storage: Storage,
     bump: Option<Bump>,
     spec: &ClusterSpec,
 ) -> Result<RestoreResult, etcd_format::Error> {
-    let storage = Storage::open(Location::Directory(&restoring.state()))?;
     let mut progress = Progress::new("restoring");
     etcd_format::restore(source, &storage, bump, spec, &mut |done, total| progress.set(done, total))
 }

@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use crate::{audit::chain::Destination, backup::BackupStore};
+use crate::{audit::chain::Destination, backup::BackupStore, key_store::KeyStore};
 use base::proto::diagnosis::Exposure;
 
 /// Configuration for backup, integrity checks and joining.
@@ -14,6 +14,8 @@ pub struct Options {
     pub backup: Option<BackupStore>,
     /// Where the member writes its audit log.
     pub audit_log: Option<Destination>,
+    /// `None` unless files may be encrypted.
+    pub keys: Option<KeyStore>,
     /// Whether the member can request to join. If so, it gets itself promoted, and rejoins if its
     /// data is corrupt.
     pub can_join: bool,

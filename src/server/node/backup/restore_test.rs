@@ -11,7 +11,7 @@ use crate::{
     backup::{Error, ObjectName, Restore, RestorePlan, RestoreTarget, Retention},
     membership::Role,
     node::admin_rpc::AdminRpcError,
-    storage::{Location, Snapshot, Storage, free_bytes, off_thread},
+    storage::{Snapshot, Storage, free_bytes, off_thread},
 };
 use base::proto::{care::admin_peer_request::Query, mark::now_ms};
 
@@ -114,7 +114,7 @@ impl Uploader<'_> {
         let plan = plan.ok_or_else(|| Error::NotFound("no usable checkpoint".to_owned()))?;
         let dir = self.scratch_dir(plan.bytes())?;
         let path = dir.path().to_owned();
-        let storage = off_thread(move || Storage::open(Location::Directory(&path))).await?;
+        let storage = off_thread(move || Storage::open_scratch(&path)).await?;
         let actual = async {
             let mut restored = Restore::import(&plan, storage.clone(), &mut |_| ()).await?;
             restored.replay(&plan.range, &mut |_| (), &mut |_, _| ()).await?;

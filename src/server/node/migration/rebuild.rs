@@ -23,6 +23,8 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::sync::SyncTask;
+use crate::node::admin_rpc::Options;
+use base::types::MemberId;
 
 /// Time for which a divergence must persist. A spurious mismatch is rechecked within it.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -34,14 +36,29 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const BACKOFF: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
+/// A file system in memory.
+const MEMORY_DIR: &str = "/dev/shm";
+
 /// Trailing bytes of the binary's output that are included in an error.
 const OUTPUT_BYTES: u64 = 500;
 
 /// Rebuild configuration from the member's flags.
 pub(crate) struct RebuildConfig {
-    pub(crate) binary: PathBuf,
-    /// Directory for the temporary snapshot.
-    pub(crate) dir: PathBuf,
+    binary: PathBuf,
+    /// Directory for the temporary snapshot. It exists only during a rebuild.
+    dir: PathBuf,
+}
+
+impl RebuildConfig {
+    /// Returns `None` if no binary is configured.
+    pub(crate) fn new(options: &Options, member: MemberId) -> Option<RebuildConfig> {
+        let dir = match options.keys.as_ref().and_then(|keys| keys.keyring().active()) {
+            // The binary needs plaintext, which must not reach the disk.
+            Some(_) => Path::new(MEMORY_DIR).join(format!("orrery-rebuild-{member}")),
+            None => options.scratch.as_ref()?.join("rebuild"),
+        };
+        Some(RebuildConfig { binary: options.rebuild_source_with.clone()?, dir })
+    }
 }
 
 /// Kills a process group on drop unless disarmed, so that it cannot overlap with the next leader's
@@ -93,8 +110,10 @@ impl SyncTask {
         RebuildConfig { binary, dir }: &RebuildConfig,
         reason: &str,
     ) -> io::Result<()> {
-        fs::create_dir_all(dir)?;
-        // Overwrites any file left by an earlier leadership.
+        // An earlier leadership may have left it. Someone else's directory fails the creation.
+        let _ = fs::remove_dir_all(dir);
+        dir.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::create_dir(dir)?;
         let file = std::path::absolute(dir.join("source.db"))?;
         let urls: Vec<String> = self.source.links().iter().map(|l| l.url().to_string()).collect();
         let mut command = Command::new(binary);
@@ -108,7 +127,7 @@ impl SyncTask {
             },
             Err(error) => Err(io::Error::other(error.to_string())),
         };
-        let _ = fs::remove_file(file);
+        let _ = fs::remove_dir_all(dir);
         outcome
     }
 }

@@ -38,7 +38,7 @@ impl StoreBuilder<TypeConfig, LogStore, ApplyHandle> for Builder {
 }
 
 fn options() -> Options {
-    Options { dir: "log".into(), group: 0, segment_bytes: 64 << 10, cache_bytes: 16 << 10 }
+    Options::new("log", 64 << 10, 16 << 10)
 }
 
 fn build(files: FaultyFs, storage: Storage) -> ((), LogStore, ApplyHandle) {

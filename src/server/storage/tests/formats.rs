@@ -93,7 +93,7 @@ fn column_families_stay_consistent_with_any_sst_missing() {
     for file in files.filter(|file| file.extension().is_some_and(|ext| ext == "sst")) {
         let copy = crash_image(dir.path());
         fs::remove_file(copy.path().join("state-1").join(file.file_name().unwrap())).unwrap();
-        match Storage::open_partial(copy.path(), Format::Two, |_| true) {
+        match Storage::open_partial(Location::Directory(copy.path()), Format::Two, |_| true) {
             Ok(earlier) => {
                 let index = earlier.durable().unwrap().index as usize;
                 assert_eq!(rows(&earlier).len(), rows_at[index], "without {}", file.display());

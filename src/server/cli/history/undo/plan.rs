@@ -1,4 +1,4 @@
-//! The writes of an undo, held in bounded memory. A large plan spills to an unlinked temporary
+//! The writes of an undo, held in bounded memory. A large plan spills to an encrypted, unlinked
 //! file, which disappears however the process exits.
 
 use std::{
@@ -8,10 +8,9 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message;
-use tempfile::SpooledTempFile;
 
 use crate::cli::history::changes::KeyChange;
-use base::proto::mvccpb::KeyValue;
+use base::{encryption::ScratchFile, proto::mvccpb::KeyValue, tool};
 
 /// Size above which the plan spills to disk.
 const MEMORY_BYTES: usize = 8 << 20;
@@ -39,7 +38,7 @@ type IndexEntry = (u64, u64, u64);
 /// Yields puts in key creation order, then deletes. Kubernetes owners therefore precede their
 /// dependents, which would otherwise be garbage collected.
 pub(super) struct Plan {
-    file: SpooledTempFile,
+    file: ScratchFile,
     count: u64,
     /// In reverse order: the next write is last.
     sorted: Vec<IndexEntry>,
@@ -48,7 +47,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new() -> Plan {
-        let file = SpooledTempFile::new(MEMORY_BYTES);
+        let file = ScratchFile::new(&tool::temp_dir(), MEMORY_BYTES);
         Plan { file, count: 0, sorted: Vec::new(), cursor: None }
     }
 
@@ -115,7 +114,7 @@ mod tests {
             let old = (create_revision > 0).then_some(kv);
             plan.add(KeyChange { key: vec![key].into(), old, new: None }).unwrap();
         }
-        assert!(plan.file.is_rolled());
+        assert!(plan.file.stream_position().unwrap() > MEMORY_BYTES as u64);
         let keys: Vec<u8> =
             std::iter::from_fn(|| plan.take().unwrap()).map(|write| write.key[0]).collect();
         assert_eq!(keys, b"fcdegab");

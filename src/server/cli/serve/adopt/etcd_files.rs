@@ -12,14 +12,11 @@ use crate::{
     etcd_format::{self, EtcdDataDir, Membership},
     raft::transport::Claim,
 };
-use base::data_dir::DataDir;
+use base::data_dir::{DataDir, ETCD_FILES_DIR};
 
 /// etcd's data subdirectory. A regular file of this name keeps etcd from starting; without it etcd
 /// would bootstrap an empty cluster.
 const MEMBER: &str = "member";
-
-/// The name of etcd's subdirectory after adoption.
-const PRESERVED_DIR: &str = "etcd-before-orrery";
 
 /// Holds this member's [`Claim`]. The file is kept, as a record that the member did not bootstrap
 /// its cluster.
@@ -33,7 +30,7 @@ events without noticing. Orrery has logged the rollback command.
 
 /// Returns whether an adoption was ever started in `dir`.
 pub(in crate::cli) fn is_adopted(dir: &Path) -> bool {
-    dir.join(PRESERVED_DIR).is_dir() || dir.join(CLAIM).exists()
+    dir.join(ETCD_FILES_DIR).is_dir() || dir.join(CLAIM).exists()
 }
 
 /// Moves etcd's files aside if `--adopt-etcd-data` is set and they are intact.
@@ -61,9 +58,9 @@ pub(in crate::cli) fn preserve_etcd_files(config: &Config) -> anyhow::Result<()>
         let etcd = EtcdDataDir { wal, ..etcd };
         etcd.membership(config.settings.max_learners.cast_unsigned()).with_context(context)?;
         etcd.check(dir).with_context(context)?;
-        fs::rename(dir.join(MEMBER), dir.join(PRESERVED_DIR)).with_context(context)?;
+        fs::rename(dir.join(MEMBER), dir.join(ETCD_FILES_DIR)).with_context(context)?;
     }
-    if dir.join(PRESERVED_DIR).is_dir() && !dir.join(MEMBER).exists() {
+    if dir.join(ETCD_FILES_DIR).is_dir() && !dir.join(MEMBER).exists() {
         base::fs::write_atomic(&dir.join(MEMBER), MARKER_TEXT.as_bytes(), 0o600)
             .with_context(context)?;
     }
@@ -71,7 +68,7 @@ pub(in crate::cli) fn preserve_etcd_files(config: &Config) -> anyhow::Result<()>
 }
 
 pub(super) fn etcd_data_dir(config: &Config) -> EtcdDataDir {
-    let preserved = config.data_dir.join(PRESERVED_DIR);
+    let preserved = config.data_dir.join(ETCD_FILES_DIR);
     let wal = external_wal_dir(config).unwrap_or_else(|| preserved.join("wal"));
     EtcdDataDir { snap: preserved.join("snap"), wal }
 }

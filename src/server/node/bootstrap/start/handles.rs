@@ -218,9 +218,8 @@ fn migration_deps(
     state: &AppliedState,
     node: &Node,
 ) -> migration::MigrationDeps {
-    let rebuild = options.admin.rebuild_source_with.clone().zip(options.admin.scratch.clone());
     migration::MigrationDeps {
-        rebuild: rebuild.map(|(binary, dir)| migration::RebuildConfig { binary, dir }),
+        rebuild: migration::RebuildConfig::new(&options.admin, options.identity.member),
         auto_compacts: options.admin.auto_compacts,
         exporter: node.exporter.clone(),
         identity: options.identity,

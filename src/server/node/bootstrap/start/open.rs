@@ -66,7 +66,8 @@ fn open_state(options: &Options) -> Result<Storage, StartError> {
         return Ok(Storage::open(storage::Location::Memory)?);
     };
     let format = Format::from_number(options.settings.store_format).unwrap_or(Format::NEWEST);
-    let err = match Storage::open_as(storage::Location::Directory(dir), format) {
+    let location = storage::Location::WithKeys(dir, &options.log.keys);
+    let err = match Storage::open_as(location, format) {
         Ok(storage) => return Ok(storage),
         Err(err) => err,
     };
@@ -76,7 +77,7 @@ fn open_state(options: &Options) -> Result<Storage, StartError> {
     let purged = log.state().purged;
     drop(log);
     let in_log = |applied: LogId| purged.is_none_or(|purged| purged.index <= applied.index);
-    match Storage::open_partial(dir, format, in_log) {
+    match Storage::open_partial(location, format, in_log) {
         Ok(storage) => {
             let applied = storage.durable().map_or(0, |id| id.index);
             warn!(

@@ -1,0 +1,81 @@
+//! Checks of the flags, and of the files and ports that they name, before anything is written.
+
+use anyhow::{Context, Result};
+use tracing::warn;
+
+use super::{adopt, auto_rejoin, credentials, unlock};
+use crate::{
+    config::{Address, Config, MembersConfig},
+    etcd_format,
+    node::auth::Options as Credentials,
+};
+use base::{
+    data_dir::DataDir,
+    network,
+    tls::{self, ClientTls, ServerTls},
+};
+
+/// Returns the settings for tokens and passwords, which the check has to load.
+///
+/// # Errors
+/// Fails with the first problem, which names its flag.
+pub(super) fn check(config: &Config) -> Result<Credentials> {
+    let dir = &config.data_dir;
+    let has_etcd_data = config.settings.adopt_etcd_data && etcd_format::find(dir).is_some();
+    if !DataDir::holds_member(dir)
+        && !has_etcd_data
+        && !adopt::is_adopted(dir)
+        && !config.admin.joins()
+    {
+        config.discovery.check(config.initial.state)?;
+        config.initial.check(&config.name, &config.peers.advertise)?;
+        config.initial.check_role(config.labels.role(), &config.discovery)?;
+    }
+    if let Some(Err(reason)) = config.admin.members.as_ref().map(MembersConfig::list) {
+        // A member with data needs the list only after it has lost that data or was removed.
+        anyhow::ensure!(DataDir::holds_member(dir), reason);
+        warn!("{reason}");
+    }
+    check_files(config)?;
+    let credentials = credentials::load(config)?;
+    auto_rejoin::options(config)?;
+    unlock::check_flags(config)?;
+    check_ports(config)?;
+    Ok(credentials)
+}
+
+/// Loads the TLS files before anything is written, so that a wrong path leaves no data directory
+/// behind.
+fn check_files(config: &Config) -> Result<(), tls::Error> {
+    for listeners in [&config.clients, &config.peers] {
+        if let tls::Source::Files(files) = &listeners.tls {
+            ServerTls::load(files, &[])?;
+        }
+    }
+    if let tls::Source::Files(files) = &config.peers.tls {
+        ClientTls::load(files, &[])?;
+    }
+    Ok(())
+}
+
+/// Checks that the ports are free before anything is written. They are bound again when the member
+/// starts.
+fn check_ports(config: &Config) -> Result<()> {
+    for (flag, urls) in [
+        ("--listen-client-urls", &config.clients.listen),
+        ("--listen-peer-urls", &config.peers.listen),
+        ("--listen-client-http-urls", &config.http.listen),
+        ("--listen-metrics-urls", &config.metrics_listen),
+    ] {
+        for listen in urls {
+            // With SO_REUSEPORT, a port may legitimately be in use.
+            if let Address::Tcp(address) = listen.address
+                && !config.settings.socket_reuse_port
+            {
+                network::listen(address, false)
+                    .with_context(|| format!("{flag}={}: cannot listen", listen.url))?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,93 @@
+//! Loads the data keys before anything reads the member's files.
+//!
+//! A missing or wrong key is not corruption. The member stays alive, reports the cause and tries
+//! again, so it is never restarted in a loop and never sets its data aside.
+
+use std::{fs, io, time::Duration};
+
+use anyhow::Context;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::{signal_channel, tls, waiting::serve_probes};
+use crate::{config::Config, key_store::KeyStore};
+use base::{
+    data_dir::{DataDir, Token},
+    sync::watch,
+};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The result of [`unlock`].
+pub(super) enum Unlocked {
+    /// Holds the keys, if the member needs any.
+    Ready(Option<KeyStore>),
+    /// A signal arrived first.
+    Stopped,
+}
+
+/// Rejects an unusable key file, unless data exists that is worth waiting for the right one.
+pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
+    if !KeyStore::is_needed(&config.data_dir, &Default::default()) {
+        config.admin.master_keys.check_key_file()?;
+    }
+    Ok(())
+}
+
+/// Waits until the data keys are available.
+///
+/// # Errors
+/// Fails only if the data directory, the TLS files or the ports are unusable.
+pub(super) fn unlock(config: &Config) -> anyhow::Result<Unlocked> {
+    if !KeyStore::is_needed(&config.data_dir, &config.admin.master_keys) {
+        return Ok(Unlocked::Ready(None));
+    }
+    let token = Token { value: &config.initial.token, is_set: config.token_is_set };
+    let data_dir = DataDir::open(&config.data_dir, token)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let keys = runtime.context("cannot start the runtime")?.block_on(open(config, &data_dir))?;
+    // A process without encryption may have left plaintext there.
+    match fs::remove_dir_all(data_dir.snapshots()) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).with_context(|| data_dir.snapshots().display().to_string())
+        }
+        Ok(()) | Err(_) => Ok(keys.map_or(Unlocked::Stopped, |keys| Unlocked::Ready(Some(keys)))),
+    }
+}
+
+/// Returns the keys, or `None` if a signal arrives first.
+async fn open(config: &Config, data_dir: &DataDir) -> anyhow::Result<Option<KeyStore>> {
+    let reason = watch::Sender::new(String::new());
+    let attempt = async || {
+        let error = match KeyStore::open(data_dir.path(), &config.admin.master_keys).await {
+            Ok(keys) => return Some(keys),
+            Err(error) => error.to_string(),
+        };
+        let text = format!("waiting for an encryption key: {error}");
+        if *reason.send_replace(text.clone()) != text {
+            warn!(why = error, "waiting for an encryption key");
+        }
+        None
+    };
+    if let Some(keys) = attempt().await {
+        return Ok(Some(keys));
+    }
+    let retry = async {
+        loop {
+            sleep(RETRY_INTERVAL).await;
+            if let Some(keys) = attempt().await {
+                info!("the encryption keys are available");
+                return keys;
+            }
+        }
+    };
+    let mut signals = signal_channel().context("failed to install signal handlers")?;
+    let tls = tls(config, data_dir)?.clients;
+    tokio::select! {
+        keys = serve_probes(config, tls, reason.subscribe(), retry) => keys.map(Some),
+        Some(signal) = signals.recv() => {
+            info!(signal, "received signal while starting");
+            Ok(None)
+        }
+    }
+}

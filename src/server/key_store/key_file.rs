@@ -1,0 +1,103 @@
+//! Master keys in a text file, one per line. The first one wraps, and any may unwrap.
+//!
+//! A wrapped key is a random salt, followed by the data key in AES-256-GCM under a key that is
+//! derived from the line and the salt.
+
+use std::path::Path;
+
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use zeroize::Zeroizing;
+
+use super::{
+    Error,
+    master::{Base64, MasterKey, Source, WrappedKey},
+};
+use base::encryption::{DataKey, KEY_BYTES, KeyId, derive, disable_core_dumps, random_bytes};
+
+/// Anything shorter is a password rather than a key, and no key stretching is done.
+const LINE_BYTES_MIN: usize = 24;
+
+const ADVICE: &str = "generate a key with `openssl rand -hex 32`";
+
+/// The content of a key file, with at least one key.
+pub(super) struct KeyFile<'a> {
+    path: &'a Path,
+    text: Zeroizing<String>,
+}
+
+impl KeyFile<'_> {
+    /// Reads a UTF-8 or UTF-16 file. Empty lines, and lines that start with `#`, are ignored.
+    pub(super) fn read(path: &Path) -> Result<KeyFile<'_>, Error> {
+        disable_core_dumps();
+        let invalid = |reason| Error::KeyFile { path: path.to_owned(), reason };
+        let text = base::small_file::read_text(path).map_err(|error| match error.kind() {
+            std::io::ErrorKind::InvalidData => invalid(format!("not a text file; {ADVICE}")),
+            _ => invalid(base::fs::io_message(&error)),
+        })?;
+        let file = KeyFile { path, text: Zeroizing::new(text) };
+        let short = file.keys().position(|key| key.len() < LINE_BYTES_MIN);
+        match short {
+            Some(index) => Err(invalid(format!("key {} is too short; {ADVICE}", index + 1))),
+            None if file.keys().next().is_none() => Err(invalid(format!("has no key; {ADVICE}"))),
+            None => Ok(file),
+        }
+    }
+
+    pub(super) fn current(&self) -> MasterKey {
+        identify(self.first())
+    }
+
+    pub(super) fn wrap(&self, key: &DataKey) -> WrappedKey {
+        let (salt, mut sealed) = (random_bytes(), Zeroizing::new(key.secret().to_vec()));
+        let (cipher, nonce) = cipher(self.first(), &salt);
+        let tag = cipher.seal_in_place_separate_tag(nonce, Aad::empty(), &mut sealed);
+        let tag = tag.expect("a key is within the AES-GCM size limit");
+        let ciphertext = Base64([&salt, &sealed[..], tag.as_ref()].concat());
+        WrappedKey { master: self.current(), ciphertext, annotations: Default::default() }
+    }
+
+    pub(super) fn unwrap(&self, wrapped: &WrappedKey) -> Result<Zeroizing<Vec<u8>>, Error> {
+        let master = &wrapped.master;
+        let Some(key) = self.keys().find(|key| identify(key) == *master) else {
+            let present: Vec<String> = self.keys().map(|key| identify(key).to_string()).collect();
+            return Err(self.error(format!(
+                "lacks master key {master}, with which the data is encrypted; it has {}",
+                present.join(", ")
+            )));
+        };
+        let corrupt = || self.error(format!("a data key that {master} wrapped is damaged"));
+        let (salt, sealed) =
+            wrapped.ciphertext.0.split_at_checked(KEY_BYTES).ok_or_else(corrupt)?;
+        let ((cipher, nonce), mut secret) = (cipher(key, salt), Zeroizing::new(sealed.to_vec()));
+        let length =
+            cipher.open_in_place(nonce, Aad::empty(), &mut secret).map_err(|_| corrupt())?.len();
+        secret.truncate(length);
+        Ok(secret)
+    }
+
+    pub(super) fn error(&self, reason: String) -> Error {
+        Error::KeyFile { path: self.path.to_owned(), reason }
+    }
+
+    fn keys(&self) -> impl Iterator<Item = &str> {
+        // A file that was joined from several may have a byte order mark on any line.
+        let lines =
+            self.text.split(['\n', '\r']).map(|line| line.trim_start_matches('\u{feff}').trim());
+        lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
+    }
+
+    fn first(&self) -> &str {
+        self.keys().next().expect("checked when the file was read")
+    }
+}
+
+fn identify(key: &str) -> MasterKey {
+    MasterKey { source: Source::KeyFile, id: KeyId::of(key.as_bytes()).to_string() }
+}
+
+fn cipher(key: &str, salt: &[u8]) -> (LessSafeKey, Nonce) {
+    let key = UnboundKey::new(&AES_256_GCM, &*derive(key.as_bytes(), salt, "key wrap"));
+    // A fixed nonce is safe because each derived key encrypts once.
+    let nonce = Nonce::assume_unique_for_key(Default::default());
+    (LessSafeKey::new(key.expect("the key has the size of an AES-256 key")), nonce)
+}

@@ -1,0 +1,152 @@
+//! Master keys, which wrap the data keys, and their sources.
+
+use std::{collections::BTreeMap, fmt, path::PathBuf};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::{Error, key_file::KeyFile, kms::Kms};
+use base::encryption::{DataKey, KeyId};
+
+/// Where a master key is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Source {
+    KeyFile,
+    Kms,
+}
+
+/// The sources that the flags name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MasterKeys {
+    key_file: Option<PathBuf>,
+    kms: Option<Kms>,
+    /// The source that wraps data keys; `None` if the data is not to be encrypted. The other source
+    /// only unwraps.
+    pub wrap_with: Option<Source>,
+}
+
+/// Identifies a master key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MasterKey {
+    pub source: Source,
+    pub id: String,
+}
+
+/// A data key, encrypted with a master key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WrappedKey {
+    pub master: MasterKey,
+    pub(super) ciphertext: Base64,
+    /// What a KMS plugin needs to unwrap the key, besides the ciphertext.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) annotations: BTreeMap<String, Base64>,
+}
+
+/// Bytes that are stored in base64.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub(super) struct Base64(pub(super) Vec<u8>);
+
+impl MasterKeys {
+    /// Interprets `--encryption-key-file`, `--encryption-kms` and `--encrypt-with`. An empty value
+    /// is an unset flag.
+    ///
+    /// # Errors
+    /// Fails with a message if the URL is invalid, or the selected source is not set.
+    pub fn from_flags(key_file: &str, kms: &str, encrypt_with: &str) -> Result<MasterKeys, String> {
+        let key_file = Some(key_file).filter(|path| !path.is_empty()).map(PathBuf::from);
+        let kms = Some(kms).filter(|url| !url.is_empty()).map(Kms::parse).transpose()?;
+        let needs =
+            |source: Source| format!("--encrypt-with={encrypt_with} needs {}", source.flag());
+        let wrap_with = match (encrypt_with, key_file.is_some(), kms.is_some()) {
+            ("none", ..) => None,
+            ("key-file", false, _) => return Err(needs(Source::KeyFile)),
+            ("kms", _, false) => return Err(needs(Source::Kms)),
+            ("key-file", ..) | (_, true, false) => Some(Source::KeyFile),
+            (_, _, true) => Some(Source::Kms),
+            (_, false, false) => None,
+        };
+        Ok(MasterKeys { key_file, kms, wrap_with })
+    }
+
+    /// Checks that the key file is usable, if it is to wrap keys.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or holds no valid key.
+    pub fn check_key_file(&self) -> Result<(), Error> {
+        let path = self.key_file.as_ref().filter(|_| self.wrap_with == Some(Source::KeyFile));
+        path.map_or(Ok(()), |path| KeyFile::read(path).map(drop))
+    }
+
+    /// Returns the key that [`MasterKeys::wrap`] would use, if encryption is on.
+    pub(super) async fn current(&self) -> Result<Option<MasterKey>, Error> {
+        Ok(match (self.wrap_with, &self.key_file, &self.kms) {
+            (Some(Source::KeyFile), Some(path), _) => Some(KeyFile::read(path)?.current()),
+            (Some(Source::Kms), _, Some(kms)) => Some(kms.current().await?),
+            _ => None,
+        })
+    }
+
+    /// Wraps `key`, and verifies that the result can be unwrapped.
+    pub(super) async fn wrap(&self, key: &DataKey) -> Result<WrappedKey, Error> {
+        let wrapped = match (self.wrap_with, &self.key_file, &self.kms) {
+            (Some(Source::KeyFile), Some(path), _) => KeyFile::read(path)?.wrap(key),
+            (Some(Source::Kms), _, Some(kms)) => kms.wrap(key).await?,
+            _ => return Err(Error::Disabled),
+        };
+        self.unwrap(&wrapped, key.id()).await.map(|_| wrapped)
+    }
+
+    /// Unwraps the data key `id`.
+    pub(super) async fn unwrap(&self, wrapped: &WrappedKey, id: KeyId) -> Result<DataKey, Error> {
+        let verified = |secret: Zeroizing<Vec<u8>>| {
+            let key = secret[..].try_into().map(|bytes| DataKey::new(Zeroizing::new(bytes)));
+            let reason = || format!("master key {} does not yield data key {id}", wrapped.master);
+            key.ok().filter(|key| key.id() == id).ok_or_else(reason)
+        };
+        match (wrapped.master.source, &self.key_file, &self.kms) {
+            (Source::KeyFile, Some(path), _) => {
+                let file = KeyFile::read(path)?;
+                verified(file.unwrap(wrapped)?).map_err(|reason| file.error(reason))
+            }
+            (Source::Kms, _, Some(kms)) => {
+                verified(kms.unwrap(wrapped).await?).map_err(|reason| kms.error(reason))
+            }
+            _ => Err(Error::NoSource(wrapped.master.clone())),
+        }
+    }
+}
+
+impl Source {
+    /// Returns the flag that names the source.
+    pub(super) fn flag(self) -> &'static str {
+        match self {
+            Source::KeyFile => "--encryption-key-file",
+            Source::Kms => "--encryption-kms",
+        }
+    }
+}
+
+impl fmt::Display for MasterKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let source = self.source.flag().trim_start_matches("--encryption-");
+        // A plugin chooses the ID.
+        write!(f, "{source}:{}", self.id.escape_debug())
+    }
+}
+
+impl From<Base64> for String {
+    fn from(bytes: Base64) -> String {
+        BASE64_STANDARD.encode(bytes.0)
+    }
+}
+
+impl TryFrom<String> for Base64 {
+    type Error = base64::DecodeError;
+
+    fn try_from(text: String) -> Result<Base64, base64::DecodeError> {
+        BASE64_STANDARD.decode(text).map(Base64)
+    }
+}

@@ -1,0 +1,84 @@
+//! Tests of the key store with key files. `tests/interop` has those with a KMS plugin.
+
+use std::fs;
+
+use tempfile::TempDir;
+
+use super::*;
+
+const OLD: &str = "0123456789abcdef0123456789abcdef";
+const NEW: &str = "fedcba9876543210fedcba9876543210";
+
+/// Opens the keys in `dir` with a key file that has `content`.
+async fn open(dir: &TempDir, content: impl AsRef<[u8]>, with: &str) -> Result<KeyStore, Error> {
+    let file = dir.path().join("master");
+    fs::write(&file, content).unwrap();
+    KeyStore::open(dir.path(), &MasterKeys::from_flags(file.to_str().unwrap(), "", with).unwrap())
+        .await
+}
+
+#[tokio::test]
+async fn key_file_is_read_as_editors_save_it() {
+    let dir = TempDir::new().unwrap();
+    let active = open(&dir, OLD, "auto").await.unwrap().keyring().active();
+    let text = format!("\u{feff}# master keys\r\n\r\n  {NEW}\r\n{OLD}\t\r\n");
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for content in [text.into_bytes(), utf16, format!("{NEW}\n\u{feff}{OLD}").into_bytes()] {
+        assert_eq!(open(&dir, content, "auto").await.unwrap().keyring().active(), active);
+    }
+    for (content, cause) in [
+        (&b"# none\n"[..], "has no key"),
+        (&[0x80; 32], "not a text file"),
+        (NEW.as_bytes(), "lacks master key"),
+    ] {
+        let error = open(&dir, content, "auto").await.err().unwrap().to_string();
+        assert!(error.contains(cause) && !error.contains(NEW), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn keys_are_rewrapped_only_while_the_old_master_key_is_there() {
+    let dir = TempDir::new().unwrap();
+    let keys = open(&dir, OLD, "auto").await.unwrap();
+    let (file, stored) = (dir.path().join("master"), keys.list().borrow());
+    fs::write(&file, NEW).unwrap();
+    assert!(keys.rewrap().await.is_err());
+    assert_eq!(file::read(dir.path()).unwrap(), *stored);
+    fs::write(&file, format!("{NEW}\n{OLD}")).unwrap();
+    keys.rewrap().await.unwrap();
+    assert_eq!(open(&dir, NEW, "auto").await.unwrap().keyring().active(), stored.active);
+}
+
+#[tokio::test]
+async fn key_that_cannot_be_stored_is_never_used() {
+    let dir = TempDir::new().unwrap();
+    let keys = open(&dir, OLD, "auto").await.unwrap();
+    let active = keys.keyring().active();
+    fs::create_dir(dir.path().join("keys.json.new")).unwrap();
+    assert!(keys.rotate().await.is_err());
+    assert_eq!((keys.keyring().active(), keys.list().borrow().keys.len()), (active, 1));
+}
+
+#[tokio::test]
+async fn file_is_deleted_with_its_last_key() {
+    let dir = TempDir::new().unwrap();
+    open(&dir, OLD, "auto").await.unwrap().mark_encrypted().await.unwrap();
+    assert!(!has_plaintext(dir.path()));
+    let keys = open(&dir, OLD, "none").await.unwrap();
+    assert!(has_plaintext(dir.path()) && matches!(keys.rotate().await, Err(Error::Disabled)));
+    keys.remove(&keys.keyring().idle()).await.unwrap();
+    assert!(!KeyStore::is_needed(dir.path(), &MasterKeys::default()));
+}
+
+/// Every later release must open this file.
+#[tokio::test]
+async fn format_1_stays_readable() {
+    let dir = TempDir::new().unwrap();
+    let text = include_str!("format_1.json");
+    fs::write(dir.path().join(KEYS_FILE), text).unwrap();
+    let active = open(&dir, OLD, "auto").await.unwrap().keyring().active().unwrap();
+    assert!(text.contains(&format!(r#""active": "{active}""#)));
+    fs::write(dir.path().join(KEYS_FILE), text.replace(r#""format": 1"#, r#""format": 2"#))
+        .unwrap();
+    assert!(open(&dir, OLD, "auto").await.err().unwrap().to_string().contains("has format 2"));
+}

@@ -1,0 +1,233 @@
+//! Brings a running member's files in line with its data keys, and the data keys with its master
+//! key. The same steps encrypt, decrypt and rotate, and they resume after a restart. They involve
+//! neither Raft nor other members.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::{Error, Quota, uncancelled};
+use crate::{
+    key_store::{self, KeyStore, Source},
+    storage::{self, Storage, off_thread},
+};
+use base::{
+    data_dir::{self, ETCD_FILES_DIR},
+    encryption::{KeyId, KeyUsage},
+    log::LogReader,
+    proto::encryption::{DataKeyStatus, EncryptionStatus},
+    sync::watch,
+    telemetry::METRICS,
+};
+
+/// Pause between two rewritten files, which leaves the disk to writes.
+const STEP_PAUSE: Duration = Duration::from_millis(20);
+
+/// Pause after an error, and while readers keep replaced files open.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Intervals between checks of the master key. A KMS may charge for each.
+const KEY_FILE_INTERVAL: Duration = Duration::from_secs(1);
+const KMS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The encryption tasks of a member that has data keys. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Encryption(Arc<Inner>);
+
+/// Dependencies of [`Encryption`].
+pub(crate) struct EncryptionDeps {
+    pub(crate) keys: KeyStore,
+    pub(crate) storage: Storage,
+    pub(crate) log: LogReader,
+    pub(crate) quota: Quota,
+}
+
+struct Inner {
+    deps: EncryptionDeps,
+    progress: watch::Sender<Progress>,
+}
+
+#[derive(Clone, Default)]
+struct Progress {
+    /// As of the last scan.
+    usage: KeyUsage,
+    plaintext_dirs: Vec<String>,
+    master_key_error: String,
+    /// The oldest data key when the master keys were checked. Their error may end with that key.
+    checked_key: Option<KeyId>,
+    rewrite_error: String,
+}
+
+/// The result of a step of rewriting.
+enum Step {
+    Rewrote,
+    /// Only files that are about to be deleted are left.
+    Waiting,
+    Done,
+}
+
+impl Encryption {
+    pub(crate) fn new(deps: EncryptionDeps) -> Encryption {
+        Encryption(Arc::new(Inner { deps, progress: watch::Sender::new(Progress::default()) }))
+    }
+
+    /// Runs until it is dropped.
+    pub(crate) async fn run(&self) {
+        tokio::join!(self.rewrite_files(), self.watch_master_key());
+    }
+
+    /// Creates a data key, and returns its ID. Files are rewritten in the background.
+    ///
+    /// # Errors
+    /// Fails if encryption is off, or the key cannot be wrapped or stored.
+    pub(crate) async fn rotate(&self) -> Result<KeyId, Error> {
+        let keys = self.0.deps.keys.clone();
+        uncancelled(async move { keys.rotate().await.map_err(|e| Error::Refused(e.to_string())) })
+            .await
+    }
+
+    /// Returns the status, or `None` once all files have been decrypted.
+    pub(crate) fn status(&self) -> Option<EncryptionStatus> {
+        let EncryptionDeps { keys, storage, log, .. } = &self.0.deps;
+        let (list, progress) = (keys.list().borrow(), self.0.progress.borrow());
+        let scanned = |id| progress.usage.get(&id).copied().unwrap_or(0);
+        let key = |key: &key_store::StoredKey| DataKeyStatus {
+            id: key.id.to_string(),
+            is_active: list.active == Some(key.id),
+            created_unix_ms: key.created_unix_ms,
+            master_key: key.wrapped.master.to_string(),
+            bytes: match list.is_changing() {
+                true => scanned(Some(key.id)),
+                false => storage.file_bytes() + log.bytes(),
+            },
+        };
+        (!list.keys.is_empty()).then(|| EncryptionStatus {
+            is_enabled: list.active.is_some(),
+            is_rewriting: list.is_changing(),
+            keys: list.keys.iter().map(key).collect(),
+            plaintext_bytes: scanned(None),
+            plaintext_dirs: progress.plaintext_dirs.clone(),
+            master_key_error: match progress.checked_key == list.oldest() {
+                true => progress.master_key_error.clone(),
+                false => String::new(),
+            },
+            rewrite_error: progress.rewrite_error.clone(),
+        })
+    }
+
+    async fn rewrite_files(&self) {
+        let mut list = self.0.deps.keys.list();
+        loop {
+            list.mark_unchanged();
+            let step = self.step().await;
+            self.report(
+                |p| &mut p.rewrite_error,
+                step.as_ref().err(),
+                "cannot rewrite files with the active data key",
+            );
+            match step {
+                Ok(Step::Rewrote) => sleep(STEP_PAUSE).await,
+                Ok(Step::Waiting) | Err(_) => sleep(RETRY_PAUSE).await,
+                // The sender outlives this task.
+                Ok(Step::Done) => drop(list.changed().await),
+            }
+        }
+    }
+
+    async fn step(&self) -> anyhow::Result<Step> {
+        let (keys, this) = (&self.0.deps.keys, self.clone());
+        // Before the scan, which would miss a file that is created with one of them later.
+        let (active, mut unused) = (keys.keyring().active(), keys.keyring().idle());
+        let usage = off_thread(move || this.scan()).await?;
+        unused.retain(|id| !usage.contains_key(&Some(*id)));
+        let is_uniform = usage.keys().all(|id| *id == active);
+        self.0.progress.send_modify(|progress| progress.usage = usage);
+        if !is_uniform {
+            return self.rewrite_next().await;
+        }
+        let list = keys.list().borrow();
+        if !list.is_changing() {
+            return Ok(Step::Done);
+        }
+        if list.keys.len() > unused.len() + usize::from(active.is_some()) {
+            return Ok(Step::Waiting);
+        }
+        if let Some(data_key) = active {
+            keys.mark_encrypted().await?;
+            keys.remove(&unused).await?;
+            info!(%data_key, "all files are encrypted with the active data key");
+        } else {
+            let storage = self.0.deps.storage.clone();
+            off_thread(move || storage.mark_decrypted()).await?;
+            keys.remove(&unused).await?;
+            info!("all files are decrypted; the encryption flags can be removed");
+        }
+        Ok(Step::Done)
+    }
+
+    fn scan(&self) -> anyhow::Result<KeyUsage> {
+        let mut usage = storage::key_usage(&data_dir::state_dir(self.0.deps.keys.dir()))?;
+        for (id, bytes) in self.0.deps.log.key_usage()? {
+            *usage.entry(id).or_default() += bytes;
+        }
+        Ok(usage)
+    }
+
+    async fn rewrite_next(&self) -> anyhow::Result<Step> {
+        let EncryptionDeps { storage, log, quota, .. } = &self.0.deps;
+        anyhow::ensure!(!quota.is_disk_nearly_full(), "the disk is nearly full");
+        let (storage, log) = (storage.clone(), log.clone());
+        if let Some(installed) = off_thread(move || log.rekey_step()).await? {
+            installed.await?;
+            return Ok(Step::Rewrote);
+        }
+        let has_rewritten = off_thread(move || storage.rekey_step()).await?;
+        Ok(if has_rewritten { Step::Rewrote } else { Step::Waiting })
+    }
+
+    async fn watch_master_key(&self) {
+        let keys = &self.0.deps.keys;
+        let interval = match keys.masters().wrap_with {
+            Some(Source::KeyFile) => KEY_FILE_INTERVAL,
+            Some(Source::Kms) => KMS_INTERVAL,
+            None => return,
+        };
+        loop {
+            let dir = keys.dir().to_owned();
+            let dirs = off_thread(move || plaintext_dirs(&dir)).await;
+            let oldest = keys.list().borrow().oldest();
+            let error = keys.rewrap().await.err();
+            METRICS.admin.master_key_unavailable.set(error.is_some().into());
+            self.report(
+                |p| &mut p.master_key_error,
+                error,
+                "the master key is unavailable; this member serves on, but could not restart",
+            );
+            self.0.progress.send_modify(|p| (p.plaintext_dirs, p.checked_key) = (dirs, oldest));
+            sleep(interval).await;
+        }
+    }
+
+    /// Keeps an error for the status, or clears it, and logs it if it is new.
+    fn report(
+        &self,
+        field: fn(&mut Progress) -> &mut String,
+        error: Option<impl ToString>,
+        message: &str,
+    ) {
+        let error = error.map(|error| error.to_string()).unwrap_or_default();
+        self.0.progress.send_modify(|progress| {
+            if std::mem::replace(field(progress), error.clone()) != error && !error.is_empty() {
+                warn!(error, "{message}");
+            }
+        });
+    }
+}
+
+/// Returns the directories in the data directory that hold earlier data without encryption.
+fn plaintext_dirs(data_dir: &Path) -> Vec<String> {
+    let dirs = data_dir::former_data(data_dir).into_iter().chain([data_dir.join(ETCD_FILES_DIR)]);
+    let plain = dirs.filter(|dir| dir.exists() && key_store::has_plaintext(dir));
+    plain.map(|dir| dir.display().to_string()).collect()
+}
