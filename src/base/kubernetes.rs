@@ -92,9 +92,11 @@ fn truncate(text: &str) -> String {
 }
 
 fn escape(text: &str) -> String {
-    let escape_char =
-        |c: char| if c.is_control() { c.escape_debug().to_string() } else { c.into() };
-    text.chars().map(escape_char).collect()
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control() { escaped.extend(c.escape_debug()) } else { escaped.push(c) }
+    }
+    escaped
 }
 
 fn text(bytes: &[u8]) -> String {

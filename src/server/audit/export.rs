@@ -42,6 +42,8 @@ pub enum ExportError {
 pub struct Exporter {
     chain: Chain,
     last: LastLine,
+    /// The value of `last.time`, which the records of a batch share.
+    unix_ms: Option<i64>,
 }
 
 /// The fields of the last line that say where to continue.
@@ -110,7 +112,7 @@ impl Exporter {
     pub fn open(to: &Destination, view: &mvcc::View) -> Result<Exporter, ExportError> {
         let (chain, last) = Chain::open(to, CHANGES)?;
         let last = last.and_then(|line| serde_json::from_value(line).ok()).unwrap_or_default();
-        let mut exporter = Exporter { chain, last };
+        let mut exporter = Exporter { chain, last, unix_ms: None };
         if !exporter.is_of_history(view)? {
             exporter.skip_to("reset", (0, 0), 0);
         }
@@ -190,7 +192,7 @@ impl Exporter {
         self.chain.append(&serde_json::json!({
             "event": event, "sequence": sequence, "revision": revision, "count": count,
         }));
-        self.last = LastLine { sequence, revision, ..LastLine::default() };
+        (self.last, self.unix_ms) = (LastLine { sequence, revision, ..LastLine::default() }, None);
     }
 
     fn write(
@@ -204,8 +206,11 @@ impl Exporter {
             let from = main.map(|main| SubRevision { main, sub: self.last.next.unwrap_or(0) });
             let (changed, next) =
                 from.map(|from| keys.read(from, KEYS_PER_LINE)).transpose()?.unwrap_or_default();
-            self.last =
-                LastLine { sequence, revision, index, time: format_time(record.unix_ms), next };
+            let time = match self.unix_ms.replace(record.unix_ms) == Some(record.unix_ms) {
+                true => std::mem::take(&mut self.last.time),
+                false => format_time(record.unix_ms),
+            };
+            self.last = LastLine { sequence, revision, index, time, next };
             fail::fail_point!("audit-line-dropped", sequence % 16 == 0, |_| Ok(()));
             self.chain.append(&ChangeLine::new(record, &changed, &self.last));
             if self.chain.pending_bytes() > BATCH_BYTES {

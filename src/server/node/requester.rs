@@ -3,7 +3,7 @@
 //! Requests about keys, leases and users pass their [`Client`] to the proposer. An administrative
 //! request may cause several commands through many layers, so its origin is kept with its task.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{fmt::Write, net::SocketAddr, sync::Arc};
 
 use base::{proto::audit::Origin, types::MemberId};
 
@@ -29,10 +29,17 @@ impl Client {
         Origin {
             user: cut(user),
             certificate: self.certificate.as_deref().map(cut).unwrap_or_default(),
-            address: self.address.map(|address| address.to_string()).unwrap_or_default(),
+            address: self.address.map(format_address).unwrap_or_default(),
             member: member.0,
         }
     }
+}
+
+/// Like `to_string`, with one allocation for an IPv4 address. This runs for every audited write.
+fn format_address(address: SocketAddr) -> String {
+    let mut text = String::with_capacity("255.255.255.255:65535".len());
+    write!(text, "{address}").expect("a string takes all text");
+    text
 }
 
 /// Runs `work`, and attributes the internal commands that it proposes to `origin`.
