@@ -1,7 +1,7 @@
 # Benchmarks: `make bench SUITE=name`. ROWS=a,b selects scenarios. Uses the variables of tests/tests.mk.
 
 # Each of these updates the page of the same name in docs/reference/benchmarks/, which lists its options.
-PAGE_SUITES := performance availability backup-restore migration rate-limits kubernetes fault-tests
+PAGE_SUITES := performance availability backup-restore migration rate-limits security kubernetes fault-tests
 # These only print their results.
 SMALL_SUITES := failover rolling-restart micro
 BENCH_SUITES := $(PAGE_SUITES) $(SMALL_SUITES)
@@ -46,6 +46,9 @@ bench-backup-restore:
 
 bench-migration bench-rate-limits: bench-%:
 	@server=$(SHIPPED_BIN) && benches/$*.sh $$server $(PEERS)/etcd $(call split,$(ROWS))
+
+bench-security:
+	@server=$(SHIPPED_BIN) && benches/security.sh $$server $(call split,$(ROWS))
 
 bench-kubernetes:
 	@benches/kubernetes.sh $(call split,$(ROWS))

@@ -7,7 +7,8 @@ import (
 )
 
 // StartCluster starts members with mutual TLS in a new directory, with the flags that measurements give them.
-func (a *Authority) StartCluster(binary, home string, size int, client Pair) (*Cluster, error) {
+// The functions may change each member first.
+func (a *Authority) StartCluster(binary, home string, size int, client Pair, configure ...func(*Member)) (*Cluster, error) {
 	served, err := a.Issue(filepath.Base(home))
 	shown, unread := a.ClientTLS(client)
 	if err = errors.Join(err, unread, os.MkdirAll(home, 0o755)); err != nil {
@@ -18,6 +19,11 @@ func (a *Authority) StartCluster(binary, home string, size int, client Pair) (*C
 		return nil, err
 	}
 	c.TLS = shown
+	for _, change := range configure {
+		for _, m := range c.Members {
+			change(m)
+		}
+	}
 	// Without a port of its own for pages, etcd's gRPC costs several times as much with TLS.
 	flags := []string{"--listen-client-http-urls=https://127.0.0.1:0", "--watch-progress-notify-interval=5s"}
 	if err := c.Start(append(flags, a.MemberFlags(served)...)...); err != nil {

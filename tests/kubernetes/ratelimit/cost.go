@@ -73,30 +73,42 @@ func (r ratios) worse() string {
 func comparePair(ctx context.Context, now, before *store, puts, gets *ratios) error {
 	ctx, done := context.WithCancel(ctx)
 	defer done()
-	both := [2]*loaded{{store: now}, {store: before}}
+	both, err := connect(ctx, now, before)
+	if err == nil {
+		err = puts.add(ctx, both, randomPut)
+	}
+	if err != nil {
+		return err
+	}
+	return gets.add(ctx, both, randomGet)
+}
+
+// connect gives two stores their clients, until the context ends.
+func connect(ctx context.Context, first, second *store) ([2]*loaded, error) {
+	both := [2]*loaded{{store: first}, {store: second}}
 	for _, l := range both {
 		for range costClients {
 			client, err := l.client("one")
 			if err != nil {
-				return err
+				return both, err
 			}
 			context.AfterFunc(ctx, func() { client.Close() })
 			l.clients = append(l.clients, pb.NewKVClient(client.ActiveConnection()))
 		}
 	}
-	key := func() []byte { return fmt.Appendf(nil, "cost/%011d", rand.IntN(costKeys)) }
-	put := func(ctx context.Context, kv pb.KVClient) error {
-		_, err := kv.Put(ctx, &pb.PutRequest{Key: key(), Value: value(costBytes)})
-		return err
-	}
-	get := func(ctx context.Context, kv pb.KVClient) error {
-		_, err := kv.Range(ctx, &pb.RangeRequest{Key: key()})
-		return err
-	}
-	if err := puts.add(ctx, both, put); err != nil {
-		return err
-	}
-	return gets.add(ctx, both, get)
+	return both, nil
+}
+
+func costKey(number int) []byte { return fmt.Appendf(nil, "cost/%011d", number) }
+
+func randomPut(ctx context.Context, kv pb.KVClient) error {
+	_, err := kv.Put(ctx, &pb.PutRequest{Key: costKey(rand.IntN(costKeys)), Value: value(costBytes)})
+	return err
+}
+
+func randomGet(ctx context.Context, kv pb.KVClient) error {
+	_, err := kv.Range(ctx, &pb.RangeRequest{Key: costKey(rand.IntN(costKeys))})
+	return err
 }
 
 // add loads both stores in turns.

@@ -1,5 +1,5 @@
 // Ratelimit lets one tenant want far more than its budget, and prints what it and the others get, as rows of a
-// table of targets.
+// table of targets. It also compares the CPU time of builds and of security features.
 package main
 
 import (
@@ -30,6 +30,8 @@ type options struct {
 	binaries, server, before, etcd, home string
 	time                                 time.Duration
 	seed                                 uint64
+	// configure changes each member before it starts.
+	configure []func(*members.Member)
 }
 
 // store is three members with mutual TLS. Tenants are told apart by their certificates.
@@ -68,7 +70,7 @@ func main() {
 		case "cost":
 			err = o.measureCost(ctx)
 		default:
-			err = errors.New("it is none of tenants, api-server, prices and cost")
+			err = o.measureSecurity(ctx, name)
 		}
 		if err != nil {
 			log.Fatalf("%s: %v", name, err)
@@ -95,7 +97,7 @@ func (o options) with(ctx context.Context, binary, name string, measure func(con
 	if err != nil {
 		return err
 	}
-	if s.Cluster, err = s.authority.StartCluster(binary, filepath.Join(home, "store"), 3, admin); err != nil {
+	if s.Cluster, err = s.authority.StartCluster(binary, filepath.Join(home, "store"), 3, admin, o.configure...); err != nil {
 		return err
 	}
 	defer s.End()

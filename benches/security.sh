@@ -1,0 +1,23 @@
+#!/bin/bash
+# The CPU time of auditing and encryption: `make bench SUITE=security`. Run on an idle machine.
+# Exits with status 1 if a target is missed.
+#
+#   security.sh SERVER [ROW...]     ROW: audit, audit-log, encryption, cold-get or neither; default: all
+#
+# `neither` compares with the binary in BASELINE.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+export table=docs/reference/benchmarks/security.md
+# shellcheck source=/dev/null
+. benches/rows.sh
+server=$(realpath "$1")
+rows=("${@:2}")
+[ ${#rows[@]} -gt 0 ] || rows=(audit audit-log encryption cold-get neither)
+
+for name in "${rows[@]}"; do
+    before=
+    [ "$name" != neither ] || before=$(realpath "${BASELINE:?the scenario neither needs a binary to compare with}")
+    rows_of ratelimit -server "$server" -before "$before" "$name"
+done
+exit "${missed:?}"

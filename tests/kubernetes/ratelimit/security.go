@@ -1,0 +1,164 @@
+package main
+
+// The CPU time that auditing and encryption at rest add to a request.
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"log"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync/atomic"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"orrery.invalid/tests/members"
+)
+
+// coldBytes is the size of a value when the keys are to exceed the caches: 100 MB against 18 MiB.
+const coldBytes = 1024
+
+// featureCost is a cluster with a feature against one without it.
+type featureCost struct {
+	what string
+	// target is the highest acceptable increase, in per cent.
+	target float64
+	// feature changes the members of the first cluster, and common those of both. Either may be nil.
+	feature, common func(*members.Member)
+	// prepare runs before the load. isFirst is true for the cluster with the feature.
+	prepare func(ctx context.Context, l *loaded, isFirst bool) error
+	request request
+}
+
+func (o options) measureSecurity(ctx context.Context, name string) error {
+	dir, err := os.MkdirTemp("", "orrery-key-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	keyFile, err := members.WriteSecret(dir, "key")
+	if err != nil {
+		return err
+	}
+	encrypt := func(m *members.Member) { m.Set("--encryption-key-file", keyFile) }
+	small := func(m *members.Member) { m.Set("--memory-budget-bytes", fmt.Sprint(32<<20)) }
+	earlier := func(m *members.Member) { m.Path = o.before }
+	switch name {
+	case "audit":
+		return o.compare(ctx, featureCost{"put with auditing", 3, nil, nil, enableAudit, randomPut}, nil)
+	case "audit-log":
+		return o.compare(ctx, featureCost{"put with auditing and an audit log on every member", 3, (*members.Member).Audit, nil, enableAudit, randomPut}, nil)
+	case "encryption":
+		return o.compare(ctx, featureCost{"put with encryption", 5, encrypt, nil, nil, randomPut}, nil)
+	case "cold-get":
+		return o.compare(ctx, featureCost{"get that misses the cache, with encryption", 15, encrypt, small, fillCold, randomGet}, nil)
+	case "neither":
+		return o.compare(ctx, featureCost{"put with neither, relative to a build without both", 1, nil, nil, nil, randomPut}, earlier)
+	}
+	return errors.New("there is no such scenario")
+}
+
+// compare prints the mean increase over several pairs of clusters. baseline changes the members of the second.
+func (o options) compare(ctx context.Context, c featureCost, baseline func(*members.Member)) error {
+	o.time /= pairs
+	sides := [2]options{o, o}
+	for at, own := range []func(*members.Member){c.feature, baseline} {
+		sides[at].configure = slices.DeleteFunc([]func(*members.Member){c.common, own}, func(f func(*members.Member)) bool { return f == nil })
+	}
+	var measured ratios
+	for pair := range pairs {
+		// Neither is always the one that starts first.
+		err := sides[pair%2].with(ctx, o.server, fmt.Sprint("first-", pair), func(ctx context.Context, first *store) error {
+			return sides[1-pair%2].with(ctx, o.server, fmt.Sprint("second-", pair), func(ctx context.Context, second *store) error {
+				stores := [2]*store{first, second}
+				return c.measure(ctx, stores[pair%2], stores[1-pair%2], &measured)
+			})
+		})
+		if err != nil {
+			return err
+		}
+	}
+	var sum, squares float64
+	for _, yield := range measured.yields {
+		increase := 100 * (1/yield - 1)
+		sum, squares = sum+increase, squares+increase*increase
+	}
+	mean := sum / pairs
+	log.Printf("%s: %+.1f %%, with a standard error of %.1f", c.what, mean, math.Sqrt((squares/pairs-mean*mean)/(pairs-1)))
+	row(c.what, fmt.Sprintf("%+.1f", mean), "<=", c.target, "%")
+	return nil
+}
+
+func (c featureCost) measure(ctx context.Context, with, without *store, measured *ratios) error {
+	ctx, done := context.WithCancel(ctx)
+	defer done()
+	both, err := connect(ctx, with, without)
+	for at, l := range both {
+		if err == nil && c.prepare != nil {
+			err = c.prepare(ctx, l, at == 0)
+		}
+	}
+	// The kernel may have evicted the files of the cluster that was prepared first, while it was idle.
+	for _, l := range both {
+		err = errors.Join(err, cacheTables(l))
+	}
+	if err != nil {
+		return err
+	}
+	return measured.add(ctx, both, c.request)
+}
+
+// cacheTables reads the members' table files into the page cache.
+func cacheTables(l *loaded) error {
+	for _, m := range l.Members {
+		// The pattern is valid.
+		tables, _ := filepath.Glob(filepath.Join(m.Argument("--data-dir"), "state/state-*/*.sst"))
+		for _, table := range tables {
+			if _, err := os.ReadFile(table); err != nil && !errors.Is(err, os.ErrNotExist) {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func enableAudit(_ context.Context, l *loaded, isFirst bool) (err error) {
+	if isFirst {
+		_, err = l.tool.Do("audit", "enable")
+	}
+	return err
+}
+
+// fillCold writes every key with a value that does not compress, and moves them all to table files.
+func fillCold(ctx context.Context, l *loaded, _ bool) error {
+	var written atomic.Int64
+	put := func(ctx context.Context, kv pb.KVClient) error {
+		random := make([]byte, coldBytes)
+		// It never fails.
+		_, _ = rand.Read(random)
+		// Neighbours in key order must not share a block.
+		number := int(written.Add(1)) * 7919 % costKeys
+		_, err := kv.Put(ctx, &pb.PutRequest{Key: costKey(number), Value: random})
+		return err
+	}
+	for written.Load() < costKeys {
+		if _, err := l.load(ctx, put); err != nil {
+			return err
+		}
+	}
+	client, err := l.client("one")
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	for _, endpoint := range l.Endpoints() {
+		if _, err := client.Defragment(ctx, endpoint); err != nil {
+			return err
+		}
+	}
+	return nil
+}
