@@ -37,11 +37,12 @@ const POISONED: &str = "lock poisoned";
 pub(super) struct InlineExecutor {
     spawner: Spawner,
     in_flight: FuturesUnordered<BoxFuture<'static, ()>>,
+    time_slice: Duration,
 }
 
 impl InlineExecutor {
     pub(super) fn new(spawner: Spawner) -> InlineExecutor {
-        InlineExecutor { spawner, in_flight: FuturesUnordered::new() }
+        InlineExecutor { spawner, in_flight: FuturesUnordered::new(), time_slice: TIME_SLICE }
     }
 
     /// Drives the connection and its RPCs until the connection closes.
@@ -75,7 +76,7 @@ impl InlineExecutor {
     fn poll_slice(&mut self, cx: &mut Context<'_>) -> bool {
         let start = Instant::now();
         while let Poll::Ready(Some(())) = self.in_flight.poll_next_unpin(cx) {
-            if start.elapsed() > TIME_SLICE {
+            if start.elapsed() > self.time_slice {
                 return true;
             }
         }
@@ -118,6 +119,8 @@ mod tests {
         });
         let connection = connection(&spawner, calls.collect(), &polled);
         let mut calls = InlineExecutor::new(spawner.clone());
+        // A busy machine could preempt this thread for longer than a slice.
+        calls.time_slice = Duration::MAX;
         {
             let connection = std::pin::pin!(connection);
             let mut running = std::pin::pin!(calls.run(connection));
