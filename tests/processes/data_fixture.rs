@@ -256,11 +256,11 @@ async fn rejects_data_dir_of_newer_format() {
     fs::write(&identity, before).unwrap();
     let segment = segment(&dir);
     let mut bytes = fs::read(&segment).unwrap();
-    bytes[FORMAT_FIELD].copy_from_slice(&2_u32.to_le_bytes());
+    bytes[FORMAT_FIELD].copy_from_slice(&3_u32.to_le_bytes());
     fs::write(&segment, bytes).unwrap();
     cluster.restart(&[0]).await.unwrap_err();
     let new_log = cluster.log(0)[log.len()..].to_owned();
-    assert!(new_log.contains("format 2"), "{new_log}");
+    assert!(new_log.contains("format 3"), "{new_log}");
 }
 
 /// The handshake has only the fields common to all formats: magic, format, length and checksum.

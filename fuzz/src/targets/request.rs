@@ -38,7 +38,6 @@ use crate::{
 use base::{
     proto::{
         audit::{AuditSet, BlameRequest},
-        encryption::RotateKeysRequest,
         care::{
             CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest, SetMembersRequest,
         },
@@ -48,6 +47,7 @@ use base::{
             ClustersSwitchRequest,
         },
         diagnosis::DiagnoseRequest,
+        encryption::RotateKeysRequest,
         etcdserverpb::{
             self, AlarmRequest, DefragmentRequest, DowngradeRequest, HashKvRequest, HashRequest,
             LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, MemberAddRequest,
