@@ -46,7 +46,7 @@ pub(super) struct Output {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Save a snapshot of a running member to a file.
-    Save(save::Arguments),
+    Save(Box<save::Arguments>),
     #[command(flatten)]
     Offline(Offline),
 }
@@ -74,7 +74,7 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
 
 fn execute(args: Arguments) -> Result<String, Failure> {
     match args.command {
-        Command::Save(args) => save::run(args),
+        Command::Save(args) => save::run(*args),
         Command::Offline(offline) => offline.run(&args.output),
     }
 }
