@@ -28,7 +28,7 @@ mod server {
         change: impl FnOnce(&mut Vec<u8>),
     ) -> Option<BackupChunk> {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/token/ec.key");
-        let key = encryption::Key::read(file.as_ref()).expect("any long file is a key");
+        let key = encryption::Keys::read(file.as_ref(), &[]).expect("any long file is a key");
         let mut object = Vec::from(key.encrypt("name", chunk));
         change(&mut object);
         key.decrypt("name", object.into()).ok()

@@ -3,10 +3,7 @@
 //! The input is a flags byte and the length of the first segment in 8-byte words, followed by the
 //! first and second segment files.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
