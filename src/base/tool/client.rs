@@ -298,7 +298,8 @@ impl Connection {
     }
 }
 
-/// Like [`authenticate`], with a user name and password, if there are any.
+/// Authenticates with a user name and password and returns the token; `None` if `login` is `None`
+/// or authentication is disabled.
 ///
 /// # Errors
 /// Fails if the credentials are rejected or the call fails.
