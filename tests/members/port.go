@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"sync"
 	"syscall"
 )
 
@@ -15,6 +16,8 @@ const Loopback = "127.0.0.1"
 type Port struct {
 	Number  int
 	sockets []int
+	// closed is shared by the copies of a Port. A second close would hit a reused file descriptor.
+	closed *sync.Once
 }
 
 // Reserve finds a port that is free on all these addresses; on 127.0.0.1 if none is given.
@@ -23,7 +26,7 @@ func Reserve(addresses ...string) (Port, error) {
 		addresses = []string{Loopback}
 	}
 	for range 100 {
-		var port Port
+		port := Port{closed: new(sync.Once)}
 		var err error
 		for _, address := range addresses {
 			if err = port.bind(address); err != nil {
@@ -65,9 +68,14 @@ func (p *Port) bind(address string) error {
 // Address is the port on 127.0.0.1.
 func (p Port) Address() string { return fmt.Sprintf("%s:%d", Loopback, p.Number) }
 
-// Close lets the system give the port to others.
+// Close lets the system give the port to others. Later calls do nothing.
 func (p Port) Close() {
-	for _, socket := range p.sockets {
-		syscall.Close(socket)
+	if p.closed == nil {
+		return
 	}
+	p.closed.Do(func() {
+		for _, socket := range p.sockets {
+			syscall.Close(socket)
+		}
+	})
 }
