@@ -265,6 +265,11 @@ func startOutOfStep(t *testing.T, flags ...string) (*cluster, *watcher) {
 	eventually(t, patience, "the lease ends there", has(0))
 	link.cut(false)
 	w.until("out of step", hasState("OutOfStep"))
+	// After a slow comparison the next is postponed, for longer than the lease would last in a restored source.
+	link.held.Lock()
+	time.Sleep(2 * time.Second)
+	link.held.Unlock()
+	time.Sleep(time.Second)
 	return old, w
 }
 

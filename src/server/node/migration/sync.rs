@@ -176,9 +176,26 @@ impl SyncTask {
                 self.record_error(err).await;
             }
             if was_diverged && delay == RETRY_DIVERGED {
-                pace(start, delay).await;
+                tokio::select! {
+                    () = pace(start, delay) => {}
+                    () = self.wait_for_disconnect() => {}
+                }
             } else {
                 sleep(delay).await;
+            }
+        }
+    }
+
+    /// Returns once the source fails to answer on one connection, as it does during a restore. A
+    /// restored source must be verified at once: until then, nothing renews its leases.
+    async fn wait_for_disconnect(&self) {
+        let id = self.deps.connections.borrow().standby.cluster_id;
+        let link = self.source.link_preferring(id).await;
+        loop {
+            sleep(RETRY_DIVERGED).await;
+            let Ok(link) = &link else { return };
+            if link.head().await.is_err() {
+                return;
             }
         }
     }
