@@ -46,12 +46,13 @@ pub(super) fn unlock(config: &Config) -> anyhow::Result<Unlocked> {
     let data_dir = DataDir::open(&config.data_dir, token)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let keys = runtime.context("cannot start the runtime")?.block_on(open(config, &data_dir))?;
+    let Some(keys) = keys else { return Ok(Unlocked::Stopped) };
     // A process without encryption may have left plaintext there.
     match fs::remove_dir_all(data_dir.snapshots()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(error).with_context(|| data_dir.snapshots().display().to_string())
         }
-        Ok(()) | Err(_) => Ok(keys.map_or(Unlocked::Stopped, |keys| Unlocked::Ready(Some(keys)))),
+        Ok(()) | Err(_) => Ok(Unlocked::Ready(Some(keys))),
     }
 }
 
