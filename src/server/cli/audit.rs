@@ -7,7 +7,10 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::history::{blame::UNSUPPORTED, reader::Cluster};
+use super::{
+    history::{blame::UNSUPPORTED, reader::Cluster},
+    target::Target,
+};
 use base::{
     kubernetes,
     proto::{
@@ -15,8 +18,8 @@ use base::{
         care::MemberCare,
     },
     tool::{
-        Format, Output,
-        client::{Connection, rpc_failure},
+        Format,
+        client::rpc_failure,
         failure::{Failure, failed},
         print,
         table::{Column, table},
@@ -52,68 +55,56 @@ pub(super) struct Enable {
     target: Target,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Target {
-    #[command(flatten)]
-    output: Output,
-
-    #[command(flatten, next_help_heading = "Connection options")]
-    connection: Connection,
-}
-
 impl Command {
     pub(super) async fn run(self) -> Result<String, Failure> {
         match self {
             Command::Enable(Enable { reads, no_reads, target }) => {
                 let reads = reads.or(no_reads.then(Vec::new));
-                target.set(true, reads.map(|all| all.into_iter().map(Bytes::from).collect())).await
+                set(&target, true, reads.map(|all| all.into_iter().map(Bytes::from).collect()))
+                    .await
             }
-            Command::Disable(target) => target.set(false, None).await,
-            Command::Status(target) => target.status().await,
+            Command::Disable(target) => set(&target, false, None).await,
+            Command::Status(target) => status(&target).await,
             Command::Verify(arguments) => arguments.run(),
         }
     }
 }
 
-impl Target {
-    async fn set(&self, enabled: bool, reads: Option<Vec<Bytes>>) -> Result<String, Failure> {
-        let cluster = Cluster::connect(&self.connection).await?;
-        let members = members(&cluster).await?;
-        let read_prefixes = reads.unwrap_or_else(|| config(&members).read_prefixes);
-        let set = cluster.admin().set_audit(AuditSet { enabled, read_prefixes, unix_ms: 0 }).await;
-        let config = set.map_err(|status| match status.code() {
-            Code::Unimplemented => failed(UNSUPPORTED),
-            _ => rpc_failure(status),
-        })?;
-        if enabled && members.iter().all(|(_, status)| status.directory.is_empty()) {
-            eprintln!("Warning: no member has --audit-log-dir, so no audit log is written.");
-        }
-        Ok(match self.output.format {
-            Format::Json => format!("{:#}\n", config_json(config.get_ref())),
-            Format::Table => describe(config.get_ref()),
-        })
+async fn set(target: &Target, enabled: bool, reads: Option<Vec<Bytes>>) -> Result<String, Failure> {
+    let cluster = Cluster::connect(&target.connection).await?;
+    let members = members(&cluster).await?;
+    let read_prefixes = reads.unwrap_or_else(|| config(&members).read_prefixes);
+    let set = cluster.admin().set_audit(AuditSet { enabled, read_prefixes, unix_ms: 0 }).await;
+    let config = set.map_err(|status| match status.code() {
+        Code::Unimplemented => failed(UNSUPPORTED),
+        _ => rpc_failure(status),
+    })?;
+    if enabled && members.iter().all(|(_, status)| status.directory.is_empty()) {
+        eprintln!("Warning: no member has --audit-log-dir, so no audit log is written.");
     }
+    Ok(match target.output.format {
+        Format::Json => format!("{:#}\n", config_json(config.get_ref())),
+        Format::Table => describe(config.get_ref()),
+    })
+}
 
-    async fn status(&self) -> Result<String, Failure> {
-        let members = members(&Cluster::connect(&self.connection).await?).await?;
-        let config = config(&members);
-        print(&match self.output.format {
-            Format::Json => {
-                let mut json = config_json(&config);
-                json["members"] = members.iter().map(member_json).collect();
-                format!("{json:#}\n")
-            }
-            Format::Table => {
-                let columns = ["MEMBER", "CHANGES", "WRITTEN", "DIRECTORY", "LAST HASH"];
-                describe(&config)
-                    + "\n"
-                    + &table(columns.map(Column::left), members.iter().map(row))
-            }
-        });
-        match members.iter().find(|(_, status)| !status.error.is_empty()) {
-            Some((name, status)) => Err(failed(format!("{name}: {}", status.error))),
-            None => Ok(String::new()),
+async fn status(target: &Target) -> Result<String, Failure> {
+    let members = members(&Cluster::connect(&target.connection).await?).await?;
+    let config = config(&members);
+    print(&match target.output.format {
+        Format::Json => {
+            let mut json = config_json(&config);
+            json["members"] = members.iter().map(member_json).collect();
+            format!("{json:#}\n")
         }
+        Format::Table => {
+            let columns = ["MEMBER", "CHANGES", "WRITTEN", "DIRECTORY", "LAST HASH"];
+            describe(&config) + "\n" + &table(columns.map(Column::left), members.iter().map(row))
+        }
+    });
+    match members.iter().find(|(_, status)| !status.error.is_empty()) {
+        Some((name, status)) => Err(failed(format!("{name}: {}", status.error))),
+        None => Ok(String::new()),
     }
 }
 

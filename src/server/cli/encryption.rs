@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::history::reader::Cluster;
+use super::{history::reader::Cluster, target::Target};
 use base::{
     proto::{
         encryption::{DataKeyStatus, EncryptionStatus, RotateKeysRequest},
@@ -16,8 +16,8 @@ use base::{
         mark::format_time,
     },
     tool::{
-        Format, Output,
-        client::{Connection, rpc_failure},
+        Format,
+        client::rpc_failure,
         failure::{Failure, failed},
         print,
         table::{Column, table},
@@ -53,15 +53,6 @@ pub(super) enum Command {
         #[command(flatten)]
         target: Target,
     },
-}
-
-#[derive(Debug, Args)]
-pub(super) struct Target {
-    #[command(flatten)]
-    output: Output,
-
-    #[command(flatten, next_help_heading = "Connection options")]
-    connection: Connection,
 }
 
 /// What is known about one member.
