@@ -42,8 +42,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let command = services.file.iter().flat_map(|file| &file.message_type);
     let command = command.filter(|message| message.name() == "Command");
-    let operations =
-        command.flat_map(|message| &message.field).filter(|field| field.oneof_index.is_some());
+    let operations = command
+        .flat_map(|message| &message.field)
+        .filter(|field| field.oneof_index.is_some() && !field.proto3_optional());
     let commands: String = operations
         .map(|field| format!("{} {:?} ", variant_name(field.name()), field.name()))
         .collect();
@@ -71,7 +72,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Box large, rare fields to keep the frequently moved messages small.
         .boxed(".orrery.Command.operation.connection_set")
         .boxed(".orrery.Command.stamp")
-        .boxed(".orrery.Command.origin")
         .boxed(".orrery.MemberPublish.history")
         .boxed(".orrery.Command.operation.mirror")
         .boxed(".orrery.Command.operation.budgets_set")

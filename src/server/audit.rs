@@ -5,6 +5,8 @@
 
 pub mod chain;
 pub mod export;
+pub mod line;
+pub mod record;
 pub mod verify;
 
 use std::iter::Peekable;
@@ -22,6 +24,7 @@ use base::{
     proto::audit::{AuditPosition, AuditRecord, BlameRequest, BlameResponse, KeyBlame},
     types::{KeyRange, Revision},
 };
+use record::NewRecord;
 
 /// The streams of an audit log: the replicated records, and what only one member sees.
 pub const CHANGES: &str = "changes";
@@ -46,12 +49,12 @@ pub fn put_position(batch: &mut Batch<'_>, position: AuditPosition) {
 }
 
 /// Stores the record of a command that left the store at `revision`.
-pub fn put(batch: &mut Batch<'_>, mut record: AuditRecord, revision: Revision) {
+pub fn put(batch: &mut Batch<'_>, record: NewRecord, revision: Revision) {
     if record.keys > 0 {
-        batch.put(Table::Origins, &tables::origin_key(revision), record.encode_to_vec());
+        batch.put(Table::Origins, &tables::origin_key(revision), record.encode(0));
     } else {
-        record.revision = revision.get();
-        batch.put(Table::AuditRecords, &record.sequence.to_be_bytes(), record.encode_to_vec());
+        let key = record.sequence.to_be_bytes();
+        batch.put(Table::AuditRecords, &key, record.encode(revision.get()));
     }
 }
 

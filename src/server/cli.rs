@@ -13,6 +13,7 @@ mod scratch;
 mod serve;
 mod session;
 mod snapshot;
+mod target;
 mod upgrade;
 mod version;
 

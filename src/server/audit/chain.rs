@@ -15,8 +15,9 @@ use std::{
 };
 
 use aws_lc_rs::digest::{SHA256, digest};
-use serde::Serialize;
 use serde_json::Value;
+
+use super::line::Line;
 
 /// A file that has reached this size is followed by a new one. The last is read at each start.
 const FILE_BYTES: u64 = 16 << 20;
@@ -55,9 +56,11 @@ impl LineHash {
     pub const NONE: LineHash = LineHash([b'0'; 64]);
 
     pub fn of(line: &[u8]) -> LineHash {
-        let (digest, digits) = (digest(&SHA256, line), b"0123456789abcdef");
-        let nibble = |i: usize| digest.as_ref()[i / 2] >> (4 - i % 2 * 4) & 15;
-        LineHash(std::array::from_fn(|i| digits[usize::from(nibble(i))]))
+        let (mut hex, digits) = ([0; 64], b"0123456789abcdef");
+        for (pair, byte) in hex.as_chunks_mut().0.iter_mut().zip(digest(&SHA256, line).as_ref()) {
+            *pair = [byte >> 4, byte & 15].map(|nibble| digits[usize::from(nibble)]);
+        }
+        LineHash(hex)
     }
 
     pub fn as_str(&self) -> &str {
@@ -99,15 +102,14 @@ impl Chain {
         Ok((chain, None))
     }
 
-    /// Adds a line with the fields of `object`, which must have at least one.
-    pub fn append(&mut self, object: &impl Serialize) {
-        let (start, name, previous) = (self.pending.len(), self.name, self.hash.as_str());
+    /// Adds a line with the fields that `fill` gives it.
+    pub fn append(&mut self, fill: impl FnOnce(&mut Line<'_>)) {
+        let start = self.pending.len();
         self.line += 1;
-        write!(self.pending, r#"{{"stream":"{name}","line":{},"previous":"{previous}""#, self.line)
-            .expect("a vector takes all bytes");
-        let brace = self.pending.len();
-        serde_json::to_writer(&mut self.pending, object).expect("lines have only string keys");
-        self.pending[brace] = b',';
+        let mut line = Line(&mut self.pending);
+        line.raw(br#"{"stream":"#).quote(self.name.as_bytes()).number("line", self.line);
+        fill(line.raw(br#","previous":"#).quote(&self.hash.0));
+        line.raw(b"}");
         self.hash = LineHash::of(&self.pending[start..]);
         self.pending.push(b'\n');
     }
@@ -181,8 +183,6 @@ pub fn files(dir: &Path, name: &str) -> io::Result<Vec<(u64, PathBuf)>> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::audit::verify::Verifier;
 
@@ -206,7 +206,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let to = destination(&dir, 0);
         let mut chain = Chain::open(&to, "a").unwrap().0;
-        (1..=2).for_each(|n| chain.append(&json!({ "n": n })));
+        (1..=2).for_each(|n| chain.append(|line| _ = line.number("n", n)));
         chain.sync().unwrap();
         assert!(Chain::open(&to, "a").is_err(), "the stream is not locked");
         drop(chain);
@@ -216,7 +216,7 @@ mod tests {
             fs::write(&path, &whole[..length]).unwrap();
             let (mut chain, last) = Chain::open(&to, "a").unwrap();
             let last = last.map_or(0, |line| line["n"].as_u64().unwrap());
-            (last + 1..=2).for_each(|n| chain.append(&json!({ "n": n })));
+            (last + 1..=2).for_each(|n| chain.append(|line| _ = line.number("n", n)));
             chain.sync().unwrap();
             assert_eq!(fs::read(&path).unwrap(), whole, "cut at {length}");
         }
@@ -228,7 +228,7 @@ mod tests {
         let to = destination(&dir, 7 * FILE_BYTES / 2);
         for _ in 0..5 {
             let mut chain = Chain::open(&to, "a").unwrap().0;
-            chain.append(&json!({ "text": "x".repeat(FILE_BYTES as usize) }));
+            chain.append(|line| _ = line.text("text", &"x".repeat(FILE_BYTES as usize)));
             chain.sync().unwrap();
         }
         assert_eq!(verified_lines(&to), (3, 5));

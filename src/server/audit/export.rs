@@ -5,23 +5,20 @@
 
 use std::io;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::{
     CHANGES, Records,
     chain::{Chain, Destination, LineHash},
+    line::Line,
 };
 use crate::{
     mvcc::{self, ChangedKey},
     storage,
 };
 use base::{
-    kubernetes,
-    proto::{
-        audit::{AuditRecord, Origin},
-        mark::format_time,
-    },
-    types::{MemberId, Revision, SubRevision},
+    proto::{audit::AuditRecord, mark::format_time},
+    types::{Revision, SubRevision},
 };
 
 /// A change of more keys continues in further lines.
@@ -57,50 +54,6 @@ struct LastLine {
     time: String,
     /// The sub-revision with which the change continues.
     next: Option<i64>,
-}
-
-/// The client's part of a line.
-#[derive(Default, Serialize)]
-pub struct OriginFields<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
-    user: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    certificate: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    address: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    member: Option<String>,
-}
-
-#[derive(Serialize)]
-struct ChangeLine<'a> {
-    event: &'static str,
-    sequence: u64,
-    time: &'a str,
-    index: u64,
-    revision: i64,
-    operation: &'a str,
-    #[serde(flatten)]
-    origin: OriginFields<'a>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    subject: String,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    error: &'a str,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    put: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    deleted: Vec<String>,
-    /// The number of changed keys, unless this line lists them all.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    keys: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<i64>,
-}
-
-impl<'a> From<&'a Origin> for OriginFields<'a> {
-    fn from(Origin { user, certificate, address, member }: &'a Origin) -> Self {
-        OriginFields { user, certificate, address, member: Some(MemberId(*member).to_string()) }
-    }
 }
 
 impl Exporter {
@@ -189,9 +142,10 @@ impl Exporter {
     }
 
     fn skip_to(&mut self, event: &str, (sequence, revision): (u64, i64), count: u64) {
-        self.chain.append(&serde_json::json!({
-            "event": event, "sequence": sequence, "revision": revision, "count": count,
-        }));
+        self.chain.append(|line| {
+            line.text("event", event).number("sequence", sequence);
+            line.number("revision", revision).number("count", count);
+        });
         (self.last, self.unix_ms) = (LastLine { sequence, revision, ..LastLine::default() }, None);
     }
 
@@ -212,7 +166,7 @@ impl Exporter {
             };
             self.last = LastLine { sequence, revision, index, time, next };
             fail::fail_point!("audit-line-dropped", sequence % 16 == 0, |_| Ok(()));
-            self.chain.append(&ChangeLine::new(record, &changed, &self.last));
+            self.chain.append(|line| describe(line, record, &changed, &self.last));
             if self.chain.pending_bytes() > BATCH_BYTES {
                 self.chain.sync()?;
             }
@@ -223,26 +177,25 @@ impl Exporter {
     }
 }
 
-impl<'a> ChangeLine<'a> {
-    fn new(record: &'a AuditRecord, changed: &[ChangedKey], position: &'a LastLine) -> Self {
-        let names = |is_deleted| {
-            let keys = changed.iter().filter(|key| key.is_deleted == is_deleted);
-            keys.map(|changed| kubernetes::key(&changed.key)).collect()
-        };
-        ChangeLine {
-            event: "change",
-            sequence: record.sequence,
-            time: &position.time,
-            index: record.index,
-            revision: record.revision,
-            operation: &record.operation,
-            origin: record.origin.as_ref().map(OriginFields::from).unwrap_or_default(),
-            subject: kubernetes::key(&record.subject),
-            error: &record.error,
-            put: names(false),
-            deleted: names(true),
-            keys: Some(record.keys).filter(|keys| *keys != changed.len() as u64),
-            next: position.next,
-        }
+/// Fills the line for a record, or for those of its keys that are in `changed`.
+fn describe(line: &mut Line<'_>, record: &AuditRecord, changed: &[ChangedKey], last: &LastLine) {
+    let keys = |is_deleted| {
+        changed.iter().filter(move |key| key.is_deleted == is_deleted).map(|key| &key.key[..])
+    };
+    line.text("event", "change").number("sequence", record.sequence).text("time", &last.time);
+    line.number("index", record.index).number("revision", record.revision);
+    line.text("operation", &record.operation);
+    if let Some(origin) = &record.origin {
+        line.origin(origin);
+    }
+    if !record.subject.is_empty() {
+        line.key("subject", &record.subject);
+    }
+    line.text("error", &record.error).keys("put", keys(false)).keys("deleted", keys(true));
+    if record.keys != changed.len() as u64 {
+        line.number("keys", record.keys);
+    }
+    if let Some(next) = last.next {
+        line.number("next", next);
     }
 }

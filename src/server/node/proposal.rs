@@ -118,7 +118,8 @@ impl Proposer {
         &self,
         operation: command::Operation,
     ) -> Result<(Reply, Revision), Error> {
-        let (origin, operation) = (requester::current().map(Box::new), Some(operation));
+        let origin = requester::current().map(|origin| origin.encode_to_vec().into());
+        let operation = Some(operation);
         let command = Command { by_member: true, origin, operation, ..Default::default() };
         let applied = self.apply(command, None).await?;
         Ok((applied.reply.map_err(Error::Rejected)?, applied.revision))
@@ -153,7 +154,7 @@ impl Proposer {
         loop {
             if let Some(client) = client.filter(|_| is_audited) {
                 // The command has the user already.
-                command.origin = Some(Box::new(client.origin("", self.0.raft.id())));
+                command.origin = Some(client.encode_origin(self.0.raft.id()));
             }
             match self.submit(&mut command, deadline).await? {
                 ApplyResult { reply: Err(Rejection::OriginMissing), .. } if !is_audited => {

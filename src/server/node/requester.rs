@@ -3,8 +3,11 @@
 //! Requests about keys, leases and users pass their [`Client`] to the proposer. An administrative
 //! request may cause several commands through many layers, so its origin is kept with its task.
 
-use std::{fmt::Write, net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
+use bytes::Bytes;
+
+use crate::audit::record;
 use base::{proto::audit::Origin, types::MemberId};
 
 /// A longer name is cut, so that a client cannot enlarge every log entry.
@@ -25,21 +28,22 @@ pub struct Client {
 impl Client {
     /// Returns the origin of a request that `member` has received from this client.
     pub(crate) fn origin(&self, user: &str, member: MemberId) -> Origin {
-        let cut = |name: &str| name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned();
         Origin {
-            user: cut(user),
-            certificate: self.certificate.as_deref().map(cut).unwrap_or_default(),
-            address: self.address.map(format_address).unwrap_or_default(),
+            user: cut(user).to_owned(),
+            certificate: self.certificate().to_owned(),
+            address: self.address.map(|address| address.to_string()).unwrap_or_default(),
             member: member.0,
         }
     }
-}
 
-/// Like `to_string`, with one allocation for an IPv4 address. This runs for every audited write.
-fn format_address(address: SocketAddr) -> String {
-    let mut text = String::with_capacity("255.255.255.255:65535".len());
-    write!(text, "{address}").expect("a string takes all text");
-    text
+    /// Like [`Client::origin`], but encoded and without a user.
+    pub(super) fn encode_origin(&self, member: MemberId) -> Bytes {
+        record::encode_origin(self.certificate(), self.address, member)
+    }
+
+    fn certificate(&self) -> &str {
+        self.certificate.as_deref().map_or("", cut)
+    }
 }
 
 /// Runs `work`, and attributes the internal commands that it proposes to `origin`.
@@ -50,4 +54,8 @@ pub fn on_behalf_of<F: Future>(origin: Option<Origin>, work: F) -> impl Future<O
 /// Returns the origin of the administrative request that this task serves, if any.
 pub(super) fn current() -> Option<Origin> {
     REQUESTER.try_with(Clone::clone).ok().flatten()
+}
+
+fn cut(name: &str) -> &str {
+    &name[..name.floor_char_boundary(NAME_BYTES_MAX)]
 }

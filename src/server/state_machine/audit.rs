@@ -8,7 +8,8 @@ use super::{
     command::{ApplyScope, CommandInfo, Replicated, State, command_info, command_name},
 };
 use crate::{
-    audit, auth, membership,
+    audit::{self, record::NewRecord},
+    auth, membership,
     storage::{self, Batch, Rows},
 };
 use base::{
@@ -33,7 +34,7 @@ pub(super) struct Auditing {
 
 /// What is known of a command's record before it is applied.
 pub(super) struct Draft {
-    record: AuditRecord,
+    record: NewRecord,
     /// Whether the command has a record even if it changes no key.
     is_change: bool,
 }
@@ -109,7 +110,7 @@ impl Auditing {
         self.position.sequence += 1;
         record.subject.truncate(SUBJECT_BYTES_MAX);
         let AuditPosition { sequence, unix_ms } = self.position;
-        audit::put(batch, AuditRecord { sequence, unix_ms, ..record }, revision);
+        audit::put(batch, NewRecord { sequence, unix_ms, ..record }, revision);
     }
 
     /// Stores the position, if it has changed since `before`.
@@ -153,12 +154,9 @@ impl Draft {
             Operation::LeaseRevoke(_) if command.by_member => AuditRecord::LEASE_EXPIRE,
             other => command_name(other),
         };
-        let mut origin = command.origin.take().map(|origin| *origin);
-        if let Some(origin) = origin.as_mut().filter(|_| !command.by_member) {
-            origin.user.clone_from(&command.user);
-        }
-        let operation = operation.to_owned();
-        let record = AuditRecord { index, operation, origin, subject, ..AuditRecord::default() };
+        let origin = command.origin.take();
+        let user = if command.by_member { String::new() } else { command.user.clone() };
+        let record = NewRecord { index, operation, origin, user, subject, ..NewRecord::default() };
         Some(Draft { record, is_change })
     }
 }

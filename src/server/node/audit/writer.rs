@@ -2,7 +2,6 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use serde::Serialize;
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -14,14 +13,14 @@ use crate::{
     audit::{
         self, EVENTS,
         chain::{Chain, Destination},
-        export::{Exporter, OriginFields},
+        export::Exporter,
+        line::Line,
     },
     mvcc,
     node::Freshness,
     storage::{self, no_yield_if, off_thread},
 };
 use base::{
-    kubernetes,
     proto::mark::{format_time, now_ms},
     types::KeyRange,
 };
@@ -43,23 +42,6 @@ const KEY_BYTES_MAX: usize = 1024;
 enum Stream {
     Changes,
     Events,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct EventLine<'a> {
-    event: &'a str,
-    time: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    method: Option<&'a str>,
-    #[serde(flatten)]
-    origin: OriginFields<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    range_end: Option<String>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    error: &'a str,
 }
 
 /// Writes both streams until it is dropped.
@@ -173,27 +155,30 @@ fn append(
     dropped: u64,
 ) -> std::io::Result<Chain> {
     let mut chain = chain.map_or_else(|| Chain::open(to, EVENTS).map(|(chain, _)| chain), Ok)?;
-    let text = |key: &[u8]| kubernetes::key(&key[..key.len().min(KEY_BYTES_MAX)]);
-    for QueuedEvent { unix_ms, origin, event } in events {
-        chain.append(&EventLine {
-            event: event.name,
-            time: format_time(*unix_ms),
-            method: event.method,
-            origin: origin.into(),
-            key: event.range.as_ref().map(|range| text(range.start())),
-            range_end: event.range.as_ref().and_then(|range| match range {
-                KeyRange::One(_) => None,
-                KeyRange::Between(_, end) => Some(text(end)),
-                KeyRange::From(_) => Some(text(&[0])),
-            }),
-            error: &event.error,
+    events.iter().for_each(|event| chain.append(|line| describe(line, event)));
+    if dropped > 0 {
+        chain.append(|line| {
+            line.text("event", "dropped").text("time", &format_time(now_ms()));
+            line.number("count", dropped);
         });
     }
-    if dropped > 0 {
-        let time = format_time(now_ms());
-        chain.append(&serde_json::json!({ "event": "dropped", "time": time, "count": dropped }));
-    }
     chain.sync().map(|()| chain)
+}
+
+fn describe(line: &mut Line<'_>, QueuedEvent { unix_ms, origin, event }: &QueuedEvent) {
+    line.text("event", event.name).text("time", &format_time(*unix_ms));
+    line.text("method", event.method.unwrap_or_default()).origin(origin);
+    let end = event.range.as_ref().and_then(|range| match range {
+        KeyRange::One(_) => None,
+        KeyRange::Between(_, end) => Some(&end[..]),
+        KeyRange::From(_) => Some(&[0]),
+    });
+    for (name, key) in [("key", event.range.as_ref().map(|r| &r.start()[..])), ("rangeEnd", end)] {
+        if let Some(key) = key {
+            line.key(name, &key[..key.len().min(KEY_BYTES_MAX)]);
+        }
+    }
+    line.text("error", &event.error);
 }
 
 /// Keeps a stream's error for the status, and logs when it begins or ends.

@@ -27,7 +27,8 @@ use base::{
 
 fn from_client(operation: Operation) -> Command {
     let origin = Origin { certificate: "web".into(), member: 7, ..Origin::default() };
-    let (origin, operation) = (Some(Box::new(origin)), Some(operation));
+    let (origin, operation) =
+        (Some(prost::Message::encode_to_vec(&origin).into()), Some(operation));
     Command { origin, operation, user: "ann".into(), ..Command::default() }
 }
 
