@@ -65,12 +65,17 @@ func (o options) measureSecurity(ctx context.Context, name string) error {
 // compare prints the mean increase over several pairs of clusters. baseline changes the members of the second.
 func (o options) compare(ctx context.Context, c featureCost, baseline func(*members.Member)) error {
 	o.time /= pairs
+	// Pairs differ by more than a small target.
+	count := pairs
+	if c.target < 10 {
+		count *= 2
+	}
 	sides := [2]options{o, o}
 	for at, own := range []func(*members.Member){c.feature, baseline} {
 		sides[at].configure = slices.DeleteFunc([]func(*members.Member){c.common, own}, func(f func(*members.Member)) bool { return f == nil })
 	}
 	var measured ratios
-	for pair := range pairs {
+	for pair := range count {
 		// Neither is always the one that starts first.
 		err := sides[pair%2].with(ctx, o.server, fmt.Sprint("first-", pair), func(ctx context.Context, first *store) error {
 			return sides[1-pair%2].with(ctx, o.server, fmt.Sprint("second-", pair), func(ctx context.Context, second *store) error {
@@ -87,8 +92,9 @@ func (o options) compare(ctx context.Context, c featureCost, baseline func(*memb
 		increase := 100 * (1/yield - 1)
 		sum, squares = sum+increase, squares+increase*increase
 	}
-	mean := sum / pairs
-	log.Printf("%s: %+.1f %%, with a standard error of %.1f", c.what, mean, math.Sqrt((squares/pairs-mean*mean)/(pairs-1)))
+	n := float64(count)
+	mean := sum / n
+	log.Printf("%s: %+.1f %%, with a standard error of %.1f", c.what, mean, math.Sqrt((squares/n-mean*mean)/(n-1)))
 	row(c.what, fmt.Sprintf("%+.1f", mean), "<=", c.target, "%")
 	return nil
 }
