@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync/atomic"
+	"syscall"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -88,13 +89,15 @@ func (o options) compare(ctx context.Context, c featureCost, baseline func(*memb
 		}
 	}
 	var sum, squares float64
+	var each []float64
 	for _, yield := range measured.yields {
 		increase := 100 * (1/yield - 1)
 		sum, squares = sum+increase, squares+increase*increase
+		each = append(each, increase)
 	}
 	n := float64(count)
 	mean := sum / n
-	log.Printf("%s: %+.1f %%, with a standard error of %.1f", c.what, mean, math.Sqrt((squares/n-mean*mean)/(n-1)))
+	log.Printf("%s: %+.1f %%, with a standard error of %.1f, of %+.1f", c.what, mean, math.Sqrt((squares/n-mean*mean)/(n-1)), each)
 	row(c.what, fmt.Sprintf("%+.1f", mean), "<=", c.target, "%")
 	return nil
 }
@@ -108,9 +111,9 @@ func (c featureCost) measure(ctx context.Context, with, without *store, measured
 			err = c.prepare(ctx, l, at == 0)
 		}
 	}
-	// The kernel may have evicted the files of the cluster that was prepared first, while it was idle.
+	// A kernel that reclaims idle pages would make one cluster read from disk, which doubles its CPU time.
 	for _, l := range both {
-		err = errors.Join(err, cacheTables(l))
+		err = errors.Join(err, lockTables(ctx, l))
 	}
 	if err != nil {
 		return err
@@ -118,18 +121,35 @@ func (c featureCost) measure(ctx context.Context, with, without *store, measured
 	return measured.add(ctx, both, c.request)
 }
 
-// cacheTables reads the members' table files into the page cache.
-func cacheTables(l *loaded) error {
+// lockTables keeps the members' table files in the page cache until the context ends.
+func lockTables(ctx context.Context, l *loaded) error {
 	for _, m := range l.Members {
 		// The pattern is valid.
 		tables, _ := filepath.Glob(filepath.Join(m.Argument("--data-dir"), "state/state-*/*.sst"))
 		for _, table := range tables {
-			if _, err := os.ReadFile(table); err != nil && !errors.Is(err, os.ErrNotExist) {
-				return err
+			if err := lockFile(ctx, table); err != nil && !errors.Is(err, os.ErrNotExist) {
+				return fmt.Errorf("cannot lock %s in memory, which needs root or `ulimit -l unlimited`: %w", table, err)
 			}
 		}
 	}
 	return nil
+}
+
+func lockFile(ctx context.Context, path string) error {
+	file, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	info, err := file.Stat()
+	if err != nil || info.Size() == 0 {
+		return err
+	}
+	pages, err := syscall.Mmap(int(file.Fd()), 0, int(info.Size()), syscall.PROT_READ, syscall.MAP_SHARED|syscall.MAP_LOCKED)
+	if err == nil {
+		context.AfterFunc(ctx, func() { _ = syscall.Munmap(pages) })
+	}
+	return err
 }
 
 func enableAudit(_ context.Context, l *loaded, isFirst bool) (err error) {
