@@ -70,6 +70,7 @@ pub struct Entry {
 }
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly every entry is a command")]
 pub enum Payload {
     Blank,
     /// An encoded Raft membership, stored on behalf of the Raft layer.
