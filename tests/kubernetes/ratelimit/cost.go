@@ -46,21 +46,38 @@ type request func(context.Context, pb.KVClient) error
 func (o options) measureCost(ctx context.Context) error {
 	o.time /= pairs
 	var puts, gets ratios
-	for pair := range pairs {
+	err := inPairs(ctx, pairs, [2]side{{o, o.server}, {o, o.before}}, func(ctx context.Context, now, before *store) error {
+		return comparePair(ctx, now, before, &puts, &gets)
+	})
+	if err != nil {
+		return err
+	}
+	row("no rate limits: puts/s relative to the baseline", puts.worse(), ">=", 0.98, "")
+	row("no rate limits: linearizable gets/s relative to the baseline", gets.worse(), ">=", 0.98, "")
+	return nil
+}
+
+// side is how one store of each pair is started.
+type side struct {
+	options
+	binary string
+}
+
+// inPairs starts count pairs of stores, one pair at a time, and passes them to measure in the order of sides.
+func inPairs(ctx context.Context, count int, sides [2]side, measure func(context.Context, *store, *store) error) error {
+	for pair := range count {
 		// Neither is always the one that starts first.
-		binaries := [2]string{o.server, o.before}
-		err := o.with(ctx, binaries[pair%2], fmt.Sprint("first-", pair), func(ctx context.Context, first *store) error {
-			return o.with(ctx, binaries[1-pair%2], fmt.Sprint("second-", pair), func(ctx context.Context, second *store) error {
+		a, b := sides[pair%2], sides[1-pair%2]
+		err := a.with(ctx, a.binary, fmt.Sprint("first-", pair), func(ctx context.Context, first *store) error {
+			return b.with(ctx, b.binary, fmt.Sprint("second-", pair), func(ctx context.Context, second *store) error {
 				both := [2]*store{first, second}
-				return comparePair(ctx, both[pair%2], both[1-pair%2], &puts, &gets)
+				return measure(ctx, both[pair%2], both[1-pair%2])
 			})
 		})
 		if err != nil {
 			return err
 		}
 	}
-	row("no rate limits: puts/s relative to the baseline", puts.worse(), ">=", 0.98, "")
-	row("no rate limits: linearizable gets/s relative to the baseline", gets.worse(), ">=", 0.98, "")
 	return nil
 }
 

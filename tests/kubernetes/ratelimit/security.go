@@ -60,7 +60,7 @@ func (o options) measureSecurity(ctx context.Context, name string) error {
 	case "neither":
 		return o.compare(ctx, featureCost{"put with neither, relative to a build without both", 1, nil, nil, nil, randomPut}, earlier)
 	}
-	return errors.New("there is no such scenario")
+	return errors.New("unknown scenario; valid scenarios: tenants, api-server, prices, cost, audit, audit-log, encryption, cold-get, neither")
 }
 
 // compare prints the mean increase over several pairs of clusters. baseline changes the members of the second.
@@ -71,22 +71,16 @@ func (o options) compare(ctx context.Context, c featureCost, baseline func(*memb
 	if c.target < 10 {
 		count *= 2
 	}
-	sides := [2]options{o, o}
+	sides := [2]side{{o, o.server}, {o, o.server}}
 	for at, own := range []func(*members.Member){c.feature, baseline} {
 		sides[at].configure = slices.DeleteFunc([]func(*members.Member){c.common, own}, func(f func(*members.Member)) bool { return f == nil })
 	}
 	var measured ratios
-	for pair := range count {
-		// Neither is always the one that starts first.
-		err := sides[pair%2].with(ctx, o.server, fmt.Sprint("first-", pair), func(ctx context.Context, first *store) error {
-			return sides[1-pair%2].with(ctx, o.server, fmt.Sprint("second-", pair), func(ctx context.Context, second *store) error {
-				stores := [2]*store{first, second}
-				return c.measure(ctx, stores[pair%2], stores[1-pair%2], &measured)
-			})
-		})
-		if err != nil {
-			return err
-		}
+	err := inPairs(ctx, count, sides, func(ctx context.Context, with, without *store) error {
+		return c.measure(ctx, with, without, &measured)
+	})
+	if err != nil {
+		return err
 	}
 	var sum, squares float64
 	var each []float64
