@@ -4,13 +4,20 @@ output=$(mktemp -t orrery-test-XXXXXX)
 trap 'rm -f "$output"' EXIT
 failed=()
 times=()
+# The last lines of each failed step, which are otherwise far from the end of a CI log.
+excerpts=()
 
 # Runs one step; the ones after a failed step still run.
 step() {
-    local name=$1 start=$SECONDS result=passed
+    local name=$1 start=$SECONDS result=passed earlier_lines
     shift
     echo "=== $name"
-    "$@" 2>&1 | tee -a "$output" || { failed+=("$name") && result=FAILED; }
+    earlier_lines=$(wc -l <"$output")
+    if ! "$@" 2>&1 | tee -a "$output"; then
+        failed+=("$name")
+        result=FAILED
+        excerpts+=("=== last lines of $name" "$(tail -n "+$((earlier_lines + 1))" "$output" | tail -n 15)")
+    fi
     times+=("$name|$((SECONDS - start))|$result")
 }
 
@@ -28,6 +35,7 @@ finish() {
         sed -n 's/^ *SKIPPED /  - /p' "$output"
     fi
     printf '%s\n' "${times[@]}" | awk -F'|' 'NF { printf "  %-26s %6d s  %s\n", $1, $2, $3 }'
+    [ "${#failed[@]}" -eq 0 ] || printf '%s\n' "${excerpts[@]}"
     echo "$what: $((SECONDS / 60)) min $((SECONDS % 60)) s; $skipped parts skipped; failed: ${failed[*]:-nothing}"
     [ "${#failed[@]}" -eq 0 ]
 }
