@@ -39,8 +39,6 @@ pub enum ExportError {
 pub struct Exporter {
     chain: Chain,
     last: LastLine,
-    /// The value of `last.time`, which the records of a batch share.
-    unix_ms: Option<i64>,
 }
 
 /// The fields of the last line that say where to continue.
@@ -52,6 +50,9 @@ struct LastLine {
     /// The log index and the time identify the record. Only a change has them.
     index: u64,
     time: String,
+    /// The value of `time`, so that the records of a batch format it once.
+    #[serde(skip)]
+    unix_ms: Option<i64>,
     /// The sub-revision with which the change continues.
     next: Option<i64>,
 }
@@ -65,7 +66,7 @@ impl Exporter {
     pub fn open(to: &Destination, view: &mvcc::View) -> Result<Exporter, ExportError> {
         let (chain, last) = Chain::open(to, CHANGES)?;
         let last = last.and_then(|line| serde_json::from_value(line).ok()).unwrap_or_default();
-        let mut exporter = Exporter { chain, last, unix_ms: None };
+        let mut exporter = Exporter { chain, last };
         if !exporter.is_of_history(view)? {
             exporter.skip_to("reset", (0, 0), 0);
         }
@@ -146,7 +147,7 @@ impl Exporter {
             line.text("event", event).number("sequence", sequence);
             line.number("revision", revision).number("count", count);
         });
-        (self.last, self.unix_ms) = (LastLine { sequence, revision, ..LastLine::default() }, None);
+        self.last = LastLine { sequence, revision, ..LastLine::default() };
     }
 
     fn write(
@@ -160,11 +161,12 @@ impl Exporter {
             let from = main.map(|main| SubRevision { main, sub: self.last.next.unwrap_or(0) });
             let (changed, next) =
                 from.map(|from| keys.read(from, KEYS_PER_LINE)).transpose()?.unwrap_or_default();
-            let time = match self.unix_ms.replace(record.unix_ms) == Some(record.unix_ms) {
+            let unix_ms = Some(record.unix_ms);
+            let time = match self.last.unix_ms == unix_ms {
                 true => std::mem::take(&mut self.last.time),
                 false => format_time(record.unix_ms),
             };
-            self.last = LastLine { sequence, revision, index, time, next };
+            self.last = LastLine { sequence, revision, index, time, unix_ms, next };
             fail::fail_point!("audit-line-dropped", sequence % 16 == 0, |_| Ok(()));
             self.chain.append(|line| describe(line, record, &changed, &self.last));
             if self.chain.pending_bytes() > BATCH_BYTES {

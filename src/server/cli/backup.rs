@@ -7,7 +7,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::{history::reader::Cluster, point_in_time::BackupArgs};
+use super::{history::reader::Cluster, point_in_time::BackupArgs, target::Target};
 use crate::backup::{History, RestorableRange};
 use base::{
     proto::{
@@ -16,7 +16,6 @@ use base::{
     },
     tool::{
         Format, Output,
-        client::Connection,
         failure::{Failure, failed},
         print,
         table::{Column, table},
@@ -34,9 +33,7 @@ pub(crate) struct List {
 #[derive(Debug, Args)]
 pub(crate) struct Status {
     #[command(flatten)]
-    output: Output,
-    #[command(flatten, next_help_heading = "Connection options")]
-    connection: Connection,
+    target: Target,
 }
 
 impl List {
@@ -106,8 +103,9 @@ impl Row<'_> {
 
 impl Status {
     pub(crate) async fn run(self) -> Result<String, Failure> {
+        let Target { output, connection } = self.target;
         let req = CareStatusRequest { check_backup: true };
-        let members = Cluster::connect(&self.connection).await?.status(req).await?;
+        let members = Cluster::connect(&connection).await?.status(req).await?;
         let members = members.ok_or_else(|| {
             failed("--endpoints must point to an Orrery release that supports backups")
         })?;
@@ -120,7 +118,7 @@ impl Status {
         };
         let BackupStatus { shipped, behind_ms, checkpoint, checkpoint_bytes, trial, .. } = *status;
         let (url, behind, errors) = (&leader.backup_to, behind_ms as f64 / 1e3, status.problems());
-        print(&match self.output.format {
+        print(&match output.format {
             Format::Json => format!(
                 "{:#}\n",
                 json!({
@@ -140,7 +138,7 @@ impl Status {
                 format_mark(trial)
             ),
         });
-        if let Some(history) = status.history.filter(|_| self.output.format == Format::Table) {
+        if let Some(history) = status.history.filter(|_| output.format == Format::Table) {
             print(&format!("History:     {} ({})\n", history.name(), history.describe_origin()));
         }
         if !status.is_checked {
