@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::{
     clients::put,
+    endpoint::Request,
     history::{History, Outcome},
     machine::{Bug, Crash, ELECTION, MEMBERS, VOTERS},
     nemesis::Fault,
@@ -99,6 +100,27 @@ fn check(name: &str, max_round_trips: u64, fault: impl Fn(usize) -> Fault) {
 fn leader_transfer_takes_three_round_trips() {
     let transfer = |leader| Fault::Transfer { to: (leader + 1) % MEMBERS, deaf_ms: None };
     check("transfer", 3, transfer);
+}
+
+/// The early election after startup is due within three heartbeats. A first leader that has already
+/// handed over by then must not campaign, although it has never heard from another leader.
+#[test]
+fn first_leader_does_not_campaign_during_transfer() {
+    for seed in 1..=16 {
+        let mut world = World::new(seed, VOTERS, Bug::None, History::default());
+        world.set_heartbeats(&[100]);
+        world.set_fixed_latency(1);
+        world.start();
+        let first = world.wait_for_leader();
+        let (term, _) = world.machine(first).leadership().unwrap();
+        let target = world.machine((first + 1) % MEMBERS).id();
+        world.advance(20);
+        // Slow links prolong the time in which the first leader has voted and knows no leader.
+        world.set_fixed_latency(50);
+        world.spawn_call(first, Request::MoveLeader(target));
+        world.advance(1000);
+        assert_eq!(world.machine(first).leadership(), Some((term + 1, target)), "seed {seed}");
+    }
 }
 
 #[test]

@@ -297,6 +297,11 @@ impl World {
         }
     }
 
+    /// Sets the heartbeat intervals that members choose from when they start, in milliseconds.
+    pub(crate) fn set_heartbeats(&mut self, choices: &'static [u64]) {
+        self.heartbeats = choices;
+    }
+
     /// Makes all peer links lossless, with a fixed one-way latency.
     pub(crate) fn set_fixed_latency(&mut self, one_way_ms: u64) {
         self.network.set_fail_rate(0.0);

@@ -180,9 +180,9 @@ async fn raise_vote(log: &Log, min_term: u64) -> io::Result<()> {
 }
 
 /// Early election after startup, like etcd's `--initial-election-tick-advance`. A member that has
-/// not heard from a leader campaigns after a short delay instead of openraft's full election
-/// timeout. It starts with a pre-vote, which a quorum with a leader rejects, so a restart does not
-/// disrupt the cluster.
+/// neither led nor heard from a leader campaigns after a short delay instead of openraft's full
+/// election timeout. It starts with a pre-vote, which a quorum with a leader rejects, so a restart
+/// does not disrupt the cluster.
 pub struct FirstElection {
     contact: LeaderContact,
     /// Much shorter than an election timeout. Randomized to avoid split votes among members that
@@ -210,9 +210,13 @@ impl FirstElection {
         if self.only_if_alone && raft.participants().borrow().len() > 1 {
             return;
         }
-        tokio::time::sleep(self.delay).await;
-        let has_leader = raft.0.leader.borrow().is_some();
-        if self.contact.last().is_none() && !has_leader && raft.is_voter() && raft.may_campaign() {
+        // Any leader cancels the election, even if it is gone when the delay ends. A member that
+        // led has had no leader contact, and would otherwise campaign against its own successor.
+        let mut leader = raft.0.leader.clone();
+        if tokio::time::timeout(self.delay, leader.wait_for(Option::is_some)).await.is_ok() {
+            return;
+        }
+        if self.contact.last().is_none() && raft.is_voter() && raft.may_campaign() {
             // Fails only if Raft has stopped, which is reported elsewhere.
             let _ = raft.acquire().await.trigger().elect(true).await;
         }
