@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use etcd_client::GetOptions;
-use tokio::time::sleep;
+use tokio::{net::TcpStream, time::sleep};
 
+use super::listed::until;
 use testkit::{directory::copy, members::Cluster, port::Port};
 
 /// Timeout for conditions that must eventually hold.
@@ -124,6 +125,29 @@ async fn members_can_swap_addresses() {
         swaps.iter().for_each(|pair| cluster.swap_peer_ports(*pair));
         cluster.restart(&all).await.unwrap();
         for (via, i) in all.iter().flat_map(|via| all.iter().map(move |i| (*via, *i))) {
+            wait_listed(&cluster, via, i).await;
+        }
+    }
+}
+
+/// A member's ID derives from its first address. If it returns there, its peers may dial it at that
+/// address, as their flags say, before they have read the membership list.
+#[tokio::test]
+async fn member_returns_to_first_address_before_peers_read_the_list() {
+    let mut cluster = Cluster::start(3).await;
+    let all = cluster.indices();
+    for swaps in [&[[0, 1]][..], &[[0, 1], [1, 2]]] {
+        for i in &all {
+            cluster.stop(*i).await;
+        }
+        swaps.iter().for_each(|pair| cluster.swap_peer_ports(*pair));
+        cluster.spawn(0);
+        let connect = async || TcpStream::connect(cluster.peer_address(0)).await;
+        until("m0 listens", async || connect().await.map_err(|error| error.to_string())).await;
+        cluster.set_environment(&[("FAILPOINTS", "tasks-start-late=sleep(1000)")]);
+        cluster.restart(&[1, 2]).await.unwrap();
+        cluster.set_environment(&[]);
+        for (via, i) in all.iter().rev().flat_map(|via| all.iter().map(move |i| (*via, *i))) {
             wait_listed(&cluster, via, i).await;
         }
     }

@@ -292,6 +292,7 @@ fn raft_jobs(
 
 /// Spawns the background tasks, which run until the returned token is cancelled.
 fn spawn_all(groups: impl IntoIterator<Item = Jobs>) -> (TaskTracker, CancellationToken) {
+    fail::fail_point!("tasks-start-late");
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
     for task in groups.into_iter().flatten() {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task));

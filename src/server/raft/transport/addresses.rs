@@ -14,8 +14,10 @@ pub(super) struct Addresses {
     fallback: ArcSwap<Vec<PeerUrl>>,
     /// Addresses at which other members have reached the peer. Tried like `fallback`.
     reported: ArcSwap<Vec<PeerUrl>>,
-    /// The last address that worked, unless it was advertised.
-    discovered: ArcSwapOption<PeerUrl>,
+    /// The last address that worked, unless it was advertised at that time.
+    preferred: ArcSwapOption<PeerUrl>,
+    /// The last address that worked.
+    last: ArcSwapOption<PeerUrl>,
 }
 
 impl Addresses {
@@ -38,11 +40,11 @@ impl Addresses {
         replace(&self.reported, reported)
     }
 
-    /// Returns the discovered address, if any, followed by the advertised ones.
+    /// Returns the preferred address, if any, followed by the advertised ones.
     pub(super) fn primary(&self) -> Vec<PeerUrl> {
-        let (discovered, advertised) = (self.discovered(), self.advertised.load());
-        let advertised = advertised.iter().filter(|url| discovered.as_ref() != Some(url));
-        discovered.iter().chain(advertised).cloned().collect()
+        let (preferred, advertised) = (self.unadvertised(&self.preferred), self.advertised.load());
+        let advertised = advertised.iter().filter(|url| preferred.as_ref() != Some(url));
+        preferred.iter().chain(advertised).cloned().collect()
     }
 
     /// Returns the fallback and reported addresses that are not in [`Addresses::primary`].
@@ -56,13 +58,19 @@ impl Addresses {
     /// Records a successful connection to `url`.
     pub(super) fn on_connect(&self, url: &PeerUrl) {
         let is_advertised = self.advertised.load().contains(url);
-        self.discovered.store((!is_advertised).then(|| Arc::new(url.clone())));
+        self.last.store(Some(Arc::new(url.clone())));
+        self.preferred.store((!is_advertised).then(|| Arc::new(url.clone())));
     }
 
-    /// Returns the last address that worked, unless it is advertised.
+    /// Returns the last address that worked, unless it is advertised now. A connection outlives a
+    /// change of the advertised addresses.
     pub(super) fn discovered(&self) -> Option<PeerUrl> {
-        let discovered = self.discovered.load_full()?;
-        (!self.advertised.load().contains(&discovered)).then(|| (*discovered).clone())
+        self.unadvertised(&self.last)
+    }
+
+    fn unadvertised(&self, url: &ArcSwapOption<PeerUrl>) -> Option<PeerUrl> {
+        let url = url.load_full()?;
+        (!self.advertised.load().contains(&url)).then(|| (*url).clone())
     }
 }
 
@@ -96,6 +104,6 @@ mod tests {
         assert_eq!((addrs.primary(), addrs.discovered()), (urls(&[3]), None));
         addrs.on_connect(&urls(&[3])[0]);
         assert!(addrs.set_advertised(urls(&[1])));
-        assert_eq!((addrs.primary(), addrs.discovered()), (urls(&[1]), None));
+        assert_eq!((addrs.primary(), addrs.discovered()), (urls(&[1]), urls(&[3]).pop()));
     }
 }
