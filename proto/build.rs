@@ -27,6 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "orrery/command.proto",
             "orrery/diagnosis.proto",
             "orrery/encryption.proto",
+            "orrery/health.proto",
             "orrery/peer.proto",
             "orrery/region.proto",
             "orrery/standby.proto",

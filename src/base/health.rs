@@ -3,6 +3,7 @@
 mod cluster;
 mod features;
 mod network;
+mod progress;
 mod quorum;
 mod resources;
 mod security;
@@ -115,8 +116,14 @@ impl Observation {
 
     pub fn assess(&self) -> Assessment {
         let cluster = Cluster::new(self);
-        let checks =
-            [quorum::check, network::check, resources::check, features::check, security::check];
+        let checks = [
+            quorum::check,
+            progress::check,
+            network::check,
+            resources::check,
+            features::check,
+            security::check,
+        ];
         let mut findings: Vec<Finding> = checks.iter().flat_map(|check| check(&cluster)).collect();
         findings.sort_by_key(|finding| finding.severity);
         findings.dedup();

@@ -130,6 +130,17 @@ impl LogReader {
         self.0.purge_target(bytes_max)
     }
 
+    /// Returns the number of the batch that the writer has yet to make durable, or `None` if it is
+    /// idle. Never waits for the disk.
+    pub fn pending_batch(&self) -> Option<u64> {
+        self.0.pending_batch()
+    }
+
+    /// Returns the payload bytes that the writer has not started to write.
+    pub fn queued_bytes(&self) -> usize {
+        self.0.queued_bytes()
+    }
+
     /// Changes [`Options::cache_bytes`].
     pub fn resize_cache(&self, bytes: usize) {
         self.0.resize_cache(bytes);

@@ -3,6 +3,7 @@
 mod audit_text;
 mod backup;
 mod codec;
+mod condition;
 mod coverage;
 mod encryption_state;
 pub mod mark;
@@ -63,8 +64,8 @@ include!(concat!(env!("OUT_DIR"), "/each_command.rs"));
 
 /// The generated peer messages refer to these types through `super`.
 use command::{
-    AdminPeerReply, AdminPeerRequest, MemberLog, MigrationReply, MigrationRequest, UsageReply,
-    UsageRequest,
+    AdminPeerReply, AdminPeerRequest, HealthReport, MemberLog, MigrationReply, MigrationRequest,
+    UsageReply, UsageRequest,
 };
 
 /// Peer RPCs above the Raft layer.
@@ -124,6 +125,11 @@ pub mod diagnosis {
         DiagnoseRequest, DiagnoseResponse, Exposure, ListedMember, MemberReport, PeerLink,
         PrefixQuotaUse, diagnose_request::Depth, diagnosis_client, diagnosis_server,
     };
+}
+
+/// The health messages, re-exported from the `orrery` package.
+pub mod health {
+    pub use super::command::{HealthReport, MemberHealthState, member_health_state::Condition};
 }
 
 /// The audit messages, re-exported from the `orrery` package.

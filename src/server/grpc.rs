@@ -17,6 +17,7 @@ mod downgrade;
 mod election;
 mod error;
 mod header;
+mod health;
 mod http_header;
 mod interceptor;
 mod kv;
@@ -176,7 +177,7 @@ pub fn build_routes(
         .add_service(diagnosis::service(node))
         .add_service(LockServer::new(lock).max_decoding_message_size(max_len))
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(max_len))
-        .add_service(tonic_health::server::health_reporter().1);
+        .add_service(health::service(node.status.health(), &stopping, cleanup));
     let (metrics, authorize) = (metrics.clone(), authorizer(&node.admission));
     let stopping = stream_shutdown(node, &stopping, cleanup);
     let (settings, audit) = (node.settings, Some(Box::new(node.admission.clone()) as _));

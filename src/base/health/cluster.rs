@@ -7,7 +7,11 @@ use crate::proto::{
     command::{Labels, Role},
     diagnosis::{MemberReport, PeerLink},
     etcdserverpb::Member,
+    health::{Condition, MemberHealthState},
 };
+
+/// Time after its start for which a member may catch up without being reported.
+const START_GRACE_MS: u64 = 2000;
 
 /// A cluster as its best informed member lists it.
 pub(super) struct Cluster<'a> {
@@ -39,8 +43,10 @@ pub struct MemberRow {
     pub zone: String,
     /// `leader`, `voter`, `learner`, `read` or `witness`.
     pub role: &'static str,
-    /// `up`, `down`, `cut off` (from the leader), `no quorum` or `unknown`.
+    /// `up`, `down`, `cut off` (from the leader), `stalled`, `behind`, `no quorum` or `unknown`.
     pub state: &'static str,
+    /// The name of the member's own health condition.
+    pub health: Option<&'static str>,
     pub release: Option<String>,
     /// Committed entries that the member has not applied.
     pub lag: Option<u64>,
@@ -55,6 +61,27 @@ pub struct MemberRow {
 impl ClusterMember<'_> {
     pub(super) fn is_voter(&self) -> bool {
         !self.member.is_learner
+    }
+
+    /// Returns whether the member is a learner that is to become a voter.
+    pub(super) fn is_joining(&self) -> bool {
+        !self.is_voter() && self.labels.role() != Role::Read
+    }
+
+    /// Returns the member's health state. Earlier releases and etcd report none.
+    pub(super) fn health(&self) -> Option<MemberHealthState> {
+        self.report?.care.as_ref()?.health
+    }
+
+    /// Returns the condition if the member makes too little progress to count towards a quorum.
+    pub(super) fn fault(&self) -> Option<Condition> {
+        let health = self.health()?;
+        let is_fault = match health.condition() {
+            Condition::LogStalled | Condition::ApplyStalled | Condition::Behind => true,
+            Condition::Starting => health.age_ms >= START_GRACE_MS,
+            Condition::Healthy | Condition::NoLeader | Condition::Isolated => false,
+        };
+        is_fault.then(|| health.condition())
     }
 
     /// Returns this member's probe of `peer`, if it made one.
@@ -140,7 +167,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Returns whether the member is in contact with the leader, if that is known.
-    fn follows(&self, member: &ClusterMember<'_>) -> Option<bool> {
+    pub(super) fn follows(&self, member: &ClusterMember<'_>) -> Option<bool> {
         let Some(leader) = self.get(self.leader) else { return Some(false) };
         if self.is_alive(leader) == Some(false) || self.is_alive(member) == Some(false) {
             return Some(false);
@@ -150,10 +177,21 @@ impl<'a> Cluster<'a> {
         if member.id == leader.id { Some(true) } else { by_probe.or(by_report) }
     }
 
-    /// Counts only members whose contact with the leader is confirmed.
+    /// Returns whether stalled disks keep writes from completing: no quorum can append them, or no
+    /// voter can apply them.
+    pub(super) fn is_stalled(&self) -> bool {
+        let following = || self.voters().filter(|member| self.follows(member) != Some(false));
+        let appending = following().filter(|m| m.fault() != Some(Condition::LogStalled));
+        let mut with_keys = following().filter(|member| member.labels.role() != Role::Witness);
+        appending.count() < self.quorum()
+            || with_keys.all(|member| member.fault().is_some_and(Condition::is_stalled))
+    }
+
+    /// Counts only members that make progress, and whose contact with the leader is confirmed.
     pub(super) fn failure_tolerance(&self) -> Option<usize> {
-        let up = self.voters().filter(|member| self.follows(member) == Some(true)).count();
-        (self.leader != 0).then(|| up.saturating_sub(self.quorum()))
+        let following = self.voters().filter(|member| self.follows(member) == Some(true));
+        let up = following.filter(|member| member.fault().is_none()).count();
+        (self.leader != 0 && !self.is_stalled()).then(|| up.saturating_sub(self.quorum()))
     }
 
     pub(super) fn write_region(&self) -> Option<&'a str> {
@@ -177,6 +215,8 @@ impl<'a> Cluster<'a> {
             role => role.name(),
         };
         let state = match (self.is_alive(member), self.follows(member)) {
+            _ if member.fault().is_some_and(Condition::is_stalled) => "stalled",
+            (_, Some(true)) if member.fault().is_some() => "behind",
             (_, Some(true)) => "up",
             (Some(false), _) => "down",
             (Some(true), _) if self.leader == 0 => "no quorum",
@@ -192,6 +232,7 @@ impl<'a> Cluster<'a> {
             zone: member.labels.zone.clone(),
             role,
             state,
+            health: member.health().map(|health| health.condition().name()),
             release: member.report.map(|report| report.release.clone()),
             lag: member.report.map(|report| self.lag(report)),
             fsync_p99_seconds: known(|r| r.fsync_p99_us).map(|micros| micros as f64 / 1e6),

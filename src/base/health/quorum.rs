@@ -8,10 +8,7 @@ use super::{
     cluster::{Cluster, ClusterMember},
     format_age,
 };
-use crate::proto::{command::Role, diagnosis::MemberReport};
-
-/// Committed entries that a member may not have applied yet. etcd rejects writes beyond this.
-const LAG_MAX: u64 = 5000;
+use crate::proto::diagnosis::MemberReport;
 
 /// Recent leader changes that are reported as instability, as by etcd's alert.
 const LEADER_CHANGES_MAX: u64 = 4;
@@ -22,7 +19,7 @@ const LEADER_CHANGE_MS: u64 = 60_000;
 pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = Vec::from_iter(leader(cluster));
     findings.extend(identities(cluster));
-    findings.extend(cluster.members.iter().filter_map(|member| progress(cluster, member)));
+    findings.extend(cluster.members.iter().filter_map(|member| membership(cluster, member)));
     findings.extend(layout(cluster));
     findings
 }
@@ -105,22 +102,19 @@ fn identities(cluster: &Cluster<'_>) -> Vec<Finding> {
     cluster.observation.reports.iter().filter_map(finding).collect()
 }
 
-fn progress(cluster: &Cluster<'_>, member: &ClusterMember<'_>) -> Option<Finding> {
+fn membership(cluster: &Cluster<'_>, member: &ClusterMember<'_>) -> Option<Finding> {
     let (name, wanted) = (&member.name, &cluster.reference?.wanted);
-    let lag = member.report.map_or(0, |report| cluster.lag(report));
     if !wanted.is_empty() && !member.member.name.is_empty() && !wanted.contains(name) {
         let message = format!("{name} is not wanted, but is still a member.");
         let fix = "Keep it running. It is removed once a quorum of the wanted members is up.";
         Some(Finding::new(Warning, "member-unwanted", message, fix))
-    } else if !member.is_voter() && member.labels.role() != Role::Read {
+    } else if member.is_joining() {
         let message = format!("{name} is a learner and does not vote yet.");
         let fix =
             format!("If it was added manually, run `etcdctl member promote {:x}`.", member.id);
         Some(Finding::new(Warning, "learner", message, &fix))
     } else {
-        let message = format!("{name} is {lag} entries behind.");
-        let fix = "It catches up on its own. If it does not, check its disk, CPU and network.";
-        (lag > LAG_MAX).then(|| Finding::new(Warning, "member-behind", message, fix))
+        None
     }
 }
 

@@ -6,6 +6,7 @@ use crate::proto::{
     command::Labels,
     diagnosis::{ListedMember, PeerLink},
     etcdserverpb::{AlarmMember, AlarmType, Member},
+    health::{Condition, MemberHealthState},
 };
 
 /// Name, region and zone of the members 1 to 5. Member 1 is the leader.
@@ -193,4 +194,33 @@ fn names_what_is_open() {
     );
     assert_eq!(notes(|_, open| open.peers_unverified = true), "Peers are not authenticated.");
     assert!(notes(|_, open| open.clients_may_join = true).starts_with("One CA signs"));
+}
+
+/// Gives the members `ids` a condition that has lasted 12 s.
+fn with_condition(ids: &[u64], condition: Condition) -> Observation {
+    let mut observation = healthy();
+    for report in observation.reports.iter_mut().filter(|report| ids.contains(&report.id)) {
+        let health = MemberHealthState { condition: condition.into(), age_ms: 12_000 };
+        report.care.as_mut().unwrap().health = Some(health);
+    }
+    observation
+}
+
+#[test]
+fn members_without_progress_do_not_count_towards_the_quorum() {
+    let log = "The Raft log disk of";
+    let one = check(&with_condition(&[2], Condition::LogStalled), Some(1), &[log]);
+    assert_eq!((one.verdict, one.members[1].state), (Verdict::NeedsAttention, "stalled"));
+    let majority = check(&with_condition(&[1, 2, 3], Condition::LogStalled), None, &[log; 3]);
+    assert_eq!(majority.verdict, Verdict::NotServing);
+    check(&with_condition(&[2], Condition::Starting), Some(1), &["b has not caught up since"]);
+    check(&with_condition(&[2], Condition::Healthy), Some(2), &[]);
+}
+
+#[test]
+fn stalled_member_is_not_said_to_catch_up() {
+    let mut observation = with_condition(&[1], Condition::ApplyStalled);
+    observation.reports[0].committed = 9000;
+    observation.reports[1..].iter_mut().for_each(|report| report.applied = 9000);
+    check(&observation, Some(1), &["a has applied nothing to its data disk for 12 s."]);
 }

@@ -71,8 +71,14 @@ struct Inner {
     /// The metadata visible to callers, which is ahead of the disk.
     meta: LogMetadata,
     cache: Cache,
-    /// Bounded by admission control above the log.
+    /// Bounded by admission control above the log, which reads `queued_bytes`.
     queue: Vec<Request>,
+    /// Payload bytes in `queue`.
+    queued_bytes: usize,
+    /// True while the writer processes requests that it has taken from the queue.
+    is_writing: bool,
+    /// Number of batches that have become durable.
+    batches: u64,
     appends: u64,
     committed_changed: bool,
     /// Incremented when entries are removed at either end. A reader that released the lock must
@@ -117,6 +123,9 @@ impl LogCore {
             meta,
             cache: Cache::new(meta.next_index(), cache_bytes),
             queue: Vec::new(),
+            queued_bytes: 0,
+            is_writing: false,
+            batches: 0,
             appends: 0,
             committed_changed: false,
             generation: 0,
@@ -130,6 +139,15 @@ impl LogCore {
 
     pub fn state(&self) -> State {
         self.lock().meta.state
+    }
+
+    pub fn pending_batch(&self) -> Option<u64> {
+        let inner = self.lock();
+        (inner.is_writing || !inner.queue.is_empty()).then_some(inner.batches)
+    }
+
+    pub fn queued_bytes(&self) -> usize {
+        self.lock().queued_bytes
     }
 
     pub fn resize_cache(&self, bytes: usize) {
@@ -172,6 +190,7 @@ impl LogCore {
             inner.generation += 1;
         }
         inner.cache.push(&entries, seq);
+        inner.queued_bytes += entries.iter().map(|entry| entry.payload.len()).sum::<usize>();
         self.enqueue(inner, Request::Append { entries, seq, callback });
     }
 
@@ -276,6 +295,8 @@ impl LogCore {
 
     fn take_work(&self) -> Option<Work> {
         let mut inner = self.lock();
+        inner.is_writing = !inner.queue.is_empty();
+        inner.queued_bytes = 0;
         if inner.queue.is_empty() && !inner.closed {
             return None;
         }
@@ -325,6 +346,7 @@ impl LogCore {
             }
         }
         inner.cache.set_durable(durable_seq);
+        inner.batches += 1;
         let Inner { extents, segments, .. } = &mut *inner;
         extents.take_obsolete(segments)
     }

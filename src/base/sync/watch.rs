@@ -71,6 +71,17 @@ impl<T: Clone> Sender<T> {
     }
 }
 
+impl<T: Clone + PartialEq> Sender<T> {
+    /// Sets the value, and notifies the receivers only if it differs from the previous one.
+    pub fn send_if_changed(&self, value: T) {
+        self.send_if_modified(|old| {
+            let has_changed = *old != value;
+            *old = value;
+            has_changed
+        });
+    }
+}
+
 /// The receiving half.
 #[derive(Debug)]
 pub struct Receiver<T>(watch::Receiver<Arc<T>>);

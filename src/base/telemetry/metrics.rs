@@ -5,6 +5,7 @@
 //! on every use.
 
 mod backup;
+mod health;
 mod migration;
 mod operations;
 mod peers;
@@ -18,6 +19,7 @@ use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
 use self::{
     backup::Admin,
+    health::Health,
     migration::Migration,
     operations::Operations,
     peers::{Peers, Snapshots},
@@ -45,6 +47,7 @@ pub struct Metrics {
     pub peers: Peers,
     pub snapshots: Snapshots,
     pub timing: Timing,
+    pub health: Health,
     pub migration: Migration,
     pub rate_limit: RateLimit,
     pub admin: Admin,
@@ -63,6 +66,7 @@ impl Metrics {
         self.peers.register(registry);
         self.snapshots.register(registry);
         self.timing.register(registry);
+        self.health.register(registry);
         self.migration.register(registry);
         self.rate_limit.register(registry);
         self.admin.register(registry);

@@ -9,6 +9,7 @@ use crate::{cli::version, config, raft::PROMOTE_LAG_MAX, storage};
 use base::{
     proto::{
         care::MemberCare,
+        health::Condition,
         region::{
             RegionMember, RegionsShowRequest, RegionsShowResponse, Role,
             regions_client::RegionsClient,
@@ -94,6 +95,11 @@ impl UpgradeCheck {
             }
             for flag in flags.iter().filter(|flag| !config::is_flag(flag)) {
                 blockers.push(format!("{name} has --{flag}, which this binary does not support"));
+            }
+            let condition = status.health.map(|health| health.condition());
+            if let Some(condition) = condition.filter(|condition| *condition != Condition::Healthy)
+            {
+                blockers.push(format!("{name} {}", condition.describe()));
             }
             blockers.extend((!damage.is_empty()).then(|| format!("{name} is corrupt: {damage}")));
             let problems = backup.iter().flat_map(|backup| backup.problems());
@@ -250,6 +256,7 @@ mod tests {
             format: 99,
             noted_format: 99,
             store_format: 2,
+            health: Some(Default::default()),
             flags,
             ..Default::default()
         };
@@ -258,6 +265,7 @@ mod tests {
         for expected in [
             "c is 5000 entries behind",
             "cannot open the data of a",
+            "a has not caught up since it started",
             "a has --warp-drive, which",
             "a: --enable-v2 is no longer",
             "one at a time: b, c, a.",

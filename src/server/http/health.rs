@@ -16,9 +16,9 @@ use tracing::warn;
 use crate::{
     alarm::{Alarm, Kind},
     http::{self, text},
-    node::{Error, Freshness, Node, ReadView, ServingMode},
+    node::{Error, Freshness, Node, ReadView, Service, ServingMode},
 };
-use base::{metrics, telemetry::Family};
+use base::{metrics, proto::health::Condition, telemetry::Family};
 
 /// A health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,8 +86,11 @@ async fn run_check(check: Check, node: &Node) -> Result<(), String> {
             Err("alarm activated: CORRUPT".to_owned())
         }
         Check::DataCorruption => Ok(()),
+        Check::SerializableRead if node.status.health().state().needs_restart => {
+            Err(unhealthy(Condition::LogStalled))
+        }
         Check::SerializableRead => read(node, Freshness::Any).await,
-        Check::LinearizableRead => read(node, Freshness::Linearizable).await,
+        Check::LinearizableRead => read_if_healthy(node).await,
         Check::NonLearner if node.status.serving_mode() == ServingMode::Learner => {
             Err("not supported for learner".to_owned())
         }
@@ -103,6 +106,29 @@ fn reason(alarm: Alarm) -> String {
         Kind::NO_SPACE | Kind::CORRUPT => format!("ALARM {}", alarm.kind.name()),
         _ => "ALARM UNKNOWN".to_owned(),
     }
+}
+
+/// Fails as soon as the member is degraded. The health state has no check of its own, because
+/// probes that exclude this one expect to pass without a quorum.
+async fn read_if_healthy(node: &Node) -> Result<(), String> {
+    let health = node.status.health();
+    let mut states = health.subscribe();
+    let degraded = states
+        .wait_for(|state| state.condition.is_degraded() || state.service == Service::Redirect);
+    let ready = async {
+        read(node, Freshness::Linearizable).await?;
+        health.wait_healthy().await;
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        Ok(state) = degraded => Err(unhealthy(state.condition)),
+        result = ready => result,
+    }
+}
+
+fn unhealthy(condition: Condition) -> String {
+    format!("this member {}", condition.describe())
 }
 
 async fn read(node: &Node, freshness: Freshness) -> Result<(), String> {

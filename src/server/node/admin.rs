@@ -212,6 +212,7 @@ impl Admin {
             noted_format: formats.persisted().to_wire(),
             store_format: u32::try_from(settings.store_format).unwrap_or_default(),
             flags: options.flags.clone(),
+            health: Some(self.status.health().summary()),
             damage: self.integrity.corruption().unwrap_or_default(),
             backup_to: options.backup.as_ref().map_or("", BackupStore::url).to_owned(),
             backup: self.backup.status(),

@@ -174,7 +174,8 @@ pub(crate) fn for_peer_request(request: &mut Request) -> Vec<Span> {
         | Request::Forwarded(_)
         | Request::Usage(_)
         | Request::Care(_)
-        | Request::Timing(_) => Vec::new(),
+        | Request::Timing(_)
+        | Request::Health(_) => Vec::new(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::{
     alarm::Alarms,
     membership::{Labels, Members, Role, Versions},
-    node::Options,
+    node::{Options, health::HealthMonitor},
     raft::{Leadership, Raft, TermIndex, is_restored},
     storage::{Sizes, Storage},
 };
@@ -49,6 +49,7 @@ pub enum ServingMode {
 #[derive(Clone)]
 pub struct StatusHandle {
     raft: Raft,
+    health: HealthMonitor,
     storage: Storage,
     identity: Identity,
     incarnation: u64,
@@ -65,6 +66,7 @@ impl StatusHandle {
         options: &Options,
         raft: Raft,
         storage: Storage,
+        health: HealthMonitor,
         (members, alarms): (watch::Receiver<Arc<Members>>, watch::Receiver<Arc<Alarms>>),
     ) -> StatusHandle {
         let (identity, role) = (options.identity, options.labels.role());
@@ -73,6 +75,7 @@ impl StatusHandle {
         let is_restored = storage.durable().is_some_and(is_restored);
         StatusHandle {
             raft,
+            health,
             storage,
             identity,
             incarnation,
@@ -97,6 +100,11 @@ impl StatusHandle {
             versions: self.versions(),
             alarms: self.alarms(),
         }
+    }
+
+    /// Returns the source of this member's health state.
+    pub fn health(&self) -> &HealthMonitor {
+        &self.health
     }
 
     /// Returns the number of open views of the store.

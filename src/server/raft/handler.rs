@@ -43,11 +43,15 @@ impl Handler for RaftHandler {
     ) -> BoxFuture<'_, Result<Reply, RemoteError>> {
         async move {
             Ok(match request {
-                Request::Append(append) => Reply::Append(self.incoming.append(append).await?),
+                Request::Append(append) => {
+                    Reply::Append(self.incoming.bounded(self.incoming.append(append)).await?)
+                }
                 Request::Vote(vote) => Reply::Vote(self.incoming.vote(vote).await?),
                 Request::Transfer(req) => Reply::Transfer(self.incoming.transfer(req).await?),
                 Request::LeaderLost(req) => Reply::LeaderLost(self.incoming.leader_lost(req).await),
-                Request::Confirm(confirm) => Reply::Confirm(self.incoming.confirm(confirm).await),
+                Request::Confirm(confirm) => Reply::Confirm(
+                    self.incoming.bounded(self.incoming.confirm(confirm).map(Ok)).await?,
+                ),
                 Request::Call(call) => Reply::Call((self.call)(from, call).await?),
             })
         }

@@ -40,6 +40,18 @@ impl RaftService {
         RaftService { contact, receiver, log, raft }
     }
 
+    /// Fails a request that openraft's core has not handled when its sender has long given up. The
+    /// core blocks while it saves a vote, and heartbeats would take all request slots of their
+    /// connection, which health reports and diagnosis need too.
+    pub(crate) async fn bounded<T>(
+        &self,
+        request: impl Future<Output = Result<T, RemoteError>>,
+    ) -> Result<T, RemoteError> {
+        let limit = self.raft.timing().election * 2;
+        let result = tokio::time::timeout(limit, request).await;
+        result.unwrap_or_else(|_| Err(failed("Raft did not handle the request in time")))
+    }
+
     pub(crate) async fn vote(
         &self,
         request: message::VoteRequest,
@@ -130,6 +142,7 @@ impl RaftService {
         &self,
         request: message::TransferRequest,
     ) -> Result<TransferReply, RemoteError> {
+        self.raft.record_transferred_term(request.from.term);
         let last = request.last.map(log_id_to_open);
         let req = TransferLeaderRequest::new(vote_to_open(request.from), request.to.0, last);
         let result = self.raft.acquire().await.handle_transfer_leader(req).await;

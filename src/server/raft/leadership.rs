@@ -121,10 +121,6 @@ pub(super) struct Publishers {
     pub(super) election: watch::Sender<ElectionState>,
 }
 
-fn publish<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
-    sender.send_if_modified(|old| std::mem::replace(old, value) != value);
-}
-
 /// Publishes the leader and the participants on every change, until Raft stops.
 pub(super) async fn run(
     id: MemberId,
@@ -151,9 +147,9 @@ pub(super) async fn run(
             let has_changed = published.replace((state, election)) != Some((state, election));
             if has_changed {
                 contact.observe(state);
-                publish(&out.leadership, state);
-                publish(&out.leader, state.leader);
-                publish(&out.election, election);
+                out.leadership.send_if_changed(state);
+                out.leader.send_if_changed(state.leader);
+                out.election.send_if_changed(election);
             }
             // Contact only postpones the expiry, so the timer can run until it fires.
             if has_changed || timer.is_elapsed() {

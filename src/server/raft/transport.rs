@@ -18,6 +18,7 @@ mod handshake;
 mod http;
 mod incoming;
 mod join;
+mod link_stats;
 mod peer_state;
 mod replication;
 mod rtt;
@@ -28,7 +29,7 @@ mod wire;
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -147,6 +148,7 @@ struct Peer {
     replication: mpsc::Sender<replication::OpenRequest>,
     link: watch::Receiver<LinkState>,
     round_trips: RttWindow,
+    replies: Arc<AtomicU64>,
     redial: [Arc<Notify>; 2],
     /// Stops the lanes immediately.
     stop: CancellationToken,
@@ -290,17 +292,6 @@ impl Peers {
     /// Subscribes to the state of the member's control connection.
     pub fn link(&self, member: MemberId) -> Option<watch::Receiver<LinkState>> {
         self.inner.peers().get(&member).map(|peer| peer.link.clone())
-    }
-
-    /// Returns the median round-trip time to the member, if known.
-    pub fn round_trip(&self, member: MemberId) -> Option<Duration> {
-        let round_trips = self.inner.peers().get(&member).map(|peer| peer.round_trips.clone())?;
-        self.connected(member).and_then(|_| round_trips.median())
-    }
-
-    /// Returns the lowest recent round-trip time to the member, if known.
-    pub(crate) fn lowest_round_trip(&self, member: MemberId) -> Option<Duration> {
-        self.inner.peers().get(&member).and_then(|peer| peer.round_trips.lowest())
     }
 
     /// Changes the idle timeout of connections.
@@ -457,6 +448,7 @@ impl Inner {
         let (replication, replication_queue) = mpsc::channel(replication::QUEUED_STREAMS);
         let (link_sender, link) = watch::channel(LinkState::Dialling);
         let round_trips = RttWindow::default();
+        let replies = Arc::new(AtomicU64::new(0));
         let stop = self.stop.child_token();
         let seed = |lane: Lane| self.options.seed ^ member.0 ^ lane as u64;
         let control_lane = control::ControlLane {
@@ -466,6 +458,7 @@ impl Inner {
             backoff: Backoff::new(seed(Lane::Control), Arc::clone(&redial[0])),
             idle_timeout: self.idle_timeout.clone(),
             round_trips: round_trips.clone(),
+            replies: Arc::clone(&replies),
             reachable: Arc::clone(&redial[1]),
             established: Arc::clone(&self.established),
         };
@@ -478,7 +471,7 @@ impl Inner {
         };
         self.tasks.spawn(stop.clone().run_until_cancelled_owned(control_lane.run()));
         self.tasks.spawn(stop.clone().run_until_cancelled_owned(replication_lane.run()));
-        Peer { addresses, control, replication, link, round_trips, redial, stop }
+        Peer { addresses, control, replication, link, round_trips, replies, redial, stop }
     }
 }
 

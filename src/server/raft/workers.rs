@@ -6,13 +6,18 @@ use std::{
     thread::{Builder, JoinHandle},
 };
 
+use futures::future::BoxFuture;
+
+/// Spawns the named worker as a runtime task.
+pub type SpawnWorker = Arc<dyn Fn(&str, BoxFuture<'static, ()>) + Send + Sync>;
+
 /// Execution mode, chosen by the code that starts the member.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub enum Workers {
     /// A dedicated thread per worker.
     Threads(Threads),
     /// Runtime tasks, so that a simulation controls all scheduling.
-    Tasks,
+    Tasks(SpawnWorker),
 }
 
 impl Workers {
@@ -23,8 +28,8 @@ impl Workers {
     ) -> io::Result<()> {
         match self {
             Workers::Threads(threads) => threads.spawn(name, work),
-            Workers::Tasks => {
-                tokio::spawn(work);
+            Workers::Tasks(spawn) => {
+                spawn(name, Box::pin(work));
                 Ok(())
             }
         }

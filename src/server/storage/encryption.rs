@@ -12,8 +12,7 @@ use std::{
 };
 
 use encrypted_fs::Content;
-use rocksdb::{BottommostLevelCompaction, CompactOptions, InfoLogger, LogLevel, Options};
-use tracing::warn;
+use rocksdb::{BottommostLevelCompaction, CompactOptions, Options};
 
 use super::{
     Error, Storage, column_families,
@@ -33,15 +32,9 @@ const MANIFEST_LIMITS: [(&CStr, [&CStr; 2]); 2] = [
 /// Makes a database with these options use `keys`.
 pub(super) fn configure(options: &mut Options, keys: &Keyring) {
     options.set_env(&encrypted_fs::environment(keys.clone()));
-    // RocksDB's own log file names keys. Its errors do not.
-    options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Error, |level, message| {
-        if matches!(level, LogLevel::Error | LogLevel::Fatal) {
-            warn!(error = message, "RocksDB reported an error");
-        }
-    }));
 }
 
-/// Deletes the log files that RocksDB wrote in a generation's directory before it was encrypted.
+/// Deletes the log files that RocksDB wrote in a generation's directory under earlier releases.
 pub(super) fn remove_info_logs(dir: &Path) -> Result<(), Error> {
     let is_log = |path: &PathBuf| path.file_prefix().is_some_and(|prefix| prefix == "LOG");
     let remove = || children(dir)?.into_iter().filter(is_log).try_for_each(fs::remove_file);

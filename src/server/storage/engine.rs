@@ -6,7 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use rocksdb::{DB, Env, Options};
+use rocksdb::{DB, Env, InfoLogger, LogLevel, Options};
+use tracing::warn;
 
 use super::{
     Error, Format, Location, backlog::BacklogTask, column_families::Families, directory::Directory,
@@ -221,6 +222,7 @@ impl Engine {
     }
 
     fn with_environment(&self, mut options: Options) -> Result<Options, Error> {
+        options.set_info_logger(error_logger());
         if matches!(self.backend, Backend::Memory) {
             options.set_env(&Env::mem_env().map_err(engine_error)?);
         } else if !self.keys.is_empty() {
@@ -228,6 +230,17 @@ impl Engine {
         }
         Ok(options)
     }
+}
+
+/// Returns a logger for RocksDB's errors, which replaces its own log file. That file names keys,
+/// and RocksDB writes to it during writes and with its mutex held, so a hung disk would block every
+/// thread that uses the store.
+fn error_logger() -> InfoLogger {
+    InfoLogger::new_callback_logger(LogLevel::Error, |level, message| {
+        if matches!(level, LogLevel::Error | LogLevel::Fatal) {
+            warn!(error = message, "RocksDB reported an error");
+        }
+    })
 }
 
 pub(super) fn engine_error(error: rocksdb::Error) -> Error {

@@ -89,8 +89,6 @@ impl Tuning {
         options.set_bytes_per_sync(1 << 20);
         options.set_writable_file_max_buffer_size(FILE_WRITE_BYTES);
         options.set_max_open_files(max_open_files());
-        options.set_max_log_file_size(16 << 20);
-        options.set_keep_log_file_num(4);
         options
     }
 

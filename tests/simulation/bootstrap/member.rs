@@ -163,7 +163,7 @@ fn options(index: usize, disk: &mut Disk) -> Options {
         log: log_options(),
         files: Arc::new(disk.files.clone()),
         state_dir: None,
-        workers: Workers::Tasks,
+        workers: Workers::Tasks(Arc::new(|_, work| drop(tokio::spawn(work)))),
         network: Arc::new(SimNetwork),
         peer_tls: None,
         peer_listen: vec![peer_url(index)],

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use crate::{
@@ -14,6 +14,7 @@ use crate::{
         admin::AdminRpcHandler,
         compaction::hashes::Hashes,
         election::{placement::Placement, timing::ElectionTimeoutTuner},
+        health::HealthMonitor,
         integrity::corruption,
         lease::lessor::Lessor,
         membership::{address_lookup, peer_address::PeerAddressResolver},
@@ -45,7 +46,14 @@ const APPLY_GAP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Bounds the log's memory use while its disk is slow.
 const BYTES_PROPOSED_MAX: usize = 128 << 20;
 
-type Services = (PeerVersions, MigrationSender, LocalUsage, AdminRpcHandler);
+/// Maximum bytes that wait for the leader's log writer. Followers commit without the leader's disk,
+/// so the bytes in flight do not bound that queue.
+const LOG_QUEUE_BYTES_MAX: usize = BYTES_PROPOSED_MAX;
+
+/// Interval between checks of a full log queue.
+const LOG_QUEUE_POLL: Duration = Duration::from_millis(20);
+
+type Services = (PeerVersions, MigrationSender, LocalUsage, AdminRpcHandler, HealthMonitor);
 
 /// Dispatches each peer request to the responsible component. Cheap to clone.
 #[derive(Clone)]
@@ -62,6 +70,7 @@ pub(crate) struct PeerRequestHandler {
     resolver: PeerAddressResolver,
     migration: MigrationSender,
     usage: LocalUsage,
+    health: HealthMonitor,
     pub(super) admin: AdminRpcHandler,
 }
 
@@ -71,7 +80,7 @@ impl PeerRequestHandler {
         lessor: Lessor,
         hashes: Hashes,
         (placement, tuner, recovery): (Placement, ElectionTimeoutTuner, QuorumRecovery),
-        (versions, migration, usage, admin): Services,
+        (versions, migration, usage, admin, health): Services,
     ) -> PeerRequestHandler {
         let in_flight = Arc::new(Semaphore::new(BYTES_PROPOSED_MAX));
         let resolver = PeerAddressResolver::new(&raft, &versions);
@@ -88,6 +97,7 @@ impl PeerRequestHandler {
             resolver,
             migration,
             usage,
+            health,
             admin,
         }
     }
@@ -145,6 +155,7 @@ impl PeerRequestHandler {
             Request::Campaign(_) => {
                 Reply::Campaign(CampaignReply { leads: self.placement.campaign().await })
             }
+            Request::Health(report) => Reply::Health(self.health.exchange(from, report)),
             Request::Timing(req) => Reply::Timing(self.tuner.handle(req).await),
             Request::Announce(req) => Reply::Announce(self.resolver.on_announce(from, req).await),
             Request::History(history) => Reply::History(self.raft.history().respond(from, history)),
@@ -174,7 +185,7 @@ impl PeerRequestHandler {
     }
 
     async fn propose(&self, propose: Propose) -> ProposeReply {
-        if !wait_for_apply(self.raft.applied(), self.raft.committed_index()).await {
+        if !self.wait_for_storage().await {
             return ProposeReply { overloaded: true, ..Default::default() };
         }
         let _permit = self.admit(&propose).await;
@@ -184,7 +195,7 @@ impl PeerRequestHandler {
     /// Proposes with fencing. Rejects the whole batch unless this member leads the requested term,
     /// the connection epoch is the latest, and the sender needs no snapshot.
     async fn propose_once(&self, from: MemberId, req: ProposeOnce) -> ProposeReply {
-        if !wait_for_apply(self.raft.applied(), self.raft.committed_index()).await {
+        if !self.wait_for_storage().await {
             return ProposeReply { overloaded: true, ..Default::default() };
         }
         let propose = req.propose.unwrap_or_default();
@@ -201,6 +212,12 @@ impl PeerRequestHandler {
             self.raft.submit(req.term, propose.commands, traces(&propose.traces)).await
         };
         propose_reply(results.await)
+    }
+
+    /// Waits while the log or apply lags far behind, and returns whether both caught up in time.
+    async fn wait_for_storage(&self) -> bool {
+        wait_for_log(|| self.raft.queued_log_bytes()).await
+            && wait_for_apply(self.raft.applied(), self.raft.committed_index()).await
     }
 
     /// Waits for in-flight capacity for these commands. The wait needs no bound here, because the
@@ -221,6 +238,17 @@ impl PeerRequestHandler {
             }
         })
     }
+}
+
+/// Waits while the log's queue is full, and returns whether it drained in time.
+async fn wait_for_log(queued_bytes: impl Fn() -> usize) -> bool {
+    let has_room = || queued_bytes() <= LOG_QUEUE_BYTES_MAX;
+    let drained = async {
+        while !has_room() {
+            sleep(LOG_QUEUE_POLL).await;
+        }
+    };
+    has_room() || timeout(APPLY_GAP_TIMEOUT, drained).await.is_ok()
 }
 
 /// Waits while apply lags far behind commit, and returns whether it caught up in time. Followers
@@ -265,6 +293,7 @@ fn needs_keys(request: &Request) -> bool {
         | Request::LogShared(_)
         | Request::Campaign(_)
         | Request::Timing(_)
+        | Request::Health(_)
         | Request::Log(_)
         | Request::Announce(_)
         | Request::History(_)
@@ -291,6 +320,15 @@ fn traces(traces: &[Trace]) -> Vec<(usize, TraceContext)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn full_log_queue_delays_then_rejects_proposals() {
+        let start = tokio::time::Instant::now();
+        let draining = || LOG_QUEUE_BYTES_MAX + usize::from(start.elapsed().as_secs() < 1);
+        assert!(wait_for_log(draining).await);
+        assert_eq!(start.elapsed().as_secs(), 1);
+        assert!(!wait_for_log(|| LOG_QUEUE_BYTES_MAX + 1).await);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn apply_lag_delays_then_rejects_proposals() {

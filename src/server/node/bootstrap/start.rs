@@ -12,7 +12,7 @@ use self::{handles::Handles, open::OpenedStorage};
 use crate::{
     membership::Members,
     node::{
-        ExitReason, Node, Options,
+        Error, ExitReason, Freshness, Node, Options,
         bootstrap::{
             applied_state::AppliedState,
             peer_requests::PeerRequestHandler,
@@ -57,7 +57,6 @@ pub struct RunningNode {
     pending: PendingProposals,
     placement: Placement,
     lessor: Lessor,
-    incarnation: u64,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -115,6 +114,7 @@ impl RunningNode {
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
             publish(handles.node.clone(), raft.clone(), members.clone(), attrs).boxed(),
             announcer.run().boxed(),
+            monitor_health(&options, &handles.node, &members, pending.clone()),
             handles.node.quota.clone().run(raft.clone()).boxed(),
             checks.run(raft.clone()).boxed(),
         ];
@@ -132,20 +132,14 @@ impl RunningNode {
             pending,
             placement: handles.placement,
             lessor: handles.lessor,
-            incarnation: options.incarnation,
             tasks,
             stop,
         })
     }
 
-    /// Waits until this member has published itself to the cluster and can serve clients.
+    /// Waits until this process has joined a quorum and caught up with it.
     pub async fn ready(&self) {
-        let mut members = self.members.clone();
-        let is_published = |members: &Arc<Members>| {
-            members.has_incarnation(self.node.identity.member, self.incarnation)
-        };
-        // An error means that the member has stopped, which is reported separately.
-        let _ = members.wait_for(is_published).await;
+        self.node.status.health().wait_healthy().await;
     }
 
     /// Waits until the member must exit, for example on a fatal error or removal. Returns the
@@ -251,6 +245,39 @@ fn serve_peers(
     });
     listeners.into_iter().for_each(|listener| peers.serve(listener, service.clone()));
     options.initial_members.iter().for_each(|member| set_addresses(peers, member));
+}
+
+/// Returns the task that maintains the health state.
+fn monitor_health(
+    options: &Options,
+    node: &Node,
+    members: &watch::Receiver<Arc<Members>>,
+    pending: PendingProposals,
+) -> BoxFuture<'static, ()> {
+    let monitor = node.status.health().clone().run(members.clone(), move || pending.oldest());
+    let catch_up = catch_up(node.clone(), members.clone(), options.incarnation);
+    futures::future::join(monitor, catch_up).map(drop).boxed()
+}
+
+/// Tells the health monitor when this process has caught up. Returns `None` if it stops first.
+async fn catch_up(
+    node: Node,
+    mut members: watch::Receiver<Arc<Members>>,
+    incarnation: u64,
+) -> Option<()> {
+    let id = node.identity.member;
+    members.wait_for(|members| members.has_incarnation(id, incarnation)).await.ok()?;
+    // An earlier process may have published the member, so only a read index proves anything.
+    loop {
+        node.status.leader().wait_for(Option::is_some).await.ok()?;
+        match node.reader.wait_fresh(Freshness::Linearizable, None).await {
+            Ok(()) => break,
+            Err(Error::Stopped) => return None,
+            Err(_) => (),
+        }
+    }
+    node.status.health().set_caught_up();
+    Some(())
 }
 
 /// Returns the tasks that write the store's backlog, compact it and size its caches.

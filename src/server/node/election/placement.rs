@@ -1,9 +1,11 @@
-//! Leader placement: transfers leadership to the region that the region policy prefers, and lets
-//! only eligible members campaign.
+//! Leader placement: transfers leadership away from a degraded leader and to the region that the
+//! region policy prefers, and lets only eligible members campaign.
 //!
 //! A transfer loses no commands. Those not yet in the old leader's log wait and are proposed to the
 //! new leader. Those in its log carry over, because the new leader campaigns only once it has the
 //! whole log. A transfer takes 3 one-way trips to the nearest quorum.
+
+mod step_down;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,6 +19,7 @@ use crate::{
     membership::{Labels, Members, Role},
     node::{
         Options,
+        health::{Eligibility, HealthMonitor},
         leadership::{leader_ticker, transfer_leader},
         proposal::Proposer,
     },
@@ -44,6 +47,7 @@ pub(crate) struct Placement(Arc<Inner>);
 
 struct Inner {
     raft: Raft,
+    health: HealthMonitor,
     labels: Labels,
     members: watch::Receiver<Arc<Members>>,
     policy: watch::Receiver<Option<Arc<RegionPolicy>>>,
@@ -58,11 +62,13 @@ impl Placement {
     pub(crate) fn new(
         options: &Options,
         raft: &Raft,
+        health: &HealthMonitor,
         members: &watch::Receiver<Arc<Members>>,
         policy: &watch::Receiver<Option<Arc<RegionPolicy>>>,
     ) -> Placement {
         let placement = Placement(Arc::new(Inner {
             raft: raft.clone(),
+            health: health.clone(),
             labels: options.labels.clone(),
             members: members.clone(),
             policy: policy.clone(),
@@ -75,7 +81,12 @@ impl Placement {
 
     /// Runs the background loops.
     pub(crate) async fn run(self, proposer: Proposer) {
-        tokio::join!(self.eligibility_loop(), self.placement_loop(proposer), self.election_loop());
+        tokio::join!(
+            self.eligibility_loop(),
+            self.placement_loop(proposer),
+            self.election_loop(),
+            self.step_down_loop()
+        );
     }
 
     /// Retries stalled transfers, and campaigns as a last resort. Separate from the placement loop,
@@ -155,11 +166,25 @@ impl Placement {
         transfer_leader(&self.0.raft, self.successor(), self.timeout()).await
     }
 
-    /// Returns the transferee for a stopping leader, following the region policy if possible.
+    /// Returns the transferee for a stopping leader, or `None` if no follower is ready.
     pub(crate) fn successor(&self) -> Option<MemberId> {
-        let (policy, followers) = (self.policy()?, self.0.raft.followers()?);
+        self.best_successor(|id| self.0.health.eligibility(id) != Eligibility::Unhealthy)
+            .or_else(|| self.best_successor(|_| true))
+    }
+
+    /// Returns the best of the accepted followers: by the region policy if there is one, and
+    /// otherwise by health and lag.
+    fn best_successor(&self, accepts: impl Fn(MemberId) -> bool) -> Option<MemberId> {
+        let mut followers = self.0.raft.followers()?;
+        followers.retain(|id, follower| follower.connected && accepts(*id));
         let members = self.0.members.borrow().clone();
-        region::successor(&policy, &self.member_views(&members, &followers), self.0.raft.id())
+        let views = self.member_views(&members, &followers);
+        if let Some(policy) = self.policy() {
+            return region::successor(&policy, &views, self.0.raft.id());
+        }
+        let rank = |id| Some((self.0.health.eligibility(id), followers.get(&id)?.lag, id));
+        let ranks = views.iter().filter(|view| view.can_lead).filter_map(|view| rank(view.id));
+        ranks.min().map(|(_, _, id)| id)
     }
 
     /// Enables campaigning if this member holds keys and its region may lead. Either way the member
@@ -209,7 +234,8 @@ impl Placement {
                 health.clear();
                 continue;
             };
-            health.observe(&followers, Instant::now());
+            let is_healthy = |id| self.0.health.eligibility(id) != Eligibility::Unhealthy;
+            health.observe(&followers, is_healthy, Instant::now());
             if let Some(policy) = self.policy() {
                 self.tick(&policy, &followers, health, &proposer).await;
             }
@@ -225,7 +251,15 @@ impl Placement {
     ) {
         let members = self.0.members.borrow().clone();
         let mut views = self.member_views(&members, followers);
-        views.iter_mut().for_each(|member| health.fill(member));
+        for member in &mut views {
+            health.fill(member);
+            // It must not take over yet, but its region has not failed either.
+            if let Health::Healthy(time) = &mut member.health
+                && self.0.health.eligibility(member.id) == Eligibility::HeldDown
+            {
+                *time = Duration::ZERO;
+            }
+        }
         match region::decide(policy, &views, self.0.raft.id()) {
             Decision::Stay => (),
             Decision::Transfer(to) => {
@@ -315,10 +349,15 @@ async fn become_write_region(region: &str, policy: &RegionPolicy, proposer: &Pro
 struct FollowerHealth(BTreeMap<MemberId, (bool, Instant)>);
 
 impl FollowerHealth {
-    fn observe(&mut self, followers: &BTreeMap<MemberId, Follower>, now: Instant) {
+    fn observe(
+        &mut self,
+        followers: &BTreeMap<MemberId, Follower>,
+        is_healthy: impl Fn(MemberId) -> bool,
+        now: Instant,
+    ) {
         self.0.retain(|id, _| followers.contains_key(id));
         for (id, follower) in followers {
-            let is_ready = follower.is_ready();
+            let is_ready = follower.is_ready() && is_healthy(*id);
             let entry = self.0.entry(*id).or_insert((is_ready, now));
             if entry.0 != is_ready {
                 *entry = (is_ready, now);
@@ -361,7 +400,7 @@ mod tests {
         let secs = Duration::from_secs;
         let mut health = FollowerHealth::default();
         let observe = async |health: &mut FollowerHealth, follower| {
-            health.observe(&BTreeMap::from([(MemberId(2), follower)]), Instant::now());
+            health.observe(&BTreeMap::from([(MemberId(2), follower)]), |_| true, Instant::now());
             tokio::time::sleep(secs(1)).await;
         };
         observe(&mut health, READY).await;

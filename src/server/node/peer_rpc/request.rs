@@ -9,6 +9,7 @@ use base::{
     proto::{
         care::{AdminPeerReply, AdminPeerRequest},
         connect::{MigrationReply, MigrationRequest},
+        health::HealthReport,
         peer::{
             AddressesReply, AddressesRequest, Announce, AnnounceReply, Campaign, CampaignReply,
             Forwarded, ForwardedReply, HashKv, HashKvReply, LeaseOrder, LeaseOrderReply,
@@ -73,6 +74,7 @@ peer_requests!(
     MemberPromote => MemberPromote => MemberPromoteReply,
     RegionLead => RegionLead => RegionLeadReply,
     MemberHealth => MemberHealth => MemberHealthReply,
+    HealthReport => Health => HealthReport,
     LogShared => LogShared => LogSharedReply,
     Campaign => Campaign => CampaignReply,
     TimingRequest => Timing => TimingReply,

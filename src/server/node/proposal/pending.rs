@@ -257,6 +257,11 @@ impl PendingProposals {
         }
     }
 
+    /// Returns the id of the proposal that has waited longest.
+    pub(crate) fn oldest(&self) -> Option<u64> {
+        self.lock().entries.keys().next().copied()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.lock().entries.len()
     }

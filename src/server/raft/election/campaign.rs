@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -30,6 +30,10 @@ const POISONED: &str = "candidacy lock poisoned";
 /// This member's campaign and leadership transfer state.
 pub(crate) struct Candidacy {
     enabled: Arc<AtomicBool>,
+    /// This member could not save its own vote, so it cannot win an election.
+    is_log_stalled: AtomicBool,
+    /// The latest term whose leader announced a transfer.
+    transferred_term: AtomicU64,
     transfer: Mutex<Option<Transfer>>,
     rejected: Mutex<Option<RejectedVote>>,
     pub(crate) witnesses: Witnesses,
@@ -56,6 +60,8 @@ impl Candidacy {
     pub(crate) fn new(enabled: Arc<AtomicBool>) -> Candidacy {
         Candidacy {
             enabled,
+            is_log_stalled: AtomicBool::new(false),
+            transferred_term: AtomicU64::new(0),
             transfer: Mutex::default(),
             rejected: Mutex::default(),
             witnesses: Witnesses::default(),
@@ -88,6 +94,25 @@ impl Raft {
 
     pub(crate) fn may_campaign(&self) -> bool {
         self.0.candidacy.enabled.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether the log is stalled. This member then leaves fast elections to the others.
+    pub(crate) fn set_log_stalled(&self, is_stalled: bool) {
+        self.0.candidacy.is_log_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_log_stalled(&self) -> bool {
+        self.0.candidacy.is_log_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Records that the leader of `term` has announced a leadership transfer.
+    pub(crate) fn record_transferred_term(&self, term: u64) {
+        self.0.candidacy.transferred_term.fetch_max(term, Ordering::Relaxed);
+    }
+
+    /// Returns the latest term whose leader announced a leadership transfer, or 0.
+    pub(crate) fn transferred_term(&self) -> u64 {
+        self.0.candidacy.transferred_term.load(Ordering::Relaxed)
     }
 
     /// Campaigns even if automatic campaigning is disabled, and returns whether this member became
@@ -128,6 +153,7 @@ impl Raft {
     /// Records the start of a leadership transfer to `to`.
     pub(crate) fn record_transfer(&self, to: MemberId) {
         let term = self.with_metrics(|metrics| metrics.current_term);
+        self.record_transferred_term(term);
         *self.0.candidacy.transfer.lock().expect(POISONED) =
             Some(Transfer { term, to, at: Instant::now() });
     }
@@ -148,7 +174,8 @@ impl Raft {
         let is_leader = self.with_metrics(|metrics| {
             metrics.current_term == transfer.term && metrics.current_leader == Some(self.0.id.0)
         });
-        if !is_leader {
+        // The metrics do not change while a stalled disk holds up the vote for the successor.
+        if !is_leader || self.latest_term() > transfer.term {
             return;
         }
         let voters = self.voters();

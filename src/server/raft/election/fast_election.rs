@@ -94,7 +94,7 @@ impl Raft {
 
     /// Returns whether this member may campaign. A witness may, in order to catch up another voter.
     fn may_take_over(&self) -> bool {
-        self.may_campaign() || self.is_witness(self.id())
+        (self.may_campaign() || self.is_witness(self.id())) && !self.is_log_stalled()
     }
 
     /// Waits until `leader` has exited or is suspected by the failure detector.

@@ -3,7 +3,14 @@
 //! The lane stays connected, or keeps redialing, even when idle. It thereby tracks the peer's
 //! liveness, and vote requests never wait for a handshake.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use tokio::{
     sync::{Notify, mpsc, oneshot},
@@ -60,6 +67,8 @@ pub(super) struct ControlLane {
     pub(super) backoff: Backoff,
     pub(super) idle_timeout: IdleTimeout,
     pub(super) round_trips: RttWindow,
+    /// Counts replies and pongs.
+    pub(super) replies: Arc<AtomicU64>,
     /// Notifies the replication lane that the peer is reachable.
     pub(super) reachable: Arc<Notify>,
     /// Notified on each new connection. Shared by the lanes of all peers.
@@ -148,6 +157,7 @@ impl ControlLane {
             tokio::select! {
                 received = reader.next() => match received {
                     Ok((_, Message::Pong)) => {
+                        self.replies.fetch_add(1, Ordering::Relaxed);
                         idle_ticks = 0;
                         if let Some(sent) = ping_sent.take() {
                             self.round_trips.record(sent.elapsed());
@@ -155,6 +165,7 @@ impl ControlLane {
                         }
                     }
                     Ok((id, Message::Reply(reply))) => {
+                        self.replies.fetch_add(1, Ordering::Relaxed);
                         idle_ticks = 0;
                         inflight.complete(id, reply);
                     }

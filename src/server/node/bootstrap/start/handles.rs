@@ -14,6 +14,7 @@ use crate::{
         auth::{self, Authenticator},
         bootstrap::{applied_state::AppliedState, peer_requests::PeerRequestHandler},
         election::{placement::Placement, timing::ElectionTimeoutTuner},
+        health::HealthMonitor,
         lease::{Leases, lessor::Lessor},
         membership::Membership,
         migration::{self, MigrationSender, Migrations, RequestRouter, RouterDeps},
@@ -59,13 +60,15 @@ impl Handles {
         let (timeout, members) = (options.request_timeout, &state.members);
         let (role, usage) = (options.labels.role(), LocalUsage::default());
         let lessor = Lessor::new(raft.clone(), members.clone(), state.migrations.clone());
-        let placement = Placement::new(options, raft, members, &state.policy);
+        let status = status(options, raft, storage, state);
+        let health = status.health().clone();
+        let placement = Placement::new(options, raft, &health, members, &state.policy);
         let tuner = ElectionTimeoutTuner::new(options.timing, raft, members, &placement);
         let recovery = QuorumRecovery::new(raft, storage, members, role, exit.clone());
         let versions = PeerVersions::new(raft, &options.version, &options.formats, options.epoch);
         let ((tx, rx), hashes) = (MigrationSender::new(), state.hashes.clone());
         let regions = (placement.clone(), tuner.clone(), recovery.clone());
-        let services = (versions.clone(), tx, usage.clone(), AdminRpcHandler::default());
+        let services = (versions.clone(), tx, usage.clone(), AdminRpcHandler::default(), health);
         let handler =
             PeerRequestHandler::new(raft.clone(), lessor.clone(), hashes, regions, services);
         let leader = LeaderClient::new(raft.clone(), handler.local_handler());
@@ -76,18 +79,15 @@ impl Handles {
         let access = (&proposer, &reader);
         let auth = authenticator(options, raft, storage, state, access);
         let membership = membership(options, raft, &leader, access, &exit);
-        let monitor = version_monitor(options, raft, state, (&proposer, &versions));
         let quota = quota(options, storage, state, access);
         let (leases, renewals) = Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
         let (router, routing) = router(raft, state, access, (&leases, &auth), timeout);
-        let formats =
-            FormatUpgrader { proposer: proposer.clone(), members: members.clone(), versions };
+        let (formats, monitor) = versioning(options, raft, state, (&proposer, versions));
         let limiter_deps = limiter_deps(options, raft, state, access, &formats);
         let (limiter, limiter_task) = RateLimiter::new(limiter_deps, usage);
         let (auditor, audit_task) = Auditor::new(audit_deps(options, storage, state, &reader));
         let admission = Admission::new(&auth, &reader, &quota, &router, &limiter, auditor.clone());
         let ctx = admin_ctx(options, (raft, storage), state, (&reader, &formats), exit);
-        let status = status(options, raft, storage, state);
         let (admin, admin_task) = Admin::new(ctx, (&status, &quota, auditor), &handler.admin);
         let node = Node {
             admin,
@@ -259,26 +259,28 @@ fn membership(
 
 fn status(options: &Options, raft: &Raft, storage: &Storage, state: &AppliedState) -> StatusHandle {
     let lists = (state.members.clone(), state.alarms.clone());
-    StatusHandle::new(options, raft.clone(), storage.clone(), lists)
+    let health = HealthMonitor::new(raft, options.epoch);
+    StatusHandle::new(options, raft.clone(), storage.clone(), health, lists)
 }
 
-/// Returns the task that monitors the cluster version.
-fn version_monitor(
+/// Returns the format upgrader, and the task that monitors the cluster version.
+fn versioning(
     options: &Options,
     raft: &Raft,
     state: &AppliedState,
-    (proposer, peer_versions): (&Proposer, &PeerVersions),
-) -> BoxFuture<'static, ()> {
-    let versions = VersionMonitor {
+    (proposer, versions): (&Proposer, PeerVersions),
+) -> (FormatUpgrader, BoxFuture<'static, ()>) {
+    let monitor = VersionMonitor {
         raft: raft.clone(),
         proposer: proposer.clone(),
         members: state.members.clone(),
         identity: options.identity,
-        versions: peer_versions.clone(),
+        versions: versions.clone(),
         server: options.version.clone(),
         settings: options.settings,
     };
-    versions.run().boxed()
+    let members = state.members.clone();
+    (FormatUpgrader { proposer: proposer.clone(), members, versions }, monitor.run().boxed())
 }
 
 fn quota(

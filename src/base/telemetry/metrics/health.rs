@@ -1,0 +1,20 @@
+//! Metrics of the member's health state.
+
+use std::sync::atomic::AtomicU64;
+
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+
+use crate::{metrics, telemetry::Family};
+
+metrics! {
+    pub struct Health {
+        pub condition: Family<Gauge, 1, &'static str> = Family::new(["condition"]),
+            "orrery_member_health", "1 for this member's health condition, and 0 for the others";
+        pub log_stall: Gauge<f64, AtomicU64>, "orrery_log_stall_seconds",
+            "Time for which a pending write of the Raft log has made no progress";
+        pub apply_stall: Gauge<f64, AtomicU64>, "orrery_apply_stall_seconds",
+            "Time for which committed entries have waited without any being applied";
+        pub transfers: Counter, "orrery_health_leader_transfers",
+            "Leadership transfers that this member started because of its health or its links";
+    }
+}

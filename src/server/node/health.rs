@@ -1,0 +1,208 @@
+//! The member's health state, derived from its progress and from that of its peers.
+//!
+//! A member that sends heartbeats may still complete nothing. The monitor therefore samples the
+//! pending log write, apply and proposal (`raft/progress.rs`). When one of them waits, it exchanges
+//! reports with all peers, and the [`Tracker`] decides whether the delay is this member's fault.
+//! For example, on a follower whose peer links fail at time 0:
+//!
+//! ```text
+//!  20 ms  a write is sent to the leader
+//! 100 ms  it is still pending: the member asks its peers for their reports
+//! 150 ms  none has responded: Service::Hold, so that no further write is lost
+//! 550 ms  Condition::Isolated and Service::Redirect
+//! ```
+//!
+//! Invariants:
+//!
+//! 1. Computing and sending the state waits neither for a disk nor for openraft's core task.
+//! 2. Only a member that does worse than its peers sends clients elsewhere or gives up leadership.
+//!    Limits grow with the peers' own delays, so general overload causes neither.
+//! 3. Time during which this process did not run counts against nobody.
+//! 4. Consistency does not depend on the state. A wrong state costs a retry or a leader change.
+
+mod events;
+mod limits;
+mod peer;
+mod timers;
+mod tracker;
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep_until},
+};
+
+pub(crate) use self::tracker::{Eligibility, StepDown};
+pub use self::tracker::{HealthState, Service};
+use self::{
+    events::EventLog,
+    tracker::{Sample, Tracker},
+};
+use crate::{membership::Members, node::peer_rpc::request, raft::Raft};
+use base::{
+    proto::health::{Condition, HealthReport, MemberHealthState},
+    sync::watch,
+    types::MemberId,
+};
+
+/// Time after which an exchange without a response is repeated.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maintains this member's health state and its view of its peers. Cheap to clone.
+#[derive(Clone)]
+pub struct HealthMonitor(Arc<Inner>);
+
+struct Inner {
+    raft: Raft,
+    tracker: Mutex<Tracker>,
+    state: watch::Sender<HealthState>,
+    step_down: watch::Sender<Option<StepDown>>,
+    has_caught_up: AtomicBool,
+    /// Requests a sample before the next tick.
+    wake: Notify,
+}
+
+impl HealthMonitor {
+    /// `run` identifies this process among all starts of the member.
+    pub(crate) fn new(raft: &Raft, run: u64) -> HealthMonitor {
+        HealthMonitor(Arc::new(Inner {
+            raft: raft.clone(),
+            tracker: Mutex::new(Tracker::new(raft.id(), run, raft.timing())),
+            state: watch::Sender::default(),
+            step_down: watch::Sender::default(),
+            has_caught_up: AtomicBool::new(false),
+            wake: Notify::new(),
+        }))
+    }
+
+    /// Returns the current state.
+    pub fn state(&self) -> HealthState {
+        *self.0.state.borrow()
+    }
+
+    /// Subscribes to the state.
+    pub fn subscribe(&self) -> watch::Receiver<HealthState> {
+        self.0.state.subscribe()
+    }
+
+    /// Waits until this process is healthy.
+    pub async fn wait_healthy(&self) {
+        // Cannot fail: `self` owns the sender.
+        let _ = self.subscribe().wait_for(|state| state.condition == Condition::Healthy).await;
+    }
+
+    /// Returns the condition and its age, for `orrery status`.
+    pub(crate) fn summary(&self) -> MemberHealthState {
+        self.tracker().summary()
+    }
+
+    /// Subscribes to the advice that this member should give up leadership.
+    pub(crate) fn step_down(&self) -> watch::Receiver<Option<StepDown>> {
+        self.0.step_down.subscribe()
+    }
+
+    /// Returns whether leadership may move to a peer automatically.
+    pub(crate) fn eligibility(&self, id: MemberId) -> Eligibility {
+        self.tracker().eligibility(id)
+    }
+
+    /// Records that this process has applied everything that was committed before it started.
+    pub(crate) fn set_caught_up(&self) {
+        self.0.has_caught_up.store(true, Ordering::Relaxed);
+        self.0.wake.notify_one();
+    }
+
+    /// Takes a peer's report and returns this member's.
+    pub(crate) fn exchange(&self, from: MemberId, report: HealthReport) -> HealthReport {
+        if self.tracker().receive(from, report) {
+            self.0.wake.notify_one();
+        }
+        self.report()
+    }
+
+    /// Samples and exchanges reports until Raft stops. `oldest_proposal` identifies the proposal
+    /// that has waited longest, if any.
+    pub(crate) async fn run(
+        self,
+        members: watch::Receiver<Arc<Members>>,
+        oldest_proposal: impl Fn() -> Option<u64>,
+    ) {
+        let raft = &self.0.raft;
+        let mut leadership = raft.leadership();
+        let mut events = EventLog::new(raft.clone(), members);
+        let mut exchanges = FuturesUnordered::new();
+        let mut sampled_at = Instant::now();
+        let mut due_at = sampled_at;
+        loop {
+            let now = Instant::now();
+            let sample = self.sample(oldest_proposal());
+            let interval = {
+                let mut tracker = self.tracker();
+                tracker.advance(now.min(due_at) - sampled_at, now - due_at);
+                tracker.observe(sample);
+                events.record(&tracker);
+                self.publish(&tracker);
+                exchanges.extend(tracker.begin_exchanges().into_iter().map(|id| self.ask(id)));
+                tracker.interval()
+            };
+            sampled_at = now;
+            due_at = raft.ticks().after(now, interval);
+            tokio::select! {
+                biased;
+                Some(()) = exchanges.next() => (),
+                changed = leadership.changed() => if changed.is_err() {
+                    return;
+                },
+                () = self.0.wake.notified() => (),
+                () = sleep_until(due_at) => (),
+            }
+        }
+    }
+
+    fn sample(&self, oldest_proposal: Option<u64>) -> Sample {
+        let raft = &self.0.raft;
+        let progress = raft.progress();
+        let participants = raft.participants().borrow();
+        // A new member follows a leader before it has the membership.
+        let peers = participants.iter().copied().chain(progress.leadership.leader);
+        let peers = peers.filter(|id| *id != raft.id());
+        Sample {
+            links: peers.clone().map(|id| (id, raft.link_progress(id))).collect(),
+            witnesses: peers.filter(|id| raft.is_witness(*id)).collect(),
+            timing: raft.timing(),
+            may_lead: raft.may_campaign(),
+            has_caught_up: self.0.has_caught_up.load(Ordering::Relaxed),
+            oldest_proposal,
+            progress,
+        }
+    }
+
+    fn publish(&self, tracker: &Tracker) {
+        self.0.raft.set_log_stalled(tracker.state().condition == Condition::LogStalled);
+        self.0.state.send_if_changed(tracker.state());
+        self.0.step_down.send_if_changed(tracker.step_down());
+    }
+
+    async fn ask(&self, id: MemberId) {
+        // An earlier release rejects the request, which still shows that the link works.
+        let reply = request::call(self.0.raft.peers(), id, self.report(), EXCHANGE_TIMEOUT).await;
+        self.tracker().end_exchange(id, reply.ok());
+    }
+
+    fn report(&self) -> HealthReport {
+        let applied = self.0.raft.applied().index();
+        self.tracker().report(applied)
+    }
+
+    fn tracker(&self) -> MutexGuard<'_, Tracker> {
+        self.0.tracker.lock().expect("lock is not poisoned")
+    }
+}

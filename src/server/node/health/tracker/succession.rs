@@ -1,0 +1,147 @@
+//! Decides from health and connectivity when a leader should step down, and for whom.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::Tracker;
+use crate::node::health::peer::{Contact, Peer};
+use base::{proto::health::Condition, types::MemberId};
+
+/// The advice to transfer leadership.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StepDown {
+    /// Completes a sentence whose subject is the leader.
+    pub(crate) reason: &'static str,
+    /// The members that would do better. Never empty.
+    pub(crate) successors: Vec<MemberId>,
+}
+
+/// Whether leadership may move to a peer automatically. Better values compare less.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Eligibility {
+    /// Nothing speaks against it. This includes earlier releases, which send no reports.
+    Eligible,
+    /// It works now, but failed recently or reaches fewer voters than this member.
+    HeldDown,
+    Unhealthy,
+}
+
+impl Tracker {
+    /// Compares the links of each peer with this member's, and records the peers' faults.
+    pub(super) fn observe_successors(&mut self) {
+        let own = self.linked_voters(self.id);
+        let ids: Vec<MemberId> = self.peers.keys().copied().collect();
+        for id in ids {
+            let linked = self.linked_voters(id);
+            let Some(peer) = self.peers.get_mut(&id) else { continue };
+            let differs = peer.report.is_some() && linked != own;
+            peer.better_links.observe_if(self.now, differs && linked.is_superset(&own));
+            peer.worse_links.observe_if(self.now, differs && linked.is_subset(&own));
+            let is_faulty = (peer.contact == Contact::Lost && peer.was_reached)
+                || peer.condition().is_some_and(Condition::is_degraded)
+                || peer.worse_links.age() >= self.limits.better_links;
+            // An isolated member would blame all others.
+            if is_faulty && self.state.condition == Condition::Healthy && self.state.has_leader {
+                peer.hold_down.record_fault(self.now, self.limits.stall);
+            }
+        }
+    }
+
+    /// Returns `id` and the voters with which it has a working link in both directions, as far as
+    /// that is known.
+    fn linked_voters(&self, id: MemberId) -> BTreeSet<MemberId> {
+        let reaches = |from: MemberId, to: MemberId| {
+            if from == self.id {
+                return self.peers.get(&to).map(|peer| peer.contact != Contact::Lost);
+            }
+            Some(self.peers.get(&from)?.report.as_ref()?.reachable.contains(&to.0))
+        };
+        let is_linked = |other: &MemberId| {
+            *other == id
+                || (reaches(id, *other) == Some(true) && reaches(*other, id) != Some(false))
+        };
+        self.progress.voters.iter().copied().filter(is_linked).collect()
+    }
+
+    pub(in crate::node::health) fn eligibility(&self, id: MemberId) -> Eligibility {
+        let Some(peer) = self.peers.get(&id) else { return Eligibility::Eligible };
+        if peer.contact == Contact::Lost
+            || peer.condition().is_some_and(|c| c != Condition::Healthy)
+        {
+            Eligibility::Unhealthy
+        } else if peer.worse_links.is_running() || self.is_held_down(peer) {
+            Eligibility::HeldDown
+        } else {
+            Eligibility::Eligible
+        }
+    }
+
+    /// Returns the advice to step down, if this member leads and another would do better.
+    pub(in crate::node::health) fn step_down(&self) -> Option<StepDown> {
+        self.stall_step_down().or_else(|| {
+            self.advise("reaches fewer voters than another member", |peer| {
+                peer.better_links.age() >= self.limits.better_links && !self.is_held_down(peer)
+            })
+        })
+    }
+
+    /// Like [`Tracker::step_down`], but considers only this member's storage.
+    pub(super) fn stall_step_down(&self) -> Option<StepDown> {
+        let allowance = self.apply_allowance();
+        let condition = if self.is_log_outlier {
+            Condition::LogStalled
+        } else if self.timers.trailing.age() >= self.limits.stall + allowance {
+            Condition::ApplyStalled
+        } else if self.lag.get() >= self.limits.lag + allowance {
+            Condition::Behind
+        } else {
+            return None;
+        };
+        // A member that failed recently is still better than one that keeps failing now.
+        let is_urgent = self.timers.unhealthy.age() >= self.limits.stall;
+        let reason = condition.describe();
+        self.advise(reason, |peer| !self.is_held_down(peer))
+            .or_else(|| self.advise(reason, |_| is_urgent))
+    }
+
+    pub(super) fn has_better_connected_peer(&self) -> bool {
+        self.is_leader() && self.peers.values().any(|peer| peer.better_links.is_running())
+    }
+
+    fn advise(&self, reason: &'static str, accepts: impl Fn(&Peer) -> bool) -> Option<StepDown> {
+        if !self.is_leader() {
+            return None;
+        }
+        let peers =
+            self.peers.iter().filter(|(id, peer)| accepts(peer) && self.can_win(**id, peer));
+        let successors: Vec<MemberId> = peers.map(|(id, _)| *id).collect();
+        (!successors.is_empty()).then_some(StepDown { reason, successors })
+    }
+
+    /// Returns whether the peer could win an election and then serve. A transfer that fails would
+    /// also end the reads and lease renewals that a stalled leader still serves.
+    fn can_win(&self, id: MemberId, peer: &Peer) -> bool {
+        let can_vote = |voter: MemberId| {
+            let report = self.peers.get(&voter).and_then(|peer| peer.report.as_ref());
+            let stall = match report {
+                _ if voter == self.id => self.log_stall(),
+                Some(report) => Duration::from_millis(report.log_stall_ms),
+                None => Duration::ZERO,
+            };
+            stall < self.limits.recovered
+        };
+        let linked = self.linked_voters(id);
+        peer.condition() == Some(Condition::Healthy)
+            && peer.report.as_ref().is_some_and(|report| report.may_lead)
+            && linked.contains(&id)
+            && can_vote(id)
+            && self.is_quorum(|voter| linked.contains(&voter) && can_vote(voter))
+    }
+
+    fn is_held_down(&self, peer: &Peer) -> bool {
+        peer.hold_down.is_active(self.now, self.limits.hold_down)
+    }
+
+    fn is_leader(&self) -> bool {
+        self.progress.leadership.leader == Some(self.id) && self.state.has_leader
+    }
+}

@@ -1,0 +1,81 @@
+//! Samples of Raft's progress, for the health monitor. Taking one waits neither for the disk nor
+//! for openraft's core task, which blocks while it saves a vote.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::{Leadership, Raft, type_config::openraft_index};
+use base::types::MemberId;
+
+/// The state of this member's Raft node at one time.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress {
+    pub(crate) leadership: Leadership,
+    pub(crate) voters: BTreeSet<MemberId>,
+    /// Time since the leader's last message or, on the leader, since a quorum's last
+    /// acknowledgement. Zero on a sole voter.
+    pub(crate) silence: Duration,
+    /// Identifies the log write in progress, if any.
+    pub(crate) log_batch: Option<u64>,
+    pub(crate) applied: u64,
+    /// Committed entries are in the local log and wait to be applied.
+    pub(crate) can_apply: bool,
+    /// The highest commit index that a leader has announced. The local log may end before it.
+    pub(crate) committed: u64,
+}
+
+/// The state of the control connection to a peer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LinkProgress {
+    pub(crate) is_connected: bool,
+    /// Number of messages received from the peer.
+    pub(crate) replies: u64,
+    /// The typical round-trip time, or zero if it is unknown.
+    pub(crate) round_trip: Duration,
+}
+
+impl Raft {
+    /// Samples the local progress.
+    pub(crate) fn progress(&self) -> Progress {
+        let leadership = *self.0.leadership.borrow();
+        let voters = self.voters();
+        let announced = self.with_metrics(|m| m.cluster_committed.as_ref().map(openraft_index));
+        let local = self.committed_index();
+        let applied = self.0.applied.index();
+        let silence = if leadership.leader == Some(self.id()) {
+            let acked = self.with_metrics(|metrics| metrics.last_quorum_acked);
+            acked.filter(|_| voters.len() > 1).map(|at| openraft::Instant::elapsed(&*at))
+        } else {
+            self.0.contact.last().map(|at| at.elapsed())
+        };
+        Progress {
+            leadership,
+            voters,
+            silence: silence.unwrap_or_default(),
+            log_batch: self.0.log.pending_batch(),
+            applied,
+            can_apply: local > applied && self.0.snapshot_tasks.is_empty(),
+            committed: local.max(announced.unwrap_or(0)),
+        }
+    }
+
+    /// Samples the control connection to a peer.
+    pub(crate) fn link_progress(&self, id: MemberId) -> LinkProgress {
+        let peers = &self.0.peers;
+        let round_trip = peers.round_trip(id).or_else(|| peers.lowest_round_trip(id));
+        LinkProgress {
+            is_connected: peers.connected(id).is_some(),
+            replies: peers.replies(id),
+            round_trip: round_trip.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the bytes of log entries that wait for an earlier write to complete.
+    pub(crate) fn queued_log_bytes(&self) -> usize {
+        self.0.log.queued_bytes()
+    }
+
+    /// Returns the term of the latest vote, even while that vote waits for the disk.
+    pub(crate) fn latest_term(&self) -> u64 {
+        self.0.log.state().vote.map_or(0, |vote| vote.term)
+    }
+}

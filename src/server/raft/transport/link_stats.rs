@@ -1,0 +1,24 @@
+//! Measurements of the control connections to peers.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use super::Peers;
+use base::types::MemberId;
+
+impl Peers {
+    /// Returns the median round-trip time to the member, if known.
+    pub fn round_trip(&self, member: MemberId) -> Option<Duration> {
+        let round_trips = self.inner.peers().get(&member).map(|peer| peer.round_trips.clone())?;
+        self.connected(member).and_then(|_| round_trips.median())
+    }
+
+    /// Returns the lowest recent round-trip time to the member, if known.
+    pub(crate) fn lowest_round_trip(&self, member: MemberId) -> Option<Duration> {
+        self.inner.peers().get(&member).and_then(|peer| peer.round_trips.lowest())
+    }
+
+    /// Returns how many replies and pongs the member has sent.
+    pub(crate) fn replies(&self, member: MemberId) -> u64 {
+        self.inner.peers().get(&member).map_or(0, |peer| peer.replies.load(Ordering::Relaxed))
+    }
+}
