@@ -66,6 +66,50 @@ pub(crate) mod offload {
     }
 }
 
+/// Redirection is always off.
+pub(crate) mod redirect {
+    use std::future::{Pending, pending};
+
+    use http::{Extensions, HeaderMap};
+
+    use crate::grpc::method::Method;
+
+    pub(crate) enum Redirection {}
+
+    pub(crate) enum RedirectScope {}
+
+    impl Redirection {
+        pub(crate) fn scope(
+            &self,
+            _: &Method,
+            _: &HeaderMap,
+            _: &Extensions,
+        ) -> Option<RedirectScope> {
+            match *self {}
+        }
+
+        pub(crate) fn stream_end(&self, _: &Method, _: &HeaderMap) -> Option<Pending<()>> {
+            match *self {}
+        }
+
+        pub(crate) fn defers_no_leader(&self, _: &Method, _: &HeaderMap) -> bool {
+            match *self {}
+        }
+
+        pub(crate) async fn delay_rejection(&self) {}
+    }
+
+    impl RedirectScope {
+        pub(crate) fn run<F>(_: Option<RedirectScope>, handler: F) -> F {
+            handler
+        }
+    }
+
+    pub(crate) fn redirected() -> Pending<()> {
+        pending()
+    }
+}
+
 /// Counters without a registry.
 pub(crate) mod metrics {
     use std::time::Instant;

@@ -33,6 +33,7 @@ mod offload;
 mod queue;
 mod rate_limit;
 mod readiness;
+mod redirect;
 mod region;
 mod require_leader;
 mod slow_log;
@@ -65,6 +66,7 @@ use self::{
     membership::Cluster,
     metrics::Proposals,
     readiness::Readiness,
+    redirect::Redirection,
     require_leader::LeaderMonitor,
 };
 pub use self::{
@@ -178,14 +180,28 @@ pub fn build_routes(
         .add_service(LockServer::new(lock).max_decoding_message_size(max_len))
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(max_len))
         .add_service(health::service(node.status.health(), &stopping, cleanup));
-    let (metrics, authorize) = (metrics.clone(), authorizer(&node.admission));
     let stopping = stream_shutdown(node, &stopping, cleanup);
-    let (settings, audit) = (node.settings, Some(Box::new(node.admission.clone()) as _));
-    let interceptor =
-        Arc::new(Interceptor { readiness, settings, metrics, authorize, audit, stopping });
+    let interceptor = Arc::new(interceptor(node, readiness, metrics, stopping));
     GrpcRoutes {
         router: intercepted(routes, interceptor.clone()),
         fast_path: Some(FastPath::new(interceptor, kv)),
+    }
+}
+
+fn interceptor(
+    node: &Node,
+    readiness: Readiness,
+    metrics: &Metrics,
+    stopping: CancellationToken,
+) -> Interceptor {
+    Interceptor {
+        readiness,
+        settings: node.settings,
+        metrics: metrics.clone(),
+        authorize: authorizer(&node.admission),
+        audit: Some(Box::new(node.admission.clone())),
+        redirection: Redirection::new(node),
+        stopping,
     }
 }
 

@@ -91,6 +91,9 @@ settings! {
         adopt_etcd_data: bool = "false",
             "Take over an etcd data directory at --data-dir in place, keeping its member and \
              cluster IDs.";
+        client_redirection: bool = "true",
+            "While this member is degraded, make Go clients retry their calls and streams on \
+             another endpoint.";
         max_txn_ops: usize = "128",
             "Maximum number of operations in a transaction.";
         max_request_bytes: usize = "1572864",

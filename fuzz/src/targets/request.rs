@@ -116,6 +116,7 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
         metrics: Default::default(),
         authorize: Arc::new(|_, _| Box::pin(std::future::ready(Ok(())))),
         audit: None,
+        redirection: None,
         stopping: CancellationToken::new(),
     });
     let chunks = body.chunks(chunk_bytes).map(|chunk| Ok::<_, Infallible>(chunk.to_vec()));

@@ -42,6 +42,11 @@ pub(crate) fn from_http(headers: &HeaderMap, extensions: &Extensions) -> Present
     }
 }
 
+/// Returns whether the request carries an auth token.
+pub(crate) fn has_token(headers: &HeaderMap) -> bool {
+    TOKEN.into_iter().any(|name| http_header::find(headers, name).is_some())
+}
+
 /// Returns the client's address, if the listener provides it.
 pub(crate) fn remote(extensions: &Extensions) -> Option<SocketAddr> {
     extensions.get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(remote)| *remote)

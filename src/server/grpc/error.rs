@@ -11,6 +11,8 @@ pub(crate) enum RpcError {
     Diverged,
     /// This member has not received its cluster's data yet.
     Starting,
+    /// This member is degraded, and the client should use another one.
+    Redirected,
     ClientApiVersion,
     Stopped,
     MessageTooLarge {

@@ -30,6 +30,7 @@ use crate::{
         error::RpcError,
         method::{self, Access, Method},
         readiness::Readiness,
+        redirect::{RedirectScope, Redirection, redirected},
         require_leader, stats,
     },
     node::{self, PresentedCredentials, RequiredRole},
@@ -62,6 +63,8 @@ pub(crate) struct Interceptor {
     pub(crate) authorize: AuthorizeFn,
     /// `None` in tests without a member.
     pub(crate) audit: Option<Box<dyn CallAudit>>,
+    /// `None` if redirection is turned off.
+    pub(crate) redirection: Option<Redirection>,
     /// Aborts long-lived RPCs, which would otherwise block shutdown forever.
     pub(crate) stopping: CancellationToken,
 }
@@ -76,7 +79,10 @@ pub(crate) async fn intercept(
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     }
     match method::index_of(request.uri().path()) {
-        Some(index) => this.call(index, request, next).await,
+        Some(index) => {
+            let scope = this.redirect_scope(index, request.headers(), request.extensions());
+            RedirectScope::run(scope, this.call(index, request, next)).await
+        }
         None => Status::from(unknown_method(request.uri().path())).into_http(),
     }
 }
@@ -106,6 +112,15 @@ impl Interceptor {
         call.respond(response, abort.filter(|_| method.kind.is_stream()))
     }
 
+    fn redirect_scope(
+        &self,
+        index: usize,
+        headers: &HeaderMap,
+        extensions: &http::Extensions,
+    ) -> Option<RedirectScope> {
+        self.redirection.as_ref()?.scope(&method::ALL[index], headers, extensions)
+    }
+
     /// Makes the method's name available to audit events.
     fn name_method(&self, method: &Method, extensions: &mut http::Extensions) {
         if self.audit.as_ref().is_some_and(|audit| audit.takes_events()) {
@@ -132,7 +147,15 @@ impl Interceptor {
             Err(RpcError::Starting) => tokio::select! {
                 () = self.readiness.wait_started() => self.readiness.check(method, headers),
                 () = self.stopping.cancelled() => Err(RpcError::Stopped),
+                () = redirected() => Err(RpcError::Redirected),
                 Some(err) = OptionFuture::from(abort.as_mut()) => Err(err),
+            },
+            Err(RpcError::NoLeader) => match &self.redirection {
+                Some(redirection) if redirection.defers_no_leader(method, headers) => {
+                    redirection.delay_rejection().await;
+                    Err(RpcError::Redirected)
+                }
+                _ => Err(RpcError::NoLeader),
             },
             result => result,
         }
@@ -181,10 +204,13 @@ impl Interceptor {
         let stopped = method.is_long_lived().then(|| self.stopping.clone().cancelled_owned());
         let needs_leader = method.kind.is_stream() && require_leader::is_required(headers);
         let lost_leader = needs_leader.then(|| self.readiness.leadership.lost_leader());
+        let redirection = self.redirection.as_ref().filter(|_| method.kind.is_stream());
+        let stream_end = redirection.and_then(|r| r.stream_end(method, headers));
         Some(Box::pin(async move {
             tokio::select! {
                 () = or_pending(stopped) => RpcError::Stopped,
                 () = or_pending(lost_leader) => RpcError::NoLeader,
+                () = or_pending(stream_end) => RpcError::Redirected,
                 // Enforce the deadline here too, since the client may have vanished silently.
                 () = or_pending(timeout.map(sleep)) => RpcError::DeadlineExceeded,
             }

@@ -36,6 +36,17 @@ pub(crate) enum Learner {
     Denied,
 }
 
+/// The ways in which RPCs are redirected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RedirectKind {
+    /// Fails while it waits for other members, unless it has had an effect.
+    Call,
+    /// Ends when this member's events are late.
+    Watch,
+    /// Ends when this member cannot reach the leader.
+    KeepAlive,
+}
+
 /// The access that a method requires while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
@@ -109,6 +120,17 @@ impl Method {
             }
             CARE => matches!(self.name, "SetMembers" | "SetAudit" | "RotateKeys"),
             _ => false,
+        }
+    }
+
+    /// Returns how a degraded member sends the method's callers elsewhere. `None` for methods that
+    /// address one member, administer the cluster, or consist of several writes.
+    pub(crate) fn redirection(&self) -> Option<RedirectKind> {
+        match (self.service, self.name) {
+            (WATCH, _) => Some(RedirectKind::Watch),
+            (LEASE, "LeaseKeepAlive") => Some(RedirectKind::KeepAlive),
+            (KV | LEASE | AUTH, _) | (CLUSTER, "MemberList") => Some(RedirectKind::Call),
+            _ => None,
         }
     }
 

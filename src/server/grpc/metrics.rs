@@ -173,8 +173,9 @@ impl Proposals {
         let _pending = PendingGuard::start(&self.metrics.proposals_pending);
         let outcome = self.router.propose(permit.caller(), operation).await;
         match &outcome {
-            // A rejection is a definite outcome, not a failed proposal.
+            // A rejection is a definite outcome, and a redirected write was not proposed.
             Ok(_)
+            | Err(Error::Redirected)
             | Err(Error::Rejected(_) | Error::Source(source_client::Error::Rejected { .. })) => {}
             Err(_) => {
                 self.metrics.proposals_failed.inc();

@@ -12,7 +12,7 @@ use base::{sync::watch, types::MemberId};
 
 /// Election timeouts for which a stream survives without a leader. An election takes about 1, and
 /// reopening the stream costs more than waiting.
-const GRACE_ELECTIONS: u32 = 3;
+pub(crate) const GRACE_ELECTIONS: u32 = 3;
 
 /// Tracks whether this member has a leader.
 #[derive(Clone)]

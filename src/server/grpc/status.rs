@@ -40,6 +40,7 @@ impl From<node::Error> for Status {
             // Without a leader, etcd's Raft blocks the proposal until the context expires, and etcd
             // returns the plain context error.
             Error::NotProposed => (Code::DeadlineExceeded, "context deadline exceeded"),
+            Error::Redirected => REDIRECTED,
             Error::TimeoutLeaderFail => (
                 Code::Unavailable,
                 "etcdserver: request timed out, possibly due to previous leader failure",
@@ -97,6 +98,8 @@ impl From<node::Error> for Status {
 }
 
 const REQUEST_TOO_LARGE: (Code, &str) = (Code::InvalidArgument, "etcdserver: request is too large");
+/// clientv3 resends a write only after this message, which grpc-go once used for unsent calls.
+const REDIRECTED: (Code, &str) = (Code::Unavailable, "there is no connection available");
 const STOPPED: (Code, &str) = (Code::Unavailable, "etcdserver: server stopped");
 const LEASE_NOT_FOUND: (Code, &str) = (Code::NotFound, "etcdserver: requested lease not found");
 const LEASE_TTL_TOO_LARGE: (Code, &str) = (Code::OutOfRange, "etcdserver: too large lease TTL");
@@ -295,6 +298,7 @@ impl From<RpcError> for Status {
                 (Code::InvalidArgument, "etcdserver: invalid client api version")
             }
             RpcError::Stopped => STOPPED,
+            RpcError::Redirected => REDIRECTED,
             RpcError::MessageTooLarge { size, limit } => {
                 let text = format!("grpc: received message larger than max ({size} vs. {limit})");
                 return Status::new(Code::ResourceExhausted, text);

@@ -8,7 +8,7 @@ mod options;
 mod password;
 mod simple;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -18,6 +18,7 @@ pub use self::jwt::{Error as JwtError, Files as JwtFiles, Jwt};
 pub use self::options::{Options, TokenKind};
 pub(crate) use self::simple::Tokens;
 use self::{password::PasswordHasher, simple::Token};
+use super::redirect::or_redirect;
 use crate::{
     auth::{self, Access, AuthInfo, Rejection},
     membership::Members,
@@ -333,7 +334,7 @@ impl Authenticator {
             }
             TokenKind::Simple { .. } => {
                 let token = Token::parse(token).ok_or(Error::InvalidToken)?;
-                self.wait_applied(token.index).await?;
+                or_redirect(pin!(self.wait_applied(token.index))).await?;
                 let user = self.deps().tokens.user(&token, Instant::now());
                 Ok(UserInfo { user: user.ok_or(Error::InvalidToken)?, auth_revision: None })
             }

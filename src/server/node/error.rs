@@ -23,6 +23,9 @@ pub enum Error {
     /// No leader accepted the command in time, so it was not appended to any log.
     #[error("the request timed out before a leader accepted it")]
     NotProposed,
+    /// This member is degraded. The call has had no effect, and should go to another member.
+    #[error("the member is degraded")]
+    Redirected,
     /// The leader failed while the request was in flight. The outcome is unknown.
     #[error("the request timed out, possibly due to a failed leader")]
     TimeoutLeaderFail,

@@ -2,7 +2,7 @@
 
 pub(crate) mod lessor;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{Semaphore, mpsc, oneshot},
@@ -17,6 +17,7 @@ use crate::{
             request::PeerRequest,
         },
         read::{Freshness, Reader, coalesce},
+        redirect::or_redirect,
     },
     raft::Raft,
     state_machine::View,
@@ -99,7 +100,8 @@ impl Leases {
     /// # Errors
     /// Fails if no leader responds in time.
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<TimeToLive>, Error> {
-        let reply = self.call(LeaseTimeToLive { id: id.get() }, self.deadline()).await?;
+        let request = LeaseTimeToLive { id: id.get() };
+        let reply = or_redirect(pin!(self.call(request, self.deadline()))).await?;
         if reply.gone {
             return Ok(None);
         }
@@ -112,7 +114,7 @@ impl Leases {
     /// # Errors
     /// Fails if no leader responds in time or the store cannot be read.
     pub async fn list(&self) -> Result<(View, Vec<LeaseId>), Error> {
-        let order = self.call(LeaseOrder {}, self.deadline()).await?;
+        let order = or_redirect(pin!(self.call(LeaseOrder {}, self.deadline()))).await?;
         let ranks: HashMap<i64, usize> = order.ids.into_iter().zip(0..).collect();
         // Take only the order from the leader, which may have been deposed since.
         let view = self.reader.view(Freshness::Linearizable).await?;

@@ -22,7 +22,7 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::{queue::enqueue, requester};
+use super::{queue::enqueue, redirect, requester};
 use crate::{
     membership::Members,
     node::{Caller, Client, Error, peer_rpc::leader_client::LeaderClient, spans},
@@ -134,7 +134,8 @@ impl Proposer {
         let start = Instant::now();
         let kind = command.operation.as_ref().and_then(|operation| command_info(operation).kind);
         let deadline = start + self.0.raft.plus_failover(self.0.timeout);
-        let outcome = self.submit_audited(command, client, deadline).await;
+        let outcome =
+            redirect::or_redirect(pin!(self.submit_audited(command, client, deadline))).await;
         if let Some(kind) = kind {
             METRICS.operations.observe_request(kind, outcome.is_ok(), start.elapsed());
         }
@@ -212,6 +213,8 @@ impl Proposer {
     ) -> Result<ApplyResult, Error> {
         let trace = traces::current();
         loop {
+            redirect::wait_until_serving(deadline).await?;
+            redirect::begin_effect();
             let mut waiter = self.0.pending.register(id);
             let proposal = Proposal { id, command: command.clone(), trace };
             let leader = self.0.leader.current();
@@ -225,6 +228,7 @@ impl Proposer {
                     return Err(Error::Stopped);
                 }
                 Ok(ProposalOutcome::NotProposed) => {
+                    redirect::cancel_effect();
                     Box::pin(self.wait_for_leader(leader, deadline)).await?
                 }
                 Err(_) => {

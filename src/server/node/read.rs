@@ -45,7 +45,7 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::queue::enqueue;
+use super::{queue::enqueue, redirect::or_redirect};
 use crate::{
     mvcc::HashKv,
     node::{
@@ -171,10 +171,15 @@ impl Reader {
             max.min(max_wait.unwrap_or(max))
         };
         match freshness {
-            Freshness::Linearizable => self.catch_up(Instant::now() + timeout()).await,
-            Freshness::Within(bound) => Box::pin(self.catch_up_within(bound, timeout())).await,
+            Freshness::Linearizable => {
+                or_redirect(pin!(self.catch_up(Instant::now() + timeout()))).await
+            }
+            Freshness::Within(bound) => {
+                or_redirect(Box::pin(self.catch_up_within(bound, timeout())).as_mut()).await
+            }
             Freshness::AtLeast(revision) => {
-                Box::pin(self.catch_up_to(revision, Instant::now() + timeout())).await
+                let deadline = Instant::now() + timeout();
+                or_redirect(Box::pin(self.catch_up_to(revision, deadline)).as_mut()).await
             }
             Freshness::Any => Ok(()),
         }

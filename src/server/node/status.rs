@@ -1,6 +1,6 @@
 //! Local member status, for the Status RPC, health checks and metrics.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use crate::{
     alarm::Alarms,
@@ -172,6 +172,11 @@ impl StatusHandle {
     /// Returns this member's heartbeat interval and election timeout.
     pub fn timing(&self) -> Timing {
         self.raft.timing()
+    }
+
+    /// Returns how long this member has been without a leader.
+    pub fn leaderless_for(&self) -> Duration {
+        self.raft.leaderless_for()
     }
 
     /// Subscribes to the current leader, as defined by [`Status::leader`].

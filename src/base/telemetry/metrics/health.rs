@@ -14,6 +14,8 @@ metrics! {
             "Time for which a pending write of the Raft log has made no progress";
         pub apply_stall: Gauge<f64, AtomicU64>, "orrery_apply_stall_seconds",
             "Time for which committed entries have waited without any being applied";
+        pub redirects: Counter, "orrery_client_redirects",
+            "Calls and streams that this member ended so that clients use another member";
         pub transfers: Counter, "orrery_health_leader_transfers",
             "Leadership transfers that this member started because of its health or its links";
     }

@@ -22,7 +22,7 @@ use tonic::{Status, metadata::MetadataMap};
 use super::{
     Interceptor, compression::Encoding, frames::PREFIX, operations, or_abort, response::Call,
 };
-use crate::grpc::{ListenerDefault, kv::RangeStream, method, status};
+use crate::grpc::{ListenerDefault, kv::RangeStream, method, redirect::RedirectScope, status};
 use base::proto::etcdserverpb::kv_server::Kv;
 
 /// Maximum request size. Above it, the router's overhead is small compared to copying.
@@ -120,12 +120,13 @@ impl FastPath {
             parts.extensions.insert(default);
         }
         self.interceptor.name_method(&method::ALL[index], &mut parts.extensions);
+        let scope = self.interceptor.redirect_scope(index, &parts.headers, &parts.extensions);
         let metadata = MetadataMap::from_headers(parts.headers);
         let reply = service(tonic::Request::from_parts(metadata, parts.extensions, req));
         Ok(Box::pin(async move {
             let handler =
                 pin!(async { reply.await.and_then(to_http).unwrap_or_else(Status::into_http) });
-            call.respond(or_abort(&mut abort, handler).await, None)
+            call.respond(or_abort(&mut abort, RedirectScope::run(scope, handler)).await, None)
         }))
     }
 }

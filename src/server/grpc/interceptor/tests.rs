@@ -60,6 +60,7 @@ fn server_with(leader: Option<u64>, mode: ServingMode) -> Server {
             Box::pin(std::future::ready(outcome))
         }),
         audit: None,
+        redirection: None,
         stopping: stopping.clone(),
     };
     Server { router: intercepted(routes, Arc::new(interceptor)), metrics, leader, stopping }

@@ -107,6 +107,7 @@ async fn run(case: Case, offered: Path) -> (Path, Vec<String>) {
         metrics: Metrics::register(&mut registry, MetricsLevel::Basic),
         authorize: Arc::new(|_, _| Box::pin(async { Ok(()) })),
         audit: None,
+        redirection: None,
         stopping: Default::default(),
     });
     let parts = stream::iter(case.body).filter_map(async |part| {

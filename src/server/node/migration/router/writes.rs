@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
 use crate::{
     migration::Rejection as StandbyError,
-    node::{Caller, Error, Freshness, Operation, uncancelled},
+    node::{Caller, Error, Freshness, Operation, redirect, uncancelled},
     source_client::{self, Link},
     state_machine::{Compaction, Rejection, Reply},
 };
@@ -152,6 +152,7 @@ impl RequestRouter {
 }
 
 pub(super) async fn send(link: &Link, operation: command::Operation) -> Result<SourceReply, Error> {
+    redirect::begin_effect();
     let kv_reply = |header, is_new_revision, reply| SourceReply {
         reply,
         header,

@@ -1,0 +1,106 @@
+//! Selects the RPCs that a degraded member redirects, and ends their streams.
+//!
+//! A stream that is opened on a degraded member is served briefly rather than rejected. A client
+//! with no other endpoint thus still receives stored events and renews its leases.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use http::{Extensions, HeaderMap};
+use tokio::time::sleep;
+
+pub(crate) use crate::node::{RedirectScope, redirected};
+use crate::{
+    grpc::{
+        credentials, deadline, http_header,
+        method::{Method, RedirectKind},
+        require_leader,
+    },
+    node::{HealthState, Node, Redirector, Service, StatusHandle},
+};
+use base::telemetry::METRICS;
+
+/// Least time for which a degraded member serves a new stream.
+const NEW_STREAM_TIME: Duration = Duration::from_millis(50);
+
+/// Redirection for the gRPC services.
+pub(crate) struct Redirection {
+    redirector: Redirector,
+    status: StatusHandle,
+}
+
+impl Redirection {
+    /// Returns `None` if redirection is turned off.
+    pub(crate) fn new(node: &Node) -> Option<Redirection> {
+        node.settings.client_redirection.then(|| Redirection {
+            redirector: Redirector::new(node.status.health().clone()),
+            status: node.status.clone(),
+        })
+    }
+
+    /// Returns the scope in which a call can be redirected, if it may be.
+    pub(crate) fn scope(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Option<RedirectScope> {
+        (kind(method, headers)? == RedirectKind::Call).then(|| {
+            self.redirector.scope(credentials::remote(extensions), deadline::timeout(headers))
+        })
+    }
+
+    /// Returns a future that resolves when a stream must end, if it may be redirected.
+    pub(crate) fn stream_end(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Option<BoxFuture<'static, ()>> {
+        let kind = kind(method, headers).filter(|kind| *kind != RedirectKind::Call)?;
+        let mut states = self.status.health().subscribe();
+        let is_new = states.borrow().service == Service::Redirect;
+        let delay = is_new.then(|| NEW_STREAM_TIME + self.redirector.next_delay());
+        // To reopen a stream, such a client logs in again. Without a leader it would retry that
+        // forever, and never report `no leader`.
+        let awaits_no_leader =
+            require_leader::is_required(headers) && credentials::has_token(headers);
+        let must_end = move |state: &HealthState| {
+            let is_affected = match state.has_leader {
+                // Renewals need no apply, unless their token is new.
+                true => kind == RedirectKind::Watch || is_new,
+                false => !awaits_no_leader,
+            };
+            state.service == Service::Redirect && is_affected
+        };
+        Some(Box::pin(async move {
+            if let Some(delay) = delay {
+                sleep(delay).await;
+            }
+            // An error means that the member has stopped, which also ends the stream.
+            let _ = states.wait_for(must_end).await;
+            METRICS.health.redirects.inc();
+        }))
+    }
+
+    /// Returns whether a new stream that requires a leader is redirected instead of failing with
+    /// `no leader`, which would cancel its watches. It may resume one that this member ended, and
+    /// that would otherwise still be open.
+    pub(crate) fn defers_no_leader(&self, method: &Method, headers: &HeaderMap) -> bool {
+        let grace = self.status.timing().election * require_leader::GRACE_ELECTIONS;
+        kind(method, headers).is_some_and(|kind| kind != RedirectKind::Call)
+            && self.status.health().state().service == Service::Redirect
+            && self.status.leaderless_for() < grace
+    }
+
+    /// Waits before a stream is rejected, so that its client does not reopen it in a busy loop.
+    pub(crate) async fn delay_rejection(&self) {
+        sleep(self.redirector.next_delay()).await;
+        METRICS.health.redirects.inc();
+    }
+}
+
+/// Returns `None` unless the client is known to retry. For others, an error is worse than a wait.
+fn kind(method: &Method, headers: &HeaderMap) -> Option<RedirectKind> {
+    let agent = http_header::find(headers, "user-agent")?.to_str().ok()?;
+    method.redirection().filter(|_| agent.contains("grpc-go"))
+}

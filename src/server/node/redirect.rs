@@ -1,0 +1,219 @@
+//! Redirection: a degraded member fails calls with an error that makes the client send them to its
+//! next endpoint.
+//!
+//! The client repeats even a write, so [`Error::Redirected`] promises that the call has had no
+//! effect and never will. Each redirectable call runs in a [`RedirectScope`], which is kept with
+//! its task, because its waits and its effects are many layers apart.
+//!
+//! Invariants:
+//!
+//! 1. Whatever may change any store calls [`begin_effect`] first. It calls [`cancel_effect`] only
+//!    once that change can never be applied (`proposal/pending.rs`).
+//! 2. A call is redirected only while it has no effect, and only in [`or_redirect`], which drops
+//!    the waiting work in the same poll. Calls that need no other member never get there.
+//! 3. Work without a scope, such as a background job or a call of a client that would not retry,
+//!    is neither held nor redirected.
+//! 4. A call that keeps returning may have no better endpoint. It waits longer each time, so that
+//!    its client does not run out of attempts before the member recovers.
+
+mod attempts;
+
+use std::{
+    future::pending,
+    net::SocketAddr,
+    pin::Pin,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep, timeout_at};
+
+use self::attempts::Attempts;
+use crate::node::{
+    Error,
+    health::{HealthMonitor, Service},
+};
+use base::telemetry::METRICS;
+
+/// Redirections of one call after which the delays get long. With two endpoints, a call returns
+/// this often by chance once in 65,000 times.
+const SHORT_DELAYS: u32 = 16;
+
+/// A long delay is this fraction of the time until the deadline, up to [`LONG_DELAY_MAX`].
+const LONG_DELAY_DIVISOR: u32 = 8;
+
+/// Makes the 100 attempts of etcd's Go client last a minute, kube-apiserver's request timeout.
+const LONG_DELAY_MAX: Duration = Duration::from_millis(700);
+
+/// Delays before successive redirections, in ms. They give the member time to recover, and vary so
+/// that retries do not stay in step with a client's round robin.
+const DELAYS_MS: [u64; 5] = [25, 58, 36, 69, 47];
+
+/// Attempts of a call without a deadline cannot be counted. Delays that are this much longer
+/// make them last over 20 s.
+const NO_DEADLINE_FACTOR: u32 = 4;
+
+tokio::task_local! {
+    static SCOPE: Option<RedirectScope>;
+}
+
+/// Redirects calls according to a member's health state. Cheap to clone.
+#[derive(Clone)]
+pub struct Redirector(Arc<Inner>);
+
+struct Inner {
+    health: HealthMonitor,
+    attempts: Mutex<Attempts>,
+    /// Selects the next of [`DELAYS_MS`].
+    delays: AtomicU32,
+}
+
+/// The redirection state of one call. Cheap to clone.
+#[derive(Clone)]
+pub struct RedirectScope(Arc<Call>);
+
+struct Call {
+    redirector: Redirector,
+    client: Option<SocketAddr>,
+    deadline: Option<Instant>,
+    /// Number of changes that may be applied.
+    effects: AtomicU32,
+}
+
+impl Redirector {
+    pub fn new(health: HealthMonitor) -> Redirector {
+        let attempts = Mutex::default();
+        Redirector(Arc::new(Inner { health, attempts, delays: AtomicU32::new(0) }))
+    }
+
+    /// Returns the scope for a call that arrives now from `client`, with the client's `timeout`.
+    pub fn scope(&self, client: Option<SocketAddr>, timeout: Option<Duration>) -> RedirectScope {
+        RedirectScope(Arc::new(Call {
+            redirector: self.clone(),
+            client,
+            deadline: timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
+            effects: AtomicU32::new(0),
+        }))
+    }
+
+    /// Returns the delay before the next redirection.
+    pub(crate) fn next_delay(&self) -> Duration {
+        let turn = self.0.delays.fetch_add(1, Ordering::Relaxed) as usize;
+        Duration::from_millis(DELAYS_MS[turn % DELAYS_MS.len()])
+    }
+
+    fn attempts(&self) -> MutexGuard<'_, Attempts> {
+        self.0.attempts.lock().expect("lock is not poisoned")
+    }
+}
+
+impl RedirectScope {
+    /// Runs the handler of a call, which may be redirected if it has a `scope`.
+    pub fn run<F: Future>(scope: Option<Self>, handler: F) -> impl Future<Output = F::Output> {
+        SCOPE.scope(scope, handler)
+    }
+
+    /// Returns the scope of the call that this task serves, if any.
+    pub(super) fn current() -> Option<RedirectScope> {
+        SCOPE.try_with(Clone::clone).ok().flatten()
+    }
+}
+
+impl Call {
+    fn health(&self) -> &HealthMonitor {
+        &self.redirector.0.health
+    }
+
+    /// Resolves when the call must be redirected.
+    async fn redirected(&self) {
+        let mut states = self.health().subscribe();
+        while states.wait_for(|state| state.service == Service::Redirect).await.is_ok() {
+            // Boxed to keep the future of every call small.
+            if Box::pin(self.try_redirect()).await {
+                return;
+            }
+        }
+        pending().await
+    }
+
+    /// Waits for one delay, and returns whether the call must be redirected then.
+    async fn try_redirect(&self) -> bool {
+        let Call { redirector, client, deadline, .. } = self;
+        let earlier = deadline.map_or(0, |deadline| redirector.attempts().take(*client, deadline));
+        let short = redirector.next_delay();
+        let delay = match deadline {
+            None => short * NO_DEADLINE_FACTOR,
+            Some(_) if earlier < SHORT_DELAYS => short,
+            Some(at) => ((*at - Instant::now()) / LONG_DELAY_DIVISOR).clamp(short, LONG_DELAY_MAX),
+        };
+        sleep(delay).await;
+        if self.health().state().service != Service::Redirect || self.has_effect() {
+            return false;
+        }
+        if let Some(deadline) = deadline {
+            redirector.attempts().insert(*client, *deadline, earlier.saturating_add(1));
+        }
+        METRICS.health.redirects.inc();
+        true
+    }
+
+    fn has_effect(&self) -> bool {
+        self.effects.load(Ordering::Relaxed) > 0
+    }
+}
+
+/// Resolves when the current call must be redirected, which may be never.
+pub(crate) async fn redirected() {
+    match RedirectScope::current() {
+        Some(scope) => scope.0.redirected().await,
+        None => pending().await,
+    }
+}
+
+/// Awaits `work`, which depends on other members. The caller must not poll it afterwards.
+///
+/// # Errors
+/// Fails like `work`, or with [`Error::Redirected`].
+pub(super) async fn or_redirect<T>(
+    work: Pin<&mut impl Future<Output = Result<T, Error>>>,
+) -> Result<T, Error> {
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = redirected() => Err(Error::Redirected),
+    }
+}
+
+/// Waits until the current call may propose a write.
+///
+/// # Errors
+/// Fails with [`Error::NotProposed`] at `deadline`.
+pub(super) async fn wait_until_serving(deadline: Instant) -> Result<(), Error> {
+    let Some(RedirectScope(call)) = RedirectScope::current() else { return Ok(()) };
+    if call.health().state().service == Service::Serve || call.has_effect() {
+        return Ok(());
+    }
+    let mut states = call.health().subscribe();
+    let serving = states.wait_for(|state| state.service == Service::Serve);
+    Box::pin(timeout_at(deadline, serving)).await.map(drop).map_err(|_| Error::NotProposed)
+}
+
+/// Records that the current call is about to send a change that may be applied.
+pub(super) fn begin_effect() {
+    fail::fail_point!("proposed-write-redirected", |_| ());
+    if let Some(RedirectScope(call)) = RedirectScope::current() {
+        call.effects.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Records that the change announced by [`begin_effect`] will never be applied.
+pub(super) fn cancel_effect() {
+    fail::fail_point!("proposed-write-redirected", |_| ());
+    if let Some(RedirectScope(call)) = RedirectScope::current() {
+        let before = call.effects.fetch_sub(1, Ordering::Relaxed);
+        debug_assert!(before > 0, "an effect was cancelled twice");
+    }
+}
