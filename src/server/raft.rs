@@ -154,11 +154,6 @@ impl Raft {
         time + self.timing().election * 2
     }
 
-    /// Returns the typical round-trip time to the most distant voter, if known.
-    pub(crate) fn max_voter_rtt(&self) -> Option<Duration> {
-        self.voters().into_iter().filter_map(|id| self.0.peers.round_trip(id)).max()
-    }
-
     /// Switches to `timing` unless this member leads other voters or a snapshot transfer is in
     /// progress, which the restart would abort. Returns whether `timing` is active.
     pub(crate) async fn try_set_timing(&self, timing: Timing) -> bool {

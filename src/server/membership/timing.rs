@@ -4,6 +4,9 @@
 //! etcd recommends a heartbeat interval of 1 RTT between the two most distant voters, and an
 //! election timeout of 10 RTTs. Every change costs a leader change, so values move in discrete
 //! steps, and decrease only one step at a time and after a delay.
+//!
+//! One slow member must not lengthen the failovers of the others. The distance between voters is
+//! therefore their lowest recent RTT. A higher RTT counts only if the leader's quorum has it.
 
 use std::time::Duration;
 
@@ -23,6 +26,10 @@ pub const TIMING_DEFAULT: Timing =
 /// How long the RTT must stay lower before the timing is decreased.
 const COOLDOWN: Duration = Duration::from_mins(10);
 
+/// The same if the timing is more than twice what the RTT needs. That is the end of a fault, not
+/// jitter around a step.
+const FAULT_COOLDOWN: Duration = Duration::from_secs(10);
+
 /// etcd's bounds.
 const HEARTBEATS_IN_ELECTION_MIN: u32 = 5;
 const ELECTION_MAX: Duration = Duration::from_secs(50);
@@ -40,7 +47,7 @@ pub struct ClusterTiming {
 pub struct TimingInput {
     /// The voter's configured timing; `None` if it uses the measured RTT.
     pub configured: Option<Timing>,
-    /// RTT to its most distant voter, if known.
+    /// The lowest recent RTT to its most distant voter, if known.
     pub rtt: Option<Duration>,
 }
 
@@ -83,12 +90,21 @@ impl ClusterTiming {
 }
 
 /// Recommends a change to the `current` timing. A `None` report is an unresponsive voter.
+/// `quorum_rtt` is the current RTT from the leader to its nearest quorum.
 ///
 /// The longest timing that any voter requires wins, regardless of the leader, so that differing
 /// flags do not change the timing on every leader change.
-pub fn recommend_timing(current: Timing, reports: &[Option<TimingInput>]) -> Retune {
+pub fn recommend_timing(
+    current: Timing,
+    reports: &[Option<TimingInput>],
+    quorum_rtt: Option<Duration>,
+) -> Retune {
     let received = || reports.iter().flatten();
-    let rtt = received().filter_map(|report| report.rtt).max();
+    let mut distances: Vec<Duration> = received().filter_map(|report| report.rtt).collect();
+    distances.sort_unstable();
+    // Both ends measure the longest link. One that started during a fault overestimates it.
+    let distance = distances.get(distances.len().saturating_sub(2)).copied();
+    let rtt = distance.max(quorum_rtt);
     let measured = rtt.map_or(current, |longest| timing_for_rtt(current, longest));
     let target = received().map(|report| report.configured.unwrap_or(measured));
     let Some(target) = target.max_by_key(|target| rank(*target)) else { return Retune::Keep };
@@ -100,7 +116,12 @@ pub fn recommend_timing(current: Timing, reports: &[Option<TimingInput>]) -> Ret
         return Retune::Keep;
     }
     let is_measured = received().any(|report| report.configured.is_none());
-    let delay = if is_measured { COOLDOWN } else { Duration::ZERO };
+    let is_complete = distances.len() == reports.len();
+    let delay = match is_measured {
+        true if is_complete && target.election * 2 < current.election => FAULT_COOLDOWN,
+        true => COOLDOWN,
+        false => Duration::ZERO,
+    };
     Retune::Decrease(limit_decrease(current, target), delay)
 }
 
@@ -154,7 +175,7 @@ mod tests {
             (word != "?").then_some(TimingInput { configured, rtt })
         };
         let reports: Vec<_> = voters.split(' ').map(report).collect();
-        let actual = recommend_timing(timing(current_ms), &reports);
+        let actual = recommend_timing(timing(current_ms), &reports, None);
         assert_eq!(actual, expected, "{current_ms} ms with {voters}");
     }
 
@@ -177,22 +198,30 @@ mod tests {
 
     #[test]
     fn uses_largest_rtt() {
-        check(100, "84 158 226", longer(250));
+        check(100, "158 226 226", longer(250));
         check(100, "226 ? ?", longer(250));
-        check(100, "101 1 1", longer(150));
-        check(150, "250 1 1", longer(250));
-        check(1000, "9000 1 1", longer(5000));
-        check(5000, "9000 1 1", Retune::Keep);
+        check(100, "101 101 1", longer(150));
+        check(150, "250 250 1", longer(250));
+        check(1000, "9000 9000 1", longer(5000));
+        check(5000, "9000 9000 1", Retune::Keep);
+    }
+
+    #[test]
+    fn slow_member_counts_only_if_quorum_needs_it() {
+        check(100, "600 1 1", Retune::Keep);
+        let near = Some(TimingInput { configured: None, rtt: Some(Duration::from_millis(1)) });
+        let slow_quorum = Some(Duration::from_millis(600));
+        assert_eq!(recommend_timing(timing(100), &[near, near, None], slow_quorum), longer(1000));
     }
 
     #[test]
     fn decrease_is_gradual_and_needs_margin_and_all_reports() {
-        check(250, "130 1 1", Retune::Keep);
-        check(250, "119 1 1", shorter(150));
+        check(250, "130 130 1", Retune::Keep);
+        check(250, "119 119 1", shorter(150));
         check(250, "119 ? 1", Retune::Keep);
         check(250, "- - -", Retune::Keep);
-        check(1000, "1 1 1", shorter(400));
-        check(400, "1 1 1", shorter(160));
+        check(1000, "1 1 1", Retune::Decrease(timing(400), FAULT_COOLDOWN));
+        check(400, "1 1 1", Retune::Decrease(timing(160), FAULT_COOLDOWN));
         check(160, "1 1 1", shorter(100));
     }
 

@@ -1,4 +1,4 @@
-//! Peer reachability and fallback addresses.
+//! Peer reachability, round-trip times and fallback addresses.
 
 use std::time::Duration;
 
@@ -16,6 +16,27 @@ impl Raft {
     /// Returns when the current connection to the peer was established, if any.
     pub(crate) fn connected_since(&self, id: MemberId) -> Option<Instant> {
         self.0.peers.connected(id)
+    }
+
+    /// Returns the typical round-trip time to the most distant voter, if known.
+    pub(crate) fn max_voter_rtt(&self) -> Option<Duration> {
+        self.voters().into_iter().filter_map(|id| self.0.peers.round_trip(id)).max()
+    }
+
+    /// Like [`Raft::max_voter_rtt`], but by the lowest round trips of the last hour or two.
+    pub(crate) fn max_voter_distance(&self) -> Option<Duration> {
+        let peers = &self.0.peers;
+        let measured = self.voters().into_iter().filter(|id| peers.round_trip(*id).is_some());
+        measured.filter_map(|id| peers.lowest_round_trip(id)).max()
+    }
+
+    /// Returns the sustained round-trip time to the nearest quorum, if known.
+    pub(crate) fn quorum_rtt(&self) -> Option<Duration> {
+        let voters = self.voters();
+        let mut times: Vec<_> =
+            voters.iter().filter_map(|id| self.0.peers.sustained_round_trip(*id)).collect();
+        times.sort_unstable();
+        times.get((voters.len() / 2).checked_sub(1)?).copied()
     }
 
     /// Returns how long dials to the peer have been failing.

@@ -88,6 +88,8 @@ impl TimingPolicy {
 struct TimingReport {
     active: Timing,
     is_fixed: bool,
+    /// The current round-trip time to the most distant voter, if known.
+    round_trip: Option<Duration>,
     input: TimingInput,
 }
 
@@ -97,13 +99,16 @@ impl TimingReport {
             heartbeat: Duration::from_millis(timing.heartbeat_ms),
             election: Duration::from_millis(timing.election_ms),
         };
-        let round_trip = Some(reply.round_trip_us).filter(|micros| *micros > 0);
+        let known = |micros: u64| (micros > 0).then(|| Duration::from_micros(micros));
+        let round_trip = known(reply.round_trip_us);
         Some(TimingReport {
             active: timing(reply.active.as_ref()?),
             is_fixed: reply.is_fixed,
+            round_trip,
             input: TimingInput {
                 configured: reply.wanted.as_ref().map(timing),
-                rtt: round_trip.map(Duration::from_micros),
+                // Earlier releases report no distance.
+                rtt: known(reply.distance_us).or(round_trip),
             },
         })
     }
@@ -155,6 +160,7 @@ impl ElectionTimeoutTuner {
             wanted: self.policy.preferred().map(wire_timing),
             is_fixed: self.is_fixed(),
             round_trip_us: self.raft.max_voter_rtt().map_or(0, micros),
+            distance_us: self.raft.max_voter_distance().map_or(0, micros),
         }
     }
 
@@ -234,11 +240,11 @@ impl ElectionTimeoutTuner {
     /// unilateral, because agreement needs a leader, and lasts until there is one.
     async fn on_leaderless(&self, since: Instant) {
         let current = self.raft.timing();
-        let round_trip = self.raft.max_voter_rtt();
-        let input = TimingInput { configured: None, rtt: round_trip };
+        let round_trip = self.raft.quorum_rtt();
+        let input = TimingInput { configured: None, rtt: None };
         if since.elapsed() >= current.election * LEADERLESS_TIMEOUTS
             && !self.is_fixed()
-            && let Retune::Increase(timing) = recommend_timing(current, &[Some(input)])
+            && let Retune::Increase(timing) = recommend_timing(current, &[Some(input)], round_trip)
         {
             warn!(?round_trip, "no leader and high peer latency; increasing election timeout");
             self.adopt(timing).await;
@@ -248,7 +254,7 @@ impl ElectionTimeoutTuner {
     /// Runs one leader tick and returns whether to run the next immediately.
     async fn tick(&self, state: &mut TunerState, proposer: &Proposer) -> bool {
         let reports = self.poll_all().await;
-        let longest = reports.values().flatten().filter_map(|r| r.input.rtt).max();
+        let longest = reports.values().flatten().filter_map(|r| r.round_trip).max();
         self.max_rtt_us.store(longest.map_or(0, micros), Ordering::Relaxed);
         let agreed = self.agreed();
         let current = agreed.map_or(self.raft.timing(), |agreed| agreed.timing);
@@ -288,7 +294,7 @@ impl ElectionTimeoutTuner {
         let voters = self.raft.voters();
         let report = |voter: &MemberId| reports.get(voter).copied().flatten();
         let inputs: Vec<_> = voters.iter().map(|id| report(id).map(|r| r.input)).collect();
-        let verdict = recommend_timing(current, &inputs);
+        let verdict = recommend_timing(current, &inputs, self.raft.quorum_rtt());
         let Retune::Decrease(timing, after) = verdict else {
             state.shorter = None;
             let differs = |report: &TimingReport| !report.is_fixed && report.active != current;

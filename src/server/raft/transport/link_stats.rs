@@ -12,6 +12,12 @@ impl Peers {
         self.connected(member).and_then(|_| round_trips.median())
     }
 
+    /// Returns the round-trip time that all samples of the last seconds reach, if known.
+    pub(crate) fn sustained_round_trip(&self, member: MemberId) -> Option<Duration> {
+        self.connected(member)?;
+        self.inner.peers().get(&member)?.round_trips.sustained()
+    }
+
     /// Returns the lowest recent round-trip time to the member, if known.
     pub(crate) fn lowest_round_trip(&self, member: MemberId) -> Option<Duration> {
         self.inner.peers().get(&member).and_then(|peer| peer.round_trips.lowest())

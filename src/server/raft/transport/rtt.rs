@@ -21,6 +21,9 @@ const WINDOW: usize = 31;
 /// Minimum samples for an estimate, since the first are taken during process startup.
 const SAMPLES_MIN: usize = 7;
 
+/// Number of latest samples that must all be high to show a lasting rise.
+const SUSTAINED: usize = 16;
+
 /// The lowest sample is remembered for one to two such periods.
 const LOWEST_PERIOD: Duration = Duration::from_hours(1);
 
@@ -54,6 +57,13 @@ impl RttWindow {
     pub(super) fn lowest(&self) -> Option<Duration> {
         let lowest = self.0.lock().unwrap_or_else(PoisonError::into_inner).lowest;
         lowest.into_iter().flatten().map(|(_, rtt)| rtt).min()
+    }
+
+    /// Returns the lowest of the latest samples, or `None` if there are too few. A slow network
+    /// delays every sample, whereas a busy CPU leaves some undelayed.
+    pub(super) fn sustained(&self) -> Option<Duration> {
+        let recent = &self.0.lock().unwrap_or_else(PoisonError::into_inner).recent;
+        recent.iter().rev().take(SUSTAINED).min().copied().filter(|_| recent.len() >= SAMPLES_MIN)
     }
 
     /// Returns the median, or `None` if there are too few samples.
@@ -98,6 +108,16 @@ impl IdleTimeout {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_fast_sample_refutes_a_sustained_rise() {
+        let window = RttWindow::default();
+        window.record(Duration::from_millis(1));
+        (1..SUSTAINED).for_each(|_| window.record(Duration::from_millis(300)));
+        assert_eq!(window.sustained(), Some(Duration::from_millis(1)));
+        window.record(Duration::from_millis(400));
+        assert_eq!(window.sustained(), Some(Duration::from_millis(300)));
+    }
 
     #[test]
     fn median_ignores_short_spikes() {
