@@ -31,7 +31,7 @@ split = $(subst $(comma), ,$(1))
 .DEFAULT_GOAL := help
 .PHONY: help setup prepare optimised build quick run cluster compose deb deb-test systemd-test test test-long rust-tests rust-tests-long
 .PHONY: release release-test arm64-test reproducible-test
-.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-joining simulate-bootstrap
+.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-gray simulate-joining simulate-bootstrap
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -201,14 +201,18 @@ OPTIMISED := $(foreach crate,orrery orrery-base orrery-server,\
   $(foreach setting,opt-level=2 codegen-units=1 incremental=false,--config profile.dev.package.$(crate).$(setting)))
 
 # Deterministic simulation of three members with faults, from many seeds (SEEDS=2000) or one (SEED=7).
-# WITNESS=1 makes one member a witness; with JOIN=1, one loses its disk and rejoins.
+# WITNESS=1 makes one member a witness; with JOIN=1, one loses its disk and rejoins; with GRAY=1, one is degraded
+# for the whole run, and liveness is checked.
 # `--workspace` selects the dependency features of `make test`, so the dependencies are not built again.
 simulate: setup
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),2000)' \
-	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture $(if $(WITNESS),with_witness,$(if $(JOIN),with_rejoin,three_members))
+	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture $(if $(WITNESS),with_witness,$(if $(JOIN),with_rejoin,$(if $(GRAY),with_gray_failure,three_members)))
 
 simulate-witness:
 	@$(MAKE) --no-print-directory simulate WITNESS=1
+
+simulate-gray:
+	@$(MAKE) --no-print-directory simulate GRAY=1 SEEDS=$(or $(SEEDS),300)
 
 # Bootstrap with --members under wiped disks and partitions, and the detection of two deliberate bugs.
 simulate-bootstrap: setup

@@ -51,6 +51,8 @@ pub(crate) struct ClientContext {
     pub stopping: Arc<AtomicBool>,
     /// Picks which calls to cancel, and at which await. `None` disables cancellation.
     pub cancel_rng: Option<Arc<Mutex<StdRng>>>,
+    /// A degraded member may redirect the calls.
+    pub is_redirectable: bool,
 }
 
 impl ClientContext {
@@ -64,9 +66,15 @@ impl ClientContext {
             Some(polls) => Request::Cancelled(polls, Box::new(request)),
             None => request,
         };
+        let request = match self.is_redirectable {
+            true => Request::Redirectable(Some(CLIENT_TIMEOUT), Box::new(request)),
+            false => request,
+        };
         let result = timeout(CLIENT_TIMEOUT, self.endpoints[member].call(request)).await;
         let result = result.unwrap_or(Err(CallError::Lost));
         self.history.lock().cancelled += u64::from(matches!(result, Err(CallError::Cancelled)));
+        let is_redirected = matches!(result, Err(CallError::Error(node::Error::Redirected)));
+        self.history.lock().redirected += u64::from(is_redirected);
         result
     }
 
@@ -183,9 +191,10 @@ fn compare_and_swap(key: &str, mod_revision: i64, value: String) -> TxnRequest {
     }
 }
 
-/// Issues random reads and writes to one member, switching members on error.
+/// Issues random reads and writes to one member, switching members on error. All clients but the
+/// first can be redirected. A redirected write counts as failed, so the checker rejects any effect.
 pub(crate) async fn run_kv_client(ctx: ClientContext, client: usize, seed: u64) {
-    let ctx = ctx.with_cancellation(seed);
+    let ctx = ClientContext { is_redirectable: client > 0, ..ctx.with_cancellation(seed) };
     let mut rng = StdRng::seed_from_u64(seed);
     let mut member = client % MEMBERS;
     let pause_max = rng.random_range(10..80u64);

@@ -18,13 +18,14 @@ use super::{
     coverage::Coverage,
     machine::{Bug, VOTERS, WITH_WITNESS},
     mutants::Forgery,
-    world::{Failure, Report, join, run},
+    world::{Failure, Report, join, liveness, run},
 };
 
 /// Small sample for regular test runs. `make simulate` runs thousands.
 const SEEDS: u64 = 16;
 const WITNESS_SEEDS: u64 = 8;
 const JOIN_SEEDS: u64 = 8;
+const GRAY_SEEDS: u64 = 12;
 
 /// Runs one seed.
 type RunFn = fn(u64) -> Result<Report, Failure>;
@@ -71,12 +72,18 @@ fn print_failure(seed: u64, failure: &Failure) {
         eprintln!("{line}");
     }
     eprintln!("seed {seed}: {}", failure.message);
-    eprintln!("for the full trace: make simulate SEED={seed} (and WITNESS=1 or JOIN=1)");
+    eprintln!("for the full trace: make simulate SEED={seed} (and WITNESS=1, JOIN=1 or GRAY=1)");
 }
 
 #[test]
 fn invariants_hold_with_three_members() {
-    check_invariants(|seed| run(seed, VOTERS, Bug::None), SEEDS);
+    let total = check_invariants(|seed| run(seed, VOTERS, Bug::None), SEEDS);
+    assert!(total.is_none_or(|total| total.redirected > 0), "no call was redirected");
+}
+
+#[test]
+fn invariants_hold_with_gray_failure() {
+    check_invariants(liveness::run, GRAY_SEEDS);
 }
 
 #[test]
@@ -279,4 +286,23 @@ fn detects_versions_left_by_compaction() {
 fn detects_reordered_inline_apply() {
     fail::cfg("inline-apply-reordered", "return").unwrap();
     assert_detected(Bug::None, 20);
+}
+
+#[test]
+#[ignore = "sets a process-wide failpoint"]
+fn detects_redirection_of_proposed_write() {
+    fail::cfg("proposed-write-redirected", "return").unwrap();
+    assert_detected(Bug::None, 40);
+}
+
+#[test]
+#[ignore = "sets a process-wide failpoint"]
+fn detects_hung_leader_that_keeps_leading() {
+    fail::cfg("degraded-leader-stays", "return").unwrap();
+    let is_found = |failure: &Failure| {
+        let has_disk_fault = failure.trace.iter().any(|line| line.contains("SlowDisk {"));
+        has_disk_fault && failure.message.contains("liveness:")
+    };
+    let found = (1..=40).filter_map(|seed| liveness::run(seed).err()).find(is_found);
+    eprintln!("{:?}", found.expect("not detected in 40 seeds"));
 }

@@ -10,6 +10,7 @@ pub(crate) struct Coverage {
     pub acknowledged: u64,
     pub unknown: u64,
     pub cancelled: u64,
+    pub redirected: u64,
     pub reads: u64,
     pub bounded: u64,
     pub sessions: u64,
@@ -22,6 +23,9 @@ pub(crate) struct Coverage {
     pub partitions: u64,
     pub pauses: u64,
     pub slow_links: u64,
+    pub slow_disks: u64,
+    /// Lasting faults during which liveness was checked.
+    pub gray_failures: u64,
     pub transfers: u64,
     pub raft_restarts: u64,
     pub compactions: u64,
@@ -35,9 +39,10 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    /// Returns whether the run is meaningful: it acknowledged a write and changed leaders.
+    /// Returns whether the run is meaningful: it acknowledged a write and changed leaders or
+    /// checked liveness.
     pub(crate) fn is_effective(&self) -> bool {
-        self.acknowledged > 0 && self.terms_led > 1
+        self.acknowledged > 0 && (self.terms_led > 1 || self.gray_failures > 0)
     }
 
     /// Fills in the counters derived from the client history.
@@ -53,6 +58,7 @@ impl Coverage {
             acknowledged: writes(|outcome| matches!(outcome, Outcome::Ok(..))),
             unknown: writes(|outcome| matches!(outcome, Outcome::Unknown)),
             cancelled: history.cancelled,
+            redirected: history.redirected,
             reads: count(history.reads.len()),
             bounded: reads(|freshness| matches!(freshness, Freshness::Within(_))),
             sessions: reads(|freshness| matches!(freshness, Freshness::AtLeast(_))),
@@ -69,6 +75,7 @@ impl Coverage {
             acknowledged: self.acknowledged + other.acknowledged,
             unknown: self.unknown + other.unknown,
             cancelled: self.cancelled + other.cancelled,
+            redirected: self.redirected + other.redirected,
             reads: self.reads + other.reads,
             bounded: self.bounded + other.bounded,
             sessions: self.sessions + other.sessions,
@@ -80,6 +87,8 @@ impl Coverage {
             partitions: self.partitions + other.partitions,
             pauses: self.pauses + other.pauses,
             slow_links: self.slow_links + other.slow_links,
+            slow_disks: self.slow_disks + other.slow_disks,
+            gray_failures: self.gray_failures + other.gray_failures,
             transfers: self.transfers + other.transfers,
             raft_restarts: self.raft_restarts + other.raft_restarts,
             compactions: self.compactions + other.compactions,

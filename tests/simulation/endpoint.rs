@@ -4,6 +4,7 @@ use std::{
     future::poll_fn,
     sync::{Arc, Mutex},
     task::Poll,
+    time::Duration,
 };
 
 use base::{
@@ -17,7 +18,9 @@ use base::{
     },
     types::{LeaseId, MemberId, Revision},
 };
-use server::node::{self, Caller, Freshness, Node, PresentedCredentials, ServingMode};
+use server::node::{
+    self, Caller, Freshness, Node, PresentedCredentials, RedirectScope, Redirector, ServingMode,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -43,6 +46,8 @@ pub(crate) enum Request {
     SetBudgets(Budgets),
     /// Drops the call at its n-th pending poll, as if the client had disconnected.
     Cancelled(u32, Box<Request>),
+    /// A call of a client that follows redirections, with the time until its deadline.
+    Redirectable(Option<Duration>, Box<Request>),
 }
 
 #[derive(Debug)]
@@ -93,6 +98,7 @@ impl CallError {
             CallError::Error(error) => matches!(
                 error,
                 node::Error::Rejected(_)
+                    | node::Error::Redirected
                     | node::Error::TooManyRequests
                     | node::Error::RequestTooLarge
             ),
@@ -159,18 +165,26 @@ impl Endpoint {
 
 /// Serves requests on the member's runtime, one task each. A witness rejects all requests.
 pub(crate) async fn serve(node: Node, mut requests: Requests) {
+    let redirector = Redirector::new(node.status.health().clone());
     while let Some((request, tx)) = requests.rx.recv().await {
         if node.status.serving_mode() == ServingMode::Witness {
             let _ = tx.send(Err(CallError::Closed));
             continue;
         }
+        let (scope, request) = match request {
+            Request::Redirectable(timeout, request) => {
+                (Some(redirector.scope(None, timeout)), *request)
+            }
+            request => (None, request),
+        };
         let (node, closed) = (node.clone(), requests.closed.clone());
         tokio::spawn(async move {
             let (polls, request) = match request {
                 Request::Cancelled(polls, request) => (polls, *request),
                 request => (u32::MAX, request),
             };
-            let reply = cancel_after(polls, handle(&node, request, closed)).await;
+            let call = RedirectScope::run(scope, handle(&node, request, closed));
+            let reply = cancel_after(polls, call).await;
             let _ = tx.send(reply);
         });
     }
@@ -236,7 +250,7 @@ async fn handle(
             node.recovery.recover(true).await?;
             Reply::Done
         }
-        Request::Cancelled(..) => unreachable!("nested cancellation"),
+        Request::Cancelled(..) | Request::Redirectable(..) => unreachable!("nested request"),
         Request::Watch(create) => Reply::Watch(watch(node, create, closed)),
         Request::Summary(revision) => {
             let view = node.reader.view(Freshness::Any).await?;

@@ -98,6 +98,8 @@ pub(crate) struct HistoryData {
     pub leases: BTreeMap<i64, Lease>,
     /// Number of calls cancelled in flight.
     pub cancelled: u64,
+    /// Number of calls that a degraded member redirected.
+    pub redirected: u64,
     /// Textual trace, for debugging and for comparing replays.
     pub trace: Vec<String>,
 }

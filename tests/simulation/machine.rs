@@ -1,5 +1,6 @@
 //! A simulated machine: a persistent disk, and a member that can be killed, paused and restarted.
 
+mod disk_delay;
 mod disk_loss;
 
 use std::{
@@ -18,8 +19,10 @@ use base::{
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use server::{
-    node::{CorruptionConfig, ExitReason, Labels, Options, Role, RunningNode, TimingPolicy},
-    raft::{Formats, Workers},
+    node::{
+        CorruptionConfig, ExitReason, HealthState, Labels, Options, Role, RunningNode, TimingPolicy,
+    },
+    raft::Formats,
     settings::Settings,
 };
 use tempfile::TempDir;
@@ -28,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use testkit::directory::crash_copy;
 
+pub(crate) use self::disk_delay::Disks;
 use super::{
     endpoint::{self, Endpoint},
     mutants::{Forgery, ForgingNetwork},
@@ -78,6 +82,7 @@ pub(crate) struct Machine {
     pub index: usize,
     pub endpoint: Endpoint,
     pub files: FaultyFs,
+    pub disk_delays: disk_delay::DiskDelays,
     /// Receives the host side of the new NIC each time the member starts.
     pub nic_slot: Rc<RefCell<Option<NicReceiver>>>,
     /// A power failure is armed and may hit any disk operation.
@@ -85,8 +90,8 @@ pub(crate) struct Machine {
     /// Step until which the member is paused.
     pub paused_until: Option<u64>,
     pub settings: Settings,
-    /// Heartbeat interval for the next start.
-    pub heartbeat: Duration,
+    /// Heartbeat interval for the next start; `None` to derive it from round trips.
+    pub heartbeat: Option<Duration>,
     /// Newest format supported by the binary used for the next start.
     pub max_format: Format,
     /// Format recorded in the data directory.
@@ -152,6 +157,7 @@ impl Machine {
             index,
             endpoint: Endpoint::default(),
             files: FaultyFs::new(rng.random()),
+            disk_delays: disk_delay::DiskDelays::default(),
             nic_slot: Rc::default(),
             is_failing: false,
             paused_until: None,
@@ -165,7 +171,7 @@ impl Machine {
                 scrub_interval: Duration::ZERO,
                 ..Settings::default()
             },
-            heartbeat: HEARTBEAT,
+            heartbeat: Some(HEARTBEAT),
             max_format: Format::FIRST,
             stored_format: Arc::default(),
             recovery: None,
@@ -243,9 +249,8 @@ impl Machine {
             client_urls: vec![format!("http://{}:2379", host(self.index))],
             labels: Labels { role: self.role.into(), ..Labels::default() },
             initial_members: members.collect(),
-            timing: TimingPolicy::Preferred(Timing {
-                heartbeat: self.heartbeat,
-                election: self.heartbeat * 10,
+            timing: self.heartbeat.map_or(TimingPolicy::Measured, |heartbeat| {
+                TimingPolicy::Preferred(Timing { heartbeat, election: heartbeat * 10 })
             }),
             settings: self.settings,
             request_timeout: REQUEST_TIMEOUT - ELECTION * 2,
@@ -256,7 +261,7 @@ impl Machine {
             log: log_options(),
             files,
             state_dir: Some(self.state_dir()),
-            workers: Workers::Tasks,
+            workers: self.disk_delays.workers(),
             network,
             peer_tls: None,
             peer_listen: vec![url(self.index).parse().unwrap()],
@@ -283,6 +288,7 @@ impl Machine {
 
     /// Runs the member for one step, first advancing its clock if it was paused.
     pub(crate) fn step(&mut self, now: u64) {
+        self.disk_delays.step(now);
         if self.paused_until.is_some_and(|until| now < until) {
             return;
         }
@@ -311,6 +317,12 @@ impl Machine {
     pub(crate) fn applied(&self) -> Option<u64> {
         let state = self.process.as_ref()?.state.lock().unwrap();
         Some(state.running.as_ref()?.node.status.current().applied_index)
+    }
+
+    /// Returns the health state.
+    pub(crate) fn health(&self) -> Option<HealthState> {
+        let state = self.process.as_ref()?.state.lock().unwrap();
+        Some(state.running.as_ref()?.node.status.health().state())
     }
 
     /// Returns the active election timing.

@@ -9,6 +9,7 @@ mod convergence;
 mod coverage;
 mod endpoint;
 mod gaps;
+mod health;
 mod history;
 mod isolation;
 mod leases;

@@ -2,7 +2,7 @@
 
 use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
 
-use super::machine::{Bug, Crash, MEMBERS};
+use super::machine::{Bug, Crash, Disks, MEMBERS};
 
 /// A fault to inject.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +17,11 @@ pub(crate) enum Fault {
     Pause { member: usize, for_ms: u64 },
     /// Raises the maximum latency between two members.
     Slow { pair: (usize, usize), latency_ms: u64, for_ms: u64 },
+    /// Makes each disk operation take `latency_ms`. The disk hangs if that is at least `for_ms`.
+    SlowDisk { member: usize, disks: Disks, latency_ms: u64, for_ms: u64 },
+    /// Drops a share of a member's packets. Each loss breaks a connection, because the simulated
+    /// network never retransmits.
+    PacketLoss { member: usize, per_mille: u32, for_ms: u64 },
     /// Transfers leadership to `to`. With `deaf_ms`, the old leader's inbound traffic is dropped
     /// for that long, so it still acts as leader after its successor is elected.
     Transfer { to: usize, deaf_ms: Option<u64> },
@@ -36,12 +41,15 @@ enum Kind {
     PartitionPair,
     Pause,
     Slow,
+    SlowDisk,
+    HungDisk,
+    PacketLoss,
     Transfer,
     Compact,
     RestartRaft,
 }
 
-const KINDS: [Kind; 11] = [
+const KINDS: [Kind; 14] = [
     Kind::Kill,
     Kind::PowerLoss,
     Kind::PowerLossAt,
@@ -50,9 +58,24 @@ const KINDS: [Kind; 11] = [
     Kind::PartitionPair,
     Kind::Pause,
     Kind::Slow,
+    Kind::SlowDisk,
+    Kind::HungDisk,
+    Kind::PacketLoss,
     Kind::Transfer,
     Kind::Compact,
     Kind::RestartRaft,
+];
+
+/// The faults after which a member keeps running but does not work properly.
+const GRAY_KINDS: [Kind; 8] = [
+    Kind::Isolate,
+    Kind::PartitionOneWay,
+    Kind::PartitionPair,
+    Kind::Pause,
+    Kind::SlowDisk,
+    Kind::HungDisk,
+    Kind::HungDisk,
+    Kind::PacketLoss,
 ];
 
 /// Fault generator for one run. Enables a random subset of kinds so that they do not mask each
@@ -88,11 +111,22 @@ impl Nemesis {
 
     pub(crate) fn next(&self, rng: &mut StdRng) -> Fault {
         let member = rng.random_range(0..MEMBERS);
-        let other = (member + rng.random_range(1..MEMBERS)) % MEMBERS;
         let max_ms = *[300, 1000, 2500].choose(rng).unwrap();
         let for_ms = rng.random_range(50..max_ms);
+        self.kinds.choose(rng).unwrap().fault(rng, member, for_ms)
+    }
+}
+
+/// Returns a random gray failure of `member`.
+pub(crate) fn gray_failure(rng: &mut StdRng, member: usize, for_ms: u64) -> Fault {
+    GRAY_KINDS.choose(rng).unwrap().fault(rng, member, for_ms)
+}
+
+impl Kind {
+    fn fault(self, rng: &mut StdRng, member: usize, for_ms: u64) -> Fault {
+        let other = (member + rng.random_range(1..MEMBERS)) % MEMBERS;
         let others = (0..MEMBERS).filter(|other| *other != member);
-        match self.kinds.choose(rng).unwrap() {
+        match self {
             Kind::Kill => crash(rng, member, Crash::Kill),
             Kind::PowerLoss => crash(rng, member, Crash::PowerLoss),
             Kind::PowerLossAt => Fault::PowerLossAt { member, operation: rng.random_range(0..20) },
@@ -109,6 +143,15 @@ impl Nemesis {
             Kind::Slow => {
                 let latency_ms = rng.random_range(20..200);
                 Fault::Slow { pair: (member, other), latency_ms, for_ms }
+            }
+            Kind::SlowDisk | Kind::HungDisk => {
+                let disks = *[Disks::Log, Disks::Data, Disks::Both].choose(rng).unwrap();
+                let latency_ms =
+                    if self == Kind::HungDisk { for_ms } else { rng.random_range(5..400) };
+                Fault::SlowDisk { member, disks, latency_ms, for_ms }
+            }
+            Kind::PacketLoss => {
+                Fault::PacketLoss { member, per_mille: rng.random_range(1..50), for_ms }
             }
             Kind::Transfer => {
                 Fault::Transfer { to: member, deaf_ms: rng.random_bool(0.5).then_some(for_ms) }

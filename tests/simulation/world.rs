@@ -2,6 +2,7 @@
 
 mod inject;
 pub(crate) mod join;
+pub(crate) mod liveness;
 mod rate_limit;
 mod upgrades;
 
@@ -29,7 +30,7 @@ use super::{
     check, clients, convergence,
     coverage::Coverage,
     history::History,
-    machine::{self, Bug, Crash, MEMBERS, Machine, Roles, STEP, host},
+    machine::{self, Bug, Crash, Disks, MEMBERS, Machine, Roles, STEP, host},
     nemesis::Nemesis,
     network, panics, readers,
 };
@@ -96,7 +97,9 @@ enum Action {
     Start(usize),
     Heal(Vec<(usize, usize)>),
     ResetLatency((usize, usize)),
+    EndPacketLoss(usize),
     InjectFault,
+    InjectGrayFailure,
     Wipe(usize),
     Rename(usize),
 }
@@ -171,6 +174,7 @@ impl World {
             history,
             stopping: Arc::default(),
             cancel_rng: None,
+            is_redirectable: false,
         };
         World {
             ctx,
@@ -197,6 +201,7 @@ impl World {
             // The cluster adopts the longest interval configured on any member.
             self.heartbeats = &[25, 40, 60];
         }
+        self.schedule(FAULTS_FROM_MS, Action::InjectFault);
         prepare(self);
         let (heartbeats, versions) = (self.heartbeats, self.versions);
         self.trace(format!(
@@ -223,7 +228,6 @@ impl World {
         for index in 0..clients::watchers().len() {
             self.clients.spawn(clients::run_watcher(self.ctx.clone(), index, self.rng.random()));
         }
-        self.schedule(FAULTS_FROM_MS, Action::InjectFault);
         while self.now < FAULTS_UNTIL_MS {
             self.step()?;
         }
@@ -298,6 +302,7 @@ impl World {
     }
 
     /// Sets the heartbeat intervals that members choose from when they start, in milliseconds.
+    /// Without any, they derive the timing from round trips.
     pub(crate) fn set_heartbeats(&mut self, choices: &'static [u64]) {
         self.heartbeats = choices;
     }
@@ -421,8 +426,8 @@ impl World {
                 if !self.machines[index].is_up() {
                     self.trace(format!("m{} starts", index + 1));
                     self.ctx.starts[index].fetch_add(1, Ordering::Relaxed);
-                    let heartbeat = *self.heartbeats.choose(&mut self.rng).unwrap();
-                    self.machines[index].heartbeat = Duration::from_millis(heartbeat);
+                    let heartbeat = self.heartbeats.choose(&mut self.rng).copied();
+                    self.machines[index].heartbeat = heartbeat.map(Duration::from_millis);
                     self.choose_version(index);
                     self.machines[index].start(self.now);
                 }
@@ -432,6 +437,8 @@ impl World {
                 self.block(&links, false);
             }
             Action::ResetLatency(pair) => self.set_latency(pair, self.latency_ms),
+            Action::EndPacketLoss(member) => self.set_packet_loss(member, 0),
+            Action::InjectGrayFailure => self.inject_gray_failure(),
             Action::Wipe(index) => self.wipe(index),
             Action::Rename(index) => self.rename(index),
             Action::InjectFault => {
@@ -457,6 +464,7 @@ impl World {
         for machine in &mut self.machines {
             machine.paused_until = None;
             machine.clear_faults();
+            machine.disk_delays.set(Disks::Both, 0, 0);
         }
     }
 

@@ -37,6 +37,14 @@ impl World {
                 self.set_latency(pair, latency_ms);
                 self.schedule(for_ms, Action::ResetLatency(pair));
             }
+            Fault::SlowDisk { member, disks, latency_ms, for_ms } => {
+                self.coverage.slow_disks += 1;
+                self.machines[member].disk_delays.set(disks, latency_ms, self.now + for_ms);
+            }
+            Fault::PacketLoss { member, per_mille, for_ms } => {
+                self.set_packet_loss(member, per_mille);
+                self.schedule(for_ms, Action::EndPacketLoss(member));
+            }
             Fault::Transfer { to, deaf_ms } => {
                 let leaders = self.machines.iter().filter_map(Machine::leadership).max();
                 let Some((_, leader)) = leaders else { return };
@@ -122,6 +130,27 @@ impl World {
                     }
                 }
             }
+        }
+    }
+
+    pub(super) fn set_packet_loss(&mut self, member: usize, per_mille: u32) {
+        for other in (0..MEMBERS).filter(|other| *other != member) {
+            self.network.set_link_fail_rate(
+                host(member),
+                host(other),
+                f64::from(per_mille) / 1000.0,
+            );
+        }
+    }
+
+    /// Sets a fixed one-way latency on the links of one member.
+    pub(crate) fn set_member_latency(&self, member: usize, one_way_ms: u64) {
+        for other in (0..MEMBERS).filter(|other| *other != member) {
+            self.network.set_link_latency(
+                host(member),
+                host(other),
+                Duration::from_millis(one_way_ms),
+            );
         }
     }
 
