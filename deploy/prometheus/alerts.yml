@@ -281,6 +281,19 @@ groups:
             {{ $labels.instance }} of {{ $labels.job }}. Reads on this member wait for them.
           runbook: docs/recover/troubleshooting.md#orreryslowapply
 
+      - alert: orreryMemberDegraded
+        expr: |
+          orrery_member_health{job=~".*(etcd|orrery).*", condition=~"isolated|behind|.*-stalled"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member of {{ $labels.job }} is degraded.
+          description: >-
+            {{ $labels.instance }} of {{ $labels.job }} is {{ $labels.condition }}. The cluster
+            tolerates fewer failures until it recovers.
+          runbook: docs/recover/troubleshooting.md#orrerymemberdegraded
+
       - alert: orreryBehind
         expr: |
           etcd_server_proposals_committed_total{job=~".*(etcd|orrery).*"}

@@ -18,6 +18,7 @@ mod first_start;
 mod force_new_cluster;
 mod fragments;
 mod full_disk;
+mod health;
 mod http_limits;
 mod invalid_requests;
 mod kills;

@@ -90,6 +90,7 @@ async fn alerts_and_dashboard_work_on_real_members() {
     assert!(quiet.iter().all(|name| !firing.contains(*name)), "{firing:?} with a majority");
     cluster.kill(&[(follower + 1) % 3]);
     prometheus.wait_firing(&["etcdMembersDown", "etcdInsufficientMembers", "etcdNoLeader"]).await;
+    prometheus.wait_firing(&["orreryMemberDegraded"]).await;
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ async fn stalling() -> Option<Cluster> {
 }
 
 /// Like `stalling`, but only member 0 stalls, and `leader` is made the leader.
-async fn one_stalling(leader: usize) -> Option<Cluster> {
+pub(super) async fn one_stalling(leader: usize) -> Option<Cluster> {
     let mut cluster = stalling().await?;
     cluster.set_environment(&[]);
     for i in [1, 2] {

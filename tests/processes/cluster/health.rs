@@ -1,0 +1,127 @@
+//! The health state of real members: probes, redirection, `orrery status` and the log.
+
+use std::{process::Command, time::Duration};
+
+use base::proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
+use serde_json::Value;
+use tonic::{Code, Request, Status, transport::Channel};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+
+use super::{listed::until, stalls::one_stalling};
+use testkit::{http, members::Cluster};
+
+const REDIRECTED: &str = "there is no connection available";
+const READY: &str = "ready to serve client requests";
+
+/// Connects as a client that follows redirections.
+async fn go_client(cluster: &Cluster, i: usize) -> KvClient<Channel> {
+    let endpoint = Channel::from_shared(cluster.endpoint(i)).unwrap();
+    KvClient::new(endpoint.user_agent("grpc-go/1.70.0").unwrap().connect().await.unwrap())
+}
+
+async fn failed_put(mut client: KvClient<Channel>) -> Status {
+    let mut request = Request::new(PutRequest { key: "refused".into(), ..PutRequest::default() });
+    request.set_timeout(Duration::from_secs(4));
+    client.put(request).await.unwrap_err()
+}
+
+async fn wait_for_probe(cluster: &Cluster, i: usize, path: &str, status: u16, text: &str) {
+    until(path, async || {
+        let response = http::get(cluster.client_address(i), path).await;
+        let is_expected = response.status == status && response.body.contains(text);
+        is_expected.then_some(()).ok_or(response.body)
+    })
+    .await;
+}
+
+async fn wait_for_grpc_health(cluster: &Cluster, service: &str, expected: ServingStatus) {
+    until("gRPC health", async || {
+        let channel = Channel::from_shared(cluster.endpoint(0)).unwrap().connect_lazy();
+        let request = HealthCheckRequest { service: service.to_owned() };
+        let response = HealthClient::new(channel).check(request).await;
+        let status = response.map_err(|error| error.to_string())?.into_inner().status();
+        (status == expected).then_some(()).ok_or(format!("{status:?}"))
+    })
+    .await;
+}
+
+/// Waits for a log line that contains all `parts`.
+async fn wait_for_line(cluster: &Cluster, i: usize, parts: &[&str]) {
+    until(parts[0], async || {
+        let log = cluster.log(i);
+        let is_logged = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
+        is_logged.then_some(()).ok_or(log)
+    })
+    .await;
+}
+
+/// Stalls the leader m0 by a put of `trigger`.
+async fn check_stalled_leader(trigger: &str, condition: &str) {
+    let Some(cluster) = Box::pin(one_stalling(0)).await else { return };
+    cluster.client(1).await.put(trigger, "", None).await.unwrap();
+    for i in [1, 2] {
+        wait_for_line(&cluster, i, &["member health changed", r#""name":"m0""#, condition]).await;
+        let cause = "leadership transfer: m0 does not";
+        wait_for_line(&cluster, i, &["elected leader", r#""term":"#, cause]).await;
+    }
+    cluster.client(2).await.put("accepted", "", None).await.unwrap();
+    wait_for_probe(&cluster, 0, "/readyz", 503, "disk").await;
+    wait_for_probe(&cluster, 0, "/metrics", 200, &format!(r#"{{condition="{condition}"}} 1"#))
+        .await;
+    wait_for_grpc_health(&cluster, "", ServingStatus::NotServing).await;
+
+    let status = failed_put(go_client(&cluster, 0).await).await;
+    assert_eq!((status.code(), status.message()), (Code::Unavailable, REDIRECTED));
+    assert_eq!(cluster.client(1).await.get("refused", None).await.unwrap().count(), 0);
+
+    until("the status", async || {
+        let arguments = ["status", "-w", "json", "--endpoints", &cluster.endpoint(1)];
+        let output = Command::new(testkit::orrery()).args(arguments).env_clear().output().unwrap();
+        let json: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let mut findings = json["findings"].as_array().unwrap().iter();
+        let is_named = findings.any(|finding| finding["code"] == "disk-stalled")
+            && json["members"][0]["health"] == condition
+            && json["failureTolerance"] == 0;
+        is_named.then_some(()).ok_or(json.to_string())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn leader_with_stalled_apply_steps_down_and_redirects() {
+    check_stalled_leader("stall-apply", "apply-stalled").await;
+}
+
+#[tokio::test]
+async fn leader_with_stalled_log_steps_down_and_redirects() {
+    check_stalled_leader("stall-sync", "log-stalled").await;
+}
+
+#[tokio::test]
+async fn restarted_member_is_live_but_not_ready_without_a_quorum() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.kill(&[1, 2]);
+    wait_for_line(&cluster, 0, &["quorum is unreachable", "m1", "m2"]).await;
+    wait_for_line(&cluster, 0, &["lost leader", r#""cause":"#]).await;
+    cluster.stop(0).await;
+    cluster.spawn(0);
+    wait_for_grpc_health(&cluster, "livez", ServingStatus::Serving).await;
+    wait_for_grpc_health(&cluster, "", ServingStatus::NotServing).await;
+    wait_for_probe(&cluster, 0, "/livez", 200, "ok").await;
+    wait_for_probe(&cluster, 0, "/readyz", 503, "has not caught up").await;
+    wait_for_probe(&cluster, 0, "/readyz?exclude=linearizable_read", 200, "ok").await;
+
+    let mut client = go_client(&cluster, 0).await;
+    let local = RangeRequest { key: "a".into(), serializable: true, ..RangeRequest::default() };
+    client.range(local).await.expect("serializable reads need no quorum");
+    assert_eq!(failed_put(client).await.message(), REDIRECTED);
+    let other_client = KvClient::new(cluster.channel(0).await);
+    assert_ne!(failed_put(other_client).await.message(), REDIRECTED);
+    assert_eq!(cluster.log(0).matches(READY).count(), 1);
+
+    cluster.restart(&[1]).await.unwrap();
+    wait_for_grpc_health(&cluster, "", ServingStatus::Serving).await;
+    wait_for_probe(&cluster, 0, "/readyz", 200, "ok").await;
+}
