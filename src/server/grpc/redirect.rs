@@ -83,12 +83,11 @@ impl Redirection {
     }
 
     /// Returns whether a new stream that requires a leader is redirected instead of failing with
-    /// `no leader`, which would cancel its watches. It may resume one that this member ended, and
-    /// that would otherwise still be open.
+    /// `no leader`, which would cancel its watches. It may resume one that a degraded member
+    /// ended, and that would otherwise have survived an election.
     pub(crate) fn defers_no_leader(&self, method: &Method, headers: &HeaderMap) -> bool {
         let grace = self.status.timing().election * require_leader::GRACE_ELECTIONS;
         kind(method, headers).is_some_and(|kind| kind != RedirectKind::Call)
-            && self.status.health().state().service == Service::Redirect
             && self.status.leaderless_for() < grace
     }
 

@@ -48,7 +48,10 @@ use self::{
 };
 use crate::{membership::Members, node::peer_rpc::request, raft::Raft};
 use base::{
-    proto::health::{Condition, HealthReport, MemberHealthState},
+    proto::{
+        etcdserverpb::Member,
+        health::{Condition, HealthReport, MemberHealthState},
+    },
     sync::watch,
     types::MemberId,
 };
@@ -133,11 +136,12 @@ impl HealthMonitor {
     pub(crate) async fn run(
         self,
         members: watch::Receiver<Arc<Members>>,
+        initial_members: Vec<Member>,
         oldest_proposal: impl Fn() -> Option<u64>,
     ) {
         let raft = &self.0.raft;
         let mut leadership = raft.leadership();
-        let mut events = EventLog::new(raft.clone(), members);
+        let mut events = EventLog::new(raft.clone(), members, initial_members);
         let mut exchanges = FuturesUnordered::new();
         let mut sampled_at = Instant::now();
         let mut due_at = sampled_at;

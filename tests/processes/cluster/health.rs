@@ -2,7 +2,9 @@
 
 use std::{process::Command, time::Duration};
 
-use base::proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
+use base::proto::etcdserverpb::{
+    PutRequest, RangeRequest, kv_client::KvClient, watch_client::WatchClient,
+};
 use serde_json::Value;
 use tonic::{Code, Request, Status, transport::Channel};
 use tonic_health::pb::{
@@ -16,9 +18,9 @@ const REDIRECTED: &str = "there is no connection available";
 const READY: &str = "ready to serve client requests";
 
 /// Connects as a client that follows redirections.
-async fn go_client(cluster: &Cluster, i: usize) -> KvClient<Channel> {
+async fn go_channel(cluster: &Cluster, i: usize) -> Channel {
     let endpoint = Channel::from_shared(cluster.endpoint(i)).unwrap();
-    KvClient::new(endpoint.user_agent("grpc-go/1.70.0").unwrap().connect().await.unwrap())
+    endpoint.user_agent("grpc-go/1.70.0").unwrap().connect().await.unwrap()
 }
 
 async fn failed_put(mut client: KvClient<Channel>) -> Status {
@@ -72,7 +74,7 @@ async fn check_stalled_leader(trigger: &str, condition: &str) {
         .await;
     wait_for_grpc_health(&cluster, "", ServingStatus::NotServing).await;
 
-    let status = failed_put(go_client(&cluster, 0).await).await;
+    let status = failed_put(KvClient::new(go_channel(&cluster, 0).await)).await;
     assert_eq!((status.code(), status.message()), (Code::Unavailable, REDIRECTED));
     assert_eq!(cluster.client(1).await.get("refused", None).await.unwrap().count(), 0);
 
@@ -113,7 +115,7 @@ async fn restarted_member_is_live_but_not_ready_without_a_quorum() {
     wait_for_probe(&cluster, 0, "/readyz", 503, "has not caught up").await;
     wait_for_probe(&cluster, 0, "/readyz?exclude=linearizable_read", 200, "ok").await;
 
-    let mut client = go_client(&cluster, 0).await;
+    let mut client = KvClient::new(go_channel(&cluster, 0).await);
     let local = RangeRequest { key: "a".into(), serializable: true, ..RangeRequest::default() };
     client.range(local).await.expect("serializable reads need no quorum");
     assert_eq!(failed_put(client).await.message(), REDIRECTED);
@@ -124,4 +126,20 @@ async fn restarted_member_is_live_but_not_ready_without_a_quorum() {
     cluster.restart(&[1]).await.unwrap();
     wait_for_grpc_health(&cluster, "", ServingStatus::Serving).await;
     wait_for_probe(&cluster, 0, "/readyz", 200, "ok").await;
+}
+
+/// A watch that the old leader has ended may be reopened on a member that waits for the election.
+#[tokio::test]
+async fn require_leader_stream_is_redirected_during_an_election() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.kill(&[0, 1, 2]);
+    cluster.set_flags(&["--election-timeout=50000", "--initial-election-tick-advance=false"]);
+    for i in [0, 1] {
+        cluster.spawn(i);
+    }
+    wait_for_grpc_health(&cluster, "livez", ServingStatus::Serving).await;
+    let mut request = Request::new(futures::stream::pending());
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let status = WatchClient::new(go_channel(&cluster, 0).await).watch(request).await.unwrap_err();
+    assert_eq!(status.message(), REDIRECTED);
 }

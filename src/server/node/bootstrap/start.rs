@@ -254,7 +254,9 @@ fn monitor_health(
     members: &watch::Receiver<Arc<Members>>,
     pending: PendingProposals,
 ) -> BoxFuture<'static, ()> {
-    let monitor = node.status.health().clone().run(members.clone(), move || pending.oldest());
+    let health = node.status.health().clone();
+    let monitor =
+        health.run(members.clone(), options.initial_members.clone(), move || pending.oldest());
     let catch_up = catch_up(node.clone(), members.clone(), options.incarnation);
     futures::future::join(monitor, catch_up).map(drop).boxed()
 }

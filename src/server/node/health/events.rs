@@ -12,12 +12,19 @@ use crate::{
     membership::Members,
     raft::{Leadership, Raft},
 };
-use base::{proto::health::Condition, sync::watch, telemetry::METRICS, types::MemberId};
+use base::{
+    proto::{etcdserverpb::Member, health::Condition},
+    sync::watch,
+    telemetry::METRICS,
+    types::MemberId,
+};
 
 /// Remembers what was logged last.
 pub(super) struct EventLog {
     raft: Raft,
     members: watch::Receiver<Arc<Members>>,
+    /// Has the names until the bootstrap is applied.
+    initial_members: Vec<Member>,
     /// The latest leader and its term.
     leader: Option<(MemberId, u64)>,
     /// Why that leader was lost; `None` while it leads.
@@ -29,11 +36,16 @@ pub(super) struct EventLog {
 }
 
 impl EventLog {
-    pub(super) fn new(raft: Raft, members: watch::Receiver<Arc<Members>>) -> EventLog {
+    pub(super) fn new(
+        raft: Raft,
+        members: watch::Receiver<Arc<Members>>,
+        initial_members: Vec<Member>,
+    ) -> EventLog {
         let peers = BTreeMap::new();
         EventLog {
             raft,
             members,
+            initial_members,
             leader: None,
             loss: None,
             has_quorum: false,
@@ -162,6 +174,10 @@ impl EventLog {
     }
 
     fn name(&self, id: MemberId) -> String {
-        self.members.borrow().name(id)
+        let members = self.members.borrow();
+        match self.initial_members.iter().find(|member| member.id == id.0) {
+            Some(initial) if members.rows.is_empty() => initial.name.clone(),
+            _ => members.name(id),
+        }
     }
 }

@@ -67,8 +67,13 @@ impl Peer {
 
     /// Returns the time that a response may take, given the distance and the peer's CPU load.
     fn response_time(&self, limits: &Limits) -> Duration {
+        self.link.round_trip * 2 + self.pause(limits) * 3 / 2
+    }
+
+    /// Returns the peer's longest recent scheduling delay, as far as it is tolerated.
+    pub(super) fn pause(&self, limits: &Limits) -> Duration {
         let pause = self.report.as_ref().map_or(0, |report| report.longest_pause_ms);
-        self.link.round_trip * 2 + Duration::from_millis(pause).min(limits.degraded) * 3 / 2
+        Duration::from_millis(pause).min(limits.degraded)
     }
 
     /// Starts an exchange if the last one is complete and `interval` old.

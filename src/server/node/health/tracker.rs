@@ -231,7 +231,7 @@ impl Tracker {
         let has_recovered = has_just_started || self.timers.serving.age() >= recovered;
         self.state.service = if must_redirect || (was_redirecting && !has_recovered) {
             Service::Redirect
-        } else if is_serving {
+        } else if is_serving && self.timers.trailing.age() < tick / 2 + self.delivery_time() {
             Service::Serve
         } else {
             Service::Hold
@@ -242,7 +242,11 @@ impl Tracker {
     fn condition(&self) -> Condition {
         let Timers { log, apply, leaderless, isolated, .. } = &self.timers;
         let is_redirecting = self.state.service == Service::Redirect;
-        let apply_limit = if is_redirecting { self.limits.degraded } else { STALL_REPORTED };
+        // A member that catches up applies large batches, each of which takes long.
+        let is_catching_up =
+            matches!(self.state.condition, Condition::Starting | Condition::Behind);
+        let apply_limit =
+            if is_redirecting && !is_catching_up { self.limits.degraded } else { STALL_REPORTED };
         if self.is_log_outlier || log.age() >= STALL_REPORTED {
             Condition::LogStalled
         } else if apply.age() >= apply_limit {
@@ -279,12 +283,20 @@ impl Tracker {
 
     /// Returns by how much this member may apply later than its peers, apart from the limits.
     fn apply_allowance(&self) -> Duration {
+        // A stalled log shows that the delay is not due to load.
+        if self.is_log_outlier {
+            return self.delivery_time();
+        }
         let ahead = self.data_reports().filter(|report| report.applied > self.progress.applied);
+        let slowest = allowance(ahead.map(|report| report.slowest_apply_ms));
+        slowest.unwrap_or_default() + self.delivery_time()
+    }
+
+    /// Returns how much later than a peer this member may learn of a commit.
+    fn delivery_time(&self) -> Duration {
         // A leader that is short of CPU time sends entries in bursts.
-        let pause = self.reports().map(|report| report.longest_pause_ms).max().unwrap_or(0);
-        allowance(ahead.map(|report| report.slowest_apply_ms)).unwrap_or_default()
-            + Duration::from_millis(pause).min(self.limits.degraded)
-            + self.round_trip()
+        let leader = self.progress.leadership.leader.and_then(|id| self.peers.get(&id));
+        self.round_trip() + leader.map_or(Duration::ZERO, |leader| leader.pause(&self.limits))
     }
 
     /// Returns the round-trip time to the leader or, on the leader and without one, to the nearest
