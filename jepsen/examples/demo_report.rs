@@ -128,6 +128,7 @@ fn fault((name, members, detail, from, to, leader): &FaultSpec) -> Fault {
         recovered,
         outage: 0,
         evidence,
+        healthy: Vec::new(),
         quorum_lives: *name != "pause",
         hit_leader: *leader,
     }

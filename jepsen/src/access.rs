@@ -137,22 +137,23 @@ fn scheme() -> &'static str {
 pub(crate) fn client(member: MemberIndex) -> Connection {
     let tls = TLS.get();
     let token = tls.map(|_| Token::default());
-    Connection { channel: channel(member, tls.map(|tls| &tls.client)), token }
+    // A degraded member redirects only clients that are known to retry, which are those in Go.
+    let endpoint = endpoint(member, tls.map(|tls| &tls.client)).user_agent("jepsen (like grpc-go)");
+    Connection { channel: endpoint.expect("user agent is valid").connect_lazy(), token }
 }
 
-/// Like [`client`], with the operator's identity.
+/// Like [`client`], with the operator's identity. Its requests are never redirected.
 pub(crate) fn operator(member: MemberIndex) -> Channel {
-    channel(member, TLS.get().map(|tls| &tls.operator))
+    endpoint(member, TLS.get().map(|tls| &tls.operator)).connect_lazy()
 }
 
-fn channel(member: MemberIndex, tls: Option<&ClientTlsConfig>) -> Channel {
+fn endpoint(member: MemberIndex, tls: Option<&ClientTlsConfig>) -> Endpoint {
     let endpoint = Endpoint::from_shared(client_url(member)).expect("URL is valid");
     let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
-    let endpoint = match tls {
+    match tls {
         Some(tls) => endpoint.tls_config(tls.clone()).expect("certificates are valid"),
         None => endpoint,
-    };
-    endpoint.connect_lazy()
+    }
 }
 
 /// A channel that attaches an auth token in secure runs. Clones use the same token.

@@ -8,6 +8,7 @@ mod findings;
 pub(crate) mod fixtures;
 pub mod invariants;
 pub mod lease;
+pub mod liveness;
 pub mod lock;
 pub mod register;
 pub mod replay;
@@ -75,6 +76,7 @@ pub fn all(history: &History, workload: Workload) -> Vec<CheckResult> {
         // Covered by the replay and watch checkers.
         Workload::Mix | Workload::Watch => {}
     }
+    results.push(liveness::check(history));
     results.extend(invariants::check(history));
     results
 }

@@ -1,10 +1,11 @@
-//! Workload client: sends requests to one member and records each call. Never retries.
+//! Workload client: sends requests to one member and records each call. Never resends a write.
 
 use std::{error::Error, time::Duration};
 
 use base::proto::{
     etcdserverpb::{
-        TxnRequest, kv_client::KvClient, lease_client::LeaseClient, request_op::Request as TxnOp,
+        LeaseKeepAliveRequest, LeaseKeepAliveResponse, TxnRequest, kv_client::KvClient,
+        lease_client::LeaseClient, request_op::Request as TxnOp,
     },
     v3electionpb::election_client::ElectionClient,
     v3lockpb::lock_client::LockClient,
@@ -14,6 +15,7 @@ use tonic::{Code, Status};
 
 use crate::{
     access::{self, Connection},
+    bulk,
     history::{Call, Failure, Kind, MemberIndex, Nanos, Op, Outcome, Process, Request, RpcReply},
     recorder::Recorder,
 };
@@ -26,6 +28,10 @@ const SESSION_ERRORS: [&str; 3] = ["mutex: session is expired", "election: not l
 
 /// Error returned by `Leader` when there is no leader.
 pub(crate) const NO_LEADER: &str = "election: no leader";
+
+/// Message with which a degraded member redirects a request. etcd's Go client then resends even a
+/// write, so the member must never apply it.
+const REDIRECTED: &str = "there is no connection available";
 
 /// Error of a failed call.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,6 +57,11 @@ impl CallError {
         match self {
             CallError::Definite(failure) | CallError::Indefinite(failure) => failure,
         }
+    }
+
+    /// Returns whether the member was unreachable or declined to serve the request.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        self.failure().code == "Unavailable"
     }
 
     pub fn kind(&self) -> Kind {
@@ -146,6 +157,24 @@ impl Client {
         }
     }
 
+    /// Renews a lease. If the stream ends with `Unavailable`, resumes it at each other member in
+    /// turn, as etcd's clients do. Every attempt is recorded as a call.
+    ///
+    /// # Errors
+    /// Fails with the error of the last attempt.
+    pub async fn keep_alive(&mut self, id: i64) -> Result<LeaseKeepAliveResponse, CallError> {
+        let members = self.recorder.history().run.members;
+        let mut result = self.call(LeaseKeepAliveRequest { id }).await;
+        for step in 1..members {
+            if !result.as_ref().is_err_and(CallError::is_unavailable) {
+                break;
+            }
+            let mut other = Client::new(self.recorder.clone(), (self.member + step) % members);
+            result = other.call(LeaseKeepAliveRequest { id }).await;
+        }
+        result
+    }
+
     /// Returns the process ID. Read it before an op's first call, which may change it.
     pub fn process(&self) -> Process {
         self.process
@@ -163,7 +192,7 @@ impl Client {
         let election = || ElectionClient::new(connection());
         Ok(match request {
             Request::Range(req) => kv().range(req).await?.into_inner().into(),
-            Request::Put(req) => kv().put(req).await?.into_inner().into(),
+            Request::Put(req) => kv().put(bulk::pad(req)).await?.into_inner().into(),
             Request::DeleteRange(req) => kv().delete_range(req).await?.into_inner().into(),
             Request::Txn(req) => kv().txn(req).await?.into_inner().into(),
             // With authentication enabled, only root may compact.
@@ -203,7 +232,8 @@ fn failure(status: &Status) -> Failure {
     Failure { code: format!("{:?}", status.code()), message }
 }
 
-fn is_read_only(request: &Request) -> bool {
+/// Returns whether the request cannot change any state.
+pub(crate) fn is_read_only(request: &Request) -> bool {
     match request {
         Request::Range(_) | Request::LeaseTimeToLive(_) | Request::Leader(_) => true,
         Request::Txn(TxnRequest { success, failure, .. }) => {
@@ -238,6 +268,7 @@ fn is_definite(status: &Status) -> bool {
         | Code::Unimplemented
         | Code::Unauthenticated => true,
         Code::Unknown if SESSION_ERRORS.contains(&status.message()) => true,
+        Code::Unavailable if status.message() == REDIRECTED => true,
         Code::Unavailable | Code::Unknown | Code::Internal => never_connected(status),
         Code::Ok | Code::Cancelled | Code::DeadlineExceeded | Code::Aborted | Code::DataLoss => {
             false
@@ -266,6 +297,13 @@ mod tests {
         assert!(is_read_only(&txn(&[&range, &range])));
         assert!(!is_read_only(&txn(&[&range, &put])));
         assert!(!is_read_only(&PutRequest::default().into()));
+    }
+
+    #[test]
+    fn only_the_exact_redirection_is_definite() {
+        assert!(is_definite(&Status::unavailable("there is no connection available")));
+        assert!(!is_definite(&Status::unknown("there is no connection available")));
+        assert!(!is_definite(&Status::unavailable("m1: there is no connection available")));
     }
 
     #[test]

@@ -267,6 +267,8 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for i in self.all() {
+            // A process cannot exit while it waits for a frozen disk. Fails if it is not frozen.
+            let _ = self.world.disks[i].thaw();
             self.kill(i);
         }
     }

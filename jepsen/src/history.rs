@@ -161,6 +161,10 @@ pub struct Fault {
     pub evidence: Option<String>,
     /// Whether the fault preserved a quorum, in which case clients must be served.
     pub quorum_lives: bool,
+    /// Unaffected members that stayed connected to a healthy quorum, and so must each serve their
+    /// clients. Empty if the fault makes no such promise.
+    #[serde(default)]
+    pub healthy: Vec<MemberIndex>,
     /// Whether the leader was affected.
     pub hit_leader: bool,
 }

@@ -3,6 +3,7 @@
 
 pub mod access;
 pub mod admin;
+mod bulk;
 pub mod check;
 pub mod client;
 pub mod cluster;

@@ -160,15 +160,14 @@ fn execute(args: Args) -> Result<ExitCode> {
         Command::Soak { hours, runs } => return suite::soak(&paths(runs), *hours, &print),
         Command::Probe | Command::Run(_) => {}
     }
-    if !isolate::is_inside() {
+    let Some(work_dir) = isolate::work_dir() else {
         let _lock = isolate::lock_machine()?;
         return isolate::run_inside();
-    }
-    let work_dir = isolate::WorkDir::create()?;
+    };
     match args.command {
         Command::Probe => {
             let mut code = ExitCode::SUCCESS;
-            for cap in probe::probe(work_dir.path(), shim().as_deref())? {
+            for cap in probe::probe(&work_dir, shim().as_deref())? {
                 let missing = cap.missing.map_or("yes".to_owned(), |reason| {
                     code = ExitCode::from(2);
                     format!("NO: {reason}")
@@ -177,7 +176,7 @@ fn execute(args: Args) -> Result<ExitCode> {
             }
             Ok(code)
         }
-        Command::Run(args) => run_one(&args, work_dir.path()),
+        Command::Run(args) => run_one(&args, &work_dir),
         _ => bail!("command does not run in a namespace"),
     }
 }

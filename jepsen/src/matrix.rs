@@ -35,6 +35,9 @@ const REFERENCES: usize = 12;
 /// Minimum number of cells per workload and per nemesis.
 const REPEATS: usize = 3;
 
+/// Workloads of the nemeses with long faults: they cover leases, all requests and streams.
+const LIVENESS_WORKLOADS: [Workload; REPEATS] = [Workload::Lease, Workload::Mix, Workload::Watch];
+
 /// Returns all cells: each nemesis `REPEATS` times with a different workload, which also covers
 /// every workload. Cells with an etcd reference come first, each directly before its reference so
 /// that the two run close in time. Any prefix of the rest is diverse too.
@@ -51,27 +54,31 @@ pub fn cells() -> Vec<Plan> {
 }
 
 fn orrery_cells() -> Vec<Plan> {
-    let nemeses: Vec<Nemesis> =
-        Nemesis::all().iter().copied().filter(|nemesis| *nemesis != Nemesis::None).collect();
+    let is_short =
+        |nemesis: &Nemesis| *nemesis != Nemesis::None && !Nemesis::LONG.contains(nemesis);
+    let short: Vec<Nemesis> = Nemesis::all().iter().copied().filter(is_short).collect();
     let workloads: Vec<Workload> =
         Workload::ALL.into_iter().filter(|workload| !workload.must_fail()).collect();
     let mut cells = Vec::new();
     for round in 0..REPEATS {
-        for (i, nemesis) in nemeses.iter().enumerate() {
+        for (i, nemesis) in short.iter().enumerate() {
             let workload =
                 workloads[(i + round * (workloads.len() / REPEATS + 1)) % workloads.len()];
-            let index = cells.len();
-            cells.push(Plan {
-                server: Kind::Orrery,
-                workload,
-                nemesis: *nemesis,
-                members: if index % LARGE_EVERY == LARGE_EVERY - 1 { 5 } else { 3 },
-                seconds: SECONDS,
-                seed: index as u64 + 1,
-            });
+            cells.push((workload, *nemesis));
         }
     }
-    cells
+    for workload in LIVENESS_WORKLOADS {
+        cells.extend(Nemesis::LONG.map(|nemesis| (workload, nemesis)));
+    }
+    let plans = cells.into_iter().enumerate().map(|(index, (workload, nemesis))| Plan {
+        server: Kind::Orrery,
+        workload,
+        nemesis,
+        members: if index % LARGE_EVERY == LARGE_EVERY - 1 { 5 } else { 3 },
+        seconds: SECONDS,
+        seed: index as u64 + 1,
+    });
+    plans.collect()
 }
 
 impl Plan {

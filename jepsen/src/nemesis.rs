@@ -19,7 +19,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    admin,
+    admin, bulk,
+    client::Client,
     cluster::Cluster,
     history::{Fault, MemberIndex},
     recorder::Recorder,
@@ -34,6 +35,21 @@ const DURATION_MS: std::ops::Range<u64> = 500..5_000;
 
 /// Duration of the lag fault: long enough for the other members to purge the missed entries.
 const LAG_MS: std::ops::Range<u64> = 8_000..12_000;
+
+/// Duration of the faults of [`Nemesis::LONG`]: the time to fill the write buffers, plus a lease's
+/// TTL, plus more than the liveness checker's bound.
+const LONG_DURATION: Duration = Duration::from_secs(30);
+
+/// Faults that degrade a minority without stopping it. All other members must keep serving.
+const GRAY: [Nemesis; 7] = [
+    Nemesis::DiskHung,
+    Nemesis::PartitionLink,
+    Nemesis::DiskSlow,
+    Nemesis::PartitionOneWay,
+    Nemesis::LossMember,
+    Nemesis::PartitionLeader,
+    Nemesis::PartitionFollower,
+];
 
 /// Interval between faults, in which the cluster should recover.
 const INTERVAL_MS: std::ops::Range<u64> = 2_000..4_000;
@@ -53,9 +69,13 @@ pub enum Nemesis {
     PartitionRing,
     PartitionBridge,
     PartitionOneWay,
+    /// Cuts the link between the leader and one follower, in one direction or both.
+    PartitionLink,
     PartitionClients,
     PartitionFlapping,
     Loss,
+    /// Packet loss between one member and its peers.
+    LossMember,
     Delay,
     Duplicate,
     Reorder,
@@ -65,6 +85,8 @@ pub enum Nemesis {
     Rough,
     DiskFull,
     DiskSlow,
+    /// Blocks every write to one member's disk.
+    DiskHung,
     DiskDead,
     Corrupt,
     Clock,
@@ -75,11 +97,17 @@ pub enum Nemesis {
     Maintenance,
     Lag,
     Rolling,
+    /// Hung and slow disks, partitions and packet loss in turn, each for 30 s.
+    Gray,
     /// A random sequence of all other faults.
     All,
 }
 
 impl Nemesis {
+    /// The nemeses whose faults last long enough for the liveness checker.
+    pub const LONG: [Nemesis; 4] =
+        [Nemesis::DiskHung, Nemesis::PartitionLink, Nemesis::LossMember, Nemesis::Gray];
+
     pub fn name(self) -> String {
         clap::ValueEnum::to_possible_value(&self)
             .map_or_else(String::new, |value| value.get_name().to_owned())
@@ -143,6 +171,7 @@ impl Injector {
             stop.cancelled().await;
             return Ok(());
         }
+        let mut turn = None;
         loop {
             let interval = Duration::from_millis(self.rng.random_range(INTERVAL_MS));
             if stop.run_until_cancelled(sleep(interval)).await.is_none() {
@@ -150,10 +179,16 @@ impl Injector {
             }
             let kind = match nemesis {
                 Nemesis::All => self.pick_nemesis(),
+                Nemesis::Gray => {
+                    let turn = turn.get_or_insert_with(|| self.rng.random_range(0..GRAY.len()));
+                    *turn = (*turn + 1) % GRAY.len();
+                    GRAY[*turn]
+                }
                 kind => kind,
             };
             let duration = match (nemesis, kind) {
                 (Nemesis::Rough, _) => Duration::MAX,
+                _ if Nemesis::LONG.contains(&nemesis) => LONG_DURATION,
                 (_, Nemesis::Lag) => Duration::from_millis(self.rng.random_range(LAG_MS)),
                 _ => Duration::from_millis(self.rng.random_range(DURATION_MS)),
             };
@@ -165,7 +200,7 @@ impl Injector {
         let all: Vec<Nemesis> = Nemesis::all()
             .iter()
             .copied()
-            .filter(|kind| !matches!(kind, Nemesis::None | Nemesis::All))
+            .filter(|kind| !matches!(kind, Nemesis::None | Nemesis::Gray | Nemesis::All))
             .collect();
         all.choose(&mut self.rng).copied().unwrap_or(Nemesis::Kill)
     }
@@ -179,7 +214,13 @@ impl Injector {
         let leader = admin::leader(&self.cluster.all()).await;
         let began = self.recorder.now();
         let fault = self.inject(nemesis, leader).await?;
-        stop.run_until_cancelled(sleep(duration)).await;
+        let mut healthy = self.cluster.all();
+        healthy.retain(|i| GRAY.contains(&nemesis) && !fault.members.contains(i));
+        let end = sleep(duration);
+        if nemesis == Nemesis::DiskHung && duration == LONG_DURATION {
+            bulk::write(Client::new(self.recorder.clone(), healthy[0]), duration, stop).await;
+        }
+        stop.run_until_cancelled(end).await;
         let evidence = self.heal_fault(nemesis, &fault).await?;
         let ended = self.recorder.now();
         let hit_leader = leader.is_some_and(|leader| fault.members.contains(&leader));
@@ -193,6 +234,7 @@ impl Injector {
             outage: 0,
             evidence: fault.evidence.or(evidence),
             quorum_lives: fault.has_quorum,
+            healthy,
             hit_leader,
         });
         Ok(())
@@ -204,7 +246,7 @@ impl Injector {
         leader: Option<MemberIndex>,
     ) -> Result<ActiveFault> {
         match nemesis {
-            Nemesis::None | Nemesis::All => Ok(ActiveFault::default()),
+            Nemesis::None | Nemesis::Gray | Nemesis::All => Ok(ActiveFault::default()),
             Nemesis::Kill
             | Nemesis::KillAll
             | Nemesis::Stop
@@ -217,6 +259,7 @@ impl Injector {
             | Nemesis::PowerAll
             | Nemesis::DiskFull
             | Nemesis::DiskSlow
+            | Nemesis::DiskHung
             | Nemesis::DiskDead
             | Nemesis::Corrupt => self.inject_disk(nemesis, leader),
             Nemesis::PartitionLeader
@@ -225,12 +268,14 @@ impl Injector {
             | Nemesis::PartitionRing
             | Nemesis::PartitionBridge
             | Nemesis::PartitionOneWay
+            | Nemesis::PartitionLink
             | Nemesis::PartitionClients
             | Nemesis::Lag
             | Nemesis::Reset => self.partition(nemesis, leader),
             Nemesis::PartitionFlapping => self.flap(leader).await,
             Nemesis::TransferDeaf => self.transfer_deaf(leader).await,
             Nemesis::Loss
+            | Nemesis::LossMember
             | Nemesis::Delay
             | Nemesis::Duplicate
             | Nemesis::Reorder
@@ -251,6 +296,7 @@ impl Injector {
     ) -> Result<Option<String>> {
         match nemesis {
             Nemesis::None
+            | Nemesis::Gray
             | Nemesis::All
             | Nemesis::Membership
             | Nemesis::Rolling
@@ -269,7 +315,7 @@ impl Injector {
             }
             Nemesis::Power | Nemesis::PowerAll => self.restart(&fault.members).await,
             Nemesis::Corrupt => self.start_corrupted(fault.members[0]).await,
-            Nemesis::DiskFull | Nemesis::DiskSlow | Nemesis::DiskDead => {
+            Nemesis::DiskFull | Nemesis::DiskSlow | Nemesis::DiskHung | Nemesis::DiskDead => {
                 self.heal_disk(nemesis, fault).await
             }
             Nemesis::PartitionLeader
@@ -278,12 +324,14 @@ impl Injector {
             | Nemesis::PartitionRing
             | Nemesis::PartitionBridge
             | Nemesis::PartitionOneWay
+            | Nemesis::PartitionLink
             | Nemesis::PartitionClients
             | Nemesis::PartitionFlapping
             | Nemesis::TransferDeaf
             | Nemesis::Lag
             | Nemesis::Reset
-            | Nemesis::Loss => self.heal_network(),
+            | Nemesis::Loss
+            | Nemesis::LossMember => self.heal_network(),
             Nemesis::Delay
             | Nemesis::Duplicate
             | Nemesis::Reorder

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
 use crate::{
-    access, admin,
+    access, admin, bulk,
     history::{MemberIndex, MemberState, Sample, Watch},
     recorder::Recorder,
     workload::WorkloadState,
@@ -85,50 +85,62 @@ impl Observer {
         log
     }
 
-    /// Advances the resume revision past `response`.
+    /// Advances the resume revision past `response`, and publishes the progress.
     fn advance(&mut self, response: &WatchResponse) {
-        let next = &mut self.request.start_revision;
-        if let Some(newest) = response.events.last().and_then(|event| event.kv.as_ref()) {
-            // More of the revision may follow in another fragment.
-            *next = (*next).max(newest.mod_revision + i64::from(!response.fragment));
-        } else if !response.created && !response.canceled {
-            let revision = crate::history::revision(response.header.as_ref());
-            *next = (*next).max(revision + 1);
-        }
-        if response.canceled {
-            *next = (*next).max(response.compact_revision);
-        }
+        advance(&mut self.request, response);
         if self.is_reference {
-            self.shared.record(*next - 1);
+            self.shared.record(self.request.start_revision - 1);
         }
     }
 }
 
-/// Watches one member for `duration`, requesting progress periodically.
+/// Watches for `duration`, requesting progress periodically. Starts at `member`, and resumes at the
+/// next one whenever the stream fails.
 pub async fn session(
     recorder: &Recorder,
     name: String,
-    member: MemberIndex,
-    request: WatchCreateRequest,
+    mut member: MemberIndex,
+    mut request: WatchCreateRequest,
     duration: Duration,
 ) {
-    let mut log = new_watch(recorder, &name, member, &request);
-    match Stream::open(member, &request).await {
-        Ok(mut stream) => {
-            let deadline = Instant::now() + duration;
-            let mut ticker = tokio::time::interval(duration / 3);
-            while log.error.is_empty() {
-                tokio::select! {
-                    () = tokio::time::sleep_until(deadline) => break,
-                    _ = ticker.tick() => stream.request_progress().await,
-                    next = stream.next() => record(&mut log, recorder, next),
+    let members = recorder.history().run.members;
+    let deadline = Instant::now() + duration;
+    while Instant::now() < deadline {
+        let mut log = new_watch(recorder, &name, member, &request);
+        match Stream::open(member, &request).await {
+            Ok(mut stream) => {
+                let mut ticker = tokio::time::interval(duration / 3);
+                while log.error.is_empty() {
+                    tokio::select! {
+                        () = tokio::time::sleep_until(deadline) => break,
+                        _ = ticker.tick() => stream.request_progress().await,
+                        next = stream.next() => record(&mut log, recorder, next),
+                    }
                 }
             }
+            Err(error) => log.error = error,
         }
-        Err(error) => log.error = error,
+        log.ended = recorder.now();
+        log.received.iter().for_each(|(_, response)| advance(&mut request, response));
+        recorder.history().watches.push(log);
+        member = (member + 1) % members;
+        tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_DELAY)).await;
     }
-    log.ended = recorder.now();
-    recorder.history().watches.push(log);
+}
+
+/// Moves the start revision of `request` past `response`.
+fn advance(request: &mut WatchCreateRequest, response: &WatchResponse) {
+    let next = &mut request.start_revision;
+    if let Some(newest) = response.events.last().and_then(|event| event.kv.as_ref()) {
+        // More of the revision may follow in another fragment.
+        *next = (*next).max(newest.mod_revision + i64::from(!response.fragment));
+    } else if (!response.created || *next == 0) && !response.canceled {
+        let revision = crate::history::revision(response.header.as_ref());
+        *next = (*next).max(revision + 1);
+    }
+    if response.canceled {
+        *next = (*next).max(response.compact_revision);
+    }
 }
 
 fn new_watch(
@@ -191,7 +203,7 @@ impl Stream {
 
     async fn next(&mut self) -> Result<WatchResponse, String> {
         match timeout(IDLE_TIMEOUT, self.responses.message()).await {
-            Ok(Ok(Some(response))) => Ok(response),
+            Ok(Ok(Some(response))) => Ok(bulk::unpad(response)),
             Ok(Ok(None)) => Err("the stream ended".to_owned()),
             Ok(Err(status)) => Err(status.to_string()),
             Err(_) => Err(format!("no response for {IDLE_TIMEOUT:?}")),

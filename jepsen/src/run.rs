@@ -18,7 +18,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    access, admin,
+    access, admin, bulk,
     check::{self, CheckResult, replay},
     client::{CallError, Client},
     cluster::Cluster,
@@ -26,9 +26,9 @@ use crate::{
     nemesis::{Injector, Nemesis, START_DEADLINE},
     observer::{self, Observer},
     recorder::Recorder,
-    server::Server,
+    server::{self, Server},
     workload::{Worker, Workload, WorkloadState},
-    world::World,
+    world::{self, World},
 };
 
 /// Number of concurrent clients.
@@ -80,7 +80,11 @@ pub struct Plan {
 /// # Errors
 /// Fails on harness errors, which imply nothing about the server.
 pub async fn run(plan: &Plan, dir: &Path) -> Result<History> {
-    let world = World::create(dir, plan.members)?;
+    let disk_mib = match (plan.server.kind, plan.nemesis) {
+        (server::Kind::Orrery, Nemesis::DiskHung | Nemesis::Gray) => bulk::DISK_MIB,
+        _ => world::DISK_MIB,
+    };
+    let world = World::create(dir, plan.members, disk_mib)?;
     let mut server = plan.server.clone();
     if plan.secure {
         server.flags.extend(access::enable_tls(dir)?);
@@ -205,7 +209,12 @@ impl Tasks {
             return;
         }
         // The checkers detect a missing final read.
-        let _ = plan.workload.final_read(&mut last).await;
+        for member in 0..plan.members {
+            last.client.move_to(member);
+            if !plan.workload.final_read(&mut last).await.is_err_and(|err| err.is_unavailable()) {
+                break;
+            }
+        }
         let members: Vec<MemberIndex> = (0..plan.members).collect();
         let revision = admin::revision(members[0]).await.ok().or(converged);
         self.last.send_replace(revision);

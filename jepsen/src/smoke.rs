@@ -14,7 +14,7 @@ pub struct Smoke {
 }
 
 /// Covers the workloads and fault kinds, with the broadest runs last.
-pub const RUNS: [Smoke; 11] = [
+pub const RUNS: [Smoke; 13] = [
     smoke(Workload::Register, Nemesis::PartitionLeader, 15),
     smoke(Workload::Register, Nemesis::Rough, 15),
     smoke(Workload::Append, Nemesis::Kill, 15).secure(),
@@ -24,6 +24,8 @@ pub const RUNS: [Smoke; 11] = [
     smoke(Workload::Lease, Nemesis::Transfer, 15),
     smoke(Workload::LockFenced, Nemesis::Pause, 12),
     smoke(Workload::Election, Nemesis::Kill, 12),
+    smoke(Workload::Lease, Nemesis::DiskHung, 32),
+    smoke(Workload::Mix, Nemesis::PartitionLink, 20),
     smoke(Workload::Mix, Nemesis::Membership, 15).secure(),
     smoke(Workload::Mix, Nemesis::All, 20),
 ];
@@ -72,7 +74,7 @@ pub enum Bug {
     Clients,
 }
 
-pub const CONTROLS: [Control; 13] = [
+pub const CONTROLS: [Control; 14] = [
     Control {
         name: "fsync is a no-op",
         bug: Bug::NoFsync,
@@ -132,6 +134,11 @@ pub const CONTROLS: [Control; 13] = [
         name: "a compaction leaves replaced versions in the index",
         bug: Bug::Failpoint("replaced-versions-stay=return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
+    },
+    Control {
+        name: "a leader with a hung disk keeps leading",
+        bug: Bug::Failpoint("degraded-leader-stays=return"),
+        smoke: smoke(Workload::Lease, Nemesis::DiskHung, 32),
     },
     Control {
         name: "clients use a lock without fencing",

@@ -13,6 +13,9 @@ use anyhow::Result;
 pub use network::{NetFaults, Network, Side};
 pub use testkit::disk::Disk;
 
+/// Usual size of a disk.
+pub const DISK_MIB: u32 = 1024;
+
 /// Networks and disks for the members, without their processes.
 #[derive(Debug)]
 pub struct World {
@@ -23,14 +26,15 @@ pub struct World {
 }
 
 impl World {
-    /// Creates `hosts` hosts under an existing directory.
+    /// Creates `hosts` hosts under an existing directory, each with a disk of `disk_mib` MiB.
     ///
     /// # Errors
     /// Fails with the underlying tool's error if this machine lacks support.
-    pub fn create(directory: &Path, hosts: usize) -> Result<World> {
+    pub fn create(directory: &Path, hosts: usize, disk_mib: u32) -> Result<World> {
         let network = Network::create(hosts)?;
-        let disks: Result<Vec<Disk>> =
-            (0..hosts).map(|host| Disk::create(directory, &format!("disk{host}"), 1)).collect();
+        let disks: Result<Vec<Disk>> = (0..hosts)
+            .map(|host| Disk::create_mib(directory, &format!("disk{host}"), disk_mib))
+            .collect();
         Ok(World { directory: directory.to_owned(), network, disks: disks? })
     }
 }

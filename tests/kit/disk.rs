@@ -1,5 +1,5 @@
-//! A fault-injectable disk: an ext4 image on a loop device that can lose power, fill up, slow down
-//! or fail.
+//! A fault-injectable disk: an ext4 image on a loop device that can lose power, fill up, slow down,
+//! hang or fail.
 //!
 //! Killing a process never exposes a missing fsync, because the page cache survives.
 
@@ -92,6 +92,23 @@ impl Disk {
         fs::write(THROTTLE, rule).with_context(|| THROTTLE.to_owned())
     }
 
+    /// Blocks every write until [`Disk::thaw`]. Reads still succeed. A blocked process cannot be
+    /// killed, so thaw the disk before waiting for one.
+    pub fn freeze(&self) -> Result<()> {
+        self.fsfreeze("--freeze")
+    }
+
+    /// Lets blocked writes continue. Fails if the disk is not frozen.
+    pub fn thaw(&self) -> Result<()> {
+        self.fsfreeze("--unfreeze")
+    }
+
+    fn fsfreeze(&self, action: &str) -> Result<()> {
+        // After a failed remount, the directory belongs to the host's file system.
+        run("mountpoint", &[utf8(&self.mount)])?;
+        run("fsfreeze", &[action, utf8(&self.mount)]).map(drop)
+    }
+
     fn ballast(&self) -> PathBuf {
         self.mount.join("ballast")
     }
@@ -107,6 +124,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
+        // A frozen file system would keep its loop device after the unmount.
+        let _ = self.thaw();
         // Not every host supports throttling.
         let _ = self.throttle(0);
         if let Err(error) = self.unmount() {

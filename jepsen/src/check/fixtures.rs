@@ -95,6 +95,7 @@ pub(crate) fn fault(name: &str, members: &[MemberIndex], began: Nanos, ended: Na
         outage: 0,
         recovered: Some(ended + 1),
         evidence: Some("requests failed".into()),
+        healthy: Vec::new(),
         quorum_lives: true,
         hit_leader: false,
     }

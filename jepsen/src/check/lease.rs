@@ -22,12 +22,13 @@ const PREFIX: &str = "lease/";
 
 /// A lease as observed by its client.
 #[derive(Default)]
-struct Lease {
-    ttl: Nanos,
+pub(super) struct Lease {
+    /// 0 if no grant was acknowledged.
+    pub(super) ttl: Nanos,
     /// Send time of the last acknowledged grant or renewal.
     renewed: Nanos,
     /// Completion time of the last renewal attempt.
-    attempted: Nanos,
+    pub(super) attempted: Nanos,
     revoked: bool,
     put_at: Option<i64>,
 }
@@ -98,7 +99,8 @@ fn lease_id(key: &[u8]) -> Option<i64> {
     std::str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.parse().ok()
 }
 
-fn leases(history: &History) -> BTreeMap<i64, Lease> {
+/// Returns every lease that a call refers to, by ID.
+pub(super) fn leases(history: &History) -> BTreeMap<i64, Lease> {
     let mut leases: BTreeMap<i64, Lease> = BTreeMap::new();
     let nanos = |seconds: i64| u64::try_from(seconds).unwrap_or(0) * SECOND;
     for call in &history.calls {

@@ -1,4 +1,4 @@
-//! Disk faults: power loss, full, slow or failed disks, and file corruption.
+//! Disk faults: power loss, full, slow, hung or failed disks, and file corruption.
 
 use std::{
     fs::{self, OpenOptions},
@@ -32,8 +32,12 @@ impl Injector {
         nemesis: Nemesis,
         leader: Option<MemberIndex>,
     ) -> Result<ActiveFault> {
+        let is_first = self.recorder.history().faults.is_empty();
         let members = match nemesis {
             Nemesis::PowerAll => self.cluster.all(),
+            // A run has time for few of these faults, and must not miss the leader.
+            Nemesis::DiskHung if is_first => vec![leader.unwrap_or(0)],
+            Nemesis::DiskHung => vec![self.pick_target(leader)],
             _ => self.minority(leader),
         };
         let (detail, evidence) = match nemesis {
@@ -53,6 +57,10 @@ impl Injector {
                     self.cluster.world.disks[*i].throttle(writes)?;
                 }
                 (format!("{writes} writes a second"), Some("the device is throttled".to_owned()))
+            }
+            Nemesis::DiskHung => {
+                self.cluster.world.disks[members[0]].freeze()?;
+                ("every write blocks".to_owned(), Some("the file system is frozen".to_owned()))
             }
             Nemesis::DiskDead => {
                 for i in &members {
@@ -81,6 +89,12 @@ impl Injector {
             match nemesis {
                 Nemesis::DiskFull => self.cluster.world.disks[*i].unfill()?,
                 Nemesis::DiskSlow => self.cluster.world.disks[*i].throttle(0)?,
+                Nemesis::DiskHung => {
+                    self.cluster.world.disks[*i].thaw()?;
+                    // No write failed, so the member must not have exited.
+                    let exit = self.cluster.exit_status(*i).map(|status| (*i, status));
+                    self.recorder.history().ending.ended_alone.extend(exit);
+                }
                 _ => {
                     // A member must exit when its disk fails, but an idle one may not notice.
                     sleep(DETECTION_TIME).await;

@@ -27,6 +27,13 @@ impl Injector {
         let all = self.cluster.all();
         let (members, detail) = match nemesis {
             Nemesis::Loss => self.inject_loss()?,
+            Nemesis::LossMember => {
+                let (target, percent) = (self.pick_target(leader), self.rng.random_range(5..=20));
+                let mut rules = self.lossy(percent);
+                rules.lossy.retain(|(from, to, _)| [*from, *to].contains(&Side::Member(target)));
+                self.cluster.world.network.set(&rules)?;
+                (vec![target], format!("{target} loses {percent} % of its peer packets"))
+            }
             Nemesis::Bandwidth => {
                 let target = self.pick_target(leader);
                 let kilobits = self.rng.random_range(200..2000);
@@ -59,7 +66,7 @@ impl Injector {
         };
         let shaped = nemesis == Nemesis::Bandwidth;
         let evidence = shaped.then(|| "the queueing discipline is in place".to_owned());
-        Ok(ActiveFault { members, detail, has_quorum: false, evidence })
+        Ok(ActiveFault { members, detail, has_quorum: nemesis == Nemesis::LossMember, evidence })
     }
 
     fn inject_loss(&mut self) -> Result<(Vec<MemberIndex>, String)> {

@@ -41,6 +41,7 @@ impl Injector {
             Nemesis::PartitionRing => self.ring(&members)?,
             Nemesis::PartitionBridge => self.bridge(&members)?,
             Nemesis::PartitionOneWay => self.one_way(leader)?,
+            Nemesis::PartitionLink => self.cut_link(leader.unwrap_or(members[0]))?,
             Nemesis::Reset => self.reset()?,
             _ => self.partition_clients(leader)?,
         };
@@ -109,6 +110,23 @@ impl Injector {
         let effect = if inbound { "cannot receive" } else { "cannot send" };
         let detail = format!("{target} {effect}");
         Ok(ActiveFault { members: vec![target], detail, has_quorum: false, evidence: None })
+    }
+
+    /// Cuts the link between the leader and one follower. Both still reach all other members.
+    fn cut_link(&mut self, leader: MemberIndex) -> Result<ActiveFault> {
+        let size = self.cluster.size();
+        let mut ends = [leader, (leader + self.rng.random_range(1..size)) % size];
+        ends.shuffle(&mut self.rng);
+        let [from, to] = ends;
+        let (cut, detail) = match self.rng.random_bool(0.5) {
+            true => (Network::between(&[from], &[to]), format!("no link between {from} and {to}")),
+            false => {
+                let link = (Side::Member(from), Side::Member(to));
+                (BTreeSet::from([link]), format!("{from} cannot send to {to}"))
+            }
+        };
+        self.cluster.world.network.set(&NetFaults { cut, ..NetFaults::default() })?;
+        Ok(ActiveFault { members: ends.into(), detail, has_quorum: true, evidence: None })
     }
 
     /// Transfers leadership while dropping the old leader's inbound traffic. The new leader does

@@ -39,6 +39,7 @@ fn hostile() -> History {
         ended: 3 * SECOND,
         recovered,
         evidence: recovered.map(|_| HOSTILE.to_owned()),
+        healthy: Vec::new(),
         quorum_lives: false,
         hit_leader: true,
     };

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use base::proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, PutResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    PutRequest, PutResponse,
 };
 use rand::Rng;
 use serde_json::json;
@@ -58,8 +58,7 @@ pub(super) async fn step(worker: &mut Worker) {
 
 async fn keep_alive(worker: &mut Worker, id: i64) {
     let op = worker.invoke("keep-alive", None, json!(id));
-    let request = LeaseKeepAliveRequest { id };
-    let result = worker.client.call::<LeaseKeepAliveResponse>(request).await;
+    let result = worker.client.keep_alive(id).await;
     let result = result.map(|resp| (json!(resp.ttl), guarded::revision(resp.header.as_ref())));
     worker.complete(op, result);
 }

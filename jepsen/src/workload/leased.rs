@@ -4,8 +4,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use base::proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseRevokeRequest, LeaseRevokeResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
 };
 use rand::Rng;
 use tokio::time::sleep;
@@ -56,8 +55,7 @@ impl Lease {
 
     /// Renews the lease, ignoring the result so that a holder can act on an expired lease.
     pub(super) async fn renew(&self, client: &mut Client) {
-        let request = LeaseKeepAliveRequest { id: self.id };
-        let _ = client.call::<LeaseKeepAliveResponse>(request).await;
+        let _ = client.keep_alive(self.id).await;
     }
 
     async fn renew_loop(&self, client: &mut Client) -> Infallible {

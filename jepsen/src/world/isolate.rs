@@ -4,8 +4,9 @@
 use std::{
     env,
     fs::{self, File},
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::{Command, ExitCode},
+    process::{Command, ExitCode, Stdio},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -14,14 +15,24 @@ use nix::sys::{prctl, signal::Signal};
 /// Environment variable set when the parent process holds the machine lock.
 pub const LOCKED_ENV: &str = "ORRERY_JEPSEN_LOCKED";
 
-/// Environment variable set in the re-executed process inside the namespaces.
+/// Environment variable that passes the working directory to the process inside the namespaces.
 const INSIDE_ENV: &str = "ORRERY_JEPSEN_INSIDE";
 
 /// Parent of the run directories. Must be on a real disk for fsync to be meaningful.
 const ROOT_DIR: &str = "/var/tmp/orrery-jepsen";
 
-pub fn is_inside() -> bool {
-    env::var_os(INSIDE_ENV).is_some()
+/// Shell script that waits for the end of its input, and then thaws the disk images in `$1`.
+/// Mounting an image again reuses its loop device, and so reaches the same file system.
+const THAW: &str = r#"
+    read -r _
+    for image in "$1"/*.ext4; do
+        mount -o loop "$image" "${image%.ext4}" && fsfreeze --unfreeze "${image%.ext4}"
+    done
+"#;
+
+/// Returns the working directory of the run, or `None` outside the namespaces.
+pub fn work_dir() -> Option<PathBuf> {
+    env::var_os(INSIDE_ENV).map(PathBuf::from)
 }
 
 /// Re-executes this binary with the same arguments in new namespaces.
@@ -39,21 +50,35 @@ pub fn run_inside() -> Result<ExitCode> {
         // Exit when the parent suite is killed.
         prctl::set_pdeathsig(Signal::SIGKILL)?;
     }
+    let work_dir = WorkDir::create()?;
+    // A member that waits for a frozen disk cannot be killed, and would keep the namespaces
+    // forever. This process is outside them, and outlives a harness that is interrupted or killed.
+    let mut thawer = Command::new("unshare")
+        .args(["--mount", "sh", "-c", THAW, "thaw"])
+        .arg(work_dir.path())
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .context("unshare")?;
     let status = Command::new("setpriv")
         .args(["--pdeathsig", "KILL", "unshare"])
         .args(namespaces)
         .arg(exe)
         .args(env::args_os().skip(1))
-        .env(INSIDE_ENV, "1")
-        .status()
-        .context("setpriv")?;
+        .env(INSIDE_ENV, work_dir.path())
+        .status();
+    // Closes the script's input.
+    thawer.wait()?;
+    let status = status.context("setpriv")?;
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(ExitCode::from(code.unwrap_or(3)))
 }
 
 /// Working directory of a run. Removed on drop.
 #[derive(Debug)]
-pub struct WorkDir {
+struct WorkDir {
     path: PathBuf,
     _lock: File,
 }
@@ -63,7 +88,7 @@ impl WorkDir {
     ///
     /// # Errors
     /// Fails if a file or directory cannot be created.
-    pub fn create() -> Result<WorkDir> {
+    fn create() -> Result<WorkDir> {
         fs::create_dir_all(ROOT_DIR).with_context(|| ROOT_DIR.to_owned())?;
         // Serialize creation: a new directory that is not yet locked would appear abandoned.
         let root = File::open(ROOT_DIR)?;
@@ -81,7 +106,7 @@ impl WorkDir {
         Ok(WorkDir { path, _lock: lock })
     }
 
-    pub fn path(&self) -> &Path {
+    fn path(&self) -> &Path {
         &self.path
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::{World, packets::Shaper};
+use super::{DISK_MIB, World, packets::Shaper};
 use testkit::tool::run;
 
 /// A fault injection capability and, if it is missing, the reason.
@@ -19,7 +19,7 @@ pub struct Capability {
 /// # Errors
 /// Fails if hosts cannot be created, in which case no test can run.
 pub fn probe(directory: &Path, clock_shim: Option<&Path>) -> Result<Vec<Capability>> {
-    let world = World::create(directory, 2)?;
+    let world = World::create(directory, 2, DISK_MIB)?;
     let disk = &world.disks[0];
     let cap = |name, result: Result<()>| Capability {
         name,
@@ -37,6 +37,7 @@ pub fn probe(directory: &Path, clock_shim: Option<&Path>) -> Result<Vec<Capabili
         cap("power loss", disk.cut_power().and_then(|()| disk.restore_power())),
         cap("full disks", disk.fill(1 << 20).and_then(|()| disk.unfill())),
         cap("slow disks", disk.throttle(20).and_then(|()| disk.throttle(0))),
+        cap("hung disks", disk.freeze().and_then(|()| disk.thaw())),
         cap("monotonic clock offsets", {
             run("unshare", &["-T", "--monotonic", "1000", "true"]).map(drop)
         }),

@@ -35,6 +35,7 @@ fn history(server: &str, recoveries: &[Option<u64>]) -> History {
         outage: 0,
         recovered: recovery.map(|after| 2 * SECOND + after * 1_000_000),
         evidence: Some("it was gone".to_owned()),
+        healthy: Vec::new(),
         quorum_lives: true,
         hit_leader: true,
     };
