@@ -5,6 +5,7 @@
 mod atomic;
 pub(crate) mod faulty;
 pub(crate) mod no_sync;
+pub mod stall;
 
 use std::{
     fs,
