@@ -206,6 +206,8 @@ settings! {
         force_new_cluster: bool = "false",
             "Force a new single-member cluster from this member's data, removing all other \
              members.";
+        unsafe_disk_faults: bool = "false",
+            "Let `orrery chaos` delay or block fsyncs through a file in the data directory.";
         unsafe_no_fsync: bool = "false",
             "Disable fsync. A machine crash or power failure can lose acknowledged writes.";
     }

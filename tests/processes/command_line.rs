@@ -258,10 +258,10 @@ fn runs_when_invoked_as_etcd() {
 fn unsafe_flags_log_warnings() {
     let dir = TempDir::new().unwrap();
     for _ in 0..2 {
-        let mut member =
-            Member::start(dir.path(), &["--unsafe-no-fsync", "--force-new-cluster=true"]);
+        let flags = ["--unsafe-no-fsync", "--unsafe-disk-faults", "--force-new-cluster=true"];
+        let mut member = Member::start(dir.path(), &flags);
         let seen = member.wait_for("ready to serve client requests");
-        for flag in ["--unsafe-no-fsync", "--force-new-cluster"] {
+        for flag in ["--unsafe-no-fsync", "--unsafe-disk-faults", "--force-new-cluster"] {
             let msg = format!("UNSAFE: {flag} is set");
             let warns = |line: &serde_json::Value| {
                 line["level"] == "warn" && line["msg"].as_str().unwrap().starts_with(&msg)
@@ -271,6 +271,16 @@ fn unsafe_flags_log_warnings() {
         member.signal(Signal::SIGTERM);
         assert_eq!(member.child.wait().unwrap().code(), Some(0));
     }
+}
+
+#[test]
+fn ignores_disk_fault_without_its_flag() {
+    use base::fs::stall::{Stall, StallControl, SyncDelay};
+    let dir = TempDir::new().unwrap();
+    let until = std::time::SystemTime::now() + std::time::Duration::from_hours(1);
+    StallControl::new(dir.path()).set(Stall { delay: SyncDelay::Hung, until }).unwrap();
+    Member::start(dir.path(), &["--data-dir=."]).wait_for("ready to serve client requests");
+    assert!(dir.path().join("log").exists());
 }
 
 /// Returns the body of an HTTP GET to the member at `url`.

@@ -206,6 +206,12 @@ fn warn_unsafe_flags(config: &Config) {
              and can be lost in a crash or power failure; use it only for tests"
         );
     }
+    if config.settings.unsafe_disk_faults {
+        warn!(
+            "UNSAFE: --unsafe-disk-faults is set: a file in the data directory can block all \
+             fsyncs; use it only for tests"
+        );
+    }
     if config.settings.force_new_cluster {
         warn!(
             "UNSAFE: --force-new-cluster is set: all other members are removed from the cluster \

@@ -25,6 +25,7 @@ use crate::{
 };
 use base::{
     data_dir::{self, DataDir},
+    fs::{FileSystem, stall::StallFs},
     log,
     network::{Network, PeerUrl, ProxyNetwork, Tls as PeerTransport, TunedSockets},
     proto::region::Recovery,
@@ -240,10 +241,7 @@ fn options(
         credentials: Credentials::default(),
         admin: admin::Options::default(),
         log: log_options(data_dir),
-        files: match config.settings.unsafe_no_fsync {
-            true => Arc::new(log::NoSyncFs(log::OsFs)),
-            false => Arc::new(log::OsFs),
-        },
+        files: log_files(config, data_dir)?,
         force_new_cluster: force_new_cluster(config, data_dir, bootstrap.identity),
         state_dir: Some(data_dir.state()),
         workers: Workers::Threads(threads),
@@ -254,6 +252,18 @@ fn options(
         advertised: advertised(config, data_dir)?,
         formats: formats(data_dir),
         seed: rand::random(),
+    })
+}
+
+/// Returns the file system of the Raft log.
+fn log_files(config: &Config, data_dir: &DataDir) -> anyhow::Result<Arc<dyn FileSystem>> {
+    let files: Arc<dyn FileSystem> = match config.settings.unsafe_no_fsync {
+        true => Arc::new(log::NoSyncFs(log::OsFs)),
+        false => Arc::new(log::OsFs),
+    };
+    Ok(match config.settings.unsafe_disk_faults {
+        true => Arc::new(StallFs::new(files, data_dir.path()).context("--unsafe-disk-faults")?),
+        false => files,
     })
 }
 
