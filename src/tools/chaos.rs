@@ -1,8 +1,8 @@
 //! `orrery chaos`: injects temporary faults into a cluster created by `orrery up`.
 //!
 //! A detached worker process injects the fault and reverts it when the duration ends or on SIGTERM,
-//! even if the invoking process has died. Network faults also have a lease, after which the
-//! simulated WAN clears them on its own.
+//! even if the invoking process has died. Network and disk faults also have a lease, after which
+//! they end on their own.
 
 mod drill;
 mod fault;
@@ -25,8 +25,12 @@ use self::{fault::Target, health::Members};
 use super::{
     cluster_dir::{ClusterDir, DIRECTORY, Instance},
     detached,
+    wan::fault::Direction,
 };
-use base::tool::{Invocation, client::duration, parse};
+use base::{
+    fs::stall::SyncDelay,
+    tool::{Invocation, client::duration, parse},
+};
 
 /// Maximum duration of a fault.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -126,6 +130,42 @@ enum FaultCommand {
         #[arg(value_name = "TO")]
         to: String,
     },
+    /// Cut the link between two members. Both can still reach all others.
+    CutLink {
+        /// Member name, or `leader`.
+        #[arg(value_name = "FROM")]
+        from: String,
+        /// The member at the other end.
+        #[arg(value_name = "TO")]
+        to: String,
+        /// Block only the traffic from FROM to TO.
+        #[arg(long)]
+        one_way: bool,
+    },
+    /// Imitate packet loss on a member's links, by the delays of TCP retransmissions.
+    LosePackets {
+        /// Member name, or `leader`.
+        #[arg(value_name = "MEMBER")]
+        member: String,
+        /// Share of packets lost in each direction, from 1 to 99.
+        #[arg(long, value_parser = clap::value_parser!(u8).range(1..=99), default_value = "10")]
+        percent: u8,
+    },
+    /// Block every fsync of a member's Raft log until the fault ends.
+    HangDisk {
+        /// Member name, or `leader`.
+        #[arg(value_name = "MEMBER")]
+        member: String,
+    },
+    /// Add latency to every fsync of a member's Raft log.
+    SlowDisk {
+        /// Member name, or `leader`.
+        #[arg(value_name = "MEMBER")]
+        member: String,
+        /// Latency added to each fsync.
+        #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "200ms")]
+        by: Duration,
+    },
     /// Perform a planned failover of the write region. This is not a fault and is not reverted.
     Switch {
         /// The new write region.
@@ -145,6 +185,9 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
         !args.lasting.is_zero() && args.lasting <= DURATION_MAX,
         "chaos: --for must be greater than 0 and at most 24h"
     );
+    if let Command::One(FaultCommand::SlowDisk { by, .. }) = &args.what {
+        ensure!(!by.is_zero(), "chaos: --by must be greater than 0");
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("chaos: cannot start the runtime")?;
     if !args.in_person {
@@ -222,6 +265,15 @@ fn target(cmd: &FaultCommand) -> Target {
         FaultCommand::IsolateMember { member } => Target::IsolateMember(member.clone()),
         FaultCommand::Slow { region, by } => Target::Slow(region.clone(), *by),
         FaultCommand::Cut { from, to } => Target::Cut(from.clone(), to.clone()),
+        FaultCommand::CutLink { from, to, one_way } => {
+            let ways = if *one_way { Direction::One } else { Direction::Both };
+            Target::CutLink(from.clone(), to.clone(), ways)
+        }
+        FaultCommand::LosePackets { member, percent } => {
+            Target::LosePackets(member.clone(), *percent)
+        }
+        FaultCommand::HangDisk { member } => Target::Disk(member.clone(), SyncDelay::Hung),
+        FaultCommand::SlowDisk { member, by } => Target::Disk(member.clone(), SyncDelay::Slow(*by)),
         FaultCommand::Switch { region } => Target::Switch(region.clone()),
     }
 }

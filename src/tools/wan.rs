@@ -14,6 +14,7 @@ pub(crate) mod topology;
 mod connect_request;
 mod handshake;
 mod listener;
+mod loss;
 mod pipe;
 mod timer;
 

@@ -1,6 +1,7 @@
 //! End-to-end tests of `orrery up`, `verify`, `down` and the WAN emulator.
 
 mod etcd;
+mod gray_faults;
 mod invalid_input;
 mod kubernetes;
 mod measure;

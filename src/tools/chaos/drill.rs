@@ -10,11 +10,14 @@ use super::{
     fault::{Kind, LEADER, Target},
     inject::{EndReason, Injector, print_line},
 };
-use crate::up::plan::Plan;
-use base::tool::client::duration;
+use crate::{up::plan::Plan, wan::fault::Direction};
+use base::{fs::stall::SyncDelay, tool::client::duration};
 
-/// Latency that a `slow` fault adds in each direction.
+/// Latency that a `slow` fault adds in each direction, and a `slow-disk` fault to each fsync.
 const SLOW_LATENCY: Duration = Duration::from_millis(200);
+
+/// Share of packets that a `lose-packets` fault loses.
+const LOSS_PERCENT: u8 = 10;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Drill {
@@ -30,7 +33,8 @@ pub(super) struct Drill {
     #[arg(long, default_value = "1")]
     seed: u64,
 
-    /// Comma-separated fault kinds to cycle through [default: all except switch].
+    /// Comma-separated fault kinds to cycle through [default: kill, pause, lose-zone, lose-region,
+    /// isolate, isolate-member, slow, cut].
     #[arg(long, value_delimiter = ',')]
     kinds: Vec<Kind>,
 
@@ -43,7 +47,7 @@ impl Drill {
     /// Cycles through the fault kinds. Half of the faults target the leader, or all with
     /// `--leader`. Faults that would lose quorum are skipped.
     pub(super) async fn run(&self, injector: &Injector<'_>, stop: &mut Signals) -> Result<()> {
-        let kinds = if self.kinds.is_empty() { &Kind::ALL[..] } else { &self.kinds[..] };
+        let kinds = if self.kinds.is_empty() { &Kind::DEFAULT[..] } else { &self.kinds[..] };
         let mut rng = StdRng::seed_from_u64(self.seed);
         let (mut done, mut skipped) = (0, 0);
         for kind in kinds.iter().copied().cycle() {
@@ -98,6 +102,18 @@ impl Drill {
                 let mut pair = regions.choose_multiple(rng, 2).cloned();
                 let (from, to) = (pair.next().unwrap_or_default(), pair.next().unwrap_or_default());
                 Target::Cut(from, to)
+            }
+            Kind::CutLink => {
+                let from = pick(members.choose(rng));
+                let name = if from == LEADER { leader } else { &from };
+                let others: Vec<&String> = members.iter().filter(|other| *other != name).collect();
+                let to = others.choose(rng).copied().unwrap_or(&from).clone();
+                Target::CutLink(from, to, Direction::Both)
+            }
+            Kind::LosePackets => Target::LosePackets(pick(members.choose(rng)), LOSS_PERCENT),
+            Kind::HangDisk => Target::Disk(pick(members.choose(rng)), SyncDelay::Hung),
+            Kind::SlowDisk => {
+                Target::Disk(pick(members.choose(rng)), SyncDelay::Slow(SLOW_LATENCY))
             }
             Kind::Switch => {
                 let specs = plan.members.iter();

@@ -1,4 +1,4 @@
-//! Fault types and their effects on processes and the network.
+//! Fault types and their effects on processes, disks and the network.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use crate::{
     up::plan::Plan,
     wan::fault::{Direction, Effect, Fault, Selector},
 };
+use base::fs::stall::SyncDelay;
 
 /// A requested fault. [`FaultPlan::resolve`] resolves its names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +21,11 @@ pub(super) enum Target {
     Slow(String, Duration),
     /// A one-way partition from the first region to the second.
     Cut(String, String),
+    /// A partition between two members only.
+    CutLink(String, String, Direction),
+    /// A member, and the percentage of its packets to lose.
+    LosePackets(String, u8),
+    Disk(String, SyncDelay),
     /// A planned failover to this region.
     Switch(String),
 }
@@ -35,12 +41,17 @@ pub(super) enum Kind {
     IsolateMember,
     Slow,
     Cut,
+    CutLink,
+    LosePackets,
+    HangDisk,
+    SlowDisk,
     /// A planned failover. Drills include it only if it is listed in --kinds.
     Switch,
 }
 
 impl Kind {
-    pub(super) const ALL: [Kind; 8] = [
+    /// The kinds of a drill without `--kinds`. Changing them would change what each seed injects.
+    pub(super) const DEFAULT: [Kind; 8] = [
         Kind::Kill,
         Kind::Pause,
         Kind::LoseZone,
@@ -66,6 +77,8 @@ pub(super) struct FaultPlan {
     /// Members to suspend and later resume.
     pub(super) paused: Vec<String>,
     pub(super) network: Vec<Fault>,
+    /// The member whose fsyncs are delayed.
+    pub(super) disk: Option<(String, SyncDelay)>,
     /// The new write region, which is not reverted.
     pub(super) switched_to: Option<String>,
     /// Members that are unavailable during the fault.
@@ -84,7 +97,7 @@ pub(super) enum TargetError {
     #[error("no zone {name:?}: expected REGION/ZONE, one of {all}")]
     Zone { name: String, all: String },
     #[error("cannot cut {0} from itself")]
-    SameRegion(String),
+    SameEnds(String),
 }
 
 impl FaultPlan {
@@ -141,15 +154,15 @@ impl FaultPlan {
                 FaultPlan { network: vec![fault], ..base("region slowed", region) }
             }
             Target::Cut(from, to) => {
-                let (from, to) = (cluster.region(from)?, cluster.region(to)?);
-                if from == to {
-                    return Err(TargetError::SameRegion(from));
-                }
-                let (target, ways) = (format!("{from} to {to}"), Direction::One);
-                let (from, to) = (Selector::Region(from), Selector::Region(to));
-                let fault = Fault { from, to, ways, effect: Effect::Cut };
-                FaultPlan { network: vec![fault], ..base("cut one way", target) }
+                let ends = (cluster.region(from)?, cluster.region(to)?);
+                cut("cut one way", Selector::Region, ends, Direction::One)?
             }
+            Target::CutLink(from, to, ways) => {
+                let ends = (cluster.member(from)?, cluster.member(to)?);
+                cut("link cut", Selector::Member, ends, *ways)?
+            }
+            Target::LosePackets(name, percent) => packet_loss(cluster.member(name)?, *percent),
+            Target::Disk(name, delay) => cluster.disk_fault(cluster.member(name)?, *delay),
             Target::Switch(name) => {
                 let region = cluster.region(name)?;
                 let switched_to = Some(region.clone());
@@ -165,6 +178,30 @@ fn base(label: &'static str, target: String) -> FaultPlan {
 
 fn partition(from: Selector) -> Fault {
     Fault { from, to: Selector::Elsewhere, ways: Direction::Both, effect: Effect::Cut }
+}
+
+/// Plans a cut between two regions or two members.
+fn cut(
+    label: &'static str,
+    select: fn(String) -> Selector,
+    (from, to): (String, String),
+    ways: Direction,
+) -> Result<FaultPlan, TargetError> {
+    if from == to {
+        return Err(TargetError::SameEnds(from));
+    }
+    let target = match ways {
+        Direction::One => format!("{from} to {to}"),
+        Direction::Both => format!("{from} and {to}"),
+    };
+    let fault = Fault { from: select(from), to: select(to), ways, effect: Effect::Cut };
+    Ok(FaultPlan { network: vec![fault], ..base(label, target) })
+}
+
+fn packet_loss(member: String, percent: u8) -> FaultPlan {
+    let (from, effect) = (Selector::Member(member.clone()), Effect::Loss { percent });
+    let fault = Fault { from, to: Selector::Elsewhere, ways: Direction::Both, effect };
+    FaultPlan { network: vec![fault], ..base("packets lost", member) }
 }
 
 struct Cluster<'a> {
@@ -209,6 +246,15 @@ impl Cluster<'_> {
             return Err(TargetError::Zone { name: name.to_owned(), all });
         }
         Ok((target, members))
+    }
+
+    fn disk_fault(&self, member: String, delay: SyncDelay) -> FaultPlan {
+        let (label, down) = match delay {
+            SyncDelay::Hung => ("disk hung", vec![member.clone()]),
+            SyncDelay::Slow(_) => ("disk slowed", Vec::new()),
+        };
+        let (disk, lost_regions) = (Some((member.clone(), delay)), self.lost_regions(&down));
+        FaultPlan { disk, down, lost_regions, ..base(label, member) }
     }
 
     fn members_in(&self, region: &str) -> Vec<String> {

@@ -2,7 +2,7 @@
 
 use std::{
     io::Write,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -23,12 +23,15 @@ use crate::{
         fault::{ActiveFault, unix_ms},
     },
 };
-use base::proto::{
-    etcdserverpb::{MoveLeaderRequest, maintenance_client::MaintenanceClient},
-    region::{RegionsFailoverRequest, regions_client::RegionsClient},
+use base::{
+    fs::stall::{Stall, StallControl, SyncDelay},
+    proto::{
+        etcdserverpb::{MoveLeaderRequest, maintenance_client::MaintenanceClient},
+        region::{RegionsFailoverRequest, regions_client::RegionsClient},
+    },
 };
 
-/// Time after a fault's planned end at which the simulated WAN clears it on its own.
+/// Time after a fault's planned end at which the simulated WAN or the member ends it on its own.
 const LEASE_MARGIN: Duration = Duration::from_secs(10);
 
 /// Maximum duration of a planned failover in reports, regardless of `--for`, because there is
@@ -60,14 +63,25 @@ impl Injector<'_> {
     /// Resolves `target` against the current state of the cluster.
     ///
     /// # Errors
-    /// Fails if a name is unknown, there is no leader, or the fault would lose quorum.
+    /// Fails if a name is unknown, there is no leader, the fault would lose quorum, or the member
+    /// cannot take a disk fault.
     pub(super) async fn plan(&self, target: Target) -> Result<FaultPlan> {
         let leader = self.members.leader().await?;
         let mut plan = FaultPlan::resolve(&target, &self.state.plan, &leader)?;
+        if let Some((member, _)) = &plan.disk {
+            self.check_disk(member)?;
+        }
+        // A member with a hung disk may still report a leader, but acknowledges no entries.
+        let is_hung = |name: &str| {
+            disk(self.output, name).active().is_some_and(|stall| stall.delay == SyncDelay::Hung)
+        };
         let voters = self.state.plan.members.iter().filter(|spec| spec.role != Role::Read);
         let voters: Vec<&String> = voters.map(|spec| &spec.name).collect();
-        let up: Vec<&String> =
-            voters.iter().copied().filter(|name| !plan.down.contains(name)).collect();
+        let up: Vec<&String> = voters
+            .iter()
+            .copied()
+            .filter(|name| !plan.down.contains(name) && !is_hung(name))
+            .collect();
         let majority = voters.len() / 2 + 1;
         let remaining = match self.without_majority {
             true => majority,
@@ -87,6 +101,22 @@ impl Injector<'_> {
             plan.killed.extend(scopes.flat_map(|scope| plane.processes_in(scope)));
         }
         Ok(plan)
+    }
+
+    /// Rejects a disk fault that would have no effect, or would replace another.
+    fn check_disk(&self, member: &str) -> Result<()> {
+        let control = disk(self.output, member);
+        ensure!(
+            self.state.plan.server.is_none(),
+            "disk faults are supported only by Orrery members"
+        );
+        ensure!(
+            control.exists(),
+            "{member} was started without support for disk faults; run orrery down --keep-data, \
+             then orrery up"
+        );
+        ensure!(control.active().is_none(), "{member} already has a disk fault");
+        Ok(())
     }
 
     /// Injects the fault, waits, and reverts it. The fault is reverted even if a step fails.
@@ -129,6 +159,11 @@ impl Injector<'_> {
             let request = Request::Set { fault: fault.clone(), lease_ms };
             let set = wan_request(self.output, &request).await?;
             faults.extend(set.into_iter().map(|active| active.id));
+        }
+        if let Some((member, delay)) = &plan.disk {
+            let until = SystemTime::now() + self.duration + LEASE_MARGIN;
+            let set = disk(self.output, member).set(Stall { delay: *delay, until });
+            set.with_context(|| format!("cannot start the disk fault of {member}"))?;
         }
         if let Some(region) = &plan.switched_to {
             self.failover(region).await?;
@@ -177,6 +212,9 @@ impl Injector<'_> {
     }
 
     async fn revert(&self, plan: &FaultPlan, faults: &[u64]) -> Result<()> {
+        if let Some((member, _)) = &plan.disk {
+            clear_disk(self.output, member)?;
+        }
         for instance in self.output.all_running(&plan.paused)? {
             instance.signal(Signal::SIGCONT);
         }
@@ -209,7 +247,7 @@ impl Injector<'_> {
     }
 }
 
-/// Reverts the faults of all workers: restores the network and restarts all members.
+/// Reverts the faults of all workers: restores the network and the disks, and restarts all members.
 pub(super) async fn revert_all(output: &ClusterDir, state: &State) -> Result<()> {
     let cleared = clear_all(output, state).await;
     start_missing(output, |_| true)?;
@@ -232,8 +270,19 @@ async fn clear_all(output: &ClusterDir, state: &State) -> Result<()> {
             instance.signal(Signal::SIGCONT);
         }
     }
+    for member in &state.plan.members {
+        clear_disk(output, &member.name)?;
+    }
     journal::end_all(output, unix_ms())?;
     cleared
+}
+
+fn disk(output: &ClusterDir, member: &str) -> StallControl {
+    StallControl::new(&output.path(cluster_dir::DATA).join(member))
+}
+
+fn clear_disk(output: &ClusterDir, member: &str) -> Result<()> {
+    disk(output, member).clear().with_context(|| format!("cannot end the disk fault of {member}"))
 }
 
 async fn wan_request(output: &ClusterDir, request: &Request) -> Result<Vec<ActiveFault>> {

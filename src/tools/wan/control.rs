@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{
     Emulator,
-    fault::{ActiveFault, Fault, Selector},
+    fault::{ActiveFault, Effect, Fault, Selector},
     topology::Topology,
 };
 
@@ -107,6 +107,11 @@ impl Emulator {
             Request::Show {} => Response::Done { faults: self.faults.list() },
             Request::Clear { id } => Response::Done { faults: self.faults.clear(id) },
             Request::Set { fault, lease_ms } => {
+                if let Effect::Loss { percent: percent @ 101.. } = fault.effect {
+                    return Response::Refused {
+                        error: format!("cannot lose {percent}% of packets"),
+                    };
+                }
                 for selector in [&fault.from, &fault.to] {
                     if let Err(error) = self.topology().check_selector(selector) {
                         return Response::Refused { error };

@@ -11,6 +11,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::sleep};
 
+use super::loss;
+
 /// Maximum active faults. Kept small because forwarding scans all of them.
 pub(crate) const FAULTS_MAX: usize = 256;
 
@@ -43,6 +45,8 @@ pub(crate) enum Effect {
     /// Adds this latency in each affected direction.
     #[serde(rename_all = "camelCase")]
     Slow { added_ms: u64 },
+    /// Delays traffic as the retransmission of this share of its packets would. At most 100.
+    Loss { percent: u8 },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,9 +203,22 @@ impl Link {
         let active = self.active.borrow();
         let added = self.effects(&active).map(|effect| match effect {
             Effect::Slow { added_ms } => Duration::from_millis(*added_ms),
-            Effect::Cut => Duration::ZERO,
+            Effect::Cut | Effect::Loss { .. } => Duration::ZERO,
         });
         added.fold(self.one_way, Duration::saturating_add)
+    }
+
+    /// Draws the one-way delay of one packet, including any retransmissions.
+    pub(crate) fn packet_delay(&self) -> Duration {
+        let one_way = self.delay();
+        let active = self.active.borrow();
+        let added = self.effects(&active).map(|effect| match effect {
+            Effect::Loss { percent } => {
+                loss::delay(*percent, one_way.saturating_mul(2), &mut rand::rng())
+            }
+            Effect::Cut | Effect::Slow { .. } => Duration::ZERO,
+        });
+        added.fold(one_way, Duration::saturating_add)
     }
 
     pub(crate) fn is_cut(&self) -> bool {

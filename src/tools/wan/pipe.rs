@@ -44,7 +44,7 @@ impl DelayQueue {
 
     /// Returns the delivery time for bytes sent now.
     fn due(&mut self, link: &Link) -> Instant {
-        self.last_due = self.last_due.max(Instant::now() + link.delay());
+        self.last_due = self.last_due.max(Instant::now() + link.packet_delay());
         self.last_due
     }
 

@@ -188,6 +188,8 @@ fn runs_with_etcd_members() {
     check(&report, "etcd 3.", &["prefix", "strong"]);
     let output = orrery(cluster.dir.path(), &["sla", "--levels", "strong,bounded"]);
     assert!(text(&output.stderr).contains("--levels bounded: supported only by Orrery members"));
+    let output = orrery(cluster.dir.path(), &["chaos", "hang-disk", "leader"]);
+    assert!(text(&output.stderr).contains("disk faults are supported only by Orrery members"));
     // The cluster still runs etcd when `--server` is omitted.
     cluster.run(&["down", "--keep-data"]);
     cluster.run(&["up"]);

@@ -77,6 +77,25 @@ fn slow_and_cut_keep_members_available() {
 }
 
 #[test]
+fn hung_disk_takes_a_member_down_but_slow_disk_does_not() {
+    let disk = |delay| Target::Disk(LEADER.to_owned(), delay);
+    check(disk(SyncDelay::Hung), "westeurope-0", &[], &["westeurope-0"], &["westeurope"]);
+    check(disk(SyncDelay::Slow(Duration::from_secs(1))), "westeurope-0", &[], &[], &[]);
+}
+
+#[test]
+fn link_and_packet_faults_select_members() {
+    let member = |name: &str| Selector::Member(name.to_owned());
+    let fault = |to, ways, effect| [Fault { from: member("westeurope-0"), to, ways, effect }];
+    for ways in [Direction::One, Direction::Both] {
+        let cut = resolve(Target::CutLink(LEADER.to_owned(), "eastus-1".to_owned(), ways));
+        assert_eq!(cut.unwrap().network, fault(member("eastus-1"), ways, Effect::Cut));
+    }
+    let loss = resolve(Target::LosePackets(LEADER.to_owned(), 7)).unwrap().network;
+    assert_eq!(loss, fault(Selector::Elsewhere, Direction::Both, Effect::Loss { percent: 7 }));
+}
+
+#[test]
 fn unknown_names_list_valid_ones() {
     let name = || "atlantis".to_owned();
     for (target, expected) in [

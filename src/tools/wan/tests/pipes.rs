@@ -90,6 +90,23 @@ async fn preserves_order_when_delay_drops() {
     assert!(start.elapsed() < ONE_WAY + SLACK, "the reverse direction is unaffected");
 }
 
+#[tokio::test(start_paused = true)]
+async fn loss_delays_bytes_until_retransmitted_or_healed() {
+    let faults = Faults::default();
+    let (mut client, mut server) = connection(&faults, ONE_WAY);
+    faults.set(fault("a", "b", Direction::One, Effect::Loss { percent: 100 }), None).unwrap();
+    tokio::time::sleep(ONE_WAY).await;
+    let start = Instant::now();
+    client.write_all(b"first").await.unwrap();
+    receive(&mut server, "first").await;
+    let expected = ONE_WAY + (ONE_WAY * 2 + Duration::from_millis(200)) * 63;
+    assert!((expected..expected + SLACK).contains(&start.elapsed()), "{:?}", start.elapsed());
+    client.write_all(b"second").await.unwrap();
+    tokio::time::sleep(ONE_WAY).await;
+    faults.clear(None);
+    timeout(ONE_WAY + SLACK, receive(&mut server, "second")).await.unwrap();
+}
+
 /// With a 64 KiB window this transfer would take 100 s.
 #[tokio::test(start_paused = true)]
 async fn sustains_high_bandwidth_delay_product() {
