@@ -35,7 +35,7 @@ go-check:
 
 # Unit tests of the Go load generators and mocks.
 go-helpers:
-	cd tests && go test -count=1 ./members ./objects ./kubernetes/load ./kubernetes/plane
+	cd tests && go test -count=1 ./gray ./members ./objects ./kubernetes/load ./kubernetes/plane
 
 # Go clientv3, etcdctl, and migration from and to etcd.
 interop:

@@ -1,6 +1,7 @@
 package members
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net"
@@ -14,7 +15,9 @@ const Loopback = "127.0.0.1"
 // Port is a port of this machine that nobody else is given until it is closed: its sockets are bound and never
 // listen, so a program can listen there, and while it is down nobody answers.
 type Port struct {
-	Number  int
+	Number int
+	// Host replaces 127.0.0.1 in Address, for a program in another network namespace.
+	Host    string
 	sockets []int
 	// closed is shared by the copies of a Port. A second close would hit a reused file descriptor.
 	closed *sync.Once
@@ -65,8 +68,8 @@ func (p *Port) bind(address string) error {
 	return nil
 }
 
-// Address is the port on 127.0.0.1.
-func (p Port) Address() string { return fmt.Sprintf("%s:%d", Loopback, p.Number) }
+// Address is the port on Host, by default 127.0.0.1.
+func (p Port) Address() string { return fmt.Sprintf("%s:%d", cmp.Or(p.Host, Loopback), p.Number) }
 
 // Close lets the system give the port to others. Later calls do nothing.
 func (p Port) Close() {

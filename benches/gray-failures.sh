@@ -1,0 +1,83 @@
+#!/bin/bash
+# What clients experience while one member is degraded: `make bench SUITE=gray-failures`. Run as root on an idle machine.
+# Exits with status 1 if a target is missed.
+#
+#   gray-failures.sh SERVER ETCD [ROW...]     default: the rows that have no result for this commit
+#
+#   QUICK=1     measures only Orrery, and saves nothing; ETCD is ignored
+#   MINUTES=1   shortens the load of the row `overload`, and saves nothing
+#   LOGS=DIR    keeps the members' logs
+set -euo pipefail
+
+# shellcheck disable=SC2317,SC2329 # A trap calls it.
+thaw() {
+    for disk in "$dir"/disk-*; do
+        mountpoint -q "$disk" && fsfreeze --unfreeze "$disk" 2>/dev/null
+    done
+}
+
+# --inside DIR COMMAND...: runs in a row's namespaces. However the command ends, its disks are thawed, because a
+# process that writes to a frozen disk cannot be killed.
+if [ "${1:-}" = --inside ]; then
+    dir=$2
+    "${@:3}" &
+    trap 'set +e; kill $! 2>/dev/null; wait; thaw' EXIT
+    wait $!
+    exit
+fi
+
+[ $# -ge 2 ] || { echo "usage: $0 SERVER ETCD [ROW...]" >&2; exit 2; }
+[ "$(id -u)" = 0 ] || { echo "this benchmark needs root, for network namespaces and loop devices" >&2; exit 2; }
+flags=(-server "$(realpath -e "$1")")
+[ -n "${QUICK:-}" ] || flags+=(-etcd "$(realpath -e "$2")")
+[ -z "${MINUTES:-}" ] || flags+=(-load-time "${MINUTES}m")
+[ -z "${LOGS:-}" ] || { mkdir -p "$LOGS" && flags+=(-logs "$(realpath "$LOGS")"); }
+rows=("${@:3}")
+cd "$(dirname "$0")/.."
+
+work=$(mktemp -d -t orrery-gray-XXXXXX)
+trap 'wait; rm -rf "$work"' EXIT
+table=docs/reference/benchmarks/gray-failures.md
+if [ -n "${QUICK:-}${MINUTES:-}" ]; then
+    table=$work/discarded.md
+    export COMMIT=none
+    : >"$table"
+fi
+# shellcheck source=/dev/null
+. benches/rows.sh
+go build -C tests -trimpath -o "$work/gray" ./gray
+mapfile -t all < <("$work/gray" -list)
+
+for name in "${rows[@]}"; do
+    [[ " ${all[*]} " == *" $name "* ]] || { echo "unknown row '$name'; valid rows: ${all[*]}" >&2; exit 2; }
+done
+grep '^| fault |' docs/reference/benchmarks/gray-failures.md | sed 's/ commit |$//'
+if [ ${#rows[@]} = 0 ]; then
+    for name in "${all[@]}"; do
+        if stored=$(grep "^| ${name}[ :].*| ${COMMIT:-$(git rev-parse --short HEAD)} |\$" "$table"); then
+            echo "$stored"
+            [[ $stored != *MISSED* ]] || missed=1
+        else
+            rows+=("$name")
+        fi
+    done
+fi
+
+for name in "${rows[@]}"; do
+    dir=$work/$name
+    mkdir "$dir"
+    if ! flock "${TMPDIR:-/tmp}/orrery-heavy.lock" unshare --net --mount benches/gray-failures.sh --inside "$dir" \
+        "$work/gray" "${flags[@]}" -dir "$dir" "$name" >"$work/figures"; then
+        echo "$name FAILED, and has no new result" >&2
+        missed=1
+    elif grep '^|' "$work/figures"; then
+        benches/update-rows.sh "$table" <"$work/figures"
+        ! grep -q MISSED "$work/figures" || missed=1
+    else
+        while IFS=$'\t' read -r what value relation target unit; do
+            row "$what" "$value" "$relation" "$target" "$unit"
+        done <"$work/figures"
+    fi
+    rm -rf "$dir"
+done
+exit "${missed:?}"
