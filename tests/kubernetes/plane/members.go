@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -34,7 +33,7 @@ type Members struct {
 	Client members.Pair
 
 	cluster *members.Cluster
-	network *network
+	network *members.Network
 
 	mutex sync.Mutex
 	list  []*member
@@ -56,7 +55,7 @@ func StartMembers(ctx context.Context, binary, home string, count int) (*Members
 		return nil, err
 	}
 	m := &Members{cluster: cluster}
-	m.network = newNetwork(m.caller)
+	m.network = members.NewNetwork(m.processes)
 	if err := m.found(ctx, home); err != nil {
 		m.Stop()
 		return nil, err
@@ -79,20 +78,15 @@ func (m *Members) found(ctx context.Context, home string) (err error) {
 	if m.cluster.TLS, err = m.Authority.ClientTLS(m.Client); err != nil {
 		return err
 	}
-	var founders []string
-	for i, one := range m.cluster.Members {
-		relay, err := m.network.relay(i, one.Peer.Number)
-		if err != nil {
-			return err
-		}
-		one.Set(relayFlag, "https://"+loopback(relay))
-		founders = append(founders, one.Name+"="+one.Argument(relayFlag))
+	if err := m.network.Attach(m.cluster); err != nil {
+		return err
+	}
+	for _, one := range m.cluster.Members {
 		m.list = append(m.list, &member{Member: one})
 	}
 	flags := append(m.Authority.MemberFlags(served), "--snapshot-count=10000",
 		"--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s")
 	for i, one := range m.list {
-		one.Set("--initial-cluster", strings.Join(founders, ","))
 		one.Arguments = append(one.Arguments, flags...)
 		if err := m.start(i, "new"); err != nil {
 			return err
@@ -128,20 +122,13 @@ func (m *Members) start(i int, state string) error {
 	return nil
 }
 
-// caller finds which member a connection comes from.
-func (m *Members) caller(connection net.Conn) int {
-	inode, found := socketOf(connection)
-	if !found {
-		return nobody
-	}
+func (m *Members) processes() (processes []*members.Process) {
 	m.mutex.Lock()
 	defer m.mutex.Unlock()
-	for i, one := range m.list {
-		if one.Process != nil && holds(one.Process.Command.Process.Pid, inode) {
-			return i
-		}
+	for _, one := range m.list {
+		processes = append(processes, one.Process)
 	}
-	return nobody
+	return processes
 }
 
 // Connect makes a client of all members.
@@ -239,11 +226,11 @@ func (m *Members) Resume(ctx context.Context, i int) error {
 }
 
 // CutOff separates a member from the others; clients still reach it.
-func (m *Members) CutOff(i int) { m.network.cutOff(i) }
+func (m *Members) CutOff(i int) { m.network.CutOff(i) }
 
 // Heal ends what CutOff began.
 func (m *Members) Heal(ctx context.Context, i int) error {
-	m.network.heal(i)
+	m.network.Heal(i)
 	return m.await(ctx, i)
 }
 
@@ -333,7 +320,7 @@ func (m *Members) Stop() {
 	m.list = nil
 	m.mutex.Unlock()
 	m.cluster.Stop()
-	m.network.close()
+	m.network.Close()
 }
 
 // Failed names the members that have ended by themselves, or say that they have panicked.

@@ -1,4 +1,4 @@
-package plane
+package members
 
 import (
 	"fmt"
@@ -8,18 +8,16 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
-
-	"orrery.invalid/tests/members"
 )
 
 // nobody is who connects and is no member.
 const nobody = -1
 
-// network is what members reach each other through: a relay for each, under whose address the others
+// Network is what members reach each other through: a relay for each, under whose address the others
 // know it. A member that is cut off sends and receives nothing, and no connection is closed: what is
 // under way waits, as it does for a cable that was pulled.
-type network struct {
-	callers func(connection net.Conn) int
+type Network struct {
+	processes func() []*Process
 
 	mutex  sync.Mutex
 	healed *sync.Cond
@@ -27,17 +25,37 @@ type network struct {
 	relays []net.Listener
 }
 
-func newNetwork(callers func(net.Conn) int) *network {
-	n := &network{callers: callers, cut: map[int]bool{}}
+// NewNetwork takes a function that returns each member's process, or nil for one that does not run. The network calls
+// it from other goroutines, to find the member that has opened a connection.
+func NewNetwork(processes func() []*Process) *Network {
+	n := &Network{processes: processes, cut: map[int]bool{}}
 	n.healed = sync.NewCond(&n.mutex)
 	return n
 }
 
-// relay is the port under which others reach what a member listens on.
-func (n *network) relay(member, port int) (int, error) {
-	listener, err := net.Listen("tcp", loopback(0))
+// Attach makes the members of a cluster that has not started advertise relays as their peer URLs.
+func (n *Network) Attach(c *Cluster) error {
+	var peers []string
+	for at, m := range c.Members {
+		address, err := n.relay(at, m.Peer)
+		if err != nil {
+			return err
+		}
+		url := m.Scheme + "://" + address
+		m.Set("--initial-advertise-peer-urls", url)
+		peers = append(peers, m.Name+"="+url)
+	}
+	for _, m := range c.Members {
+		m.Set("--initial-cluster", strings.Join(peers, ","))
+	}
+	return nil
+}
+
+// relay returns the address at which others reach a member's port.
+func (n *Network) relay(member int, port Port) (string, error) {
+	listener, err := net.Listen("tcp", Loopback+":0")
 	if err != nil {
-		return 0, err
+		return "", err
 	}
 	n.relays = append(n.relays, listener)
 	go func() {
@@ -46,16 +64,16 @@ func (n *network) relay(member, port int) (int, error) {
 			if err != nil {
 				return
 			}
-			go n.carry(connection, n.callers(connection), member, port)
+			go n.carry(connection, n.caller(connection), member, port)
 		}
 	}()
-	return listener.Addr().(*net.TCPAddr).Port, nil
+	return listener.Addr().String(), nil
 }
 
-func (n *network) carry(near net.Conn, from, to, port int) {
+func (n *Network) carry(near net.Conn, from, to int, port Port) {
 	defer near.Close()
 	n.wait(from, to)
-	far, err := net.Dial("tcp", loopback(port))
+	far, err := net.Dial("tcp", port.Address())
 	if err != nil {
 		return
 	}
@@ -66,7 +84,7 @@ func (n *network) carry(near net.Conn, from, to, port int) {
 	directions.Wait()
 }
 
-func (n *network) pump(into, out net.Conn, from, to int) {
+func (n *Network) pump(into, out net.Conn, from, to int) {
 	buffer := make([]byte, 64<<10)
 	for {
 		count, err := out.Read(buffer)
@@ -89,7 +107,7 @@ func (n *network) pump(into, out net.Conn, from, to int) {
 }
 
 // wait holds what is sent between two members while one of them is cut off.
-func (n *network) wait(from, to int) {
+func (n *Network) wait(from, to int) {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
 	for n.cut[from] || n.cut[to] {
@@ -97,20 +115,23 @@ func (n *network) wait(from, to int) {
 	}
 }
 
-func (n *network) cutOff(member int) {
+// CutOff isolates a member from its peers.
+func (n *Network) CutOff(member int) {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
 	n.cut[member] = true
 }
 
-func (n *network) heal(member int) {
+// Heal reconnects a member, and delivers what was held.
+func (n *Network) Heal(member int) {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
 	delete(n.cut, member)
 	n.healed.Broadcast()
 }
 
-func (n *network) close() {
+// Close stops the relays.
+func (n *Network) Close() {
 	for _, relay := range n.relays {
 		relay.Close()
 	}
@@ -118,6 +139,20 @@ func (n *network) close() {
 	defer n.mutex.Unlock()
 	clear(n.cut)
 	n.healed.Broadcast()
+}
+
+// caller finds which member a connection comes from.
+func (n *Network) caller(connection net.Conn) int {
+	// A read of /proc/net/tcp can miss a socket while others are being closed.
+	for range 3 {
+		inode, found := socketOf(connection)
+		for at, process := range n.processes() {
+			if found && process != nil && holds(process.Command.Process.Pid, inode) {
+				return at
+			}
+		}
+	}
+	return nobody
 }
 
 // socketOf is the inode of the socket at the other end of a connection on this machine.
@@ -149,12 +184,4 @@ func holds(pid int, inode string) bool {
 		}
 	}
 	return false
-}
-
-func loopback(port int) string { return fmt.Sprintf("%s:%d", members.Loopback, port) }
-
-// freePort is nobody else's until this program ends: what was killed comes back on it.
-func freePort() (int, error) {
-	port, err := members.Reserve()
-	return port.Number, err
 }
