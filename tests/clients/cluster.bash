@@ -54,3 +54,19 @@ try() {
         printf '%s\t%s %s\n' $result "$client" "$endpoint" >>"$results"
     done
 }
+
+build_mock() {
+    go -C "$suites_dir/degraded" build -trimpath -ldflags='-s -w' -o "$cache/degraded" .
+}
+
+# try_redirects CLIENT OPERATION=OUTCOME,... COMMAND...: records whether the client reacts to a
+# redirect as docs/reference/clients.md says. degraded/main.go describes the mock and the outcomes.
+try_redirects() {
+    local expected result
+    for expected in ${2//,/ }; do
+        echo "=== $1 redirected: $expected"
+        result=pass
+        "$cache/degraded" "${expected%=*}" "${expected#*=}" "${@:3}" || result=fail
+        printf '%s\t%s redirected: %s\n' $result "$1" "$expected" >>"$results"
+    done
+}

@@ -6,10 +6,12 @@ needs=(go openssl)
 
 # build NAME MODULE@VERSION PACKAGE: with the versions of gRPC and all else that the release names.
 build() {
-    mkdir -p "$1"
-    sed "s,go.etcd.io/etcd/client/v3,$3," "$suites_dir/go/main.go" >"$1/main.go"
+    rm -rf "$1/redirected"
+    cp -rT "$suites_dir/go" "$1"
+    sed -i "s,go.etcd.io/etcd/client/v3,$3," "$1"/*.go "$1"/redirected/*.go
     printf 'module client\n\ngo 1.26.0\n\nrequire %s\n' "${2/@/ }" >"$1/go.mod"
     go -C "$1" build -mod=mod -trimpath -ldflags='-s -w' -o client .
+    go -C "$1" build -mod=mod -trimpath -ldflags='-s -w' -o redirected-client ./redirected
 }
 
 fetch() {
@@ -19,6 +21,7 @@ fetch() {
         build $version go.etcd.io/etcd/client/v3@v$version go.etcd.io/etcd/client/v3
     done
     go -C "$suites_dir/go" build -trimpath -ldflags='-s -w' -o "$cache/3.7/client" .
+    go -C "$suites_dir/../interop" test -c -trimpath -o "$cache/interop.test"
 }
 
 run() {
@@ -28,5 +31,12 @@ run() {
     try 'Go 3.4.13' "$cache/3.4.13/client" -- "${all[@]}"
     for version in 3.5.0 3.5.36 3.6.17 3.7; do
         try "Go $version" "$cache/$version/client" -- "${all[@]}" unix:m1.sock
+    done
+    # etcd does not redirect, so there is no result to compare. `make interop` runs these tests with 3.7.
+    [ "$server" = orrery ] || return 0
+    for version in 3.4.13 3.5.0 3.5.36 3.6.17; do
+        echo "=== redirection of Go $version"
+        ORRERY_BIN=$(realpath bin/etcd) REDIRECTED_CLIENT=$cache/$version/redirected-client \
+            "$cache/interop.test" -test.v -test.run '^TestRedirection$'
     done
 }
