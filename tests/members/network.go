@@ -1,13 +1,16 @@
 package members
 
 import (
+	"encoding/binary"
 	"fmt"
 	"io"
+	"math"
 	"net"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 )
 
 // nobody is who connects and is no member.
@@ -64,7 +67,7 @@ func (n *Network) relay(member int, port Port) (string, error) {
 			if err != nil {
 				return
 			}
-			go n.carry(connection, n.caller(connection), member, port)
+			go func() { n.carry(connection, n.caller(connection), member, port) }()
 		}
 	}()
 	return listener.Addr().String(), nil
@@ -143,33 +146,48 @@ func (n *Network) Close() {
 
 // caller finds which member a connection comes from.
 func (n *Network) caller(connection net.Conn) int {
-	// A read of /proc/net/tcp can miss a socket while others are being closed.
-	for range 3 {
-		inode, found := socketOf(connection)
-		for at, process := range n.processes() {
-			if found && process != nil && holds(process.Command.Process.Pid, inode) {
-				return at
-			}
+	inode, found := socketOf(connection)
+	for at, process := range n.processes() {
+		if found && process != nil && holds(process.Command.Process.Pid, inode) {
+			return at
 		}
 	}
 	return nobody
 }
 
-// socketOf is the inode of the socket at the other end of a connection on this machine.
+// socketOf is the inode of the socket at the other end of a connection on this machine. It uses sock_diag(7), because
+// reading /proc/net/tcp on a busy machine takes longer than members wait for a connection.
 func socketOf(connection net.Conn) (string, bool) {
-	remote, local := connection.RemoteAddr().(*net.TCPAddr), connection.LocalAddr().(*net.TCPAddr)
-	table, err := os.ReadFile("/proc/net/tcp")
+	const sockDiagByFamily, inodeOffset = 20, syscall.NLMSG_HDRLEN + 68
+	// A netlink header and the kernel's struct inet_diag_req_v2.
+	request := struct {
+		Header                 syscall.NlMsghdr
+		Family, Protocol, _, _ uint8
+		States                 uint32
+		Ports                  [2][2]byte
+		Addresses              [2][16]byte
+		Interface              uint32
+		Cookie                 uint64
+	}{Family: syscall.AF_INET, Protocol: syscall.IPPROTO_TCP, States: math.MaxUint32, Cookie: math.MaxUint64}
+	request.Header = syscall.NlMsghdr{Len: uint32(binary.Size(request)), Type: sockDiagByFamily, Flags: syscall.NLM_F_REQUEST}
+	for at, end := range []*net.TCPAddr{connection.RemoteAddr().(*net.TCPAddr), connection.LocalAddr().(*net.TCPAddr)} {
+		binary.BigEndian.PutUint16(request.Ports[at][:], uint16(end.Port))
+		copy(request.Addresses[at][:], end.IP.To4())
+	}
+	descriptor, err := syscall.Socket(syscall.AF_NETLINK, syscall.SOCK_DGRAM|syscall.SOCK_CLOEXEC, syscall.NETLINK_INET_DIAG)
 	if err != nil {
 		return "", false
 	}
-	// 127.0.0.1 as the kernel prints it.
-	ends := fmt.Sprintf(" 0100007F:%04X 0100007F:%04X ", remote.Port, local.Port)
-	for line := range strings.Lines(string(table)) {
-		if fields := strings.Fields(line); strings.Contains(line, ends) && len(fields) > 9 {
-			return fields[9], true
-		}
+	kernel := os.NewFile(uintptr(descriptor), "sock_diag")
+	defer kernel.Close()
+	if binary.Write(kernel, binary.NativeEndian, request) != nil {
+		return "", false
 	}
-	return "", false
+	response := make([]byte, 1024)
+	if _, err := kernel.Read(response); err != nil || binary.NativeEndian.Uint16(response[4:]) != sockDiagByFamily {
+		return "", false
+	}
+	return fmt.Sprint(binary.NativeEndian.Uint32(response[inodeOffset:])), true
 }
 
 // holds tells whether a process has a socket open.
