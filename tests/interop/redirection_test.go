@@ -21,13 +21,17 @@ func TestRedirection(t *testing.T) {
 		client = filepath.Join(t.TempDir(), "redirected")
 		run(t, "go", "build", "-ldflags=-s -w", "-o", client, "../clients/go/redirected")
 	}
+	// Gives watches that require a leader more time to move before they are cancelled.
+	const patient = "--election-timeout=3000"
 	for scenario, flags := range map[string][]string{
-		"follower-isolated": nil,
-		"leader-isolated":   nil,
-		"authenticated":     {"--bcrypt-cost=4"},
-		"single-election":   nil,
-		"single-isolated":   nil,
-		"disabled":          {"--client-redirection=false"},
+		"follower-isolated":    {patient},
+		"shared-deadline":      nil,
+		"leader-isolated":      nil,
+		"authenticated":        {"--bcrypt-cost=4"},
+		"single-election":      nil,
+		"single-isolated":      nil,
+		"single-authenticated": {"--bcrypt-cost=4"},
+		"disabled":             {"--client-redirection=false"},
 	} {
 		t.Run(scenario, func(t *testing.T) {
 			t.Parallel()

@@ -28,12 +28,14 @@ const (
 )
 
 var scenarios = map[string]func(*cluster){
-	"follower-isolated": func(c *cluster) { c.movesAwayFrom(follower) },
-	"leader-isolated":   func(c *cluster) { c.movesAwayFrom(leader) },
-	"authenticated":     func(c *cluster) { c.enableAuthentication(); c.movesAwayFrom(follower) },
-	"single-election":   (*cluster).survivesElection,
-	"single-isolated":   (*cluster).learnsOfIsolation,
-	"disabled":          (*cluster).isHeld,
+	"follower-isolated":    func(c *cluster) { c.movesAwayFrom(follower) },
+	"leader-isolated":      func(c *cluster) { c.movesAwayFrom(leader) },
+	"authenticated":        func(c *cluster) { c.enableAuthentication(); c.movesAwayFrom(follower) },
+	"shared-deadline":      (*cluster).sharesDeadline,
+	"single-election":      (*cluster).survivesElection,
+	"single-isolated":      (*cluster).learnsOfIsolation,
+	"single-authenticated": func(c *cluster) { c.enableAuthentication(); c.learnsOfIsolation() },
+	"disabled":             (*cluster).isHeld,
 }
 
 type cluster struct {
@@ -52,6 +54,13 @@ func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	scenarios[os.Args[1]](&cluster{ctx: ctx, endpoints: os.Args[2:]})
+}
+
+// newDeadline returns a context for one call.
+func (c *cluster) newDeadline() context.Context {
+	ctx, cancel := context.WithTimeout(c.ctx, timeout/2)
+	context.AfterFunc(ctx, cancel)
+	return ctx
 }
 
 func (c *cluster) connect(members ...int) *clientv3.Client {

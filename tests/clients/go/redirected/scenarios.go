@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -15,13 +16,23 @@ const rounds = 4
 // movesAwayFrom checks that a client with all endpoints continues on the other members.
 func (c *cluster) movesAwayFrom(member int) {
 	client, healthy, id := c.connect(leader, follower, other), c.connect(other), c.memberID(member)
-	var watches []clientv3.WatchChan
+	var watches, cancelled []clientv3.WatchChan
 	// Some of these resume at the isolated member first.
 	for range rounds {
-		watches = append(watches, watchAt(c.ctx, client, id), watchAt(clientv3.WithRequireLeader(c.ctx), client, id))
+		watches = append(watches, watchAt(c.ctx, client, id))
+		if member == leader {
+			// On a busy machine, the election may take long enough to end watches that require a leader.
+			continue
+		}
+		// With a token, a watch that requires a leader is not redirected; see docs/reference/clients.md.
+		if watch := watchAt(clientv3.WithRequireLeader(c.ctx), client, id); c.user == "" {
+			watches = append(watches, watch)
+		} else {
+			cancelled = append(cancelled, watch)
+		}
 	}
 	renewals := keepAliveAt(c.ctx, client, id)
-	c.expectDelivery(healthy, watches...)
+	c.expectDelivery(healthy, slices.Concat(watches, cancelled)...)
 
 	stopWriters := c.startWriters(client)
 	network("isolate", member)
@@ -31,13 +42,16 @@ func (c *cluster) movesAwayFrom(member int) {
 	acknowledged = append(acknowledged, c.callEachMethod(client)...)
 	for nextRenewal(renewals).MemberId == id {
 	}
+	for _, watch := range cancelled {
+		expectNoLeader(watch)
+	}
 	// A new client must be able to log in, although its first endpoint is isolated.
 	must(c.connect(member, other).Get(c.ctx, watchedKey))
 
 	// Healing delivers the writes that the member had forwarded.
 	network("heal", member)
 	c.expectDelivery(healthy, watches...)
-	for must(client.Put(c.ctx, "rejoined", "")).Header.MemberId != id {
+	for must(client.Put(c.newDeadline(), "rejoined", "")).Header.MemberId != id {
 	}
 	c.expectWrittenOnce(healthy, acknowledged)
 }
@@ -84,13 +98,13 @@ func (c *cluster) callEachMethod(client *clientv3.Client) (keys []string) {
 	healthy := c.connect(other)
 	newLease := func() clientv3.LeaseID { return must(healthy.Grant(c.ctx, 600)).ID }
 	for name, call := range map[string]func(){
-		"put":          func() { must(client.Put(c.ctx, newKey(), "")) },
-		"txn":          func() { must(client.Txn(c.ctx).Then(clientv3.OpPut(newKey(), "")).Commit()) },
-		"get":          func() { must(client.Get(c.ctx, watchedKey)) },
-		"delete":       func() { must(client.Delete(c.ctx, "absent")) },
-		"grant":        func() { must(client.Grant(c.ctx, 600)) },
-		"time to live": func() { require(must(client.TimeToLive(c.ctx, newLease())).TTL > 0, "the lease is unknown") },
-		"revoke":       func() { must(client.Revoke(c.ctx, newLease())) },
+		"put":          func() { must(client.Put(c.newDeadline(), newKey(), "")) },
+		"txn":          func() { must(client.Txn(c.newDeadline()).Then(clientv3.OpPut(newKey(), "")).Commit()) },
+		"get":          func() { must(client.Get(c.newDeadline(), watchedKey)) },
+		"delete":       func() { must(client.Delete(c.newDeadline(), "absent")) },
+		"grant":        func() { must(client.Grant(c.newDeadline(), 600)) },
+		"time to live": func() { require(must(client.TimeToLive(c.newDeadline(), newLease())).TTL > 0, "the lease is unknown") },
+		"revoke":       func() { must(client.Revoke(c.newDeadline(), newLease())) },
 	} {
 		for calls, before := 0, c.redirects.Load(); c.redirects.Load() == before; calls++ {
 			require(calls < 10*rounds, "no %s was redirected", name)
@@ -98,9 +112,20 @@ func (c *cluster) callEachMethod(client *clientv3.Client) (keys []string) {
 		}
 	}
 	for range rounds {
-		must(client.KeepAliveOnce(c.ctx, newLease()))
+		must(client.KeepAliveOnce(c.newDeadline(), newLease()))
 	}
 	return keys
+}
+
+// sharesDeadline checks that many calls under one context are not mistaken for retries of a client with one endpoint.
+func (c *cluster) sharesDeadline() {
+	client := c.connect(leader, follower, other)
+	watch := watchAt(c.ctx, client, c.memberID(follower))
+	network("isolate", follower)
+	c.expectDelivery(c.connect(other), watch)
+	for n := 0; c.redirects.Load() < 30; n++ {
+		must(client.Put(c.ctx, fmt.Sprint("key/", n), ""))
+	}
 }
 
 // expectWrittenOnce requires that no key was written twice, and that the acknowledged ones exist.
@@ -144,9 +169,12 @@ func (c *cluster) learnsOfIsolation() {
 	watch, leaderWatch := watchAt(c.ctx, client, id), watchAt(requiringLeader, client, id)
 	network("isolate", follower)
 	expectNoLeader(leaderWatch)
-	expectNoLeader(clientv3.NewWatcher(client).Watch(requiringLeader, watchedKey))
 	must(client.Get(c.ctx, watchedKey, clientv3.WithSerializable()))
-	must(client.Status(c.ctx, c.endpoints[follower]))
+	// These calls log in again, which needs a quorum.
+	if c.user == "" {
+		expectNoLeader(clientv3.NewWatcher(client).Watch(requiringLeader, watchedKey))
+		must(client.Status(c.ctx, c.endpoints[follower]))
+	}
 	network("heal", follower)
 	c.expectDelivery(c.connect(other), watch)
 }

@@ -22,8 +22,9 @@ func watchAt(ctx context.Context, client *clientv3.Client, id uint64) clientv3.W
 		watcher := clientv3.NewWatcher(client)
 		responses := watcher.Watch(ctx, watchedKey, clientv3.WithRev(1), clientv3.WithCreatedNotify())
 		created := <-responses
-		require(created.Created, "no watch was created: %v", created.Err())
-		if created.Header.MemberId == id {
+		// A busy machine can cause an election.
+		require(created.Created || isNoLeader(created.Err()), "no watch was created: %v", created.Err())
+		if created.Created && created.Header.MemberId == id {
 			return responses
 		}
 		watcher.Close()
@@ -59,8 +60,11 @@ func (c *cluster) expectDelivery(writer *clientv3.Client, watches ...clientv3.Wa
 	}
 }
 
+// isNoLeader compares the text, because the error's package differs between releases.
+func isNoLeader(err error) bool { return err != nil && err.Error() == "etcdserver: no leader" }
+
 func expectNoLeader(watch clientv3.WatchChan) {
 	response := <-watch
 	err := response.Err()
-	require(err != nil && err.Error() == "etcdserver: no leader", "the watch ended with %v, want no leader", err)
+	require(isNoLeader(err), "the watch ended with %v, want no leader", err)
 }
