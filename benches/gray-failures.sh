@@ -9,6 +9,11 @@
 #   LOGS=DIR    keeps the members' logs
 set -euo pipefail
 
+# Prints the header of the page's table that has this first column.
+print_columns() {
+    sed -n "/^| $1 |/s/ commit |\$//p" docs/reference/benchmarks/gray-failures.md
+}
+
 # shellcheck disable=SC2317,SC2329 # A trap calls it.
 thaw() {
     for disk in "$dir"/disk-*; do
@@ -21,7 +26,7 @@ thaw() {
 if [ "${1:-}" = --inside ]; then
     dir=$2
     "${@:3}" &
-    trap 'set +e; kill $! 2>/dev/null; wait; thaw' EXIT
+    trap 'trap "" HUP INT TERM; set +e; kill $! 2>/dev/null; wait; thaw' EXIT
     wait $!
     exit
 fi
@@ -36,7 +41,9 @@ rows=("${@:3}")
 cd "$(dirname "$0")/.."
 
 work=$(mktemp -d -t orrery-gray-XXXXXX)
-trap 'wait; rm -rf "$work"' EXIT
+trap 'rm -rf "$work"' EXIT
+# With a trap, a signal takes effect only after the row has ended. Removing its directory earlier would prevent the thaw.
+trap 'exit 130' HUP INT TERM
 table=docs/reference/benchmarks/gray-failures.md
 if [ -n "${QUICK:-}${MINUTES:-}" ]; then
     table=$work/discarded.md
@@ -51,7 +58,7 @@ mapfile -t all < <("$work/gray" -list)
 for name in "${rows[@]}"; do
     [[ " ${all[*]} " == *" $name "* ]] || { echo "unknown row '$name'; valid rows: ${all[*]}" >&2; exit 2; }
 done
-grep '^| fault |' docs/reference/benchmarks/gray-failures.md | sed 's/ commit |$//'
+print_columns fault
 if [ ${#rows[@]} = 0 ]; then
     for name in "${all[@]}"; do
         if stored=$(grep "^| ${name}[ :].*| ${COMMIT:-$(git rev-parse --short HEAD)} |\$" "$table"); then
@@ -63,11 +70,16 @@ if [ ${#rows[@]} = 0 ]; then
     done
 fi
 
+kubernetes=
 for name in "${rows[@]}"; do
     dir=$work/$name
     mkdir "$dir"
-    if ! flock "${TMPDIR:-/tmp}/orrery-heavy.lock" unshare --net --mount benches/gray-failures.sh --inside "$dir" \
-        "$work/gray" "${flags[@]}" -dir "$dir" "$name" >"$work/figures"; then
+    if [[ $name == kubernetes-* && -z $kubernetes ]]; then
+        kubernetes=$(tests/kubernetes/build.sh)
+        print_columns 'fault under Kubernetes'
+    fi
+    if ! flock --no-fork "${TMPDIR:-/tmp}/orrery-heavy.lock" unshare --net --mount benches/gray-failures.sh --inside "$dir" \
+        "$work/gray" "${flags[@]}" -kubernetes "$kubernetes" -dir "$dir" "$name" >"$work/figures"; then
         echo "$name FAILED, and has no new result" >&2
         missed=1
     elif grep '^|' "$work/figures"; then

@@ -22,8 +22,9 @@ const size = 3
 // cluster is one server's members, each in its own network namespace.
 type cluster struct {
 	*members.Cluster
-	server  string
-	network *network
+	server    string
+	logPrefix string
+	network   *network
 	// disks is empty if the members use the machine's disk.
 	disks []*disk
 	// The members' roles before the fault.
@@ -38,7 +39,7 @@ type cluster struct {
 
 // prepareCluster does not start the members. Their logs are named logPrefix-MEMBER.log.
 func prepareCluster(server string, n *network, logPrefix string) *cluster {
-	c := &cluster{Cluster: must(members.Prepare("nsenter", n.dir, "http", size)), server: server, network: n}
+	c := &cluster{Cluster: must(members.Prepare("nsenter", n.dir, "http", size)), server: server, logPrefix: logPrefix, network: n}
 	c.faulty, c.endFault = context.WithCancel(context.Background())
 	var peers []string
 	for at, m := range c.Members {

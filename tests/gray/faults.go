@@ -1,6 +1,9 @@
 package main
 
-import "time"
+import (
+	"log"
+	"time"
+)
 
 const (
 	faultTime = 20 * time.Second
@@ -52,11 +55,12 @@ var faults = []fault{
 	}},
 	{name: "leader-packet-loss", inject: func(c *cluster) { c.network.impairMember(c.leader, impairment{loss: 0.1}) }},
 	{name: "leader-flapping", noLagTarget: true, inject: flapLeader},
-	{name: "restart-behind", prepare: leaveFollowerBehind, inject: func(c *cluster) { check(c.Members[c.follower].Start()) }},
+	{name: "restart-behind", prepare: leaveFollowerBehind(10e6), inject: startFollower},
 	{name: "rolling-restart", inject: restartAll},
 }
 
-func (f fault) run(c *cluster) result {
+// run measures the fault with the workload as the client.
+func (f fault) run(c *cluster) (cells []string, verdict string) {
 	c.startInMemory()
 	defer c.close()
 	if f.prepare != nil {
@@ -66,12 +70,14 @@ func (f fault) run(c *cluster) result {
 	if !f.avoidsLeader {
 		endpoints = append(endpoints, c.leader)
 	}
-	return measure(c, c.connect(endpoints...), func() {
+	r := measure(c, c.connect(endpoints...), func() {
 		elapsed := time.After(faultTime)
 		c.logStart()
 		f.inject(c)
 		<-elapsed
 	})
+	log.Print(r.details())
+	return r.cells(), f.verdict(r)
 }
 
 // verdict compares Orrery's result with the targets.
@@ -110,11 +116,15 @@ func flapLeader(c *cluster) {
 	})
 }
 
-func leaveFollowerBehind(c *cluster) {
-	c.Members[c.follower].Process.Stop()
-	fill(c.faulty, c.connect(c.leader), 120)
-	c.network.impairMember(c.follower, impairment{delay: 10 * time.Millisecond, bytesPerSecond: 10e6})
+func leaveFollowerBehind(bytesPerSecond int) func(*cluster) {
+	return func(c *cluster) {
+		c.Members[c.follower].Process.Stop()
+		fill(c.faulty, c.connect(c.leader), 120)
+		c.network.impairMember(c.follower, impairment{delay: 10 * time.Millisecond, bytesPerSecond: bytesPerSecond})
+	}
 }
+
+func startFollower(c *cluster) { check(c.Members[c.follower].Start()) }
 
 func restartAll(c *cluster) {
 	for _, at := range []int{c.leader, c.follower, c.other} {

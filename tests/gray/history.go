@@ -86,9 +86,10 @@ func compareRevision(e event, revision int64) int { return cmp.Compare(e.revisio
 
 func (r result) failedPercent() float64 { return 100 * float64(r.failed) / float64(r.requests) }
 
+func seconds(d time.Duration) string { return fmt.Sprintf("%.2f", d.Seconds()) }
+
 // cells are the figures in the order of the page's columns.
 func (r result) cells() []string {
-	seconds := func(d time.Duration) string { return fmt.Sprintf("%.2f", d.Seconds()) }
 	return []string{
 		fmt.Sprintf("%.1f", r.failedPercent()), seconds(r.writeGap), seconds(r.p99), seconds(r.watchLag),
 		fmt.Sprint(r.lostLeases), fmt.Sprint(r.newTerms),
@@ -97,8 +98,11 @@ func (r result) cells() []string {
 
 // details has what the page omits.
 func (r result) details() string {
-	text := fmt.Sprintf("%d requests, %d redirected, %d failed (%d after a redirect); %d watches cancelled; requests were sent up to %v late",
-		r.requests, r.redirected, r.failed, r.failedAfterRedirect, r.cancelledWatches, r.clientDelay.Round(time.Millisecond))
+	return fmt.Sprintf("%d requests, %d redirected, %d failed (%d after a redirect); %d watches cancelled; requests were sent up to %v late",
+		r.requests, r.redirected, r.failed, r.failedAfterRedirect, r.cancelledWatches, r.clientDelay.Round(time.Millisecond)) + r.failureLines()
+}
+
+func (r result) failureLines() (text string) {
 	for _, cause := range slices.Sorted(maps.Keys(r.failures)) {
 		starts := r.failures[cause]
 		text += fmt.Sprintf("\n  %d sent from %.2f to %.2f s: %s", len(starts), slices.Min(starts).Seconds(), slices.Max(starts).Seconds(), cause)

@@ -9,7 +9,6 @@ import (
 	"flag"
 	"fmt"
 	"log"
-	"maps"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -24,49 +23,62 @@ var (
 	dir      = flag.String("dir", "", "an empty directory for disks and namespaces")
 	logs     = flag.String("logs", "", "the directory for the members' logs, instead of -dir")
 	loadTime = flag.Duration("load-time", 10*time.Minute, "the duration of the saturating load")
+
+	kubernetesBinaries = flag.String("kubernetes", "", "the directory of Kubernetes' programs, for the rows that need them")
 )
 
-// scenarios are the rows that run only on Orrery.
-var scenarios = map[string]func(*cluster){
-	"apply-hung": hangApply,
-	"overload":   func(c *cluster) { overload(c, *loadTime) },
+// row has one of two kinds: compare runs on both servers, and scenario only on Orrery.
+type row struct {
+	name     string
+	compare  func(*cluster) (cells []string, verdict string)
+	scenario func(*cluster)
+}
+
+func allRows() (rows []row) {
+	for _, f := range faults {
+		rows = append(rows, row{name: f.name, compare: f.run})
+	}
+	rows = append(rows, row{name: "apply-hung", scenario: hangApply},
+		row{name: "overload", scenario: func(c *cluster) { overload(c, *loadTime) }})
+	for _, f := range kubernetesFaults {
+		rows = append(rows, row{name: f.name, compare: f.runKubernetes})
+	}
+	return rows
 }
 
 func main() {
 	log.SetFlags(0)
 	flag.Parse()
-	var names []string
-	for _, f := range faults {
-		names = append(names, f.name)
-	}
-	names = append(names, slices.Sorted(maps.Keys(scenarios))...)
+	rows := allRows()
 	if *list {
-		fmt.Println(strings.Join(names, "\n"))
+		for _, r := range rows {
+			fmt.Println(r.name)
+		}
 		return
 	}
-	name := flag.Arg(0)
-	if !slices.Contains(names, name) || *server == "" || *dir == "" {
+	at := slices.IndexFunc(rows, func(r row) bool { return r.name == flag.Arg(0) })
+	if at < 0 || *server == "" || *dir == "" {
 		log.Fatal("usage: gray -server BINARY -dir DIR [FLAG...] ROW")
 	}
-	log.SetPrefix(name + ": ")
-	n, logPrefix := newNetwork(*dir), filepath.Join(cmp.Or(*logs, *dir), name)
+	rows[at].run()
+}
+
+func (r row) run() {
+	log.SetPrefix(r.name + ": ")
+	n, logPrefix := newNetwork(*dir), filepath.Join(cmp.Or(*logs, *dir), r.name)
 	orrery := prepareCluster(*server, n, logPrefix+"-orrery")
-	if scenario, found := scenarios[name]; found {
-		scenario(orrery)
+	if r.scenario != nil {
+		r.scenario(orrery)
 		return
 	}
-	f := faults[slices.Index(names, name)]
-	ours := f.run(orrery)
-	log.Print(ours.details())
-	cells := ours.cells()
+	cells, verdict := r.compare(orrery)
 	if *etcd != "" {
-		theirs := f.run(prepareCluster(*etcd, n, logPrefix+"-etcd"))
-		log.Print(theirs.details())
-		for at, cell := range theirs.cells() {
+		theirs, _ := r.compare(prepareCluster(*etcd, n, logPrefix+"-etcd"))
+		for at, cell := range theirs {
 			cells[at] += " / " + cell
 		}
 	}
-	fmt.Printf("| %s | %s | %s |\n", name, strings.Join(cells, " | "), f.verdict(ours))
+	fmt.Printf("| %s | %s | %s |\n", r.name, strings.Join(cells, " | "), verdict)
 }
 
 // run executes a program with this standard input.
