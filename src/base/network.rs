@@ -24,6 +24,8 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream},
 };
 
+use crate::dependency::dns::lookup_host;
+
 pub use listen::listen;
 pub use proxy_env::{Proxies, Proxy};
 pub use resolve::urls_equivalent;
@@ -175,8 +177,8 @@ impl Network for Sockets {
         Box::pin(async move {
             Ok(match address {
                 Address::Tcp { host, port } => {
-                    Box::new(with_nodelay(TcpStream::connect((host.as_str(), *port)).await?)?)
-                        as Stream
+                    let addresses = lookup_host(host, *port).await?;
+                    Box::new(with_nodelay(TcpStream::connect(&addresses[..]).await?)?) as Stream
                 }
                 Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
             })
@@ -200,7 +202,7 @@ async fn bind(address: &Address, reuse_port: bool) -> io::Result<Box<dyn Listene
         }
     };
     let mut last_err = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for address in tokio::net::lookup_host((host, port)).await? {
+    for address in lookup_host(host, port).await? {
         match listen(address, reuse_port) {
             Ok(listener) => {
                 let listener = TcpListener::from_std(listener)?;
@@ -228,7 +230,7 @@ impl Network for TunedSockets {
         };
         Box::pin(async move {
             let mut last_err = io::Error::from(io::ErrorKind::AddrNotAvailable);
-            for addr in tokio::net::lookup_host((host.as_str(), *port)).await? {
+            for addr in lookup_host(host, *port).await? {
                 match dial_from(local_ip, addr).await {
                     Ok(stream) => return Ok(Box::new(with_nodelay(stream)?) as Stream),
                     Err(error) => last_err = error,

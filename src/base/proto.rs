@@ -115,7 +115,8 @@ pub mod care {
         CommandHeader, Coverage, CoverageRequest, DigestRequest, HistoryIdentity, HistoryRequest,
         HistoryResponse, JoinReply, JoinRequest, KeyVersion, KindDigest, LeaveRequest, Mark,
         MemberCare, Mismatch, MomentRequest, ReportRequest, ResolveRequest, SetMembersRequest,
-        SetMembersResponse, Stamp, admin_peer_request, care_client, care_server, history_identity,
+        SetMembersResponse, StalledDependency, Stamp, admin_peer_request, care_client, care_server,
+        history_identity, stalled_dependency,
     };
 }
 

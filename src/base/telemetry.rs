@@ -12,7 +12,9 @@ pub mod traces;
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
-    fmt, panic,
+    fmt,
+    io::{self, Write},
+    panic,
     path::PathBuf,
     sync::{Arc, OnceLock},
 };
@@ -24,6 +26,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
+use crate::dependency::output::flush_all;
 pub use export::{ExportConfig, ExportError, Exporter};
 pub use histogram::{Buckets, Histogram};
 use line::LineFormat;
@@ -113,7 +116,8 @@ static SINKS: OnceLock<(Arc<Sinks>, Format)> = OnceLock::new();
 /// Initializes logging, trace export if configured, and a panic hook that aborts the process. Call
 /// once per process.
 ///
-/// Reads no environment variables. Library logs below `warn` are dropped.
+/// Reads no environment variables. Library logs below `warn` are dropped. Lines are written in the
+/// background, so call [`flush_all`] before the process ends.
 ///
 /// # Errors
 /// Fails if an output cannot be opened.
@@ -145,7 +149,7 @@ pub fn time_before(ago: std::time::Duration) -> String {
     line::timestamp(std::time::SystemTime::now().checked_sub(ago))
 }
 
-/// Logs at level `fatal`. The caller must exit the process.
+/// Logs at level `fatal`, and flushes the outputs. The caller must exit the process.
 #[track_caller]
 pub fn fatal(message: &str, fields: Map<String, Value>) {
     log_fatal(&call_site(), message, fields);
@@ -169,19 +173,16 @@ fn log_fatal(caller: &str, message: &str, mut fields: Map<String, Value>) {
         fields.insert("stacktrace".to_owned(), Value::String(trace.to_string()));
     }
     write("fatal", caller, message, &fields);
+    flush_all();
 }
 
 fn write(level: &str, caller: &str, message: &str, fields: &Map<String, Value>) {
-    let stderr;
-    let (sinks, format) = match SINKS.get() {
-        Some((sinks, format)) => (sinks.as_ref(), *format),
-        None => {
-            stderr = Sinks::stderr();
-            (&stderr, Format::Json)
-        }
-    };
-    let line = line::render(format, level, &now(), caller, message, fields);
-    sinks.write(level, line.as_bytes());
+    let render = |format| line::render(format, level, &now(), caller, message, fields);
+    match SINKS.get() {
+        Some((sinks, format)) => sinks.write(level, render(*format).as_bytes()),
+        // The error cannot be reported anywhere.
+        None => drop(io::stderr().write_all(render(Format::Json).as_bytes())),
+    }
 }
 
 fn panic_message(payload: &dyn std::any::Any) -> &str {

@@ -26,6 +26,7 @@ mod plan;
 mod prune;
 mod replay;
 mod replay_range;
+mod runtime;
 mod store;
 mod time_lookup;
 mod timeline;

@@ -10,6 +10,8 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("secrets", ""),
     ("sync", ""),
     ("proto", "types"),
+    ("compute", ""),
+    ("dependency", "proto"),
     ("text_encoding", ""),
     ("small_file", "text_encoding"),
     ("kubernetes", ""),
@@ -17,26 +19,26 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("bbolt", "fs"),
     ("encryption", "fs"),
     ("log", "types fs encryption"),
-    ("tls", "fs small_file proto"),
+    ("tls", "fs small_file proto dependency"),
     ("permissions", ""),
     ("panics", ""),
-    ("telemetry", "types permissions panics"),
+    ("telemetry", "types permissions panics dependency"),
     ("region", "types proto"),
     ("rate_limit", "types proto"),
     ("health", "types proto"),
     ("data_dir", "fs encryption types proto permissions"),
-    ("network", "fs tls permissions"),
+    ("network", "fs tls permissions dependency"),
     ("tool", "fs network proto tls duration secrets small_file"),
     ("settings", "duration"),
     ("storage", "fs encryption types panics"),
-    ("key_store", "storage data_dir encryption fs network small_file proto"),
+    ("key_store", "storage data_dir encryption fs network small_file proto dependency"),
     ("membership", CORE_PART),
     ("lease", CORE_PART),
     ("mvcc", CORE_PART),
     ("auth", CORE_PART),
     ("alarm", CORE_PART),
     ("migration", CORE_PART),
-    ("audit", "mvcc kubernetes storage types proto"),
+    ("audit", "mvcc kubernetes storage types proto dependency"),
     (
         "state_machine",
         "audit mvcc lease auth membership alarm migration region storage types proto",
@@ -54,7 +56,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     (
         "backup",
         "raft state_machine mvcc storage log encryption text_encoding secrets small_file panics \
-    types proto",
+    types proto dependency",
     ),
     ("source_client", "storage encryption proto network tls tool"),
     ("node", LOWER),
@@ -62,7 +64,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     (
         "http",
         "settings grpc health sync kubernetes secrets node proto types state_machine mvcc \
-    lease auth membership alarm watch tls telemetry",
+    lease auth membership alarm watch tls telemetry compute",
     ),
     ("cli", ALL),
     ("config", ALL),
@@ -73,7 +75,7 @@ const CORE_PART: &str = "storage types proto";
 const CORE: &str = "mvcc lease auth membership alarm migration region storage types proto";
 /// The edge imports core modules only for their error enums.
 const EDGE: &str = "sync settings node proto types state_machine mvcc lease auth membership \
-    alarm migration source_client region rate_limit watch tls telemetry";
+    alarm migration source_client region rate_limit watch tls telemetry compute";
 /// Wildcard: any module.
 pub(crate) const ALL: &str = "*";
 /// Wildcard: any module listed earlier.

@@ -1,4 +1,7 @@
-//! Findings about the backup, compaction, prefix quotas, regions and migrations.
+//! Findings about the backup, compaction, prefix quotas, regions, migrations and stalled
+//! dependencies.
+
+mod dependencies;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
@@ -45,6 +48,7 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         ));
     }
     findings.extend(cluster.observation.migrations.iter().filter_map(migration));
+    findings.extend(dependencies::check(cluster));
     findings
 }
 

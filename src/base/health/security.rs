@@ -62,8 +62,8 @@ fn audit_failures(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
     cluster.reporting().filter_map(|(member, report)| {
         let error = &report.care.as_ref()?.audit.as_ref()?.error;
         let message = format!("The audit log of {} fails: {error}.", member.name);
-        let fix = "Free space in --audit-log-dir, or correct its permissions. Until then, the member \
-                   keeps compacted revisions.";
+        let fix = "Free space in --audit-log-dir, or check its permissions and its volume. Until \
+                   then, the member keeps compacted revisions.";
         (!error.is_empty()).then(|| Finding::new(Warning, "audit-failing", message, fix))
     })
 }

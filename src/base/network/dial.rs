@@ -1,17 +1,20 @@
 //! Outgoing connections: the connect, proxy and TLS steps shared by peers, migration, discovery
 //! and the tools. Timeouts and retries are left to the callers.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration, vec};
 
 use http::Uri;
-use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use hyper_util::{
+    client::legacy::connect::{HttpConnector, dns::Name},
+    rt::TokioIo,
+};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{self, Channel, Endpoint};
 use tower::{BoxError, ServiceExt, service_fn, util::BoxCloneSyncService};
 
 use super::{Address, Network, Proxy, Sockets, Stream, tunnel};
-use crate::tls::go_error;
+use crate::{dependency::dns::lookup_host, tls::go_error};
 
 /// A TLS configuration, or `None` for plaintext.
 pub type OptionalTls = Option<Arc<ClientConfig>>;
@@ -44,6 +47,11 @@ pub async fn handshake(
     let name = ServerName::try_from(host.to_owned())
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     TlsConnector::from(config).connect(name, stream).await
+}
+
+/// Resolves a name for hyper, which sets the port.
+async fn resolve(name: Name) -> io::Result<vec::IntoIter<SocketAddr>> {
+    Ok(lookup_host(name.as_str(), 0).await?.into_iter())
 }
 
 /// Adds TLS to `stream` if configured.
@@ -95,7 +103,7 @@ impl GrpcTarget {
         // tonic would add its own TLS to an `https` endpoint, so the URL only sets the headers.
         let endpoint = Endpoint::from_static("http://unused").origin(uri.clone());
         // hyper divides the timeout among a host's addresses, so one dead address is not fatal.
-        let mut tcp = HttpConnector::new();
+        let mut tcp = HttpConnector::new_with_resolver(service_fn(resolve));
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(timeout));

@@ -23,11 +23,12 @@ use opentelemetry_sdk::{
         self as sdk, BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider, SpanData,
     },
 };
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 use tracing::{Subscriber, info, level_filters::LevelFilter, warn};
 use tracing_subscriber::{Layer, filter::Targets, registry::LookupSpan};
 
 use super::traces::{TARGET, enable};
+use crate::dependency::{Dependency, Kind};
 
 /// Maximum number of queued spans, as in etcd. Each takes a few hundred bytes.
 const QUEUE_MAX: usize = 2048;
@@ -125,12 +126,14 @@ struct SyncExporter {
     inner: SpanExporter,
     /// A dedicated runtime, which isolates the collector connection from the server.
     runtime: Arc<Runtime>,
+    collector: Dependency,
     is_failing: AtomicBool,
 }
 
 impl SyncExporter {
     fn new(address: &str) -> Result<SyncExporter, ExportError> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        // The blocking pool runs DNS lookups, which keep their thread after an export times out.
+        let runtime = Builder::new_current_thread().max_blocking_threads(1).enable_all().build()?;
         let guard = runtime.enter();
         let inner = SpanExporter::builder()
             .with_tonic()
@@ -139,7 +142,14 @@ impl SyncExporter {
             .with_retry_policy(RetryPolicy::recommended())
             .build()?;
         drop(guard);
-        Ok(SyncExporter { inner, runtime: Arc::new(runtime), is_failing: AtomicBool::new(false) })
+        let collector =
+            Dependency::new(Kind::TraceCollector, format!("the trace collector {address}"));
+        Ok(SyncExporter {
+            inner,
+            collector,
+            runtime: Arc::new(runtime),
+            is_failing: AtomicBool::new(false),
+        })
     }
 
     fn log_transition(&self, outcome: &OTelSdkResult) {
@@ -159,9 +169,13 @@ impl SyncExporter {
 impl sdk::SpanExporter for SyncExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let result = self.runtime.block_on(async {
+            let _pending = self.collector.begin();
             let result = tokio::time::timeout(EXPORT_TIMEOUT, self.inner.export(batch)).await;
             result.unwrap_or(Err(OTelSdkError::Timeout(EXPORT_TIMEOUT)))
         });
+        if result.is_err() {
+            self.collector.report("does not accept traces".to_owned());
+        }
         self.log_transition(&result);
         result
     }

@@ -1,29 +1,34 @@
-//! Log outputs.
+//! Log outputs. None of them blocks the thread that logs.
 
 use std::{
-    fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
-use crate::permissions::open_log;
+use crate::{
+    dependency::{Dependency, Kind, output::QueuedOutput},
+    permissions::open_log,
+};
 
 use super::{Options, Output, journal::Journal, line, rotate::RotatingFile};
+
+/// Bytes that may wait for each output: about 20,000 lines.
+const QUEUE_BYTES: usize = 4 << 20;
 
 /// The process's log outputs. Every line goes to all of them, even if some fail.
 pub(super) struct Sinks(Vec<Sink>);
 
 enum Sink {
-    Stderr,
-    Stdout,
-    Journal(Journal),
-    /// Opened in append mode.
-    File(File),
-    Rotated(Mutex<RotatingFile>),
+    Queued(QueuedOutput),
+    /// The journal's socket does not block. Lines that it rejects go to stderr.
+    Journal {
+        journal: Journal,
+        stderr: QueuedOutput,
+    },
 }
 
 /// An error opening an output. The message matches zap's.
@@ -38,43 +43,49 @@ impl Sinks {
     /// # Errors
     /// Fails if an output cannot be opened.
     pub(super) fn open(options: &Options) -> Result<Sinks, OpenError> {
-        let open = |output: &Output| match output {
-            Output::Stderr => Ok(Sink::Stderr),
-            Output::Stdout => Ok(Sink::Stdout),
-            Output::Journal => {
-                Journal::open().map(Sink::Journal).map_err(open_error(Path::new(Journal::SOCKET)))
-            }
-            Output::File(path) => open_log(path).map(Sink::File).map_err(open_error(path)),
-            Output::Rotated(path, rotation) => {
-                let result = RotatingFile::open(path, *rotation);
-                result.map(|file| Sink::Rotated(Mutex::new(file))).map_err(open_error(path))
-            }
-        };
-        options.outputs.iter().map(open).collect::<Result<_, _>>().map(Sinks)
-    }
-
-    /// Returns a stderr-only output, for use before the options are parsed.
-    pub(super) fn stderr() -> Sinks {
-        Sinks(vec![Sink::Stderr])
+        options.outputs.iter().map(Sink::open).collect::<Result<_, _>>().map(Sinks)
     }
 
     pub(super) fn write(&self, level: &str, line: &[u8]) {
         for sink in &self.0 {
-            // Logging errors cannot be reported anywhere.
-            let _ = match sink {
-                Sink::Stderr => io::stderr().lock().write_all(line),
-                Sink::Stdout => io::stdout().lock().write_all(line),
-                Sink::Journal(journal) => {
-                    journal.send(level, line).or_else(|_| io::stderr().lock().write_all(line))
+            match sink {
+                Sink::Queued(output) => output.push(line),
+                Sink::Journal { journal, stderr } => {
+                    journal.send(level, line).unwrap_or_else(|_| stderr.push(line));
                 }
-                Sink::File(file) => (&*file).write_all(line),
-                // Ignore poisoning: at worst, a panic leaves a partial line.
-                Sink::Rotated(file) => {
-                    file.lock().unwrap_or_else(PoisonError::into_inner).write(line)
-                }
-            };
+            }
         }
     }
+}
+
+impl Sink {
+    fn open(output: &Output) -> Result<Sink, OpenError> {
+        let stderr = || queued(Path::new("stderr"), |line| io::stderr().write_all(line));
+        Ok(Sink::Queued(match output {
+            Output::Stderr => stderr()?,
+            Output::Stdout => queued(Path::new("stdout"), |line| io::stdout().write_all(line))?,
+            Output::Journal => {
+                let journal = Journal::open().map_err(open_error(Path::new(Journal::SOCKET)))?;
+                return Ok(Sink::Journal { journal, stderr: stderr()? });
+            }
+            Output::File(path) => {
+                let mut file = open_log(path).map_err(open_error(path))?;
+                queued(path, move |line| file.write_all(line))?
+            }
+            Output::Rotated(path, rotation) => {
+                let mut file = RotatingFile::open(path, *rotation).map_err(open_error(path))?;
+                queued(path, move |line| file.write(line))?
+            }
+        }))
+    }
+}
+
+fn queued(
+    path: &Path,
+    write: impl FnMut(&[u8]) -> io::Result<()> + Send + 'static,
+) -> Result<QueuedOutput, OpenError> {
+    let dependency = Dependency::new(Kind::LogOutput, format!("the log output {}", path.display()));
+    QueuedOutput::start(dependency, QUEUE_BYTES, write).map_err(open_error(path))
 }
 
 fn open_error(path: &Path) -> impl Fn(io::Error) -> OpenError {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use rustls::pki_types::CertificateDer;
 
 use super::certificate;
+use crate::dependency::dns;
 
 /// An address verification failure. The mismatch messages match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,14 +29,12 @@ pub struct SystemResolver;
 
 impl Resolver for SystemResolver {
     async fn lookup_host(&self, name: &str) -> Vec<IpAddr> {
-        let addrs = tokio::net::lookup_host((name, 0)).await;
+        let addrs = dns::lookup_host(name, 0).await;
         addrs.into_iter().flatten().map(|addr| addr.ip()).collect()
     }
 
     async fn lookup_addr(&self, address: IpAddr) -> Vec<String> {
-        let lookup = move || dns_lookup::lookup_addr(&address);
-        let result = tokio::task::spawn_blocking(lookup).await;
-        result.into_iter().flatten().collect()
+        Vec::from_iter(dns::lookup_addr(address).await)
     }
 }
 

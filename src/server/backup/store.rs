@@ -2,6 +2,7 @@
 //! relative to the backup URL.
 
 use std::{
+    io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,6 +20,7 @@ use super::{
     Error, StoreConfig,
     client::{Client, http_status},
     encryption::Keys,
+    runtime,
 };
 use crate::storage::off_thread;
 use base::panics::contain;
@@ -80,8 +82,8 @@ impl BackupStore {
     pub(super) async fn put(&self, name: &str, body: impl Message + 'static) -> Result<(), Error> {
         let (key, owned_name) = (self.key()?, name.to_owned());
         let object = off_thread(move || key.encrypt(&owned_name, &body)).await;
-        let path = self.path(name);
-        let put = self.client.create(&path, object.clone());
+        let (client, path, sent) = (self.client.clone(), self.path(name), object.clone());
+        let put = async move { client.create(&path, sent).await };
         self.call(name, put).await.map_err(|error| match error {
             Error::Missing(_) => Error::Unreachable(format!("{}: no such bucket", self.url())),
             error => error,
@@ -128,8 +130,10 @@ impl BackupStore {
     }
 
     async fn listing(&self, dir: &str) -> Result<ListResult, Error> {
-        let path = self.path(dir);
-        let list = || async { self.client.store().await.list_with_delimiter(Some(&path)).await };
+        let list = || {
+            let (client, path) = (self.client.clone(), self.path(dir));
+            async move { client.store().await.list_with_delimiter(Some(&path)).await }
+        };
         self.retrying(|| self.call(dir, list())).await
     }
 
@@ -141,30 +145,43 @@ impl BackupStore {
 
     pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), Error> {
         let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-        let deleted = self.client.store().await.delete_stream(stream::iter(paths).boxed());
-        let deleted = deleted.filter(|res| {
-            std::future::ready(!matches!(res, Err(object_store::Error::NotFound { .. })))
-        });
-        self.call("", deleted.try_collect::<Vec<_>>()).await.map(drop)
+        let client = self.client.clone();
+        let delete = async move {
+            let deleted = client.store().await.delete_stream(stream::iter(paths).boxed());
+            let deleted = deleted.filter(|res| {
+                std::future::ready(!matches!(res, Err(object_store::Error::NotFound { .. })))
+            });
+            deleted.try_collect::<Vec<_>>().await
+        };
+        self.call("", delete).await.map(drop)
     }
 
     async fn get_raw(&self, name: &str) -> Result<Bytes, Error> {
-        let get = async { self.client.store().await.get(&self.path(name)).await?.bytes().await };
+        let (client, path) = (self.client.clone(), self.path(name));
+        let get = async move { client.store().await.get(&path).await?.bytes().await };
         self.call(name, get).await
     }
 
-    async fn call<T>(
+    async fn call<T: Send + 'static>(
         &self,
         name: &str,
-        request: impl Future<Output = object_store::Result<T>>,
+        request: impl Future<Output = object_store::Result<T>> + Send + 'static,
     ) -> Result<T, Error> {
-        let reason = match timeout(TIMEOUT, contain(request)).await {
+        let request = contain(request);
+        let request = async {
+            let outcome = match self.client.config.is_local() {
+                true => runtime::local(request).await,
+                false => runtime::remote(request).await,
+            };
+            outcome?.map_err(io::Error::other)
+        };
+        let reason = match timeout(TIMEOUT, request).await {
             Ok(Ok(Ok(resp))) => return Ok(resp),
             Ok(Ok(Err(object_store::Error::NotFound { .. }))) => {
                 return Err(Error::Missing(name.to_owned()));
             }
             Ok(Ok(Err(error))) => root_cause(&error),
-            Ok(Err(panic)) => panic.to_string(),
+            Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out after {TIMEOUT:?}"),
         };
         Err(Error::Unreachable(format!("{}: {reason}", self.url())))

@@ -19,25 +19,20 @@ mod restore;
 mod unlock;
 mod waiting;
 mod wal_dir;
+mod watchdog;
 
-use std::{
-    convert::Infallible, future::Future, net::IpAddr, path::Path, process::ExitCode, time::Duration,
-};
+use std::{convert::Infallible, net::IpAddr, path::Path, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use sd_notify::NotifyState;
 use serde_json::Map;
-use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
-    sync::mpsc,
-    time::Instant,
-};
 use tracing::{info, warn};
 
 use auto_rejoin::CheckDepth;
 use exit::{ExitAction, handle_stop, reject_diverged};
 use member::{PeerTls, Server, Tls};
 use unlock::Unlocked;
+use watchdog::{Phase, Watchdog};
 
 use crate::{
     config::{self, Address, Config, ListenUrl, Listeners, Url, Warning},
@@ -51,6 +46,7 @@ use crate::{
 };
 use base::{
     data_dir::{DataDir, Token},
+    dependency::output::flush_all,
     encryption::Keyring,
     telemetry::{self, ExportConfig, Exporter},
     tls::{self, CLIENT_PROTOCOLS, ClientTls, ServerTls},
@@ -62,13 +58,14 @@ const PEER_PROTOCOLS: &[&[u8]] = &[];
 
 /// Runs the server. An error is logged as the last line and gives exit status 1.
 pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
+    let watchdog = Watchdog::start().context("failed to install signal handlers");
     let traces = trace_exporter(&config);
     let exporter = traces.as_ref().ok().and_then(Option::as_ref);
     let outcome = match telemetry::start(&config.log, exporter) {
-        Ok(()) => traces.and_then(|traces| start(config, warnings, traces)),
+        Ok(()) => traces.and_then(|traces| start(config, warnings, traces, &watchdog?)),
         Err(error) => Err(error.into()),
     };
-    outcome.unwrap_or_else(|error| {
+    outcome.inspect(|_| flush_all()).unwrap_or_else(|error| {
         let mut fields = Map::new();
         // `{:#}` includes the chain of causes.
         fields.insert("error".to_owned(), format!("{error:#}").into());
@@ -88,7 +85,12 @@ fn offending_setting(error: &anyhow::Error) -> Option<String> {
     from_tls().or_else(from_jwt).or_else(from_config)
 }
 
-fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Result<ExitCode> {
+fn start(
+    config: Config,
+    warnings: &[Warning],
+    traces: Option<Exporter>,
+    watchdog: &Watchdog,
+) -> Result<ExitCode> {
     for warning in warnings {
         if warning.level() == telemetry::Level::Info {
             info!(about = warning.setting(), "{warning}");
@@ -107,7 +109,7 @@ fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Resu
         let quarantine =
             |keys: &Keyring, depth| auto_rejoin::quarantine_if_corrupt(&config, keys, depth);
         // Data that is set aside takes its keys along, so the next attempt needs new ones.
-        let key_store = match unlock::unlock(&config) {
+        let key_store = match unlock::unlock(&config, watchdog) {
             Ok(Unlocked::Ready(key_store)) => key_store,
             Ok(Unlocked::Stopped) => return Ok(ExitCode::SUCCESS),
             Err(_) if quarantine(&Keyring::default(), CheckDepth::Quick)? => continue,
@@ -117,7 +119,8 @@ fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Resu
         if quarantine(&keys, CheckDepth::Quick)? {
             continue;
         }
-        let action = run_member(&config, (credentials.clone(), key_store), traces.is_some());
+        let secrets = (credentials.clone(), key_store);
+        let action = run_member(&config, secrets, traces.is_some(), watchdog);
         let failure = ExitAction::Exit(ExitCode::FAILURE);
         let has_failed = action.as_ref().ok().is_none_or(|action| *action == failure);
         if has_failed && quarantine(&keys, CheckDepth::Full)? {
@@ -127,11 +130,12 @@ fn start(config: Config, warnings: &[Warning], traces: Option<Exporter>) -> Resu
             ExitAction::Corrupt if config.admin.joins() => {
                 auto_rejoin::quarantine(&config, "the member reported its data as unusable")?
             }
-            ExitAction::Corrupt | ExitAction::ExitNow => return Ok(ExitCode::FAILURE),
+            ExitAction::Corrupt => return Ok(ExitCode::FAILURE),
             ExitAction::Exit(code) => {
                 // All threads have exited, so writes that were in flight at shutdown have emitted
                 // their spans.
                 if let Some(traces) = traces {
+                    watchdog.enter(Phase::Stopping("the trace collector"));
                     traces.stop();
                 }
                 return Ok(code);
@@ -148,6 +152,7 @@ fn run_member(
     config: &Config,
     (credentials, keys): (Credentials, Option<KeyStore>),
     is_traced: bool,
+    watchdog: &Watchdog,
 ) -> Result<ExitAction> {
     let token = Token { value: &config.initial.token, is_set: config.token_is_set };
     let keyring = keys.as_ref().map(KeyStore::keyring).cloned().unwrap_or_default();
@@ -171,9 +176,13 @@ fn run_member(
     let runtime = runtime.context("cannot start the runtime")?;
     let threads = Threads::default();
     let secrets = (tls, credentials, admin::Options { keys, ..auto_rejoin::options(config)? });
-    let action = runtime.block_on(serve(config.clone(), data_dir, secrets, threads.clone()));
+    let action =
+        runtime.block_on(serve(config.clone(), data_dir, secrets, threads.clone(), watchdog));
+    watchdog.enter(Phase::Stopping("background work on the data, log or audit directory"));
     drop(runtime);
+    watchdog.enter(Phase::Stopping("the last writes to the data and log disks"));
     threads.join();
+    watchdog.enter(Phase::Files);
     action
 }
 
@@ -225,29 +234,39 @@ async fn serve(
     data_dir: DataDir,
     secrets: (Tls, Credentials, admin::Options),
     threads: Threads,
+    watchdog: &Watchdog,
 ) -> Result<ExitAction> {
-    let mut signals = signal_channel().context("failed to install signal handlers")?;
     log_config(&config, &data_dir);
     let server = tokio::select! {
-        server = member::start(config.clone(), data_dir, secrets, threads) => server?,
-        Some(signal) = signals.recv() => {
+        biased;
+        signal = watchdog.signal() => {
             info!(signal, "received signal while starting");
             return Ok(ExitAction::Exit(ExitCode::SUCCESS));
         }
+        server = member::start(config.clone(), data_dir, secrets, threads) => server?,
     };
+    watchdog.enter(Phase::Running);
     let stopped = async {
         let action = supervise(&server, &config).await;
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, server.close()).await;
         action
     };
-    let action = wait_for_shutdown(&mut signals, stopped, || server.stop()).await;
+    let action = tokio::select! {
+        action = stopped => action,
+        signal = watchdog.signal() => {
+            info!(signal, "received signal; stopping");
+            notify(&[NotifyState::Stopping]);
+            server.stop(watchdog).await;
+            ExitAction::Exit(ExitCode::SUCCESS)
+        }
+    };
     info!("member stopped");
     let (ExitAction::Rejoin, Some(members)) = (action, &config.admin.members) else {
         return Ok(action);
     };
     tokio::select! {
         wanted = Box::pin(server.wait_until_wanted(&config, members)) => wanted.map(|()| action),
-        Some(_) = signals.recv() => Ok(ExitAction::Exit(ExitCode::SUCCESS)),
+        _ = watchdog.signal() => Ok(ExitAction::Exit(ExitCode::SUCCESS)),
     }
 }
 
@@ -352,26 +371,6 @@ fn hosts(listeners: &Listeners) -> Vec<String> {
     hosts
 }
 
-/// Returns a channel that receives every SIGTERM and SIGINT.
-fn signal_channel() -> std::io::Result<mpsc::Receiver<&'static str>> {
-    // The first signal stops the member and the second exits the process, so a capacity of 2 is
-    // enough.
-    let (sender, receiver) = mpsc::channel(2);
-    for (kind, name) in [(SignalKind::terminate(), "SIGTERM"), (SignalKind::interrupt(), "SIGINT")]
-    {
-        tokio::spawn(forward(signal(kind)?, name, sender.clone()));
-    }
-    Ok(receiver)
-}
-
-async fn forward(mut signal: Signal, name: &'static str, tx: mpsc::Sender<&'static str>) {
-    while signal.recv().await.is_some() {
-        if tx.send(name).await.is_err() {
-            return;
-        }
-    }
-}
-
 /// Time allowed for closing connections gracefully after the member has stopped on its own.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -379,81 +378,5 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 fn notify(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
         warn!(%error, "failed to notify systemd");
-    }
-}
-
-/// Signals within this window count as one, because `timeout` and terminals signal both a process
-/// and its group.
-const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
-
-/// Waits for a signal, then shuts down gracefully. A second signal after [`SIGNAL_DEBOUNCE`] exits
-/// immediately.
-async fn wait_for_shutdown<S: Future<Output = ()>>(
-    signals: &mut mpsc::Receiver<&'static str>,
-    stopped: impl Future<Output = ExitAction>,
-    stop: impl FnOnce() -> S,
-) -> ExitAction {
-    tokio::select! {
-        Some(signal) = signals.recv() => info!(signal, "received signal; stopping"),
-        action = stopped => return action,
-    }
-    notify(&[NotifyState::Stopping]);
-    let first = Instant::now();
-    let second = async {
-        loop {
-            match signals.recv().await {
-                Some(signal) if first.elapsed() >= SIGNAL_DEBOUNCE => break signal,
-                Some(_) => (),
-                None => std::future::pending().await,
-            }
-        }
-    };
-    tokio::select! {
-        () = stop() => ExitAction::Exit(ExitCode::SUCCESS),
-        signal = second => {
-            warn!(signal, "received a second signal; exiting immediately");
-            ExitAction::ExitNow
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::{pending, ready};
-
-    use super::*;
-
-    const SUCCESS: ExitAction = ExitAction::Exit(ExitCode::SUCCESS);
-    const FAILURE: ExitAction = ExitAction::Exit(ExitCode::FAILURE);
-
-    /// Sends `signals` signals, 2 s apart, to a fake member and returns the exit action.
-    async fn exit_action(signals: usize, stops: bool, fails: bool) -> ExitAction {
-        let (sender, mut receiver) = mpsc::channel(2);
-        tokio::spawn(async move {
-            for _ in 0..signals {
-                sender.send("SIGTERM").await.unwrap();
-                tokio::time::sleep(Duration::from_secs(2)).await;
-            }
-            pending::<()>().await;
-        });
-        let failure = async move { if fails { ready(FAILURE).await } else { pending().await } };
-        let stop = || async move { if stops { ready(()).await } else { pending().await } };
-        wait_for_shutdown(&mut receiver, failure, stop).await
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn simultaneous_signals_count_as_one() {
-        let (sender, mut receiver) = mpsc::channel(2);
-        sender.send("SIGTERM").await.unwrap();
-        sender.send("SIGTERM").await.unwrap();
-        let stop = || tokio::time::sleep(Duration::from_secs(5));
-        assert_eq!(wait_for_shutdown(&mut receiver, pending(), stop).await, SUCCESS);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn exit_action_reflects_signals_and_failure() {
-        assert_eq!(exit_action(1, true, false).await, SUCCESS);
-        assert_eq!(exit_action(2, false, false).await, ExitAction::ExitNow);
-        assert_eq!(exit_action(0, true, true).await, FAILURE);
     }
 }

@@ -3,21 +3,33 @@
 //! A wrapped key is a random salt, followed by the data key in AES-256-GCM under a key that is
 //! derived from the line and the salt.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::{
     Error,
     master::{Base64, MasterKey, Source, WrappedKey},
 };
-use base::encryption::{DataKey, KEY_BYTES, KeyId, derive, disable_core_dumps, random_bytes};
+use base::{
+    dependency::{Dependency, Kind, single_flight::SingleFlight},
+    encryption::{DataKey, KEY_BYTES, KeyId, derive, disable_core_dumps, random_bytes},
+};
 
 /// Anything shorter is a password rather than a key, and no key stretching is done.
 const LINE_BYTES_MIN: usize = 24;
 
 const ADVICE: &str = "generate a key with `openssl rand -hex 32`";
+
+/// Time for reading the file. A hung volume has no timeout of its own.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+static READS: SingleFlight<ReadResult> = SingleFlight::new("key-file");
+
+/// The text of a key file, or why it is unreadable.
+type ReadResult = Result<Zeroizing<String>, String>;
 
 /// The content of a key file, with at least one key.
 pub(super) struct KeyFile<'a> {
@@ -27,14 +39,24 @@ pub(super) struct KeyFile<'a> {
 
 impl KeyFile<'_> {
     /// Reads a UTF-8 or UTF-16 file. Empty lines, and lines that start with `#`, are ignored.
-    pub(super) fn read(path: &Path) -> Result<KeyFile<'_>, Error> {
-        disable_core_dumps();
+    pub(super) async fn read(path: &Path) -> Result<KeyFile<'_>, Error> {
+        let (name, owned) = (format!("the key file {}", path.display()), path.to_owned());
+        let read = READS.run(Dependency::new(Kind::MasterKey, name), move || read_text(&owned));
+        let text = match timeout(READ_TIMEOUT, read).await {
+            Ok(result) => result.unwrap_or_else(|error| Err(error.to_string())),
+            Err(_) => Err(format!("could not be read within {READ_TIMEOUT:?}")),
+        };
+        KeyFile::parse(path, text)
+    }
+
+    /// Like [`KeyFile::read`], on this thread and without a timeout.
+    pub(super) fn read_blocking(path: &Path) -> Result<KeyFile<'_>, Error> {
+        KeyFile::parse(path, read_text(path))
+    }
+
+    fn parse(path: &Path, text: ReadResult) -> Result<KeyFile<'_>, Error> {
         let invalid = |reason| Error::KeyFile { path: path.to_owned(), reason };
-        let text = base::small_file::read_text(path).map_err(|error| match error.kind() {
-            std::io::ErrorKind::InvalidData => invalid(format!("not a text file; {ADVICE}")),
-            _ => invalid(base::fs::io_message(&error)),
-        })?;
-        let file = KeyFile { path, text: Zeroizing::new(text) };
+        let file = KeyFile { path, text: text.map_err(invalid)? };
         let short = file.keys().position(|key| key.len() < LINE_BYTES_MIN);
         match short {
             Some(index) => Err(invalid(format!("key {} is too short; {ADVICE}", index + 1))),
@@ -89,6 +111,14 @@ impl KeyFile<'_> {
     fn first(&self) -> &str {
         self.keys().next().expect("checked when the file was read")
     }
+}
+
+fn read_text(path: &Path) -> ReadResult {
+    disable_core_dumps();
+    base::small_file::read_text(path).map(Zeroizing::new).map_err(|error| match error.kind() {
+        std::io::ErrorKind::InvalidData => format!("not a text file; {ADVICE}"),
+        _ => base::fs::io_message(&error),
+    })
 }
 
 fn identify(key: &str) -> MasterKey {

@@ -11,6 +11,7 @@ use super::{
     master::{Base64, MasterKey, Source, WrappedKey},
 };
 use base::{
+    dependency::{Dependency, Kind},
     encryption::DataKey,
     network::dial::GrpcTarget,
     proto::kms::{
@@ -90,6 +91,8 @@ impl Kms {
         context: &str,
         request: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Error> {
+        let plugin = Dependency::new(Kind::MasterKey, format!("the KMS plugin {}", self.url));
+        let _pending = plugin.begin();
         let reason = match timeout(TIMEOUT, request).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) => match iter::successors(status.source(), |&e| e.source()).last() {

@@ -77,13 +77,13 @@ impl MasterKeys {
     /// Fails if the file cannot be read or holds no valid key.
     pub fn check_key_file(&self) -> Result<(), Error> {
         let path = self.key_file.as_ref().filter(|_| self.wrap_with == Some(Source::KeyFile));
-        path.map_or(Ok(()), |path| KeyFile::read(path).map(drop))
+        path.map_or(Ok(()), |path| KeyFile::read_blocking(path).map(drop))
     }
 
     /// Returns the key that [`MasterKeys::wrap`] would use, if encryption is on.
     pub(super) async fn current(&self) -> Result<Option<MasterKey>, Error> {
         Ok(match (self.wrap_with, &self.key_file, &self.kms) {
-            (Some(Source::KeyFile), Some(path), _) => Some(KeyFile::read(path)?.current()),
+            (Some(Source::KeyFile), Some(path), _) => Some(KeyFile::read(path).await?.current()),
             (Some(Source::Kms), _, Some(kms)) => Some(kms.current().await?),
             _ => None,
         })
@@ -92,7 +92,7 @@ impl MasterKeys {
     /// Wraps `key`, and verifies that the result can be unwrapped.
     pub(super) async fn wrap(&self, key: &DataKey) -> Result<WrappedKey, Error> {
         let wrapped = match (self.wrap_with, &self.key_file, &self.kms) {
-            (Some(Source::KeyFile), Some(path), _) => KeyFile::read(path)?.wrap(key),
+            (Some(Source::KeyFile), Some(path), _) => KeyFile::read(path).await?.wrap(key),
             (Some(Source::Kms), _, Some(kms)) => kms.wrap(key).await?,
             _ => return Err(Error::Disabled),
         };
@@ -108,7 +108,7 @@ impl MasterKeys {
         };
         match (wrapped.master.source, &self.key_file, &self.kms) {
             (Source::KeyFile, Some(path), _) => {
-                let file = KeyFile::read(path)?;
+                let file = KeyFile::read(path).await?;
                 verified(file.unwrap(wrapped)?).map_err(|reason| file.error(reason))
             }
             (Source::Kms, _, Some(kms)) => {

@@ -35,6 +35,7 @@ use super::{
 };
 use crate::{backup::BackupStore, membership::history, migration, storage::off_thread};
 use base::{
+    dependency,
     proto::care::{
         AdminPeerReply, AdminPeerRequest, CareStatusRequest, HistoryRequest, HistoryResponse,
         JoinReply, JoinRequest, KeyVersion, Mark, MemberCare, ResolveRequest, SetMembersRequest,
@@ -220,6 +221,7 @@ impl Admin {
             encryption: self.encryption.as_ref().and_then(Encryption::status),
             owner: history::owner(&snapshot).ok(),
             standby_prefix: standby.map(|standby| standby.prefix),
+            stalled: dependency::stalled(),
         }
     }
 }

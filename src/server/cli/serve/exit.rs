@@ -14,8 +14,6 @@ const REPLACE_MEMBER: &str = "remove the member and add it again with an empty d
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum ExitAction {
     Exit(ExitCode),
-    /// Exit without waiting for a graceful shutdown.
-    ExitNow,
     Restart,
     /// The member's data is no longer usable.
     Corrupt,

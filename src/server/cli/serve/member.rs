@@ -16,6 +16,7 @@ use super::{
     ports::Ports,
     waiting::Waiting,
     wal_dir::log_options,
+    watchdog::{Phase, Watchdog},
 };
 use crate::{
     config::{self, Config, Location, MembersConfig},
@@ -173,11 +174,14 @@ impl Server {
     }
 
     /// Shuts down gracefully: transfers leadership, drains in-flight requests and closes the files.
-    pub(super) async fn stop(&self) {
+    pub(super) async fn stop(&self, watchdog: &Watchdog) {
+        watchdog.enter(Phase::Stopping("the leadership transfer"));
         self.member.transfer_leadership().await;
+        watchdog.enter(Phase::Stopping("client requests in flight"));
         self.shutdown.cancel();
         self.listeners.close();
         self.listeners.wait().await;
+        watchdog.enter(Phase::Stopping("Raft, which needs the data and log disks to stop"));
         self.member.stop().await;
     }
 }

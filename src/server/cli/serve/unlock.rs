@@ -9,7 +9,7 @@ use anyhow::Context;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::{signal_channel, tls, waiting::serve_probes};
+use super::{tls, waiting::serve_probes, watchdog::Watchdog};
 use crate::{config::Config, key_store::KeyStore};
 use base::{
     data_dir::{DataDir, Token},
@@ -38,14 +38,22 @@ pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails only if the data directory, the TLS files or the ports are unusable.
-pub(super) fn unlock(config: &Config) -> anyhow::Result<Unlocked> {
+pub(super) fn unlock(config: &Config, watchdog: &Watchdog) -> anyhow::Result<Unlocked> {
     if !KeyStore::is_needed(&config.data_dir, &config.admin.master_keys) {
         return Ok(Unlocked::Ready(None));
     }
     let token = Token { value: &config.initial.token, is_set: config.token_is_set };
     let data_dir = DataDir::open(&config.data_dir, token)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let keys = runtime.context("cannot start the runtime")?.block_on(open(config, &data_dir))?;
+    let keys = runtime.context("cannot start the runtime")?.block_on(async {
+        tokio::select! {
+            keys = open(config, &data_dir) => keys.map(Some),
+            signal = watchdog.signal() => {
+                info!(signal, "received signal while starting");
+                Ok(None)
+            }
+        }
+    })?;
     let Some(keys) = keys else { return Ok(Unlocked::Stopped) };
     // A process without encryption may have left plaintext there.
     match fs::remove_dir_all(data_dir.snapshots()) {
@@ -56,8 +64,8 @@ pub(super) fn unlock(config: &Config) -> anyhow::Result<Unlocked> {
     }
 }
 
-/// Returns the keys, or `None` if a signal arrives first.
-async fn open(config: &Config, data_dir: &DataDir) -> anyhow::Result<Option<KeyStore>> {
+/// Retries until the keys are available, and serves the probes meanwhile.
+async fn open(config: &Config, data_dir: &DataDir) -> anyhow::Result<KeyStore> {
     let reason = watch::Sender::new(String::new());
     let attempt = async || {
         let error = match KeyStore::open(data_dir.path(), &config.admin.master_keys).await {
@@ -71,7 +79,7 @@ async fn open(config: &Config, data_dir: &DataDir) -> anyhow::Result<Option<KeyS
         None
     };
     if let Some(keys) = attempt().await {
-        return Ok(Some(keys));
+        return Ok(keys);
     }
     let retry = async {
         loop {
@@ -82,13 +90,5 @@ async fn open(config: &Config, data_dir: &DataDir) -> anyhow::Result<Option<KeyS
             }
         }
     };
-    let mut signals = signal_channel().context("failed to install signal handlers")?;
-    let tls = tls(config, data_dir)?.clients;
-    tokio::select! {
-        keys = serve_probes(config, tls, reason.subscribe(), retry) => keys.map(Some),
-        Some(signal) = signals.recv() => {
-            info!(signal, "received signal while starting");
-            Ok(None)
-        }
-    }
+    serve_probes(config, tls(config, data_dir)?.clients, reason.subscribe(), retry).await
 }

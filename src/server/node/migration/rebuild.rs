@@ -13,7 +13,7 @@ use std::{
 };
 
 use nix::{
-    sys::signal::{Signal, killpg},
+    sys::signal::{SigSet, SigmaskHow, Signal, killpg},
     unistd::Pid,
 };
 use tokio::{
@@ -137,7 +137,11 @@ impl SyncTask {
 async fn run(mut command: Command, dir: &Path) -> io::Result<()> {
     let mut output = tempfile::tempfile_in(dir)?;
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?);
-    let mut child = command.process_group(0).spawn()?;
+    // A member's threads block SIGTERM, which the child and its servers must not inherit.
+    let mask = SigSet::empty().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+    let child = command.process_group(0).spawn();
+    mask.thread_set_mask()?;
+    let mut child = child?;
     let mut group = KillOnDrop(child.id().map(|id| Pid::from_raw(id.cast_signed())));
     let exit = timeout(TIMEOUT, child.wait()).await;
     let status = exit.map_err(|_| io::Error::other(format!("timed out after {TIMEOUT:?}")))??;
@@ -150,4 +154,18 @@ async fn run(mut command: Command, dir: &Path) -> io::Result<()> {
     output.take(OUTPUT_BYTES).read_to_end(&mut tail)?;
     let tail = String::from_utf8_lossy(&tail).replace(char::is_control, " ");
     Err(io::Error::other(format!("{status}: {}", tail.trim())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn child_has_no_blocked_signals() {
+        SigSet::from(Signal::SIGTERM).thread_block().unwrap();
+        let mut command = Command::new("grep");
+        command.args(["-E", r"^SigBlk:\s0+$", "/proc/self/status"]);
+        run(command, tempfile::tempdir().unwrap().path()).await.unwrap();
+        assert!(SigSet::thread_get_mask().unwrap().contains(Signal::SIGTERM));
+    }
 }
