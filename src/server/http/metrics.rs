@@ -29,7 +29,7 @@ use crate::{
     node::{Freshness, Node, Quota, Status, WatchStats},
 };
 use base::{
-    metrics,
+    compute, metrics,
     sync::watch,
     telemetry::{Family, Histogram, METRICS, Registrar},
     types::{Identity, MemberId, Revision, Version},
@@ -106,7 +106,8 @@ async fn scrape(
     State((node, metrics)): State<(Node, Arc<Metrics>)>,
     headers: HeaderMap,
 ) -> Response {
-    metrics.render(&Sample::collect(&node).await, &headers)
+    let sample = Sample::collect(&node).await;
+    compute::run(move || metrics.render(&sample, &headers)).await
 }
 
 /// The gauge values of one scrape.

@@ -28,6 +28,7 @@ use crate::{
     node::{Error, Freshness, Node},
 };
 use base::{
+    compute,
     health::Observation,
     proto::{care::HistoryRequest, diagnosis::Depth, mark::now_ms},
     types::KeyRange,
@@ -85,19 +86,20 @@ async fn require_root(State(node): State<Node>, request: Request, next: Next) ->
 async fn overview(State(node): State<Node>) -> Response {
     let ((diagnosis, throughput), admin) =
         tokio::join!(Box::pin(node.diagnose(Depth::Cluster)), node.admin.overview());
-    respond(admin.map(|admin| {
+    let (identity, status) = (node.identity, node.status.current());
+    respond(admin, move |admin| {
         let observation = Observation::from_response(diagnosis, now_ms() / 1000);
         let (health, migrations) = (observation.assess(), observation.migrations);
-        let (identity, status) = (node.identity, node.status.current());
         let throughput = throughput.unwrap_or_default();
         overview::page(&PageData { identity, status, health, admin, throughput, migrations })
-    }))
+    })
+    .await
 }
 
 async fn keys(State(node): State<Node>, RawQuery(query): RawQuery) -> Response {
     let [prefix, from] = ["prefix", "from"].map(|name| parameter(query.as_deref(), name));
     let directory = node.admin.browse(prefix.clone().into(), from.into(), keys::ENTRIES_MAX).await;
-    respond(directory.map(|directory| keys::page(&prefix, &directory)))
+    respond(directory, move |directory| keys::page(&prefix, &directory)).await
 }
 
 /// Returns a query parameter, or nothing. `Query` would coerce a binary key to UTF-8.
@@ -120,16 +122,19 @@ async fn history(
 ) -> Response {
     let key = parameter(query.as_deref(), "key");
     if key.is_empty() {
-        return respond(Ok(history::page(&key, None)));
+        return Html(history::page(&key, None)).into_response();
     }
     let req = HistoryRequest { key: key.clone().into(), before };
     let resp = node.admin.history(req, Freshness::Any).await;
-    respond(resp.map(|resp| history::page(&key, Some(&resp))))
+    respond(resp, move |resp| history::page(&key, Some(&resp))).await
 }
 
-fn respond(page: Result<String, Error>) -> Response {
-    match page {
-        Ok(page) => Html(page).into_response(),
+async fn respond<T: Send + 'static>(
+    data: Result<T, Error>,
+    render: impl FnOnce(T) -> String + Send + 'static,
+) -> Response {
+    match data {
+        Ok(data) => Html(compute::run(move || render(data)).await).into_response(),
         Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
     }
 }

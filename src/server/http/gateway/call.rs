@@ -26,6 +26,7 @@ use super::{
     json_response, metadata,
 };
 use crate::grpc::for_gateway;
+use base::compute;
 
 /// The default and maximum timeout.
 const TIMEOUT_MAX: Duration = Duration::from_hours(24 * 365);
@@ -54,7 +55,9 @@ impl Call {
         let mut client = gateway.client();
         let reply = client.unary(request, method.path.clone(), RawCodec);
         let (meta, message, _) = with_deadline(deadline, reply).await?.into_parts();
-        let mut response = json_response(to_json(&decode(&method.response, message)?)?);
+        let desc = method.response.clone();
+        let json = compute::run_sized(message.len(), move || to_json(&decode(&desc, message)?));
+        let mut response = json_response(json.await?);
         metadata::to_response(&meta, response.headers_mut());
         Ok(response)
     }
@@ -96,7 +99,8 @@ impl Call {
         let body = axum::body::to_bytes(body, gateway.json_bytes_max).await.map_err(|_| {
             GatewayError::new(Code::ResourceExhausted, "grpc: received message larger than max")
         })?;
-        let message = read(method, &body)?;
+        let desc = method.request.clone();
+        let message = compute::run_sized(body.len(), move || read(&desc, &body)).await?;
         let request = self.request(message);
         Ok((self.deadline, request))
     }
@@ -125,11 +129,11 @@ async fn with_deadline<T>(
 }
 
 /// Converts a JSON body to protobuf. An empty body is an empty message.
-fn read(method: &Method, body: &[u8]) -> Result<Bytes, GatewayError> {
+fn read(desc: &MessageDescriptor, body: &[u8]) -> Result<Bytes, GatewayError> {
     if body.trim_ascii().is_empty() {
         return Ok(Bytes::new());
     }
-    let message = json::read(&method.request, body);
+    let message = json::read(desc, body);
     Ok(message.map_err(|text| GatewayError::new(Code::InvalidArgument, text))?.into())
 }
 
@@ -147,8 +151,14 @@ fn requests(
     let state = State { body: body.into_data_stream(), objects: JsonSplitter::default(), method };
     stream::unfold(state, move |mut state| async move {
         loop {
-            if let Some(object) = state.objects.next() {
-                return match json::read(&state.method.request, &object) {
+            let (mut objects, desc) = (state.objects, state.method.request.clone());
+            let parse = compute::run_sized(objects.buffered(), move || {
+                (objects.next().map(|object| json::read(&desc, &object)), objects)
+            });
+            let parsed;
+            (parsed, state.objects) = parse.await;
+            if let Some(parsed) = parsed {
+                return match parsed {
                     Ok(message) => Some((Bytes::from(message), state)),
                     Err(error) => {
                         tracing::debug!(error, "failed to parse gateway stream request");
@@ -208,13 +218,21 @@ fn lines(
 ) -> impl Stream<Item = Result<Vec<u8>, GatewayError>> + Send + 'static {
     stream::unfold(Some((messages, desc)), move |state| async move {
         let (mut messages, desc) = state?;
-        let next = with_deadline(deadline, messages.message()).await;
-        match next.and_then(|next| next.map(|message| line(&desc, message)).transpose()) {
+        match next_line(&mut messages, desc.clone(), deadline).await {
             Ok(None) => None,
             Ok(Some(line)) => Some((Ok(line), Some((messages, desc)))),
             Err(err) => Some((Err(err), None)),
         }
     })
+}
+
+async fn next_line(
+    messages: &mut Streaming<Bytes>,
+    desc: MessageDescriptor,
+    deadline: Instant,
+) -> Result<Option<Vec<u8>>, GatewayError> {
+    let Some(message) = with_deadline(deadline, messages.message()).await? else { return Ok(None) };
+    compute::run_sized(message.len(), move || line(&desc, message)).await.map(Some)
 }
 
 fn line(desc: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, GatewayError> {

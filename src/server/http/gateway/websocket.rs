@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Arity, Gateway};
+use base::compute;
 
 /// Messages read ahead of the RPC. Further messages stay in the socket.
 const READ_AHEAD: usize = 1;
@@ -92,8 +93,10 @@ async fn relay(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
     let send = async {
         let mut lines = gateway.handle(call).await.into_body().into_data_stream();
         while let Some(Ok(line)) = lines.next().await {
-            let line = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
-            if sink.send(Message::Text(line.into())).await.is_err() {
+            let text = compute::run_sized(line.len(), move || {
+                String::from_utf8_lossy(line.trim_ascii_end()).into_owned()
+            });
+            if sink.send(Message::Text(text.await.into())).await.is_err() {
                 return;
             }
         }
