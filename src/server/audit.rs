@@ -7,6 +7,7 @@ pub mod chain;
 pub mod export;
 pub mod line;
 pub mod record;
+mod stdout_copy;
 pub mod verify;
 
 use std::iter::Peekable;

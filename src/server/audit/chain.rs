@@ -17,7 +17,7 @@ use std::{
 use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::Value;
 
-use super::line::Line;
+use super::{line::Line, stdout_copy};
 
 /// A file that has reached this size is followed by a new one. The last is read at each start.
 const FILE_BYTES: u64 = 16 << 20;
@@ -139,8 +139,7 @@ impl Chain {
         file.sync_data()?;
         (self.file, self.written) = (Some((file, bytes + self.pending.len() as u64)), self.line);
         if self.to.copies_to_stdout {
-            // The files have the lines even if nobody reads the copy.
-            let _ = io::stdout().lock().write_all(&self.pending);
+            stdout_copy::print(&self.pending);
         }
         self.pending.clear();
         Ok(())

@@ -20,6 +20,7 @@ use tracing::{info, warn};
 
 use crate::{
     mvcc::{self, HashKv, compaction::Compactor},
+    node::Error,
     raft::Raft,
     settings::Settings,
     state_machine::Compaction,
@@ -45,11 +46,19 @@ struct Inner {
     state: Mutex<State>,
     /// The revision up to which physical compaction is complete.
     done: watch::Sender<Option<Revision>>,
-    /// Later revisions must not be removed yet, because the audit log lacks them.
-    removable: watch::Sender<i64>,
-    /// Signalled when a compaction waits for `removable`.
+    hold: watch::Sender<Hold>,
+    /// Signalled when a compaction waits for `hold`.
     held: Notify,
     settings: Settings,
+}
+
+/// The limit that the audit log puts on compaction.
+#[derive(Clone)]
+struct Hold {
+    /// Later revisions must not be removed yet, because the audit log lacks them.
+    removable: i64,
+    /// Why `removable` does not advance.
+    error: Option<String>,
 }
 
 #[derive(Default)]
@@ -68,8 +77,9 @@ impl Compactions {
     pub(crate) fn new(target: Option<Revision>, settings: Settings) -> Compactions {
         let (done, _) = watch::channel(None);
         let state = Mutex::new(State { target, ..State::default() });
-        let (wake, held, removable) = (Notify::new(), Notify::new(), watch::Sender::new(i64::MAX));
-        Compactions(Arc::new(Inner { wake, state, done, removable, held, settings }))
+        let (wake, held) = (Notify::new(), Notify::new());
+        let hold = watch::Sender::new(Hold { removable: i64::MAX, error: None });
+        Compactions(Arc::new(Inner { wake, state, done, hold, held, settings }))
     }
 
     /// Schedules a compaction that has been applied.
@@ -88,7 +98,27 @@ impl Compactions {
 
     /// Keeps the rows of revisions after `revision`, until a later call releases them.
     pub(crate) fn hold_after(&self, revision: i64) {
-        self.0.removable.send_if_modified(|old| mem::replace(old, revision) != revision);
+        self.0
+            .hold
+            .send_if_modified(|hold| mem::replace(&mut hold.removable, revision) != revision);
+    }
+
+    /// Records why the audit log releases no revisions, or that it does again.
+    pub(crate) fn set_hold_error(&self, error: Option<String>) {
+        self.0.hold.send_if_modified(|hold| mem::replace(&mut hold.error, error) != hold.error);
+    }
+
+    /// Waits until a failing audit log blocks a compaction at `revision`, and returns the cause.
+    pub(crate) async fn blocked(&self, revision: Revision) -> Error {
+        let mut holds = self.0.hold.subscribe();
+        loop {
+            let hold = holds.borrow_and_update();
+            if let Some(error) = hold.error.as_ref().filter(|_| hold.removable < revision.get()) {
+                return Error::Refused(format!("compaction waits for the audit log: {error}"));
+            }
+            // Cannot fail: `self` has the sender.
+            let _ = holds.changed().await;
+        }
     }
 
     /// Waits until a compaction is held up by [`Compactions::hold_after`].
@@ -174,10 +204,10 @@ impl Compactions {
         compactor: &mut Compactor,
         target: Revision,
     ) -> Result<(), mvcc::Error> {
-        if *self.0.removable.borrow() < target.get() {
+        if self.0.hold.borrow().removable < target.get() {
             self.0.held.notify_one();
             // Cannot fail: `self` has the sender.
-            let _ = self.0.removable.subscribe().wait_for(|upto| *upto >= target.get()).await;
+            let _ = self.0.hold.subscribe().wait_for(|hold| hold.removable >= target.get()).await;
         }
         let (start, is_behind) = (Instant::now(), self.is_behind());
         let mut owned = mem::take(compactor);

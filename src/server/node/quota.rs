@@ -126,13 +126,21 @@ impl Quota {
     ///
     /// # Errors
     /// Fails with [`Rejection::NoSpace`], the same error that applying the request would return.
+    /// Fails with [`Error::Refused`], and raises no alarm, if the audit log blocks compaction.
     pub async fn admit(&self, cost: u64) -> Result<(), Error> {
         if cost == 0 || self.try_reserve(cost) {
             return Ok(());
         }
-        if !self.is_alarmed() && Box::pin(self.reclaim_compacted()).await && self.try_reserve(cost)
-        {
-            return Ok(());
+        if !self.is_alarmed() {
+            match Box::pin(self.reclaim_compacted()).await {
+                Ok(()) if self.try_reserve(cost) => return Ok(()),
+                // An alarm would stop writes at all members, and outlast the fault. It is needed
+                // only once the disk fills up.
+                Err(Error::Refused(cause)) if self.estimate().fits(cost, u64::MAX) => {
+                    return Err(Error::Refused(format!("database space exceeded: {cause}")));
+                }
+                Ok(()) | Err(_) => {}
+            }
         }
         Box::pin(self.raise()).await;
         Err(Error::Rejected(Rejection::NoSpace))
@@ -240,7 +248,7 @@ impl Quota {
             || self.0.storage.sizes().on_disk >= quota - quota / DISARM_MARGIN
         {
             // The next check sees the result.
-            self.reclaim_compacted().await;
+            let _ = self.reclaim_compacted().await;
             return;
         }
         match self.propose(AlarmAction::Deactivate, self.alarm()).await {

@@ -1,17 +1,17 @@
 //! The task that writes a member's audit log, and then releases the rows that it came from.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{pin::pin, sync::atomic::Ordering, time::Duration};
 
 use tokio::{
     sync::mpsc,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tracing::{info, warn};
 
 use super::{AuditDeps, Auditor, QUEUE_MAX, QueuedEvent};
 use crate::{
     audit::{
-        self, EVENTS,
+        self, CHANGES, EVENTS,
         chain::{Chain, Destination},
         export::Exporter,
         line::Line,
@@ -21,6 +21,7 @@ use crate::{
     storage::{self, no_yield_if, off_thread},
 };
 use base::{
+    dependency::{Dependency, Kind, STALL_TIME},
     proto::mark::{format_time, now_ms},
     types::KeyRange,
 };
@@ -44,6 +45,16 @@ enum Stream {
     Events,
 }
 
+/// The result of a round of exporting.
+#[derive(PartialEq, Eq)]
+enum Export {
+    Complete,
+    /// Complete, but so slow that the log counts as behind until a later round is in time.
+    Late,
+    /// The log cannot be opened without a leader.
+    NoLeader,
+}
+
 /// Writes both streams until it is dropped.
 pub(super) async fn run(auditor: Auditor, deps: AuditDeps, events: mpsc::Receiver<QueuedEvent>) {
     tokio::join!(write_events(&auditor, &deps, events), write_changes(&auditor, &deps));
@@ -56,10 +67,10 @@ async fn write_changes(auditor: &Auditor, deps: &AuditDeps) {
     loop {
         let is_enabled = members.borrow_and_update().audit.enabled;
         let result = export(auditor, deps, &mut exporter, &mut trimmed).await;
-        if result != Ok(false) {
-            report(auditor, Stream::Changes, result.clone().err());
+        if let Ok(Export::Complete) | Err(_) = result {
+            report(auditor, deps, Stream::Changes, result.as_ref().err().cloned());
         }
-        if is_enabled || result != Ok(true) {
+        if is_enabled || result != Ok(Export::Complete) {
             sleep(INTERVAL).await;
             continue;
         }
@@ -70,31 +81,33 @@ async fn write_changes(auditor: &Auditor, deps: &AuditDeps) {
     }
 }
 
-/// Returns whether the log has all records. It has to wait for a leader before it is opened.
+/// Writes the records that the log lacks, and releases their rows.
 async fn export(
     auditor: &Auditor,
     deps: &AuditDeps,
     exporter: &mut Option<Exporter>,
     trimmed: &mut u64,
-) -> Result<bool, String> {
+) -> Result<Export, String> {
     let mut view = mvcc::View::new(deps.storage.snapshot()).map_err(|error| error.to_string())?;
     let mut exported = audit::position(view.snapshot()).map_err(|e| e.to_string())?.sequence;
-    let mut revision = view.revision();
-    if let Some(to) = deps.destination.clone().filter(|_| exported > 0) {
+    let (mut revision, mut is_late) = (view.revision(), false);
+    if let Some(to) = deps.destination.as_ref().filter(|_| exported > 0) {
         if exporter.is_none() {
             let Ok(fresh) = deps.reader.view(Freshness::Linearizable).await else {
-                return Ok(false);
+                return Ok(Export::NoLeader);
             };
             view = fresh.into_keys();
             revision = view.revision();
         }
-        let (open, dir) = (exporter.take(), to.dir.display().to_string());
+        let (open, destination, dir) = (exporter.take(), to.clone(), to.dir.display());
         let work = move || {
-            let mut exporter = open.map_or_else(|| Exporter::open(&to, &view), Ok)?;
+            let mut exporter = open.map_or_else(|| Exporter::open(&destination, &view), Ok)?;
             exporter.export(&view).map(|()| exporter)
         };
         // Yielding to writes would let the log fall behind for as long as the load lasts.
-        let result = off_thread(move || no_yield_if(true, work)).await;
+        let work = move || no_yield_if(true, work);
+        let result;
+        (result, is_late) = write(auditor, deps, Stream::Changes, work).await;
         let exporter =
             exporter.insert(result.map_err(|e| format!("cannot write changes to {dir}: {e}"))?);
         exported = exporter.sequence();
@@ -106,7 +119,36 @@ async fn export(
         deps.compactions.hold_after(revision.get());
     }
     trim(deps, trimmed, exported).await.map_err(|error| error.to_string())?;
-    Ok(true)
+    Ok(if is_late { Export::Late } else { Export::Complete })
+}
+
+/// Runs `work`, which writes to `stream`, and reports an error if it takes [`STALL_TIME`]. Returns
+/// its result, and whether it took that long. Each stream thus holds at most one thread.
+async fn write<T: Send + 'static>(
+    auditor: &Auditor,
+    deps: &AuditDeps,
+    stream: Stream,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> (T, bool) {
+    let (dir, start, mut is_late) = (&auditor.0.directory, Instant::now(), false);
+    let dependency = Dependency::new(Kind::AuditDirectory, format!("the audit directory {dir}"));
+    let mut work = pin!(off_thread(move || {
+        let _pending = dependency.begin();
+        work()
+    }));
+    loop {
+        if let Ok(result) = timeout(STALL_TIME, &mut work).await {
+            return (result, is_late);
+        }
+        is_late = true;
+        let name = match stream {
+            Stream::Changes => CHANGES,
+            Stream::Events => EVENTS,
+        };
+        let seconds = start.elapsed().as_secs();
+        let error = format!("writing {name} to {dir} is over {seconds} s behind");
+        report(auditor, deps, stream, Some(error));
+    }
 }
 
 async fn trim(deps: &AuditDeps, trimmed: &mut u64, exported: u64) -> Result<(), storage::Error> {
@@ -131,17 +173,20 @@ async fn write_events(auditor: &Auditor, deps: &AuditDeps, mut queue: mpsc::Rece
         }
         let (dropped, count) = (auditor.0.dropped.swap(0, Ordering::Relaxed), events.len() as u64);
         let (open, destination) = (chain.take(), to.clone());
-        let result = off_thread(move || append(open, &destination, &events, dropped)).await;
-        has_failed = result.is_err();
+        let work = move || append(open, &destination, &events, dropped);
+        let (result, is_late) = write(auditor, deps, Stream::Events, work).await;
+        has_failed = is_late || result.is_err();
         match result {
             Ok(open) => {
                 chain = Some(open);
-                report(auditor, Stream::Events, None);
+                if !is_late {
+                    report(auditor, deps, Stream::Events, None);
+                }
             }
             Err(error) => {
                 auditor.0.dropped.fetch_add(dropped + count, Ordering::Relaxed);
                 let error = format!("cannot write events to {}: {error}", to.dir.display());
-                report(auditor, Stream::Events, Some(error));
+                report(auditor, deps, Stream::Events, Some(error));
             }
         }
         sleep(INTERVAL).await;
@@ -181,8 +226,11 @@ fn describe(line: &mut Line<'_>, QueuedEvent { unix_ms, origin, event }: &Queued
     line.text("error", &event.error);
 }
 
-/// Keeps a stream's error for the status, and logs when it begins or ends.
-fn report(auditor: &Auditor, stream: Stream, error: Option<String>) {
+/// Keeps a stream's error for the status and for compaction, and logs when it begins or ends.
+fn report(auditor: &Auditor, deps: &AuditDeps, stream: Stream, error: Option<String>) {
+    if let Stream::Changes = stream {
+        deps.compactions.set_hold_error(error.clone());
+    }
     auditor.0.progress.send_if_modified(|progress| {
         let current = &mut progress.errors[stream as usize];
         match (&*current, &error) {

@@ -21,7 +21,8 @@ impl Quota {
     /// and continues if the caller is cancelled.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the disk has too little space to rewrite the files.
+    /// Fails on an I/O error, or if the disk has too little space to rewrite the files. Fails with
+    /// [`Error::Refused`] while a failing audit log blocks compaction.
     pub async fn defragment(&self) -> Result<(), Error> {
         let quota = self.clone();
         uncancelled(async move {
@@ -98,10 +99,13 @@ impl Quota {
         *self.0.defrag_observer.lock().expect(POISONED) = Some(Box::new(observer));
     }
 
-    /// Waits until the space of compacted revisions is reclaimed. Returns `false` if nothing is
-    /// compacted or reclaiming failed. Rewrites files at most once per compaction.
-    pub(super) async fn reclaim_compacted(&self) -> bool {
-        let Some(rev) = self.compact_revision() else { return false };
+    /// Waits until the space of any compacted revisions is reclaimed. Rewrites files at most once
+    /// per compaction.
+    ///
+    /// # Errors
+    /// Fails like [`Quota::defragment`].
+    pub(super) async fn reclaim_compacted(&self) -> Result<(), Error> {
+        let Some(rev) = self.compact_revision() else { return Ok(()) };
         let quota = self.clone();
         let task = uncancelled(async move {
             let _permit = quota.0.reclaim_lock.acquire().await.map_err(|_| Error::Stopped)?;
@@ -113,7 +117,7 @@ impl Quota {
             let result = quota.rewrite_files().await;
             result.inspect_err(|error| warn!(%error, "failed to reclaim compacted revisions"))
         });
-        task.await.is_ok()
+        task.await
     }
 
     fn compact_revision(&self) -> Option<Revision> {
