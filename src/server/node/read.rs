@@ -200,11 +200,16 @@ impl Reader {
     }
 
     /// Waits until the versions dropped by a compaction at `rev` are physically removed.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Refused`] while a failing audit log still needs them.
     pub async fn wait_compacted(&self, rev: Revision) -> Result<(), Error> {
         let mut compacted = self.compactions.done();
         let reached = compacted.wait_for(|done| done.is_some_and(|done| done >= rev));
         tokio::select! {
+            biased;
             reached = reached => reached.map(drop).map_err(|_| Error::Stopped),
+            cause = self.compactions.blocked(rev) => Err(cause),
             _ = self.raft.stopped() => Err(Error::Stopped),
         }
     }
