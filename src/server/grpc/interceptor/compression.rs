@@ -11,12 +11,14 @@ use std::{
 use axum::{BoxError, body::Body, extract::Request, response::Response};
 use bytes::{Buf, BufMut, BytesMut};
 use flate2::{Compression, read::MultiGzDecoder, write::GzEncoder};
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use hyper::body::{Body as HttpBody, Bytes, Frame};
 use tonic::Status;
 
 use super::{RpcError, frames::PREFIX};
 use crate::grpc::http_header;
+use base::compute;
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
@@ -48,12 +50,7 @@ impl Encoding {
             return request;
         }
         request.headers_mut().remove(&ENCODING);
-        request.map(|body| {
-            Body::new(MapMessages::new(body, move |flag, message| match flag {
-                COMPRESSED => Ok((0, gunzip(&message, limit)?.into())),
-                _ => Ok((flag, message)),
-            }))
-        })
+        request.map(|body| Body::new(MapMessages::new(body, Transform::Decompress { limit })))
     }
 
     pub(super) fn compress(self, mut response: Response) -> Response {
@@ -61,12 +58,39 @@ impl Encoding {
             return response;
         }
         response.headers_mut().insert(ENCODING.clone(), GZIP);
-        response.map(|body| {
-            Body::new(MapMessages::new(body, |flag, message| match message.is_empty() {
-                true => Ok((flag, message)),
-                false => Ok((COMPRESSED, gzip(&message).into())),
-            }))
-        })
+        response.map(|body| Body::new(MapMessages::new(body, Transform::Compress)))
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Transform {
+    Compress,
+    Decompress { limit: usize },
+}
+
+impl Transform {
+    /// Returns the transformed message with its prefix.
+    async fn apply(self, flag: u8, message: Bytes) -> Result<Bytes, RpcError> {
+        let bytes = message.len();
+        let work = move || {
+            let (flag, message) = match self {
+                Transform::Compress if !message.is_empty() => (COMPRESSED, gzip(&message).into()),
+                Transform::Decompress { limit } if flag == COMPRESSED => {
+                    (0, gunzip(&message, limit)?.into())
+                }
+                Transform::Compress | Transform::Decompress { .. } => (flag, message),
+            };
+            let mut framed = BytesMut::with_capacity(PREFIX + message.len());
+            framed.put_u8(flag);
+            framed.put_u32(message.len() as u32);
+            framed.put(message);
+            Ok(framed.freeze())
+        };
+        match self {
+            Transform::Compress => compute::run_sized(bytes, work).await,
+            // Even a short message may expand to the limit.
+            Transform::Decompress { .. } => compute::run(work).await,
+        }
     }
 }
 
@@ -85,38 +109,39 @@ fn gzip(message: &[u8]) -> Vec<u8> {
 }
 
 /// A body that transforms each message and its flag byte.
-struct MapMessages<F> {
+struct MapMessages {
     body: Body,
     buffer: BytesMut,
-    map: F,
+    transform: Transform,
+    /// The message that is being transformed.
+    pending: Option<BoxFuture<'static, Result<Bytes, RpcError>>>,
     done: bool,
 }
 
-impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), RpcError>> MapMessages<F> {
-    fn new(body: Body, map: F) -> MapMessages<F> {
-        MapMessages { body, buffer: BytesMut::new(), map, done: false }
+impl MapMessages {
+    fn new(body: Body, transform: Transform) -> MapMessages {
+        MapMessages { body, buffer: BytesMut::new(), transform, pending: None, done: false }
     }
 
-    /// Returns the next message, once all of it has arrived.
-    fn next_message(&mut self) -> Result<Option<Bytes>, RpcError> {
-        let Some([flag, length @ ..]) = self.buffer.first_chunk::<PREFIX>() else {
-            return Ok(None);
-        };
-        let (flag, length) = (*flag, u32::from_be_bytes(*length) as usize);
-        if self.buffer.len() - PREFIX < length {
-            return Ok(None);
+    /// Returns the next message, or `None` if not all of it has arrived.
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, RpcError>> {
+        if self.pending.is_none()
+            && let Some(&[flag, length @ ..]) = self.buffer.first_chunk::<PREFIX>()
+            && let length = u32::from_be_bytes(length) as usize
+            && self.buffer.len() - PREFIX >= length
+        {
+            self.buffer.advance(PREFIX);
+            let message = self.buffer.split_to(length).freeze();
+            self.pending = Some(Box::pin(self.transform.apply(flag, message)));
         }
-        self.buffer.advance(PREFIX);
-        let (flag, message) = (self.map)(flag, self.buffer.split_to(length).freeze())?;
-        let mut framed = BytesMut::with_capacity(PREFIX + message.len());
-        framed.put_u8(flag);
-        framed.put_u32(message.len() as u32);
-        framed.put(message);
-        Ok(Some(framed.freeze()))
+        let Some(pending) = &mut self.pending else { return Poll::Ready(Ok(None)) };
+        let message = ready!(pending.as_mut().poll(cx));
+        self.pending = None;
+        Poll::Ready(message.map(Some))
     }
 }
 
-impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), RpcError> + Unpin> HttpBody for MapMessages<F> {
+impl HttpBody for MapMessages {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -125,7 +150,7 @@ impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), RpcError> + Unpin> HttpBody for 
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         while !self.done {
-            match self.next_message() {
+            match ready!(self.poll_message(cx)) {
                 Ok(Some(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
                 Ok(None) => {}
                 Err(err) => {
