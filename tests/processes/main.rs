@@ -6,6 +6,7 @@ mod command_line;
 mod conformance;
 mod consistency;
 mod data_fixture;
+mod dependencies;
 mod gateway;
 mod links;
 mod metrics;
