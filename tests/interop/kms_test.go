@@ -120,3 +120,20 @@ func TestKMSOutagesAndKeyChanges(t *testing.T) {
 	e.expectPlanted("a")
 	e.expectNone(m, planted)
 }
+
+func TestAHungKMSPluginDelaysNoWrite(t *testing.T) {
+	t.Parallel()
+	e, p, socket := prepareEncrypted(t, 1), &plugin{keyID: "first", wrapped: map[string][]byte{}}, "@"+rand.Text()
+	m := e.Members[0]
+	m.Set("--encryption-kms", "unix:///"+socket)
+	p.start(t, socket)
+	check(t, m.Start())
+	check(t, m.Ready())
+	e.expectMasterKey("kms:first")
+
+	p.Lock()
+	defer p.Unlock()
+	e.expectStatus("dependency-stalled", "the KMS plugin")
+	e.plant("a")
+	e.expectStatus("master-key-unavailable", "the plugin did not respond")
+}
