@@ -109,8 +109,7 @@ async fn manual_failover_waits_for_operator() {
     wait_writable(&cluster, 1).await;
     // The write region's only member may campaign after a restart.
     cluster.kill(&[2]);
-    cluster.restart(&[0]).await.unwrap();
-    cluster.restart(&[2]).await.unwrap();
+    cluster.restart(&[0, 2]).await.unwrap();
     wait_leader_in(&mut west, JAPAN).await;
 }
 
