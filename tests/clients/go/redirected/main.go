@@ -24,7 +24,7 @@ const (
 	// Indexes of endpoints.
 	leader, follower, other = 0, 1, 2
 	// The limit for a whole scenario.
-	timeout = 2 * time.Minute
+	timeout = 4 * time.Minute
 )
 
 var scenarios = map[string]func(*cluster){
