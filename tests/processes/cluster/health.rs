@@ -93,12 +93,12 @@ async fn check_stalled_leader(trigger: &str, condition: &str) {
 
 #[tokio::test]
 async fn leader_with_stalled_apply_steps_down_and_redirects() {
-    check_stalled_leader("stall-apply", "apply-stalled").await;
+    Box::pin(check_stalled_leader("stall-apply", "apply-stalled")).await;
 }
 
 #[tokio::test]
 async fn leader_with_stalled_log_steps_down_and_redirects() {
-    check_stalled_leader("stall-sync", "log-stalled").await;
+    Box::pin(check_stalled_leader("stall-sync", "log-stalled")).await;
 }
 
 #[tokio::test]
