@@ -30,7 +30,7 @@ use crate::{
         error::RpcError,
         method::{self, Access, Method},
         readiness::Readiness,
-        redirect::{RedirectScope, Redirection, redirected},
+        redirect::{RedirectScope, Redirection, StreamEnd, redirected},
         require_leader, stats,
     },
     node::{self, PresentedCredentials, RequiredRole},
@@ -92,7 +92,9 @@ impl Interceptor {
         let method = &method::ALL[index];
         self.name_method(method, request.extensions_mut());
         let call = response::Call::start(self.clone(), index, request.headers());
-        let mut abort = self.abort_signal(method, request.headers());
+        let redirection = self.redirection.as_ref().filter(|_| method.kind.is_stream());
+        let stream_end = redirection.and_then(|r| r.stream_end(method, &mut request));
+        let mut abort = self.abort_signal(method, request.headers(), stream_end);
         if let Err(err) = self.check_ready(method, request.headers(), &mut abort).await {
             return call.respond(Status::from(err).into_http(), None);
         }
@@ -196,7 +198,12 @@ impl Interceptor {
     }
 
     /// Returns the abort signal, or `None` for a short-lived RPC without a deadline.
-    fn abort_signal(&self, method: &Method, headers: &HeaderMap) -> Option<AbortSignal> {
+    fn abort_signal(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+        stream_end: Option<StreamEnd>,
+    ) -> Option<AbortSignal> {
         let timeout = timeout(headers);
         if timeout.is_none() && !method.is_long_lived() {
             return None;
@@ -204,8 +211,6 @@ impl Interceptor {
         let stopped = method.is_long_lived().then(|| self.stopping.clone().cancelled_owned());
         let needs_leader = method.kind.is_stream() && require_leader::is_required(headers);
         let lost_leader = needs_leader.then(|| self.readiness.leadership.lost_leader());
-        let redirection = self.redirection.as_ref().filter(|_| method.kind.is_stream());
-        let stream_end = redirection.and_then(|r| r.stream_end(method, headers));
         Some(Box::pin(async move {
             tokio::select! {
                 () = or_pending(stopped) => RpcError::Stopped,

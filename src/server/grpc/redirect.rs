@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use http::{Extensions, HeaderMap};
+use http::{Extensions, HeaderMap, Request};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 pub(crate) use crate::node::{RedirectScope, redirected};
 use crate::{
@@ -16,12 +17,29 @@ use crate::{
         method::{Method, RedirectKind},
         require_leader,
     },
-    node::{HealthState, Node, Redirector, Service, StatusHandle},
+    node::{HealthState, Node, Redirector, Service, ServingMode, StatusHandle},
 };
-use base::telemetry::METRICS;
+use base::{proto::health::Condition, telemetry::METRICS};
 
 /// Least time for which a degraded member serves a new stream.
 const NEW_STREAM_TIME: Duration = Duration::from_millis(50);
+
+/// Time between the [`EndNotice`] and the end of the stream.
+const NOTICE_TIME: Duration = Duration::from_millis(25);
+
+/// Resolves when a stream must end.
+pub(crate) type StreamEnd = BoxFuture<'static, ()>;
+
+/// A request extension that tells the handler of a stream to send its last responses.
+#[derive(Clone, Default)]
+pub(crate) struct EndNotice(CancellationToken);
+
+impl EndNotice {
+    /// Resolves shortly before the stream is redirected, which may be never.
+    pub(crate) async fn received(&self) {
+        self.0.cancelled().await;
+    }
+}
 
 /// Redirection for the gRPC services.
 pub(crate) struct Redirection {
@@ -50,34 +68,44 @@ impl Redirection {
         })
     }
 
-    /// Returns a future that resolves when a stream must end, if it may be redirected.
-    pub(crate) fn stream_end(
+    /// Returns the end of a stream that may be redirected, and adds an [`EndNotice`] to `request`.
+    pub(crate) fn stream_end<B>(
         &self,
         method: &Method,
-        headers: &HeaderMap,
-    ) -> Option<BoxFuture<'static, ()>> {
+        request: &mut Request<B>,
+    ) -> Option<StreamEnd> {
+        let headers = request.headers();
         let kind = kind(method, headers).filter(|kind| *kind != RedirectKind::Call)?;
         let mut states = self.status.health().subscribe();
         let is_new = states.borrow().service == Service::Redirect;
         let delay = is_new.then(|| NEW_STREAM_TIME + self.redirector.next_delay());
-        // To reopen a stream, such a client logs in again. Without a leader it would retry that
-        // forever, and never report `no leader`.
-        let awaits_no_leader =
-            require_leader::is_required(headers) && credentials::has_token(headers);
+        // To reopen a stream, such a client logs in again, which this member would redirect.
+        let has_token = credentials::has_token(headers);
+        // Without a leader it would retry the login forever, and never report `no leader`.
+        let awaits_no_leader = has_token && require_leader::is_required(headers);
+        let renewals_need_apply =
+            is_new && (has_token || self.status.serving_mode() == ServingMode::Starting);
         let must_end = move |state: &HealthState| {
             let is_affected = match state.has_leader {
-                // Renewals need no apply, unless their token is new.
-                true => kind == RedirectKind::Watch || is_new,
+                // For a client with one endpoint, late events are better than none.
+                true if kind == RedirectKind::Watch => {
+                    !has_token || state.condition != Condition::Behind
+                }
+                true => renewals_need_apply,
                 false => !awaits_no_leader,
             };
             state.service == Service::Redirect && is_affected
         };
+        let notice = EndNotice::default();
+        request.extensions_mut().insert(notice.clone());
         Some(Box::pin(async move {
             if let Some(delay) = delay {
                 sleep(delay).await;
             }
             // An error means that the member has stopped, which also ends the stream.
             let _ = states.wait_for(must_end).await;
+            notice.0.cancel();
+            sleep(NOTICE_TIME).await;
             METRICS.health.redirects.inc();
         }))
     }

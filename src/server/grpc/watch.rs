@@ -18,6 +18,7 @@ use std::{
 use bytes::Bytes;
 use futures::{
     Stream, StreamExt,
+    future::OptionFuture,
     stream::{self, BoxStream},
 };
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
@@ -25,7 +26,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use self::split_stream::SplitStream;
 use crate::{
-    grpc::{consistency::ReadPolicy, credentials, header::Header, status},
+    grpc::{consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status},
     migration::Side,
     node::{
         self, Admission, Node, PresentedCredentials, Reader, RequestRouter, WatchHub, WatchSession,
@@ -105,7 +106,8 @@ impl watch_server::Watch for Watch {
             // A prefix migration may have been applied since the stream was opened.
             if is_split { Ok(()) } else { Ok(router.check_local(create)?) }
         };
-        let responses = responses((session, split), request.into_inner(), interval, fill, admit);
+        let triggers = (interval, request.extensions().get::<EndNotice>().cloned());
+        let responses = responses((session, split), request.into_inner(), triggers, fill, admit);
         Ok(Response::new(responses.boxed()))
     }
 }
@@ -141,6 +143,8 @@ struct StreamState<R, A> {
     /// `None` once the client has half-closed the stream; it still receives responses.
     requests: Option<R>,
     interval: Interval,
+    /// `None` if the stream is never redirected, or once the notice has arrived.
+    end: Option<EndNotice>,
     admit: A,
 }
 
@@ -148,7 +152,7 @@ struct StreamState<R, A> {
 fn responses<R, F, A>(
     (session, split): (WatchSession, Option<Box<SplitStream>>),
     requests: R,
-    interval: Interval,
+    (interval, end): (Interval, Option<EndNotice>),
     fill: F,
     admit: A,
 ) -> impl Stream<Item = Result<WatchResponse, Status>>
@@ -157,7 +161,7 @@ where
     F: Fn(&mut Option<ResponseHeader>),
     A: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
 {
-    let state = StreamState { session, split, requests: Some(requests), interval, admit };
+    let state = StreamState { session, split, requests: Some(requests), interval, end, admit };
     // Boxed because the state is moved several times per batch.
     let mut batches = Box::pin(stream::unfold(Some(Box::new(state)), async |state| {
         let mut state = state?;
@@ -225,6 +229,10 @@ where
                     None => self.requests = None,
                 },
                 _ = self.interval.tick() => self.session.tick(),
+                Some(()) = OptionFuture::from(self.end.as_ref().map(EndNotice::received)) => {
+                    self.end = None;
+                    self.session.prepare_resume().map_err(node::Error::from)?;
+                }
             }
         }
     }
@@ -303,7 +311,10 @@ mod tests {
             b"secret" => Err(node::Error::InvalidToken.into()),
             _ => Ok(()),
         };
-        (requests, responses((hub.open(1 << 20), None), received, interval, fill, admit).boxed())
+        (
+            requests,
+            responses((hub.open(1 << 20), None), received, (interval, None), fill, admit).boxed(),
+        )
     }
 
     fn create(key: &'static str, progress_notify: bool) -> Result<WatchRequest, Status> {

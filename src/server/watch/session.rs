@@ -64,6 +64,17 @@ impl Session {
         self.stream.tick();
     }
 
+    /// Prepares for the end of the stream. A client resumes after the last revision that it saw, so
+    /// a watcher that was idle across a compaction needs a progress notification. No other watcher
+    /// gets one, because its client may not expect a response without events.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub fn prepare_resume(&mut self) -> Result<(), Error> {
+        self.stream.prepare_resume((self.hub.inner.open)()?.compact_rev());
+        Ok(())
+    }
+
     /// Drains the buffered responses, in order.
     pub fn ready_responses(&mut self) -> VecDeque<WatchResponse> {
         self.stream.take_responses()

@@ -76,6 +76,8 @@ pub(crate) struct Stream {
     outbox: VecDeque<WatchResponse>,
     progress_requests: usize,
     interval_ended: bool,
+    /// Watchers that would resume below this revision are due a progress notification.
+    notify_below: Option<Revision>,
 }
 
 impl Stream {
@@ -98,6 +100,7 @@ impl Stream {
             outbox: VecDeque::new(),
             progress_requests: 0,
             interval_ended: false,
+            notify_below: None,
         }
     }
 
@@ -152,6 +155,11 @@ impl Stream {
     /// Ends a progress notification interval.
     pub(crate) fn tick(&mut self) {
         self.interval_ended = true;
+    }
+
+    /// Requests a progress notification for each watcher that would resume below `compact_rev`.
+    pub(crate) fn prepare_resume(&mut self, compact_rev: Option<Revision>) {
+        self.notify_below = compact_rev;
     }
 
     /// Delivers revisions from the feed until there is a response to send or the feed is empty.
@@ -426,6 +434,10 @@ impl Stream {
                     self.outbox.push_back(response(*id, Some(position)));
                 }
             }
+        }
+        if let Some(below) = self.notify_below.take().map(|below| below.min(position)) {
+            let due = self.synced.iter().filter(|(_, watcher)| watcher.resumes_at < below);
+            self.outbox.extend(due.map(|(id, _)| response(*id, Some(position))));
         }
         // Check first: this runs after every request and delivery, and the body is O(watchers).
         if self.progress_requests > 0 && self.unsynced.is_empty() {

@@ -33,6 +33,8 @@ pub(crate) struct Watcher {
     ///
     /// Not advanced while the watcher is synced: it stays at the revision where the feed took over.
     pub(crate) next: Revision,
+    /// The revision at which etcd's Go client would resume, judging by the events sent to it.
+    pub(crate) resumes_at: Revision,
     pub(crate) prev_kv: bool,
     /// Index of this watcher's last response in the current builder; arbitrary if it has none.
     pub(crate) last_part: usize,
@@ -68,6 +70,7 @@ impl Watcher {
             start,
             created_at: head,
             next: start.unwrap_or(head.next()),
+            resumes_at: start.unwrap_or(head),
             prev_kv: request.prev_kv,
             last_part: 0,
             fragment: request.fragment,
@@ -95,6 +98,7 @@ impl Watcher {
         if let Progress::WhenIdle { idle } = &mut self.progress {
             *idle = false;
         }
+        self.resumes_at = batch.revision.next();
         batch.event(i, self.prev_kv)
     }
 

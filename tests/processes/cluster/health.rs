@@ -3,8 +3,11 @@
 use std::{process::Command, time::Duration};
 
 use base::proto::etcdserverpb::{
-    PutRequest, RangeRequest, kv_client::KvClient, watch_client::WatchClient,
+    LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+    kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+    watch_request::RequestUnion,
 };
+use futures::{StreamExt, channel::mpsc, stream};
 use serde_json::Value;
 use tonic::{Code, Request, Status, transport::Channel};
 use tonic_health::pb::{
@@ -138,8 +141,56 @@ async fn require_leader_stream_is_redirected_during_an_election() {
         cluster.spawn(i);
     }
     wait_for_grpc_health(&cluster, "livez", ServingStatus::Serving).await;
-    let mut request = Request::new(futures::stream::pending());
+    let mut request = Request::new(stream::pending());
     request.metadata_mut().insert("hasleader", "true".parse().unwrap());
     let status = WatchClient::new(go_channel(&cluster, 0).await).watch(request).await.unwrap_err();
     assert_eq!(status.message(), REDIRECTED);
+}
+
+/// Without the notification, the client would resume below the compaction and lose the watch.
+#[tokio::test]
+async fn watcher_idle_across_a_compaction_gets_progress_before_redirection() {
+    let mut cluster = Cluster::start(3).await;
+    let creates = [(1, "idle"), (2, "busy")].map(|(watch_id, key)| {
+        let create = WatchCreateRequest { watch_id, key: key.into(), ..Default::default() };
+        WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+    });
+    let mut watch = WatchClient::new(go_channel(&cluster, 0).await);
+    let mut responses = watch.watch(stream::iter(creates)).await.unwrap().into_inner();
+    for _ in 0..2 {
+        assert!(responses.message().await.unwrap().unwrap().created);
+    }
+    let mut client = cluster.client(0).await;
+    let revision = client.put("busy", "", None).await.unwrap().header().unwrap().revision();
+    assert_eq!(responses.message().await.unwrap().unwrap().watch_id, 2);
+    client.put("other", "", None).await.unwrap();
+    client.compact(revision, None).await.unwrap();
+
+    cluster.kill(&[1, 2]);
+    let progress = responses.message().await.unwrap().unwrap();
+    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (1, revision + 1));
+    assert_eq!(responses.message().await.unwrap_err().message(), REDIRECTED);
+}
+
+/// A stream that ended early would drop the renewals that a distant leader has not answered yet.
+#[tokio::test]
+async fn new_keep_alive_stream_stays_on_a_member_that_reaches_the_leader() {
+    let Some(cluster) = Box::pin(one_stalling(1)).await else { return };
+    let mut client = cluster.client(2).await;
+    let id = client.lease_grant(600, None).await.unwrap().id();
+    client.put("stall-apply", "", None).await.unwrap();
+    wait_for_line(&cluster, 2, &["member health changed", "apply-stalled"]).await;
+    let leases = LeaseClient::new(go_channel(&cluster, 0).await);
+    until("ten renewals on one stream", async || {
+        let (requests, received) = mpsc::unbounded();
+        let opened = leases.clone().lease_keep_alive(received).await;
+        let mut responses = opened.map_err(|error| error.to_string())?.into_inner();
+        for _ in 0..10 {
+            requests.unbounded_send(LeaseKeepAliveRequest { id }).map_err(|e| e.to_string())?;
+            assert_eq!(responses.next().await.unwrap().map_err(|e| e.to_string())?.ttl, 600);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    })
+    .await;
 }

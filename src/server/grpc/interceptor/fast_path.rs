@@ -115,7 +115,7 @@ impl FastPath {
         let call = Call::start(self.interceptor.clone(), index, &parts.headers);
         metrics.received_bytes.inc_by(bytes as u64);
         metrics.method(index).messages_received.inc();
-        let mut abort = self.interceptor.abort_signal(&method::ALL[index], &parts.headers);
+        let mut abort = self.interceptor.abort_signal(&method::ALL[index], &parts.headers, None);
         if let Some(default) = self.default {
             parts.extensions.insert(default);
         }
