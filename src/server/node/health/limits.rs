@@ -31,6 +31,8 @@ pub(super) struct Limits {
     pub(super) stall: Duration,
     /// Delay behind the peers that degrades a member even though it makes progress.
     pub(super) lag: Duration,
+    /// Time below `lag` after which a member that does not get any closer counts as caught up.
+    pub(super) steady: Duration,
     /// Time for which a peer must have better links before leadership moves to it.
     pub(super) better_links: Duration,
     /// The first hold-down.
@@ -50,6 +52,7 @@ impl Limits {
             recovered: unit / 4,
             stall: unit,
             lag: unit * 3,
+            steady: unit * 10,
             better_links: unit * 2,
             hold_down: unit * 3,
         }

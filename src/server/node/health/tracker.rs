@@ -1,6 +1,8 @@
 //! Derives the health state from samples and reports. It has no clock and does no I/O.
 
 mod succession;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,6 +76,8 @@ struct Timers {
     starting: Timer,
     /// Nothing keeps requests from completing.
     serving: Timer,
+    /// There is a leader, and the lag is within its limit.
+    steady: Timer,
     /// No log write is slow.
     log_works: Timer,
     /// Nothing is applied.
@@ -154,7 +158,8 @@ impl Tracker {
         self.observe_successors();
         self.update_service(sample.has_caught_up);
         self.state.condition = self.condition();
-        self.state.needs_restart = self.is_log_outlier && self.timers.log.age() >= STALL_FATAL;
+        self.state.needs_restart =
+            self.is_log_outlier && self.timers.log.age() >= STALL_FATAL && self.peers_can_commit();
         self.timers.condition.observe(self.now, Some(self.state.condition as u64));
         self.timers.unhealthy.observe_if(self.now, self.state.condition != Condition::Healthy);
         self.is_checking = self.suspects_fault(sample.timing.heartbeat);
@@ -167,7 +172,10 @@ impl Tracker {
         self.timers.log.observe(self.now, self.progress.log_batch);
         let age = self.timers.log.age();
         self.slowest_log.observe(self.now, age);
-        let allowance = allowance(self.reports().map(|report| report.slowest_log_ms));
+        // A witness or learner often has other storage, and cannot replace this member.
+        let voters = self.progress.voters.iter().filter_map(|id| self.peers.get(id));
+        let reports = voters.filter(|peer| !peer.is_witness).flat_map(|peer| &peer.report);
+        let allowance = allowance(reports.map(|report| report.slowest_log_ms));
         let exceeds = |limit| allowance.is_some_and(|allowance| age >= limit + allowance);
         // The next slow write is noticed before the last one is forgiven.
         self.timers.log_works.observe_if(self.now, !exceeds(self.limits.recovered / 2));
@@ -216,13 +224,16 @@ impl Tracker {
         let trailing = self.timers.trailing.age().saturating_sub(allowance);
         let lag = self.lag.get().saturating_sub(allowance);
         let is_blocked = !self.state.has_leader || trailing >= tick / 2;
-        let has_just_started = !self.has_started && has_caught_up && !is_blocked && lag < stall;
+        self.timers.steady.observe_if(self.now, self.state.has_leader && lag < self.limits.lag);
+        let is_near = lag < stall || self.timers.steady.age() >= self.limits.steady;
+        let has_just_started = !self.has_started && has_caught_up && !is_blocked && is_near;
         self.has_started |= has_just_started;
         self.timers.starting.observe_if(self.now, !self.has_started && self.state.has_leader);
-        let must_redirect = self.timers.isolated.age() >= degraded + self.round_trip()
+        let must_redirect = self.timers.isolated.age() >= degraded + self.isolation_allowance()
             || self.timers.starting.age() >= degraded + allowance
             || trailing >= degraded
-            || lag >= if was_redirecting { stall } else { self.limits.lag }
+            || lag >= self.limits.lag
+            || (was_redirecting && !is_near)
             // A stalled log alone fails no request, but this member is about to vote for its
             // successor, and that blocks openraft's core.
             || (self.is_log_outlier && self.stall_step_down().is_some());
@@ -279,6 +290,22 @@ impl Tracker {
             || log.age() >= self.limits.recovered
             || self.progress.silence >= heartbeat + usual
             || self.has_better_connected_peer()
+    }
+
+    /// Returns the time that it takes to tell isolation from an election. A distant peer needs two
+    /// round trips to miss the leader, and one to report that.
+    fn isolation_allowance(&self) -> Duration {
+        let is_following = |peer: &&Peer| {
+            peer.contact == Contact::Prompt && peer.report.as_ref().is_some_and(|r| r.has_leader)
+        };
+        let nearest = self.peers.values().filter(is_following).map(|p| p.link.round_trip).min();
+        self.round_trip().max(nearest.unwrap_or_default() * 3)
+    }
+
+    /// Returns whether the peers with working logs are a quorum without this member.
+    fn peers_can_commit(&self) -> bool {
+        let works = |report: &HealthReport| report.log_stall_ms < millis(self.limits.stall);
+        self.is_quorum(|id| self.peers.get(&id).and_then(|p| p.report.as_ref()).is_some_and(works))
     }
 
     /// Returns by how much this member may apply later than its peers, apart from the limits.
