@@ -268,4 +268,13 @@ fn slow_follower_does_not_lengthen_the_election_timeout() {
     world.advance(30_000);
     assert!(world.machine(leader).timing().unwrap().election > before.unwrap().election);
     assert!(world.leader().is_some());
+    // It stays raised while that voter is slow, or it would alternate with the leader.
+    let election = |world: &mut World| world.machine(leader).timing().unwrap().election;
+    let raised = election(&mut world);
+    world.start_member(next(next(leader)));
+    world.advance(30_000);
+    assert_eq!(election(&mut world), raised);
+    world.set_member_latency(next(leader), 1);
+    world.advance(40_000);
+    assert!(election(&mut world) < raised);
 }

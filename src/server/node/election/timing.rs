@@ -304,6 +304,12 @@ impl ElectionTimeoutTuner {
                 _ => (!is_agreed && reports.values().flatten().any(differs)).then_some(current),
             };
         };
+        // A voter that is still slow would raise a measured timing again whenever it leads.
+        let mut times = voters.iter().filter_map(|id| self.raft.peers().sustained_round_trip(*id));
+        if !after.is_zero() && times.any(|time| time > timing.heartbeat) {
+            state.shorter = None;
+            return None;
+        }
         let since = match state.shorter {
             Some((prev, since)) if prev == timing => since,
             _ => state.shorter.insert((timing, Instant::now())).1,
