@@ -78,6 +78,8 @@ pub(crate) mod redirect {
 
     pub(crate) enum RedirectScope {}
 
+    pub(crate) type StreamEnd = Pending<()>;
+
     impl Redirection {
         pub(crate) fn scope(
             &self,
@@ -88,7 +90,11 @@ pub(crate) mod redirect {
             match *self {}
         }
 
-        pub(crate) fn stream_end(&self, _: &Method, _: &HeaderMap) -> Option<Pending<()>> {
+        pub(crate) fn stream_end<B>(
+            &self,
+            _: &Method,
+            _: &mut http::Request<B>,
+        ) -> Option<StreamEnd> {
             match *self {}
         }
 

@@ -1,8 +1,8 @@
 //! etcd's gRPC services, implemented on top of a [`Node`].
 //!
 //! Each handler validates the request, passes admission, executes it, and fills in the header.
-//! Checks common to all RPCs are in [`interceptor`]. Only [`status`] maps errors to their wire
-//! form.
+//! Checks common to all RPCs are in [`mod@interceptor`]. Only [`status`] maps errors to their
+//! wire form.
 
 mod admin;
 mod admission;
