@@ -79,6 +79,10 @@ async fn reports_failure_causes() {
 #[tokio::test]
 async fn oversized_message_fails_only_its_request() {
     let (one, two) = pair().await;
+    // Both members share this thread, which copying such messages blocks for long.
+    for node in [&one, &two] {
+        node.peers.set_idle_timeout(TIMEOUT);
+    }
     let huge = Bytes::from(vec![0; PAYLOAD_BYTES_MAX + 1]);
     let error = one.peers.call(two.id, huge, TIMEOUT).await.unwrap_err();
     assert!(matches!(error, PeerError::TooLarge { .. }) && error.is_unsent(), "{error}");
