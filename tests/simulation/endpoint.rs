@@ -172,9 +172,7 @@ pub(crate) async fn serve(node: Node, mut requests: Requests) {
             continue;
         }
         let (scope, request) = match request {
-            Request::Redirectable(timeout, request) => {
-                (Some(redirector.scope(None, timeout)), *request)
-            }
+            Request::Redirectable(timeout, request) => (redirector.scope(None, timeout), *request),
             request => (None, request),
         };
         let (node, closed) = (node.clone(), requests.closed.clone());

@@ -239,6 +239,25 @@ fn client_with_one_endpoint_outlasts_a_long_fault() {
 }
 
 #[test]
+fn member_with_a_slow_disk_serves_clients_that_have_no_other_endpoint() {
+    let (mut world, leader) = cluster(&[100]);
+    let member = next(leader);
+    world.inject(Fault::SlowDisk {
+        member,
+        disks: Disks::Data,
+        latency_ms: 700,
+        for_ms: FOREVER_MS,
+    });
+    let load = Client::new(&world, &[leader]).load(10);
+    world.spawn(async { _ = load.await });
+    world.advance(3000);
+    let client = Client::new(&world, &[member]);
+    assert!(world.block_on(client.clone().call(write(), Duration::from_secs(5))));
+    assert_eq!(client.attempts(), 17);
+    assert_eq!(world.machine(member).health().unwrap().service, Service::Redirect);
+}
+
+#[test]
 fn restarted_member_is_not_healthy_before_it_has_caught_up() {
     let (mut world, leader) = cluster(&[100]);
     let victim = next(leader);

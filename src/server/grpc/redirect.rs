@@ -63,9 +63,8 @@ impl Redirection {
         headers: &HeaderMap,
         extensions: &Extensions,
     ) -> Option<RedirectScope> {
-        (kind(method, headers)? == RedirectKind::Call).then(|| {
-            self.redirector.scope(credentials::remote(extensions), deadline::timeout(headers))
-        })
+        kind(method, headers).filter(|kind| *kind == RedirectKind::Call)?;
+        self.redirector.scope(credentials::remote(extensions), deadline::timeout(headers))
     }
 
     /// Returns the end of a stream that may be redirected, and adds an [`EndNotice`] to `request`.

@@ -13,8 +13,8 @@
 //!    the waiting work in the same poll. Calls that need no other member never get there.
 //! 3. Work without a scope, such as a background job or a call of a client that would not retry,
 //!    is neither held nor redirected.
-//! 4. A call that keeps returning may have no better endpoint. It waits longer each time, so that
-//!    its client does not run out of attempts before the member recovers.
+//! 4. A call that keeps returning may have no better endpoint. A member that only lags serves it.
+//!    Any other delays it longer, so that its client's attempts last until the member recovers.
 
 mod attempts;
 
@@ -90,13 +90,32 @@ impl Redirector {
     }
 
     /// Returns the scope for a call that arrives now from `client`, with the client's `timeout`.
-    pub fn scope(&self, client: Option<SocketAddr>, timeout: Option<Duration>) -> RedirectScope {
-        RedirectScope(Arc::new(Call {
-            redirector: self.clone(),
-            client,
-            deadline: timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
-            effects: AtomicU32::new(0),
-        }))
+    /// Returns `None` if the call should wait for this member instead (invariant 4).
+    pub fn scope(
+        &self,
+        client: Option<SocketAddr>,
+        timeout: Option<Duration>,
+    ) -> Option<RedirectScope> {
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        if deadline.is_some_and(|deadline| self.stop_redirecting(client, deadline)) {
+            return None;
+        }
+        let call = Call { redirector: self.clone(), client, deadline, effects: AtomicU32::new(0) };
+        Some(RedirectScope(Arc::new(call)))
+    }
+
+    /// Forgets a call that keeps returning, if this member can complete it. Returns whether it did.
+    fn stop_redirecting(&self, client: Option<SocketAddr>, deadline: Instant) -> bool {
+        let state = self.0.health.state();
+        if state.service != Service::Redirect || !state.is_progressing {
+            return false;
+        }
+        let mut attempts = self.attempts();
+        let keeps_returning = attempts.get(client, deadline) >= SHORT_DELAYS;
+        if keeps_returning {
+            attempts.take(client, deadline);
+        }
+        keeps_returning
     }
 
     /// Returns the delay before the next redirection.

@@ -28,6 +28,8 @@ pub struct HealthState {
     pub service: Service,
     /// The leader responds or, on the leader, a quorum does. Leases can then be renewed.
     pub has_leader: bool,
+    /// The member applies its leader's entries soon enough for requests to complete, though slowly.
+    pub is_progressing: bool,
     /// The log has been stalled for so long, while the peers' logs work, that a restart is advised.
     pub needs_restart: bool,
 }
@@ -237,6 +239,10 @@ impl Tracker {
             // A stalled log alone fails no request, but this member is about to vote for its
             // successor, and that blocks openraft's core.
             || (self.is_log_outlier && self.stall_step_down().is_some());
+        // After a restart, the lag is known only once it has been observed for that long.
+        let is_lag_known = self.has_started || self.timers.starting.age() >= self.limits.steady;
+        self.state.is_progressing =
+            self.state.has_leader && trailing < stall && is_lag_known && lag < self.limits.lag * 2;
         let is_serving = self.has_started && !is_blocked && !must_redirect;
         self.timers.serving.observe_if(self.now, is_serving);
         let has_recovered = has_just_started || self.timers.serving.age() >= recovered;

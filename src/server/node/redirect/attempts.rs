@@ -1,7 +1,7 @@
 //! Recognizes the retries of a redirected call.
 //!
 //! A retry has no marker, but it arrives on the same connection and with the same deadline. So do
-//! different calls that share a context. Such a mistake only lengthens the delay of a redirection.
+//! different calls that share a context. Such a mistake delays one of them.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -14,9 +14,12 @@ const TOLERANCE: Duration = Duration::from_millis(10);
 /// Number of calls at which all are forgotten (about 2 MiB). Most never return.
 const CALLS_MAX: usize = 16_384;
 
-/// The number of redirections of each call, by client address and deadline.
+/// A call's client address and deadline.
+type Key = (Option<SocketAddr>, Instant);
+
+/// The number of redirections of each call.
 #[derive(Default)]
-pub(super) struct Attempts(BTreeMap<(Option<SocketAddr>, Instant), u32>);
+pub(super) struct Attempts(BTreeMap<Key, u32>);
 
 impl Attempts {
     pub(super) fn insert(&mut self, client: Option<SocketAddr>, deadline: Instant, count: u32) {
@@ -26,13 +29,21 @@ impl Attempts {
         self.0.insert((client, deadline), count);
     }
 
+    /// Returns the call's count, or 0 if it is new.
+    pub(super) fn get(&self, client: Option<SocketAddr>, deadline: Instant) -> u32 {
+        self.find(client, deadline).map_or(0, |key| self.0[&key])
+    }
+
     /// Removes the call and returns its count, or 0 if it is new.
     pub(super) fn take(&mut self, client: Option<SocketAddr>, deadline: Instant) -> u32 {
+        self.find(client, deadline).and_then(|key| self.0.remove(&key)).unwrap_or(0)
+    }
+
+    fn find(&self, client: Option<SocketAddr>, deadline: Instant) -> Option<Key> {
         let first = deadline.checked_sub(TOLERANCE).unwrap_or(deadline);
         let last = deadline.checked_add(TOLERANCE).unwrap_or(deadline);
         let similar = self.0.range((client, first)..=(client, last));
-        let key = similar.max_by_key(|(_, count)| **count).map(|(key, _)| *key);
-        key.and_then(|key| self.0.remove(&key)).unwrap_or(0)
+        similar.max_by_key(|(_, count)| **count).map(|(key, _)| *key)
     }
 }
 
