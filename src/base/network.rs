@@ -166,7 +166,7 @@ impl Tls {
     }
 }
 
-pub type Provider<T> = Arc<dyn Fn() -> Arc<T> + Send + Sync>;
+pub type Provider<T> = Arc<dyn Fn() -> BoxFuture<'static, Arc<T>> + Send + Sync>;
 
 /// The operating system's sockets.
 #[derive(Clone, Copy, Debug, Default)]

@@ -28,14 +28,16 @@ use std::{
     sync::Arc,
 };
 
+use futures::future::BoxFuture;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, crypto::CryptoProvider};
 
+use crate::dependency::{Dependency, Kind};
 pub use allowed_names::AllowList;
 use build::{client_config, server_config};
 pub use ca_set::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, have_common_ca};
 pub use client::{DialFlags, DialTls};
 pub use expiring::{Expiring, Expiry};
-pub use expiry::file_expiry;
+pub use expiry::{file_expiries, file_expiry};
 pub use generate::{CertificateAuthority, Usage, covers_hosts};
 pub use go_errors::go_error;
 pub use identity::{NameSource, UriPrefix};
@@ -213,8 +215,8 @@ impl ServerTls {
     }
 
     /// Returns the configuration for the next handshake, from the last valid version of the files.
-    pub fn current(&self) -> Arc<ServerConfig> {
-        self.0.current()
+    pub fn current(&self) -> BoxFuture<'static, Arc<ServerConfig>> {
+        Box::pin(Arc::clone(&self.0).current())
     }
 }
 
@@ -237,8 +239,8 @@ impl ClientTls {
     }
 
     /// Returns the configuration for the next handshake, from the last valid version of the files.
-    pub fn current(&self) -> Arc<ClientConfig> {
-        self.0.current()
+    pub fn current(&self) -> BoxFuture<'static, Arc<ClientConfig>> {
+        Box::pin(Arc::clone(&self.0).current())
     }
 }
 
@@ -289,6 +291,10 @@ impl Versions {
             Versions::Only13 => vec![&rustls::version::TLS13],
         }
     }
+}
+
+fn files_dependency() -> Dependency {
+    Dependency::new(Kind::TlsFiles, "the volume of the TLS files")
 }
 
 fn provider() -> Arc<CryptoProvider> {

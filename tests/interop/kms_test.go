@@ -23,6 +23,8 @@ type plugin struct {
 	keyID string
 	// isLossy makes it return other bytes than it was given.
 	isLossy bool
+	// delay is added to each status call.
+	delay   time.Duration
 	wrapped map[string][]byte
 	server  *kms.GRPCService
 }
@@ -30,6 +32,7 @@ type plugin struct {
 func (p *plugin) Status(context.Context) (*kms.StatusResponse, error) {
 	p.Lock()
 	defer p.Unlock()
+	time.Sleep(p.delay)
 	return &kms.StatusResponse{Version: "v2", Healthz: "ok", KeyID: p.keyID}, nil
 }
 
@@ -121,7 +124,7 @@ func TestKMSOutagesAndKeyChanges(t *testing.T) {
 	e.expectNone(m, planted)
 }
 
-func TestAHungKMSPluginDelaysNoWrite(t *testing.T) {
+func TestASlowOrHungKMSPluginDelaysNoWrite(t *testing.T) {
 	t.Parallel()
 	e, p, socket := prepareEncrypted(t, 1), &plugin{keyID: "first", wrapped: map[string][]byte{}}, "@"+rand.Text()
 	m := e.Members[0]
@@ -132,8 +135,14 @@ func TestAHungKMSPluginDelaysNoWrite(t *testing.T) {
 	e.expectMasterKey("kms:first")
 
 	p.Lock()
-	defer p.Unlock()
+	p.delay = 6 * time.Second
+	p.Unlock()
 	e.expectStatus("dependency-stalled", "the KMS plugin")
+	e.plant("slow")
+
+	p.Lock()
+	defer p.Unlock()
+	p.delay = 0
 	e.plant("a")
 	e.expectStatus("master-key-unavailable", "the plugin did not respond")
 }

@@ -1,27 +1,46 @@
 //! Reloads a TLS configuration when any of its files changes.
+//!
+//! The files may be on a volume that hangs, so they are checked on a thread that nothing joins.
 
 use std::{
     os::unix::fs::MetadataExt,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
 };
 
+use futures::FutureExt;
+use tokio::{
+    sync::{Mutex, oneshot, watch},
+    time::timeout,
+};
 use tracing::{info, warn};
 
-use super::Error;
+use super::{Error, files_dependency};
+
+/// Time after which a handshake proceeds with the loaded configuration.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Build<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
 pub(super) struct Reloader<T> {
     paths: Vec<PathBuf>,
     build: Build<T>,
-    state: Mutex<State<T>>,
+    config: watch::Sender<Arc<T>>,
+    /// Locked during a check, which limits them to one thread.
+    last_check: Arc<Mutex<Check>>,
+    /// The current or last check exceeded [`CHECK_TIMEOUT`], so handshakes do not wait.
+    is_slow: AtomicBool,
 }
 
-struct State<T> {
+struct Check {
+    started: Instant,
     /// File stamps at the last load attempt, whether or not it succeeded.
     stamps: Vec<Stamp>,
-    config: Arc<T>,
 }
 
 /// Identifies a version of a file by inode, size, mtime and ctime; `None` if it does not exist.
@@ -30,31 +49,63 @@ struct State<T> {
 /// rotated by switching a symlink.
 type Stamp = Option<(u64, u64, (i64, i64), (i64, i64))>;
 
-impl<T> Reloader<T> {
+impl<T: Send + Sync + 'static> Reloader<T> {
     pub(super) fn new(paths: Vec<PathBuf>, build: Build<T>) -> Result<Reloader<T>, Error> {
         // Stamp before reading, so that a concurrent change triggers another reload.
-        let stamps = stamps(&paths);
-        let config = Arc::new(build()?);
-        Ok(Reloader { paths, build, state: Mutex::new(State { stamps, config }) })
+        let check = Check { started: Instant::now(), stamps: stamps(&paths) };
+        let config = watch::Sender::new(Arc::new(build()?));
+        let last_check = Arc::new(Mutex::new(check));
+        Ok(Reloader { paths, build, config, last_check, is_slow: AtomicBool::new(false) })
     }
 
     /// Returns the configuration, reloading it if the files changed. Keeps the previous one if they
-    /// are invalid, for example when the certificate is updated before its key.
-    pub(super) fn current(&self) -> Arc<T> {
-        // Ignore poisoning: the state is consistent between any two statements.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let stamps = stamps(&self.paths);
-        if stamps != state.stamps {
-            state.stamps = stamps;
-            match (self.build)() {
-                Ok(config) => {
-                    state.config = Arc::new(config);
-                    info!(paths = ?self.paths, "reloaded TLS files");
-                }
-                Err(error) => warn!(%error, "failed to reload TLS files; keeping old ones"),
-            }
+    /// do not respond or are invalid, for example when the certificate is updated before its key.
+    pub(super) async fn current(self: Arc<Self>) -> Arc<T> {
+        let check = Arc::clone(&self).check();
+        if self.is_slow.load(Ordering::Relaxed) {
+            // Starts a check for later handshakes, unless one is running.
+            check.now_or_never();
+        } else if timeout(CHECK_TIMEOUT, check).await.is_err() {
+            self.is_slow.store(true, Ordering::Relaxed);
         }
-        Arc::clone(&state.config)
+        Arc::clone(&self.config.borrow())
+    }
+
+    /// Waits for a check that starts after this call. Concurrent calls share one.
+    async fn check(self: Arc<Self>) {
+        let requested = Instant::now();
+        let mut check = Arc::clone(&self.last_check).lock_owned().await;
+        if check.started > requested {
+            return;
+        }
+        let (finish, finished) = oneshot::channel::<()>();
+        let spawned = thread::Builder::new().name("tls-reload".to_owned()).spawn(move || {
+            let _pending = files_dependency().begin();
+            check.started = Instant::now();
+            self.reload(&mut check.stamps);
+            self.is_slow.store(check.started.elapsed() >= CHECK_TIMEOUT, Ordering::Relaxed);
+            drop((check, finish));
+        });
+        match spawned {
+            Ok(_) => _ = finished.await,
+            Err(error) => warn!(%error, "failed to reload TLS files; keeping old ones"),
+        }
+    }
+
+    /// Loads the files unless they still have the stamps `known`.
+    fn reload(&self, known: &mut Vec<Stamp>) {
+        let stamps = stamps(&self.paths);
+        if stamps == *known {
+            return;
+        }
+        *known = stamps;
+        match (self.build)() {
+            Ok(config) => {
+                self.config.send_replace(Arc::new(config));
+                info!(paths = ?self.paths, "reloaded TLS files");
+            }
+            Err(error) => warn!(%error, "failed to reload TLS files; keeping old ones"),
+        }
     }
 }
 

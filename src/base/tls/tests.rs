@@ -88,7 +88,7 @@ fn handshake(server: &ServerTls, client: &ClientTls) -> Result<(Option<Vec<u8>>,
 
 /// Completes a handshake, sends a byte and returns the client connection.
 fn connect(server: &ServerTls, client: &ClientTls) -> Result<ClientConnection, String> {
-    connect_with(server.current(), client.current())
+    connect_with(block_on(server.current()), block_on(client.current()))
 }
 
 fn connect_with(
@@ -121,6 +121,10 @@ fn connect_with(
 
 /// A resumed session presents no certificate, so resumption readmits a client or peer whose
 /// certificate has since expired or been revoked.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(future)
+}
+
 #[test]
 fn disables_session_resumption() {
     let pki = TestPki::new();
@@ -128,7 +132,8 @@ fn disables_session_resumption() {
         let mut files = pki.files(pki.issue("peer", Usage::Both));
         files.protocol.versions = versions;
         let (server, client) = (ServerTls::load(&files, &[]), ClientTls::load(&files, &[]));
-        let (server, client) = (server.unwrap().current(), client.unwrap().current());
+        let (server, client) =
+            (block_on(server.unwrap().current()), block_on(client.unwrap().current()));
         // Each side must disable resumption independently of the other.
         let (mut lax_server, mut lax_client) = ((*server).clone(), (*client).clone());
         lax_server.session_storage = rustls::server::ServerSessionMemoryCache::new(16);
@@ -239,7 +244,10 @@ fn reloads_changed_files() {
     let server = ServerTls::load(&files, &[]).unwrap();
     let client = ClientTls::load(&files, &[]).unwrap();
     let (_, before) = handshake(&server, &client).unwrap();
-    assert!(Arc::ptr_eq(&server.current(), &server.current()), "nothing changed");
+    assert!(
+        Arc::ptr_eq(&block_on(server.current()), &block_on(server.current())),
+        "nothing changed"
+    );
     pki.issue("peer", Usage::Both);
     let (_, after) = handshake(&server, &client).unwrap();
     assert_ne!(before, after);

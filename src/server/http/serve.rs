@@ -118,7 +118,7 @@ const HEADER_LINES_MAX: usize = 4096;
 
 /// Returns the TLS config for each new connection, so that renewed certificates apply immediately.
 /// It offers `h2`, which gRPC clients require, and `http/1.1`.
-pub type TlsSource = Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
+pub type TlsSource = Arc<dyn Fn() -> BoxFuture<'static, Arc<ServerConfig>> + Send + Sync>;
 
 /// A bound socket.
 pub enum Listener {
@@ -321,7 +321,7 @@ impl Server {
         let handshake = async {
             let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
             server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
-            start.into_stream(tls()).await
+            start.into_stream(tls().await).await
         };
         let handshake = tokio::select! {
             handshake = timeout(HANDSHAKE_TIMEOUT, handshake) => handshake,

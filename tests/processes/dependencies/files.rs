@@ -1,7 +1,10 @@
-//! Log outputs, the backup directory and the key file.
+//! Log outputs, the backup directory, the key file and TLS files.
+
+use std::fs;
 
 use super::member::{Fault, Member};
 use crate::cluster::listed::until;
+use testkit::members::Setup;
 
 /// Checks that the member serves, names the dependency, and stops in order during `fault`.
 async fn tolerates(mut member: Member, fault: Fault, expected: &[&str]) -> Member {
@@ -68,4 +71,22 @@ async fn tolerates_full_backup_directory() {
 async fn tolerates_hung_key_file() {
     let member = Member::start("/secret", &["--encryption-key-file=DIR/secret"]).await;
     tolerates(member, Fault::Hung, &["/secret has not responded"]).await;
+}
+
+#[tokio::test]
+async fn tolerates_hung_and_slow_tls_files() {
+    for fault in [Fault::Hung, Fault::Slow] {
+        let mut member = Member::prepare_from(Setup::secure(1), "/certs/", &[]);
+        member.cluster.restart(&[0]).await.unwrap();
+        // The next handshake then reads the file.
+        let file = member.certificates.as_ref().unwrap().join("server.crt");
+        fs::write(&file, fs::read(&file).unwrap()).unwrap();
+        tolerates(member, fault, &["m0: the volume of the TLS files"]).await;
+    }
+}
+
+#[tokio::test]
+async fn tolerates_slow_key_file() {
+    let member = Member::start("/secret", &["--encryption-key-file=DIR/secret"]).await;
+    tolerates(member, Fault::Slow, &["/secret", "not respond"]).await;
 }

@@ -1,6 +1,6 @@
 //! A single member that runs with the preload library `faults.c`.
 
-use std::{fs, os::unix::fs::symlink, time::Duration};
+use std::{fs, os::unix::fs::symlink, path::PathBuf, time::Duration};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -28,19 +28,26 @@ pub(super) enum Fault {
 pub(super) struct Member {
     pub(super) cluster: Cluster,
     pub(super) dir: TempDir,
+    /// The directory of the TLS files, if any.
+    pub(super) certificates: Option<PathBuf>,
 }
 
 impl Member {
     /// Prepares a member whose faults affect paths that contain `path`. In `flags`, `DIR` stands
     /// for a directory that has a key in the file `secret`.
     pub(super) fn prepare(path: &str, flags: &[&str]) -> Member {
-        let (dir, mut setup) = (tempfile::tempdir().unwrap(), Setup::new(1));
+        Member::prepare_from(Setup::new(1), path, flags)
+    }
+
+    /// Like [`Member::prepare`], and adds to the flags of `setup`.
+    pub(super) fn prepare_from(mut setup: Setup, path: &str, flags: &[&str]) -> Member {
+        let (dir, certificates) = (tempfile::tempdir().unwrap(), setup.certificates());
         let root = dir.path().to_str().unwrap();
         let library = format!("{root}/faults.so");
         let arguments = ["-shared", "-fPIC", "-o", &library, "-xc", "-", "-ldl"];
         tool::run_with_input("cc", &arguments, include_str!("faults.c")).unwrap();
         fs::write(dir.path().join("secret"), "0123456789abcdef".repeat(4)).unwrap();
-        setup.flags = flags.iter().map(|flag| flag.replace("DIR", root)).collect();
+        setup.flags.extend(flags.iter().map(|flag| flag.replace("DIR", root)));
         let environment = [
             ("LD_PRELOAD", &*library),
             ("FAULT_PATH", path),
@@ -50,7 +57,7 @@ impl Member {
             ("TOKIO_WORKER_THREADS", "1"),
         ];
         setup.environment = environment.map(|(name, value)| (name.into(), value.into())).into();
-        Member { cluster: setup.prepare(), dir }
+        Member { cluster: setup.prepare(), dir, certificates }
     }
 
     /// Like [`Member::prepare`], and waits until the member is ready.
@@ -78,6 +85,10 @@ impl Member {
     pub(super) async fn run(&self, command: &str) -> Result<String, String> {
         let mut orrery = Command::new(testkit::orrery());
         orrery.args(command.split(' ')).args(["--endpoints", &self.cluster.endpoint(0)]);
+        if let Some(dir) = &self.certificates {
+            let flags = ["--cacert=ca.crt", "--cert=etcdclient.crt", "--key=etcdclient.key"];
+            orrery.current_dir(dir).args(flags);
+        }
         let output = orrery.env_clear().output().await.unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         let text = Vec::from_iter(text.split_whitespace()).join(" ");

@@ -77,7 +77,7 @@ fn rejects_cert_without_matching_key() {
             let wrong_key = rustls::sign::CertifiedKey::new(read(name).cert, read(other).key);
             let wrong_key = Arc::new(rustls::sign::SingleCertAndKey::from(wrong_key));
             let config = config.clone().with_client_cert_resolver(wrong_key);
-            let err = connect_with(server.current(), Arc::new(config)).err().unwrap();
+            let err = connect_with(block_on(server.current()), Arc::new(config)).err().unwrap();
             assert!(err.starts_with("server: "), "{name} {versions:?}: {err}");
         }
     }

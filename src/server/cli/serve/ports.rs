@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use axum::Router;
+use futures::FutureExt;
 use nix::sys::resource::{Resource, getrlimit};
 use prometheus_client::registry::Registry;
 use rustls::ServerConfig;
@@ -113,12 +114,13 @@ impl Ports {
         listeners: &TaskTracker,
         shutdown: &CancellationToken,
     ) {
-        let without_alpn = |tls: ServerTls| {
-            let mut config = ServerConfig::clone(&tls.current());
+        let without_alpn = |config: Arc<ServerConfig>| {
+            let mut config = ServerConfig::clone(&config);
             config.alpn_protocols.clear();
             Arc::new(config)
         };
-        let tls = tls.map(|tls| Arc::new(move || without_alpn(tls.clone())) as TlsSource);
+        let tls =
+            tls.map(|tls| Arc::new(move || tls.current().map(without_alpn).boxed()) as TlsSource);
         let config = http::HttpConfig { is_get_only: true, ..(&config.settings).into() };
         for port in self.bound {
             let service = |is_secure| {

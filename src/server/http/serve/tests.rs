@@ -78,7 +78,7 @@ fn certificates() -> (TlsSource, rcgen::Certificate) {
         .unwrap();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let config = Arc::new(config);
-    (Arc::new(move || Arc::clone(&config)), signed.cert)
+    (Arc::new(move || Box::pin(std::future::ready(Arc::clone(&config)))), signed.cert)
 }
 
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
@@ -162,7 +162,7 @@ fn mutual_tls(name: Option<&str>) -> (TlsSource, rustls::ClientConfig) {
         .with_client_auth_cert(vec![client.der().clone()], der(&client_key))
         .unwrap();
     let server = Arc::new(server);
-    (Arc::new(move || Arc::clone(&server)), client)
+    (Arc::new(move || Box::pin(std::future::ready(Arc::clone(&server)))), client)
 }
 
 #[tokio::test]

@@ -10,7 +10,6 @@ use super::Admin;
 use crate::{
     alarm::Kind,
     node::{Freshness, admin_rpc::AdminRpcError},
-    storage::off_thread,
 };
 use base::{
     proto::{
@@ -46,9 +45,7 @@ impl Admin {
             member: Some(row.member.clone()),
             labels: Some(members.labels(MemberId(row.member.id)).clone()),
         });
-        let files = ctx.options.certificates.clone();
-        let expiry = |(flag, path): (&str, std::path::PathBuf)| tls::file_expiry(flag, &path);
-        let certificates = off_thread(move || files.into_iter().filter_map(expiry).collect()).await;
+        let certificates = tls::file_expiries(ctx.options.certificates.clone()).await;
         let (care, (changes, leader_age)) = (self.local_status(), self.activity.leader_changes());
         let (disk_free, disk_reserve) = self.quota.fullest_disk().unwrap_or_default();
         MemberReport {

@@ -143,7 +143,7 @@ pub(super) async fn tls_handshake(
     stream: Stream,
     from: Option<SocketAddr>,
 ) -> io::Result<Stream> {
-    let stream = TlsAcceptor::from((tls.server)()).accept(stream).await?;
+    let stream = TlsAcceptor::from((tls.server)().await).accept(stream).await?;
     let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     if let (true, Some(certificate), Some(from)) = (tls.check_address, leaf, from) {
         address::check(certificate, from.ip()).await.map_err(io::Error::other)?;

@@ -137,7 +137,7 @@ pub(super) async fn connect(
     }
     let no_tls = || io::Error::new(io::ErrorKind::InvalidInput, "no TLS is configured");
     let tls = tls.ok_or_else(no_tls)?;
-    let stream = dial::handshake(stream, &url.address, (tls.client)());
+    let stream = dial::handshake(stream, &url.address, (tls.client)().await);
     let stream = io_timeout(HANDSHAKE_TIMEOUT, stream).await?;
     let expiry = tls.expiry(stream.get_ref().1);
     Ok(Box::new(tls::Expiring::new(stream, expiry)))

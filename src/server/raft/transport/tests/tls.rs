@@ -71,8 +71,8 @@ impl TestCa {
     fn tls(&self) -> Tls {
         let (client, server) = (self.client(self), self.server());
         Tls {
-            client: Arc::new(move || Arc::clone(&client)),
-            server: Arc::new(move || Arc::clone(&server)),
+            client: Arc::new(move || Box::pin(std::future::ready(Arc::clone(&client)))),
+            server: Arc::new(move || Box::pin(std::future::ready(Arc::clone(&server)))),
             check_address: true,
             closes_at_expiry: false,
         }
@@ -104,7 +104,10 @@ async fn rejects_untrusted_or_missing_certificate() {
     let two = start(2, ca.tls()).await;
     // Trusts the server, but presents a certificate that the server does not trust.
     let client = other.client(&ca);
-    let foreign = Tls { client: Arc::new(move || Arc::clone(&client)), ..other.tls() };
+    let foreign = Tls {
+        client: Arc::new(move || Box::pin(std::future::ready(Arc::clone(&client)))),
+        ..other.tls()
+    };
     let one = start(1, foreign).await;
     one.add_peer(&two);
     let error = one.peers.call(two.id, Bytes::new(), TIMEOUT).await.unwrap_err();
@@ -134,7 +137,10 @@ async fn checks_source_address_against_certificate() {
     let strict = start(1, local.tls()).await;
     let lenient = start(2, Tls { check_address: false, ..local.tls() }).await;
     let client = remote.client(&local);
-    let mismatched = Tls { client: Arc::new(move || Arc::clone(&client)), ..local.tls() };
+    let mismatched = Tls {
+        client: Arc::new(move || Box::pin(std::future::ready(Arc::clone(&client)))),
+        ..local.tls()
+    };
     let mismatched = start(3, mismatched).await;
     mismatched.add_peer(&lenient);
     mismatched.echo(&lenient).await;
@@ -151,8 +157,8 @@ async fn rotates_certificates_at_runtime() {
     let tls = {
         let (client, server) = (Arc::clone(&client), Arc::clone(&server));
         Tls {
-            client: Arc::new(move || client.load_full()),
-            server: Arc::new(move || server.load_full()),
+            client: Arc::new(move || Box::pin(std::future::ready(client.load_full()))),
+            server: Arc::new(move || Box::pin(std::future::ready(server.load_full()))),
             check_address: true,
             closes_at_expiry: false,
         }
