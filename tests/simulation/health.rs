@@ -206,6 +206,23 @@ fn stalled_leader_stays_without_a_quorum_of_working_disks() {
     assert!(world.block_on(client.call(read(Freshness::Linearizable), Duration::from_secs(1))));
 }
 
+/// Its successor would need its vote, which takes longer than an election.
+#[test]
+fn leader_with_a_slow_log_stays_while_a_member_is_down() {
+    let (mut world, member) = cluster(&[100]);
+    let before = term(&mut world, member);
+    world.machine(next(member)).crash(Crash::Kill);
+    world.advance(3000);
+    world.inject(Fault::SlowDisk {
+        member,
+        disks: Disks::Log,
+        latency_ms: 1300,
+        for_ms: FOREVER_MS,
+    });
+    assert_eq!(world.block_on(Client::new(&world, &[member]).load(8)), 0);
+    assert_eq!(term(&mut world, member), before);
+}
+
 #[test]
 fn leadership_moves_to_the_member_that_reaches_all() {
     let (mut world, leader) = cluster(&[100]);

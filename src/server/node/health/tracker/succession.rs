@@ -122,12 +122,13 @@ impl Tracker {
     fn can_win(&self, id: MemberId, peer: &Peer) -> bool {
         let can_vote = |voter: MemberId| {
             let report = self.peers.get(&voter).and_then(|peer| peer.report.as_ref());
-            let stall = match report {
-                _ if voter == self.id => self.log_stall(),
-                Some(report) => Duration::from_millis(report.log_stall_ms),
-                None => Duration::ZERO,
+            // A slow log has a young pending write at times, so its condition counts too.
+            let (condition, stall) = match report {
+                _ if voter == self.id => (self.state.condition, self.log_stall()),
+                Some(report) => (report.condition(), Duration::from_millis(report.log_stall_ms)),
+                None => return true,
             };
-            stall < self.limits.recovered
+            condition != Condition::LogStalled && stall < self.limits.recovered
         };
         let linked = self.linked_voters(id);
         peer.condition() == Some(Condition::Healthy)
