@@ -119,12 +119,12 @@ fn connect_with(
     Ok(client)
 }
 
-/// A resumed session presents no certificate, so resumption readmits a client or peer whose
-/// certificate has since expired or been revoked.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(future)
 }
 
+/// A resumed session presents no certificate, so resumption readmits a client or peer whose
+/// certificate has since expired or been revoked.
 #[test]
 fn disables_session_resumption() {
     let pki = TestPki::new();
