@@ -89,6 +89,12 @@ impl View {
         self.head.compact_rev
     }
 
+    /// Returns this view with an earlier compact revision. Valid only if nothing above
+    /// `compact_rev` had been physically removed when the view was opened.
+    pub(crate) fn with_compact_rev(self, compact_rev: Option<Revision>) -> View {
+        View { head: Head { compact_rev, ..self.head }, ..self }
+    }
+
     /// Returns the underlying snapshot, for reading other tables consistently with the keys.
     pub fn snapshot(&self) -> &Snapshot {
         &self.snapshot

@@ -26,12 +26,13 @@ pub(crate) mod memory;
 mod metering;
 mod registry;
 mod responses;
+mod retained;
 mod session;
 mod stream;
 mod watcher;
 
 use std::sync::{
-    Arc, Mutex, MutexGuard,
+    Arc, Mutex, MutexGuard, Weak,
     atomic::{AtomicI64, AtomicUsize, Ordering},
 };
 
@@ -39,7 +40,9 @@ use tokio::sync::Semaphore;
 
 pub use metering::{Metering, ReplayPermit};
 pub use session::Session;
-pub(crate) use {stream::reasons::DUPLICATE_ID, watcher::INVALID_WATCH_ID};
+pub(crate) use {
+    retained::RetainedHistory, stream::reasons::DUPLICATE_ID, watcher::INVALID_WATCH_ID,
+};
 
 use crate::{
     mvcc::{self, Events, View},
@@ -87,6 +90,7 @@ struct Inner {
     registry: Mutex<Registry>,
     unsynced: AtomicUsize,
     read_permits: Arc<Semaphore>,
+    retained: Mutex<Weak<RetainedHistory>>,
 }
 
 /// Opens a view of the current history.
@@ -140,6 +144,7 @@ impl WatchHub {
             registry: Mutex::default(),
             unsynced: AtomicUsize::new(0),
             read_permits: Arc::new(Semaphore::new(limits.reads)),
+            retained: Mutex::default(),
         };
         WatchHub { inner: Arc::new(inner) }
     }
@@ -158,9 +163,25 @@ impl WatchHub {
     /// Makes every watcher catch up from the store, starting at its own next revision. Called after
     /// a snapshot install or a revision jump.
     pub fn reset(&self, head: Revision) {
+        if let Some(retained) = self.retained_history() {
+            retained.clear();
+        }
         let registry = self.registry();
         registry.add_gap(Gap { from: self.head().next(), through: head });
         self.inner.head.store(head.get(), Ordering::Release);
+    }
+
+    /// Keeps the history of later compactions until the result is dropped.
+    pub(crate) fn retain_history(&self) -> Arc<RetainedHistory> {
+        let mut current = self.inner.retained.lock().expect("lock is not poisoned");
+        let retained = current.upgrade().unwrap_or_default();
+        *current = Arc::downgrade(&retained);
+        retained
+    }
+
+    /// Returns the result of [`WatchHub::retain_history`], if it is still in use.
+    pub(crate) fn retained_history(&self) -> Option<Arc<RetainedHistory>> {
+        self.inner.retained.lock().expect("lock is not poisoned").upgrade()
     }
 
     /// Returns the latest published revision.

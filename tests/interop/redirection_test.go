@@ -31,6 +31,8 @@ func TestRedirection(t *testing.T) {
 		"single-election":      nil,
 		"single-isolated":      nil,
 		"single-authenticated": {"--bcrypt-cost=4"},
+		"compacted":            nil,
+		"compacted-with-login": {"--bcrypt-cost=4"},
 		"disabled":             {"--client-redirection=false"},
 	} {
 		t.Run(scenario, func(t *testing.T) {

@@ -47,7 +47,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
         "etcd_format",
         "state_machine mvcc lease auth membership alarm bbolt encryption fs storage types proto",
     ),
-    ("watch", CORE),
+    ("watch", "mvcc storage sync types proto"),
     (
         "raft",
         "state_machine watch sync settings storage log membership types proto \
@@ -72,7 +72,6 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
 ];
 
 const CORE_PART: &str = "storage types proto";
-const CORE: &str = "mvcc lease auth membership alarm migration region storage types proto";
 /// The edge imports core modules only for their error enums.
 const EDGE: &str = "sync settings node proto types state_machine mvcc lease auth membership \
     alarm migration source_client region rate_limit watch tls telemetry compute";

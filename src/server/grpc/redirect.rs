@@ -3,13 +3,16 @@
 //! A stream that is opened on a degraded member is served briefly rather than rejected. A client
 //! with no other endpoint thus still receives stored events and renews its leases.
 
-use std::time::Duration;
+mod ended_watches;
+
+use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use http::{Extensions, HeaderMap, Request};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use self::ended_watches::EndedWatches;
 pub(crate) use crate::node::{RedirectScope, redirected};
 use crate::{
     grpc::{
@@ -17,7 +20,7 @@ use crate::{
         method::{Method, RedirectKind},
         require_leader,
     },
-    node::{HealthState, Node, Redirector, Service, ServingMode, StatusHandle},
+    node::{HealthState, Node, Redirector, Service, StatusHandle},
 };
 use base::{proto::health::Condition, telemetry::METRICS};
 
@@ -45,6 +48,7 @@ impl EndNotice {
 pub(crate) struct Redirection {
     redirector: Redirector,
     status: StatusHandle,
+    ended_watches: Arc<EndedWatches>,
 }
 
 impl Redirection {
@@ -53,6 +57,7 @@ impl Redirection {
         node.settings.client_redirection.then(|| Redirection {
             redirector: Redirector::new(node.status.health().clone()),
             status: node.status.clone(),
+            ended_watches: EndedWatches::new(node.watch.clone(), node.status.health().subscribe()),
         })
     }
 
@@ -67,7 +72,8 @@ impl Redirection {
         self.redirector.scope(credentials::remote(extensions), deadline::timeout(headers))
     }
 
-    /// Returns the end of a stream that may be redirected, and adds an [`EndNotice`] to `request`.
+    /// Returns the end of a stream that may be redirected, and adds an [`EndNotice`] and any
+    /// retained history to `request`.
     pub(crate) fn stream_end<B>(
         &self,
         method: &Method,
@@ -82,8 +88,7 @@ impl Redirection {
         let has_token = credentials::has_token(headers);
         // Without a leader it would retry the login forever, and never report `no leader`.
         let awaits_no_leader = has_token && require_leader::is_required(headers);
-        let renewals_need_apply =
-            is_new && (has_token || self.status.serving_mode() == ServingMode::Starting);
+        let renewals_need_apply = is_new && (has_token || !self.status.has_initial_state());
         let must_end = move |state: &HealthState| {
             let is_affected = match state.has_leader {
                 // For a client with one endpoint, late events are better than none.
@@ -97,12 +102,18 @@ impl Redirection {
         };
         let notice = EndNotice::default();
         request.extensions_mut().insert(notice.clone());
+        let client = credentials::remote(request.extensions());
+        let ended_watches = Arc::clone(&self.ended_watches);
+        request.extensions_mut().insert(ended_watches.history(client));
         Some(Box::pin(async move {
             if let Some(delay) = delay {
                 sleep(delay).await;
             }
             // An error means that the member has stopped, which also ends the stream.
             let _ = states.wait_for(must_end).await;
+            if kind == RedirectKind::Watch {
+                ended_watches.insert(client);
+            }
             notice.0.cancel();
             sleep(NOTICE_TIME).await;
             METRICS.health.redirects.inc();

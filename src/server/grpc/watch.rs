@@ -92,7 +92,8 @@ impl watch_server::Watch for Watch {
         // A watch from the current revision must start from a state as fresh as the client
         // requires.
         self.policy.for_watch(&request).await?.wait(&self.reader).await?;
-        let session = self.hub.open(self.response_bytes_max);
+        let retained = request.extensions().get().cloned().unwrap_or_default();
+        let session = self.hub.open(self.response_bytes_max).resumed(retained);
         let opened = self.opened.fetch_add(1, Ordering::Relaxed);
         let interval = interval(self.progress_interval, opened);
         let header = self.header.clone();

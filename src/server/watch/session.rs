@@ -1,17 +1,20 @@
 //! The async driver of a watch stream: waits for the apply loop and runs store reads.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Weak},
+};
 
 use futures::future::{BoxFuture, OptionFuture};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
-    mvcc::Error,
+    mvcc::{Error, View},
     storage::{metering::measure, off_thread},
     watch::{
-        Metering, ReplayPermit, WatchHub,
+        Metering, ReplayPermit, RetainedHistory, WatchHub,
         event_batch::SharedBatch,
-        history::{Chunk, HistoryRead},
+        history::{Chunk, History, HistoryRead},
         stream::{INLINE_LOOKUPS_MAX, Stream},
     },
 };
@@ -27,6 +30,7 @@ pub struct Session {
     /// The pending acquisition of a read permit. New revisions are still delivered meanwhile.
     acquire: Option<BoxFuture<'static, (OwnedSemaphorePermit, RatePermit)>>,
     metering: Option<Box<dyn Metering>>,
+    retained: Weak<RetainedHistory>,
 }
 
 /// `None` while rate limiting is off.
@@ -40,12 +44,24 @@ enum ReadResult {
 
 impl Session {
     pub(super) fn new(hub: WatchHub, stream: Stream) -> Session {
-        Session { hub, stream, pending_read: None, acquire: None, metering: None }
+        Session {
+            hub,
+            stream,
+            pending_read: None,
+            acquire: None,
+            metering: None,
+            retained: Weak::new(),
+        }
     }
 
     /// Enables rate limiting for the stream.
     pub fn metered(self, metering: impl Metering + 'static) -> Session {
         Session { metering: Some(Box::new(metering)), ..self }
+    }
+
+    /// Lets watchers start below the compact revision, for as long as `retained` exists.
+    pub(crate) fn resumed(self, retained: Weak<RetainedHistory>) -> Session {
+        Session { retained, ..self }
     }
 
     /// Handles a client request. [`Session::ready_responses`] must have been drained first.
@@ -138,7 +154,8 @@ impl Session {
             permit = acquire => {
                 self.acquire = None;
                 if let Some(read) = self.stream.next_read() {
-                    self.pending_read = Some(Box::pin(self.hub.clone().read(read, permit)));
+                    let read = self.hub.clone().read(read, permit, self.retained.clone());
+                    self.pending_read = Some(Box::pin(read));
                 }
             }
             () = self.stream.changed() => (),
@@ -147,18 +164,47 @@ impl Session {
 }
 
 impl WatchHub {
-    /// Runs a history read on a new view, then releases the permit.
+    /// Runs a history read on a new view or, if its start is compacted, on a retained one.
     async fn read(
         self,
         read: HistoryRead,
-        (permit, charge): (OwnedSemaphorePermit, RatePermit),
+        permits: (OwnedSemaphorePermit, RatePermit),
+        retained: Weak<RetainedHistory>,
     ) -> Result<ReadResult, Error> {
+        let (read, chunk, charge) = self.clone().read_view(None, read, permits).await?;
+        let view = match (&chunk, retained.upgrade()) {
+            (Chunk::Compacted { .. }, Some(retained)) => retained.find(read.from).await,
+            _ => None,
+        };
+        if view.is_none() {
+            return Ok(ReadResult::History(read, chunk, charge));
+        }
+        let permit = Arc::clone(&self.inner.read_permits).acquire_owned().await;
+        let permits = (permit.expect("semaphore is never closed"), charge);
+        let (read, mut chunk, charge) = self.clone().read_view(view, read, permits).await?;
+        // The revision in response headers must not decrease.
+        if let Chunk::Events { revision, .. } = &mut chunk {
+            *revision = self.head().max(*revision);
+        }
+        Ok(ReadResult::History(read, chunk, charge))
+    }
+
+    /// Runs a history read on `view`, or else on a new one, then releases the permit.
+    async fn read_view(
+        self,
+        view: Option<Arc<View>>,
+        read: HistoryRead,
+        (permit, charge): (OwnedSemaphorePermit, RatePermit),
+    ) -> Result<(HistoryRead, Chunk, RatePermit), Error> {
         off_thread(move || {
             let _permit = permit;
-            let view = (self.inner.open)()?;
+            let view: Arc<dyn History> = match view {
+                Some(view) => view,
+                None => (self.inner.open)()?.into(),
+            };
             let meter = charge.as_ref().map(|charge| charge.meter());
             let chunk = measure(meter.as_ref(), || read.run(view.as_ref()))?;
-            Ok(ReadResult::History(read, chunk, charge))
+            Ok((read, chunk, charge))
         })
         .await
     }

@@ -17,6 +17,7 @@ use crate::{
     },
     state_machine::{AuthCache, rate_limit, region_policy},
     storage::{self, Storage},
+    watch::WatchHub,
 };
 use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch};
 
@@ -50,6 +51,7 @@ impl AppliedState {
     pub(crate) fn new(
         options: &Options,
         storage: &Storage,
+        hub: &WatchHub,
         pending: &PendingProposals,
         lessor: &Arc<OnceLock<Lessor>>,
     ) -> Result<(AppliedState, ApplyNotifier), storage::Error> {
@@ -73,6 +75,7 @@ impl AppliedState {
             migrations,
             budgets,
             compactions: compactions.clone(),
+            hub: hub.clone(),
             lessor: lessor.clone(),
             tokens: auth.tokens.clone(),
         };

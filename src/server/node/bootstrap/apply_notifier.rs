@@ -10,14 +10,15 @@ use crate::{
     auth,
     membership::Members,
     migration::Connections,
-    mvcc::Head,
+    mvcc::{self, Head},
     node::{
         auth::Tokens, compaction::Compactions, lease::lessor::Lessor,
         proposal::pending::PendingProposals,
     },
     raft::{ApplyEvent, EntryType},
-    state_machine::{Reply, View, rate_limit, region_policy},
+    state_machine::{Compaction, Reply, View, rate_limit, region_policy},
     storage::Storage,
+    watch::WatchHub,
 };
 use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch, types::Identity};
 
@@ -32,6 +33,7 @@ pub(crate) struct ApplyNotifier {
     pub(crate) migrations: watch::Sender<Arc<Connections>>,
     pub(crate) budgets: watch::Sender<Arc<BudgetsSet>>,
     pub(crate) compactions: Compactions,
+    pub(crate) hub: WatchHub,
     /// Set once Raft is running. No lease timers exist before that.
     pub(crate) lessor: Arc<OnceLock<Lessor>>,
     pub(crate) tokens: Tokens,
@@ -56,7 +58,11 @@ impl ApplyNotifier {
             members_changed |= outcome.applied.members_changed;
             outcome.applied.auth.iter().for_each(|change| self.on_auth_change(change));
             match &outcome.applied.reply {
-                Ok(Reply::Compact(compacted)) => self.compactions.add(*compacted),
+                // A forced recovery compacts in order to cancel all watchers.
+                Ok(Reply::Compact(compacted)) if outcome.applied.members_changed => {
+                    self.compactions.add(*compacted)
+                }
+                Ok(Reply::Compact(compacted)) => self.on_compaction(*compacted),
                 Ok(Reply::BudgetsSet) => self.refresh_budgets(),
                 Ok(Reply::Copied) => self.refresh_compact_rev(),
                 _ => {}
@@ -82,6 +88,19 @@ impl ApplyNotifier {
             self.refresh_migrations();
         }
         self.pending.on_applied(outcomes);
+    }
+
+    /// Schedules the removal, but first opens a view for the watchers that still need the history.
+    fn on_compaction(&self, compacted: Compaction) {
+        // A standby may lack the revisions that its source has compacted.
+        let is_complete = self.migrations.borrow().standby.stage().accepts_writes();
+        if let Some(retained) = self.hub.retained_history().filter(|_| is_complete) {
+            match mvcc::View::new(self.storage.snapshot()) {
+                Ok(view) => retained.push(view.with_compact_rev(compacted.from)),
+                Err(error) => error!(%error, "failed to retain history for redirected watches"),
+            }
+        }
+        self.compactions.add(compacted);
     }
 
     fn on_auth_change(&self, change: &auth::Change) {

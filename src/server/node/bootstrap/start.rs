@@ -73,7 +73,7 @@ impl RunningNode {
             OpenedStorage::open(&options)?;
         let pending = PendingProposals::new(options.identity.member, options.epoch);
         let lessor = Arc::new(OnceLock::new());
-        let (state, mut notifier) = AppliedState::new(&options, &storage, &pending, &lessor)?;
+        let (state, mut notifier) = AppliedState::new(&options, &storage, &hub, &pending, &lessor)?;
         let (exit, exit_rx) = watch::channel(None);
         let filter = Arc::new(MemberFilter::new(state.members.clone(), exit.clone()));
         let timing = options.timing.initial(state.members.borrow().timing);

@@ -35,6 +35,8 @@ var scenarios = map[string]func(*cluster){
 	"single-election":      (*cluster).survivesElection,
 	"single-isolated":      (*cluster).learnsOfIsolation,
 	"single-authenticated": func(c *cluster) { c.enableAuthentication(); c.learnsOfIsolation() },
+	"compacted":            (*cluster).survivesCompaction,
+	"compacted-with-login": func(c *cluster) { c.enableAuthentication(); c.survivesCompaction() },
 	"disabled":             (*cluster).isHeld,
 }
 

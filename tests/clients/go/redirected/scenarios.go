@@ -179,6 +179,32 @@ func (c *cluster) learnsOfIsolation() {
 	c.expectDelivery(c.connect(other), watch)
 }
 
+// survivesCompaction checks that the client of one member keeps its watches if the cluster compacts during the fault.
+func (c *cluster) survivesCompaction() {
+	client, healthy, id := c.connect(follower), c.connect(other), c.memberID(follower)
+	bystander := c.connect(follower)
+	var watches []clientv3.WatchChan
+	for range 2 * rounds {
+		watches = append(watches, withoutProgress(watchAt(c.ctx, client, id)))
+	}
+	network("isolate", follower)
+	for c.redirects.Load() < rounds {
+		ctx, cancel := context.WithTimeout(c.ctx, time.Second)
+		_, err := client.Get(ctx, watchedKey)
+		cancel()
+		require(err != nil, "the isolated member has served a read")
+	}
+	missed := must(healthy.Put(c.ctx, watchedKey, "")).Header.Revision
+	for range 2 {
+		must(healthy.Compact(c.ctx, must(healthy.Put(c.ctx, "other", "")).Header.Revision))
+	}
+	network("heal", follower)
+	expectEvent(missed, watches)
+	c.expectDelivery(healthy, watches...)
+	response := <-bystander.Watch(c.ctx, watchedKey, clientv3.WithRev(missed))
+	require(response.CompactRevision > missed, "another client has read compacted history")
+}
+
 // isHeld checks that a member with --client-redirection=false keeps its requests and streams.
 func (c *cluster) isHeld() {
 	client, single, id := c.connect(leader, follower, other), c.connect(follower), c.memberID(follower)

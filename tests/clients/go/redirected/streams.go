@@ -31,6 +31,20 @@ func watchAt(ctx context.Context, client *clientv3.Client, id uint64) clientv3.W
 	}
 }
 
+// withoutProgress drops the progress notifications that precede a redirection after a compaction.
+func withoutProgress(watch clientv3.WatchChan) clientv3.WatchChan {
+	others := make(chan clientv3.WatchResponse)
+	go func() {
+		defer close(others)
+		for response := range watch {
+			if !response.IsProgressNotify() {
+				others <- response
+			}
+		}
+	}()
+	return others
+}
+
 // keepAliveAt renews a new lease through the member with this ID.
 func keepAliveAt(ctx context.Context, client *clientv3.Client, id uint64) <-chan *clientv3.LeaseKeepAliveResponse {
 	lease := must(client.Grant(ctx, leaseSeconds)).ID
@@ -52,7 +66,11 @@ func nextRenewal(responses <-chan *clientv3.LeaseKeepAliveResponse) *clientv3.Le
 
 // expectDelivery writes the watched key, and requires that this is the next event of every watch.
 func (c *cluster) expectDelivery(writer *clientv3.Client, watches ...clientv3.WatchChan) {
-	revision := must(writer.Put(c.ctx, watchedKey, "")).Header.Revision
+	expectEvent(must(writer.Put(c.ctx, watchedKey, "")).Header.Revision, watches)
+}
+
+// expectEvent requires that the next response of every watch is the event of this revision.
+func expectEvent(revision int64, watches []clientv3.WatchChan) {
 	for at, watch := range watches {
 		response := <-watch
 		require(len(response.Events) == 1 && response.Events[0].Kv.ModRevision == revision,
