@@ -1,5 +1,9 @@
 //! `orrery upgrade check`: preflight checks for a rolling upgrade, run with the new binary.
 
+mod health;
+
+use std::collections::BTreeMap;
+
 use clap::Args;
 use serde_json::json;
 use tonic::Code;
@@ -36,10 +40,13 @@ pub(crate) struct Arguments {
 }
 
 /// The status reported by a cluster.
+#[derive(Default)]
 struct UpgradeCheck {
     regions: RegionsShowResponse,
     /// Members running 0.1.0 neither report their status nor relay that of others.
     statuses: Vec<MemberCare>,
+    /// The known conditions, by member id.
+    conditions: BTreeMap<u64, Condition>,
     alarms: Vec<String>,
 }
 
@@ -54,8 +61,9 @@ impl Arguments {
             _ => rpc_failure(status),
         })?;
         let statuses = cluster.status(Default::default()).await?.unwrap_or_default();
+        let conditions = health::conditions(&cluster, &self.connection, &statuses).await?;
         let alarms = cluster.initial_status.errors;
-        let check = UpgradeCheck { regions: regions.into_inner(), statuses, alarms };
+        let check = UpgradeCheck { regions: regions.into_inner(), statuses, conditions, alarms };
         let blockers = check.blockers();
         let mut report = Report::new(self.output.format);
         print(&report.fields(check.report(&blockers), &check.json(&blockers)));
@@ -84,6 +92,10 @@ impl UpgradeCheck {
                 blockers.push(format!("{name} is {} entries behind", member.lag));
             }
         }
+        for member in &self.regions.members {
+            let fault = self.conditions.get(&member.id).filter(|c| **c != Condition::Healthy);
+            blockers.extend(fault.map(|c| format!("{} {}", member.display_name(), c.describe())));
+        }
         for status in &self.statuses {
             let MemberCare { name, noted_format, store_format, flags, damage, backup, .. } = status;
             if Format::from_wire(*noted_format) > Format::NEWEST
@@ -96,11 +108,6 @@ impl UpgradeCheck {
             for flag in flags.iter().filter(|flag| !config::is_flag(flag)) {
                 blockers.push(format!("{name} has --{flag}, which this binary does not support"));
             }
-            let condition = status.health.map(|health| health.condition());
-            if let Some(condition) = condition.filter(|condition| *condition != Condition::Healthy)
-            {
-                blockers.push(format!("{name} {}", condition.describe()));
-            }
             blockers.extend((!damage.is_empty()).then(|| format!("{name} is corrupt: {damage}")));
             let problems = backup.iter().flat_map(|backup| backup.problems());
             blockers.extend(problems.map(|problem| format!("backup: {problem}")));
@@ -112,6 +119,11 @@ impl UpgradeCheck {
         let mut notes = Vec::new();
         for member in &self.regions.members {
             let name = member.display_name();
+            if !self.conditions.contains_key(&member.id) {
+                notes.push(format!(
+                    "{name} does not report its health; a stalled disk would not show"
+                ));
+            }
             let Some(status) = self.status(member) else {
                 notes.push(format!("{name} does not report its flags; all 0.1.0 flags are valid"));
                 continue;
@@ -256,16 +268,21 @@ mod tests {
             format: 99,
             noted_format: 99,
             store_format: 2,
-            health: Some(Default::default()),
             flags,
             ..Default::default()
         };
-        let check = UpgradeCheck { regions, statuses: vec![newer], alarms: Vec::new() };
+        let check = UpgradeCheck {
+            regions,
+            statuses: vec![newer],
+            conditions: [(1, Condition::Starting)].into(),
+            alarms: Vec::new(),
+        };
         let report = check.report(&check.blockers());
         for expected in [
             "c is 5000 entries behind",
             "cannot open the data of a",
             "a has not caught up since it started",
+            "b does not report its health",
             "a has --warp-drive, which",
             "a: --enable-v2 is no longer",
             "one at a time: b, c, a.",
@@ -281,7 +298,7 @@ mod tests {
         let members = vec![RegionMember { id: 1, ..Default::default() }];
         let regions = RegionsShowResponse { members, ..Default::default() };
         let statuses = vec![MemberCare { id: 1, format: 5, ..Default::default() }];
-        let advice = UpgradeCheck { regions, statuses, alarms: Vec::new() }.rollback_advice();
+        let advice = UpgradeCheck { regions, statuses, ..Default::default() }.rollback_advice();
         assert!(advice.contains("prefix quota") && !advice.contains("migrate"), "{advice}");
     }
 }
