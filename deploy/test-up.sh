@@ -53,6 +53,10 @@ sleep 5
 "$orrery" chaos pause eastus2-0 --for 5s
 "$orrery" chaos lose-region leader --for 5s
 wait "$counting"
+"$orrery" chaos hang-disk eastus2-0 --for 2s
+"$orrery" chaos slow-disk leader --for 2s
+"$orrery" chaos cut-link eastus-0 centralus-0 --for 2s
+"$orrery" chaos lose-packets centralus-0 --for 2s
 expect "containers after faults" "$(containers)" "centralus-0 eastus-0 eastus2-0 wan"
 
 "$orrery" up --regions eastus,eastus2,centralus,westus2

@@ -124,8 +124,8 @@ func TestKMSOutagesAndKeyChanges(t *testing.T) {
 	e.expectNone(m, planted)
 }
 
-func TestASlowOrHungKMSPluginDelaysNoWrite(t *testing.T) {
-	t.Parallel()
+// startWithPlugin starts one member whose master key is in a working plugin.
+func startWithPlugin(t *testing.T) (encrypted, *plugin) {
 	e, p, socket := prepareEncrypted(t, 1), &plugin{keyID: "first", wrapped: map[string][]byte{}}, "@"+rand.Text()
 	m := e.Members[0]
 	m.Set("--encryption-kms", "unix:///"+socket)
@@ -133,16 +133,25 @@ func TestASlowOrHungKMSPluginDelaysNoWrite(t *testing.T) {
 	check(t, m.Start())
 	check(t, m.Ready())
 	e.expectMasterKey("kms:first")
+	return e, p
+}
 
+func TestASlowKMSPluginDelaysNoWrite(t *testing.T) {
+	t.Parallel()
+	e, p := startWithPlugin(t)
 	p.Lock()
 	p.delay = 6 * time.Second
 	p.Unlock()
 	e.expectStatus("dependency-stalled", "the KMS plugin")
 	e.plant("slow")
+}
 
+func TestAHungKMSPluginDelaysNoWrite(t *testing.T) {
+	t.Parallel()
+	e, p := startWithPlugin(t)
 	p.Lock()
 	defer p.Unlock()
-	p.delay = 0
+	e.expectStatus("dependency-stalled", "the KMS plugin")
 	e.plant("a")
 	e.expectStatus("master-key-unavailable", "the plugin did not respond")
 }

@@ -6,3 +6,4 @@ mod files;
 mod member;
 mod services;
 mod shutdown;
+mod traces;

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::member::{Fault, Member};
 use crate::cluster::listed::until;
-use testkit::members::Setup;
+use testkit::{machine::resident_bytes, members::Setup};
 
 /// Checks that the member serves, names the dependency, and stops in order during `fault`.
 async fn tolerates(mut member: Member, fault: Fault, expected: &[&str]) -> Member {
@@ -32,6 +32,26 @@ async fn backed_up() -> Member {
 async fn tolerates_hung_stderr() {
     let expected = ["dependency-stalled", "m0: the log output stderr has not responded"];
     tolerates(logging("m0.log").await, Fault::Hung, &expected).await;
+}
+
+/// Each read logs its key, which makes 64 MiB in all.
+#[tokio::test]
+async fn hung_log_output_holds_bounded_memory() {
+    let member = logging("/output").await;
+    let mut client = member.cluster.client(0).await;
+    member.inject(Fault::Hung);
+    let before = resident_bytes(member.cluster.pid(0));
+    for _ in 0..512 {
+        client.get(vec![b'k'; 128 << 10], None).await.unwrap();
+    }
+    let growth = resident_bytes(member.cluster.pid(0)).saturating_sub(before);
+    assert!(growth < 40 << 20, "the member grew by {growth} bytes");
+    member.repair();
+    until("the count of dropped lines", async || {
+        let log = fs::read_to_string(member.dir.path().join("output")).unwrap();
+        log.contains("dropped output lines").then_some(()).ok_or(format!("{} bytes", log.len()))
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -38,22 +38,6 @@ async fn tolerates_slow_lookups() {
 }
 
 #[tokio::test]
-async fn tolerates_hung_trace_collector() {
-    let collector = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = collector.local_addr().unwrap();
-    let flags = [
-        "--enable-distributed-tracing",
-        "--distributed-tracing-sampling-rate=1000000",
-        &format!("--distributed-tracing-address={address}"),
-    ];
-    let mut member = Member::start("no file", &flags).await;
-    member.put(1).await.unwrap();
-    member.reports(&[&format!("m0: the trace collector {address}")]).await;
-    member.put(1).await.unwrap();
-    member.stops().await;
-}
-
-#[tokio::test]
 async fn tolerates_hung_object_store() {
     let store = TcpListener::bind("127.0.0.1:0").unwrap();
     let flags = [
