@@ -283,7 +283,7 @@ groups:
 
       - alert: orreryMemberDegraded
         expr: |
-          orrery_member_health{job=~".*(etcd|orrery).*", condition=~"isolated|behind|.*-stalled"} == 1
+          orrery_member_health{job=~".*(etcd|orrery).*", condition=~"starting|isolated|behind|.*-stalled"} == 1
         for: 1m
         labels:
           severity: warning

@@ -384,6 +384,7 @@ impl Raft {
             return Err(ChangeError(format!("{to} is not connected")));
         }
         let deadline = Instant::now() + timeout;
+        let term = self.latest_term();
         self.wait_caught_up(to, deadline).await?;
         let transfer = {
             // Await first, so that cancellation cannot record a transfer that was never started.
@@ -392,13 +393,10 @@ impl Raft {
             raft.trigger().transfer_leader(to.0).await
         };
         transfer.map_err(|error| ChangeError(error.to_string()))?;
-        let mut leadership = self.leadership();
-        let other = |leader: MemberId| leader != self.0.id;
-        let elected = leadership.wait_for(|state| state.leader.is_some_and(other));
-        match tokio::time::timeout_at(deadline, elected).await {
-            Ok(Ok(state)) if state.leader == Some(to) => Ok(()),
-            Ok(Ok(_)) => Err(ChangeError(format!("another member took over instead of {to}"))),
-            Ok(Err(_)) | Err(_) => Err(ChangeError(format!("{to} did not take over in time"))),
+        match tokio::time::timeout_at(deadline, self.wait_for_successor(term)).await {
+            Ok(Some(leader)) if leader == to => Ok(()),
+            Ok(Some(_)) => Err(ChangeError(format!("another member took over instead of {to}"))),
+            Ok(None) | Err(_) => Err(ChangeError(format!("{to} did not take over in time"))),
         }
     }
 

@@ -158,8 +158,40 @@ fn isolated_member_fails_only_writes_in_flight() {
 }
 
 #[test]
-fn hung_log_disk_fails_only_writes_in_flight() {
-    check(&[100], hang(Disks::Log), Condition::LogStalled);
+fn leader_with_a_hung_log_serves_its_clients_until_it_needs_a_restart() {
+    let (mut world, leader) = cluster(&[100]);
+    let before = term(&mut world, leader);
+    world.inject(hang(Disks::Log)(leader));
+    assert_eq!(world.block_on(Client::new(&world, &[leader]).load(5)), 0);
+    assert_eq!(condition(&mut world, leader), Condition::LogStalled);
+    world.advance(14_000);
+    assert_eq!(term(&mut world, next(leader)), before);
+    assert_eq!(world.block_on(Client::new(&world, &[0, 1, 2]).load(4)), 0);
+    assert_eq!(term(&mut world, next(leader)), before + 1);
+}
+
+#[test]
+fn follower_with_a_hung_log_fails_no_request() {
+    let (mut world, leader) = cluster(&[100]);
+    world.inject(hang(Disks::Log)(next(leader)));
+    assert_eq!(world.block_on(Client::new(&world, &[0, 1, 2]).load(4)), 0);
+    assert_eq!(condition(&mut world, next(leader)), Condition::LogStalled);
+}
+
+/// Each acknowledgement takes longer than the idle timeout of a replication stream.
+#[test]
+fn follower_with_a_slow_log_completes_the_quorum() {
+    let (mut world, leader) = cluster(&[100]);
+    let member = next(leader);
+    world.machine(next(member)).crash(Crash::Kill);
+    world.advance(3000);
+    world.inject(Fault::SlowDisk {
+        member,
+        disks: Disks::Log,
+        latency_ms: 1300,
+        for_ms: FOREVER_MS,
+    });
+    assert_eq!(world.block_on(Client::new(&world, &[leader]).load(8)), 0);
 }
 
 #[test]

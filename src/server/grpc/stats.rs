@@ -18,7 +18,7 @@ use crate::{
         kv::{Kv, large_response},
     },
     mvcc::txn::is_read_only,
-    node::Permit,
+    node::{Permit, RedirectScope},
     settings::Settings,
 };
 use base::{
@@ -76,7 +76,7 @@ impl RequestLog {
 
     fn log(&self, slow: Duration, stats: impl FnOnce() -> Stats) {
         let took = self.start.elapsed();
-        let (is_debug, is_slow) = (tracing::enabled!(tracing::Level::DEBUG), took > slow);
+        let (is_debug, is_slow) = (tracing::enabled!(tracing::Level::DEBUG), is_slow(took, slow));
         if !is_debug && !is_slow {
             return;
         }
@@ -123,7 +123,7 @@ impl RequestLog {
         response: impl FnOnce() -> Result<String, String>,
     ) {
         let took = self.start.elapsed();
-        if took <= slow {
+        if !is_slow(took, slow) {
             return;
         }
         let (response, error) = match response() {
@@ -140,6 +140,11 @@ impl RequestLog {
             "apply request took too long"
         );
     }
+}
+
+/// A redirection is delayed on purpose, and its client may repeat it 100 times.
+fn is_slow(took: Duration, limit: Duration) -> bool {
+    took > limit && !RedirectScope::is_redirected()
 }
 
 /// The KV service with request logging.

@@ -191,6 +191,7 @@ impl HealthMonitor {
 
     fn publish(&self, tracker: &Tracker) {
         self.0.raft.set_log_stalled(tracker.state().condition == Condition::LogStalled);
+        self.0.raft.peers().set_commit_blocked(tracker.is_commit_blocked());
         self.0.state.send_if_changed(tracker.state());
         self.0.step_down.send_if_changed(tracker.step_down());
     }

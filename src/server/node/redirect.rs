@@ -24,7 +24,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -81,6 +81,7 @@ struct Call {
     deadline: Option<Instant>,
     /// Number of changes that may be applied.
     effects: AtomicU32,
+    is_redirected: AtomicBool,
 }
 
 impl Redirector {
@@ -100,7 +101,13 @@ impl Redirector {
         if deadline.is_some_and(|deadline| self.stop_redirecting(client, deadline)) {
             return None;
         }
-        let call = Call { redirector: self.clone(), client, deadline, effects: AtomicU32::new(0) };
+        let call = Call {
+            redirector: self.clone(),
+            client,
+            deadline,
+            effects: AtomicU32::new(0),
+            is_redirected: AtomicBool::new(false),
+        };
         Some(RedirectScope(Arc::new(call)))
     }
 
@@ -133,6 +140,11 @@ impl RedirectScope {
     /// Runs the handler of a call, which may be redirected if it has a `scope`.
     pub fn run<F: Future>(scope: Option<Self>, handler: F) -> impl Future<Output = F::Output> {
         SCOPE.scope(scope, handler)
+    }
+
+    /// Returns whether the call that this task serves has been redirected.
+    pub(crate) fn is_redirected() -> bool {
+        Self::current().is_some_and(|scope| scope.0.is_redirected.load(Ordering::Relaxed))
     }
 
     /// Returns the scope of the call that this task serves, if any.
@@ -175,6 +187,7 @@ impl Call {
         if let Some(deadline) = deadline {
             redirector.attempts().insert(*client, *deadline, earlier.saturating_add(1));
         }
+        self.is_redirected.store(true, Ordering::Relaxed);
         METRICS.health.redirects.inc();
         true
     }

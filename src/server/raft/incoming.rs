@@ -91,6 +91,7 @@ impl RaftService {
     ) -> Result<AppendReply, RemoteError> {
         self.raft.history().check_append(&request)?;
         self.raft.record_contact(request.vote);
+        self.raft.record_heartbeat(request.vote.term, MemberId(request.vote.node));
         let (leader, request) = (request.vote, append_to_open(request)?);
         let result = self.raft.acquire().await.append_entries(request).await;
         let reply = append_reply(result.map_err(failed)?);

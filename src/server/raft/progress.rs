@@ -16,6 +16,10 @@ pub(crate) struct Progress {
     pub(crate) silence: Duration,
     /// Identifies the log write in progress, if any.
     pub(crate) log_batch: Option<u64>,
+    /// See [`Raft::queued_log_bytes`].
+    pub(crate) queued_log_bytes: usize,
+    /// The index of the last entry in the log, which may not be durable yet.
+    pub(crate) last_index: u64,
     pub(crate) applied: u64,
     /// Committed entries are in the local log and wait to be applied.
     pub(crate) can_apply: bool,
@@ -52,6 +56,8 @@ impl Raft {
             voters,
             silence: silence.unwrap_or_default(),
             log_batch: self.0.log.pending_batch(),
+            queued_log_bytes: self.queued_log_bytes(),
+            last_index: self.with_metrics(|metrics| metrics.last_log_index.unwrap_or(0)),
             applied,
             can_apply: local > applied && self.0.snapshot_tasks.is_empty(),
             committed: local.max(announced.unwrap_or(0)),

@@ -29,7 +29,10 @@ mod wire;
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -131,6 +134,7 @@ pub struct Peers {
 struct Inner {
     options: Options,
     idle_timeout: IdleTimeout,
+    is_commit_blocked: Arc<AtomicBool>,
     peers: Mutex<BTreeMap<MemberId, Peer>>,
     incoming: InboundConnections,
     /// Limits logging of failed handshakes to 1 line per second.
@@ -167,6 +171,7 @@ impl Peers {
         METRICS.peers.set_known(local, local, true);
         let inner = Inner {
             idle_timeout: IdleTimeout::new(options.idle_timeout),
+            is_commit_blocked: Arc::default(),
             options,
             peers: Mutex::default(),
             incoming: InboundConnections::default(),
@@ -297,6 +302,11 @@ impl Peers {
     /// Changes the idle timeout of connections.
     pub fn set_idle_timeout(&self, idle_timeout: Duration) {
         self.inner.idle_timeout.set(idle_timeout);
+    }
+
+    /// Sets whether commits wait for a quorum. Append streams then wait longer for a slow disk.
+    pub(crate) fn set_commit_blocked(&self, is_blocked: bool) {
+        self.inner.is_commit_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
     /// Sends a request on the control lane. Requests may be concurrent.
@@ -467,6 +477,7 @@ impl Inner {
             queue: replication_queue,
             link: link.clone(),
             backoff: Backoff::new(seed(Lane::Replication), Arc::clone(&redial[1])),
+            is_commit_blocked: Arc::clone(&self.is_commit_blocked),
             idle_timeout: self.idle_timeout.clone(),
         };
         self.tasks.spawn(stop.clone().run_until_cancelled_owned(control_lane.run()));

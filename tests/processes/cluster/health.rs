@@ -66,6 +66,10 @@ async fn wait_for_line(cluster: &Cluster, i: usize, parts: &[&str]) {
 async fn check_stalled_leader(trigger: &str, condition: &str) {
     let Some(cluster) = Box::pin(one_stalling(0)).await else { return };
     cluster.client(1).await.put(trigger, "", None).await.unwrap();
+    // A stalled log is tolerated until writes accumulate.
+    for _ in 0..5 {
+        cluster.client(1).await.put("large", vec![0; 1 << 20], None).await.unwrap();
+    }
     for i in [1, 2] {
         wait_for_line(&cluster, i, &["member health changed", r#""name":"m0""#, condition]).await;
         let cause = "leadership transfer: m0 does not";
@@ -104,6 +108,16 @@ async fn leader_with_stalled_log_steps_down_and_redirects() {
     Box::pin(check_stalled_leader("stall-sync", "log-stalled")).await;
 }
 
+/// The old leader cannot save its vote, so it never follows its successor.
+#[tokio::test]
+async fn move_leader_succeeds_on_a_leader_with_a_stalled_log() {
+    let Some(cluster) = Box::pin(one_stalling(0)).await else { return };
+    let mut client = cluster.client(1).await;
+    let id = client.put("stall-sync", "", None).await.unwrap().header().unwrap().member_id();
+    cluster.client(0).await.move_leader(id).await.unwrap();
+    assert_eq!(client.status().await.unwrap().leader(), id);
+}
+
 #[tokio::test]
 async fn restarted_member_is_live_but_not_ready_without_a_quorum() {
     let mut cluster = Cluster::start(3).await;
@@ -121,10 +135,19 @@ async fn restarted_member_is_live_but_not_ready_without_a_quorum() {
     let mut client = KvClient::new(go_channel(&cluster, 0).await);
     let local = RangeRequest { key: "a".into(), serializable: true, ..RangeRequest::default() };
     client.range(local).await.expect("serializable reads need no quorum");
+    // Without a deadline, the delay of a redirection exceeds the limit for slow reads.
+    let linearizable = RangeRequest { key: "a".into(), ..RangeRequest::default() };
+    assert_eq!(client.range(linearizable).await.unwrap_err().message(), REDIRECTED);
     assert_eq!(failed_put(client).await.message(), REDIRECTED);
     let other_client = KvClient::new(cluster.channel(0).await);
     assert_ne!(failed_put(other_client).await.message(), REDIRECTED);
     assert_eq!(cluster.log(0).matches(READY).count(), 1);
+    until("a warning from the new process", async || {
+        let log = cluster.log(0);
+        (log.matches("quorum is unreachable").count() >= 2).then_some(()).ok_or(log)
+    })
+    .await;
+    assert!(!cluster.log(0).contains(REDIRECTED), "a redirection was logged as a slow request");
 
     cluster.restart(&[1]).await.unwrap();
     wait_for_grpc_health(&cluster, "", ServingStatus::Serving).await;

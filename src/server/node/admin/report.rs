@@ -79,8 +79,10 @@ impl Admin {
     /// Returns this member's report with the state of its links. The report is taken first, so that
     /// those of all members describe the same moment.
     pub async fn probed_report(&self) -> MemberReport {
-        let report = self.local_report().await;
-        MemberReport { links: join_all(self.peers().map(|id| self.probe(id))).await, ..report }
+        // Each may take over half of `REPORT_TIMEOUT`.
+        let probes = join_all(self.peers().map(|id| self.probe(id)));
+        let (report, links) = tokio::join!(self.local_report(), probes);
+        MemberReport { links, ..report }
     }
 
     /// Returns this member's report, followed by those of the peers that respond.

@@ -323,9 +323,14 @@ impl ElectionTimeoutTuner {
             self.adopt(agreed.timing).await;
         } else if !self.raft.is_sending_snapshot()
             && state.failed_at.is_none_or(|at| at.elapsed() >= TRANSFER_RETRY)
-            && !self.placement.step_down().await
         {
-            state.failed_at = Some(Instant::now());
+            info!(
+                cause = "a new election timeout is adopted as a follower",
+                "giving up leadership"
+            );
+            if !self.placement.step_down().await {
+                state.failed_at = Some(Instant::now());
+            }
         }
     }
 

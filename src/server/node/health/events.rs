@@ -19,6 +19,9 @@ use base::{
     types::MemberId,
 };
 
+/// Time for a starting member to reach a quorum before it warns.
+const CONNECT_TIME_MS: u64 = 5000;
+
 /// Remembers what was logged last.
 pub(super) struct EventLog {
     raft: Raft,
@@ -29,7 +32,8 @@ pub(super) struct EventLog {
     leader: Option<(MemberId, u64)>,
     /// Why that leader was lost; `None` while it leads.
     loss: Option<String>,
-    has_quorum: bool,
+    /// `None` until it is first logged.
+    has_quorum: Option<bool>,
     condition: Option<Condition>,
     /// The name of each peer's condition.
     peers: BTreeMap<MemberId, &'static str>,
@@ -48,7 +52,7 @@ impl EventLog {
             initial_members,
             leader: None,
             loss: None,
-            has_quorum: false,
+            has_quorum: None,
             condition: None,
             peers,
         }
@@ -109,13 +113,16 @@ impl EventLog {
     }
 
     fn record_quorum(&mut self, tracker: &Tracker, term: u64) {
-        if tracker.reaches_quorum() == self.has_quorum {
+        let has_quorum = tracker.reaches_quorum();
+        let is_connecting =
+            self.has_quorum.is_none() && !has_quorum && tracker.summary().age_ms < CONNECT_TIME_MS;
+        if is_connecting || self.has_quorum == Some(has_quorum) {
             return;
         }
-        self.has_quorum = !self.has_quorum;
+        self.has_quorum = Some(has_quorum);
         let lost = tracker.peers().iter().filter(|(_, peer)| peer.contact == Contact::Lost);
         let unreachable = lost.map(|(id, _)| self.name(*id)).collect::<Vec<_>>().join(",");
-        if self.has_quorum {
+        if has_quorum {
             info!(
                 term,
                 unreachable,

@@ -11,8 +11,12 @@ pub(super) const PEER_DELAY_FACTOR: u32 = 3;
 /// A stall of this length is reported even if all members have it.
 pub(super) const STALL_REPORTED: Duration = Duration::from_secs(4);
 
-/// A log stall of this length, on this member alone, fails the liveness probe.
+/// A log stall of this length, on this member alone, fails the liveness probe and ends leadership.
 pub(super) const STALL_FATAL: Duration = Duration::from_secs(20);
+
+/// Bytes waiting for a stalled log at which a leader steps down. If the store shares the disk,
+/// apply stops at about twice this, when its write buffers are full.
+pub(super) const LOG_BACKLOG_MAX: usize = 4 << 20;
 
 /// Limits before they are extended by round trips and by the peers' delays.
 #[derive(Clone, Copy, Debug)]

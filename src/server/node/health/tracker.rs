@@ -1,5 +1,6 @@
 //! Derives the health state from samples and reports. It has no clock and does no I/O.
 
+mod exchange;
 mod succession;
 #[cfg(test)]
 mod tests;
@@ -63,6 +64,8 @@ pub(super) struct Sample {
 struct Timers {
     /// The same log write is pending.
     log: Timer,
+    /// The log has uncommitted entries, and none is committed.
+    quorum: Timer,
     /// Entries could be applied, and none is.
     apply: Timer,
     /// The cluster has committed more, and nothing is applied.
@@ -183,14 +186,17 @@ impl Tracker {
         self.timers.log_works.observe_if(self.now, !exceeds(self.limits.recovered / 2));
         if exceeds(self.limits.stall) {
             self.is_log_outlier = true;
-        } else if self.timers.log_works.age() >= self.limits.recovered {
+        } else if self.timers.log_works.age()
+            >= self.limits.recovered + allowance.unwrap_or_default()
+        {
             self.is_log_outlier = false;
         }
     }
 
     fn observe_apply(&mut self) {
-        let Progress { applied, can_apply, committed, .. } = self.progress;
+        let Progress { applied, can_apply, committed, last_index, .. } = self.progress;
         let peer_applied = self.data_reports().map(|report| report.applied).max().unwrap_or(0);
+        self.timers.quorum.observe(self.now, (last_index > committed).then_some(committed));
         self.timers.apply.observe(self.now, can_apply.then_some(applied));
         self.timers.commit.observe(self.now, (committed > applied).then_some(applied));
         self.timers.trailing.observe(self.now, (peer_applied > applied).then_some(applied));
@@ -264,7 +270,11 @@ impl Tracker {
             matches!(self.state.condition, Condition::Starting | Condition::Behind);
         let apply_limit =
             if is_redirecting && !is_catching_up { self.limits.degraded } else { STALL_REPORTED };
-        if self.is_log_outlier || log.age() >= STALL_REPORTED {
+        // A member that waits for its vote to be saved loses its leader although its links work.
+        let waits_for_vote = is_redirecting
+            && self.reaches_quorum()
+            && log.age().min(isolated.age()) >= self.limits.degraded;
+        if self.is_log_outlier || waits_for_vote || log.age() >= STALL_REPORTED {
             Condition::LogStalled
         } else if apply.age() >= apply_limit {
             Condition::ApplyStalled
@@ -310,7 +320,10 @@ impl Tracker {
 
     /// Returns whether the peers with working logs are a quorum without this member.
     fn peers_can_commit(&self) -> bool {
-        let works = |report: &HealthReport| report.log_stall_ms < millis(self.limits.stall);
+        let works = |report: &HealthReport| {
+            report.condition() != Condition::LogStalled
+                && report.log_stall_ms < millis(self.limits.stall)
+        };
         self.is_quorum(|id| self.peers.get(&id).and_then(|p| p.report.as_ref()).is_some_and(works))
     }
 
@@ -379,55 +392,6 @@ impl Tracker {
         }
     }
 
-    /// Returns the peers to exchange reports with now. Each needs [`Tracker::end_exchange`].
-    pub(super) fn begin_exchanges(&mut self) -> Vec<MemberId> {
-        let Limits { tick, exchange, .. } = self.limits;
-        let interval = if self.is_anyone_checking() { tick / 2 } else { exchange };
-        let mut due = Vec::new();
-        for (id, peer) in &mut self.peers {
-            if peer.begin_exchange(self.now, interval) {
-                due.push(*id);
-            }
-        }
-        due
-    }
-
-    /// Takes the peer's response, or `None` if there was none.
-    pub(super) fn end_exchange(&mut self, id: MemberId, report: Option<HealthReport>) {
-        let Some(peer) = self.peers.get_mut(&id) else { return };
-        peer.end_exchange();
-        match report {
-            Some(report) => _ = peer.receive(report),
-            None => peer.report = None,
-        }
-    }
-
-    /// See [`Peer::receive`].
-    pub(super) fn receive(&mut self, from: MemberId, report: HealthReport) -> bool {
-        self.peers.get_mut(&from).is_some_and(|peer| peer.receive(report))
-    }
-
-    /// Returns the report for peers. `applied` is the current index, which may be newer than the
-    /// last sample.
-    pub(super) fn report(&mut self, applied: u64) -> HealthReport {
-        self.sequence += 1;
-        HealthReport {
-            run: self.run,
-            sequence: self.sequence,
-            condition: self.state.condition.into(),
-            is_checking: self.is_checking,
-            term: self.progress.leadership.term,
-            has_leader: self.state.has_leader,
-            applied,
-            reachable: self.reachable(),
-            may_lead: self.may_lead,
-            log_stall_ms: millis(self.timers.log.age()),
-            slowest_log_ms: millis(self.slowest_log.get()),
-            slowest_apply_ms: millis(self.slowest_apply.get()),
-            longest_pause_ms: millis(self.longest_pause.get()),
-        }
-    }
-
     pub(super) fn state(&self) -> HealthState {
         self.state
     }
@@ -440,6 +404,11 @@ impl Tracker {
         };
         let age_ms = millis(stall.max(self.timers.condition.age()));
         MemberHealthState { condition: self.state.condition.into(), age_ms }
+    }
+
+    /// Returns whether entries have waited unusually long for a quorum.
+    pub(super) fn is_commit_blocked(&self) -> bool {
+        self.timers.quorum.age() >= self.limits.recovered
     }
 
     /// Returns for how long the pending log write has made no progress.

@@ -15,7 +15,10 @@ use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
 use crate::raft::{PROMOTE_LAG_MAX, Raft, matched, witness::Witnesses};
-use base::types::{LogId, MemberId};
+use base::{
+    sync::watch,
+    types::{LogId, MemberId},
+};
 
 /// Duration of an explicit campaign, in election timeouts. Voters reject it for 1 timeout after
 /// losing their leader, and a voter with a longer log always rejects it.
@@ -35,6 +38,8 @@ pub(crate) struct Candidacy {
     /// The latest term whose leader announced a transfer.
     transferred_term: AtomicU64,
     transfer: Mutex<Option<Transfer>>,
+    /// The term and sender of the newest heartbeat, even if openraft has not handled it.
+    heartbeat: watch::Sender<(u64, MemberId)>,
     rejected: Mutex<Option<RejectedVote>>,
     pub(crate) witnesses: Witnesses,
 }
@@ -63,6 +68,7 @@ impl Candidacy {
             is_log_stalled: AtomicBool::new(false),
             transferred_term: AtomicU64::new(0),
             transfer: Mutex::default(),
+            heartbeat: watch::Sender::new((0, MemberId(0))),
             rejected: Mutex::default(),
             witnesses: Witnesses::default(),
         }
@@ -113,6 +119,33 @@ impl Raft {
     /// Returns the latest term whose leader announced a leadership transfer, or 0.
     pub(crate) fn transferred_term(&self) -> u64 {
         self.0.candidacy.transferred_term.load(Ordering::Relaxed)
+    }
+
+    /// Records the arrival of a heartbeat from the leader of `term`.
+    pub(crate) fn record_heartbeat(&self, term: u64, leader: MemberId) {
+        let heartbeat = &self.0.candidacy.heartbeat;
+        if heartbeat.borrow().0 < term {
+            heartbeat.send_replace((term, leader));
+        }
+    }
+
+    /// Waits until another member leads after `term`, and returns it; `None` if Raft stops. A
+    /// member that cannot save its vote never follows its successor, so its heartbeat must suffice.
+    pub(crate) async fn wait_for_successor(&self, term: u64) -> Option<MemberId> {
+        let mut leadership = self.leadership();
+        let followed = leadership.wait_for(|state| state.leader.is_some_and(|id| id != self.id()));
+        let announced = async {
+            let mut heartbeats = self.0.candidacy.heartbeat.subscribe();
+            let (_, leader) = *heartbeats.wait_for(|(latest, _)| *latest > term).await.ok()?;
+            let batch = self.0.log.pending_batch()?;
+            tokio::time::sleep(self.timing().election / 2).await;
+            (self.0.log.pending_batch() == Some(batch)).then_some(leader)
+        };
+        tokio::select! {
+            biased;
+            state = followed => state.ok()?.leader,
+            Some(leader) = announced => Some(leader),
+        }
     }
 
     /// Campaigns even if automatic campaigning is disabled, and returns whether this member became

@@ -8,6 +8,10 @@
 use std::{
     collections::VecDeque,
     pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll},
 };
 
@@ -39,6 +43,12 @@ pub(super) const WINDOW_BYTES: usize = 8 << 20;
 /// pending requests and no progress, is dead. See control.rs for why ticks are counted instead of
 /// elapsed time.
 const TIMEOUT_TICKS: u32 = 5;
+
+/// Replaces [`TIMEOUT_TICKS`] for a stream while commits are blocked. A timeout discards the
+/// pending acknowledgements, so a quorum with slower fsyncs would never commit. At other times it
+/// reopens the window, which lets a follower with a stalled log receive and apply what the others
+/// commit.
+const BLOCKED_TIMEOUT_TICKS: u32 = 40;
 
 /// Ticks for which a connection without pending requests is not probed after a pong. The control
 /// lane monitors the peer meanwhile, and any change of its state ends the pause.
@@ -99,6 +109,7 @@ pub(super) struct Lane {
     pub(super) link: watch::Receiver<LinkState>,
     pub(super) backoff: Backoff,
     pub(super) idle_timeout: IdleTimeout,
+    pub(super) is_commit_blocked: Arc<AtomicBool>,
 }
 
 impl Lane {
@@ -130,6 +141,13 @@ impl Lane {
                 () = reject => (),
                 () = delay => (),
             }
+        }
+    }
+
+    fn stream_timeout_ticks(&self) -> u32 {
+        match self.is_commit_blocked.load(Ordering::Relaxed) {
+            true => BLOCKED_TIMEOUT_TICKS,
+            false => TIMEOUT_TICKS,
         }
     }
 
@@ -178,7 +196,8 @@ impl Lane {
                     }
                     let has_advanced = writer.take_progress();
                     idle_ticks = if has_advanced { 0 } else { idle_ticks + 1 };
-                    if idle_ticks >= TIMEOUT_TICKS || current.is_dead(has_advanced) {
+                    let limit = self.stream_timeout_ticks();
+                    if idle_ticks >= TIMEOUT_TICKS || current.is_dead(has_advanced, limit) {
                         break wire::Error::IdleTimeout;
                     }
                     if idle_ticks == PING_AFTER {
@@ -375,12 +394,12 @@ impl StreamState {
         }
     }
 
-    /// Counts a tick and returns whether the stream has timed out.
-    fn is_dead(&mut self, has_advanced: bool) -> bool {
+    /// Counts a tick and returns whether the stream has been stalled for `limit` ticks.
+    fn is_dead(&mut self, has_advanced: bool, limit: u32) -> bool {
         let Some(active) = &mut self.active else { return false };
         let is_stalled = !active.in_flight.is_empty() && !has_advanced;
         active.stall_ticks = if is_stalled { active.stall_ticks + 1 } else { 0 };
-        active.stall_ticks >= TIMEOUT_TICKS
+        active.stall_ticks >= limit
     }
 }
 

@@ -50,7 +50,6 @@ impl Placement {
         warn!(term, to = members.name(to), cause, "giving up leadership");
         METRICS.health.transfers.inc();
         match raft.transfer_leader(to, raft.timing().election).await {
-            // With a stalled log, this member does not see its successor take over.
             Err(error) if raft.latest_term() == term => {
                 warn!(term, %error, "failed to transfer leadership");
                 false

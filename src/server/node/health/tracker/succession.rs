@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::Tracker;
-use crate::node::health::peer::{Contact, Peer};
+use crate::node::health::{
+    limits::{LOG_BACKLOG_MAX, STALL_FATAL},
+    peer::{Contact, Peer},
+};
 use base::{proto::health::Condition, types::MemberId};
 
 /// The advice to transfer leadership.
@@ -87,7 +90,7 @@ impl Tracker {
     /// Like [`Tracker::step_down`], but considers only this member's storage.
     pub(super) fn stall_step_down(&self) -> Option<StepDown> {
         let allowance = self.apply_allowance();
-        let condition = if self.is_log_outlier {
+        let condition = if self.is_log_outlier && !self.tolerates_log_stall() {
             Condition::LogStalled
         } else if self.timers.trailing.age() >= self.limits.stall + allowance {
             Condition::ApplyStalled
@@ -101,6 +104,16 @@ impl Tracker {
         let reason = condition.describe();
         self.advise(reason, |peer| !self.is_held_down(peer))
             .or_else(|| self.advise(reason, |_| is_urgent))
+    }
+
+    /// Returns whether requests still complete through the followers' logs. A transfer would then
+    /// only fail the clients that have no other endpoint, because this member could not save its
+    /// vote.
+    fn tolerates_log_stall(&self) -> bool {
+        let waited = self.timers.trailing.age().max(self.timers.quorum.age());
+        waited < self.limits.degraded + self.round_trip()
+            && self.progress.queued_log_bytes < LOG_BACKLOG_MAX
+            && self.timers.unhealthy.age() < STALL_FATAL
     }
 
     pub(super) fn has_better_connected_peer(&self) -> bool {
