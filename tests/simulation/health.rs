@@ -267,6 +267,26 @@ fn leadership_moves_to_the_member_that_reaches_all() {
     assert_eq!(term(&mut world, follower), before + 1);
 }
 
+/// Each outage is far shorter than the election timeout.
+#[test]
+fn flapping_links_move_leadership_only_if_they_are_the_leaders() {
+    for is_leader in [true, false] {
+        let (mut world, leader) = cluster(&[500]);
+        let victim = if is_leader { leader } else { next(leader) };
+        let expected_term = term(&mut world, leader) + u64::from(is_leader);
+        let load = Client::new(&world, &[0, 1, 2]).load(16);
+        world.spawn(async { _ = load.await });
+        for _ in 0..4 {
+            world.set_member_latency(victim, 800);
+            world.advance(800);
+            world.set_member_latency(victim, 1);
+            world.advance(3000);
+        }
+        assert_ne!(world.leader(), Some(victim));
+        assert_eq!(term(&mut world, victim), expected_term, "leader: {is_leader}");
+    }
+}
+
 #[test]
 fn election_redirects_nobody() {
     let (mut world, leader) = cluster(&[100]);

@@ -39,6 +39,8 @@ pub(super) struct Limits {
     pub(super) steady: Duration,
     /// Time for which a peer must have better links before leadership moves to it.
     pub(super) better_links: Duration,
+    /// A link is flapping if contact was lost twice within this time before now.
+    pub(super) flapping: Duration,
     /// The first hold-down.
     pub(super) hold_down: Duration,
 }
@@ -58,6 +60,7 @@ impl Limits {
             lag: unit * 3,
             steady: unit * 10,
             better_links: unit * 2,
+            flapping: unit * 15,
             hold_down: unit * 3,
         }
     }

@@ -7,7 +7,10 @@ use super::{
     timers::{HoldDown, Timer},
 };
 use crate::raft::LinkProgress;
-use base::proto::health::{Condition, HealthReport};
+use base::{
+    proto::health::{Condition, HealthReport},
+    types::MemberId,
+};
 
 /// Whether a peer responds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,6 +27,10 @@ pub(super) struct Peer {
     pub(super) contact: Contact,
     /// The peer has responded since this process started.
     pub(super) was_reached: bool,
+    /// Contact was lost repeatedly within [`Limits::flapping`].
+    pub(super) is_flapping: bool,
+    /// The last two times at which contact was lost, oldest first.
+    lost_at: [Option<Duration>; 2],
     pub(super) link: LinkProgress,
     pub(super) is_witness: bool,
     /// The latest report, unless contact is lost. Earlier releases send none.
@@ -53,6 +60,7 @@ impl Peer {
         self.silence.observe(now, (is_waiting || !link.is_connected).then_some(link.replies));
         self.was_reached |= link.is_connected;
         let overdue = self.silence.age().saturating_sub(self.response_time(limits));
+        let was_lost = self.contact == Contact::Lost;
         self.contact = if overdue >= limits.degraded || !self.was_reached {
             Contact::Lost
         } else if overdue >= limits.tick / 2 || !link.is_connected {
@@ -62,7 +70,11 @@ impl Peer {
         };
         if self.contact == Contact::Lost {
             self.report = None;
+            if !was_lost {
+                self.lost_at = [self.lost_at[1], Some(now)];
+            }
         }
+        self.is_flapping = self.lost_at[0].is_some_and(|at| now - at < limits.flapping);
     }
 
     /// Returns the time that a response may take, given the distance and the peer's CPU load.
@@ -108,6 +120,12 @@ impl Peer {
         let has_changed = old.map(state) != Some(state(&report));
         self.report = Some(report);
         has_changed
+    }
+
+    /// Returns whether the peer reports a link to `other` that works and is not flapping.
+    pub(super) fn reaches_steadily(&self, other: MemberId) -> bool {
+        let report = self.report.as_ref();
+        report.is_some_and(|r| r.reachable.contains(&other.0) && !r.flapping.contains(&other.0))
     }
 
     pub(super) fn condition(&self) -> Option<Condition> {

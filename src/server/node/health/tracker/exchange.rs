@@ -45,6 +45,7 @@ impl Tracker {
     /// last sample.
     pub(in crate::node::health) fn report(&mut self, applied: u64) -> HealthReport {
         self.sequence += 1;
+        let flapping = self.peers.iter().filter(|(_, peer)| peer.is_flapping);
         HealthReport {
             run: self.run,
             sequence: self.sequence,
@@ -54,6 +55,7 @@ impl Tracker {
             has_leader: self.state.has_leader,
             applied,
             reachable: self.reachable(),
+            flapping: flapping.map(|(id, _)| id.0).collect(),
             may_lead: self.may_lead,
             log_stall_ms: millis(self.timers.log.age()),
             slowest_log_ms: millis(self.slowest_log.get()),

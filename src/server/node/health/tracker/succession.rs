@@ -37,7 +37,8 @@ impl Tracker {
             let linked = self.linked_voters(id);
             let Some(peer) = self.peers.get_mut(&id) else { continue };
             let differs = peer.report.is_some() && linked != own;
-            peer.better_links.observe_if(self.now, differs && linked.is_superset(&own));
+            let gains = linked.difference(&own).any(|voter| peer.reaches_steadily(*voter));
+            peer.better_links.observe_if(self.now, gains && linked.is_superset(&own));
             peer.worse_links.observe_if(self.now, differs && linked.is_subset(&own));
             let is_faulty = (peer.contact == Contact::Lost && peer.was_reached)
                 || peer.condition().is_some_and(Condition::is_degraded)
@@ -80,9 +81,23 @@ impl Tracker {
 
     /// Returns the advice to step down, if this member leads and another would do better.
     pub(in crate::node::health) fn step_down(&self) -> Option<StepDown> {
-        self.stall_step_down().or_else(|| {
-            self.advise("reaches fewer voters than another member", |peer| {
+        self.stall_step_down().or_else(|| self.flapping_step_down()).or_else(|| {
+            self.advise("reaches fewer voters than another member", |_, peer| {
                 peer.better_links.age() >= self.limits.better_links && !self.is_held_down(peer)
+            })
+        })
+    }
+
+    /// Handles links that fail often, but too briefly for an election. Ignores the hold-down,
+    /// because this member has recorded its own outages as faults of its peers.
+    fn flapping_step_down(&self) -> Option<StepDown> {
+        let is_steady = |peer: &Peer| peer.contact != Contact::Lost && !peer.is_flapping;
+        if self.is_quorum(|id| self.peers.get(&id).is_none_or(is_steady)) {
+            return None;
+        }
+        self.advise("keeps losing contact with its quorum", |id, peer| {
+            self.is_quorum(|voter| {
+                voter == id || (voter != self.id && peer.reaches_steadily(voter))
             })
         })
     }
@@ -102,8 +117,8 @@ impl Tracker {
         // A member that failed recently is still better than one that keeps failing now.
         let is_urgent = self.timers.unhealthy.age() >= self.limits.stall;
         let reason = condition.describe();
-        self.advise(reason, |peer| !self.is_held_down(peer))
-            .or_else(|| self.advise(reason, |_| is_urgent))
+        self.advise(reason, |_, peer| !self.is_held_down(peer))
+            .or_else(|| self.advise(reason, |_, _| is_urgent))
     }
 
     /// Returns whether requests still complete through the followers' logs. A transfer would then
@@ -120,12 +135,16 @@ impl Tracker {
         self.is_leader() && self.peers.values().any(|peer| peer.better_links.is_running())
     }
 
-    fn advise(&self, reason: &'static str, accepts: impl Fn(&Peer) -> bool) -> Option<StepDown> {
+    fn advise(
+        &self,
+        reason: &'static str,
+        accepts: impl Fn(MemberId, &Peer) -> bool,
+    ) -> Option<StepDown> {
         if !self.is_leader() {
             return None;
         }
         let peers =
-            self.peers.iter().filter(|(id, peer)| accepts(peer) && self.can_win(**id, peer));
+            self.peers.iter().filter(|(id, peer)| accepts(**id, peer) && self.can_win(**id, peer));
         let successors: Vec<MemberId> = peers.map(|(id, _)| *id).collect();
         (!successors.is_empty()).then_some(StepDown { reason, successors })
     }
