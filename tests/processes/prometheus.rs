@@ -72,9 +72,13 @@ async fn alerts_and_dashboard_work_on_real_members() {
     // `rate` needs two scrapes after the traffic starts.
     prometheus.wait_for("calls are counted", "rate(etcd_mvcc_put_total[20s]) > 1").await;
 
-    let mut errors = prometheus.rules_without_series().await;
-    errors.extend(prometheus.panels_without_series().await);
-    assert!(errors.is_empty(), "{}", errors.join("\n"));
+    // A scrape that takes over a second marks its series stale until the next one.
+    crate::cluster::listed::until("series for all rules and panels", async || {
+        let mut errors = prometheus.rules_without_series().await;
+        errors.extend(prometheus.panels_without_series().await);
+        errors.is_empty().then_some(()).ok_or(errors.join("\n"))
+    })
+    .await;
     let start = Instant::now();
     while start.elapsed() < QUIET {
         assert_eq!(prometheus.real_alerts().await, BTreeSet::new(), "on a healthy cluster");
