@@ -140,16 +140,21 @@ fn check(heartbeats: &'static [u64], fault: impl Fn(usize) -> Fault, expected: C
         assert_eq!(term(&mut world, next(victim)), expected_term, "leader: {is_leader}");
         let failed = world.block_on(failed).unwrap();
         assert!(failed <= IN_FLIGHT_MAX, "{failed} of 200 failed; leader: {is_leader}");
-
-        let local = Client::new(&world, &[victim]);
-        assert!(world.block_on(local.clone().call(read(Freshness::Any), Duration::from_secs(1))));
-        assert_eq!(local.attempts(), 1, "a serializable read was redirected");
-
-        world.stop_faults();
-        world.advance(4000);
-        assert_eq!(condition(&mut world, victim), Condition::Healthy, "leader: {is_leader}");
-        assert_eq!(term(&mut world, victim), expected_term, "leader: {is_leader}");
+        check_local_read_and_recovery(&mut world, victim, expected_term);
     }
+}
+
+/// Checks that `victim` serves a serializable read, and recovers without an election.
+#[track_caller]
+fn check_local_read_and_recovery(world: &mut World, victim: usize, expected_term: u64) {
+    let local = Client::new(world, &[victim]);
+    assert!(world.block_on(local.clone().call(read(Freshness::Any), Duration::from_secs(1))));
+    assert_eq!(local.attempts(), 1, "a serializable read was redirected");
+
+    world.stop_faults();
+    world.advance(4000);
+    assert_eq!(condition(world, victim), Condition::Healthy);
+    assert_eq!(term(world, victim), expected_term);
 }
 
 #[test]
@@ -168,14 +173,17 @@ fn leader_with_a_hung_log_serves_its_clients_until_it_needs_a_restart() {
     assert_eq!(term(&mut world, next(leader)), before);
     assert_eq!(world.block_on(Client::new(&world, &[0, 1, 2]).load(4)), 0);
     assert_eq!(term(&mut world, next(leader)), before + 1);
+    check_local_read_and_recovery(&mut world, leader, before + 1);
 }
 
 #[test]
 fn follower_with_a_hung_log_fails_no_request() {
     let (mut world, leader) = cluster(&[100]);
+    let before = term(&mut world, leader);
     world.inject(hang(Disks::Log)(next(leader)));
     assert_eq!(world.block_on(Client::new(&world, &[0, 1, 2]).load(4)), 0);
     assert_eq!(condition(&mut world, next(leader)), Condition::LogStalled);
+    check_local_read_and_recovery(&mut world, next(leader), before);
 }
 
 /// Each acknowledgement takes longer than the idle timeout of a replication stream.

@@ -86,7 +86,11 @@ pub(crate) struct WatcherRef {
 #[derive(Debug)]
 pub(crate) enum Chunk {
     /// The read started below the compact revision.
-    Compacted { compact_rev: Revision },
+    Compacted {
+        compact_rev: Revision,
+        /// The next revision that the stream can read: `compact_rev`, unless history is retained.
+        readable_from: Revision,
+    },
     Events {
         /// Oldest first, with `prev_kv` loaded.
         changes: Vec<SharedBatch>,
@@ -116,7 +120,7 @@ impl HistoryRead {
         if let Some(compact_rev) = view.compact_rev()
             && self.from < compact_rev
         {
-            return Ok(Chunk::Compacted { compact_rev });
+            return Ok(Chunk::Compacted { compact_rev, readable_from: compact_rev });
         }
         let (history, mut until) = view.history(&self.ranges, self.from, self.max_bytes)?;
         let (mut changes, mut prev_bytes) = (Vec::new(), 0);

@@ -9,12 +9,13 @@ use futures::future::{BoxFuture, OptionFuture};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
-    mvcc::{Error, View},
+    mvcc::Error,
     storage::{metering::measure, off_thread},
     watch::{
         Metering, ReplayPermit, RetainedHistory, WatchHub,
         event_batch::SharedBatch,
         history::{Chunk, History, HistoryRead},
+        retained::SharedView,
         stream::{INLINE_LOOKUPS_MAX, Stream},
     },
 };
@@ -171,12 +172,17 @@ impl WatchHub {
         permits: (OwnedSemaphorePermit, RatePermit),
         retained: Weak<RetainedHistory>,
     ) -> Result<ReadResult, Error> {
-        let (read, chunk, charge) = self.clone().read_view(None, read, permits).await?;
-        let view = match (&chunk, retained.upgrade()) {
-            (Chunk::Compacted { .. }, Some(retained)) => retained.find(read.from).await,
-            _ => None,
+        let (read, mut chunk, charge) = self.clone().read_view(None, read, permits).await?;
+        let (Chunk::Compacted { readable_from, .. }, Some(retained)) =
+            (&mut chunk, retained.upgrade())
+        else {
+            return Ok(ReadResult::History(read, chunk, charge));
         };
+        let view = retained.find(read.from).await;
         if view.is_none() {
+            if let Some(start) = retained.next_start(read.from) {
+                *readable_from = start.min(*readable_from);
+            }
             return Ok(ReadResult::History(read, chunk, charge));
         }
         let permit = Arc::clone(&self.inner.read_permits).acquire_owned().await;
@@ -192,7 +198,7 @@ impl WatchHub {
     /// Runs a history read on `view`, or else on a new one, then releases the permit.
     async fn read_view(
         self,
-        view: Option<Arc<View>>,
+        view: Option<SharedView>,
         read: HistoryRead,
         (permit, charge): (OwnedSemaphorePermit, RatePermit),
     ) -> Result<(HistoryRead, Chunk, RatePermit), Error> {
@@ -233,7 +239,10 @@ mod tests {
 
     use super::*;
     use crate::watch::{Limits, feed::FeedLimits, memory::MemStore, responses::ResponseLimits};
-    use base::proto::etcdserverpb::{WatchCreateRequest, watch_request::RequestUnion};
+    use base::{
+        proto::etcdserverpb::{WatchCreateRequest, watch_request::RequestUnion},
+        types::Revision,
+    };
 
     /// Watches all keys with `prev_kv`.
     async fn watch_all(hub: &WatchHub) -> Session {
@@ -287,6 +296,38 @@ mod tests {
         writer.join().unwrap();
         let stats = hub.stats();
         assert_eq!((stats.streams, stats.watchers, stats.unsynced), (0, 0, 0));
+    }
+
+    #[tokio::test]
+    async fn watcher_older_than_retained_history_is_cancelled_alone() {
+        let store = MemStore::default();
+        for _ in 2..=6 {
+            store.write(&[("k", Some("value"))]);
+        }
+        let hub = store.hub();
+        let retained = hub.retain_history();
+        store.compact(Revision::from_wire(4).unwrap());
+        retained.push(store.state().clone());
+        store.compact(Revision::from_wire(6).unwrap());
+        let mut session = hub.open(1 << 20).resumed(Arc::downgrade(&retained));
+        for (watch_id, start_revision) in [(1, 3), (2, 4)] {
+            let create = WatchCreateRequest {
+                key: "k".into(),
+                watch_id,
+                start_revision,
+                ..WatchCreateRequest::default()
+            };
+            session
+                .request(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+            session.ready_responses();
+        }
+        for expected in [(1, 6, 0), (2, 0, 3)] {
+            let response = session.next_response().await.unwrap();
+            assert_eq!(
+                (response.watch_id, response.compact_revision, response.events.len()),
+                expected
+            );
+        }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

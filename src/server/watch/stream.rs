@@ -268,7 +268,9 @@ impl Stream {
     /// Delivers the result of `read` to those of its watchers that still exist.
     pub(crate) fn finish_read(&mut self, read: &HistoryRead, chunk: Chunk) {
         match chunk {
-            Chunk::Compacted { compact_rev } => self.cancel_compacted(compact_rev),
+            Chunk::Compacted { compact_rev, readable_from } => {
+                self.cancel_compacted(compact_rev, readable_from);
+            }
             Chunk::Events { changes, until, revision } => {
                 // Temporarily move the read's watchers out, so that only they are matched.
                 let mut readers = BTreeMap::new();
@@ -404,9 +406,9 @@ impl Stream {
         overflow.map(|batch| batch.revision)
     }
 
-    /// Cancels the watchers whose next revision is compacted.
-    fn cancel_compacted(&mut self, compact_rev: Revision) {
-        let below = self.unsynced.iter().filter(|(_, watcher)| watcher.next < compact_rev);
+    /// Cancels the watchers whose next revision is below `readable_from`.
+    fn cancel_compacted(&mut self, compact_rev: Revision, readable_from: Revision) {
+        let below = self.unsynced.iter().filter(|(_, watcher)| watcher.next < readable_from);
         let ids: Vec<i64> = below.map(|(id, _)| *id).collect();
         for id in ids {
             self.remove(id);

@@ -62,12 +62,11 @@ async fn wait_for_line(cluster: &Cluster, i: usize, parts: &[&str]) {
     .await;
 }
 
-/// Stalls the leader m0 by a put of `trigger`.
-async fn check_stalled_leader(trigger: &str, condition: &str) {
+/// Stalls the leader m0 by a put of `trigger`, and then writes `backlog_mib`.
+async fn check_stalled_leader(trigger: &str, backlog_mib: usize, condition: &str) {
     let Some(cluster) = Box::pin(one_stalling(0)).await else { return };
     cluster.client(1).await.put(trigger, "", None).await.unwrap();
-    // A stalled log is tolerated until writes accumulate.
-    for _ in 0..5 {
+    for _ in 0..backlog_mib {
         cluster.client(1).await.put("large", vec![0; 1 << 20], None).await.unwrap();
     }
     for i in [1, 2] {
@@ -96,16 +95,22 @@ async fn check_stalled_leader(trigger: &str, condition: &str) {
         is_named.then_some(()).ok_or(json.to_string())
     })
     .await;
+
+    let arguments = ["upgrade", "check", "--endpoints", &cluster.endpoint(1)];
+    let output = Command::new(testkit::orrery()).args(arguments).env_clear().output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success() && report.contains("m0 does not"), "{report}");
 }
 
 #[tokio::test]
 async fn leader_with_stalled_apply_steps_down_and_redirects() {
-    Box::pin(check_stalled_leader("stall-apply", "apply-stalled")).await;
+    Box::pin(check_stalled_leader("stall-apply", 0, "apply-stalled")).await;
 }
 
 #[tokio::test]
 async fn leader_with_stalled_log_steps_down_and_redirects() {
-    Box::pin(check_stalled_leader("stall-sync", "log-stalled")).await;
+    // A stalled log is tolerated until writes accumulate.
+    Box::pin(check_stalled_leader("stall-sync", 5, "log-stalled")).await;
 }
 
 /// The old leader cannot save its vote, so it never follows its successor.

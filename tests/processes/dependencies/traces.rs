@@ -1,6 +1,6 @@
 //! The trace collector.
 
-use std::{future::pending, time::Duration};
+use std::{future::pending, net::SocketAddr, time::Duration};
 
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
@@ -36,6 +36,11 @@ async fn tolerates(fault: Fault) {
     let address = listener.local_addr().unwrap();
     let server = Server::builder().add_service(TraceServiceServer::new(Collector(fault)));
     tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+    check_member(address).await;
+}
+
+/// Checks that a member serves, names the failing collector at `address`, and stops in order.
+async fn check_member(address: SocketAddr) {
     let flags = [
         "--enable-distributed-tracing",
         "--distributed-tracing-sampling-rate=1000000",
@@ -51,4 +56,10 @@ async fn tolerates(fault: Fault) {
 #[tokio::test]
 async fn tolerates_hung_slow_and_full_trace_collectors() {
     futures::future::join_all([Fault::Hung, Fault::Slow, Fault::Full].map(tolerates)).await;
+}
+
+#[tokio::test]
+async fn tolerates_trace_collector_that_never_completes_a_handshake() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    check_member(listener.local_addr().unwrap()).await;
 }

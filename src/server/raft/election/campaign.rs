@@ -137,9 +137,14 @@ impl Raft {
         let announced = async {
             let mut heartbeats = self.0.candidacy.heartbeat.subscribe();
             let (_, leader) = *heartbeats.wait_for(|(latest, _)| *latest > term).await.ok()?;
-            let batch = self.0.log.pending_batch()?;
-            tokio::time::sleep(self.timing().election / 2).await;
-            (self.0.log.pending_batch() == Some(batch)).then_some(leader)
+            // The write that stalls may start after the heartbeat has arrived.
+            loop {
+                let batch = self.0.log.pending_batch();
+                tokio::time::sleep(self.timing().election / 2).await;
+                if batch.is_some() && self.0.log.pending_batch() == batch {
+                    return Some(leader);
+                }
+            }
         };
         tokio::select! {
             biased;
