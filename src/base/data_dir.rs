@@ -51,6 +51,9 @@ pub const KEYS_FILE: &str = "keys.json";
 /// etcd's files, after adoption.
 pub const ETCD_FILES_DIR: &str = "etcd-before-orrery";
 
+/// The directory of the Raft log within the `--wal-dir` of an adopted etcd.
+pub const ADOPTED_LOG_DIR: &str = "orrery";
+
 /// An open data directory. No other process can open it until this is dropped.
 #[derive(Debug)]
 pub struct DataDir {
@@ -206,7 +209,7 @@ impl DataDir {
 
     /// Returns the Raft log directory.
     pub fn log(&self) -> PathBuf {
-        self.path.join("log")
+        log_dir(&self.path)
     }
 
     /// Returns the RocksDB directory.
@@ -303,6 +306,11 @@ impl Metadata {
 /// Returns the RocksDB directory of the data directory `path`.
 pub fn state_dir(path: &Path) -> PathBuf {
     path.join("state")
+}
+
+/// Returns the path of the Raft log in the data directory `path`. It is a link to any `--wal-dir`.
+pub fn log_dir(path: &Path) -> PathBuf {
+    path.join("log")
 }
 
 /// Returns true if `dir` contains etcd WAL files.

@@ -7,10 +7,12 @@
 //! 3. A key is wrapped again only while its old master key is still available. A wrong key file
 //!    therefore never replaces the right one.
 
+mod check;
 mod file;
 mod key_file;
 mod kms;
 mod master;
+mod weak;
 
 #[cfg(test)]
 mod tests;
@@ -24,8 +26,9 @@ use std::{
 use tokio::sync::Mutex;
 use tracing::info;
 
+pub use check::KeyCheck;
 pub use file::{KeyList, StoredKey, has_plaintext};
-pub use master::{MasterKey, MasterKeys, Source};
+pub use master::{CurrentKey, MasterKey, MasterKeys, Source};
 
 use crate::storage::{self, off_thread};
 use base::{
@@ -42,6 +45,9 @@ pub enum Error {
     KeyFile { path: PathBuf, reason: String },
     #[error("--encryption-kms {url}: {reason}")]
     Kms { url: String, reason: String },
+    /// No KMS plugin can unwrap a key. Holds the error of each.
+    #[error("{}", .0.join("; "))]
+    Plugins(Vec<String>),
     #[error("the data is encrypted with master key {0}; set {flag}", flag = .0.source.flag())]
     NoSource(MasterKey),
     #[error("{}: {reason}", path.display())]
@@ -129,8 +135,8 @@ impl KeyStore {
     /// # Errors
     /// Fails, and changes nothing, if encryption is off or the key cannot be wrapped or stored.
     pub async fn rotate(&self) -> Result<KeyId, Error> {
-        let key = DataKey::generate();
-        let (id, wrapped) = (key.id(), self.0.masters.wrap(&key).await?);
+        let (key, list) = (DataKey::generate(), self.0.list.borrow());
+        let (id, wrapped) = (key.id(), self.0.masters.wrap(&key, &list).await?);
         let master_key = wrapped.master.to_string();
         let add = move |list: &mut KeyList| {
             list.keys.push(StoredKey { id, created_unix_ms: now_ms(), wrapped });
@@ -139,29 +145,6 @@ impl KeyStore {
         self.update(Some(key), add).await?;
         info!(data_key = %id, master_key, "created a data key");
         Ok(id)
-    }
-
-    /// Wraps all keys with the current master key, unless they are already.
-    ///
-    /// # Errors
-    /// Fails if a master key that is needed is unavailable.
-    pub async fn rewrap(&self) -> Result<(), Error> {
-        let masters = &self.0.masters;
-        let Some(current) = masters.current().await? else { return Ok(()) };
-        let keys = self.0.list.borrow().keys.clone();
-        for StoredKey { id, wrapped, .. } in
-            keys.into_iter().filter(|k| k.wrapped.master != current)
-        {
-            let wrapped = masters.wrap(&masters.unwrap(&wrapped, id).await?).await?;
-            let master_key = wrapped.master.to_string();
-            let replace = |list: &mut KeyList| {
-                let key = list.keys.iter_mut().find(|key| key.id == id);
-                key.into_iter().for_each(|key| key.wrapped = wrapped.clone());
-            };
-            self.update(None, replace).await?;
-            info!(data_key = %id, master_key, "wrapped a data key with a new master key");
-        }
-        Ok(())
     }
 
     /// Deletes keys that no file has. The file is deleted with its last key.

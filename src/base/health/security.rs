@@ -90,6 +90,11 @@ fn encryption(cluster: &Cluster<'_>) -> Vec<Finding> {
                 "Restore the key or the KMS plugin before the member stops.",
             );
         }
+        if !status.weak_master_key.is_empty() {
+            let message = format!("{name} has a weak master key: {}.", status.weak_master_key);
+            let fix = "Add a new key as the first line, then run `orrery encryption rotate`.";
+            add(Warning, "master-key-weak", message, fix);
+        }
         if !status.rewrite_error.is_empty() {
             let message =
                 format!("{name} cannot finish {}: {}.", status.state(), status.rewrite_error);
@@ -117,12 +122,7 @@ fn encryption(cluster: &Cluster<'_>) -> Vec<Finding> {
         }
         for dir in &status.plaintext_dirs {
             let message = format!("{name} has earlier data that is not encrypted, in {dir}.");
-            add(
-                Note,
-                "plaintext-left",
-                message,
-                "Delete the directory when it is no longer needed.",
-            );
+            add(Note, "plaintext-left", message, "Delete it when it is no longer needed.");
         }
     }
     findings

@@ -59,6 +59,11 @@ impl Keys {
         self.0[self.position(&object).unwrap_or(0)].decrypt(name, object)
     }
 
+    /// Returns whether these keys can read what `writer` encrypts.
+    pub(super) fn can_read(&self, writer: &Keys) -> bool {
+        self.0.iter().any(|key| key.secret == writer.0[0].secret)
+    }
+
     /// Returns whether there are keys that only decrypt.
     pub(super) fn has_others(&self) -> bool {
         self.0.len() > 1

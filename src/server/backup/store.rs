@@ -23,7 +23,10 @@ use super::{
     runtime,
 };
 use crate::storage::off_thread;
-use base::panics::contain;
+use base::{
+    dependency::{Dependency, Kind, single_flight::SingleFlight},
+    panics::contain,
+};
 
 /// Timeout per request. A hung file system has no timeout of its own.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -76,6 +79,26 @@ impl BackupStore {
 
     pub fn url(&self) -> &str {
         &self.url
+    }
+
+    /// Checks that the key files still hold the key that encrypts new objects.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Config`] if they do not, or cannot be read.
+    pub async fn check_key_files(&self) -> Result<(), Error> {
+        static READS: SingleFlight<Result<bool, Error>> = SingleFlight::new("backup-key");
+        let (client, key) = (self.client.clone(), self.key()?);
+        let path = client.config.key_file.clone().unwrap_or_default();
+        let name = format!("--backup-key-file {}", path.display());
+        let read = move || Ok(Keys::read(&path, &client.config.other_key_files)?.can_read(&key));
+        let read = READS.run(Dependency::new(Kind::MasterKey, name.clone()), read);
+        let reason = match timeout(TIMEOUT, read).await {
+            Ok(Ok(Ok(true))) => return Ok(()),
+            Ok(Ok(Ok(false))) => "no longer has the key in use; put that key back",
+            Ok(Ok(Err(error))) => return Err(error),
+            Ok(Err(_)) | Err(_) => "does not respond",
+        };
+        Err(Error::Config(format!("{name} {reason}")))
     }
 
     /// Writes an object and verifies it by reading it back. After an error, do not reuse `name`.

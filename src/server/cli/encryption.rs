@@ -1,5 +1,7 @@
 //! `orrery encryption`: shows the members' data keys, and rotates them.
 
+mod confirm;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -17,7 +19,7 @@ use base::{
     },
     tool::{
         Format,
-        client::rpc_failure,
+        client::{duration, rpc_failure},
         failure::{Failure, failed},
         print,
         table::{Column, table},
@@ -39,6 +41,21 @@ pub(super) enum Command {
         /// First wait until no member is rewriting its files.
         #[arg(long)]
         wait: bool,
+
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Wait until every member has proved that it needs no other master key. Remove an old key or
+    /// KMS plugin only after this has succeeded.
+    Confirm {
+        /// The key to keep: a key file's first key, a plugin's unix:///PATH, or a master key from
+        /// `encryption status`. Name several if the members have different keys.
+        #[arg(value_name = "KEY", required = true)]
+        keys: Vec<String>,
+
+        /// How long to wait for the members.
+        #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30s")]
+        timeout: Duration,
 
         #[command(flatten)]
         target: Target,
@@ -65,9 +82,14 @@ struct MemberState {
 
 impl Command {
     pub(super) async fn run(self) -> Result<String, Failure> {
-        let (Command::Status { target, .. } | Command::Rotate { target, .. }) = &self;
+        let (Command::Status { target, .. }
+        | Command::Confirm { target, .. }
+        | Command::Rotate { target, .. }) = &self;
         let cluster = Cluster::connect(&target.connection).await?;
         let (wait, mut problems) = match self {
+            Command::Confirm { ref keys, timeout, .. } => {
+                return confirm::run(&cluster, keys, timeout, target.output.format).await;
+            }
             Command::Status { wait, .. } => (wait, Vec::new()),
             Command::Rotate { no_wait, .. } => (!no_wait, rotate(&cluster).await?),
         };
@@ -141,6 +163,9 @@ fn render(members: &[MemberState]) -> String {
         ["MEMBER", "STATE", "DATA KEY", "SIZE", "CREATED", "MASTER KEY"].map(Column::left);
     let mut text = table(columns, members.iter().flat_map(MemberState::rows));
     for MemberState { name, status, .. } in members {
+        if !status.weak_master_key.is_empty() {
+            text += &format!("{name} has a weak master key: {}.\n", status.weak_master_key);
+        }
         for dir in &status.plaintext_dirs {
             text += &format!(
                 "{name}: {dir} is not encrypted; delete it when it is no longer needed.\n"
@@ -195,6 +220,7 @@ impl MemberState {
             "keys": Value::from_iter(status.keys.iter().rev().map(key)),
             "plaintextBytes": status.plaintext_bytes, "plaintextDirs": status.plaintext_dirs,
             "masterKeyError": status.master_key_error, "rewriteError": status.rewrite_error,
+            "weakMasterKey": status.weak_master_key,
         })
     }
 }

@@ -109,6 +109,9 @@ impl UpgradeCheck {
                 blockers.push(format!("{name} has --{flag}, which this binary does not support"));
             }
             blockers.extend((!damage.is_empty()).then(|| format!("{name} is corrupt: {damage}")));
+            let key_error = status.encryption.as_ref().map(|status| &status.master_key_error);
+            let key_error = key_error.filter(|error| !error.is_empty());
+            blockers.extend(key_error.map(|error| format!("{name} could not restart: {error}")));
             let problems = backup.iter().flat_map(|backup| backup.problems());
             blockers.extend(problems.map(|problem| format!("backup: {problem}")));
         }
@@ -164,6 +167,10 @@ impl UpgradeCheck {
                  {store}. To roll back,\n  first start this binary once with --store-format=1.\n",
                 converted.join(", ")
             );
+        }
+        if self.statuses.iter().any(|status| status.encryption.is_some()) {
+            text += "  Releases before 0.2.0 cannot open encrypted data. For those, first decrypt \
+                     it with --encrypt-with=none.\n";
         }
         if let Some(oldest) = formats.min().filter(|oldest| *oldest < Format::NEWEST) {
             let causes = [

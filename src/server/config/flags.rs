@@ -238,7 +238,7 @@ const ORRERY_FLAGS: &[Flag] = &[
          first."),
     flag(Security, "encryption-kms", Text, "", Active,
         "Encrypt the data directory, with the master key of the Kubernetes KMS v2 plugin at \
-         unix:///PATH."),
+         unix:///PATH. Further comma-separated plugins only decrypt."),
     flag(Security, "encrypt-with", Choice(&["auto", "key-file", "kms", "none"]), "auto", Active,
         "Source of the master key: key-file, kms, auto (the KMS if set), or none to decrypt the data \
          directory."),

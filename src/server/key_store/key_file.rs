@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 use super::{
     Error,
     master::{Base64, MasterKey, Source, WrappedKey},
+    weak,
 };
 use base::{
     dependency::{Dependency, Kind, single_flight::SingleFlight},
@@ -58,11 +59,20 @@ impl KeyFile<'_> {
         let invalid = |reason| Error::KeyFile { path: path.to_owned(), reason };
         let file = KeyFile { path, text: text.map_err(invalid)? };
         let short = file.keys().position(|key| key.len() < LINE_BYTES_MIN);
+        if let Some((_, error)) = short.zip(file.weakness()) {
+            return Err(error);
+        }
         match short {
             Some(index) => Err(invalid(format!("key {} is too short; {ADVICE}", index + 1))),
             None if file.keys().next().is_none() => Err(invalid(format!("has no key; {ADVICE}"))),
             None => Ok(file),
         }
+    }
+
+    /// Returns an error to report if the first key is evidently not a secret.
+    pub(super) fn weakness(&self) -> Option<Error> {
+        let kind = weak::describe(self.keys().next()?)?;
+        Some(self.error(format!("the first line is {kind}, not a secret; {ADVICE}")))
     }
 
     pub(super) fn current(&self) -> MasterKey {

@@ -26,12 +26,24 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The address of a plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Kms {
-    url: String,
+    pub(super) url: String,
 }
 
 impl Kms {
+    /// Parses comma-separated URLs. A comma that no URL follows is part of a path.
+    pub(super) fn parse_list(text: &str) -> Result<Vec<Kms>, String> {
+        let mut urls: Vec<String> = Vec::new();
+        for part in text.split(',').filter(|part| !part.is_empty()) {
+            match urls.last_mut() {
+                Some(url) if !part.contains("://") => url.extend([",", part]),
+                _ => urls.push(part.trim().to_owned()),
+            }
+        }
+        urls.iter().map(|url| Kms::parse(url)).collect()
+    }
+
     /// Accepts only Unix sockets, as Kubernetes does: the protocol has no authentication.
-    pub(super) fn parse(url: &str) -> Result<Kms, String> {
+    fn parse(url: &str) -> Result<Kms, String> {
         match url.strip_prefix("unix:///") {
             Some(path) if !path.is_empty() => Ok(Kms { url: url.to_owned() }),
             _ => Err(format!("--encryption-kms {url}: expected unix:///PATH, the plugin's socket")),

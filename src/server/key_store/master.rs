@@ -1,12 +1,16 @@
 //! Master keys, which wrap the data keys, and their sources.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    path::{Path, PathBuf},
+};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::{Error, key_file::KeyFile, kms::Kms};
+use super::{Error, KeyList, key_file::KeyFile, kms::Kms};
 use base::encryption::{DataKey, KeyId};
 
 /// Where a master key is kept.
@@ -21,7 +25,8 @@ pub enum Source {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MasterKeys {
     key_file: Option<PathBuf>,
-    kms: Option<Kms>,
+    /// The first plugin wraps, and any may unwrap.
+    kms: Vec<Kms>,
     /// The source that wraps data keys; `None` if the data is not to be encrypted. The other source
     /// only unwraps.
     pub wrap_with: Option<Source>,
@@ -32,6 +37,16 @@ pub struct MasterKeys {
 pub struct MasterKey {
     pub source: Source,
     pub id: String,
+}
+
+/// The master key that wraps new data keys.
+#[derive(Debug)]
+pub struct CurrentKey {
+    pub key: MasterKey,
+    /// The URL of its KMS plugin, if any.
+    pub(super) plugin: Option<String>,
+    /// Set if the key is evidently not a secret.
+    pub(super) weakness: Option<Error>,
 }
 
 /// A data key, encrypted with a master key.
@@ -57,10 +72,10 @@ impl MasterKeys {
     /// Fails with a message if the URL is invalid, or the selected source is not set.
     pub fn from_flags(key_file: &str, kms: &str, encrypt_with: &str) -> Result<MasterKeys, String> {
         let key_file = Some(key_file).filter(|path| !path.is_empty()).map(PathBuf::from);
-        let kms = Some(kms).filter(|url| !url.is_empty()).map(Kms::parse).transpose()?;
+        let kms = Kms::parse_list(kms)?;
         let needs =
             |source: Source| format!("--encrypt-with={encrypt_with} needs {}", source.flag());
-        let wrap_with = match (encrypt_with, key_file.is_some(), kms.is_some()) {
+        let wrap_with = match (encrypt_with, key_file.is_some(), !kms.is_empty()) {
             ("none", ..) => None,
             ("key-file", false, _) => return Err(needs(Source::KeyFile)),
             ("kms", _, false) => return Err(needs(Source::Kms)),
@@ -74,29 +89,61 @@ impl MasterKeys {
     /// Checks that the key file is usable, if it is to wrap keys.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or holds no valid key.
+    /// Fails if the file cannot be read or holds no valid key, or if its first line is no secret.
     pub fn check_key_file(&self) -> Result<(), Error> {
         let path = self.key_file.as_ref().filter(|_| self.wrap_with == Some(Source::KeyFile));
-        path.map_or(Ok(()), |path| KeyFile::read_blocking(path).map(drop))
+        path.map_or(Ok(()), |path| KeyFile::read_blocking(path)?.weakness().map_or(Ok(()), Err))
+    }
+
+    /// Returns the path of the key file, if one is set.
+    pub fn key_file(&self) -> Option<&Path> {
+        self.key_file.as_deref()
+    }
+
+    /// Returns whether a KMS plugin is set.
+    pub fn has_kms(&self) -> bool {
+        !self.kms.is_empty()
     }
 
     /// Returns the key that [`MasterKeys::wrap`] would use, if encryption is on.
-    pub(super) async fn current(&self) -> Result<Option<MasterKey>, Error> {
-        Ok(match (self.wrap_with, &self.key_file, &self.kms) {
-            (Some(Source::KeyFile), Some(path), _) => Some(KeyFile::read(path).await?.current()),
-            (Some(Source::Kms), _, Some(kms)) => Some(kms.current().await?),
+    ///
+    /// # Errors
+    /// Fails if its source is unavailable.
+    pub async fn current(&self) -> Result<Option<CurrentKey>, Error> {
+        Ok(match (self.wrap_with, &self.key_file, self.kms.first()) {
+            (Some(Source::KeyFile), Some(path), _) => {
+                let file = KeyFile::read(path).await?;
+                Some(CurrentKey { key: file.current(), plugin: None, weakness: file.weakness() })
+            }
+            (Some(Source::Kms), _, Some(kms)) => {
+                let plugin = Some(kms.url.clone());
+                Some(CurrentKey { key: kms.current().await?, plugin, weakness: None })
+            }
             _ => None,
         })
     }
 
-    /// Wraps `key`, and verifies that the result can be unwrapped.
-    pub(super) async fn wrap(&self, key: &DataKey) -> Result<WrappedKey, Error> {
-        let wrapped = match (self.wrap_with, &self.key_file, &self.kms) {
-            (Some(Source::KeyFile), Some(path), _) => KeyFile::read(path).await?.wrap(key),
+    /// Returns these sources without the plugins that only unwrap.
+    pub(super) fn without_other_plugins(&self) -> MasterKeys {
+        MasterKeys { kms: Vec::from_iter(self.kms.first().cloned()), ..self.clone() }
+    }
+
+    /// Wraps `key`, and verifies that the result can be unwrapped. A weak master key is accepted
+    /// only if `list` already depends on it.
+    pub(super) async fn wrap(&self, key: &DataKey, list: &KeyList) -> Result<WrappedKey, Error> {
+        let wrapped = match (self.wrap_with, &self.key_file, self.kms.first()) {
+            (Some(Source::KeyFile), Some(path), _) => {
+                let file = KeyFile::read(path).await?;
+                let is_new = list.keys.iter().all(|key| key.wrapped.master != file.current());
+                if let Some(error) = file.weakness().filter(|_| is_new) {
+                    return Err(error);
+                }
+                file.wrap(key)
+            }
             (Some(Source::Kms), _, Some(kms)) => kms.wrap(key).await?,
             _ => return Err(Error::Disabled),
         };
-        self.unwrap(&wrapped, key.id()).await.map(|_| wrapped)
+        self.without_other_plugins().unwrap(&wrapped, key.id()).await.map(|_| wrapped)
     }
 
     /// Unwraps the data key `id`.
@@ -106,13 +153,21 @@ impl MasterKeys {
             let reason = || format!("master key {} does not yield data key {id}", wrapped.master);
             key.ok().filter(|key| key.id() == id).ok_or_else(reason)
         };
-        match (wrapped.master.source, &self.key_file, &self.kms) {
-            (Source::KeyFile, Some(path), _) => {
+        match (wrapped.master.source, &self.key_file) {
+            (Source::KeyFile, Some(path)) => {
                 let file = KeyFile::read(path).await?;
                 verified(file.unwrap(wrapped)?).map_err(|reason| file.error(reason))
             }
-            (Source::Kms, _, Some(kms)) => {
-                verified(kms.unwrap(wrapped).await?).map_err(|reason| kms.error(reason))
+            (Source::Kms, _) if self.has_kms() => {
+                let mut errors = Vec::new();
+                for kms in &self.kms {
+                    let secret = kms.unwrap(wrapped).await;
+                    match secret.and_then(|secret| verified(secret).map_err(|e| kms.error(e))) {
+                        Ok(key) => return Ok(key),
+                        Err(error) => errors.push(error.to_string()),
+                    }
+                }
+                Err(Error::Plugins(errors))
             }
             _ => Err(Error::NoSource(wrapped.master.clone())),
         }

@@ -8,6 +8,7 @@ use super::*;
 
 const OLD: &str = "0123456789abcdef0123456789abcdef";
 const NEW: &str = "fedcba9876543210fedcba9876543210";
+const PEM: &str = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIHRlc3Q=\n";
 
 /// Opens the keys in `dir` with a key file that has `content`.
 async fn open(dir: &TempDir, content: impl AsRef<[u8]>, with: &str) -> Result<KeyStore, Error> {
@@ -42,10 +43,10 @@ async fn keys_are_rewrapped_only_while_the_old_master_key_is_there() {
     let keys = open(&dir, OLD, "auto").await.unwrap();
     let (file, stored) = (dir.path().join("master"), keys.list().borrow());
     fs::write(&file, NEW).unwrap();
-    assert!(keys.rewrap().await.is_err());
+    assert!(keys.check().await.is_err());
     assert_eq!(file::read(dir.path()).unwrap(), *stored);
     fs::write(&file, format!("{NEW}\n{OLD}")).unwrap();
-    keys.rewrap().await.unwrap();
+    keys.check().await.unwrap();
     assert_eq!(open(&dir, NEW, "auto").await.unwrap().keyring().active(), stored.active);
 }
 
@@ -81,4 +82,63 @@ async fn format_1_stays_readable() {
     fs::write(dir.path().join(KEYS_FILE), text.replace(r#""format": 1"#, r#""format": 2"#))
         .unwrap();
     assert!(open(&dir, OLD, "auto").await.err().unwrap().to_string().contains("has format 2"));
+}
+
+#[tokio::test]
+async fn new_directory_refuses_lines_that_are_not_secrets() {
+    let dir = TempDir::new().unwrap();
+    for content in [
+        PEM,
+        "-----BEGIN EC PARAMETERS-----\r\nBggqhkjOPQMBBw==\r\n",
+        "---- BEGIN SSH2 PUBLIC KEY ----",
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5",
+        "apiVersion: apiserver.config.k8s.io/v1",
+        "${ORRERY_ENCRYPTION_MASTER_KEY}",
+        &"0".repeat(64),
+    ] {
+        let error = open(&dir, content, "auto").await.err().unwrap().to_string();
+        assert!(error.contains("not a secret"), "{error}");
+        assert!(!dir.path().join(KEYS_FILE).exists());
+    }
+    open(&dir, "a passphrase - with several words", "auto").await.unwrap();
+}
+
+#[tokio::test]
+async fn weak_key_in_use_opens_is_reported_and_can_be_replaced() {
+    let dir = TempDir::new().unwrap();
+    let (path, key) = (dir.path().join("master"), DataKey::generate());
+    fs::write(&path, PEM).unwrap();
+    let wrapped = key_file::KeyFile::read_blocking(&path).unwrap().wrap(&key);
+    let mut list = file::read(dir.path()).unwrap();
+    list.keys.push(StoredKey { id: key.id(), created_unix_ms: 0, wrapped });
+    list.active = Some(key.id());
+    file::write(dir.path(), &list).unwrap();
+
+    let keys = open(&dir, PEM, "auto").await.unwrap();
+    keys.rotate().await.unwrap();
+    assert!(keys.check().await.unwrap().weakness.contains("PEM header"));
+    fs::write(&path, format!("{NEW}\n{PEM}")).unwrap();
+    let check = keys.check().await.unwrap();
+    assert_eq!((check.sufficient.len(), &*check.weakness), (1, ""));
+
+    // There is no way back.
+    fs::write(&path, format!("{PEM}{NEW}")).unwrap();
+    assert!(keys.check().await.unwrap().sufficient.is_empty() && keys.rotate().await.is_err());
+    assert!(open(&dir, NEW, "auto").await.unwrap().keyring().contains(key.id()));
+}
+
+#[tokio::test]
+async fn lost_or_changed_file_is_written_again_or_reported() {
+    let dir = TempDir::new().unwrap();
+    let (keys, path) = (open(&dir, OLD, "auto").await.unwrap(), dir.path().join(KEYS_FILE));
+    let outdated = fs::read(&path).unwrap();
+    keys.rotate().await.unwrap();
+    for content in [None, Some(b"{".to_vec()), Some(outdated)] {
+        content.map_or_else(|| fs::remove_file(&path), |text| fs::write(&path, text)).unwrap();
+        keys.check().await.unwrap();
+        assert_eq!(file::read(dir.path()).unwrap(), *keys.list().borrow());
+    }
+    fs::remove_file(&path).unwrap();
+    fs::create_dir(&path).unwrap();
+    assert!(matches!(keys.check().await, Err(Error::KeyList { .. })));
 }

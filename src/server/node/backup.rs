@@ -4,6 +4,7 @@
 //! backup store is unavailable for longer than the log can be retained, a new timeline starts.
 
 mod checkpoints;
+mod key_check;
 mod log_chunks;
 mod log_retention;
 mod restore_test;
@@ -78,6 +79,8 @@ pub(crate) struct Backup {
     clock: ClusterClock,
     integrity: Integrity,
     progress: watch::Sender<Progress>,
+    /// Why this member could not continue the backup after a restart.
+    key_error: watch::Sender<Option<String>>,
 }
 
 impl Backup {
@@ -87,7 +90,13 @@ impl Backup {
         integrity: &Integrity,
     ) -> Self {
         let (ctx, clock, integrity) = (ctx.clone(), clock.clone(), integrity.clone());
-        Backup { ctx, clock, integrity, progress: Default::default() }
+        Backup {
+            ctx,
+            clock,
+            integrity,
+            progress: Default::default(),
+            key_error: Default::default(),
+        }
     }
 
     /// Runs the backup tasks until Raft stops.
@@ -108,7 +117,12 @@ impl Backup {
                 self.progress.send_replace(Progress::default());
             }
         };
-        tokio::join!(leading, self.run_log_retention(), self.run_metrics());
+        tokio::join!(
+            leading,
+            self.run_log_retention(),
+            self.run_metrics(),
+            self.run_key_check(store)
+        );
     }
 
     async fn upload_loop(&self, store: &BackupStore, term: u64) -> Infallible {

@@ -2,18 +2,23 @@
 //! key. The same steps encrypt, decrypt and rotate, and they resume after a restart. They involve
 //! neither Raft nor other members.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{Error, Quota, uncancelled};
 use crate::{
-    key_store::{self, KeyStore, Source},
+    key_store::{self, KeyCheck, KeyStore, Source},
     storage::{self, Storage, off_thread},
 };
 use base::{
-    data_dir::{self, ETCD_FILES_DIR},
+    data_dir::{self, ADOPTED_LOG_DIR, ETCD_FILES_DIR},
     encryption::{KeyId, KeyUsage},
     log::LogReader,
     proto::encryption::{DataKeyStatus, EncryptionStatus},
@@ -54,6 +59,8 @@ struct Progress {
     usage: KeyUsage,
     plaintext_dirs: Vec<String>,
     master_key_error: String,
+    /// The default if the last check has failed.
+    check: KeyCheck,
     /// The oldest data key when the master keys were checked. Their error may end with that key.
     checked_key: Option<KeyId>,
     rewrite_error: String,
@@ -102,6 +109,9 @@ impl Encryption {
                 false => storage.file_bytes() + log.bytes(),
             },
         };
+        let is_checked = |key: &key_store::StoredKey| {
+            progress.check.sufficient.contains(&key.wrapped.master.to_string())
+        };
         (!list.keys.is_empty()).then(|| EncryptionStatus {
             is_enabled: list.active.is_some(),
             is_rewriting: list.is_changing(),
@@ -113,6 +123,12 @@ impl Encryption {
                 false => String::new(),
             },
             rewrite_error: progress.rewrite_error.clone(),
+            // A rotation since the check may have used another master key.
+            sufficient_keys: match list.keys.iter().all(is_checked) {
+                true => progress.check.sufficient.clone(),
+                false => Vec::new(),
+            },
+            weak_master_key: progress.check.weakness.clone(),
         })
     }
 
@@ -191,20 +207,26 @@ impl Encryption {
         let interval = match keys.masters().wrap_with {
             Some(Source::KeyFile) => KEY_FILE_INTERVAL,
             Some(Source::Kms) => KMS_INTERVAL,
-            None => return,
+            None if keys.masters().has_kms() => KMS_INTERVAL,
+            None => KEY_FILE_INTERVAL,
         };
         loop {
             let dir = keys.dir().to_owned();
             let dirs = off_thread(move || plaintext_dirs(&dir)).await;
             let oldest = keys.list().borrow().oldest();
-            let error = keys.rewrap().await.err();
+            let check = keys.check().await;
+            let error = check.as_ref().err();
             METRICS.admin.master_key_unavailable.set(error.is_some().into());
             self.report(
                 |p| &mut p.master_key_error,
                 error,
                 "the master key is unavailable; this member serves on, but could not restart",
             );
-            self.0.progress.send_modify(|p| (p.plaintext_dirs, p.checked_key) = (dirs, oldest));
+            let check = check.unwrap_or_default();
+            self.report(|p| &mut p.check.weakness, Some(&check.weakness), "the master key is weak");
+            self.0.progress.send_modify(|p| {
+                (p.plaintext_dirs, p.checked_key, p.check) = (dirs, oldest, check)
+            });
             sleep(interval).await;
         }
     }
@@ -225,9 +247,18 @@ impl Encryption {
     }
 }
 
-/// Returns the directories in the data directory that hold earlier data without encryption.
+/// Returns the directories and files that hold earlier data without encryption.
 fn plaintext_dirs(data_dir: &Path) -> Vec<String> {
     let dirs = data_dir::former_data(data_dir).into_iter().chain([data_dir.join(ETCD_FILES_DIR)]);
     let plain = dirs.filter(|dir| dir.exists() && key_store::has_plaintext(dir));
-    plain.map(|dir| dir.display().to_string()).collect()
+    plain.chain(etcd_wal_files(data_dir)).map(|dir| dir.display().to_string()).collect()
+}
+
+/// Returns a pattern for the WAL that an adopted etcd has left in `--wal-dir`. The directory itself
+/// must not be deleted, because the member's log is in it.
+fn etcd_wal_files(data_dir: &Path) -> Option<PathBuf> {
+    let log = fs::canonicalize(data_dir::log_dir(data_dir)).ok()?;
+    let dir = log.parent().filter(|_| log.ends_with(ADOPTED_LOG_DIR))?;
+    let is_wal = |entry: fs::DirEntry| entry.file_name().to_string_lossy().contains(".wal");
+    fs::read_dir(dir).ok()?.flatten().any(is_wal).then(|| dir.join("*.wal*"))
 }

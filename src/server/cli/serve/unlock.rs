@@ -18,6 +18,9 @@ use base::{
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The interval doubles up to this if there is a KMS, which may charge for each call.
+const KMS_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
 /// The result of [`unlock`].
 pub(super) enum Unlocked {
     /// Holds the keys, if the member needs any.
@@ -44,6 +47,11 @@ pub(super) fn unlock(config: &Config, watchdog: &Watchdog) -> anyhow::Result<Unl
     }
     let token = Token { value: &config.initial.token, is_set: config.token_is_set };
     let data_dir = DataDir::open(&config.data_dir, token)?;
+    let key_file = config.admin.master_keys.key_file().and_then(|path| path.canonicalize().ok());
+    if key_file.zip(config.data_dir.canonicalize().ok()).is_some_and(|(f, dir)| f.starts_with(dir))
+    {
+        warn!("--encryption-key-file is in the data directory, so any copy of that can be read");
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let keys = runtime.context("cannot start the runtime")?.block_on(async {
         tokio::select! {
@@ -82,8 +90,12 @@ async fn open(config: &Config, data_dir: &DataDir) -> anyhow::Result<KeyStore> {
         return Ok(keys);
     }
     let retry = async {
+        let mut interval = RETRY_INTERVAL;
         loop {
-            sleep(RETRY_INTERVAL).await;
+            sleep(interval).await;
+            if config.admin.master_keys.has_kms() {
+                interval = (interval * 2).min(KMS_RETRY_INTERVAL_MAX);
+            }
             if let Some(keys) = attempt().await {
                 info!("the encryption keys are available");
                 return keys;

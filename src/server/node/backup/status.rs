@@ -60,6 +60,8 @@ impl Backup {
         let lag = pending_since.map_or(Duration::ZERO, |since| since.elapsed());
         let error = progress.errors.iter().find(|e| !e.is_empty()).cloned();
         let drift = self.clock.drifts.borrow().then(|| CLOCK_DRIFT.to_owned());
+        let key_error =
+            self.key_error.borrow().as_deref().map(|e| format!("{}: {e}", self.ctx.name));
         Some(BackupStatus {
             shipped: uploaded,
             behind_ms: lag.as_millis().try_into().unwrap_or(u64::MAX),
@@ -68,7 +70,7 @@ impl Backup {
             checkpoint_bytes: progress.checkpoint.map_or(0, |name| name.bytes),
             trial: progress.last_test.map(|name| name.mark()),
             trial_trouble: progress.test_error.clone(),
-            unfit: progress.unfit.clone(),
+            unfit: progress.unfit.iter().cloned().chain(key_error).collect(),
             history: progress.timeline.as_ref().and_then(|timeline| timeline.history),
             is_checked: false,
         })
@@ -117,6 +119,9 @@ impl Backup {
 
     /// Verifies that this member can read a checkpoint written by the leader.
     pub(crate) async fn check_readable(&self, name: &str) -> Result<(), Error> {
+        if let Some(error) = self.key_error.borrow().as_deref() {
+            return Err(Error::Refused(error.to_owned()));
+        }
         let reason = match &self.ctx.options.backup {
             None => "member has no --backup-to".to_owned(),
             Some(store) => match store.get::<BackupCheckpoint>(name).await {

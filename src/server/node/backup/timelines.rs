@@ -47,7 +47,8 @@ impl Backup {
                     let (_, mark) = self.marked_snapshot()?;
                     return Ok((timeline, TimelineEnd { mark, entry: None, uptime_ms }));
                 }
-                Err(error @ Error::Unreachable(_)) => return Err(error),
+                // With a wrong key, a new timeline would be unreadable with the operator's copy.
+                Err(error @ (Error::Unreachable(_) | Error::WrongKey(_))) => return Err(error),
                 end => end
                     .inspect_err(|error| warn!(%error, "starting new backup timeline"))
                     .ok()

@@ -12,7 +12,7 @@ use crate::{
     etcd_format::{self, EtcdDataDir, Membership},
     raft::transport::Claim,
 };
-use base::data_dir::{DataDir, ETCD_FILES_DIR};
+use base::data_dir::{ADOPTED_LOG_DIR, DataDir, ETCD_FILES_DIR};
 
 /// etcd's data subdirectory. A regular file of this name keeps etcd from starting; without it etcd
 /// would bootstrap an empty cluster.
@@ -76,7 +76,7 @@ pub(super) fn etcd_data_dir(config: &Config) -> EtcdDataDir {
 /// Returns the Raft log directory: a subdirectory of `--wal-dir` if that holds etcd's WAL.
 pub(in crate::cli) fn wal_dir(config: &Config) -> Option<PathBuf> {
     match is_adopted(&config.data_dir) {
-        true => external_wal_dir(config).map(|dir| dir.join("orrery")),
+        true => external_wal_dir(config).map(|dir| dir.join(ADOPTED_LOG_DIR)),
         false => config.wal_dir.clone(),
     }
 }
