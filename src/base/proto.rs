@@ -77,8 +77,8 @@ pub mod peer {
 /// The region service and its messages, re-exported from the `orrery` package.
 pub mod region {
     pub use super::command::{
-        Account, Failback, Force, Location, MemberLeft, MemberLog, Recovery, RegionMember,
-        RegionsChangeResponse, RegionsConfigureRequest, RegionsFailoverRequest,
+        Account, BackupEnd, Failback, Force, Location, MemberLeft, MemberLog, Recovery,
+        RegionMember, RegionsChangeResponse, RegionsConfigureRequest, RegionsFailoverRequest,
         RegionsForceRecoverRequest, RegionsForceRecoverResponse, RegionsOfflineRequest,
         RegionsOnlineRequest, RegionsSetPrioritiesRequest, RegionsShowRequest, RegionsShowResponse,
         RegionsTiming, Role, regions_client, regions_server,

@@ -17,10 +17,12 @@
 mod access;
 mod client;
 mod credentials_file;
+mod deadline;
 mod encryption;
 mod entries;
 mod history;
 mod inventory;
+mod lineage;
 mod name;
 mod plan;
 mod prune;
@@ -35,7 +37,7 @@ mod timeline;
 mod tests;
 
 pub use access::{CloudEnv, StoreConfig};
-pub use entries::{advance, for_backup};
+pub use entries::{advance, for_backup, timestamp};
 pub use history::{History, HistoryFilter};
 pub use inventory::RestorableRange;
 pub use name::ObjectName;

@@ -3,6 +3,7 @@
 mod admin;
 mod audit;
 mod backup;
+mod cluster_restore;
 mod encryption;
 mod etcdutl;
 mod history;

@@ -155,7 +155,8 @@ impl Config {
             args::Action::Version => Ok(Action::Print(help::version())),
             args::Action::Serve(raw) => {
                 let (mut config, warnings) = validate::check(raw)?;
-                config.admin.backup.iter_mut().for_each(|backup| backup.env = env.clone());
+                let stores = config.admin.backup.iter_mut().chain(&mut config.admin.restore_from);
+                stores.for_each(|store| store.env = env.clone());
                 Ok(Action::Serve(Box::new(Config { proxies, ..config }), warnings))
             }
         }

@@ -34,6 +34,7 @@ mod peer_ca;
 mod permissions;
 mod power_loss;
 mod restarts;
+mod restore;
 mod space;
 mod stalls;
 mod terms;

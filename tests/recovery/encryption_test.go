@@ -3,6 +3,9 @@ package recovery
 // Encryption at rest, which every run has.
 
 import (
+	"bytes"
+	"os"
+	"path/filepath"
 	"slices"
 
 	"orrery.invalid/tests/members"
@@ -12,6 +15,38 @@ import (
 func (w *world) rotateKeys() {
 	check(members.PrependKey(w.asked.Argument("--encryption-key-file")))
 	w.succeed("encryption", "rotate", "--no-wait")
+}
+
+// retireKey adds a master key, at times with a member down, and removes the others if the command allows that.
+func (w *world) retireKey() {
+	file, m := w.asked.Argument("--encryption-key-file"), w.victim(w.cluster.Members)
+	if w.coin() {
+		m.Kill()
+	}
+	check(members.PrependKey(file))
+	output, ok := w.order("encryption", "confirm", file, "--timeout=4s")
+	w.outcome("confirm", moment{kind: "a key"}, output, ok)
+	if ok {
+		first, _, _ := bytes.Cut(must(os.ReadFile(file)), []byte("\n"))
+		check(os.WriteFile(file+".new", first, 0o600))
+		check(os.Rename(file+".new", file))
+	}
+	w.restart(m)
+}
+
+// loseKeyList deletes the stored data keys of a running member.
+func (w *world) loseKeyList() {
+	file := filepath.Join(pick(w, w.cluster.Members...).Argument("--data-dir"), "keys.json")
+	check(os.Remove(file))
+	if !within(patience, func() bool { _, err := os.Stat(file); return err == nil }) {
+		violated("a member has its data keys only in memory")
+	}
+}
+
+// expectRestart requires all members to start with the master keys that are left.
+func (w *world) expectRestart() {
+	w.restartAll()
+	w.expectCurrent("after a restart of all members")
 }
 
 // convertMember decrypts a member for some writes, and starts encrypting it again.

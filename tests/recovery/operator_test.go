@@ -103,22 +103,31 @@ func (w *world) restoreWith(to moment, flags ...string) bool {
 	leak := fileWith(dir, firstPassword)
 	w.restart(m)
 	defer m.Kill()
-	var wrong any
-	if !slices.ContainsFunc(to.versions, func(v version) bool {
-		var found state
-		if err := try(m.URL(), v.password, func(ctx context.Context, c *clientv3.Client) { found = readState(ctx, c) }); err != nil {
-			wrong = err
-			return false
-		}
-		wrong = found.differing(v.state)
-		return maps.Equal(found, v.state)
-	}) {
-		violated("a restore %s %s gives %v", to.kind, to.text, wrong)
-	}
+	w.expectRestored(m, to)
 	if leak != "" {
 		violated("the source's password is in %s", leak)
 	}
 	return true
+}
+
+// expectRestored requires one of the moment's states at m, and returns its version with m's revision.
+func (w *world) expectRestored(m *members.Member, to moment) version {
+	var wrong any
+	for _, v := range to.versions {
+		var found state
+		if err := try(m.URL(), v.password, func(ctx context.Context, c *clientv3.Client) {
+			found, v.revision = readState(ctx, c), must(c.Get(ctx, "none")).Header.Revision
+		}); err != nil {
+			wrong = err
+			continue
+		}
+		if maps.Equal(found, v.state) {
+			return v
+		}
+		wrong = found.differing(v.state)
+	}
+	violated("a restore %s %s gives %v", to.kind, to.text, wrong)
+	return version{}
 }
 
 func fileWith(dir, text string) (found string) {
@@ -187,6 +196,7 @@ func (w *world) finish() {
 	if !w.restore(w.byRevision(w.kept)) {
 		violated("the backup has lost revision %d within its retention", w.past[w.kept].revision)
 	}
+	w.expectRestart()
 	w.expectAudited()
 	w.expectEncrypted()
 	if w.stage == moved {

@@ -50,8 +50,12 @@ var steps = []step{
 	{"delayed-request", 1, []stage{moved}, (*world).delayRequest},
 
 	{"rotate-keys", 3, nil, (*world).rotateKeys},
+	{"retire-key", 2, nil, (*world).retireKey},
+	{"lose-key-list", 1, nil, (*world).loseKeyList},
 	{"convert-member", 1, nil, (*world).convertMember},
 	{"restore", 5, nil, (*world).restoreAny},
+	{"restore-by-flag", 2, nil, (*world).restoreByFlag},
+	{"drill", 1, nil, (*world).drill},
 	{"undo", 4, nil, (*world).undoAny},
 	{"diff", 3, nil, (*world).diffAny},
 	{"cutover", 14, []stage{following}, (*world).cutOver},

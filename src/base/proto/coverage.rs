@@ -9,6 +9,9 @@ use super::{
 const TOLERANCE_MS: i64 = 1000;
 
 impl Coverage {
+    /// The part of an error of [`Coverage::state`] that applies only to command-line tools.
+    pub const EARLIER_HINT: &str = ", which --allow-earlier uses";
+
     /// Resolves `unix_ms` against `marks`, which are in log order. Each state lasts until the next
     /// mark. Gaps in the log must be represented by a [`Mark::untimed`].
     pub fn resolve(marks: &[Mark], unix_ms: i64) -> Coverage {
@@ -58,13 +61,13 @@ impl Coverage {
             ([], Some(before)) if allow_earlier => Ok(before),
             ([], before) => {
                 let times = [before, self.after].map(|m| m.map(|m| format_time(m.unix_ms)));
+                let hint = Coverage::EARLIER_HINT;
                 let nearest = match times {
-                    [Some(before), Some(after)] => format!(
-                        "; the nearest covered times are {before}, which --allow-earlier uses, \
-                         and {after}"
-                    ),
+                    [Some(before), Some(after)] => {
+                        format!("; the nearest covered times are {before}{hint}, and {after}")
+                    }
                     [Some(last), None] => {
-                        format!("; the last covered time is {last}, which --allow-earlier uses")
+                        format!("; the last covered time is {last}{hint}")
                     }
                     [None, Some(first)] => format!("; the first covered time is {first}"),
                     [None, None] => String::new(),

@@ -241,7 +241,8 @@ fn build(
     bucket: &str,
     env: &CloudEnv,
 ) -> StoreResult {
-    let client = ClientOptions::new().with_allow_http(true);
+    // Its timeout would cover a whole transfer; `store.rs` has one for a lack of progress.
+    let client = ClientOptions::new().with_allow_http(true).with_timeout_disabled();
     cloud(bucket, env, client.clone())
         .or_else(|_| cloud(bucket, env, client.with_no_system_certificates(true)))
 }

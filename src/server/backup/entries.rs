@@ -18,6 +18,17 @@ pub fn advance(prev: Mark, entry: &Entry) -> Mark {
     header(entry).map_or(mark, |command| mark.with_stamp(command.stamp.as_ref()))
 }
 
+/// Returns a command that changes nothing in any release, and so only records the leader's time.
+pub fn timestamp() -> Operation {
+    Operation::LeaseCheckpoint(Default::default())
+}
+
+/// Returns whether `entry` holds a [`timestamp`].
+pub(super) fn is_timestamp(entry: &Entry) -> bool {
+    let is_match = |command: Command| command.operation == Some(timestamp());
+    entry.kind == EntryKind::Command && Command::decode(entry.payload.clone()).is_ok_and(is_match)
+}
+
 /// Converts an entry for upload.
 pub fn for_backup(entry: &Entry) -> BackupEntry {
     let LogId { term, node, .. } = entry.id;

@@ -16,7 +16,7 @@ pub struct History {
     /// Oldest first; never empty.
     pub timelines: Vec<BackupTimeline>,
     /// The last object of the last timeline, restorable or not.
-    newest: ObjectName,
+    pub newest: ObjectName,
 }
 
 /// Criteria for selecting a history.
@@ -90,24 +90,15 @@ impl History {
         Ok(History { timelines, ..lineage.swap_remove(0) })
     }
 
-    /// Like [`History::select`], but leaves out histories from which another one was restored or
-    /// recovered, unless `id` names one.
+    /// Returns all histories in `store`, which may be none.
     ///
     /// # Errors
-    /// Fails with [`Error::NotFound`] if there is no such history, or more than one.
-    pub async fn select_latest(store: &BackupStore, id: Option<u64>) -> Result<History, Error> {
-        let all = History::list(store, &HistoryFilter { id, ..HistoryFilter::default() }).await?;
-        let is_parent = |of: &History| all.iter().any(|h| h.identity.parent == of.identity.id);
-        let latest: Vec<&History> = all.iter().filter(|history| !is_parent(history)).collect();
-        let [History { cluster, identity, .. }] = latest[..] else {
-            return Err(Error::NotFound(format!(
-                "{} has several histories: {}; choose with --restore-history",
-                store.url(),
-                describe_all(latest)
-            )));
-        };
-        let filter = HistoryFilter { cluster: Some(*cluster), id: Some(identity.id), owner: None };
-        History::select(store, &filter).await
+    /// Fails if the store cannot be listed.
+    pub async fn all(store: &BackupStore) -> Result<Vec<History>, Error> {
+        match History::list(store, &HistoryFilter::default()).await {
+            Err(Error::NotFound(_)) => Ok(Vec::new()),
+            result => result,
+        }
     }
 
     /// Returns all histories of the selected clusters, and the IDs of those that match `filter`.
@@ -169,13 +160,13 @@ impl History {
     }
 
     /// Returns whether this history branched from `parent` after its last backed-up entry.
-    fn continues(&self, parent: &History) -> bool {
+    pub(super) fn continues(&self, parent: &History) -> bool {
         (self.cluster, self.identity.parent) == (parent.cluster, parent.identity.id)
             && parent.newest.last < self.identity.index
     }
 }
 
-fn describe_all<'a>(histories: impl IntoIterator<Item = &'a History>) -> String {
+pub(super) fn describe_all<'a>(histories: impl IntoIterator<Item = &'a History>) -> String {
     let describe = |History { identity, timelines, newest, .. }: &History| {
         let (name, origin, from) =
             (identity.name(), identity.describe_origin(), format_time(timelines[0].start_ms));

@@ -68,10 +68,17 @@ impl fmt::Display for ObjectName {
     }
 }
 
-/// Encodes an identity as a unique name, so that histories can be listed without the key.
-pub(super) fn for_history(history: &HistoryIdentity) -> String {
+/// Encodes an identity as a unique name, so that histories can be listed without the key. Earlier
+/// releases ignore `parent_end`.
+pub(super) fn for_history(history: &HistoryIdentity, parent_end: Option<u64>) -> String {
     let HistoryIdentity { id, origin, parent, revision, index } = history;
     format!("{id:016x}-o{origin}-p{parent:016x}-r{revision}-i{index}-{}", rand::random::<u32>())
+        + &parent_end.map(|index| format!("-e{index}")).unwrap_or_default()
+}
+
+/// Returns the `parent_end` in a name from [`for_history`].
+pub(super) fn parse_parent_end(text: &str) -> Option<u64> {
+    text.split('-').nth(6)?.strip_prefix('e')?.parse().ok()
 }
 
 /// Returns `None` for foreign objects.

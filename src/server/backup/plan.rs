@@ -91,6 +91,13 @@ impl RestorePlan {
         &self.range.timeline
     }
 
+    /// Returns a lower bound of the restored revision. The last chunk may go beyond the target.
+    pub fn lowest_revision(&self) -> i64 {
+        let names = self.range.chunks.iter().map(|(name, _)| name);
+        let whole = names.filter(|name| self.range.target.includes(name));
+        whole.map(|name| name.revision).fold(self.checkpoint.revision, i64::max)
+    }
+
     /// Returns the number of bytes that the restore reads.
     pub fn bytes(&self) -> u64 {
         self.checkpoint.bytes.saturating_add(self.range.bytes())

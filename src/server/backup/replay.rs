@@ -20,11 +20,16 @@ use base::{
 const PREFETCH_PARTS: usize = 4;
 const PREFETCH_CHUNKS: usize = 32;
 
+/// Limit on the total size of prefetched log chunks.
+const PREFETCH_BYTES: u64 = 32 << 20;
+
 /// A store that holds a state restored from the backup.
 pub struct Restore {
     storage: Storage,
     /// The position restored so far.
     pub reached: Mark,
+    /// The index of `reached`, without the timestamps of an idle cluster at the end.
+    pub last_change: u64,
     /// Descriptions of lost data after `reached` that may belong to the target.
     pub missing: Vec<String>,
     /// Errors of later checkpoints that were skipped.
@@ -95,7 +100,13 @@ impl Restore {
         let position = Position { applied: manifest.mark.map(|mark| mark.id()), membership };
         off_thread(move || import.finish(&position)).await?;
         let reached = manifest.mark.unwrap_or_default();
-        Ok(Restore { storage, reached, missing: Vec::new(), skipped: Vec::new() })
+        Ok(Restore {
+            storage,
+            reached,
+            last_change: reached.index,
+            missing: Vec::new(),
+            skipped: Vec::new(),
+        })
     }
 
     /// Replays `range`. Calls `on_apply` with the result and timestamp of each entry.
@@ -111,7 +122,9 @@ impl Restore {
         let (mut machine, mut lost) = (StateMachine::open(self.storage.clone())?, None);
         let limit = if let RestoreTarget::Revision(rev) = range.target { rev } else { i64::MAX };
         let paths = range.chunks.iter().map(|(_, path)| path.clone()).collect();
-        let mut chunks = prefetch::<BackupChunk>(&range.timeline.store, paths, PREFETCH_CHUNKS);
+        let largest = range.chunks.iter().map(|(name, _)| name.bytes).fold(1, u64::max);
+        let depth = ((PREFETCH_BYTES / largest) as usize).clamp(1, PREFETCH_CHUNKS);
+        let mut chunks = prefetch::<BackupChunk>(&range.timeline.store, paths, depth);
         let mut end = range.end.index;
         for (name, path) in &range.chunks {
             let chunk = match chunks.next().await {
@@ -124,10 +137,13 @@ impl Restore {
             };
             let (marks, entries) = (entries::marks(&chunk), self.unapplied(&chunk, end));
             let (path, count) = (path.clone(), entries.len());
-            let applied;
-            (applied, machine) =
-                off_thread(move || (apply(&mut machine, &entries, limit, &path), machine)).await;
+            let (applied, batch);
+            (applied, machine, batch) =
+                off_thread(move || (apply(&mut machine, &entries, limit, &path), machine, entries))
+                    .await;
             let applied = applied?;
+            let change = batch[..applied.len()].iter().rfind(|e| !entries::is_timestamp(e));
+            self.last_change = change.map_or(self.last_change, |entry| entry.id.index);
             for entry in &applied {
                 let index = self.reached.index + 1;
                 let mark = marks.get(marks.partition_point(|mark| mark.index < index));

@@ -102,6 +102,12 @@ impl ReplayRange {
         Ok(ReplayRange { timeline: timeline.clone(), chunks, end, target, is_open, missing })
     }
 
+    /// Returns the target revision if the replay may stop before `end`.
+    pub fn revision_before_end(&self) -> Option<i64> {
+        let RestoreTarget::Revision(revision) = self.target else { return None };
+        (revision != self.end.revision).then_some(revision)
+    }
+
     /// Returns the total size of the chunks.
     pub fn bytes(&self) -> u64 {
         self.chunks.iter().map(|(name, _)| name.bytes).fold(0, u64::saturating_add)

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     Error, StoreConfig,
     client::{Client, http_status},
+    deadline::Deadline,
     encryption::Keys,
     runtime,
 };
@@ -28,8 +29,15 @@ use base::{
     panics::contain,
 };
 
-/// Timeout per request. A hung file system has no timeout of its own.
+/// Time that a request may make no progress. A hung file system has no timeout of its own.
 const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// An upload reports no progress, so it gets the time that it needs at this rate, in bytes per
+/// second. The HTTP client closes a connection whose data is not acknowledged for 30 s.
+const UPLOAD_RATE_MIN: u64 = 16 << 10;
+
+/// The store's claim about an object's size is trusted up to this when memory is reserved.
+const RESERVED_BYTES_MAX: u64 = 16 << 20;
 
 /// Read attempts before an object is considered unreachable or corrupt, and the backoff step
 /// between them.
@@ -107,7 +115,9 @@ impl BackupStore {
         let object = off_thread(move || key.encrypt(&owned_name, &body)).await;
         let (client, path, sent) = (self.client.clone(), self.path(name), object.clone());
         let put = async move { client.create(&path, sent).await };
-        self.call(name, put).await.map_err(|error| match error {
+        let bytes = if self.client.config.is_local() { 0 } else { object.len() as u64 };
+        let deadline = Deadline::new(TIMEOUT + Duration::from_secs(bytes / UPLOAD_RATE_MIN));
+        self.call(name, deadline, put).await.map_err(|error| match error {
             Error::Missing(_) => Error::Unreachable(format!("{}: no such bucket", self.url())),
             error => error,
         })?;
@@ -157,7 +167,7 @@ impl BackupStore {
             let (client, path) = (self.client.clone(), self.path(dir));
             async move { client.store().await.list_with_delimiter(Some(&path)).await }
         };
-        self.retrying(|| self.call(dir, list())).await
+        self.retrying(|| self.call(dir, Deadline::new(TIMEOUT), list())).await
     }
 
     /// Deletes all objects in `dir`, which must have no subdirectories.
@@ -176,18 +186,35 @@ impl BackupStore {
             });
             deleted.try_collect::<Vec<_>>().await
         };
-        self.call("", delete).await.map(drop)
+        self.call("", Deadline::new(TIMEOUT), delete).await.map(drop)
     }
 
     async fn get_raw(&self, name: &str) -> Result<Bytes, Error> {
         let (client, path) = (self.client.clone(), self.path(name));
-        let get = async move { client.store().await.get(&path).await?.bytes().await };
-        self.call(name, get).await
+        let deadline = Deadline::new(TIMEOUT);
+        let progress = deadline.clone();
+        let get = async move {
+            let response = client.store().await.get(&path).await?;
+            // A stream would read a file in steps of 8 KiB, each on another thread.
+            if client.config.is_local() {
+                return response.bytes().await;
+            }
+            let mut object =
+                Vec::with_capacity(response.meta.size.min(RESERVED_BYTES_MAX) as usize);
+            let mut body = response.into_stream();
+            while let Some(part) = body.try_next().await? {
+                object.extend_from_slice(&part);
+                progress.extend();
+            }
+            Ok(object.into())
+        };
+        self.call(name, deadline, get).await
     }
 
     async fn call<T: Send + 'static>(
         &self,
         name: &str,
+        deadline: Deadline,
         request: impl Future<Output = object_store::Result<T>> + Send + 'static,
     ) -> Result<T, Error> {
         let request = contain(request);
@@ -198,14 +225,14 @@ impl BackupStore {
             };
             outcome?.map_err(io::Error::other)
         };
-        let reason = match timeout(TIMEOUT, request).await {
-            Ok(Ok(Ok(resp))) => return Ok(resp),
-            Ok(Ok(Err(object_store::Error::NotFound { .. }))) => {
+        let reason = match deadline.run(request).await {
+            Some(Ok(Ok(resp))) => return Ok(resp),
+            Some(Ok(Err(object_store::Error::NotFound { .. }))) => {
                 return Err(Error::Missing(name.to_owned()));
             }
-            Ok(Ok(Err(error))) => root_cause(&error),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("timed out after {TIMEOUT:?}"),
+            Some(Ok(Err(error))) => root_cause(&error),
+            Some(Err(error)) => error.to_string(),
+            None => format!("timed out after {:?}", deadline.limit),
         };
         Err(Error::Unreachable(format!("{}: {reason}", self.url())))
     }

@@ -15,7 +15,10 @@ use crate::{
 use base::{
     log::{Entry, EntryKind},
     proto::{
-        care::{BackupCheckpoint, BackupChunk, BackupEntry, BackupPart, HistoryIdentity, Mark},
+        care::{
+            BackupCheckpoint, BackupChunk, BackupEntry, BackupPart, HistoryIdentity, Mark,
+            history_identity::Origin,
+        },
         command::{Command, command::Operation},
         etcdserverpb::PutRequest,
     },
@@ -233,6 +236,41 @@ async fn selects_branch_only_if_parent_ends_before_it() {
         fx.checkpoint(12).await;
         fx.prune(i64::MAX, u64::MAX, 12).await;
         assert_eq!(fx.restore(Revision(5)).await.is_ok(), is_chosen);
+    }
+}
+
+#[tokio::test]
+async fn unattended_restore_takes_a_child_only_if_its_parent_has_ended() {
+    // The parent ends at index 9, with revision 10.
+    for (origin, revision, parent_end, is_taken) in [
+        (Origin::Restore, 5, Some(9), true),
+        (Origin::Restore, 10, Some(8), false),
+        (Origin::Restore, 10, None, true),
+        (Origin::Restore, 9, None, false),
+        (Origin::DiskCopy, 0, Some(9), false),
+    ] {
+        let mut fx = Fixture::new().await;
+        fx.set_history(HistoryIdentity { id: 1, ..Default::default() }).await;
+        fx.chunk(2, 9).await;
+        let store = fx.timeline.store.clone();
+        fx.timeline = BackupTimeline::new(&store, ClusterId(8), &mark(50), 10);
+        fx.timeline.parent_end = parent_end;
+        let child = HistoryIdentity { id: 2, parent: 1, origin: origin.into(), revision, index: 0 };
+        fx.set_history(child).await;
+        fx.checkpoint(2).await;
+        assert_eq!(History::parent_end(&store, &child).await, Ok(Some(9)));
+        let select = async |id| Some(History::select_latest(&store, id).await.ok()?.identity.id);
+        assert_eq!(select(None).await, is_taken.then_some(2), "{child:?} {parent_end:?}");
+        assert_eq!([select(Some(1)).await, select(Some(3)).await], [Some(1), None]);
+    }
+}
+
+#[tokio::test]
+async fn revision_bump_exceeds_other_histories_in_whole_steps() {
+    let mut all = [Fixture::new().await.history().await.unwrap()];
+    for (highest, steps) in [(2, 1), (400_000_000, 1), (1_000_000_002, 2), (2_000_000_900, 3)] {
+        all[0].newest.revision = highest;
+        assert_eq!(History::revision_bump(&all, 50), steps * 1_000_000_000, "{highest}");
     }
 }
 

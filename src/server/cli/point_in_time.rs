@@ -64,6 +64,10 @@ pub(crate) struct Fallback {
     /// is missing.
     #[arg(long)]
     pub(super) allow_earlier: bool,
+
+    /// A member restores by `--restore`, so errors must not suggest the tools' flags.
+    #[arg(skip)]
+    pub(super) is_unattended: bool,
 }
 
 /// A revision or time given on the command line.
@@ -93,7 +97,13 @@ impl Fallback {
 
     /// Like [`Coverage::state`], but warns when falling back to an earlier state.
     pub(super) fn state(self, coverage: &Coverage, source: &str) -> Result<Mark, Failure> {
-        let mark = coverage.state(self.allow_earlier, source).map_err(failed)?;
+        let mark = coverage.state(self.allow_earlier, source).map_err(|reason| {
+            failed(if self.is_unattended {
+                reason.replace(Coverage::EARLIER_HINT, "")
+            } else {
+                reason
+            })
+        })?;
         if coverage.states.is_empty() {
             let (requested, actual) = (format_time(coverage.unix_ms), format_time(mark.unix_ms));
             eprintln!("Warning: {requested} is not covered by {source}; using {actual}.");

@@ -20,6 +20,8 @@ pub struct AdminConfig {
     pub join: Vec<Url>,
     /// Set if the member bootstraps or joins its cluster on its own.
     pub members: Option<MembersConfig>,
+    /// The store that `--restore` reads, if that is not `backup`.
+    pub restore_from: Option<StoreConfig>,
     pub join_token_file: Option<PathBuf>,
     pub rebuild_source_with: Option<PathBuf>,
     /// The names of all flags that were set.
@@ -34,14 +36,17 @@ impl AdminConfig {
 
 pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
     let file = |flag| Some(raw.text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let backup = Some(raw.text("backup-to")).filter(|url| !url.is_empty()).map(|url| StoreConfig {
-        url: url.to_owned(),
-        key_file: file("backup-key-file"),
-        other_key_files: raw.list("backup-other-key-files").iter().map(PathBuf::from).collect(),
-        credentials_file: file("backup-credentials-file"),
-        metadata_service: raw.settings().backup_metadata_service,
-        ..StoreConfig::default()
-    });
+    let store = |flag| {
+        Some(raw.text(flag)).filter(|url| !url.is_empty()).map(|url| StoreConfig {
+            url: url.to_owned(),
+            key_file: file("backup-key-file"),
+            other_key_files: raw.list("backup-other-key-files").iter().map(PathBuf::from).collect(),
+            credentials_file: file("backup-credentials-file"),
+            metadata_service: raw.settings().backup_metadata_service,
+            ..StoreConfig::default()
+        })
+    };
+    let (backup, restore_from) = (store("backup-to"), store("restore-from"));
     if backup.as_ref().is_some_and(|backup| backup.key_file.is_none()) {
         return Err(Error::NoBackupKey);
     }
@@ -66,6 +71,7 @@ pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
     let master_keys = MasterKeys::from_flags(key_file, kms, with).map_err(Error::Encryption)?;
     Ok(AdminConfig {
         backup,
+        restore_from,
         audit_log,
         master_keys,
         join,

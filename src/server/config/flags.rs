@@ -255,7 +255,10 @@ const ORRERY_FLAGS: &[Flag] = &[
         "Backup state to start from if all --members are empty: latest, a revision, a time, or \
          none. Unset: they wait."),
     flag(Recovery, "restore-history", Text, "", Active,
-        "ID of the history for --restore, if the backup holds several unrelated ones."),
+        "ID of the history for --restore, if the backup holds several."),
+    flag(Recovery, "restore-from", Text, "", Active,
+        "URL of a backup that --restore reads instead of --backup-to, as in a drill. Nothing is \
+         written to it."),
     flag(Recovery, "restore-file", Text, "", Active,
         "Path to a file with the values of --restore and --restore-history. Read again while the \
          member waits."),

@@ -92,8 +92,8 @@ pub(super) fn check(raw: &RawConfig) -> Result<Option<MembersConfig>, Error> {
     let has = |flag: &str| raw.is_set(flag) && !["", "false"].contains(&raw.text(flag));
     let (flag, source) = match (raw.text("members"), raw.text("members-file")) {
         ("", "") => {
-            match ["restore", "restore-history", "restore-file"].into_iter().find(|flag| has(flag))
-            {
+            let flags = ["restore", "restore-history", "restore-file", "restore-from"];
+            match flags.into_iter().find(|flag| has(flag)) {
                 Some(flag) => return Err(invalid(flag, "needs --members or --members-file")),
                 None => return Ok(None),
             }
@@ -109,8 +109,14 @@ pub(super) fn check(raw: &RawConfig) -> Result<Option<MembersConfig>, Error> {
         return Err(invalid(flag, &format!("cannot be combined with --{other}")));
     }
     let restore = parse_restore(raw.text("restore")).map_err(|text| invalid("restore", text))?;
-    if ![Restore::Unset, Restore::None].contains(&restore) && !has("backup-to") {
-        return Err(invalid("restore", "needs --backup-to"));
+    if ![Restore::Unset, Restore::None].contains(&restore)
+        && !has("backup-to")
+        && !has("restore-from")
+    {
+        return Err(invalid("restore", "needs --backup-to or --restore-from"));
+    }
+    if has("restore-from") && !has("backup-key-file") {
+        return Err(invalid("restore-from", "needs --backup-key-file"));
     }
     let restore_history = parse_history(raw.text("restore-history"))
         .map_err(|text| invalid("restore-history", text))?;
@@ -217,6 +223,7 @@ mod tests {
             ("--members-file=f --join=http://a:1", "combined with --join"),
             ("--members-file=f --force-new-cluster", "combined with --force-new-cluster"),
             ("--members-file=f --restore=latest", "--restore: needs --backup-to"),
+            ("--members-file=f --restore-from=file:///b", "needs --backup-key-file"),
             ("--restore=none", "--restore: needs --members"),
             (&format!("--members-file=f {backup} --restore=10m"), "--restore: expected latest"),
             ("--members-file=f --restore-history=x", "--restore-history: expected a history ID"),

@@ -4,6 +4,7 @@
 //! backup store is unavailable for longer than the log can be retained, a new timeline starts.
 
 mod checkpoints;
+mod idle;
 mod key_check;
 mod log_chunks;
 mod log_retention;
@@ -113,6 +114,7 @@ impl Backup {
                     biased;
                     () = async { drop(leadership.wait_for(|l| *l != held).await) } => {}
                     never = self.upload_loop(store, held.term) => match never {},
+                    never = self.record_idle_time() => match never {},
                 }
                 self.progress.send_replace(Progress::default());
             }

@@ -16,7 +16,8 @@ use futures::future::join_all;
 use tracing::info;
 
 use crate::{
-    membership::{Members, Role},
+    backup::{self, BackupStore, History, HistoryFilter},
+    membership::{Members, Role, history},
     mvcc::Head,
     node::{Error, ExitReason, Options, peer_rpc::request},
     raft::{self, PeerError, Raft, StartError},
@@ -27,10 +28,10 @@ use base::{
         command::ForceNewCluster,
         etcdserverpb::Member,
         peer::LogRequest,
-        region::{MemberLeft, MemberLog, Recovery, RegionsForceRecoverResponse},
+        region::{BackupEnd, MemberLeft, MemberLog, Recovery, RegionsForceRecoverResponse},
     },
     sync::watch,
-    types::{LogId, MemberId},
+    types::{ClusterId, LogId, MemberId},
 };
 
 /// Amount added to the survivor's revision, to exceed any revision that clients of the lost
@@ -40,6 +41,9 @@ const REVISION_BUMP: i64 = 1_000_000_000;
 
 /// Timeout for a peer's response: several intercontinental round trips.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for listing the backup.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason a forced recovery was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,6 +76,8 @@ pub struct QuorumRecovery {
     storage: Storage,
     members: watch::Receiver<Arc<Members>>,
     role: Role,
+    cluster: ClusterId,
+    backup: Option<BackupStore>,
     /// Signals the process to stop this member, with the reason.
     exit: watch::Sender<Option<ExitReason>>,
 }
@@ -81,11 +87,13 @@ impl QuorumRecovery {
         raft: &Raft,
         storage: &Storage,
         members: &watch::Receiver<Arc<Members>>,
-        role: Role,
+        options: &Options,
         exit: watch::Sender<Option<ExitReason>>,
     ) -> QuorumRecovery {
         let (raft, storage, members) = (raft.clone(), storage.clone(), members.clone());
-        QuorumRecovery { raft, storage, members, role, exit }
+        let (role, cluster) = (options.labels.role(), options.identity.cluster);
+        let backup = options.admin.backup.clone().filter(|_| role != Role::Witness);
+        QuorumRecovery { raft, storage, members, role, cluster, backup, exit }
     }
 
     /// Returns the state of the local log.
@@ -130,7 +138,7 @@ impl QuorumRecovery {
             ..RegionsForceRecoverResponse::default()
         };
         if !accept_data_loss {
-            return Ok(report);
+            return Ok(RegionsForceRecoverResponse { backup: self.backup_end().await, ..report });
         }
         if newest != local {
             return Err(RecoveryError::Behind(name(&members, newest)).into());
@@ -155,6 +163,27 @@ impl QuorumRecovery {
             committed: log.last_index + raft::FORCED_ENTRIES,
             ..report
         })
+    }
+
+    /// Returns the end of this cluster's backup, if this member has a backup store.
+    async fn backup_end(&self) -> Option<BackupEnd> {
+        let store = self.backup.as_ref()?;
+        let list = async {
+            let owner = Some(history::owner(&self.storage.snapshot())?);
+            History::list(store, &HistoryFilter { cluster: Some(self.cluster), id: None, owner })
+                .await
+        };
+        let error = match tokio::time::timeout(BACKUP_TIMEOUT, list).await {
+            Ok(Ok(histories)) => {
+                let end = histories.iter().map(|history| history.newest).max().unwrap_or_default();
+                let (index, term, revision) = (end.last, end.term, end.revision);
+                return Some(BackupEnd { index, term, revision, error: String::new() });
+            }
+            Ok(Err(backup::Error::NotFound(_))) => String::new(),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("{} did not respond within {BACKUP_TIMEOUT:?}", store.url()),
+        };
+        Some(BackupEnd { error, ..BackupEnd::default() })
     }
 
     /// Collects the log state of every reachable member, including this one.

@@ -1,6 +1,8 @@
 //! `orrery region force-recover`: reports the survivors of a cluster that has lost quorum, and
 //! recovers from one of them.
 
+mod backup;
+
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -43,6 +45,10 @@ pub(super) struct ForceRecover {
     /// never reached it are lost.
     #[arg(long)]
     accept_data_loss: bool,
+
+    /// Recover even if the backup has writes that the survivor lacks, or cannot be read.
+    #[arg(long)]
+    ignore_backup: bool,
 }
 
 impl ForceRecover {
@@ -70,9 +76,10 @@ impl ForceRecover {
             )));
         }
         if !self.accept_data_loss {
+            let (Ok(backup) | Err(backup)) = backup::compare(report.backup.as_ref(), newest);
             return Err(interrupted(format!(
                 "nothing was changed; --accept-data-loss makes {} a single-member cluster and \
-                 loses any acknowledged writes that never reached it",
+                 loses any acknowledged writes that never reached it; {backup}",
                 newest.name
             )));
         }
@@ -80,6 +87,18 @@ impl ForceRecover {
             Some(id) if id == newest.id => channel,
             Some(_) | None => dial(connection, newest).await?,
         };
+        if !self.ignore_backup {
+            // The first member may be a witness, which has no backup store.
+            let end = match report.backup.clone() {
+                None => send(connection, &channel, false).await?.backup,
+                end => end,
+            };
+            backup::compare(end.as_ref(), newest).map_err(|reason| {
+                interrupted(format!(
+                    "nothing was changed: {reason}; --ignore-backup recovers anyway"
+                ))
+            })?;
+        }
         let report = send(connection, &channel, true).await?;
         let recovery = report.recovery.ok_or_else(|| interrupted("recovery did not start"))?;
         wait_serving(&channel, recovery.cluster_id).await?;

@@ -6,12 +6,12 @@ use super::listed::{Listed, until};
 
 const ALL: [usize; 3] = [0, 1, 2];
 
-fn wipe(listed: &mut Listed, members: &[usize]) {
+pub(super) fn wipe(listed: &mut Listed, members: &[usize]) {
     listed.cluster.kill(members);
     members.iter().for_each(|i| listed.cluster.wipe(*i));
 }
 
-async fn wait_for_backup(listed: &Listed, i: usize) {
+pub(super) async fn wait_for_backup(listed: &Listed, i: usize) {
     let resp = listed.cluster.client(i).await.get("k", None).await.unwrap();
     let revision = resp.header().unwrap().revision();
     until("the backup", async || {

@@ -12,14 +12,14 @@ use serde_json::json;
 
 use super::mark_json;
 use crate::{
-    backup::{History, Restore, RestorePlan, RestoreTarget},
+    backup::{History, Restore, RestorePlan},
     cli::{
-        history::reader::restore,
+        cluster_restore::ClusterRestore,
         new_member::NewMember,
         point_in_time::{BackupArgs, Fallback, PointInTime, parse_point},
         scratch::Scratch,
     },
-    etcd_format::{self, Bump, ClusterSpec},
+    etcd_format::{self, ClusterSpec},
     membership::ids,
     state_machine::REVISION_BUMP,
     storage::{Storage, off_thread},
@@ -56,9 +56,10 @@ pub(crate) struct Arguments {
     fallback: Fallback,
 
     /// Increase the revision by this amount and mark the history compacted, so that watchers
-    /// relist. 0 disables both.
-    #[arg(long, value_name = "N", default_value_t = REVISION_BUMP.cast_unsigned())]
-    bump_revision: u64,
+    /// relist. 0 disables both [default: 1000000000, or a multiple that exceeds all histories in
+    /// the backup].
+    #[arg(long, value_name = "N")]
+    bump_revision: Option<u64>,
 
     /// Write an etcd snapshot file instead of a data directory.
     #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]
@@ -75,22 +76,21 @@ pub(crate) struct Arguments {
     backup: BackupArgs,
 }
 
+/// A restore, and the clusters that the backup store already has.
+struct Plan {
+    restore: ClusterRestore,
+    clusters: Vec<ClusterId>,
+}
+
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
         let store = self.backup.open("nothing to restore")?;
         let (identity, spec) = self.member.cluster()?;
         let history = History::select(&store, &self.backup.selector()).await.map_err(failed)?;
-        let target = match self.to {
-            Some(point) => self.fallback.resolve(&history, point).await?,
-            None => RestoreTarget::Latest,
-        };
-        let plan = history.plan(target).await.map_err(failed)?;
-        let (missing, end) = (plan.range.missing.join("; "), plan.range.end);
-        if target == RestoreTarget::Latest && !missing.is_empty() && !self.fallback.allow_earlier {
-            return Err(failed(format!(
-                "the newest state is missing: {missing}; --allow-earlier restores {end}"
-            )));
-        }
+        let all = History::all(&store).await.map_err(failed)?;
+        let mut restore = ClusterRestore::plan(&history, &all, self.to, self.fallback).await?;
+        restore.bump = self.bump_revision.unwrap_or(restore.bump);
+        let plan = Plan { restore, clusters: all.iter().map(|history| history.cluster).collect() };
         let report = &mut Report::new(self.output.format);
         if self.dry_run {
             let scratch = Scratch::new(None)?;
@@ -122,15 +122,16 @@ impl Arguments {
         Ok(String::new())
     }
 
-    /// Derives the cluster ID from the restored state, however `--to` expressed it. Members
-    /// restored to different states then reject each other, and members of the old cluster.
-    fn cluster_id(&self, spec: &ClusterSpec, plan: &RestorePlan, index: u64) -> ClusterId {
-        let state = format!("{} {index} {}", plan.timeline().name(), self.bump_revision);
-        let members = spec.members.iter().map(|member| MemberId(member.id));
-        ids::cluster_id(members.chain([ids::member_id(&[], &state, None)]))
+    /// Returns a value of `--to` that selects the same state at any later time.
+    fn fixed_point(&self, result: &Restore) -> String {
+        match self.to {
+            Some(PointInTime::Time(unix_ms, _)) => format_time(unix_ms),
+            Some(PointInTime::Revision(_)) | None => result.reached.revision.to_string(),
+        }
     }
 
-    fn summary(&self, plan: &RestorePlan, result: &Restore, members: usize) -> String {
+    fn summary(&self, restore: &ClusterRestore, result: &Restore, members: usize) -> String {
+        let ClusterRestore { plan, bump } = restore;
         let (end, checkpoint) = (result.reached, plan.checkpoint);
         let mut text = format!(
             "Found {end} of cluster {}:\na checkpoint of {} at revision {}, and {} of log.\n",
@@ -147,18 +148,18 @@ impl Arguments {
             "" => "Nothing before that is missing.\n".to_owned(),
             missing => format!("Missing: {missing}.\n"),
         };
-        text += &match self.bump_revision {
+        text += &match bump {
             0 => "The revision is not bumped. Clients that saw later revisions will silently miss events.\n".to_owned(),
             by => format!("The revision is bumped by {by} and the history compacted, so that clients relist.\n"),
         };
         if members > 1 && self.snapshot.is_none() {
-            let to = match self.to {
-                Some(PointInTime::Time(unix_ms, _)) if self.fallback.allow_earlier => {
-                    format_time(unix_ms) + " --allow-earlier"
-                }
-                Some(PointInTime::Time(unix_ms, _)) => format_time(unix_ms),
-                Some(PointInTime::Revision(_)) | None => end.revision.to_string(),
-            };
+            let mut to = self.fixed_point(result);
+            if self.fallback.allow_earlier && matches!(self.to, Some(PointInTime::Time(..))) {
+                to += " --allow-earlier";
+            }
+            if *bump != REVISION_BUMP.cast_unsigned() {
+                to += &format!(" --bump-revision {bump}");
+            }
             text += &format!("Restore the other members with --to {to}.\n");
         }
         text + KUBERNETES_ADVICE
@@ -167,32 +168,41 @@ impl Arguments {
     /// Restores `plan` into `storage` and returns the new cluster's ID and revision.
     async fn restore_into(
         &self,
-        plan: &RestorePlan,
+        plan: &Plan,
         spec: ClusterSpec,
         storage: &Storage,
         report: &mut Report,
     ) -> Result<(ClusterId, Revision), Failure> {
-        let result = restore(plan, storage).await?;
+        let Plan { restore, clusters } = plan;
+        let result = restore.load(storage).await?;
         let json = json!({
             "found": mark_json(Some(result.reached)),
-            "sourceCluster": plan.timeline().cluster.to_string(),
+            "to": self.fixed_point(&result),
+            "bumpRevision": restore.bump,
+            "sourceCluster": restore.plan.timeline().cluster.to_string(),
             "missing": result.missing,
             "dryRun": self.dry_run,
         });
-        print(&report.fields(self.summary(plan, &result, spec.members.len()), &json));
-        let cluster = self.cluster_id(&spec, plan, result.reached.index);
-        let storage = storage.clone();
-        let bump = (self.bump_revision > 0).then_some(Bump(self.bump_revision));
-        let finalize =
-            move || etcd_format::reset_cluster(&storage, bump, &ClusterSpec { cluster, ..spec });
-        let outcome = off_thread(finalize).await.map_err(failed)?;
+        print(&report.fields(self.summary(restore, &result, spec.members.len()), &json));
+        let cluster_id = |bump| cluster_id(&spec, &restore.plan, result.last_change, bump);
+        let previous = restore.bump.saturating_sub(REVISION_BUMP.cast_unsigned());
+        if self.bump_revision.is_none() && clusters.contains(&cluster_id(previous)) {
+            eprintln!(
+                "Warning: cluster {} was already restored from this state, and this is a new one. \
+                 For a member of that cluster that has never started, pass --bump-revision \
+                 {previous}.",
+                cluster_id(previous)
+            );
+        }
+        let cluster = cluster_id(restore.bump);
+        let outcome = restore.finish(storage, ClusterSpec { cluster, ..spec }).await?;
         outcome.warnings().for_each(|warning| eprintln!("Warning: {warning}."));
         Ok((cluster, outcome.revision))
     }
 
     async fn write_snapshot(
         &self,
-        plan: &RestorePlan,
+        plan: &Plan,
         spec: ClusterSpec,
         file: &Path,
         report: &mut Report,
@@ -214,4 +224,12 @@ impl Arguments {
         temp.commit(file, IfExists::Fail, drop).map_err(write_error)?;
         Ok(revision)
     }
+}
+
+/// Derives the cluster ID from the restored state, however `--to` expressed it. Members restored to
+/// different states then reject each other, and members of the old cluster.
+fn cluster_id(spec: &ClusterSpec, plan: &RestorePlan, index: u64, bump: u64) -> ClusterId {
+    let state = format!("{} {index} {bump}", plan.timeline().name());
+    let members = spec.members.iter().map(|member| MemberId(member.id));
+    ids::cluster_id(members.chain([ids::member_id(&[], &state, None)]))
 }

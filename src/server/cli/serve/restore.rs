@@ -6,19 +6,31 @@ use anyhow::{Context, anyhow, bail, ensure};
 use tracing::{info, warn};
 
 use crate::{
-    backup::{BackupStore, BackupTimeline, History, RestorePlan, RestoreTarget},
-    cli::history::reader,
+    backup::{BackupStore, BackupTimeline, History},
+    cli::{
+        cluster_restore::ClusterRestore,
+        point_in_time::{Fallback, PointInTime},
+    },
     config::{Config, MembersConfig, Restore},
-    etcd_format::{self, Bump, ClusterSpec, Origin},
+    etcd_format::{ClusterSpec, Origin},
     node::admin::auto_bootstrap::NewCluster,
     raft,
     state_machine::REVISION_BUMP,
-    storage::{Format, Location, Storage, off_thread},
+    storage::{Format, Location, Storage},
 };
 use base::{
     data_dir::{self, DataDir},
     types::MemberId,
 };
+
+/// The backup stores of a member.
+#[derive(Clone, Copy)]
+pub(super) struct Stores<'a> {
+    /// `--backup-to`.
+    pub(super) own: Option<&'a BackupStore>,
+    /// `--restore-from`, which is only read.
+    pub(super) source: Option<&'a BackupStore>,
+}
 
 /// Returns the state to restore, or `None` for an empty store.
 ///
@@ -28,31 +40,38 @@ use base::{
 pub(super) async fn plan(
     config: &Config,
     members: &MembersConfig,
-    store: Option<&BackupStore>,
-) -> anyhow::Result<Option<RestorePlan>> {
+    stores: Stores<'_>,
+) -> anyhow::Result<Option<ClusterRestore>> {
     let (restore, history) = members.restore().map_err(anyhow::Error::msg)?;
-    let store = match restore {
+    let point = match restore {
         Restore::None => return Ok(None),
-        Restore::Unset => return check_first_start(config, store).await.map(|()| None),
-        _ => store.context("a restore needs --backup-to")?,
+        Restore::Unset if stores.source.is_some() => bail!("--restore-from needs --restore"),
+        Restore::Unset => return check_first_start(config, stores.own).await.map(|()| None),
+        Restore::Latest => None,
+        Restore::Revision(revision) => Some(PointInTime::Revision(revision)),
+        Restore::Time(unix_ms) => Some(PointInTime::Time(unix_ms, None)),
     };
-    let history = History::select_latest(store, history).await?;
-    let target = match restore {
-        Restore::Revision(revision) => RestoreTarget::Revision(revision),
-        Restore::Time(unix_ms) => {
-            let state = history.coverage(unix_ms).await?.state(false, "the backup");
-            RestoreTarget::Index(state.map_err(|reason| anyhow!("--restore: {reason}"))?.index)
-        }
-        Restore::Latest | Restore::Unset | Restore::None => RestoreTarget::Latest,
-    };
-    let plan = history.plan(target).await?;
-    ensure!(
-        target != RestoreTarget::Latest || plan.range.missing.is_empty(),
-        "the newest state is missing from the backup: {}; --restore={} restores the state before",
-        plan.range.missing.join("; "),
-        plan.range.end.revision
-    );
-    Ok(Some(plan))
+    if let (Some(own), Some(_)) = (stores.own, stores.source) {
+        ensure!(
+            BackupTimeline::clusters(own).await?.is_empty(),
+            "--backup-to {} has a backup too; remove --restore-from to restore that one, or back \
+             up to an empty location",
+            own.url()
+        );
+    }
+    let store = stores.source.or(stores.own).context("a restore needs --backup-to")?;
+    let (history, all) =
+        (History::select_latest(store, history).await?, History::all(store).await?);
+    let fallback = Fallback { allow_earlier: false, is_unattended: true };
+    ClusterRestore::plan(&history, &all, point, fallback).await.map(Some).map_err(|error| {
+        let parent =
+            all.iter().find(|h| point.is_some() && h.identity.id == history.identity.parent);
+        let hint = parent.map(|parent| {
+            let name = parent.identity.name();
+            format!("; for a state before the last restore, set --restore-history={name}")
+        });
+        anyhow!("--restore: {}{}", error.message, hint.unwrap_or_default())
+    })
 }
 
 /// Fails unless nothing indicates that the members have lost their data.
@@ -77,24 +96,33 @@ async fn check_first_start(config: &Config, store: Option<&BackupStore>) -> anyh
     Ok(())
 }
 
-/// Identifies the state that `plan` restores.
-pub(super) fn describe(plan: &RestorePlan) -> String {
-    format!("{} at index {}", plan.timeline().name(), plan.range.end.index)
+/// Identifies the state that `restore` leads to. Members compare this text, also between releases.
+pub(super) fn describe(restore: &ClusterRestore) -> String {
+    let ClusterRestore { plan, bump } = restore;
+    let mut text = format!("{} at index {}", plan.timeline().name(), plan.range.end.index);
+    // Several revisions may end in the same log chunk.
+    if let Some(revision) = plan.range.revision_before_end() {
+        text += &format!(", up to revision {revision}");
+    }
+    if *bump != REVISION_BUMP.cast_unsigned() {
+        text += &format!(", bumped by {bump}");
+    }
+    text
 }
 
-/// Restores `plan` into the empty store of `dir`, as the initial state of `cluster`.
+/// Runs `restore` into the empty store of `dir`, as the initial state of `cluster`.
 pub(super) async fn run(
     config: &Config,
-    plan: &RestorePlan,
+    restore: &ClusterRestore,
     cluster: &NewCluster,
     dir: &DataDir,
 ) -> anyhow::Result<()> {
     let format = Format::from_number(config.settings.store_format).unwrap_or(Format::NEWEST);
     let storage = Storage::open_as(Location::WithKeys(&dir.state(), dir.keys()), format)?;
-    let restored = reader::restore(plan, &storage).await.map_err(|error| anyhow!(error.message))?;
-    // The other members have agreed on exactly this state.
+    let restored = restore.load(&storage).await.map_err(|error| anyhow!(error.message))?;
+    // The other members have agreed on the plan, and may not meet the same damage.
     ensure!(
-        restored.reached.index == plan.range.end.index,
+        restored.missing.iter().all(|gap| restore.plan.range.missing.contains(gap)),
         "the backup is readable only up to {}: {}",
         restored.reached,
         restored.missing.join("; ")
@@ -106,8 +134,7 @@ pub(super) async fn run(
         membership: raft::initial_membership(cluster.members.iter().map(|m| MemberId(m.id))),
         origin: Origin::Restore { unix_ms: u64::try_from(now).unwrap_or(0) },
     };
-    let bump = Some(Bump(REVISION_BUMP.cast_unsigned()));
-    let result = off_thread(move || etcd_format::reset_cluster(&storage, bump, &spec)).await?;
+    let result = restore.finish(&storage, spec).await.map_err(|error| anyhow!(error.message))?;
     result.warnings().for_each(|warning| warn!("{warning}"));
     info!(from = %restored.reached, revision = result.revision.get(), "restored the backup");
     Ok(())

@@ -8,7 +8,8 @@ use tracing::{info, warn};
 
 use super::{auto_rejoin, peer_dialer::PeerDialer, ports::Ports, restore};
 use crate::{
-    backup::{BackupStore, RestorePlan},
+    backup::BackupStore,
+    cli::cluster_restore::ClusterRestore,
     config::{Config, MembersConfig},
     http,
     membership::ids,
@@ -36,7 +37,9 @@ impl Waiting<'_> {
                 self.config.peers.advertise.iter().map(ToString::to_string).collect();
             let member =
                 self.member(ids::member_id(&urls, "", Some(data_dir.incarnation()))).await?;
-            let mut host = ProcessHost::new(self, data_dir);
+            let source = self.config.admin.restore_from.as_ref().map(BackupStore::open);
+            let source = source.transpose().context("--restore-from")?;
+            let mut host = ProcessHost { source, ..ProcessHost::new(self, data_dir) };
             let reason = host.reason.subscribe();
             match serve_probes(
                 self.config,
@@ -109,7 +112,9 @@ struct ProcessHost<'a> {
     waiting: &'a Waiting<'a>,
     data_dir: &'a mut DataDir,
     /// The result of the last call of [`Host::source`].
-    plan: Option<RestorePlan>,
+    plan: Option<ClusterRestore>,
+    /// The store of `--restore-from`.
+    source: Option<BackupStore>,
     reason: watch::Sender<String>,
     /// Reasons that were logged recently. Those from different peers may alternate.
     logged: Vec<String>,
@@ -121,12 +126,16 @@ const LOGGED_MAX: usize = 8;
 impl<'a> ProcessHost<'a> {
     fn new(waiting: &'a Waiting<'a>, data_dir: &'a mut DataDir) -> ProcessHost<'a> {
         let reason = watch::Sender::new("contacting the listed members".to_owned());
-        ProcessHost { waiting, data_dir, plan: None, reason, logged: Vec::new() }
+        ProcessHost { waiting, data_dir, plan: None, source: None, reason, logged: Vec::new() }
     }
 
     async fn restore_plan(&mut self, cluster: &NewCluster) -> anyhow::Result<()> {
         let plan = self.plan.take().context("no backup was selected")?;
-        self.report(format!("restoring {} from the backup", plan.range.end));
+        let range = &plan.plan.range;
+        let state = range
+            .revision_before_end()
+            .map_or(range.end.to_string(), |rev| format!("revision {rev}"));
+        self.report(format!("restoring {state} from the backup"));
         let result = restore::run(self.waiting.config, &plan, cluster, self.data_dir).await;
         if result.is_err() {
             // The member may now join instead, which needs an empty store.
@@ -144,7 +153,8 @@ impl Host for ProcessHost<'_> {
     fn source(&mut self) -> BoxFuture<'_, DataSource> {
         Box::pin(async {
             let Waiting { config, members, backup, .. } = self.waiting;
-            match restore::plan(config, members, *backup).await {
+            let stores = restore::Stores { own: *backup, source: self.source.as_ref() };
+            match restore::plan(config, members, stores).await {
                 Ok(plan) => self.plan = plan,
                 Err(error) => return DataSource::Blocked(format!("{error:#}")),
             }

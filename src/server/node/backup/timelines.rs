@@ -5,7 +5,7 @@ use tracing::warn;
 
 use super::Backup;
 use crate::{
-    backup::{self, BackupStore, BackupTimeline, Error, TimelineEnd},
+    backup::{self, BackupStore, BackupTimeline, Error, History, TimelineEnd},
     membership::history,
     node::Freshness,
     storage::off_thread,
@@ -38,6 +38,7 @@ impl Backup {
         self.catch_up().await?;
         let (mut identity, latest) = self.own_timelines(store).await?;
         let (mut uptime_ms, earliest_ms) = (0, latest.as_ref().map_or(0, |t| t.start_ms + 1));
+        let previous = latest.as_ref().map(|timeline| (timeline.history, timeline.parent_end));
         if let Some(timeline) = latest {
             let end = match timeline.end().await {
                 // An earlier attempt wrote only the history record.
@@ -69,6 +70,10 @@ impl Backup {
         let mut timeline =
             BackupTimeline::new(store, ctx.identity.cluster, &start, ctx.incarnation);
         let identity = identity.unwrap_or_else(|| timeline.implied_history());
+        timeline.parent_end = match previous {
+            Some((history, parent_end)) if history == Some(identity) => parent_end,
+            _ => History::parent_end(store, &identity).await?,
+        };
         timeline.put_history(identity).await?;
         timeline.history = Some(identity);
         Ok((timeline, TimelineEnd { mark, entry: None, uptime_ms }))

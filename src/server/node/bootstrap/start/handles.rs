@@ -58,13 +58,13 @@ impl Handles {
         state: &AppliedState,
     ) -> Handles {
         let (timeout, members) = (options.request_timeout, &state.members);
-        let (role, usage) = (options.labels.role(), LocalUsage::default());
+        let usage = LocalUsage::default();
         let lessor = Lessor::new(raft.clone(), members.clone(), state.migrations.clone());
         let status = status(options, raft, storage, state);
         let health = status.health().clone();
         let placement = Placement::new(options, raft, &health, members, &state.policy);
         let tuner = ElectionTimeoutTuner::new(options.timing, raft, members, &placement);
-        let recovery = QuorumRecovery::new(raft, storage, members, role, exit.clone());
+        let recovery = QuorumRecovery::new(raft, storage, members, options, exit.clone());
         let versions = PeerVersions::new(raft, &options.version, &options.formats, options.epoch);
         let ((tx, rx), hashes) = (MigrationSender::new(), state.hashes.clone());
         let regions = (placement.clone(), tuner.clone(), recovery.clone());

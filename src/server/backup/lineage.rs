@@ -1,0 +1,70 @@
+//! Relations between histories: which one an unattended restore may take, and which revisions
+//! their clients have seen.
+
+use super::{BackupStore, Error, History, HistoryFilter, history::describe_all};
+use crate::state_machine::REVISION_BUMP;
+use base::proto::care::{HistoryIdentity, history_identity::Origin};
+
+impl History {
+    /// Returns the history that `id` names, or else the only one that no other has replaced.
+    ///
+    /// # Errors
+    /// Fails with [`Error::NotFound`], listing the candidates, unless there is exactly one.
+    pub async fn select_latest(store: &BackupStore, id: Option<u64>) -> Result<History, Error> {
+        let all = History::list(store, &HistoryFilter::default()).await?;
+        let is_candidate = |history: &&History| match id {
+            Some(id) => history.identity.id == id,
+            None => !all.iter().any(|child| child.replaces(history)),
+        };
+        let (problem, listed) = match Vec::from_iter(all.iter().filter(is_candidate))[..] {
+            [History { cluster, identity, .. }] => {
+                let (cluster, id) = (Some(*cluster), Some(identity.id));
+                return History::select(store, &HistoryFilter { cluster, id, owner: None }).await;
+            }
+            [] => ("only other", describe_all(&all)),
+            ref several => ("several", describe_all(several.iter().copied())),
+        };
+        let url = store.url();
+        Err(Error::NotFound(format!(
+            "{url} has {problem} histories: {listed}; choose with --restore-history"
+        )))
+    }
+
+    /// Returns the last index in the backup of the parent of `child`, if `store` has that.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be listed.
+    pub async fn parent_end(
+        store: &BackupStore,
+        child: &HistoryIdentity,
+    ) -> Result<Option<u64>, Error> {
+        if child.parent == 0 {
+            return Ok(None);
+        }
+        let all = History::all(store).await?;
+        Ok(all.iter().find(|h| h.identity.id == child.parent).map(|parent| parent.newest.last))
+    }
+
+    /// Returns the amount by which `revision` must rise to exceed all revisions of `histories` by
+    /// half a [`REVISION_BUMP`] or more. It is a multiple of that constant, so members get the same
+    /// result even while one of the histories continues.
+    pub fn revision_bump(histories: &[History], revision: i64) -> u64 {
+        let highest = histories.iter().map(|history| history.newest.revision).max();
+        let distance = highest.unwrap_or(0).max(revision).abs_diff(revision);
+        let step = REVISION_BUMP.cast_unsigned();
+        ((distance + step / 2) / step + 1) * step
+    }
+
+    /// Returns whether an operator has chosen this history over all that `parent` has backed up.
+    /// That is not so if `parent` went on afterwards, as production does after a drill.
+    fn replaces(&self, parent: &History) -> bool {
+        let (first, end) = (&self.timelines[0], parent.newest);
+        let has_ended = match first.parent_end {
+            Some(index) => end.last <= index,
+            None => end.revision <= self.identity.revision && end.unix_ms <= first.start_ms,
+        };
+        let is_chosen = matches!(self.identity.origin(), Origin::Restore | Origin::ForcedRecovery);
+        self.continues(parent)
+            || self.identity.parent == parent.identity.id && is_chosen && has_ended
+    }
+}
