@@ -19,6 +19,7 @@ mod key_pair;
 mod read;
 mod reload;
 mod skip_verify;
+mod spiffe;
 mod suites;
 mod verifier;
 pub mod x509;

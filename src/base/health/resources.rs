@@ -21,6 +21,10 @@ const FSYNC_P99_MAX_US: u64 = 500_000;
 /// How long before its expiry a certificate is reported.
 const CERTIFICATE_NOTICE_SECONDS: i64 = 21 * 86_400;
 
+/// A short-lived certificate is reported in this last fraction of its lifetime. Issuers renew after
+/// a half or two thirds.
+const NOTICE_DIVISOR: i64 = 4;
+
 /// The advice for a certificate that has expired, or soon will.
 pub(super) const REPLACE_CERTIFICATE: &str =
     "Replace it, for example with `orrery certs`. Members reload the files.";
@@ -110,7 +114,8 @@ fn certificates(cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut owners: BTreeMap<(i64, &str), Vec<&str>> = BTreeMap::new();
     for (name, certificate) in own.chain(members) {
         let left = certificate.end.saturating_sub(cluster.observation.now);
-        if left < CERTIFICATE_NOTICE_SECONDS {
+        let is_overdue = certificate.lifetime <= 0 || left < certificate.lifetime / NOTICE_DIVISOR;
+        if left < CERTIFICATE_NOTICE_SECONDS && is_overdue {
             owners.entry((left, &certificate.of)).or_default().push(name);
         }
     }

@@ -147,11 +147,16 @@ fn finds_exhausted_resources() {
     (report.disk_free, report.disk_reserve, report.db_size, report.quota) = (1, 2, 85, 100);
     for (report, end) in observation.reports.iter_mut().zip([900, 900, 1000 + 86_400 * 3, i64::MAX])
     {
-        report.certificates.push(CertificateEnd { of: "--cert-file".to_owned(), end });
+        report.certificates.push(CertificateEnd { of: "--cert-file".to_owned(), end, lifetime: 0 });
+    }
+    for (of, end) in [("--renewed", 2000), ("--overdue", 1100)] {
+        let certificate = CertificateEnd { of: of.to_owned(), end, lifetime: 3600 };
+        observation.reports[0].certificates.push(certificate);
     }
     let expected = [
         "a has an active NOSPACE alarm: writes are rejected. Free space on its disk",
         "The certificate in --cert-file of a, b expired 100 s ago.",
+        "The certificate in --overdue of a expires in 100 s.",
         "The certificate in --cert-file of c expires in 3 days.",
         "The disk of a is full",
         "The store of a uses 85 % of its quota.",

@@ -13,6 +13,7 @@ use chrono::{DateTime, SecondsFormat};
 use rustls::pki_types::{SignatureVerificationAlgorithm, UnixTime};
 use x509_parser::x509::X509Version;
 
+use super::{spiffe, x509};
 pub use certificate::Certificate;
 pub use crl::Crl;
 pub use signature::SigVerifier;
@@ -94,6 +95,7 @@ struct ChainBuilder<'a> {
     /// The presented intermediates.
     pool: &'a [Certificate],
     purpose: Purpose,
+    binds_trust_domains: bool,
     now: i64,
     algorithms: &'a [&'a dyn SignatureVerificationAlgorithm],
     candidates_left: usize,
@@ -112,10 +114,31 @@ impl TrustStore {
         now: UnixTime,
         algorithms: &[&dyn SignatureVerificationAlgorithm],
     ) -> Result<(), CertError> {
+        self.verify_with(certs, purpose, now, algorithms, false)
+    }
+
+    /// Like [`TrustStore::verify`]. With `binds_trust_domains`, a CA that names a SPIFFE trust
+    /// domain is valid only for URIs in it.
+    pub(super) fn verify_with(
+        &self,
+        certs: &[Certificate],
+        purpose: Purpose,
+        now: UnixTime,
+        algorithms: &[&dyn SignatureVerificationAlgorithm],
+        binds_trust_domains: bool,
+    ) -> Result<(), CertError> {
         let (leaf, pool) = certs.split_first().ok_or(CertError::Malformed)?;
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let (store, candidates_left) = (self, CANDIDATES_MAX);
-        let mut builder = ChainBuilder { store, pool, purpose, now, algorithms, candidates_left };
+        let mut builder = ChainBuilder {
+            store,
+            pool,
+            purpose,
+            binds_trust_domains,
+            now,
+            algorithms,
+            candidates_left,
+        };
         // An unsupported key would fail the handshake anyway.
         if !algorithms.iter().any(|alg| *alg.public_key_alg_id() == *leaf.key.algorithm) {
             return Err(CertError::UnsupportedKey);
@@ -174,6 +197,9 @@ impl<'a> ChainBuilder<'a> {
         };
         if !chain.iter().all(allows) {
             return Err(CertError::KeyUsage);
+        }
+        if self.binds_trust_domains {
+            chain[1..].iter().try_for_each(|ca| ca.check_trust_domain(chain[0]))?;
         }
         for (i, ca) in chain.iter().enumerate() {
             let Some(constraints) = &ca.constraints else { continue };
@@ -246,6 +272,20 @@ impl Certificate {
             return Err(CertError::PathTooLong);
         }
         Ok(())
+    }
+
+    /// Checks that the URIs of `leaf` are in this CA's trust domain, if it names one.
+    fn check_trust_domain(&self, leaf: &Certificate) -> Result<(), CertError> {
+        let domains: Vec<String> =
+            x509::uris(&self.der).iter().filter_map(|uri| spiffe::trust_domain(uri)).collect();
+        let is_own = |uri: &str| spiffe::trust_domain(uri).is_some_and(|d| domains.contains(&d));
+        match x509::uris(&leaf.der).iter().find(|uri| !domains.is_empty() && !is_own(uri)) {
+            Some(uri) => Err(CertError::NameConstraint(format!(
+                "URI {uri:?} is outside the trust domain {:?}",
+                domains.join(", ")
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Compares subject, key and SANs, to detect cycles among cross-signed CAs.

@@ -33,6 +33,7 @@ pub async fn file_expiries(files: Vec<(&'static str, PathBuf)>) -> Vec<Certifica
 pub fn file_expiry(flag: &str, path: &Path) -> Option<CertificateEnd> {
     let pem = small_file::read_pem(path).ok()?;
     let is_bundle = flag.ends_with("ca-file") || flag == "cacert";
-    let end = if is_bundle { x509::expiries(&pem).max() } else { x509::expiries(&pem).min() }?;
-    Some(CertificateEnd { of: format!("--{flag}"), end })
+    let all = x509::lifetimes(&pem);
+    let (end, lifetime) = if is_bundle { all.max() } else { all.min() }?;
+    Some(CertificateEnd { of: format!("--{flag}"), end, lifetime })
 }

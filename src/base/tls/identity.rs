@@ -2,9 +2,9 @@
 
 use std::str::FromStr;
 
-use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer};
+use x509_parser::{certificate::X509Certificate, prelude::FromDer};
 
-use super::x509;
+use super::{spiffe, x509};
 
 /// The part of a client certificate that names its holder. There is no fallback to the other part,
 /// because a CA that controls one may leave the other to the applicant.
@@ -23,6 +23,10 @@ pub(super) enum UriError {
     Count(usize),
     #[error("URI {0:?} is not allowed")]
     NotAllowed(String),
+    #[error("URI {0:?} has no scheme")]
+    NoScheme(String),
+    #[error("the certificate of {0:?} is not a valid X.509-SVID: {1}")]
+    InvalidSvid(String, &'static str),
 }
 
 /// A URI that allows itself, and the URIs that extend it by whole path segments.
@@ -46,6 +50,11 @@ impl UriPrefix {
         rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('/').is_some_and(is_plain))
     }
 
+    /// Returns whether this prefix allows every URI that `other` allows.
+    pub fn includes(&self, other: &UriPrefix) -> bool {
+        self.allows(&other.0)
+    }
+
     /// Returns whether this is a whole trust domain, without a path.
     pub fn is_domain(&self) -> bool {
         self.0.split_once("://").is_some_and(|(_, rest)| !rest.contains('/'))
@@ -59,11 +68,9 @@ impl FromStr for UriPrefix {
         const FORM: &str = "expected a URI such as spiffe://example.org/ns/shop";
         let (scheme, rest) = text.trim().split_once("://").ok_or(FORM)?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let is_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
         if rest.contains('*') {
             return Err("wildcards are not supported; a URI also allows all URIs below it");
-        } else if !is_scheme || !is_plain(rest) {
+        } else if !is_scheme(scheme) || !is_plain(rest) {
             return Err(FORM);
         }
         // Only the path is case-sensitive, and SPIFFE writes the rest in lower case.
@@ -72,17 +79,24 @@ impl FromStr for UriPrefix {
     }
 }
 
-/// Returns the only URI SAN of a DER certificate.
+/// Returns the only URI SAN of a DER certificate, if it is valid as an identity.
 pub(super) fn uri(certificate: &[u8]) -> Result<String, UriError> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| UriError::Count(0))?;
-    let names = parsed.subject_alternative_name().ok().flatten().into_iter();
-    let uris: Vec<&str> = (names.flat_map(|extension| &extension.value.general_names))
-        .filter_map(|name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None })
-        .collect();
-    match uris[..] {
-        [uri] => Ok(uri.to_owned()),
+    let uris = x509::uris(certificate);
+    match &uris[..] {
+        [uri] if spiffe::has_scheme(uri) => match spiffe::check_leaf(uri, &parsed) {
+            Ok(()) => Ok(uri.to_owned()),
+            Err(reason) => Err(UriError::InvalidSvid(uri.to_owned(), reason)),
+        },
+        [uri] if uri.split_once(':').is_some_and(|(s, _)| is_scheme(s)) => Ok(uri.to_owned()),
+        [uri] => Err(UriError::NoScheme(uri.to_owned())),
         _ => Err(UriError::Count(uris.len())),
     }
+}
+
+fn is_scheme(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
 }
 
 /// Returns whether a path has only one reading: no dot segments, escapes, query or fragment.

@@ -55,7 +55,10 @@ impl Verifier {
         let certs: Option<Vec<Certificate>> =
             std::iter::once(certificate).chain(chain).map(read).collect();
         let certs = certs.ok_or(CertificateError::BadEncoding)?;
-        Ok(self.store.verify(&certs, purpose, now, self.signatures.algorithms())?)
+        // Where URIs mean nothing, the verdict must be that of etcd.
+        let uses_uris =
+            self.name_source == NameSource::Uri || matches!(self.allowed, AllowList::Uris(_));
+        Ok(self.store.verify_with(&certs, purpose, now, self.signatures.algorithms(), uses_uris)?)
     }
 }
 

@@ -1,8 +1,12 @@
 //! Accessors for certificate fields and public keys.
 
 use x509_parser::{
-    certificate::X509Certificate, extensions::ParsedExtension, pem::Pem, prelude::FromDer,
-    public_key::RSAPublicKey, x509::SubjectPublicKeyInfo,
+    certificate::X509Certificate,
+    extensions::{GeneralName, ParsedExtension},
+    pem::Pem,
+    prelude::FromDer,
+    public_key::RSAPublicKey,
+    x509::SubjectPublicKeyInfo,
 };
 
 /// A public key in its certificate encoding.
@@ -34,7 +38,26 @@ pub fn expiry(certificate: &[u8]) -> Option<i64> {
 
 /// Returns the expiry of each certificate in a PEM file.
 pub fn expiries(pem: &[u8]) -> impl Iterator<Item = i64> {
-    Pem::iter_from_buffer(pem).map_while(Result::ok).filter_map(|block| expiry(&block.contents))
+    lifetimes(pem).map(|(end, _)| end)
+}
+
+/// Returns the expiry and the lifetime, in seconds, of each certificate in a PEM file.
+pub(super) fn lifetimes(pem: &[u8]) -> impl Iterator<Item = (i64, i64)> {
+    Pem::iter_from_buffer(pem).map_while(Result::ok).filter_map(|block| {
+        let validity = X509Certificate::from_der(&block.contents).ok()?.1.validity().clone();
+        let end = validity.not_after.timestamp();
+        Some((end, end - validity.not_before.timestamp()))
+    })
+}
+
+/// Returns the URI SANs of a certificate.
+pub(super) fn uris(certificate: &[u8]) -> Vec<String> {
+    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return Vec::new() };
+    let names = parsed.subject_alternative_name().ok().flatten().into_iter();
+    (names.flat_map(|extension| &extension.value.general_names))
+        .filter_map(|name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None })
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Returns the subject key identifier, if present.

@@ -27,9 +27,12 @@ fn files(source: &Source) -> Option<&TlsInfo> {
 
 /// Returns whether the peer listeners would accept a client's certificate.
 fn clients_may_join((clients, peers): (&TlsInfo, &TlsInfo)) -> bool {
+    let client_uris = if let AllowList::Uris(uris) = &clients.allowed { &uris[..] } else { &[] };
     let is_unrestricted = match &peers.allowed {
         AllowList::All => true,
-        AllowList::Uris(peers) => peers.iter().any(tls::UriPrefix::is_domain),
+        AllowList::Uris(peers) => peers
+            .iter()
+            .any(|peer| peer.is_domain() || client_uris.iter().any(|uri| peer.includes(uri))),
         AllowList::Names(_) | AllowList::Hosts(_) => false,
     };
     let (Trust::File(peer_ca), Trust::File(client_ca)) = (&peers.trust, &clients.trust) else {

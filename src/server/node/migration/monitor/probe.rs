@@ -30,8 +30,9 @@ pub(crate) fn initial_report(connection: &Connection) -> ClusterReport {
         ("client", x509::expiries(&config.certificate).min()),
         ("authority", x509::expiries(&config.authorities).max()),
     ];
-    let end =
-        |(of, end): (&str, Option<i64>)| Some(CertificateEnd { of: of.to_owned(), end: end? });
+    let end = |(of, end): (&str, Option<i64>)| {
+        Some(CertificateEnd { of: of.to_owned(), end: end?, lifetime: 0 })
+    };
     ClusterReport {
         name: connection.name.clone(),
         cluster_id: connection.cluster_id,
@@ -121,7 +122,7 @@ async fn fill(source: &SourceClient, report: &mut ClusterReport) -> Result<(), E
         let Some(end) = link.cert_expiry() else { continue };
         let of = format!("server {}", link.url());
         report.certificates.retain(|certificate| certificate.of != of);
-        report.certificates.push(CertificateEnd { of, end });
+        report.certificates.push(CertificateEnd { of, end, lifetime: 0 });
     }
     report.last_connected = unix_secs();
     Ok(())
