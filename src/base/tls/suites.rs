@@ -37,19 +37,48 @@ const NAMES: [(&str, CipherSuite); 11] = [
     ),
 ];
 
+/// The other names that etcd accepts.
+const UNSUPPORTED: [&str; 16] = [
+    "TLS_RSA_WITH_RC4_128_SHA",
+    "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_RSA_WITH_AES_128_GCM_SHA256",
+    "TLS_RSA_WITH_AES_256_GCM_SHA384",
+    "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
+];
+
 /// The enabled TLS 1.2 suites; empty means all. As in Go, TLS 1.3 suites are not configurable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Suites(Vec<CipherSuite>);
 
 impl Suites {
+    /// Returns whether etcd has a suite of this name and Orrery does not.
+    pub fn is_unsupported(name: &str) -> bool {
+        UNSUPPORTED.contains(&name)
+    }
+
+    /// Skips unsupported suites if any other remains.
+    ///
     /// # Errors
-    /// Returns the first unsupported name.
+    /// Returns the first name that is neither supported nor skipped.
     pub fn parse(names: &[String]) -> Result<Suites, String> {
         let suite = |name: &String| {
             let entry = NAMES.iter().find(|(entry, _)| entry == name);
             entry.map(|(_, suite)| *suite).ok_or_else(|| name.clone())
         };
-        names.iter().map(suite).collect::<Result<_, _>>().map(Suites)
+        let skips = !names.iter().all(|name| Suites::is_unsupported(name));
+        let used = names.iter().filter(|name| !(skips && Suites::is_unsupported(name)));
+        used.map(suite).collect::<Result<_, _>>().map(Suites)
     }
 
     /// Returns the TLS 1.3 suites, followed by the configured ones in order.

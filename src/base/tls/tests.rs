@@ -397,7 +397,8 @@ fn selects_tls12_suites_by_go_name() {
     dial(&with(&[one], only_12), &with(&[other], only_12)).unwrap_err();
     dial(&with(&[one], Versions::Both), &with(&[other], Versions::Both)).expect("TLS 1.3");
     let insecure = "TLS_RSA_WITH_AES_128_CBC_SHA";
-    assert_eq!(suites(&[one, insecure]).unwrap_err(), insecure);
+    assert_eq!(suites(&[one, insecure]), suites(&[one]));
+    assert_eq!(suites(&[insecure]).unwrap_err(), insecure);
 }
 
 #[test]

@@ -220,9 +220,10 @@ fn validates_tls_versions_and_suites() {
         &format!("--tls-min-version TLS1.3 --cipher-suites {suite}"),
         "cipher suites cannot be configured when only TLS1.3 is enabled",
     );
+    config(&format!("--cipher-suites {suite},TLS_RSA_WITH_RC4_128_SHA"));
     rejects("--cipher-suites foo", r#"unexpected TLS cipher suite "foo""#);
     rejects(
-        &format!("--cipher-suites {suite},TLS_RSA_WITH_RC4_128_SHA"),
+        "--cipher-suites TLS_RSA_WITH_RC4_128_SHA",
         r#"unexpected TLS cipher suite "TLS_RSA_WITH_RC4_128_SHA""#,
     );
     config(&format!("--cipher-suites {suite},TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305"));

@@ -78,6 +78,11 @@ pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
     };
     // Validate the TLS protocol flags even if TLS is unused.
     security::protocol(&raw)?;
+    let skipped = raw
+        .list("cipher-suites")
+        .into_iter()
+        .filter(|name| base::tls::Suites::is_unsupported(name));
+    warnings.extend(skipped.map(Warning::SuiteSkipped));
     Ok((config, warnings))
 }
 

@@ -35,6 +35,8 @@ pub enum Warning {
     TimingUnused(String),
     /// A default consistency level that allows stale reads.
     WeakReads(String),
+    /// A cipher suite that only etcd supports.
+    SuiteSkipped(String),
 }
 
 impl Warning {
@@ -63,6 +65,7 @@ impl Warning {
             Warning::Renamed { from: flag, .. } | Warning::Deprecated { flag, .. } => {
                 format!("--{flag}")
             }
+            Warning::SuiteSkipped(name) => format!("--cipher-suites {name}"),
             Warning::TimingUnused(preset) => format!("--timing {preset}"),
             Warning::GateNoEffect(gate) => format!("--feature-gates {}", gate.name()),
             Warning::BcryptCost(cost) => format!("--bcrypt-cost {cost}"),
@@ -79,6 +82,7 @@ impl fmt::Display for Warning {
                  environment variables will be ignored if provided",
             ),
             Warning::UnknownKey(_) => f.write_str("unrecognized key in the configuration file"),
+            Warning::SuiteSkipped(_) => f.write_str("unsupported TLS cipher suite - ignoring"),
             Warning::NoEffect(_) => f.write_str("flag has no effect here"),
             Warning::Deprecated { message, .. } => f.write_str(message),
             Warning::Obsolete(_) => f.write_str("flag is no longer supported - ignoring"),

@@ -11,6 +11,7 @@ mod json;
 mod metadata;
 mod paths;
 mod websocket;
+mod wrapped_base64;
 
 use std::{collections::HashMap, sync::Arc};
 

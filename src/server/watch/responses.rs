@@ -82,7 +82,7 @@ impl ResponseBuilder {
     }
 
     /// Appends the responses to `outbox`, ordered by first revision and then watch id. The header
-    /// revision is `head` if given, otherwise the last revision in the response.
+    /// revision is the last one in the response, or `head` in each watcher's final response.
     pub(crate) fn finish(
         mut self,
         outbox: &mut VecDeque<WatchResponse>,
@@ -91,7 +91,11 @@ impl ResponseBuilder {
     ) {
         self.parts.sort_by_key(|part| (part.oldest, part.watch_id));
         outbox.reserve(self.parts.len());
+        let parts = self.parts.iter().filter(|_| head.is_some());
+        let last: BTreeMap<_, _> = parts.map(|part| (part.watch_id, part.newest)).collect();
         for Part { watch_id, fragment, newest, events, .. } in self.parts {
+            // Clients may resume after the header's revision, so it must not cover a later part.
+            let head = head.filter(|_| last.get(&watch_id) == Some(&newest));
             let resp = WatchResponse { events, ..response(watch_id, head.or(Some(newest))) };
             match fragment {
                 true => outbox.extend(fragments(resp, max_fragment_bytes)),

@@ -187,11 +187,7 @@ impl WatchHub {
         }
         let permit = Arc::clone(&self.inner.read_permits).acquire_owned().await;
         let permits = (permit.expect("semaphore is never closed"), charge);
-        let (read, mut chunk, charge) = self.clone().read_view(view, read, permits).await?;
-        // The revision in response headers must not decrease.
-        if let Chunk::Events { revision, .. } = &mut chunk {
-            *revision = self.head().max(*revision);
-        }
+        let (read, chunk, charge) = self.clone().read_view(view, read, permits).await?;
         Ok(ReadResult::History(read, chunk, charge))
     }
 

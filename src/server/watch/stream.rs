@@ -279,7 +279,8 @@ impl Stream {
                         readers.extend(self.unsynced.remove_entry(id));
                     }
                 }
-                let until = self.catch_up(&mut readers, &changes, revision).unwrap_or(until);
+                let head = (until > revision).then_some(revision);
+                let until = self.catch_up(&mut readers, &changes, head).unwrap_or(until);
                 for (id, mut watcher) in readers {
                     watcher.next = watcher.next.max(until);
                     // The feed covers all remaining revisions only if none of them was already
@@ -386,12 +387,12 @@ impl Stream {
     }
 
     /// Converts history to responses. Returns the first revision that did not fit and must be read
-    /// again.
+    /// again. `head` is the current revision, if `changes` are complete up to it.
     fn catch_up(
         &mut self,
         readers: &mut BTreeMap<i64, Watcher>,
         changes: &[SharedBatch],
-        head: Revision,
+        head: Option<Revision>,
     ) -> Option<Revision> {
         let limits = self.subscription.hub.inner.limits.responses;
         let mut responses = ResponseBuilder::new(ResponseLimits { unbatched: 0, ..limits });
@@ -402,7 +403,11 @@ impl Stream {
             }
             is_full
         });
-        responses.finish(&mut self.outbox, Some(head), self.max_response_bytes);
+        responses.finish(
+            &mut self.outbox,
+            head.filter(|_| overflow.is_none()),
+            self.max_response_bytes,
+        );
         overflow.map(|batch| batch.revision)
     }
 

@@ -11,6 +11,8 @@ use prost_reflect::{
 use serde::{Deserialize, Serialize, Serializer, de::IgnoredAny};
 use serde_json::error::Category;
 
+use super::wrapped_base64::join_lines;
+
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
 /// Parses the first JSON value as a message of type `desc`, and returns its protobuf encoding.
@@ -23,6 +25,14 @@ pub(super) fn read(desc: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, Str
     IgnoredAny::deserialize(&mut value).map_err(|error| syntax_error(&error, json))?;
     let mut value = serde_json::Deserializer::from_slice(json);
     DynamicMessage::deserialize_with_options(desc.clone(), &mut value, &READ)
+        .or_else(|error| {
+            let mut reader = serde_json::Deserializer::from_slice(json);
+            let mut value = serde_json::Value::deserialize(&mut reader).unwrap_or_default();
+            match join_lines(desc, &mut value) {
+                true => DynamicMessage::deserialize_with_options(desc.clone(), value, &READ),
+                false => Err(error),
+            }
+        })
         .map(|message| message.encode_to_vec())
         .map_err(|error| format!("proto: {error}"))
 }
@@ -149,6 +159,15 @@ mod tests {
     ) {
         let bytes = read(&desc(name), json.as_bytes()).unwrap();
         assert_eq!(M::decode(&bytes[..]).unwrap(), expected, "{json}");
+    }
+
+    #[test]
+    fn ignores_line_breaks_only_in_base64() {
+        let read = |json: &str| read(&desc("AuthRoleGrantPermissionRequest"), json.as_bytes());
+        let wrapped = read(r#"{"name":"a\n","perm":{"key":"Zm\r\n9v\n","rangeEnd":"YQ==\n"}}"#);
+        let plain = read(r#"{"name":"a\n","perm":{"key":"Zm9v","rangeEnd":"YQ=="}}"#);
+        assert_eq!(wrapped.unwrap(), plain.unwrap());
+        assert!(read(r#"{"perm":{"key":"Zm 9v\n"}}"#).is_err());
     }
 
     #[test]

@@ -357,6 +357,8 @@ impl WatcherModel {
         assert!(!response.fragment || self.spec.fragment, "unexpected fragment");
         let whole = expected.get(upto).is_none_or(|(next, _)| *next > last);
         assert!(whole || response.fragment, "revision was split: {response:?}");
+        let is_ahead = expected.get(upto).is_some_and(|(next, _)| *next <= header(response));
+        assert!(!is_ahead || response.fragment, "header covers later events: {response:?}");
         self.partial = response.fragment;
         self.received = upto;
         self.complete_below = if response.fragment { last } else { last.next() };
