@@ -393,3 +393,36 @@ groups:
             {{ $labels.instance }} of {{ $labels.job }} serves, but cannot reach the master key that
             it needs to open its data after a restart.
           runbook: docs/recover/troubleshooting.md#orrerymasterkeyunavailable
+
+      - alert: orreryAuditLogFailing
+        expr: orrery_audit_log_failing{job=~".*(etcd|orrery).*"} > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member of {{ $labels.job }} cannot write its audit log.
+          description: >-
+            {{ $labels.instance }} keeps compacted revisions until it can, and may lose events.
+          runbook: docs/recover/troubleshooting.md#orreryauditlogfailing
+
+      - alert: orreryAuditEventsDropped
+        expr: increase(orrery_audit_dropped_events_total{job=~".*(etcd|orrery).*"}[10m]) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The audit log of {{ $labels.job }} is incomplete.
+          description: >-
+            {{ $labels.instance }} has dropped logins, denials or reads from its audit log.
+          runbook: docs/recover/troubleshooting.md#orreryauditeventsdropped
+
+      - alert: orreryAuditDisabled
+        expr: max_over_time(orrery_audit_enabled{job=~".*(etcd|orrery).*"}[1h]) > orrery_audit_enabled{job=~".*(etcd|orrery).*"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Cluster {{ $labels.job }} is no longer audited.
+          description: >-
+            Auditing at {{ $labels.instance }} was enabled within the last hour, and is now off.
+          runbook: docs/recover/troubleshooting.md#orreryauditdisabled

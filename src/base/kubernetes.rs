@@ -79,9 +79,9 @@ pub fn format_field((path, value): &(String, String)) -> String {
     }
 }
 
-/// Formats a key as one line, escaping terminal control characters.
+/// Formats a key as one line, escaping terminal control characters. Distinct keys differ.
 pub fn key(key: &[u8]) -> String {
-    str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), escape)
+    str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), |text| escape(&text.replace('\\', r"\\")))
 }
 
 fn truncate(text: &str) -> String {
@@ -91,10 +91,15 @@ fn truncate(text: &str) -> String {
     }
 }
 
-fn escape(text: &str) -> String {
+/// Escapes control characters, and those that are invisible or change the direction of text.
+pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if c.is_control() { escaped.extend(c.escape_debug()) } else { escaped.push(c) }
+        match c {
+            '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' => escaped.extend(c.escape_unicode()),
+            _ if c.is_control() => escaped.extend(c.escape_debug()),
+            _ => escaped.push(c),
+        }
     }
     escaped
 }

@@ -22,7 +22,7 @@ use crate::{
     },
 };
 use base::{
-    proto::audit::{AuditPosition, AuditRecord, BlameRequest, BlameResponse, KeyBlame},
+    proto::{audit::{AuditPosition, AuditRecord, BlameRequest, BlameResponse, KeyBlame}, care::HistoryIdentity},
     types::{KeyRange, Revision},
 };
 use record::NewRecord;
@@ -43,6 +43,11 @@ struct TableRecords<'a>(Table, Cursor<'a>);
 pub fn position(rows: &dyn Rows) -> Result<AuditPosition, Error> {
     let row = rows.get(Table::Meta, &MetaKey::AuditPosition.key())?.unwrap_or_default();
     AuditPosition::decode(row).map_err(|_| Table::Meta.corrupt("audit position"))
+}
+
+/// Returns a history ID as lines have it; empty if it is unknown.
+pub fn history_name(id: u64) -> String {
+    if id == 0 { String::new() } else { HistoryIdentity { id, ..Default::default() }.name() }
 }
 
 pub fn put_position(batch: &mut Batch<'_>, position: AuditPosition) {

@@ -41,7 +41,7 @@ mod version;
 
 pub use admin::Admin;
 pub use admission::{Admissible, Admission, Permit};
-pub use audit::{AuditEvent, Auditor};
+pub use audit::{AuditEvent, AuditedWatch, Auditor};
 pub use auth::{Authenticator, PresentedCredentials, RequiredRole};
 pub use bootstrap::start::RunningNode;
 pub use election::timing::TimingPolicy;

@@ -137,6 +137,18 @@ func TestAuditLogHasChangesAndEventsButNoSecret(t *testing.T) {
 	_, _ = app.Put(ctx, "app/b", "planted-value", clientv3.WithLease(99))
 	_, _ = app.Put(ctx, "bank/put", "planted-value")
 	_, _ = app.Get(ctx, "bank/get")
+	_, _ = app.Txn(ctx).Then(clientv3.OpPut("app/permitted", ""), clientv3.OpPut("bank/txn", "")).Commit()
+	_, _ = c.Tool(append(a.Flags[1:4:4], "--user=app:"+password("app"))...).Do("status")
+	stranger := s.authority.Trusting()
+	stranger.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		pair := must(newAuthority(t).Issue("stranger"))
+		certificate, err := tls.LoadX509KeyPair(pair.Certificate, pair.Key)
+		return &certificate, err
+	}
+	if conn, err := tls.Dial("tcp", c.Members[0].Client.Address(), stranger); err == nil {
+		_, _ = conn.Read(make([]byte, 1))
+		conn.Close()
+	}
 	_, _ = app.MemberRemove(ctx, 1)
 	_, _ = app.Authenticate(ctx, "app", "planted-password")
 	_, _ = app.Authenticate(ctx, "planted-password", "app")
@@ -151,6 +163,7 @@ func TestAuditLogHasChangesAndEventsButNoSecret(t *testing.T) {
 		`"read".*"Range","user":"app".*"key":"app/","rangeEnd":"app0"`, `"read".*"Txn","user":"app".*in-txn`, `"read".*"Watch".*watched`,
 		`"denied".*"Put","user":"app","address":"127.0.0.1:.*bank/put`, `"denied".*"Range".*bank/get`, `"denied".*"MemberRemove","user":"app"`,
 		`"login-failed".*"user":"app"`, `"login-failed".*"Authenticate","address"`, `"login".*"user":"root"`,
+		`"denied".*"Txn".*bank/txn`, `"denied".*"Diagnose","user":"app"`, `"tls-failed".*"certificate":"stranger"`,
 		`"request".*"Snapshot","user":"root"`, `"tls-failed".*"address":"127.0.0.1:`)
 	must(a.Do("audit", "disable"))
 	must(app.Put(ctx, "app/private/unaudited", "1"))
@@ -160,7 +173,7 @@ func TestAuditLogHasChangesAndEventsButNoSecret(t *testing.T) {
 	a.logs("changes",
 		`"sequence":1,.*"audit_set","address":"127.0.0.1:.*"enabled, reads`, `"user_add".*"subject":"app"`, `"auth_enable"`,
 		`"role_grant_permission".*app: READWRITE`, `"put","user":"app".*"put":\["app/private/a"\]`, `"txn","user":"app".*app/lock/`,
-		`"subject":"app/b","error":"LeaseNotFound`, `"budgets_set","user":"root"`, `"audit_set","user":"root".*"disabled"`)
+		`"subject":"app/b","error":"LeaseNotFound`, `"budgets_set","user":"root".*"subject":"tenants`, `"audit_set","user":"root".*"disabled"`)
 	first := a.caughtUp(c.Members[0], "app/last")
 	for _, m := range c.Members[1:] {
 		expect(t, m.Name+" has the same changes", reflect.DeepEqual(a.caughtUp(m, "app/last"), first), true)
@@ -240,6 +253,7 @@ func TestUnwritableAuditLogIsReportedAndLosesNothing(t *testing.T) {
 	})
 	_, err := a.Do("audit", "status")
 	contains(t, fmt.Sprint(err), "cannot write")
+	contains(t, page(t, a.Endpoints()[0]+"/metrics"), "orrery_audit_log_failing 1")
 	// Time for a compaction that does not wait.
 	time.Sleep(time.Second)
 	check(t, os.Remove(dir))

@@ -10,6 +10,19 @@ import (
 	"orrery.invalid/tests/members"
 )
 
+// rotateAudit rotates a member's audit files, at times while it is stopped.
+func (w *world) rotateAudit() {
+	m, isStopped := w.victim(w.stores), w.coin()
+	if isStopped {
+		m.Process.Stop()
+	}
+	check(m.RotateAudit())
+	if isStopped {
+		w.restart(m)
+	}
+	w.writeSome()
+}
+
 // expectAudited requires one line for each revision that the client has made, the same on all members.
 func (w *world) expectAudited() {
 	w.put("/app/0", "last", 0)

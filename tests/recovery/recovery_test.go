@@ -52,6 +52,7 @@ var steps = []step{
 	{"rotate-keys", 3, nil, (*world).rotateKeys},
 	{"retire-key", 2, nil, (*world).retireKey},
 	{"lose-key-list", 1, nil, (*world).loseKeyList},
+	{"rotate-audit", 2, nil, (*world).rotateAudit},
 	{"convert-member", 1, nil, (*world).convertMember},
 	{"restore", 5, nil, (*world).restoreAny},
 	{"restore-by-flag", 2, nil, (*world).restoreByFlag},

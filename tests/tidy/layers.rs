@@ -38,7 +38,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("auth", CORE_PART),
     ("alarm", CORE_PART),
     ("migration", CORE_PART),
-    ("audit", "mvcc kubernetes storage types proto dependency"),
+    ("audit", "mvcc membership kubernetes storage types proto dependency"),
     (
         "state_machine",
         "audit mvcc lease auth membership alarm migration region storage types proto",

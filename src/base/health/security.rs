@@ -54,6 +54,7 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         .into_iter()
         .filter_map(finding)
         .chain(audit_failures(cluster))
+        .chain(audit_ended(cluster))
         .chain(encryption(cluster))
         .collect()
 }
@@ -65,6 +66,16 @@ fn audit_failures(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
         let fix = "Free space in --audit-log-dir, or check its permissions and its volume. Until \
                    then, the member keeps compacted revisions.";
         (!error.is_empty()).then(|| Finding::new(Warning, "audit-failing", message, fix))
+    })
+}
+
+/// Reports a member that has an audit log from before a restore, in a cluster without auditing.
+fn audit_ended(cluster: &Cluster<'_>) -> Option<Finding> {
+    let mut statuses = cluster.reporting().filter_map(|(_, r)| r.care.as_ref()?.audit.as_ref());
+    statuses.any(|status| status.has_ended()).then(|| {
+        let message = "Auditing has ended: the members have audit logs of an earlier history.";
+        let fix = "Run `orrery audit enable`, or start the members without `--audit-log-dir`.";
+        Finding::new(Warning, "audit-ended", message.to_owned(), fix)
     })
 }
 

@@ -10,6 +10,13 @@ use super::{
 };
 use crate::types::MemberId;
 
+impl super::audit::AuditStatus {
+    /// Returns whether the member has a log, although its history has never been audited.
+    pub fn has_ended(&self) -> bool {
+        self.sequence == 0 && !self.hash.is_empty()
+    }
+}
+
 impl AuditRecord {
     /// The operation of a lease's revocation by the leader.
     pub const LEASE_EXPIRE: &str = "lease_expire";

@@ -6,11 +6,14 @@
 //! {"stream":"changes","line":2,"previous":"<SHA-256 of line 1>","event":"change",…}
 //! ```
 //!
-//! A file is named after its first line and is never renamed. The chain continues across files.
+//! A file is named after its first line, and the chain continues across files. If another program
+//! renames, truncates or deletes the current file, the next line starts a new one. The stream's
+//! lock file has a copy of the last line, so that this also works while the member is stopped.
 
 use std::{
     fs::{self, File},
     io::{self, Write},
+    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
 };
 
@@ -41,14 +44,27 @@ pub struct Chain {
     to: Destination,
     name: &'static str,
     /// Keeps a second member out of the directory.
-    _lock: File,
+    lock: OpenFile,
     /// The file to append to, and its size.
-    file: Option<(File, u64)>,
+    file: Option<(OpenFile, u64)>,
     /// The number of the last line, and of the last that was written.
     line: u64,
     written: u64,
     hash: LineHash,
     pending: Vec<u8>,
+}
+
+struct OpenFile {
+    file: File,
+    path: PathBuf,
+}
+
+impl OpenFile {
+    /// Returns the file's size, or `None` if its path no longer leads to it.
+    fn size(&self) -> Option<u64> {
+        let (open, named) = (self.file.metadata().ok()?, fs::metadata(&self.path).ok()?);
+        ((open.dev(), open.ino()) == (named.dev(), named.ino())).then_some(open.len())
+    }
 }
 
 impl LineHash {
@@ -75,16 +91,29 @@ impl Chain {
     /// # Errors
     /// Fails if the directory cannot be read or written, or another process has the stream open.
     pub fn open(to: &Destination, name: &'static str) -> io::Result<(Chain, Option<Value>)> {
-        fs::create_dir_all(&to.dir)?;
-        let lock = File::create(to.dir.join(format!(".{name}.lock")))?;
-        lock.try_lock().map_err(|error| match error {
-            fs::TryLockError::WouldBlock => io::Error::other("another member writes there"),
-            fs::TryLockError::Error(error) => error,
-        })?;
+        let lock = lock(&to.dir, name)?;
+        let copy = fs::read(&lock.path)?;
         let (to, hash, pending) = (to.clone(), LineHash::NONE, Vec::new());
-        let mut chain =
-            Chain { to, name, _lock: lock, file: None, line: 0, written: 0, hash, pending };
-        for (first, path) in files(&chain.to.dir, name)?.into_iter().rev() {
+        let mut chain = Chain { to, name, lock, file: None, line: 0, written: 0, hash, pending };
+        let mut last = chain.open_last_file()?;
+        let copy = copy.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        if let Ok(copied) = serde_json::from_slice::<Value>(copy)
+            && let Some(line) = copied["line"].as_u64().filter(|line| *line > chain.line)
+        {
+            (chain.file, chain.line, chain.hash) = (None, line, LineHash::of(copy));
+            last = Some(copied);
+        }
+        chain.written = chain.line;
+        Ok((chain, last))
+    }
+
+    /// Returns whether the stream `name` has ever been opened in `dir`.
+    pub fn exists(dir: &Path, name: &str) -> bool {
+        lock_path(dir, name).exists() || files(dir, name).is_ok_and(|files| !files.is_empty())
+    }
+
+    fn open_last_file(&mut self) -> io::Result<Option<Value>> {
+        for (first, path) in files(&self.to.dir, self.name)?.into_iter().rev() {
             let text = fs::read(&path)?;
             let Some(end) = text.iter().rposition(|byte| *byte == b'\n') else {
                 fs::remove_file(&path)?;
@@ -94,12 +123,22 @@ impl Chain {
             file.set_len(end as u64 + 1)?;
             file.sync_data()?;
             let mut lines = text[..end].rsplit(|byte| *byte == b'\n');
-            chain.line = first.saturating_add(lines.clone().count() as u64 - 1);
-            chain.hash = LineHash::of(lines.clone().next().unwrap_or_default());
-            (chain.file, chain.written) = (Some((file, end as u64 + 1)), chain.line);
-            return Ok((chain, lines.find_map(|line| serde_json::from_slice(line).ok())));
+            self.line = first.saturating_add(lines.clone().count() as u64 - 1);
+            self.hash = LineHash::of(lines.clone().next().unwrap_or_default());
+            self.file = Some((OpenFile { file, path }, end as u64 + 1));
+            if self.lock.size() == Some(0) {
+                self.copy_last_line(&text[..=end]);
+            }
+            return Ok(lines.find_map(|line| serde_json::from_slice(line).ok()));
         }
-        Ok((chain, None))
+        Ok(None)
+    }
+
+    /// Copies the last of `lines`, which end with a line break, to the lock file.
+    fn copy_last_line(&self, lines: &[u8]) {
+        let last = lines.split_inclusive(|byte| *byte == b'\n').next_back().unwrap_or_default();
+        // The lines are durable already, and an outdated copy is ignored while their file exists.
+        let _ = self.lock.file.write_all_at(last, 0);
     }
 
     /// Adds a line with the fields that `fill` gives it.
@@ -131,13 +170,11 @@ impl Chain {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let (mut file, bytes) = match self.file.take() {
-            Some((file, bytes)) if bytes < FILE_BYTES => (file, bytes),
-            _ => (self.next_file()?, 0),
-        };
-        file.write_all(&self.pending)?;
-        file.sync_data()?;
-        (self.file, self.written) = (Some((file, bytes + self.pending.len() as u64)), self.line);
+        if !self.write_pending()? && !self.write_pending()? {
+            return Err(io::Error::other("another program keeps changing the current file"));
+        }
+        self.written = self.line;
+        self.copy_last_line(&self.pending);
         if self.to.copies_to_stdout {
             stdout_copy::print(&self.pending);
         }
@@ -145,31 +182,77 @@ impl Chain {
         Ok(())
     }
 
-    /// Deletes the files beyond the size limit, and creates the next.
-    fn next_file(&self) -> io::Result<File> {
+    /// Returns false if the file was rotated during the write. Its copy may then lack the lines.
+    fn write_pending(&mut self) -> io::Result<bool> {
+        if self.lock.size().is_none() {
+            self.lock = lock(&self.to.dir, self.name)?;
+        }
+        let (mut open, before) = match self.file.take() {
+            Some((open, bytes)) if bytes < FILE_BYTES && open.size() == Some(bytes) => (open, bytes),
+            _ => (self.next_file()?, 0),
+        };
+        open.file.write_all(&self.pending)?;
+        open.file.sync_data()?;
+        let added = self.pending.len() as u64;
+        match open.size() {
+            Some(bytes) if bytes == before + added => self.file = Some((open, bytes)),
+            // Truncated just before the write, so the name does not fit these lines.
+            Some(bytes) if bytes == added => open.file.set_len(0)?,
+            Some(_) | None => {}
+        }
+        Ok(self.file.is_some())
+    }
+
+    /// Deletes empty files and those beyond the size limit, and creates the next.
+    fn next_file(&self) -> io::Result<OpenFile> {
         let (dir, mut bytes) = (&self.to.dir, FILE_BYTES);
         // The last file is always kept, since it has the position until the new one has a line.
         for (age, (_, path)) in files(dir, self.name)?.into_iter().rev().enumerate() {
-            bytes += fs::metadata(&path)?.len();
-            if age > 0 && (1..bytes).contains(&self.to.bytes_max) {
+            // It may have been rotated since the listing.
+            let Ok(size) = fs::metadata(&path).map(|file| file.len()) else { continue };
+            bytes += size;
+            if size == 0 || age > 0 && (1..bytes).contains(&self.to.bytes_max) {
                 fs::remove_file(&path)?;
             }
         }
         let path = dir.join(format!("{}-{:020}.jsonl", self.name, self.written + 1));
-        let file = File::options().append(true).create_new(true).open(path)?;
+        let file = File::options().append(true).create_new(true).open(&path)?;
         File::open(dir)?.sync_all()?;
-        Ok(file)
+        Ok(OpenFile { file, path })
     }
 }
 
-/// Returns the files of the stream `name` with their first line numbers, in order.
+fn lock_path(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!(".{name}.lock"))
+}
+
+fn lock(dir: &Path, name: &str) -> io::Result<OpenFile> {
+    fs::create_dir_all(dir)?;
+    let path = lock_path(dir, name);
+    let file = File::options().write(true).create(true).truncate(false).open(&path)?;
+    file.try_lock().map_err(|error| match error {
+        fs::TryLockError::WouldBlock => io::Error::other("another member writes there"),
+        fs::TryLockError::Error(error) => error,
+    })?;
+    Ok(OpenFile { file, path })
+}
+
+/// Splits a file's name into its stream, its first line number, and what a rotation has appended.
+pub fn parse_name(path: &Path) -> Option<(&str, u64, &str)> {
+    let (stream, rest) = path.file_name()?.to_str()?.split_once('-')?;
+    let (number, rest) = rest.split_at_checked(20)?;
+    let suffix = rest.strip_prefix(".jsonl").or(rest.contains(".jsonl").then_some(rest))?;
+    Some((stream, number.parse().ok()?, suffix))
+}
+
+/// Returns the unrotated files of the stream `name` with their first line numbers, in order.
 ///
 /// # Errors
 /// Fails if the directory cannot be read.
 pub fn files(dir: &Path, name: &str) -> io::Result<Vec<(u64, PathBuf)>> {
     let first_line = |path: &Path| {
-        let number = path.file_name()?.to_str()?.strip_prefix(name)?.strip_prefix('-')?;
-        number.strip_suffix(".jsonl")?.parse().ok()
+        let (stream, line, suffix) = parse_name(path)?;
+        (stream == name && suffix.is_empty()).then_some(line)
     };
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -213,11 +296,41 @@ mod tests {
         let whole = fs::read(&path).unwrap();
         for length in 0..=whole.len() {
             fs::write(&path, &whole[..length]).unwrap();
+            fs::write(lock_path(&to.dir, "a"), "").unwrap();
             let (mut chain, last) = Chain::open(&to, "a").unwrap();
             let last = last.map_or(0, |line| line["n"].as_u64().unwrap());
             (last + 1..=2).for_each(|n| chain.append(|line| _ = line.number("n", n)));
             chain.sync().unwrap();
             assert_eq!(fs::read(&path).unwrap(), whole, "cut at {length}");
+        }
+    }
+
+    #[test]
+    fn continues_after_each_kind_of_rotation() {
+        let rotations: [fn(&Path) -> io::Result<()>; 4] = [
+            |path| fs::rename(path, path.with_added_extension("1")),
+            |path| fs::remove_file(path).and_then(|()| fs::write(path, "")),
+            |path| fs::write(path, ""),
+            |path| fs::remove_file(path),
+        ];
+        for (rotate, is_stopped) in rotations.iter().flat_map(|r| [(r, false), (r, true)]) {
+            let dir = tempfile::tempdir().unwrap();
+            let (to, mut verifier) = (destination(&dir, 0), Verifier::default());
+            let mut chain = Chain::open(&to, "a").unwrap().0;
+            for n in 1..=3 {
+                chain.append(|line| _ = line.number("n", n));
+                chain.sync().unwrap();
+                let [(first, path)] = &files(&to.dir, "a").unwrap()[..] else { panic!("files") };
+                assert_eq!(*first, n);
+                verifier.check(fs::read(path).unwrap().trim_ascii()).unwrap();
+                rotate(path).unwrap();
+                if is_stopped {
+                    drop(chain);
+                    let last;
+                    (chain, last) = Chain::open(&to, "a").unwrap();
+                    assert_eq!(last.unwrap()["n"], n);
+                }
+            }
         }
     }
 

@@ -13,11 +13,12 @@ use super::{
     line::Line,
 };
 use crate::{
+    membership::history,
     mvcc::{self, ChangedKey},
     storage,
 };
 use base::{
-    proto::{audit::AuditRecord, mark::format_time},
+    proto::{audit::AuditRecord, care::HistoryIdentity, mark::format_time},
     types::{Revision, SubRevision},
 };
 
@@ -39,6 +40,29 @@ pub enum ExportError {
 pub struct Exporter {
     chain: Chain,
     last: LastLine,
+    history: HistoryNames,
+    /// Changes that gaps have skipped, since [`Exporter::take_missing`].
+    missing: u64,
+}
+
+/// The IDs of a history and its parent, as lines have them. Empty if unknown.
+struct HistoryNames {
+    own: String,
+    parent: String,
+    /// Entries below this index belong to the parent.
+    index: u64,
+}
+
+impl HistoryNames {
+    fn read(view: &mvcc::View) -> Result<HistoryNames, storage::Error> {
+        let HistoryIdentity { id, parent, index, .. } = history::read(view.snapshot())?;
+        let [own, parent] = [id, parent].map(super::history_name);
+        Ok(HistoryNames { own, parent, index })
+    }
+
+    fn at(&self, index: u64) -> &str {
+        if index < self.index { &self.parent } else { &self.own }
+    }
 }
 
 /// The fields of the last line that say where to continue.
@@ -65,9 +89,10 @@ impl Exporter {
     /// Fails if the stream or the store cannot be read.
     pub fn open(to: &Destination, view: &mvcc::View) -> Result<Exporter, ExportError> {
         let (chain, last) = Chain::open(to, CHANGES)?;
-        let last = last.and_then(|line| serde_json::from_value(line).ok()).unwrap_or_default();
-        let mut exporter = Exporter { chain, last };
-        if !exporter.is_of_history(view)? {
+        let line = last.unwrap_or_default();
+        let last = LastLine::deserialize(&line).unwrap_or_default();
+        let mut exporter = Exporter { chain, last, history: HistoryNames::read(view)?, missing: 0 };
+        if !exporter.is_of_history(view, line["history"].as_str())? {
             exporter.skip_to("reset", (0, 0), 0);
         }
         Ok(exporter)
@@ -82,6 +107,11 @@ impl Exporter {
         self.chain.hash()
     }
 
+    /// Returns the number of changes that gaps have skipped since the last call.
+    pub fn take_missing(&mut self) -> u64 {
+        std::mem::take(&mut self.missing)
+    }
+
     /// Makes all records of `view` durable.
     ///
     /// # Errors
@@ -89,6 +119,7 @@ impl Exporter {
     pub fn export(&mut self, view: &mvcc::View) -> Result<(), ExportError> {
         let newest = super::position(view.snapshot())?.sequence;
         while self.sequence() < newest {
+            self.history = HistoryNames::read(view)?;
             let mut keys = view.changed_keys();
             for record in self.remaining(view)? {
                 let record = record?;
@@ -109,7 +140,8 @@ impl Exporter {
         Records::after(view.snapshot(), self.sequence(), revision)
     }
 
-    fn is_of_history(&self, view: &mvcc::View) -> Result<bool, storage::Error> {
+    /// `name` is the history in the last line. Earlier releases wrote none.
+    fn is_of_history(&self, view: &mvcc::View, name: Option<&str>) -> Result<bool, storage::Error> {
         let (rows, last) = (view.snapshot(), &self.last);
         if last.sequence > super::position(rows)?.sequence || last.revision > view.revision().get()
         {
@@ -118,10 +150,14 @@ impl Exporter {
         let origin = super::origin(rows, last.revision)?.filter(|r| r.sequence >= last.sequence);
         let record =
             super::other_record(rows, last.sequence)?.or(origin).filter(|_| last.index > 0);
-        Ok(record.is_none_or(|record| {
-            (record.sequence, record.index) == (last.sequence, last.index)
-                && format_time(record.unix_ms) == last.time
-        }))
+        if let Some(record) = record {
+            return Ok((record.sequence, record.index) == (last.sequence, last.index)
+                && format_time(record.unix_ms) == last.time);
+        }
+        let is_named = |name| name == self.history.own || name == self.history.at(last.index);
+        // After a revision bump, sequence numbers that the stream has come again.
+        let next = self.remaining(view)?.next().transpose()?;
+        Ok(name.is_none_or(is_named) && next.is_none_or(|next| next.sequence > self.sequence()))
     }
 
     /// Continues after the last missing record. Records are missing if this member has received a
@@ -146,7 +182,9 @@ impl Exporter {
         self.chain.append(|line| {
             line.text("event", event).number("sequence", sequence);
             line.number("revision", revision).number("count", count);
+            line.text("history", &self.history.own);
         });
+        self.missing += count;
         self.last = LastLine { sequence, revision, ..LastLine::default() };
     }
 
@@ -168,7 +206,10 @@ impl Exporter {
             };
             self.last = LastLine { sequence, revision, index, time, unix_ms, next };
             fail::fail_point!("audit-line-dropped", sequence % 16 == 0, |_| Ok(()));
-            self.chain.append(|line| describe(line, record, &changed, &self.last));
+            self.chain.append(|line| {
+                describe(line, record, &changed, &self.last);
+                line.text("history", self.history.at(index));
+            });
             if self.chain.pending_bytes() > BATCH_BYTES {
                 self.chain.sync()?;
             }

@@ -106,6 +106,16 @@ mod tests {
     }
 
     #[test]
+    fn distinct_keys_have_distinct_encodings() {
+        let keys: [&[u8]; 8] = [
+            b"\n", br"\n", b"\xff", br"\xff", b"\\\xff", br"\\\xff", "\u{202e}".as_bytes(), br"\u{202e}",
+        ];
+        let texts = keys.map(|key| parse(|line| _ = line.key("key", key)).to_string());
+        assert!(texts.iter().all(|text| text.is_ascii()), "{texts:?}");
+        assert_eq!(std::collections::BTreeSet::from(texts).len(), keys.len());
+    }
+
+    #[test]
     fn omits_empty_fields() {
         let origin = Origin { user: "ann".into(), member: 255, ..Origin::default() };
         let line = parse(|line| {

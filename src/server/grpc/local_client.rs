@@ -107,6 +107,13 @@ impl Client {
         self.services.0.hub.watch(create)
     }
 
+    /// Tells the audit log that the caller observes `keys`, until the result is dropped.
+    pub(crate) async fn note_observer(&self, keys: RangeRequest) -> Option<crate::node::AuditedWatch> {
+        let creds = super::credentials::extract(&self.request(()));
+        let range = base::types::KeyRange::from_wire(keys.key, keys.range_end);
+        self.kv().admission.note_watch(&creds, "Observe", &range).await
+    }
+
     /// Fills in a header, except for its revision.
     pub(crate) fn fill_header(&self, header: &mut Option<ResponseHeader>) {
         self.kv().header.fill(header);

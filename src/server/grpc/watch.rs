@@ -3,6 +3,7 @@
 //! Responses are produced only when the connection can take them. A client that stops reading costs
 //! only its position: the hub drops its queue, and it catches up from the store when it resumes.
 
+mod audited;
 mod split_stream;
 
 use std::{
@@ -24,12 +25,12 @@ use futures::{
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use self::split_stream::SplitStream;
+use self::{audited::AuditedWatchers, split_stream::SplitStream};
 use crate::{
     grpc::{consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status},
     migration::Side,
     node::{
-        self, Admission, Node, PresentedCredentials, Reader, RequestRouter, WatchHub, WatchSession,
+        self, Admission, AuditedWatch, Node, PresentedCredentials, Reader, RequestRouter, WatchHub, WatchSession,
     },
 };
 use base::{
@@ -48,6 +49,9 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Number of jitter steps, which lengthen the interval by up to 10% so that streams opened together
 /// do not all notify at once.
 const JITTER_STEPS: u32 = 16;
+
+/// The result of a watcher's admission.
+type Admitted = Result<Option<AuditedWatch>, Status>;
 
 #[derive(Clone)]
 pub(crate) struct Watch {
@@ -103,9 +107,12 @@ impl watch_server::Watch for Watch {
         let session = session.metered(admission.payer(&creds).await);
         let is_split = split.is_some();
         let admit = async move |create: &WatchCreateRequest| {
-            admit_watcher(&admission, &creds, create).await?;
+            let audited = admit_watcher(&admission, &creds, create).await?;
             // A prefix migration may have been applied since the stream was opened.
-            if is_split { Ok(()) } else { Ok(router.check_local(create)?) }
+            if !is_split {
+ router.check_local(create)?;
+}
+Ok(audited)
         };
         let triggers = (interval, request.extensions().get::<EndNotice>().cloned());
         let responses = responses((session, split), request.into_inner(), triggers, fill, admit);
@@ -126,10 +133,10 @@ async fn admit_watcher(
     admission: &Admission,
     creds: &PresentedCredentials,
     create: &WatchCreateRequest,
-) -> Result<(), Status> {
+) -> Admitted {
     // The hub rejects a negative revision, and that error takes precedence.
     if create.start_revision < 0 {
-        return Ok(());
+        return Ok(None);
     }
     // An empty key means the smallest key.
     let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
@@ -147,6 +154,7 @@ struct StreamState<R, A> {
     /// `None` if the stream is never redirected, or once the notice has arrived.
     end: Option<EndNotice>,
     admit: A,
+    audited: AuditedWatchers,
 }
 
 /// Returns the response stream, which runs until it fails or is dropped.
@@ -160,9 +168,10 @@ fn responses<R, F, A>(
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
     F: Fn(&mut Option<ResponseHeader>),
-    A: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
+    A: AsyncFn(&WatchCreateRequest) -> Admitted,
 {
-    let state = StreamState { session, split, requests: Some(requests), interval, end, admit };
+    let (requests, audited) = (Some(requests), AuditedWatchers::default());
+    let state = StreamState { session, split, requests, interval, end, admit, audited };
     // Boxed because the state is moved several times per batch.
     let mut batches = Box::pin(stream::unfold(Some(Box::new(state)), async |state| {
         let mut state = state?;
@@ -203,7 +212,7 @@ where
 impl<R, A> StreamState<R, A>
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
-    A: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
+    A: AsyncFn(&WatchCreateRequest) -> Admitted,
 {
     /// Waits for a response, and returns it with all others that are ready.
     async fn next_responses(&mut self) -> Result<VecDeque<WatchResponse>, Status> {
@@ -243,6 +252,7 @@ where
         side: Side,
         responses: VecDeque<WatchResponse>,
     ) -> VecDeque<WatchResponse> {
+        self.audited.track(&responses);
         match &mut self.split {
             Some(split) => split.translate(side, responses),
             None => responses,
@@ -251,7 +261,7 @@ where
 
     async fn request(&mut self, request: WatchRequest) -> Result<(), node::Error> {
         let denied = match &request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => (self.admit)(create).await.err(),
+            Some(RequestUnion::CreateRequest(create)) => { (self.admit)(create).await.map(|audited| self.audited.pending = audited).err() }
             Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => None,
         };
         match (denied, &mut self.split, request.request_union) {
@@ -310,7 +320,7 @@ mod tests {
         };
         let admit = async |create: &WatchCreateRequest| match create.key.as_ref() {
             b"secret" => Err(node::Error::InvalidToken.into()),
-            _ => Ok(()),
+            _ => Ok(None),
         };
         (
             requests,

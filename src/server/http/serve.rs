@@ -323,8 +323,9 @@ impl Server {
             server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
             start.into_stream(tls().await).await
         };
-        let handshake = tokio::select! {
-            handshake = timeout(HANDSHAKE_TIMEOUT, handshake) => handshake,
+        let handshake = tls::with_rejected_name(timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)));
+        let (handshake, name) = tokio::select! {
+            handshake = handshake => handshake,
             () = slot.evicted() => return,
             () = self.shutdown.cancelled() => return,
         };
@@ -348,7 +349,7 @@ impl Server {
             tracing::warn!(remote_addr, server_name, error = message, "{REJECTED}");
             if let Some(auditor) = &self.services.auditor {
                 let event = AuditEvent { name: "tls-failed", error: message, ..Default::default() };
-                auditor.record(&Client { certificate: None, address: addr }, "", event);
+                auditor.record(&Client { certificate: name.map(Into::into), address: addr }, "", event);
             }
         }
     }

@@ -17,9 +17,11 @@ mod requests;
 
 pub use requests::Admissible;
 
+use std::sync::OnceLock;
+
 use crate::{
     node::{
-        Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer, PresentedCredentials,
+        AuditedWatch, Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer, PresentedCredentials,
         Quota, RateLimiter, Reader, RequestRouter, RequiredRole,
     },
     state_machine::{Authorizer, AuthzError, Rejection, View},
@@ -136,8 +138,14 @@ impl Admission {
         bytes: u64,
     ) -> Result<Caller, Error> {
         let freshness = request.checked_in_view().unwrap_or(Freshness::Linearizable);
-        let decision = self.authorize(creds, freshness, |authz| request.authorize(authz)).await;
-        let caller = self.decided(creds, || request.range(), decision).await?;
+        let denied = OnceLock::new();
+        let check = |authz: Authorizer<'_>| {
+            let note = |_: &_| _ = denied.set(request.denied_range(authz).map(Box::new));
+            request.authorize(authz).inspect_err(note)
+        };
+        let decision = self.authorize(creds, freshness, check).await;
+        let range = || denied.into_inner().flatten().map(|range| *range).or_else(|| request.range());
+        let caller = self.decided(creds, range, decision).await?;
         self.quota.admit(bytes).await?;
         Ok(caller)
     }
@@ -186,17 +194,17 @@ impl Admission {
         creds: &PresentedCredentials,
         create: &WatchCreateRequest,
         range: &KeyRange,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<AuditedWatch>, Error> {
         let decision = self.auth.check_watch(creds, range).await;
         self.decided(creds, || Some(range.clone()), decision).await?;
-        self.note_read(creds, range.clone()).await;
+        let audited = self.note_watch(creds, "Watch", range).await;
         if self.has_rate_limits() {
             let payer = self.payer(creds).await;
             if let Some(mut charge) = Box::pin(self.limiter.acquire(&payer, create)).await? {
                 charge.pay(&[]);
             }
         }
-        Ok(())
+        Ok(audited)
     }
 
     /// Returns the payer for a watch stream's events. An invalid token is ignored here, since it

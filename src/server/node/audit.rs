@@ -3,16 +3,22 @@
 //! Changes come from the store, so none is lost in a crash. Compaction waits until they are durable
 //! in the log. Events pass a bounded queue, and a line says how many it has dropped.
 
+mod events;
+mod open_watches;
 mod writer;
 
-use std::sync::{
+use std::{sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
-};
+}, time::Duration};
 
 use futures::future::BoxFuture;
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
 
+pub use self::open_watches::AuditedWatch;
+use self::open_watches::OpenWatches;
 use super::{Client, Reader, compaction::Compactions};
 use crate::{
     audit::{self, chain::Destination},
@@ -25,11 +31,15 @@ use base::{
         mark::now_ms,
     },
     sync::watch,
+    telemetry::METRICS,
     types::{KeyRange, MemberId},
 };
 
 /// Events that may wait for the writer: over 30,000 per second.
 const QUEUE_MAX: usize = 8192;
+
+/// Time for the last lines when the member stops.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Something that is not a change of the replicated state.
 #[derive(Clone, Debug, Default)]
@@ -57,6 +67,10 @@ struct Inner {
     /// The value of `--audit-log-dir`.
     directory: String,
     progress: watch::Sender<Progress>,
+    watches: OpenWatches,
+    /// Asks the writer to finish, and tells that it has.
+    closing: CancellationToken,
+    closed: CancellationToken,
 }
 
 /// The writer's part of the status.
@@ -64,6 +78,7 @@ struct Inner {
 struct Progress {
     written: u64,
     hash: String,
+    events_hash: String,
     /// The current error of each stream.
     errors: [Option<String>; 2],
 }
@@ -100,6 +115,9 @@ impl Auditor {
             dropped: AtomicU64::new(0),
             directory: directory.unwrap_or_default(),
             progress: watch::Sender::new(Progress::default()),
+            watches: OpenWatches::default(),
+            closing: CancellationToken::new(),
+            closed: CancellationToken::new(),
         }));
         (auditor.clone(), Box::pin(writer::run(auditor, deps, events)))
     }
@@ -129,15 +147,30 @@ impl Auditor {
         let Some(queue) = self.0.queue.as_ref().filter(|_| self.is_enabled()) else { return };
         let event = QueuedEvent { unix_ms: now_ms(), origin: self.origin(client, user), event };
         if queue.try_send(event).is_err() {
-            self.0.dropped.fetch_add(1, Ordering::Relaxed);
+            self.count_dropped(1);
+        }
+    }
+
+    fn count_dropped(&self, events: u64) {
+        self.0.dropped.fetch_add(events, Ordering::Relaxed);
+        METRICS.admin.audit_dropped.inc_by(events);
+    }
+
+    /// Writes the remaining lines, and ends the log. Gives up on a hung directory.
+    pub(crate) async fn close(&self) {
+        if self.0.queue.is_some() {
+            self.0.closing.cancel();
+            if timeout(CLOSE_TIMEOUT, self.0.closed.cancelled()).await.is_err() {
+                warn!("failed to finish the audit log in time");
+            }
         }
     }
 
     pub(super) fn status(&self) -> AuditStatus {
         let sequence = audit::position(&self.0.storage.snapshot()).unwrap_or_default().sequence;
         let config = Some(self.0.members.borrow().audit.clone());
-        let Progress { written, hash, errors } = Progress::clone(&self.0.progress.borrow());
+        let Progress { written, hash, events_hash, errors } = Progress::clone(&self.0.progress.borrow());
         let error = Vec::from_iter(errors.into_iter().flatten()).join("; ");
-        AuditStatus { config, sequence, directory: self.0.directory.clone(), written, hash, error }
+        AuditStatus { config, sequence, directory: self.0.directory.clone(), written, hash, events_hash, error }
     }
 }

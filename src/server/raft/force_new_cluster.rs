@@ -18,7 +18,7 @@ use super::{
 use crate::storage::Storage;
 use base::{
     log::{self, Entry, EntryKind, Log},
-    proto::command::{Command, ForceNewCluster, command::Operation},
+    proto::{care::Stamp, command::{Command, ForceNewCluster, command::Operation}, mark::now_ms},
     types::{LogId, MemberId, Vote},
 };
 
@@ -82,7 +82,9 @@ async fn append(
     log.save_vote(Vote { term, node: member.0, committed: false }).await?;
 
     let operation = Some(Operation::ForceNewCluster(request));
-    let command = Command { operation, ..Command::default() }.encode_to_vec();
+    // For the audit record. No other member confirms this clock.
+    let stamp = Some(Box::new(Stamp { unix_ms: now_ms(), clock: None }));
+    let command = Command { operation, stamp, ..Command::default() }.encode_to_vec();
     let solo = OpenMembership::new_with_defaults(vec![BTreeSet::from([member.0])], []);
     let entries = vec![
         Entry { id: id(1), kind: EntryKind::Command, payload: Bytes::from(command) },

@@ -18,6 +18,7 @@ use base::{
         command::{Command, command::Operation},
         connect::mirror::Change,
         etcdserverpb::{TxnRequest, request_op::Request},
+        throughput::Budgets,
     },
     types::{Format, Revision},
 };
@@ -169,11 +170,20 @@ fn first_written_key(txn: &TxnRequest) -> Option<Bytes> {
     })
 }
 
+fn budgets_subject(budgets: &Budgets) -> String {
+    let tenants = Vec::from_iter(budgets.containers.iter().map(|tenant| &tenant.name));
+    let quotas = Vec::from_iter(budgets.limits.iter().map(|quota| &quota.prefix));
+    format!("tenants {tenants:?}, quotas {quotas:?}")
+}
+
 /// Names what a command addresses. Fields are picked one by one, so that no secret gets in.
 fn subject(operation: &Operation) -> String {
     use Operation as O;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let range = |key: &[u8], end: &[u8]| format!("{:?} to {:?}", text(key), text(end));
+    let text = |bytes: &[u8]| match str::from_utf8(bytes) {
+        Ok(text) => format!("{text:?}"),
+        Err(_) => format!("\"{}\"", bytes.escape_ascii()),
+    };
+    let range = |key: &[u8], end: &[u8]| format!("{} to {}", text(key), text(end));
     match operation {
         O::Compact(compaction) => compaction.revision.to_string(),
         O::LeaseGrant(grant) => format!("{:x}", grant.id),
@@ -214,15 +224,14 @@ fn subject(operation: &Operation) -> String {
         O::StageSet(set) => set.to().as_str_name().to_owned(),
         O::AuditSet(AuditSet { enabled: false, .. }) => "disabled".to_owned(),
         O::AuditSet(set) => {
-            format!(
-                "enabled, reads {:?}",
-                set.read_prefixes.iter().map(|p| text(p)).collect::<Vec<_>>()
-            )
+            let prefixes = Vec::from_iter(set.read_prefixes.iter().map(|prefix| text(prefix)));
+            format!("enabled, reads [{}]", prefixes.join(", "))
         }
         O::AuthEnable(_) | O::AuthDisable(_) | O::Bootstrap(_) | O::ForceNewCluster(_) => {
             String::new()
         }
-        O::AccountSet(_) | O::TimingSet(_) | O::BudgetsSet(_) => String::new(),
+        O::BudgetsSet(set) => set.budgets.as_ref().map_or_else(String::new, budgets_subject),
+        O::AccountSet(_) | O::TimingSet(_) => String::new(),
         O::Put(_) | O::DeleteRange(_) | O::Txn(_) | O::Mirror(_) => String::new(),
         O::LeaseCheckpoint(_) | O::Authenticate(_) => String::new(),
     }

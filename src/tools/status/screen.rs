@@ -86,7 +86,7 @@ fn cells(member: &MemberRow, all: bool) -> [String; 10] {
 
 /// Keeps the end of `text`, where the names of one cluster's members usually differ.
 fn shorten(text: &str, width: usize) -> String {
-    let text = kubernetes::key(text.as_bytes());
+    let text = kubernetes::escape(text);
     match text.chars().count().checked_sub(width) {
         Some(excess @ 1..) => format!("…{}", text.chars().skip(excess + 1).collect::<String>()),
         _ => text,
@@ -113,7 +113,7 @@ fn finding(finding: &Finding) -> Vec<String> {
 /// Breaks `text` at spaces, but not within a command in backquotes. Escapes control characters,
 /// because members and their names come from the network.
 fn wrap(text: &str, first: &str, indent: &str) -> Vec<String> {
-    let (text, mut is_command) = (kubernetes::key(text.as_bytes()), false);
+    let (text, mut is_command) = (kubernetes::escape(text), false);
     let words = text.split(|c| {
         is_command ^= c == '`';
         c == ' ' && !is_command

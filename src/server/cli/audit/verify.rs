@@ -1,12 +1,13 @@
 //! `orrery audit verify`.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{self, BufRead, BufReader},
     path::{Path, PathBuf},
 };
 
 use clap::Args;
+use flate2::bufread::MultiGzDecoder;
 use serde_json::json;
 
 use crate::audit::{
@@ -25,7 +26,7 @@ pub(crate) struct Arguments {
     output: Output,
 
     /// A member's --audit-log-dir, or files of one member in the order in which they were written;
-    /// - is standard input.
+    /// - is standard input. Rotated and gzipped files are read too.
     #[arg(value_name = "PATH", required = true)]
     paths: Vec<PathBuf>,
 
@@ -70,8 +71,26 @@ fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let files = [chain::files(path, CHANGES)?, chain::files(path, EVENTS)?];
-    Ok(files.into_iter().flatten().map(|(_, path)| path).collect())
+    let mut files = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let path = entry?.path();
+        if let Some((stream @ (CHANGES | EVENTS), first, suffix)) = chain::parse_name(&path)
+            && is_rotation(suffix)
+        {
+            // A copy of a file has at most the lines of the original.
+            files.push((stream == EVENTS, first, suffix.is_empty(), path.clone()));
+        }
+    }
+    files.sort();
+    Ok(files.into_iter().map(|(.., path)| path).collect())
+}
+
+/// Returns whether `suffix` is what logrotate appends: a number or date, and a compressor's name.
+fn is_rotation(suffix: &str) -> bool {
+    suffix.split(['.', '-', '_']).all(|part| {
+        ["jsonl", "gz", "bz2", "xz", "zst"].contains(&part)
+            || part.bytes().all(|byte| byte.is_ascii_digit())
+    })
 }
 
 /// Checks the lines of one file, and clears `missing` if one has that hash.
@@ -80,6 +99,16 @@ fn check(path: &Path, verifier: &mut Verifier, missing: &mut Option<String>) -> 
         Some("-") => Box::new(io::stdin().lock()),
         _ => Box::new(BufReader::new(File::open(path)?)),
     };
+    match input.fill_buf()? {
+        [0x1f, 0x8b, ..] => input = Box::new(BufReader::new(MultiGzDecoder::new(input))),
+        [b'B', b'Z', b'h', ..] | [0xfd, b'7', b'z', ..] | [0x28, 0xb5, 0x2f, ..] => {
+            return Err(io::Error::other("only gzip is supported; decompress the file first"));
+        }
+        _ => {}
+    }
+    if let Some((_, first, _)) = chain::parse_name(path) {
+        verifier.begin_file(first);
+    }
     let mut raw = Vec::new();
     for number in 1_u64.. {
         raw.clear();
@@ -97,5 +126,5 @@ fn check(path: &Path, verifier: &mut Verifier, missing: &mut Option<String>) -> 
             Ok(()) => drop(missing.take_if(|hash| hash == LineHash::of(line).as_str())),
         }
     }
-    Ok(())
+    verifier.end_file().map_err(io::Error::other)
 }

@@ -35,12 +35,13 @@ struct Observer {
     values: VecDeque<LeaderResponse>,
     /// The leader's key has been deleted.
     deposed: bool,
+    audited: Option<node::AuditedWatch>,
 }
 
 /// Returns the stream of leaders. As in etcd, it ends without an error if a lookup or watch fails.
 pub(super) fn leaders(queue: Queue) -> impl Stream<Item = Result<LeaderResponse, Status>> {
     let observer =
-        Observer { queue, state: State::Lookup, values: VecDeque::new(), deposed: false };
+        Observer { queue, state: State::Lookup, values: VecDeque::new(), deposed: false, audited: None };
     stream::unfold(observer, async |mut observer| {
         let leader = observer.next().await?;
         Some((Ok(leader), observer))
@@ -73,6 +74,9 @@ impl Observer {
     async fn lookup(&mut self) -> Option<()> {
         let range = self.queue.client().range(self.queue.oldest()).await.ok()?;
         let header = range.header?;
+        if self.audited.is_none() {
+            self.audited = self.queue.client().note_observer(self.queue.oldest()).await;
+        }
         match range.kvs.into_iter().next() {
             Some(leader) => self.follow(header, leader),
             None => self.state = State::Vacant(self.queue.watch(header.revision + 1)),

@@ -3,7 +3,7 @@
 use super::Admission;
 use crate::{
     auth,
-    node::{AuditEvent, Caller, Error, Freshness, PresentedCredentials},
+    node::{AuditEvent, AuditedWatch, Caller, Error, Freshness, PresentedCredentials},
     state_machine::Rejection,
 };
 use base::{
@@ -32,6 +32,21 @@ impl Admission {
         if self.auditor.takes_events() && self.auditor.covers(&range) {
             self.log_read(creds, &Box::pin(self.identify(creds)).await, range);
         }
+    }
+
+    /// Like [`Admission::note_read`], for a watch that lasts until the result is dropped. Returns
+    /// `None` if this member has no audit log.
+    pub async fn note_watch(
+        &self,
+        creds: &PresentedCredentials,
+        method: &'static str,
+        range: &KeyRange,
+    ) -> Option<AuditedWatch> {
+        if !self.auditor.has_log() {
+            return None;
+        }
+        let Caller { client, user, .. } = Box::pin(self.identify(creds)).await;
+        Some(self.auditor.open_watch((client, user), method, range.clone()))
     }
 
     /// Like [`Admission::note_read`], for a caller that may have sent the password of user `name`.
@@ -104,9 +119,11 @@ impl Admission {
     }
 
     async fn record_login(&self, creds: &PresentedCredentials, name: &str, error: Option<&Error>) {
+        let lacks_role = error == Some(&auth::Rejection::PermissionDenied.into());
         let (event, error) = match error.map(denial) {
             _ if !self.auditor.takes_events() => return,
             None => ("login", String::new()),
+            Some(Some(error)) if lacks_role => ("denied", error),
             Some(Some(error)) => ("login-failed", error),
             // No decision was made.
             Some(None) => return,

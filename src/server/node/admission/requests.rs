@@ -30,6 +30,11 @@ pub trait Admissible: RequestCost {
         None
     }
 
+    /// Returns the first keys for which the caller lacks a permission.
+    fn denied_range(&self, authz: Authorizer<'_>) -> Option<KeyRange> {
+        self.range().filter(|_| self.authorize(authz).is_err())
+    }
+
     /// Calls `visit` with each range about which the request may return values.
     fn reads(&self, _visit: &mut dyn FnMut(KeyRange)) {}
 
@@ -113,6 +118,19 @@ impl Admissible for TxnRequest {
             Request::RequestPut(put) => put.range(),
             Request::RequestDeleteRange(delete) => delete.range(),
             Request::RequestTxn(txn) => txn.range(),
+        })
+    }
+
+    fn denied_range(&self, authz: Authorizer<'_>) -> Option<KeyRange> {
+        let mut compares = self.compare.iter();
+        if let Some(c) = compares.find(|c| authz.keys(Access::Read, &c.key, &c.range_end).is_err()) {
+            return Some(KeyRange::from_wire(c.key.clone(), c.range_end.clone()));
+        }
+        self.success.iter().chain(&self.failure).find_map(|op| match op.request.as_ref()? {
+            Request::RequestRange(range) => range.denied_range(authz),
+            Request::RequestPut(put) => put.denied_range(authz),
+            Request::RequestDeleteRange(delete) => delete.denied_range(authz),
+            Request::RequestTxn(txn) => txn.denied_range(authz),
         })
     }
 

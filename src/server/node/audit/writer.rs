@@ -1,6 +1,6 @@
 //! The task that writes a member's audit log, and then releases the rows that it came from.
 
-use std::{pin::pin, sync::atomic::Ordering, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use tokio::{
     sync::mpsc,
@@ -8,26 +8,25 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{AuditDeps, Auditor, QUEUE_MAX, QueuedEvent};
+use super::{AuditDeps, Auditor, QueuedEvent, events};
 use crate::{
     audit::{
         self, CHANGES, EVENTS,
-        chain::{Chain, Destination},
+        chain::Chain,
         export::Exporter,
-        line::Line,
     },
+    membership::history,
     mvcc,
     node::Freshness,
     storage::{self, no_yield_if, off_thread},
 };
 use base::{
     dependency::{Dependency, Kind, STALL_TIME},
-    proto::mark::{format_time, now_ms},
-    types::KeyRange,
+    telemetry::METRICS,
 };
 
 /// Interval between writes.
-const INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 
 /// How far back the records that changed no key are kept, for members that receive a snapshot.
 const KEPT_RECORDS: u64 = 10_000;
@@ -35,12 +34,9 @@ const KEPT_RECORDS: u64 = 10_000;
 /// Records removed per write. Each write blocks the applier.
 const TRIMMED_PER_WRITE: usize = 200;
 
-/// Keys in events are cut to this length, since a denied client chooses them.
-const KEY_BYTES_MAX: usize = 1024;
-
 /// A stream of the audit log, as an index of the errors in [`Progress`](super::Progress).
 #[derive(Clone, Copy)]
-enum Stream {
+pub(super) enum Stream {
     Changes,
     Events,
 }
@@ -55,9 +51,10 @@ enum Export {
     NoLeader,
 }
 
-/// Writes both streams until it is dropped.
-pub(super) async fn run(auditor: Auditor, deps: AuditDeps, events: mpsc::Receiver<QueuedEvent>) {
-    tokio::join!(write_events(&auditor, &deps, events), write_changes(&auditor, &deps));
+/// Writes both streams until the log is closed.
+pub(super) async fn run(auditor: Auditor, deps: AuditDeps, queue: mpsc::Receiver<QueuedEvent>) {
+    let _closed = auditor.0.closed.drop_guard_ref();
+    tokio::join!(events::run(&auditor, &deps, queue), write_changes(&auditor, &deps));
 }
 
 /// Exports records and trims them. While auditing is off, it runs only when the settings change, or
@@ -66,17 +63,22 @@ async fn write_changes(auditor: &Auditor, deps: &AuditDeps) {
     let (mut exporter, mut trimmed, mut members) = (None, 0, deps.members.clone());
     loop {
         let is_enabled = members.borrow_and_update().audit.enabled;
+        METRICS.admin.audit_enabled.set(is_enabled.into());
+        let is_last = auditor.0.closing.is_cancelled();
         let result = export(auditor, deps, &mut exporter, &mut trimmed).await;
         if let Ok(Export::Complete) | Err(_) = result {
             report(auditor, deps, Stream::Changes, result.as_ref().err().cloned());
         }
-        if is_enabled || result != Ok(Export::Complete) {
-            sleep(INTERVAL).await;
+        if is_last {
+            return;
+        } else if is_enabled || result != Ok(Export::Complete) {
+            auditor.0.closing.run_until_cancelled(sleep(INTERVAL)).await;
             continue;
         }
         tokio::select! {
             changed = members.changed() => if changed.is_err() { return },
             () = deps.compactions.held() => {}
+            () = auditor.0.closing.cancelled() => {}
         }
     }
 }
@@ -91,12 +93,13 @@ async fn export(
     let mut view = mvcc::View::new(deps.storage.snapshot()).map_err(|error| error.to_string())?;
     let mut exported = audit::position(view.snapshot()).map_err(|e| e.to_string())?.sequence;
     let (mut revision, mut is_late) = (view.revision(), false);
-    if let Some(to) = deps.destination.as_ref().filter(|_| exported > 0) {
+    if let Some(to) = &deps.destination
+        && (exported > 0 || has_earlier_log(auditor, deps).await)
+    {
         if exporter.is_none() {
-            let Ok(fresh) = deps.reader.view(Freshness::Linearizable).await else {
-                return Ok(Export::NoLeader);
-            };
-            view = fresh.into_keys();
+            let fresh = auditor.0.closing.run_until_cancelled(committed_view(deps)).await;
+            let Some(fresh) = fresh.flatten() else { return Ok(Export::NoLeader) };
+            view = fresh;
             revision = view.revision();
         }
         let (open, destination, dir) = (exporter.take(), to.clone(), to.dir.display());
@@ -111,6 +114,7 @@ async fn export(
         let exporter =
             exporter.insert(result.map_err(|e| format!("cannot write changes to {dir}: {e}"))?);
         exported = exporter.sequence();
+        METRICS.admin.audit_missing.inc_by(exporter.take_missing());
         auditor.0.progress.send_modify(|progress| {
             (progress.written, progress.hash) = (exported, exporter.hash().as_str().to_owned());
         });
@@ -122,9 +126,21 @@ async fn export(
     Ok(if is_late { Export::Late } else { Export::Complete })
 }
 
+/// Returns whether the directory has a log, which must record that this history is not audited.
+async fn has_earlier_log(auditor: &Auditor, deps: &AuditDeps) -> bool {
+    let dir = deps.destination.as_ref().map(|to| to.dir.clone()).unwrap_or_default();
+    write(auditor, deps, Stream::Changes, move || Chain::exists(&dir, CHANGES)).await.0
+}
+
+/// Returns a view with all committed entries. A restored history gets its ID from the first one.
+async fn committed_view(deps: &AuditDeps) -> Option<mvcc::View> {
+    let view = deps.reader.view(Freshness::Linearizable).await.ok()?.into_keys();
+    (!history::owner(view.snapshot()).ok()?.incarnations.is_empty()).then_some(view)
+}
+
 /// Runs `work`, which writes to `stream`, and reports an error if it takes [`STALL_TIME`]. Returns
 /// its result, and whether it took that long. Each stream thus holds at most one thread.
-async fn write<T: Send + 'static>(
+pub(super) async fn write<T: Send + 'static>(
     auditor: &Auditor,
     deps: &AuditDeps,
     stream: Stream,
@@ -161,73 +177,8 @@ async fn trim(deps: &AuditDeps, trimmed: &mut u64, exported: u64) -> Result<(), 
     Ok(())
 }
 
-async fn write_events(auditor: &Auditor, deps: &AuditDeps, mut queue: mpsc::Receiver<QueuedEvent>) {
-    let Some(to) = &deps.destination else { return };
-    let (mut chain, mut has_failed) = (None, false);
-    loop {
-        let mut events = Vec::new();
-        let receive = queue.recv_many(&mut events, QUEUE_MAX);
-        match has_failed {
-            true => drop(timeout(INTERVAL, receive).await),
-            false => drop(receive.await),
-        }
-        let (dropped, count) = (auditor.0.dropped.swap(0, Ordering::Relaxed), events.len() as u64);
-        let (open, destination) = (chain.take(), to.clone());
-        let work = move || append(open, &destination, &events, dropped);
-        let (result, is_late) = write(auditor, deps, Stream::Events, work).await;
-        has_failed = is_late || result.is_err();
-        match result {
-            Ok(open) => {
-                chain = Some(open);
-                if !is_late {
-                    report(auditor, deps, Stream::Events, None);
-                }
-            }
-            Err(error) => {
-                auditor.0.dropped.fetch_add(dropped + count, Ordering::Relaxed);
-                let error = format!("cannot write events to {}: {error}", to.dir.display());
-                report(auditor, deps, Stream::Events, Some(error));
-            }
-        }
-        sleep(INTERVAL).await;
-    }
-}
-
-fn append(
-    chain: Option<Chain>,
-    to: &Destination,
-    events: &[QueuedEvent],
-    dropped: u64,
-) -> std::io::Result<Chain> {
-    let mut chain = chain.map_or_else(|| Chain::open(to, EVENTS).map(|(chain, _)| chain), Ok)?;
-    events.iter().for_each(|event| chain.append(|line| describe(line, event)));
-    if dropped > 0 {
-        chain.append(|line| {
-            line.text("event", "dropped").text("time", &format_time(now_ms()));
-            line.number("count", dropped);
-        });
-    }
-    chain.sync().map(|()| chain)
-}
-
-fn describe(line: &mut Line<'_>, QueuedEvent { unix_ms, origin, event }: &QueuedEvent) {
-    line.text("event", event.name).text("time", &format_time(*unix_ms));
-    line.text("method", event.method.unwrap_or_default()).origin(origin);
-    let end = event.range.as_ref().and_then(|range| match range {
-        KeyRange::One(_) => None,
-        KeyRange::Between(_, end) => Some(&end[..]),
-        KeyRange::From(_) => Some(&[0]),
-    });
-    for (name, key) in [("key", event.range.as_ref().map(|r| &r.start()[..])), ("rangeEnd", end)] {
-        if let Some(key) = key {
-            line.key(name, &key[..key.len().min(KEY_BYTES_MAX)]);
-        }
-    }
-    line.text("error", &event.error);
-}
-
 /// Keeps a stream's error for the status and for compaction, and logs when it begins or ends.
-fn report(auditor: &Auditor, deps: &AuditDeps, stream: Stream, error: Option<String>) {
+pub(super) fn report(auditor: &Auditor, deps: &AuditDeps, stream: Stream, error: Option<String>) {
     if let Stream::Changes = stream {
         deps.compactions.set_hold_error(error.clone());
     }
@@ -240,4 +191,11 @@ fn report(auditor: &Auditor, deps: &AuditDeps, stream: Stream, error: Option<Str
         }
         std::mem::replace(current, error) != *current
     });
+    let is_failing = auditor.0.progress.borrow().errors.iter().any(Option::is_some);
+    METRICS.admin.audit_failing.set(is_failing.into());
+    if let (Stream::Changes, Some(_)) = (stream, &deps.destination) {
+        let status = auditor.status();
+        let unwritten = status.sequence.saturating_sub(status.written);
+        METRICS.admin.audit_unwritten.set(unwritten.cast_signed());
+    }
 }

@@ -186,6 +186,7 @@ impl RunningNode {
 
     /// Stops Raft, the transport and all tasks. Transfer leadership first.
     pub async fn stop(&self) {
+        self.node.admission.auditor.close().await;
         self.stop.cancel();
         self.raft.shut_down().await;
         self.peers.shutdown().await;

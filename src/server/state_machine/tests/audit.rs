@@ -19,7 +19,7 @@ use crate::{
 use base::{
     proto::{
         audit::{AuditRecord, AuditSet, BlameRequest, Origin},
-        care::Stamp,
+        care::{HistoryIdentity, Stamp},
         etcdserverpb::AuthUserAddRequest,
     },
     types::Format,
@@ -261,6 +261,7 @@ fn export_resumes_after_any_line() {
     let whole = fs::read_to_string(stream_file(&dir)).unwrap();
     for (end, _) in whole.match_indices('\n') {
         fs::write(stream_file(&dir), &whole[..(end + 9).min(whole.len())]).unwrap();
+        fs::write(dir.path().join(".changes.lock"), "").unwrap();
         assert_eq!(machine.export(&dir), lines);
     }
 }
@@ -290,4 +291,23 @@ fn export_starts_again_in_another_history() {
         let again = ["change:1", "change:2", "change:3"][..=writes].join(" ");
         assert_eq!(events(&restored.export(&dir)), format!("change:1 change:2 reset:0 {again}"));
     }
+}
+
+#[test]
+fn export_recognizes_another_history_whose_records_are_compacted() {
+    let dir = tempfile::tempdir().unwrap();
+    let [_, lines] = [(1, 1), (2, 3)].map(|(id, writes)| {
+        let mut machine = Machine::audited();
+        let snapshot = machine.storage.snapshot();
+        let mut batch = snapshot.batch();
+        membership::history::put(&mut batch, &HistoryIdentity { id, ..Default::default() });
+        batch.write().unwrap();
+        (0..writes).for_each(|_| machine.write("a"));
+        if id == 2 {
+            machine.compact_all();
+        }
+        machine.export(&dir)
+    });
+    assert_eq!(events(&lines), "change:1 change:2 reset:0 change:1 gap:3 change:4 change:5");
+    assert_eq!([&lines[1]["history"], &lines[2]["history"]], [1, 2].map(audit::history_name).each_ref());
 }
