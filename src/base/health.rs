@@ -7,6 +7,7 @@ mod progress;
 mod quorum;
 mod resources;
 mod security;
+mod skipped;
 
 use serde::Serialize;
 
@@ -24,6 +25,8 @@ pub struct Observation {
     /// At most one per member.
     pub reports: Vec<MemberReport>,
     pub failures: Vec<EndpointFailure>,
+    /// Whether a member denied its full report, because the observer is not root.
+    pub is_denied: bool,
     pub quotas: Vec<PrefixQuotaUse>,
     pub migrations: Vec<ClusterReport>,
     /// The observer's own certificates.
@@ -123,6 +126,7 @@ impl Observation {
             resources::check,
             features::check,
             security::check,
+            skipped::check,
         ];
         let mut findings: Vec<Finding> = checks.iter().flat_map(|check| check(&cluster)).collect();
         findings.sort_by_key(|finding| finding.severity);

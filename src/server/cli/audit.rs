@@ -15,7 +15,7 @@ use base::{
     kubernetes,
     proto::{
         audit::{AuditSet, AuditStatus},
-        care::MemberCare,
+        etcdserverpb::{Member, MemberListRequest, cluster_client::ClusterClient},
     },
     tool::{
         Format,
@@ -26,6 +26,9 @@ use base::{
     },
 };
 
+/// The error of a member whose status is unknown.
+const NO_RESPONSE: &str = "no response";
+
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Record the origin of every change from now on. Once it was enabled, releases without
@@ -34,7 +37,7 @@ pub(super) enum Command {
     /// Stop recording. Existing records are kept.
     Disable(Target),
     /// Show the settings, and how far each member's audit log is. Exits with status 1 if one cannot
-    /// be written.
+    /// be written, or a member does not respond.
     Status(Target),
     /// Check that no line of an audit log was changed, removed or reordered. Needs no cluster.
     Verify(verify::Arguments),
@@ -79,7 +82,10 @@ async fn set(target: &Target, enabled: bool, reads: Option<Vec<Bytes>>) -> Resul
         Code::Unimplemented => failed(UNSUPPORTED),
         _ => rpc_failure(status),
     })?;
-    if enabled && members.iter().all(|(_, status)| status.directory.is_empty()) {
+    for (name, status) in members.iter().filter(|(_, status)| !status.error.is_empty()) {
+        eprintln!("Warning: {name}: {}.", status.error);
+    }
+    if enabled && members.iter().all(|(_, s)| s.directory.is_empty() && s.error.is_empty()) {
         eprintln!("Warning: no member has --audit-log-dir, so no audit log is written.");
     }
     Ok(match target.output.format {
@@ -102,18 +108,31 @@ async fn status(target: &Target) -> Result<String, Failure> {
             describe(&config) + "\n" + &table(columns.map(Column::left), members.iter().map(row))
         }
     });
-    match members.iter().find(|(_, status)| !status.error.is_empty()) {
-        Some((name, status)) => Err(failed(format!("{name}: {}", status.error))),
-        None => Ok(String::new()),
-    }
+    let problem = |(name, status): &(String, AuditStatus)| match &*status.error {
+        "" if status.has_ended() => Some(format!("{name}: auditing has ended with a restore")),
+        "" => None,
+        error => Some(format!("{name}: {error}")),
+    };
+    let problems = Vec::from_iter(members.iter().filter_map(problem));
+    if problems.is_empty() { Ok(String::new()) } else { Err(failed(problems.join("; "))) }
 }
 
-/// Returns the name and status of each member that responds and supports auditing.
+/// Returns the name and status of every member. One that does not respond has only an error.
 async fn members(cluster: &Cluster) -> Result<Vec<(String, AuditStatus)>, Failure> {
-    let members = cluster.status(Default::default()).await?.unwrap_or_default();
-    let status = |MemberCare { name, audit, .. }| Some((name, audit?));
-    let members: Vec<_> = members.into_iter().filter_map(status).collect();
-    if members.is_empty() { Err(failed(UNSUPPORTED)) } else { Ok(members) }
+    let statuses = cluster.status(Default::default()).await?.unwrap_or_default();
+    if statuses.iter().all(|status| status.audit.is_none()) {
+        return Err(failed(UNSUPPORTED));
+    }
+    let mut client = ClusterClient::new(cluster.session.clone());
+    let list = client.member_list(MemberListRequest::default()).await.map_err(rpc_failure)?;
+    let status = |Member { id, name, .. }| {
+        let status = match statuses.iter().find(|status| status.id == id) {
+            Some(status) => status.audit.clone().unwrap_or_default(),
+            None => AuditStatus { error: NO_RESPONSE.to_owned(), ..AuditStatus::default() },
+        };
+        (if name.is_empty() { format!("{id:x}") } else { name }, status)
+    };
+    Ok(list.into_inner().members.into_iter().map(status).collect())
 }
 
 /// Returns the settings according to the member that has applied the most.
@@ -141,16 +160,17 @@ fn config_json(config: &AuditSet) -> Value {
 }
 
 fn member_json((name, status): &(String, AuditStatus)) -> Value {
-    let AuditStatus { sequence, directory, written, hash, error, .. } = status;
+    let AuditStatus { sequence, directory, written, hash, events_hash, error, .. } = status;
     json!({
         "name": name, "sequence": sequence, "directory": directory, "written": written,
-        "lastHash": hash, "error": error,
+        "lastHash": hash, "lastEventsHash": events_hash, "error": error,
     })
 }
 
 fn row((name, status): &(String, AuditStatus)) -> [String; 5] {
     let AuditStatus { sequence, directory, written, hash, .. } = status.clone();
     let written = if directory.is_empty() { String::new() } else { written.to_string() };
-    let cells = [name.clone(), sequence.to_string(), written, directory, hash];
+    let sequence = if status.error == NO_RESPONSE { "unknown".into() } else { sequence.to_string() };
+    let cells = [name.clone(), sequence, written, directory, hash];
     cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell })
 }

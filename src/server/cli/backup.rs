@@ -105,14 +105,19 @@ impl Status {
     pub(crate) async fn run(self) -> Result<String, Failure> {
         let Target { output, connection } = self.target;
         let req = CareStatusRequest { check_backup: true };
-        let members = Cluster::connect(&connection).await?.status(req).await?;
-        let members = members.ok_or_else(|| {
+        let response = Cluster::connect(&connection).await?.full_status(req).await?;
+        let response = response.ok_or_else(|| {
             failed("--endpoints must point to an Orrery release that supports backups")
         })?;
+        let (members, unchecked) = (response.members, response.unresponsive);
+        for name in &unchecked {
+            eprintln!("Warning: {name} does not respond, so its access to the backup is unchecked.");
+        }
         let Some((leader, status)) = members.iter().find_map(|m| Some((m, m.backup.as_ref()?)))
         else {
             return Err(failed(match members.iter().any(|m| !m.backup_to.is_empty()) {
                 true => "backup is not running: there is no leader, or it has no --backup-to",
+                false if !unchecked.is_empty() => "no member that responds has --backup-to",
                 false => "backup is not configured: no member has --backup-to",
             }));
         };
@@ -124,7 +129,7 @@ impl Status {
                 json!({
                     "target": url, "leader": leader.name, "restorable": mark_json(shipped),
                     "behindSeconds": behind, "checkpoint": mark_json(checkpoint),
-                    "trial": mark_json(trial), "troubles": errors,
+                    "trial": mark_json(trial), "troubles": errors, "unchecked": unchecked,
                     "history": status.history.map(|history| history.name()),
                 })
             ),

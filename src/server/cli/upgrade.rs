@@ -48,6 +48,8 @@ struct UpgradeCheck {
     /// The known conditions, by member id.
     conditions: BTreeMap<u64, Condition>,
     alarms: Vec<String>,
+    /// Names of the members that could not be checked.
+    unresponsive: Vec<String>,
 }
 
 impl Arguments {
@@ -60,10 +62,11 @@ impl Arguments {
             }
             _ => rpc_failure(status),
         })?;
-        let statuses = cluster.status(Default::default()).await?.unwrap_or_default();
+        let status = cluster.full_status(Default::default()).await?.unwrap_or_default();
+        let (statuses, unresponsive) = (status.members, status.unresponsive);
         let conditions = health::conditions(&cluster, &self.connection, &statuses).await?;
         let alarms = cluster.initial_status.errors;
-        let check = UpgradeCheck { regions: regions.into_inner(), statuses, conditions, alarms };
+        let check = UpgradeCheck { regions: regions.into_inner(), statuses, conditions, alarms, unresponsive };
         let blockers = check.blockers();
         let mut report = Report::new(self.output.format);
         print(&report.fields(check.report(&blockers), &check.json(&blockers)));
@@ -79,6 +82,13 @@ impl UpgradeCheck {
         self.statuses.iter().find(|status| status.id == member.id)
     }
 
+    /// Earlier releases name no unresponsive member, but 0.1.0 cannot follow a later format.
+    fn is_unresponsive(&self, member: &RegionMember) -> bool {
+        let is_later = |status: &MemberCare| Format::from_wire(status.noted_format) > Format::FIRST;
+        self.unresponsive.contains(&member.display_name())
+            || self.status(member).is_none() && self.statuses.iter().any(is_later)
+    }
+
     fn blockers(&self) -> Vec<String> {
         let mut blockers = self.alarms.clone();
         if !self.regions.leader_answered {
@@ -90,6 +100,8 @@ impl UpgradeCheck {
                 blockers.push(format!("{name} is not connected to the leader"));
             } else if member.lag > PROMOTE_LAG_MAX {
                 blockers.push(format!("{name} is {} entries behind", member.lag));
+            } else if self.is_unresponsive(member) {
+                blockers.push(format!("{name} does not report whether it could restart"));
             }
         }
         for member in &self.regions.members {
@@ -112,6 +124,8 @@ impl UpgradeCheck {
             let key_error = status.encryption.as_ref().map(|status| &status.master_key_error);
             let key_error = key_error.filter(|error| !error.is_empty());
             blockers.extend(key_error.map(|error| format!("{name} could not restart: {error}")));
+            let audit = status.audit.iter().filter(|audit| !audit.error.is_empty());
+            blockers.extend(audit.map(|audit| format!("{name}: {}", audit.error)));
             let problems = backup.iter().flat_map(|backup| backup.problems());
             blockers.extend(problems.map(|problem| format!("backup: {problem}")));
         }
@@ -282,7 +296,7 @@ mod tests {
             regions,
             statuses: vec![newer],
             conditions: [(1, Condition::Starting)].into(),
-            alarms: Vec::new(),
+            ..Default::default()
         };
         let report = check.report(&check.blockers());
         for expected in [
@@ -290,6 +304,7 @@ mod tests {
             "cannot open the data of a",
             "a has not caught up since it started",
             "b does not report its health",
+            "b does not report whether it could restart",
             "a has --warp-drive, which",
             "a: --enable-v2 is no longer",
             "one at a time: b, c, a.",

@@ -35,12 +35,9 @@ pub(crate) fn service(node: &Node, header: &Header) -> CareServer<AdminService> 
 #[async_trait]
 impl care_server::Care for AdminService {
     async fn status(&self, req: Request<CareStatusRequest>) -> RpcResult<CareStatusResponse> {
-        let members = match req.get_ref().check_backup {
-            true => self.admin.checked_status().await?,
-            false => self.admin.status().await,
-        };
+        let (members, unresponsive) = self.admin.full_status(req.get_ref().check_backup).await?;
         let header = self.header.latest().await?;
-        Ok(Response::new(CareStatusResponse { header, members }))
+        Ok(Response::new(CareStatusResponse { header, members, unresponsive }))
     }
 
     async fn resolve(&self, req: Request<ResolveRequest>) -> RpcResult<Coverage> {

@@ -145,18 +145,22 @@ impl Admin {
         self.ctx.status().await
     }
 
-    /// Like `status`, but the leader first checks that its backup objects exist.
+    /// Like `status`, and also returns the names of the members that should respond but do not.
+    /// With `check_backup`, the leader first checks that its backup objects exist.
     ///
     /// # Errors
     /// Fails if the leader does not respond to the check.
-    pub async fn checked_status(&self) -> Result<Vec<MemberCare>, Error> {
-        let mut statuses = self.status().await;
-        for leader in statuses.iter_mut().filter(|member| member.backup.is_some()) {
-            let req = Query::Status(CareStatusRequest { check_backup: true });
+    pub async fn full_status(
+        &self,
+        check_backup: bool,
+    ) -> Result<(Vec<MemberCare>, Vec<String>), Error> {
+        let (mut statuses, unresponsive) = self.ctx.poll_status().await;
+        for leader in statuses.iter_mut().filter(|member| check_backup && member.backup.is_some()) {
+            let req = Query::Status(CareStatusRequest { check_backup });
             let resp = self.ctx.call(MemberId(leader.id), req, CHECK_TIMEOUT * 2).await;
             *leader = resp.ok().and_then(|resp| resp.status).ok_or(Error::Timeout)?;
         }
-        Ok(statuses)
+        Ok((statuses, unresponsive))
     }
 
     /// Sets the wanted members, and reports how far the membership is from them.

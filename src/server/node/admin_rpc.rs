@@ -84,8 +84,20 @@ impl AdminContext {
 
     /// Returns the status of each member that responds.
     pub(super) async fn status(&self) -> Vec<MemberCare> {
+        self.poll_status().await.0
+    }
+
+    /// Like `status`, and also returns the names of the members that do not respond at all.
+    pub(super) async fn poll_status(&self) -> (Vec<MemberCare>, Vec<String>) {
         let responses = self.broadcast(Query::Status(Default::default()), RPC_TIMEOUT).await;
-        responses.into_iter().filter_map(|(_, resp)| resp.ok()?.status).collect()
+        let has_responded = |id: &MemberId| {
+            let resp = responses.iter().find(|(member, _)| member == id);
+            matches!(resp, Some((_, Ok(_) | Err(AdminRpcError::Unsupported))))
+        };
+        let members = self.members();
+        let silent = members.ids().filter(|id| !has_responded(id)).map(|id| members.name(id));
+        let silent = silent.collect();
+        (responses.into_iter().filter_map(|(_, resp)| resp.ok()?.status).collect(), silent)
     }
 
     /// Sends a request to `member`, which may be the local member.

@@ -51,6 +51,8 @@ struct Endpoint {
 enum Reply {
     /// The channel is set if the member can give a detailed report.
     Brief(Box<MemberReport>, Option<Channel>),
+    /// A report from etcd's API, for a user who may not have the full one.
+    Denied(Box<MemberReport>),
     Detailed(DiagnoseResponse),
     Failed(Failure),
     Waiting(String),
@@ -68,7 +70,7 @@ struct Collector<'a> {
 /// Collects the reports of all members that respond within the timeout.
 ///
 /// # Errors
-/// Fails only if a flag or a file that it names is invalid.
+/// Fails if a flag or a file that it names is invalid, or no member accepts the credentials.
 pub(crate) async fn collect(target: &Target) -> Result<Collected, Failure> {
     let (connection, deadline) = (&target.connection, Instant::now() + target.timeout);
     let (urls, requests, collected) = Default::default();
@@ -80,6 +82,11 @@ pub(crate) async fn collect(target: &Target) -> Result<Collected, Failure> {
         collector.handle(endpoint, reply)?;
     }
     let mut collected = collector.collected;
+    // A denial says nothing about the cluster's health.
+    let Observation { reports, failures, .. } = &collected.observation;
+    if let Some(denied) = failures.iter().find(|f| reports.is_empty() && is_denial(&f.error)) {
+        return Err(failed(format!("access is denied: {}; check --user", denied.error)));
+    }
     let expiry = |(flag, path)| tls::file_expiry(flag, path);
     collected.observation.certificates = connection.certificates().filter_map(expiry).collect();
     collected.observation.now = now_ms() / 1000;
@@ -115,6 +122,10 @@ impl<'a> Collector<'a> {
             Reply::Brief(report, channel) => {
                 self.on_brief(endpoint, *report, channel);
                 return Ok(());
+            }
+            Reply::Denied(report) => {
+                self.collected.observation.is_denied = true;
+                return self.handle(endpoint, Reply::Brief(report, None));
             }
             Reply::Detailed(DiagnoseResponse { reports, quotas, migrations }) => {
                 reports.into_iter().for_each(|report| self.add(report));
@@ -202,7 +213,8 @@ async fn brief(connection: &Connection, url: &str) -> Reply {
             }
             // etcd, an earlier release, or a user who is not root.
             Err(status) if is_declined(&status) => {
-                Ok(Reply::Brief(Box::new(etcd::report(connection, url, channel).await?), None))
+                let report = Box::new(etcd::report(connection, url, channel).await?);
+                Ok(if is_denial(status.message()) { Reply::Denied(report) } else { Reply::Brief(report, None) })
             }
             Err(status) => Err(rpc_failure(status)),
         }
@@ -221,6 +233,11 @@ async fn brief(connection: &Connection, url: &str) -> Reply {
         }
         _ => Reply::Failed(failure),
     }
+}
+
+fn is_denial(error: &str) -> bool {
+    let denials = ["permission denied", "authentication failed", "user name is empty", "user name not found"];
+    denials.iter().any(|denial| error.contains(&format!("etcdserver: {denial}")))
 }
 
 /// Returns whether the server itself sent this status. Transport errors have a source.

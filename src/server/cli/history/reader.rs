@@ -18,7 +18,7 @@ use crate::{
 };
 use base::{
     proto::{
-        care::{CareStatusRequest, Coverage, MemberCare, ResolveRequest, care_client::CareClient},
+        care::{CareStatusRequest, CareStatusResponse, Coverage, MemberCare, ResolveRequest, care_client::CareClient},
         connect::Stage,
         etcdserverpb::{
             RangeRequest, RangeResponse, StatusRequest, StatusResponse, kv_client::KvClient,
@@ -106,9 +106,17 @@ impl Cluster {
         &self,
         request: CareStatusRequest,
     ) -> Result<Option<Vec<MemberCare>>, Failure> {
+        Ok(self.full_status(request).await?.map(|status| status.members))
+    }
+
+    /// Like [`Cluster::status`], with the names of the members that did not respond.
+    pub(crate) async fn full_status(
+        &self,
+        request: CareStatusRequest,
+    ) -> Result<Option<CareStatusResponse>, Failure> {
         match self.admin().status(request).await {
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
-            resp => Ok(Some(resp.map_err(rpc_failure)?.into_inner().members)),
+            resp => Ok(Some(resp.map_err(rpc_failure)?.into_inner())),
         }
     }
 
