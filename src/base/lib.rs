@@ -11,6 +11,7 @@ pub mod dependency;
 pub mod encryption;
 pub mod fs;
 pub mod log;
+pub mod memory;
 pub mod panics;
 pub mod permissions;
 pub mod sync;

@@ -14,6 +14,7 @@ mod head;
 mod history;
 mod index;
 mod range;
+mod value_sort;
 mod write_txn;
 
 #[cfg(test)]
@@ -71,6 +72,11 @@ pub struct HashKv {
 pub struct Change {
     pub revision: Revision,
     pub events: Vec<Event>,
+}
+
+impl Error {
+    /// The result of a read exceeds its share of the memory.
+    pub const TOO_LARGE: Error = Error::Storage(storage::Error::TooLarge);
 }
 
 impl View {

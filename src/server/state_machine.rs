@@ -213,29 +213,49 @@ impl StateMachine {
         self.head.revision
     }
 
-    /// Applies `entries` in order, and writes their changes and the new position atomically.
+    /// Applies `entries` in order, and writes the changes of each atomically with its position.
     ///
     /// Deterministic: regardless of batching, the same entries produce the same rows in every table
     /// that a member stores. An error is a local storage failure, and the member must stop.
     pub fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<ApplyResult>, storage::Error> {
-        Ok(self.apply_up_to(entries, i64::MAX)?.expect("no revision exceeds i64::MAX"))
+        Ok(self.apply_up_to(entries, i64::MAX)?.0)
     }
 
-    /// Like [`StateMachine::apply`], but writes nothing if an entry would advance the revision
-    /// beyond `limit`. The inner error is then the number of entries before that entry.
+    /// Like [`StateMachine::apply`], but if an entry would advance the revision beyond `limit`,
+    /// returns its position. Only the entries with a result are then applied.
     pub fn apply_up_to(
         &mut self,
         entries: Vec<Entry>,
         limit: i64,
-    ) -> Result<Result<Vec<ApplyResult>, usize>, storage::Error> {
-        let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(Ok(Vec::new())) };
+    ) -> Result<(Vec<ApplyResult>, Option<usize>), storage::Error> {
+        let (mut applied, mut entries) = (Vec::with_capacity(entries.len()), entries.into_iter());
+        while entries.len() > 0 {
+            let written = applied.len();
+            if !self.apply_batch(&mut entries, limit, &mut applied)? {
+                let end = applied.len();
+                applied.truncate(written);
+                return Ok((applied, Some(end)));
+            }
+        }
+        Ok((applied, None))
+    }
+
+    /// Applies entries up to the next bulk deletion, which slows each later lookup in its batch.
+    /// Returns false, and writes nothing, if one exceeds `limit`.
+    fn apply_batch(
+        &mut self,
+        entries: &mut std::vec::IntoIter<Entry>,
+        limit: i64,
+        applied: &mut Vec<ApplyResult>,
+    ) -> Result<bool, storage::Error> {
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
         let (mut head, mut alarms, mut membership) = (self.head, self.alarms.clone(), None);
         let (mut rules, mut standby) = (self.rules.clone(), self.standby.clone());
         let (mut accounting, mut auditing) = (self.accounting.clone(), self.auditing);
-        let mut applied = Vec::with_capacity(entries.len());
-        for entry in entries {
+        let mut last = entries.as_slice()[0].id;
+        while let Some(entry) = (!batch.has_bulk_deletion()).then(|| entries.next()).flatten() {
+            last = entry.id;
             let meter = accounting.meter();
             let effects = match entry.payload {
                 Payload::Blank => Ok(Effects::done()),
@@ -263,7 +283,7 @@ impl StateMachine {
                 }
             };
             if head.revision.get() > limit {
-                return Ok(Err(applied.len()));
+                return Ok(false);
             }
             if let Ok(effects) = &effects {
                 accounting.track(&batch, head, effects)?;
@@ -289,7 +309,7 @@ impl StateMachine {
         (self.accounting, self.auditing) = (accounting, auditing);
         self.position.applied = Some(last);
         self.position.membership = membership.or(self.position.membership.take());
-        Ok(Ok(applied))
+        Ok(true)
     }
 
     /// Returns whether this member skips `command` because it is a witness and stores no keys.

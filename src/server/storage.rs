@@ -105,6 +105,9 @@ pub enum Error {
     /// See [`Snapshot::cancel_on_drop`].
     #[error("read was cancelled")]
     Cancelled,
+    /// The result of a read exceeds its share of the memory. Never returned while applying.
+    #[error("the result does not fit into this member's memory")]
+    TooLarge,
 }
 
 /// The location of the store's files.

@@ -11,13 +11,17 @@
 //! - [`stream`] implements the protocol as a state machine without clocks, tasks or I/O. It matches
 //!   events to watchers, and catches up unsynced watchers with bounded history reads.
 //! - A slow client gets several revisions per response ([`responses`]).
+//! - [`encoder`] sends responses in small chunks, and [`eviction`] closes stalled streams when all
+//!   undelivered events together exceed their share of the memory.
 //! - [`session`] drives a stream: it does the waiting and the store reads.
 //!
 //! No watcher misses an event, because watchers are registered and revisions published under the
 //! same lock. Each revision is therefore either at or below the head returned at registration, and
 //! thus in the store, or delivered through the queue.
 
+mod encoder;
 mod event_batch;
+mod eviction;
 mod feed;
 mod history;
 mod key_index;
@@ -38,6 +42,7 @@ use std::sync::{
 
 use tokio::sync::Semaphore;
 
+pub use encoder::EncodeError;
 pub use metering::{Metering, ReplayPermit};
 pub use session::Session;
 pub(crate) use {
@@ -55,6 +60,7 @@ use crate::{
         stream::Stream,
     },
 };
+use base::memory::Pressure;
 use base::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use base::types::{KeyRange, Revision};
 
@@ -90,7 +96,9 @@ struct Inner {
     registry: Mutex<Registry>,
     unsynced: AtomicUsize,
     read_permits: Arc<Semaphore>,
+    send_permits: Arc<Semaphore>,
     retained: Mutex<Weak<RetainedHistory>>,
+    evictable: eviction::Streams,
 }
 
 /// Opens a view of the current history.
@@ -144,7 +152,9 @@ impl WatchHub {
             registry: Mutex::default(),
             unsynced: AtomicUsize::new(0),
             read_permits: Arc::new(Semaphore::new(limits.reads)),
+            send_permits: Arc::new(Semaphore::new(limits.reads)),
             retained: Mutex::default(),
+            evictable: eviction::Streams::default(),
         };
         WatchHub { inner: Arc::new(inner) }
     }
@@ -214,6 +224,12 @@ impl WatchHub {
             // Computed outside the registry lock, to avoid blocking the apply loop.
             pending_events: feeds.iter().map(|feed| feed.pending_events()).sum(),
         }
+    }
+
+    /// Returns the size of a history read, which a stream holds until its client has received it.
+    fn read_bytes(&self) -> usize {
+        let bytes = self.inner.limits.read_bytes;
+        if base::memory::pressure() == Pressure::Low { bytes } else { bytes.div_ceil(16) }
     }
 
     fn subscribe(&self) -> Subscription {

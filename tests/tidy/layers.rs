@@ -9,7 +9,8 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("version", ""),
     ("secrets", ""),
     ("sync", ""),
-    ("proto", "types"),
+    ("memory", ""),
+    ("proto", "types memory"),
     ("compute", ""),
     ("dependency", "proto"),
     ("text_encoding", ""),
@@ -34,7 +35,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("key_store", "storage data_dir encryption fs network small_file proto dependency"),
     ("membership", CORE_PART),
     ("lease", CORE_PART),
-    ("mvcc", CORE_PART),
+    ("mvcc", "storage types proto memory"),
     ("auth", CORE_PART),
     ("alarm", CORE_PART),
     ("migration", CORE_PART),
@@ -47,7 +48,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
         "etcd_format",
         "state_machine mvcc lease auth membership alarm bbolt encryption fs storage types proto",
     ),
-    ("watch", "mvcc storage sync types proto"),
+    ("watch", "mvcc storage sync types proto memory"),
     (
         "raft",
         "state_machine watch sync settings storage log membership types proto \
@@ -56,7 +57,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     (
         "backup",
         "raft state_machine mvcc storage log encryption text_encoding secrets small_file panics \
-    types proto dependency",
+    types proto dependency memory",
     ),
     ("source_client", "storage encryption proto network tls tool"),
     ("node", LOWER),
@@ -64,7 +65,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     (
         "http",
         "settings grpc health sync kubernetes secrets node proto types state_machine mvcc \
-    lease auth membership alarm watch tls telemetry compute",
+    lease auth membership alarm watch tls telemetry compute memory",
     ),
     ("cli", ALL),
     ("config", ALL),
@@ -74,7 +75,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
 const CORE_PART: &str = "storage types proto";
 /// The edge imports core modules only for their error enums.
 const EDGE: &str = "sync settings node proto types state_machine mvcc lease auth membership \
-    alarm migration source_client region rate_limit watch tls telemetry compute";
+    alarm migration source_client region rate_limit watch tls telemetry compute memory";
 /// Wildcard: any module.
 pub(crate) const ALL: &str = "*";
 /// Wildcard: any module listed earlier.

@@ -13,28 +13,49 @@ use prost::{
 };
 
 use super::mvccpb::Event;
+use crate::memory::EventMemory;
 
 /// A reference-counted [`Event`] with a cached encoding.
 ///
 /// Replaces `mvccpb.Event` in `WatchResponse`, so that fanning out to 1,000 watchers copies bytes
 /// instead of encoding the event 1,000 times.
 #[derive(Clone, Default)]
-pub struct SharedEvent(Arc<Inner>);
+pub struct SharedEvent {
+    inner: Arc<Inner>,
+    /// Encoded size of a `prev_kv` field that the sender must read and append.
+    deferred_bytes: usize,
+}
 
 #[derive(Default)]
 struct Inner {
     event: Event,
     /// Computed lazily, because on most members the event has no watcher.
     encoded: OnceLock<Vec<u8>>,
+    _memory: EventMemory,
 }
 
 impl SharedEvent {
     pub fn new(event: Event) -> SharedEvent {
-        SharedEvent(Arc::new(Inner { event, encoded: OnceLock::new() }))
+        let sizes = event.kv.iter().chain(&event.prev_kv).map(|kv| kv.key.len() + kv.value.len());
+        let _memory = EventMemory::new(1, sizes.sum());
+        let inner = Arc::new(Inner { event, encoded: OnceLock::new(), _memory });
+        SharedEvent { inner, deferred_bytes: 0 }
     }
 
-    fn encoded(&self) -> &[u8] {
-        self.0.encoded.get_or_init(|| self.0.event.encode_to_vec())
+    /// Returns this event with a `prev_kv` field of `bytes` that is not in memory. Its size counts
+    /// as part of the event, so it must be sent as [`SharedEvent::encoded`] followed by that field.
+    pub fn with_deferred(&self, bytes: usize) -> SharedEvent {
+        SharedEvent { inner: self.inner.clone(), deferred_bytes: bytes }
+    }
+
+    /// Returns the size given to [`SharedEvent::with_deferred`], or 0.
+    pub fn deferred_bytes(&self) -> usize {
+        self.deferred_bytes
+    }
+
+    /// Returns the encoding without a deferred field.
+    pub fn encoded(&self) -> &[u8] {
+        self.inner.encoded.get_or_init(|| self.inner.event.encode_to_vec())
     }
 }
 
@@ -42,24 +63,25 @@ impl Deref for SharedEvent {
     type Target = Event;
 
     fn deref(&self) -> &Event {
-        &self.0.event
+        &self.inner.event
     }
 }
 
 impl fmt::Debug for SharedEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.event.fmt(f)
+        self.inner.event.fmt(f)
     }
 }
 
 impl PartialEq for SharedEvent {
     fn eq(&self, other: &SharedEvent) -> bool {
-        self.0.event == other.0.event
+        self.inner.event == other.inner.event
     }
 }
 
 impl Message for SharedEvent {
     fn encode_raw(&self, buf: &mut impl BufMut) {
+        debug_assert_eq!(self.deferred_bytes, 0);
         buf.put_slice(self.encoded());
     }
 
@@ -71,14 +93,14 @@ impl Message for SharedEvent {
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
         // Only clients decode events, so rebuilding the event for each field is acceptable.
-        let mut event = self.0.event.clone();
+        let mut event = self.inner.event.clone();
         event.merge_field(tag, wire_type, buf, ctx)?;
         *self = SharedEvent::new(event);
         Ok(())
     }
 
     fn encoded_len(&self) -> usize {
-        self.encoded().len()
+        self.encoded().len() + self.deferred_bytes
     }
 
     fn clear(&mut self) {

@@ -8,20 +8,24 @@ use super::{BackupStore, Error, ReplayRange, RestorePlan, RestoreTarget, entries
 use crate::{
     raft::{Formats, decode_entry},
     state_machine::{ApplyResult, Position, StateMachine},
-    storage::{Scope, Storage, off_thread},
+    storage::{MemoryBudget, Scope, Storage, off_thread},
 };
 use base::{
     log::Entry,
+    memory,
     panics::contain,
     proto::care::{BackupChunk, BackupPart, Mark},
 };
 
-/// Number of objects to prefetch. Parts are 8 MiB; log chunks are at most 4 MiB and usually tiny.
-const PREFETCH_PARTS: usize = 4;
-const PREFETCH_CHUNKS: usize = 32;
+/// Limits on the objects that are prefetched.
+const PREFETCH_OBJECTS: usize = 32;
+const PREFETCH_BYTES: usize = 32 << 20;
 
-/// Limit on the total size of prefetched log chunks.
-const PREFETCH_BYTES: u64 = 32 << 20;
+/// Size of a checkpoint's parts.
+const PART_BYTES: u64 = 8 << 20;
+
+/// Largest memory budget of a store while it is restored.
+const BUDGET_BYTES: usize = 384 << 20;
 
 /// A store that holds a state restored from the backup.
 pub struct Restore {
@@ -86,9 +90,10 @@ impl Restore {
     ) -> Result<Restore, Error> {
         // Earlier releases uploaded the credentials of source clusters.
         let storage = storage.with_scope(Scope::Backup);
+        limit_memory(&storage).await?;
         let (manifest, mut import) = (&plan.manifest, storage.begin_import()?);
         let mut parts =
-            prefetch::<BackupPart>(&plan.timeline().store, manifest.parts.clone(), PREFETCH_PARTS);
+            prefetch::<BackupPart>(&plan.timeline().store, manifest.parts.clone(), PART_BYTES);
         while let Some(part) = parts.next().await {
             let chunks = part?.chunks;
             progress(chunks.iter().map(|chunk| chunk.len() as u64).sum());
@@ -99,6 +104,7 @@ impl Restore {
         let membership = manifest.membership_from.map(|at| (at.id(), manifest.membership.clone()));
         let position = Position { applied: manifest.mark.map(|mark| mark.id()), membership };
         off_thread(move || import.finish(&position)).await?;
+        limit_memory(&storage).await?;
         let reached = manifest.mark.unwrap_or_default();
         Ok(Restore {
             storage,
@@ -123,8 +129,7 @@ impl Restore {
         let limit = if let RestoreTarget::Revision(rev) = range.target { rev } else { i64::MAX };
         let paths = range.chunks.iter().map(|(_, path)| path.clone()).collect();
         let largest = range.chunks.iter().map(|(name, _)| name.bytes).fold(1, u64::max);
-        let depth = ((PREFETCH_BYTES / largest) as usize).clamp(1, PREFETCH_CHUNKS);
-        let mut chunks = prefetch::<BackupChunk>(&range.timeline.store, paths, depth);
+        let mut chunks = prefetch::<BackupChunk>(&range.timeline.store, paths, largest);
         let mut end = range.end.index;
         for (name, path) in &range.chunks {
             let chunk = match chunks.next().await {
@@ -192,12 +197,21 @@ impl Restore {
     }
 }
 
+/// Leaves most of the memory to the member, which may be serving from its own store.
+async fn limit_memory(storage: &Storage) -> Result<(), Error> {
+    let budget = MemoryBudget::fixed(BUDGET_BYTES.min(memory::target() / 8) as u64);
+    let storage = storage.clone();
+    Ok(off_thread(move || storage.set_memory_budget(budget)).await?)
+}
+
 /// Yields objects in order. Each download is a task, so it overlaps with storing earlier objects.
 fn prefetch<M: Message + Default + 'static>(
     store: &BackupStore,
     paths: Vec<String>,
-    depth: usize,
+    largest_bytes: u64,
 ) -> impl Stream<Item = Result<M, Error>> + Unpin + use<M> {
+    let bytes = PREFETCH_BYTES.min(memory::target() / 32);
+    let depth = (bytes / largest_bytes as usize).clamp(1, PREFETCH_OBJECTS);
     let store = store.clone();
     let fetch = move |path: String| {
         let store = store.clone();
@@ -221,6 +235,9 @@ fn apply(
     let decoded = entries.iter().map(|entry| decode_entry(entry.clone(), &formats));
     let decoded =
         decoded.collect::<Result<_, _>>().map_err(|_| Error::NewerFormat(path.to_owned()))?;
-    let applied = machine.apply_up_to(decoded, limit)?;
-    applied.or_else(|count| apply(machine, &entries[..count], limit, path))
+    let (mut applied, end) = machine.apply_up_to(decoded, limit)?;
+    if let Some(end) = end {
+        applied.append(&mut apply(machine, &entries[applied.len()..end], limit, path)?);
+    }
+    Ok(applied)
 }

@@ -188,7 +188,7 @@ impl Interceptor {
         }
         // The KV service logs its own RPCs, with request details.
         if method.is_long_lived() || method.service == stats::KV {
-            return self.run(method, request, next).await;
+            return super::watch::body::attach(self.run(method, request, next).await);
         }
         let remote = credentials::remote(request.extensions());
         let log = stats::RequestLog::start((method.service, method.name), remote);

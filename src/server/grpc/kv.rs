@@ -5,6 +5,7 @@ mod point_reads;
 mod range_stream;
 mod read_only;
 mod unmigrated_keys;
+mod write_response;
 
 use std::{pin::pin, sync::Arc, time::Instant};
 
@@ -122,6 +123,7 @@ impl Kv {
         request: Request<DeleteRangeRequest>,
     ) -> RpcResult<DeleteRangeResponse> {
         let delete = request.into_inner();
+        self.check_response(Vec::from_iter(write_response::of_delete(&delete))).await?;
         let mut response = self.proposals.propose(permit, delete).await?;
         self.header.fill(&mut response.header);
         Ok(Response::new(response))
@@ -135,6 +137,7 @@ impl Kv {
         // A transaction that may write goes through the log, so consistency levels do not apply.
         let Some(serializable) = is_serializable(request.get_ref()) else {
             let txn = request.into_inner();
+            self.check_response(write_response::of_txn(&txn)).await?;
             let mut response = self.proposals.propose(permit, txn).await?;
             self.header.fill(&mut response.header);
             return Ok(offload::respond(response));

@@ -20,6 +20,7 @@ use crate::{
     },
     membership, mvcc, node,
     state_machine::Rejection,
+    watch::EncodeError,
 };
 use base::types::Revision;
 
@@ -230,6 +231,10 @@ fn from_mvcc(error: &mvcc::Error) -> (Code, &'static str) {
     match error {
         mvcc::Error::Compacted(_) => COMPACTED,
         mvcc::Error::FutureRevision(_) => FUTURE_REVISION,
+        _ if *error == mvcc::Error::TOO_LARGE => (
+            Code::ResourceExhausted,
+            "etcdserver: the response does not fit into the member's memory; select fewer keys",
+        ),
         mvcc::Error::Storage(error) => from_storage(error),
     }
 }
@@ -238,6 +243,19 @@ fn from_mvcc(error: &mvcc::Error) -> (Code, &'static str) {
 fn from_storage(error: &dyn std::fmt::Display) -> (Code, &'static str) {
     tracing::error!(%error, "request failed with a storage error");
     (Code::Internal, "etcdserver: storage failure")
+}
+
+impl From<EncodeError> for Status {
+    fn from(error: EncodeError) -> Status {
+        match error {
+            EncodeError::Read(error) => node::Error::from(error).into(),
+            EncodeError::TooLarge(bytes) => response_too_large(bytes),
+            // Clients resume their watches after this code.
+            EncodeError::Evicted | EncodeError::Compacted => {
+                Status::new(Code::Unavailable, format!("etcdserver: {error}"))
+            }
+        }
+    }
 }
 
 impl From<Invalid> for Status {

@@ -4,6 +4,7 @@
 //! only its position: the hub drops its queue, and it catches up from the store when it resumes.
 
 mod audited;
+pub(crate) mod body;
 mod split_stream;
 
 use std::{
@@ -25,7 +26,7 @@ use futures::{
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use self::{audited::AuditedWatchers, split_stream::SplitStream};
+use self::{audited::AuditedWatchers, body::EncodedResponses, split_stream::SplitStream};
 use crate::{
     grpc::{consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status},
     migration::Side,
@@ -116,7 +117,9 @@ Ok(audited)
         };
         let triggers = (interval, request.extensions().get::<EndNotice>().cloned());
         let responses = responses((session, split), request.into_inner(), triggers, fill, admit);
-        Ok(Response::new(responses.boxed()))
+        let mut response = Response::new(stream::empty().boxed());
+        response.extensions_mut().insert(EncodedResponses::new(self.hub.encode(responses.boxed())));
+        Ok(response)
     }
 }
 

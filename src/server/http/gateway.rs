@@ -10,7 +10,10 @@ mod error;
 mod json;
 mod metadata;
 mod paths;
+mod reply;
+mod transcoder;
 mod websocket;
+mod whole_line;
 mod wrapped_base64;
 
 use std::{collections::HashMap, sync::Arc};

@@ -119,7 +119,12 @@ pub fn history(
         metering::record(&[], Work::row(row.len()));
         if let Some(event) = matching_event(ranges, rev.main, row)? {
             match changes.last_mut() {
-                Some(change) if change.revision == rev.main => change.events.push(event),
+                Some(change) if change.revision == rev.main => {
+                    if change.events.len() >= base::memory::revision_events_max() {
+                        return Err(Error::TOO_LARGE);
+                    }
+                    change.events.push(event);
+                }
                 Some(_) | None => changes.push(Change { revision: rev.main, events: vec![event] }),
             }
         }

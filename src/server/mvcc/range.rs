@@ -8,6 +8,7 @@ use super::{
     Error, Head,
     count::count,
     index::{self, LiveKeys, Version},
+    value_sort,
 };
 use crate::storage::{self, Caching, Rows};
 use base::{
@@ -303,14 +304,7 @@ fn sort(
             hits.sort_by(|a, b| directed(a.create_revision.cmp(&b.create_revision)))
         }
         SortTarget::Mod => hits.sort_by(|a, b| directed(a.rev.main.cmp(&b.rev.main))),
-        SortTarget::Value => {
-            let revs: Vec<SubRevision> = hits.iter().map(|version| version.rev).collect();
-            let kvs = index::read_all(&revs, rows, Caching::Bypass)?;
-            let mut pairs: Vec<_> =
-                kvs.into_iter().map(|kv| kv.value).zip(hits.drain(..)).collect();
-            pairs.sort_by(|(a, _), (b, _)| directed(a.cmp(b)));
-            hits.extend(pairs.into_iter().map(|(_, version)| version));
-        }
+        SortTarget::Value => *hits = value_sort::sort(hits, rows, descending)?,
     }
     Ok(())
 }

@@ -1,8 +1,6 @@
 //! Keeps the memory budget in line with the store's size and the cgroup's limit.
 
-mod limit;
-
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -12,7 +10,7 @@ use crate::{
     raft::Raft,
     storage::{MemoryBudget, Storage, off_thread},
 };
-use base::{log::LogReader, telemetry::METRICS};
+use base::{log::LogReader, memory, telemetry::METRICS};
 
 /// Time between adjustments while entries are applied.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -40,7 +38,7 @@ impl MemoryTuner {
     ) -> Option<MemoryTuner> {
         options.state_dir.as_ref()?;
         let bytes = options.settings.memory_budget_bytes;
-        if let Some(limit) = limit::read(Path::new("/")).filter(|limit| bytes > limit / 2) {
+        if let Some(limit) = memory::read_limit().filter(|limit| bytes > limit / 2) {
             warn!(bytes, limit, "--memory-budget-bytes exceeds half of the memory limit");
         }
         let fixed = (bytes > 0).then(|| MemoryBudget::fixed(bytes));
@@ -66,9 +64,10 @@ impl MemoryTuner {
     }
 
     fn adjust(&self) {
-        let budget = self.fixed.unwrap_or_else(|| {
-            MemoryBudget::automatic(self.storage.sizes().on_disk, limit::read(Path::new("/")))
-        });
+        let limit = memory::read_limit();
+        let automatic = || MemoryBudget::automatic(self.storage.sizes().on_disk, limit);
+        let budget = self.fixed.unwrap_or_else(automatic);
+        memory::configure(limit, budget.bytes(), self.fixed.is_some());
         METRICS.disk.memory_budget.set(i64::try_from(budget.bytes()).unwrap_or(i64::MAX));
         let log_cache = usize::try_from(budget.log_cache_bytes()).unwrap_or(usize::MAX);
         self.log.resize_cache(log_cache.min(self.max_log_cache_bytes));

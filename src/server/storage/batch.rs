@@ -78,6 +78,11 @@ impl<'a> Batch<'a> {
         self.layers.push(Arc::new(Layer::Deletion(deletion)));
     }
 
+    /// Returns whether [`Batch::delete_keys`] was called.
+    pub fn has_bulk_deletion(&self) -> bool {
+        self.layers.len() > self.snapshot.layers().len()
+    }
+
     /// Moves the pending changes into a layer.
     fn freeze(&mut self) {
         let mut rows = mem::take(&mut self.changes);

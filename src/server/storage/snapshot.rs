@@ -81,6 +81,11 @@ impl Snapshot {
         }
     }
 
+    /// Returns the current size of the store, including deleted rows.
+    pub fn store_bytes(&self) -> u64 {
+        self.generation().sizes().on_disk
+    }
+
     /// Returns the store's scope.
     pub fn scope(&self) -> Scope {
         self.scope

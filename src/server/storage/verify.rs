@@ -41,7 +41,7 @@ impl Error {
             Error::Engine(message) | Error::Files { reason: message, .. } => {
                 CORRUPTION_PATTERNS.iter().any(|pattern| message.contains(pattern))
             }
-            Error::Import(_) | Error::Cancelled => false,
+            Error::Import(_) | Error::Cancelled | Error::TooLarge => false,
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::{
     watch::history::History,
 };
 use base::{
+    memory::{self, EventMemory, Pressure},
     proto::{
         SharedEvent,
         mvccpb::{Event, event::EventType},
@@ -19,6 +20,10 @@ use base::{
 
 /// Approximate encoded size of a delete event without its key.
 const DELETE_EVENT_BYTES: usize = 12;
+
+/// Under memory pressure, a revision's previous versions beyond this size are only measured, and
+/// read again while they are sent.
+const PREV_BYTES_MIN: usize = 64 << 10;
 
 type LazyEvents = LazyLock<Vec<SharedEvent>, Box<dyn FnOnce() -> Vec<SharedEvent> + Send>>;
 
@@ -58,7 +63,11 @@ impl SharedBatch {
             size += event.map_or(key.len() + DELETE_EVENT_BYTES, Message::encoded_len);
             len += 1;
         });
-        let events = LazyEvents::new(Box::new(|| events.into_mapped(SharedEvent::new)));
+        let memory = EventMemory::new(len, size);
+        let events = LazyEvents::new(Box::new(|| {
+            drop(memory);
+            events.into_mapped(SharedEvent::new)
+        }));
         SharedBatch { revision, events, len, size, needs_prev, prev_events: OnceCell::new() }
     }
 
@@ -85,12 +94,15 @@ impl SharedBatch {
 
     /// Reads the previous versions from `view`.
     pub(crate) fn read_prev_kvs(&self, view: &dyn History) -> Result<Vec<SharedEvent>, Error> {
+        let mut total = 0;
         let fetch = |i: &usize| {
             let event = &self.events[*i];
-            let prev_kv = view.prev_kv(key(event), self.revision)?;
-            Ok(match prev_kv {
-                Some(_) => SharedEvent::new(Event { prev_kv, ..Event::clone(event) }),
-                None => event.clone(),
+            let prev = prev_field(view, event)?;
+            let bytes = prev.encoded_len();
+            total += bytes;
+            Ok(match bytes == 0 || total > PREV_BYTES_MIN && memory::pressure() > Pressure::Low {
+                true => event.with_deferred(bytes),
+                false => SharedEvent::new(Event { prev_kv: prev.prev_kv, ..Event::clone(event) }),
             })
         };
         self.needs_prev.iter().map(fetch).collect()
@@ -111,6 +123,13 @@ impl SharedBatch {
         let prev_events = OnceCell::new_with(Some(self.read_prev_kvs(view)?));
         Ok(SharedBatch { prev_events, ..self })
     }
+}
+
+/// Returns a message with only the `prev_kv` field of `event`.
+pub(crate) fn prev_field(view: &dyn History, event: &Event) -> Result<Event, Error> {
+    let revision = event.kv.as_ref().and_then(|kv| Revision::from_wire(kv.mod_revision));
+    let prev_kv = revision.map(|revision| view.prev_kv(key(event), revision)).transpose()?;
+    Ok(Event { prev_kv: prev_kv.flatten(), ..Event::default() })
 }
 
 /// Returns the key of an event.

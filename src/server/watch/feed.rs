@@ -9,7 +9,10 @@ use std::{
 use tokio::sync::Notify;
 
 use crate::watch::event_batch::SharedBatch;
-use base::types::Revision;
+use base::{memory::{self, Pressure}, types::Revision};
+
+/// Size at which a queue stops growing under high memory pressure.
+const PRESSED_BYTES: usize = 512 << 10;
 
 /// Queue limits beyond which a stream must catch up from the store.
 #[derive(Clone, Copy, Debug)]
@@ -52,8 +55,16 @@ impl Feed {
         let mut state = self.state();
         let (revision, size) = (batch.revision, batch.size);
         let full = state.queue.len() >= limits.batches || state.bytes + size > limits.bytes;
+        let is_pressed = match memory::pressure() {
+            Pressure::Low => false,
+            Pressure::High => state.bytes > PRESSED_BYTES,
+            Pressure::Full => true,
+        };
         if let Some(gap) = &mut state.gap {
             gap.through = revision;
+        } else if is_pressed {
+            // The queue stays, because it is shared and a history read is not.
+            state.gap = Some(Gap { from: revision, through: revision });
         } else if state.queue.is_empty() || !full {
             state.bytes += size;
             state.events += batch.len;

@@ -141,11 +141,11 @@ impl Session {
         {
             let charge =
                 OptionFuture::from(self.metering.as_ref().map(|hooks| hooks.admit(range, lag)));
-            let acquire = Arc::clone(&self.hub.inner.read_permits).acquire_owned();
+            let acquire = self.hub.clone().read_permit();
             self.acquire = Some(Box::pin(async {
                 // Pass the rate limit first, so that a throttled tenant holds no read permit.
                 let charge = charge.await.flatten();
-                (acquire.await.expect("semaphore is never closed"), charge)
+                (acquire.await, charge)
             }));
         }
         let Some(acquire) = &mut self.acquire else {

@@ -254,7 +254,7 @@ impl Stream {
     pub(crate) fn next_read(&mut self) -> Option<HistoryRead> {
         let (reader, from) = self.next_unsynced().map(|(id, watcher)| (*id, watcher.next))?;
         self.last_reader = reader;
-        let mut read = HistoryRead::new(from, self.subscription.hub.inner.limits.read_bytes);
+        let mut read = HistoryRead::new(from, self.subscription.hub.read_bytes());
         for (&id, watcher) in &self.unsynced {
             let ahead = watcher.next.get() - from.get();
             if (0..=SHARED_READ_REVISIONS).contains(&ahead) {

@@ -19,6 +19,9 @@ use base::{
 /// The watch id of rejected creates and of stream-wide progress responses.
 pub(crate) const INVALID_WATCH_ID: i64 = -1;
 
+/// The number of the field `WatchResponse.events`.
+pub(crate) const EVENTS_FIELD: u32 = 11;
+
 #[derive(Debug)]
 pub(crate) struct Watcher {
     /// Distinguishes successive watchers that reuse an id on the same stream.
@@ -150,7 +153,6 @@ pub(crate) fn fragments(resp: WatchResponse, max_bytes: usize) -> Vec<WatchRespo
 
 /// Returns the encoded size of an `events` field entry with a payload of `length` bytes.
 fn field_size(length: usize) -> usize {
-    const EVENTS_FIELD: u32 = 11;
     encoding::key_len(EVENTS_FIELD) + encoding::encoded_len_varint(length as u64) + length
 }
 

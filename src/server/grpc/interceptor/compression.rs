@@ -18,13 +18,16 @@ use tonic::Status;
 
 use super::{RpcError, frames::PREFIX};
 use crate::grpc::http_header;
-use base::compute;
+use base::{compute, memory};
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 
 /// The flag byte of a compressed message.
 const COMPRESSED: u8 = 1;
+
+/// A response of over 1/N of the memory target is sent uncompressed, rather than held in memory.
+const MEMORY_DIVISOR: usize = 1024;
 
 /// The message encoding of an RPC, used in both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,16 +118,30 @@ struct MapMessages {
     transform: Transform,
     /// The message that is being transformed.
     pending: Option<BoxFuture<'static, Result<Bytes, RpcError>>>,
+    /// Bytes of the current message that are still to be passed on unchanged.
+    unchanged: usize,
     done: bool,
 }
 
 impl MapMessages {
     fn new(body: Body, transform: Transform) -> MapMessages {
-        MapMessages { body, buffer: BytesMut::new(), transform, pending: None, done: false }
+        MapMessages { body, buffer: BytesMut::new(), transform, pending: None, unchanged: 0, done: false }
     }
 
     /// Returns the next message, or `None` if not all of it has arrived.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, RpcError>> {
+        if let (Transform::Compress, None, 0) = (self.transform, &self.pending, self.unchanged)
+            && let Some(&[_, length @ ..]) = self.buffer.first_chunk::<PREFIX>()
+            && let length = u32::from_be_bytes(length) as usize
+            && length > memory::target() / MEMORY_DIVISOR
+        {
+            self.unchanged = PREFIX + length;
+        }
+        if self.unchanged > 0 {
+            let part = self.buffer.split_to(self.unchanged.min(self.buffer.len())).freeze();
+            self.unchanged -= part.len();
+            return Poll::Ready(Ok(Some(part).filter(|part| !part.is_empty())));
+        }
         if self.pending.is_none()
             && let Some(&[flag, length @ ..]) = self.buffer.first_chunk::<PREFIX>()
             && let length = u32::from_be_bytes(length) as usize

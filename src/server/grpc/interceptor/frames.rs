@@ -16,6 +16,11 @@ pub(super) struct FrameScanner {
 }
 
 impl FrameScanner {
+    /// Returns whether the chunks so far end within a message.
+    pub(super) fn is_in_message(&self) -> bool {
+        self.filled > 0 || self.remaining > 0
+    }
+
     /// Returns the length of each message whose prefix ends in `chunk`.
     pub(super) fn lengths<'a>(&'a mut self, chunk: &'a Bytes) -> impl Iterator<Item = usize> + 'a {
         let mut rest = chunk.as_ref();

@@ -108,7 +108,9 @@ impl HttpBody for ResponseBody {
         if self.done {
             return Poll::Ready(None);
         }
-        if let Some(abort) = &mut self.abort
+        // Within a message, a client would report the truncation instead of the reason.
+        if !self.frames.is_in_message()
+            && let Some(abort) = &mut self.abort
             && let Poll::Ready(reason) = abort.as_mut().poll(cx)
         {
             return Poll::Ready(Some(Ok(self.abort(reason))));

@@ -40,10 +40,13 @@ use base::proto::{
 /// small compared to a member's other memory use.
 pub(super) const CACHE_BYTES_MAX: u32 = 64 << 20;
 
+/// Size of a transaction's response beyond which even small ranges are deferred.
+const TXN_BYTES_MAX: usize = 16 << 20;
+
 /// The cache budget. Process-wide, because members in one process share its memory.
 pub(super) static CACHE: Semaphore = Semaphore::const_new(CACHE_BYTES_MAX as usize);
 
-/// Allows one sort by value at a time, because it briefly holds all values in memory.
+/// Allows one sort by value at a time, because it holds many values in memory.
 static VALUE_SORT: Semaphore = Semaphore::const_new(1);
 
 /// Opens a view of the current state. A slow client must not pin an old view, which would keep
@@ -102,7 +105,7 @@ pub(super) fn read_range(
     view: View,
     request: &RangeRequest,
 ) -> Result<PagedRead<RangeResponse>, mvcc::Error> {
-    let (response, deferred) = read(&view, request)?;
+    let (response, deferred) = read(&view, request, true)?;
     Ok(PagedRead { response, deferred: deferred.map(Some).into_iter().collect() })
 }
 
@@ -110,25 +113,27 @@ pub(super) fn read_txn(
     view: View,
     request: &TxnRequest,
 ) -> Result<PagedRead<TxnResponse>, mvcc::Error> {
-    let mut deferred = Vec::new();
+    let (mut deferred, mut bytes) = (Vec::new(), 0);
     let response = view.keys().txn_with(request, &mut |range| {
-        let (response, keys) = read(&view, range)?;
+        let (response, keys) = read(&view, range, bytes < TXN_BYTES_MAX)?;
+        bytes += response.encoded_len();
         deferred.push(keys);
         Ok(response)
     })?;
     Ok(PagedRead { response, deferred })
 }
 
-/// Reads a range. The response is complete if it fits on one page, as a single key always does.
-/// Otherwise its keys are returned separately.
+/// Reads a range. With `may_hold`, the response is complete if it fits on one page, as a single key
+/// always does. Otherwise its keys are returned separately.
 fn read(
     view: &View,
     request: &RangeRequest,
+    may_hold: bool,
 ) -> Result<(RangeResponse, Option<PagedKeys>), mvcc::Error> {
     let mut pages = view.keys().pages(request)?;
     let mut start = pages.clone();
     let mut kvs = view.keys().next_page(&mut pages)?;
-    if pages.is_done() {
+    if pages.is_done() && (may_hold || kvs.is_empty()) {
         return Ok((RangeResponse { kvs, ..pages.summary() }, None));
     }
     let mut keys = PagedKeys { cached: VecDeque::new(), rest: None, count: 0, bytes: 0 };

@@ -1,6 +1,6 @@
 //! Executes one gateway request as an in-process RPC.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     body::{Body, BodyDataStream},
@@ -10,7 +10,6 @@ use axum::{
 use bytes::{Buf, BufMut, Bytes};
 use futures::{Stream, StreamExt, stream};
 use prost_reflect::MessageDescriptor;
-use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use tonic::{
     Code, Extensions, Status, Streaming,
@@ -18,18 +17,26 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     metadata::MetadataMap,
 };
+use tower::util::MapResponse;
 
 use super::{
     Gateway, Method,
     error::GatewayError,
-    json::{self, Json, JsonSplitter},
+    json::{self, JsonSplitter},
     json_response, metadata,
+    reply::{Reply, Sliced},
+    transcoder::{Piece, Transcoder},
 };
 use crate::grpc::for_gateway;
 use base::compute;
 
 /// The default and maximum timeout.
 const TIMEOUT_MAX: Duration = Duration::from_hours(24 * 365);
+
+/// Size of JSON from which a unary response is streamed.
+const STREAMED_BYTES_MIN: usize = 128 << 10;
+
+type SlicingService = MapResponse<axum::Router, fn(Response) -> Response<Sliced>>;
 
 pub(super) struct Call {
     metadata: MetadataMap,
@@ -53,11 +60,26 @@ impl Call {
     ) -> Result<Response, GatewayError> {
         let (deadline, request) = self.read_request(gateway, method, body).await?;
         let mut client = gateway.client();
-        let reply = client.unary(request, method.path.clone(), RawCodec);
-        let (meta, message, _) = with_deadline(deadline, reply).await?.into_parts();
-        let desc = method.response.clone();
-        let json = compute::run_sized(message.len(), move || to_json(&decode(&desc, message)?));
-        let mut response = json_response(json.await?);
+        let reply = client.server_streaming(request, method.path.clone(), RawCodec);
+        let (meta, slices, _) = with_deadline(deadline, reply).await?.into_parts();
+        let transcoder = Transcoder::new(method.response.clone(), ["", ""]);
+        let (mut reply, mut json) = (Reply { slices, transcoder, deadline }, Vec::new());
+        let mut headers = meta.into_headers();
+        let body = loop {
+            let missing = || GatewayError::new(Code::Internal, "missing response message");
+            let piece;
+            (piece, reply) = reply.next().await?.ok_or_else(missing)?;
+            json.extend(piece.json);
+            if piece.is_last {
+                headers.extend(reply.finish().await?.into_headers());
+                break Body::from(json);
+            } else if json.len() >= STREAMED_BYTES_MIN {
+                // The status is sent by then, so an error can only abort the response.
+                let rest = reply.pieces().map(|piece| piece.map(|p| p.json).or(Err("aborted")));
+                break Body::from_stream(stream::once(async { Ok(json) }).chain(rest));
+            }
+        };
+        let (meta, mut response) = (MetadataMap::from_headers(headers), json_response(body));
         metadata::to_response(&meta, response.headers_mut());
         Ok(response)
     }
@@ -111,13 +133,12 @@ impl Call {
 }
 
 impl Gateway {
-    fn client(&self) -> Grpc<axum::Router> {
-        // Responses have no size limit.
-        Grpc::new(self.grpc.clone()).max_decoding_message_size(usize::MAX)
+    fn client(&self) -> Grpc<SlicingService> {
+        Grpc::new(MapResponse::new(self.grpc.clone(), Sliced::response))
     }
 }
 
-async fn with_deadline<T>(
+pub(super) async fn with_deadline<T>(
     deadline: Instant,
     reply: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, GatewayError> {
@@ -185,16 +206,24 @@ async fn respond(
     desc: &MessageDescriptor,
     deadline: Instant,
 ) -> Response {
-    let (meta, messages, _) = match reply {
+    let (meta, slices, _) = match reply {
         Ok(reply) => reply.into_parts(),
         Err(err) => return stream_error(&err),
     };
-    let mut lines = Box::pin(lines(messages, desc.clone(), deadline));
-    let mut response = match lines.next().await {
+    let transcoder = Transcoder::new(desc.clone(), [r#"{"result":"#, "}\n"]);
+    let mut pieces = Box::pin(Reply { slices, transcoder, deadline }.pieces());
+    let mut response = match pieces.next().await {
         Some(Ok(first)) => {
-            let rest = lines.map(|line| line.unwrap_or_else(|err| err.line()));
-            let lines = stream::once(async { first }).chain(rest);
-            json_response(Body::from_stream(lines.map(Ok::<_, Infallible>)))
+            let mut is_in_line = false;
+            let text = move |piece: Result<Piece, GatewayError>| match piece {
+                Ok(Piece { json, is_last }) => {
+                    is_in_line = !is_last;
+                    Ok(json)
+                }
+                Err(_) if is_in_line => Err("aborted"),
+                Err(err) => Ok(err.line()),
+            };
+            json_response(Body::from_stream(stream::iter([Ok(first)]).chain(pieces).map(text)))
         }
         Some(Err(err)) => stream_error(&err),
         None => return Response::default(),
@@ -208,50 +237,6 @@ fn stream_error(err: &GatewayError) -> Response {
     let mut response = json_response(Body::from(err.line()));
     *response.status_mut() = err.status();
     response
-}
-
-/// Converts messages to JSON lines, stopping after the first error.
-fn lines(
-    messages: Streaming<Bytes>,
-    desc: MessageDescriptor,
-    deadline: Instant,
-) -> impl Stream<Item = Result<Vec<u8>, GatewayError>> + Send + 'static {
-    stream::unfold(Some((messages, desc)), move |state| async move {
-        let (mut messages, desc) = state?;
-        match next_line(&mut messages, desc.clone(), deadline).await {
-            Ok(None) => None,
-            Ok(Some(line)) => Some((Ok(line), Some((messages, desc)))),
-            Err(err) => Some((Err(err), None)),
-        }
-    })
-}
-
-async fn next_line(
-    messages: &mut Streaming<Bytes>,
-    desc: MessageDescriptor,
-    deadline: Instant,
-) -> Result<Option<Vec<u8>>, GatewayError> {
-    let Some(message) = with_deadline(deadline, messages.message()).await? else { return Ok(None) };
-    compute::run_sized(message.len(), move || line(&desc, message)).await.map(Some)
-}
-
-fn line(desc: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, GatewayError> {
-    #[derive(Serialize)]
-    struct Line {
-        result: Json,
-    }
-    let mut line = to_json(&Line { result: decode(desc, message)? })?;
-    line.push(b'\n');
-    Ok(line)
-}
-
-fn decode(desc: &MessageDescriptor, message: Bytes) -> Result<Json, GatewayError> {
-    let json = Json::decode(desc, message);
-    json.ok_or_else(|| GatewayError::new(Code::Internal, "failed to decode response"))
-}
-
-fn to_json(value: &impl Serialize) -> Result<Vec<u8>, GatewayError> {
-    serde_json::to_vec(value).map_err(|error| GatewayError::new(Code::Internal, error.to_string()))
 }
 
 /// A codec that passes encoded messages through unchanged.

@@ -18,7 +18,7 @@ use futures::{SinkExt, StreamExt, stream::SplitStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Arity, Gateway};
+use super::{Arity, Gateway, whole_line};
 use base::compute;
 
 /// Messages read ahead of the RPC. Further messages stay in the socket.
@@ -92,9 +92,9 @@ async fn relay(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
     };
     let send = async {
         let mut lines = gateway.handle(call).await.into_body().into_data_stream();
-        while let Some(Ok(line)) = lines.next().await {
+        while let Some((line, _memory)) = whole_line::next(&mut lines).await {
             let text = compute::run_sized(line.len(), move || {
-                String::from_utf8_lossy(line.trim_ascii_end()).into_owned()
+                String::from_utf8(line).unwrap_or_default()
             });
             if sink.send(Message::Text(text.await.into())).await.is_err() {
                 return;

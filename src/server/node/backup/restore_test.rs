@@ -116,8 +116,11 @@ impl Uploader<'_> {
         let path = dir.path().to_owned();
         let storage = off_thread(move || Storage::open_scratch(&path)).await?;
         let actual = async {
-            let mut restored = Restore::import(&plan, storage.clone(), &mut |_| ()).await?;
-            restored.replay(&plan.range, &mut |_| (), &mut |_, _| ()).await?;
+            let restored = Restore::run(&plan, storage.clone(), &mut |_| ()).await?;
+            // Pruning relies on the planned checkpoint, so a fallback to an earlier one fails.
+            if let Some(error) = restored.skipped.get(plan.skipped.len()) {
+                return Err(error.clone());
+            }
             hash(restored.storage().snapshot()).await
         };
         let actual = actual.await;
