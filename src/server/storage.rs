@@ -17,6 +17,7 @@ mod engine;
 mod generation;
 mod key_count;
 mod layer;
+mod live_size;
 mod lookups;
 mod memory_budget;
 mod observe;

@@ -3,6 +3,7 @@
 //! Anything that is slow or needs a clock or a secret happens here, before a command is proposed.
 //! Hashing a password takes about 50 ms and runs on a blocking thread.
 
+mod entry_age;
 mod jwt;
 mod options;
 mod password;
@@ -82,6 +83,8 @@ struct Inner {
 pub(crate) struct AuthDeps {
     pub(crate) options: Options,
     pub(crate) tokens: Tokens,
+    /// The last index in the log at the start.
+    pub(crate) replayed: u64,
     pub(crate) cache: AuthCache,
     pub(crate) storage: Storage,
     pub(crate) raft: Raft,
@@ -335,7 +338,9 @@ impl Authenticator {
             TokenKind::Simple { .. } => {
                 let token = Token::parse(token).ok_or(Error::InvalidToken)?;
                 or_redirect(pin!(self.wait_applied(token.index))).await?;
-                let user = self.deps().tokens.user(&token, Instant::now());
+                let AuthDeps { tokens, raft, replayed, .. } = self.deps();
+                let age = || entry_age::at_least(raft, token.index, token.index <= *replayed);
+                let user = tokens.user(&token, Instant::now(), age);
                 Ok(UserInfo { user: user.ok_or(Error::InvalidToken)?, auth_revision: None })
             }
         }

@@ -3,7 +3,7 @@
 //! The leader's timestamps in the log are the only source of time. Other members can withhold
 //! confirmation of the leader's clock, which makes a time unknown, but they never adjust it.
 
-use std::{sync::Arc, time::Duration};
+use std::{sync::{Arc, OnceLock}, time::Duration};
 
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use crate::{
 use base::{
     proto::{
         care::{
-            ClockRequest, Coverage, CoverageRequest, ResolveRequest, admin_peer_request::Query,
+            ClockRequest, Coverage, CoverageRequest, Mark, ResolveRequest, admin_peer_request::Query,
         },
         mark::now_ms,
     },
@@ -40,11 +40,13 @@ pub(crate) struct ClusterClock {
     ctx: Arc<AdminContext>,
     /// Whether other members' clocks disagree with the local clock and no quorum confirms it.
     pub(super) drifts: watch::Sender<bool>,
+    /// The state when this member first led. The log has no time for it until the next write.
+    elected: Arc<OnceLock<Mark>>,
 }
 
 impl ClusterClock {
     pub(crate) fn new(ctx: &Arc<AdminContext>) -> Self {
-        ClusterClock { ctx: ctx.clone(), drifts: Default::default() }
+        ClusterClock { ctx: ctx.clone(), drifts: Default::default(), elected: Arc::default() }
     }
 
     /// Periodically compares the local clock with the voters' clocks until Raft stops.
@@ -67,13 +69,29 @@ impl ClusterClock {
                 let drifts = !is_confirmed && votes.contains(&Some(false));
                 match (*self.drifts.send_replace(drifts), drifts) {
                     (false, true) => {
+                        raft.clock().note_drift();
                         warn!("local clock differs from other members' clocks")
                     }
                     (true, false) if is_confirmed => info!("local clock is confirmed"),
                     _ => {}
                 }
             }
+            self.note_election();
             raft.ticks().sleep(STEP_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Records the time at which this member first leads with all entries applied.
+    fn note_election(&self) {
+        let raft = &self.ctx.raft;
+        if self.elected.get().is_some() || !raft.is_leader() {
+            return;
+        }
+        let (now, last) = (raft.clock().now(), raft.applied().time_index().up_to(u64::MAX));
+        let end = raft.log().state().last.map(|id| id.index);
+        let mark = last.filter(|mark| Some(mark.index) == end).map(|m| m.with_stamp(Some(&now)));
+        if let Some(mark) = mark.filter(Mark::is_timed) {
+            self.elected.get_or_init(|| mark);
         }
     }
 
@@ -128,6 +146,13 @@ impl ClusterClock {
         let result = tokio::time::timeout(RPC_TIMEOUT, applied.wait(req.index)).await;
         result.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
         let mut marks = applied.time_index().marks();
+        if let Some(elected) = self.elected.get()
+            && let at = marks.partition_point(|mark| mark.index <= elected.index)
+            && marks[..at].last().is_some_and(|m| m.index == elected.index && !m.is_timed())
+            && marks.get(at).is_none_or(|next| next.unix_ms >= elected.unix_ms)
+        {
+            marks.insert(at, *elected);
+        }
         marks.extend(marks.last().zip(req.now).map(|(last, now)| last.with_stamp(Some(&now))));
         Ok(Coverage::resolve(&marks, req.unix_ms))
     }

@@ -12,7 +12,7 @@ use std::{
     collections::VecDeque,
     mem,
     sync::{Arc, Mutex, MutexGuard},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use tokio::{sync::Notify, time::Instant};
@@ -33,6 +33,9 @@ const DEFAULT_BATCH: usize = 1000;
 
 /// Batches per step when compaction is behind. The task yields to the runtime after each step.
 const CATCH_UP_BATCHES: usize = 64;
+
+/// Least time between checks whether the size in use must be measured.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Number of cached compaction hashes, as in etcd.
 const HASHES_MAX: usize = 10;
@@ -158,6 +161,22 @@ impl Compactions {
         }
     }
 
+    /// Keeps the size in use up to date between compactions, until Raft stops.
+    pub(crate) async fn measure_sizes(self, storage: Storage, raft: Raft) {
+        while !raft.is_stopped() {
+            let next = raft.applied().index() + 1;
+            if self.pending_work() == (None, None) {
+                let snapshot = storage.snapshot();
+                let _guard = snapshot.cancel_on_drop();
+                if off_thread(move || snapshot.measure_live_size()).await != Ok(false) {
+                    // An error means that Raft has stopped.
+                    let _ = raft.applied().wait(next).await;
+                }
+            }
+            tokio::time::sleep(MEASURE_INTERVAL).await;
+        }
+    }
+
     /// Runs one step and returns whether work remains. Removal takes priority over hashing, because
     /// each hash scans all remaining rows and a hash might always be pending.
     async fn step(
@@ -214,8 +233,15 @@ impl Compactions {
         let limit = self.0.settings.compaction_batch_limit;
         let revisions = usize::try_from(limit).ok().filter(|n| *n > 0).unwrap_or(DEFAULT_BATCH);
         let revisions = revisions.saturating_mul(if is_behind { CATCH_UP_BATCHES } else { 1 });
-        let work =
-            move || (no_yield_if(is_behind, || owned.step(&storage, target, revisions)), owned);
+        let work = move || {
+            let step = no_yield_if(is_behind, || owned.step(&storage, target, revisions));
+            // Clients read the size in use right after a physical compaction.
+            if !is_behind && step.as_ref().is_ok_and(|step| !step.more) {
+                // A failed scan is repeated in the background.
+                let _ = storage.snapshot().measure_live_size();
+            }
+            (step, owned)
+        };
         let step;
         (step, *compactor) = off_thread(work).await;
         let step = step?;

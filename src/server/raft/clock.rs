@@ -25,12 +25,14 @@ struct State {
     /// Bounds on the offset of the wall clock from the monotonic clock at the last reading.
     offset_ms: (i64, i64),
     is_suspended: bool,
+    /// Whether other members have ever contradicted this clock.
+    has_drifted: bool,
 }
 
 impl WallClock {
     pub(super) fn new() -> WallClock {
         let clock = Clock { process: rand::random::<u32>().max(1), ..Clock::default() };
-        let state = State { clock, offset_ms: (i64::MIN, i64::MAX), is_suspended: false };
+        let state = State { clock, offset_ms: (i64::MIN, i64::MAX), is_suspended: false, has_drifted: false };
         WallClock { started: Instant::now(), state: Mutex::new(state) }
     }
 
@@ -60,6 +62,17 @@ impl WallClock {
         if reading.clock.is_some_and(|read| read.steps == clock.steps) {
             clock.is_confirmed = is_confirmed;
         }
+    }
+
+    /// Records that other members contradict this clock.
+    pub fn note_drift(&self) {
+        self.lock().has_drifted = true;
+    }
+
+    /// Returns whether the clock is confirmed, or has neither stepped nor been contradicted.
+    pub fn is_plausible(&self) -> bool {
+        let clock = self.now().clock.unwrap_or_default();
+        clock.is_confirmed || clock.steps == 0 && !self.lock().has_drifted
     }
 
     /// Suspends or resumes the clock. Timestamps taken while suspended cover no point in time. Used

@@ -62,6 +62,13 @@ impl RevisionTimeIndex {
         self.lock().iter().rfind(|mark| mark.index <= index).copied()
     }
 
+    /// Returns the first mark at or after `index`, whose time is not before that entry's.
+    pub fn at_or_after(&self, index: u64) -> Option<Mark> {
+        let marks = self.lock();
+        let search = |part: &VecDeque<Mark>| part.get(part.partition_point(|mark| mark.index < index)).copied();
+        search(&marks.older).or_else(|| search(&marks.recent))
+    }
+
     /// Returns an upper bound on the time at which `revision` was written, in Unix ms, if known.
     pub fn time_of(&self, revision: i64) -> Option<i64> {
         let marks = self.lock();

@@ -33,7 +33,7 @@ pub(super) struct Generation {
     files: FileGuard,
     pub(super) families: Families,
     number: u64,
-    accounting: SizeAccounting,
+    pub(super) accounting: SizeAccounting,
     pub(super) key_counts: KeyCountCache,
     pub(super) versions: LatestVersionCache,
     pub(super) backlog: Backlog,

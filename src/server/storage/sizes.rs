@@ -5,6 +5,8 @@
 //! never increases it. The size thus grows by roughly the bytes written, however compressible, and
 //! shrinks on RocksDB compaction: automatic, or forced by [`super::Storage::reclaim`].
 //!
+//! The size in use is measured by a scan after deletions; see [`super::live_size`].
+//!
 //! With 100 keys, a 16 MiB quota fills after 218,000 puts of 8 bytes, 99,500 of 100 bytes or 15,700
 //! of 1,000 bytes. etcd 3.7.3 takes 228,000, 94,000 and 12,700.
 
@@ -15,16 +17,20 @@ use std::{
 
 use rocksdb::{DB, properties};
 
-use super::{Sizes, column_families::Families, tables::Table};
+use super::{Sizes, column_families::Families, live_size::LiveSize, tables::Table};
 
 /// Bytes written between samples of the running totals, which determines the precision.
 const SAMPLE_BYTES: u64 = 4 << 10;
+
+/// Typical value size outside [`Table::Revisions`].
+const SMALL_VALUE_BYTES: u64 = 64;
 
 /// Tracks the size of the memtables and the SST files.
 #[derive(Default)]
 pub(super) struct SizeAccounting {
     history: Mutex<WriteHistory>,
     files: Mutex<Option<(u64, RowStats)>>,
+    pub(super) live: LiveSize,
 }
 
 /// Reads RocksDB properties, aggregated over all column families.
@@ -60,11 +66,18 @@ struct Totals {
 
 impl SizeAccounting {
     pub(super) fn record_write(&self, size: BatchSize) {
-        lock(&self.history).add(size.0);
+        lock(&self.history).add(size.totals);
+        self.live.record_write(size.totals.bytes, size.obsolete_bytes);
     }
 
     pub(super) fn sizes(&self, db: DbStats<'_>) -> Sizes {
-        self.files(db).plus(self.buffered(db)).sizes()
+        let Sizes { on_disk, in_use } = self.files(db).plus(self.buffered(db)).sizes();
+        Sizes { on_disk, in_use: self.live.bytes().unwrap_or(in_use).min(on_disk) }
+    }
+
+    /// Returns whether some file or memtable has a deletion.
+    pub(super) fn has_deletions(&self, db: DbStats<'_>) -> bool {
+        self.files(db).plus(self.buffered(db)).deletions > 0
     }
 
     pub(super) fn rows(&self, db: DbStats<'_>) -> u64 {
@@ -121,7 +134,7 @@ impl RowStats {
         }
     }
 
-    /// Estimates the live size, assuming that each deletion removes one row of average size.
+    /// Estimates the live size until it is measured: each deletion removes a row of average size.
     fn sizes(self) -> Sizes {
         let puts = self.rows.saturating_sub(self.deletions);
         let live = puts.saturating_sub(self.deletions);
@@ -180,15 +193,27 @@ fn interpolate(before: Totals, after: Totals, all: u64) -> Totals {
 
 /// The row count and size of one batch.
 #[derive(Default)]
-pub(super) struct BatchSize(Totals);
+pub(super) struct BatchSize {
+    totals: Totals,
+    /// An estimate of the rows that the batch deletes or overwrites; the maximum if unknown.
+    obsolete_bytes: u64,
+}
 
 impl BatchSize {
     /// Counts a row by its full key. `bytes` is the key plus value length, or 0 for a deletion.
     pub(super) fn add(&mut self, key: &[u8], bytes: usize) {
-        self.0.all += 1;
+        self.totals.all += 1;
         if key.first() != Some(&(Table::Meta as u8)) {
-            self.0.rows += 1;
-            self.0.bytes += bytes as u64;
+            self.totals.rows += 1;
+            self.totals.bytes += bytes as u64;
+            let is_in = |table: Table| key.first() == Some(&(table as u8));
+            let obsolete = match bytes {
+                0 if is_in(Table::Revisions) => u64::MAX,
+                0 => key.len() as u64 + SMALL_VALUE_BYTES,
+                _ if [Table::Leases, Table::Users, Table::Roles].into_iter().any(is_in) => bytes as u64,
+                _ => 0,
+            };
+            self.obsolete_bytes = self.obsolete_bytes.saturating_add(obsolete);
         }
     }
 }

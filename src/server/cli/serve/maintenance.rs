@@ -6,13 +6,14 @@ use crate::{
     config::Config,
     node::{Node, Role, auto_compaction},
 };
+use base::data_dir::DataDir;
 
 /// Returns the enabled tasks. Each runs until it finishes or is dropped.
-pub(super) fn tasks(config: &Config, node: &Node) -> Vec<BoxFuture<'static, ()>> {
+pub(super) fn tasks(config: &Config, node: &Node, dir: &DataDir) -> Vec<BoxFuture<'static, ()>> {
     let mut tasks = Vec::new();
     // A witness has nothing to compact.
     let retention = config.auto_compaction.filter(|_| config.labels.role() != Role::Witness);
-    tasks.extend(retention.map(|policy| auto_compaction::run(node.clone(), policy).boxed()));
+    tasks.extend(retention.map(|policy| auto_compaction::run(node.clone(), policy, dir.state()).boxed()));
     if let megabytes @ 1.. = config.settings.bootstrap_defrag_threshold_megabytes {
         let (quota, bytes) = (node.quota.clone(), megabytes.saturating_mul(1 << 20));
         tasks.push(async move { quota.defragment_at_start(bytes).await }.boxed());

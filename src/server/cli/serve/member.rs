@@ -113,7 +113,7 @@ pub(super) async fn start(
         async move { metrics.count_leader_changes(leader).await }
     };
     listeners.spawn(shutdown.clone().run_until_cancelled_owned(leader_changes));
-    for task in maintenance::tasks(&config, node) {
+    for task in maintenance::tasks(&config, node, &data_dir) {
         listeners.spawn(shutdown.clone().run_until_cancelled_owned(task));
     }
     let clients = ClientServices { config: &config, node, services, metrics };

@@ -1,6 +1,7 @@
 //! Simple tokens: 16 random letters and the index of the log entry that issued the token.
 //!
 //! Each member that applies the entry keeps the token in memory and expires it by its own clock.
+//! It may apply the entry long after the login, so the first use also checks the entry's age.
 //! Memory and log hold only a digest of the letters.
 
 use std::{
@@ -24,6 +25,9 @@ const TOKENS_MAX: usize = 1 << 18;
 
 /// Minimum step by which a token's expiry is extended.
 const RESOLUTION: Duration = Duration::from_secs(1);
+
+/// A lower age may be the difference between two clocks.
+const AGE_MIN: Duration = Duration::from_secs(2);
 
 type Digest = [u8; 32];
 
@@ -73,6 +77,8 @@ type TokenId = (u64, Digest);
 struct Session {
     user: String,
     expiry: Instant,
+    /// Whether it has been used at this member.
+    is_used: bool,
 }
 
 impl Tokens {
@@ -94,13 +100,20 @@ impl Tokens {
         }
     }
 
-    /// Returns the token's user and extends its expiry.
-    pub(super) fn user(&self, token: &Token, now: Instant) -> Option<String> {
+    /// Returns the token's user and extends its expiry. `age` gives a lower bound on the time since
+    /// the login.
+    pub(super) fn user(&self, token: &Token, now: Instant, age: impl FnOnce() -> Duration) -> Option<String> {
         let mut table = self.lock();
         table.remove_expired(now);
         let id = (token.index, token.secret_digest);
         let TokenTable { by_id, by_expiry } = &mut *table;
         let session = by_id.get_mut(&id)?;
+        if !session.is_used && age() >= self.ttl.max(AGE_MIN) {
+            by_expiry.remove(&(session.expiry, id));
+            by_id.remove(&id);
+            return None;
+        }
+        session.is_used = true;
         let until = now + self.ttl;
         if until.duration_since(session.expiry) >= RESOLUTION {
             by_expiry.remove(&(session.expiry, id));
@@ -123,7 +136,7 @@ impl TokenTable {
         {
             self.by_id.remove(&next);
         }
-        self.by_id.insert(id, Session { user, expiry });
+        self.by_id.insert(id, Session { user, expiry, is_used: false });
         self.by_expiry.insert((expiry, id));
     }
 
@@ -154,7 +167,7 @@ mod tests {
     }
 
     fn user(tokens: &Tokens, token: &str, now: Instant) -> Option<String> {
-        tokens.user(&Token::parse(token).unwrap(), now)
+        tokens.user(&Token::parse(token).unwrap(), now, || Duration::ZERO)
     }
 
     #[test]
@@ -186,6 +199,16 @@ mod tests {
         assert_eq!(user(&tokens, "abc.7", at(28)), None);
         assert_eq!(user(&tokens, "abc.7", at(18)), None, "token was removed");
         assert!(tokens.lock().by_expiry.is_empty());
+    }
+
+    #[test]
+    fn token_that_is_applied_after_its_ttl_is_invalid() {
+        let (tokens, now) = (Tokens::new(TTL), Instant::now());
+        let is_valid = |token, age| tokens.user(&Token::parse(token).unwrap(), now, || age).is_some();
+        issue(&tokens, "u", "old", 1, now);
+        issue(&tokens, "u", "new", 2, now);
+        assert!(!is_valid("old.1", TTL) && !is_valid("old.1", Duration::ZERO));
+        assert!(is_valid("new.2", TTL / 2) && is_valid("new.2", TTL));
     }
 
     #[test]

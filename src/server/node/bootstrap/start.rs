@@ -290,9 +290,13 @@ fn store_jobs(
     compactions: Compactions,
     memory: Option<MemoryTuner>,
 ) -> Jobs {
+    // Like the memory budget, this uses real time, which simulated members do not have.
+    let sizes = compactions.clone().measure_sizes(storage.clone(), raft.clone());
+    let sizes = memory.is_some().then(|| sizes.boxed());
     let mut jobs =
         vec![storage.backlog_task().boxed(), compactions.run(storage, raft.clone()).boxed()];
     jobs.extend(memory.map(|tuner| tuner.run(raft.clone()).boxed()));
+    jobs.extend(sizes);
     jobs
 }
 

@@ -76,6 +76,11 @@ impl Quota {
 
     /// Defragments if that would free at least `threshold_bytes`.
     pub async fn defragment_at_start(&self, threshold_bytes: u64) {
+        let snapshot = self.0.storage.snapshot();
+        let _guard = snapshot.cancel_on_drop();
+        if let Err(error) = off_thread(move || snapshot.measure_live_size()).await {
+            warn!(%error, "failed to measure the size in use");
+        }
         let sizes = self.0.storage.sizes();
         if sizes.on_disk.saturating_sub(sizes.in_use) < threshold_bytes {
             info!(

@@ -304,6 +304,7 @@ fn authenticator(
         options: options.credentials.clone(),
         tokens: state.auth.tokens.clone(),
         cache: state.auth.cache.clone(),
+        replayed: raft.log().state().last.map_or(0, |id| id.index),
         storage: storage.clone(),
         raft: raft.clone(),
         proposer: proposer.clone(),
