@@ -81,7 +81,8 @@ pub fn format_field((path, value): &(String, String)) -> String {
 
 /// Formats a key as one line, escaping terminal control characters. Distinct keys differ.
 pub fn key(key: &[u8]) -> String {
-    str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), |text| escape(&text.replace('\\', r"\\")))
+    str::from_utf8(key)
+        .map_or_else(|_| key.escape_ascii().to_string(), |text| escape(&text.replace('\\', r"\\")))
 }
 
 fn truncate(text: &str) -> String {
@@ -96,7 +97,12 @@ pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' => escaped.extend(c.escape_unicode()),
+            '\u{ad}'
+            | '\u{61c}'
+            | '\u{200b}'..='\u{200f}'
+            | '\u{2028}'..='\u{202e}'
+            | '\u{2060}'..='\u{206f}'
+            | '\u{feff}' => escaped.extend(c.escape_unicode()),
             _ if c.is_control() => escaped.extend(c.escape_debug()),
             _ => escaped.push(c),
         }

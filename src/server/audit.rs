@@ -22,7 +22,10 @@ use crate::{
     },
 };
 use base::{
-    proto::{audit::{AuditPosition, AuditRecord, BlameRequest, BlameResponse, KeyBlame}, care::HistoryIdentity},
+    proto::{
+        audit::{AuditPosition, AuditRecord, BlameRequest, BlameResponse, KeyBlame},
+        care::HistoryIdentity,
+    },
     types::{KeyRange, Revision},
 };
 use record::NewRecord;

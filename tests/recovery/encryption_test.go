@@ -4,12 +4,16 @@ package recovery
 
 import (
 	"bytes"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"orrery.invalid/tests/members"
 )
+
+const keyFlag, otherKeysFlag = "--backup-key-file", "--backup-other-key-files"
 
 // rotateKeys replaces the master key and the data keys. Later steps run while the files are rewritten.
 func (w *world) rotateKeys() {
@@ -47,6 +51,36 @@ func (w *world) loseKeyList() {
 func (w *world) expectRestart() {
 	w.restartAll()
 	w.expectCurrent("after a restart of all members")
+}
+
+// rotateBackupKey follows the manual: each member learns the new key before any encrypts with it.
+func (w *world) rotateBackupKey() {
+	key := must(members.WriteSecret(w.dir, fmt.Sprint("key", w.next())))
+	_, known, _ := strings.Cut(w.backup[len(w.backup)-1]+","+key, "=")
+	for _, setting := range [][2]string{{otherKeysFlag, known}, {keyFlag, key}} {
+		for _, m := range w.cluster.Members {
+			m.Set(setting[0], setting[1])
+			m.Process.Stop()
+			w.restart(m)
+		}
+	}
+	w.backup = append(w.backup[:2:2], keyFlag+"="+key, otherKeysFlag+"="+known)
+	w.writeSome()
+}
+
+// expectRestoreWithKeptKeys restores the newest state. As the manual says, earlier backup keys are kept only if
+// `backup verify` fails without them.
+func (w *world) expectRestoreWithKeptKeys() {
+	w.writeSome()
+	history, current := w.history(), w.backup[:3:3]
+	if len(w.backup) > len(current) {
+		if _, ok := w.tool(append([]string{"backup", "verify", "--history=" + history}, current...)...); ok {
+			w.backup = current
+		}
+	}
+	if !w.restore(w.newest()) {
+		violated("the backup cannot be restored with the keys that are left")
+	}
 }
 
 // convertMember decrypts a member for some writes, and starts encrypting it again.

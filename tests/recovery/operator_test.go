@@ -197,6 +197,7 @@ func (w *world) finish() {
 		violated("the backup has lost revision %d within its retention", w.past[w.kept].revision)
 	}
 	w.expectRestart()
+	w.expectRestoreWithKeptKeys()
 	w.expectAudited()
 	w.expectEncrypted()
 	if w.stage == moved {

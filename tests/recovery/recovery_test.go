@@ -51,6 +51,7 @@ var steps = []step{
 
 	{"rotate-keys", 3, nil, (*world).rotateKeys},
 	{"retire-key", 2, nil, (*world).retireKey},
+	{"rotate-backup-key", 1, nil, (*world).rotateBackupKey},
 	{"lose-key-list", 1, nil, (*world).loseKeyList},
 	{"rotate-audit", 2, nil, (*world).rotateAudit},
 	{"convert-member", 1, nil, (*world).convertMember},

@@ -85,7 +85,7 @@ pub(crate) const LOWER: &str = "<";
 /// shared by all.
 pub(crate) const NODE_LAYERS: &str = "\
     leadership queue spans requester peer_rpc health redirect \
-    proposal compaction auto_compaction read audit auth \
+    proposal compaction read auto_compaction audit auth \
     quota encryption memory log_retention snapshot lease version admin_rpc clock integrity \
     membership election recovery migration rate_limit admission region backup status admin \
     diagnosis bootstrap";

@@ -118,12 +118,12 @@ impl ClientCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let check = || {
-        self.verify(certificate, chain, Purpose::Client, now)?;
-        self.allowed.check(certificate)?;
-        if self.name_source == NameSource::Uri {
-            identity::uri(certificate)?;
-        }
-        Ok(ClientCertVerified::assertion())
+            self.verify(certificate, chain, Purpose::Client, now)?;
+            self.allowed.check(certificate)?;
+            if self.name_source == NameSource::Uri {
+                identity::uri(certificate)?;
+            }
+            Ok(ClientCertVerified::assertion())
         };
         check().inspect_err(|_| super::presented::note_rejected(certificate, self.name_source))
     }

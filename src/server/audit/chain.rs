@@ -188,7 +188,9 @@ impl Chain {
             self.lock = lock(&self.to.dir, self.name)?;
         }
         let (mut open, before) = match self.file.take() {
-            Some((open, bytes)) if bytes < FILE_BYTES && open.size() == Some(bytes) => (open, bytes),
+            Some((open, bytes)) if bytes < FILE_BYTES && open.size() == Some(bytes) => {
+                (open, bytes)
+            }
             _ => (self.next_file()?, 0),
         };
         open.file.write_all(&self.pending)?;

@@ -108,7 +108,14 @@ mod tests {
     #[test]
     fn distinct_keys_have_distinct_encodings() {
         let keys: [&[u8]; 8] = [
-            b"\n", br"\n", b"\xff", br"\xff", b"\\\xff", br"\\\xff", "\u{202e}".as_bytes(), br"\u{202e}",
+            b"\n",
+            br"\n",
+            b"\xff",
+            br"\xff",
+            b"\\\xff",
+            br"\\\xff",
+            "\u{202e}".as_bytes(),
+            br"\u{202e}",
         ];
         let texts = keys.map(|key| parse(|line| _ = line.key("key", key)).to_string());
         assert!(texts.iter().all(|text| text.is_ascii()), "{texts:?}");

@@ -57,7 +57,7 @@ impl History {
 
     /// Returns whether an operator has chosen this history over all that `parent` has backed up.
     /// That is not so if `parent` went on afterwards, as production does after a drill.
-    fn replaces(&self, parent: &History) -> bool {
+    pub fn replaces(&self, parent: &History) -> bool {
         let (first, end) = (&self.timelines[0], parent.newest);
         let has_ended = match first.parent_end {
             Some(index) => end.last <= index,

@@ -170,7 +170,8 @@ fn member_json((name, status): &(String, AuditStatus)) -> Value {
 fn row((name, status): &(String, AuditStatus)) -> [String; 5] {
     let AuditStatus { sequence, directory, written, hash, .. } = status.clone();
     let written = if directory.is_empty() { String::new() } else { written.to_string() };
-    let sequence = if status.error == NO_RESPONSE { "unknown".into() } else { sequence.to_string() };
+    let sequence =
+        if status.error == NO_RESPONSE { "unknown".into() } else { sequence.to_string() };
     let cells = [name.clone(), sequence, written, directory, hash];
     cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell })
 }

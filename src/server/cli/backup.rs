@@ -111,7 +111,9 @@ impl Status {
         })?;
         let (members, unchecked) = (response.members, response.unresponsive);
         for name in &unchecked {
-            eprintln!("Warning: {name} does not respond, so its access to the backup is unchecked.");
+            eprintln!(
+                "Warning: {name} does not respond, so its access to the backup is unchecked."
+            );
         }
         let Some((leader, status)) = members.iter().find_map(|m| Some((m, m.backup.as_ref()?)))
         else {

@@ -66,7 +66,13 @@ impl Arguments {
         let (statuses, unresponsive) = (status.members, status.unresponsive);
         let conditions = health::conditions(&cluster, &self.connection, &statuses).await?;
         let alarms = cluster.initial_status.errors;
-        let check = UpgradeCheck { regions: regions.into_inner(), statuses, conditions, alarms, unresponsive };
+        let check = UpgradeCheck {
+            regions: regions.into_inner(),
+            statuses,
+            conditions,
+            alarms,
+            unresponsive,
+        };
         let blockers = check.blockers();
         let mut report = Report::new(self.output.format);
         print(&report.fields(check.report(&blockers), &check.json(&blockers)));

@@ -237,8 +237,8 @@ const ORRERY_FLAGS: &[Flag] = &[
         "Encrypt the data directory with master keys from this file: one per line, the current one \
          first."),
     flag(Security, "encryption-kms", Text, "", Active,
-        "Encrypt the data directory, with the master key of the Kubernetes KMS v2 plugin at \
-         unix:///PATH. Further comma-separated plugins only decrypt."),
+        "Encrypt the data directory with the Kubernetes KMS v2 plugin at unix:///PATH. Further ones \
+         only decrypt."),
     flag(Security, "encrypt-with", Choice(&["auto", "key-file", "kms", "none"]), "auto", Active,
         "Source of the master key: key-file, kms, auto (the KMS if set), or none to decrypt the data \
          directory."),

@@ -42,7 +42,7 @@ Usage:
   orrery audit enable | disable | status | verify
     Record who changes what, and check an audit log.
 
-  orrery encryption status | rotate
+  orrery encryption status | rotate | confirm
     Show which keys the members' files are encrypted with, and replace these keys.
 
   orrery upgrade check

@@ -108,7 +108,10 @@ impl Client {
     }
 
     /// Tells the audit log that the caller observes `keys`, until the result is dropped.
-    pub(crate) async fn note_observer(&self, keys: RangeRequest) -> Option<crate::node::AuditedWatch> {
+    pub(crate) async fn note_observer(
+        &self,
+        keys: RangeRequest,
+    ) -> Option<crate::node::AuditedWatch> {
         let creds = super::credentials::extract(&self.request(()));
         let range = base::types::KeyRange::from_wire(keys.key, keys.range_end);
         self.kv().admission.note_watch(&creds, "Observe", &range).await

@@ -31,7 +31,8 @@ use crate::{
     grpc::{consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status},
     migration::Side,
     node::{
-        self, Admission, AuditedWatch, Node, PresentedCredentials, Reader, RequestRouter, WatchHub, WatchSession,
+        self, Admission, AuditedWatch, Node, PresentedCredentials, Reader, RequestRouter, WatchHub,
+        WatchSession,
     },
 };
 use base::{
@@ -111,9 +112,9 @@ impl watch_server::Watch for Watch {
             let audited = admit_watcher(&admission, &creds, create).await?;
             // A prefix migration may have been applied since the stream was opened.
             if !is_split {
- router.check_local(create)?;
-}
-Ok(audited)
+                router.check_local(create)?;
+            }
+            Ok(audited)
         };
         let triggers = (interval, request.extensions().get::<EndNotice>().cloned());
         let responses = responses((session, split), request.into_inner(), triggers, fill, admit);
@@ -264,7 +265,9 @@ where
 
     async fn request(&mut self, request: WatchRequest) -> Result<(), node::Error> {
         let denied = match &request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => { (self.admit)(create).await.map(|audited| self.audited.pending = audited).err() }
+            Some(RequestUnion::CreateRequest(create)) => {
+                (self.admit)(create).await.map(|audited| self.audited.pending = audited).err()
+            }
             Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => None,
         };
         match (denied, &mut self.split, request.request_union) {

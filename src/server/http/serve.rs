@@ -349,7 +349,11 @@ impl Server {
             tracing::warn!(remote_addr, server_name, error = message, "{REJECTED}");
             if let Some(auditor) = &self.services.auditor {
                 let event = AuditEvent { name: "tls-failed", error: message, ..Default::default() };
-                auditor.record(&Client { certificate: name.map(Into::into), address: addr }, "", event);
+                auditor.record(
+                    &Client { certificate: name.map(Into::into), address: addr },
+                    "",
+                    event,
+                );
             }
         }
     }

@@ -14,14 +14,22 @@ const RUN_BYTES: usize = if cfg!(test) { 16 } else { 16 << 20 };
 const READ_KEYS: usize = if cfg!(test) { 2 } else { 8 };
 
 /// Returns `versions` in the order of their values. Ties keep their order.
-pub(super) fn sort(versions: &[Version], rows: &dyn Rows, descending: bool) -> Result<Vec<Version>, Error> {
+pub(super) fn sort(
+    versions: &[Version],
+    rows: &dyn Rows,
+    descending: bool,
+) -> Result<Vec<Version>, Error> {
     let compare = |a: &Bytes, b: &Bytes| if descending { b.cmp(a) } else { a.cmp(b) };
     let (mut runs, mut parts) = (Vec::new(), versions.chunks(READ_KEYS));
     while parts.len() > 0 {
         let (mut run, mut bytes) = (Vec::new(), 0);
-        while bytes < RUN_BYTES && let Some(part) = parts.next() {
+        while bytes < RUN_BYTES
+            && let Some(part) = parts.next()
+        {
             let revs = Vec::from_iter(part.iter().map(|version| version.rev));
-            for (kv, version) in index::read_all(&revs, rows, Caching::Bypass)?.into_iter().zip(part) {
+            for (kv, version) in
+                index::read_all(&revs, rows, Caching::Bypass)?.into_iter().zip(part)
+            {
                 bytes += size_of_val(&kv) + kv.key.len() + kv.value.len();
                 run.push((kv.value, *version));
             }
@@ -39,11 +47,13 @@ fn merge(
 ) -> Result<Vec<Version>, Error> {
     // The next value of each run, with the run and the position in it. The first in order is last.
     let mut heads: Vec<(Bytes, usize, usize)> = Vec::new();
-    let (mut sorted, mut unread) = (Vec::new(), Vec::from_iter((0..runs.len()).map(|run| (run, 0))));
+    let (mut sorted, mut unread) =
+        (Vec::new(), Vec::from_iter((0..runs.len()).map(|run| (run, 0))));
     loop {
         for (run, at) in unread.drain(..).filter(|(run, at)| *at < runs[*run].len()) {
             let value = runs[run][at].read(rows)?.value;
-            let place = heads.partition_point(|(v, r, _)| compare(v, &value).then(r.cmp(&run)).is_gt());
+            let place =
+                heads.partition_point(|(v, r, _)| compare(v, &value).then(r.cmp(&run)).is_gt());
             heads.insert(place, (value, run, at));
         }
         let Some((_, run, at)) = heads.pop() else { return Ok(sorted) };

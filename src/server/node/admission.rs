@@ -21,8 +21,8 @@ use std::sync::OnceLock;
 
 use crate::{
     node::{
-        AuditedWatch, Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer, PresentedCredentials,
-        Quota, RateLimiter, Reader, RequestRouter, RequiredRole,
+        AuditedWatch, Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer,
+        PresentedCredentials, Quota, RateLimiter, Reader, RequestRouter, RequiredRole,
     },
     state_machine::{Authorizer, AuthzError, Rejection, View},
 };
@@ -144,7 +144,8 @@ impl Admission {
             request.authorize(authz).inspect_err(note)
         };
         let decision = self.authorize(creds, freshness, check).await;
-        let range = || denied.into_inner().flatten().map(|range| *range).or_else(|| request.range());
+        let range =
+            || denied.into_inner().flatten().map(|range| *range).or_else(|| request.range());
         let caller = self.decided(creds, range, decision).await?;
         self.quota.admit(bytes).await?;
         Ok(caller)

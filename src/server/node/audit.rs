@@ -7,10 +7,13 @@ mod events;
 mod open_watches;
 mod writer;
 
-use std::{sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
-}, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
 use tokio::{sync::mpsc, time::timeout};
@@ -169,8 +172,17 @@ impl Auditor {
     pub(super) fn status(&self) -> AuditStatus {
         let sequence = audit::position(&self.0.storage.snapshot()).unwrap_or_default().sequence;
         let config = Some(self.0.members.borrow().audit.clone());
-        let Progress { written, hash, events_hash, errors } = Progress::clone(&self.0.progress.borrow());
+        let Progress { written, hash, events_hash, errors } =
+            Progress::clone(&self.0.progress.borrow());
         let error = Vec::from_iter(errors.into_iter().flatten()).join("; ");
-        AuditStatus { config, sequence, directory: self.0.directory.clone(), written, hash, events_hash, error }
+        AuditStatus {
+            config,
+            sequence,
+            directory: self.0.directory.clone(),
+            written,
+            hash,
+            events_hash,
+            error,
+        }
     }
 }

@@ -3,7 +3,10 @@
 //! The leader's timestamps in the log are the only source of time. Other members can withhold
 //! confirmation of the leader's clock, which makes a time unknown, but they never adjust it.
 
-use std::{sync::{Arc, OnceLock}, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -17,7 +20,8 @@ use crate::{
 use base::{
     proto::{
         care::{
-            ClockRequest, Coverage, CoverageRequest, Mark, ResolveRequest, admin_peer_request::Query,
+            ClockRequest, Coverage, CoverageRequest, Mark, ResolveRequest,
+            admin_peer_request::Query,
         },
         mark::now_ms,
     },

@@ -32,7 +32,12 @@ struct State {
 impl WallClock {
     pub(super) fn new() -> WallClock {
         let clock = Clock { process: rand::random::<u32>().max(1), ..Clock::default() };
-        let state = State { clock, offset_ms: (i64::MIN, i64::MAX), is_suspended: false, has_drifted: false };
+        let state = State {
+            clock,
+            offset_ms: (i64::MIN, i64::MAX),
+            is_suspended: false,
+            has_drifted: false,
+        };
         WallClock { started: Instant::now(), state: Mutex::new(state) }
     }
 

@@ -18,7 +18,11 @@ use super::{
 use crate::storage::Storage;
 use base::{
     log::{self, Entry, EntryKind, Log},
-    proto::{care::Stamp, command::{Command, ForceNewCluster, command::Operation}, mark::now_ms},
+    proto::{
+        care::Stamp,
+        command::{Command, ForceNewCluster, command::Operation},
+        mark::now_ms,
+    },
     types::{LogId, MemberId, Vote},
 };
 

@@ -65,7 +65,9 @@ impl RevisionTimeIndex {
     /// Returns the first mark at or after `index`, whose time is not before that entry's.
     pub fn at_or_after(&self, index: u64) -> Option<Mark> {
         let marks = self.lock();
-        let search = |part: &VecDeque<Mark>| part.get(part.partition_point(|mark| mark.index < index)).copied();
+        let search = |part: &VecDeque<Mark>| {
+            part.get(part.partition_point(|mark| mark.index < index)).copied()
+        };
         search(&marks.older).or_else(|| search(&marks.recent))
     }
 

@@ -210,7 +210,9 @@ impl BatchSize {
             let obsolete = match bytes {
                 0 if is_in(Table::Revisions) => u64::MAX,
                 0 => key.len() as u64 + SMALL_VALUE_BYTES,
-                _ if [Table::Leases, Table::Users, Table::Roles].into_iter().any(is_in) => bytes as u64,
+                _ if [Table::Leases, Table::Users, Table::Roles].into_iter().any(is_in) => {
+                    bytes as u64
+                }
                 _ => 0,
             };
             self.obsolete_bytes = self.obsolete_bytes.saturating_add(obsolete);

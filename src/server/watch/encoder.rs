@@ -16,11 +16,7 @@ use prost::{Message, encoding};
 
 use super::{WatchHub, event_batch::prev_field, watcher::EVENTS_FIELD};
 use crate::{mvcc, storage::off_thread};
-use base::proto::{
-    SharedEvent,
-    etcdserverpb::WatchResponse,
-    mvccpb::Event,
-};
+use base::proto::{SharedEvent, etcdserverpb::WatchResponse, mvccpb::Event};
 
 /// The connection holds two chunks of a stalled stream.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -116,7 +112,11 @@ impl<E: From<EncodeError>> Encoder<E> {
     }
 
     /// Writes the message's prefix and all fields but the events, which come last.
-    fn begin(&mut self, mut response: WatchResponse, chunk: &mut Vec<u8>) -> Result<(), EncodeError> {
+    fn begin(
+        &mut self,
+        mut response: WatchResponse,
+        chunk: &mut Vec<u8>,
+    ) -> Result<(), EncodeError> {
         let bytes = response.encoded_len();
         let length = u32::try_from(bytes).map_err(|_| EncodeError::TooLarge(bytes))?;
         self.events = mem::take(&mut response.events).into();
@@ -166,7 +166,11 @@ impl<E: From<EncodeError> + Unpin> Stream for Encoder<E> {
                 Poll::Ready(result) => self.error = result.err(),
             }
         }
-        Poll::Ready(if chunk.is_empty() { self.error.take().map(Err) } else { Some(Ok(chunk.into())) })
+        Poll::Ready(if chunk.is_empty() {
+            self.error.take().map(Err)
+        } else {
+            Some(Ok(chunk.into()))
+        })
     }
 }
 

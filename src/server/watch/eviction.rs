@@ -154,7 +154,8 @@ mod tests {
     async fn closes_only_streams_that_are_not_read() {
         let hub = MemStore::default().hub();
         let mut idle = hub.evictable(stream::pending().boxed(), || 0);
-        let [mut busy, mut stalled] = [1, 2].map(|n| hub.evictable(stream::repeat(n).boxed(), || 0));
+        let [mut busy, mut stalled] =
+            [1, 2].map(|n| hub.evictable(stream::repeat(n).boxed(), || 0));
         assert_eq!((idle.next().now_or_never(), stalled.next().await), (None, Some(2)));
         sleep(STALL_TIME).await;
         busy.next().await;

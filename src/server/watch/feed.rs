@@ -9,7 +9,10 @@ use std::{
 use tokio::sync::Notify;
 
 use crate::watch::event_batch::SharedBatch;
-use base::{memory::{self, Pressure}, types::Revision};
+use base::{
+    memory::{self, Pressure},
+    types::Revision,
+};
 
 /// Size at which a queue stops growing under high memory pressure.
 const PRESSED_BYTES: usize = 512 << 10;

@@ -214,7 +214,11 @@ async fn brief(connection: &Connection, url: &str) -> Reply {
             // etcd, an earlier release, or a user who is not root.
             Err(status) if is_declined(&status) => {
                 let report = Box::new(etcd::report(connection, url, channel).await?);
-                Ok(if is_denial(status.message()) { Reply::Denied(report) } else { Reply::Brief(report, None) })
+                Ok(if is_denial(status.message()) {
+                    Reply::Denied(report)
+                } else {
+                    Reply::Brief(report, None)
+                })
             }
             Err(status) => Err(rpc_failure(status)),
         }
@@ -236,7 +240,8 @@ async fn brief(connection: &Connection, url: &str) -> Reply {
 }
 
 fn is_denial(error: &str) -> bool {
-    let denials = ["permission denied", "authentication failed", "user name is empty", "user name not found"];
+    let denials =
+        ["permission denied", "authentication failed", "user name is empty", "user name not found"];
     denials.iter().any(|denial| error.contains(&format!("etcdserver: {denial}")))
 }
 

@@ -1,5 +1,7 @@
 //! The memory budget: its flag, and members in cgroups of 256 MiB.
 
+mod limited_paths;
+
 use std::{
     env, fs, io,
     os::unix::fs::PermissionsExt,
@@ -64,7 +66,7 @@ async fn start_in(groups: &[Cgroup], dir: &Path) -> Cluster {
         cluster.set_environment(&[("CGROUP", group.0.to_str().unwrap())]);
         match member {
             // It cannot become ready without a quorum.
-            0 => cluster.spawn(0),
+            0 if groups.len() > 1 => cluster.spawn(0),
             _ => cluster.restart(&[member]).await.unwrap(),
         }
     }

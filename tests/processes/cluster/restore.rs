@@ -78,6 +78,11 @@ async fn drill_in_the_same_store_makes_a_restore_wait_for_a_choice() {
     production.spawn(&[0]);
     production.wait_reason(0, "choose with --restore-history").await;
     assert_eq!(restore(&mut production, &[0], &["--restore=latest", &history]).await.0, "k1 k2");
+
+    // The flag is left set, and no longer names the history with the newest writes.
+    wipe(&mut production, &[0]);
+    production.spawn(&[0]);
+    production.wait_reason(0, "was replaced by").await;
 }
 
 #[tokio::test]

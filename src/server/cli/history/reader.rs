@@ -18,7 +18,10 @@ use crate::{
 };
 use base::{
     proto::{
-        care::{CareStatusRequest, CareStatusResponse, Coverage, MemberCare, ResolveRequest, care_client::CareClient},
+        care::{
+            CareStatusRequest, CareStatusResponse, Coverage, MemberCare, ResolveRequest,
+            care_client::CareClient,
+        },
         connect::Stage,
         etcdserverpb::{
             RangeRequest, RangeResponse, StatusRequest, StatusResponse, kv_client::KvClient,

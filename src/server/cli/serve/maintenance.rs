@@ -13,7 +13,9 @@ pub(super) fn tasks(config: &Config, node: &Node, dir: &DataDir) -> Vec<BoxFutur
     let mut tasks = Vec::new();
     // A witness has nothing to compact.
     let retention = config.auto_compaction.filter(|_| config.labels.role() != Role::Witness);
-    tasks.extend(retention.map(|policy| auto_compaction::run(node.clone(), policy, dir.state()).boxed()));
+    tasks.extend(
+        retention.map(|policy| auto_compaction::run(node.clone(), policy, dir.state()).boxed()),
+    );
     if let megabytes @ 1.. = config.settings.bootstrap_defrag_threshold_megabytes {
         let (quota, bytes) = (node.quota.clone(), megabytes.saturating_mul(1 << 20));
         tasks.push(async move { quota.defragment_at_start(bytes).await }.boxed());

@@ -62,6 +62,15 @@ pub(super) async fn plan(
     let store = stores.source.or(stores.own).context("a restore needs --backup-to")?;
     let (history, all) =
         (History::select_latest(store, history).await?, History::all(store).await?);
+    // The flag may be left over from the restore that created the child.
+    if let Some(child) = all.iter().find(|child| point.is_none() && child.replaces(&history)) {
+        let ([old, new], end) = ([&history, child].map(|h| h.identity.name()), history.newest);
+        bail!(
+            "history {old} was replaced by {new}; choose with --restore-history={new}, or set \
+             --restore={} to omit the writes since then",
+            end.revision
+        );
+    }
     let fallback = Fallback { allow_earlier: false, is_unattended: true };
     ClusterRestore::plan(&history, &all, point, fallback).await.map(Some).map_err(|error| {
         let parent =

@@ -40,8 +40,13 @@ struct Observer {
 
 /// Returns the stream of leaders. As in etcd, it ends without an error if a lookup or watch fails.
 pub(super) fn leaders(queue: Queue) -> impl Stream<Item = Result<LeaderResponse, Status>> {
-    let observer =
-        Observer { queue, state: State::Lookup, values: VecDeque::new(), deposed: false, audited: None };
+    let observer = Observer {
+        queue,
+        state: State::Lookup,
+        values: VecDeque::new(),
+        deposed: false,
+        audited: None,
+    };
     stream::unfold(observer, async |mut observer| {
         let leader = observer.next().await?;
         Some((Ok(leader), observer))

@@ -125,7 +125,14 @@ struct MapMessages {
 
 impl MapMessages {
     fn new(body: Body, transform: Transform) -> MapMessages {
-        MapMessages { body, buffer: BytesMut::new(), transform, pending: None, unchanged: 0, done: false }
+        MapMessages {
+            body,
+            buffer: BytesMut::new(),
+            transform,
+            pending: None,
+            unchanged: 0,
+            done: false,
+        }
     }
 
     /// Returns the next message, or `None` if not all of it has arrived.

@@ -21,8 +21,12 @@ pub(super) fn of_txn(txn: &TxnRequest) -> Vec<RangeRequest> {
     let mut reads = Vec::new();
     for request in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
         match request {
-            Request::RequestRange(range) => reads.extend((!range.count_only).then(|| range.clone())),
-            Request::RequestPut(put) => reads.extend(put.prev_kv.then(|| range(&put.key, &Bytes::new()))),
+            Request::RequestRange(range) => {
+                reads.extend((!range.count_only).then(|| range.clone()))
+            }
+            Request::RequestPut(put) => {
+                reads.extend(put.prev_kv.then(|| range(&put.key, &Bytes::new())))
+            }
             Request::RequestDeleteRange(delete) => reads.extend(of_delete(delete)),
             Request::RequestTxn(txn) => reads.append(&mut of_txn(txn)),
         }

@@ -41,7 +41,8 @@ impl Reply {
         loop {
             let (bytes, mut transcoder) = (self.transcoder.buffered(), self.transcoder);
             let piece;
-            (piece, self.transcoder) = compute::run_sized(bytes, move || (transcoder.next(), transcoder)).await;
+            (piece, self.transcoder) =
+                compute::run_sized(bytes, move || (transcoder.next(), transcoder)).await;
             let malformed = |_| GatewayError::new(Code::Internal, "failed to decode response");
             if let Some(piece) = piece.map_err(malformed)? {
                 return Ok(Some((piece, self)));
@@ -80,7 +81,9 @@ impl HttpBody for Sliced {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if self.rest.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
-                Some(Ok(frame)) if frame.is_data() => self.rest = frame.into_data().unwrap_or_default(),
+                Some(Ok(frame)) if frame.is_data() => {
+                    self.rest = frame.into_data().unwrap_or_default()
+                }
                 other => return Poll::Ready(other),
             }
         }

@@ -159,7 +159,11 @@ fn field_header(input: &[u8]) -> Option<(u32, usize, usize)> {
     Some((number, input.len() - rest.len(), length))
 }
 
-fn convert(desc: &MessageDescriptor, message: BytesMut, output: &mut Vec<u8>) -> Result<(), Malformed> {
+fn convert(
+    desc: &MessageDescriptor,
+    message: BytesMut,
+    output: &mut Vec<u8>,
+) -> Result<(), Malformed> {
     let json = Json::decode(desc, message.freeze()).ok_or(Malformed)?;
     serde_json::to_writer(output, &json).map_err(|_| Malformed)
 }

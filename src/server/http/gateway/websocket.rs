@@ -93,9 +93,8 @@ async fn relay(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
     let send = async {
         let mut lines = gateway.handle(call).await.into_body().into_data_stream();
         while let Some((line, _memory)) = whole_line::next(&mut lines).await {
-            let text = compute::run_sized(line.len(), move || {
-                String::from_utf8(line).unwrap_or_default()
-            });
+            let text =
+                compute::run_sized(line.len(), move || String::from_utf8(line).unwrap_or_default());
             if sink.send(Message::Text(text.await.into())).await.is_err() {
                 return;
             }

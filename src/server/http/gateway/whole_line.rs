@@ -22,7 +22,9 @@ pub(super) struct Held(usize);
 /// an error line instead, and ends the body.
 pub(super) async fn next(body: &mut BodyDataStream) -> Option<(Vec<u8>, Held)> {
     let (mut line, mut held) = (Vec::new(), Held(0));
-    while !line.ends_with(b"\n") && let Some(piece) = body.next().await {
+    while !line.ends_with(b"\n")
+        && let Some(piece) = body.next().await
+    {
         let piece = piece.ok()?;
         line.extend_from_slice(&piece);
         held.0 += piece.len();

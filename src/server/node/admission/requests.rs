@@ -123,7 +123,8 @@ impl Admissible for TxnRequest {
 
     fn denied_range(&self, authz: Authorizer<'_>) -> Option<KeyRange> {
         let mut compares = self.compare.iter();
-        if let Some(c) = compares.find(|c| authz.keys(Access::Read, &c.key, &c.range_end).is_err()) {
+        if let Some(c) = compares.find(|c| authz.keys(Access::Read, &c.key, &c.range_end).is_err())
+        {
             return Some(KeyRange::from_wire(c.key.clone(), c.range_end.clone()));
         }
         self.success.iter().chain(&self.failure).find_map(|op| match op.request.as_ref()? {

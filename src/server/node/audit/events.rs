@@ -38,7 +38,11 @@ struct Round {
 }
 
 /// Writes the events until the log is closed.
-pub(super) async fn run(auditor: &Auditor, deps: &AuditDeps, mut queue: mpsc::Receiver<QueuedEvent>) {
+pub(super) async fn run(
+    auditor: &Auditor,
+    deps: &AuditDeps,
+    mut queue: mpsc::Receiver<QueuedEvent>,
+) {
     let Some(to) = &deps.destination else { return };
     let (mut members, closing) = (deps.members.clone(), &auditor.0.closing);
     let (mut chain, mut events, mut is_first) = (None, Vec::new(), true);

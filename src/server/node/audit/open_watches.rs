@@ -68,7 +68,8 @@ impl Auditor {
         }
         state.settings = settings.clone();
         let event = |watch: &mut OpenWatch| {
-            let (event, origin) = (watch.update(settings)?, self.origin(&watch.client, &watch.user));
+            let (event, origin) =
+                (watch.update(settings)?, self.origin(&watch.client, &watch.user));
             Some(QueuedEvent { unix_ms: now_ms(), origin, event })
         };
         state.watches.values_mut().filter_map(event).collect()

@@ -10,11 +10,7 @@ use tracing::{info, warn};
 
 use super::{AuditDeps, Auditor, QueuedEvent, events};
 use crate::{
-    audit::{
-        self, CHANGES, EVENTS,
-        chain::Chain,
-        export::Exporter,
-    },
+    audit::{self, CHANGES, EVENTS, chain::Chain, export::Exporter},
     membership::history,
     mvcc,
     node::Freshness,

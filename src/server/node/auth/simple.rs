@@ -102,7 +102,12 @@ impl Tokens {
 
     /// Returns the token's user and extends its expiry. `age` gives a lower bound on the time since
     /// the login.
-    pub(super) fn user(&self, token: &Token, now: Instant, age: impl FnOnce() -> Duration) -> Option<String> {
+    pub(super) fn user(
+        &self,
+        token: &Token,
+        now: Instant,
+        age: impl FnOnce() -> Duration,
+    ) -> Option<String> {
         let mut table = self.lock();
         table.remove_expired(now);
         let id = (token.index, token.secret_digest);
@@ -204,7 +209,8 @@ mod tests {
     #[test]
     fn token_that_is_applied_after_its_ttl_is_invalid() {
         let (tokens, now) = (Tokens::new(TTL), Instant::now());
-        let is_valid = |token, age| tokens.user(&Token::parse(token).unwrap(), now, || age).is_some();
+        let is_valid =
+            |token, age| tokens.user(&Token::parse(token).unwrap(), now, || age).is_some();
         issue(&tokens, "u", "old", 1, now);
         issue(&tokens, "u", "new", 2, now);
         assert!(!is_valid("old.1", TTL) && !is_valid("old.1", Duration::ZERO));

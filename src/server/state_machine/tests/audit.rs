@@ -309,5 +309,8 @@ fn export_recognizes_another_history_whose_records_are_compacted() {
         machine.export(&dir)
     });
     assert_eq!(events(&lines), "change:1 change:2 reset:0 change:1 gap:3 change:4 change:5");
-    assert_eq!([&lines[1]["history"], &lines[2]["history"]], [1, 2].map(audit::history_name).each_ref());
+    assert_eq!(
+        [&lines[1]["history"], &lines[2]["history"]],
+        [1, 2].map(audit::history_name).each_ref()
+    );
 }

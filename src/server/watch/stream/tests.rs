@@ -265,8 +265,8 @@ fn history_response_limits_revision_count() {
     h.watch("a", |create| (create.range_end, create.start_revision) = ("z".into(), 2));
     h.check(&[
         "0 @6 created",
-        "0 @6 +a=1/2 +b=1/2 +a=2/3 +b=2/3",
-        "0 @6 +a=3/4 +b=3/4 +a=4/5 +b=4/5",
+        "0 @3 +a=1/2 +b=1/2 +a=2/3 +b=2/3",
+        "0 @5 +a=3/4 +b=3/4 +a=4/5 +b=4/5",
         "0 @6 +a=5/6 +b=5/6",
     ]);
 }
@@ -319,10 +319,10 @@ fn buffer_limit_loses_no_events() {
     h.check(&[
         "0 @4 created",
         "1 @4 created",
-        "0 @4 +k=a/2",
-        "1 @4 +k=a/2",
-        "0 @4 +k=b/3",
-        "1 @4 +k=b/3",
+        "0 @2 +k=a/2",
+        "1 @2 +k=a/2",
+        "0 @3 +k=b/3",
+        "1 @3 +k=b/3",
         "0 @4 +k=c/4",
         "1 @4 +k=c/4",
     ]);
@@ -345,7 +345,7 @@ fn prev_kv_size_bounds_history_read() {
     let was = |key: &str, revision: i64| format!(" +{key}=/{revision}(was {large})");
     h.check(&[
         "0 @7 created",
-        &format!("0 @7{}{}", was("a", 5), was("b", 6)),
+        &format!("0 @6{}{}", was("a", 5), was("b", 6)),
         &format!("0 @7{}", was("c", 7)),
     ]);
 }
