@@ -186,6 +186,9 @@ fn resume(
     }
 }
 
+/// A comparison with this is fast even in a build without optimization.
+static ZEROS: [u8; 4096] = [0; 4096];
+
 /// Scans past the last valid record for a sync mark with a higher durable offset. Such a mark
 /// proves that corruption, not a torn write, broke the chain.
 fn scan_remainder(segment: &Segment, header: &Header, tail: &Tail) -> Result<Remainder, Error> {
@@ -193,7 +196,7 @@ fn scan_remainder(segment: &Segment, header: &Header, tail: &Tail) -> Result<Rem
     let (mut offset, mut rest) = (tail.end.offset, Remainder::Zeros);
     while offset < header.capacity {
         let bytes = window.get(offset, WINDOW_BYTES)?;
-        if bytes.iter().fold(0, |any, byte| any | byte) != 0 {
+        if bytes.chunks(ZEROS.len()).any(|part| part != &ZEROS[..part.len()]) {
             rest = Remainder::Garbage;
             let was_synced = record::find_marks(&bytes, offset, header.salt)
                 .any(|mark| mark.durable > tail.end.offset);
