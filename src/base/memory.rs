@@ -11,9 +11,14 @@ use std::{
 };
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| AtomicUsize::new(to_usize(read_limit())));
-static BUDGET: AtomicUsize = AtomicUsize::new(usize::MAX);
 static FIXED_BUDGET: AtomicUsize = AtomicUsize::new(usize::MAX);
 static EVENT_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// For large requests, which are copied several times until they are applied.
+pub static REQUESTS: Pool = Pool { divisor: 8, used: AtomicUsize::new(0) };
+
+/// For the parts of large responses that are held until a client has read them.
+pub static RESPONSES: Pool = Pool { divisor: 4, used: AtomicUsize::new(0) };
 
 /// Memory of a watch event without its keys and values, in bytes.
 const EVENT_OVERHEAD: usize = 300;
@@ -28,6 +33,17 @@ pub enum Pressure {
     Full,
 }
 
+/// A share of the memory limit.
+#[derive(Debug)]
+pub struct Pool {
+    divisor: usize,
+    used: AtomicUsize,
+}
+
+/// Bytes of a [`Pool`], which are returned on drop.
+#[derive(Debug)]
+pub struct Reservation(&'static Pool, usize);
+
 /// Counts the memory of watch events until it is dropped.
 #[derive(Debug, Default)]
 pub struct EventMemory(usize);
@@ -37,11 +53,10 @@ pub fn read_limit() -> Option<u64> {
     limit::read(Path::new("/"))
 }
 
-/// Records the current limit and the member's memory budget, which a flag may have fixed.
-pub fn configure(limit: Option<u64>, budget: u64, is_fixed: bool) {
+/// Records the current limit, and the memory budget if a flag has fixed it.
+pub fn configure(limit: Option<u64>, fixed_budget: Option<u64>) {
     LIMIT.store(to_usize(limit), Relaxed);
-    BUDGET.store(to_usize(Some(budget)), Relaxed);
-    FIXED_BUDGET.store(to_usize(is_fixed.then_some(budget)), Relaxed);
+    FIXED_BUDGET.store(to_usize(fixed_budget), Relaxed);
 }
 
 /// Returns the size in bytes within which the process should stay: its limit, or the one that
@@ -64,8 +79,23 @@ pub fn revision_events_max() -> usize {
 pub fn pressure() -> Pressure {
     match EVENT_BYTES.load(Relaxed).saturating_mul(4) {
         bytes if bytes > target() => Pressure::Full,
-        bytes if bytes > BUDGET.load(Relaxed) => Pressure::High,
+        bytes if bytes > target() / 4 => Pressure::High,
         _ => Pressure::Low,
+    }
+}
+
+impl Pool {
+    /// Reserves `bytes`, or returns `None` if the pool lacks them.
+    pub fn reserve(&'static self, bytes: usize) -> Option<Reservation> {
+        let size = LIMIT.load(Relaxed) / self.divisor;
+        let add = |used: usize| used.checked_add(bytes).filter(|total| *total <= size);
+        self.used.fetch_update(Relaxed, Relaxed, add).ok().map(|_| Reservation(self, bytes))
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.0.used.fetch_sub(self.1, Relaxed);
     }
 }
 

@@ -67,7 +67,7 @@ pub enum Error {
     #[error("{0} is corrupt")]
     Corrupt(String),
     #[error(
-        "{0} was encrypted with another key than the one in --backup-key-file; after a rotation, add it with --backup-other-key-files"
+        "{0} was encrypted with another key than the one in --backup-key-file; after a rotation, add it with --backup-other-key-files; if it is lost, back up to a new path"
     )]
     WrongKey(String),
     #[error("{0} was written by a newer release")]

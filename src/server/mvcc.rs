@@ -175,6 +175,24 @@ impl View {
         history::history(&self.snapshot, self.head, ranges, from, max_bytes)
     }
 
+    /// Like [`View::history`], with limits on the bytes and on the events of one revision.
+    ///
+    /// # Errors
+    /// Also fails with [`Error::TOO_LARGE`] at a revision with more events.
+    pub fn bounded_history(
+        &self,
+        ranges: &[KeyRange],
+        from: Revision,
+        limits: (usize, usize),
+    ) -> Result<(Vec<Change>, Revision), Error> {
+        history::bounded(&self.snapshot, self.head, ranges, from, limits)
+    }
+
+    /// Returns another view of the same state.
+    pub fn share(&self) -> View {
+        View { snapshot: self.snapshot.share(), head: self.head }
+    }
+
     /// Returns a page of the versions of `key` older than `before`, newest first, back to the
     /// version live at the compact revision. A tombstone has only its key and revision set.
     pub fn versions(&self, key: &Bytes, before: Option<Revision>) -> Result<Vec<KeyValue>, Error> {

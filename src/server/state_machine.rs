@@ -19,6 +19,7 @@ mod recovery;
 mod region;
 pub(crate) mod region_policy;
 mod txn;
+mod unread;
 mod version;
 mod view;
 
@@ -175,6 +176,8 @@ pub struct StateMachine {
     accounting: Accounting,
     auditing: Auditing,
     cache: AuthCache,
+    /// If set, only the replies to the process with this epoch have the results of their reads.
+    pub reader: Option<u64>,
 }
 
 /// The reason a command was not applied.
@@ -201,7 +204,23 @@ impl StateMachine {
         let auditing = Auditing::read(&snapshot)?;
         drop(snapshot);
         cache.set(rules.clone());
-        Ok(Self { storage, position, head, alarms, rules, standby, accounting, auditing, cache })
+        Ok(Self {
+            storage,
+            position,
+            head,
+            alarms,
+            rules,
+            standby,
+            accounting,
+            auditing,
+            cache,
+            reader: None,
+        })
+    }
+
+    /// Sets [`StateMachine::reader`].
+    pub fn read_by(self, reader: Option<u64>) -> StateMachine {
+        StateMachine { reader, ..self }
     }
 
     pub fn position(&self) -> &Position {
@@ -273,6 +292,7 @@ impl StateMachine {
                         standby: &mut standby,
                         accounting: &mut accounting,
                         index: entry.id.index,
+                        is_awaited: self.reader.is_none_or(|epoch| epoch == command.proposer_epoch),
                     };
                     let apply = || auditing.apply(state, command);
                     let (effects, draft) = metering::measure(meter.as_ref(), apply)?;
@@ -293,9 +313,7 @@ impl StateMachine {
         accounting.store(&mut batch, head);
         auditing.store(&mut batch, &self.auditing);
         batch.put_applied(last);
-        if let Some((id, members)) = &membership {
-            batch.put_membership(*id, members);
-        }
+        membership.iter().for_each(|(id, members)| batch.put_membership(*id, members));
         let new_rules = (!Arc::ptr_eq(&rules, &self.rules)).then_some(rules);
         if new_rules.is_some() {
             self.cache.invalidate();

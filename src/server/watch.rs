@@ -28,6 +28,7 @@ mod key_index;
 #[cfg(test)]
 pub(crate) mod memory;
 mod metering;
+mod pinned_view;
 mod registry;
 mod responses;
 mod retained;

@@ -66,6 +66,13 @@ impl Arguments {
 async fn contents(target: &Target) -> Result<Vec<(String, String)>, Failure> {
     let collect::Collected { observation, mut endpoints } = collect::collect(target).await?;
     let health = observation.assess();
+    for member in health.members.iter().filter(|member| member.release.is_none()) {
+        eprintln!("Warning: the bundle has no report of {}.", member.name);
+    }
+    let is_omission = |code| ["checks-skipped", "no-member"].contains(&code);
+    for finding in health.findings.iter().filter(|finding| is_omission(finding.code)) {
+        eprintln!("Warning: {}", finding.message);
+    }
     let mut files = vec![
         ("status.txt".to_owned(), screen::render(&health, true)),
         ("status.json".to_owned(), format!("{:#}\n", serde_json::json!(health))),

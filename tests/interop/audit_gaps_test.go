@@ -32,6 +32,10 @@ func TestRotatedAuditLogVerifiesFromItsFirstLine(t *testing.T) {
 	}
 	run(t, "gzip", must(filepath.Glob(m.Argument("--audit-log-dir")+"/*.1"))...)
 	contains(t, a.verified(), "changes: lines 1 to ")
+	files := must(filepath.Glob(m.Argument("--audit-log-dir") + "/changes-*.gz"))
+	check(t, os.Remove(files[len(files)-1]))
+	_, err := members.Tool{Binary: m.Path}.Do("audit", "verify", m.Argument("--audit-log-dir"))
+	contains(t, fmt.Sprint(err), "cut off")
 }
 
 func TestWatchesThatWereOpenAreAudited(t *testing.T) {
@@ -63,7 +67,7 @@ func TestStopWritesAllEventsAndACrashIsRecorded(t *testing.T) {
 	m.Kill()
 	a.restart(0)
 	a.logs("events", `"interrupted"`)
-	expect(t, "crashes", strings.Count(a.verified(), "did not stop in order"), 1)
+	expect(t, "crashes", strings.Count(a.verified(), "no orderly stop"), 1)
 }
 
 func TestHistoryWithoutAuditingIsReported(t *testing.T) {

@@ -191,9 +191,11 @@ async fn bundle_has_no_secret_and_needs_no_quorum() {
     let endpoint = listed.cluster.endpoint(0);
     let with = |user| ["--endpoints", &*endpoint, "--user", user];
     shows(&with("root:planted-password"), 0, &["Backup: revision 2"]).await;
-    let limited = shows(&with("ann:planted-password"), 0, &["API 3."]).await;
+    let limited = shows(&with("ann:planted-password"), 1, &["API 3.", "not checked"]).await;
     assert!(!limited.contains("Backup"), "{limited}");
-    shows(&with("root:wrong"), 2, &["access is denied"]).await;
+    let denied = orrery(&[&["status"], &with("root:wrong")[..]].concat());
+    assert_eq!(denied.status.code(), Some(3));
+    assert!(String::from_utf8_lossy(&denied.stderr).contains("access is denied"), "{denied:?}");
 
     listed.cluster.kill(&[1, 2]);
     shows(&with("root:planted-password"), 2, &["The quorum is lost", "`orrery recover`"]).await;

@@ -35,7 +35,7 @@ pub(crate) const LAYERS: &[(&str, &str)] = &[
     ("key_store", "storage data_dir encryption fs network small_file proto dependency"),
     ("membership", CORE_PART),
     ("lease", CORE_PART),
-    ("mvcc", "storage types proto memory"),
+    ("mvcc", CORE_PART),
     ("auth", CORE_PART),
     ("alarm", CORE_PART),
     ("migration", CORE_PART),

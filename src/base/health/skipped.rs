@@ -24,5 +24,10 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let is_limited = |m: &ClusterMember<'_>| m.report.is_some_and(|report| report.care.is_none());
     let silent = finding(&is_silent, Warning, "Add it to `--endpoints`, or raise `--timeout`.");
     let limited = finding(&is_limited, Note, "etcd and releases before 0.2.0 do not report them.");
-    silent.into_iter().chain(limited).collect()
+    let unchecked_keys = cluster.reporting().filter_map(|(member, report)| {
+        let is_unchecked = report.care.as_ref()?.encryption.as_ref()?.check_age_ms.is_none();
+        let message = format!("The release of {} does not check its stored keys.", member.name);
+        is_unchecked.then(|| Finding::new(Note, "checks-skipped", message, "Upgrade it."))
+    });
+    silent.into_iter().chain(limited).chain(unchecked_keys).collect()
 }

@@ -1,6 +1,7 @@
 //! A watch event that is stored and encoded once, and shared by all watchers.
 
 use std::{
+    any::Any,
     fmt,
     ops::Deref,
     sync::{Arc, OnceLock},
@@ -22,9 +23,11 @@ use crate::memory::EventMemory;
 #[derive(Clone, Default)]
 pub struct SharedEvent {
     inner: Arc<Inner>,
-    /// Encoded size of a `prev_kv` field that the sender must read and append.
-    deferred_bytes: usize,
+    /// The encoded size of a `prev_kv` field that the sender must append, and where to read it.
+    deferred: Option<Arc<(usize, Source)>>,
 }
+
+type Source = Arc<dyn Any + Send + Sync>;
 
 #[derive(Default)]
 struct Inner {
@@ -39,18 +42,23 @@ impl SharedEvent {
         let sizes = event.kv.iter().chain(&event.prev_kv).map(|kv| kv.key.len() + kv.value.len());
         let _memory = EventMemory::new(1, sizes.sum());
         let inner = Arc::new(Inner { event, encoded: OnceLock::new(), _memory });
-        SharedEvent { inner, deferred_bytes: 0 }
+        SharedEvent { inner, deferred: None }
     }
 
     /// Returns this event with a `prev_kv` field of `bytes` that is not in memory. Its size counts
     /// as part of the event, so it must be sent as [`SharedEvent::encoded`] followed by that field.
-    pub fn with_deferred(&self, bytes: usize) -> SharedEvent {
-        SharedEvent { inner: self.inner.clone(), deferred_bytes: bytes }
+    pub fn with_deferred(&self, bytes: usize, source: Source) -> SharedEvent {
+        SharedEvent { inner: self.inner.clone(), deferred: Some(Arc::new((bytes, source))) }
     }
 
     /// Returns the size given to [`SharedEvent::with_deferred`], or 0.
     pub fn deferred_bytes(&self) -> usize {
-        self.deferred_bytes
+        self.deferred.as_ref().map_or(0, |deferred| deferred.0)
+    }
+
+    /// Returns the source given to [`SharedEvent::with_deferred`].
+    pub fn source<T: Any>(&self) -> Option<&T> {
+        self.deferred.as_ref()?.1.downcast_ref()
     }
 
     /// Returns the encoding without a deferred field.
@@ -81,7 +89,7 @@ impl PartialEq for SharedEvent {
 
 impl Message for SharedEvent {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        debug_assert_eq!(self.deferred_bytes, 0);
+        debug_assert_eq!(self.deferred_bytes(), 0);
         buf.put_slice(self.encoded());
     }
 
@@ -100,7 +108,7 @@ impl Message for SharedEvent {
     }
 
     fn encoded_len(&self) -> usize {
-        self.encoded().len() + self.deferred_bytes
+        self.encoded().len() + self.deferred_bytes()
     }
 
     fn clear(&mut self) {

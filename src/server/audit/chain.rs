@@ -209,11 +209,13 @@ impl Chain {
     fn next_file(&self) -> io::Result<OpenFile> {
         let (dir, mut bytes) = (&self.to.dir, FILE_BYTES);
         // The last file is always kept, since it has the position until the new one has a line.
-        for (age, (_, path)) in files(dir, self.name)?.into_iter().rev().enumerate() {
+        for (age, (_, path)) in all_files(dir, self.name)?.into_iter().rev().enumerate() {
             // It may have been rotated since the listing.
             let Ok(size) = fs::metadata(&path).map(|file| file.len()) else { continue };
             bytes += size;
-            if size == 0 || age > 0 && (1..bytes).contains(&self.to.bytes_max) {
+            // An empty rotated file is being compressed.
+            if size == 0 && !is_rotated(&path) || age > 0 && (1..bytes).contains(&self.to.bytes_max)
+            {
                 fs::remove_file(&path)?;
             }
         }
@@ -247,14 +249,41 @@ pub fn parse_name(path: &Path) -> Option<(&str, u64, &str)> {
     Some((stream, number.parse().ok()?, suffix))
 }
 
+fn is_rotated(path: &Path) -> bool {
+    parse_name(path).is_some_and(|(.., suffix)| !suffix.is_empty())
+}
+
+/// Returns whether `suffix` is what logrotate appends: a number or date, and a compressor's name.
+fn is_rotation(suffix: &str) -> bool {
+    suffix.split(['.', '-', '_']).all(|part| {
+        ["", "jsonl", "gz", "bz2", "xz", "zst"].contains(&part)
+            || part.starts_with(|c: char| c.is_ascii_digit())
+    })
+}
+
+/// Returns the number of the last line that the member has written to the stream, if it is noted.
+pub fn last_written(dir: &Path, name: &str) -> Option<u64> {
+    let copy = fs::read(lock_path(dir, name)).ok()?;
+    let line: Value = serde_json::from_slice(copy.split(|byte| *byte == b'\n').next()?).ok()?;
+    line["line"].as_u64()
+}
+
 /// Returns the unrotated files of the stream `name` with their first line numbers, in order.
 ///
 /// # Errors
 /// Fails if the directory cannot be read.
 pub fn files(dir: &Path, name: &str) -> io::Result<Vec<(u64, PathBuf)>> {
+    Ok(all_files(dir, name)?.into_iter().filter(|(_, path)| !is_rotated(path)).collect())
+}
+
+/// Like [`files`], including the rotated ones.
+///
+/// # Errors
+/// Fails if the directory cannot be read.
+pub fn all_files(dir: &Path, name: &str) -> io::Result<Vec<(u64, PathBuf)>> {
     let first_line = |path: &Path| {
         let (stream, line, suffix) = parse_name(path)?;
-        (stream == name && suffix.is_empty()).then_some(line)
+        (stream == name && is_rotation(suffix)).then_some(line)
     };
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -344,7 +373,11 @@ mod tests {
             let mut chain = Chain::open(&to, "a").unwrap().0;
             chain.append(|line| _ = line.text("text", &"x".repeat(FILE_BYTES as usize)));
             chain.sync().unwrap();
+            if let [(1, first)] = &files(&to.dir, "a").unwrap()[..] {
+                fs::rename(first, first.with_added_extension("1")).unwrap();
+            }
         }
+        assert_eq!(all_files(&to.dir, "a").unwrap().len(), 3);
         assert_eq!(verified_lines(&to), (3, 5));
     }
 }

@@ -117,7 +117,7 @@ impl Verifier {
                 stream.gaps.push(format!("line {number}: {count} events were dropped"))
             }
             ("interrupted", ..) => stream.gaps.push(format!(
-                "line {number}: the member did not stop in order; its last events may be missing"
+                "line {number}: no orderly stop is recorded; earlier events may be missing"
             )),
             ("reset", ..) => stream.gaps.push(format!("line {number}: another history begins")),
             _ => {}

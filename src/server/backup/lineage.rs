@@ -1,9 +1,11 @@
 //! Relations between histories: which one an unattended restore may take, and which revisions
 //! their clients have seen.
 
+use sha2::{Digest, Sha256};
+
 use super::{BackupStore, Error, History, HistoryFilter, history::describe_all};
 use crate::state_machine::REVISION_BUMP;
-use base::proto::care::{HistoryIdentity, history_identity::Origin};
+use base::proto::care::history_identity::Origin;
 
 impl History {
     /// Returns the history that `id` names, or else the only one that no other has replaced.
@@ -12,6 +14,7 @@ impl History {
     /// Fails with [`Error::NotFound`], listing the candidates, unless there is exactly one.
     pub async fn select_latest(store: &BackupStore, id: Option<u64>) -> Result<History, Error> {
         let all = History::list(store, &HistoryFilter::default()).await?;
+        let id = id.or_else(|| Some(all.iter().find(|h| h.replaces_all(&all))?.identity.id));
         let is_candidate = |history: &&History| match id {
             Some(id) => history.identity.id == id,
             None => !all.iter().any(|child| child.replaces(history)),
@@ -30,19 +33,19 @@ impl History {
         )))
     }
 
-    /// Returns the last index in the backup of the parent of `child`, if `store` has that.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be listed.
-    pub async fn parent_end(
-        store: &BackupStore,
-        child: &HistoryIdentity,
-    ) -> Result<Option<u64>, Error> {
-        if child.parent == 0 {
-            return Ok(None);
-        }
-        let all = History::all(store).await?;
-        Ok(all.iter().find(|h| h.identity.id == child.parent).map(|parent| parent.newest.last))
+    /// Returns a digest of where `histories` end, in any order. It is stored, and must not change.
+    pub fn ends_digest<'a>(histories: impl IntoIterator<Item = &'a History>) -> u64 {
+        let digest = |history: &History| {
+            let end = [history.identity.id, history.newest.last].map(u64::to_be_bytes).concat();
+            u64::from_be_bytes(*Sha256::digest(end).first_chunk().expect("it has 32 bytes"))
+        };
+        histories.into_iter().map(digest).fold(0, u64::wrapping_add)
+    }
+
+    /// Returns whether this history was restored beside the rest of `all`, and none has changed.
+    fn replaces_all(&self, all: &[History]) -> bool {
+        let others = all.iter().filter(|other| other.identity.id != self.identity.id);
+        self.newest.last > 0 && self.identity.backup_ends == History::ends_digest(others)
     }
 
     /// Returns the amount by which `revision` must rise to exceed all revisions of `histories` by
@@ -59,11 +62,11 @@ impl History {
     /// That is not so if `parent` went on afterwards, as production does after a drill.
     pub fn replaces(&self, parent: &History) -> bool {
         let (first, end) = (&self.timelines[0], parent.newest);
-        let has_ended = match first.parent_end {
-            Some(index) => end.last <= index,
-            None => end.revision <= self.identity.revision && end.unix_ms <= first.start_ms,
+        let has_ended = match self.identity.parent_end {
+            0 => end.revision <= self.identity.revision && end.unix_ms <= first.start_ms,
+            index => end.last <= index,
         };
-        let is_chosen = matches!(self.identity.origin(), Origin::Restore | Origin::ForcedRecovery);
+        let is_chosen = self.identity.origin() == Origin::Restore && self.newest.last > 0;
         self.continues(parent)
             || self.identity.parent == parent.identity.id && is_chosen && has_ended
     }

@@ -68,17 +68,12 @@ impl fmt::Display for ObjectName {
     }
 }
 
-/// Encodes an identity as a unique name, so that histories can be listed without the key. Earlier
-/// releases ignore `parent_end`.
-pub(super) fn for_history(history: &HistoryIdentity, parent_end: Option<u64>) -> String {
-    let HistoryIdentity { id, origin, parent, revision, index } = history;
+/// Encodes an identity as a unique name, so that histories can be listed without the key.
+pub(super) fn for_history(history: &HistoryIdentity) -> String {
+    let HistoryIdentity { id, origin, parent, revision, index, parent_end, backup_ends } = history;
+    // Earlier releases ignore what follows the random number.
     format!("{id:016x}-o{origin}-p{parent:016x}-r{revision}-i{index}-{}", rand::random::<u32>())
-        + &parent_end.map(|index| format!("-e{index}")).unwrap_or_default()
-}
-
-/// Returns the `parent_end` in a name from [`for_history`].
-pub(super) fn parse_parent_end(text: &str) -> Option<u64> {
-    text.split('-').nth(6)?.strip_prefix('e')?.parse().ok()
+        + &format!("-e{parent_end}-a{backup_ends}")
 }
 
 /// Returns `None` for foreign objects.
@@ -91,6 +86,8 @@ pub(super) fn parse_history(text: &str) -> Option<HistoryIdentity> {
         parent: u64::from_str_radix(next("p")?, 16).ok()?,
         revision: next("r")?.parse().ok()?,
         index: next("i")?.parse().ok()?,
+        parent_end: next("").and_then(|_| next("e")?.parse().ok()).unwrap_or(0),
+        backup_ends: next("a").and_then(|digest| digest.parse().ok()).unwrap_or(0),
     })
 }
 

@@ -125,7 +125,8 @@ impl Restore {
         progress: &mut (dyn FnMut(u64) + Send),
         on_apply: &mut (dyn FnMut(&ApplyResult, i64) + Send),
     ) -> Result<(), Error> {
-        let (mut machine, mut lost) = (StateMachine::open(self.storage.clone())?, None);
+        let (mut machine, mut lost) =
+            (StateMachine::open(self.storage.clone())?.read_by(Some(0)), None);
         let limit = if let RestoreTarget::Revision(rev) = range.target { rev } else { i64::MAX };
         let paths = range.chunks.iter().map(|(_, path)| path.clone()).collect();
         let largest = range.chunks.iter().map(|(name, _)| name.bytes).fold(1, u64::max);

@@ -243,24 +243,30 @@ async fn selects_branch_only_if_parent_ends_before_it() {
 async fn unattended_restore_takes_a_child_only_if_its_parent_has_ended() {
     // The parent ends at index 9, with revision 10.
     for (origin, revision, parent_end, is_taken) in [
-        (Origin::Restore, 5, Some(9), true),
-        (Origin::Restore, 10, Some(8), false),
-        (Origin::Restore, 10, None, true),
-        (Origin::Restore, 9, None, false),
-        (Origin::DiskCopy, 0, Some(9), false),
+        (Origin::Restore, 5, 9, true),
+        (Origin::Restore, 10, 8, false),
+        (Origin::Restore, 10, 0, true),
+        (Origin::Restore, 9, 0, false),
+        (Origin::ForcedRecovery, 10, 0, false),
+        (Origin::DiskCopy, 0, 9, false),
     ] {
         let mut fx = Fixture::new().await;
         fx.set_history(HistoryIdentity { id: 1, ..Default::default() }).await;
         fx.chunk(2, 9).await;
         let store = fx.timeline.store.clone();
         fx.timeline = BackupTimeline::new(&store, ClusterId(8), &mark(50), 10);
-        fx.timeline.parent_end = parent_end;
-        let child = HistoryIdentity { id: 2, parent: 1, origin: origin.into(), revision, index: 0 };
+        let child = HistoryIdentity {
+            id: 2,
+            parent: 1,
+            origin: origin.into(),
+            revision,
+            parent_end,
+            ..Default::default()
+        };
         fx.set_history(child).await;
         fx.checkpoint(2).await;
-        assert_eq!(History::parent_end(&store, &child).await, Ok(Some(9)));
         let select = async |id| Some(History::select_latest(&store, id).await.ok()?.identity.id);
-        assert_eq!(select(None).await, is_taken.then_some(2), "{child:?} {parent_end:?}");
+        assert_eq!(select(None).await, is_taken.then_some(2), "{child:?}");
         assert_eq!([select(Some(1)).await, select(Some(3)).await], [Some(1), None]);
     }
 }

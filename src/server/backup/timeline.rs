@@ -38,9 +38,6 @@ pub struct BackupTimeline {
     pub incarnation: u64,
     /// `None` if an earlier release started the timeline or the record is lost.
     pub history: Option<HistoryIdentity>,
-    /// The last index in the backup of the parent history when this history was first uploaded.
-    /// `None` without a parent, and if an earlier release started the history.
-    pub parent_end: Option<u64>,
 }
 
 /// The end of a timeline.
@@ -58,15 +55,7 @@ impl BackupTimeline {
     /// Creates a handle without writing any objects.
     pub fn new(store: &BackupStore, cluster: ClusterId, start: &Mark, incarnation: u64) -> Self {
         let (store, start_ms, term) = (store.clone(), start.unix_ms, start.term);
-        BackupTimeline {
-            store,
-            cluster,
-            start_ms,
-            term,
-            incarnation,
-            history: None,
-            parent_end: None,
-        }
+        BackupTimeline { store, cluster, start_ms, term, incarnation, history: None }
     }
 
     /// Lists the clusters that have objects in the store.
@@ -93,27 +82,19 @@ impl BackupTimeline {
         let mut timelines: Vec<BackupTimeline> = names.iter().filter_map(parse).collect();
         timelines.sort_by_key(|timeline| (timeline.term, timeline.start_ms));
         for timeline in &mut timelines {
-            if let Some((history, parent_end)) = timeline.recorded_history().await? {
-                (timeline.history, timeline.parent_end) = (Some(history), parent_end);
-            }
+            timeline.history = timeline.recorded_history().await?;
         }
         Ok(timelines)
     }
 
-    /// Returns the stored values of `history` and `parent_end`.
-    pub(super) async fn recorded_history(
-        &self,
-    ) -> Result<Option<(HistoryIdentity, Option<u64>)>, Error> {
+    pub(super) async fn recorded_history(&self) -> Result<Option<HistoryIdentity>, Error> {
         let names = self.store.list(&format!("{}/{HISTORY}", self.name())).await?;
-        let parse =
-            |text: &String| Some((name::parse_history(text)?, name::parse_parent_end(text)));
-        Ok(names.iter().filter_map(parse).min_by_key(|(history, _)| history.id))
+        Ok(names.iter().filter_map(|h| name::parse_history(h)).min_by_key(|h| h.id))
     }
 
     /// Records the history that this timeline belongs to.
     pub async fn put_history(&self, history: HistoryIdentity) -> Result<(), Error> {
-        let path =
-            format!("{}/{HISTORY}/{}", self.name(), name::for_history(&history, self.parent_end));
+        let path = format!("{}/{HISTORY}/{}", self.name(), name::for_history(&history));
         self.store.put(&path, history).await
     }
 

@@ -8,15 +8,22 @@ use super::{
 use crate::{
     backup::{History, Restore, RestorePlan, RestoreTarget},
     etcd_format::{self, Bump, ClusterSpec, RestoreResult},
+    membership::history,
     storage::{Storage, off_thread},
 };
-use base::tool::failure::{Failure, failed};
+use base::{
+    proto::care::HistoryIdentity,
+    tool::failure::{Failure, failed},
+};
 
 /// What to restore.
 pub(super) struct ClusterRestore {
     pub(super) plan: RestorePlan,
     /// The amount by which the revision rises; 0 also keeps the history uncompacted.
     pub(super) bump: u64,
+    /// The values of the same names in the new history's identity.
+    parent_end: u64,
+    backup_ends: u64,
 }
 
 impl ClusterRestore {
@@ -50,7 +57,13 @@ impl ClusterRestore {
             }));
         }
         let revision = plan.lowest_revision();
-        Ok(ClusterRestore { plan, bump: History::revision_bump(all, revision) })
+        let (parent_end, backup_ends) = (history.newest.last, History::ends_digest(all));
+        Ok(ClusterRestore {
+            plan,
+            bump: History::revision_bump(all, revision),
+            parent_end,
+            backup_ends,
+        })
     }
 
     /// Replaces the contents of `storage` with the planned state.
@@ -71,6 +84,16 @@ impl ClusterRestore {
         spec: ClusterSpec,
     ) -> Result<RestoreResult, Failure> {
         let (storage, bump) = (storage.clone(), (self.bump > 0).then_some(Bump(self.bump)));
-        off_thread(move || etcd_format::reset_cluster(&storage, bump, &spec)).await.map_err(failed)
+        let ClusterRestore { parent_end, backup_ends, .. } = *self;
+        let reset = move || {
+            let result = etcd_format::reset_cluster(&storage, bump, &spec)?;
+            let snapshot = storage.snapshot();
+            let (mut batch, identity) = (snapshot.batch(), history::read(&snapshot)?);
+            history::put(&mut batch, &HistoryIdentity { parent_end, backup_ends, ..identity });
+            batch.write()?;
+            storage.flush()?;
+            Ok::<_, etcd_format::Error>(result)
+        };
+        off_thread(reset).await.map_err(failed)
     }
 }

@@ -48,8 +48,8 @@ pub(super) enum Command {
     /// Wait until every member has proved that it needs no other master key. Remove an old key or
     /// KMS plugin only after this has succeeded.
     Confirm {
-        /// The key to keep: a key file's first key, a plugin's unix:///PATH, or a master key from
-        /// `encryption status`. Name several if the members have different keys.
+        /// The key to keep: the path of a key file that begins with it, a plugin's unix:///PATH, or
+        /// an ID from `encryption status`. Name several if the members have different keys.
         #[arg(value_name = "KEY", required = true)]
         keys: Vec<String>,
 

@@ -128,6 +128,7 @@ impl UpgradeCheck {
             }
             blockers.extend((!damage.is_empty()).then(|| format!("{name} is corrupt: {damage}")));
             let key_error = status.encryption.as_ref().map(|status| &status.master_key_error);
+            let key_error = key_error.into_iter().chain([&status.backup_key_error]);
             let key_error = key_error.filter(|error| !error.is_empty());
             blockers.extend(key_error.map(|error| format!("{name} could not restart: {error}")));
             let audit = status.audit.iter().filter(|audit| !audit.error.is_empty());
@@ -151,6 +152,11 @@ impl UpgradeCheck {
                 notes.push(format!("{name} does not report its flags; all 0.1.0 flags are valid"));
                 continue;
             };
+            if status.health.is_none()
+                && (status.encryption.is_some() || !status.backup_to.is_empty())
+            {
+                notes.push(format!("{name} does not check keys.json or its backup key file; do that before it stops"));
+            }
             let advice = status.flags.iter().filter_map(|flag| config::advice(flag));
             notes.extend(advice.map(|advice| format!("{name}: {advice}")));
         }

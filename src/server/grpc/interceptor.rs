@@ -173,11 +173,13 @@ impl Interceptor {
     ) -> Response {
         let method = &method::ALL[index];
         let limit = self.settings.message_bytes_max();
+        let memory = request::RequestMemory::default();
         let request = request.map(|mut body| {
             if method.kind == method::Kind::BidiStream {
                 body = axum::body::Body::new(read_ahead::ReadAhead::new(body));
             }
-            axum::body::Body::new(request::LimitedBody::new(body, limit, &self.metrics, index))
+            let body = request::LimitedBody::new(body, limit, &self.metrics, index);
+            axum::body::Body::new(body.reserving(&memory))
         });
         let mut request = encoding.decompress(request, limit);
         if method.is_txn() {

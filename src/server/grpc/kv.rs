@@ -16,6 +16,7 @@ use tracing::Instrument;
 use self::{
     large_response::{OpenView, PagedRead},
     range_stream::Chunks,
+    write_response::Reads,
 };
 use crate::{
     grpc::{
@@ -123,10 +124,10 @@ impl Kv {
         request: Request<DeleteRangeRequest>,
     ) -> RpcResult<DeleteRangeResponse> {
         let delete = request.into_inner();
-        self.check_response(Vec::from_iter(write_response::of_delete(&delete))).await?;
+        let memory = self.reserve(Reads::of_delete(&delete)).await?;
         let mut response = self.proposals.propose(permit, delete).await?;
         self.header.fill(&mut response.header);
-        Ok(Response::new(response))
+        Ok(offload::respond_holding(response, memory))
     }
 
     pub(crate) async fn txn(
@@ -137,10 +138,10 @@ impl Kv {
         // A transaction that may write goes through the log, so consistency levels do not apply.
         let Some(serializable) = is_serializable(request.get_ref()) else {
             let txn = request.into_inner();
-            self.check_response(write_response::of_txn(&txn)).await?;
+            let memory = self.reserve(Reads::of_txn(&txn)).await?;
             let mut response = self.proposals.propose(permit, txn).await?;
             self.header.fill(&mut response.header);
-            return Ok(offload::respond(response));
+            return Ok(offload::respond_holding(response, memory));
         };
         let required = self.policy.for_read(&request, serializable).await?;
         let (creds, txn) = (credentials::extract(&request), request.into_inner());

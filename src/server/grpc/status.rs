@@ -233,7 +233,7 @@ fn from_mvcc(error: &mvcc::Error) -> (Code, &'static str) {
         mvcc::Error::FutureRevision(_) => FUTURE_REVISION,
         _ if *error == mvcc::Error::TOO_LARGE => (
             Code::ResourceExhausted,
-            "etcdserver: the response does not fit into the member's memory; select fewer keys",
+            "etcdserver: the response does not fit into the member's memory; retry, or select fewer keys",
         ),
         mvcc::Error::Storage(error) => from_storage(error),
     }

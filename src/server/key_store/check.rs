@@ -73,6 +73,11 @@ impl KeyStore {
         let list = self.0.list.borrow();
         let wrapped = masters.wrap(&masters.unwrap(&key.wrapped, id).await?, &list).await?;
         let master_key = wrapped.master.to_string();
+        if wrapped.master != *current && masters.current().await?.is_some_and(|c| c.key == *current)
+        {
+            let error = format!("the KMS plugin reports {current}, but encrypts with {master_key}");
+            return Err(Error::Plugins(vec![error]));
+        }
         let replace = |list: &mut KeyList| {
             if let Some(key) = list.keys.iter_mut().find(|key| key.id == id) {
                 key.wrapped = wrapped;

@@ -94,6 +94,17 @@ pub fn history(
     from: Revision,
     max_bytes: usize,
 ) -> Result<(Vec<Change>, Revision), Error> {
+    bounded(rows, head, ranges, from, (max_bytes, usize::MAX))
+}
+
+/// Like [`history`], but fails with [`Error::TOO_LARGE`] at a revision of over `max_events`.
+pub(super) fn bounded(
+    rows: &dyn Rows,
+    head: Head,
+    ranges: &[KeyRange],
+    from: Revision,
+    (max_bytes, max_events): (usize, usize),
+) -> Result<(Vec<Change>, Revision), Error> {
     if let Some(compact_rev) = head.compact_rev
         && from < compact_rev
     {
@@ -120,7 +131,7 @@ pub fn history(
         if let Some(event) = matching_event(ranges, rev.main, row)? {
             match changes.last_mut() {
                 Some(change) if change.revision == rev.main => {
-                    if change.events.len() >= base::memory::revision_events_max() {
+                    if change.events.len() >= max_events {
                         return Err(Error::TOO_LARGE);
                     }
                     change.events.push(event);

@@ -221,6 +221,7 @@ impl Admin {
             damage: self.integrity.corruption().unwrap_or_default(),
             backup_to: options.backup.as_ref().map_or("", BackupStore::url).to_owned(),
             backup: self.backup.status(),
+            backup_key_error: self.backup.key_error(),
             audit: Some(self.auditor.status()),
             encryption: self.encryption.as_ref().and_then(Encryption::status),
             owner: history::owner(&snapshot).ok(),

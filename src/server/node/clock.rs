@@ -151,11 +151,13 @@ impl ClusterClock {
         result.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
         let mut marks = applied.time_index().marks();
         if let Some(elected) = self.elected.get()
-            && let at = marks.partition_point(|mark| mark.index <= elected.index)
-            && marks[..at].last().is_some_and(|m| m.index == elected.index && !m.is_timed())
-            && marks.get(at).is_none_or(|next| next.unix_ms >= elected.unix_ms)
+            && let at = marks.partition_point(|mark| mark.index < elected.index)
+            // A later leader's first entry moves the mark to its own index.
+            && let Some(mark) = marks.get(at).filter(|mark| !mark.is_timed())
+            && mark.revision == elected.revision
+            && marks.get(at + 1).is_none_or(|next| next.unix_ms >= elected.unix_ms)
         {
-            marks.insert(at, *elected);
+            marks.insert(at + 1, elected.with_id(mark.id()));
         }
         marks.extend(marks.last().zip(req.now).map(|(last, now)| last.with_stamp(Some(&now))));
         Ok(Coverage::resolve(&marks, req.unix_ms))

@@ -61,6 +61,8 @@ struct Progress {
     master_key_error: String,
     /// The default if the last check has failed.
     check: KeyCheck,
+    /// When that check began.
+    checked_at: Option<tokio::time::Instant>,
     /// The oldest data key when the master keys were checked. Their error may end with that key.
     checked_key: Option<KeyId>,
     rewrite_error: String,
@@ -128,6 +130,9 @@ impl Encryption {
                 true => progress.check.sufficient.clone(),
                 false => Vec::new(),
             },
+            check_age_ms: Some(
+                progress.checked_at.map_or(u64::MAX, |at| at.elapsed().as_millis() as u64),
+            ),
             weak_master_key: progress.check.weakness.clone(),
         })
     }
@@ -214,6 +219,7 @@ impl Encryption {
             let dir = keys.dir().to_owned();
             let dirs = off_thread(move || plaintext_dirs(&dir)).await;
             let oldest = keys.list().borrow().oldest();
+            let start = tokio::time::Instant::now();
             let check = keys.check().await;
             let error = check.as_ref().err();
             METRICS.admin.master_key_unavailable.set(error.is_some().into());
@@ -225,6 +231,7 @@ impl Encryption {
             let check = check.unwrap_or_default();
             self.report(|p| &mut p.check.weakness, Some(&check.weakness), "the master key is weak");
             self.0.progress.send_modify(|p| {
+                p.checked_at = Some(start);
                 (p.plaintext_dirs, p.checked_key, p.check) = (dirs, oldest, check)
             });
             sleep(interval).await;

@@ -67,7 +67,7 @@ impl MemoryTuner {
         let limit = memory::read_limit();
         let automatic = || MemoryBudget::automatic(self.storage.sizes().on_disk, limit);
         let budget = self.fixed.unwrap_or_else(automatic);
-        memory::configure(limit, budget.bytes(), self.fixed.is_some());
+        memory::configure(limit, self.fixed.map(MemoryBudget::bytes));
         METRICS.disk.memory_budget.set(i64::try_from(budget.bytes()).unwrap_or(i64::MAX));
         let log_cache = usize::try_from(budget.log_cache_bytes()).unwrap_or(usize::MAX);
         self.log.resize_cache(log_cache.min(self.max_log_cache_bytes));

@@ -175,7 +175,9 @@ impl Proposer {
             return Err(Error::RequestTooLarge);
         }
         // A command above the in-flight limit takes all permits, and so runs alone.
-        let cost = encoded.len().min(BYTES_IN_FLIGHT_MAX);
+        // With little memory, commands count several times.
+        let weight = BYTES_IN_FLIGHT_MAX.div_ceil(base::memory::target() / 32);
+        let cost = (encoded.len() * weight).min(BYTES_IN_FLIGHT_MAX);
         let cost = u32::try_from(cost).map_err(|_| Error::RequestTooLarge)?;
         let permit = timeout_at(deadline, self.0.bytes.acquire_many(cost)).await;
         let _permit = permit.map_err(|_| Error::TooManyRequests)?.map_err(|_| Error::Stopped)?;

@@ -124,6 +124,7 @@ impl QuorumRecovery {
         &self,
         accept_data_loss: bool,
     ) -> Result<RegionsForceRecoverResponse, Error> {
+        let histories = if accept_data_loss { self.histories().await } else { Vec::new() };
         let members = self.members.borrow().clone();
         let logs = self.logs(&members).await?;
         self.check_quorum_lost(&members, &logs)?;
@@ -148,7 +149,9 @@ impl QuorumRecovery {
             return Err(RecoveryError::ReadReplica(name(&members, local)).into());
         }
         let log = logs.get(&local).copied().unwrap_or_default();
-        let recovery = plan_recovery(&log)?;
+        let excess = History::revision_bump(&histories, log.revision).cast_signed() - REVISION_BUMP;
+        let recovery =
+            plan_recovery(&MemberLog { revision: log.revision.saturating_add(excess), ..log })?;
         let signalled = self.exit.send_if_modified(|exit| {
             let was_running = exit.is_none();
             exit.get_or_insert(ExitReason::Recovering(recovery));
@@ -165,19 +168,30 @@ impl QuorumRecovery {
         })
     }
 
+    /// Returns all histories in the backup, or none if it cannot be read.
+    async fn histories(&self) -> Vec<History> {
+        let Some(store) = &self.backup else { return Vec::new() };
+        let all = tokio::time::timeout(BACKUP_TIMEOUT, History::all(store)).await;
+        all.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
     /// Returns the end of this cluster's backup, if this member has a backup store.
     async fn backup_end(&self) -> Option<BackupEnd> {
         let store = self.backup.as_ref()?;
         let list = async {
             let owner = Some(history::owner(&self.storage.snapshot())?);
-            History::list(store, &HistoryFilter { cluster: Some(self.cluster), id: None, owner })
-                .await
+            let filter = HistoryFilter { cluster: Some(self.cluster), id: None, owner };
+            Ok((History::list(store, &filter).await?, History::all(store).await?))
         };
         let error = match tokio::time::timeout(BACKUP_TIMEOUT, list).await {
-            Ok(Ok(histories)) => {
+            Ok(Ok((histories, all))) => {
                 let end = histories.iter().map(|history| history.newest).max().unwrap_or_default();
                 let (index, term, revision) = (end.last, end.term, end.revision);
-                return Some(BackupEnd { index, term, revision, error: String::new() });
+                let child =
+                    all.iter().find(|child| histories.iter().any(|own| child.replaces(own)));
+                let error =
+                    child.map(|h| format!("history {} has replaced this one", h.identity.name()));
+                return Some(BackupEnd { index, term, revision, error: error.unwrap_or_default() });
             }
             Ok(Err(backup::Error::NotFound(_))) => String::new(),
             Ok(Err(error)) => error.to_string(),

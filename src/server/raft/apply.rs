@@ -273,8 +273,8 @@ impl Applier {
         import.finish(position).map_err(io::Error::other)?;
         METRICS.snapshots.sync_time.observe(start.elapsed());
         let (storage, auth_cache) = (self.storage.clone(), self.auth_cache.clone());
-        self.machine =
-            StateMachine::open_with_cache(storage, auth_cache).map_err(io::Error::other)?;
+        let machine = StateMachine::open_with_cache(storage, auth_cache);
+        self.machine = machine.map_err(io::Error::other)?.read_by(self.machine.reader);
         self.load_terms().map_err(io::Error::other)?;
         self.hub.reset(self.machine.revision());
         self.applied.time_index().extend([(id, EntryTime::Unknown, self.machine.revision())]);

@@ -97,7 +97,8 @@ impl Raft {
         let (applied, tracer, contact) =
             (ApplyProgress::default(), EntryTraces::default(), LeaderContact::default());
         let mut applier = Applier {
-            machine: StateMachine::open_with_cache(deps.storage.clone(), deps.auth_cache.clone())?,
+            machine: StateMachine::open_with_cache(deps.storage.clone(), deps.auth_cache.clone())?
+                .read_by(Some(deps.start.run)),
             storage: deps.storage.clone(),
             hub: deps.hub,
             applied: applied.clone(),

@@ -68,7 +68,11 @@ fn check_and_apply(state: State<'_, '_>, command: Command) -> Result<Effects, Ap
     }
     authorize(state.batch, state.rules, &command)?;
     let malformed = Rejection::Malformed("command has no operation");
-    dispatch(command.operation.ok_or(malformed)?, state)
+    let mut operation = command.operation.ok_or(malformed)?;
+    if !state.is_awaited {
+        super::unread::remove_reads(&mut operation);
+    }
+    dispatch(operation, state)
 }
 
 /// Authorizes the caller against the state at apply time, regardless of which member admitted the

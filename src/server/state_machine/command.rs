@@ -52,6 +52,8 @@ pub(super) struct State<'a, 'b> {
     pub(super) accounting: &'a mut Accounting,
     /// Log index of the command.
     pub(super) index: u64,
+    /// Whether anybody receives the command's reply.
+    pub(super) is_awaited: bool,
 }
 
 /// Properties of a command that are needed before it is applied.

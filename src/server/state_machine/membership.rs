@@ -142,7 +142,13 @@ impl Replicated for ForceNewCluster {
             }
         };
         if self.history_id != 0 {
-            let child = HistoryIdentity { id: self.history_id, origin, parent: 0, revision, index };
+            let child = HistoryIdentity {
+                id: self.history_id,
+                origin,
+                revision,
+                index,
+                ..Default::default()
+            };
             history::branch(batch, child)?;
         }
         for other in members.rows.iter().filter(|row| row.member.id != id.0) {

@@ -86,6 +86,11 @@ impl Snapshot {
         self.generation().sizes().on_disk
     }
 
+    /// Returns another snapshot of the same state.
+    pub fn share(&self) -> Snapshot {
+        Snapshot::new(self.point.clone(), self.scope, self.latest.clone())
+    }
+
     /// Returns the store's scope.
     pub fn scope(&self) -> Scope {
         self.scope

@@ -14,7 +14,10 @@ use bytes::{BufMut, Bytes};
 use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream};
 use prost::{Message, encoding};
 
-use super::{WatchHub, event_batch::prev_field, watcher::EVENTS_FIELD};
+use super::{
+    WatchHub, event_batch::prev_field, history::History, pinned_view::PinnedView,
+    watcher::EVENTS_FIELD,
+};
 use crate::{mvcc, storage::off_thread};
 use base::proto::{SharedEvent, etcdserverpb::WatchResponse, mvccpb::Event};
 
@@ -69,7 +72,9 @@ impl WatchHub {
                 if event.deferred_bytes() == 0 {
                     return Ok(event);
                 }
-                let prev = prev_field(view.as_ref(), &event)?;
+                let pinned = event.source().and_then(PinnedView::get);
+                let view = pinned.as_deref().map_or(view.as_ref(), |view| view as &dyn History);
+                let prev = prev_field(view, &event)?;
                 if prev.encoded_len() != event.deferred_bytes() {
                     return Err(EncodeError::Compacted);
                 }
@@ -188,7 +193,10 @@ mod tests {
         let [mut whole, mut deferred] = [7; 2].map(|id| crate::watch::watcher::response(id, None));
         for event in store.write(&keys.map(|key| (key, None))).unwrap().events.to_vec() {
             let prev = prev_field(&*store.state(), &event).unwrap();
-            deferred.events.push(SharedEvent::new(event.clone()).with_deferred(prev.encoded_len()));
+            let view = PinnedView::new(store.state().share());
+            deferred
+                .events
+                .push(SharedEvent::new(event.clone()).with_deferred(prev.encoded_len(), view));
             whole.events.push(SharedEvent::new(Event { prev_kv: prev.prev_kv, ..event }));
         }
         deferred.events[1] = whole.events[1].clone();
@@ -210,11 +218,13 @@ mod tests {
         assert!(chunks.iter().all(|chunk| chunk.len() < CHUNK_BYTES + 64));
     }
 
-    #[tokio::test]
-    async fn fails_if_deferred_versions_are_compacted() {
+    #[tokio::test(start_paused = true)]
+    async fn deferred_versions_outlast_a_compaction_for_a_minute() {
         let store = MemStore::default();
         let responses = deletion(&store);
         store.compact(store.hub().head());
+        encode(&store, responses.clone()).await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_secs(61)).await;
         assert_eq!(encode(&store, responses).await, Err(EncodeError::Compacted));
     }
 }

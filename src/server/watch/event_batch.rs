@@ -1,13 +1,13 @@
 //! The events of one revision, shared by all watchers, with lazily loaded `prev_kv`.
 
-use std::sync::LazyLock;
+use std::{cell::LazyCell, sync::LazyLock};
 
 use prost::Message;
 use tokio::sync::OnceCell;
 
 use crate::{
     mvcc::{Error, Events},
-    watch::history::History,
+    watch::{history::History, pinned_view::PinnedView},
 };
 use base::{
     memory::{self, EventMemory, Pressure},
@@ -94,14 +94,15 @@ impl SharedBatch {
 
     /// Reads the previous versions from `view`.
     pub(crate) fn read_prev_kvs(&self, view: &dyn History) -> Result<Vec<SharedEvent>, Error> {
-        let mut total = 0;
+        let (mut total, pinned) = (0, LazyCell::new(|| PinnedView::new(view.share())));
         let fetch = |i: &usize| {
             let event = &self.events[*i];
             let prev = prev_field(view, event)?;
             let bytes = prev.encoded_len();
             total += bytes;
-            Ok(match bytes == 0 || total > PREV_BYTES_MIN && memory::pressure() > Pressure::Low {
-                true => event.with_deferred(bytes),
+            Ok(match total > PREV_BYTES_MIN && memory::pressure() > Pressure::Low {
+                _ if bytes == 0 => event.clone(),
+                true => event.with_deferred(bytes, pinned.clone()),
                 false => SharedEvent::new(Event { prev_kv: prev.prev_kv, ..Event::clone(event) }),
             })
         };

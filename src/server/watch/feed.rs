@@ -54,11 +54,13 @@ pub(crate) struct Gap {
 impl Feed {
     /// Enqueues a revision without blocking. A full queue is replaced by a gap, since the store has
     /// the same events: a stalled stream then holds no memory, and an active one catches up.
-    pub(crate) fn push(&self, batch: &Arc<SharedBatch>, limits: FeedLimits) {
+    pub(crate) fn push(&self, batch: &Arc<SharedBatch>, limits: FeedLimits, pressure: Pressure) {
         let mut state = self.state();
         let (revision, size) = (batch.revision, batch.size);
         let full = state.queue.len() >= limits.batches || state.bytes + size > limits.bytes;
-        let is_pressed = match memory::pressure() {
+        let is_pressed = match pressure {
+            // All streams share one batch, whereas several may each read their own.
+            _ if batch.len > 3 * memory::revision_events_max() => true,
             Pressure::Low => false,
             Pressure::High => state.bytes > PRESSED_BYTES,
             Pressure::Full => true,
@@ -133,7 +135,7 @@ mod tests {
     fn check(pushes: &[(i64, usize)], queued: &[i64], gap: Option<(i64, i64)>) {
         let feed = Feed::default();
         for (revision, bytes) in pushes {
-            feed.push(&batch(*revision, *bytes), LIMITS);
+            feed.push(&batch(*revision, *bytes), LIMITS, Pressure::Low);
         }
         let (queue, actual_gap) = feed.take();
         let queue: Vec<i64> = queue.iter().map(|batch| batch.revision.get()).collect();
@@ -155,14 +157,14 @@ mod tests {
     #[test]
     fn gap_follows_queued_revisions() {
         let feed = Feed::default();
-        feed.push(&batch(5, 1), LIMITS);
+        feed.push(&batch(5, 1), LIMITS, Pressure::Low);
         feed.add_gap(Gap { from: revision(6), through: revision(20) });
-        feed.push(&batch(21, 1), LIMITS);
+        feed.push(&batch(21, 1), LIMITS, Pressure::Low);
         feed.add_gap(Gap { from: revision(22), through: revision(30) });
         let (queue, gap) = feed.take();
         assert_eq!(queue.len(), 1);
         assert_eq!(gap, Some(Gap { from: revision(6), through: revision(30) }));
-        feed.push(&batch(31, 1), LIMITS);
+        feed.push(&batch(31, 1), LIMITS, Pressure::Low);
         assert_eq!(feed.pending_events(), 1);
         assert_eq!(feed.take().0.len(), 1, "take must reset the feed");
         assert_eq!(feed.pending_events(), 0);

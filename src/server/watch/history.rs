@@ -1,12 +1,15 @@
 //! History reads, by which unsynced watchers catch up from the store.
 
+use std::sync::{Arc, Mutex};
+
 use bytes::Bytes;
 
 use crate::{
     mvcc::{self, Change, View},
-    watch::event_batch::SharedBatch,
+    watch::{event_batch::SharedBatch, retained::SharedView},
 };
 use base::{
+    memory::{self, Pressure},
     proto::mvccpb::KeyValue,
     types::{KeyRange, Revision},
 };
@@ -21,20 +24,27 @@ pub(crate) trait History {
     /// See [`View::compact_rev`].
     fn compact_rev(&self) -> Option<Revision>;
 
-    /// See [`View::history`]. `from` must not be compacted. At the end of the history, the returned
-    /// revision is the current revision plus 1, even if nothing was read.
+    /// See [`View::bounded_history`]. `from` must not be compacted. At the end of the history, the
+    /// returned revision is the current revision plus 1, even if nothing was read.
     fn history(
         &self,
         ranges: &[KeyRange],
         from: Revision,
-        max_bytes: usize,
+        limits: (usize, usize),
     ) -> Result<(Vec<Change>, Revision), mvcc::Error>;
+
+    /// See [`View::share`].
+    fn share(&self) -> SharedView;
 
     /// See [`View::prev_kv`].
     fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error>;
 }
 
 impl History for View {
+    fn share(&self) -> SharedView {
+        Arc::new(self.share())
+    }
+
     fn revision(&self) -> Revision {
         self.revision()
     }
@@ -47,9 +57,9 @@ impl History for View {
         &self,
         ranges: &[KeyRange],
         from: Revision,
-        max_bytes: usize,
+        limits: (usize, usize),
     ) -> Result<(Vec<Change>, Revision), mvcc::Error> {
-        self.history(ranges, from, max_bytes)
+        self.bounded_history(ranges, from, limits)
     }
 
     fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error> {
@@ -60,6 +70,9 @@ impl History for View {
 /// Maximum distinct ranges per read. The store may test every event against each range, so beyond
 /// this it is cheaper to read all events and filter them with the stream's index.
 const RANGES_PER_READ: usize = 64;
+
+/// Lets only one read at a time load a revision with very many events.
+static LARGE_READ: Mutex<()> = Mutex::new(());
 
 /// A bounded history read, shared by watchers of one stream with similar lag.
 #[derive(Debug)]
@@ -122,7 +135,26 @@ impl HistoryRead {
         {
             return Ok(Chunk::Compacted { compact_rev, readable_from: compact_rev });
         }
-        let (history, mut until) = view.history(&self.ranges, self.from, self.max_bytes)?;
+        let events_max = memory::revision_events_max();
+        match self.events(view, events_max / 8) {
+            Err(error) if error == mvcc::Error::TOO_LARGE => {}
+            result => return result,
+        }
+        let _turn = LARGE_READ.lock();
+        if memory::pressure() == Pressure::Full {
+            // The stream asks again, and then waits for memory.
+            return Ok(Chunk::Events {
+                changes: vec![],
+                until: self.from,
+                revision: view.revision(),
+            });
+        }
+        self.events(view, events_max)
+    }
+
+    fn events(&self, view: &dyn History, events_max: usize) -> Result<Chunk, mvcc::Error> {
+        let (history, mut until) =
+            view.history(&self.ranges, self.from, (self.max_bytes, events_max))?;
         let (mut changes, mut prev_bytes) = (Vec::new(), 0);
         for change in history {
             if prev_bytes >= self.max_bytes {

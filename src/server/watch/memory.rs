@@ -104,6 +104,10 @@ impl MemHistory {
 }
 
 impl History for MemHistory {
+    fn share(&self) -> super::retained::SharedView {
+        Arc::new(self.clone())
+    }
+
     fn revision(&self) -> Revision {
         self.changes.last().map_or(Revision::EMPTY_STORE, |change| change.revision)
     }
@@ -116,7 +120,7 @@ impl History for MemHistory {
         &self,
         ranges: &[KeyRange],
         from: Revision,
-        max_bytes: usize,
+        (max_bytes, _): (usize, usize),
     ) -> Result<(Vec<Change>, Revision), mvcc::Error> {
         assert!(self.compact_rev.is_none_or(|rev| rev <= from), "read is compacted");
         let (mut changes, mut bytes) = (Vec::new(), 0);

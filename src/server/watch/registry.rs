@@ -90,11 +90,13 @@ impl Registry {
         if receivers.is_empty() {
             return;
         }
+        // A revision must not be kept from its watchers by its own size.
+        let pressure = base::memory::pressure();
         let shared = SharedBatch::new(batch.revision, batch.events, |i, _| prev_kv[i]);
         let shared = Arc::new(shared);
         for id in receivers {
             if let Some(subscriber) = self.subscribers.get(&id) {
-                subscriber.feed.push(&shared, limits);
+                subscriber.feed.push(&shared, limits, pressure);
             }
         }
     }

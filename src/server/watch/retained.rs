@@ -18,7 +18,7 @@ const VIEWS_MAX: usize = 4;
 const REPORT_TIME: Duration = Duration::from_millis(250);
 
 /// A view that any stream can read.
-pub(super) type SharedView = Arc<dyn History + Send + Sync>;
+pub(crate) type SharedView = Arc<dyn History + Send + Sync>;
 
 /// The history that was compacted during this value's lifetime.
 #[derive(Default)]

@@ -93,11 +93,16 @@ impl ForceRecover {
                 None => send(connection, &channel, false).await?.backup,
                 end => end,
             };
-            backup::compare(end.as_ref(), newest).map_err(|reason| {
+            let end = match end {
+                None => backup::unreported(connection, &channel).await,
+                end => end,
+            };
+            let comparison = backup::compare(end.as_ref(), newest).map_err(|reason| {
                 interrupted(format!(
                     "nothing was changed: {reason}; --ignore-backup recovers anyway"
                 ))
             })?;
+            eprintln!("Note: {comparison}.");
         }
         let report = send(connection, &channel, true).await?;
         let recovery = report.recovery.ok_or_else(|| interrupted("recovery did not start"))?;

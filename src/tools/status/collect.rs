@@ -250,7 +250,8 @@ fn is_declined(status: &tonic::Status) -> bool {
     std::error::Error::source(status).is_none() && status.code() != Code::Cancelled
 }
 
-async fn diagnose(
+/// Asks one member for its report, which needs no quorum.
+pub(crate) async fn diagnose(
     connection: &Connection,
     channel: Channel,
     depth: Depth,

@@ -58,6 +58,7 @@ async fn repeated_restores_keep_the_operators_choice_and_raise_the_revision() {
         (&["--restore=2"][..], "k1", 1_000_000_002),
         (&["--restore=latest"], "k1", 2_000_000_002),
         (&["--restore=3", &first], "k1 k2", 3_000_000_003),
+        (&["--restore=latest"], "k1 k2", 4_000_000_003),
     ] {
         assert_eq!(restore(&mut listed, &all, flags).await, (keys.to_owned(), revision));
     }
@@ -135,4 +136,34 @@ async fn recovery_refuses_a_survivor_that_is_behind_the_backup() {
     .await;
     listed.succeeds(&format!("{recover} --ignore-backup")).await;
     assert_eq!(listed.keys(2, "k").await.1, ["k1"]);
+}
+
+#[tokio::test]
+async fn restored_cluster_does_not_adopt_a_wrong_backup_key() {
+    let (listed, mut copy) = (backed_up(&[0]).await, testkit::members::Setup::new(1).prepare());
+    let [to, key] = store_flags(&listed, "--backup-to");
+    let mut tool = tokio::process::Command::new(testkit::members::server_under_test());
+    let output = tool.args(["backup", "restore", &to, &key]).args(copy.identity_flags(0)).output();
+    let output = output.await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    fs::write(listed.path("wrong"), "fedcba9876543210".repeat(4)).unwrap();
+    copy.set_flags(&[&to, &format!("--backup-key-file={}", listed.path("wrong").display())]);
+    copy.restart(&[0]).await.unwrap();
+    let failure = async || copy.log(0).find("with another key").ok_or_else(|| copy.log(0));
+    until("a reported failure", failure).await;
+}
+
+#[tokio::test]
+async fn undo_accepts_a_time_between_a_restart_and_the_first_write() {
+    let mut listed = Listed::prepare(1, 1);
+    listed.set_flags(&[]);
+    listed.cluster.restart(&[0]).await.unwrap();
+    listed.cluster.stop(0).await;
+    listed.cluster.restart(&[0]).await.unwrap();
+    let undo = async || {
+        let output =
+            listed.tool(&format!("undo --prefix k --dry-run --to {}", format_time(now_ms()))).await;
+        output.status.success().then_some(()).ok_or_else(|| format!("{output:?}"))
+    };
+    until("a covered time", undo).await;
 }

@@ -1,7 +1,7 @@
 //! `orrery audit verify`.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, BufRead, BufReader},
     path::{Path, PathBuf},
 };
@@ -40,11 +40,23 @@ impl Arguments {
     pub(super) fn run(self) -> Result<String, Failure> {
         let mut verifier = Verifier::default();
         let mut missing = self.hash.as_ref().map(|hash| hash.trim().to_ascii_lowercase());
+        let written = [CHANGES, EVENTS].map(|name| {
+            (name, self.paths.iter().find_map(|dir| chain::last_written(dir, name)).unwrap_or(0))
+        });
         for path in &self.paths {
             let in_path = |error| failed(format!("{}: {error}", path.display()));
             for file in files(path).map_err(in_path)? {
                 let checked = check(&file, &mut verifier, &mut missing);
                 checked.map_err(|error| failed(format!("{}: {error}", file.display())))?;
+            }
+        }
+        for (name, written) in written {
+            let last = verifier.streams.get(name).map_or(0, |stream| stream.last_line);
+            if last < written {
+                let first = last + 1;
+                return Err(failed(format!(
+                    "{name}: lines {first} to {written} were cut off or moved"
+                )));
             }
         }
         if verifier.streams.is_empty() {
@@ -71,30 +83,20 @@ fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let mut files = Vec::new();
-    for entry in fs::read_dir(path)? {
-        let path = entry?.path();
-        if let Some((stream @ (CHANGES | EVENTS), first, suffix)) = chain::parse_name(&path)
-            && is_rotation(suffix)
-        {
-            // A copy of a file has at most the lines of the original.
-            files.push((stream == EVENTS, first, suffix.is_empty(), path.clone()));
+    let mut all = Vec::new();
+    for stream in [CHANGES, EVENTS] {
+        for copies in chain::all_files(path, stream)?.chunk_by_mut(|a, b| a.0 == b.0) {
+            // Each copy of a growing file has all lines of the shorter ones.
+            copies.sort_by_cached_key(|(_, path)| {
+                open(path).and_then(|mut input| io::copy(&mut input, &mut io::sink())).ok()
+            });
+            all.extend(copies.iter().map(|(_, path)| path.clone()));
         }
     }
-    files.sort();
-    Ok(files.into_iter().map(|(.., path)| path).collect())
+    Ok(all)
 }
 
-/// Returns whether `suffix` is what logrotate appends: a number or date, and a compressor's name.
-fn is_rotation(suffix: &str) -> bool {
-    suffix.split(['.', '-', '_']).all(|part| {
-        ["jsonl", "gz", "bz2", "xz", "zst"].contains(&part)
-            || part.bytes().all(|byte| byte.is_ascii_digit())
-    })
-}
-
-/// Checks the lines of one file, and clears `missing` if one has that hash.
-fn check(path: &Path, verifier: &mut Verifier, missing: &mut Option<String>) -> io::Result<()> {
+fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut input: Box<dyn BufRead> = match path.to_str() {
         Some("-") => Box::new(io::stdin().lock()),
         _ => Box::new(BufReader::new(File::open(path)?)),
@@ -106,6 +108,12 @@ fn check(path: &Path, verifier: &mut Verifier, missing: &mut Option<String>) -> 
         }
         _ => {}
     }
+    Ok(input)
+}
+
+/// Checks the lines of one file, and clears `missing` if one has that hash.
+fn check(path: &Path, verifier: &mut Verifier, missing: &mut Option<String>) -> io::Result<()> {
+    let mut input = open(path)?;
     if let Some((_, first, _)) = chain::parse_name(path) {
         verifier.begin_file(first);
     }

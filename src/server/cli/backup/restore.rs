@@ -131,7 +131,7 @@ impl Arguments {
     }
 
     fn summary(&self, restore: &ClusterRestore, result: &Restore, members: usize) -> String {
-        let ClusterRestore { plan, bump } = restore;
+        let ClusterRestore { plan, bump, .. } = restore;
         let (end, checkpoint) = (result.reached, plan.checkpoint);
         let mut text = format!(
             "Found {end} of cluster {}:\na checkpoint of {} at revision {}, and {} of log.\n",

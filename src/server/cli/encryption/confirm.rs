@@ -37,9 +37,15 @@ pub(super) async fn run(
     let mut client = ClusterClient::new(cluster.session.clone());
     client.member_list(MemberListRequest { linearizable: true }).await.map_err(rpc_failure)?;
     let confirmed = loop {
+        let waited_ms = start.elapsed().as_millis() as u64;
         let members = members(cluster).await?;
-        let objections: Vec<_> = members.iter().filter_map(|m| objection(m, &names)).collect();
+        let objections: Vec<_> =
+            members.iter().filter_map(|m| objection(m, &names, waited_ms)).collect();
         if objections.is_empty() {
+            // A plugin's URL does not say which of its key versions is meant.
+            names.extend(members.iter().filter_map(|m| m.status.sufficient_keys.first().cloned()));
+            names.sort();
+            names.dedup();
             break Vec::from_iter(members.into_iter().map(|member| member.name));
         }
         if start.elapsed() >= timeout {
@@ -62,16 +68,23 @@ async fn resolve(key: &str) -> Result<String, Failure> {
     if ["key-file:", "kms:", "unix:"].iter().any(|prefix| key.starts_with(prefix)) {
         return Ok(key.to_owned());
     }
+    if !std::path::Path::new(key).exists() {
+        // The argument may be a secret.
+        return Err(failed("KEY is not an existing file, a plugin's URL, or a master key's ID"));
+    }
     let masters = MasterKeys::from_flags(key, "", "auto").map_err(failed)?;
     let current = masters.current().await.map_err(failed)?;
     Ok(current.ok_or_else(|| failed("KEY is empty"))?.key.to_string())
 }
 
 /// Returns why `member` may need a master key that is not in `names`.
-fn objection(member: &MemberState, names: &[String]) -> Option<String> {
+fn objection(member: &MemberState, names: &[String], waited_ms: u64) -> Option<String> {
     let MemberState { name, status, .. } = member;
     if status.sufficient_keys.iter().any(|key| names.contains(key)) {
-        return None;
+        // The key behind a plugin's URL may have changed since an earlier check.
+        let is_fresh = status.check_age_ms.is_some_and(|age| age < waited_ms);
+        let is_exact = names.contains(&status.sufficient_keys[0]);
+        return (!is_exact && !is_fresh).then(|| format!("{name} has not checked its keys again"));
     }
     Some(if let Some(problem) = member.problems().next() {
         problem

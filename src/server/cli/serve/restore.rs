@@ -44,8 +44,10 @@ pub(super) async fn plan(
 ) -> anyhow::Result<Option<ClusterRestore>> {
     let (restore, history) = members.restore().map_err(anyhow::Error::msg)?;
     let point = match restore {
+        Restore::Unset | Restore::None if stores.source.is_some() => {
+            bail!("--restore-from needs --restore with latest, a revision or a time")
+        }
         Restore::None => return Ok(None),
-        Restore::Unset if stores.source.is_some() => bail!("--restore-from needs --restore"),
         Restore::Unset => return check_first_start(config, stores.own).await.map(|()| None),
         Restore::Latest => None,
         Restore::Revision(revision) => Some(PointInTime::Revision(revision)),
@@ -107,7 +109,7 @@ async fn check_first_start(config: &Config, store: Option<&BackupStore>) -> anyh
 
 /// Identifies the state that `restore` leads to. Members compare this text, also between releases.
 pub(super) fn describe(restore: &ClusterRestore) -> String {
-    let ClusterRestore { plan, bump } = restore;
+    let ClusterRestore { plan, bump, .. } = restore;
     let mut text = format!("{} at index {}", plan.timeline().name(), plan.range.end.index);
     // Several revisions may end in the same log chunk.
     if let Some(revision) = plan.range.revision_before_end() {

@@ -2,6 +2,7 @@
 
 use std::{
     pin::Pin,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
 };
 
@@ -11,7 +12,14 @@ use prometheus_client::metrics::counter::Counter;
 use tonic::Status;
 
 use super::{RpcError, frames::FrameScanner};
-use crate::grpc::Metrics;
+use crate::{grpc::Metrics, node};
+use base::memory::{self, Reservation};
+
+/// A larger message needs a reservation.
+const SMALL_BYTES: usize = 64 << 10;
+
+/// Holds the reservation for a request until its handler has returned.
+pub(super) type RequestMemory = Arc<OnceLock<Reservation>>;
 
 /// A body that fails at the first oversized message, before buffering any of it.
 ///
@@ -23,6 +31,7 @@ pub(super) struct LimitedBody {
     bytes: Counter,
     messages: Counter,
     failed: bool,
+    memory: std::sync::Weak<OnceLock<Reservation>>,
 }
 
 impl LimitedBody {
@@ -34,14 +43,27 @@ impl LimitedBody {
             bytes: metrics.received_bytes.clone(),
             messages: metrics.method(index).messages_received.clone(),
             failed: false,
+            memory: std::sync::Weak::new(),
         }
     }
 
-    fn inspect(&mut self, chunk: &Bytes) -> Result<(), RpcError> {
+    /// Also fails at a large message for which there is no memory.
+    pub(super) fn reserving(self, memory: &RequestMemory) -> LimitedBody {
+        LimitedBody { memory: Arc::downgrade(memory), ..self }
+    }
+
+    fn inspect(&mut self, chunk: &Bytes) -> Result<(), Status> {
         self.bytes.inc_by(chunk.len() as u64);
         for size in self.frames.lengths(chunk) {
             if size > self.limit {
-                return Err(RpcError::MessageTooLarge { size, limit: self.limit });
+                return Err(RpcError::MessageTooLarge { size, limit: self.limit }.into());
+            }
+            if size > SMALL_BYTES
+                && let Some(slot) = self.memory.upgrade()
+            {
+                let reserved =
+                    memory::REQUESTS.reserve(size).ok_or(node::Error::TooManyRequests)?;
+                slot.get_or_init(|| reserved);
             }
             self.messages.inc();
         }
@@ -68,7 +90,7 @@ impl HttpBody for LimitedBody {
             Ok(()) => polled.map_err(BoxError::from),
             Err(err) => {
                 self.failed = true;
-                Poll::Ready(Some(Err(Box::new(Status::from(err)))))
+                Poll::Ready(Some(Err(Box::new(err))))
             }
         }
     }

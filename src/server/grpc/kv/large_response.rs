@@ -28,6 +28,7 @@ use crate::{
     node,
     state_machine::View,
 };
+use base::memory::{self, Reservation};
 use base::proto::{
     etcdserverpb::{
         RangeRequest, RangeResponse, TxnRequest, TxnResponse, range_request::SortTarget,
@@ -40,8 +41,11 @@ use base::proto::{
 /// small compared to a member's other memory use.
 pub(super) const CACHE_BYTES_MAX: u32 = 64 << 20;
 
-/// Size of a transaction's response beyond which even small ranges are deferred.
-const TXN_BYTES_MAX: usize = 16 << 20;
+/// Beyond 1/N of the memory target, even the small ranges of a transaction are deferred.
+const TXN_DIVISOR: usize = 512;
+
+/// Memory of a connection's buffers, which a list fills if its client is slow.
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// The cache budget. Process-wide, because members in one process share its memory.
 pub(super) static CACHE: Semaphore = Semaphore::const_new(CACHE_BYTES_MAX as usize);
@@ -67,8 +71,9 @@ struct PagedKeys {
     /// Cursor at the first uncached page.
     rest: Option<Pager>,
     count: usize,
-    /// Encoded size of all keys.
+    /// Encoded size of all keys, and of the largest page.
     bytes: usize,
+    page_bytes: usize,
 }
 
 enum Part {
@@ -90,6 +95,7 @@ struct Deferred {
 struct PartQueue {
     parts: VecDeque<Part>,
     views: OpenView,
+    _memory: Reservation,
 }
 
 /// Returns whether `request` sorts a range by value, and so needs a [`sort_permit`].
@@ -115,7 +121,9 @@ pub(super) fn read_txn(
 ) -> Result<PagedRead<TxnResponse>, mvcc::Error> {
     let (mut deferred, mut bytes) = (Vec::new(), 0);
     let response = view.keys().txn_with(request, &mut |range| {
-        let (response, keys) = read(&view, range, bytes < TXN_BYTES_MAX)?;
+        // In-process callers read at most two keys, and cannot receive deferred ones.
+        let may_hold = deferred.len() < 2 || bytes < memory::target() / TXN_DIVISOR;
+        let (response, keys) = read(&view, range, may_hold)?;
         bytes += response.encoded_len();
         deferred.push(keys);
         Ok(response)
@@ -136,7 +144,8 @@ fn read(
     if pages.is_done() && (may_hold || kvs.is_empty()) {
         return Ok((RangeResponse { kvs, ..pages.summary() }, None));
     }
-    let mut keys = PagedKeys { cached: VecDeque::new(), rest: None, count: 0, bytes: 0 };
+    let mut keys =
+        PagedKeys { cached: VecDeque::new(), rest: None, count: 0, bytes: 0, page_bytes: 0 };
     loop {
         keys.add(kvs, start);
         if pages.is_done() {
@@ -154,11 +163,13 @@ impl PagedKeys {
         let bytes = page.encoded_len();
         self.count += page.kvs.len();
         self.bytes += bytes;
+        self.page_bytes = self.page_bytes.max(bytes);
         if self.rest.is_some() {
             return;
         }
         let permit = u32::try_from(bytes).ok().and_then(|bytes| CACHE.try_acquire_many(bytes).ok());
-        match permit {
+        let cached = CACHE_BYTES_MAX as usize - CACHE.available_permits();
+        match permit.filter(|_| cached <= memory::target() / 16) {
             Some(permit) => self.cached.push_back((page.encode_to_vec().into(), permit)),
             None => self.rest = Some(start),
         }
@@ -193,7 +204,7 @@ impl PagedRead<RangeResponse> {
         let Some(keys) = deferred.pop().flatten() else { return Ok(offload::respond(response)) };
         let deferred = Arc::new([(keys.count, keys.bytes)]);
         let parts = range_parts(&response, keys);
-        defer(response, deferred, PartQueue { parts: parts.into(), views: views() })
+        defer(response, deferred, PartQueue::new(parts.into(), views())?)
     }
 }
 
@@ -220,7 +231,7 @@ impl PagedRead<TxnResponse> {
                 }
             }
         }
-        defer(response, deferred, PartQueue { parts, views: views() })
+        defer(response, deferred, PartQueue::new(parts, views())?)
     }
 }
 
@@ -313,6 +324,19 @@ pub(crate) fn splice(response: axum::response::Response) -> axum::response::Resp
 }
 
 impl PartQueue {
+    /// Reserves memory for the two pages that a connection holds.
+    fn new(parts: VecDeque<Part>, views: OpenView) -> Result<PartQueue, node::Error> {
+        let (mut held, mut page) = (BUFFER_BYTES, 0);
+        for part in &parts {
+            match part {
+                Part::Bytes(bytes) => held += bytes.len(),
+                Part::Keys(keys) => page = keys.page_bytes.max(page),
+            }
+        }
+        let memory = memory::RESPONSES.reserve(held + 2 * page).ok_or(mvcc::Error::TOO_LARGE)?;
+        Ok(PartQueue { parts, views, _memory: memory })
+    }
+
     async fn next(mut self) -> Result<Option<(Frame<Bytes>, PartQueue)>, axum::Error> {
         while let Some(part) = self.parts.front_mut() {
             let next = match part {

@@ -1,9 +1,10 @@
 //! Converts a stream of gRPC messages to JSON piece by piece, so that no large message is ever held
 //! in memory. Relies on fields being encoded in the order of their numbers.
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Buf, BytesMut};
 use prost::encoding::{self, WireType};
-use prost_reflect::{FieldDescriptor, MessageDescriptor};
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
 use super::json::Json;
 
@@ -31,6 +32,8 @@ pub(super) struct Transcoder {
     output: Vec<u8>,
     /// The large messages that have begun, outermost first.
     open: Vec<Object>,
+    /// The unconverted bytes of a large key or value that has begun.
+    value_bytes: usize,
 }
 
 struct Object {
@@ -42,7 +45,14 @@ struct Object {
 
 impl Transcoder {
     pub(super) fn new(desc: MessageDescriptor, envelope: [&'static str; 2]) -> Transcoder {
-        Transcoder { desc, envelope, input: BytesMut::new(), output: Vec::new(), open: Vec::new() }
+        Transcoder {
+            desc,
+            envelope,
+            input: BytesMut::new(),
+            output: Vec::new(),
+            open: Vec::new(),
+            value_bytes: 0,
+        }
     }
 
     pub(super) fn push(&mut self, bytes: &[u8]) {
@@ -93,8 +103,22 @@ impl Transcoder {
         Ok(true)
     }
 
+    /// Converts a part of a large value. All but the last are whole base64 groups.
+    fn value(&mut self) -> bool {
+        let bytes = self.value_bytes.min(PIECE_BYTES / 4 * 3);
+        let Some(part) = self.input.get(..bytes) else { return false };
+        self.output.extend_from_slice(BASE64_STANDARD.encode(part).as_bytes());
+        self.input.advance(bytes);
+        self.value_bytes -= bytes;
+        self.output.extend((self.value_bytes == 0).then_some(b'"'));
+        true
+    }
+
     /// Converts or begins the next field of the innermost message, or ends that.
     fn field(&mut self) -> Result<bool, Malformed> {
+        if self.value_bytes > 0 {
+            return Ok(self.value());
+        }
         let object = self.open.last_mut().ok_or(Malformed)?;
         if object.remaining == 0 {
             object.end_list(&mut self.output);
@@ -108,7 +132,8 @@ impl Transcoder {
         let (number, header, length) = field_header(&self.input).ok_or(Malformed)?;
         let field = object.desc.get_field(number).ok_or(Malformed)?;
         let nested = field.kind().as_message().cloned();
-        if nested.is_none() && self.input.len() < header + length {
+        let is_large_value = length > PIECE_BYTES && field.kind() == Kind::Bytes;
+        if nested.is_none() && !is_large_value && self.input.len() < header + length {
             return Ok(false);
         }
         object.remaining = object.remaining.checked_sub(header + length).ok_or(Malformed)?;
@@ -116,6 +141,11 @@ impl Transcoder {
         if let Some(desc) = nested {
             self.input.advance(header);
             return self.message(desc, length);
+        } else if is_large_value {
+            self.input.advance(header);
+            self.output.push(b'"');
+            self.value_bytes = length;
+            return Ok(true);
         }
         // Converts a message with only this field, and removes `{"name":` and `}`.
         let (start, brackets) = (self.output.len(), usize::from(field.is_list()));
@@ -202,7 +232,7 @@ mod tests {
     #[test]
     fn pieces_add_up_to_the_whole_conversion() {
         let kv = |bytes| KeyValue { value: vec![7; bytes].into(), lease: -1, ..Default::default() };
-        let kvs = [0, 20_000, 5].into_iter().chain(0..500).map(kv).collect();
+        let kvs = [0, 20_000, 100_000, 5].into_iter().chain(0..500).map(kv).collect();
         let header = Some(pb::ResponseHeader::default());
         let range = pb::RangeResponse { header, kvs, more: true, count: 9 };
         check("RangeResponse", &range);

@@ -120,10 +120,7 @@ fn hot_keys(view: &mvcc::View) -> Result<(Vec<(Bytes, u64)>, usize), mvcc::Error
     let from =
         Revision::from_wire(view.revision().get() - RECENT_REVISIONS + 1).max(view.compact_rev());
     let all = [KeyRange::From(Bytes::new())];
-    let changes = match view.history(&all, from.unwrap_or(Revision::EMPTY_STORE), RECENT_BYTES) {
-        Err(error) if error == mvcc::Error::TOO_LARGE => Vec::new(),
-        result => result?.0,
-    };
+    let (changes, _) = view.history(&all, from.unwrap_or(Revision::EMPTY_STORE), RECENT_BYTES)?;
     let mut writes: HashMap<&Bytes, u64> = HashMap::new();
     for kv in changes.iter().flat_map(|change| &change.events).filter_map(|e| e.kv.as_ref()) {
         *writes.entry(&kv.key).or_default() += 1;

@@ -51,7 +51,9 @@ pub(super) async fn run(
         events.extend(auditor.newly_audited_watches(&members.borrow_and_update().audit));
         events.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(QUEUE_MAX));
         let (dropped, count) = (auditor.0.dropped.swap(0, Ordering::Relaxed), events.len() as u64);
-        if !is_first || dropped + count > 0 || auditor.is_enabled() {
+        // A restored history has no ID until a member has started.
+        let has_started = || members.borrow().rows.iter().any(|row| row.incarnation.is_some());
+        if !is_first || dropped + count > 0 || auditor.is_enabled() && has_started() {
             let history = history::read(&deps.storage.snapshot()).unwrap_or_default();
             let (events, history) = (std::mem::take(&mut events), audit::history_name(history.id));
             let round = Round { events, dropped, history, is_first, is_last };

@@ -11,6 +11,11 @@ use crate::backup::BackupStore;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl Backup {
+    /// Returns why the last check of the key files has failed, or an empty text.
+    pub(crate) fn key_error(&self) -> String {
+        self.key_error.borrow().as_deref().unwrap_or_default().to_owned()
+    }
+
     /// Rereads the key files until Raft stops.
     pub(super) async fn run_key_check(&self, store: &BackupStore) {
         while !self.ctx.raft.is_stopped() {

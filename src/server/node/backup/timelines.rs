@@ -38,7 +38,9 @@ impl Backup {
         self.catch_up().await?;
         let (mut identity, latest) = self.own_timelines(store).await?;
         let (mut uptime_ms, earliest_ms) = (0, latest.as_ref().map_or(0, |t| t.start_ms + 1));
-        let previous = latest.as_ref().map(|timeline| (timeline.history, timeline.parent_end));
+        if latest.is_none() {
+            check_parent_key(store, identity.unwrap_or_default().parent).await?;
+        }
         if let Some(timeline) = latest {
             let end = match timeline.end().await {
                 // An earlier attempt wrote only the history record.
@@ -70,10 +72,6 @@ impl Backup {
         let mut timeline =
             BackupTimeline::new(store, ctx.identity.cluster, &start, ctx.incarnation);
         let identity = identity.unwrap_or_else(|| timeline.implied_history());
-        timeline.parent_end = match previous {
-            Some((history, parent_end)) if history == Some(identity) => parent_end,
-            _ => History::parent_end(store, &identity).await?,
-        };
         timeline.put_history(identity).await?;
         timeline.history = Some(identity);
         Ok((timeline, TimelineEnd { mark, entry: None, uptime_ms }))
@@ -147,5 +145,19 @@ impl Backup {
     async fn catch_up(&self) -> Result<(), Error> {
         let result = self.ctx.reader.wait_fresh(Freshness::Linearizable, None).await;
         result.map_err(|error| Error::Unreachable(error.to_string()))
+    }
+}
+
+/// Fails if the history `parent` is in `store` under a key that this member lacks.
+async fn check_parent_key(store: &BackupStore, parent: u64) -> Result<(), Error> {
+    let all = if parent == 0 { Vec::new() } else { History::all(store).await? };
+    let history = all.iter().find(|history| history.identity.id == parent);
+    let Some(timeline) = history.and_then(|history| history.timelines.last()) else {
+        return Ok(());
+    };
+    match timeline.end().await {
+        Err(error @ (Error::Unreachable(_) | Error::WrongKey(_))) => Err(error),
+        // Damage there does not concern the new history.
+        Ok(_) | Err(_) => Ok(()),
     }
 }

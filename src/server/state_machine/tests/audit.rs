@@ -314,3 +314,30 @@ fn export_recognizes_another_history_whose_records_are_compacted() {
         [1, 2].map(audit::history_name).each_ref()
     );
 }
+
+#[test]
+fn state_and_records_do_not_depend_on_who_receives_the_reply() {
+    let (mut proposer, mut other) = (Machine::audited(), Machine::audited());
+    other.machine.reader = Some(7);
+    let [read, future] = [0, 99].map(|revision| {
+        let (key, range_end) = ("a".into(), "z".into());
+        Request::RequestRange(base::proto::etcdserverpb::RangeRequest {
+            key,
+            range_end,
+            revision,
+            ..Default::default()
+        })
+    });
+    let mut deletion = delete("a", "z");
+    deletion.prev_kv = true;
+    let writes = [read, future].map(|read| txn([put_key("b".into()), read]));
+    for command in writes.into_iter().chain([Operation::DeleteRange(deletion)]).map(from_client) {
+        let (own, foreign) = (proposer.run(command.clone()).reply, other.run(command).reply);
+        assert_eq!(format!("{own:?}").contains("secret"), own.is_ok());
+        assert!(!format!("{foreign:?}").contains("secret"));
+        assert_eq!(
+            (own.err(), proposer.view().checksum()),
+            (foreign.err(), other.view().checksum())
+        );
+    }
+}

@@ -1,11 +1,28 @@
 //! Compares the survivor of a lost quorum with the backup.
 
-use base::proto::region::{BackupEnd, MemberLeft};
+use tonic::transport::Channel;
+
+use crate::status::collect::diagnose;
+use base::{
+    proto::{
+        diagnosis::Depth,
+        region::{BackupEnd, MemberLeft},
+    },
+    tool::client::Connection,
+};
+
+/// Returns an end with an error if the member has a backup store. Release 0.2.0 reports no end.
+pub(super) async fn unreported(connection: &Connection, channel: &Channel) -> Option<BackupEnd> {
+    let report = diagnose(connection, channel.clone(), Depth::Local).await.ok()?.reports.pop()?;
+    let url = Some(report.care?.backup_to).filter(|url| !url.is_empty())?;
+    let error = format!("its release does not read {url}; see `orrery backup list`");
+    Some(BackupEnd { error, ..BackupEnd::default() })
+}
 
 /// Returns what the operator should know about the backup before recovering from `survivor`.
 ///
 /// # Errors
-/// Fails with the reason if a recovery would, or might, discard backed-up writes to keys.
+/// Fails with the reason if a recovery would, or might, discard backed-up writes.
 pub(super) fn compare(backup: Option<&BackupEnd>, survivor: &MemberLeft) -> Result<String, String> {
     let (name, log) = (&survivor.name, survivor.log.unwrap_or_default());
     let Some(BackupEnd { index, term, revision, error }) = backup else {
@@ -14,7 +31,7 @@ pub(super) fn compare(backup: Option<&BackupEnd>, survivor: &MemberLeft) -> Resu
     if !error.is_empty() {
         Err(format!("{name} cannot be compared with the backup: {error}"))
     } else if *index == 0 {
-        Ok("the backup store has nothing of this cluster".to_owned())
+        Err("the backup store has nothing of this cluster; check that it is mounted".to_owned())
     } else if *index <= log.committed || *index <= log.last_index && *term == log.last_term {
         Ok(format!("{name} has all that the backup has"))
     } else if *revision > log.revision {
@@ -23,7 +40,7 @@ pub(super) fn compare(backup: Option<&BackupEnd>, survivor: &MemberLeft) -> Resu
             log.revision
         ))
     } else {
-        Ok(format!("{name} has all keys of the backup, but may lack changes to users and leases"))
+        Err(format!("{name} has all keys of the backup, but may lack changes to users and leases"))
     }
 }
 
@@ -45,7 +62,8 @@ mod tests {
         for (index, term, revision, error, is_accepted) in [
             (8, 3, 5, "", true),
             (9, 2, 6, "", true),
-            (12, 2, 5, "", true),
+            (12, 2, 5, "", false),
+            (0, 0, 0, "", false),
             (9, 3, 6, "", false),
             (10, 2, 6, "", false),
             (0, 0, 0, "timed out", false),

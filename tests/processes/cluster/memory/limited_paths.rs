@@ -2,7 +2,7 @@
 
 use std::{fs, process};
 
-use etcd_client::{DeleteOptions, GetOptions, SortOrder, SortTarget, Txn, TxnOp};
+use etcd_client::{Client, DeleteOptions, GetOptions, SortOrder, SortTarget, Txn, TxnOp};
 use futures::future::join_all;
 use rand::RngCore;
 use tonic::Streaming;
@@ -30,9 +30,14 @@ impl Limited {
         Some(Limited { cluster: start_in(&group, dir.path()).await, dir, _group: group })
     }
 
+    /// Returns a client without a timeout, since one request may read the whole store.
+    async fn client(&self) -> Client {
+        Client::connect([self.cluster.endpoint(0)], None).await.unwrap()
+    }
+
     /// Writes `keys` values of `bytes` each, in revisions of 400 kB.
     async fn fill(&self, keys: usize, bytes: usize) {
-        let (mut client, step) = (self.cluster.client(0).await, 400_000 / bytes);
+        let (mut client, step) = (self.client().await, 400_000 / bytes);
         let mut random = vec![0; bytes * step];
         rand::rng().fill_bytes(&mut random);
         for first in (0..keys).step_by(step) {
@@ -61,7 +66,7 @@ impl Limited {
     }
 
     async fn expect_alive(&self, after: &str) {
-        self.cluster.client(0).await.put("alive", "", None).await.unwrap();
+        self.client().await.put("alive", "", None).await.unwrap();
         let peak = machine::peak_resident_bytes(self.cluster.pid(0)) >> 20;
         machine::announce(&format!("{after}: peak RSS {peak} MiB"));
     }
@@ -78,7 +83,7 @@ async fn lists_and_deletion_with_previous_values() {
     assert!(json.len() > 266_000_000 && json.ends_with(br#"}],"count":"50000"}"#));
     member.expect_alive("gateway list").await;
 
-    let mut client = member.cluster.client(0).await;
+    let mut client = member.client().await;
     let sorted = GetOptions::new().with_sort(SortTarget::Value, SortOrder::Descend);
     assert!(client.get("/", Some(sorted.with_prefix().with_limit(1))).await.unwrap().more());
     let all = DeleteOptions::new().with_prefix();
@@ -95,6 +100,25 @@ async fn lists_and_deletion_with_previous_values() {
     join_all(watches.into_iter().map(expect_all)).await;
     expect_all(member.watch(revision).await).await;
     member.expect_alive("deletion with prev_kv watchers").await;
+}
+
+#[tokio::test]
+async fn concurrent_writes_with_large_responses_and_their_replay() {
+    let Some(mut member) = Limited::start("writes").await else { return };
+    member.fill(60, 400_000).await;
+    let write = async |_| {
+        let read = TxnOp::get("/", Some(GetOptions::new().with_prefix()));
+        let mut client = member.client().await.kv_client().max_decoding_message_size(usize::MAX);
+        let result = client.txn(Txn::new().and_then([TxnOp::put("k", "", None), read])).await;
+        result.inspect_err(|e| assert!(e.to_string().contains("does not fit"), "{e}")).is_ok()
+    };
+    let mut written = 0;
+    while written < 12 {
+        written += join_all((0..12).map(write)).await.into_iter().filter(|is_ok| *is_ok).count();
+    }
+    member.cluster.kill(&[0]);
+    member.cluster.restart(&[0]).await.unwrap();
+    member.expect_alive("replay of large transactions").await;
 }
 
 #[tokio::test]
