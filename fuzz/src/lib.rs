@@ -25,7 +25,7 @@ mod source {
         pub(crate) mod validate;
 
         pub(crate) use crate::stubs::{
-            ListenerDefault, kv, metrics::Metrics, offload, redirect, stats, status,
+            ListenerDefault, kv, metrics::Metrics, offload, redirect, stats, status, watch,
         };
     }
 

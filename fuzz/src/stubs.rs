@@ -11,9 +11,10 @@ pub(crate) mod lease {
 pub(crate) mod node {
     use std::sync::Arc;
 
-    /// Uninhabited: the stub never fails.
     #[derive(Debug)]
-    pub(crate) enum Error {}
+    pub(crate) enum Error {
+        TooManyRequests,
+    }
 
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(crate) struct PresentedCredentials {
@@ -56,6 +57,13 @@ pub(crate) mod kv {
     /// Responses are always complete.
     pub(crate) mod large_response {
         pub(crate) use std::convert::identity as splice;
+    }
+}
+
+/// No response is a watch stream.
+pub(crate) mod watch {
+    pub(crate) mod body {
+        pub(crate) use std::convert::identity as attach;
     }
 }
 
@@ -188,8 +196,8 @@ pub(crate) mod status {
     }
 
     impl From<node::Error> for Status {
-        fn from(never: node::Error) -> Status {
-            match never {}
+        fn from(error: node::Error) -> Status {
+            Status::new(Code::ResourceExhausted, format!("{error:?}"))
         }
     }
 

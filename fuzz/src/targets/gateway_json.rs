@@ -7,6 +7,7 @@
 #[allow(dead_code, reason = "no limit is applied here")]
 mod server {
     mod json;
+    mod normalize;
 
     use prost_reflect::MessageDescriptor;
 

@@ -9,12 +9,12 @@ mod call;
 mod error;
 mod json;
 mod metadata;
+mod normalize;
 mod paths;
 mod reply;
 mod transcoder;
 mod websocket;
 mod whole_line;
-mod wrapped_base64;
 
 use std::{collections::HashMap, sync::Arc};
 

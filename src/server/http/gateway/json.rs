@@ -11,7 +11,7 @@ use prost_reflect::{
 use serde::{Deserialize, Serialize, Serializer, de::IgnoredAny};
 use serde_json::error::Category;
 
-use super::wrapped_base64::join_lines;
+use super::normalize::normalize;
 
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
@@ -28,7 +28,7 @@ pub(super) fn read(desc: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, Str
         .or_else(|error| {
             let mut reader = serde_json::Deserializer::from_slice(json);
             let mut value = serde_json::Value::deserialize(&mut reader).unwrap_or_default();
-            match join_lines(desc, &mut value) {
+            match normalize(desc, &mut value) {
                 true => DynamicMessage::deserialize_with_options(desc.clone(), value, &READ),
                 false => Err(error),
             }
@@ -176,6 +176,8 @@ mod tests {
         for json in [
             r#"{"key":"Zm9v","limit":"2"}"#,
             r#"{"key":"Zm9v","limit":2}"#,
+            r#"{"key":"Zm9v","limit":"2.0","sort_order":0.0}"#,
+            r#"{"key":"Zm9v","limit":"20e-1"}"#,
             r#"{"limit":2.0,"key":"Zm9v","no_such_field":{"a":[1]}} and more"#,
             r#"{"key":"Zm9v","limit":2,"sort_order":"NO_SUCH_ORDER","range_end":null}"#,
         ] {
