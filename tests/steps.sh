@@ -36,6 +36,8 @@ finish() {
     fi
     printf '%s\n' "${times[@]}" | awk -F'|' 'NF { printf "  %-26s %6d s  %s\n", $1, $2, $3 }'
     [ "${#failed[@]}" -eq 0 ] || printf '%s\n' "${excerpts[@]}"
+    # The failed Rust and Go tests, whose names may precede thousands of log lines.
+    grep -aE '^ *(--- FAIL:|FAIL \[)' "$output" | sort -u
     echo "$what: $((SECONDS / 60)) min $((SECONDS % 60)) s; $skipped parts skipped; failed: ${failed[*]:-nothing}"
     [ "${#failed[@]}" -eq 0 ]
 }

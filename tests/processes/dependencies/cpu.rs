@@ -10,9 +10,11 @@ async fn heavy_requests_leave_the_runtime() {
     let mut member = Member::start("no file", &["--enable-ui"]).await;
     member.put(1 << 20).await.unwrap();
     for (method, path, body, lines, pool) in [
-        ("POST", "/v3/kv/range", format!("{{{key}}}"), 1, "compute-large"),
+        // Responses are converted in small slices, whatever their size.
+        ("POST", "/v3/kv/range", format!("{{{key}}}"), 1, "compute"),
+        ("POST", "/v3/kv/range", format!("{{{key}{}}}", padding.repeat(11)), 1, "compute-large"),
         ("POST", "/v3/kv/range", format!(r#"{{"key":"YQ=="{padding}}}"#), 1, "compute"),
-        ("POST", "/v3/watch", watch(r#","start_revision":1"#), 2, "compute-large"),
+        ("POST", "/v3/watch", watch(r#","start_revision":1"#), 2, "compute"),
         ("POST", "/v3/watch", watch(&padding), 1, "compute"),
         ("GET", "/metrics", String::new(), 1, "compute"),
         ("GET", "/ui/history?key=some-key", String::new(), 1, "compute"),

@@ -230,7 +230,8 @@ async fn closes_unresponsive_connection() {
     let error = one.peers.call(MemberId(2), bytes("echo"), TIMEOUT).await.unwrap_err();
     assert_eq!(error, PeerError::Disconnected);
     let elapsed = started.elapsed();
-    assert!(elapsed >= DEAD_AFTER && elapsed < TIMEOUT, "{elapsed:?}");
+    // Ticks are aligned, so the first of the four quarters can be half as long.
+    assert!(elapsed >= DEAD_AFTER * 7 / 8 && elapsed < TIMEOUT, "{elapsed:?}");
     drop(accepted.await.unwrap());
 }
 
