@@ -23,6 +23,9 @@ use nix::{
 
 pub use atomic::{AtomicFile, IfExists, write_atomic};
 
+/// Attempts of [`remove_busy_dir`].
+const REMOVE_ATTEMPTS: usize = 100;
+
 /// Chunk size for zero-filling when the file system does not support `fallocate`.
 const ZEROS_BYTES: u64 = 1 << 20;
 
@@ -202,4 +205,11 @@ pub fn io_message(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     text.to_lowercase()
+}
+
+/// Removes a directory, if it exists, in which the threads of an interrupted restore may still be
+/// creating files. Returns whether it is gone.
+pub fn remove_busy_dir(path: &Path) -> bool {
+    (0..REMOVE_ATTEMPTS)
+        .any(|_| fs::remove_dir_all(path).is_ok() || matches!(path.try_exists(), Ok(false)))
 }

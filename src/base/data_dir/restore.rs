@@ -106,14 +106,14 @@ fn clear_interrupted(path: &Path) {
 
 /// Removes an unfinished restore and returns true on success. On failure the marker remains.
 fn clear(path: &Path) -> bool {
+    let is_state_gone = crate::fs::remove_busy_dir(&path.join("state"));
     let remove = |name| fs::remove_file(path.join(name));
-    let results =
-        [fs::remove_dir_all(path.join("state")), remove(IDENTITY_FILE), remove(KEYS_FILE)];
+    let results = [remove(IDENTITY_FILE), remove(KEYS_FILE)];
     let is_gone = |result: &io::Result<()>| match result {
         Ok(()) => true,
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     };
-    results.iter().all(is_gone) && fs::remove_file(path.join(MARKER)).is_ok()
+    is_state_gone && results.iter().all(is_gone) && fs::remove_file(path.join(MARKER)).is_ok()
 }
 
 pub(super) fn reject_incomplete(path: &Path) -> Result<(), Error> {

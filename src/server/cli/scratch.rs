@@ -12,9 +12,6 @@ use base::tool::failure::{Failure, failed};
 
 const PREFIX: &str = "orrery-decrypted-";
 
-/// Removal is retried because threads of an interrupted restore may still be creating files.
-const REMOVE_ATTEMPTS: usize = 100;
-
 /// A temporary directory that only its owner can read, removed on drop. If the process is killed,
 /// the directory is removed when the next one is created in the same parent.
 pub(crate) struct Scratch {
@@ -65,8 +62,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        let try_remove = || fs::remove_dir_all(&self.path).is_ok() || !self.path.exists();
-        if !(0..REMOVE_ATTEMPTS).any(|_| try_remove()) {
+        if !base::fs::remove_busy_dir(&self.path) {
             eprintln!("Warning: failed to remove {}.", self.path.display());
         }
     }

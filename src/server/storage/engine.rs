@@ -149,7 +149,10 @@ impl Engine {
         let path = match &self.backend {
             Backend::Directory(dir) => {
                 let path = dir.generation(number);
-                fs::create_dir_all(&path).map_err(|error| files_error(&path, &error))?;
+                // Without its parents, which an interrupted restore may have just removed.
+                if !path.is_dir() {
+                    fs::create_dir(&path).map_err(|error| files_error(&path, &error))?;
+                }
                 Some(path)
             }
             Backend::Memory => None,
