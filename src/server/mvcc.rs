@@ -37,7 +37,7 @@ pub use events::Events;
 pub use head::Head;
 pub use history::history;
 pub use index::{LiveKeys, Version, live, read_all};
-pub use range::{Pager, range};
+pub use range::{Pager, range, size as size_in_memory};
 pub use write_txn::WriteTxn;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -259,7 +259,7 @@ fn without_value(kv: &KeyValue) -> KeyValue {
 }
 
 /// Returns the in-memory size of a key-value pair.
-fn size(kv: &KeyValue) -> usize {
+pub fn size(kv: &KeyValue) -> usize {
     size_of::<KeyValue>() + kv.key.len() + kv.value.len()
 }
 

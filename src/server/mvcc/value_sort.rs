@@ -30,7 +30,7 @@ pub(super) fn sort(
             for (kv, version) in
                 index::read_all(&revs, rows, Caching::Bypass)?.into_iter().zip(part)
             {
-                bytes += size_of_val(&kv) + kv.key.len() + kv.value.len();
+                bytes += super::size_in_memory(&kv);
                 run.push((kv.value, *version));
             }
         }

@@ -15,7 +15,7 @@ use base::{
 };
 
 /// Size at which a queue stops growing under high memory pressure.
-const PRESSED_BYTES: usize = 512 << 10;
+const HIGH_PRESSURE_BYTES_MAX: usize = 512 << 10;
 
 /// Queue limits beyond which a stream must catch up from the store.
 #[derive(Clone, Copy, Debug)]
@@ -58,16 +58,16 @@ impl Feed {
         let mut state = self.state();
         let (revision, size) = (batch.revision, batch.size);
         let full = state.queue.len() >= limits.batches || state.bytes + size > limits.bytes;
-        let is_pressed = match pressure {
+        let is_over_budget = match pressure {
             // All streams share one batch, whereas several may each read their own.
             _ if batch.len > 3 * memory::revision_events_max() => true,
             Pressure::Low => false,
-            Pressure::High => state.bytes > PRESSED_BYTES,
+            Pressure::High => state.bytes > HIGH_PRESSURE_BYTES_MAX,
             Pressure::Full => true,
         };
         if let Some(gap) = &mut state.gap {
             gap.through = revision;
-        } else if is_pressed {
+        } else if is_over_budget {
             // The queue stays, because it is shared and a history read is not.
             state.gap = Some(Gap { from: revision, through: revision });
         } else if state.queue.is_empty() || !full {

@@ -323,18 +323,21 @@ pub(crate) fn splice(response: axum::response::Response) -> axum::response::Resp
     })
 }
 
+/// Reserves `held` bytes, and what a connection holds of pages of `page` bytes.
+pub(super) fn reserve(held: usize, page: usize) -> Result<Reservation, mvcc::Error> {
+    memory::RESPONSES.reserve(BUFFER_BYTES + held + 2 * page).ok_or(mvcc::Error::TOO_LARGE)
+}
+
 impl PartQueue {
-    /// Reserves memory for the two pages that a connection holds.
     fn new(parts: VecDeque<Part>, views: OpenView) -> Result<PartQueue, node::Error> {
-        let (mut held, mut page) = (BUFFER_BYTES, 0);
+        let (mut held, mut page) = (0, 0);
         for part in &parts {
             match part {
                 Part::Bytes(bytes) => held += bytes.len(),
                 Part::Keys(keys) => page = keys.page_bytes.max(page),
             }
         }
-        let memory = memory::RESPONSES.reserve(held + 2 * page).ok_or(mvcc::Error::TOO_LARGE)?;
-        Ok(PartQueue { parts, views, _memory: memory })
+        Ok(PartQueue { parts, views, _memory: reserve(held, page)? })
     }
 
     async fn next(mut self) -> Result<Option<(Frame<Bytes>, PartQueue)>, axum::Error> {

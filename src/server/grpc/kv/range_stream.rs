@@ -10,12 +10,13 @@ use futures::{
 use prost::Message;
 use tonic::Status;
 
-use super::large_response::OpenView;
+use super::large_response::{OpenView, reserve};
 use crate::{
     grpc::offload,
     mvcc::{self, Pager},
     state_machine::View,
 };
+use base::memory::Reservation;
 use base::proto::{
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader},
     mvccpb::KeyValue,
@@ -28,16 +29,24 @@ pub(super) struct Chunks {
     pages: Pager,
     /// The unsent keys of the current page.
     keys: Peekable<vec::IntoIter<KeyValue>>,
+    /// The size of the largest page so far, and the memory reserved for it.
+    memory: Option<(usize, Reservation)>,
 }
 
 impl Chunks {
     pub(super) fn begin(view: View, request: &RangeRequest) -> Result<Chunks, mvcc::Error> {
         let pages = view.keys().pages(request)?;
-        Chunks { pages, keys: Vec::new().into_iter().peekable() }.load_page(&view)
+        Chunks { pages, keys: Vec::new().into_iter().peekable(), memory: None }.load_page(&view)
     }
 
     fn load_page(mut self, view: &View) -> Result<Chunks, mvcc::Error> {
         let page = view.keys().next_page(&mut self.pages)?;
+        let bytes = page.iter().map(mvcc::size_in_memory).sum();
+        if !self.pages.is_done() && self.memory.as_ref().is_none_or(|(size, _)| bytes > *size) {
+            self.memory = None;
+            // tonic's encoder keeps a buffer of one more page.
+            self.memory = Some((bytes, reserve(bytes, bytes)?));
+        }
         self.keys = page.into_iter().peekable();
         Ok(self)
     }

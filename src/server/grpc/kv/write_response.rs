@@ -85,7 +85,7 @@ impl Reads {
             let Ok(mut pages) = view.pages(read) else { continue };
             while bytes <= limit && !pages.is_done() {
                 for kv in view.next_page(&mut pages)? {
-                    bytes += size_of_val(&kv) + kv.key.len() + kv.value.len();
+                    bytes += mvcc::size_in_memory(&kv);
                 }
             }
         }
@@ -112,6 +112,7 @@ impl Kv {
             bytes if bytes <= small => Ok(None),
             bytes => memory::RESPONSES.reserve(2 * bytes).map(Some).ok_or(mvcc::Error::TOO_LARGE),
         };
+        // Metered like any read, so that a rejected request is charged for its scan.
         Box::pin(offload(reserve)).await
     }
 }

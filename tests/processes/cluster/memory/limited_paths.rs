@@ -10,8 +10,8 @@ use tonic::Streaming;
 use super::{Cgroup, start_in};
 use crate::cluster::listed::until;
 use base::proto::etcdserverpb::{
-    WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
-    watch_request::RequestUnion,
+    RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
+    watch_client::WatchClient, watch_request::RequestUnion,
 };
 use testkit::{machine, members::Cluster};
 
@@ -119,6 +119,22 @@ async fn concurrent_writes_with_large_responses_and_their_replay() {
     member.cluster.kill(&[0]);
     member.cluster.restart(&[0]).await.unwrap();
     member.expect_alive("replay of large transactions").await;
+}
+
+#[tokio::test]
+async fn stalled_range_streams() {
+    let Some(member) = Limited::start("streams").await else { return };
+    member.fill(50, 400_000).await;
+    let all = RangeRequest { key: "/".into(), range_end: "0".into(), ..Default::default() };
+    let mut streams = Vec::new();
+    for _ in 0..300 {
+        match KvClient::new(member.cluster.channel(0).await).range_stream(all.clone()).await {
+            Ok(stream) => streams.push(stream),
+            Err(status) => assert!(status.message().contains("does not fit"), "{status}"),
+        }
+    }
+    assert!((10..300).contains(&streams.len()), "{} were admitted", streams.len());
+    member.expect_alive("300 stalled range streams").await;
 }
 
 #[tokio::test]
