@@ -29,6 +29,7 @@ use tracing::info;
 pub use check::KeyCheck;
 pub use file::{KeyList, StoredKey, has_plaintext};
 pub use master::{CurrentKey, MasterKey, MasterKeys, Source};
+pub use weak::describe_file as describe_weak_file;
 
 use crate::storage::{self, off_thread};
 use base::{

@@ -17,7 +17,7 @@ pub(super) fn trust_domain(uri: &str) -> Option<String> {
 /// Checks that `certificate`, whose URI is `id`, may identify a workload.
 ///
 /// # Errors
-/// Returns the violated rule: section 2 of the SPIFFE ID standard, or 5.2 of X.509-SVID.
+/// Returns the violated rule: section 2 of the SPIFFE ID standard, or 4.3 and 5.2 of X.509-SVID.
 pub(super) fn check_leaf(id: &str, certificate: &X509Certificate<'_>) -> Result<(), &'static str> {
     let rest = id.strip_prefix(PREFIX).ok_or("it does not start with spiffe://")?;
     let (domain, path) = rest.split_once('/').ok_or("it has no path")?;
@@ -32,6 +32,8 @@ pub(super) fn check_leaf(id: &str, certificate: &X509Certificate<'_>) -> Result<
         Err("its path is invalid")
     } else if certificate.is_ca() || usage.is_some_and(|u| u.key_cert_sign() || u.crl_sign()) {
         Err("it is a signing certificate")
+    } else if usage.is_some_and(|usage| !usage.digital_signature()) {
+        Err("its key usage lacks digitalSignature")
     } else {
         Ok(())
     }
@@ -121,9 +123,12 @@ mod tests {
             assert!(!is_valid(params(uri, false)), "{uri}");
         }
         assert!(!is_valid(params("spiffe://a.org/x", true)));
-        for usage in [KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign] {
+        use KeyUsagePurpose::{CrlSign, DigitalSignature, KeyAgreement, KeyCertSign};
+        for usage in
+            [&[DigitalSignature, KeyCertSign][..], &[DigitalSignature, CrlSign], &[KeyAgreement]]
+        {
             let mut params = params("spiffe://a.org/x", false);
-            params.key_usages.push(usage);
+            params.key_usages.extend(usage);
             assert!(!is_valid(params), "{usage:?}");
         }
     }

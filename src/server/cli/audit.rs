@@ -13,10 +13,7 @@ use super::{
 };
 use base::{
     kubernetes,
-    proto::{
-        audit::{AuditSet, AuditStatus},
-        etcdserverpb::{Member, MemberListRequest, cluster_client::ClusterClient},
-    },
+    proto::audit::{AuditSet, AuditStatus},
     tool::{
         Format,
         client::rpc_failure,
@@ -123,16 +120,12 @@ async fn members(cluster: &Cluster) -> Result<Vec<(String, AuditStatus)>, Failur
     if statuses.iter().all(|status| status.audit.is_none()) {
         return Err(failed(UNSUPPORTED));
     }
-    let mut client = ClusterClient::new(cluster.session.clone());
-    let list = client.member_list(MemberListRequest::default()).await.map_err(rpc_failure)?;
-    let status = |Member { id, name, .. }| {
-        let status = match statuses.iter().find(|status| status.id == id) {
-            Some(status) => status.audit.clone().unwrap_or_default(),
-            None => AuditStatus { error: NO_RESPONSE.to_owned(), ..AuditStatus::default() },
-        };
-        (if name.is_empty() { format!("{id:x}") } else { name }, status)
-    };
-    Ok(list.into_inner().members.into_iter().map(status).collect())
+    let members = cluster.by_member(&statuses).await?.into_iter();
+    let members = members.map(|(name, status)| match status {
+        Some(status) => (name, status.audit.clone().unwrap_or_default()),
+        None => (name, AuditStatus { error: NO_RESPONSE.to_owned(), ..AuditStatus::default() }),
+    });
+    Ok(members.collect())
 }
 
 /// Returns the settings according to the member that has applied the most.

@@ -105,11 +105,13 @@ impl Status {
     pub(crate) async fn run(self) -> Result<String, Failure> {
         let Target { output, connection } = self.target;
         let req = CareStatusRequest { check_backup: true };
-        let response = Cluster::connect(&connection).await?.full_status(req).await?;
-        let response = response.ok_or_else(|| {
+        let cluster = Cluster::connect(&connection).await?;
+        let members = cluster.status(req).await?.ok_or_else(|| {
             failed("--endpoints must point to an Orrery release that supports backups")
         })?;
-        let (members, unchecked) = (response.members, response.unresponsive);
+        let all = cluster.by_member(&members).await?.into_iter();
+        let unchecked =
+            Vec::from_iter(all.filter_map(|(name, status)| status.is_none().then_some(name)));
         for name in &unchecked {
             eprintln!(
                 "Warning: {name} does not respond, so its access to the backup is unchecked."

@@ -14,7 +14,6 @@ use super::{history::reader::Cluster, target::Target};
 use base::{
     proto::{
         encryption::{DataKeyStatus, EncryptionStatus, RotateKeysRequest},
-        etcdserverpb::{Member, MemberListRequest, cluster_client::ClusterClient},
         mark::format_time,
     },
     tool::{
@@ -143,17 +142,12 @@ async fn wait_for_rewrites(cluster: &Cluster) -> Result<Vec<MemberState>, Failur
 /// Returns all members of the cluster, by name.
 async fn members(cluster: &Cluster) -> Result<Vec<MemberState>, Failure> {
     let statuses = cluster.status(Default::default()).await?.ok_or_else(|| failed(UNSUPPORTED))?;
-    let mut client = ClusterClient::new(cluster.session.clone());
-    let list = client.member_list(MemberListRequest::default()).await.map_err(rpc_failure)?;
-    let state = |Member { id, name, .. }| {
-        let status = statuses.iter().find(|status| status.id == id);
-        MemberState {
-            name: if name.is_empty() { format!("{id:x}") } else { name },
-            has_responded: status.is_some(),
-            status: status.and_then(|status| status.encryption.clone()).unwrap_or_default(),
-        }
-    };
-    let mut members: Vec<MemberState> = list.into_inner().members.into_iter().map(state).collect();
+    let members = cluster.by_member(&statuses).await?.into_iter();
+    let mut members = Vec::from_iter(members.map(|(name, status)| MemberState {
+        name,
+        has_responded: status.is_some(),
+        status: status.and_then(|status| status.encryption.clone()).unwrap_or_default(),
+    }));
     members.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(members)
 }

@@ -1,6 +1,10 @@
 //! Recognizes lines of a key file that are evidently not secrets. Anything else, including a
 //! passphrase, is accepted.
 
+use std::path::Path;
+
+use zeroize::Zeroizing;
+
 /// A longer line between dashes may hold a whole key whose line breaks were removed.
 const HEADER_BYTES_MAX: usize = 64;
 
@@ -40,12 +44,27 @@ pub(super) fn describe(line: &str) -> Option<&'static str> {
     }
 }
 
+/// Returns what the file is, if all of it is one line that anyone could know.
+pub fn describe_file(path: &Path) -> Option<&'static str> {
+    let text = Zeroizing::new(base::small_file::read_text(path).ok()?);
+    Some(text.trim()).filter(|text| !text.contains('\n')).and_then(describe)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn sees_through_quotes_and_base64() {
+    fn a_file_with_further_lines_may_hold_a_secret() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, is_weak) in [("${BACKUP_KEY}\n", true), ("kind: Key\nkey: 4f1c", false)] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(describe_file(file.path()).is_some(), is_weak, "{text}");
+        }
+    }
+
+    #[test]
+    fn recognizes_quoted_and_base64_forms() {
         let header = "LS0tLS1CRUdJTiBQUklWQVRFIEtFWS0tLS0t";
         for line in [header, "\"${KEY}\"", "$MASTER_KEY", "<path:a#b>", "AAAAAAA="] {
             assert!(describe(line).is_some(), "{line}");

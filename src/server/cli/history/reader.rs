@@ -24,7 +24,8 @@ use base::{
         },
         connect::Stage,
         etcdserverpb::{
-            RangeRequest, RangeResponse, StatusRequest, StatusResponse, kv_client::KvClient,
+            Member, MemberListRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
+            cluster_client::ClusterClient, kv_client::KvClient,
             maintenance_client::MaintenanceClient,
         },
         mark::format_time,
@@ -121,6 +122,20 @@ impl Cluster {
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             resp => Ok(Some(resp.map_err(rpc_failure)?.into_inner())),
         }
+    }
+
+    /// Returns the name of every member, with its entry of `statuses` if it has one.
+    pub(crate) async fn by_member<'a>(
+        &self,
+        statuses: &'a [MemberCare],
+    ) -> Result<Vec<(String, Option<&'a MemberCare>)>, Failure> {
+        let mut client = ClusterClient::new(self.session.clone());
+        let list = client.member_list(MemberListRequest::default()).await.map_err(rpc_failure)?;
+        let entry = |Member { id, name, .. }| {
+            let name = if name.is_empty() { format!("{id:x}") } else { name };
+            (name, statuses.iter().find(|status| status.id == id))
+        };
+        Ok(list.into_inner().members.into_iter().map(entry).collect())
     }
 
     /// Returns the admin status of the connected member.

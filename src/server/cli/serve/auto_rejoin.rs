@@ -12,6 +12,7 @@ use super::{adopt, peer_dialer::PeerDialer, wal_dir::log_options};
 use crate::{
     backup::BackupStore,
     config::{Config, Listeners},
+    key_store::describe_weak_file,
     membership::ids,
     node::admin::{self, JoinPolicy},
     storage::{Format, Location, Storage},
@@ -37,6 +38,12 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         warn!("{warning}");
     }
     let backup = config.admin.backup.as_ref().map(BackupStore::open).transpose()?;
+    // Not an error, because an existing backup needs this key.
+    if let Some(path) = config.admin.backup.as_ref().and_then(|store| store.key_file.as_ref())
+        && let Some(kind) = describe_weak_file(path)
+    {
+        warn!("--backup-key-file {} is {kind}, not a secret; rotate the key", path.display());
+    }
     let exposure = super::exposure::of(config);
     let by_certificate = !exposure.peers_without_tls && !exposure.peers_unverified;
     let join_policy = JoinPolicy { by_certificate, token: token(config)? };

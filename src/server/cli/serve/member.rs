@@ -34,6 +34,9 @@ use base::{
     types::Format,
 };
 
+/// Time for requests in flight after the member has stopped on its own.
+const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(250);
+
 /// TLS configuration for client and peer connections; `None` means plaintext.
 pub(super) struct Tls {
     pub(super) clients: Option<ServerTls>,
@@ -150,9 +153,11 @@ impl Server {
     /// Cleans up after the member has stopped on its own: responds to pending requests and closes
     /// connections gracefully.
     pub(super) async fn close(&self) {
-        self.member.stop().await;
         self.shutdown.cancel();
         self.listeners.close();
+        // Stopping ends the audit log, so reads finish first. Pending writes wait for the stop.
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.listeners.wait()).await;
+        self.member.stop().await;
         self.listeners.wait().await;
     }
 

@@ -1,22 +1,44 @@
 //! Compares the survivor of a lost quorum with the backup.
 
-use tonic::transport::Channel;
+use tonic::{Code, Status, transport::Channel};
 
 use crate::status::collect::diagnose;
 use base::{
     proto::{
+        care::{CareStatusRequest, MemberCare, care_client::CareClient},
         diagnosis::Depth,
         region::{BackupEnd, MemberLeft},
     },
     tool::client::Connection,
 };
 
-/// Returns an end with an error if the member has a backup store. Release 0.2.0 reports no end.
+/// Returns an end with an error unless the member confirms that it has no backup store. Releases up
+/// to 0.2.0 report no end.
 pub(super) async fn unreported(connection: &Connection, channel: &Channel) -> Option<BackupEnd> {
-    let report = diagnose(connection, channel.clone(), Depth::Local).await.ok()?.reports.pop()?;
-    let url = Some(report.care?.backup_to).filter(|url| !url.is_empty())?;
-    let error = format!("its release does not read {url}; see `orrery backup list`");
-    Some(BackupEnd { error, ..BackupEnd::default() })
+    let response = diagnose(connection, channel.clone(), Depth::Local).await;
+    let care = match response {
+        Ok(mut response) => Ok(response.reports.pop().and_then(|report| report.care)),
+        Err(status) if status.code() == Code::Unimplemented => {
+            let response =
+                CareClient::new(channel.clone()).status(CareStatusRequest::default()).await;
+            let members = response.map(|response| response.into_inner().members);
+            members.map(|members| members.into_iter().max_by_key(|care| care.backup_to.len()))
+        }
+        Err(status) => Err(status),
+    };
+    obstacle(care).map(|error| BackupEnd { error, ..BackupEnd::default() })
+}
+
+/// Returns why the backup cannot be compared, or `None` if there certainly is none.
+fn obstacle(care: Result<Option<MemberCare>, Status>) -> Option<String> {
+    match care {
+        Ok(Some(MemberCare { backup_to: url, .. })) => (!url.is_empty())
+            .then(|| format!("its release does not read {url}; see `orrery backup list`")),
+        // A release from before backups.
+        Err(status) if status.code() == Code::Unimplemented => None,
+        Err(status) => Some(format!("it does not say whether it has one: {}", status.message())),
+        Ok(None) => Some("it does not say whether it has one".to_owned()),
+    }
 }
 
 /// Returns what the operator should know about the backup before recovering from `survivor`.
@@ -48,6 +70,16 @@ pub(super) fn compare(backup: Option<&BackupEnd>, survivor: &MemberLeft) -> Resu
 mod tests {
     use super::*;
     use base::proto::region::MemberLog;
+
+    #[test]
+    fn only_a_confirmed_absence_of_a_backup_passes() {
+        let care = |url: &str| Ok(Some(MemberCare { backup_to: url.into(), ..Default::default() }));
+        assert_eq!(obstacle(care("")), None);
+        assert_eq!(obstacle(Err(Status::unimplemented(""))), None);
+        for care in [care("s3://b"), Ok(None), Err(Status::unavailable("timed out"))] {
+            assert!(obstacle(care).is_some());
+        }
+    }
 
     #[test]
     fn objects_to_missing_writes_and_to_an_unreadable_backup() {
