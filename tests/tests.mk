@@ -46,7 +46,7 @@ interop:
 web-ui-test:
 	peers=$(PEERS) && server=$(TESTED_BIN) && tests/interop/web-ui.sh "$$server" "$$peers"
 
-# The Helm chart under a real kubelet (root; ARGS=-test.run=Lifecycle; PREVIOUS_BIN: the previous release).
+# The Helm chart under a real kubelet (root; ARGS=-test.run=Lifecycle; see tests/helm/run.sh).
 helm-test:
 	server=$(SHIPPED_BIN) && tests/helm/run.sh "$$server" $(ARGS)
 

@@ -3,6 +3,7 @@
 
 mod certs;
 mod chaos;
+mod chart;
 mod cluster_dir;
 pub mod completion;
 mod detached;
@@ -45,8 +46,9 @@ pub const COMMANDS: [(&str, Tool); 16] = [
     ("wan", wan::run),
 ];
 
-/// Subcommands that the tools use internally.
-const INTERNAL: [(&str, Tool); 3] = [
+/// Subcommands that the tools and the Helm chart use internally.
+const INTERNAL: [(&str, Tool); 4] = [
+    (chart::COMMAND, chart::run),
     (detached::COMMAND, detached::run),
     (supervisor::COMMAND, supervisor::run),
     (supervisor::EXEC, supervisor::exec_child),

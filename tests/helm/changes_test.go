@@ -23,7 +23,7 @@ func TestRollbackAndFailedShrink(t *testing.T) {
 	if pods := r.pods("metadata.name"); err == nil || len(pods) > 0 {
 		t.Fatalf("a stopped cluster was shrunk: error %v, pods %v", err, pods)
 	}
-	t.Log(r.kubectl("logs", "job/"+name+"-shrink"))
+	t.Log(r.kubectl("logs", "--selector=orrery/job=shrink"))
 	w.step("start again", 3, func() { r.scale(3) })
 }
 
@@ -31,8 +31,10 @@ func TestCertificateRenewal(t *testing.T) {
 	r := newRelease(t, "renewal")
 	r.scale(1)
 	client, old, pods := r.credentials("client"), r.credentials("server"), r.pods("status.containerStatuses[0].containerID")
-	r.kubectl("delete", "secret", name+"-server")
-	r.scale(1)
+	r.kubectl("delete", "secret", name+"-client", name+"-peer")
+	r.deploy("--wait", "--set=replicas=1,tls.extraNames={store.example}")
+	r.helm("test")
+	client.ServerName = "store.example"
 	eventually(t, func() error {
 		connection, err := tls.Dial("tcp", r.service(), client)
 		if err != nil {

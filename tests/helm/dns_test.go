@@ -87,7 +87,7 @@ func resolve(api *http.Client, name string) ([]netip.Addr, error) {
 	if !found || len(labels) != 3 {
 		return nil, nil
 	}
-	url := fmt.Sprintf("https://%s:6443/apis/discovery.k8s.io/v1/namespaces/%s/endpointslices"+
+	url := fmt.Sprintf("https://%s/apis/discovery.k8s.io/v1/namespaces/%s/endpointslices"+
 		"?resourceVersion=0&labelSelector=kubernetes.io/service-name=%s", os.Getenv("NODE_IP"), labels[2], labels[1])
 	request, err := http.NewRequest(http.MethodGet, url, nil)
 	if err != nil {

@@ -85,6 +85,9 @@ func checkInstallation(r *release, notes string) {
 	if mounts := r.pods("spec.containers[0].volumeMounts[*].mountPath"); strings.Contains(fmt.Sprint(mounts), "serviceaccount") {
 		t.Fatalf("the pod has an API token: %v", mounts)
 	}
+	if rights := r.kubectl("get", "roles,rolebindings", "--output=name"); rights != "" {
+		t.Fatalf("the setup job's rights remain: %s", rights)
+	}
 	if allowed := r.kubectl("get", "pdb", name, "--output=jsonpath={.status.disruptionsAllowed}"); allowed != "1" {
 		t.Fatalf("the disruption budget allows %q evictions", allowed)
 	}
@@ -96,7 +99,7 @@ func TestUpgradeFromThePreviousRelease(t *testing.T) {
 	for i := range 3 {
 		peers = append(peers, fmt.Sprintf("%s-%d=https://%[1]s-%[2]d.%[1]s-headless.upgrade.svc.cluster.local:2380", name, i))
 	}
-	r.deploy("--wait", "--set=image.tag=previous,membershipJobs.enabled=false",
+	r.deploy("--wait", "--set=image.tag=0.1.0-previous,membershipJobs.enabled=false",
 		fmt.Sprintf(`--set-json=extraArgs=["--initial-cluster=%s"]`, strings.Join(peers, ",")))
 	w := r.startWriter(r.credentials("client"))
 	w.step("install the previous release", 3, func() {})

@@ -40,6 +40,8 @@ mount --make-rshared /
 ip link set lo up
 ip link add cni0 address 02:00:00:00:00:01 type bridge
 ip address add $NODE_IP/24 dev cni0
+# No proxy implements Services, so the API server listens at the address and port of its own.
+ip address add 10.96.0.1/32 dev lo
 ip link set cni0 up
 
 start() {
@@ -62,11 +64,12 @@ start containerd --config containerd.toml
 start kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir certificates --token-auth-file tokens.csv \
     --authorization-mode RBAC --service-account-{key,signing-key}-file=accounts.key \
     --service-account-issuer https://kubernetes.invalid --advertise-address $NODE_IP \
+    --secure-port 443 --feature-gates PodTopologyLabelsAdmission=true \
     --service-cluster-ip-range 10.96.0.0/24 --kubelet-preferred-address-types InternalIP
 for image in images/*; do await ctr --namespace k8s.io images import "$image"; done
 await kubectl get --raw /readyz
 start kube-controller-manager --kubeconfig "$KUBECONFIG" --secure-port 0 --leader-elect=false \
-    --service-account-private-key-file accounts.key --flex-volume-plugin-dir plugins
+    --service-account-private-key-file accounts.key --root-ca-file certificates/apiserver.crt --flex-volume-plugin-dir plugins
 start kube-scheduler --kubeconfig "$KUBECONFIG" --secure-port 0 --leader-elect=false
 start kubelet --config kubelet.yaml --kubeconfig "$KUBECONFIG" --root-dir "$WORK/kubelet" --cert-dir certificates \
     --node-ip $NODE_IP --hostname-override node

@@ -1,16 +1,16 @@
 #!/bin/bash
-# Prints the path of the previous release's binary, which is built once.
+# Prints the path of a release's binary, which is built once: `previous.sh COMMIT`.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-commit=6b24d98
+commit=$1
 binary=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/peers/orrery-$commit
 if [ ! -x "$binary" ]; then
     echo "building $commit" >&2
     work=$(mktemp -d -t orrery-previous-XXXXXX)
     trap 'rm -rf "$work"' EXIT
     git clone --quiet --shared --no-checkout . "$work"
-    git -C "$work" checkout --quiet $commit
+    git -C "$work" checkout --quiet "$commit"
     CARGO_TARGET_DIR=$work/target make -C "$work" setup >&2
     (cd "$work" && CARGO_TARGET_DIR=$work/target cargo build --locked --bin orrery) >&2
     install -D --strip "$work/target/debug/orrery" "$binary"

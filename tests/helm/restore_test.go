@@ -11,11 +11,8 @@ import (
 )
 
 func TestAllVolumesLost(t *testing.T) {
-	const backup = "--set=backup.existingClaim=backup,encryption.enabled=true"
-	r := newRelease(t, "restore")
-	r.addVolumes("backup", "ReadWriteMany", 1)
-	r.apply(`{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backup},
-		spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 1Gi}}}}`)
+	const backup = "--set=" + production
+	r := newProduction(t, "restore")
 	r.deploy("--wait", backup)
 	w := r.startWriter(r.credentials("client"))
 	w.step("install", 3, func() { time.Sleep(2 * time.Second) })

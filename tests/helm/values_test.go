@@ -15,10 +15,13 @@ func render(flags ...string) (string, error) {
 func TestInvalidValuesAreRejected(t *testing.T) {
 	run(t, "", "helm", "lint", "--strict", os.Getenv("CHART"))
 	for values, cause := range map[string]string{
-		"replicas=-1":      "replicas",
-		"replica=3":        "replica",
-		"tls.source=vault": "source",
-		"restore=latest":   "restore needs backup.url",
+		"replicas=-1":            "replicas",
+		"replica=3":              "replica",
+		"tls.source=vault":       "source",
+		"tls.issuerRef.name=a":   "tls.source=cert-manager",
+		"restoreFrom.url=s3://a": "needs keySecret",
+		"restoreFrom.url=s3://a/,restoreFrom.keySecret=k,backup.url=s3://a": "would write to it",
+		"restore=latest": "restore needs backup.url",
 		"backup.url=s3://bucket,backup.existingClaim=claim": "mutually exclusive",
 	} {
 		if _, err := render("--set=" + values); err == nil || !strings.Contains(strings.SplitN(err.Error(), "\n", 2)[1], cause) {
@@ -27,7 +30,27 @@ func TestInvalidValuesAreRejected(t *testing.T) {
 	}
 }
 
-// The node has neither cert-manager nor the Prometheus Operator, so their resources are only rendered.
+// The API server validates the resources, but neither cert-manager nor the Prometheus Operator runs.
+func TestOptionalResourcesMatchTheirCRDs(t *testing.T) {
+	installCRDs(t)
+	const issuer = "tls.issuerRef.name=a,tls.issuerRef.kind=ClusterIssuer"
+	for values, issuers := range map[string]int{
+		"tls.extraNames={a.example},tls.extraIPs={::1}": 3, issuer: 2, issuer + ",tls.peerIssuerRef.name=b": 0,
+	} {
+		manifests, err := render("--skip-tests", "--set=tls.source=cert-manager,monitoring.enabled=true,"+values)
+		if err != nil {
+			t.Fatal(err)
+		}
+		command := []string{"kubectl", "apply", "--dry-run=server", "--validate=strict", "--filename=-"}
+		if created := run(t, manifests, command...); strings.Count(created, "issuer.cert-manager.io") != issuers {
+			t.Errorf("%s: expected %d issuers in:\n%s", values, issuers, created)
+		}
+		if _, err := try(strings.ReplaceAll(manifests, "dnsNames:", "dnsName:"), command...); err == nil {
+			t.Error("the API server accepts an unknown field")
+		}
+	}
+}
+
 func TestOptionalResourcesRender(t *testing.T) {
 	manifests, err := render("--set=tls.source=cert-manager,monitoring.enabled=true,monitoring.dashboard=true")
 	if err != nil {
@@ -35,7 +58,7 @@ func TestOptionalResourcesRender(t *testing.T) {
 	}
 	for text, count := range map[string]int{
 		"kind: Certificate\n": 5, "kind: PodMonitor\n": 1, "kind: PrometheusRule\n": 1, "  orrery.json:": 1,
-		"kind: Secret\n": 0, "kind: Role": 0, "(etcd|orrery).*\"": 0,
+		"kind: Secret\n": 0, "(etcd|orrery).*\"": 0,
 	} {
 		if found := strings.Count(manifests, text); found != count {
 			t.Errorf("%q occurs %d times instead of %d", text, found, count)

@@ -7,7 +7,8 @@ const FOREIGN_FLAGS: &str = "\
     --build --check --count-only --datastore-cafile --datastore-certfile --datastore-endpoint \
     --datastore-keyfile --detach --discovery --etcd-image --etcd-servers --etcd-servers-overrides \
     --flag --git --install --interactive --kubeconfig --learner --locked --no-block --no-password \
-    --now --peer-urls --physical --profile --raw --set --tag --wait";
+    --now --peer-urls --physical --profile --raw --set --tag --wait --wait-for-jobs --cascade \
+    --filename --patch --prune --reuse-values --selector --skip-tests --values";
 const ALERTS: &str = "deploy/prometheus/alerts.yml";
 
 /// File contents by path. Binary files are empty.

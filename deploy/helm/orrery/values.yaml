@@ -18,7 +18,7 @@ clusterDomain: cluster.local
 tls:
   # Mutual TLS for clients and peers, with separate CAs. It cannot be changed after the installation.
   enabled: true
-  # generated: Helm creates the certificates once and keeps them.
+  # generated: the setup job creates the certificates once.
   # cert-manager: cert-manager creates the CAs, and issues and renews the certificates.
   # existing: the Secrets below exist, each with tls.crt, tls.key and ca.crt.
   source: generated
@@ -28,8 +28,41 @@ tls:
   clientSecret: ""
   # Validity of generated certificates.
   days: 3650
+  # Further DNS names and addresses in the server certificate, such as those of a load balancer.
+  extraNames: []
+  extraIPs: []
+  # With cert-manager: existing issuers instead of the chart's CAs, such as {kind: ClusterIssuer, name: internal}.
+  # They must fill in ca.crt. Anyone with a certificate from issuerRef can connect.
+  issuerRef: {}
+  peerIssuerRef: {}
+  # With existing Secrets: the common names of the peer certificates. Default: FULLNAME-peer.
+  peerCommonNames: []
+
+auth:
+  # A job creates the user root and enables authentication. Only `etcdctl auth disable` turns it off again.
+  enabled: false
+  # A Secret with root's password under `password`, for the jobs and `kubectl exec`. If empty, the client
+  # certificate identifies root; without TLS, a password is generated in FULLNAME-root.
+  rootPasswordSecret: ""
+
+audit:
+  # A job enables auditing, and each member writes a log to its volume. Run `orrery audit disable` before unsetting it.
+  enabled: false
+  # Prefixes whose reads are logged too.
+  reads: []
+  # Also prints the lines, for a log collector.
+  stdout: false
+  # The size of each of the log's two streams.
+  size: 256Mi
+
+zones:
+  # If set, the members get this region, and the zone in the pod label below.
+  region: ""
+  # Kubernetes copies this label from the node with the feature gate PodTopologyLabelsAdmission.
+  podLabel: topology.kubernetes.io/zone
 
 persistence:
+  # To raise it later, see "Expand the volumes" in the manual.
   size: 8Gi
   # Defaults to the cluster's default class.
   storageClass: ""
@@ -62,6 +95,12 @@ backup:
 restore: ""
 # The history to restore, if the backup holds several unrelated ones.
 restoreHistory: ""
+# Another cluster's backup to restore, as in a drill. It is only read, with backup.credentialsSecret.
+restoreFrom:
+  url: ""
+  existingClaim: ""
+  # A Secret with that backup's key under `key`.
+  keySecret: ""
 
 # Such as 1h. Empty leaves compaction to the clients, as Kubernetes expects.
 autoCompactionRetention: 1h
@@ -116,6 +155,15 @@ affinity: {}
 priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
+
+# A job that runs before every change, creates the missing Secrets, and rejects values that would lock the members out.
+setup:
+  # Without it, the chart creates no Role, nothing is checked, and all Secrets must exist.
+  enabled: true
+  # The image tag of all jobs. Default: image.tag, or the chart's appVersion if that tag is 0.2 or earlier.
+  imageTag: ""
+  # The code that the job printed for a rejected change, to apply that change anyway.
+  accept: ""
 
 # Jobs that run `orrery members set` when `replicas` changes. Without them, run it before shrinking.
 membershipJobs:

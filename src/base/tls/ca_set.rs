@@ -54,7 +54,12 @@ impl CaSet {
             if is_shared && path.exists() {
                 fs::remove_file(&path).map_err(io_err)?;
             }
-            Some(CertificateAuthority::open_named(dir, "peer-ca", "orrery peer CA", years)?)
+            Some(CertificateAuthority::open_named(
+                dir,
+                "peer-ca",
+                "orrery peer CA",
+                super::generate::YEAR * years,
+            )?)
         };
         let peer_pem = peers.as_ref().map(CertificateAuthority::certificate);
         if let Some(peer_pem) = peer_pem.filter(|_| clients.is_new()) {

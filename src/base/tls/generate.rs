@@ -18,7 +18,7 @@ use super::{
     CertPair, Error, chain::Certificate, der, provider, read, verifier::verify_host, x509,
 };
 
-const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+pub(super) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Certificates are backdated so that machines with slow clocks accept them.
 const BACKDATE: Duration = Duration::from_secs(24 * 60 * 60);
@@ -39,7 +39,7 @@ pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     /// True if the CA has a subject key identifier that issued certificates can reference.
     has_key_identifier: bool,
-    years: u32,
+    validity: Duration,
     is_new: bool,
 }
 
@@ -50,27 +50,27 @@ impl CertificateAuthority {
     /// # Errors
     /// Fails if a file is invalid or cannot be read or written.
     pub fn open_or_create(dir: &Path, years: u32) -> Result<CertificateAuthority, Error> {
-        CertificateAuthority::open_named(dir, "ca", "orrery authority", years)
+        CertificateAuthority::open_named(dir, "ca", "orrery authority", YEAR * years)
     }
 
     /// Like [`Self::open_or_create`], for `NAME.crt` and `NAME.key`. A new CA gets `common_name`.
-    pub(super) fn open_named(
+    pub fn open_named(
         dir: &Path,
         name: &str,
         common_name: &str,
-        years: u32,
+        validity: Duration,
     ) -> Result<CertificateAuthority, Error> {
         let files = named_pair(dir, name);
         let is_new = !files.cert.exists() && !files.key.exists();
         if is_new {
             let key_pair = KeyPair::generate()?;
-            let mut params = ca_params(years)?;
+            let mut params = ca_params(validity)?;
             params.distinguished_name.push(DnType::CommonName, common_name);
             let certificate = params.self_signed(&key_pair)?;
             write(&files.key, &key_pair.serialize_pem(), 0o600)?;
             write(&files.cert, &certificate.pem(), 0o644)?;
         }
-        CertificateAuthority::open(&files, years, is_new).map_err(|error| match error {
+        CertificateAuthority::open(&files, validity, is_new).map_err(|error| match error {
             Error::Read { path, error, .. } => Error::Write { path, error },
             Error::Content { path, reason, .. } => Error::InvalidCa { path, reason },
             Error::KeyMismatch { pair, .. } => {
@@ -81,7 +81,11 @@ impl CertificateAuthority {
         })
     }
 
-    fn open(files: &CertPair, years: u32, is_new: bool) -> Result<CertificateAuthority, Error> {
+    fn open(
+        files: &CertPair,
+        validity: Duration,
+        is_new: bool,
+    ) -> Result<CertificateAuthority, Error> {
         let certified = read::pair("", "", files, &provider())?;
         let invalid =
             |reason: &str| Error::InvalidCa { path: files.cert.clone(), reason: reason.to_owned() };
@@ -90,7 +94,7 @@ impl CertificateAuthority {
         if !certificate.may_issue() {
             return Err(invalid("x509: certificate is not authorized to sign other certificates"));
         }
-        let mut params = ca_params(years)?;
+        let mut params = ca_params(validity)?;
         let key_identifier = x509::key_identifier(&certificate.der);
         let has_key_identifier = key_identifier.is_some();
         params.key_identifier_method =
@@ -99,7 +103,12 @@ impl CertificateAuthority {
         let issuer = Issuer::new(params, key);
         let pem = std::fs::read_to_string(&files.cert)
             .map_err(|error| Error::Write { path: files.cert.clone(), error })?;
-        Ok(CertificateAuthority { pem, certificate, issuer, has_key_identifier, years, is_new })
+        Ok(CertificateAuthority { pem, certificate, issuer, has_key_identifier, validity, is_new })
+    }
+
+    /// Sets the validity of the certificates to issue, which is otherwise that of a new CA.
+    pub fn issuing_for(self, validity: Duration) -> CertificateAuthority {
+        CertificateAuthority { validity, ..self }
     }
 
     /// Returns the CA certificate in PEM.
@@ -132,7 +141,7 @@ impl CertificateAuthority {
         usage: Usage,
         group: Option<&str>,
     ) -> Result<CertPair, Error> {
-        let mut params = params(hosts, self.years, usage)?;
+        let mut params = params(hosts, self.validity, usage)?;
         if let Some(group) = group {
             params.distinguished_name.push(DnType::OrganizationName, group);
         }
@@ -207,7 +216,7 @@ pub(super) fn self_signed(dir: &Path, hosts: &[String], years: u32) -> Result<Ce
     let io_err = |error| Error::Write { path: dir.to_owned(), error };
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_err)?;
     let key = KeyPair::generate()?;
-    let mut params = params(hosts, years, Usage::Both)?;
+    let mut params = params(hosts, YEAR * years, Usage::Both)?;
     params.distinguished_name.push(DnType::OrganizationName, "orrery");
     let certificate = params.self_signed(&key)?;
     write(&pair.key, &key.serialize_pem(), 0o600)?;
@@ -215,11 +224,11 @@ pub(super) fn self_signed(dir: &Path, hosts: &[String], years: u32) -> Result<Ce
     Ok(pair)
 }
 
-fn params(hosts: &[String], years: u32, usage: Usage) -> Result<CertificateParams, Error> {
+fn params(hosts: &[String], validity: Duration, usage: Usage) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::new(hosts)?;
     let now = SystemTime::now();
     params.not_before = (now - BACKDATE).into();
-    params.not_after = (now + YEAR * years).into();
+    params.not_after = (now + validity).into();
     params.distinguished_name = DistinguishedName::new();
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
@@ -233,8 +242,8 @@ fn params(hosts: &[String], years: u32, usage: Usage) -> Result<CertificateParam
     Ok(params)
 }
 
-fn ca_params(years: u32) -> Result<CertificateParams, Error> {
-    let mut params = params(&[], years, Usage::Both)?;
+fn ca_params(validity: Duration) -> Result<CertificateParams, Error> {
+    let mut params = params(&[], validity, Usage::Both)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.extended_key_usages = Vec::new();
@@ -256,7 +265,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (file, hosts) = (dir.path().join("a.crt"), ["m1".to_owned()]);
         let key = KeyPair::generate().unwrap();
-        let mut params = params(&hosts, 1, Usage::Both).unwrap();
+        let mut params = params(&hosts, YEAR, Usage::Both).unwrap();
         let covers = |params: &CertificateParams, hosts: &[String]| {
             write(&file, &params.self_signed(&key).unwrap().pem(), 0o644).unwrap();
             covers_hosts(&file, hosts)

@@ -1,11 +1,29 @@
+{{/*
+`helm upgrade --reuse-values` keeps the defaults of the installed chart. Values that chart 0.2.0 lacks may therefore
+be missing, and are read as `(.Values.auth).enabled`.
+*/}}
+
 {{/* The prefix of all resource names. It leaves room for the suffixes of pods and jobs. */}}
 {{- define "orrery.name" -}}
 {{- $name := contains "orrery" .Release.Name | ternary .Release.Name (printf "%s-orrery" .Release.Name) -}}
 {{- .Values.fullnameOverride | default $name | trunc 45 | trimSuffix "-" -}}
 {{- end -}}
 
-{{/* Selects the members, but not the pods of jobs and tests. */}}
+{{/* Not empty if a parent chart includes this one, which it may do twice. */}}
+{{- define "orrery.isSubchart" -}}
+{{- if contains "/charts/" .Template.BasePath }}true{{ end -}}
+{{- end -}}
+
+{{/* Selects the members of this cluster. The setup job adds the last label to the pods of chart 0.2.0. */}}
 {{- define "orrery.selector" -}}
+{{ include "orrery.releaseSelector" . }}
+{{- if include "orrery.isSubchart" . }}
+orrery/cluster: {{ include "orrery.name" . }}
+{{- end }}
+{{- end -}}
+
+{{/* The immutable selector of the StatefulSet, which also recognizes its pods by name. */}}
+{{- define "orrery.releaseSelector" -}}
 app.kubernetes.io/name: orrery
 app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/component: member
@@ -16,7 +34,7 @@ app.kubernetes.io/name: orrery
 app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimAll "-._" }}
 {{- end -}}
 
 {{- define "orrery.scheme" -}}
@@ -50,6 +68,12 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- $name := include "orrery.name" . -}}
 {{- $short := printf "%s.%s" $name .Release.Namespace -}}
 {{- list (printf "*.%s" (include "orrery.domain" .)) (include "orrery.service" .) (printf "%s.svc" $short) $short $name "localhost" | join "," -}}
+{{- range .Values.tls.extraNames }},{{ . }}{{ end -}}
+{{- end -}}
+
+{{/* The addresses in the server certificate, separated by commas. */}}
+{{- define "orrery.serverIPs" -}}
+127.0.0.1{{ range .Values.tls.extraIPs }},{{ . }}{{ end -}}
 {{- end -}}
 
 {{/* The Secret of a certificate. Takes the root context, and server, peer or client. */}}
@@ -67,6 +91,11 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- .Values.backup.existingClaim | empty | ternary .Values.backup.url "file:///backup" -}}
 {{- end -}}
 
+{{/* The value of --restore-from, or empty. */}}
+{{- define "orrery.restoreURL" -}}
+{{- (.Values.restoreFrom).existingClaim | empty | ternary ((.Values.restoreFrom).url | default "") "file:///restore-from" -}}
+{{- end -}}
+
 {{- define "orrery.backupKeySecret" -}}
 {{- .Values.backup.keySecret | default (printf "%s-backup-key" (include "orrery.name" .)) -}}
 {{- end -}}
@@ -77,7 +106,6 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 
 {{/* The fields that all pods share. */}}
 {{- define "orrery.pod" -}}
-automountServiceAccountToken: false
 # The variables of a service named `etcd` would be taken for flags.
 enableServiceLinks: false
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
@@ -86,10 +114,11 @@ nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
 {{- end -}}
 
-{{/* The fields that all containers share. */}}
+{{/* The fields that all containers share. Takes the root context and the image tag. */}}
 {{- define "orrery.container" -}}
-image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- $root := first . -}}
+image: {{ printf "%s:%s" $root.Values.image.repository (last . | default $root.Chart.AppVersion) | quote }}
+imagePullPolicy: {{ $root.Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false
@@ -98,38 +127,23 @@ securityContext:
     drop: [ALL]
 {{- end -}}
 
-{{/* The variables with which etcdctl and orrery's tools find the client certificate. */}}
+{{/* The Secret with root's password; empty if the client certificate or nothing identifies root. */}}
+{{- define "orrery.passwordSecret" -}}
+{{- if (.Values.auth).rootPasswordSecret }}{{ .Values.auth.rootPasswordSecret }}
+{{- else if and (.Values.auth).enabled (not .Values.tls.enabled) }}{{ include "orrery.name" . }}-root
+{{- end -}}
+{{- end -}}
+
+{{/* The credentials of etcdctl and orrery's tools. Takes the root context, and whether the password may be missing. */}}
 {{- define "orrery.clientEnv" -}}
-{{- if .Values.tls.enabled -}}
+{{- if (first .).Values.tls.enabled -}}
 - {name: ETCDCTL_CACERT, value: /tls/client/ca.crt}
 - {name: ETCDCTL_CERT, value: /tls/client/tls.crt}
 - {name: ETCDCTL_KEY, value: /tls/client/tls.key}
 {{- end -}}
+{{- with include "orrery.passwordSecret" (first .) }}
+- {name: ETCDCTL_USER, value: root}
+- name: ETCDCTL_PASSWORD
+  valueFrom: {secretKeyRef: {name: {{ . }}, key: password, optional: {{ last $ }}}}
 {{- end -}}
-
-{{/* The spec of a pod that runs one client command. Takes root, command and endpoints. */}}
-{{- define "orrery.clientPod" -}}
-{{- $root := .root -}}
-{{ include "orrery.pod" $root }}
-restartPolicy: Never
-containers:
-  - name: client
-    {{- include "orrery.container" $root | nindent 4 }}
-    command: {{ toJson .command }}
-    env:
-      - {name: ETCDCTL_ENDPOINTS, value: {{ quote .endpoints }}}
-      {{- include "orrery.clientEnv" $root | nindent 6 }}
-    resources:
-      requests: {cpu: 10m, memory: 32Mi}
-      limits: {memory: 128Mi}
-    volumeMounts:
-      - {name: config, mountPath: /config, readOnly: true}
-      {{- if $root.Values.tls.enabled }}
-      - {name: client, mountPath: /tls/client, readOnly: true}
-      {{- end }}
-volumes:
-  - {name: config, configMap: {name: {{ include "orrery.name" $root }}}}
-  {{- if $root.Values.tls.enabled }}
-  - {name: client, secret: {secretName: {{ include "orrery.tlsSecret" (list $root "client") }}, defaultMode: 288}}
-  {{- end }}
 {{- end -}}

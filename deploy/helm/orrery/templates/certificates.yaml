@@ -1,5 +1,7 @@
 {{- if and .Values.tls.enabled (eq .Values.tls.source "cert-manager") }}
 {{- $name := include "orrery.name" . }}
+{{- $issuers := dict "client" .Values.tls.issuerRef "peer" .Values.tls.peerIssuerRef }}
+{{- if not (and $issuers.client $issuers.peer) }}
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -8,7 +10,10 @@ metadata:
   labels: {{- include "orrery.labels" . | nindent 4 }}
 spec:
   selfSigned: {}
+{{- end }}
 {{- range list "client" "peer" }}
+{{- if not (get $issuers .) }}
+{{- $_ := set $issuers . (dict "name" (print $name "-" . "-ca")) }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -34,6 +39,7 @@ metadata:
 spec:
   ca: {secretName: {{ $name }}-{{ . }}-ca}
 {{- end }}
+{{- end }}
 {{- range list "server" "peer" "client" }}
 ---
 apiVersion: cert-manager.io/v1
@@ -44,12 +50,12 @@ metadata:
   labels: {{- include "orrery.labels" $ | nindent 4 }}
 spec:
   secretName: {{ include "orrery.tlsSecret" (list $ .) }}
-  issuerRef: {name: {{ $name }}-{{ eq . "peer" | ternary "peer" "client" }}-ca}
+  issuerRef: {{ eq . "peer" | ternary $issuers.peer $issuers.client | toJson }}
   usages: [digital signature, key encipherment, server auth, client auth]
   {{- if eq . "server" }}
   commonName: {{ $name }}-server
   dnsNames: {{ splitList "," (include "orrery.serverNames" $) | toJson }}
-  ipAddresses: [127.0.0.1]
+  ipAddresses: {{ splitList "," (include "orrery.serverIPs" $) | toJson }}
   {{- else if eq . "peer" }}
   commonName: {{ $name }}-peer
   dnsNames: ["*.{{ include "orrery.domain" $ }}"]

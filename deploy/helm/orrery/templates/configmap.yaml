@@ -4,8 +4,8 @@ ready, which a rolling update would not.
 */}}
 {{- $name := include "orrery.name" . }}
 {{- $restore := kindIs "string" .Values.restore | ternary .Values.restore (int64 .Values.restore | toString) }}
-{{- if and (not (has $restore (list "" "none"))) (not (include "orrery.backupURL" .)) }}
-{{- fail "restore needs backup.url or backup.existingClaim" }}
+{{- if and (not (has $restore (list "" "none"))) (not (include "orrery.backupURL" .)) (not (include "orrery.restoreURL" .)) }}
+{{- fail "restore needs backup.url or backup.existingClaim, or restoreFrom" }}
 {{- end }}
 apiVersion: v1
 kind: ConfigMap

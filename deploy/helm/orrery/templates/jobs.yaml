@@ -1,35 +1,36 @@
-{{- if and .Values.membershipJobs.enabled .Values.replicas }}
-{{- $set := list "orrery" "members" "set" "--if-needed" (include "orrery.members" .) }}
-{{- $endpoints := include "orrery.endpoints" . }}
+{{- if .Values.replicas }}
+{{- $members := include "orrery.members" . }}
+{{- $steps := list }}
+{{- if .Values.membershipJobs.enabled }}
+{{- $steps = append $steps (list "orrery" "members" "set" "--if-needed" $members "--timeout=1h") }}
 # Removes members before their pods stop. If that fails, so does the upgrade. The ConfigMap still has the
 # previous list, so an upgrade that does not shrink the cluster goes ahead without a quorum.
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: {{ include "orrery.name" . }}-shrink
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "orrery.labels" . | nindent 4 }}
-  annotations:
-    helm.sh/hook: pre-upgrade,pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-spec:
-  backoffLimit: 0
-  template:
-    spec:
-      {{- $command := concat $set (list "--previous=/config/members" "--timeout=2m") }}
-      {{- include "orrery.clientPod" (dict "root" . "command" $command "endpoints" $endpoints) | nindent 6 }}
+{{ include "orrery.hookJob" (dict "root" . "purpose" "shrink" "weight" 0 "steps" (list (list "orrery" "chart-job" "shrink" "/config/members" $members))) }}
+{{- end }}
+{{- if (.Values.auth).enabled }}
+{{- $steps = append $steps (list "orrery" "chart-job" "enable-auth" "--command-timeout=1m") }}
+{{- end }}
+{{- if (.Values.audit).enabled }}
+{{- $reads := list }}
+{{- range .Values.audit.reads }}{{ $reads = append $reads (print "--reads=" .) }}{{ end }}
+{{- $steps = append $steps (concat (list "orrery" "audit" "enable" "--command-timeout=1m") ($reads | default (list "--no-reads"))) }}
+{{- end }}
+{{- if $steps }}
+{{- $pod := include "orrery.clientPod" (dict "root" . "steps" $steps) }}
 ---
-# Readmits removed members if the cluster was not running before this revision. As a hook it would run only
-# after `--wait` has waited for these members.
+# Readmits removed members, and enables authentication and auditing. As a hook it would run only after `--wait`
+# has waited for these members. The revision is always 1 under `helm template`, so the name depends on the pod too.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "orrery.name" . }}-members-{{ .Release.Revision }}
+  name: {{ include "orrery.name" . }}-members-{{ print .Release.Revision $pod | sha256sum | trunc 8 }}
   namespace: {{ .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
 spec:
   backoffLimit: 10
   template:
-    spec:
-      {{- include "orrery.clientPod" (dict "root" . "command" (append $set "--timeout=1h") "endpoints" $endpoints) | nindent 6 }}
+    metadata:
+      labels: {orrery/job: members}
+    spec: {{- $pod | nindent 6 }}
+{{- end }}
 {{- end }}

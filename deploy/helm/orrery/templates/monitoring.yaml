@@ -1,6 +1,8 @@
 {{- $labels := merge (deepCopy .Values.monitoring.labels) (include "orrery.labels" . | fromYaml) }}
 {{- $metadata := dict "name" (include "orrery.name" .) "namespace" .Release.Namespace "labels" $labels }}
 {{- $job := printf "orrery/%s/%s" .Release.Namespace .Release.Name }}
+{{- /* An alias distinguishes the clusters of one release. */}}
+{{- if ne .Chart.Name "orrery" }}{{ $job = print $job "/" .Chart.Name }}{{ end }}
 {{- if .Values.monitoring.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

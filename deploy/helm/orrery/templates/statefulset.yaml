@@ -2,6 +2,12 @@
 {{- $scheme := include "orrery.scheme" . }}
 {{- $host := printf "$(POD_NAME).%s" (include "orrery.domain" .) }}
 {{- $backup := include "orrery.backupURL" . }}
+{{- $restoreFrom := include "orrery.restoreURL" . }}
+{{- /* The first key encrypts. */}}
+{{- $backupKeys := list }}
+{{- if $backup }}{{ $backupKeys = list (include "orrery.backupKeySecret" .) }}{{ end }}
+{{- if $restoreFrom }}{{ $backupKeys = append $backupKeys .Values.restoreFrom.keySecret }}{{ end }}
+{{- if $backupKeys }}{{ $backupKeys = concat $backupKeys .Values.backup.otherKeySecrets | uniq }}{{ end }}
 {{- $certificates := .Values.tls.enabled | ternary (list "server" "peer" "client") list }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -9,13 +15,17 @@ metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
+  {{- if include "orrery.hasSetup" . }}
+  annotations:
+    orrery/settings: {{ include "orrery.record" . }}
+  {{- end }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-headless
   # No member is ready until a quorum runs.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {{- include "orrery.selector" . | nindent 6 }}
+    matchLabels: {{- include "orrery.releaseSelector" . | nindent 6 }}
   template:
     metadata:
       labels:
@@ -24,6 +34,7 @@ spec:
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "orrery.pod" . | nindent 6 }}
+      automountServiceAccountToken: false
       serviceAccountName: {{ $name }}
       priorityClassName: {{ quote .Values.priorityClassName }}
       affinity: {{ toJson .Values.affinity }}
@@ -37,7 +48,7 @@ spec:
         {{- end }}
       containers:
         - name: orrery
-          {{- include "orrery.container" . | nindent 10 }}
+          {{- include "orrery.container" (list . .Values.image.tag) | nindent 10 }}
           # Security scanners look for a process named `etcd`, and for flags in this form.
           command:
             - etcd
@@ -63,7 +74,7 @@ spec:
             - --peer-trusted-ca-file=/tls/peer/ca.crt
             - --peer-client-cert-auth=true
             # The addresses of pods change, so peers are identified by their common name.
-            - --peer-cert-allowed-cn={{ $name }}-peer
+            - {{ .Values.tls.peerCommonNames | default (list (print $name "-peer")) | join "," | print "--peer-cert-allowed-cn=" | toYaml }}
             - --peer-skip-client-san-verification=true
             {{- else }}
             - --join-token-file=/join/token
@@ -75,6 +86,14 @@ spec:
             - {{ printf "--encryption-kms=%s" . | quote }}
             {{- end }}
             {{- end }}
+            {{- if (.Values.audit).enabled }}
+            - --audit-log-dir=/var/lib/orrery/audit
+            - --audit-log-stdout={{ not (empty .Values.audit.stdout) }}
+            - --audit-log-bytes={{ .Values.audit.size | default "256Mi" }}
+            {{- end }}
+            {{- with $restoreFrom }}
+            - {{ print "--restore-from=" . | quote }}
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -84,17 +103,24 @@ spec:
             # Variables instead of flags, because images of earlier releases only warn about them.
             - {name: ETCD_MEMBERS_FILE, value: /config/members}
             - {name: ETCD_RESTORE_FILE, value: /config/restore}
+            {{- with (.Values.zones).region }}
+            - {name: ETCD_REGION, value: {{ quote . }}}
+            - name: ETCD_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ $.Values.zones.podLabel | default "topology.kubernetes.io/zone" }}']"}}
+            {{- end }}
             {{- if $backup }}
             # Variables, so that `kubectl exec -- orrery backup` finds the backup too.
             - {name: ETCD_BACKUP_TO, value: {{ quote $backup }}}
+            {{- end }}
+            {{- if $backupKeys }}
             - {name: ETCD_BACKUP_KEY_FILE, value: /backup-key/key}
-            {{- with .Values.backup.otherKeySecrets }}
+            {{- with rest $backupKeys }}
             - {name: ETCD_BACKUP_OTHER_KEY_FILES, value: "/backup-key/other-{{ join ",/backup-key/other-" . }}"}
             {{- end }}
             - {name: ETCD_BACKUP_RETENTION_DAYS, value: {{ quote .Values.backup.retentionDays }}}
             {{- end }}
             - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://{{ $host }}:2379"}
-            {{- include "orrery.clientEnv" . | nindent 12 }}
+            {{- include "orrery.clientEnv" (list . true) | nindent 12 }}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           {{- with .Values.backup.credentialsSecret }}
           envFrom:
@@ -127,7 +153,7 @@ spec:
             {{- else }}
             - {name: join, mountPath: /join, readOnly: true}
             {{- end }}
-            {{- if $backup }}
+            {{- if $backupKeys }}
             - {name: backup-key, mountPath: /backup-key, readOnly: true}
             {{- end }}
             {{- if .Values.encryption.enabled }}
@@ -135,6 +161,9 @@ spec:
             {{- end }}
             {{- if .Values.backup.existingClaim }}
             - {name: backup, mountPath: /backup}
+            {{- end }}
+            {{- if (.Values.restoreFrom).existingClaim }}
+            - {name: restore-from, mountPath: /restore-from, readOnly: true}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
         {{- with .Values.extraContainers }}{{ toYaml . | nindent 8 }}{{ end }}
@@ -147,13 +176,13 @@ spec:
         {{- else }}
         - {name: join, secret: {secretName: {{ $name }}-join, defaultMode: 288}}
         {{- end }}
-        {{- if $backup }}
+        {{- if $backupKeys }}
         - name: backup-key
           projected:
             defaultMode: 288
             sources:
-              - secret: {name: {{ include "orrery.backupKeySecret" . }}, items: [{key: key, path: key}]}
-              {{- range .Values.backup.otherKeySecrets }}
+              - secret: {name: {{ first $backupKeys }}, items: [{key: key, path: key}]}
+              {{- range rest $backupKeys }}
               - secret: {name: {{ . }}, items: [{key: key, path: other-{{ . }}}]}
               {{- end }}
         {{- end }}
@@ -162,6 +191,9 @@ spec:
         {{- end }}
         {{- with .Values.backup.existingClaim }}
         - {name: backup, persistentVolumeClaim: {claimName: {{ . }}}}
+        {{- end }}
+        {{- with (.Values.restoreFrom).existingClaim }}
+        - {name: restore-from, persistentVolumeClaim: {claimName: {{ . }}, readOnly: true}}
         {{- end }}
         {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   volumeClaimTemplates:
