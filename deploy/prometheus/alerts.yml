@@ -426,3 +426,29 @@ groups:
           description: >-
             Auditing at {{ $labels.instance }} was enabled within the last hour, and is now off.
           runbook: docs/recover/troubleshooting.md#orreryauditdisabled
+
+      # The same rule as in `orrery status`: 21 days ahead, in the last quarter of the lifetime.
+      - alert: orreryCertificateExpiring
+        expr: >-
+          orrery_certificate_expiration_timestamp_seconds{job=~".*(etcd|orrery).*"} - time()
+          < clamp_max(orrery_certificate_lifetime_seconds{job=~".*(etcd|orrery).*"} / 4, 21 * 86400)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: A certificate of {{ $labels.job }} expires soon, or has expired.
+          description: >-
+            The certificate that {{ $labels.instance }} loaded from --{{ $labels.flag }} has
+            {{ $value | humanizeDuration }} left.
+          runbook: docs/recover/troubleshooting.md#orrerycertificateexpiring
+
+      - alert: orreryTLSReloadFailing
+        expr: orrery_tls_reload_failing{job=~".*(etcd|orrery).*"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member of {{ $labels.job }} cannot load its TLS files.
+          description: >-
+            {{ $labels.instance }} still uses its earlier certificates, and could not restart.
+          runbook: docs/recover/troubleshooting.md#orrerytlsreloadfailing

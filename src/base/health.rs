@@ -1,18 +1,25 @@
 //! Turns members' reports into a verdict and findings, for `orrery status` and the web UI.
 
+mod certificates;
 mod cluster;
+mod code;
 mod features;
+mod identity;
 mod network;
 mod progress;
 mod quorum;
 mod resources;
+mod row;
 mod security;
 mod skipped;
 
 use serde::Serialize;
 
 use self::cluster::Cluster;
-pub use self::cluster::MemberRow;
+pub use self::{
+    code::Code,
+    row::{CertificateRow, MemberRow},
+};
 use crate::proto::{
     care::BackupStatus,
     connect::{CertificateEnd, ClusterReport},
@@ -49,7 +56,7 @@ pub struct EndpointFailure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Writes fail.
+    /// Writes fail, or go to two clusters.
     Critical,
     Warning,
     /// Advice on a lasting choice. It does not affect the verdict.
@@ -60,8 +67,7 @@ pub enum Severity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub severity: Severity,
-    /// A stable name for the kind of problem.
-    pub code: &'static str,
+    pub code: Code,
     pub message: String,
     /// What to do. Commands are in backquotes.
     pub fix: String,
@@ -95,18 +101,8 @@ pub struct Assessment {
 }
 
 impl Finding {
-    fn new(severity: Severity, code: &'static str, message: String, fix: &str) -> Finding {
+    fn new(severity: Severity, code: Code, message: String, fix: &str) -> Finding {
         Finding { severity, code, message, fix: fix.to_owned() }
-    }
-}
-
-impl Verdict {
-    pub fn heading(self) -> &'static str {
-        match self {
-            Verdict::Healthy => "Cluster is healthy",
-            Verdict::NeedsAttention => "Needs attention",
-            Verdict::NotServing => "Not serving",
-        }
     }
 }
 
@@ -120,9 +116,11 @@ impl Observation {
     pub fn assess(&self) -> Assessment {
         let cluster = Cluster::new(self);
         let checks = [
+            identity::check,
             quorum::check,
             progress::check,
             network::check,
+            certificates::check,
             resources::check,
             features::check,
             security::check,
@@ -152,6 +150,16 @@ impl Observation {
 }
 
 impl Assessment {
+    /// Returns the verdict in a few words.
+    pub fn heading(&self) -> &'static str {
+        match self.verdict {
+            _ if self.findings.iter().any(|found| found.code == Code::SplitBrain) => "Split brain",
+            Verdict::Healthy => "Cluster is healthy",
+            Verdict::NeedsAttention => "Needs attention",
+            Verdict::NotServing => "Not serving",
+        }
+    }
+
     /// Says in one sentence how many more members may fail.
     pub fn tolerance_sentence(&self) -> String {
         match self.failure_tolerance {

@@ -1,8 +1,11 @@
 //! Human-readable rendering of values. Decodes Kubernetes objects and always redacts Secret data.
 
+mod diff;
 mod protobuf;
 
 use serde_json::Value;
+
+pub use diff::{diff, whole_diff, whole_field};
 
 /// Key prefix of Kubernetes Secrets.
 const SECRETS_PREFIX: &[u8] = b"/registry/secrets/";
@@ -57,18 +60,6 @@ pub fn manager(value: &[u8]) -> Option<String> {
 /// Returns the value of the field at `path`.
 pub fn field<'a>(fields: &'a Fields, path: &str) -> Option<&'a str> {
     fields.iter().find(|(name, _)| name == path).map(|(_, value)| value.as_str())
-}
-
-/// Returns diff lines: `-` for removed fields and `+` for added ones.
-pub fn diff(before: &Fields, after: &Fields) -> Vec<String> {
-    let only = |sign: char, fields: &Fields, others: &Fields| {
-        let others: std::collections::BTreeSet<_> = others.iter().collect();
-        let missing = fields.iter().filter(|f| !others.contains(f));
-        missing.map(|f| (f.0.clone(), format!("{sign} {}", format_field(f)))).collect::<Vec<_>>()
-    };
-    let mut lines = [only('-', before, after), only('+', after, before)].concat();
-    lines.sort_by(|a, b| a.0.cmp(&b.0));
-    lines.into_iter().map(|(_, line)| line).collect()
 }
 
 /// Formats a field as one line.

@@ -2,6 +2,7 @@
 
 mod audit_text;
 mod backup;
+mod capacity_settings;
 mod codec;
 mod condition;
 mod coverage;
@@ -123,8 +124,8 @@ pub mod care {
 /// The diagnosis service, re-exported from the `orrery` package.
 pub mod diagnosis {
     pub use super::command::{
-        DiagnoseRequest, DiagnoseResponse, Exposure, ListedMember, MemberReport, PeerLink,
-        PrefixQuotaUse, diagnose_request::Depth, diagnosis_client, diagnosis_server,
+        DiagnoseRequest, DiagnoseResponse, Exposure, GrowthForecast, ListedMember, MemberReport,
+        PeerLink, PrefixQuotaUse, diagnose_request::Depth, diagnosis_client, diagnosis_server,
     };
 }
 
@@ -145,5 +146,21 @@ pub mod audit {
 pub mod encryption {
     pub use super::command::{
         DataKeyStatus, EncryptionStatus, KeyRotation, RotateKeysRequest, RotateKeysResponse,
+    };
+}
+
+/// The capacity messages, re-exported from the `orrery` package.
+pub mod capacity {
+    pub use super::command::{
+        Capacity, CapacitySet, CompactionRetention, MemberCapacity, SetCapacityRequest,
+        SetCapacityResponse,
+    };
+}
+
+/// The messages about a member's recent past, re-exported from the `orrery` package.
+pub mod activity {
+    pub use super::command::{
+        ActivityEvent, ActivityPoint, ActivityRequest, MemberActivity,
+        activity_event::Kind as EventKind,
     };
 }

@@ -39,7 +39,7 @@ use build::{client_config, server_config};
 pub use ca_set::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, have_common_ca};
 pub use client::{DialFlags, DialTls};
 pub use expiring::{Expiring, Expiry};
-pub use expiry::{file_expiries, file_expiry};
+pub use expiry::{LoadedCertificates, file_expiry};
 pub use generate::{CertificateAuthority, Usage, covers_hosts};
 pub use go_errors::go_error;
 pub use identity::{NameSource, UriPrefix};
@@ -209,12 +209,19 @@ impl ServerTls {
         let protocols: Vec<Vec<u8>> = protocols.iter().map(|name| name.to_vec()).collect();
         let (mut paths, files) = (files.paths(&files.server), files.clone());
         paths.extend(files.client.iter().flat_map(|pair| [pair.cert.clone(), pair.key.clone()]));
+        let certificates = files.certificates();
         let build = move || {
             let mut config = server_config(&files)?;
             config.alpn_protocols.clone_from(&protocols);
             Ok(config)
         };
-        Ok(ServerTls(Arc::new(Reloader::new(paths, Box::new(build))?)))
+        Ok(ServerTls(Arc::new(Reloader::new(paths, certificates, Box::new(build))?)))
+    }
+
+    /// Reloads changed files as a handshake would, and returns which certificates are then in use.
+    pub async fn certificates(&self) -> LoadedCertificates {
+        self.current().await;
+        self.0.certificates()
     }
 
     /// Returns the configuration for the next handshake, from the last valid version of the files.
@@ -238,7 +245,7 @@ impl ClientTls {
             config.alpn_protocols.clone_from(&protocols);
             Ok(config)
         };
-        Ok(ClientTls(Arc::new(Reloader::new(paths, Box::new(build))?)))
+        Ok(ClientTls(Arc::new(Reloader::new(paths, Vec::new(), Box::new(build))?)))
     }
 
     /// Returns the configuration for the next handshake, from the last valid version of the files.
@@ -274,6 +281,18 @@ impl TlsInfo {
 
     pub fn client_pair(&self) -> &CertPair {
         self.client.as_ref().unwrap_or(&self.server)
+    }
+
+    /// Returns the certificate and CA files with their flags; none if they were generated.
+    fn certificates(&self) -> Vec<(&'static str, PathBuf)> {
+        let mut all = vec![(self.flags.cert, self.server.cert.clone())];
+        all.extend(self.client.iter().map(|pair| (self.flags.client_cert, pair.cert.clone())));
+        match &self.trust {
+            Trust::File(ca) => all.push((self.flags.trusted_ca, ca.clone())),
+            Trust::System => (),
+            Trust::SkipVerify => all.clear(),
+        }
+        all
     }
 
     fn paths(&self, pair: &CertPair) -> Vec<PathBuf> {

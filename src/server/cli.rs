@@ -3,6 +3,7 @@
 mod admin;
 mod audit;
 mod backup;
+mod capacity;
 mod cluster_restore;
 mod encryption;
 mod etcdutl;

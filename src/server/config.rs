@@ -104,19 +104,6 @@ pub struct Listeners {
     pub tls: tls::Source,
 }
 
-impl Listeners {
-    /// Returns the certificate and CA files, with their flags.
-    pub fn certificates(&self) -> Vec<(&'static str, PathBuf)> {
-        let tls::Source::Files(files) = &self.tls else { return Vec::new() };
-        let mut all = vec![(files.flags.cert, files.server.cert.clone())];
-        all.extend(files.client.iter().map(|pair| (files.flags.client_cert, pair.cert.clone())));
-        if let tls::Trust::File(ca) = &files.trust {
-            all.push((files.flags.trusted_ca, ca.clone()));
-        }
-        all
-    }
-}
-
 /// The action requested by the command line.
 #[derive(Debug)]
 pub enum Action {

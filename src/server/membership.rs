@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::storage::{self, Rows};
 use base::{
-    proto::{audit::AuditSet, etcdserverpb::Member},
+    proto::{audit::AuditSet, capacity::Capacity, etcdserverpb::Member},
     types::{ClusterId, Format, MemberId, Version},
 };
 
@@ -43,6 +43,8 @@ pub struct Members {
     pub wanted: BTreeSet<String>,
     /// The audit configuration. A witness has none.
     pub audit: AuditSet,
+    /// The space quota and compaction retention that override the flags. A witness has none.
+    pub capacity: Capacity,
 }
 
 /// Default for a member without labels.

@@ -6,6 +6,7 @@ mod apply;
 mod audit;
 mod auth;
 mod auth_cache;
+mod capacity;
 mod command;
 mod kv;
 mod lease;

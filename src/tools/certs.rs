@@ -11,7 +11,10 @@ use std::{
 use anyhow::{Context, anyhow};
 use clap::Parser;
 
-use base::tls::{CLIENT_CA_FILE, CaSet, CertPair, PEER_CA_FILE, Usage, covers_hosts};
+use base::small_file;
+use base::tls::{
+    CLIENT_CA_FILE, CaSet, CertPair, PEER_CA_FILE, Usage, covers_hosts, have_common_ca, x509,
+};
 use base::tool::{Invocation, parse};
 
 /// Generate CAs and TLS certificates for members and clients.
@@ -27,7 +30,8 @@ pub(super) struct Arguments {
     out: PathBuf,
 
     /// Host names and IP addresses of the members, used as SANs.
-    #[arg(long = "host", value_name = "NAME", num_args = 1.., value_delimiter = ',', required = true)]
+    #[arg(long = "host", value_name = "NAME", num_args = 1.., value_delimiter = ',')]
+    #[arg(required_unless_present = "renew")]
     hosts: Vec<String>,
 
     /// Validity of the certificates, in years.
@@ -38,6 +42,11 @@ pub(super) struct Arguments {
     /// the peer certificate.
     #[arg(long)]
     separate_peer_ca: bool,
+
+    /// Reissue the three certificates even if they are valid, for their current hosts and those of
+    /// --host. Needs the CAs and their keys in the directory.
+    #[arg(long, conflicts_with = "separate_peer_ca")]
+    renew: bool,
 }
 
 const SHARED_CA: &str = "warning: one CA signs for peers and clients, so a client's certificate \
@@ -56,6 +65,7 @@ pub(crate) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
 /// Issues the missing or outdated certificates and returns their number, excluding CAs.
 fn generate(args: &Arguments) -> anyhow::Result<usize> {
     let out = &args.out;
+    let all_hosts = if args.renew { hosts_to_renew(args)? } else { args.hosts.clone() };
     let created = DirBuilder::new().recursive(true).mode(0o755).create(out);
     created.with_context(|| format!("--out {}", out.display()))?;
     let cas = CaSet::open_or_create(out, args.years, args.separate_peer_ca)?;
@@ -69,17 +79,43 @@ fn generate(args: &Arguments) -> anyhow::Result<usize> {
         ("etcdclient", Usage::Client, cas.clients()),
     ] {
         // Clients are identified by common name, so they need no SANs.
-        let hosts = if usage == Usage::Client { &[] } else { args.hosts.as_slice() };
+        let hosts = if usage == Usage::Client { &[] } else { all_hosts.as_slice() };
         let bad_issuer = ca.has_wrong_issuer(&out.join(format!("{name}.crt")));
         // The user has added their own peer CA, but the peer certificate is still from the client
         // CA.
         let wrong_ca = name == "peer" && !cas.is_shared() && signed_by_client_ca(out, name);
-        if ca.is_new() || bad_issuer || wrong_ca || !is_current(out, name, hosts) {
+        if args.renew || ca.is_new() || bad_issuer || wrong_ca || !is_current(out, name, hosts) {
             ca.issue(out, name, hosts, usage)?;
             issued += 1;
         }
     }
     Ok(issued)
+}
+
+/// Returns the hosts of the existing certificates and of `--host`. Fails if the members might
+/// reject the renewed certificates, because these would have another CA or common name.
+fn hosts_to_renew(args: &Arguments) -> anyhow::Result<Vec<String>> {
+    let read = |name: &str| {
+        let path = args.out.join(name);
+        small_file::read_pem(&path).with_context(|| format!("--renew needs {}", path.display()))
+    };
+    read("ca.key")?;
+    read("ca.crt")?;
+    // With both files, `ca.crt` has two CAs, and the second one signs for the peers.
+    let [client_ca, peer_ca] = [CLIENT_CA_FILE, PEER_CA_FILE].map(|name| args.out.join(name));
+    if peer_ca.exists() && client_ca.exists() && !have_common_ca(&client_ca, &peer_ca) {
+        read("peer-ca.key")?;
+    }
+    let mut hosts = args.hosts.clone();
+    for name in ["server", "peer", "etcdclient"] {
+        let names = x509::names(&read(&format!("{name}.crt"))?);
+        let own = names.filter(|(common_name, _)| common_name == name);
+        let context = || format!("{name}.crt is not from this command; renew it at its issuer");
+        hosts.extend(own.with_context(context)?.1);
+    }
+    hosts.sort();
+    hosts.dedup();
+    Ok(hosts)
 }
 
 fn signed_by_client_ca(out: &Path, name: &str) -> bool {
@@ -105,7 +141,7 @@ mod tests {
 
     fn arguments(out: &Path, hosts: &[&str]) -> Arguments {
         let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
-        Arguments { out: out.to_owned(), hosts, years: 1, separate_peer_ca: false }
+        Arguments { out: out.to_owned(), hosts, years: 1, separate_peer_ca: false, renew: false }
     }
 
     #[test]
@@ -125,6 +161,20 @@ mod tests {
         std::fs::remove_file(out.join("ca.crt")).unwrap();
         std::fs::remove_file(out.join("ca.key")).unwrap();
         assert_eq!(generate(&arguments(&out, &["*.m.local"])).unwrap(), 2);
+    }
+
+    #[test]
+    fn renewal_keeps_the_hosts_and_needs_the_cas() {
+        let dir = TempDir::new().unwrap();
+        let (out, hosts) = (dir.path(), ["*.m.local", "127.0.0.1", "::1"]);
+        let renew = Arguments { renew: true, ..arguments(out, &[]) };
+        assert!(generate(&renew).is_err());
+        generate(&arguments(out, &hosts)).unwrap();
+        assert_eq!(generate(&renew).unwrap(), 3);
+        assert_eq!(generate(&arguments(out, &hosts)).unwrap(), 0);
+        assert_eq!(trusted(out), ["server peer etcdclient", "server etcdclient", "peer"]);
+        std::fs::remove_file(out.join("peer-ca.key")).unwrap();
+        assert!(generate(&renew).unwrap_err().to_string().ends_with("peer-ca.key"));
     }
 
     /// Returns the certificates that each of `ca.crt`, `client-ca.crt` and `peer-ca.crt` verifies.

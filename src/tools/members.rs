@@ -66,8 +66,9 @@ struct Set {
     #[arg(long)]
     dry_run: bool,
 
-    /// Store no list unless one is stored already, or a member must be removed or readmitted. Once
-    /// a list was stored, releases before 0.2.0 cannot open the members' data.
+    /// Store no list unless one is stored already, or a member must be removed, readmitted, or
+    /// added to a restored cluster. Once a list was stored, releases before 0.2.0 cannot open the
+    /// members' data.
     #[arg(long)]
     if_needed: bool,
 

@@ -32,7 +32,8 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Show whether the cluster is healthy, how many more members may fail, and how to fix each
 /// problem. Needs no quorum, and also works with etcd. Exits with status 0 if the cluster is
-/// healthy, 1 if it needs attention, 2 if it is not serving, and 3 on invalid flags or credentials.
+/// healthy, 1 if it needs attention, 2 if it is not serving or has a split brain, and 3 on invalid
+/// flags or credentials.
 #[derive(Debug, Parser)]
 #[command(name = "orrery status")]
 pub(super) struct Arguments {

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::status::{Target, collect, screen};
+use base::health::Code;
 use base::{
     fs::{AtomicFile, IfExists},
     tool::{
@@ -69,7 +70,7 @@ async fn contents(target: &Target) -> Result<Vec<(String, String)>, Failure> {
     for member in health.members.iter().filter(|member| member.release.is_none()) {
         eprintln!("Warning: the bundle has no report of {}.", member.name);
     }
-    let is_omission = |code| ["checks-skipped", "no-member"].contains(&code);
+    let is_omission = |code| [Code::ChecksSkipped, Code::NoMember].contains(&code);
     for finding in health.findings.iter().filter(|finding| is_omission(finding.code)) {
         eprintln!("Warning: {}", finding.message);
     }

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // checkLayouts checks the open page in both colour schemes, from phone to desktop. It saves
@@ -52,9 +54,29 @@ func TestWebUIInABrowser(t *testing.T) {
 		contains(t, ui.text(), words...)
 	}
 	shows("monitored")
-	shows("Cluster is healthy", "1 more member may fail", "Last hour", "Latency, p99", "Tenants", "budget: 400", "Migrations")
-	expect(t, "graphs", ui.eval("document.querySelectorAll('svg').length"), 4.0)
-	expect(t, "the size is drawn", ui.eval("document.querySelectorAll('svg path')[2].getBBox().height"), 60.0)
+	shows("Cluster is healthy", "1 more member may fail", "Activity", "FSYNC", "DISK FREE", "CERT", "Latency, p99", "Tenants", "budget: 400", "Migrations")
+	expect(t, "graphs", ui.eval("document.querySelectorAll('svg').length"), 6.0)
+	expect(t, "members with a drawn size", ui.eval("document.querySelectorAll('svg')[4].querySelectorAll('.line[d*=L]').length"), 3.0)
+	expect(t, "labels of both axes", ui.eval("document.querySelector('svg').querySelectorAll('text').length"), 9.0)
+
+	// The timeline has an alarm, a crash of the leader and its return, each once.
+	tool("capacity", "set", "--quota=1MiB", "--force")
+	_, err := b.client.Put(ctx, "large", strings.Repeat("x", 1<<20))
+	expect(t, "a put beyond the quota fails", err != nil, true)
+	tool("capacity", "reset")
+	must(b.client.AlarmDisarm(ctx, &clientv3.AlarmMember{}))
+	crashed := b.Members[leader]
+	leader = (leader + 1) % 3
+	url = b.Members[leader].URL() + "/ui"
+	shows("was disarmed", "NOSPACE alarm of", "was raised", "New settings: quota 1.00 MiB")
+	crashed.Kill()
+	shows(crashed.Name+" does not respond", crashed.Name+" (no report)")
+	shows("was elected leader in term")
+	check(t, crashed.Start())
+	shows("Cluster is healthy")
+	ui.follow("5m")
+	expect(t, "lines for one change", strings.Count(ui.text(), "quota 1.00 MiB"), 1)
+	expect(t, "the election is marked", ui.eval("document.querySelector('svg .election') != null"), true)
 	ui.checkLayouts("overview")
 
 	ui.open(url + "/keys")
@@ -66,6 +88,14 @@ func TestWebUIInABrowser(t *testing.T) {
 	ui.follow("History")
 	contains(t, ui.text(), "created")
 	ui.checkLayouts("history")
+	for _, last := range []string{"before", "afterwards"} {
+		must(b.client.Put(ctx, "/config", strings.Repeat("  setting: value\n", 60)+"last: "+last))
+	}
+	ui.open(url + "/history?key=/config")
+	contains(t, ui.text(), "@ line 58", "    setting: value\n- last: before\n+ last: afterwards")
+	ui.checkLayouts("diff")
+	ui.open(url + "/keys?prefix=/config")
+	contains(t, ui.text(), strings.Repeat("  setting: value\n", 60)+"last: afterwards")
 	ui.open(url + "/keys?prefix=/registry/configmaps/")
 	ui.checkLayouts("keys")
 	ui.open(url + "/keys?prefix=/many/")

@@ -8,6 +8,7 @@ mod address_change;
 mod auto_bootstrap;
 mod big_restart;
 mod cancelled;
+mod capacity;
 mod catch_up;
 mod check;
 mod connection_limit;

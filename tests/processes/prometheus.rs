@@ -5,6 +5,8 @@
 //! Run with `make prometheus-test`. Uses Debian's Prometheus, or the binary in `PROMETHEUS`.
 //! `ORRERY_BIN` selects another server.
 
+mod certificates;
+
 use std::{
     collections::BTreeSet,
     env, fs,
@@ -61,6 +63,7 @@ async fn alerts_and_dashboard_work_on_real_members() {
     setup.flags.push("--metrics=extensive".to_owned());
     // Keep the leader despite CPU contention. Another test covers elections.
     setup.flags.push("--election-timeout=10000".to_owned());
+    let files = certificates::PeerFiles::new(&mut setup);
     let mut cluster = setup.start().await;
     let prometheus = Prometheus::start(&binary, &cluster).await;
     let mut client = cluster.client(0).await;
@@ -86,6 +89,7 @@ async fn alerts_and_dashboard_work_on_real_members() {
     }
     load.abort();
 
+    files.check_alerts(&prometheus).await;
     let follower = (cluster.leader().await + 1) % 3;
     cluster.kill(&[follower]);
     prometheus.wait_firing(&["etcdMembersDown"]).await;

@@ -104,7 +104,7 @@ restoreFrom:
 
 # Such as 1h. Empty leaves compaction to the clients, as Kubernetes expects.
 autoCompactionRetention: 1h
-# Space quota in bytes. The volume should be three times as large.
+# Space quota in bytes. The volume should be three times as large. `orrery capacity set` overrides it.
 quotaBackendBytes: 2147483648
 # Serves the read-only web UI at /ui on the client port.
 ui: true

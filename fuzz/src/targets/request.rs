@@ -38,6 +38,7 @@ use crate::{
 use base::{
     proto::{
         audit::{AuditSet, BlameRequest},
+        capacity::SetCapacityRequest,
         care::{
             CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest, SetMembersRequest,
         },
@@ -227,6 +228,7 @@ async fn serve_extensions(path: &str, call: Call) -> Outcome {
         ("Care", "SetMembers") => call.plain::<SetMembersRequest>().await,
         ("Care", "Blame") => call.plain::<BlameRequest>().await,
         ("Care", "SetAudit") => call.plain::<AuditSet>().await,
+        ("Care", "SetCapacity") => call.plain::<SetCapacityRequest>().await,
         ("Care", "RotateKeys") => call.plain::<RotateKeysRequest>().await,
         ("Diagnosis", "Diagnose") => call.plain::<DiagnoseRequest>().await,
         _ => panic!("no fuzz coverage for {path}"),

@@ -1,14 +1,13 @@
 //! Combines the reports into one membership list, with each member's reachability.
 
-use serde::Serialize;
-
-use super::Observation;
+use super::{CertificateRow, MemberRow, Observation};
 use crate::proto::{
     command::{Labels, Role},
     diagnosis::{MemberReport, PeerLink},
     etcdserverpb::Member,
     health::{Condition, MemberHealthState},
 };
+use crate::types::Format;
 
 /// Time after its start for which a member may catch up without being reported.
 const START_GRACE_MS: u64 = 2000;
@@ -31,31 +30,6 @@ pub(super) struct ClusterMember<'a> {
     pub(super) member: Member,
     pub(super) labels: Labels,
     pub(super) report: Option<&'a MemberReport>,
-}
-
-/// A member's line in the overview. Unknown values are `None`.
-#[derive(Clone, Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MemberRow {
-    pub id: String,
-    pub name: String,
-    pub region: String,
-    pub zone: String,
-    /// `leader`, `voter`, `learner`, `read` or `witness`.
-    pub role: &'static str,
-    /// `up`, `down`, `cut off` (from the leader), `stalled`, `behind`, `no quorum` or `unknown`.
-    pub state: &'static str,
-    /// The name of the member's own health condition.
-    pub health: Option<&'static str>,
-    pub release: Option<String>,
-    /// Committed entries that the member has not applied.
-    pub lag: Option<u64>,
-    pub fsync_p99_seconds: Option<f64>,
-    pub db_size_bytes: Option<u64>,
-    pub quota_bytes: Option<u64>,
-    pub disk_free_bytes: Option<u64>,
-    /// Time until the first of its certificates expires; negative afterwards.
-    pub certificate_seconds_left: Option<i64>,
 }
 
 impl ClusterMember<'_> {
@@ -99,8 +73,10 @@ impl<'a> Cluster<'a> {
     pub(super) fn new(observation: &'a Observation) -> Cluster<'a> {
         let reports = &observation.reports;
         let size = |id| reports.iter().filter(|report| report.cluster_id == id).count();
+        let was_recovered = |id| reports.iter().any(|r| r.former_cluster_ids.contains(&id));
         let reference = reports.iter().max_by_key(|r| {
             (
+                !was_recovered(r.cluster_id),
                 size(r.cluster_id),
                 !r.members.is_empty(),
                 r.leader != 0,
@@ -158,6 +134,14 @@ impl<'a> Cluster<'a> {
     /// Returns whether the reports come from Orrery's own API.
     pub(super) fn is_orrery(&self) -> bool {
         self.reporting().any(|(_, report)| report.care.is_some())
+    }
+
+    /// Returns whether `orrery capacity set` works: all members have used it, or can confirm it.
+    pub(super) fn can_set_capacity(&self) -> bool {
+        let formats = || self.reporting().filter_map(|(_, report)| report.care.as_ref());
+        let needed = Format::CAPACITY.to_wire();
+        formats().any(|care| care.noted_format >= needed)
+            || formats().filter(|care| care.format >= needed).count() == self.members.len()
     }
 
     /// Returns whether the member's process responds to anyone. `None` if nobody could probe it.
@@ -242,6 +226,7 @@ impl<'a> Cluster<'a> {
             certificate_seconds_left: certificates
                 .map(|c| c.end.saturating_sub(self.observation.now))
                 .min(),
+            certificates: member.report.map(CertificateRow::all).unwrap_or_default(),
         }
     }
 

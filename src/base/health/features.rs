@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 use serde_json::json;
 
 use super::{
-    Finding,
+    Code, Finding,
     Severity::{Note, Warning},
     cluster::Cluster,
 };
@@ -27,14 +27,20 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let is_uncompacted = cluster.reference.filter(|report| report.is_uncompacted);
     if is_uncompacted.is_some_and(|report| report.revision > UNCOMPACTED_REVISIONS) {
         let message = "The history has never been compacted, and will fill the quota.".to_owned();
-        let fix = "Start the members with `--auto-compaction-retention=1h`.";
-        findings.push(Finding::new(Note, "no-compaction", message, fix));
+        let fix = match cluster.can_set_capacity() {
+            true => "If an hour of history is enough, run `orrery capacity set --retention 1h`.",
+            false => "If an hour of history is enough, set `--auto-compaction-retention=1h`.",
+        };
+        findings.push(Finding::new(Note, Code::NoCompaction, message, fix));
     }
     for quota in cluster.observation.quotas.iter().filter(|quota| quota.percent >= FULL_PERCENT) {
         let message =
             format!("The keys under {} are at {} % of their limit.", quota.prefix, quota.percent);
-        let fix = "Delete keys, or raise the limit with `orrery rate-limit set`.";
-        findings.push(Finding::new(Warning, "prefix-quota", message, fix));
+        let fix = &format!(
+            "Raise it: `orrery rate-limit set --limit '{}' --max-keys COUNT --max-bytes SIZE`",
+            quota.prefix.replace('\'', r"'\''")
+        );
+        findings.push(Finding::new(Warning, Code::PrefixQuota, message, fix));
     }
     let policy = cluster.reference.and_then(|report| report.region_policy.as_ref());
     for location in policy.iter().flat_map(|p| &p.locations).filter(|location| location.offline) {
@@ -42,7 +48,7 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         let message = format!("Region {name} is offline: its members do not lead.");
         findings.push(Finding::new(
             Note,
-            "region-offline",
+            Code::RegionOffline,
             message,
             &format!("`orrery region online {name}`"),
         ));
@@ -79,15 +85,22 @@ fn backup_findings(cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut all = cluster.reporting().filter_map(|(_, report)| report.care.as_ref());
     if let Some(status) = &leader.backup {
         let fix = "Run `orrery backup status`, and check the store and its credentials.";
-        let finding =
-            |problem| Finding::new(Warning, "backup-failing", format!("Backup: {problem}."), fix);
+        let finding = |problem| {
+            Finding::new(Warning, Code::BackupFailing, format!("Backup: {problem}."), fix)
+        };
         status.problems().into_iter().map(finding).collect()
     } else if all.any(|care| !care.backup_to.is_empty()) {
         let message = "Backup is configured, but not running on the leader.".to_owned();
-        vec![Finding::new(Warning, "backup-failing", message, "Give every member `--backup-to`.")]
+        vec![Finding::new(
+            Warning,
+            Code::BackupFailing,
+            message,
+            "Give every member `--backup-to`.",
+        )]
     } else {
-        let fix = "Start the members with `--backup-to URL --backup-key-file FILE`.";
-        vec![Finding::new(Note, "no-backup", "No backup is made.".to_owned(), fix)]
+        let fix =
+            "Restart the members one at a time with `--backup-to=URL --backup-key-file=FILE`.";
+        vec![Finding::new(Note, Code::NoBackup, "No backup is made.".to_owned(), fix)]
     }
 }
 
@@ -100,7 +113,7 @@ fn migration(report: &ClusterReport) -> Option<Finding> {
     let (name, fix) = (&report.name, format!("`orrery migrate show --name {}`", report.name));
     Some(Finding::new(
         Warning,
-        "migration-failing",
+        Code::MigrationFailing,
         format!("Migration from {name}: {problem}."),
         &fix,
     ))

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    EndpointFailure, Finding,
+    Code, EndpointFailure, Finding,
     Severity::{Note, Warning},
+    certificates::REPLACE_CERTIFICATE,
     cluster::{Cluster, ClusterMember},
-    resources::REPLACE_CERTIFICATE,
 };
 use crate::proto::diagnosis::PeerLink;
 
@@ -47,32 +47,32 @@ impl Cause {
     }
 
     /// Returns the finding's code, what happened, and what to do.
-    fn explain(self) -> (&'static str, &'static str, &'static str) {
+    fn explain(self) -> (Code, &'static str, &'static str) {
         match self {
-            Cause::Waiting => ("member-waiting", "waits", ""),
+            Cause::Waiting => (Code::MemberWaiting, "waits", ""),
             Cause::Expired => {
-                ("certificate-expired", "a certificate has expired", REPLACE_CERTIFICATE)
+                (Code::CertificateExpired, "a certificate has expired", REPLACE_CERTIFICATE)
             }
             Cause::Tls => (
-                "tls-failed",
+                Code::TlsFailed,
                 "TLS fails",
                 "Check the URL's scheme, the CAs, and the certificate's names.",
             ),
             Cause::Denied => (
-                "access-denied",
+                Code::AccessDenied,
                 "access is denied",
                 "Authenticate with `--user root` or root's certificate.",
             ),
             Cause::Name => (
-                "name-unresolved",
+                Code::NameUnresolved,
                 "its name does not resolve",
                 "Start the pod or container, or correct the DNS record.",
             ),
             Cause::Refused => {
-                ("member-down", "not running (connection refused)", "Start the process.")
+                (Code::MemberDown, "not running (connection refused)", "Start the process.")
             }
             Cause::Silent => (
-                "member-unresponsive",
+                Code::MemberUnresponsive,
                 "no response (paused, overloaded or cut off)",
                 "Check its process, host and network.",
             ),
@@ -130,7 +130,7 @@ fn unreachable(cluster: &Cluster<'_>) -> Vec<Finding> {
         let (code, _, fix) = cause.explain();
         let removal = match cause {
             Cause::Name | Cause::Refused | Cause::Silent if cluster.leader != 0 => {
-                format!(" If it is gone for good: `{}`", removal(cluster, &group))
+                removal(cluster, &group)
             }
             _ => String::new(),
         };
@@ -140,17 +140,21 @@ fn unreachable(cluster: &Cluster<'_>) -> Vec<Finding> {
     groups.into_iter().map(finding).collect()
 }
 
-/// Returns the command that removes `gone`.
+/// Returns the advice for members that will not return.
 fn removal(cluster: &Cluster<'_>, gone: &[&ClusterMember<'_>]) -> String {
     let kept = cluster.members.iter().filter(|member| gone.iter().all(|g| g.id != member.id));
     match cluster.is_orrery() && cluster.members.iter().all(|m| !m.member.name.is_empty()) {
         true => {
-            format!("orrery members set {}", kept.map(|m| &*m.name).collect::<Vec<_>>().join(","))
+            let kept = kept.map(|m| &*m.name).collect::<Vec<_>>().join(",");
+            format!(
+                " If it is gone for good: `orrery members set {kept}`. A replacement can then join \
+                 only after `orrery members clear`."
+            )
         }
         false => {
             let commands =
                 gone.iter().map(|member| format!("etcdctl member remove {:x}", member.id));
-            commands.collect::<Vec<_>>().join("; ")
+            format!(" If it is gone for good: `{}`", commands.collect::<Vec<_>>().join("; "))
         }
     }
 }
@@ -173,7 +177,7 @@ fn endpoints(cluster: &Cluster<'_>) -> Vec<Finding> {
         match is_elsewhere {
             true => {
                 let message = format!("Not reachable from here, although the members run: {urls}.");
-                Finding::new(Note, "endpoint-unreachable", message, "")
+                Finding::new(Note, Code::EndpointUnreachable, message, "")
             }
             false => Finding::new(Warning, code, describe(&urls, cause, error), fix),
         }
@@ -230,7 +234,7 @@ fn ends(cluster: &Cluster<'_>, (a, b): (u64, u64)) -> (String, String) {
 }
 
 fn broken_links(cluster: &Cluster<'_>) -> Vec<Finding> {
-    let fix = "Check the network and the firewall rules for the peer port.";
+    let fix = "Check the network, the firewall rules for the peer port, and --listen-peer-urls.";
     let (working, mut broken) =
         (links(cluster, |l| l.error.is_empty()), links(cluster, |l| !l.error.is_empty()));
     let errors = |(from, to): &(u64, u64)| Some(&*cluster.get(*from)?.link(*to)?.error);
@@ -242,16 +246,16 @@ fn broken_links(cluster: &Cluster<'_>) -> Vec<Finding> {
     for group in take_groups(cluster, &mut broken) {
         let message =
             format!("{}: cut off from the other members{detail}.", cluster.describe(&group));
-        findings.push(Finding::new(Warning, "partition", message, fix));
+        findings.push(Finding::new(Warning, Code::Partition, message, fix));
     }
     let describe = |link @ (a, b): (u64, u64)| match ends(cluster, link) {
         (from, to) if working.contains(&(b, a)) => (
-            "link-one-way",
+            Code::LinkOneWay,
             format!("{from} cannot connect to {to}, but the other way works{detail}."),
         ),
         (a, b) => {
             let (a, b) = if a < b { (a, b) } else { (b, a) };
-            ("link-down", format!("The link between {a} and {b} is cut{detail}."))
+            (Code::LinkDown, format!("The link between {a} and {b} is cut{detail}."))
         }
     };
     let messages: BTreeSet<_> = broken.into_iter().map(describe).collect();
@@ -277,7 +281,10 @@ fn slow_links(cluster: &Cluster<'_>) -> Vec<Finding> {
         .map(|(a, b)| format!("The link between {a} and {b} is slow: round trips take {extra}."));
     let fix = "Check the network and the hosts' load. To move the leader: `etcdctl move-leader ID`";
     let messages: BTreeSet<String> = groups.chain(pairs).collect();
-    messages.into_iter().map(|message| Finding::new(Warning, "link-slow", message, fix)).collect()
+    messages
+        .into_iter()
+        .map(|message| Finding::new(Warning, Code::LinkSlow, message, fix))
+        .collect()
 }
 
 /// Reports clocks that differ from that of the reference member.
@@ -292,7 +299,7 @@ fn clocks(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
         let message = format!("The clocks of {own} and {other} differ by {difference}.");
         Finding::new(
             Warning,
-            "clocks-differ",
+            Code::ClocksDiffer,
             message,
             "Synchronize them: `timedatectl set-ntp true`",
         )

@@ -1,7 +1,7 @@
 //! Findings from the health states that members report.
 
 use super::{
-    Finding,
+    Code, Finding,
     Severity::{Critical, Warning},
     cluster::{Cluster, ClusterMember},
     format_age,
@@ -29,21 +29,21 @@ fn finding(cluster: &Cluster<'_>, member: &ClusterMember<'_>) -> Option<Finding>
             let message = format!("The Raft log disk of {name} has been stalled for {age}.");
             let fix = "Check the disk of its --wal-dir or --data-dir. The member resumes when the \
                        disk does.";
-            Some(Finding::new(severity, "disk-stalled", message, fix))
+            Some(Finding::new(severity, Code::DiskStalled, message, fix))
         }
         Some(Condition::ApplyStalled) => {
             let message = format!("{name} has applied nothing to its data disk for {age}.");
             let fix = "Unless a very large deletion is running, check the disk of its --data-dir.";
-            Some(Finding::new(severity, "disk-stalled", message, fix))
+            Some(Finding::new(severity, Code::DiskStalled, message, fix))
         }
         _ if lag > LAG_MAX && !member.is_joining() => {
             let message = format!("{name} is {lag} entries behind.");
-            Some(Finding::new(Warning, "member-behind", message, CATCHES_UP))
+            Some(Finding::new(Warning, Code::MemberBehind, message, CATCHES_UP))
         }
         // Otherwise the findings about the quorum and the links name the cause.
         Some(condition) if cluster.follows(member) == Some(true) && !member.is_joining() => {
             let message = format!("{name} {} ({age}).", condition.describe());
-            Some(Finding::new(Warning, "member-behind", message, CATCHES_UP))
+            Some(Finding::new(Warning, Code::MemberBehind, message, CATCHES_UP))
         }
         _ => None,
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Finding,
+    Code, Finding,
     Severity::{Critical, Note, Warning},
     cluster::{Cluster, ClusterMember},
     format_age,
@@ -18,7 +18,6 @@ const LEADER_CHANGE_MS: u64 = 60_000;
 
 pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = Vec::from_iter(leader(cluster));
-    findings.extend(identities(cluster));
     findings.extend(cluster.members.iter().filter_map(|member| membership(cluster, member)));
     findings.extend(layout(cluster));
     findings
@@ -27,7 +26,7 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
 fn leader(cluster: &Cluster<'_>) -> Option<Finding> {
     let Some(reference) = cluster.reference else {
         let fix = "Start the members, or correct `--endpoints` and the TLS flags.";
-        return Some(Finding::new(Critical, "no-member", "No member responds.".to_owned(), fix));
+        return Some(Finding::new(Critical, Code::NoMember, "No member responds.".to_owned(), fix));
     };
     if cluster.leader != 0 {
         return leader_change(cluster, reference);
@@ -36,7 +35,7 @@ fn leader(cluster: &Cluster<'_>) -> Option<Finding> {
     let alive = cluster.voters().filter(|member| cluster.is_alive(member) == Some(true)).count();
     if voters == 0 {
         let message = "No responding member has received the membership list yet.".to_owned();
-        return Some(Finding::new(Critical, "no-leader", message, "Start the other members."));
+        return Some(Finding::new(Critical, Code::NoLeader, message, "Start the other members."));
     }
     if alive < quorum {
         let message = format!(
@@ -47,15 +46,15 @@ fn leader(cluster: &Cluster<'_>) -> Option<Finding> {
             false => "restore a snapshot with `etcdutl snapshot restore`",
         };
         let fix = format!("Start the other voters. If their data is lost, {recover}.");
-        return Some(Finding::new(Critical, "no-quorum", message, &fix));
+        return Some(Finding::new(Critical, Code::NoQuorum, message, &fix));
     }
     let policy = reference.region_policy.as_ref();
     let fix = match policy.is_some_and(|policy| !policy.enable_automatic_failover) {
-        true => "Automatic failover is off: run `orrery region failover --to REGION --force`.",
+        true => "Automatic failover is off. Run `orrery region failover --to REGION --force`.",
         false => "An election takes a few seconds. If it does not end, fix the links named below.",
     };
     let message = format!("There is no leader, although {alive} of {voters} voters respond.");
-    Some(Finding::new(Critical, "no-leader", message, fix))
+    Some(Finding::new(Critical, Code::NoLeader, message, fix))
 }
 
 fn leader_change(cluster: &Cluster<'_>, report: &MemberReport) -> Option<Finding> {
@@ -63,43 +62,15 @@ fn leader_change(cluster: &Cluster<'_>, report: &MemberReport) -> Option<Finding
     if report.leader_changes >= LEADER_CHANGES_MAX {
         let message = format!("The leader changed {} times in 15 minutes.", report.leader_changes);
         let fix = "Unless members were restarted, check the disks' latency and the network.";
-        return Some(Finding::new(Warning, "leader-changes", message, fix));
+        return Some(Finding::new(Warning, Code::LeaderChanges, message, fix));
     }
     (report.leader_changes > 0 && report.leader_age_ms < LEADER_CHANGE_MS).then(|| {
         let region = Some(&leader.labels.region).filter(|region| !region.is_empty());
         let region = region.map(|region| format!(" in region {region}")).unwrap_or_default();
         let age = format_age(report.leader_age_ms / 1000);
         let message = format!("The leadership moved to {}{region} {age} ago.", leader.name);
-        Finding::new(Note, "leader-changed", message, "")
+        Finding::new(Note, Code::LeaderChanged, message, "")
     })
-}
-
-/// Finds members that disagree about which cluster they are in, or who else is in it.
-fn identities(cluster: &Cluster<'_>) -> Vec<Finding> {
-    let Some(reference) = cluster.reference else { return Vec::new() };
-    let ids = |report: &MemberReport| -> BTreeSet<u64> {
-        report.members.iter().filter_map(|listed| Some(listed.member.as_ref()?.id)).collect()
-    };
-    let finding = |report: &MemberReport| {
-        let name = report.care.as_ref().map_or_else(|| cluster.name(report.id), |c| c.name.clone());
-        if report.cluster_id != reference.cluster_id {
-            let (other, own) = (report.cluster_id, reference.cluster_id);
-            let message = format!("{name} belongs to cluster {other:x}, not to {own:x}.");
-            let fix = "Take it out of the clients' endpoints. To add it, empty its data directory.";
-            Some(Finding::new(Warning, "cluster-ids-differ", message, fix))
-        } else if !report.members.is_empty() && ids(report) != ids(reference) {
-            let message = format!(
-                "{name} has a different membership list than {}.",
-                cluster.name(reference.id)
-            );
-            let fix =
-                "If this persists, compare `etcdctl member list` on both, and replace the member.";
-            Some(Finding::new(Warning, "member-lists-differ", message, fix))
-        } else {
-            None
-        }
-    };
-    cluster.observation.reports.iter().filter_map(finding).collect()
 }
 
 fn membership(cluster: &Cluster<'_>, member: &ClusterMember<'_>) -> Option<Finding> {
@@ -107,12 +78,12 @@ fn membership(cluster: &Cluster<'_>, member: &ClusterMember<'_>) -> Option<Findi
     if !wanted.is_empty() && !member.member.name.is_empty() && !wanted.contains(name) {
         let message = format!("{name} is not wanted, but is still a member.");
         let fix = "Keep it running. It is removed once a quorum of the wanted members is up.";
-        Some(Finding::new(Warning, "member-unwanted", message, fix))
+        Some(Finding::new(Warning, Code::MemberUnwanted, message, fix))
     } else if member.is_joining() {
         let message = format!("{name} is a learner and does not vote yet.");
         let fix =
             format!("If it was added manually, run `etcdctl member promote {:x}`.", member.id);
-        Some(Finding::new(Warning, "learner", message, &fix))
+        Some(Finding::new(Warning, Code::Learner, message, &fix))
     } else {
         None
     }
@@ -125,12 +96,17 @@ fn layout(cluster: &Cluster<'_>) -> Vec<Finding> {
     let missing = wanted.filter(|name| cluster.members.iter().all(|member| member.name != **name));
     if let missing @ [_, ..] = &missing.map(String::as_str).collect::<Vec<_>>()[..] {
         let message = format!("Wanted, but not joined: {}.", missing.join(", "));
-        let fix = "Start them, or leave them out of `orrery members set`.";
-        findings.push(Finding::new(Warning, "member-missing", message, fix));
+        let fix = "Start them. If they run, `/readyz` and their logs say what they wait for.";
+        findings.push(Finding::new(Warning, Code::MemberMissing, message, fix));
     }
     if voters > 0 && voters % 2 == 0 {
         let message = format!("{voters} voters tolerate no more failures than {}.", voters - 1);
-        findings.push(Finding::new(Note, "even-voters", message, "Add or remove one voter."));
+        findings.push(Finding::new(
+            Note,
+            Code::EvenVoters,
+            message,
+            "Add one: docs/operate/maintenance.md#add-a-member",
+        ));
     }
     let mut zones: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for member in cluster.voters().filter(|member| !member.labels.zone.is_empty()) {
@@ -142,9 +118,9 @@ fn layout(cluster: &Cluster<'_>) -> Vec<Finding> {
             format!("Zone {region}/{zone} has {count} of {voters} voters; its loss stops writes.");
         findings.push(Finding::new(
             Note,
-            "majority-in-zone",
+            Code::MajorityInZone,
             message,
-            "Move a voter to another zone.",
+            "Add a voter in another zone, and then remove one from this zone.",
         ));
     }
     let releases: BTreeSet<&str> =
@@ -154,7 +130,7 @@ fn layout(cluster: &Cluster<'_>) -> Vec<Finding> {
             format!("The members run different releases: {}.", Vec::from_iter(releases).join(", "));
         findings.push(Finding::new(
             Note,
-            "releases-differ",
+            Code::ReleasesDiffer,
             message,
             "Finish the rolling upgrade.",
         ));

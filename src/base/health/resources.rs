@@ -1,16 +1,17 @@
-//! Findings about alarms, space, disks and certificates.
-
-use std::collections::BTreeMap;
+//! Findings about alarms, space and disks.
 
 use indicatif::HumanBytes;
 
 use super::{
-    Finding,
+    Code, Finding,
     Severity::{Critical, Warning},
     cluster::Cluster,
     format_age,
 };
-use crate::proto::{diagnosis::MemberReport, etcdserverpb::AlarmType};
+use crate::proto::{
+    diagnosis::{GrowthForecast, MemberReport},
+    etcdserverpb::AlarmType,
+};
 
 /// Quota usage, in percent, from which the store is reported as nearly full.
 const FULL_PERCENT: u64 = 80;
@@ -18,23 +19,10 @@ const FULL_PERCENT: u64 = 80;
 /// The threshold of etcd's alert for slow fsyncs.
 const FSYNC_P99_MAX_US: u64 = 500_000;
 
-/// How long before its expiry a certificate is reported.
-const CERTIFICATE_NOTICE_SECONDS: i64 = 21 * 86_400;
-
-/// A short-lived certificate is reported in this last fraction of its lifetime. Issuers renew after
-/// a half or two thirds.
-const NOTICE_DIVISOR: i64 = 4;
-
-/// The advice for a certificate that has expired, or soon will.
-pub(super) const REPLACE_CERTIFICATE: &str =
-    "Replace it, for example with `orrery certs`. Members reload the files.";
-
-const FREE_SPACE: &str = "Run `etcdctl compact REVISION` and `etcdctl defrag --cluster`, or raise \
-                          --quota-backend-bytes.";
+const ENLARGE_DISK: &str = "Enlarge the disk, or move other files off it.";
 
 pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = Vec::from_iter(alarms(cluster));
-    findings.extend(certificates(cluster));
     findings.extend(cluster.reporting().flat_map(|(member, report)| disk(&member.name, report)));
     let percent =
         |report: &MemberReport| report.db_size.saturating_mul(100).checked_div(report.quota);
@@ -42,9 +30,69 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         cluster.reporting().filter_map(|(m, report)| Some((percent(report)?, &m.name))).max();
     if let Some((percent @ FULL_PERCENT.., name)) = fullest {
         let message = format!("The store of {name} uses {percent} % of its quota.");
-        findings.push(Finding::new(Warning, "quota-nearly-full", message, FREE_SPACE));
+        findings.push(Finding::new(Warning, Code::QuotaNearlyFull, message, &raise_quota(cluster)));
     }
+    findings.extend(forecasts(cluster));
     findings
+}
+
+/// Returns the advice for a store that is too large for its quota. It doubles the quota, or more if
+/// the current growth would fill that within two days, but stays within the members' disks.
+fn raise_quota(cluster: &Cluster<'_>) -> String {
+    const MIB: u64 = 1 << 20;
+    let reports = || cluster.reporting().map(|(_, report)| report);
+    let stores = || reports().filter_map(|report| report.care.as_ref()?.capacity);
+    if !cluster.can_set_capacity() {
+        return "Restart the members one at a time with a larger `--quota-backend-bytes=BYTES`, once \
+                all are up. To free space instead, see docs/operate/maintenance.md#space-quota.".to_owned();
+    }
+    let current =
+        stores().map(|store| store.db_size.max(store.quota().unwrap_or(0))).max().unwrap_or(0);
+    let hourly = reports().filter_map(|report| Some(report.quota_forecast?.bytes_per_hour)).max();
+    let wanted = current.saturating_add(current.max(hourly.unwrap_or(0).saturating_mul(48)));
+    // The margin keeps the command valid while the disks fill further.
+    let room = stores().filter_map(|store| store.room()).min().unwrap_or(u64::MAX) / 10 * 9;
+    let (start, quota) = match room / 3 * 2 >= current {
+        true => ("Run", wanted.min(room)),
+        false => ("Enlarge the disks, and run", wanted),
+    };
+    let quota = match quota.div_ceil(MIB) {
+        mib if mib % 1024 == 0 || mib > 10 * 1024 => format!("{}GiB", mib / 1024),
+        mib => format!("{mib}MiB"),
+    };
+    let is_checked =
+        reports().count() == cluster.members.len() && stores().all(|store| store.room().is_some());
+    let force = if is_checked { "" } else { " --force" };
+    format!(
+        "{start} `orrery capacity set --quota {quota}{force}`. To free space instead, see \
+         docs/operate/maintenance.md#space-quota."
+    )
+}
+
+/// Reports the store that will reach its quota first, and each disk that will be full.
+fn forecasts(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let describe = |GrowthForecast { bytes_per_hour, seconds_left }| {
+        format!(
+            "in {}, at its current growth of {} per hour",
+            format_age(seconds_left),
+            HumanBytes(bytes_per_hour)
+        )
+    };
+    let stores =
+        cluster.reporting().filter_map(|(m, report)| Some((&m.name, report.quota_forecast?)));
+    let store = stores.min_by_key(|(_, forecast)| forecast.seconds_left).map(|(name, forecast)| {
+        let message = format!("The store of {name} will reach its quota {}.", describe(forecast));
+        Finding::new(Warning, Code::QuotaFilling, message, &raise_quota(cluster))
+    });
+    let disks = cluster.reporting().filter_map(|(member, report)| {
+        let message = format!(
+            "The disk of {} will be full {}.",
+            member.name,
+            describe(report.disk_forecast?)
+        );
+        Some(Finding::new(Warning, Code::DiskFilling, message, ENLARGE_DISK))
+    });
+    store.into_iter().chain(disks).collect()
 }
 
 fn alarms(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
@@ -55,16 +103,35 @@ fn alarms(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
             AlarmType::Nospace if report.is_some_and(|r| r.disk_free < 2 * r.disk_reserve) => {
                 "Free space on its disk, then run `etcdctl alarm disarm`.".to_owned()
             }
-            AlarmType::Nospace => format!("{FREE_SPACE} Then run `etcdctl alarm disarm`."),
+            AlarmType::Nospace
+                if cluster.reporting().all(|(_, r)| has_space(r)) && report.is_some() =>
+            {
+                "There is space again. Run `etcdctl alarm disarm`.".to_owned()
+            }
+            AlarmType::Nospace => {
+                format!("{} Then run `etcdctl alarm disarm`.", raise_quota(cluster))
+            }
+            _ if cluster.get(alarm.member_id).is_none() || cluster.voters().count() < 3 => {
+                "No majority shows whose data is right. Keep all data, and see \
+                 docs/recover/data-corruption.md"
+                    .to_owned()
+            }
             _ => format!(
-                "Replace it: `etcdctl member remove {:x}`, then `etcdctl alarm disarm`.",
+                "Run `etcdctl member remove {:x}` and `etcdctl alarm disarm`, then replace it.",
                 alarm.member_id
             ),
         };
         let message =
             format!("{name} has an active {} alarm: writes are rejected.", kind.as_str_name());
-        Finding::new(Critical, "alarm", message, &fix)
+        Finding::new(Critical, Code::Alarm, message, &fix)
     })
+}
+
+/// Returns whether the store is well below its quota, even after a request of the usual size limit.
+fn has_space(report: &MemberReport) -> bool {
+    const REQUEST_BYTES: u64 = 3 << 19;
+    report.quota == 0
+        || report.db_size.saturating_add(REQUEST_BYTES) < report.quota / 100 * FULL_PERCENT
 }
 
 fn disk(name: &str, report: &MemberReport) -> impl Iterator<Item = Finding> {
@@ -76,12 +143,7 @@ fn disk(name: &str, report: &MemberReport) -> impl Iterator<Item = Finding> {
         let message = format!(
             "The disk of {name} is {state}: {free} are free, and writes stop at {reserve}."
         );
-        Finding::new(
-            Warning,
-            "disk-full",
-            message,
-            "Enlarge the disk, or delete other files from it.",
-        )
+        Finding::new(Warning, Code::DiskFull, message, ENLARGE_DISK)
     });
     let slow = (fsync_p99_us > FSYNC_P99_MAX_US).then(|| {
         let message = format!(
@@ -90,7 +152,7 @@ fn disk(name: &str, report: &MemberReport) -> impl Iterator<Item = Finding> {
         );
         Finding::new(
             Warning,
-            "disk-slow",
+            Code::DiskSlow,
             message,
             "Move other work off the disk, or use a faster one.",
         )
@@ -101,31 +163,12 @@ fn disk(name: &str, report: &MemberReport) -> impl Iterator<Item = Finding> {
             "With --members or --join it replaces itself. Otherwise: `etcdctl member remove {:x}`",
             report.id
         );
-        Finding::new(Warning, "member-corrupt", format!("{name} has corrupt data: {damage}."), &fix)
+        Finding::new(
+            Warning,
+            Code::MemberCorrupt,
+            format!("{name} has corrupt data: {damage}."),
+            &fix,
+        )
     });
     [full, slow, corrupt].into_iter().flatten()
-}
-
-/// Members often share a certificate, so there is one finding per flag and expiry time.
-fn certificates(cluster: &Cluster<'_>) -> Vec<Finding> {
-    let own = cluster.observation.certificates.iter().map(|end| ("this command", end));
-    let members =
-        cluster.reporting().flat_map(|(m, r)| r.certificates.iter().map(|end| (&*m.name, end)));
-    let mut owners: BTreeMap<(i64, &str), Vec<&str>> = BTreeMap::new();
-    for (name, certificate) in own.chain(members) {
-        let left = certificate.end.saturating_sub(cluster.observation.now);
-        let is_overdue = certificate.lifetime <= 0 || left < certificate.lifetime / NOTICE_DIVISOR;
-        if left < CERTIFICATE_NOTICE_SECONDS && is_overdue {
-            owners.entry((left, &certificate.of)).or_default().push(name);
-        }
-    }
-    let finding = |((left, flag), names): ((i64, &str), Vec<&str>)| {
-        let (code, when) = match format_age(left.unsigned_abs()) {
-            age if left < 0 => ("certificate-expired", format!("expired {age} ago")),
-            age => ("certificate-expiring", format!("expires in {age}")),
-        };
-        let message = format!("The certificate in {flag} of {} {when}.", names.join(", "));
-        Finding::new(Warning, code, message, REPLACE_CERTIFICATE)
-    };
-    owners.into_iter().map(finding).collect()
 }

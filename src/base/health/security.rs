@@ -1,39 +1,40 @@
 //! Findings about what is open to anyone who can reach the members.
 
 use super::{
-    Finding,
+    Code, Finding,
     Severity::{Note, Warning},
     cluster::Cluster,
 };
 use crate::proto::{diagnosis::Exposure, encryption::EncryptionStatus, etcdserverpb::Member};
 
 /// One kind of exposure: its code, its test, its message, and the advice.
-type Check = (&'static str, fn(&Exposure) -> bool, &'static str, &'static str);
+type Check = (Code, fn(&Exposure) -> bool, &'static str, &'static str);
 
 const CHECKS: [Check; 4] = [
     (
-        "no-tls",
+        Code::NoTls,
         |open| open.clients_without_tls || open.peers_without_tls,
         "Traffic is not encrypted",
-        "Create certificates with `orrery certs`, and use https in all URLs.",
+        "The order of the steps matters. Follow docs/operate/change-tls.md#enable-tls",
     ),
     (
-        "no-authentication",
+        Code::NoAuthentication,
         |open| open.is_auth_disabled && (open.clients_without_tls || open.clients_unverified),
         "Every client may read and change all keys",
-        "Require certificates with `--trusted-ca-file`, or run `etcdctl auth enable`.",
+        "Give all clients credentials, then follow docs/operate/security.md#enable-authentication",
     ),
     (
-        "peers-unverified",
+        Code::PeersUnverified,
         |open| !open.peers_without_tls && open.peers_unverified,
         "Peers are not authenticated",
-        "Start the members with `--peer-trusted-ca-file`.",
+        "Follow docs/operate/change-tls.md#replace-automatic-peer-certificates",
     ),
     (
-        "shared-ca",
+        Code::SharedCa,
         |open| open.clients_may_join,
         "One CA signs for clients and peers, so a client can act as a member",
-        "Run `orrery certs --separate-peer-ca`, or set `--peer-cert-allowed-cn`.",
+        "Restart the members one at a time with `--peer-cert-allowed-cn=NAMES`, the common names of \
+         all peer certificates.",
     ),
 ];
 
@@ -65,7 +66,7 @@ fn audit_failures(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
         let message = format!("The audit log of {} fails: {error}.", member.name);
         let fix = "Free space in --audit-log-dir, or check its permissions and its volume. Until \
                    then, the member keeps compacted revisions.";
-        (!error.is_empty()).then(|| Finding::new(Warning, "audit-failing", message, fix))
+        (!error.is_empty()).then(|| Finding::new(Warning, Code::AuditFailing, message, fix))
     })
 }
 
@@ -75,7 +76,7 @@ fn audit_ended(cluster: &Cluster<'_>) -> Option<Finding> {
     statuses.any(|status| status.has_ended()).then(|| {
         let message = "Auditing has ended: the members have audit logs of an earlier history.";
         let fix = "Run `orrery audit enable`, or start the members without `--audit-log-dir`.";
-        Finding::new(Warning, "audit-ended", message.to_owned(), fix)
+        Finding::new(Warning, Code::AuditEnded, message.to_owned(), fix)
     })
 }
 
@@ -96,22 +97,23 @@ fn encryption(cluster: &Cluster<'_>) -> Vec<Finding> {
             let message = format!("{name} could not restart: {}.", status.master_key_error);
             add(
                 Warning,
-                "master-key-unavailable",
+                Code::MasterKeyUnavailable,
                 message,
                 "Restore the key or the KMS plugin before the member stops.",
             );
         }
         if !status.weak_master_key.is_empty() {
             let message = format!("{name} has a weak master key: {}.", status.weak_master_key);
-            let fix = "Add a new key as the first line, then run `orrery encryption rotate`.";
-            add(Warning, "master-key-weak", message, fix);
+            let fix =
+                "Rotate the master key and the data keys: docs/operate/encryption.md#rotate-keys";
+            add(Warning, Code::MasterKeyWeak, message, fix);
         }
         if !status.rewrite_error.is_empty() {
             let message =
                 format!("{name} cannot finish {}: {}.", status.state(), status.rewrite_error);
             add(
                 Warning,
-                "encryption-stalled",
+                Code::EncryptionStalled,
                 message,
                 "Free disk space. The member then continues.",
             );
@@ -120,20 +122,20 @@ fn encryption(cluster: &Cluster<'_>) -> Vec<Finding> {
                 "{name} is {} its files.",
                 status.state().replace("rotating", "rotating the key of")
             );
-            add(Note, "encryption-changing", message, "`orrery encryption status --wait`");
+            add(Note, Code::EncryptionChanging, message, "`orrery encryption status --wait`");
         } else if is_wanted && !status.is_enabled {
             let message =
                 format!("The data of {name} is not encrypted, unlike that of other members.");
             add(
                 Warning,
-                "not-encrypted",
+                Code::NotEncrypted,
                 message,
-                "Restart it with `--encryption-key-file` or `--encryption-kms`.",
+                "Restart it with `--encryption-key-file=FILE` or `--encryption-kms=SOCKET`.",
             );
         }
         for dir in &status.plaintext_dirs {
             let message = format!("{name} has earlier data that is not encrypted, in {dir}.");
-            add(Note, "plaintext-left", message, "Delete it when it is no longer needed.");
+            add(Note, Code::PlaintextLeft, message, "Move that directory to encrypted storage.");
         }
     }
     findings

@@ -1,7 +1,7 @@
 //! Findings about what could not be checked.
 
 use super::{
-    Finding,
+    Code, Finding,
     Severity::{Note, Warning},
     cluster::{Cluster, ClusterMember},
 };
@@ -12,12 +12,12 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     if cluster.observation.is_denied {
         let fix = "Authenticate with `--user root` or root's certificate.";
         let message = format!("{CHECKS}: permission denied.");
-        return vec![Finding::new(Warning, "checks-skipped", message, fix)];
+        return vec![Finding::new(Warning, Code::ChecksSkipped, message, fix)];
     }
     let finding = |applies: &dyn Fn(&ClusterMember<'_>) -> bool, severity, fix| {
         let group = Vec::from_iter(cluster.members.iter().filter(|member| applies(member)));
         let message = format!("{CHECKS} at {}.", cluster.describe(&group));
-        (!group.is_empty()).then(|| Finding::new(severity, "checks-skipped", message, fix))
+        (!group.is_empty()).then(|| Finding::new(severity, Code::ChecksSkipped, message, fix))
     };
     // Members that nobody reaches have their own finding.
     let is_silent = |m: &ClusterMember<'_>| m.report.is_none() && cluster.is_alive(m) == Some(true);
@@ -27,7 +27,7 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let unchecked_keys = cluster.reporting().filter_map(|(member, report)| {
         let is_unchecked = report.care.as_ref()?.encryption.as_ref()?.check_age_ms.is_none();
         let message = format!("The release of {} does not check its stored keys.", member.name);
-        is_unchecked.then(|| Finding::new(Note, "checks-skipped", message, "Upgrade it."))
+        is_unchecked.then(|| Finding::new(Note, Code::ChecksSkipped, message, "Upgrade it."))
     });
     silent.into_iter().chain(limited).chain(unchecked_keys).collect()
 }

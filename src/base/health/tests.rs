@@ -78,7 +78,10 @@ fn check(observation: &Observation, tolerance: Option<usize>, expected: &[&str])
 #[test]
 fn notes_do_not_affect_the_verdict() {
     let assessment = check(&healthy(), Some(2), &[]);
-    assert_eq!((assessment.verdict, assessment.findings[0].code), (Verdict::Healthy, "no-backup"));
+    assert_eq!(
+        (assessment.verdict, assessment.findings[0].code),
+        (Verdict::Healthy, Code::NoBackup)
+    );
 }
 
 #[test]
@@ -133,10 +136,38 @@ fn explains_links_by_region_member_or_pair() {
 #[test]
 fn finds_members_of_another_cluster_or_list() {
     let mut observation = healthy();
-    let stray = MemberReport { id: 9, cluster_id: 8, term: 99, ..observation.reports[1].clone() };
+    let stray = MemberReport {
+        id: 9,
+        cluster_id: 8,
+        term: 99,
+        leader: 0,
+        ..observation.reports[1].clone()
+    };
     observation.reports.push(stray);
     observation.reports[2].members.pop();
     check(&observation, Some(2), &["c has a different membership list", "b belongs to cluster 8"]);
+}
+
+#[test]
+fn split_brain_is_critical_and_the_recovered_side_is_the_reference() {
+    let mut observation = healthy();
+    let survivor = &mut observation.reports[4];
+    survivor.members.drain(..4);
+    (survivor.leader, survivor.links) = (5, Vec::new());
+    assert_eq!(observation.assess().heading(), "Split brain", "with the same cluster ID");
+
+    let survivor = &mut observation.reports[4];
+    (survivor.cluster_id, survivor.former_cluster_ids) = (8, vec![7]);
+    let expected = "Two clusters accept writes: e (cluster 8, revision 0) and a, b, c, d (cluster 7, \
+                    revision 0). A forced recovery has excluded a, b, c, d.";
+    assert_eq!(check(&observation, Some(0), &[expected]).verdict, Verdict::NotServing);
+}
+
+#[test]
+fn leader_change_between_two_reports_is_no_split_brain() {
+    let mut observation = healthy();
+    (observation.reports[1].leader, observation.reports[1].term) = (2, 1);
+    check(&observation, Some(2), &[]);
 }
 
 #[test]

@@ -1,31 +1,30 @@
 //! The end of validity of certificate files.
 
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::path::Path;
 
-use tokio::time::timeout;
+use super::x509;
+use crate::{proto::connect::CertificateEnd, small_file};
 
-use super::{files_dependency, x509};
-use crate::{dependency::single_flight::SingleFlight, proto::connect::CertificateEnd, small_file};
+/// The certificates that a member presents and trusts, beside those in its files.
+#[derive(Clone, Debug, Default)]
+pub struct LoadedCertificates {
+    pub in_use: Vec<CertificateEnd>,
+    /// The same as `in_use`, unless there are errors.
+    pub in_files: Vec<CertificateEnd>,
+    /// Why the files cannot be loaded. The member would not start with them.
+    pub errors: Vec<String>,
+}
 
-/// Leaves time for the rest of a member's report.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Returns the [`file_expiry`] of this member's `files`, which must be the same in every call.
-/// If their volume does not respond, returns none and reports it as a stalled dependency.
-pub async fn file_expiries(files: Vec<(&'static str, PathBuf)>) -> Vec<CertificateEnd> {
-    static READS: SingleFlight<Vec<CertificateEnd>> = SingleFlight::new("tls-expiry");
-    if files.is_empty() {
-        return Vec::new();
+impl FromIterator<LoadedCertificates> for LoadedCertificates {
+    fn from_iter<I: IntoIterator<Item = LoadedCertificates>>(parts: I) -> LoadedCertificates {
+        let mut all = LoadedCertificates::default();
+        for part in parts {
+            all.in_use.extend(part.in_use);
+            all.in_files.extend(part.in_files);
+            all.errors.extend(part.errors);
+        }
+        all
     }
-    let read = move || files.iter().filter_map(|(flag, path)| file_expiry(flag, path)).collect();
-    let Ok(Ok(ends)) = timeout(READ_TIMEOUT, READS.run(files_dependency(), read)).await else {
-        files_dependency().report("responds too slowly to check their expiry".to_owned());
-        return Vec::new();
-    };
-    ends
 }
 
 /// Returns when the file that `flag` names becomes unusable, in Unix seconds. A chain ends with

@@ -20,7 +20,8 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{Error, files_dependency};
+use super::{Error, LoadedCertificates, file_expiry, files_dependency};
+use crate::proto::connect::CertificateEnd;
 
 /// Time after which a handshake proceeds with the loaded configuration.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,6 +30,9 @@ type Build<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
 pub(super) struct Reloader<T> {
     paths: Vec<PathBuf>,
+    /// The files whose expiry is reported, with their flags.
+    certificate_files: Vec<(&'static str, PathBuf)>,
+    loaded: watch::Sender<LoadedCertificates>,
     build: Build<T>,
     config: watch::Sender<Arc<T>>,
     /// Locked during a check, which limits them to one thread.
@@ -50,12 +54,27 @@ struct Check {
 type Stamp = Option<(u64, u64, (i64, i64), (i64, i64))>;
 
 impl<T: Send + Sync + 'static> Reloader<T> {
-    pub(super) fn new(paths: Vec<PathBuf>, build: Build<T>) -> Result<Reloader<T>, Error> {
+    pub(super) fn new(
+        paths: Vec<PathBuf>,
+        certificate_files: Vec<(&'static str, PathBuf)>,
+        build: Build<T>,
+    ) -> Result<Reloader<T>, Error> {
         // Stamp before reading, so that a concurrent change triggers another reload.
         let check = Check { started: Instant::now(), stamps: stamps(&paths) };
+        let in_files = expiries(&certificate_files);
+        let loaded = LoadedCertificates { in_use: in_files.clone(), in_files, errors: Vec::new() };
+        let loaded = watch::Sender::new(loaded);
         let config = watch::Sender::new(Arc::new(build()?));
         let last_check = Arc::new(Mutex::new(check));
-        Ok(Reloader { paths, build, config, last_check, is_slow: AtomicBool::new(false) })
+        Ok(Reloader {
+            paths,
+            certificate_files,
+            loaded,
+            build,
+            config,
+            last_check,
+            is_slow: AtomicBool::new(false),
+        })
     }
 
     /// Returns the configuration, reloading it if the files changed. Keeps the previous one if they
@@ -69,6 +88,11 @@ impl<T: Send + Sync + 'static> Reloader<T> {
             self.is_slow.store(true, Ordering::Relaxed);
         }
         Arc::clone(&self.config.borrow())
+    }
+
+    /// Returns the result of the last check.
+    pub(super) fn certificates(&self) -> LoadedCertificates {
+        self.loaded.borrow().clone()
     }
 
     /// Waits for a check that starts after this call. Concurrent calls share one.
@@ -92,21 +116,35 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         }
     }
 
-    /// Loads the files unless they still have the stamps `known`.
+    /// Loads the files, unless they were loaded with the stamps `known`.
     fn reload(&self, known: &mut Vec<Stamp>) {
         let stamps = stamps(&self.paths);
-        if stamps == *known {
+        let has_changed = stamps != *known;
+        // An error such as a lack of file descriptors can end without a change to the files.
+        if !has_changed && self.loaded.borrow().errors.is_empty() {
             return;
         }
         *known = stamps;
-        match (self.build)() {
+        let in_files = expiries(&self.certificate_files);
+        let (in_use, errors) = match (self.build)() {
             Ok(config) => {
                 self.config.send_replace(Arc::new(config));
                 info!(paths = ?self.paths, "reloaded TLS files");
+                (in_files.clone(), Vec::new())
             }
-            Err(error) => warn!(%error, "failed to reload TLS files; keeping old ones"),
-        }
+            Err(error) => {
+                if has_changed {
+                    warn!(%error, "failed to reload TLS files; keeping old ones");
+                }
+                (self.certificates().in_use, vec![error.to_string()])
+            }
+        };
+        self.loaded.send_replace(LoadedCertificates { in_use, in_files, errors });
     }
+}
+
+fn expiries(files: &[(&'static str, PathBuf)]) -> Vec<CertificateEnd> {
+    files.iter().filter_map(|(flag, path)| file_expiry(flag, path)).collect()
 }
 
 fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {

@@ -50,6 +50,25 @@ pub(super) fn lifetimes(pem: &[u8]) -> impl Iterator<Item = (i64, i64)> {
     })
 }
 
+/// Returns the common name, and the host names and IP addresses, of the first certificate in `pem`.
+pub fn names(pem: &[u8]) -> Option<(String, Vec<String>)> {
+    use std::net::IpAddr;
+
+    let block = Pem::iter_from_buffer(pem).next()?.ok()?;
+    let (_, parsed) = X509Certificate::from_der(&block.contents).ok()?;
+    let host = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(host) => Some(host.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            Some(v4.or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    };
+    let sans = parsed.subject_alternative_name().ok()?.into_iter();
+    let hosts = sans.flat_map(|extension| &extension.value.general_names).filter_map(host);
+    Some((subject_name(&block.contents)?, hosts.collect()))
+}
+
 /// Returns the URI SANs of a certificate.
 pub(super) fn uris(certificate: &[u8]) -> Vec<String> {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return Vec::new() };

@@ -33,6 +33,9 @@ impl Format {
     /// Adds auditing.
     pub const AUDIT: Format = Format(8);
 
+    /// Adds the cluster-wide space quota and compaction retention.
+    pub const CAPACITY: Format = Format(9);
+
     /// The newest format that this release supports.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 

@@ -1,19 +1,19 @@
-//! The commands for backups, key history, auditing, encryption and upgrades.
+//! The commands for backups, capacity, key history, auditing, encryption and upgrades.
 
 use std::{ffi::OsString, io::IsTerminal, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{audit, backup, encryption, history, upgrade};
+use super::{audit, backup, capacity, encryption, history, upgrade};
 use base::tool::{
     self, Invocation,
     client::interrupted,
     failure::{self, Failure, failed},
 };
 
-pub(super) const COMMANDS: [&str; 8] =
-    ["backup", "history", "blame", "diff", "undo", "audit", "encryption", "upgrade"];
+pub(super) const COMMANDS: [&str; 9] =
+    ["backup", "capacity", "history", "blame", "diff", "undo", "audit", "encryption", "upgrade"];
 
 #[derive(Debug, Parser)]
 #[command(name = "orrery", no_binary_name = true, disable_help_subcommand = true)]
@@ -21,6 +21,9 @@ pub(super) enum Command {
     /// Inspect the continuous backup, and restore a cluster to a point in time.
     #[command(subcommand, disable_help_subcommand = true)]
     Backup(BackupCommand),
+    /// Show or change the space quota and the compaction retention, without a restart.
+    #[command(subcommand, disable_help_subcommand = true)]
+    Capacity(capacity::Command),
     /// Show the change history of a key.
     History(history::Arguments),
     /// Show who changed keys last, when and from where. Needs `orrery audit enable`.
@@ -100,6 +103,7 @@ impl Command {
             Command::Backup(BackupCommand::Status(cmd)) => cmd.run().await,
             Command::Backup(BackupCommand::Restore(cmd)) => Box::pin(cmd.run()).await,
             Command::Backup(BackupCommand::Verify(cmd)) => Box::pin(cmd.run()).await,
+            Command::Capacity(cmd) => Box::pin(cmd.run()).await,
             Command::History(cmd) => Box::pin(cmd.run()).await,
             Command::Blame(cmd) => Box::pin(cmd.run()).await,
             Command::Audit(cmd) => Box::pin(cmd.run()).await,

@@ -127,7 +127,7 @@ fn start(
             continue;
         }
         match action? {
-            ExitAction::Corrupt if config.admin.joins() => {
+            ExitAction::Corrupt if config.admin.joins() && !config.settings.force_new_cluster => {
                 auto_rejoin::quarantine(&config, "the member reported its data as unusable")?
             }
             ExitAction::Corrupt => return Ok(ExitCode::FAILURE),

@@ -208,6 +208,7 @@ impl UpgradeCheck {
                 ),
                 (Format::WANTED_MEMBERS, "`orrery members set`"),
                 (Format::AUDIT, "`orrery audit enable`"),
+                (Format::CAPACITY, "`orrery capacity set`"),
             ];
             let newer = causes.iter().filter(|(format, _)| oldest < *format);
             let cause = newer.map(|(_, cause)| *cause).collect::<Vec<_>>().join(" or\n  ");

@@ -30,6 +30,9 @@ Usage:
   orrery members set NAME... | clear
     Set the wanted members, and remove all others from the cluster.
 
+  orrery capacity show | set | reset
+    Change the space quota and the compaction retention without a restart.
+
   orrery backup list | status | verify | restore
     Inspect the continuous backup, and restore a cluster to a point in time.
 

@@ -10,14 +10,8 @@ use crate::node::admin::auto_bootstrap::MemberList;
 use base::{network::PeerUrl, small_file};
 
 /// Flags that define the initial cluster in another way.
-const CONFLICTS: [&str; 6] = [
-    "initial-cluster",
-    "discovery-token",
-    "discovery-endpoints",
-    "discovery-srv",
-    "join",
-    "force-new-cluster",
-];
+const CONFLICTS: [&str; 5] =
+    ["initial-cluster", "discovery-token", "discovery-endpoints", "discovery-srv", "join"];
 
 /// Settings of a member that bootstraps or joins its cluster on its own.
 #[derive(Clone, Debug, PartialEq)]
@@ -221,7 +215,6 @@ mod tests {
             ("--members=a=http://a:1 --members-file=f", "combined with --members-file"),
             ("--members-file=f --initial-cluster=a=http://a:1", "combined with --initial-cluster"),
             ("--members-file=f --join=http://a:1", "combined with --join"),
-            ("--members-file=f --force-new-cluster", "combined with --force-new-cluster"),
             ("--members-file=f --restore=latest", "--restore: needs --backup-to"),
             ("--members-file=f --restore-from=file:///b", "needs --backup-key-file"),
             ("--restore=none", "--restore: needs --members"),

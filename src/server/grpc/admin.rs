@@ -1,5 +1,5 @@
 //! The `orrery.Care` admin service: member and backup status, point-in-time lookup, key history,
-//! the wanted members, auditing and key rotation.
+//! the wanted members, capacity, auditing and key rotation.
 
 use tonic::{Request, Response, async_trait};
 
@@ -15,6 +15,7 @@ use base::proto::care::{
 use base::{
     proto::{
         audit::{AuditSet, BlameRequest, BlameResponse},
+        capacity::{SetCapacityRequest, SetCapacityResponse},
         encryption::{RotateKeysRequest, RotateKeysResponse},
     },
     types::KeyRange,
@@ -58,6 +59,13 @@ impl care_server::Care for AdminService {
 
     async fn set_audit(&self, req: Request<AuditSet>) -> RpcResult<AuditSet> {
         Ok(Response::new(self.admin.set_audit(req.into_inner()).await?))
+    }
+
+    async fn set_capacity(
+        &self,
+        req: Request<SetCapacityRequest>,
+    ) -> RpcResult<SetCapacityResponse> {
+        Ok(Response::new(self.admin.set_capacity(req.into_inner()).await?))
     }
 
     async fn rotate_keys(&self, _: Request<RotateKeysRequest>) -> RpcResult<RotateKeysResponse> {

@@ -118,7 +118,7 @@ impl Method {
             MAINTENANCE => {
                 matches!(self.name, "Defragment" | "Snapshot" | "MoveLeader" | "Downgrade")
             }
-            CARE => matches!(self.name, "SetMembers" | "SetAudit" | "RotateKeys"),
+            CARE => matches!(self.name, "SetMembers" | "SetAudit" | "RotateKeys" | "SetCapacity"),
             _ => false,
         }
     }
@@ -236,6 +236,7 @@ pub(crate) const ALL: &[Method] = &[
     method(CARE, "Blame", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "SetAudit", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "RotateKeys", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CARE, "SetCapacity", Kind::Unary, LINEARIZABLE_ROOT),
     method(DIAGNOSIS, "Diagnose", Kind::Unary, Access::Dynamic).on_learner(Learner::Allowed),
     method(HEALTH, "Check", Kind::Unary, Access::Open).on_learner(Learner::Allowed),
     method(HEALTH, "Watch", Kind::ServerStream, Access::Open).on_learner(Learner::Allowed),
@@ -280,6 +281,7 @@ mod tests {
             &quorum[..],
             &migration,
             &["Show", "Set", "History", "SetMembers", "Blame", "SetAudit", "RotateKeys"],
+            &["SetCapacity"],
         ]
         .concat();
         assert_eq!(with(LINEARIZABLE_ROOT), linearizable);

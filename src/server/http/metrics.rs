@@ -32,6 +32,7 @@ use base::{
     compute, metrics,
     sync::watch,
     telemetry::{Family, Histogram, METRICS, Registrar},
+    tls::LoadedCertificates,
     types::{Identity, MemberId, Revision, Version},
 };
 
@@ -121,15 +122,18 @@ struct Sample {
     auth_revision: Option<u64>,
     watches: WatchStats,
     open_views: u64,
+    certificates: LoadedCertificates,
 }
 
 impl Sample {
     async fn collect(node: &Node) -> Sample {
+        let certificates = node.admin.certificates().await;
         let status = node.status.current();
         let view = node.reader.view(Freshness::Any).await.ok();
         Sample {
             is_leader: status.leader == Some(node.identity.member),
             status,
+            certificates,
             revision: view.as_ref().map(|view| view.keys().revision()),
             compact_rev: view.as_ref().and_then(|view| view.keys().compact_rev()),
             auth_revision: view.and_then(|view| view.auth().ok()).map(|auth| auth.revision),
@@ -206,6 +210,13 @@ metrics! {
             "Write latency of backend commits. Unlike in etcd, a commit has no other phase";
         defrag_duration: Histogram = Histogram::exponential(0.1, 13),
             "etcd_disk_backend_defrag_duration_seconds", "Duration of defragmentations";
+        certificate_end: Family<Gauge, 1> = Family::new(["flag"]),
+            "orrery_certificate_expiration_timestamp_seconds",
+            "Unix time at which the certificate that was loaded from the flag's file expires";
+        certificate_lifetime: Family<Gauge, 1> = Family::new(["flag"]),
+            "orrery_certificate_lifetime_seconds", "Validity period of the loaded certificate";
+        tls_reload_failing: Gauge, "orrery_tls_reload_failing",
+            "Whether the TLS files cannot be loaded, so that the member could not restart";
         last_version: Mutex<Option<Version>>;
         /// Every alarm that was ever active, so that a cleared alarm is reset to 0.
         alarms_seen: Mutex<BTreeSet<Alarm>>;
@@ -242,6 +253,12 @@ impl ServerMetrics {
         self.used_bytes.set(status.sizes.in_use.cast_signed());
         self.defragmentations.set(sample.defragmentations.min(1));
         self.set_alarms(&status.alarms);
+        self.tls_reload_failing.set(i64::from(!sample.certificates.errors.is_empty()));
+        for certificate in &sample.certificates.in_use {
+            let flag = certificate.of.trim_start_matches('-');
+            self.certificate_end.with([flag]).set(certificate.end);
+            self.certificate_lifetime.with([flag]).set(certificate.lifetime);
+        }
         if let Some(revision) = sample.revision {
             self.revision.set(revision.get());
             self.compact_rev.set(sample.compact_rev.map_or(-1, Revision::get));

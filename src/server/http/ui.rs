@@ -9,6 +9,7 @@ mod keys;
 mod migrations;
 mod overview;
 mod tenants;
+mod timeline;
 
 use axum::{
     Router,
@@ -83,15 +84,32 @@ async fn require_root(State(node): State<Node>, request: Request, next: Next) ->
     response
 }
 
-async fn overview(State(node): State<Node>) -> Response {
-    let ((diagnosis, throughput), admin) =
-        tokio::join!(Box::pin(node.diagnose(Depth::Cluster)), node.admin.overview());
+async fn overview(State(node): State<Node>, RawQuery(query): RawQuery) -> Response {
+    let Some(span) = graphs::span(&parameter(query.as_deref(), "span")) else {
+        let names = graphs::SPANS.map(|(name, _)| name).join(", ");
+        return text(StatusCode::BAD_REQUEST, format!("span must be one of {names}\n"));
+    };
+    let unix_ms = now_ms();
+    let ((diagnosis, throughput), admin, members) = tokio::join!(
+        Box::pin(node.diagnose(Depth::Cluster)),
+        node.admin.overview(),
+        Box::pin(node.admin.cluster_activity(span))
+    );
     let (identity, status) = (node.identity, node.status.current());
     respond(admin, move |admin| {
         let observation = Observation::from_response(diagnosis, now_ms() / 1000);
         let (health, migrations) = (observation.assess(), observation.migrations);
         let throughput = throughput.unwrap_or_default();
-        overview::page(&PageData { identity, status, health, admin, throughput, migrations })
+        let recent = timeline::RecentActivity::new(unix_ms, span, members);
+        overview::page(&PageData {
+            identity,
+            status,
+            health,
+            admin,
+            throughput,
+            migrations,
+            recent,
+        })
     })
     .await
 }

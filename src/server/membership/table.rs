@@ -10,6 +10,7 @@ use crate::storage::{
 use base::{
     proto::{
         audit::AuditSet,
+        capacity::Capacity,
         command::{Timing, WantedSet},
         etcdserverpb::Member,
     },
@@ -24,6 +25,16 @@ pub fn audit_settings(rows: &dyn Rows) -> Result<AuditSet, Error> {
 
 pub fn put_audit_settings(batch: &mut Batch<'_>, settings: &AuditSet) {
     batch.put(Table::Meta, &MetaKey::AuditConfig.key(), settings.encode_to_vec());
+}
+
+/// Returns the capacity settings; the default if none was ever set.
+pub fn capacity(rows: &dyn Rows) -> Result<Capacity, Error> {
+    let row = rows.get(Table::Meta, &MetaKey::Capacity.key())?.unwrap_or_default();
+    Capacity::decode(row).map_err(|_| Table::Meta.corrupt("capacity settings"))
+}
+
+pub fn put_capacity(batch: &mut Batch<'_>, settings: Capacity) {
+    batch.put(Table::Meta, &MetaKey::Capacity.key(), settings.encode_to_vec());
 }
 
 pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
@@ -43,6 +54,7 @@ pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
     let mut members =
         Members { cluster, former_ids, versions, timing, format, wanted, ..Members::default() };
     members.audit = audit_settings(rows)?;
+    members.capacity = capacity(rows)?;
     let mut cursor = rows.cursor(Table::Members);
     cursor.seek(&[])?;
     while let Some((_, row)) = cursor.row() {

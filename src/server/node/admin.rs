@@ -2,9 +2,12 @@
 
 mod activity;
 mod audit;
+mod capacity;
 mod encryption;
+mod growth;
 mod overview;
 mod report;
+mod timeline;
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -19,7 +22,6 @@ pub use super::{
     admin_rpc::{JoinPolicy, Options},
     membership::{auto_bootstrap, join::request_join},
 };
-pub use activity::{ActivityPoint, SPAN as ACTIVITY_SPAN};
 pub use overview::{KeyspaceStats, Overview};
 
 use super::{
@@ -104,7 +106,7 @@ impl Admin {
         let (clock, integrity) = (ClusterClock::new(&ctx), Integrity::new(&ctx));
         let backup = Backup::new(&ctx, &clock, &integrity);
         let (joins, stats) = (JoinCoordinator::new(&ctx, &integrity), Default::default());
-        let activity = activity::Activity::new(status.clone());
+        let activity = activity::Activity::new(status.clone(), quota.clone());
         let encryption = encryption::for_member(&ctx, quota);
         let admin = Arc::new(Admin {
             ctx,
@@ -127,6 +129,7 @@ impl Admin {
             join_all([
                 this.clock.run().boxed(),
                 this.activity.run().boxed(),
+                timeline::record_changes(&this.status).boxed(),
                 this.backup.run().boxed(),
                 join_all(this.encryption.iter().map(Encryption::run)).map(drop).boxed(),
                 this.integrity.run_consistency_check().boxed(),
@@ -226,6 +229,7 @@ impl Admin {
             encryption: self.encryption.as_ref().and_then(Encryption::status),
             owner: history::owner(&snapshot).ok(),
             standby_prefix: standby.map(|standby| standby.prefix),
+            capacity: self.capacity(),
             stalled: dependency::stalled(),
         }
     }
@@ -253,6 +257,7 @@ impl AdminService for Admin {
                 }
                 Query::Report(_) => resp.report = self.probed_report().await.encode_to_vec().into(),
                 Query::RotateKey(_) => resp.data_key = self.rotate_key().await?,
+                Query::Activity(req) => resp.activity = Some(self.activity.recent(req)),
                 Query::Leave(_) => self.joins.approve_leave(from).await?,
             }
             Ok(resp)

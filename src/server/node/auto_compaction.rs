@@ -14,7 +14,7 @@ use crate::{
     state_machine::Rejection,
     storage::off_thread,
 };
-use base::proto::etcdserverpb::CompactionRequest;
+use base::proto::{capacity::CompactionRetention, etcdserverpb::CompactionRequest};
 
 /// The amount of history to retain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,12 +31,52 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 /// Compaction interval in revision mode, as in etcd.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// Runs auto-compaction. Proposes only while this member is the leader. Periodic mode keeps its
-/// progress in `dir`.
-pub async fn run(node: Node, retention: Retention, dir: PathBuf) {
-    match retention {
-        Retention::Period(period) => run_periodic(node, period, dir.join(samples::FILE)).await,
-        Retention::Revisions(count) => run_revision(node, count).await,
+impl Retention {
+    fn from_wire(retention: CompactionRetention) -> Option<Retention> {
+        match (retention.period_ms, retention.revisions) {
+            (0, 0) => None,
+            (0, count) => Some(Retention::Revisions(count)),
+            (ms, _) => Some(Retention::Period(Duration::from_millis(ms))),
+        }
+    }
+}
+
+impl From<Retention> for CompactionRetention {
+    fn from(retention: Retention) -> CompactionRetention {
+        let (period_ms, revisions) = match retention {
+            Retention::Period(period) => {
+                (period.as_millis().max(1).try_into().unwrap_or(u64::MAX), 0)
+            }
+            Retention::Revisions(count) => (0, count),
+        };
+        CompactionRetention { period_ms, revisions }
+    }
+}
+
+/// Runs auto-compaction with the cluster's retention, or else with that of the `flags`. Proposes
+/// only while this member is the leader. Periodic mode keeps its progress in `dir`.
+pub async fn run(node: Node, flags: Option<Retention>, dir: PathBuf) {
+    let mut members = node.status.members();
+    loop {
+        let setting = members.borrow().capacity.retention;
+        let compacting = async {
+            match setting.map_or(flags, Retention::from_wire) {
+                Some(Retention::Period(period)) => {
+                    run_periodic(node.clone(), period, dir.join(samples::FILE)).await
+                }
+                Some(Retention::Revisions(count)) => run_revision(node.clone(), count).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            changed = members.wait_for(|members| members.capacity.retention != setting) => {
+                if changed.is_err() {
+                    return;
+                }
+            }
+            () = compacting => return,
+        }
     }
 }
 

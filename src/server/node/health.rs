@@ -23,6 +23,7 @@
 mod events;
 mod limits;
 mod peer;
+mod timeline;
 mod timers;
 mod tracker;
 
@@ -66,6 +67,7 @@ pub struct HealthMonitor(Arc<Inner>);
 struct Inner {
     raft: Raft,
     tracker: Mutex<Tracker>,
+    timeline: timeline::Timeline,
     state: watch::Sender<HealthState>,
     step_down: watch::Sender<Option<StepDown>>,
     has_caught_up: AtomicBool,
@@ -79,6 +81,7 @@ impl HealthMonitor {
         HealthMonitor(Arc::new(Inner {
             raft: raft.clone(),
             tracker: Mutex::new(Tracker::new(raft.id(), run, raft.timing())),
+            timeline: Default::default(),
             state: watch::Sender::default(),
             step_down: watch::Sender::default(),
             has_caught_up: AtomicBool::new(false),
@@ -105,6 +108,11 @@ impl HealthMonitor {
     /// Returns the condition and its age, for `orrery status`.
     pub(crate) fn summary(&self) -> MemberHealthState {
         self.tracker().summary()
+    }
+
+    /// Returns the events that this member has observed.
+    pub(crate) fn timeline(&self) -> &timeline::Timeline {
+        &self.0.timeline
     }
 
     /// Subscribes to the advice that this member should give up leadership.
@@ -141,7 +149,8 @@ impl HealthMonitor {
     ) {
         let raft = &self.0.raft;
         let mut leadership = raft.leadership();
-        let mut events = EventLog::new(raft.clone(), members, initial_members);
+        let mut events =
+            EventLog::new(raft.clone(), members, initial_members, self.timeline().clone());
         let mut exchanges = FuturesUnordered::new();
         let mut sampled_at = Instant::now();
         let mut due_at = sampled_at;

@@ -20,6 +20,7 @@ use tracing::{info, warn};
 use self::disk::{Disk, DiskSpace};
 use crate::{
     alarm::{Alarm, Alarms, Kind},
+    membership::Members,
     node::{
         Error,
         proposal::Proposer,
@@ -59,6 +60,7 @@ struct Inner {
     proposer: Proposer,
     reader: Reader,
     alarms: watch::Receiver<Arc<Alarms>>,
+    members: watch::Receiver<Arc<Members>>,
     settings: Settings,
     /// The data and log directories.
     disk_paths: Vec<PathBuf>,
@@ -96,6 +98,7 @@ impl Quota {
         proposer: Proposer,
         reader: Reader,
         alarms: watch::Receiver<Arc<Alarms>>,
+        members: watch::Receiver<Arc<Members>>,
         (settings, disk_paths): (Settings, Vec<PathBuf>),
     ) -> Quota {
         log_quota(settings.quota_backend_bytes);
@@ -108,6 +111,7 @@ impl Quota {
             proposer,
             reader,
             alarms,
+            members,
             settings,
             disk_paths,
             estimate: Mutex::new(estimate),
@@ -201,6 +205,19 @@ impl Quota {
         self.disks().iter().filter_map(|disk| Some((disk.free()?, disk.reserve()))).min()
     }
 
+    /// Returns the free bytes above the reserve on the store's disk, if that is monitored.
+    pub(crate) fn store_disk_usable(&self) -> Option<u64> {
+        self.disks_usable()[0]
+    }
+
+    /// Returns the free bytes above the reserve on the store's disk, and on a separate log disk.
+    pub(crate) fn disks_usable(&self) -> [Option<u64>; 2] {
+        let disks = self.disks();
+        [0, 1].map(|i| {
+            disks.get(i).and_then(|disk| Some(disk.free()?.saturating_sub(disk.reserve())))
+        })
+    }
+
     /// Returns the space level of the fullest disk, logging any change from `before`.
     async fn check_disks(&self, before: DiskSpace) -> DiskSpace {
         let (mut disks, storage) = (self.disks().clone(), self.0.storage.clone());
@@ -231,7 +248,7 @@ impl Quota {
         let Ok(_permit) = self.0.alarm_lock.try_acquire() else { return };
         let sizes = self.0.storage.sizes();
         warn!(
-            "quota-size-bytes" = self.0.settings.quota_backend_bytes,
+            "quota-size-bytes" = self.quota().map_or(-1, u64::cast_signed),
             "current-db-size-bytes" = sizes.on_disk,
             disk_usable_bytes = self.usable_bytes(),
             "message exceeded backend quota; raising alarm"
@@ -294,8 +311,9 @@ impl Quota {
     }
 
     /// Returns the quota in bytes, or `None` if it is disabled.
-    fn quota(&self) -> Option<u64> {
-        u64::try_from(self.0.settings.quota_backend_bytes).ok()
+    pub(crate) fn quota(&self) -> Option<u64> {
+        let of_cluster = self.0.members.borrow().capacity.quota_bytes;
+        of_cluster.unwrap_or(self.0.settings.quota_backend_bytes).try_into().ok()
     }
 
     fn estimate(&self) -> MutexGuard<'_, Estimate> {

@@ -24,7 +24,7 @@ pub struct Status {
     pub applied_index: u64,
     pub is_learner: bool,
     pub sizes: Sizes,
-    /// The effective `quota-backend-bytes`.
+    /// The cluster's quota, or else `--quota-backend-bytes`.
     pub quota_bytes: i64,
     pub versions: Versions,
     pub alarms: Arc<Alarms>,
@@ -96,7 +96,7 @@ impl StatusHandle {
             applied_index: self.raft.applied().index(),
             is_learner: self.is_learner(),
             sizes: self.storage.sizes(),
-            quota_bytes: self.quota_bytes,
+            quota_bytes: self.members.borrow().capacity.quota_bytes.unwrap_or(self.quota_bytes),
             versions: self.versions(),
             alarms: self.alarms(),
         }
@@ -135,6 +135,16 @@ impl StatusHandle {
     /// Returns the active alarms from the locally applied state.
     pub fn alarms(&self) -> Arc<Alarms> {
         self.alarms.borrow().clone()
+    }
+
+    /// Subscribes to the active alarms.
+    pub(crate) fn watch_alarms(&self) -> watch::Receiver<Arc<Alarms>> {
+        self.alarms.clone()
+    }
+
+    /// Subscribes to the membership and the cluster-wide settings.
+    pub(crate) fn members(&self) -> watch::Receiver<Arc<Members>> {
+        self.members.clone()
     }
 
     /// Returns the terms of the applied state, for response headers.

@@ -216,6 +216,7 @@ fn subject(operation: &Operation) -> String {
         }
         O::ClusterVersionSet(set) => set.to.clone(),
         O::DowngradeSet(set) => set.target.clone(),
+        O::CapacitySet(set) => set.to_string(),
         O::FormatSet(set) => set.to.to_string(),
         O::ConnectionSet(set) => {
             set.connection.as_ref().map_or_else(String::new, |c| c.name.clone())

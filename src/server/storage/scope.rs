@@ -16,7 +16,7 @@ pub enum Scope {
 }
 
 /// The [`Table::Meta`] rows that describe client data.
-const CLIENT_META_KEYS: [MetaKey; 9] = [
+const CLIENT_META_KEYS: [MetaKey; 10] = [
     MetaKey::Head,
     MetaKey::Compaction,
     MetaKey::Auth,
@@ -26,6 +26,7 @@ const CLIENT_META_KEYS: [MetaKey; 9] = [
     MetaKey::LimitUsage,
     MetaKey::AuditConfig,
     MetaKey::AuditPosition,
+    MetaKey::Capacity,
 ];
 
 impl Scope {

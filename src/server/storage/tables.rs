@@ -133,6 +133,8 @@ pub enum MetaKey {
     AuditConfig = 23,
     /// An `orrery.AuditPosition`; absent if auditing was never enabled.
     AuditPosition = 24,
+    /// An `orrery.Capacity`; absent if it was never set.
+    Capacity = 25,
 }
 
 impl MetaKey {

@@ -115,7 +115,7 @@ impl<'a> Collector<'a> {
         let (error, is_waiting) = match reply {
             // An advertised URL such as `localhost` may lead somewhere else from here.
             Reply::Brief(report, _)
-                if endpoint.owner.is_some_and(|ids| ids != (report.cluster_id, report.id)) =>
+                if endpoint.owner.is_some_and(|ids| !is_same_member(&report, ids)) =>
             {
                 ("another member responds there".to_owned(), false)
             }
@@ -200,6 +200,12 @@ impl<'a> Collector<'a> {
             None => reports.push(report),
         }
     }
+}
+
+/// A member that was recovered by force is still the same one, although its cluster ID is new.
+fn is_same_member(report: &MemberReport, (cluster, member): (u64, u64)) -> bool {
+    report.id == member
+        && (report.cluster_id == cluster || report.former_cluster_ids.contains(&cluster))
 }
 
 async fn brief(connection: &Connection, url: &str) -> Reply {

@@ -11,12 +11,15 @@ use base::{
 const LINES: usize = 24;
 const COLUMNS: usize = 100;
 
+/// The columns of the member table that precede the numbers.
+const TEXT_COLUMNS: usize = 5;
+
 /// Rows beyond which healthy members are left out, to make room for the findings.
 const ROWS_MAX: usize = 7;
 
 /// Renders the screen. With `all`, nothing is left out.
 pub(crate) fn render(health: &Assessment, all: bool) -> String {
-    let mut lines = vec![format!("{}. {}", health.verdict.heading(), health.tolerance_sentence())];
+    let mut lines = vec![format!("{}. {}", health.heading(), health.tolerance_sentence())];
     lines.extend(wrap(&summary(health), "", ""));
     lines.extend(members(&health.members, all));
     lines.extend(backup(health).iter().flat_map(|text| wrap(text, "", "  ")));
@@ -47,10 +50,10 @@ fn members(members: &[MemberRow], all: bool) -> Vec<String> {
         shown.sort_by_key(|member| (member.role != "leader", member.state == "up"));
         shown.truncate(ROWS_MAX - 1);
     }
-    let left = ["NAME", "ZONE", "ROLE", "STATE", "RELEASE"].map(Column::left);
-    let right = ["LAG", "FSYNC", "QUOTA", "DISK FREE", "CERT"].map(Column::right);
-    let mut columns = left.into_iter().chain(right);
-    let columns = std::array::from_fn(|_| columns.next().expect("there are ten columns"));
+    let columns = std::array::from_fn(|i| match MemberRow::HEADINGS[i] {
+        heading if i < TEXT_COLUMNS => Column::left(heading),
+        heading => Column::right(heading),
+    });
     let text = table(columns, shown.iter().map(|member| cells(member, all)));
     let mut lines: Vec<String> = [""].into_iter().chain(text.lines()).map(str::to_owned).collect();
     let hidden = members.len() - shown.len();
@@ -59,29 +62,12 @@ fn members(members: &[MemberRow], all: bool) -> Vec<String> {
 }
 
 fn cells(member: &MemberRow, all: bool) -> [String; 10] {
-    let zone = [&*member.region, &member.zone].into_iter().filter(|part| !part.is_empty());
-    let percent = member
-        .db_size_bytes
-        .zip(member.quota_bytes)
-        .map(|(size, quota)| size.saturating_mul(100) / quota);
-    let certificate = member.certificate_seconds_left.map(|left| match left {
-        ..0 => "expired".to_owned(),
-        _ => format!("{} d", left / 86_400),
-    });
-    let shorten = |text: &str, width| shorten(text, if all { usize::MAX } else { width });
-    [
-        Some(shorten(&member.name, 16)),
-        Some(shorten(&zone.collect::<Vec<_>>().join("/"), 12)).filter(|zone| !zone.is_empty()),
-        Some(member.role.to_owned()),
-        Some(member.state.to_owned()),
-        member.release.as_deref().map(|release| shorten(release, 11)),
-        member.lag.map(|lag| lag.to_string()),
-        member.fsync_p99_seconds.map(|seconds| format!("{:.0}ms", (seconds * 1e3).ceil())),
-        percent.map(|percent| format!("{percent} %")),
-        member.disk_free_bytes.map(|bytes| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30))),
-        certificate,
-    ]
-    .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+    let mut cells = member.cells();
+    let [name, zone, _, _, release, ..] = &mut cells;
+    for (cell, width) in [(name, 16), (zone, 12), (release, 11)] {
+        *cell = shorten(cell, if all { usize::MAX } else { width });
+    }
+    cells
 }
 
 /// Keeps the end of `text`, where the names of one cluster's members usually differ.

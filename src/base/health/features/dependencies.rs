@@ -1,7 +1,7 @@
 //! Findings about things outside a member's process that are hung or slow.
 
 use crate::{
-    health::{Finding, Severity::Warning, cluster::Cluster},
+    health::{Code, Finding, Severity::Warning, cluster::Cluster},
     proto::care::stalled_dependency::Kind,
 };
 
@@ -11,7 +11,7 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         for stalled in report.care.iter().flat_map(|care| &care.stalled) {
             let Some(fix) = fix(stalled.kind()) else { continue };
             let message = format!("{}: {}.", member.name, stalled.description);
-            findings.push(Finding::new(Warning, "dependency-stalled", message, fix));
+            findings.push(Finding::new(Warning, Code::DependencyStalled, message, fix));
         }
     }
     findings

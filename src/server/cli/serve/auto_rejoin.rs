@@ -11,7 +11,7 @@ use tracing::warn;
 use super::{adopt, peer_dialer::PeerDialer, wal_dir::log_options};
 use crate::{
     backup::BackupStore,
-    config::{Config, Listeners},
+    config::Config,
     key_store::describe_weak_file,
     membership::ids,
     node::admin::{self, JoinPolicy},
@@ -71,14 +71,10 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
     }
     Ok(admin::Options {
         audit_log: config.admin.audit_log.clone(),
-        auto_compacts: config.auto_compaction.is_some(),
+        retention: config.auto_compaction.map(Into::into).unwrap_or_default(),
         backup,
         can_join,
         exposure,
-        certificates: [&config.clients, &config.peers]
-            .into_iter()
-            .flat_map(Listeners::certificates)
-            .collect(),
         join_policy,
         rebuild_source_with: config.admin.rebuild_source_with.clone(),
         flags: config.admin.set_flags.clone(),
@@ -155,7 +151,9 @@ pub(super) fn quarantine_if_corrupt(
 }
 
 fn can_rejoin(config: &Config) -> bool {
-    should_join(config) || config.admin.joins() && DataDir::holds_member(&config.data_dir)
+    let has_member = config.admin.joins() && DataDir::holds_member(&config.data_dir);
+    // The data of a forced start is the last copy.
+    !config.settings.force_new_cluster && (should_join(config) || has_member)
 }
 
 pub(super) fn quarantine(config: &Config, reason: &str) -> anyhow::Result<()> {
@@ -179,7 +177,7 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
         Ok(data_dir) => data_dir.with_keys(keys.clone()),
         Err(error) => return error.is_corruption().then(|| error.to_string()),
     };
-    if let Some(reason) = data_dir.divergence().filter(|_| !config.settings.force_new_cluster) {
+    if let Some(reason) = data_dir.divergence() {
         return Some(reason);
     }
     let has_log = data_dir.log().symlink_metadata().is_ok();

@@ -25,7 +25,9 @@ pub(super) enum ExitAction {
 /// action.
 pub(super) fn handle_stop(cause: ExitReason, member: &Server, config: &Config) -> ExitAction {
     match cause {
-        ExitReason::Removed | ExitReason::Excluded if config.admin.members.is_some() => {
+        ExitReason::Removed | ExitReason::Excluded
+            if config.admin.members.is_some() && !config.settings.force_new_cluster =>
+        {
             warn!("the member has been removed from the cluster; waiting until it is wanted again");
             return ExitAction::Rejoin;
         }
@@ -41,7 +43,7 @@ pub(super) fn handle_stop(cause: ExitReason, member: &Server, config: &Config) -
                  member's data is not valid in the new cluster"
             );
             warn!(
-                "to join it, remove data-dir, add the member to the cluster, and start it with \
+                "to join it, move data-dir aside, add the member to the cluster, and start it with \
                  --initial-cluster-state=existing"
             );
             return ExitAction::Exit(ExitCode::SUCCESS);

@@ -1,4 +1,4 @@
-//! Background tasks enabled by flags: auto-compaction and defragmentation at startup.
+//! Background maintenance: auto-compaction and defragmentation at startup.
 
 use futures::{FutureExt, future::BoxFuture};
 
@@ -12,10 +12,9 @@ use base::data_dir::DataDir;
 pub(super) fn tasks(config: &Config, node: &Node, dir: &DataDir) -> Vec<BoxFuture<'static, ()>> {
     let mut tasks = Vec::new();
     // A witness has nothing to compact.
-    let retention = config.auto_compaction.filter(|_| config.labels.role() != Role::Witness);
-    tasks.extend(
-        retention.map(|policy| auto_compaction::run(node.clone(), policy, dir.state()).boxed()),
-    );
+    if config.labels.role() != Role::Witness {
+        tasks.push(auto_compaction::run(node.clone(), config.auto_compaction, dir.state()).boxed());
+    }
     if let megabytes @ 1.. = config.settings.bootstrap_defrag_threshold_megabytes {
         let (quota, bytes) = (node.quota.clone(), megabytes.saturating_mul(1 << 20));
         tasks.push(async move { quota.defragment_at_start(bytes).await }.boxed());

@@ -69,6 +69,8 @@ pub(super) async fn start(
     (tls, credentials, admin): (Tls, Credentials, admin::Options),
     threads: Threads,
 ) -> anyhow::Result<Server> {
+    let listeners = tls.clients.iter().chain(tls.peers.iter().map(|peers| &peers.server));
+    let admin = admin::Options { tls: listeners.cloned().collect(), ..admin };
     let dialer = PeerDialer { network: network(&config), tls: tls.peers.map(transport) };
     let client_tls = tls.clients;
     if let Some(members) = &config.admin.members
@@ -297,7 +299,12 @@ fn advertised(config: &Config, data_dir: &DataDir) -> Result<AdvertisedUrls, dat
     let meta = data_dir.identity_file();
     let changed = meta.has_moved(&urls)?;
     let others = config.initial.members.iter().filter(|(name, _)| *name != config.name);
-    let cluster = others.map(|(name, urls)| (name.clone(), strings(urls))).collect();
+    let mut cluster = Vec::from_iter(others.map(|(name, urls)| (name.clone(), strings(urls))));
+    // An unreadable list was reported before the start.
+    let listed = config.admin.members.iter().flat_map(MembersConfig::list).flatten();
+    for (name, urls) in listed.filter(|(name, _)| *name != config.name) {
+        cluster.push((name, urls.iter().map(ToString::to_string).collect()));
+    }
     let persist = move |urls: &[String]| meta.save_advertised(urls).map_err(std::io::Error::other);
     Ok(AdvertisedUrls { urls, changed, cluster, persist: Some(Arc::new(persist)) })
 }

@@ -31,6 +31,14 @@ pub(super) fn check(config: &Config) -> Result<Credentials> {
         config.initial.check(&config.name, &config.peers.advertise)?;
         config.initial.check_role(config.labels.role(), &config.discovery)?;
     }
+    anyhow::ensure!(
+        !config.settings.force_new_cluster
+            || config.admin.members.is_none()
+            || DataDir::holds_member(dir),
+        "--members cannot be combined with --force-new-cluster unless the member has data, and \
+         --data-dir {} has none",
+        dir.display()
+    );
     if let Some(Err(reason)) = config.admin.members.as_ref().map(MembersConfig::list) {
         // A member with data needs the list only after it has lost that data or was removed.
         anyhow::ensure!(DataDir::holds_member(dir), reason);

@@ -1,8 +1,11 @@
 //! A member with `--members` that is not part of a cluster: it is empty, or was removed. It stays
 //! alive and reports the reason, so that a supervisor does not restart it in a loop.
 
+use std::convert::Infallible;
+
 use anyhow::Context;
 use futures::{FutureExt, future::BoxFuture};
+use sd_notify::NotifyState;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
@@ -98,14 +101,35 @@ pub(super) async fn serve_probes<T>(
     work: impl Future<Output = T>,
 ) -> anyhow::Result<T> {
     let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
-    let (ports, router) = (Ports::bind(config).await?, http::waiting_router(reason));
+    let (ports, router) = (Ports::bind(config).await?, http::waiting_router(reason.clone()));
     ports.serve_probes((config, &router), tls, &listeners, &shutdown);
     let guard = shutdown.drop_guard();
-    let result = work.await;
+    let result = tokio::select! {
+        biased;
+        result = work => result,
+        never = show_in_systemd(reason) => match never {},
+    };
+    super::notify(&[NotifyState::Status("")]);
     drop(guard);
     listeners.close();
     listeners.wait().await;
     Ok(result)
+}
+
+/// Keeps the status text of `systemctl status` equal to `reason`.
+async fn show_in_systemd(mut reason: watch::Receiver<String>) -> Infallible {
+    let mut shown = String::new();
+    loop {
+        // Each line of a notification is an assignment.
+        let text = reason.borrow_and_update().replace('\n', " ");
+        if text != shown {
+            super::notify(&[NotifyState::Status(&text)]);
+            shown = text;
+        }
+        if reason.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
 }
 
 struct ProcessHost<'a> {

@@ -35,6 +35,7 @@ fn sample() -> Sample {
         auth_revision: Some(3),
         watches: WatchStats { streams: 1, watchers: 5, unsynced: 2, pending_events: 9 },
         open_views: 3,
+        certificates: LoadedCertificates::default(),
     }
 }
 

@@ -6,9 +6,6 @@ use base::{
     proto::care::{HistoryResponse, KeyVersion},
 };
 
-/// Maximum number of changed fields shown per version.
-const LINES_MAX: usize = 200;
-
 /// Renders the page. Without a history it shows only the search form.
 pub(super) fn page(key: &[u8], history: Option<&HistoryResponse>) -> String {
     let mut body = format!(
@@ -35,12 +32,19 @@ fn changes(version: &KeyVersion, prev: Option<&KeyVersion>) -> String {
         Some(kubernetes::fields(&kv.key, &kv.value))
     };
     let Some(current) = fields(version) else { return String::new() };
-    let lines = kubernetes::diff(&prev.and_then(fields).unwrap_or_default(), &current);
-    let rendered = lines.iter().take(LINES_MAX).map(|line| {
-        let class = if line.starts_with('-') { "bad" } else { "good" };
-        format!(r#"<div class="{class}">{}</div>"#, escape(line))
-    });
-    rendered.chain((lines.len() > LINES_MAX).then(|| "<div>…</div>".to_owned())).collect()
+    let blocks = kubernetes::whole_diff(&prev.and_then(fields).unwrap_or_default(), &current);
+    if blocks.is_empty() {
+        return "<small>No visible field has changed.</small>".to_owned();
+    }
+    let render = |block: String| {
+        let class = match block.chars().next() {
+            Some('-') => "bad",
+            Some('+') => "good",
+            _ => "faint",
+        };
+        format!(r#"<div class="{class}">{}</div>"#, escape(&block))
+    };
+    blocks.into_iter().map(render).collect()
 }
 
 fn footer(key: &[u8], history: &HistoryResponse) -> String {

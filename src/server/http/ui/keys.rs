@@ -9,9 +9,6 @@ use base::{kubernetes, proto::mvccpb::KeyValue};
 /// Entries per page.
 pub(super) const ENTRIES_MAX: usize = 200;
 
-/// Fields shown of one value.
-const FIELDS_MAX: usize = 1000;
-
 pub(super) fn page(prefix: &[u8], directory: &Directory) -> String {
     let mut body = format!(
         r#"{}<section><h1>Keys</h1><form><input name="prefix" value="{}" aria-label="Prefix"
@@ -60,8 +57,7 @@ fn breadcrumbs(prefix: &[u8]) -> String {
 
 fn value(kv: &KeyValue) -> String {
     let fields = kubernetes::fields(&kv.key, &kv.value);
-    let lines = fields.iter().take(FIELDS_MAX).map(kubernetes::format_field);
-    let lines = lines.chain((fields.len() > FIELDS_MAX).then(|| "…".to_owned()));
+    let lines = fields.iter().map(|field| kubernetes::whole_field("", field));
     let lines: String = lines.map(|line| format!("<div>{}</div>", escape(&line))).collect();
     let lease = if kv.lease == 0 { String::new() } else { format!(", lease {:x}", kv.lease) };
     format!(

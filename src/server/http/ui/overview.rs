@@ -8,6 +8,7 @@ use super::{
     graphs,
     html::{self, card, escape, key_link},
     migrations, tenants,
+    timeline::{self, RecentActivity},
 };
 use crate::{
     grpc::slow_calls,
@@ -30,6 +31,7 @@ pub(super) struct PageData {
     pub(super) status: Status,
     pub(super) health: Assessment,
     pub(super) admin: Overview,
+    pub(super) recent: RecentActivity,
     pub(super) throughput: ThroughputResponse,
     pub(super) migrations: Vec<ClusterReport>,
 }
@@ -39,7 +41,7 @@ pub(super) fn page(data: &PageData) -> String {
     let own = health.members.iter().find(|member| member.id == identity.member.to_string());
     let own = own.map(|member| escape(&member.name)).unwrap_or_default();
     let cards = [
-        members(health),
+        timeline::section(&data.recent),
         backup(health),
         store(data),
         migrations::section(&data.migrations),
@@ -49,13 +51,14 @@ pub(super) fn page(data: &PageData) -> String {
         slow_requests(),
     ];
     let body = format!(
-        "{}{}{}<main>{}</main>",
+        "{}{}{}{}<main>{}</main>",
         html::header(&format!("cluster {}, seen from {own}", identity.cluster)),
         verdict(health),
-        graphs::section(&data.admin.activity),
+        members(health),
+        graphs::section(&data.recent),
         cards.concat()
     );
-    html::page(health.verdict.heading(), Some(REFRESH_SECS), &body)
+    html::page(health.heading(), Some(REFRESH_SECS), &body)
 }
 
 fn verdict(health: &Assessment) -> String {
@@ -74,7 +77,7 @@ fn verdict(health: &Assessment) -> String {
     };
     format!(
         r#"<section id="verdict" class="{class}"><h1>{sign} {}</h1><p>{}</p><ul>{}</ul></section>"#,
-        health.verdict.heading(),
+        health.heading(),
         health.tolerance_sentence(),
         health.findings.iter().map(item).collect::<String>()
     )
@@ -83,18 +86,17 @@ fn verdict(health: &Assessment) -> String {
 fn members(health: &Assessment) -> String {
     let row = |member: &MemberRow| {
         let class = if member.state == "up" { "good" } else { "bad" };
-        let release = member.release.as_deref().unwrap_or_default();
-        let location = [&*member.region, &member.zone].into_iter().filter(|part| !part.is_empty());
-        let detail = format!("{} {release}", location.collect::<Vec<_>>().join("/"));
-        [
-            format!("{}<small>{}</small>", escape(&member.name), escape(detail.trim())),
-            if member.role == "leader" { "<b>leader</b>" } else { member.role }.to_owned(),
-            format!(r#"<span class="{class}">{}</span>"#, member.state.replace(' ', "&nbsp;")),
-            member.lag.map(|lag| HumanCount(lag).to_string()).unwrap_or_default(),
-        ]
+        let mut cells = member.cells().map(|cell| escape(&cell));
+        let [_, _, role, state, ..] = &mut cells;
+        *state = format!(r#"<span class="{class}">{state}</span>"#);
+        if role == "leader" {
+            *role = "<b>leader</b>".to_owned();
+        }
+        cells
     };
-    let headings = ["name", "role", "state", "lag"];
-    card(("Members", "No members known yet."), headings, health.members.iter().map(row))
+    let rows = health.members.iter().map(row);
+    let card = card(("Members", "No members known yet."), MemberRow::HEADINGS, rows);
+    format!(r#"<div id="members">{card}</div>"#)
 }
 
 fn backup(health: &Assessment) -> String {

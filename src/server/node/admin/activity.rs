@@ -1,4 +1,4 @@
-//! The last hour of this member's activity, for the web UI's graphs and for recent percentiles.
+//! The last day of this member's activity, for graphs, recent percentiles and growth forecasts.
 
 use std::{
     collections::VecDeque,
@@ -8,13 +8,23 @@ use std::{
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::node::status::StatusHandle;
-use base::telemetry::{Buckets, METRICS};
+use super::growth::forecast;
+use crate::node::{quota::Quota, status::StatusHandle};
+use base::{
+    proto::{
+        activity::{ActivityPoint, ActivityRequest, MemberActivity},
+        diagnosis::GrowthForecast,
+    },
+    telemetry::{Buckets, METRICS},
+};
 
 /// The period that is kept.
-pub const SPAN: Duration = Duration::from_hours(1);
+const SPAN: Duration = Duration::from_hours(24);
 
-const INTERVAL: Duration = Duration::from_secs(30);
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// A longer period is reduced to this many points.
+const POINTS_MAX: usize = 180;
 
 /// The period of the fsync percentile.
 const FSYNC_SPAN: Duration = Duration::from_mins(2);
@@ -23,15 +33,12 @@ const FSYNC_SPAN: Duration = Duration::from_mins(2);
 const LEADER_CHANGES_SPAN: Duration = Duration::from_mins(15);
 
 /// The activity between two samples.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct ActivityPoint {
-    /// Time since the end of the interval.
-    pub age: Duration,
-    pub requests_per_second: f64,
-    /// In seconds. `None` without requests.
-    pub request_p99: Option<f64>,
-    pub db_bytes: u64,
-    pub leader_changes: u64,
+#[derive(Clone, Copy)]
+struct Interval {
+    end: Instant,
+    point: ActivityPoint,
+    /// Free bytes above the reserve on the store's and the log's disk; 0 if unknown.
+    disks_usable: [u64; 2],
 }
 
 /// The totals at one time.
@@ -40,27 +47,29 @@ struct Sample {
     at: Instant,
     requests: Buckets,
     fsyncs: Buckets,
-    db_bytes: u64,
     leader_changes: u64,
 }
 
 pub(super) struct Activity {
     status: StatusHandle,
+    quota: Quota,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Oldest first.
+    /// Oldest first. Only as many as the percentiles and the leader changes need.
     samples: VecDeque<Sample>,
+    /// Oldest first.
+    intervals: VecDeque<Interval>,
     /// Changes from one leader to another, and the time of the last.
     leader_changes: u64,
     leader_since: Option<Instant>,
 }
 
 impl Activity {
-    pub(super) fn new(status: StatusHandle) -> Activity {
-        Activity { status, state: Mutex::default() }
+    pub(super) fn new(status: StatusHandle, quota: Quota) -> Activity {
+        Activity { status, quota, state: Mutex::default() }
     }
 
     /// Takes samples until Raft stops.
@@ -77,32 +86,66 @@ impl Activity {
             tokio::select! {
                 biased;
                 changed = leaders.changed() => if changed.is_err() { return },
-                _ = ticks.tick() => {
-                    let sample = self.sample();
-                    let mut state = self.state();
-                    state.samples.retain(|old| old.at.elapsed() <= SPAN);
-                    state.samples.push_back(sample);
-                }
+                _ = ticks.tick() => self.record(),
             }
         }
     }
 
-    /// Returns the intervals of the last hour, oldest first. The last one ends now.
-    pub(super) fn points(&self) -> Vec<ActivityPoint> {
-        let mut samples = Vec::from(self.state().samples.clone());
-        samples.push(self.sample());
-        let point = |(start, end): (&Sample, &Sample)| {
-            let requests = end.requests.since(&start.requests);
-            ActivityPoint {
-                age: end.at.elapsed(),
-                requests_per_second: requests.count() as f64
-                    / (end.at - start.at).as_secs_f64().max(1.0),
-                request_p99: requests.quantile(0.99),
-                db_bytes: end.db_bytes,
-                leader_changes: end.leader_changes - start.leader_changes,
-            }
+    fn record(&self) {
+        let sample = self.sample();
+        let interval = self.interval_until(&sample);
+        let mut state = self.state();
+        state.samples.retain(|old| sample.at - old.at <= LEADER_CHANGES_SPAN + 3 * INTERVAL);
+        state.samples.push_back(sample);
+        state.intervals.pop_front_if(|old| old.end.elapsed() > SPAN);
+        state.intervals.push_back(interval);
+    }
+
+    /// Returns the activity between the last recorded sample and `end`.
+    fn interval_until(&self, end: &Sample) -> Interval {
+        let start =
+            self.state().samples.back().filter(|start| start.at < end.at).unwrap_or(end).clone();
+        let (status, requests) = (self.status.current(), end.requests.since(&start.requests));
+        let point = ActivityPoint {
+            age_seconds: 0,
+            requests_per_second: requests.count() as f32
+                / (end.at - start.at).as_secs_f32().max(1.0),
+            request_p99: requests.quantile(0.99).unwrap_or(0.0) as f32,
+            fsync_p99: end.fsyncs.since(&start.fsyncs).quantile(0.99).unwrap_or(0.0) as f32,
+            lag: status.committed_index.saturating_sub(status.applied_index),
+            db_bytes: status.sizes.on_disk,
+            disk_free: self.quota.fullest_disk().map_or(0, |(free, _)| free),
         };
-        samples.iter().zip(&samples[1..]).map(point).collect()
+        let disks_usable = self.quota.disks_usable().map(Option::unwrap_or_default);
+        Interval { end: end.at, point, disks_usable }
+    }
+
+    /// Returns the points and events of the requested period. The last point ends now.
+    pub(super) fn recent(&self, request: ActivityRequest) -> MemberActivity {
+        let (span, now) = (Duration::from_secs(request.span_seconds.into()), self.sample());
+        let is_recent = |interval: &Interval| now.at - interval.end <= span;
+        let mut intervals =
+            Vec::from_iter(self.state().intervals.iter().copied().filter(is_recent));
+        intervals.push(self.interval_until(&now));
+        let points = intervals.chunks(intervals.len().div_ceil(POINTS_MAX)).map(merge).collect();
+        MemberActivity { points, events: self.status.health().timeline().recent(span) }
+    }
+
+    /// Returns the forecasts for the quota, and for the disk that will be full first.
+    pub(super) fn forecasts(&self) -> (Option<GrowthForecast>, Option<GrowthForecast>) {
+        let forecast = |used: &dyn Fn(&Interval) -> i64, free: Option<u64>| {
+            let used = Vec::from_iter(self.state().intervals.iter().map(used));
+            forecast(&used, INTERVAL, free?)
+        };
+        let size = self.status.current().sizes.on_disk;
+        let below_quota = self.quota.quota().map(|quota| quota.saturating_sub(size));
+        let disks = self.quota.disks_usable().into_iter().enumerate().filter_map(|(disk, free)| {
+            forecast(&|interval| 0_i64.saturating_sub_unsigned(interval.disks_usable[disk]), free)
+        });
+        (
+            forecast(&|interval| interval.point.db_bytes.cast_signed(), below_quota),
+            disks.min_by_key(|forecast| forecast.seconds_left),
+        )
     }
 
     /// Returns the 99th percentile of the recent fsyncs of the log, in seconds.
@@ -131,7 +174,6 @@ impl Activity {
             at: Instant::now(),
             requests: METRICS.operations.client_requests(),
             fsyncs: METRICS.disk.log_sync.buckets(),
-            db_bytes: self.status.current().sizes.on_disk,
             leader_changes: self.state().leader_changes,
         }
     }
@@ -140,4 +182,19 @@ impl Activity {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Combines intervals into the mean rate, the last sizes, and the peaks of all else.
+fn merge(intervals: &[Interval]) -> ActivityPoint {
+    let count = intervals.len() as f32;
+    intervals.iter().fold(ActivityPoint::default(), |all, Interval { end, point, .. }| {
+        ActivityPoint {
+            age_seconds: end.elapsed().as_secs() as u32,
+            requests_per_second: all.requests_per_second + point.requests_per_second / count,
+            request_p99: all.request_p99.max(point.request_p99),
+            fsync_p99: all.fsync_p99.max(point.fsync_p99),
+            lag: all.lag.max(point.lag),
+            ..*point
+        }
+    })
 }

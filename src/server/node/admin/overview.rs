@@ -4,17 +4,22 @@
 use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{ActivityPoint, Admin};
+use super::Admin;
 use crate::{
     mvcc::{self, Directory},
-    node::{Error, Freshness},
+    node::{Error, Freshness, admin_rpc::RPC_TIMEOUT},
     state_machine::View,
     storage::off_thread,
 };
 use base::{
-    proto::{care::KindDigest, mark::now_ms},
+    proto::{
+        activity::{ActivityRequest, MemberActivity},
+        care::{KindDigest, admin_peer_request::Query},
+        mark::now_ms,
+    },
     sync::watch,
     types::{KeyRange, Revision},
 };
@@ -33,7 +38,6 @@ const RECENT_BYTES: usize = 4 << 20;
 const HOT_KEYS: usize = 8;
 
 pub struct Overview {
-    pub activity: Vec<ActivityPoint>,
     pub revision: i64,
     /// Keys recently written more than once with their write counts, and the number of revisions
     /// scanned.
@@ -65,7 +69,23 @@ impl Admin {
         let view = self.ctx.reader.view(Freshness::Any).await?;
         let revision = view.keys().revision().get();
         let (hot, stats) = tokio::join!(off_thread(move || hot_keys(view.keys())), self.stats());
-        Ok(Overview { activity: self.activity.points(), revision, hot: hot?, stats })
+        Ok(Overview { revision, hot: hot?, stats })
+    }
+
+    /// Returns each member's name, sorted, and its activity unless it does not report any.
+    pub async fn cluster_activity(
+        &self,
+        span_seconds: u32,
+    ) -> Vec<(String, Option<MemberActivity>)> {
+        let members = self.ctx.members();
+        let ask = async |id| {
+            let query = Query::Activity(ActivityRequest { span_seconds });
+            let reply = self.ctx.call(id, query, RPC_TIMEOUT).await;
+            (members.name(id), reply.ok().and_then(|reply| reply.activity))
+        };
+        let mut all = join_all(Vec::from_iter(members.ids()).into_iter().map(ask)).await;
+        all.sort_by(|a, b| a.0.cmp(&b.0));
+        all
     }
 
     /// Lists the keys and subdirectories of `prefix` that sort at or after `from`, and reads the

@@ -17,7 +17,7 @@ use base::{
         diagnosis::{Exposure, ListedMember, MemberReport, PeerLink},
         mark::now_ms,
     },
-    tls,
+    tls::{LoadedCertificates, ServerTls},
     types::MemberId,
 };
 
@@ -31,6 +31,14 @@ const PROBES: usize = 3;
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl Admin {
+    /// Returns the certificates of all listeners. Waits at most 0.5 s for their files.
+    pub async fn certificates(&self) -> LoadedCertificates {
+        join_all(self.ctx.options.tls.iter().map(ServerTls::certificates))
+            .await
+            .into_iter()
+            .collect()
+    }
+
     /// Returns this member's report, without probing its links.
     pub async fn local_report(&self) -> MemberReport {
         let (ctx, members, status) = (&self.ctx, self.ctx.members(), self.status.current());
@@ -45,7 +53,9 @@ impl Admin {
             member: Some(row.member.clone()),
             labels: Some(members.labels(MemberId(row.member.id)).clone()),
         });
-        let certificates = tls::file_expiries(ctx.options.certificates.clone()).await;
+        let certificates = self.certificates().await;
+        let (quota_forecast, disk_forecast) = self.activity.forecasts();
+        let retention = members.capacity.retention.unwrap_or(ctx.options.retention);
         let (care, (changes, leader_age)) = (self.local_status(), self.activity.leader_changes());
         let (disk_free, disk_reserve) = self.quota.fullest_disk().unwrap_or_default();
         MemberReport {
@@ -58,7 +68,7 @@ impl Admin {
             committed: status.committed_index,
             applied: status.applied_index,
             revision,
-            is_uncompacted: !is_compacted && !ctx.options.auto_compacts,
+            is_uncompacted: !is_compacted && !retention.compacts(),
             members: listed.collect(),
             wanted: members.wanted.iter().cloned().collect(),
             alarms: status.alarms.list(Kind::from_wire(0)),
@@ -67,7 +77,13 @@ impl Admin {
             disk_free,
             disk_reserve,
             fsync_p99_us: self.activity.fsync_p99().map_or(0, |seconds| (seconds * 1e6) as u64),
-            certificates,
+            certificates: certificates.in_use,
+            certificate_files: certificates.in_files,
+            tls_errors: certificates.errors,
+            former_cluster_ids: members.former_ids.iter().map(|id| id.0).collect(),
+            quota_forecast,
+            disk_forecast,
+            foreign_joiners: self.joins.foreign.names(),
             links: Vec::new(),
             region_policy: policy.map(|policy| policy.to_wire()),
             exposure: Some(Exposure { is_auth_disabled, ..ctx.options.exposure }),

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use crate::{audit::chain::Destination, backup::BackupStore, key_store::KeyStore};
-use base::proto::diagnosis::Exposure;
+use base::{
+    proto::{capacity::CompactionRetention, diagnosis::Exposure},
+    tls::ServerTls,
+};
 
 /// Configuration for backup, integrity checks and joining.
 #[derive(Clone, Default)]
@@ -20,10 +23,10 @@ pub struct Options {
     /// data is corrupt.
     pub can_join: bool,
     pub join_policy: JoinPolicy,
-    /// Whether `--auto-compaction-retention` is set.
-    pub auto_compacts: bool,
-    /// The flags that name certificate files, and these files.
-    pub certificates: Vec<(&'static str, PathBuf)>,
+    /// The value of `--auto-compaction-retention`.
+    pub retention: CompactionRetention,
+    /// The TLS settings of the client and peer listeners.
+    pub tls: Vec<ServerTls>,
     /// What the flags leave open.
     pub exposure: Exposure,
     /// Names of the explicitly set flags.

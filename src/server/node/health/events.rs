@@ -1,4 +1,4 @@
-//! Logs each change of leader, quorum and health, and keeps the health metrics current.
+//! Logs each change of leader, quorum and health, and keeps the metrics and timeline current.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -6,6 +6,7 @@ use tracing::{info, warn};
 
 use super::{
     peer::{Contact, Peer},
+    timeline::Timeline,
     tracker::Tracker,
 };
 use crate::{
@@ -13,7 +14,7 @@ use crate::{
     raft::{Leadership, Raft},
 };
 use base::{
-    proto::{etcdserverpb::Member, health::Condition},
+    proto::{activity::EventKind, etcdserverpb::Member, health::Condition},
     sync::watch,
     telemetry::METRICS,
     types::MemberId,
@@ -22,12 +23,16 @@ use base::{
 /// Time for a starting member to reach a quorum before it warns.
 const CONNECT_TIME_MS: u64 = 5000;
 
+/// The condition of a peer before its first report.
+const UNKNOWN: &str = "unknown";
+
 /// Remembers what was logged last.
 pub(super) struct EventLog {
     raft: Raft,
     members: watch::Receiver<Arc<Members>>,
     /// Has the names until the bootstrap is applied.
     initial_members: Vec<Member>,
+    timeline: Timeline,
     /// The latest leader and its term.
     leader: Option<(MemberId, u64)>,
     /// Why that leader was lost; `None` while it leads.
@@ -44,12 +49,14 @@ impl EventLog {
         raft: Raft,
         members: watch::Receiver<Arc<Members>>,
         initial_members: Vec<Member>,
+        timeline: Timeline,
     ) -> EventLog {
         let peers = BTreeMap::new();
         EventLog {
             raft,
             members,
             initial_members,
+            timeline,
             leader: None,
             loss: None,
             has_quorum: None,
@@ -90,6 +97,15 @@ impl EventLog {
         };
         let previous = self.leader.map(|(old, _)| self.name(old));
         info!(term, leader = self.name(new), leader_id = %new, previous, cause, "elected leader");
+        // A member that starts learns of an election that may be long past.
+        if current != self.leader && (previous.is_some() || new == self.raft.id()) {
+            let summary = format!("{} was elected leader in term {term}", self.name(new));
+            self.timeline.push(
+                EventKind::Election,
+                summary,
+                if previous.is_some() { &cause } else { "" },
+            );
+        }
         self.leader = current;
     }
 
@@ -130,6 +146,12 @@ impl EventLog {
                 "quorum is reachable"
             );
         } else {
+            let summary = format!("{} reaches no quorum", self.name(self.raft.id()));
+            self.timeline.push(
+                EventKind::Fault,
+                summary,
+                &format!("no response from {unreachable}"),
+            );
             warn!(term, unreachable, cause = "too few voters respond", "quorum is unreachable");
         }
     }
@@ -156,7 +178,7 @@ impl EventLog {
                 None if peer.contact == Contact::Lost => ("unreachable", "does not respond"),
                 None => continue,
             };
-            let previous = self.peers.insert(*id, condition).unwrap_or("unknown");
+            let previous = self.peers.insert(*id, condition).unwrap_or(UNKNOWN);
             if previous != condition {
                 self.log_health(*id, (previous, condition), cause, term);
             }
@@ -172,8 +194,18 @@ impl EventLog {
     ) {
         let name = self.name(id);
         let cause = format!("{name} {cause}");
+        let is_healthy = condition == Condition::Healthy.name();
+        // Meeting a healthy peer is no change of that peer.
+        if !is_healthy || previous != UNKNOWN {
+            let kind = match () {
+                () if is_healthy => EventKind::Recovery,
+                () if condition == Condition::Starting.name() => EventKind::Change,
+                () => EventKind::Fault,
+            };
+            self.timeline.push(kind, cause.clone(), "");
+        }
         // Only the member itself warns, so that a plain restart causes no warning at its peers.
-        if id == self.raft.id() && condition != Condition::Healthy.name() {
+        if id == self.raft.id() && !is_healthy {
             warn!(term, name, member = %id, condition, previous, cause, "member health changed");
         } else {
             info!(term, name, member = %id, condition, previous, cause, "member health changed");

@@ -48,7 +48,7 @@ pub struct AdvertisedUrls {
     pub urls: Vec<String>,
     /// True if `urls` differ from the URLs persisted last.
     pub changed: bool,
-    /// `--initial-cluster`: the peer URLs by name.
+    /// `--initial-cluster` or `--members`: the peer URLs by name.
     pub cluster: Vec<(String, Vec<String>)>,
     /// Durably records that the membership list supersedes `urls`.
     pub persist: Option<PersistUrls>,
@@ -188,7 +188,7 @@ impl AddressAnnouncer {
         }
     }
 
-    /// Registers the `--initial-cluster` addresses as fallbacks for peers that are unreachable at
+    /// Registers the addresses from the flags as fallbacks for peers that are unreachable at
     /// their listed address. All members may have changed address at once.
     fn add_fallbacks(&self) {
         let members = self.members.borrow();

@@ -220,7 +220,7 @@ fn migration_deps(
 ) -> migration::MigrationDeps {
     migration::MigrationDeps {
         rebuild: migration::RebuildConfig::new(&options.admin, options.identity.member),
-        auto_compacts: options.admin.auto_compacts,
+        auto_compacts: options.admin.retention.compacts(),
         exporter: node.exporter.clone(),
         identity: options.identity,
         run_id: options.epoch,
@@ -290,7 +290,15 @@ fn quota(
     (proposer, reader): (&Proposer, &Reader),
 ) -> Quota {
     let (alarms, limits) = (state.alarms.clone(), (options.settings, options.disk_paths.clone()));
-    Quota::new(options.identity, storage.clone(), proposer.clone(), reader.clone(), alarms, limits)
+    Quota::new(
+        options.identity,
+        storage.clone(),
+        proposer.clone(),
+        reader.clone(),
+        alarms,
+        state.members.clone(),
+        limits,
+    )
 }
 
 fn authenticator(

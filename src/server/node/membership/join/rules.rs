@@ -59,11 +59,13 @@ fn step(req: &JoinRequest, members: &Members, health: &ClusterHealth) -> Result<
         return Err("a name and valid peer URLs are required".to_owned());
     }
     if members.is_removed(joiner) {
-        return Err("this member has been removed; empty its data directory to rejoin".to_owned());
+        return Err(
+            "this member has been removed; move its data directory aside to rejoin".to_owned()
+        );
     }
     if req.is_query {
-        return Err("the listed members belong to another cluster; to join it, empty this \
-                    member's data directory"
+        return Err("the listed members belong to another cluster; to join it, move this \
+                    member's data directory aside"
             .to_owned());
     }
     if members.is_voter(joiner) {

@@ -11,12 +11,15 @@ use tracing::{info, warn};
 use self::rules::Step;
 use super::{JoinCoordinator, RETRY_INTERVAL, STEP_TIMEOUT};
 use crate::{
-    membership::Members,
+    membership::{Members, history},
     node::{Error, admin_rpc::AdminRpcError, leadership::transfer_leader},
 };
 use base::{
     proto::{
-        care::{SetMembersRequest, SetMembersResponse, admin_peer_request::Query},
+        care::{
+            SetMembersRequest, SetMembersResponse, admin_peer_request::Query,
+            history_identity::Origin,
+        },
         command::{WantedSet, command::Operation},
         etcdserverpb::MemberRemoveRequest,
     },
@@ -48,8 +51,11 @@ impl JoinCoordinator {
         let health = self.health(&current, &state);
         let members = Members { wanted: req.names.iter().cloned().collect(), ..current.clone() };
         let mut resp = rules::progress(&members, &health);
+        // A restore forgets the removed members, whose volumes may still exist.
+        let history = history::owner(&self.ctx.storage.snapshot())?.history.unwrap_or_default();
+        let may_readmit = history.origin() == Origin::Restore && !resp.missing.is_empty();
         if members.wanted == current.wanted
-            || req.if_needed && !rules::is_needed(&current, &members)
+            || req.if_needed && !may_readmit && !rules::is_needed(&current, &members)
         {
             return Ok(resp);
         }

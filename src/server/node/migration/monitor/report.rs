@@ -55,7 +55,9 @@ impl SyncTask {
             .compact_rev()
             .is_some_and(|rev| rev.get() > 0 && (follows || rev.get() <= standby.moved_at));
         let has_api_server = keys.prev_kv(COMPACTION_KEY, keys.revision().next())?.is_some();
-        if source_compacts && !has_api_server && !self.deps.auto_compacts && !self.has_prefix() {
+        let retention = self.deps.members.borrow().capacity.retention;
+        let compacts = retention.map_or(self.deps.auto_compacts, |retention| retention.compacts());
+        if source_compacts && !has_api_server && !compacts && !self.has_prefix() {
             report.warnings.push(format!(
                 "{name} has been compacted; unless a client does that, this cluster needs \
                  --auto-compaction-retention, or keeps all history after the cutover"
@@ -87,7 +89,7 @@ impl MigrationSupervisor {
             };
             local.free_bytes = self.deps.dir.as_deref().and_then(|dir| free_bytes(dir).ok());
             // The size of a prefix is unknown until it is copied.
-            let quota_bytes = u64::try_from(self.deps.settings.quota_backend_bytes).ok();
+            let quota_bytes = self.deps.quota.quota();
             local.quota_bytes = quota_bytes.filter(|_| prefix.is_empty());
         }
         report.hindrances = preflight::blockers(&report, &local);
