@@ -19,7 +19,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart
 .PHONY: $(BY_CARGO) peers go-check go-helpers interop interop-older manual-test recovery recovery-broken
-.PHONY: web-ui-test helm-test encryption-kills
+.PHONY: advice-test runbook-test web-ui-test helm-test encryption-kills
 .PHONY: many-leases memory-limit clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
@@ -57,6 +57,15 @@ interop-older:
 
 manual-test: ## run the commands in the manual (PAGES=operate/backup selects pages)
 	peers=$(PEERS) && server=$(TESTED_BIN) && tests/manual/run.sh "$$server" "$$peers" $(PAGES)
+
+# Causes each finding of `orrery status`, and follows its advice (SCENARIOS=quota).
+advice-test:
+	peers=$(PEERS) && server=$(TESTED_BIN) && tests/manual/run-advice.sh "$$server" "$$peers" $(SCENARIOS)
+
+# The recovery and maintenance pages with --members, TLS, authentication and encryption.
+runbook-test:
+	@VARIANT=production $(MAKE) --no-print-directory manual-test \
+		PAGES='$(or $(PAGES),$(wildcard docs/recover/*.md) operate/maintenance operate/backup operate/status operate/rolling-upgrade)'
 
 RECOVERY = peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cargo build --quiet -p orrery-clockshim && cd tests/recovery \
 	&& ETCD=$$peers/etcd ORRERY_BIN=$$server CLOCK_SHIM=$(CARGO_TARGET_DIR)/debug/liborrery_clockshim.so \

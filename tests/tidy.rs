@@ -361,3 +361,7 @@ mod tests;
 #[cfg(test)]
 #[path = "tidy/edge.rs"]
 mod edge;
+
+#[cfg(test)]
+#[path = "tidy/advice.rs"]
+mod advice;

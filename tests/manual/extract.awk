@@ -1,6 +1,8 @@
 # Converts a how-to page into a shell script with the same line numbers. See run.sh.
 #
 #   -v section=HEADING   only the blocks under this heading, without test hooks
+#   -v variant=NAME      example or production
+#   -v bootstrap=FLAG    members or initial-cluster
 #   -v count=1           prints the numbers of included and excluded blocks instead
 #
 # Fails on any code block that could contain commands but would be neither run nor marked.
@@ -32,10 +34,12 @@ function open_block(language) {
         fail("a `not run` comment must directly precede its block")
         marked = 0
     } else if ($0 ~ /^ *<!-- not run: .+ -->$/) marked = 1
+    else if ($0 ~ /^ *<!-- only: (members|initial-cluster) -->$/) marked = $3 != bootstrap
     else if ($0 ~ /^ *<!-- test: [a-z0-9_]+ -->$/) command = section == "" ? $3 : ""
     else if ($0 ~ /<!--/) fail("unknown comment")
     else if ($0 ~ /^(    |\t)/ && previous == "") fail("indented code block: use a fenced block")
     else if ($0 ~ /^#+ /) heading = substr($0, length($1) + 2)
+    if (variant == "production") gsub("http://", "https://", command)
     previous = $0
     if (heading == section) found = 1
     if (!count) print (section == "" || heading == section) ? command : ""

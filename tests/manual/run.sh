@@ -3,20 +3,26 @@
 #
 #   run.sh ORRERY PEERS [PAGE...]   PEERS is a directory with etcd, etcdctl and etcdutl
 #                                   PAGE is, for example, operate/backup; default: all how-to pages
+#                                   or advice/NAME, a scenario in this directory; see advice.bash
 #
 # The `sh` blocks of a page run in order in one shell, in an empty directory and in new network and
-# PID namespaces. The first failing command fails the page. Two HTML comments control the test:
+# PID namespaces. The first failing command fails the page. HTML comments control the test:
 #
 #   <!-- test: FUNCTION -->    calls FUNCTION from PAGE.sh or functions.bash in this directory, to
 #                              set up a cluster, inject a fault or assert an outcome
 #   <!-- not run: REASON -->   excludes the `sh` block that follows
+#   <!-- only: FLAG -->        excludes it unless the members have FLAG: members or initial-cluster
 #
+# VARIANT=production gives the example cluster --members, mutual TLS, authentication and encryption,
+# and replaces http:// with https:// in the commands. The default is VARIANT=example.
 # JOBS is the number of pages that run at once. The directory of a failed page is kept.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 docs=$(realpath "$here/../../docs")
 # Time limit for one page, which also bounds every wait loop in it.
 seconds_max=${SECONDS_MAX:-240}
+VARIANT=${VARIANT:-example}
+if [ "$VARIANT" = production ]; then BOOTSTRAP=members; else BOOTSTRAP=initial-cluster; fi
 
 # New namespaces give the page its fixed ports, and terminate all its processes when it exits.
 isolated() {
@@ -28,7 +34,7 @@ isolated() {
 
 # extract PAGE [AWK_OPTION...]
 extract() {
-    awk "${@:2}" -f "$here/extract.awk" "$docs/$1.md"
+    awk -v variant="$VARIANT" -v bootstrap="$BOOTSTRAP" "${@:2}" -f "$here/extract.awk" "$docs/$1.md"
 }
 
 # run_page ORRERY PEERS PAGE
@@ -40,8 +46,10 @@ run_page() {
     ln -s "$2"/{etcd,etcdctl,etcdutl} "$work/bin"
     # An empty environment keeps the caller's ETCD_* and proxy variables out of the test.
     (cd "$work" && isolated env -i PATH="$work/bin:$PATH" HOME="$work" TMPDIR="$work" \
+        VARIANT="$VARIANT" EARLIER_BIN="${EARLIER_BIN:-}" FAULTS_LIBRARY="${FAULTS_LIBRARY:-}" \
         "$here/run.sh" --inside "$3") </dev/null >"$work/output" 2>&1 || status=$?
     if [ $status = 0 ]; then
+        grep '^SKIPPED ' "$work/output" || true
         echo "ok      $3 ($SECONDS s)"
         rm -rf "$work"
     else
@@ -56,11 +64,18 @@ case ${1:-} in
     ip link set lo up
     # shellcheck source=tests/manual/functions.bash
     . "$here/functions.bash"
-    # shellcheck source=/dev/null
-    [ ! -f "$here/$2.sh" ] || . "$here/$2.sh"
-    # The script has the page's name and line numbers, so the trace points into the page.
-    script=$(basename "$2").md
-    extract "$2" >"$script"
+    if [[ $2 == advice/* ]]; then
+        # shellcheck source=tests/manual/advice.bash
+        . "$here/advice.bash"
+        script=$(basename "$2").sh
+        cp "$here/$2.sh" "$script"
+    else
+        # shellcheck source=/dev/null
+        [ ! -f "$here/$2.sh" ] || . "$here/$2.sh"
+        # The script has the page's name and line numbers, so the trace points into the page.
+        script=$(basename "$2").md
+        extract "$2" >"$script"
+    fi
     PS4='+ ${BASH_SOURCE##*/}:$LINENO: '
     shopt -s inherit_errexit
     set -x
@@ -81,6 +96,7 @@ shift 2
 
 pages=() total_run=0 total_excluded=0
 for page; do
+    [[ $page != advice/* ]] || { pages+=("$page"); continue; }
     page=${page##*docs/}
     page=${page%.md}
     counts=$(extract "$page" -v count=1)

@@ -73,10 +73,9 @@ impl<'a> Cluster<'a> {
     pub(super) fn new(observation: &'a Observation) -> Cluster<'a> {
         let reports = &observation.reports;
         let size = |id| reports.iter().filter(|report| report.cluster_id == id).count();
-        let was_recovered = |id| reports.iter().any(|r| r.former_cluster_ids.contains(&id));
         let reference = reports.iter().max_by_key(|r| {
             (
-                !was_recovered(r.cluster_id),
+                !reports.iter().any(|other| supersedes(other, r)),
                 size(r.cluster_id),
                 !r.members.is_empty(),
                 r.leader != 0,
@@ -249,4 +248,12 @@ impl<'a> Cluster<'a> {
             names
         }
     }
+}
+
+/// Returns whether the cluster of `new` has replaced that of `old`, however many members that has:
+/// by a forced recovery, or because it serves and waits for this member, which has no leader.
+fn supersedes(new: &MemberReport, old: &MemberReport) -> bool {
+    let is_awaited = old.care.as_ref().is_some_and(|care| new.wanted.contains(&care.name));
+    new.former_cluster_ids.contains(&old.cluster_id)
+        || new.cluster_id != old.cluster_id && new.leader != 0 && old.leader == 0 && is_awaited
 }

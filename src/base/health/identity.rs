@@ -19,12 +19,7 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     if let Some(rival) = reports.iter().find(|report| is_split(reference, report)) {
         return vec![split_brain(cluster, reference, rival)];
     }
-    let foreign = reference.foreign_joiners.iter().map(|name| {
-        let message = format!("{name} cannot join, because it has the data of another cluster.");
-        Finding::new(Warning, Code::ClusterIdsDiffer, message, REJOIN)
-    });
-    let differing = reports.iter().filter_map(|report| difference(cluster, reference, report));
-    differing.chain(foreign).collect()
+    reports.iter().filter_map(|report| difference(cluster, reference, report)).collect()
 }
 
 fn ids(report: &MemberReport) -> BTreeSet<u64> {

@@ -96,7 +96,7 @@ fn layout(cluster: &Cluster<'_>) -> Vec<Finding> {
     let missing = wanted.filter(|name| cluster.members.iter().all(|member| member.name != **name));
     if let missing @ [_, ..] = &missing.map(String::as_str).collect::<Vec<_>>()[..] {
         let message = format!("Wanted, but not joined: {}.", missing.join(", "));
-        let fix = "Start them. If they run, `/readyz` and their logs say what they wait for.";
+        let fix = "Start them. If they run, add them to `--endpoints` to see why they do not join.";
         findings.push(Finding::new(Warning, Code::MemberMissing, message, fix));
     }
     if voters > 0 && voters % 2 == 0 {

@@ -164,6 +164,16 @@ fn split_brain_is_critical_and_the_recovered_side_is_the_reference() {
 }
 
 #[test]
+fn kept_volumes_do_not_outvote_the_cluster_that_waits_for_them() {
+    let mut observation = healthy();
+    observation.reports.truncate(3);
+    observation.reports[1..].iter_mut().for_each(|kept| (kept.cluster_id, kept.leader) = (6, 0));
+    observation.reports[0].members.truncate(1);
+    observation.reports[0].wanted = ["a", "b", "c"].map(Into::into).into();
+    check(&observation, Some(0), &["b belongs to cluster 6", "c belongs to", "Wanted, but not"]);
+}
+
+#[test]
 fn leader_change_between_two_reports_is_no_split_brain() {
     let mut observation = healthy();
     (observation.reports[1].leader, observation.reports[1].term) = (2, 1);

@@ -6,7 +6,8 @@ corrupt_member() {
     example_cluster
     stop_member m3
     find m3.orrery/state -name '*.sst' -exec shred --exact --iterations=1 {} +
-    ETCD_JOIN=http://127.0.0.1:2380,http://127.0.0.2:2380 start_member m3
+    [ "$VARIANT" = production ] || echo ETCD_JOIN=http://127.0.0.1:2380,http://127.0.0.2:2380 >>m3.env
+    start_member m3
 }
 
 assert_repaired() {

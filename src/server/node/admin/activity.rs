@@ -120,13 +120,16 @@ impl Activity {
         Interval { end: end.at, point, disks_usable }
     }
 
-    /// Returns the points and events of the requested period. The last point ends now.
+    /// Returns the points and events of the requested period.
     pub(super) fn recent(&self, request: ActivityRequest) -> MemberActivity {
         let (span, now) = (Duration::from_secs(request.span_seconds.into()), self.sample());
         let is_recent = |interval: &Interval| now.at - interval.end <= span;
         let mut intervals =
             Vec::from_iter(self.state().intervals.iter().copied().filter(is_recent));
-        intervals.push(self.interval_until(&now));
+        // An interval that has only just begun would show as a drop in the request rate.
+        if !matches!(intervals[..], [_, .., last] if now.at - last.end < INTERVAL / 2) {
+            intervals.push(self.interval_until(&now));
+        }
         let points = intervals.chunks(intervals.len().div_ceil(POINTS_MAX)).map(merge).collect();
         MemberActivity { points, events: self.status.health().timeline().recent(span) }
     }

@@ -83,7 +83,6 @@ impl Admin {
             former_cluster_ids: members.former_ids.iter().map(|id| id.0).collect(),
             quota_forecast,
             disk_forecast,
-            foreign_joiners: self.joins.foreign.names(),
             links: Vec::new(),
             region_policy: policy.map(|policy| policy.to_wire()),
             exposure: Some(Exposure { is_auth_disabled, ..ctx.options.exposure }),

@@ -197,12 +197,14 @@ impl EventLog {
         let is_healthy = condition == Condition::Healthy.name();
         // Meeting a healthy peer is no change of that peer.
         if !is_healthy || previous != UNKNOWN {
-            let kind = match () {
-                () if is_healthy => EventKind::Recovery,
-                () if condition == Condition::Starting.name() => EventKind::Change,
-                () => EventKind::Fault,
+            let (kind, summary) = match () {
+                () if is_healthy => (EventKind::Recovery, format!("{name} is healthy")),
+                () if condition == Condition::Starting.name() => {
+                    (EventKind::Change, format!("{name} is starting"))
+                }
+                () => (EventKind::Fault, cause.clone()),
             };
-            self.timeline.push(kind, cause.clone(), "");
+            self.timeline.push(kind, summary, "");
         }
         // Only the member itself warns, so that a plain restart causes no warning at its peers.
         if id == self.raft.id() && !is_healthy {

@@ -2,7 +2,6 @@
 //! port and later as a learner. For each request the leader takes one step, derived from the
 //! current membership (`rules.rs`), so a new leader can take over at any point.
 
-mod foreign;
 mod rules;
 mod shrink;
 
@@ -93,7 +92,6 @@ pub(super) async fn send_join(
 
 /// Drives joins: this member's own, and on the leader those of others.
 pub(crate) struct JoinCoordinator {
-    pub(crate) foreign: foreign::ForeignJoiners,
     ctx: Arc<AdminContext>,
     integrity: Integrity,
     state: tokio::sync::Mutex<JoinState>,
@@ -101,12 +99,7 @@ pub(crate) struct JoinCoordinator {
 
 impl JoinCoordinator {
     pub(crate) fn new(ctx: &Arc<AdminContext>, integrity: &Integrity) -> Self {
-        Self {
-            ctx: ctx.clone(),
-            integrity: integrity.clone(),
-            state: Default::default(),
-            foreign: Default::default(),
-        }
+        Self { ctx: ctx.clone(), integrity: integrity.clone(), state: Default::default() }
     }
 
     /// Repeats the join request as a learner until this member has its final role.
@@ -168,7 +161,6 @@ impl JoinCoordinator {
         let members = self.members_as_leader().await?;
         let (id, name, ctx) = (MemberId(req.id), &req.name, &self.ctx);
         let mut is_listed = members.get(id).is_some();
-        self.foreign.record(name, req.is_query && !is_listed && !members.is_removed(id));
         let health = self.health(&members, &state);
         let waiting = match rules::next(req, &members, &health) {
             Step::Wait(reason) => reason,

@@ -1,0 +1,24 @@
+#!/bin/bash
+# A release that reports another version, and one that accepted a PEM file as its master key.
+if [ ! -x "$EARLIER_BIN/0.1.0/orrery" ] || [ ! -x "$EARLIER_BIN/0.2.0/orrery" ]; then
+    echo 'SKIPPED advice about earlier releases: their binaries were not found'
+    return
+fi
+configure_cluster
+PATH=$EARLIER_BIN/0.1.0:$PATH start_cluster
+start_writer
+require_quorum
+openssl genpkey -algorithm ed25519 -out master.key
+
+PATH=$EARLIER_BIN/0.2.0:$PATH restart_with --encryption-key-file=master.key m1
+found releases-differ 'Finish the rolling upgrade'
+PATH=$EARLIER_BIN/0.2.0:$PATH restart_with --encryption-key-file=master.key m2 m3
+resolved releases-differ
+
+restart_with '' m1
+fails orrery capacity set --quota 1GiB
+restart_with '' m2 m3
+found master-key-weak
+follow_page
+restart_with '' m1 m2 m3
+resolved master-key-weak
