@@ -244,12 +244,12 @@ async fn rejects_data_dir_of_newer_format() {
     let mut cluster = setup.prepare();
     let identity = dir.join("orrery.json");
     let before = fs::read_to_string(&identity).unwrap();
-    fs::write(&identity, before.replacen("\"format\": 1", "\"format\": 9", 1)).unwrap();
+    fs::write(&identity, before.replacen("\"format\": 1", "\"format\": 999", 1)).unwrap();
     cluster.restart(&[0]).await.unwrap_err();
     let log = cluster.log(0);
     let newest = base::types::Format::NEWEST;
     let msg = format!(
-        "has format 9, and this release reads formats up to {newest}; start a newer release"
+        "has format 999, and this release reads formats up to {newest}; start a newer release"
     );
     assert!(log.contains(&msg), "{log}");
 
@@ -270,7 +270,7 @@ async fn rejects_peer_with_newer_format() {
     let mut peer = TcpStream::connect(cluster.peer_address(0)).unwrap();
     peer.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let mut hello = b"\0orrery\n".to_vec();
-    hello.extend(9_u16.to_le_bytes());
+    hello.extend(999_u16.to_le_bytes());
     hello.extend(6_u16.to_le_bytes());
     hello.extend(*b"future");
     hello.extend(crc32c::crc32c(&hello).to_le_bytes());

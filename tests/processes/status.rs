@@ -169,7 +169,13 @@ async fn names_expiring_and_expired_certificates() {
     shows(&flags, 2, &["--cert of this command expired 3 days ago"]).await;
     reissue(&dir, "etcdclient", "ca", 300);
     reissue(&dir, "server", "ca", -3);
-    names("expired certificate", &flags, 2, &["a certificate has expired", "`orrery certs`"]).await;
+    names(
+        "expired certificate",
+        &flags,
+        2,
+        &["a certificate has expired", "`orrery certs --renew"],
+    )
+    .await;
     let missing = orrery(&["status", flags[0], flags[1], "--cacert=/nowhere"]);
     assert_eq!(missing.status.code(), Some(3), "{missing:?}");
 }

@@ -25,7 +25,8 @@ func (w *world) startRestored(to moment, history string) (*members.Member, bool)
 	check(m.Start())
 	serves := func() bool { return m.Logged(members.ReadyLine) > 0 }
 	w.until("a restore, or a reason to wait", func() bool {
-		return serves() || m.Logged("restore failed")+m.Logged("choose with") > 0
+		// An earlier restore counts as the successor of an idle cluster, until that next logs its time.
+		return serves() || m.Logged("restore failed") > 0 || m.Logged("choose with") > m.Logged("was replaced by")
 	})
 	w.outcome("--restore", to, m.LogEnd(1), serves())
 	return m, serves()

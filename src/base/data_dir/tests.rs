@@ -101,12 +101,12 @@ fn rejects_other_token_or_newer_format() {
         "--data-dir DIR belongs to a cluster with --initial-cluster-token \"one\", not \"two\"",
     );
     drop(DataDir::open(path, DEFAULT).unwrap());
-    std::fs::write(path.join(IDENTITY_FILE), r#"{"format": 9, "shape": "new"}"#).unwrap();
+    std::fs::write(path.join(IDENTITY_FILE), r#"{"format": 999, "shape": "new"}"#).unwrap();
     assert_rejects(
         path,
         DEFAULT,
         &format!(
-            "--data-dir DIR has format 9, and this release reads formats up to {FORMAT}; start a \
+            "--data-dir DIR has format 999, and this release reads formats up to {FORMAT}; start a \
              newer release"
         ),
     );

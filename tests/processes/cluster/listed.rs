@@ -85,7 +85,9 @@ impl Listed {
         // The listener is replaced when a member starts to wait, which resets its connections.
         until(expected, async || {
             let log = self.cluster.log(i);
-            if !log.contains(expected) || TcpStream::connect(address).await.is_err() {
+            // An earlier start may have logged the same reason.
+            let latest = log.rsplit("\"starting member\"").next().unwrap_or_default();
+            if !latest.contains(expected) || TcpStream::connect(address).await.is_err() {
                 return Err(log);
             }
             let resp = http::get(address, "/readyz").await;

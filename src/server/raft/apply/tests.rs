@@ -64,8 +64,8 @@ fn rejects_command_from_newer_release() {
     };
     let newest = base::types::Format::NEWEST;
     check(
-        Command { operation: Some(put()), format: 9, ..Command::default() },
-        &format!("format 9 is from a newer release; this release supports up to {newest}"),
+        Command { operation: Some(put()), format: 999, ..Command::default() },
+        &format!("format 999 is from a newer release; this release supports up to {newest}"),
     );
     // An operation added by a newer release decodes as `None`.
     check(
