@@ -7,12 +7,6 @@ use rand::RngCore;
 
 use super::listed::{Listed, until};
 
-async fn refused(listed: &Listed, arguments: &str, expected: &str) {
-    let output = listed.tool(arguments).await;
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && error.contains(expected), "{arguments}: {output:?}");
-}
-
 /// Waits until `count` members show `expected`.
 async fn shows(listed: &Listed, count: usize, expected: &str) {
     until(expected, async || {
@@ -39,25 +33,25 @@ async fn quota_overrides_the_flags_after_checks_of_all_members() {
     listed.set_flags(&["--quota-backend-bytes=2MiB"]);
     listed.cluster.restart(&[0, 1, 2]).await.unwrap();
     shows(&listed, 3, "2.00 MiB (flags)").await;
-    refused(&listed, "capacity set --quota 8", "at least 1MiB").await;
-    refused(&listed, "capacity set --retention 5", "expected a duration").await;
-    refused(&listed, "capacity set --quota 99999TiB", "m2 has disk space for").await;
+    listed.refuses("capacity set --quota 8", "at least 1MiB").await;
+    listed.refuses("capacity set --retention 5", "expected a duration").await;
+    listed.refuses("capacity set --quota 99999TiB", "m2 has disk space for").await;
     listed.succeeds("capacity set --quota 32MiB --dry-run").await;
     listed.succeeds("capacity reset").await;
     listed.cluster.kill(&[2]);
     listed.put(0, "k").await;
-    refused(&listed, "capacity set --quota 32MiB --force", "m2 is unreachable").await;
+    listed.refuses("capacity set --quota 32MiB --force", "m2 is unreachable").await;
     listed.cluster.restart(&[2]).await.unwrap();
     shows(&listed, 3, "2.00 MiB (flags)").await;
 
     listed.succeeds("capacity set --quota 32MiB").await;
     shows(&listed, 3, "32.00 MiB (cluster)").await;
     fill(&listed, 6).await.unwrap();
-    refused(&listed, "capacity reset", "a quota of 2.00 MiB would stop writes").await;
+    listed.refuses("capacity reset", "a quota of 2.00 MiB would stop writes").await;
     listed.cluster.kill(&[2]);
     listed.put(0, "k").await;
-    refused(&listed, "capacity show", "m2").await;
-    refused(&listed, "capacity set --quota 16MiB", "m2 does not respond").await;
+    listed.refuses("capacity show", "m2").await;
+    listed.refuses("capacity set --quota 16MiB", "m2 does not respond").await;
     listed.succeeds("capacity set --quota 16MiB --force").await;
 
     listed.cluster.kill(&[0, 1]);

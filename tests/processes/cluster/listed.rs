@@ -79,6 +79,13 @@ impl Listed {
         String::from_utf8(output.stdout).unwrap()
     }
 
+    /// Runs a tool that must fail with an error that contains `expected`.
+    pub(crate) async fn refuses(&self, arguments: &str, expected: &str) {
+        let output = self.tool(arguments).await;
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(expected), "{arguments}: {output:?}");
+    }
+
     /// Waits until member `i` is live but not ready, for a reason that contains `expected`.
     pub(crate) async fn wait_reason(&self, i: usize, expected: &str) {
         let address = self.cluster.client_address(i);

@@ -13,12 +13,6 @@ fn stored_format(listed: &Listed, i: usize) -> u64 {
     serde_json::from_slice::<serde_json::Value>(&text).unwrap()["format"].as_u64().unwrap()
 }
 
-async fn refused(listed: &Listed, arguments: &str, expected: &str) {
-    let output = listed.tool(arguments).await;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && stderr.contains(expected), "{output:?}");
-}
-
 #[tokio::test]
 async fn shrinks_to_one_follower_and_grows_again_under_writes() {
     let mut listed = Listed::prepare(3, 3);
@@ -60,11 +54,11 @@ async fn changes_nothing_unless_needed_and_safe() {
     listed.cluster.restart(&[0, 1, 2]).await.unwrap();
     listed.succeeds("members set --if-needed m0,m1,m2,m3").await;
     assert!(listed.succeeds("members set --dry-run m0").await.contains("Would remove: m1, m2"));
-    refused(&listed, "members set m0,m1,m22", "removes m2 and includes m22").await;
+    listed.refuses("members set m0,m1,m22", "removes m2 and includes m22").await;
     listed.cluster.kill(&[2]);
     listed.put(0, "k").await;
-    refused(&listed, "members set m1,m2", "no quorum without m2").await;
-    refused(&listed, "members set m0,m1,m2", "m2 is unreachable").await;
+    listed.refuses("members set m1,m2", "no quorum without m2").await;
+    listed.refuses("members set m0,m1,m2", "m2 is unreachable").await;
     assert_eq!(stored_format(&listed, 0), 1);
 
     // A stopped member is removed although it cannot confirm the new format.
@@ -82,5 +76,5 @@ async fn changes_nothing_unless_needed_and_safe() {
     listed.cluster.kill(&[0, 1, 3]);
     let previous = format!("--previous={}", listed.path("members").display());
     listed.succeeds(&format!("members set {previous} m0,m1,m2")).await;
-    refused(&listed, &format!("members set {previous} --timeout=1s m0,m1"), "refused").await;
+    listed.refuses(&format!("members set {previous} --timeout=1s m0,m1"), "refused").await;
 }
